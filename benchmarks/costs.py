@@ -5,9 +5,14 @@
 
 Timings vary too much to show a gain of 3 %, and counts do not.
 
-In one process, valgrind's callgrind counts the instructions and system calls of applying a command,
-and of a script's redis.call without its command. These counts repeat within 1 %, also on a busy
-machine. --record counts them twice, and fails if they do not.
+In one process, valgrind's callgrind counts the instructions of applying a command, and of a script's
+redis.call without its command; strace counts their system calls. These counts repeat within 1 %,
+also on a busy machine. --record counts them twice, and fails if they do not.
+
+On three real nodes, a client sends one write or read at a time, or replays recorded jobs of a queue
+library. The table has the bytecodes, system calls, sleeps (voluntary context switches), commits and
+processor time for each, as medians of interleaved rounds. They include the nodes' timers, so they
+need a quiet machine. Bytecodes leave out what C and Lua do.
 
 Both checkouts run on the Python that runs this program. Take an optimized build, as users do.
 """
@@ -19,14 +24,18 @@ import platform
 import statistics
 import sys
 import sysconfig
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from typing import Final
 
 from benchmarks.harness import in_process_work
 from benchmarks.harness.instruction_counts import Counts, count_instructions
+from benchmarks.harness.node_counts import METERS, MeteredCluster
+from benchmarks.harness.recordings import Recording, Step, load_recording
 from benchmarks.harness.report import add_record_option, machine_facts, print_progress, report
 from benchmarks.harness.systems import ROOT, checkout, missing_program, scratch_directory
 from benchmarks.harness.workload import LoadError
@@ -34,6 +43,8 @@ from cluster_manager import ManagerError
 
 RELEASE: Final = "71388c47"  # 0.7.0
 SPREAD_MAX: Final = 0.01  # between two counts of instructions
+LONE_REQUESTS: Final = 200
+LONE_WARM_UP: Final = 20
 
 # The counts in each checkout ("before" and "after"), by the title of the table's row.
 Rows = dict[str, dict[str, Counts]]
@@ -81,6 +92,57 @@ def check_repeats(first: Rows, second: Rows) -> str:
     return f"A second count of the instructions differed by at most {100 * spread:.2f} %."
 
 
+# ---- On three nodes ------------------------------------------------------------------------------
+
+
+def lone_writes() -> Recording:
+    lengths = range(1, 1 + LONE_WARM_UP + LONE_REQUESTS)
+    steps = [Step(0, [[b"LPUSH", b"list", b"%016d" % n]], [(0, f":{n}")]) for n in lengths]
+    return Recording("lone LPUSH", LONE_REQUESTS, steps[:LONE_WARM_UP], steps[LONE_WARM_UP:])
+
+
+def lone_reads() -> Recording:
+    write = Step(0, [[b"SET", b"key", b"0123456789abcdef"]], [(0, "$")])
+    read = Step(0, [[b"GET", b"key"]], [(0, "$")])
+    warm_up = [write] + [read] * LONE_WARM_UP
+    return Recording("lone GET", LONE_REQUESTS, warm_up, [read] * LONE_REQUESTS)
+
+
+def _jobs(library: str) -> Recording:
+    recording = load_recording(library)
+    return recording._replace(title=f"job of {recording.title}")
+
+
+LIBRARIES: Final = ("BullMQ", "Celery", "Sidekiq")
+REPLAYS: Final = {"write": lone_writes, "read": lone_reads} | {
+    library: partial(_jobs, library) for library in LIBRARIES
+}
+
+
+def measure_nodes(trees: Mapping[str, Path], recordings: Sequence[Recording], top: Path) -> Rows:
+    """Replay each recording under each meter. The checkouts swap their order in each round."""
+    samples: dict[tuple[str, str, str], list[float]] = defaultdict(list)
+    for number, kind in enumerate(METERS):
+        print_progress(f"counting {kind.title} on three nodes")
+        meter = kind(top)
+        clusters = [(side, MeteredCluster(tree, meter)) for side, tree in trees.items()]
+        with ExitStack() as stack:
+            for side, cluster in clusters:
+                stack.callback(cluster.stop)
+                cluster.start(top / f"{side}-{number}")
+            for _ in range(meter.rounds):
+                for recording in recordings:
+                    for side, cluster in clusters:
+                        for node, counts in cluster.count(recording).items():
+                            for name, count in counts.items():
+                                samples[f"{recording.title}: {node}", side, name].append(count)
+                clusters.reverse()
+    rows: Rows = defaultdict(lambda: defaultdict(dict))
+    for (title, side, name), counts in samples.items():
+        rows[title][side][name] = statistics.median(counts)
+    return rows
+
+
 # ---- The program ---------------------------------------------------------------------------------
 
 
@@ -97,17 +159,17 @@ def describe_python() -> str:
     return f"{name}, not an optimized build: Debian's and conda-forge's are about 20 % faster"
 
 
-def _require_tools(*, valgrind: bool, strace: bool) -> None:
+def _require_tools(*tools: str) -> None:
     if sys.platform != "linux":
         raise LoadError("the counts need Linux")
-    tools = [name for name, is_needed in (("valgrind", valgrind), ("strace", strace)) if is_needed]
     if absent := [name for name in tools if missing_program(name)]:
         raise LoadError(f"{missing_program(*absent)}: apt-get install {' '.join(absent)}")
 
 
 def measure(args: argparse.Namespace) -> None:
     operations = [name for name in in_process_work.OPERATIONS if name in args.only]
-    _require_tools(valgrind=bool(operations), strace=False)
+    recordings = [load() for name, load in REPLAYS.items() if name in args.only]
+    _require_tools(*(("valgrind", "strace") if operations else ("strace",)))
     before = "0.7.0" if args.before == RELEASE else args.before
     note = f"Ratios are to {before}. Both ran on {describe_python()}."
     rows: Rows = {}
@@ -120,6 +182,8 @@ def measure(args: argparse.Namespace) -> None:
             rows |= measure_in_process(trees, operations)
         if args.record:
             note += " " + check_repeats(rows, measure_in_process(trees, operations))
+        if recordings:
+            rows |= measure_nodes(trees, recordings, directory)
     report("costs", machine, {"rows": _rounded(rows)}, is_recorded=args.record, note=note)
     print(f"\n{note}")
 
@@ -132,8 +196,8 @@ def _rounded(rows: Rows) -> Rows:
 
 
 def _parse_args() -> argparse.Namespace:
-    names = [*in_process_work.OPERATIONS]
-    groups = {"apply": [*in_process_work.COMMANDS]}
+    names = [*in_process_work.OPERATIONS, *REPLAYS]
+    groups = {"apply": [*in_process_work.COMMANDS], "jobs": LIBRARIES}
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks.costs",
         description=__doc__,
@@ -147,7 +211,7 @@ def _parse_args() -> argparse.Namespace:
         choices=[*names, *groups],
         default=names,
         metavar="OPERATION",
-        help=f"any of {', '.join(names)}; or apply for all commands",
+        help=f"any of {', '.join(names)}; or apply for all commands, and jobs for all libraries",
     )
     add_record_option(parser)
     args = parser.parse_args()

@@ -24,6 +24,7 @@ _DIFFERENT_FROM_REDIS: Final = {"CLUSTER", "SENTINEL"}
 # What folders are for, unless their ``__init__.py`` says so, and root files without a docstring.
 _PURPOSES: Final = {
     ".ci/": "What continuous integration runs",
+    "benchmarks/recordings/": "What queue libraries send for their jobs, which `make costs` replays",
     "benchmarks/results/": "Measured figures, from which the manual's tables are made",
     "deploy/": "Examples for systemd, Docker, Kubernetes, monitoring and load balancers",
     "docs/": "The manual, and the program that writes its tables",

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import subprocess
 import sys
 from pathlib import Path
 
@@ -10,9 +12,12 @@ import pytest
 from benchmarks import costs
 from benchmarks.harness import in_process_work
 from benchmarks.harness.doc_tables import costs_table
-from benchmarks.harness.instruction_counts import counts_in_dumps, run_work
-from benchmarks.harness.systems import ROOT, checkout
+from benchmarks.harness.instruction_counts import parse_counts, run_work
+from benchmarks.harness.node_counts import BYTECODE_COUNTER
+from benchmarks.harness.recordings import Player, Recording, Step
+from benchmarks.harness.systems import ROOT, KVCluster, checkout
 from benchmarks.harness.workload import LoadError
+from benchmarks.record_jobs import JOBS, WARM_UP_JOBS, cut_recording
 
 
 @pytest.mark.slow
@@ -23,12 +28,14 @@ def test_in_process_work_runs_with_this_tree() -> None:
 
 def test_count_is_that_of_the_work_less_the_baseline() -> None:
     count = in_process_work.COUNT
-    totals = ("999999 9 9", "1000", f"{1000 + 7 * count} {count} 5")
-    dumps = [
-        f"events: Ir sysCount sysTime\nfn=(1) main\n0 3\n\ntotals: {each}\n" for each in totals
-    ]
+    totals = (999_999, 1000, 1000 + 7 * count)
+    dumps = [b"events: Ir\nfn=(1) main\n0 3\n\ntotals: %d\n" % total for total in totals]
+    mark, call = b"getppid() = 0x1\n", b"brk(0) = 0x1000\n"
+    trace = 9 * call + 2 * mark + count * call + mark
 
-    assert counts_in_dumps(dumps * 2) == [{"instructions": 7, "system_calls": 1}] * 2
+    found = parse_counts(2 * dumps, 2 * trace + b"exit_group(0) = ?\n")
+
+    assert found == 2 * [{"instructions": 7, "system_calls": 1}]
 
 
 def test_counts_that_differ_by_more_than_a_hundredth_are_refused() -> None:
@@ -53,12 +60,60 @@ def test_costs_when_tools_are_missing_then_says_what_to_install(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
-    monkeypatch.setattr(sys, "argv", ["costs", "--only", "HSET"])
+    monkeypatch.setattr(sys, "argv", ["costs", "--only", "HSET", "write"])
 
     assert costs.main() == 1
-    assert capsys.readouterr().err.endswith("apt-get install valgrind\n")
+    assert capsys.readouterr().err.endswith("apt-get install valgrind strace\n")
 
 
 def test_checkout_when_there_is_no_such_revision_then_says_so(tmp_path: Path) -> None:
     with pytest.raises(LoadError, match="nor a revision"):
         checkout("no-such-revision", tmp_path / "export")
+
+
+def test_bytecodes_of_all_threads_are_counted(tmp_path: Path) -> None:
+    """Each turn of an empty loop takes three: FOR_ITER, STORE_FAST and JUMP_BACKWARD."""
+    program = (
+        "import pathlib, sys, threading\n"
+        "(path,) = pathlib.Path(sys.argv[1]).iterdir()\n"
+        "def loop():\n    for _ in range(30_000): pass\n"
+        "before = path.read_bytes()\n"
+        "thread = threading.Thread(target=loop); thread.start(); loop(); thread.join()\n"
+        "print(int.from_bytes(path.read_bytes(), sys.byteorder) - int.from_bytes(before, sys.byteorder))"
+    )
+    variables = {"PYTHONPATH": str(BYTECODE_COUNTER), "BYTECODE_COUNTS_DIRECTORY": str(tmp_path)}
+
+    output = subprocess.check_output(
+        [sys.executable, "-c", program, tmp_path], env=os.environ | variables
+    )
+
+    assert int(output) == pytest.approx(2 * 3 * 30_000, rel=0.02)
+
+
+def test_recording_has_whole_jobs_and_survives_its_file() -> None:
+    job = [Step(0, [[b"LPUSH", b"\xff\x00"]], [(0, ":1")]), Step(1, [[b"BRPOP"]], [(1, "[$$]")])]
+
+    recording = cut_recording("queue", iter(job * 100), b"LPUSH")
+    loaded = Recording.from_json(recording.to_json())
+
+    assert len(recording.warm_up) == WARM_UP_JOBS * len(job)
+    assert recording.counted == job * JOBS
+    assert loaded.counted[0] == (0, [[b"LPUSH", b"\xff\x00"]], [[0, ":1"]])
+    assert loaded.to_json() == recording.to_json()
+
+
+@pytest.mark.cluster
+def test_recorded_jobs_get_the_replies_that_redis_gave(tmp_path: Path) -> None:
+    cluster = KVCluster(nodes=1)
+    cluster.flags = ("--fsync", "no")
+    try:
+        cluster.start(tmp_path)
+        port = cluster.port
+        for library in costs.LIBRARIES:
+            recording = costs.REPLAYS[library]()
+            with Player(port) as player:
+                player.play([*recording.warm_up, *recording.counted])
+        with Player(port) as player, pytest.raises(LoadError, match="came None, but :1 was"):
+            player.play([Step(0, [[b"GET", b"missing"]], [(0, ":1")])])
+    finally:
+        cluster.stop()

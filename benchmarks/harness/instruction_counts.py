@@ -1,4 +1,4 @@
-"""Counts the instructions and system calls of ``in_process_work.py`` with valgrind's callgrind."""
+"""Counts the instructions of ``in_process_work.py`` with callgrind, and its system calls with strace."""
 
 from __future__ import annotations
 
@@ -28,31 +28,27 @@ def run_work(tree: Path, operations: Sequence[str], tool: Sequence[str] = ()) ->
 
 def count_instructions(tree: Path, operations: Sequence[str]) -> dict[str, Counts]:
     """Return the counts of each operation, with the code of ``tree``. Raises LoadError."""
-    run_work(tree, operations)  # compiles the modules, which takes minutes under valgrind
     with tempfile.TemporaryDirectory() as directory:
-        options = ("--quiet", "--dump-before=getppid", "--collect-systime=yes")
-        output = f"--callgrind-out-file={directory}/dump"
-        run_work(tree, operations, ("valgrind", "--tool=callgrind", *options, output))
+        trace, dump = Path(directory, "trace"), Path(directory, "dump")
+        # First strace: its run compiles the modules, which would take minutes under valgrind.
+        run_work(tree, operations, ("strace", "-e", "raw=all", "-o", str(trace)))
+        options = ("--quiet", "--dump-before=getppid", f"--callgrind-out-file={dump}")
+        run_work(tree, operations, ("valgrind", "--tool=callgrind", *options))
         dumps = [
-            Path(directory, f"dump.{number + 1}").read_text(errors="replace")
-            for number in range(MARKS * len(operations))
+            Path(f"{dump}.{number + 1}").read_bytes() for number in range(MARKS * len(operations))
         ]
-    return dict(zip(operations, counts_in_dumps(dumps), strict=True))
+        return dict(zip(operations, parse_counts(dumps, trace.read_bytes()), strict=True))
 
 
-def counts_in_dumps(dumps: Sequence[str]) -> list[Counts]:
-    """Return the counts for one of each operation, from callgrind's dump at each mark."""
-    totals = [_totals(dump) for dump in dumps]
-    return [
-        {
-            name: (work.get(event, 0) - baseline.get(event, 0)) / in_process_work.COUNT
-            for name, event in (("instructions", "Ir"), ("system_calls", "sysCount"))
-        }
-        for baseline, work in zip(totals[1::MARKS], totals[2::MARKS], strict=True)
-    ]
+def parse_counts(dumps: Sequence[bytes], trace: bytes) -> list[Counts]:
+    """Return the counts for one of each operation, from callgrind's dumps and strace's output."""
+    instructions = [int(re.findall(rb"\ntotals: (\d+)", dump)[0]) for dump in dumps]
+    system_calls = [part.count(b"\n") for part in trace.split(b"getppid(")[:-1]]
+    pairs = zip(_for_one(instructions), _for_one(system_calls), strict=True)
+    return [{"instructions": first, "system_calls": second} for first, second in pairs]
 
 
-def _totals(dump: str) -> dict[str, int]:
-    """Return a dump's total of each event. Callgrind leaves out zeros at the end of a line."""
-    lines = dict(re.findall(r"^(events|totals): (.*)", dump, re.MULTILINE))
-    return dict(zip(lines["events"].split(), map(int, lines["totals"].split()), strict=False))
+def _for_one(counts: Sequence[int]) -> list[float]:
+    """Convert the counts that end at each mark to those for one of each operation."""
+    pairs = zip(counts[1::MARKS], counts[2::MARKS], strict=True)
+    return [(work - baseline) / in_process_work.COUNT for baseline, work in pairs]
