@@ -29,7 +29,7 @@ import shutil
 import sqlite3
 import threading
 from collections.abc import Iterable, Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Final
 
@@ -40,7 +40,7 @@ from kvstore.state.snapshots import SnapshotReader, SnapshotWriter
 from kvstore.state.state_schema import LoadProgress, StateDbError, StateHeader
 from kvstore.state.store import KeyValueStore
 from raft.storage.disk import DirectorySyncHandle, file_size_rlimit, is_gone, sync
-from raft.storage.large_files import WRITE_STEP_BYTES, freed_in_steps
+from raft.storage.large_files import WRITE_STEP_BYTES, freed_in_steps, written_back_in_steps
 from raft.util.libc import write_back
 
 # A state file is compacted when changes have made it this many times larger, and larger than this.
@@ -239,7 +239,8 @@ class StateDb:
         """Write a compacted copy. The state is read in order, so the copy gets the cache."""
         self._limit_cache(self._connection, _SMALL_CACHE_BYTES)
         self._connection.execute("PRAGMA temp_store = DEFAULT")
-        state_schema.write_compacted_copy(self._connection, path, cache_bytes)
+        with written_back_in_steps(path) if self._fsync else nullcontext():
+            state_schema.write_compacted_copy(self._connection, path, cache_bytes)
 
     def _open_copy(self, path: Path) -> int:
         """A copy of the state as an open file, which has no name any more."""

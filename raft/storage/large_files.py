@@ -23,6 +23,9 @@ from typing import Any, BinaryIO, Final
 from raft.util.libc import IS_LINUX, write_back
 
 WRITE_STEP_BYTES: Final = 256 << 10
+# For passes over a file that is being filled. Most of it is clean, and each step takes the GIL.
+PASS_STEP_BYTES: Final = 1 << 20
+PASS_PAUSE_S: Final = 0.1
 FREE_STEP_BYTES: Final = 8 << 20
 FREE_PAUSE_S: Final = 0.01
 
@@ -49,6 +52,37 @@ def create_with_write_back(path: Path) -> BinaryIO:
     """Create an owner-only file whose content goes to the disk as it is written. Raises OSError."""
     raw = _WriteBackFile(path, "x", opener=lambda name, flags: os.open(name, flags, 0o600))
     return io.BufferedWriter(raw)
+
+
+@contextmanager
+def written_back_in_steps(path: Path) -> Iterator[None]:
+    """Write the file at ``path`` back while the block fills it, on the thread ``write-back``.
+
+    Otherwise the kernel does that at some point, all at once. The block may create the file, and
+    must not rely on ``fcntl`` locks on it. Raises OSError.
+    """
+    is_done = threading.Event()
+    errors: list[OSError] = []
+
+    def run() -> None:
+        try:
+            while not is_done.wait(PASS_PAUSE_S):
+                with suppress(FileNotFoundError), path.open("rb") as file:
+                    write_back(file.fileno(), PASS_STEP_BYTES)
+        except OSError as error:  # a later sync would not report it again
+            errors.append(error)
+
+    thread = threading.Thread(target=run, name="write-back", daemon=True)
+    with suppress(RuntimeError):  # no thread is left
+        thread.start()
+    try:
+        yield
+    finally:
+        is_done.set()
+        if thread.is_alive():
+            thread.join()
+    if errors:
+        raise errors[0]
 
 
 @contextmanager

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import errno
 import os
+import threading
 from collections.abc import Callable
+from contextlib import nullcontext
 from pathlib import Path
+from queue import SimpleQueue
 
 import pytest
 
@@ -88,3 +92,27 @@ def test_file_whose_deletion_may_not_be_durable_is_not_truncated(
         raise OSError("sync failed")
 
     assert not truncations()
+
+
+@pytest.mark.parametrize("error", [None, OSError(errno.EIO, "the disk fails")])
+def test_file_that_another_library_fills_is_written_back_meanwhile(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: OSError | None
+) -> None:
+    """The kernel reports a failed write only once, so it must not get lost on that thread."""
+    sizes: SimpleQueue[int] = SimpleQueue()
+
+    def write_back(fd: int, step_bytes: int) -> None:
+        sizes.put(os.fstat(fd).st_size)
+        if error:
+            raise error
+
+    monkeypatch.setattr(large_files, "write_back", write_back)
+    monkeypatch.setattr(large_files, "PASS_PAUSE_S", 0.001)
+    (tmp_path / "new").write_bytes(b"rows")
+
+    outcome = pytest.raises(OSError, match="the disk fails") if error else nullcontext()
+    with outcome, large_files.written_back_in_steps(tmp_path / "copy"):
+        (tmp_path / "new").rename(tmp_path / "copy")
+        assert sizes.get() == 4
+
+    assert "write-back" not in {thread.name for thread in threading.enumerate()}
