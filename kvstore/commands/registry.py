@@ -143,6 +143,8 @@ def keys_of(spec: CommandSpec, argv: Argv) -> list[bytes]:
     # Cluster clients treat a shard channel as a key, to find its node. It is none.
     if spec.group == "pubsub":
         return []
+    if spec.has_single_key:
+        return [*argv[1:2]]
     end = spec.last_key + (len(argv) if spec.last_key < 0 else 0) + 1
     names = list(argv[spec.first_key : end : spec.key_step]) if spec.first_key else []
     return [*names, *spec.more_keys(argv)] if spec.more_keys else names

@@ -11,7 +11,8 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Mapping
-from typing import Final, NamedTuple
+from dataclasses import dataclass
+from typing import Final
 
 from kvstore.commands.dispatch import COMMAND_FUNCTIONS
 from kvstore.commands.key_stats import NO_TOUCH_COMMANDS
@@ -19,7 +20,8 @@ from kvstore.commands.registry import SPECS_BY_NAME
 from kvstore.protocol.command_spec import CommandSpec
 
 
-class PreadmittedCommand(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class PreadmittedCommand:
     """What a call needs of a command's spec, computed once."""
 
     spec: CommandSpec

@@ -7,6 +7,8 @@ local dump, match, tonumber, unpack = string.dump, string.match, tonumber, unpac
 local ceil, concat, floor, loadstring, xpcall = math.ceil, table.concat, math.floor, loadstring, xpcall
 local collectgarbage, newproxy, pcall, sethook = collectgarbage, newproxy, pcall, debug.sethook
 
+local protocol -- the RESP version set by redis.setresp
+
 -- ---- Python ----
 
 local python = getmetatable(ask) -- shared by all Python objects
@@ -17,12 +19,16 @@ for name in pairs(python) do
 end
 python.__metatable = false
 
+-- The Python functions catch their own exceptions, so any other means no memory for the result.
+local function out_of_memory()
+  error({err = "ERR not enough memory"})
+end
+
 local function results(done, ...)
   if done then
     return ...
   end
-  -- The Python functions catch their own exceptions, so this one means no memory for the result.
-  error({err = "ERR not enough memory"})
+  out_of_memory()
 end
 
 local function hidden(call)
@@ -31,16 +37,26 @@ local function hidden(call)
   end
 end
 
-local short_ask = ask
 sha1hex = hidden(sha1hex)
 
--- A Lua call is limited to 8,000 values, so longer argument lists go in a table.
-function ask(how, ...)
-  local count = select("#", ...)
-  if count < 7900 then
-    return results(pcall(short_ask, how, ...))
+-- Make a function that passes a command to Python. ``on_tagged`` turns a reply that has a type tag
+-- into the result. Every call of a script passes here, so its arguments are copied as seldom as can be.
+local function command_function(is_check, on_tagged)
+  return function(...)
+    local how, count = is_check and 0 or protocol, select("#", ...)
+    local done, value, kind
+    if count < 7900 then
+      done, value, kind = pcall(ask, how, ...)
+    else -- a Lua call is limited to 8,000 values
+      done, value, kind = pcall(ask_long, how, count, {...})
+    end
+    if not done then
+      out_of_memory()
+    elseif kind then
+      value = on_tagged(value, kind)
+    end
+    return value
   end
-  return results(pcall(ask_long, how, count, {...}))
 end
 
 -- ---- The read-only environment ----
@@ -199,13 +215,9 @@ local function whole(value)
   return number < 0 and ceil(number) or floor(number)
 end
 
-local protocol -- the RESP version set by redis.setresp
-
--- ``kind`` is nil for a bare value, "failed" for a failed command, or the field of a table to build.
+-- ``kind`` is "failed" for a failed command, or the field of the table to build.
 local function result_of(value, kind)
-  if kind == nil then
-    return value
-  elseif kind == "failed" then
+  if kind == "failed" then
     return {err = value, ignore_error_stats_update = true}
   end
   return {[kind] = value}
@@ -218,26 +230,21 @@ local redis = {
 }
 globals.redis = protected(redis)
 
-function redis.pcall(...)
-  return result_of(ask(protocol, ...))
-end
+redis.pcall = command_function(false, result_of)
 
-function redis.call(...)
-  local value, kind = ask(protocol, ...)
-  if kind == nil then
-    return value
-  elseif kind == "err" or kind == "failed" then
+redis.call = command_function(false, function(value, kind)
+  if kind == "err" or kind == "failed" then
     error(result_of(value, kind))
   end
   return {[kind] = value}
-end
+end)
+
+local check_permission = command_function(true, function(mistake)
+  error({err = mistake})
+end)
 
 function redis.acl_check_cmd(...)
-  local value, kind = ask(0, ...)
-  if kind then
-    error({err = value})
-  end
-  return value == 1
+  return check_permission(...) == 1
 end
 
 function redis.status_reply(...)

@@ -29,7 +29,7 @@ from __future__ import annotations
 import logging
 import threading
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import chain, islice
 from typing import Final
@@ -45,7 +45,7 @@ from kvstore.scripts.script_batch import BatchEncoder, ScriptBatch, locate_step
 from kvstore.scripts.script_cache import ScriptCache
 from kvstore.scripts.script_request import GATE_TIMEOUT_S, ScriptRequest
 from kvstore.scripts.speculative_reads import SpeculativeRun
-from kvstore.scripts.worker_cache_sync import WorkerCacheSync
+from kvstore.scripts.worker_cache_sync import KeysByDatabase, WorkerCacheSync
 from kvstore.scripts.worker_process import SCRIPT_S_MAX, ScriptWorker, WorkerDiedError
 from kvstore.scripts.write_gate import WriteGate
 from kvstore.state.batch_sessions import ResumeError
@@ -56,7 +56,7 @@ from kvstore.state.transactions import (
     COMMANDS_BYTES_MAX,
     ReadVersion,
     encode_exec,
-    queued_command_size_bound,
+    queued_commands_size_bound,
 )
 from raft.core.errors import NoLeaderError, OutcomeUnknownError, OutdatedError, RaftError
 from raft.node import RaftNode
@@ -495,7 +495,7 @@ class ScriptScheduler:
         return batch
 
     def _start_batch(
-        self, requests: Sequence[ScriptRequest], declared_keys: Iterable[tuple[int, bytes]]
+        self, requests: Sequence[ScriptRequest], declared_keys: KeysByDatabase
     ) -> tuple[ScriptBatch, bytes, Sequence[Argv]]:
         """Return a new batch, which rows the worker must drop, and the rows to send."""
         term = self._node.wait_until_applied()
@@ -504,7 +504,7 @@ class ScriptScheduler:
             return self._start_on_current_state(requests, declared_keys, now_ms, term)
 
     def _start_speculative_batch(
-        self, speculation: SpeculativeRun, declared_keys: Iterable[tuple[int, bytes]]
+        self, speculation: SpeculativeRun, declared_keys: KeysByDatabase
     ) -> tuple[ScriptBatch, bytes, Sequence[Argv]]:
         """Like ``_start_batch``, behind the run's barrier. Raises NoLeaderError if that is outdated."""
         barrier = speculation.barrier
@@ -519,7 +519,7 @@ class ScriptScheduler:
     def _start_on_current_state(
         self,
         requests: Sequence[ScriptRequest],
-        declared_keys: Iterable[tuple[int, bytes]],
+        declared_keys: KeysByDatabase,
         now_ms: int,
         term: int,
     ) -> tuple[ScriptBatch, bytes, Sequence[Argv]]:
@@ -626,8 +626,7 @@ class ScriptScheduler:
         """Cut the batch to what fits in one entry, and rerun the remaining requests."""
         count = size_bytes = 0
         for writes, kept in zip(batch.writes, keeps, strict=True):
-            for _, argv in writes + kept:
-                size_bytes += queued_command_size_bound(argv)
+            size_bytes += queued_commands_size_bound([argv for _, argv in writes + kept])
             if size_bytes > COMMANDS_BYTES_MAX:
                 break
             count += 1

@@ -7,13 +7,14 @@ decides when a batch runs, and commits its writes.
 from __future__ import annotations
 
 import threading
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 from typing import Final
 
 from kvstore.access.users import NO_PERMISSIONS_USER, User
 from kvstore.commands import registry
-from kvstore.commands.dispatch import validate
+from kvstore.commands.dispatch import validate_args
 from kvstore.errors import BadRequestError
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.replies import Argv, EncodedReply, Reply
@@ -116,13 +117,14 @@ class BatchEncoder:
     def __init__(self, requests: Sequence[ScriptRequest]) -> None:
         self.scripts: dict[bytes, bytes | None] = {}  # by SHA-1; None: no request includes the code
         self.eval_scripts: list[bytes] = []  # the code that came with EVAL
-        self.keys: dict[tuple[int, bytes], None] = {}  # the declared keys, deduplicated
+        self.keys: defaultdict[int, list[bytes]] = defaultdict(list)  # declared, by database
         self._requests = requests
         self._commands = [
             [self._encode_command(*write) for write in request.commands] for request in requests
         ]
         for request in requests:
-            self.keys |= dict.fromkeys(request.watched)
+            for database, key in request.watched:
+                self.keys[database].append(key)
 
     def _encode_command(self, envelope: Envelope, argv: Argv) -> Argv:
         spec = registry.lookup(argv)
@@ -132,8 +134,8 @@ class BatchEncoder:
                 self.scripts[argv[1]] = code
             if code is not None and spec.name != "SCRIPT":
                 self.eval_scripts.append(code)
-        for key in registry.keys_of(spec, argv):
-            self.keys[envelope.database, key] = None
+        if keys := registry.keys_of(spec, argv):
+            self.keys[envelope.database] += keys
         write = envelope, argv
         # The scheduler keeps the replies, so the worker needs no tags.
         return inline_envelope(with_batch_tag(write, None) if envelope.batch_tag else write)
@@ -189,7 +191,8 @@ def _rewrite_to_script_sha(name: str, argv: Argv) -> tuple[Argv, bytes | None]:
 def _validate_write(write: Write, user: User) -> CommandSpec:
     """Return a write's spec. Raises BadRequestError unless this user's script could have made it."""
     envelope, argv = write
-    spec = validate(argv)
+    spec = registry.lookup(argv)
+    validate_args(spec, argv)
     is_allowed = (spec.is_for_store and spec.group != "session") or "primary" in spec.flags
     if not is_allowed or envelope.session_tag or envelope.batch_tag:
         raise BadRequestError(f"{spec.name} is not a write that a script can make")

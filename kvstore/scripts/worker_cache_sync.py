@@ -22,20 +22,22 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import filterfalse
 from typing import Final
 
 from kvstore.data.engine.blocks import Blocks, is_collection_pointer
 from kvstore.data.engine.dirty_rows import ScriptWorkerRowTracker
+from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.engine.value_types import unpack
 from kvstore.errors import BadRequestError
+from kvstore.protocol.arguments import DATABASES_MAX
 from kvstore.protocol.replies import Argv
 from kvstore.scripts.script_cache import SCRIPTS_BYTES_MAX, SCRIPTS_MAX, ScriptCache
 from kvstore.state.state_machine import StoreMachine
 from kvstore.state.store import LIBRARIES, KeyValueStore
 from kvstore.state.transactions import ReadVersion
 
-# A key's database and name.
-Key = tuple[int, bytes]
+KeysByDatabase = Mapping[int, Sequence[bytes]]  # a key may come more than once
 
 
 class WorkerCacheSync:
@@ -44,13 +46,14 @@ class WorkerCacheSync:
     def __init__(self, machine: StoreMachine, cache: ScriptCache) -> None:
         self._machine = machine
         self._cache = cache
-        self._script_sizes: dict[bytes, int] = {}  # the scripts that the worker has
+        self._shas: set[bytes] = set()  # of the scripts that the worker has
+        self._scripts_bytes = 0  # their total size
         self._flushes_count = 0  # the script flushes that the worker has seen
         self._rows: SentRows | None = None  # None: the worker has no rows
 
     def reset(self) -> None:
         """Forget everything sent, because a new worker has started."""
-        self._script_sizes.clear()
+        self._shas, self._scripts_bytes = set(), 0
         self._rows = None
 
     def scripts_to_send(
@@ -62,25 +65,23 @@ class WorkerCacheSync:
         if this node does not lead.
         """
         flushes_count = self._cache.flushes_count
-        is_full = (
-            len(self._script_sizes) > SCRIPTS_MAX
-            or sum(self._script_sizes.values()) > SCRIPTS_BYTES_MAX
-        )
+        is_full = len(self._shas) > SCRIPTS_MAX or self._scripts_bytes > SCRIPTS_BYTES_MAX
         if forgets := is_full or self._flushes_count != flushes_count:
-            self._script_sizes, self._flushes_count = {}, flushes_count
+            self._shas, self._scripts_bytes, self._flushes_count = set(), 0, flushes_count
         missing: dict[bytes, bytes] = {}
         for sha, code in scripts.items():
-            if sha in self._script_sizes:
+            if sha in self._shas:
                 continue
             known = self._cache.get(sha) if code is None else code
             if known is not None:
                 missing[sha] = known
-                self._script_sizes[sha] = len(known)
+                self._shas.add(sha)
+                self._scripts_bytes += len(known)
         return forgets, missing
 
     # ---- The caller holds the store lock ----
 
-    def rows_to_send(self, declared_keys: Iterable[Key]) -> tuple[bytes, Sequence[Argv]]:
+    def rows_to_send(self, declared_keys: KeysByDatabase) -> tuple[bytes, Sequence[Argv]]:
         """Return which rows the worker must drop, and the changed and newly declared rows to send."""
         store, sent = self._machine.store, self._rows
         if sent is not None and sent.is_valid_for(store):
@@ -110,6 +111,7 @@ _ROW_OVERHEAD_BYTES: Final = 300
 PREFETCH_BYTES_MAX: Final = 1024 * 1024
 
 _ID_BYTES: Final = 8  # the value id that starts a block key and follows a pointer's first byte
+_DATABASE_ARGS: Final = [b"%d" % number for number in range(DATABASES_MAX)]
 
 
 class _BlockChangeTracker(ScriptWorkerRowTracker):
@@ -168,8 +170,9 @@ class SentRows:
         """The rows that have changed since they were sent."""
         for number, tracker in self._keys.items():
             changed, tracker.changed = tracker.changed, {}
+            keyspace = self.store.databases[number]
             for key in changed:
-                yield self._key_row(number, key)
+                yield self._key_row(keyspace, tracker, key)
         changed, self._blocks.changed = self._blocks.changed, {}
         for key in changed:
             yield self._block_row(key)
@@ -191,11 +194,11 @@ class SentRows:
             )
         return self._keys[number]
 
-    def unsent_rows(self, declared_keys: Iterable[tuple[int, bytes]]) -> Iterator[Argv]:
+    def unsent_rows(self, declared_keys: KeysByDatabase) -> Iterator[Argv]:
         """The rows of those keys that were not sent yet."""
-        for number, key in declared_keys:
-            if key not in self._tracker_for(number).sizes:
-                yield from self._rows_with_directories(number, (key,))
+        for number, keys in declared_keys.items():
+            is_sent = self._tracker_for(number).sizes.__contains__
+            yield from self._rows_with_directories(number, filterfalse(is_sent, keys))
 
     def answer_query(self, query: Argv) -> Sequence[Argv]:
         """Answer a worker's query. Raises LookupError or ValueError if it is malformed."""
@@ -242,28 +245,24 @@ class SentRows:
 
     def _rows_with_directories(self, number: int, keys: Iterable[bytes]) -> Iterator[Argv]:
         """Yield the keys' rows, and the directories of their collections."""
-        keyspace = self.store.databases[number]
+        keyspace, tracker = self.store.databases[number], self._tracker_for(number)
         for key in keys:
-            yield self._key_row(number, key)
+            yield self._key_row(keyspace, tracker, key)
             if key in keyspace and isinstance(value := keyspace.peek(key), str):
                 for part in unpack(value):
                     if is_collection_pointer(part) and part[1:] not in self._blocks.ids:
                         yield from self._directory_rows(part)
 
-    def _key_row(self, number: int, key: bytes) -> Argv:
-        row = self.store.databases[number].row(key)
-        tracker = self._tracker_for(number)
+    def _key_row(self, keyspace: Keyspace, tracker: ScriptWorkerRowTracker, key: bytes) -> Argv:
+        database, row = _DATABASE_ARGS[keyspace.number], keyspace.row(key)
         if row is None:
             self._record_sent(tracker, key, 0)
-            return (b"%d" % number, key)
+            return database, key
         _, version, expiry, value = row
         self._record_sent(tracker, key, len(value))
-        fields = (b"%d" % number, key, b"%d" % version, b"%d" % expiry)
-        return (
-            (*fields, value)
-            if isinstance(value, bytes)
-            else (*fields, value.encode("latin-1"), b"")
-        )
+        if isinstance(value, bytes):
+            return database, key, b"%d" % version, b"%d" % expiry, value
+        return database, key, b"%d" % version, b"%d" % expiry, value.encode("latin-1"), b""
 
     def _block_rows(self, keys: Iterable[bytes]) -> Iterator[Argv]:
         keys = list(keys)

@@ -16,6 +16,7 @@ No I/O. ``kvstore/server/multi.py`` proposes an EXEC, and ``kvstore/state/store.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import chain
 from typing import Final, NamedTuple
 
 from kvstore.errors import BadRequestError, KVError, TooLargeError
@@ -120,6 +121,12 @@ class LoggedExec(NamedTuple):
 def queued_command_size_bound(argv: Argv) -> int:
     """An upper bound on the bytes that a command adds to an EXEC."""
     return 32 + 4 * len(argv) + sum(map(len, argv))
+
+
+def queued_commands_size_bound(commands: Sequence[Argv]) -> int:
+    """The sum of ``queued_command_size_bound``, without a call for each command."""
+    args = [*chain.from_iterable(commands)]
+    return 32 * len(commands) + 4 * len(args) + sum(map(len, args))
 
 
 def watched_key_size_bound(key: bytes) -> int:

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import math
+import random
+import struct
+import sys
 from collections.abc import Sequence
 
 import pytest
@@ -456,3 +460,14 @@ def test_function_keeps_what_its_library_has_set(sandbox: Sandbox) -> None:
     for count in (1, 2):
         reply = sandbox.run(functions[b"f"].callback, b"f", [b"k"], [], 2, is_function=True)
         assert reply == b"*3\r\n:%d\r\n$1\r\nk\r\n:0\r\n" % count
+
+
+def test_doubles_of_messagepack_are_decoded_exactly(sandbox: Sandbox) -> None:
+    rng = random.Random(1)
+    numbers = [0.0, -0.0, 5e-324, sys.float_info.min, -sys.float_info.max, math.inf, 1.8e12]
+    numbers += [math.ldexp(rng.uniform(-1, 1), rng.randrange(-1070, 1024)) for _ in range(200)]
+    function = sandbox.compile(b"return string.format('%.17g', cmsgpack.unpack(ARGV[1]))")
+
+    for number in numbers:
+        reply = sandbox.run(function, b"<sha>", [], [struct.pack(">Bd", 0xCB, number)], 2)
+        assert reply.split()[1] == b"%.17g" % number

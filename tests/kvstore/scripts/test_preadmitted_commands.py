@@ -48,7 +48,7 @@ def run_calls(calls: Sequence[Argv], conditions: Conditions) -> list[Argv]:
     for command in (*SETUP, "XADD stream 1-1 1 1"):
         write(store, *command.encode().split())
     sent = SentRows(store)
-    rows = [*sent.changed_rows(), *sent.unsent_rows([(0, key) for key in ARGS])]
+    rows = [*sent.changed_rows(), *sent.unsent_rows({0: ARGS})]
     head = [b"TURN", b"%d" % store.revision, b"0", b"%d" % conditions.level, conditions.rejection]
     head += [b"0", b"ALL", b"1", b"%d" % len(rows), b"0", b"0", b"1", b""]
     request = [b"2", b"%d" % len(calls), conditions.permissions, conditions.touches, b"0"]

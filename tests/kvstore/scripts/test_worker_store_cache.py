@@ -18,7 +18,7 @@ from kvstore.protocol.replies import Argv, Reply
 from kvstore.protocol.resp import encode_reply
 from kvstore.scripts import worker_cache_sync
 from kvstore.scripts.worker_cache_sync import SentRows
-from kvstore.scripts.worker_store_cache import WorkerState
+from kvstore.scripts.worker_store_cache import WorkerKeyspace, WorkerState
 from kvstore.server.listener import TCPServer
 from kvstore.state.entry_payload import NO_ENVELOPE, decode_payload
 from kvstore.state.store import KeyValueStore
@@ -96,7 +96,7 @@ class StoreAndWorker:
             self._sent.close()
             self._sent = SentRows(self.store)
             self._copy = WorkerState(self._context, self._ask, PROGRAM.level)
-        named_rows = self._sent.unsent_rows([(0, key) for key in named])
+        named_rows = self._sent.unsent_rows({0: named})
         self._copy.discard_changes(rows := [*self._sent.changed_rows(), *named_rows])
         self._copy.load_rows(rows)
         self.compare()
@@ -113,7 +113,8 @@ class StoreAndWorker:
             for key in copied._known:
                 assert copied.row(key) == keys.row(key)
             for key, (_, row) in copied._prefetched.items():
-                assert (b"%d" % copied.number, key, *row) == self._sent._key_row(copied.number, key)
+                tracker = self._sent._tracker_for(copied.number)
+                assert (b"%d" % copied.number, key, *row) == self._sent._key_row(keys, tracker, key)
         copied_blocks, blocks = self._copy._blocks, self.store.keys.blocks
         for number, rows in copied_blocks._rows.items():
             for key, block in rows.blocks.items():
@@ -182,6 +183,24 @@ def test_copy_that_keeps_what_scripts_have_changed_stays_true(seed: int) -> None
             turns.compare()
         else:
             turns.begin()
+
+
+@pytest.mark.parametrize(("applied", "stored_count"), [(b"ours", 0), (b"another", 1)])
+def test_resent_row_is_stored_only_if_it_differs_from_what_the_script_left(
+    applied: bytes, stored_count: int
+) -> None:
+    turns = StoreAndWorker()
+    turns.begin(b"key")
+    turns.run([[b"SET", b"key", b"ours"]])
+    write(turns.store, b"SET", b"key", applied)
+
+    with patch.object(
+        WorkerKeyspace, "_store_row", autospec=True, side_effect=WorkerKeyspace._store_row
+    ) as store_row:
+        turns.begin()
+
+    assert store_row.call_count == stored_count
+    assert (turns.call(b"GET", b"key"), turns.questions_count) == (applied, 0)
 
 
 def test_id_of_a_string_that_was_not_written_serves_another_value() -> None:
