@@ -116,6 +116,7 @@ IMPURE_IMPORTS = {
 IMPURE_ALLOWED = {
     ("raft.core.membership", "secrets"),  # for new_id(), which no pure module may call (see below)
     ("raft.driver.legacy_chunks", "io"),  # for BytesIO, which returns its content without a copy
+    ("kvstore.state.entry_payload", "io"),  # for BytesIO, which cuts bytes into pieces in C
     ("raft.core.consensus", "random"),  # only as a type (see below)
     ("kvstore.state.eviction", "random"),
     ("raft.core.election_timer", "random"),

@@ -22,6 +22,8 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterator, Sequence
+from functools import lru_cache
+from io import BytesIO
 from itertools import accumulate, chain, pairwise, repeat
 from typing import Any, Final, NamedTuple
 
@@ -82,7 +84,7 @@ _WITH_ACL_REVISION = struct.Struct(">BQ")
 # From level 9 on, beside columns or none: a memory limit precedes them.
 _HAS_MEMORY_LIMIT: Final = 128
 _MEMORY_LIMIT_BYTES: Final = 8
-_ENVELOPES_BYTE: Final = bytes([_FORMAT_ENVELOPES])
+_WHICH_AT: Final = _BATCH_HEADER.size  # the index of the byte that says which columns are there
 _SESSION_TAG = struct.Struct(">QQQ")
 _NO_SESSION_TAG: Final = (0, 0, 0)
 _BATCH_TAG = struct.Struct(">QQHHB")
@@ -299,15 +301,16 @@ def payload_timestamp(data: bytes) -> int:
 
 def payload_acl_revision(data: bytes) -> int | None:
     """Decode only the ACL revision; None if there is none, as in the servers' own entries."""
-    at = _BATCH_HEADER.size
-    if len(data) > at and data[0] == _FORMAT_ENVELOPES and data[at] & _HAS_ACL_REVISION:
-        return int.from_bytes(data[at + 1 : at + _WITH_ACL_REVISION.size])
+    is_whole = len(data) >= _WHICH_AT + _WITH_ACL_REVISION.size
+    if is_whole and data[0] == _FORMAT_ENVELOPES and data[_WHICH_AT] & _HAS_ACL_REVISION:
+        revision: int = _WITH_ACL_REVISION.unpack_from(data, _WHICH_AT)[1]
+        return revision
     return None
 
 
 def payload_memory_limit(data: bytes) -> int:
     """Decode only the memory limit of a valid payload; 0 if there is none."""
-    if data[0] != _FORMAT_ENVELOPES or not data[_BATCH_HEADER.size] & _HAS_MEMORY_LIMIT:
+    if data[0] != _FORMAT_ENVELOPES or not data[_WHICH_AT] & _HAS_MEMORY_LIMIT:
         return 0
     _, at = _decode_which(data)
     return int.from_bytes(data[at : at + _MEMORY_LIMIT_BYTES])
@@ -315,10 +318,9 @@ def payload_memory_limit(data: bytes) -> int:
 
 def _decode_which(data: bytes) -> tuple[int, int]:
     """Decode which columns a payload of format 4 has, and where they begin."""
-    at = _BATCH_HEADER.size
-    if (which := data[at]) & _HAS_ACL_REVISION:
-        return which ^ _HAS_ACL_REVISION, at + _WITH_ACL_REVISION.size
-    return which, at + 1
+    if (which := data[_WHICH_AT]) & _HAS_ACL_REVISION:
+        return which ^ _HAS_ACL_REVISION, _WHICH_AT + _WITH_ACL_REVISION.size
+    return which, _WHICH_AT + 1
 
 
 def decode_set_commands(
@@ -329,7 +331,7 @@ def decode_set_commands(
     ``known`` has SETs that are parsed already, by their bytes. A match is used, and removed from
     it.
     """
-    if len(data) <= _BATCH_HEADER.size or data[0] != _FORMAT_ENVELOPES:
+    if len(data) <= _WHICH_AT or data[0] != _FORMAT_ENVELOPES or not data[_WHICH_AT] & _SETS:
         return None
     kind, at = _decode_which(data)
     if kind != _SETS and kind != _TAGGED_SETS:
@@ -363,7 +365,10 @@ def decode_payload(data: bytes) -> tuple[int, Sequence[Write]]:
 
     Raises ValueError for bytes that no function here makes.
     """
-    if found := decode_set_commands(data):
+    if len(data) <= _WHICH_AT or data[0] != _FORMAT_ENVELOPES:
+        now_ms, commands = decode_argvs(data)
+        return now_ms, [*map(split_envelope, commands)]
+    if data[_WHICH_AT] & _SETS and (found := decode_set_commands(data)):
         now_ms, sets, runs = found
         tagged = [
             Envelope(batch_tag=tag._replace(position=tag.position + offset))
@@ -371,10 +376,7 @@ def decode_payload(data: bytes) -> tuple[int, Sequence[Write]]:
             for offset in range(count)
         ]
         return now_ms, [*zip(tagged or repeat(NO_ENVELOPE), sets, strict=False)]
-    if data[:1] == _ENVELOPES_BYTE:
-        return _decode_envelopes(data)
-    now_ms, commands = decode_argvs(data)
-    return now_ms, [*map(split_envelope, commands)]
+    return _decode_envelopes(data)
 
 
 def decode_argvs(data: bytes) -> tuple[int, Sequence[Argv]]:
@@ -408,12 +410,15 @@ def _batch_header(data: bytes) -> tuple[int, int, int]:
 
 
 def _decode_envelopes(data: bytes) -> tuple[int, list[Write]]:
-    now_ms, count, args_count = _batch_header(data)
+    _, now_ms, count, args_count = _BATCH_HEADER.unpack_from(data)
     which, at = _decode_which(data)
     if which & _HAS_MEMORY_LIMIT:
         which, at = which ^ _HAS_MEMORY_LIMIT, at + _MEMORY_LIMIT_BYTES
     if not which:
-        return now_ms, [*zip(repeat(NO_ENVELOPE), _decode_commands(data, at, count, args_count))]
+        commands = _decode_commands(data, at, count, args_count)
+        if count == 1:
+            return now_ms, [(NO_ENVELOPE, commands[0])]
+        return now_ms, [*zip(repeat(NO_ENVELOPE), commands)]
     if which & ~(_DATABASES | _SESSIONS | _BATCH_TAGS):
         raise ValueError(f"columns {which:#b} of a payload are unknown")
     if len(data) < count:
@@ -455,10 +460,12 @@ def _decode_commands(data: bytes, at: int, count: int, args_count: int) -> list[
     lengths_at = at + 4 * count
     if len(data) < lengths_at:
         raise ValueError("a payload's header is cut short")
-    argcs = struct.unpack_from(f">{count}I", data, at)
+    argcs = _lengths(count).unpack_from(data, at)
     if not count or 0 in argcs or sum(argcs) != args_count:
         raise ValueError(f"{count} commands of {args_count} arguments do not fit together")
     args = _decode_args(data, lengths_at, args_count)
+    if count == 1:
+        return [args]
     return [args[begin:end] for begin, end in pairwise(accumulate(argcs, initial=0))]
 
 
@@ -467,7 +474,15 @@ def _decode_args(data: bytes, at: int, count: int) -> list[bytes]:
     start = at + 4 * count
     if len(data) < start:
         raise ValueError(f"a payload's {count} lengths are cut short")
-    ends = list(accumulate(struct.unpack_from(f">{count}I", data, at), initial=start))
-    if ends[-1] != len(data):
-        raise ValueError(f"a payload of {len(data)} bytes says that it has {ends[-1]}")
-    return [data[begin:end] for begin, end in pairwise(ends)]
+    lengths = _lengths(count).unpack_from(data, at)
+    if (end := sum(lengths, start)) != len(data):
+        raise ValueError(f"a payload of {len(data)} bytes says that it has {end}")
+    # It shares the bytes of ``data``, and ``read`` takes a third of the time of a slice.
+    args = BytesIO(data)
+    args.seek(start)
+    return [*map(args.read, lengths)]
+
+
+@lru_cache(maxsize=256)
+def _lengths(count: int) -> struct.Struct:
+    return struct.Struct(f">{count}I")

@@ -36,6 +36,8 @@ from raft.core.entries import DATA_BYTES_MAX
 WATCHED_BYTES_MAX: Final = 4 << 20
 COMMANDS_BYTES_MAX: Final = DATA_BYTES_MAX - 2 * WATCHED_BYTES_MAX
 
+_ARGCS: Final = {b"%d" % argc: argc for argc in range(100)}  # five times as fast as ``int``
+
 # The version of each watched key by its database and name; 0: there was no such key.
 Watched = Mapping[tuple[int, bytes], int]
 
@@ -150,13 +152,14 @@ def encode_exec(
 
 def decode_exec(argv: Argv) -> LoggedExec:
     """The inverse of ``encode_exec``."""
-    count = int(argv[2])
     read_version = ReadVersion(*map(int, argv[1].split())) if argv[1] else None
-    at = 3 + 3 * count
-    watched = [(int(argv[i]), argv[i + 1], int(argv[i + 2])) for i in range(3, at, 3)]
+    at, watched = 3, []
+    if argv[2] != b"0":
+        at += 3 * int(argv[2])
+        watched = [(int(argv[i]), argv[i + 1], int(argv[i + 2])) for i in range(3, at, 3)]
     commands = []
     while at < len(argv):
-        end = at + 1 + int(argv[at])
-        commands.append(split_envelope(argv[at + 1 : end]))
-        at = end
+        start = at + 1
+        at = start + (_ARGCS.get(argv[at]) or int(argv[at]))
+        commands.append(split_envelope(argv[start:at]))
     return LoggedExec(read_version, watched, commands)
