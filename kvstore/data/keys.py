@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import lru_cache
 from typing import Final, NamedTuple
 
 from kvstore.data.engine.command_declaration import CommandGroup
@@ -40,7 +41,10 @@ def exists(keys: Keyspace, names: Argv) -> Reply:
     TOUCH: The same as EXISTS.
     """
     keys.report_expired(names)
-    return sum(keys.get(key) is not None for key in names)
+    count = 0
+    for key in names:
+        count += keys.get(key) is not None
+    return count
 
 
 @commands.read("TYPE key", "1.0.0 fast: RO")
@@ -489,7 +493,7 @@ def parse_expire(argv: Argv) -> ExpireOptions:
     """The arguments of EXPIRE, PEXPIRE, EXPIREAT or PEXPIREAT; raises BadRequestError."""
     name = argv[0].upper()
     if len(argv) == 3:  # as most often
-        return ExpireOptions(parse_expiry(argv[2], name, name))
+        return _unconditional_expire_options(name, argv[2])
     flags = {arg.upper() for arg in argv[3:]}
     for arg in argv[3:]:
         if arg.upper() not in {b"NX", b"XX", b"GT", b"LT"}:
@@ -500,6 +504,11 @@ def parse_expire(argv: Argv) -> ExpireOptions:
         raise BadRequestError("GT and LT options at the same time are not compatible")
     expiry = parse_expiry(argv[2], name, name)
     return ExpireOptions(expiry, b"NX" in flags, b"XX" in flags, b"GT" in flags, b"LT" in flags)
+
+
+@lru_cache(maxsize=64)  # an application has few TTLs
+def _unconditional_expire_options(name: bytes, amount: bytes) -> ExpireOptions:
+    return ExpireOptions(parse_expiry(amount, name, name))
 
 
 @commands.write("EXPIRE key seconds [NX|XX|GT|LT]", "1.0.0 fast allow_oom: RW update", parse_expire)
@@ -523,7 +532,9 @@ def expire(keys: Keyspace, key: bytes, options: ExpireOptions) -> Reply:
     if value is None:
         return 0
     expires_at = keys.resolve_expiry(options.expiry)
-    if not options.allow(keys.expiry_ms(key), keys.context.to_cluster_ms(expires_at)):
+    if options.has_condition and not options.allow(
+        keys.expiry_ms(key), keys.context.to_cluster_ms(expires_at)
+    ):
         return 0
     keys.put(key, value, expires_at, "expire")
     return 1

@@ -20,7 +20,9 @@ INT64_MAX: Final = 2**63 - 1
 INT64_MIN: Final = -(2**63)
 
 
-_SMALL: Final = {b"%d" % number: number for number in range(1000)}
+_SMALL: Final = {b"%d" % number: number for number in range(-9, 1000)}
+_INT64_DIGITS_SAFE: Final = 18  # every number with so many digits fits
+_ZERO_DIGIT: Final = ord("0")
 
 
 def parse_canonical_int(text: bytes) -> int | None:
@@ -30,6 +32,8 @@ def parse_canonical_int(text: bytes) -> int | None:
     """
     if (small := _SMALL.get(text)) is not None:  # as most are
         return small
+    if len(text) <= _INT64_DIGITS_SAFE and text.isdigit() and text[0] != _ZERO_DIGIT:
+        return int(text)
     try:
         number = int(text)
     except ValueError:
@@ -39,7 +43,7 @@ def parse_canonical_int(text: bytes) -> int | None:
 
 def parse_int(text: bytes, error: str = "value is not an integer or out of range") -> int:
     """Parse a canonical signed 64-bit integer; raises BadRequestError."""
-    number = parse_canonical_int(text)
+    number = _SMALL.get(text) or parse_canonical_int(text)
     if number is None:
         raise BadRequestError(error)
     return number

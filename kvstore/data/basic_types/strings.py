@@ -153,6 +153,10 @@ def parse_set(argv: Argv) -> SetOptions:
         return _NO_SET_OPTIONS
     if len(argv) == 5 and argv[3] in EXPIRY_OPTIONS:  # as most others
         return _expiry_only_options(argv[3], argv[4])
+    if len(argv) == 6 and argv[3] == b"NX" and argv[4] in EXPIRY_OPTIONS:  # a lock
+        return _lock_options(argv[4], argv[5])
+    if len(argv) == 6 and argv[5] == b"NX" and argv[3] in EXPIRY_OPTIONS:
+        return _lock_options(argv[3], argv[4])
     flags, values = split_options(argv[3:], _SET_FLAGS, _SET_OPTIONS_WITH_VALUE)
     if values.keys() & CONDITIONS and flags & _EXISTENCE_FLAGS:
         # As in Redis, NX or XX may follow a comparison, but not precede it.
@@ -165,6 +169,11 @@ def parse_set(argv: Argv) -> SetOptions:
 @lru_cache(maxsize=64)  # an application has few TTLs, and the primary parses each SET three times
 def _expiry_only_options(unit: bytes, amount: bytes) -> SetOptions:
     return SetOptions(expiry=parse_positive_expiry(amount, unit, b"SET"))
+
+
+@lru_cache(maxsize=64)
+def _lock_options(unit: bytes, amount: bytes) -> SetOptions:
+    return SetOptions(if_missing=True, expiry=parse_positive_expiry(amount, unit, b"SET"))
 
 
 _EXISTENCE_FLAGS: Final = frozenset((b"NX", b"XX"))

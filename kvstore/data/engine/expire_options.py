@@ -20,6 +20,10 @@ class ExpireOptions(NamedTuple):
     if_later: bool = False  # GT: only if the new expiry is later
     if_earlier: bool = False  # LT: only if it is earlier
 
+    @property
+    def has_condition(self) -> bool:
+        return self.if_none or self.if_some or self.if_later or self.if_earlier
+
     def allow(self, present_ms: int | None, new_ms: int) -> bool:
         """Whether ``new_ms`` may replace the expiry ``present_ms``; None: the key has none."""
         if present_ms is None:

@@ -36,10 +36,12 @@ class ExpiryIndex:
         self._expiries: list[array[int]] = [array("q")]
         # The lowest entry that belongs in each chunk but the first.
         self._bound_names: list[bytes] = []
-        self._bound_expiries = array("q")
+        self._bound_expiries: list[int] = []
 
     def _chunk_of(self, expiry: int, name: bytes) -> int:
         bounds = self._bound_expiries
+        if not bounds or expiry > bounds[-1]:  # most keys get the same TTL as those before them
+            return len(bounds)
         at = bisect_right(bounds, expiry)
         if at and bounds[at - 1] == expiry:
             return bisect_right(self._bound_names, name, bisect_left(bounds, expiry, 0, at), at)
@@ -50,13 +52,17 @@ class ExpiryIndex:
     def add(self, expiry: int, name: bytes) -> None:
         """Add an entry that is not there."""
         chunk = self._chunk_of(expiry, name)
-        names, expiries = [*self._names[chunk]], self._expiries[chunk]
-        at = bisect_right(expiries, expiry)
-        expiries.insert(at, expiry)
-        names.insert(at, name)
-        self._names[chunk] = tuple(names)
+        names, expiries = self._names[chunk], self._expiries[chunk]
+        if not names or expiry >= expiries[-1]:
+            expiries.append(expiry)
+            self._names[chunk] = names + (name,)  # noqa: RUF005 - unpacking copies twice
+        else:
+            at, changed = bisect_right(expiries, expiry), [*names]
+            expiries.insert(at, expiry)
+            changed.insert(at, name)
+            self._names[chunk] = tuple(changed)
         self.count += 1
-        if len(names) > CHUNK_MAX:
+        if len(expiries) > CHUNK_MAX:
             self._split(chunk)
 
     def remove(self, expiry: int, name: bytes) -> bytes:
@@ -74,10 +80,13 @@ class ExpiryIndex:
         return name
 
     def _split(self, chunk: int) -> None:
-        expiries, names = zip(*self._entries(chunk, 0, None), strict=True)
+        names, expiries = [*self._names[chunk]], self._expiries[chunk]
         half = len(names) // 2
-        self._names[chunk : chunk + 1] = names[:half], names[half:]
-        self._expiries[chunk : chunk + 1] = array("q", expiries[:half]), array("q", expiries[half:])
+        # Only where a chunk begins does the order of equal expiries matter.
+        equal = slice(bisect_left(expiries, expiries[half]), bisect_right(expiries, expiries[half]))
+        names[equal] = sorted(names[equal])
+        self._names[chunk : chunk + 1] = tuple(names[:half]), tuple(names[half:])
+        self._expiries[chunk : chunk + 1] = expiries[:half], expiries[half:]
         self._bound_names.insert(chunk, names[half])
         self._bound_expiries.insert(chunk, expiries[half])
 
@@ -129,7 +138,7 @@ class ExpiryIndex:
             entries = self._entries(chunk, bisect_left(expiries, low), bisect_right(expiries, high))
             yield from reversed(entries) if reverse else entries
 
-    def _entries(self, chunk: int, start: int, stop: int | None) -> list[Entry]:
+    def _entries(self, chunk: int, start: int, stop: int) -> list[Entry]:
         expiries, names = self._expiries[chunk], self._names[chunk]
         return sorted(zip(expiries[start:stop], names[start:stop], strict=True))
 
