@@ -31,7 +31,7 @@ from kvstore.data.stream.consumer_groups import ConsumerGroup, find_group
 from kvstore.data.stream.group_commands import NoGroupError
 from kvstore.data.stream.ids import format_id
 from kvstore.data.stream.stream_commands import XreadOptions, parse_xread, xread_start_id
-from kvstore.data.stream.stream_state import Stream
+from kvstore.data.stream.stream_state import Stream, open_stream
 from kvstore.data.zset.sorted_set import open_sorted_set
 from kvstore.errors import BadRequestError, KVError
 from kvstore.protocol.replies import Argv
@@ -152,7 +152,9 @@ def _stream_conditions(
         else:  # $ is the last id as it is now
             yield (
                 key,
-                WaitCondition(STREAM, after=format_id(xread_start_id(Stream(keys, key), text))),
+                WaitCondition(
+                    STREAM, after=format_id(xread_start_id(open_stream(keys, key), text))
+                ),
             )
 
 
@@ -172,7 +174,7 @@ def count_servable_clients(
         return len(BlockList(keys.blocks, *keys.parts(key, LIST))) + coming
     if queue.kind is SORTED_SET:
         return len(open_sorted_set(keys, key))
-    stream = Stream(keys, key)
+    stream = open_stream(keys, key)
     if queue.group is None:
         return _ALL if any(stream.entries.after(xread_start_id(stream, queue.after))) else 0
     group = find_group(stream, queue.group)
@@ -194,7 +196,7 @@ def ms_until_claimable(keys: Keyspace, key: bytes, queue: WaitCondition) -> int 
     if queue.claim_ms is None or queue.group is None:
         return None
     with suppress(WrongTypeError):
-        stream = Stream(keys, key)
+        stream = open_stream(keys, key)
         if group := find_group(stream, queue.group):
             return next(_claim_waits_ms(stream, group, queue.claim_ms), None)
     return None

@@ -167,6 +167,7 @@ class WorkerBlocks(Blocks):
 
     def discard_changes(self, resent: set[bytes]) -> None:
         """Discard the scripts' changes, except in the blocks that the server is about to resend."""
+        self.open_keys.clear()
         flush = self.begin_flush()
         self.dirty.end_flush(flush, saved=True)
         made, self._created_ids = self._created_ids, set()
@@ -199,6 +200,7 @@ class WorkerBlocks(Blocks):
 
     def load_row(self, kind: bytes, *args: bytes) -> None:
         """Load a BLOCK or DIRECTORY row received from the server."""
+        self.open_keys.clear()  # their directories may be replaced
         if kind == b"BLOCK":
             self._load_block(*args)
         else:
@@ -411,7 +413,10 @@ class WorkerKeyspace(Keyspace):
     def _ensure_cached(self, keys: Iterable[bytes]) -> None:
         missing, known, ahead = [], self._known, self._prefetched
         for key in keys:
-            if key in known or (self._has_names and key not in self._table):
+            if key in known:
+                continue
+            if self._has_names and key not in self._table:
+                self.load_row(key, ())  # ``update`` may create it, and a fetch would undo that
                 continue
             if key not in ahead:
                 missing.append(key)

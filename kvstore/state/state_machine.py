@@ -235,6 +235,7 @@ class StoreMachine(state_machine.StateMachine):
         # The databases refer to each other, and the garbage collector ignores those that were
         # frozen at startup. So break the cycle when the last reader releases their store.
         finalize(self.store, self.store.databases.clear)
+        finalize(self.store, self.store.keys.blocks.open_keys.clear)
         with self.lock:
             for keys in self.store.databases:
                 keys.free_lazily()

@@ -219,7 +219,6 @@ class KeyValueStore(ReleasedMembers):
         self.local = self.context.local = LocalState()
         self.databases = Databases(self._new_database)
         self._blocks = Blocks(BLOCK_TABLE)
-        self._blocks.open_collections = {}
         self._blocks.lazy_free = self.local.lazy_free
         # All tables, each with its weight in the state hash, so that the hash depends on a key's
         # table.
@@ -494,7 +493,11 @@ class KeyValueStore(ReleasedMembers):
         times_s = [clock()]
         for envelope, command in transaction.commands:
             try:
-                replies.append(self._execute_command(envelope, command, find_handler(command)))
+                function = find_handler(command)
+                if envelope is NO_ENVELOPE and function is not None:
+                    replies.append(function(self.keys, command))
+                else:
+                    replies.append(self._execute_command(envelope, command, function))
             except KVError as error:
                 require_known_command(command, error)
                 replies.append(_as_reply(error))
@@ -706,9 +709,10 @@ class KeyValueStore(ReleasedMembers):
     @property
     def state_hash(self) -> int:
         """The weighted sum of the hashes of all tables, the sessions and the level, modulo 2^64."""
-        parts = [keys.hash * weight for weight, keys in self._tables]
-        sessions_hash = self.sessions.hash + self.sessions.batches.hash
-        return (sum(parts) + sessions_hash + self._cluster_level_hash) & _HASH_MASK
+        total = self.sessions.hash + self.sessions.batches.hash + self._cluster_level_hash
+        for weight, keys in self._tables:
+            total += keys.hash * weight
+        return total & _HASH_MASK
 
     def hash_at(self, index: int) -> int | None:
         """``state_hash`` after entry ``index``; None if not applied yet, or too long ago."""

@@ -52,8 +52,10 @@ def _from_parts(keys: Keyspace, parts: Sequence[bytes]) -> Fields:
 
 
 def _save(keys: Keyspace, key: bytes, fields: Fields, event: str) -> None:
-    kept = (HASH, (fields.part,)) if isinstance(fields, BlockMap) else fields.to_parts()
-    keys.update(key, *kept, event)
+    if isinstance(fields, BlockMap):
+        keys.update(key, HASH, (fields.part,), event)
+    else:
+        keys.update(key, *fields.to_parts(), event)
 
 
 # ---- Reading -----------------------------------------------------------------------------------
@@ -158,7 +160,7 @@ def hset(keys: Keyspace, key: bytes, flat: Argv) -> int:
     """Sets fields of a hash. Returns how many are new."""
     fields = open_hash(keys, key)
     if len(flat) == 2:  # as most often: one field
-        count = int(fields.put(flat[0], flat[1]))
+        count = 1 if fields.put(flat[0], flat[1]) else 0
     else:
         count = fields.put_all(zip(flat[::2], flat[1::2], strict=True))
     _save(keys, key, fields, "hset")
@@ -202,7 +204,7 @@ def _value_or_zero(fields: Fields, name: bytes) -> bytes:
 
 def _replace_value(fields: Fields, name: bytes, number: bytes) -> None:
     """Set a field, and keep its expiry."""
-    if isinstance(fields, ExpiringFields) and name in fields:
+    if type(fields) is ExpiringFields and name in fields:
         fields = fields.values
     fields.put(name, number)
 

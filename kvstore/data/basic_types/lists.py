@@ -138,7 +138,7 @@ def lpos(keys: Keyspace, key: bytes, element: bytes, options: LposOptions) -> Re
 
 def _is_left(name: bytes) -> bool:
     """Whether a command such as LPUSH is about the head."""
-    return name[:1] in b"lL"
+    return name[0] in b"lL"
 
 
 @commands.write("LPUSH key element [element ...]", "1.0.0 fast: RW insert")
@@ -153,10 +153,10 @@ def push(keys: Keyspace, argv: Argv) -> Reply:
     RPUSHX: Like RPUSH, but only if the list exists.
     """
     elements = _open_list(keys, argv[1])
-    if argv[0][-1:] in b"xX" and not len(elements):
+    if not elements.part and argv[0][-1] in b"xX":
         return 0
     left = _is_left(argv[0])
-    elements.push(*argv[2:], left=left)
+    elements.push(argv[2:], left=left)
     _save(keys, argv[1], elements, "lpush" if left else "rpush")
     return len(elements)
 
@@ -234,13 +234,13 @@ def _pop(
     keys: Keyspace, key: bytes, elements: BlockList, count: int, *, left: bool
 ) -> Sequence[bytes]:
     """Pop ``count`` elements from one end, the outermost first."""
-    length = len(elements)
     if count == 1:
         found = [elements.pop(left=left)]
     elif left:
         found = elements.slice(0, count)
         elements.delete(0, count)
     else:
+        length = len(elements)
         found = elements.slice(length - count, length)[::-1]
         elements.delete(length - count, length)
     _save(keys, key, elements, "lpop" if left else "rpop")
@@ -262,7 +262,7 @@ def pop(keys: Keyspace, key: bytes, argv: Argv, count: int | None) -> Reply:
     RPOP: Removes the last element, or several, and returns them.
     """
     elements = _open_list(keys, key)
-    if not len(elements):
+    if not elements.part:
         return None if count is None else NULL_ARRAY
     if count == 0:
         return []
@@ -283,7 +283,7 @@ def bpop(keys: Keyspace, argv: Argv) -> Reply:
     BRPOP: Like BLPOP, at the tail.
     """
     for key in argv[1:-1]:
-        if len(elements := _open_list(keys, key)):
+        if (elements := _open_list(keys, key)).part:
             return [key, *_pop(keys, key, elements, 1, left=_is_left(argv[0][1:]))]
     return NULL_ARRAY
 
@@ -376,11 +376,11 @@ def _move(
 ) -> Reply:
     """Take an element from an end of a list to an end of another one, or of the same."""
     elements = _open_list(keys, source)
-    if not len(elements):
+    if not elements.part:
         return None
     others = elements if source == destination else _open_list(keys, destination)
     value = elements.pop(left=from_left)
-    others.push(value, left=to_left)
+    others.push((value,), left=to_left)
     _save(keys, destination, others, "lpush" if to_left else "rpush")
     event = "lpop" if from_left else "rpop"
     if elements is others:

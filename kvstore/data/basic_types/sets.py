@@ -117,7 +117,7 @@ def sadd(keys: Keyspace, key: bytes, names: Argv) -> Reply:
     """Adds members to a set. Returns how many are new."""
     members = _open_set(keys, key)
     if len(names) == 1:  # as most often: one member
-        count = int(members.put(names[0]))
+        count = 1 if members.put(names[0]) else 0
     else:
         count = members.put_all(dict.fromkeys(names, b"").items())
     if count:

@@ -37,15 +37,18 @@ _SEARCH_COST: Final = 5  # elements that are read in the time that the search of
 class BlockList(BlockCollection):
     """A list of bytes. Pushes and pops take the same time however long it is."""
 
-    def push(self, *values: bytes, left: bool) -> None:
+    def push(self, values: Sequence[bytes], *, left: bool) -> None:
         """Add elements at one end, one after the other."""
-        elements = escape_all(values)
-        added = (
-            _encode_pushed(elements, left=left) if len(elements) > 1 else ELEMENT_MARK + elements[0]
-        )
+        elements: Sequence[bytes]
+        if len(values) == 1:
+            elements = (escape(values[0]),)
+            added = ELEMENT_MARK + elements[0]
+        else:
+            elements = escape_all(values)
+            added = _encode_pushed(elements, left=left)
         directory = self._directory
         if directory is None:
-            self._write(0, added + self.part if left else self.part + added, 0)
+            self._write(0, added + self.part if left else self.part + added, len(elements))
             return
         at = 0 if left else len(directory.keys) - 1
         block, first = self._blocks.read(directory, at), directory.boundaries[at]
@@ -65,15 +68,13 @@ class BlockList(BlockCollection):
         """Remove the element at one end. There has to be one."""
         directory = self._directory
         at = 0 if left or directory is None else len(directory.keys) - 1
-        block = self._block(at)
+        block = self.part if directory is None else self._blocks.read(directory, at)
         if left:
-            start = block.index(ELEMENT_MARK)
-            end = block.find(ELEMENT_MARK, start + 1)
+            first, _, rest = block.partition(ELEMENT_MARK)
+            value, mark, rest = rest.partition(ELEMENT_MARK)
+            rest = first + mark + rest
         else:
-            start, end = block.rindex(ELEMENT_MARK), -1
-        if end < 0:
-            end = len(block)
-        value, rest = block[start + 1 : end], block[:start] + block[end:]
+            rest, _, value = block.rpartition(ELEMENT_MARK)
         self._write(at, rest, -1)
         return unescape(value)
 
@@ -115,6 +116,8 @@ class BlockList(BlockCollection):
 
     def remove(self, value: bytes, limit: int, *, backwards: bool = False) -> int:
         """Remove up to ``limit`` occurrences of a value, from either end; returns how many."""
+        if limit == 1:
+            return self._remove_one(value, backwards)
         count = 0
         found: list[tuple[int, list[int]]] = []
         for at, _, offsets in self._matches(value, len(self), backwards=backwards):
@@ -129,6 +132,21 @@ class BlockList(BlockCollection):
             elements = [element for i, element in enumerate(elements) if i not in gone]
             self._write(at, self._encode_block_at(at, elements), -len(gone))
         return count
+
+    def _remove_one(self, value: bytes, backwards: bool) -> int:
+        """Remove the first occurrence from one end, without parsing its block. Returns 1 or 0."""
+        element = ELEMENT_MARK + escape(value)
+        within = element + ELEMENT_MARK
+        count = 1 if self._directory is None else len(self._directory.keys)
+        for step in range(count):
+            at = count - 1 - step if backwards else step
+            block = self._block(at)
+            closed = block + ELEMENT_MARK
+            start = closed.rfind(within) if backwards else closed.find(within)
+            if start >= 0:
+                self._write(at, block[:start] + block[start + len(element) :], -1)
+                return 1
+        return 0
 
     def _matches(
         self, value: bytes, length: int, *, backwards: bool

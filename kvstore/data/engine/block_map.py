@@ -47,20 +47,16 @@ class BlockMap(BlockCollection):
     """An ordered map of bytes to bytes. A lookup's cost hardly depends on the size."""
 
     _fill_factor = MAP_FILL_FACTOR
+    # A first block, and its encoded names, the lowest last: a queue pops one after the other.
+    _head: tuple[bytes, list[bytes]] | None = None
 
     def __contains__(self, name: bytes) -> bool:
         return self.get(name) is not None
 
     def get(self, name: bytes) -> bytes | None:
-        name = escape(name)
-        mark = ELEMENT_MARK + name + VALUE_MARK
-        _, block = self._block_for(name)
-        start = block.find(mark)
-        if start < 0:
-            return None
-        start += len(mark)
-        end = block.find(ELEMENT_MARK, start)
-        return unescape(block[start:] if end < 0 else block[start:end])
+        _, block, mark = self._locate(name)
+        _, found, rest = block.partition(mark)
+        return unescape(rest.partition(ELEMENT_MARK)[0]) if found else None
 
     def put(self, name: bytes, value: bytes = b"") -> bool:
         """Set the value of a name; returns whether the name is new."""
@@ -68,21 +64,16 @@ class BlockMap(BlockCollection):
 
     def exchange(self, name: bytes, value: bytes) -> bytes | None:
         """Set the value of a name; returns the old value, or None if the name is new."""
-        name = escape(name)
-        value = escape(value)
-        mark = ELEMENT_MARK + name + VALUE_MARK
-        at, block = self._block_for(name)
-        start = block.find(mark)
-        if start < 0:
-            self._write(at, block + mark + value, 1)
+        if not value.isascii():
+            value = escape(value)
+        at, block, mark = self._locate(name)
+        before, found, rest = block.partition(mark)
+        if not found:
+            self._write(at, block + (mark + value), 1)
             return None
-        start += len(mark)
-        end = block.find(ELEMENT_MARK, start)
-        if end < 0:
-            end = len(block)
-        old_value = block[start:end]
+        old_value, end, after = rest.partition(ELEMENT_MARK)
         if value != old_value:
-            self._write(at, block[:start] + value + block[end:], 0)
+            self._write(at, b"".join((before, mark, value, end, after)), 0)
         return unescape(old_value)
 
     def remove(self, name: bytes) -> bool:
@@ -91,18 +82,36 @@ class BlockMap(BlockCollection):
 
     def pop(self, name: bytes) -> bytes | None:
         """Remove a name; its value, or None if the name was not there."""
-        name = escape(name)
-        mark = ELEMENT_MARK + name + VALUE_MARK
-        at, block = self._block_for(name)
-        start = block.find(mark)
-        if start < 0:
+        at, block, mark = self._locate(name)
+        before, found, rest = block.partition(mark)
+        if not found:
             return None
-        value_at = start + len(mark)
-        end = block.find(ELEMENT_MARK, value_at)
-        if end < 0:
-            end = len(block)
-        self._write(at, block[:start] + block[end:], -1)
-        return unescape(block[value_at:end])
+        value, end, after = rest.partition(ELEMENT_MARK)
+        self._write(at, before + end + after, -1)
+        return unescape(value)
+
+    def first_name(self) -> bytes:
+        """The lowest name. There has to be one."""
+        return unescape(self._sorted_head()[1][-1])
+
+    def remove_first(self) -> None:
+        """Remove the lowest name. There has to be one."""
+        block, names = self._sorted_head()
+        before, _, rest = block.partition(ELEMENT_MARK + names.pop() + VALUE_MARK)
+        _, end, after = rest.partition(ELEMENT_MARK)
+        block = before + end + after
+        if self._head is not None:
+            self._head = block, names
+        self._write(0, block, -1)
+
+    def _sorted_head(self) -> tuple[bytes, list[bytes]]:
+        block, head = self._block(0), self._head
+        if head is not None and head[0] is block:
+            return head
+        head = block, _names(block)
+        head[1].sort(reverse=True)
+        self._head = head if len(block) <= INLINE_BYTES_MAX else None  # it may outlive the block
+        return head
 
     def put_all(self, pairs: Iterable[Pair]) -> int:
         """Set all pairs; returns how many names are new."""
@@ -112,7 +121,10 @@ class BlockMap(BlockCollection):
     def remove_all(self, names: Sequence[bytes]) -> int:
         """Remove the names; returns how many existed."""
         if len(names) <= UNBATCHED_NAMES_MAX:
-            return sum([self.remove(name) for name in names])
+            count = 0
+            for name in names:
+                count += self.pop(name) is not None
+            return count
         return len(self._pop_encoded(escape_all([*dict.fromkeys(names)])))
 
     def fill(self, pairs: Iterable[Pair]) -> None:
@@ -183,8 +195,11 @@ class BlockMap(BlockCollection):
             self.fill(pairs.items())
             return {}
         if len(pairs) <= UNBATCHED_NAMES_MAX:
-            former = {name: self.exchange(name, value) for name, value in pairs.items()}
-            return {name: value for name, value in former.items() if value is not None}
+            return {
+                name: old
+                for name, value in pairs.items()
+                if (old := self.exchange(name, value)) is not None
+            }
         names = [*pairs]
         encoded = escape_all(names)
         new = dict(zip(encoded, escape_all([*pairs.values()]), strict=True))
@@ -192,9 +207,9 @@ class BlockMap(BlockCollection):
         written = {}
         ordered = encoded if self._directory is None else sorted(encoded)
         for at, block_names in self._group_by_block(ordered):
-            before, old = len(found), self._block(at)
-            block = _upsert_in_block(old, block_names, new, found)
-            if block != old:
+            before, old_block = len(found), self._block(at)
+            block = _upsert_in_block(old_block, block_names, new, found)
+            if block != old_block:
                 written[at] = block, self._count(at) + len(block_names) - len(found) + before
         self._write_all(written)
         return _unescape_found(found, names, encoded)
@@ -351,21 +366,18 @@ class BlockMap(BlockCollection):
             name, _, value = element.partition(VALUE_MARK)
             yield unescape(name), unescape(value)
 
-    def _elements_in_name_range(
-        self, start: bytes, stop: bytes, *, is_reversed: bool = False
-    ) -> Iterator[bytes]:
+    def _elements_in_name_range(self, start: bytes, stop: bytes) -> Iterator[bytes]:
         """The encoded elements with names in [start, stop)."""
         start, stop = escape(start), escape(stop)
         first, last = self._block_index(start), self._block_index(stop)
-        indexes = range(first, last + 1)
-        for at in reversed(indexes) if is_reversed else indexes:
+        for at in range(first, last + 1):
             elements = self._sorted_elements(self._block(at))
             self._blocks.charge_read(SINGLE_READ_COST // 2 * len(elements))
             if at == last:
                 del elements[bisect_left(elements, stop, key=_element_name) :]
             if at == first:
                 del elements[: bisect_left(elements, start, key=_element_name)]
-            yield from reversed(elements) if is_reversed else elements
+            yield from elements
 
     # ---- Scanning ----
 
@@ -399,13 +411,15 @@ class BlockMap(BlockCollection):
 
     # ---- Blocks ----
 
-    def _block_for(self, name: bytes) -> tuple[int, bytes]:
-        """The index and the bytes of the block that an encoded name belongs to."""
-        directory = self._directory
+    def _locate(self, name: bytes) -> tuple[int, bytes, bytes]:
+        """The index and the bytes of a name's block, and how the name's element begins there."""
+        if not name.isascii():
+            name = escape(name)
+        mark, directory = ELEMENT_MARK + name + VALUE_MARK, self._directory
         if directory is None:
-            return 0, self.part
+            return 0, self.part, mark
         at = directory.block_index(name)
-        return at, self._blocks.read(directory, at)
+        return at, self._blocks.read(directory, at), mark
 
     def _block_index(self, name: bytes) -> int:
         return 0 if self._directory is None else self._directory.block_index(name)

@@ -31,6 +31,7 @@ from kvstore.data.engine.block_constants import STRING_CHUNK_BYTES
 from kvstore.data.engine.dirty_rows import DirtyTracker, KeyRow, Table, TableFlush
 from kvstore.data.engine.memory_constants import BLOCK_OVERHEAD_BYTES
 from kvstore.data.engine.memory_guard import MemoryGuard
+from kvstore.data.engine.open_keys import OPEN_KEYS_MAX, OpenKey
 from kvstore.data.table.lazy_free import LazyFree, release
 from kvstore.protocol.replies import ChunkedList, Reply
 
@@ -40,6 +41,7 @@ _T = TypeVar("_T")
 _COLLECTION: Final = b"\0"
 _STRING: Final = b"\1"
 ELEMENT_MARK: Final = b"\xff"
+_POINTER_BYTE_MAX: Final = _STRING[0]
 
 _COLLECTION_POINTER: Final = struct.Struct(">cQ")  # its id
 _STRING_POINTER: Final = struct.Struct(">cQQ")  # its id, and its length
@@ -55,6 +57,7 @@ _GROUP: Final = 128  # blocks whose elements are counted together
 _MANY_BLOCKS: Final = 30
 _ONE_BY_ONE_MAX: Final = 200  # below this, deleting blocks one by one beats rebuilding the list
 _LAZY_BLOCKS_MIN: Final = 1000  # a collection with fewer is freed at once, in under a millisecond
+_RECENT_HASHES_MAX: Final = 500
 
 
 # A block's boundary, key and element count.
@@ -258,9 +261,12 @@ class Blocks:
         self.lazy_free = LazyFree()  # a store sets that of its node
         # How many elements go into one chunk of a reply: see ``ChunkedList``.
         self.reply_chunk_max = _ALL
-        # A cache of open collections, by value: see ``Keyspace.open``. Invariant: their directories
-        # are in ``_rows``. None disables the cache.
-        self.open_collections: dict[str, Any] | None = None
+        # A cache for ``Keyspace.open``, by name. Invariant: the directories of their collections
+        # are in ``_rows``. They refer to this object, which is not freed until they are cleared.
+        self.open_keys: dict[bytes, OpenKey] = {}
+        self.open_keys_max = OPEN_KEYS_MAX
+        # The hashes of blocks that were written lately, by key: most are soon written again.
+        self._recent_hashes: dict[bytes, int] = {}
         # By id. 0 has the row that counts ids. Collections have a ``BlockDirectory``.
         self._rows: dict[int, ValueBlocks] = {0: ValueBlocks(0)}
 
@@ -281,12 +287,18 @@ class Blocks:
     def write(self, rows: ValueBlocks, key: bytes, block: bytes) -> None:
         """Add a block to those of a value, or replace it."""
         self.dirty.touch(key)
-        old, start = rows.blocks.get(key), crc32(key)
+        old, recent = rows.blocks.get(key), self._recent_hashes
         if old is None:
-            size_bytes, change = BLOCK_OVERHEAD_BYTES + len(block), crc32(block, start)
+            old_hash, size_bytes = 0, BLOCK_OVERHEAD_BYTES + len(block)
         else:
-            size_bytes = len(block) - len(old)
-            change = crc32(block, start) - crc32(old, start)
+            old_hash, size_bytes = recent.get(key) or crc32(old, crc32(key)), len(block) - len(old)
+        if old and size_bytes > 0 and len(added := block.removeprefix(old)) == size_bytes:
+            new_hash = crc32(added, old_hash)  # a CRC can be continued
+        else:
+            new_hash = crc32(block, crc32(key))
+        if len(recent) >= _RECENT_HASHES_MAX:
+            recent.clear()
+        recent[key], change = new_hash, new_hash - old_hash
         rows.blocks[key] = block
         rows.memory_bytes += size_bytes
         self.memory_bytes += size_bytes
@@ -306,8 +318,7 @@ class Blocks:
         if not is_pointer(part):
             return
         rows = self._rows_of(part)
-        if self.open_collections:
-            self.open_collections.clear()
+        self.open_keys.clear()
         del self._rows[rows.id]
         self.dirty.drop(rows.all_keys(), rows.id, rows.blocks, rows.memory_bytes)
         self.memory_bytes -= rows.memory_bytes
@@ -317,8 +328,7 @@ class Blocks:
 
     def drop_all(self) -> None:
         """Delete the blocks of all values, without visiting them. Their ids stay used."""
-        if self.open_collections:
-            self.open_collections.clear()
+        self.open_keys.clear()
         self.lazy_free.add(_release_values([*self._rows.values()]))
         counter = ValueBlocks(0, self._rows[0].blocks.copy())
         self._rows = {0: counter}  # a new dict: a flush in flight continues with the old one
@@ -405,6 +415,7 @@ class Blocks:
         """
         copy = Blocks(self.dirty.database)
         copy.reply_chunk_max = REPLY_CHUNK_MAX
+        copy.open_keys_max = 0  # so that it is freed without the garbage collector
         for part in filter(is_pointer, parts):
             rows = self._rows_of(part)
             copy._rows[rows.id] = rows.copy()
@@ -563,6 +574,14 @@ def boundary(block: bytes) -> bytes:
 def is_pointer(part: bytes) -> bool:
     """Whether a part of a value is a pointer to blocks, and not content."""
     return part.startswith((_COLLECTION, _STRING))
+
+
+def has_pointer(parts: Sequence[bytes]) -> bool:
+    """Whether any part of a value is a pointer to blocks."""
+    for part in parts:  # noqa: SIM110 - ``any`` takes three times as long
+        if part and part[0] <= _POINTER_BYTE_MAX:
+            return True
+    return False
 
 
 def is_collection_pointer(part: bytes) -> bool:

@@ -38,7 +38,9 @@ def escape(text: bytes) -> bytes:
         return text
     if ESCAPE in text:
         text = text.replace(b"\xfd", b"\xfd\x00")
-    return text.replace(b"\xfe", b"\xfd\x01").replace(b"\xff", b"\xfd\x02")
+    if 0xFE in text:
+        text = text.replace(b"\xfe", b"\xfd\x01")
+    return text.replace(b"\xff", b"\xfd\x02") if 0xFF in text else text
 
 
 # Separates strings while they are escaped together. No suffix of it is also a prefix, so it matches
@@ -75,7 +77,7 @@ def unescape(text: bytes) -> bytes:
 
 
 class BlockCollection:
-    """A collection, inline or in blocks, while a command works on it."""
+    """A collection, inline or in blocks, while commands work on it."""
 
     _fill_factor = FILL_FACTOR
 
@@ -88,11 +90,19 @@ class BlockCollection:
         self._directory: BlockDirectory | None = None
         if part and part[0] != _ELEMENT:
             self._directory = blocks.directory(part)
+        self._inline_count: int | None = None  # None: the elements were not counted yet
 
     def __len__(self) -> int:
-        if self._directory is None:
-            return self.part.count(ELEMENT_MARK)
-        return self._directory.count
+        if self._directory is not None:
+            return self._directory.count
+        if self._inline_count is None:
+            self._inline_count = self.part.count(_ELEMENT)
+        return self._inline_count
+
+    @property
+    def parts(self) -> tuple[bytes]:
+        """The parts to store for a value that has only this collection."""
+        return (self.part,)
 
     @property
     def is_inline(self) -> bool:
@@ -107,7 +117,7 @@ class BlockCollection:
     def clear(self) -> None:
         """Remove all elements."""
         self._blocks.drop(self.part)
-        self.part, self._directory = b"", None
+        self.part, self._directory, self._inline_count = b"", None, None
 
     def delete(self, start: int, stop: int) -> None:
         """Remove the elements with indexes in [start, stop)."""
@@ -168,6 +178,8 @@ class BlockCollection:
         directory = self._directory
         if directory is None:
             self.part = block
+            if self._inline_count is not None:
+                self._inline_count += count_delta
             if len(block) > INLINE_BYTES_MAX:
                 self._rebuild_in_blocks(self._sorted_elements(block))
             return
@@ -194,7 +206,7 @@ class BlockCollection:
         directory = self._directory
         if directory is None:
             for block, count in written.values():
-                self._write(0, block if count else b"", 0)
+                self._write(0, block if count else b"", count - len(self))
             return
         added: list[tuple[int, bytes, int]] = []
         empty, small = [], []
@@ -280,7 +292,10 @@ class BlockCollection:
         assert directory is not None
         for left in (at, at - 1):
             if 0 <= left < len(directory.keys) - 1:
-                one, other = self._block(left), self._block(left + 1)
+                one, other = (
+                    self._blocks.read(directory, left),
+                    self._blocks.read(directory, left + 1),
+                )
                 if len(one) + len(other) <= MERGED_BYTES_MAX:
                     # The newer block stays. A scan goes from old to new ones, and misses nothing.
                     stays, goes = left, left + 1

@@ -40,7 +40,7 @@ from typing import Final, TypeVar
 from zlib import crc32
 
 from kvstore.data.engine.block_constants import STRING_BYTES_MAX
-from kvstore.data.engine.blocks import ELEMENT_MARK, Blocks, is_collection_pointer, is_pointer
+from kvstore.data.engine.blocks import ELEMENT_MARK, Blocks, has_pointer
 from kvstore.data.engine.databases import SYSTEM_TABLE, Databases, table_number
 from kvstore.data.engine.dirty_rows import DirtyTracker, KeyRow, ModifiedKeys, Table, TableFlush
 from kvstore.data.engine.execution_context import ExecutionContext, ExpiryTime, KeyspaceEvent
@@ -54,6 +54,7 @@ from kvstore.data.engine.memory_constants import (
     SMALL_TEMPORARY_BYTES_MAX,
 )
 from kvstore.data.engine.memory_guard import build_bytes
+from kvstore.data.engine.open_keys import OPEN_NAME_BYTES_MAX, OpenKey
 from kvstore.data.engine.value_types import (
     EXPIRING_HASH,
     LONG_STRING,
@@ -63,6 +64,7 @@ from kvstore.data.engine.value_types import (
     pack,
     type_of,
     unpack,
+    unpack_bytes,
 )
 from kvstore.data.table.expiry_index import ExpiryIndex
 from kvstore.data.table.key_table import SHARD_SHIFT, KeyTable
@@ -106,7 +108,6 @@ _ALL_FIELDS: Final = 2**62  # as the most that are removed
 # A flush drops so many values in blocks one by one, in 5 ms. A save then keeps only those it needs.
 _DROPPED_VALUES_MAX: Final = 1000
 
-_OPEN_COLLECTIONS_MAX: Final = 100  # collections that are kept open
 _Collection = TypeVar("_Collection")
 
 _NO_BLOCKS: Final = 2**62  # as the largest size of an inline string
@@ -178,12 +179,15 @@ class Keyspace:
 
     def _row_bytes(self, key: bytes, expiry: int, value: Value) -> int:
         """A key's share of ``memory_bytes``."""
-        size_bytes, text_bytes, expiry_bytes = self.overheads
+        overheads = self.overheads
+        size_bytes = overheads.key_bytes + len(key) + len(value)
         if expiry:
-            size_bytes += expiry_bytes
+            size_bytes += overheads.expiry_bytes
         if type(value) is str:
-            size_bytes += text_bytes + expiry_bytes if value[0] == _EXPIRING else text_bytes
-        return size_bytes + len(key) + len(value)
+            size_bytes += overheads.text_bytes
+            if value[0] == _EXPIRING:
+                size_bytes += overheads.expiry_bytes
+        return size_bytes
 
     def _overhead_bytes(self) -> int:
         """What all keys count beside the bytes of their names and values."""
@@ -287,26 +291,39 @@ class Keyspace:
     ) -> _Collection:
         """Open a key's collection: call ``make`` on the parts of its value.
 
-        If all parts are in blocks, the value stays the same while they change, so the object is
-        cached for the next commands. Raises WrongTypeError.
+        The next commands may get the same object, which must have ``parts``: see
+        ``kvstore/data/engine/open_keys.py``. Raises WrongTypeError.
         """
-        value, opened = self.get(key), self.blocks.open_collections
-        if type(value) is not str or value[0] != kind.letter:
-            return make(self, self.parts(key, kind))
-        if opened and value in opened:
-            found: _Collection = opened[value]
-            return found
-        parts = unpack(value)
-        made = make(self, parts)
+        blocks, shard_at = self.blocks, self._table.shard_at
+        found = blocks.open_keys.get(key)
         if (
-            opened is not None
-            and parts[0][:1] != ELEMENT_MARK
-            and all(map(is_collection_pointer, parts))
+            found is not None
+            and found.keyspace is self
+            and found.kind is kind
+            and shard_at[found.shard_number].get(key) is found.record
+            and not (found.expiry and self.context.has_passed(found.expiry))
+            and found.collection.parts == found.parts
         ):
-            if len(opened) == _OPEN_COLLECTIONS_MAX:
-                opened.clear()
-            opened[value] = made
-        return made
+            collection: _Collection = found.collection
+            return collection
+        number = crc32(key) >> SHARD_SHIFT
+        record = shard_at[number].get(key)
+        parts: Sequence[bytes]
+        if record is None and not blocks.is_partial:
+            parts = kind.empty
+        elif record and record[0] == TEXT and record[HEADER_BYTES] == kind.prefix[0]:
+            parts = unpack_bytes(kind, record, HEADER_BYTES + 1)
+        else:
+            parts = self.parts(key, kind)  # may delete the key, or fetch it
+            record = shard_at[number].get(key)
+            if record and (parts is kind.empty or len(parts) != kind.parts):
+                return make(self, parts)  # it depends on the time: the key or its fields expire
+        collection = make(self, parts)
+        if blocks.open_keys_max and len(key) <= OPEN_NAME_BYTES_MAX:
+            if len(blocks.open_keys) >= blocks.open_keys_max:
+                blocks.open_keys.clear()
+            blocks.open_keys[key] = OpenKey(self, number, record, kind, parts, collection)
+        return collection
 
     def _stored_row(self, key: bytes) -> KeyRow:
         row = self._table.row(key)
@@ -342,9 +359,11 @@ class Keyspace:
 
     def count_lookups(self, *names: bytes) -> None:
         """Count a keyspace hit or miss for each key."""
-        local = self.context.local
+        local, shard_at = self.context.local, self._table.shard_at
         for key in names:
-            if self.is_alive(key):
+            record = shard_at[crc32(key) >> SHARD_SHIFT].get(key)
+            may_expire = record and (record[0] & EXPIRES or self._table.expiring_hashes_count)
+            if self.is_alive(key) if may_expire else record:
                 local.hits += 1
             else:
                 local.misses += 1
@@ -395,7 +414,8 @@ class Keyspace:
         context = self.context
         if expiry.is_absolute and context.supports_unix_expiry:
             return ExpiryTime(-max(1, expiry.ms))
-        return ExpiryTime(max(0, expiry.deadline_ms(context.now_ms, context.clock_offset_ms)))
+        deadline_ms = expiry.deadline_ms(context.now_ms, context.clock_offset_ms)
+        return ExpiryTime(max(0, deadline_ms))
 
     def report_expired(self, keys: Iterable[bytes]) -> None:
         """Raises ExpiredKeysError if one of ``keys`` expired after the log's latest timestamp."""
@@ -436,25 +456,43 @@ class Keyspace:
         expiry = expires_at or _NO_EXPIRY
         if type(value) is bytes and len(value) > self._inline_bytes_max:
             value = pack(LONG_STRING, (self.blocks.new_string(value),))
-        self.hash += self._record_hash(key, value, version, expiry)
-        self.memory_bytes += self._row_bytes(key, expiry, value)
         old = self._table.put(key, version, expiry, value)
-        old_value, old_expiry = None, _NO_EXPIRY
-        if old is not None:
-            _, old_version, old_expiry, old_value = old
-            self.hash -= self._record_hash(key, old_value, old_version, old_expiry)
-            self.memory_bytes -= self._row_bytes(key, old_expiry, old_value)
-        if (type(value) is str or type(old_value) is str) and old_value != value:
-            if not keeps_blocks:
-                self._drop_blocks(key, old_value)
-            self._index_value(key, old_value, value)
-        if expiry and not old_expiry:
+        if old is None:
+            self.hash += self._record_hash(key, value, version, expiry)
+            self.memory_bytes += self._row_bytes(key, expiry, value)
+            if type(value) is str:
+                self._index_value(key, None, value)
+        else:
+            self._account_for_overwrite(old, version, expiry, value, keeps_blocks)
+        if expiry and not (old and old[2]):
             context.local.new_expiries_count += 1
         context.revision = context.next_revision
         if context.events is not None:
             if old is None:
                 self.notify("new", key)
             self.notify(event, key)
+
+    def _account_for_overwrite(
+        self, old: KeyRow, version: int, expiry: int, value: Value, keeps_blocks: bool
+    ) -> None:
+        """Update the hash, memory, blocks and indexes for a row that ``put`` has replaced."""
+        key, old_version, old_expiry, old_value = old
+        if (not expiry) != (not old_expiry):
+            self.memory_bytes += self.overheads.expiry_bytes * (1 if expiry else -1)
+        if type(value) is str and type(old_value) is str and value == old_value:  # as in EXPIRE
+            weight = version_hash_multiplier(key)
+            self.hash += (version - old_version) * weight + (expiry - old_expiry)
+            return
+        old_hash = self._record_hash(key, old_value, old_version, old_expiry)
+        self.hash += self._record_hash(key, value, version, expiry) - old_hash
+        if type(value) is bytes and type(old_value) is bytes:
+            self.memory_bytes += len(value) - len(old_value)
+            return
+        self.memory_bytes += self._row_bytes(key, _NO_EXPIRY, value)
+        self.memory_bytes -= self._row_bytes(key, _NO_EXPIRY, old_value)
+        if not keeps_blocks:
+            self._drop_blocks(key, old_value)
+        self._index_value(key, old_value, value)
 
     def put_all(self, names: Sequence[bytes], values: Sequence[bytes]) -> None:
         """``put`` each of these short strings in order, with one revision each."""
@@ -500,37 +538,76 @@ class Keyspace:
 
         If all parts are empty, the key is deleted.
         """
+        found, table, context = self.blocks.open_keys.get(key), self._table, self.context
+        if (
+            found is None
+            or found.keyspace is not self
+            or found.kind is not kind
+            or (shard := table.shard_at[found.shard_number]).get(key) is not found.record
+        ):
+            self._update_row(key, kind, parts, event, keeps_version=keeps_version)
+            return
+        old, is_changed = found.record, parts != found.parts
+        if parts == kind.empty:
+            if old is not None:
+                self._delete_emptied(key, event)
+                found.mark_deleted()
+            return
+        if keeps_version and not is_changed:
+            self.dirty.touch_blocks(key)
+        else:  # as ``put`` does
+            version = None if keeps_version and old else context.next_revision
+            if key in self.watches and version is not None:
+                self._touch_watches((key,))
+            self.dirty.touch(key)
+            record, change = found.rewrite(key, parts, version)
+            shard[key] = record
+            self.hash += change
+            if old is None:
+                self._count_new_collection(key, len(record) - HEADER_BYTES)
+            elif is_changed:
+                self.memory_bytes += len(record) - len(old)
+            if is_changed and has_pointer(parts) != (key in table.keys_with_blocks):
+                self._index_value(key, None, pack(kind, parts))
+        context.revision = context.next_revision
+        if context.events is not None:
+            self.notify(event, key)
+
+    def _count_new_collection(self, key: bytes, value_bytes: int) -> None:
+        """Account for a key that ``update`` has just added to its shard."""
+        table, overheads = self._table, self.overheads
+        table.text_count += 1
+        table.count_new_key(key)
+        self.memory_bytes += overheads.key_bytes + overheads.text_bytes + len(key) + value_bytes
+        if self.context.events is not None:
+            self.notify("new", key)
+
+    def _update_row(
+        self,
+        key: bytes,
+        kind: ValueType,
+        parts: tuple[bytes, ...],
+        event: str,
+        *,
+        keeps_version: bool,
+    ) -> None:
+        """``update`` a key that is not open."""
         _, _, expiry, old = self._table.row(key) or (key, 0, _NO_EXPIRY, None)
         if not any(parts):
             if old is not None:
-                self.notify(event, key)
-                self.delete(key, keeps_blocks=True)
-        elif (
-            type(old) is not str
-            or len(old) <= len(parts[0])  # it has grown, as most often
-            or old[0] != kind.letter
-            or unpack(old) != parts
-        ):
-            value, expires_at = pack(kind, parts), ExpiryTime(expiry) if expiry else None
-            self.put(key, value, expires_at, event, keeps_blocks=True, keeps_version=keeps_version)
-        elif keeps_version:
+                self._delete_emptied(key, event)
+        elif (value := pack(kind, parts)) == old and keeps_version:
             self.dirty.touch_blocks(key)
             self.context.revision = self.context.next_revision
             self.notify(event, key)
         else:
-            self._bump_version(key, event)
+            expires_at = ExpiryTime(expiry) if expiry else None
+            self.put(key, value, expires_at, event, keeps_blocks=True, keeps_version=keeps_version)
 
-    def _bump_version(self, key: bytes, event: str) -> None:
-        """Give a key a new version when only its blocks have changed. Equivalent to ``put``."""
-        if key in self.watches:
-            self._touch_watches((key,))
-        self.dirty.touch(key)
-        context = self.context
-        version = context.revision = context.next_revision
-        old_version = self._table.set_version(key, version)
-        self.hash += (version - old_version) * version_hash_multiplier(key)
-        if context.events is not None:
+    def _delete_emptied(self, key: bytes, event: str) -> None:
+        if self.context.events is not None:
             self.notify(event, key)
+        self.delete(key, keeps_blocks=True)  # they went with the last element
 
     def replace(self, key: bytes, kind: ValueType, parts: Sequence[bytes], event: str) -> None:
         """Set a key to a new value with these parts, or delete it if they are all empty."""
@@ -542,19 +619,21 @@ class Keyspace:
     def delete(self, key: bytes, event: str = "del", *, keeps_blocks: bool = False) -> None:
         """Delete a key that is there. The blocks stay if another key gets the pointer to them."""
         self.dirty.touch(key)
-        self.context.revision = self.context.next_revision
-        _, version, expiry, value = self._table.pop(key)
-        if type(value) is str:
+        context, table = self.context, self._table
+        context.revision = context.next_revision
+        _, version, expiry, value = table.pop(key)
+        if key in table.keys_with_blocks or (table.expiring_hashes_count and type(value) is str):
             if not keeps_blocks:
                 self._drop_blocks(key, value)
             self._index_value(key, value, None)
         self.memory_bytes -= self._row_bytes(key, expiry, value)
         self.hash -= self._record_hash(key, value, version, expiry)
-        if event in self.context.local.removed_counts:
-            self.context.local.removed_counts[event] += 1
-        if (key_access := self.context.local.key_access).is_lfu:
+        if event in context.local.removed_counts:
+            context.local.removed_counts[event] += 1
+        if (key_access := context.local.key_access).is_lfu:
             key_access.forget_count(self.number, key)
-        self.notify(event, key)
+        if context.events is not None:
+            self.notify(event, key)
 
     def notify(self, event: str, key: bytes) -> None:
         """Emit a keyspace event, such as ``expire`` after ``set``.
@@ -574,6 +653,7 @@ class Keyspace:
             for key in large:
                 self._drop_blocks(key, self.peek(key))
         self.free_lazily()
+        self.blocks.open_keys.clear()
         self.dirty.clear(self._table)
         # A new table: a flush in flight continues with the old one.
         self._table, self._samplers = KeyTable(), {}
@@ -591,6 +671,7 @@ class Keyspace:
         """Exchange all keys with another database; they keep their versions."""
         for keys in (self, other):
             keys._touch_watches([k for k in keys.watches if self.is_alive(k) or other.is_alive(k)])
+        self.blocks.open_keys.clear()
         self._table, other._table = other._table, self._table
         self._samplers, other._samplers = other._samplers, self._samplers
         self.hash, other.hash = other.hash, self.hash
@@ -788,7 +869,7 @@ def _has_blocks(value: str) -> bool:
     """Whether a part of a value is a pointer."""
     if value[1] == _INLINE_MARK:  # as most often: one part, because lengths begin with a low byte
         return False
-    return any(map(is_pointer, unpack(value)))
+    return has_pointer(unpack(value))
 
 
 def _fit_into_one_log_entry(

@@ -13,8 +13,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Sequence
-from functools import lru_cache
-from typing import Final, NamedTuple
+from typing import Final
 
 from kvstore.errors import BadRequestError
 
@@ -22,17 +21,17 @@ from kvstore.errors import BadRequestError
 Value = bytes | str
 
 
-class ValueType(NamedTuple):
+class ValueType:
     """A type of value that is packed into a str."""
 
-    letter: str
-    name: str  # as TYPE answers it
-    parts: int = 1
+    __slots__ = ("empty", "letter", "name", "parts", "prefix")
 
-    @property
-    def empty(self) -> Sequence[bytes]:
-        """The parts of a value without content."""
-        return (b"",) * self.parts
+    def __init__(self, letter: str, name: str, parts: int = 1) -> None:
+        self.letter = letter
+        self.prefix = letter.encode()  # the letter in a record
+        self.name = name  # as TYPE answers it
+        self.parts = parts
+        self.empty = (b"",) * parts  # the parts of a value without content
 
 
 LONG_STRING: Final = ValueType("b", "string")
@@ -68,29 +67,31 @@ def type_of(value: str) -> ValueType:
 
 def pack(kind: ValueType, parts: Sequence[bytes]) -> str:
     """Pack a type and its parts into a value."""
-    if len(parts) == 1:
-        return kind.letter + parts[0].decode("latin-1")
-    lengths = _LENGTHS[len(parts)].pack(*map(len, parts[:-1]))
-    return kind.letter + (lengths + b"".join(parts)).decode("latin-1")
+    return pack_bytes(kind, parts).decode("latin-1")
+
+
+def pack_bytes(kind: ValueType, parts: Sequence[bytes]) -> bytes:
+    """Like ``pack``, as the bytes that a record has."""
+    if kind.parts == 1:
+        return kind.prefix + parts[0]
+    if kind.parts == 2:
+        first, last = parts
+        return b"".join((kind.prefix, _LENGTHS[2].pack(len(first)), first, last))
+    return b"".join((kind.prefix, _LENGTHS[kind.parts].pack(*map(len, parts[:-1])), *parts))
 
 
 def unpack(value: str) -> tuple[bytes, ...]:
     """The parts of a value."""
-    # Cached: the short values that point to blocks are unpacked again and again.
-    return _unpack_short(value) if len(value) <= _SHORT_MAX else _unpack(value)
+    return unpack_bytes(_TYPES[value[0]], value.encode("latin-1"), 1)
 
 
-def _unpack(value: str) -> tuple[bytes, ...]:
-    kind, data = _TYPES[value[0]], value[1:].encode("latin-1")
+def unpack_bytes(kind: ValueType, data: bytes, start: int) -> tuple[bytes, ...]:
+    """The parts of a value in ``data``. ``start`` is the index after its letter."""
     if kind.parts == 1:
-        return (data,)
+        return (data[start:],)
     lengths = _LENGTHS[kind.parts]
-    start, parts = lengths.size, []
-    for length in lengths.unpack_from(data):
-        parts.append(data[start : start + length])
-        start += length
-    return (*parts, data[start:])
-
-
-_SHORT_MAX: Final = 256
-_unpack_short: Final = lru_cache(maxsize=1000)(_unpack)
+    at, parts = start + lengths.size, []
+    for length in lengths.unpack_from(data, start):
+        parts.append(data[at : at + length])
+        at += length
+    return (*parts, data[at:])

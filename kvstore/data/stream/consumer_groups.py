@@ -25,12 +25,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from functools import cached_property
 from typing import Final, NamedTuple
 
 from kvstore.data.engine.block_map import BlockMap
 from kvstore.data.engine.execution_context import ExecutionContext
-from kvstore.data.stream.ids import ID_MAX, pack_id, pack_int, unpack_id, unpack_ints
+from kvstore.data.stream.ids import ID_MAX, first_id_at, pack_id, pack_int, unpack_id, unpack_ints
 from kvstore.data.stream.stream_state import Stream
 from kvstore.version import REDIS_8_8_LEVEL, STREAM_CLAIMS_LEVEL
 
@@ -84,7 +83,7 @@ class ConsumerGroup:
         value = pack_int(self.number) + pack_id(self.last_id) + pack_int(count)
         if self.sequence is not None:
             value += pack_int(self.sequence)
-        self.rows.put(_GROUP_ROW + self.name, value)
+        self.rows.exchange(_GROUP_ROW + self.name, value)
 
     def destroy(self) -> None:
         """Remove the group, and all that belongs to it."""
@@ -123,9 +122,13 @@ class ConsumerGroup:
 
     def touch_consumer(self, name: bytes, seen_ms: int) -> tuple[int, bool]:
         """Set a consumer's seen time, creating it if needed. Returns (its number, whether it is new)."""
-        known = self.find_consumer(name)
-        number = known.number if known else _allocate_group_or_consumer_id(self.rows, name)
-        self.rows.put(self._consumer_row_key(name), pack_int(number) + self._pack_time(seen_ms))
+        row = self._consumer_row_key(name)
+        known = self.rows.get(row)
+        if known is None:
+            number = _allocate_group_or_consumer_id(self.rows, name)
+        else:
+            (number,) = unpack_ints(_first_int(known))
+        self.rows.exchange(row, pack_int(number) + self._pack_time(seen_ms))
         return number, known is None
 
     def remove_consumer(self, consumer: Consumer) -> int:
@@ -212,16 +215,12 @@ class ConsumerGroup:
         consumer, time, deliveries, *_ = unpack_ints(value)
         return PendingEntry(number, consumer, self._unix_ms(time), deliveries)
 
-    def deliver(self, delivered: Sequence[PendingEntry], former: Iterable[PendingEntry]) -> None:
+    def deliver(self, delivered: Sequence[PendingEntry], former: Sequence[PendingEntry]) -> None:
         """Store ``delivered`` as pending. ``former`` has those that were pending already."""
-        owners = {pending.id: pending.consumer for pending in delivered}
-        self.rows.remove_all(
-            [
-                _consumer_pel_row_key(old)
-                for old in former
-                if owners.get(old.id, old.consumer) != old.consumer
-            ]
-        )
+        if former:
+            owners = {pending.id: pending.consumer for pending in delivered}
+            moved = [old for old in former if owners.get(old.id, old.consumer) != old.consumer]
+            self.rows.remove_all([*map(_consumer_pel_row_key, moved)])
         prefix = _PENDING_ROW + pack_int(self.number)
         rows: dict[bytes, bytes] = {}
         for number, consumer, delivered_ms, deliveries in delivered:
@@ -242,17 +241,23 @@ class ConsumerGroup:
         self._unindex(value for row, value in replaced.items() if row.startswith(prefix))
         self.save()
 
-    def acknowledge(self, entry_ids: Iterable[int]) -> int:
+    def acknowledge(self, entry_ids: Sequence[int]) -> int:
         """Remove entries from the PEL; returns how many were pending."""
         prefix = _PENDING_ROW + pack_int(self.number)
-        found = self.rows.pop_all([prefix + pack_id(number) for number in entry_ids])
-        self.rows.remove_all(
-            [
-                # A value begins with the consumer: its length, and as many bytes.
-                _OWNED_ROW + value[: 1 + value[0]] + row[len(prefix) :]
-                for row, value in found.items()
-            ]
-        )
+        if len(entry_ids) == 1:  # as most often
+            name = pack_id(entry_ids[0])
+            if (value := self.rows.pop(prefix + name)) is None:
+                return 0
+            self.rows.pop(_OWNED_ROW + _first_int(value) + name)
+            found = {name: value}
+        else:
+            found = self.rows.pop_all([prefix + pack_id(number) for number in entry_ids])
+            self.rows.remove_all(
+                [
+                    _OWNED_ROW + _first_int(value) + row[len(prefix) :]
+                    for row, value in found.items()
+                ]
+            )
         if self.sequence is not None:
             self._unindex(found.values())
         return len(found)
@@ -301,6 +306,11 @@ class ConsumerGroup:
         return min(max(time - _CLUSTER_TIME_BASE + self.context.clock_offset_ms, 0), _TIME_MAX)
 
 
+def _first_int(value: bytes) -> bytes:
+    """The encoded number that a row's value begins with: its length, and as many bytes."""
+    return value[: 1 + value[0]]
+
+
 def _consumer_pel_row_key(pending: PendingEntry) -> bytes:
     return _OWNED_ROW + pack_int(pending.consumer) + pack_id(pending.id)
 
@@ -331,7 +341,7 @@ def all_groups(stream: Stream) -> list[ConsumerGroup]:
 
 def _decode_group(stream: Stream, name: bytes, value: bytes) -> ConsumerGroup:
     number, time, sequence, count, *index = unpack_ints(value)
-    last_id = unpack_id(pack_int(time) + pack_int(sequence))
+    last_id = first_id_at(time) | sequence
     read_count = count - 1 if count else None
     return ConsumerGroup(stream.groups, stream.context, name, number, last_id, read_count, *index)
 
@@ -357,15 +367,9 @@ class EntriesReadEstimator:
     def __init__(self, stream: Stream) -> None:
         self._stream = stream
         self._added = stream.added_count
-        self._gap_id = 0
-        if stream.last_deleted_id and self._first_id is not None:
-            has_gap = self._first_id <= stream.last_deleted_id
-            self._gap_id = stream.last_deleted_id if has_gap else 0
-
-    @cached_property
-    def _first_id(self) -> int | None:
-        first = self._stream.first()
-        return first[0] if first else None
+        self._first_id = stream.entries.first_id()
+        has_gap = self._first_id is not None and self._first_id <= stream.last_deleted_id
+        self._gap_id = stream.last_deleted_id if has_gap else 0
 
     def _entries_up_to(self, number: int) -> int | None:
         """How many entries were ever added up to this id; None: unknown."""

@@ -12,7 +12,7 @@ from kvstore.data.stream.consumer_groups import NO_CONSUMER, PendingEntry, find_
 from kvstore.data.stream.delete_policies import DELETE_POLICIES, GroupReferences
 from kvstore.data.stream.group_commands import open_group
 from kvstore.data.stream.ids import parse_id
-from kvstore.data.stream.stream_state import Stream
+from kvstore.data.stream.stream_state import Stream, open_stream
 from kvstore.errors import BadRequestError
 from kvstore.protocol.arguments import (
     INT64_MAX,
@@ -87,7 +87,7 @@ def _parse_ids_clause(argv: Argv, at: int, not_positive: str, too_few: str) -> A
 def xdelex(keys: Keyspace, key: bytes, parsed: DeleteArgs) -> Reply:
     """Deletes entries. Returns for each id 1, -1 if it is missing, or 2 if ACKED has kept it."""
     policy, entry_ids = parsed
-    stream = Stream(keys, key)
+    stream = open_stream(keys, key)
     kept, deleted = _delete_entries(stream, policy, entry_ids, is_changed=False)
     return _deletion_reply_codes(entry_ids, dict.fromkeys(deleted, _DELETED), kept)
 
@@ -102,7 +102,7 @@ def xackdel(keys: Keyspace, key: bytes, group: bytes, parsed: DeleteArgs) -> Rep
     ACKED has kept it.
     """
     policy, entry_ids = parsed
-    stream = Stream(keys, key)
+    stream = open_stream(keys, key)
     found = find_group(stream, group)
     pending = [each.id for each in found.find_all_pending(entry_ids)] if found else []
     if not (found and pending):

@@ -9,6 +9,7 @@ values.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache
 
@@ -19,7 +20,7 @@ from kvstore.data.engine.block_constants import (
     LAYOUTS_MAX,
 )
 from kvstore.data.engine.block_map import VALUE_MARK, BlockMap
-from kvstore.data.engine.blocks import ELEMENT_MARK, Blocks
+from kvstore.data.engine.blocks import ELEMENT_MARK, SINGLE_READ_COST, Blocks
 from kvstore.data.engine.collection import ESCAPE, escape, unescape
 from kvstore.data.stream.ids import ID_MAX, pack_id, unpack_id
 
@@ -38,23 +39,33 @@ class StreamEntries(BlockMap):
 
     def append(self, entry_id: int, fields: Sequence[bytes]) -> None:
         """Add an entry. Its id is higher than all others."""
-        if not len(self):
+        if not self.part:
             self.layouts = b""
         layout, self.layouts = _intern_layout(self.layouts, tuple(fields[::2]))
-        texts = (layout, *fields[1::2]) if layout else (layout, *fields)
-        element = VALUE_MARK.join([escape(pack_id(entry_id)), *map(escape, texts)])
+        texts = fields[1::2] if layout else fields
+        if not b"".join(texts).isascii():
+            texts = [*map(escape, texts)]
+        element = VALUE_MARK.join((ELEMENT_MARK + escape(pack_id(entry_id)), layout, *texts))
         at, block = self._last_block()
-        self._write(at, block + ELEMENT_MARK + element, 1)
+        self._write(at, block + element, 1)
         self._last_id = entry_id
 
     def _last_block(self) -> tuple[int, bytes]:
         """The index and the bytes of the last block."""
-        at = 0 if self._directory is None else len(self._directory.keys) - 1
-        return at, self._block(at)
+        directory = self._directory
+        if directory is None:
+            return 0, self.part
+        at = len(directory.keys) - 1
+        return at, self._blocks.read(directory, at)
+
+    def first_id(self) -> int | None:
+        """The id of the first entry; None if there is none."""
+        name = self._block(0).partition(VALUE_MARK)[0].rpartition(ELEMENT_MARK)[2]
+        return unpack_id(unescape(name)) if name else None
 
     def last_id(self) -> int:
         """The id of the last entry; 0 if there is none."""
-        if self._last_id and len(self):
+        if self._last_id and self.part:
             return self._last_id
         _, block = self._last_block()
         start = block.rfind(ELEMENT_MARK) + 1
@@ -66,19 +77,26 @@ class StreamEntries(BlockMap):
         self, first: int, last: int, *, latest_first: bool = False
     ) -> Iterator[StreamEntry]:
         """The entries with ids in [first, last]. Do not change the stream while iterating."""
-        layouts = [
-            [*map(unescape, layout.split(VALUE_MARK))]
-            for layout in self.layouts.split(ELEMENT_MARK)[1:]
-        ]
-        stop = pack_id(last) + b"\0"
-        for element in self._elements_in_name_range(pack_id(first), stop, is_reversed=latest_first):
-            name, layout, *fields = element.split(VALUE_MARK)
-            if ESCAPE in element:
-                name, fields = unescape(name), [*map(unescape, fields)]
-            if layout:
-                names = layouts[layout[0] - 1]
-                fields = [item for pair in zip(names, fields, strict=True) for item in pair]
-            yield unpack_id(name), fields
+        # No id is a prefix of another, so whole elements compare as their ids do.
+        start = escape(pack_id(first))
+        stop = ELEMENT_MARK if last == ID_MAX else escape(pack_id(last)) + ELEMENT_MARK
+        first_at, last_at = self._block_index(start), self._block_index(stop)
+        indexes = range(first_at, last_at + 1)
+        layouts = _decode_layouts(self.layouts)
+        for at in reversed(indexes) if latest_first else indexes:
+            elements = self._block(at).split(ELEMENT_MARK)
+            self._blocks.charge_read(SINGLE_READ_COST // 2 * (len(elements) - 1))
+            end = bisect_left(elements, stop, 1) if at == last_at else len(elements)
+            positions = range(bisect_left(elements, start, 1, end) if at == first_at else 1, end)
+            for position in reversed(positions) if latest_first else positions:
+                element = elements[position]
+                name, layout, *texts = element.split(VALUE_MARK)
+                if ESCAPE in element:
+                    name, texts = unescape(name), [*map(unescape, texts)]
+                if layout:
+                    values, texts = texts, [*layouts[layout[0] - 1]]
+                    texts[1::2] = values
+                yield unpack_id(name), texts
 
     def find(self, entry_id: int) -> StreamEntry | None:
         return next(self.between(entry_id, entry_id), None)
@@ -99,10 +117,20 @@ class StreamEntries(BlockMap):
     @property
     def has_large_entries(self) -> bool:
         """Whether the first entry has a block of its own."""
-        return not self.is_inline and len(self._block(0)) > BLOCK_BYTES_MAX
+        directory = self._directory
+        return directory is not None and len(self._blocks.read(directory, 0)) > BLOCK_BYTES_MAX
 
     def _sorted_elements(self, block: bytes) -> list[bytes]:
         return block.split(ELEMENT_MARK)[1:]  # they have come in order
+
+
+@lru_cache(maxsize=100)
+def _decode_layouts(layouts: bytes) -> Sequence[Sequence[bytes]]:
+    """For each layout, the fields of an entry whose values are all empty."""
+    return [
+        [text for name in layout.split(VALUE_MARK) for text in (unescape(name), b"")]
+        for layout in layouts.split(ELEMENT_MARK)[1:]
+    ]
 
 
 def _intern_layout(layouts: bytes, names: tuple[bytes, ...]) -> tuple[bytes, bytes]:

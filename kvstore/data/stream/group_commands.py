@@ -35,7 +35,7 @@ from kvstore.data.stream.stream_commands import (
     parse_xread,
     xread_keys,
 )
-from kvstore.data.stream.stream_state import Stream
+from kvstore.data.stream.stream_state import Stream, open_stream
 from kvstore.errors import BadRequestError
 from kvstore.protocol.arguments import (
     INT64_MAX,
@@ -77,7 +77,7 @@ def open_group(
     keys: Keyspace, key: bytes, name: bytes, where: str = ""
 ) -> tuple[Stream, ConsumerGroup]:
     """A stream and its group. Raises WrongTypeError and NoGroupError."""
-    stream = Stream(keys, key)
+    stream = open_stream(keys, key)
     group = find_group(stream, name)
     if group is None:
         raise NoGroupError(
@@ -159,7 +159,7 @@ def xgroup(keys: Keyspace, argv: Argv, options: XgroupOptions) -> Reply:
     """Manages the consumer groups of a stream: CREATE, SETID, DESTROY, CREATECONSUMER or DELCONSUMER."""
     if options.subcommand == b"HELP":
         return [*map(SimpleString, _XGROUP_HELP)]
-    stream = Stream(keys, argv[2])
+    stream = open_stream(keys, argv[2])
     if not stream.exists and not options.makes_stream:
         raise BadRequestError(
             "The XGROUP subcommand requires the key to exist. Note that for CREATE you may want to "
@@ -269,7 +269,9 @@ def xreadgroup(keys: Keyspace, options: XreadOptions) -> Reply:
     """
     assert options.group is not None
     where = " in XREADGROUP with GROUP option"
-    opened = {key: open_group(keys, key, options.group, where) for key, _ in options.streams}
+    opened = {}
+    for key, _ in options.streams:
+        opened[key] = open_group(keys, key, options.group, where)
     found = MapReply()
     for key, text in options.streams:  # a key may come again
         stream, group = opened[key]
@@ -291,12 +293,13 @@ def _deliver_new(
     """Deliver new entries to a consumer."""
     consumer, event = _touch_consumer(stream, group, options.consumer)
     counts = EntriesReadEstimator(stream)
-    entry_ids = [number for number, _ in entries]
-    for number in entry_ids:
+    entry_ids, delivered, now_ms = [], [], stream.now_ms
+    for number, _ in entries:
         counts.advance(group, number)
+        entry_ids.append(number)
+        delivered.append(PendingEntry(number, consumer, now_ms, 1))
     group.save()
     if not options.no_ack:
-        delivered = [PendingEntry(number, consumer, stream.now_ms, 1) for number in entry_ids]
         # XGROUP SETID may have gone back.
         group.deliver(delivered, group.find_all_pending(entry_ids))
     stream.save(event)
@@ -379,7 +382,7 @@ def parse_xack(argv: Argv) -> list[int]:
 @commands.write("XACK key group id [id ...]", "5.0.0 fast allow_oom numbers: RW update", parse_xack)
 def xack(keys: Keyspace, key: bytes, group: bytes, entry_ids: list[int]) -> Reply:
     """Marks entries as processed by a group. Returns how many."""
-    stream = Stream(keys, key)
+    stream = open_stream(keys, key)
     found = find_group(stream, group)
     count = found.acknowledge(entry_ids) if found else 0
     if count:

@@ -16,8 +16,9 @@ ID_MAX: Final = 2**128 - 1
 _PART_BITS: Final = 64
 _PART_MAX: Final = 2**_PART_BITS - 1
 # As C's strtoull takes them.
-_PART: Final = re.compile(rb"\s*\+?([0-9]+)")
+_PART: Final = re.compile(rb"\s*\+?[0-9]+")
 _TEXT_BYTES_MAX: Final = 127
+_int_from_bytes: Final = int.from_bytes  # to look it up takes half as long as to call it
 
 
 def first_id_at(unix_ms: int) -> int:
@@ -42,7 +43,7 @@ def parse_id(text: bytes, missing: int = 0) -> int:
     if len(text) > _TEXT_BYTES_MAX:
         raise _invalid_id()
     time, dash, number = text.partition(b"-")
-    return first_id_at(_parse_part(time)) + (_parse_part(number) if dash else missing)
+    return (_parse_part(time) << _PART_BITS) + (_parse_part(number) if dash else missing)
 
 
 def parse_id_or_min_max(text: bytes, missing: int = 0) -> int:
@@ -53,8 +54,7 @@ def parse_id_or_min_max(text: bytes, missing: int = 0) -> int:
 
 
 def _parse_part(text: bytes) -> int:
-    match = _PART.fullmatch(text)
-    if match is None or (part := int(match[1])) > _PART_MAX:
+    if not (text.isdigit() or _PART.fullmatch(text)) or (part := int(text)) > _PART_MAX:
         raise _invalid_id()
     return part
 
@@ -100,14 +100,14 @@ def pack_id(number: int) -> bytes:
 
 def unpack_id(name: bytes) -> int:
     end = name[0] + 1
-    return int.from_bytes(name[1:end]) << _PART_BITS | int.from_bytes(name[end + 1 :])
+    return _int_from_bytes(name[1:end]) << _PART_BITS | _int_from_bytes(name[end + 1 :])
 
 
 @lru_cache(maxsize=1000)  # most rows of a command have a group, a consumer and a time in common
 def pack_int(number: int) -> bytes:
     """Encode a non-negative integer as a length byte and its big-endian bytes."""
     length = (number.bit_length() + 7) // 8
-    return b"%c%b" % (length, number.to_bytes(length))
+    return length.to_bytes() + number.to_bytes(length)
 
 
 def unpack_ints(data: bytes) -> list[int]:
@@ -115,6 +115,6 @@ def unpack_ints(data: bytes) -> list[int]:
     found, at = [], 0
     while at < len(data):
         end = at + 1 + data[at]
-        found.append(int.from_bytes(data[at + 1 : end]))
+        found.append(data[at + 1] if data[at] == 1 else _int_from_bytes(data[at + 1 : end]))
         at = end
     return found

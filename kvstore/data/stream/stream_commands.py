@@ -20,7 +20,7 @@ from kvstore.data.stream.ids import (
     parse_id,
     parse_range,
 )
-from kvstore.data.stream.stream_state import NODE_ENTRIES, Stream
+from kvstore.data.stream.stream_state import NODE_ENTRIES, Stream, open_stream
 from kvstore.errors import BadRequestError
 from kvstore.protocol.arguments import (
     iter_options,
@@ -89,12 +89,25 @@ class XaddOptions:
 
 
 _WITHOUT_OPTIONS: Final = XaddOptions(TrimOptions())
+_MAXLEN: Final = frozenset((b"MAXLEN", b"maxlen"))
+
+
+@lru_cache(maxsize=64)  # an application has few such lengths
+def _approximate_maxlen_options(threshold: bytes) -> XaddOptions:
+    """The options ``MAXLEN ~ threshold``, which callers must not change. Raises BadRequestError."""
+    trimming = TrimOptions()
+    return XaddOptions(
+        trimming, id_at=2 + _parse_trimming((b"MAXLEN", b"~", threshold), 0, trimming)
+    )
 
 
 def parse_xadd(argv: Argv) -> XaddOptions:
     """Raises BadRequestError."""
     if argv[2] == b"*" and len(argv) % 2 and len(argv) > 4:  # as most often
         return _WITHOUT_OPTIONS
+    is_capped = len(argv) > 7 and argv[3] == b"~" and argv[5] == b"*" and argv[2] in _MAXLEN
+    if is_capped and len(argv) % 2 == 0:
+        return _approximate_maxlen_options(argv[4])
     options = XaddOptions(TrimOptions())
     at = 2
     while at < len(argv) and argv[at] != b"*":
@@ -130,13 +143,13 @@ def _parse_new_id(text: bytes) -> tuple[int, bool]:
 )
 def xadd(keys: Keyspace, key: bytes, argv: Argv, options: XaddOptions) -> Reply:
     """Adds an entry to a stream. Returns its id. With the id *, the store chooses one."""
-    stream = Stream(keys, key)
+    stream = open_stream(keys, key)
     if options.only_if_exists and not stream.exists:
         return None
     entry_id = _new_id(stream, argv[options.id_at])
     stream.entries.append(entry_id, argv[options.id_at + 1 :])
     stream.last_id = entry_id
-    is_trimmed = options.trimming.is_given and _trim(keys, stream, options.trimming)
+    is_trimmed = options is not _WITHOUT_OPTIONS and _trim(keys, stream, options.trimming)
     stream.save("xadd")
     if is_trimmed:
         keys.notify("xtrim", key)
@@ -209,17 +222,21 @@ def _trim(keys: Keyspace, stream: Stream, trimming: TrimOptions) -> int:
     entries = stream.entries
     if trimming.first_id is not None:
         count = entries.count_before(trimming.first_id)
+    elif trimming.count_max is not None:
+        count = len(entries) - trimming.count_max
     else:
-        count = len(entries) - (trimming.count_max or 0)
-    count = max(min(count, trimming.max_entries_to_examine or count), 0)
-    if count and trimming.policy in (b"DELREF", b"ACKED"):
+        return 0
+    if count <= 0:
+        return 0
+    if (limit := trimming.max_entries_to_examine) and count > limit:
+        count = limit
+    if trimming.policy in (b"DELREF", b"ACKED"):
         entry_ids = _trim_with_policy(stream, trimming, count)
         keys.dirty.record_trimmed(entry_ids)
         count = len(entry_ids)
     else:
-        count = (
-            max(_round_trim_to_radix_nodes(stream, count), 0) if trimming.is_approximate else count
-        )
+        if trimming.is_approximate and (count := _round_trim_to_radix_nodes(stream, count)) <= 0:
+            return 0
         entries.delete(0, count)
     stream.removed_count += count
     return count
@@ -250,6 +267,8 @@ def _round_trim_to_radix_nodes(stream: Stream, count: int) -> int:
 
 def parse_xtrim(argv: Argv) -> TrimOptions:
     """Raises BadRequestError."""
+    if len(argv) == 5 and argv[3] == b"~" and argv[2] in _MAXLEN:  # as most often
+        return _approximate_maxlen_options(argv[4]).trimming
     trimming = TrimOptions()
     at = 2
     while at < len(argv):
@@ -271,7 +290,7 @@ def parse_xtrim(argv: Argv) -> TrimOptions:
 )
 def xtrim(keys: Keyspace, key: bytes, trimming: TrimOptions) -> Reply:
     """Removes the oldest entries. Returns how many."""
-    stream = Stream(keys, key)
+    stream = open_stream(keys, key)
     count = _trim(keys, stream, trimming)
     if count:
         stream.save("xtrim")
@@ -289,7 +308,7 @@ def parse_xdel(argv: Argv) -> list[int]:
 @commands.write("XDEL key id [id ...]", "5.0.0 fast allow_oom: RW delete", parse_xdel)
 def xdel(keys: Keyspace, key: bytes, entry_ids: list[int]) -> Reply:
     """Removes entries. Returns how many existed."""
-    stream = Stream(keys, key)
+    stream = open_stream(keys, key)
     deleted = stream.delete(entry_ids)
     if deleted:
         stream.save("xdel")
@@ -302,7 +321,7 @@ def xdel(keys: Keyspace, key: bytes, entry_ids: list[int]) -> Reply:
 @commands.read("XLEN key", "5.0.0 fast: RO")
 def xlen(keys: Keyspace, key: bytes) -> Reply:
     """Returns the number of entries."""
-    return len(Stream(keys, key).entries)
+    return len(open_stream(keys, key).entries)
 
 
 @commands.read("XRANGE key start end [COUNT count]", "5.0.0 brief")
@@ -319,7 +338,7 @@ def xrange(keys: Keyspace, argv: Argv) -> Reply:
         if argv[at].upper() != b"COUNT" or at + 1 == len(argv):
             raise syntax_error()
         count = max(parse_int(argv[at + 1]), 0)
-    stream = Stream(keys, argv[1])
+    stream = open_stream(keys, argv[1])
     if count == 0 and stream.exists:
         return NULL_ARRAY
     entries = islice(stream.entries.between(first, last, latest_first=latest_first), count)
@@ -447,7 +466,7 @@ def xread(keys: Keyspace, options: XreadOptions) -> Reply:
     """
     cursors = []
     for key, text in options.streams:
-        stream = Stream(keys, key)
+        stream = open_stream(keys, key)
         cursors.append((key, stream, xread_start_id(stream, text)))
     found = MapReply()
     for key, stream, entry_id in cursors:
@@ -506,7 +525,7 @@ def parse_xsetid(argv: Argv) -> XsetidOptions:
 )
 def xsetid(keys: Keyspace, key: bytes, options: XsetidOptions) -> Reply:
     """Sets the last id of a stream."""
-    stream = Stream(keys, key)
+    stream = open_stream(keys, key)
     if not stream.exists:
         raise BadRequestError("no such key")
     last = stream.last()

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable, Sequence
+from functools import lru_cache
 from typing import Final
 
 from kvstore.data.engine.block_map import BlockMap
@@ -30,11 +31,11 @@ _ENTRY_EVENTS: Final = frozenset(("xadd", "xdel", "xtrim"))
 
 
 class Stream:
-    """A stream, while a command works on it."""
+    """A stream, while commands work on it. Those on a key get it from ``open_stream``."""
 
-    def __init__(self, keys: Keyspace, key: bytes, parts: Sequence[bytes] | None = None) -> None:
-        """Open the stream at ``key``, or in ``parts``. It may not exist. Raises WrongTypeError."""
-        header, entries, groups = keys.parts(key, STREAM) if parts is None else parts
+    def __init__(self, keys: Keyspace, key: bytes, parts: Sequence[bytes]) -> None:
+        """``parts`` are those of a value, or all empty for a stream that does not exist yet."""
+        header, entries, groups = parts
         self.exists = bool(header)
         fixed = _HEADER.unpack_from(header) if header else (b"", b"", b"", b"")
         self.entries = StreamEntries(keys.blocks, entries, header[_HEADER.size :])
@@ -44,23 +45,27 @@ class Stream:
         # How many entries were deleted or trimmed.
         self.removed_count = int.from_bytes(fixed[3], signed=True)
         self.groups = BlockMap(keys.blocks, groups)
-        self.now_ms = keys.context.unix_ms
         self.context = keys.context
         self._keys, self._key = keys, key
 
     @property
+    def now_ms(self) -> int:
+        """The Unix time of the running command."""
+        return self.context.now_ms + self.context.clock_offset_ms
+
+    @property
     def parts(self) -> tuple[bytes, bytes, bytes]:
         """The parts to store for the stream."""
-        last_id = 0 if self.last_id == self.entries.last_id() else self.last_id
-        ids = last_id.to_bytes(_ID_BYTES), self.last_deleted_id.to_bytes(_ID_BYTES)
-        gone_count = self.removed_count.to_bytes(_COUNT_BYTES, signed=True)
-        header = _HEADER.pack(ELEMENT_MARK, *ids, gone_count) + self.entries.layouts
-        return header, self.entries.part, self.groups.part
+        entries = self.entries
+        last_id = 0 if self.last_id == entries.last_id() else self.last_id
+        header = _encode_header(last_id, self.last_deleted_id, self.removed_count, entries.layouts)
+        return header, entries.part, self.groups.part
 
     def save(self, event: str) -> None:
         """Store the stream's changes."""
         # As in Redis, only changes of entries touch a WATCH. Consumer activity does not.
         keeps_version = event not in _ENTRY_EVENTS
+        self.exists = True
         self._keys.update(self._key, STREAM, self.parts, event, keeps_version=keeps_version)
 
     def delete(self, entry_ids: Iterable[int]) -> list[int]:
@@ -91,3 +96,15 @@ class Stream:
     def last(self) -> StreamEntry | None:
         """The last entry that is there."""
         return next(self.entries.between(0, ID_MAX, latest_first=True), None)
+
+
+def open_stream(keys: Keyspace, key: bytes) -> Stream:
+    """The stream that a key holds, which may not exist. Raises WrongTypeError."""
+    return keys.open(key, STREAM, lambda keys, parts: Stream(keys, key, parts))
+
+
+@lru_cache(maxsize=100)  # most commands leave the header as it is
+def _encode_header(last_id: int, last_deleted_id: int, removed_count: int, layouts: bytes) -> bytes:
+    ids = last_id.to_bytes(_ID_BYTES), last_deleted_id.to_bytes(_ID_BYTES)
+    count = removed_count.to_bytes(_COUNT_BYTES, signed=True)
+    return _HEADER.pack(ELEMENT_MARK, *ids, count) + layouts

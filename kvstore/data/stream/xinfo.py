@@ -18,7 +18,7 @@ from kvstore.data.stream.consumer_groups import (
 from kvstore.data.stream.group_commands import no_group_error
 from kvstore.data.stream.ids import ID_MAX, format_id
 from kvstore.data.stream.stream_commands import entries_reply
-from kvstore.data.stream.stream_state import Stream
+from kvstore.data.stream.stream_state import Stream, open_stream
 from kvstore.errors import BadRequestError
 from kvstore.protocol.arguments import parse_int, parse_subcommand, wrong_subcommand
 from kvstore.protocol.replies import Argv, Reply, SimpleString
@@ -55,7 +55,7 @@ def xinfo(keys: Keyspace, argv: Argv, subcommand: bytes) -> Reply:
     """Describes a stream: STREAM, GROUPS or CONSUMERS."""
     if subcommand == b"HELP":
         return [*map(SimpleString, _HELP)]
-    stream = Stream(keys, argv[2])
+    stream = open_stream(keys, argv[2])
     if not stream.exists:
         raise BadRequestError("no such key")
     if subcommand == b"STREAM":

@@ -177,7 +177,7 @@ class KeyTable:
         if old_expiry != expiry:
             if old_expiry:
                 key = self.expiries.remove(old_expiry, key)
-            elif old is not None and self.is_sharded:
+            elif old is not None and len(self.shards) > 1:
                 del shard[key]  # or the dict and the index would each have a copy of the name
             if expiry:
                 self.expiries.add(expiry, key)
@@ -205,24 +205,12 @@ class KeyTable:
         if self.count > UNSHARDED_KEYS_MAX and len(self.shards) == 1:
             self._split()
 
-    def set_version(self, key: bytes, version: int) -> int:
-        """Change only the version of a key that is there. Returns the former one."""
-        shard = self.shard_at[crc32(key) >> SHARD_SHIFT]
-        record = shard[key]
-        if record[0] & EXPIRES:
-            kind, expiry, old = unpack_expiring_header(record)
-            header = pack_expiring_header(kind, expiry, version)
-        else:
-            kind, old = unpack_header(record)
-            header = pack_header(kind, version)
-        shard[key] = header + record[len(header) :]
-        return int(old)
-
     def pop(self, key: bytes) -> Row:
         """Remove a key that is there. Returns its row."""
         record = self.shard_at[crc32(key) >> SHARD_SHIFT].pop(key)
         row = self.decode(key, record)
-        self._forget_value(key, record)
+        if record[0] >= TEXT:
+            self._forget_value(key, record)
         if row[2]:
             self.expiries.remove(row[2], key)
         self.count -= 1

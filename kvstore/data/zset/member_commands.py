@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from typing import Final, NamedTuple
+from dataclasses import dataclass
+from typing import Final
 
 from kvstore.data.engine.block_constants import UNBATCHED_SCORES_MAX
 from kvstore.data.engine.command_declaration import CommandGroup
@@ -100,7 +101,8 @@ def zscan(keys: Keyspace, argv: Argv) -> Reply:
 # ---- Adding ------------------------------------------------------------------------------------
 
 
-class ZaddArgs(NamedTuple):
+@dataclass(slots=True)
+class ZaddArgs:
     """The pairs and the options of ZADD, ZINCRBY or GEOADD."""
 
     pairs: Sequence[ScoredMember]
@@ -172,8 +174,8 @@ def zadd(keys: Keyspace, key: bytes, addition: ZaddArgs) -> Reply:
 
     ZINCRBY: Adds to a member's score. Returns the result.
     """
-    pairs, flags = addition
-    members, has_conditions = open_sorted_set(keys, key), bool(flags) and not flags <= {b"CH"}
+    pairs, flags = addition.pairs, addition.flags
+    members, has_conditions = open_sorted_set(keys, key), flags and not flags <= {b"CH"}
     added = changed = 0
     score: float | None = None
     if (
@@ -220,9 +222,13 @@ def zrem(keys: Keyspace, key: bytes, names: Argv) -> Reply:
 def _pop(keys: Keyspace, key: bytes, end: bytes, count: int) -> Pairs:
     """Remove the members with the lowest or the highest scores: ``end`` is MIN or MAX."""
     members = open_sorted_set(keys, key)
-    count = min(count, len(members))
-    if not count:
+    if not count or members.is_empty:
         return Pairs()
+    if count == 1 and end == b"MIN":  # as a queue does
+        member, score = members.pop_first()
+        save_sorted_set(keys, key, members, "zpopmin")
+        return Pairs(((member, Double(score)),))
+    count = min(count, len(members))
     start = len(members) - count if end == b"MAX" else 0
     popped = members.pop_range(start, start + count)
     save_sorted_set(keys, key, members, f"zpop{end.decode().lower()}")
@@ -241,7 +247,9 @@ def zpop(keys: Keyspace, key: bytes, argv: Argv, count: int | None) -> Reply:
     ZPOPMAX: Removes the member with the highest score, or several, and returns them.
     """
     popped = _pop(keys, key, argv[0][-3:].upper(), 1 if count is None else count)
-    return popped.flat() if count is None else popped
+    if count is not None:
+        return popped
+    return [*popped[0]] if popped else []
 
 
 def _pop_from_first_nonempty(

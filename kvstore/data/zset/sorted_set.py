@@ -50,6 +50,11 @@ class SortedSet:
         """The members as a set, to be read."""
         return self._scores
 
+    @property
+    def is_empty(self) -> bool:
+        """Whether there are no members. Unlike ``len``, this does not count them."""
+        return not self._scores.part
+
     def __len__(self) -> int:
         return len(self._scores)
 
@@ -69,8 +74,8 @@ class SortedSet:
         old_code = self._scores.exchange(member, code)
         if code != old_code:
             if old_code is not None:
-                self._order.remove(old_code + member)
-            self._order.put(code + member)
+                self._order.pop(old_code + member)
+            self._order.exchange(code + member, b"")
         return None if old_code is None else _decode_score(old_code)
 
     def put_all(self, scores: Mapping[bytes, float]) -> tuple[int, int]:
@@ -144,13 +149,21 @@ class SortedSet:
         else:
             self._remove_range(start, stop)
 
+    def pop_first(self) -> ScoredMember:
+        """Remove and return the member with the lowest rank. There has to be one."""
+        name = self._order.first_name()
+        member = name[_SCORE_BYTES:]
+        self._scores.pop(member)
+        self._order.remove_first()
+        return member, _decode_score(name[:_SCORE_BYTES])
+
     def pop_range(self, start: int, stop: int) -> list[ScoredMember]:
         """Remove and return the members with ranks in [start, stop)."""
         return _decode_order_names(self._remove_range(start, stop))
 
     def _remove_range(self, start: int, stop: int) -> list[bytes]:
         names = self._order.names_between(start, stop)
-        if len(names) == 1:  # as ZPOPMIN does: this takes a third less time
+        if len(names) == 1:  # as ZPOPMAX does: this takes a third less time
             self._scores.remove(names[0][_SCORE_BYTES:])
             self._order.remove(names[0])
         else:

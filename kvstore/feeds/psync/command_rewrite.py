@@ -41,7 +41,7 @@ from kvstore.data.stream.delete_and_nack import parse_xackdel, parse_xdelex, par
 from kvstore.data.stream.group_commands import parse_xclaim, parse_xreadgroup
 from kvstore.data.stream.ids import format_id, parse_id
 from kvstore.data.stream.stream_commands import parse_xadd
-from kvstore.data.stream.stream_state import Stream
+from kvstore.data.stream.stream_state import Stream, open_stream
 from kvstore.data.zset.geo import parse_geoadd
 from kvstore.data.zset.sorted_set import open_sorted_set
 from kvstore.errors import KVError
@@ -293,7 +293,7 @@ def _rewrite_blocking_move(keys: Keyspace, argv: Argv, reply: Reply) -> list[Arg
 
 
 def _stream_length(keys: Keyspace, key: bytes) -> bytes:
-    return b"%d" % len(Stream(keys, key).entries)
+    return b"%d" % len(open_stream(keys, key).entries)
 
 
 def _rewrite_xadd(keys: Keyspace, argv: Argv, reply: Any) -> list[Argv]:
@@ -318,7 +318,7 @@ def _rewrite_policy_trim(keys: Keyspace, key: bytes) -> list[Argv]:
     touched = keys.dirty.modified
     if touched is None or not touched.trimmed_ids:
         return []
-    stream, numbers = Stream(keys, key), touched.trimmed_ids
+    stream, numbers = open_stream(keys, key), touched.trimmed_ids
     first = stream.first()
     inner = [format_id(number) for number in numbers if first and number > first[0]]
     found: list[Argv] = [[b"XDEL", key, *inner]] if inner else []
@@ -335,7 +335,7 @@ def _rewrite_xdelex(keys: Keyspace, argv: Argv, reply: Any) -> list[Argv]:
     if deleted := [format_id(number) for number, result in results if result == 1]:
         found.append([b"XDEL", key, *deleted])
     if policy == b"DELREF":
-        found += _xack_commands(Stream(keys, key), key, numbers)
+        found += _xack_commands(open_stream(keys, key), key, numbers)
     elif is_xackdel:
         found.append([b"XACK", key, argv[2], *map(format_id, numbers)])
     return found
@@ -383,7 +383,7 @@ def _sync_pending_entries(
     keys: Keyspace, key: bytes, name: bytes, consumer: bytes, numbers: Iterable[int]
 ) -> list[Argv]:
     """Return commands that set a consumer group, and these pending entries, to their current state."""
-    stream = Stream(keys, key)
+    stream = open_stream(keys, key)
     group = find_group(stream, name)
     assert group is not None
     pending, gone = [], []

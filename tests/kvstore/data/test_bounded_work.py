@@ -13,7 +13,7 @@ from kvstore.data.basic_types import strings
 from kvstore.data.basic_types.lcs import backtrack_matches, lcs_rows
 from kvstore.data.engine.blocks import Blocks
 from kvstore.data.engine.execution_context import ExpiredKeysError
-from kvstore.data.stream.stream_state import Stream
+from kvstore.data.stream.stream_state import open_stream
 from kvstore.errors import TooLargeError
 from kvstore.protocol.replies import LazyReply
 from kvstore.state import store as store_module
@@ -175,7 +175,7 @@ def test_delconsumer_leaves_no_row_of_its_entries(claim: str) -> None:
         [[b"d", b"200"]],
     ]
     assert write(store, *_to_argv("XGROUP DELCONSUMER s g d")) == 200
-    assert {name[:1] for name in Stream(store.keys, b"s").groups.names()} == {b"g", b"n"}
+    assert {name[:1] for name in open_stream(store.keys, b"s").groups.names()} == {b"g", b"n"}
 
 
 @pytest.mark.parametrize(

@@ -184,7 +184,7 @@ def test_list_when_many_come_to_an_end_then_they_stand_there_in_order(
     values, expected = BlockList(blocks), list[bytes]()
     for number in range(20):
         new = [b"%d:%d" % (number, at) + _ENDS[at % len(_ENDS)] for at in range(count)]
-        values.push(*new, left=left)
+        values.push(new, left=left)
         expected = new[::-1] + expected if left else expected + new
 
     assert values.slice(0, len(expected)) == expected

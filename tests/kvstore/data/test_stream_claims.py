@@ -12,7 +12,7 @@ from benchmarks.blocks import new_store
 from kvstore.commands.blocking_conditions import WaitCondition, ms_until_claimable
 from kvstore.commands.registry import required_cluster_level
 from kvstore.data.engine.value_types import STREAM
-from kvstore.data.stream.stream_state import Stream
+from kvstore.data.stream.stream_state import open_stream
 from kvstore.protocol.replies import NULL_ARRAY
 from kvstore.server.listener import TCPServer
 from kvstore.state.store import KeyValueStore
@@ -91,7 +91,7 @@ def test_idle_index_keeps_no_row_of_an_acknowledged_entry(store: KeyValueStore, 
     _claim(store, 0, after_ms=1)
     write_lines(store, "XNACK s g SILENT IDS 1 2", "XCLAIM s g c 0 3", end)
 
-    assert {name[:1] for name in Stream(store.keys, b"s").groups.names()} == {b"g", b"c", b"n"}
+    assert {name[:1] for name in open_stream(store.keys, b"s").groups.names()} == {b"g", b"c", b"n"}
 
 
 def test_released_entries_stay_released_in_a_dump(store: KeyValueStore) -> None:

@@ -203,6 +203,16 @@ def test_resent_row_is_stored_only_if_it_differs_from_what_the_script_left(
     assert (turns.call(b"GET", b"key"), turns.questions_count) == (applied, 0)
 
 
+def test_collection_that_is_created_after_all_names_were_fetched_stays() -> None:
+    turns = StoreAndWorker()
+    turns.begin()
+
+    turns.call(b"DBSIZE")
+    turns.call(b"LPUSH", b"list", b"a")
+
+    assert turns.call(b"EXISTS", b"list") == 1
+
+
 def test_id_of_a_string_that_was_not_written_serves_another_value() -> None:
     turns = StoreAndWorker()
     turns.begin()

@@ -29,6 +29,7 @@ NOT_SAVED = {
         ExecutionContext.now_ms ExecutionContext.next_revision ExecutionContext.log_timestamp_ms
         ExecutionContext.draws KeyValueStore._log_position KeyValueStore._script_calls""",
     "what the next save must write": "KeyValueStore._flush",
+    "caches: see test_open_keys.py": "Blocks.open_keys Blocks._recent_hashes",
     "the limit of one entry, and hints for eviction": "Blocks.memory_guard",
     "the hashes of earlier entries": "KeyValueStore._history KeyValueStore._history_first",
 }

@@ -164,7 +164,7 @@ def test_list_in_blocks_holds_what_a_list_does(seed: int) -> None:
         kind = rng.random()
         if kind < 0.6 or not expected:
             pushed = [value, *(_text(rng) for _ in range(rng.choice((0, 0, 0, 40))))]
-            values.push(*pushed, left=left)
+            values.push(pushed, left=left)
             expected = [*pushed[::-1], *expected] if left else [*expected, *pushed]
         elif kind < 0.75:
             assert values.pop(left=left) == expected.pop(0 if left else -1)
@@ -202,7 +202,7 @@ def test_list_takes_any_number_of_elements_in_one_place() -> None:
     """The numbers of its blocks get longer there, but not without end."""
     blocks = Blocks(17)
     values = BlockList(blocks)
-    values.push(b"first", b"last", left=False)
+    values.push([b"first", b"last"], left=False)
     for number in range(2000):
         values.insert(1, b"%0600d" % number)
 
@@ -239,7 +239,7 @@ def test_flush_has_the_blocks_as_of_its_start(seed: int) -> None:
         at, other = rng.choices(range(len(parts)), k=2)
         values, kind = BlockList(blocks, parts[at]), rng.random()
         if kind < 0.5:
-            values.push(*(b"%0500d" % rng.randrange(9) for _ in range(20)), left=kind < 0.2)
+            values.push([b"%0500d" % rng.randrange(9) for _ in range(20)], left=kind < 0.2)
         elif kind < 0.7:
             values.delete(rng.randrange(9), rng.randrange(99))
         elif kind < 0.9:
@@ -347,7 +347,7 @@ def test_collection_that_is_kept_open_is_always_the_one_that_the_key_holds() -> 
     assert ask(b"ZCARD", b"a") == 1
     assert isinstance(ask(b"SCARD", b"b"), WrongTypeError)
     write(store, b"FLUSHALL")
-    assert not store._blocks.open_collections, "its memory would stay in use"
+    assert not store._blocks.open_keys, "its memory would stay in use"
 
 
 def test_long_reads_are_in_the_slow_log_when_their_replies_are_made() -> None:

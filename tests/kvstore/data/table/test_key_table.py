@@ -57,9 +57,6 @@ def test_table_when_it_grows_shrinks_and_is_reloaded_then_equals_a_dict(seed: in
         key, _, _, value = row = random_row(rng, step)
         if key in model and rng.random() < (0.95 if 3000 < step < 7000 else 0.1):
             assert table.pop(key) == model.pop(key)
-        elif key in model and rng.random() < 0.2:
-            assert table.set_version(key, step) == model[key][1]
-            model[key] = key, step, *model[key][2:]
         elif key in model or not 3000 < step < 7000:
             assert table.put(*row) == model.get(key)
             model[key] = row

@@ -1,0 +1,154 @@
+"""Keys that stay open between commands save work, and change nothing else."""
+
+from __future__ import annotations
+
+import gc
+import weakref
+from contextlib import closing
+from random import Random
+from unittest.mock import patch
+
+import pytest
+
+from benchmarks.blocks import new_store
+from kvstore.data.engine import block_map, blocks, keyspace
+from kvstore.data.engine.block_list import BlockList
+from kvstore.data.engine.open_keys import OPEN_KEYS_MAX, OPEN_NAME_BYTES_MAX
+from kvstore.data.engine.value_types import LIST
+from kvstore.state.entry_payload import split_envelope
+from kvstore.state.state_db import StateDb
+from kvstore.state.state_machine import StoreMachine
+from kvstore.state.store import KeyValueStore
+from kvstore.state.transactions import encode_exec
+from kvstore.version import PROGRAM
+from tests.support.states import NOW, read_one, small_blocks, write, write_lines
+
+_ON_COLLECTIONS = (
+    *("HSET h {n} {n}", "HINCRBY h n 1", "HDEL h {n} n", "HPEXPIRE h 5 FIELDS 1 n", "HLEN h"),
+    *("LPUSH l {n} {n} {n}", "RPOPLPUSH l m", "LREM m -1 {n}", "RPOP l", "LLEN m", "LTRIM m 1 -1"),
+    *("ZADD z {n} {n}", "ZADD z 1 a 2 b", "ZPOPMIN z", "ZPOPMIN z", "ZREM z {n}", "ZCARD z"),
+    *("XADD x MAXLEN ~ 0 * f {n}", "XADD x {step}-0 f {n}", "XADD x {step}-0 g {n}", "XLEN x"),
+    *("XGROUP CREATE x g 0", "XREADGROUP GROUP g c COUNT 2 STREAMS x >", "XINFO STREAM x"),
+    *("XACK x g {recent}-0", "XDEL x {recent}-0", "XSETID x {recent}-0", "SADD s {n}", "SPOP s"),
+)
+_ON_KEYS = (
+    *("DEL {key}", "SET {key} 1", "PEXPIRE {key} 9", "PERSIST {key}", "RENAME {key} {other}"),
+    *("COPY {key} {key} DB 1 REPLACE", "MOVE {key} 1", "SWAPDB 0 1", "FLUSHDB"),
+)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_store_when_it_keeps_keys_open_then_equals_one_that_does_not(seed: int) -> None:
+    rng, warm, cold = Random(seed), new_store(), new_store()
+    cold.keys.blocks.open_keys_max = 0
+    with small_blocks():
+        for step in range(10, 1200):
+            line = rng.choice(_ON_KEYS if rng.random() < 0.05 else _ON_COLLECTIONS).format(
+                n=rng.randrange(20) * 1001,
+                step=step,
+                recent=step - rng.randrange(10),
+                key=rng.choice("hlmzxs"),
+                other=rng.choice("hlmzxs"),
+            )
+            database = int(rng.random() < 0.1)
+            argv = encode_exec([split_envelope(line.encode().split(), database)])
+            outcomes = []
+            for store in (warm, cold):
+                cold.keys.blocks._recent_hashes.clear()
+                events = store.context.events = []
+                reply = repr(write(store, *argv, stamp_ms=NOW + step))
+                sums = store.state_hash, store.memory_bytes, store.revision, store.dirty_count
+                outcomes.append((reply, events, sums, [*store.keys._table.keys_with_blocks]))
+
+            assert outcomes[0] == outcomes[1], line
+
+    assert warm.state_hash == warm.recompute_state_hash()
+
+
+def test_change_when_a_command_does_not_save_it_then_the_next_one_does_not_see_it() -> None:
+    store = new_store()
+    write_lines(store, "RPUSH l a")
+
+    for key in (b"l", b"missing"):
+        elements = store.keys.open(key, LIST, lambda keys, parts: BlockList(keys.blocks, *parts))
+        elements.push([b"b"], left=True)
+
+    assert write(store, b"RPUSH", b"l", b"c") == 2
+    assert read_one(store, [b"LLEN", b"missing"], NOW) == 0
+
+
+def test_key_when_a_stale_read_hides_it_then_an_earlier_entry_still_finds_it() -> None:
+    store = new_store()
+    write_lines(store, "RPUSH l a", "PEXPIRE l 10", "RPUSH l b")
+
+    assert read_one(store, [b"LLEN", b"l"], NOW + 10, stale=True) == 0
+    assert write(store, b"RPUSH", b"l", b"c") == 3
+
+
+@pytest.mark.parametrize(
+    "lines",
+    [
+        ("HSET h f 1", "HINCRBY h f 1", "HDEL h f"),
+        ("LPUSH wait a", "RPOPLPUSH wait active", "LREM active -1 a", "RPOP wait"),
+        ("ZADD z 1 a", "ZPOPMIN z"),
+        ("XADD x MAXLEN ~ 9 * f v", "XREADGROUP GROUP g c STREAMS x >", "XACK x g 1-1"),
+    ],
+)
+def test_queue_when_it_is_filled_and_emptied_then_no_key_is_decoded_again(
+    lines: tuple[str, ...],
+) -> None:
+    store = new_store()
+    write_lines(store, "XGROUP CREATE x g 0 MKSTREAM", *lines)
+
+    with patch.object(keyspace, "OpenKey", side_effect=keyspace.OpenKey) as opened:
+        write_lines(store, *lines * 3)
+
+    assert opened.call_count == 0
+
+
+def test_block_when_elements_are_appended_then_only_they_are_hashed() -> None:
+    store = new_store()
+    write(store, b"RPUSH", b"l", *[b"0123456789"] * 400)
+
+    with patch.object(blocks, "crc32", side_effect=blocks.crc32) as crc32:
+        write_lines(store, "RPUSH l a", "RPUSH l b")
+
+    assert [call.args[0] for call in crc32.call_args_list] == [b"\xffa", b"\xffb"]
+
+
+def test_zpopmin_when_it_is_repeated_then_the_block_is_sorted_once() -> None:
+    store = new_store()
+    write_lines(store, "ZADD z 3 c 1 a 2 b")
+
+    with patch.object(block_map, "_names", side_effect=block_map._names) as parsed:
+        popped = [write(store, b"ZPOPMIN", b"z") for _ in range(3)]
+
+    assert (popped, parsed.call_count) == ([[b"a", 1], [b"b", 2], [b"c", 3]], 1)
+
+
+def test_reads_when_they_name_many_or_long_keys_then_few_stay_open() -> None:
+    store = new_store()
+
+    for number in range(3 * OPEN_KEYS_MAX):
+        read_one(store, [b"LLEN", b"%d" % number], NOW)
+    read_one(store, [b"LLEN", bytes(OPEN_NAME_BYTES_MAX + 1)], NOW)
+
+    assert len(store.keys.blocks.open_keys) <= OPEN_KEYS_MAX
+    assert max(map(len, store.keys.blocks.open_keys)) <= OPEN_NAME_BYTES_MAX
+
+
+def test_store_when_a_snapshot_replaces_it_then_its_open_keys_do_not_keep_it_in_memory(
+    tmp_path,
+) -> None:
+    """The garbage collector ignores what a node has loaded at its start."""
+    with closing(StateDb(tmp_path, fsync=False)) as file:
+        machine = StoreMachine(file)
+        write_lines(machine.store, f"LEVEL {PROGRAM.level} x", "RPUSH l a")
+        old = weakref.ref(machine.store.keys.blocks)
+        gc.disable()
+        try:
+            machine.replace_store(KeyValueStore())
+
+            assert old() is None
+        finally:
+            gc.enable()
