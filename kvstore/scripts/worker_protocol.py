@@ -52,6 +52,7 @@ the batch.
 
 from __future__ import annotations
 
+import select
 import socket
 import struct
 from collections.abc import Sequence
@@ -59,7 +60,7 @@ from typing import Final
 
 from kvstore.protocol.replies import Argv
 from kvstore.state.entry_payload import decode_argvs, encode_argvs
-from raft.transport.sockets import send_nonblocking
+from raft.transport.sockets import SocketReader, send_nonblocking
 from raft.util.clock import RealDeadline
 
 _LENGTH: Final = struct.Struct(">Q")
@@ -77,7 +78,10 @@ class WorkerPipe:
         self._sock = sock
         self._message_bytes_max = message_bytes_max  # the largest message that this end accepts
         self._received = bytearray()
-        self._buffer = memoryview(bytearray(_RECEIVE_BYTES))  # ``recv`` would allocate it each time
+        self._reader = SocketReader(_RECEIVE_BYTES)
+        # Linux would wake a blocking ``recv`` in vain whenever the other end reads a message.
+        self._readable = select.poll()
+        self._readable.register(sock, select.POLLIN)
 
     def send(self, now_ms: int, message: Sequence[Argv], timeout_s: float | None = None) -> None:
         """Send a message. Raises PipeError, also if it is not read within ``timeout_s``."""
@@ -94,17 +98,12 @@ class WorkerPipe:
         except BlockingIOError:
             sent = 0
         if sent < len(data):
-            self._set_timeout(timeout_s)
-            self._sock.sendall(memoryview(data)[sent:])
-
-    def _set_timeout(self, timeout_s: float | None) -> None:
-        if self._sock.gettimeout() != timeout_s:  # setting it is a system call
             self._sock.settimeout(timeout_s)
+            self._sock.sendall(memoryview(data)[sent:])
 
     def receive(self, timeout_s: float | None = None) -> tuple[int, Sequence[Argv]]:
         """Return the next message and its timestamp. Raises PipeError, or TimeoutError (resumable)."""
         received = self._received
-        self._set_timeout(timeout_s)
         deadline = None if timeout_s is None else RealDeadline(timeout_s)
         while True:
             if len(received) >= _LENGTH.size:
@@ -114,10 +113,12 @@ class WorkerPipe:
                     raise PipeError(f"a message of {length} bytes")
                 if len(received) >= end:
                     break
+            if not self._readable.poll(None if timeout_s is None else 1000 * timeout_s):
+                raise TimeoutError
             try:
-                data = self._buffer[: self._sock.recv_into(self._buffer)]
-            except TimeoutError:
-                raise
+                data = self._reader.receive(self._sock)
+            except BlockingIOError:
+                continue
             except OSError as error:
                 raise PipeError(str(error)) from None
             if not data:
