@@ -39,6 +39,8 @@ _ALWAYS_FITTING_COUNT: Final = DATA_BYTES_MAX // LOOP_REQUEST_BYTES_MAX
 # arrival. If the network alone takes longer than the second time, it waits only that.
 LATE_S: Final = 0.1
 DISTANT_LATE_S: Final = 0.003
+# A longer request is not examined for a push that blocked clients wait for.
+EARLY_POP_COMMANDS_MAX: Final = 16
 
 
 class Batch:
@@ -59,6 +61,7 @@ class Batch:
         self._writes_in_flight: dict[bool, float] = {}
         self._reads_in_flight: dict[bool, float] = {}
         self._scripts: list[Request] = []
+        self.has_proposed = False  # whether the last ``start`` proposed writes
         self._leader_changes = 0  # the node's count at the last ``start``
         # Whether the fast path is open. Computed once per iteration; None until then.
         self._fast_reads_allowed: bool | None = None
@@ -174,17 +177,13 @@ class Batch:
 
     # ---- Submitting requests ----
 
-    @property
-    def has_writes_in_flight(self) -> bool:
-        """Whether a proposal of this batch is not answered yet."""
-        return bool(self._writes_in_flight)
-
     def start(self) -> float | None:
         """Submit the collected reads, writes and scripts. Returns the seconds until more are due.
 
         Continues in ``_answer``.
         """
         self._fast_reads_allowed = self._fast_writes_allowed = None
+        self.has_proposed = False
         if self._leader_changes != self._service.node.driver.leader_changes:
             self._leader_changes = self._service.node.driver.leader_changes
             for ack_before_apply in [*self._writes]:
@@ -205,16 +204,17 @@ class Batch:
                 late_s = DISTANT_LATE_S if is_distant else LATE_S
                 if now_s < began_s + late_s:
                     continue
-            self._writes_in_flight[ack_before_apply] = now_s
+            self._writes_in_flight[ack_before_apply], self.has_proposed = now_s, True
             writes = self._writes.pop(ack_before_apply)
             count = _fitting_count(writes)
             if rest := writes[count:]:
                 self._writes[ack_before_apply] = rest
             Attempt(writes[:count], partial(self._on_writes_done, ack_before_apply, now_s)).start()
             self._service.blocked_clients.start_early_pops(
-                (request.database, request.argvs[0])
+                [*request.commands_with_databases()]
                 for request in writes[:count]
-                if type(request.argvs) is not FastPathSets and len(request.argvs) == 1
+                if type(request.argvs) is not FastPathSets
+                and len(request.argvs) <= EARLY_POP_COMMANDS_MAX
             )
         while self._scripts:
             count = _fitting_count(self._scripts)

@@ -73,9 +73,8 @@ class ClientReader:
         if self._new_logins or self._waiting_logins:
             next_s = earliest_timeout(next_s, self._advance_logins())
         flush_s = self._feeds.before_sleep()
-        is_busy = self._batch.has_writes_in_flight
         batch_s = self._batch.start()
-        acks_s = self._pop_acks.before_sleep(has_writes_in_flight=is_busy)
+        acks_s = self._pop_acks.before_sleep(can_share_commit=self._batch.has_proposed)
         return earliest_timeout(next_s, flush_s, batch_s, acks_s, self.pacers.before_sleep())
 
     def _on_readable(self, connection: Connection) -> None:

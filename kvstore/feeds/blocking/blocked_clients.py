@@ -16,7 +16,8 @@ arrived. So a client times out only if there was nothing for it. A primary has e
 still leads. It queues the client at once, and confirms its leadership only if no element comes
 soon: a pop goes through the log, which confirms it too.
 Rule 4: if this node proposes a push to a key that clients wait on, their pops follow it at once,
-as *early pops*, and share its commit. An early pop is a guess. If it finds nothing or fails, the
+as *early pops*, and share its commit. The push must end its request, and nothing before it may
+touch such a key. An early pop is a guess. If it finds nothing or fails, the
 client keeps its position, and rule 2 serves it.
 
 All of this runs on the event loop (``raft-loop``). Other threads only queue callbacks in
@@ -71,6 +72,7 @@ ANSWERS_MAX: Final = 200  # clients answered in one step
 RETRY_S: Final = 0.05  # the delay before retrying after a failure
 CONFIRM_DELAY_S: Final = 0.05  # the longest that a primary puts off the read barrier of rule 3
 POLL_TIMEOUT_S_MAX: Final = 3600.0  # as epoll can't wait for more than 24 days
+_CROSS_DATABASE: Final = frozenset(("COPY", "MOVE"))  # they may write to another database
 _HEAP_SLACK: Final = 1000
 # Errors after which a retry may succeed immediately.
 TRANSIENT_ERRORS: Final = (AskAgainError, OutcomeUnknownError, OutdatedError)
@@ -296,16 +298,18 @@ class BlockedClients(ApplyObserver):
         self._release_deferred_reads()
         return next_s
 
-    def start_early_pops(self, writes: Iterable[tuple[int, Argv]]) -> None:
-        """Propose pops for the elements that these (database, argv) writes push: see rule 4.
+    def start_early_pops(self, requests: Iterable[Sequence[tuple[int, Argv]]]) -> None:
+        """Propose pops for the elements that these requests push last: see rule 4.
 
-        Call it just after proposing the writes, which must be independent requests.
+        Each is a list of (database, argv). Call it just after proposing them.
         """
         if not self.count or self._ready_keys:  # elements that are there already come first
             return
         found = [
             each
-            for database, argv in writes
+            for commands in requests
+            if not any(itertools.starmap(self._may_feed_clients, commands[:-1]))
+            for database, argv in commands[-1:]
             for each in self._queues.get(database, _EMPTY_QUEUES).reserve_pushed(argv)
         ]
         for client, _ in found:
@@ -313,6 +317,16 @@ class BlockedClients(ApplyObserver):
         if found:
             self._serve(found, {})
             self._answer_finished()
+
+    def _may_feed_clients(self, database: int, argv: Argv) -> bool:
+        """Whether a command may change a key that clients wait on."""
+        try:
+            spec = lookup(argv)
+            keys = keys_of(spec, argv)
+        except KVError:  # it will fail when it is applied
+            return True
+        awaited = self._queues.get(database, _EMPTY_QUEUES).by_key
+        return not keys or spec.name in _CROSS_DATABASE or any(key in awaited for key in keys)
 
     def _answer_finished(self) -> None:
         """Answer some of the finished clients: one push, or one failure, may finish thousands."""

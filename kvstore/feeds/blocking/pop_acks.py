@@ -26,6 +26,7 @@ from __future__ import annotations
 
 import itertools
 import logging
+import math
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -52,6 +53,7 @@ OnOutcome = Callable[[RaftError | None], None]
 
 POLL_S: Final = 0.05  # how often to check whether replies have arrived
 ASSUME_READ_S: Final = 0.1  # the time for a client to read a reply, or to die first
+ACK_DELAY_S: Final = 0.01  # if the node is killed meanwhile, the element is delivered twice
 DRAIN_S: Final = 2.0  # how long a stopping node waits for the log, which may have no majority
 
 
@@ -101,6 +103,8 @@ class PopAcks:
         self._acked: deque[Delivery] = deque()
         self._lost: deque[Delivery] = deque()
         self._next_poll_s = 0.0  # when to check again which sent replies have arrived
+        self._acks_due_s = math.inf  # when the queued acknowledgments get a commit of their own
+        self._is_draining = False
         # Owned by the thread that calls ``cron``.
         self._silent_since_s: dict[DeliveryOwner, float] = {}
 
@@ -182,11 +186,11 @@ class PopAcks:
 
     # ---- Thread raft-loop ----
 
-    def before_sleep(self, *, has_writes_in_flight: bool = False) -> float | None:
+    def before_sleep(self, *, can_share_commit: bool = False) -> float | None:
         """Propose the queued acknowledgments and requeues. Returns the seconds until the next poll.
 
-        While a batch of this node's writes is in flight, acknowledgments wait as further writes do.
-        They then share the next batch's commit.
+        Nobody waits for an acknowledgment. So it waits a moment for a write or pop whose commit it
+        can share.
         """
         if not (self._acked or self._lost or self._sent):
             return None
@@ -200,7 +204,10 @@ class PopAcks:
                     self.ack(delivery)
                 elif not delivery.is_settled:
                     self._sent.append((delivery, has_arrived))
-        if not has_writes_in_flight and (acks := self.take_acks()):
+        if self._acked and self._acks_due_s == math.inf:
+            self._acks_due_s = now_s + ACK_DELAY_S
+        is_due = can_share_commit or self._is_draining or now_s >= self._acks_due_s
+        if is_due and (acks := self.take_acks()):
             self._propose_or_retry(*acks)
         for delivery in _drain_queue(self._lost):
             undo = undo_pop_command(delivery.request, delivery.reply)
@@ -208,10 +215,11 @@ class PopAcks:
             head = [b"UNACK", *args] if args else [b"UNREAD", delivery.name]
             write = IN_DATABASE[delivery.database], [*head, *undo]
             self._propose_or_retry(write, partial(self._on_proposed, [delivery], self._lost))
-        return POLL_S
+        return min(POLL_S, self._acks_due_s - now_s)
 
     def take_acks(self) -> tuple[Write, OnOutcome] | None:
         """Take the queued acknowledgments as a command to propose, with the callback for its outcome."""
+        self._acks_due_s = math.inf
         if not (arrived := _drain_queue(self._acked)):
             return None
         write = NO_ENVELOPE, [b"DELIVERED", *(delivery.name for delivery in arrived)]
@@ -269,6 +277,8 @@ class PopAcks:
 
     def drain(self) -> None:
         """After all connections have closed, wait until every delivery is acknowledged or requeued."""
+        self._is_draining = True
+        self._node.loop.schedule_iteration()
         deadline = RealDeadline(DRAIN_S)
         while self._has_outstanding_deliveries and deadline.left_s:
             self.cron()

@@ -558,13 +558,13 @@ def test_own_client_then_it_waits_too(server: TCPServer, node: PromptNode) -> No
         assert waiting.result() == [b"q", b"1"]
 
 
-def hold_write(server: TCPServer, line: str) -> RawClient:
+def hold_write(server: TCPServer, *lines: str) -> RawClient:
     """Send a write, and keep it in flight until the write gate opens."""
     loop = server.service.node.loop
     step_loop(loop)  # the blocked clients have been checked
     gate, client = server.service.scripts.gate, RawClient(server)
     gate.close()
-    client.send_lines(line)
+    client.send_lines(*lines)
     eventually(lambda: gate._deferred, "the write is in flight")
     step_loop(loop)
     return client
@@ -591,6 +591,35 @@ def test_push_that_is_in_flight_then_the_pop_follows_it_at_once(
     server.service.scripts.gate.open()
     first.expect(reply)
     assert blocked(server) == 1
+
+
+@pytest.mark.parametrize(
+    ("commands", "is_early", "key"),
+    [
+        ("SADD queues q; RPUSH q x", True, "q"),
+        ("MULTI; SADD queues q; RPUSH q x; EXEC", True, "q"),
+        ("RPUSH q x; SADD queues q", False, "q"),
+        ("MULTI; RPUSH p x; RPUSH q y; EXEC", False, "p"),
+        ("MULTI; RENAME source p; RPUSH q y; EXEC", False, "p"),
+        ("MULTI; SWAPDB 0 2; RPUSH q x; EXEC", False, "q"),
+        ("MULTI; SELECT 1; MOVE p 0; SELECT 0; RPUSH q y; EXEC", False, "p"),
+    ],
+)
+def test_push_that_ends_a_request_then_the_pop_follows_unless_an_earlier_command_may_serve_it(
+    server: TCPServer, node: PromptNode, wait: Wait, commands: str, is_early: bool, key: str
+) -> None:
+    agree_on(node.store, PROGRAM.level)
+    say(server, "RPUSH source x")
+    other = RawClient(server)
+    other.send_lines("SELECT 1", "RPUSH p x")
+    other.expect("+OK :1")
+    client = wait("BLPOP q p 0")
+
+    hold_write(server, *commands.split("; "))
+
+    assert server.service.blocked_clients.has_pops_in_flight == is_early
+    server.service.scripts.gate.open()
+    client.expect(f"*2 $1 {key} $1 x")
 
 
 def test_push_that_serves_many_clients_then_a_step_answers_only_some(

@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import pytest
 
 from kvstore import client_sockets
-from kvstore.feeds.blocking.pop_acks import ASSUME_READ_S, Delivery
+from kvstore.feeds.blocking.pop_acks import ACK_DELAY_S, ASSUME_READ_S, Delivery
 from kvstore.protocol.resp import encode_request
 from kvstore.server.listener import TCPServer
 from kvstore.service.client import Client
@@ -19,7 +19,7 @@ from kvstore.version import PROGRAM
 from raft.core.errors import OutcomeUnknownError
 from raft.requests.pending import PendingRequest
 from raft.transport.sockets import SocketReader
-from tests.raft.support.clock import SteppedClock
+from tests.raft.support.clock import SteppedClock, step_loop
 from tests.support.cluster import eventually
 from tests.support.prompt_node import PromptNode, RawClient, agree_on, client_of
 from tests.support.states import write
@@ -77,6 +77,7 @@ def test_reply_that_is_not_read_then_the_element_is_requeued(
 
 @pytest.mark.parametrize("says_more", [False, True])
 def test_reply_that_is_read_then_the_element_stays_with_its_client(
+    clock: SteppedClock,
     server: TCPServer,
     node: PromptNode,
     waiter: RawClient,
@@ -91,8 +92,10 @@ def test_reply_that_is_read_then_the_element_stays_with_its_client(
 
     close(waiter)
 
-    eventually(lambda: has_settled(node), "the state has forgotten it")
     eventually(lambda: len(server.service.clients) == 0, "the connection has ended")
+    step_loop(node.loop)
+    clock.advance(1.1 * ACK_DELAY_S)
+    eventually(lambda: has_settled(node), "the state has forgotten it")
     assert client_of(server).exists("q") == 0
 
 
@@ -109,12 +112,15 @@ def test_reply_that_has_just_arrived_then_the_state_has_it_until_its_client_show
     """So if its node is killed just then, the others know of it."""
     push()
     waiter.sock.recv(1, socket.MSG_PEEK)
-    clock.advance(0.9 * ASSUME_READ_S)
+    clock.advance(0.8 * ASSUME_READ_S)
     assert not has_settled(node)
 
     if is_read:
         waiter.expect("*2 $1 q $7 element")
         waiter.send_lines("PING")
+        waiter.expect("+PONG")
+        step_loop(node.loop)
+        clock.advance(1.1 * ACK_DELAY_S)
     else:
         close(waiter)
 
@@ -226,7 +232,7 @@ def test_delivery_that_this_node_does_not_know_then_the_element_is_requeued(
 
 
 def test_script_that_runs_then_the_end_of_a_delivery_comes_after_it(
-    server: TCPServer, node: PromptNode
+    clock: SteppedClock, server: TCPServer, node: PromptNode
 ) -> None:
     """An entry in between would spoil what the script has seen, and it would run again."""
 
@@ -236,12 +242,26 @@ def test_script_that_runs_then_the_end_of_a_delivery_comes_after_it(
     gate = server.service.scripts.gate
     gate.close()
     server.service.pop_acks.ack(Delivery(b"m b 1", 0, []))
-    eventually(lambda: gate._deferred, "it waits")
+    clock.advance_until(lambda: gate._deferred, "it waits", step_s=ACK_DELAY_S)
     assert not is_reported()
 
     gate.open()
 
     eventually(is_reported, "the log has it")
+
+
+def test_acknowledgment_waits_for_the_commit_of_the_next_write(
+    server: TCPServer, node: PromptNode
+) -> None:
+    client = client_of(server)
+    client.ping()
+    server.service.pop_acks.ack(Delivery(b"m b 1", 0, []))
+    step_loop(node.loop)
+    assert not any(b"DELIVERED" in data for data in node.entries)
+
+    client.set("k", "v")
+
+    eventually(lambda: b"DELIVERED" in node.entries[-1], "it follows the write")
 
 
 def test_node_that_is_silent_again_then_it_has_as_much_time_as_the_first_time(

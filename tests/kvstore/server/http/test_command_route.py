@@ -132,7 +132,10 @@ def test_element_when_it_was_read_then_it_does_not_come_back(
     sock = wait(port, "BLPOP", "jobs3", "0")
     assert do(port, "RPUSH", "jobs3", "1") == 1
     assert value(sock) == ["jobs3", "1"]
-    eventually(lambda: not service_of(port).store.deliveries, "it is known that it was read")
+    service = service_of(port)
+    service.clock.advance_until(
+        lambda: not service.store.deliveries, "it is known that it was read", step_s=0.001
+    )
     assert do(port, "EXISTS", "jobs3") == 0
 
 
