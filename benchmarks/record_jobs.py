@@ -26,6 +26,7 @@ from benchmarks.harness.recordings import (
     RECEIVE_BYTES,
     REPLY_S_MAX,
     Recording,
+    ReplyAndPushParser,
     Step,
     recording_path,
     reply_shape,
@@ -33,7 +34,7 @@ from benchmarks.harness.recordings import (
 from benchmarks.harness.report import print_progress
 from benchmarks.harness.systems import HOST, RedisReplicas, require_programs, scratch_directory
 from benchmarks.harness.workload import LoadError
-from kvstore.protocol.resp import ReplyParser
+from kvstore.protocol.resp import encode_request
 
 WARM_UP_JOBS: Final = 3
 JOBS: Final = 20
@@ -58,7 +59,7 @@ class RelayedConnection:
         self.client = client
         self.server = socket.create_connection((HOST, redis_port))
         # A request is an array of strings, which is a reply too.
-        self._parsers = {self.client: ReplyParser(), self.server: ReplyParser()}
+        self._parsers = {end: ReplyAndPushParser() for end in (self.client, self.server)}
         for end in self._parsers:
             end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
@@ -103,7 +104,7 @@ def relay(listener: socket.socket, redis_port: int) -> Iterator[Step]:
             elif requests := clients[source].forward(source):
                 if step:
                     yield step
-                step = Step(clients[source].number, _without_host_name(requests), [])
+                step = Step(clients[source].number, [*map(_for_replay, requests)], [])
 
 
 def _pops(client: socket.socket) -> bool:
@@ -111,9 +112,12 @@ def _pops(client: socket.socket) -> bool:
     return BLOCKING_POP.match(client.recv(RECEIVE_BYTES, socket.MSG_PEEK)) is not None
 
 
-def _without_host_name(requests: list[list[bytes]]) -> list[list[bytes]]:
+def _for_replay(argv: list[bytes]) -> list[bytes]:
+    """Return a request without this host's name, and with a timeout that no slow replay reaches."""
+    if BLOCKING_POP.match(encode_request(argv)):
+        argv = [*argv[:-1], b"%d" % REPLY_S_MAX]
     name = re.compile(rb"\b%b\b" % re.escape(socket.gethostname().encode()))
-    return [[name.sub(b"host", arg) for arg in argv] for argv in requests]
+    return [name.sub(b"host", arg) for arg in argv]
 
 
 def cut_recording(title: str, steps: Iterator[Step], adds_job: bytes) -> Recording:

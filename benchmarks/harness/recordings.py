@@ -92,13 +92,20 @@ def reply_shape(reply: Reply) -> str:
     return "_" if reply is None else "$"
 
 
+class ReplyAndPushParser(ReplyParser):
+    """Parses RESP3 pushes as replies, so that a replay waits for a SUBSCRIBE to take effect."""
+
+    def _begin_aggregate(self, kind: int, length: int, replies: list[Reply]) -> None:
+        super()._begin_aggregate(ord("*") if kind == ord(">") else kind, length, replies)
+
+
 class _Connection:
     """A connection to the server, with the replies that were not asked for yet."""
 
     def __init__(self, port: int) -> None:
         self.socket = socket.create_connection((HOST, port), REPLY_S_MAX)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self._parser = ReplyParser()
+        self._parser = ReplyAndPushParser()
         self._replies: deque[Reply] = deque()
 
     def receive(self) -> Reply:
