@@ -6,7 +6,7 @@ PYTHON ?= $(if $(wildcard .venv/bin/python),.venv/bin/python,python3)
 endif
 
 .DEFAULT_GOAL := help
-.PHONY: help check tables test proofs exhaustive races sim bench growth failover clients queues operations soak mutants fuzz chaos chaos-smoke crash-points power-loss
+.PHONY: help check tables test proofs exhaustive races sim bench costs growth failover clients queues operations soak mutants fuzz chaos chaos-smoke crash-points power-loss
 
 help:  ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1\t\2/p' $(firstword $(MAKEFILE_LIST)) | expand -t 20
@@ -61,6 +61,9 @@ sim:  ## 1,000 simulated clusters on all cores, and which branches of the core t
 bench:  ## compare this cluster with etcd and Redis: SET and GET, then what applications send
 	$(PYTHON) -m benchmarks.compare --record
 	$(PYTHON) -m benchmarks.traffic --record
+
+costs:  ## count the instructions, system calls, sleeps and commits of each operation, here and in 0.7.0
+	$(PYTHON) -m benchmarks.costs --record
 
 growth:  ## measure how the cost of a request grows with connections, values and nodes
 	$(PYTHON) -m benchmarks.growth --record

@@ -11,7 +11,7 @@ also on a busy machine. --record counts them twice, and fails if they do not.
 
 On three real nodes, a client sends one write or read at a time, or replays recorded jobs of a queue
 library. The table has the bytecodes, system calls, sleeps (voluntary context switches), commits and
-processor time for each, as medians of interleaved rounds. They include the nodes' timers, so they
+processor time for each, from interleaved rounds. They include the nodes' timers, so they
 need a quiet machine. Bytecodes leave out what C and Lua do.
 
 Both checkouts run on the Python that runs this program. Take an optimized build, as users do.
@@ -32,6 +32,8 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+import psutil
+
 from benchmarks.harness import in_process_work
 from benchmarks.harness.instruction_counts import Counts, count_instructions
 from benchmarks.harness.node_counts import METERS, MeteredCluster
@@ -43,6 +45,7 @@ from cluster_manager import ManagerError
 
 RELEASE: Final = "71388c47"  # 0.7.0
 SPREAD_MAX: Final = 0.01  # between two counts of instructions
+BUSY_PERCENT: Final = 25  # of all cores, while no node runs
 LONE_REQUESTS: Final = 200
 LONE_WARM_UP: Final = 20
 
@@ -89,7 +92,8 @@ def check_repeats(first: Rows, second: Rows) -> str:
     )
     if spread > SPREAD_MAX:
         raise LoadError(f"two counts of the instructions of {title} differ by {spread:.1%}")
-    return f"A second count of the instructions differed by at most {100 * spread:.2f} %."
+    percent = max(100 * spread, 0.01)
+    return f"A second count of the instructions differed by at most {percent:.2f} %."
 
 
 # ---- On three nodes ------------------------------------------------------------------------------
@@ -183,6 +187,8 @@ def measure(args: argparse.Namespace) -> None:
         if args.record:
             note += " " + check_repeats(rows, measure_in_process(trees, operations))
         if recordings:
+            if psutil.cpu_percent(interval=1) > BUSY_PERCENT:
+                note += " Other programs were busy, so the counts of real nodes are unreliable."
             rows |= measure_nodes(trees, recordings, directory)
     report("costs", machine, {"rows": _rounded(rows)}, is_recorded=args.record, note=note)
     print(f"\n{note}")

@@ -734,6 +734,7 @@ PAGE_TABLES: Final[Mapping[str, tuple[str, Callable[[Figures], str]]]] = {
     "growth": ("growth", growth_ratios_table),
     "collection_costs": ("collection_costs", collection_costs_tables),
     "queue_commands": ("queue_commands", queue_commands_summary),
+    "costs": ("costs", partial(costs_table, shows_before=False)),
     "eviction": ("eviction", eviction_table),
     "failover": ("failover", failover_summary),
     "queues": ("queues", queue_totals_table),

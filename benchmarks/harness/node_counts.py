@@ -112,7 +112,7 @@ class BytecodeMeter(Meter):
     """Counts bytecodes. Under callgrind a node would be so slow that its timers did most of the work."""
 
     title = "bytecodes"
-    rounds = 1  # they take longest, and vary least
+    rounds = 3
 
     def _instrument(self, output: Path) -> tuple[Sequence[str], dict[str, str]]:
         paths = filter(None, (str(BYTECODE_COUNTER), os.environ.get("PYTHONPATH")))
