@@ -50,9 +50,9 @@ from raft.transport.links import PeerLink, PeerLinks
 
 log = logging.getLogger(__name__)
 
-# A leader's event loop writes the log itself while it serves no more clients than this: a producer
-# and a consumer that take turns.
-INLINE_CLIENTS_MAX: Final = 2
+# A leader's event loop writes the log itself while it serves no more clients than this: the
+# connections of a producer and a worker that take turns.
+INLINE_CLIENTS_MAX: Final = 4
 
 
 class CoreLock:

@@ -31,7 +31,7 @@ from typing import Final
 from raft.transport.poll import READABLE, Poll, open_wakeup_fds
 from raft.util.clock import Clock
 from raft.util.fatal import FatalErrorGuard
-from raft.util.libc import IS_LINUX
+from raft.util.libc import IS_LINUX, write_without_blocking
 
 log = logging.getLogger(__name__)
 
@@ -92,7 +92,7 @@ class EventLoop:
     def _write_wakeup(self) -> None:
         with self._wakeup_lock:
             if not self._is_closed:
-                os.write(self._wakeup_write_fd, _WAKEUP_BYTES)
+                write_without_blocking(self._wakeup_write_fd, _WAKEUP_BYTES)
 
     def schedule_iteration(self) -> None:
         """Request a full further iteration, even from the loop's own thread."""

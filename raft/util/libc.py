@@ -53,6 +53,15 @@ def send_nonblocking_macos(sock: socket.socket, data: bytes | memoryview) -> int
     return sent
 
 
+def write_without_blocking(fd: int, data: bytes) -> None:
+    """Write a few bytes to a non-blocking eventfd or pipe. Raises OSError."""
+    if _libc_write is None:
+        os.write(fd, data)
+    elif _libc_write(fd, data, len(data)) < 0:
+        code = ctypes.get_errno()
+        raise OSError(code, os.strerror(code))
+
+
 class ReceiveBuffer:
     """A reusable buffer for non-blocking reads. One thread at a time uses it."""
 
@@ -169,15 +178,16 @@ def load_durable_pwrite() -> Callable[[int, bytes, int], int] | None:
     return write
 
 
-def _load(name: str) -> Callable[[int, object, int, int], int] | None:
+def _load(name: str, *, has_flags: bool = True) -> Callable[..., int] | None:
     try:
         call = getattr(ctypes.PyDLL(None, use_errno=True), name)
     except (OSError, AttributeError):
         return None  # no such library here: Python's own calls do the same, slower
-    call.argtypes = (ctypes.c_int, ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int)
+    call.argtypes = (ctypes.c_int, ctypes.c_void_p, ctypes.c_size_t) + (ctypes.c_int,) * has_flags
     call.restype = ctypes.c_ssize_t
-    return cast(Callable[[int, object, int, int], int], call)
+    return cast(Callable[..., int], call)
 
 
 _libc_send = _load("send")
 _libc_recv = _load("recv")
+_libc_write = _load("write", has_flags=False)

@@ -228,8 +228,8 @@ def test_log_of_a_follower_with_active_clients_is_written_by_the_loop_only_for_t
 @pytest.mark.parametrize(
     ("clients_count", "has_follower_reads", "is_disk_fast", "thread"),
     [
-        (2, False, True, "raft-loop"),
-        (3, False, True, "raft-log-writer"),
+        (4, False, True, "raft-loop"),
+        (5, False, True, "raft-log-writer"),
         (0, True, True, "raft-log-writer"),
         (0, False, False, "raft-log-writer"),
     ],
