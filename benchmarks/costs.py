@@ -156,8 +156,6 @@ def describe_python() -> str:
     # Debian optimizes its executable, but sysconfig describes the build of the shared library.
     if sys.base_prefix == "/usr" and Path("/etc/debian_version").exists():
         return f"Debian's {name}, an optimized build (PGO)"
-    if "conda-forge" in sys.version:
-        return f"conda-forge's {name}, an optimized build (PGO)"
     if "--enable-optimizations" in (sysconfig.get_config_var("CONFIG_ARGS") or ""):
         return f"{name}, an optimized build (PGO)"
     return f"{name}, not an optimized build: Debian's and conda-forge's are about 20 % faster"

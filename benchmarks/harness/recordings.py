@@ -2,7 +2,7 @@
 
 A recording is a sequence of steps. In each, one connection sends requests, and some connections get
 replies: an LPUSH also answers another connection's BRPOP. The player waits for these replies before
-the next step, so every replay has the same order and the same commits.
+the next step, so every replay has the same order. Only a pop that blocks may race the next step.
 
 ``benchmarks/record_jobs.py`` writes the files in ``benchmarks/recordings/``.
 """
