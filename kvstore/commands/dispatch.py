@@ -56,13 +56,13 @@ NESTED_HANDLERS: Final = _handler_table("read", "write")  # what may be nested i
 
 def find_handler(argv: Argv, handlers: HandlerTable = NESTED_HANDLERS) -> CommandFunction | None:
     """The function for a request. Raises BadRequestError for an unknown command or wrong arity."""
-    found = handlers.get(argv[0])
-    if found is None:
-        found = handlers.get(argv[0].upper())
-        if found is None:
-            raise BadRequestError(f"unknown command '{printable(argv[0])}'")
-    arity, function = found
-    if len(argv) != arity and not 0 < -arity <= len(argv):  # ``matches_arity``, inlined
+    try:
+        arity, function = handlers[argv[0]]
+    except KeyError:
+        if (found := handlers.get(argv[0].upper())) is None:
+            raise BadRequestError(f"unknown command '{printable(argv[0])}'") from None
+        arity, function = found
+    if len(argv) != arity if arity > 0 else len(argv) < -arity:  # ``matches_arity``, inlined
         raise wrong_arity(printable(argv[0]))
     return function
 

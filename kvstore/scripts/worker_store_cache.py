@@ -527,7 +527,6 @@ class WorkerKeyspace(Keyspace):
         value: Value,
         expiry: ExpiryTime | None = None,
         event: str = "set",
-        *,
         keeps_blocks: bool = False,
         keeps_version: bool = False,
     ) -> None:
@@ -536,9 +535,7 @@ class WorkerKeyspace(Keyspace):
                 self._ensure_cached((key,))
             self._known.add(key)
             self._prefetched.pop(key, None)
-        Keyspace.put(
-            self, key, value, expiry, event, keeps_blocks=keeps_blocks, keeps_version=keeps_version
-        )
+        Keyspace.put(self, key, value, expiry, event, keeps_blocks, keeps_version)
 
     def clear(self) -> None:
         super().clear()

@@ -97,6 +97,9 @@ _RUN = struct.Struct(">QQHHBH")
 # ---- Envelopes as args --------------------------------------------------------------------------
 
 
+ENVELOPE_PREFIXES: Final = frozenset((b"IN", b"TAG", b"SESSION"))  # how such args may begin
+
+
 def split_envelope(argv: Argv, database: int = 0) -> Write:
     """Split the IN, TAG and SESSION DO prefixes off a command, as its envelope. Raises ValueError."""
     if argv[0] == b"IN":

@@ -24,6 +24,7 @@ from kvstore.protocol.arguments import parse_database
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.replies import Argv
 from kvstore.state.entry_payload import (
+    ENVELOPE_PREFIXES,
     NO_ENVELOPE,
     Envelope,
     Write,
@@ -161,5 +162,8 @@ def decode_exec(argv: Argv) -> LoggedExec:
     while at < len(argv):
         start = at + 1
         at = start + (_ARGCS.get(argv[at]) or int(argv[at]))
-        commands.append(split_envelope(argv[start:at]))
+        if argv[start].upper() in ENVELOPE_PREFIXES:
+            commands.append(split_envelope(argv[start:at]))
+        else:
+            commands.append((NO_ENVELOPE, argv[start:at]))
     return LoggedExec(read_version, watched, commands)

@@ -159,10 +159,11 @@ def parse_field_values(argv: Argv) -> Argv:
 def hset(keys: Keyspace, key: bytes, flat: Argv) -> int:
     """Sets fields of a hash. Returns how many are new."""
     fields = open_hash(keys, key)
-    if len(flat) == 2:  # as most often: one field
-        count = 1 if fields.put(flat[0], flat[1]) else 0
-    else:
-        count = fields.put_all(zip(flat[::2], flat[1::2], strict=True))
+    if len(flat) == 2 and type(fields) is BlockMap:  # as most often: one field, and no expiries
+        old_value = fields.exchange(flat[0], flat[1])
+        keys.update(key, HASH, (fields.part,), "hset")
+        return 1 if old_value is None else 0
+    count = fields.put_all(zip(flat[::2], flat[1::2], strict=True))
     _save(keys, key, fields, "hset")
     return count
 
@@ -197,16 +198,21 @@ def hdel(keys: Keyspace, key: bytes, names: Argv) -> Reply:
     return count
 
 
-def _value_or_zero(fields: Fields, name: bytes) -> bytes:
-    value = fields.get(name)
-    return b"0" if value is None else value
-
-
-def _replace_value(fields: Fields, name: bytes, number: bytes) -> None:
+def _replace_value(fields: ExpiringFields, name: bytes, value: bytes) -> None:
     """Set a field, and keep its expiry."""
-    if type(fields) is ExpiringFields and name in fields:
-        fields = fields.values
-    fields.put(name, number)
+    (fields.values if name in fields else fields).put(name, value)
+
+
+def _save_value(
+    keys: Keyspace, key: bytes, fields: Fields, name: bytes, value: bytes, event: str
+) -> None:
+    """Set a field, keep its expiry, and store the hash."""
+    if isinstance(fields, BlockMap):
+        fields.exchange(name, value)
+        keys.update(key, HASH, (fields.part,), event)
+    else:
+        _replace_value(fields, name, value)
+        _save(keys, key, fields, event)
 
 
 def parse_hincrby(argv: Argv) -> int:
@@ -218,14 +224,14 @@ def parse_hincrby(argv: Argv) -> int:
 def hincrby(keys: Keyspace, key: bytes, field: bytes, amount: int) -> Reply:
     """Adds to an integer in a field. Returns the result."""
     fields = open_hash(keys, key)
-    number = parse_canonical_int(_value_or_zero(fields, field))
+    old_value = fields.get(field)
+    number = 0 if old_value is None else parse_canonical_int(old_value)
     if number is None:
         raise BadRequestError("hash value is not an integer")
     number += amount
     if not INT64_MIN <= number <= INT64_MAX:
         raise BadRequestError("increment or decrement would overflow")
-    _replace_value(fields, field, b"%d" % number)
-    _save(keys, key, fields, "hincrby")
+    _save_value(keys, key, fields, field, b"%d" % number, "hincrby")
     return number
 
 
@@ -240,7 +246,8 @@ def parse_hincrbyfloat(argv: Argv) -> Decimal:
 def hincrbyfloat(keys: Keyspace, key: bytes, field: bytes, amount: Decimal) -> Reply:
     """Adds to a number in a field, which can have a fraction. Returns the result."""
     fields = open_hash(keys, key)
-    old_value = _value_or_zero(fields, field)
+    if (old_value := fields.get(field)) is None:
+        old_value = b"0"
     if is_infinite(old_value):
         raise decimal_overflow_error()
     try:
@@ -248,8 +255,7 @@ def hincrbyfloat(keys: Keyspace, key: bytes, field: bytes, amount: Decimal) -> R
     except BadRequestError:
         raise BadRequestError("hash value is not a float") from None
     value = add_decimals(number, amount)
-    _replace_value(fields, field, value)
-    _save(keys, key, fields, "hincrbyfloat")
+    _save_value(keys, key, fields, field, value, "hincrbyfloat")
     return value
 
 

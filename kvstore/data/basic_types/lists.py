@@ -41,10 +41,6 @@ def _from_parts(keys: Keyspace, parts: Sequence[bytes]) -> BlockList:
     return BlockList(keys.blocks, parts[0])
 
 
-def _save(keys: Keyspace, key: bytes, elements: BlockList, event: str) -> None:
-    keys.update(key, LIST, (elements.part,), event)
-
-
 # ---- Reading -----------------------------------------------------------------------------------
 
 
@@ -152,12 +148,16 @@ def push(keys: Keyspace, argv: Argv) -> Reply:
     LPUSHX: Like LPUSH, but only if the list exists.
     RPUSHX: Like RPUSH, but only if the list exists.
     """
-    elements = _open_list(keys, argv[1])
+    key = argv[1]
+    elements = _open_list(keys, key)
     if not elements.part and argv[0][-1] in b"xX":
         return 0
     left = _is_left(argv[0])
-    elements.push(argv[2:], left=left)
-    _save(keys, argv[1], elements, "lpush" if left else "rpush")
+    if len(argv) == 3:
+        elements.push_one(argv[2], left)
+    else:
+        elements.push(argv[2:], left=left)
+    keys.update(key, LIST, (elements.part,), "lpush" if left else "rpush")
     return len(elements)
 
 
@@ -179,7 +179,7 @@ def linsert(keys: Keyspace, key: bytes, pivot: bytes, element: bytes, distance: 
     if index is None:
         return -1
     elements.insert(index + distance, element)
-    _save(keys, key, elements, "linsert")
+    keys.update(key, LIST, (elements.part,), "linsert")
     return len(elements)
 
 
@@ -193,7 +193,7 @@ def lset(keys: Keyspace, key: bytes, index: bytes, element: bytes) -> Reply:
     if at is None:
         raise BadRequestError("index out of range")
     elements.replace(at, element)
-    _save(keys, key, elements, "lset")
+    keys.update(key, LIST, (elements.part,), "lset")
     return OK
 
 
@@ -211,7 +211,7 @@ def lrem(keys: Keyspace, key: bytes, element: bytes, limit: int) -> Reply:
     elements = _open_list(keys, key)
     count = elements.remove(element, abs(limit) or len(elements), backwards=limit < 0)
     if count:
-        _save(keys, key, elements, "lrem")
+        keys.update(key, LIST, (elements.part,), "lrem")
     return count
 
 
@@ -224,7 +224,7 @@ def ltrim(keys: Keyspace, key: bytes, indexes: tuple[int, int]) -> Reply:
     elements.delete(max(start, stop), length)
     elements.delete(0, start)
     if len(elements) < length:
-        _save(keys, key, elements, "ltrim")
+        keys.update(key, LIST, (elements.part,), "ltrim")
     elif length:
         keys.notify("ltrim", key)  # as Redis does
     return OK
@@ -235,7 +235,7 @@ def _pop(
 ) -> Sequence[bytes]:
     """Pop ``count`` elements from one end, the outermost first."""
     if count == 1:
-        found = [elements.pop(left=left)]
+        found = [elements.pop(left)]
     elif left:
         found = elements.slice(0, count)
         elements.delete(0, count)
@@ -243,7 +243,7 @@ def _pop(
         length = len(elements)
         found = elements.slice(length - count, length)[::-1]
         elements.delete(length - count, length)
-    _save(keys, key, elements, "lpop" if left else "rpop")
+    keys.update(key, LIST, (elements.part,), "lpop" if left else "rpop")
     return found
 
 
@@ -379,12 +379,12 @@ def _move(
     if not elements.part:
         return None
     others = elements if source == destination else _open_list(keys, destination)
-    value = elements.pop(left=from_left)
-    others.push((value,), left=to_left)
-    _save(keys, destination, others, "lpush" if to_left else "rpush")
+    value = elements.pop(from_left)
+    others.push_one(value, to_left)
+    keys.update(destination, LIST, (others.part,), "lpush" if to_left else "rpush")
     event = "lpop" if from_left else "rpop"
     if elements is others:
         keys.notify(event, source)
     else:
-        _save(keys, source, elements, event)
+        keys.update(source, LIST, (elements.part,), event)
     return value

@@ -274,7 +274,8 @@ def _put(keys: Keyspace, key: bytes, value: bytes, options: SetOptions) -> None:
     """Store SET's value and expiry. The caller has already looked the key up with ``get``."""
     if options.expiry is not None:
         keys.put(key, value, keys.resolve_expiry(options.expiry))
-        keys.notify("expire", key)
+        if keys.context.events is not None:
+            keys.notify("expire", key)
     else:
         keys.put(key, value, keys.expiry_of(key) if options.keep_ttl else None)
 
@@ -571,7 +572,7 @@ def increment(keys: Keyspace, key: bytes, amount: int) -> Reply:
         number += parse_int(old_value if type(old_value) is bytes else b"")
     if not INT64_MIN <= number <= INT64_MAX:
         raise BadRequestError("increment or decrement would overflow")
-    keys.put(key, b"%d" % number, keys.expiry_of(key), "incrby")
+    keys.put_integer(key, number, "incrby")
     return number
 
 

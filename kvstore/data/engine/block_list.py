@@ -37,15 +37,26 @@ _SEARCH_COST: Final = 5  # elements that are read in the time that the search of
 class BlockList(BlockCollection):
     """A list of bytes. Pushes and pops take the same time however long it is."""
 
+    def push_one(self, value: bytes, left: bool) -> None:
+        """Add an element at one end."""
+        added = ELEMENT_MARK + (value if value.isascii() else escape(value))
+        directory = self._directory
+        if directory is None:
+            self._write(0, added + self.part if left else self.part + added, 1)
+            return
+        at = 0 if left else len(directory.keys) - 1
+        block = self._blocks.read(directory, at)
+        if len(block) + len(added) > BLOCK_BYTES_MAX:
+            self.push((value,), left=left)
+        elif left:
+            self._write(at, block.replace(ELEMENT_MARK, added + ELEMENT_MARK, 1), 1)
+        else:
+            self._write(at, block + added, 1)
+
     def push(self, values: Sequence[bytes], *, left: bool) -> None:
         """Add elements at one end, one after the other."""
-        elements: Sequence[bytes]
-        if len(values) == 1:
-            elements = (escape(values[0]),)
-            added = ELEMENT_MARK + elements[0]
-        else:
-            elements = escape_all(values)
-            added = _encode_pushed(elements, left=left)
+        elements = escape_all(values)
+        added = _encode_pushed(elements, left=left)
         directory = self._directory
         if directory is None:
             self._write(0, added + self.part if left else self.part + added, len(elements))
@@ -64,7 +75,7 @@ class BlockList(BlockCollection):
             )
         self._blocks.add(directory, new[::-1] if left else new)
 
-    def pop(self, *, left: bool) -> bytes:
+    def pop(self, left: bool) -> bytes:
         """Remove the element at one end. There has to be one."""
         directory = self._directory
         at = 0 if left or directory is None else len(directory.keys) - 1
@@ -76,7 +87,7 @@ class BlockList(BlockCollection):
         else:
             rest, _, value = block.rpartition(ELEMENT_MARK)
         self._write(at, rest, -1)
-        return unescape(value)
+        return unescape(value) if ESCAPE in value else value
 
     def fill(self, values: Iterable[bytes]) -> None:
         """Replace the contents with ``values``. Faster than ``push`` for each."""

@@ -56,7 +56,10 @@ class BlockMap(BlockCollection):
     def get(self, name: bytes) -> bytes | None:
         _, block, mark = self._locate(name)
         _, found, rest = block.partition(mark)
-        return unescape(rest.partition(ELEMENT_MARK)[0]) if found else None
+        if not found:
+            return None
+        value = rest.partition(ELEMENT_MARK)[0]
+        return unescape(value) if ESCAPE in value else value
 
     def put(self, name: bytes, value: bytes = b"") -> bool:
         """Set the value of a name; returns whether the name is new."""
@@ -74,7 +77,12 @@ class BlockMap(BlockCollection):
         old_value, end, after = rest.partition(ELEMENT_MARK)
         if value != old_value:
             self._write(at, b"".join((before, mark, value, end, after)), 0)
-        return unescape(old_value)
+        return unescape(old_value) if ESCAPE in old_value else old_value
+
+    def add(self, name: bytes, value: bytes = b"") -> None:
+        """Like ``put``, for a name that is not there. Its block is not searched."""
+        at, block, mark = self._locate(name)
+        self._write(at, block + (mark + escape(value) if value else mark), 1)
 
     def remove(self, name: bytes) -> bool:
         """Remove a name; returns whether it was there."""
@@ -88,7 +96,7 @@ class BlockMap(BlockCollection):
             return None
         value, end, after = rest.partition(ELEMENT_MARK)
         self._write(at, before + end + after, -1)
-        return unescape(value)
+        return unescape(value) if ESCAPE in value else value
 
     def first_name(self) -> bytes:
         """The lowest name. There has to be one."""
@@ -115,6 +123,9 @@ class BlockMap(BlockCollection):
 
     def put_all(self, pairs: Iterable[Pair]) -> int:
         """Set all pairs; returns how many names are new."""
+        if not self.part:
+            self.fill(pairs)
+            return len(self)
         values = dict(pairs)
         return len(values) - len(self.put_all_returning_old(values))
 
@@ -418,7 +429,7 @@ class BlockMap(BlockCollection):
         mark, directory = ELEMENT_MARK + name + VALUE_MARK, self._directory
         if directory is None:
             return 0, self.part, mark
-        at = directory.block_index(name)
+        at = (bisect_right(directory.boundaries, name) or 1) - 1  # ``block_index``, inlined
         return at, self._blocks.read(directory, at), mark
 
     def _block_index(self, name: bytes) -> int:

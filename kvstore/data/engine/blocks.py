@@ -31,7 +31,7 @@ from kvstore.data.engine.block_constants import STRING_CHUNK_BYTES
 from kvstore.data.engine.dirty_rows import DirtyTracker, KeyRow, Table, TableFlush
 from kvstore.data.engine.memory_constants import BLOCK_OVERHEAD_BYTES
 from kvstore.data.engine.memory_guard import MemoryGuard
-from kvstore.data.engine.open_keys import OPEN_KEYS_MAX, OpenKey
+from kvstore.data.engine.open_keys import OPEN_NAME_BYTES_MAX, OpenKey
 from kvstore.data.table.lazy_free import LazyFree, release
 from kvstore.protocol.replies import ChunkedList, Reply
 
@@ -41,7 +41,6 @@ _T = TypeVar("_T")
 _COLLECTION: Final = b"\0"
 _STRING: Final = b"\1"
 ELEMENT_MARK: Final = b"\xff"
-_POINTER_BYTE_MAX: Final = _STRING[0]
 
 _COLLECTION_POINTER: Final = struct.Struct(">cQ")  # its id
 _STRING_POINTER: Final = struct.Struct(">cQQ")  # its id, and its length
@@ -192,8 +191,10 @@ class BlockDirectory(ValueBlocks):
 
     def set_count(self, at: int, count: int) -> None:
         """Set a block's element count."""
-        more = count - self.counts[at]
-        self.counts[at] = count
+        self.add_to_count(at, count - self.counts[at])
+
+    def add_to_count(self, at: int, more: int) -> None:
+        self.counts[at] += more
         self.count += more
         if self._groups is not None:
             self._groups[at // _GROUP] += more
@@ -261,10 +262,10 @@ class Blocks:
         self.lazy_free = LazyFree()  # a store sets that of its node
         # How many elements go into one chunk of a reply: see ``ChunkedList``.
         self.reply_chunk_max = _ALL
-        # A cache for ``Keyspace.open``, by name. Invariant: the directories of their collections
-        # are in ``_rows``. They refer to this object, which is not freed until they are cleared.
+        # A cache for ``Keyspace.open``, by name. Invariant: no collection has got or lost its
+        # directory since they were opened. They refer to this object, so clear them to free it.
         self.open_keys: dict[bytes, OpenKey] = {}
-        self.open_keys_max = OPEN_KEYS_MAX
+        self.open_name_bytes_max = OPEN_NAME_BYTES_MAX  # -1: no key stays open
         # The hashes of blocks that were written lately, by key: most are soon written again.
         self._recent_hashes: dict[bytes, int] = {}
         # By id. 0 has the row that counts ids. Collections have a ``BlockDirectory``.
@@ -289,16 +290,18 @@ class Blocks:
         self.dirty.touch(key)
         old, recent = rows.blocks.get(key), self._recent_hashes
         if old is None:
-            old_hash, size_bytes = 0, BLOCK_OVERHEAD_BYTES + len(block)
+            change, size_bytes = _hash(key, block), BLOCK_OVERHEAD_BYTES + len(block)
         else:
-            old_hash, size_bytes = recent.get(key) or crc32(old, crc32(key)), len(block) - len(old)
-        if old and size_bytes > 0 and len(added := block.removeprefix(old)) == size_bytes:
-            new_hash = crc32(added, old_hash)  # a CRC can be continued
-        else:
-            new_hash = crc32(block, crc32(key))
-        if len(recent) >= _RECENT_HASHES_MAX:
-            recent.clear()
-        recent[key], change = new_hash, new_hash - old_hash
+            old_hash, size_bytes = recent.get(key), len(block) - len(old)
+            if old_hash is None:
+                old_hash = crc32(old, crc32(key))
+                if len(recent) >= _RECENT_HASHES_MAX:
+                    recent.clear()
+            if size_bytes > 0 and len(added := block.removeprefix(old)) == size_bytes:
+                recent[key] = new_hash = crc32(added, old_hash)  # a CRC can be continued
+            else:
+                recent[key] = new_hash = crc32(block, crc32(key))
+            change = new_hash - old_hash
         rows.blocks[key] = block
         rows.memory_bytes += size_bytes
         self.memory_bytes += size_bytes
@@ -415,7 +418,7 @@ class Blocks:
         """
         copy = Blocks(self.dirty.database)
         copy.reply_chunk_max = REPLY_CHUNK_MAX
-        copy.open_keys_max = 0  # so that it is freed without the garbage collector
+        copy.open_name_bytes_max = -1  # so that it is freed without the garbage collector
         for part in filter(is_pointer, parts):
             rows = self._rows_of(part)
             copy._rows[rows.id] = rows.copy()
@@ -462,6 +465,7 @@ class Blocks:
 
     def new_collection(self) -> tuple[bytes, BlockDirectory]:
         """A pointer for a collection, and its directory. It needs a block at once."""
+        self.open_keys.clear()
         number = self._new_id()
         self._rows[number] = directory = BlockDirectory(number)
         return _COLLECTION_POINTER.pack(_COLLECTION, number), directory
@@ -574,14 +578,6 @@ def boundary(block: bytes) -> bytes:
 def is_pointer(part: bytes) -> bool:
     """Whether a part of a value is a pointer to blocks, and not content."""
     return part.startswith((_COLLECTION, _STRING))
-
-
-def has_pointer(parts: Sequence[bytes]) -> bool:
-    """Whether any part of a value is a pointer to blocks."""
-    for part in parts:  # noqa: SIM110 - ``any`` takes three times as long
-        if part and part[0] <= _POINTER_BYTE_MAX:
-            return True
-    return False
 
 
 def is_collection_pointer(part: bytes) -> bool:

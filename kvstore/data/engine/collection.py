@@ -100,11 +100,6 @@ class BlockCollection:
         return self._inline_count
 
     @property
-    def parts(self) -> tuple[bytes]:
-        """The parts to store for a value that has only this collection."""
-        return (self.part,)
-
-    @property
     def is_inline(self) -> bool:
         """Whether the elements are in the value itself, rather than in blocks."""
         return self._directory is None
@@ -116,7 +111,8 @@ class BlockCollection:
 
     def clear(self) -> None:
         """Remove all elements."""
-        self._blocks.drop(self.part)
+        if self._directory is not None:
+            self._blocks.drop(self.part)
         self.part, self._directory, self._inline_count = b"", None, None
 
     def delete(self, start: int, stop: int) -> None:
@@ -191,7 +187,7 @@ class BlockCollection:
             return
         self._blocks.write(directory, directory.keys[at], block)
         if count_delta:
-            directory.set_count(at, count)
+            directory.add_to_count(at, count_delta)
         if len(block) > BLOCK_BYTES_MAX and count > 1:
             self._split_block(at, self._sorted_elements(block))
         elif count_delta < 0 and len(block) < MERGED_BYTES_MAX:
@@ -290,24 +286,24 @@ class BlockCollection:
         """Put a block and a neighbour into one, if both are small."""
         directory = self._directory
         assert directory is not None
-        for left in (at, at - 1):
-            if 0 <= left < len(directory.keys) - 1:
-                one, other = (
-                    self._blocks.read(directory, left),
-                    self._blocks.read(directory, left + 1),
-                )
-                if len(one) + len(other) <= MERGED_BYTES_MAX:
-                    # The newer block stays. A scan goes from old to new ones, and misses nothing.
-                    stays, goes = left, left + 1
-                    if directory.keys[goes] > directory.keys[stays]:
-                        stays, goes = goes, stays
-                    self._blocks.write(
-                        directory, directory.keys[stays], one + _block_without_boundary(other)
-                    )
-                    directory.set_count(stays, sum(directory.counts[left : left + 2]))
-                    directory.boundaries[stays] = directory.boundaries[left]
-                    self._blocks.remove(directory, goes, goes + 1)
-                    return
+        read = self._blocks.read
+        free_bytes = MERGED_BYTES_MAX - len(read(directory, at))
+        if at + 1 < len(directory.keys) and len(read(directory, at + 1)) <= free_bytes:
+            self._merge(directory, at)
+        elif at and len(read(directory, at - 1)) <= free_bytes:
+            self._merge(directory, at - 1)
+
+    def _merge(self, directory: BlockDirectory, left: int) -> None:
+        """Put a block and the next one into one."""
+        block = self._block(left) + _block_without_boundary(self._block(left + 1))
+        # The newer block stays. A scan goes from old to new ones, and misses nothing.
+        stays, goes = left, left + 1
+        if directory.keys[goes] > directory.keys[stays]:
+            stays, goes = goes, stays
+        self._blocks.write(directory, directory.keys[stays], block)
+        directory.set_count(stays, sum(directory.counts[left : left + 2]))
+        directory.boundaries[stays] = directory.boundaries[left]
+        self._blocks.remove(directory, goes, goes + 1)
 
 
 def _block_without_boundary(block: bytes) -> bytes:

@@ -70,7 +70,7 @@ class ExecutionContext:
 
     def check_expired(self, expires_at: ExpiryTime) -> bool:
         """Like ``has_passed``, but raises ExpiredKeysError if a read is ahead of the log's time."""
-        if not self.has_passed(expires_at):
+        if expires_at > self.now_ms or not self.has_passed(expires_at):
             return False
         if self.if_expired == "report" and self.to_cluster_ms(expires_at) > self.log_timestamp_ms:
             raise ExpiredKeysError

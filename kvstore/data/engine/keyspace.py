@@ -40,7 +40,7 @@ from typing import Final, TypeVar
 from zlib import crc32
 
 from kvstore.data.engine.block_constants import STRING_BYTES_MAX
-from kvstore.data.engine.blocks import ELEMENT_MARK, Blocks, has_pointer
+from kvstore.data.engine.blocks import ELEMENT_MARK, Blocks, is_pointer
 from kvstore.data.engine.databases import SYSTEM_TABLE, Databases, table_number
 from kvstore.data.engine.dirty_rows import DirtyTracker, KeyRow, ModifiedKeys, Table, TableFlush
 from kvstore.data.engine.execution_context import ExecutionContext, ExpiryTime, KeyspaceEvent
@@ -54,7 +54,7 @@ from kvstore.data.engine.memory_constants import (
     SMALL_TEMPORARY_BYTES_MAX,
 )
 from kvstore.data.engine.memory_guard import build_bytes
-from kvstore.data.engine.open_keys import OPEN_NAME_BYTES_MAX, OpenKey
+from kvstore.data.engine.open_keys import MISSING, OPEN_KEYS_MAX, OpenKey
 from kvstore.data.engine.value_types import (
     EXPIRING_HASH,
     LONG_STRING,
@@ -108,6 +108,7 @@ _ALL_FIELDS: Final = 2**62  # as the most that are removed
 # A flush drops so many values in blocks one by one, in 5 ms. A save then keeps only those it needs.
 _DROPPED_VALUES_MAX: Final = 1000
 
+_PARTS_AT: Final = HEADER_BYTES + 1  # in a TEXT record without an expiry: after the type's letter
 _Collection = TypeVar("_Collection")
 
 _NO_BLOCKS: Final = 2**62  # as the largest size of an inline string
@@ -291,38 +292,41 @@ class Keyspace:
     ) -> _Collection:
         """Open a key's collection: call ``make`` on the parts of its value.
 
-        The next commands may get the same object, which must have ``parts``: see
+        The next commands may get the same object, which must have a ``part`` or ``parts``: see
         ``kvstore/data/engine/open_keys.py``. Raises WrongTypeError.
         """
-        blocks, shard_at = self.blocks, self._table.shard_at
-        found = blocks.open_keys.get(key)
+        open_keys = self.blocks.open_keys
+        found = open_keys.get(key)
         if (
             found is not None
             and found.keyspace is self
             and found.kind is kind
-            and shard_at[found.shard_number].get(key) is found.record
+            and self._table.shard_at[found.shard_number].get(key, MISSING) is found.record
             and not (found.expiry and self.context.has_passed(found.expiry))
-            and found.collection.parts == found.parts
+            and found.parts
+            == (found.collection.parts if kind.parts > 1 else (found.collection.part,))
         ):
             collection: _Collection = found.collection
             return collection
         number = crc32(key) >> SHARD_SHIFT
-        record = shard_at[number].get(key)
+        record = self._table.shard_at[number].get(key, MISSING)
         parts: Sequence[bytes]
-        if record is None and not blocks.is_partial:
+        if record and record[0] == TEXT and record[HEADER_BYTES] == kind.code:
+            parts = (
+                unpack_bytes(kind, record, _PARTS_AT) if kind.parts > 1 else (record[_PARTS_AT:],)
+            )
+        elif not (record or self.blocks.is_partial):
             parts = kind.empty
-        elif record and record[0] == TEXT and record[HEADER_BYTES] == kind.prefix[0]:
-            parts = unpack_bytes(kind, record, HEADER_BYTES + 1)
         else:
             parts = self.parts(key, kind)  # may delete the key, or fetch it
-            record = shard_at[number].get(key)
+            record = self._table.shard_at[number].get(key, MISSING)
             if record and (parts is kind.empty or len(parts) != kind.parts):
                 return make(self, parts)  # it depends on the time: the key or its fields expire
         collection = make(self, parts)
-        if blocks.open_keys_max and len(key) <= OPEN_NAME_BYTES_MAX:
-            if len(blocks.open_keys) >= blocks.open_keys_max:
-                blocks.open_keys.clear()
-            blocks.open_keys[key] = OpenKey(self, number, record, kind, parts, collection)
+        if len(key) <= self.blocks.open_name_bytes_max:
+            if len(open_keys) >= OPEN_KEYS_MAX:
+                open_keys.clear()
+            open_keys[key] = OpenKey(self, number, record, kind, parts, collection)
         return collection
 
     def _stored_row(self, key: bytes) -> KeyRow:
@@ -434,7 +438,6 @@ class Keyspace:
         value: Value,
         expires_at: ExpiryTime | None = None,
         event: str = "set",
-        *,
         keeps_blocks: bool = False,
         keeps_version: bool = False,
     ) -> None:
@@ -444,15 +447,17 @@ class Keyspace:
         (``keeps_blocks``). A key that ``keeps_version`` has not changed for those who watch it.
         """
         context = self.context
-        keeps_version = keeps_version and key in self
-        if key in self.watches and not keeps_version:
-            self._touch_watches((key,))
+        if keeps_version and key in self:
+            version = self.version(key)
+        else:
+            version = context.next_revision
+            if key in self.watches:
+                self._touch_watches((key,))
         if expires_at is not None and context.has_passed(expires_at):
             if key in self:
                 self.delete(key, "del" if event == "expire" else "expired")
             return
         self.dirty.touch(key)
-        version = self.version(key) if keeps_version else context.next_revision
         expiry = expires_at or _NO_EXPIRY
         if type(value) is bytes and len(value) > self._inline_bytes_max:
             value = pack(LONG_STRING, (self.blocks.new_string(value),))
@@ -494,6 +499,23 @@ class Keyspace:
             self._drop_blocks(key, old_value)
         self._index_value(key, old_value, value)
 
+    def put_integer(self, key: bytes, number: int, event: str) -> None:
+        """Like ``put``, for a key that ``get`` has just looked up. It keeps its expiry."""
+        value, shard = b"%d" % number, self._table.shard_at[crc32(key) >> SHARD_SHIFT]
+        old = shard.get(key)
+        if not old or old[0] != STRING or key in self.watches:
+            self.put(key, value, self.expiry_of(key), event)
+            return
+        self.dirty.touch(key)
+        context = self.context
+        version = context.revision = context.next_revision
+        shard[key] = record = pack_header(STRING, version) + value
+        old_hash = self._record_hash(key, old[HEADER_BYTES:], unpack_header(old)[1], _NO_EXPIRY)
+        self.hash += self._record_hash(key, value, version, _NO_EXPIRY) - old_hash
+        self.memory_bytes += len(record) - len(old)
+        if context.events is not None:
+            self.notify(event, key)
+
     def put_all(self, names: Sequence[bytes], values: Sequence[bytes]) -> None:
         """``put`` each of these short strings in order, with one revision each."""
         context, table = self.context, self._table
@@ -531,53 +553,58 @@ class Keyspace:
         kind: ValueType,
         parts: tuple[bytes, ...],
         event: str,
-        *,
         keeps_version: bool = False,
     ) -> None:
         """Store the parts of a modified collection, and keep the key's expiry.
 
         If all parts are empty, the key is deleted.
         """
-        found, table, context = self.blocks.open_keys.get(key), self._table, self.context
+        found = self.blocks.open_keys.get(key)
         if (
             found is None
             or found.keyspace is not self
             or found.kind is not kind
-            or (shard := table.shard_at[found.shard_number]).get(key) is not found.record
+            or (shard := self._table.shard_at[found.shard_number]).get(key, MISSING)
+            is not (old := found.record)
         ):
             self._update_row(key, kind, parts, event, keeps_version=keeps_version)
             return
-        old, is_changed = found.record, parts != found.parts
-        if parts == kind.empty:
-            if old is not None:
+        # As ``put`` does. No index changes, as a key is closed when it gets or loses its blocks.
+        context = self.context
+        if parts == found.parts and old:  # only its blocks have changed
+            if keeps_version:
+                self.dirty.touch_blocks(key)
+            else:
+                self.dirty.touch(key)
+                self.hash += found.rewrite(key, context.next_revision)
+                shard[key] = found.record
+        elif parts == kind.empty:
+            if old:
                 self._delete_emptied(key, event)
                 found.mark_deleted()
             return
-        if keeps_version and not is_changed:
-            self.dirty.touch_blocks(key)
-        else:  # as ``put`` does
-            version = None if keeps_version and old else context.next_revision
-            if key in self.watches and version is not None:
-                self._touch_watches((key,))
+        elif old:
             self.dirty.touch(key)
-            record, change = found.rewrite(key, parts, version)
-            shard[key] = record
-            self.hash += change
-            if old is None:
-                self._count_new_collection(key, len(record) - HEADER_BYTES)
-            elif is_changed:
-                self.memory_bytes += len(record) - len(old)
-            if is_changed and has_pointer(parts) != (key in table.keys_with_blocks):
-                self._index_value(key, None, pack(kind, parts))
+            self.hash += found.rewrite(key, None if keeps_version else context.next_revision, parts)
+            shard[key] = found.record
+            self.memory_bytes += len(found.record) - len(old)
+        else:
+            self._create(key, found, parts)
+        if key in self.watches and not (keeps_version and old):
+            self._touch_watches((key,))
         context.revision = context.next_revision
         if context.events is not None:
             self.notify(event, key)
 
-    def _count_new_collection(self, key: bytes, value_bytes: int) -> None:
-        """Account for a key that ``update`` has just added to its shard."""
+    def _create(self, key: bytes, found: OpenKey, parts: Sequence[bytes]) -> None:
+        """Give an open key that is missing its first record."""
         table, overheads = self._table, self.overheads
+        self.dirty.touch(key)
+        self.hash += found.rewrite(key, self.context.next_revision, parts)
+        table.shard_at[found.shard_number][key] = found.record
         table.text_count += 1
         table.count_new_key(key)
+        value_bytes = len(found.record) - HEADER_BYTES
         self.memory_bytes += overheads.key_bytes + overheads.text_bytes + len(key) + value_bytes
         if self.context.events is not None:
             self.notify("new", key)
@@ -869,7 +896,7 @@ def _has_blocks(value: str) -> bool:
     """Whether a part of a value is a pointer."""
     if value[1] == _INLINE_MARK:  # as most often: one part, because lengths begin with a low byte
         return False
-    return has_pointer(unpack(value))
+    return any(map(is_pointer, unpack(value)))
 
 
 def _fit_into_one_log_entry(

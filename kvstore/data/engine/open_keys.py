@@ -16,7 +16,6 @@ from zlib import crc32
 
 from kvstore.data.engine.execution_context import ExpiryTime
 from kvstore.data.engine.value_types import ValueType, pack_bytes
-from kvstore.data.table.record_hashes import version_hash_multiplier
 from kvstore.data.table.records import (
     EXPIRES,
     EXPIRING_HEADER_BYTES,
@@ -31,6 +30,8 @@ from kvstore.data.table.records import (
 # Together they bound the memory of a store's open keys at a few megabytes.
 OPEN_KEYS_MAX: Final = 100
 OPEN_NAME_BYTES_MAX: Final = 1024
+
+MISSING: Final = b""  # in place of the record of a key that has none
 
 
 class OpenKey:
@@ -54,14 +55,14 @@ class OpenKey:
         self,
         keyspace: object,
         shard_number: int,
-        record: bytes | None,
+        record: bytes,
         kind: ValueType,
         parts: Sequence[bytes],
         collection: Any,
     ) -> None:
         self.keyspace = keyspace  # the databases of a store share their open keys
         self.shard_number = shard_number  # in ``KeyTable.shard_at``
-        self.record = record
+        self.record = record  # MISSING if there is none
         self.kind = kind
         self.parts = parts  # those in the record
         self.collection = collection
@@ -72,8 +73,8 @@ class OpenKey:
 
     def _decode_hash_terms(self, key: bytes) -> None:
         record = self.record
-        self._weight = version_hash_multiplier(key)
-        if record is None:
+        self._weight = weight = crc32(key, len(key)) | 1  # ``version_hash_multiplier``, inlined
+        if not record:
             self._version, self._data, self._crc = 0, b"", 0
             return
         if self.expiry:
@@ -81,30 +82,31 @@ class OpenKey:
             self._data = record[EXPIRING_HEADER_BYTES:]
         else:
             self._version, self._data = unpack_header(record)[1], record[HEADER_BYTES:]
-        self._crc = crc32(self._data, self._weight)
+        self._crc = crc32(self._data, weight)
 
-    def rewrite(self, key: bytes, parts: Sequence[bytes], version: int | None) -> tuple[bytes, int]:
-        """Make the key's next record. Returns it, and by how much its ``record_hash`` has grown.
+    def rewrite(self, key: bytes, version: int | None, parts: Sequence[bytes] | None = None) -> int:
+        """Make ``record`` the key's next one. Returns by how much its ``record_hash`` has grown.
 
-        With None it keeps its version.
+        None keeps the version, or the parts.
         """
         if not self._weight:
             self._decode_hash_terms(key)
-        change = 0
-        if version is not None:
-            change, self._version = (version - self._version) * self._weight, version
-        if parts != self.parts:
-            self.parts, self._data = parts, pack_bytes(self.kind, parts)
-            crc = crc32(self._data, self._weight)
-            change, self._crc = change + (crc - self._crc), crc
+        version = version or self._version
+        change = (version - self._version) * self._weight
+        self._version = version
+        if parts is not None:
+            self.parts = parts
+            self._data = data = pack_bytes(self.kind, parts)
+            crc = crc32(data, self._weight)
+            change += crc - self._crc
+            self._crc = crc
         if self.expiry:
-            header = pack_expiring_header(TEXT | EXPIRES, self.expiry, self._version)
+            self.record = pack_expiring_header(TEXT | EXPIRES, self.expiry, version) + self._data
         else:
-            header = pack_header(TEXT, self._version)
-        self.record = record = header + self._data
-        return record, change
+            self.record = pack_header(TEXT, version) + self._data
+        return change
 
     def mark_deleted(self) -> None:
         """Keep the key open as a missing one: a queue's lists are emptied and filled all the time."""
-        self.record, self.expiry, self.parts = None, None, self.kind.empty
+        self.record, self.expiry, self.parts = MISSING, None, self.kind.empty
         self._version = self._crc = 0

@@ -24,11 +24,11 @@ Value = bytes | str
 class ValueType:
     """A type of value that is packed into a str."""
 
-    __slots__ = ("empty", "letter", "name", "parts", "prefix")
+    __slots__ = ("code", "empty", "letter", "name", "parts", "prefix")
 
     def __init__(self, letter: str, name: str, parts: int = 1) -> None:
         self.letter = letter
-        self.prefix = letter.encode()  # the letter in a record
+        self.prefix, self.code = letter.encode(), ord(letter)  # the letter in a record
         self.name = name  # as TYPE answers it
         self.parts = parts
         self.empty = (b"",) * parts  # the parts of a value without content

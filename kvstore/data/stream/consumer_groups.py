@@ -25,6 +25,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Final, NamedTuple
 
 from kvstore.data.engine.block_map import BlockMap
@@ -241,6 +242,18 @@ class ConsumerGroup:
         self._unindex(value for row, value in replaced.items() if row.startswith(prefix))
         self.save()
 
+    def deliver_new(self, entry_ids: Sequence[int], consumer: int, now_ms: int) -> None:
+        """Store entries as delivered for the first time. After XGROUP SETID some may be pending."""
+        if len(entry_ids) == 1 and self.sequence is None:  # a worker takes one job at a time
+            name, owner = pack_id(entry_ids[0]), pack_int(consumer)
+            row = _PENDING_ROW + pack_int(self.number) + name
+            if self.rows.get(row) is None:
+                self.rows.add(row, owner + self._pack_time(now_ms) + pack_int(1))
+                self.rows.exchange(_OWNED_ROW + owner + name, b"")
+                return
+        delivered = [PendingEntry(number, consumer, now_ms, 1) for number in entry_ids]
+        self.deliver(delivered, self.find_all_pending(entry_ids))
+
     def acknowledge(self, entry_ids: Sequence[int]) -> int:
         """Remove entries from the PEL; returns how many were pending."""
         prefix = _PENDING_ROW + pack_int(self.number)
@@ -340,10 +353,15 @@ def all_groups(stream: Stream) -> list[ConsumerGroup]:
 
 
 def _decode_group(stream: Stream, name: bytes, value: bytes) -> ConsumerGroup:
+    number, last_id, read_count, sequence = _decode_group_row(value)
+    return ConsumerGroup(stream.groups, stream.context, name, number, last_id, read_count, sequence)
+
+
+@lru_cache(maxsize=100)  # only a delivery changes the row
+def _decode_group_row(value: bytes) -> tuple[int, int, int | None, int | None]:
     number, time, sequence, count, *index = unpack_ints(value)
     last_id = first_id_at(time) | sequence
-    read_count = count - 1 if count else None
-    return ConsumerGroup(stream.groups, stream.context, name, number, last_id, read_count, *index)
+    return number, last_id, count - 1 if count else None, index[0] if index else None
 
 
 def _allocate_group_or_consumer_id(rows: BlockMap, name: bytes) -> int:

@@ -74,9 +74,12 @@ class StreamEntries(BlockMap):
         return self._last_id
 
     def between(
-        self, first: int, last: int, *, latest_first: bool = False
+        self, first: int, last: int, count: int | None = None, *, latest_first: bool = False
     ) -> Iterator[StreamEntry]:
-        """The entries with ids in [first, last]. Do not change the stream while iterating."""
+        """The entries with ids in [first, last]. Do not change the stream while iterating.
+
+        It stops after a positive ``count``: to close a generator costs as much as two entries.
+        """
         # No id is a prefix of another, so whole elements compare as their ids do.
         start = escape(pack_id(first))
         stop = ELEMENT_MARK if last == ID_MAX else escape(pack_id(last)) + ELEMENT_MARK
@@ -97,13 +100,17 @@ class StreamEntries(BlockMap):
                     values, texts = texts, [*layouts[layout[0] - 1]]
                     texts[1::2] = values
                 yield unpack_id(name), texts
+                if count is not None and not (count := count - 1):
+                    return
 
     def find(self, entry_id: int) -> StreamEntry | None:
         return next(self.between(entry_id, entry_id), None)
 
-    def after(self, entry_id: int) -> Iterator[StreamEntry]:
-        """The entries with a higher id."""
-        return self.between(entry_id + 1, ID_MAX) if entry_id < ID_MAX else iter(())
+    def after(self, entry_id: int, count: int | None = None) -> Iterator[StreamEntry]:
+        """The entries with a higher id, or the first ``count`` of them."""
+        if entry_id == ID_MAX or count == 0:
+            return iter(())
+        return self.between(entry_id + 1, ID_MAX, count)
 
     def count_before(self, entry_id: int) -> int:
         """How many entries have a lower id."""

@@ -281,7 +281,7 @@ def xreadgroup(keys: Keyspace, options: XreadOptions) -> Reply:
         elif options.claim_ms is not None:
             if claimed := _read_with_claim(stream, group, options, options.claim_ms):
                 found.append((key, claimed))
-        elif entries := [*islice(stream.entries.after(group.last_id), options.count)]:
+        elif entries := [*stream.entries.after(group.last_id, options.count)]:
             _deliver_new(stream, group, options, entries)
             found.append((key, entries_reply(entries)))
     return found or NULL_ARRAY
@@ -292,16 +292,13 @@ def _deliver_new(
 ) -> None:
     """Deliver new entries to a consumer."""
     consumer, event = _touch_consumer(stream, group, options.consumer)
-    counts = EntriesReadEstimator(stream)
-    entry_ids, delivered, now_ms = [], [], stream.now_ms
+    counts, entry_ids = EntriesReadEstimator(stream), []
     for number, _ in entries:
         counts.advance(group, number)
         entry_ids.append(number)
-        delivered.append(PendingEntry(number, consumer, now_ms, 1))
     group.save()
     if not options.no_ack:
-        # XGROUP SETID may have gone back.
-        group.deliver(delivered, group.find_all_pending(entry_ids))
+        group.deliver_new(entry_ids, consumer, stream.now_ms)
     stream.save(event)
 
 
@@ -333,7 +330,7 @@ def _read_with_claim(
     if former or deleted or is_indexed_now:
         stream.save(event)
     count = options.count and options.count - len(former)
-    if new := [*islice(stream.entries.after(group.last_id), count)]:
+    if new := [*stream.entries.after(group.last_id, count)]:
         _deliver_new(stream, group, options, new)
     found: list[Reply] = [
         [format_id(number), entries[number][1], max(stream.now_ms - delivered_ms, 0), deliveries]

@@ -18,6 +18,7 @@ _PART_MAX: Final = 2**_PART_BITS - 1
 # As C's strtoull takes them.
 _PART: Final = re.compile(rb"\s*\+?[0-9]+")
 _TEXT_BYTES_MAX: Final = 127
+_SAFE_BYTES_MAX: Final = 21  # no part of such an id has more than 19 digits, so both fit
 _int_from_bytes: Final = int.from_bytes  # to look it up takes half as long as to call it
 
 
@@ -43,6 +44,8 @@ def parse_id(text: bytes, missing: int = 0) -> int:
     if len(text) > _TEXT_BYTES_MAX:
         raise _invalid_id()
     time, dash, number = text.partition(b"-")
+    if len(text) <= _SAFE_BYTES_MAX and time.isdigit() and number.isdigit():  # as most are
+        return int(time) << _PART_BITS | int(number)
     return (_parse_part(time) << _PART_BITS) + (_parse_part(number) if dash else missing)
 
 
@@ -54,7 +57,7 @@ def parse_id_or_min_max(text: bytes, missing: int = 0) -> int:
 
 
 def _parse_part(text: bytes) -> int:
-    if not (text.isdigit() or _PART.fullmatch(text)) or (part := int(text)) > _PART_MAX:
+    if not _PART.fullmatch(text) or (part := int(text)) > _PART_MAX:
         raise _invalid_id()
     return part
 

@@ -470,7 +470,7 @@ def xread(keys: Keyspace, options: XreadOptions) -> Reply:
         cursors.append((key, stream, xread_start_id(stream, text)))
     found = MapReply()
     for key, stream, entry_id in cursors:
-        entries = entries_reply(islice(stream.entries.after(entry_id), options.count))
+        entries = entries_reply(stream.entries.after(entry_id, options.count))
         if entries:
             found.append((key, entries))
     return found or NULL_ARRAY

@@ -66,7 +66,7 @@ class Stream:
         # As in Redis, only changes of entries touch a WATCH. Consumer activity does not.
         keeps_version = event not in _ENTRY_EVENTS
         self.exists = True
-        self._keys.update(self._key, STREAM, self.parts, event, keeps_version=keeps_version)
+        self._keys.update(self._key, STREAM, self.parts, event, keeps_version)
 
     def delete(self, entry_ids: Iterable[int]) -> list[int]:
         """Delete entries as XDEL does. Returns the ids of those that existed."""

@@ -44,6 +44,8 @@ class ExpiryIndex:
             return len(bounds)
         at = bisect_right(bounds, expiry)
         if at and bounds[at - 1] == expiry:
+            if name >= self._bound_names[at - 1]:
+                return at
             return bisect_right(self._bound_names, name, bisect_left(bounds, expiry, 0, at), at)
         return at
 
@@ -68,16 +70,18 @@ class ExpiryIndex:
     def remove(self, expiry: int, name: bytes) -> bytes:
         """Remove an entry that is there. Returns the object that it had as its name."""
         chunk = self._chunk_of(expiry, name)
-        names, expiries = [*self._names[chunk]], self._expiries[chunk]
-        at = names.index(name, bisect_left(expiries, expiry))
-        assert expiries[at] == expiry
+        names, expiries = self._names[chunk], self._expiries[chunk]
+        if names[0] == name and expiries[0] == expiry:  # keys often go in the order that they came
+            at, self._names[chunk] = 0, names[1:]
+        else:
+            at = names.index(name, bisect_left(expiries, expiry))
+            assert expiries[at] == expiry
+            self._names[chunk] = names[:at] + names[at + 1 :]
         del expiries[at]
-        name = names.pop(at)
-        self._names[chunk] = tuple(names)
         self.count -= 1
-        if len(names) < _CHUNK_MIN and self._bound_names:
+        if len(expiries) < _CHUNK_MIN and self._bound_names:
             self._merge(max(chunk - 1, 0))
-        return name
+        return names[at]
 
     def _split(self, chunk: int) -> None:
         names, expiries = [*self._names[chunk]], self._expiries[chunk]

@@ -16,7 +16,13 @@ from kvstore.data.engine.command_declaration import CommandGroup
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.engine.rng import random_ranks_for_read
 from kvstore.data.engine.scan_options import check_cursor, scan_collection
-from kvstore.data.zset.sorted_set import ScoredMember, open_sorted_set, save_sorted_set, with_scores
+from kvstore.data.zset.sorted_set import (
+    ScoredMember,
+    SortedSet,
+    open_sorted_set,
+    save_sorted_set,
+    with_scores,
+)
 from kvstore.errors import BadRequestError
 from kvstore.protocol.arguments import (
     MultiPop,
@@ -175,7 +181,13 @@ def zadd(keys: Keyspace, key: bytes, addition: ZaddArgs) -> Reply:
     ZINCRBY: Adds to a member's score. Returns the result.
     """
     pairs, flags = addition.pairs, addition.flags
-    members, has_conditions = open_sorted_set(keys, key), flags and not flags <= {b"CH"}
+    members = open_sorted_set(keys, key)
+    if len(pairs) == 1 and not flags:  # as most often
+        member, amount = pairs[0]
+        if (old_score := members.put(member, amount)) != amount:
+            save_sorted_set(keys, key, members, "zadd")
+        return 1 if old_score is None else 0
+    has_conditions = not flags <= {b"CH"}
     added = changed = 0
     score: float | None = None
     if (
@@ -219,15 +231,20 @@ def zrem(keys: Keyspace, key: bytes, names: Argv) -> Reply:
     return count
 
 
+def _pop_first(keys: Keyspace, key: bytes, members: SortedSet) -> tuple[bytes, Double]:
+    """Remove the member with the lowest score, as a queue does. There has to be one."""
+    member, score = members.pop_first()
+    save_sorted_set(keys, key, members, "zpopmin")
+    return member, Double(score)
+
+
 def _pop(keys: Keyspace, key: bytes, end: bytes, count: int) -> Pairs:
     """Remove the members with the lowest or the highest scores: ``end`` is MIN or MAX."""
     members = open_sorted_set(keys, key)
     if not count or members.is_empty:
         return Pairs()
-    if count == 1 and end == b"MIN":  # as a queue does
-        member, score = members.pop_first()
-        save_sorted_set(keys, key, members, "zpopmin")
-        return Pairs(((member, Double(score)),))
+    if count == 1 and end == b"MIN":
+        return Pairs((_pop_first(keys, key, members),))
     count = min(count, len(members))
     start = len(members) - count if end == b"MAX" else 0
     popped = members.pop_range(start, start + count)
@@ -246,10 +263,11 @@ def zpop(keys: Keyspace, key: bytes, argv: Argv, count: int | None) -> Reply:
 
     ZPOPMAX: Removes the member with the highest score, or several, and returns them.
     """
+    if count is None and argv[0][-1] in b"nN":
+        members = open_sorted_set(keys, key)
+        return [] if members.is_empty else [*_pop_first(keys, key, members)]
     popped = _pop(keys, key, argv[0][-3:].upper(), 1 if count is None else count)
-    if count is not None:
-        return popped
-    return [*popped[0]] if popped else []
+    return popped.flat() if count is None else popped
 
 
 def _pop_from_first_nonempty(

@@ -75,7 +75,7 @@ class SortedSet:
         if code != old_code:
             if old_code is not None:
                 self._order.pop(old_code + member)
-            self._order.exchange(code + member, b"")
+            self._order.add(code + member)
         return None if old_code is None else _decode_score(old_code)
 
     def put_all(self, scores: Mapping[bytes, float]) -> tuple[int, int]:

@@ -40,7 +40,7 @@ _ON_KEYS = (
 @pytest.mark.parametrize("seed", range(3))
 def test_store_when_it_keeps_keys_open_then_equals_one_that_does_not(seed: int) -> None:
     rng, warm, cold = Random(seed), new_store(), new_store()
-    cold.keys.blocks.open_keys_max = 0
+    cold.keys.blocks.open_name_bytes_max = -1
     with small_blocks():
         for step in range(10, 1200):
             line = rng.choice(_ON_KEYS if rng.random() < 0.05 else _ON_COLLECTIONS).format(
@@ -109,6 +109,7 @@ def test_queue_when_it_is_filled_and_emptied_then_no_key_is_decoded_again(
 def test_block_when_elements_are_appended_then_only_they_are_hashed() -> None:
     store = new_store()
     write(store, b"RPUSH", b"l", *[b"0123456789"] * 400)
+    write_lines(store, "RPUSH l first")
 
     with patch.object(blocks, "crc32", side_effect=blocks.crc32) as crc32:
         write_lines(store, "RPUSH l a", "RPUSH l b")
@@ -129,7 +130,7 @@ def test_zpopmin_when_it_is_repeated_then_the_block_is_sorted_once() -> None:
 def test_reads_when_they_name_many_or_long_keys_then_few_stay_open() -> None:
     store = new_store()
 
-    for number in range(3 * OPEN_KEYS_MAX):
+    for number in range(2 * OPEN_KEYS_MAX + 1):
         read_one(store, [b"LLEN", b"%d" % number], NOW)
     read_one(store, [b"LLEN", bytes(OPEN_NAME_BYTES_MAX + 1)], NOW)
 
