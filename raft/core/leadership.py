@@ -249,8 +249,10 @@ class Leadership:
 
     def record_committed(self, index: int) -> None:
         """Stop counting the entries up to ``index`` as uncommitted, and note who lacks them."""
-        for progress in self.progress.values():
-            progress.is_spare = progress.match_index < index
+        # Beside a witness, full nodes are no spares: it would have to lead after a failover.
+        witness_id = self.membership.witness_id
+        for member_id, progress in self.progress.items():
+            progress.is_spare = progress.match_index < index and witness_id in (None, member_id)
         while self._uncommitted and self._uncommitted[0][0] <= index:
             self._uncommitted_bytes -= self._uncommitted.popleft()[1]
 

@@ -29,6 +29,9 @@ from raft.util.histogram import LatencyHistogram
 SPACE_CHECK_INTERVAL_S: Final = 0.1
 IDLE_SPACE_CHECK_INTERVAL_S: Final = 1.0
 FAST_WRITE_S: Final = 0.001
+# After a write that took STALL_S, the disk does not count as fast for a while: it may stall again.
+STALL_S: Final = 0.05
+STALL_PENALTY_S: Final = 5.0
 RETRY_S: Final = 0.2  # after the disk has refused a write
 DROP_PAUSE_S: Final = 0.002  # between two segments: a lock does not go to the thread that waits
 
@@ -59,6 +62,7 @@ class LogWriter:
         self._on_durable = on_durable
         self._stopping = False
         self._was_last_write_fast = True
+        self._stalled_until_s = 0.0
         self._has_recent_writes = False  # since the last disk space check
         self.write_durations = LatencyHistogram()  # including the syncs
         self._latency_trace = latency_trace
@@ -127,7 +131,10 @@ class LogWriter:
         self._disk_health.on_write_succeeded(took_s, ready.entries)
         self.write_durations.record(took_s)
         if ready.entries:
-            self._was_last_write_fast, self._has_recent_writes = took_s < FAST_WRITE_S, True
+            if took_s >= STALL_S:
+                self._stalled_until_s = began_s + took_s + STALL_PENALTY_S
+            self._was_last_write_fast = took_s < FAST_WRITE_S and began_s >= self._stalled_until_s
+            self._has_recent_writes = True
             self._latency_trace.record_written(ready.entries[-1].index, began_s)
         return True
 

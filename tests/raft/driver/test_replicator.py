@@ -30,8 +30,9 @@ class Links(dict):
 class Leader:
     """The leader a with its replicator, at a time that the test sets."""
 
-    def __init__(self, voters: str = "abc") -> None:
-        self.core, self.links, self.now_s = lead(server("a", voters)), Links(voters[1:]), 100.0
+    def __init__(self, voters: str = "abc", witness: str = "") -> None:
+        self.core = lead(server("a", voters, witness=witness))
+        self.links, self.now_s = Links(voters[1:]), 100.0
         self.replicator = Replicator(
             nullcontext(), self.core, None, self.links, submit_task=None, on_snapshot_due=None
         )
@@ -98,6 +99,15 @@ def test_of_five_voters_two_are_spares() -> None:
     leader = Leader("abcde")
 
     assert [leader.write("edcb") for _ in range(2)] == ["bcde", "de"]
+
+
+@pytest.mark.parametrize(("fastest_first", "sent"), [("bc", "b"), ("cb", "bc")])
+def test_witness_may_be_a_spare_but_not_the_full_node_beside_it(
+    fastest_first: str, sent: str
+) -> None:
+    leader = Leader(witness="c")
+
+    assert [leader.write(fastest_first) for _ in range(2)] == ["bc", sent]
 
 
 def test_spare_that_answers_first_changes_places_with_the_other() -> None:

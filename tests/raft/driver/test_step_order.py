@@ -200,7 +200,7 @@ def test_log_of_a_follower_with_active_clients_is_written_by_the_loop_only_for_t
     trio: Trio, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise their reads would wait for the disk whenever somebody writes at the leader."""
-    monkeypatch.setattr("raft.driver.log_writer.FAST_WRITE_S", math.inf)
+    monkeypatch.setattr(LogWriter, "is_disk_fast", True)
     leader = trio.start().leader()
     follower = trio.others(leader)[0]
     threads: set[str] = set()
@@ -268,6 +268,7 @@ def test_leader_when_its_disk_hangs_under_the_loop_then_commits_with_the_followe
     trio: Trio, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raft.driver.log_writer.FAST_WRITE_S", math.inf)
+    monkeypatch.setattr("raft.driver.log_writer.STALL_S", math.inf)
     leader = trio.start().leader()
     core = leader.driver.core
     eventually(lambda: not (core.is_writing or core.has_ready), "the log writer is idle")
