@@ -290,6 +290,7 @@ class Blocks:
         self.dirty.touch(key)
         old, recent = rows.blocks.get(key), self._recent_hashes
         if old is None:
+            recent.pop(key, None)  # of an earlier block with this key
             change, size_bytes = _hash(key, block), BLOCK_OVERHEAD_BYTES + len(block)
         else:
             old_hash, size_bytes = recent.get(key), len(block) - len(old)

@@ -3,9 +3,11 @@
 A queue's commands go to a few keys. ``Keyspace.open`` decodes each of them once, and
 ``Keyspace.update`` then writes its record without reading the old one.
 
-Rule: nothing depends on which keys are open, as that differs between nodes. An open key counts only
+Rule 1: nothing depends on which keys are open, as that differs between nodes. An open key counts only
 while the table has the very record that it was made from, and while its collection has the parts of
 that record. So a command need not report that it replaces a key, or leaves a change unsaved.
+Rule 2: keys are closed when a collection gets or loses its blocks, and a command does not open its
+key again before ``update``. So ``update`` of an open key changes no index.
 """
 
 from __future__ import annotations
