@@ -180,6 +180,15 @@ class RaftCore:
             rank = sum(self.is_witness or other < self.member_id for other in others)
             self._timer.on_leader_died(rank)
 
+    def on_candidate_seen(self, request: VoteRequest) -> None:
+        """After the leader's death, campaign sooner if this candidate can't win.
+
+        It can't if its log is behind this one, and it needs the votes of all that are left.
+        """
+        needs_all = len(self.membership.voters) - 1 <= self.membership.quorum
+        if needs_all and not self.log.is_up_to_date(request.last_index, request.last_term):
+            self._timer.on_candidate_lost()
+
     # ---- Early failover ------------------------------------------------------------------------
 
     def monitor(self, ticks: int, now_ms: int, local: LocalHealth) -> None:
@@ -400,11 +409,8 @@ class RaftCore:
     def _on_vote_request(self, message: VoteRequest) -> None:
         up_to_date = self.log.is_up_to_date(message.last_index, message.last_term)
         if message.pre_vote:
-            # The answer changes neither the term nor the vote, and does not restart the timer.
+            # The answer changes nothing here: not the term, the vote or the timer.
             granted = up_to_date and message.term > self.term and not self._has_live_leader
-            # Without this server and a dead leader, the others may be no majority.
-            if not up_to_date and len(self.membership.voters) - 2 < self.membership.quorum:
-                self._timer.on_candidate_lost()
         else:
             granted = up_to_date and self.voted_for in (None, message.sender)
             granted = granted and self.leader_id is None

@@ -35,6 +35,7 @@ from raft.core.messages import (
     ReadIndexRequest,
     SnapshotChunk,
     SnapshotReply,
+    VoteRequest,
 )
 from raft.core.ready import Role
 from raft.driver.driver import Driver
@@ -130,7 +131,9 @@ class Inbox:
                     core.step(message)
                 except ImpossibleMessageError as error:
                     raise FrameError(str(error)) from error
-                if not isinstance(message, AppendEntries | AppendReply):
+                if isinstance(message, VoteRequest):
+                    core.on_candidate_seen(message)
+                elif not isinstance(message, AppendEntries | AppendReply):
                     self._dispatch_chunk_message_locked(message)
 
     def _dispatch_non_core_locked(self, message: Message) -> None:

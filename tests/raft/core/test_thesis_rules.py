@@ -311,10 +311,12 @@ def test_follower_takes_the_turn_of_a_candidate_that_cannot_win_without_its_vote
 ) -> None:
     """A spare lacks the last entries under load, and must not delay the failover."""
     core = server("c", voters, log=log_of(1, 1), config=FAST)
-    core.step(heartbeat(sender="b", to="c", last=(2, 1)))
+    replies(core, heartbeat(sender="b", to="c", last=(2, 1)))
     core.on_leader_died("b")
 
-    replies(core, VoteRequest("a", "c", 2, *candidates_last, pre_vote=True, transfer=False))
+    core.on_candidate_seen(
+        VoteRequest("a", "c", 2, *candidates_last, pre_vote=True, transfer=False)
+    )
 
     [pause] = ticks_between_campaigns(core, 1)
     assert 10 * rank + 2 <= pause <= 10 * rank + 5
