@@ -14,7 +14,8 @@ import tempfile
 import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
+from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any, Final
 
@@ -23,8 +24,9 @@ import redis
 
 from benchmarks.harness.instruction_counts import Counts
 from benchmarks.harness.recordings import Player, Recording
-from benchmarks.harness.systems import HOST, KVCluster
+from benchmarks.harness.systems import HOST, NODES, KVCluster, primary_of
 from benchmarks.harness.workload import LoadError
+from kvstore.manager.ports import find_free_ports
 
 BYTECODE_COUNTER: Final = Path(__file__).with_name("bytecode_counter")
 
@@ -134,6 +136,7 @@ class MeteredCluster:
     def __init__(self, tree: Path, meter: Meter) -> None:
         self._meter = meter
         self._cluster = KVCluster(tree=tree, spawn=meter.spawn)
+        self._cluster.flags = ("--http-port", str(find_free_ports(NODES)[0]))
 
     def start(self, directory: Path) -> None:
         self._cluster.start(directory)
@@ -149,11 +152,11 @@ class MeteredCluster:
             client.script_flush()
             player.play(recording.warm_up)
             nodes = [[each.pid for each in (node, *node.children())] for node in self._servers]
-            first_index = _commit_index(client)
+            first_count = self._log_writes_count()
             before = [*map(self._meter.read, nodes)]
             player.play(recording.counted)
             after = [*map(self._meter.read, nodes)]
-            commits = _commit_index(client) - first_index
+            commits = self._log_writes_count() - first_count
         primary, *others = (
             _increase(*pair, recording.operations) for pair in zip(before, after, strict=True)
         )
@@ -163,13 +166,16 @@ class MeteredCluster:
             total["commits"] = commits / recording.operations
         return {"three nodes": total, "primary": primary, "secondary": secondary}
 
-
-def _commit_index(client: redis.Redis) -> int:
-    """Return the primary's commit index. Raises LoadError if the node is no longer the primary."""
-    info = client.info("raft")
-    if info["raft_role"] != "PRIMARY":
-        raise LoadError("the primary has changed: is the machine overloaded?")
-    return int(info["raft_commit_index"])
+    def _log_writes_count(self) -> float:
+        """Return how often the primary has synced its log. Raises LoadError if it has changed."""
+        primary = primary_of(self._cluster.manager)
+        if primary.port != self._port:
+            raise LoadError("the primary has changed: is the machine overloaded?")
+        with closing(HTTPConnection(HOST, primary.http_port)) as connection:
+            connection.request("GET", "/metrics")
+            metrics = connection.getresponse().read().decode()
+        (count,) = re.findall(r"\nkv_log_write_duration_seconds_count (\S+)", metrics)
+        return float(count)
 
 
 def _increase(before: Reading, after: Reading, operations: int) -> Counts:
