@@ -32,9 +32,14 @@ def send_without_blocking(sock: socket.socket, data: bytes) -> int:
         return socket.socket.send(sock, data, DONT_WAIT)
     sent: int = _libc_send(sock.fileno(), data, len(data), DONT_WAIT)
     if sent < 0:
-        code = ctypes.get_errno()
-        raise OSError(code, os.strerror(code))  # becomes the subclass that belongs to the code
+        raise _last_os_error()
     return sent
+
+
+def _last_os_error() -> OSError:
+    """The exception for this thread's ``errno``, of the subclass that belongs to it."""
+    code = ctypes.get_errno()
+    return OSError(code, os.strerror(code))
 
 
 def send_nonblocking_macos(sock: socket.socket, data: bytes | memoryview) -> int:
@@ -58,8 +63,7 @@ def write_without_blocking(fd: int, data: bytes) -> None:
     if _libc_write is None:
         os.write(fd, data)
     elif _libc_write(fd, data, len(data)) < 0:
-        code = ctypes.get_errno()
-        raise OSError(code, os.strerror(code))
+        raise _last_os_error()
 
 
 class ReceiveBuffer:
@@ -80,8 +84,7 @@ class ReceiveBuffer:
             return socket.socket.recv(sock, self._bytes_max, DONT_WAIT)
         count = _libc_recv(sock.fileno(), self._c_buffer, self._bytes_max, DONT_WAIT)
         if count < 0:
-            code = ctypes.get_errno()
-            raise OSError(code, os.strerror(code))
+            raise _last_os_error()
         return self._view[:count].tobytes()
 
 
