@@ -305,13 +305,12 @@ class BlockedClients(ApplyObserver):
         """
         if not self.count or self._ready_keys:  # elements that are there already come first
             return
-        found = [
-            each
-            for commands in requests
-            if not any(itertools.starmap(self._may_feed_clients, commands[:-1]))
-            for database, argv in commands[-1:]
-            for each in self._queues.get(database, _EMPTY_QUEUES).reserve_pushed(argv)
-        ]
+        found: list[tuple[BlockedClient, Argv]] = []
+        for *earlier, (database, argv) in filter(None, requests):
+            queues = self._queues.get(database, _EMPTY_QUEUES)
+            is_awaited = len(argv) > 1 and argv[1] in queues.by_key
+            if is_awaited and not any(itertools.starmap(self._may_feed_clients, earlier)):
+                found += queues.reserve_pushed(argv)
         for client, _ in found:
             client.is_pop_early = True
         if found:
