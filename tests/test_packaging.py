@@ -25,7 +25,9 @@ pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 DATA_FILES = (
     "kvstore/scripts/prelude.lua",
     "kvstore/scripts/libraries.lua",
-    "kvstore/server/http/page.html",
+    "kvstore/server/http/page/index.html",
+    "kvstore/server/http/page/style.css",
+    "kvstore/server/http/page/common.js",
     "kvstore/py.typed",
     "raft/py.typed",
 )

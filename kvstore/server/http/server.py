@@ -9,7 +9,7 @@
 | ``/status.json`` | the reply to CLUSTER, and the last hour's statistics |
 | ``/backup`` | the state as a file, which ``kv-cluster verify`` can check |
 | ``/changes?keys=config:*`` | changes to these keys, as server-sent events |
-| ``/`` | the status page: ``kvstore/server/http/page.html`` |
+| ``/`` | the status page: ``kvstore/server/http/page/`` |
 | ``/command`` | POST: one command as a JSON list of arguments. The status page uses it |
 | ``/keys`` | key names with type, size and expiry, for the status page |
 
@@ -28,7 +28,6 @@ import threading
 from collections.abc import Callable
 from functools import partial
 from http import HTTPStatus
-from pathlib import Path
 from typing import Final
 
 from kvstore.errors import NO_DATA_AT_WITNESS, KVError, NoSpaceError
@@ -37,6 +36,7 @@ from kvstore.handlers.readiness import unready_reason
 from kvstore.server.connection_limit import ConnectionSlot, LimitedTCPServer
 from kvstore.server.http import changes_route, command_route, keys_route
 from kvstore.server.http.base_handler import READ_S, BaseHttpHandler, HttpError
+from kvstore.server.http.page import render_page
 from kvstore.service.client import Client
 from kvstore.service.service import Service
 from kvstore.settings.config import Settings
@@ -44,7 +44,6 @@ from raft.transport.tls import HELLO_BYTE, Certificates
 from raft.util.clock import Clock
 
 IDLE_S: Final = 15.0
-PAGE: Final = Path(__file__).with_name("page.html")
 
 
 class HttpServer(LimitedTCPServer):
@@ -219,4 +218,4 @@ class _Router(BaseHttpHandler):
 
     def _serve_page(self) -> None:
         self.authorize(b"CLUSTER")
-        self.send(HTTPStatus.OK, PAGE.read_bytes(), "text/html; charset=utf-8")
+        self.send(HTTPStatus.OK, render_page(), "text/html; charset=utf-8")

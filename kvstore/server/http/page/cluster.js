@@ -1,0 +1,176 @@
+// The status page's header, nodes, charts, members and events, from /status.json.
+"use strict";
+
+let last = null, misses = 0;
+
+function note(text) {
+  const now = new Date();
+  $("events").prepend(make("li", {}, make("time", {dateTime: now.toISOString()}, now.toLocaleTimeString()), text));
+  while ($("events").children.length > 100) $("events").lastChild.remove();
+}
+
+async function look() {
+  let status = null;
+  try {
+    const answer = await fetch("status.json", {signal: AbortSignal.timeout(3000)});
+    if (!answer.ok) refuse(`${answer.status === 503 ? "Not ready: " : ""}${(await answer.text()).trim()}`);
+    else status = await answer.json();
+    misses = 0;
+  } catch {
+    if (++misses === 2) { note("this node does not answer any more"); showSilence(); }
+  }
+  if (status) { tellChanges(status); show(status); last = status; allow(); }
+  setTimeout(look, document.hidden ? 5000 : 1000);
+}
+
+// Sections of the manual. Installed packages have no docs/, so these are no links.
+const DEAD_NODE = 'What to do: kv-cluster manual troubleshooting "A node is dead"';
+const LOST_QUORUM = 'What to do: kv-cluster manual troubleshooting "Lost quorum and disaster recovery"';
+const MESSAGES = 'What to do: kv-cluster manual troubleshooting "Messages, and what to do"';
+
+function refuse(why) {
+  say($("verdict"), why);
+  $("verdict").className = "bad";
+  say($("advice"), MESSAGES);
+}
+
+function isGone(member) { return !["", "up"].includes(member.link); }
+function isMissed(member) { return isGone(member) && !member.stays_learner; }  // a learner's machine may be switched off
+function faultsOf(member) { return [member.slow && "slow", member.bad_disk && "bad disk"].filter(Boolean); }
+
+function hasLostMajority(status) {
+  return !status.primary && 2 * status.members.filter(m => m.voter && !isGone(m)).length <= status.voters;
+}
+
+function tellChanges(status) {
+  if (!last) return;
+  const name = s => s.primary && s.primary.node_id;
+  if (name(status) !== name(last) || (name(status) && status.term !== last.term))
+    note(name(status) ? `${name(status)} is the primary (term ${status.term})` : `no primary is known (term ${status.term})`);
+  const before = new Map(last.members.map(m => [m.node_id, m]));
+  for (const member of status.members) {
+    const old = before.get(member.node_id);
+    if (!old) note(`${member.node_id} has joined the cluster`);
+    else if (isGone(member) !== isGone(old)) note(`${member.node_id} ${isGone(member) ? `can't be reached: ${member.link}` : "is back"}`);
+    before.delete(member.node_id);
+  }
+  for (const gone of before.keys()) note(`${gone} was removed from the cluster`);
+}
+
+function showSilence() {
+  say($("verdict"), "This node does not answer.");
+  $("verdict").className = "bad";
+  say($("advice"), DEAD_NODE);
+  if (!last) return;
+  const links = last.members.filter(m => m.node_id !== last.node_id).map(m => pageOf(m));
+  say($("about"), "To see the rest of the cluster, open ", ...links.flatMap((link, i) => i ? [" or ", link] : [link]), ".");
+}
+
+function pageOf(member, status = last) {  // where it probably is: as far from the port for clients as here
+  const port = member.port + status.http_port - status.port;
+  return make("a", {href: `${location.protocol}//${member.host}:${port}/`}, member.node_id);
+}
+
+function show(status) {
+  const primary = status.primary && status.primary.node_id;
+  document.title = `KV Store: ${status.node_id}`;
+  say($("cluster"), `cluster ${status.cluster_id}`);
+  while ($("database").length < status.databases) $("database").add(new Option($("database").length));
+  showBackup(status);
+  const hasFlaw = status.trouble || !status.ready || status.members.some(m => isMissed(m) || faultsOf(m).length);
+  const health = !status.serving || !primary ? "Not healthy" : hasFlaw ? "Degraded" : "Healthy";
+  say($("verdict"), `${health}: ${health === "Not healthy" ? `${primary ? "this node" : "the cluster"} can't serve requests now`
+    : `${primary} is the primary. The cluster ${survives(status.failures_tolerated)}`}.`);
+  $("verdict").className = {Healthy: "good", Degraded: "warn"}[health] || "bad";
+  say($("advice"), health === "Healthy" ? "" : hasLostMajority(status) ? LOST_QUORUM : status.members.some(isMissed) ? DEAD_NODE : MESSAGES);
+  const holds = status.role === "WITNESS" ? "the witness, which has no data"
+    : `${plural(status.keys, "key")}, ${plural(status.clients, "client")}, ${(status.memory_bytes / 1048576).toFixed(1)} MiB of data, last sync ${status.sync_ms} ms`;
+  say($("about"), `This page is from ${status.node_id}: ${holds}, version ${status.version}`,
+    ...primary && primary !== status.node_id ? [". To see how far each node is behind, open ", pageOf(status.primary, status)] : []);
+  const troubles = (status.trouble || status.unready_reason || "").split("; ").filter(Boolean);
+  $("troubles").replaceChildren(...troubles.map(text => make("li", {}, text)));
+  $("members").replaceChildren(...status.members.map(member => make("tr", {},
+    make("td", {}, member.node_id), make("td", {}, roleOf(member, status)),
+    make("td", {}, member.host, make("wbr"), `:${member.port}`),
+    make("td", {className: "number"}, isGone(member) ? "" : String(member.lag ?? "")),
+    make("td", {className: "number"}, member.round_trip_ms === null || isGone(member) ? "" : `${member.round_trip_ms} ms`),
+    make("td", {className: isGone(member) ? "bad" : faultsOf(member).length ? "warn" : ""}, [member.link || "this node", ...faultsOf(member)].join(", ")),
+    make("td", {}, member.version || ""))));
+  drawNodes(status);
+  const samples = status.history;
+  drawLines($("rates"), samples, ["reads_per_s", "writes_per_s"]);
+  drawLines($("times"), samples, ["read_p99_ms", "write_p99_ms"]);
+}
+
+function showBackup(status) {
+  const backup = status.backup, age = backup?.age_seconds ?? null;
+  // Without a shared directory, only the node that makes the backups knows the newest.
+  const maker = status.members.find(m => m.node_id === backup?.node_id && m.node_id !== status.node_id);
+  $("backup").className = !backup ? "quiet" : backup.failed ? "bad" : !maker && age > 2 * backup.every_seconds ? "warn" : "quiet";
+  if (!backup) return say($("backup"), status.role === "WITNESS" ? "" : "This node makes no scheduled backups (--backup-every).");
+  say($("backup"), `Backups every ${duration(backup.every_seconds)}`, ...maker ? [", by ", pageOf(maker, status)] : [],
+    `. ${backup.failed ? "They fail on this node. " : ""}`,
+    age === null ? "This node knows of no good one." : `The last good one${maker ? " that this node knows of" : ""} is ${duration(age)} old.`);
+}
+
+function survives(failures) {
+  return failures ? `survives the loss of ${plural(failures, "more node")}` : "does not survive another failure";
+}
+
+function roleOf(member, status) {
+  if (member.node_id === status.node_id) return status.role.toLowerCase();
+  if (isGone(member)) return "unreachable";
+  return status.primary && status.primary.node_id === member.node_id ? "primary" : member.witness ? "witness" : member.voter ? "secondary" : "learner";
+}
+
+function drawNodes(status) {
+  const members = status.members, center = [240, 150];
+  const place = new Map(members.map((member, i) => {
+    const angle = -Math.PI / 2 + 2 * Math.PI * i / members.length;
+    return [member.node_id, members.length === 1 ? center : [center[0] + 150 * Math.cos(angle), center[1] + 95 * Math.sin(angle)]];
+  }));
+  const from = status.primary ? status.primary.node_id : status.node_id;
+  const parts = [];
+  for (const member of members) {
+    if (member.node_id === from || !place.has(from)) continue;
+    const [[x1, y1], [x2, y2]] = [place.get(from), place.get(member.node_id)];
+    const gone = isGone(member) || !status.primary;
+    parts.push(draw("line", {x1, y1, x2, y2, class: `link${gone ? " gone" : ""}`}));
+    if (member.lag > 0 && !gone) parts.push(draw("text", {x: (x1 + x2) / 2 + 6, y: (y1 + y2) / 2, class: "small"}, `${member.lag} behind`));
+  }
+  for (const member of members) {
+    const [x, y] = place.get(member.node_id), role = roleOf(member, status);
+    const group = draw("g", {class: `node ${role}${isGone(member) ? " gone" : ""}`});
+    group.append(draw("circle", {cx: x, cy: y, r: 30}),
+      draw("text", {x, y: y + 4, "text-anchor": "middle"}, member.node_id.slice(0, 9)),
+      draw("text", {x, y: y + 46, "text-anchor": "middle", class: "small"}, role));
+    parts.push(group);
+  }
+  parts.push(draw("text", {x: 8, y: 16, class: "small"}, `term ${status.term}`));
+  $("drawing").replaceChildren(...parts);
+}
+
+function drawLines(svg, samples, names) {
+  const top = Math.max(1, ...samples.flatMap(sample => names.map(name => sample[name] || 0)));
+  const end = samples.length ? samples[samples.length - 1].unix_s : 0, begin = Math.min(end - 600, samples.length ? samples[0].unix_s : 0);
+  const x = s => 44 + 428 * (s.unix_s - begin) / Math.max(1, end - begin), y = value => 100 - 88 * value / top;
+  const short = value => value >= 1000 ? `${+(value / 1000).toPrecision(3)}k` : String(+value.toPrecision(3));
+  const parts = [0, top].flatMap(value => [
+    draw("line", {x1: 44, x2: 472, y1: y(value), y2: y(value), stroke: "var(--line)"}),
+    draw("text", {x: 38, y: y(value) + 4, "text-anchor": "end", class: "small"}, short(value))]);
+  names.forEach((name, i) => {
+    let path = "", pen = "M";
+    for (const sample of samples) {
+      if (sample[name] === null) { pen = "M"; continue; }
+      path += `${pen}${x(sample).toFixed(1)} ${y(sample[name]).toFixed(1)}${pen === "M" ? "h.01" : ""}`;
+      pen = "L";
+    }
+    parts.push(draw("path", {d: path, class: i ? "writes" : "reads"}));
+  });
+  const time = seconds => new Date(seconds * 1000).toLocaleTimeString([], {hour: "2-digit", minute: "2-digit"});
+  if (end) parts.push(draw("text", {x: 44, y: 116, class: "small"}, time(begin)), draw("text", {x: 472, y: 116, class: "small", "text-anchor": "end"}, time(end)));
+  else parts.push(draw("text", {x: 240, y: 60, class: "small", "text-anchor": "middle"}, "The first figures appear after ten seconds."));
+  svg.replaceChildren(...parts);
+}
+
+look();

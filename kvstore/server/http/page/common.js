@@ -1,0 +1,45 @@
+// Elements and number formats that all sections of the status page use.
+"use strict";
+
+const $ = id => document.getElementById(id);
+const make = (name, fields = {}, ...children) => {
+  const node = Object.assign(document.createElement(name), fields);
+  node.append(...children);
+  return node;
+};
+const draw = (name, attributes, text) => {
+  const node = document.createElementNS("http://www.w3.org/2000/svg", name);
+  for (const [key, value] of Object.entries(attributes)) node.setAttribute(key, value);
+  if (text !== undefined) node.textContent = text;
+  return node;
+};
+const say = (node, ...parts) => {  // what stands there already keeps its focus
+  if (node.textContent !== parts.map(part => part.textContent ?? part).join("")) node.replaceChildren(...parts);
+};
+const plural = (count, word) => `${count} ${word}${count === 1 ? "" : "s"}`;
+const duration = seconds => {
+  const [unit, size] = [["d", 86400], ["h", 3600], ["min", 60]].find(([, size]) => seconds >= 2 * size) ?? ["s", 1];
+  return `${Math.round(seconds / size)} ${unit}`;
+};
+const byteSize = bytes => {
+  const [unit, size] = [["GiB", 2 ** 30], ["MiB", 2 ** 20], ["KiB", 2 ** 10]].find(([, size]) => bytes >= size) ?? ["B", 1];
+  return `${+(bytes / size).toFixed(1)} ${unit}`;
+};
+const latency = ms => {
+  const rounded = +ms.toPrecision(2);
+  return rounded >= 1000 ? `${+(ms / 1000).toFixed(1)} s` : `${ms >= 10 ? Math.round(ms) : +ms.toFixed(ms < 1 ? 2 : 1)} ms`;
+};
+
+// Text has every byte: one that is not UTF-8 is a lone surrogate (PEP 383).
+const BYTES = /[\udc80-\udcff]/gu;
+const visible = text => text.replace(BYTES, byte => `\\x${(byte.charCodeAt(0) & 255).toString(16)}`);
+
+// Each column is [title, the content of a row's cell, the class of its cells]. Strings stay text.
+function fillTable(table, columns, rows, whenEmpty) {
+  const cell = (name, className, content) => make(name, {className: className ?? ""}, content);
+  const filled = rows.length ? [
+    make("thead", {}, make("tr", {}, ...columns.map(([title, , className]) => Object.assign(cell("th", className, title), {scope: "col"})))),
+    make("tbody", {}, ...rows.map(row => make("tr", {}, ...columns.map(([, content, className]) => cell("td", className, content(row))))))]
+    : [make("caption", {className: "quiet"}, whenEmpty)];
+  say(table, ...filled);
+}
