@@ -25,9 +25,11 @@ pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 DATA_FILES = (
     "kvstore/scripts/prelude.lua",
     "kvstore/scripts/libraries.lua",
-    "kvstore/server/http/page/index.html",
-    "kvstore/server/http/page/style.css",
-    "kvstore/server/http/page/common.js",
+    *(
+        path.relative_to(ROOT).as_posix()
+        for suffix in ("html", "css", "js")
+        for path in ROOT.glob(f"kvstore/server/http/page/*.{suffix}")
+    ),
     "kvstore/py.typed",
     "raft/py.typed",
 )

@@ -25,10 +25,7 @@ const byteSize = bytes => {
   const [unit, size] = [["GiB", 2 ** 30], ["MiB", 2 ** 20], ["KiB", 2 ** 10]].find(([, size]) => bytes >= size) ?? ["B", 1];
   return `${+(bytes / size).toFixed(1)} ${unit}`;
 };
-const latency = ms => {
-  const rounded = +ms.toPrecision(2);
-  return rounded >= 1000 ? `${+(ms / 1000).toFixed(1)} s` : `${ms >= 10 ? Math.round(ms) : +ms.toFixed(ms < 1 ? 2 : 1)} ms`;
-};
+const latency = ms => Math.round(ms) >= 1000 ? `${+(ms / 1000).toFixed(1)} s` : `${+ms.toFixed(ms < 1 ? 2 : ms < 10 ? 1 : 0)} ms`;
 
 // Text has every byte: one that is not UTF-8 is a lone surrogate (PEP 383).
 const BYTES = /[\udc80-\udcff]/gu;

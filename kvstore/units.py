@@ -1,0 +1,27 @@
+"""Durations and sizes as people read them. ``kvstore/server/http/page/common.js`` does the same."""
+
+from __future__ import annotations
+
+from typing import Final
+
+_TIME_UNITS: Final = (("d", 86400), ("h", 3600), ("min", 60))
+_SIZE_UNITS: Final = (("GiB", 2**30), ("MiB", 2**20), ("KiB", 2**10))
+
+
+def format_latency(ms: float) -> str:
+    """A short duration: ``0.25 ms``, ``94 ms``, ``4.2 s``."""
+    if round(ms) >= 1000:
+        return f"{round(ms / 1000, 1):g} s"
+    return f"{round(ms, 2 if ms < 1 else 1 if ms < 10 else 0):g} ms"
+
+
+def format_duration(seconds: float) -> str:
+    """An age or a long duration, in whole units: ``45 s``, ``12 min``, ``3 h``."""
+    unit, size = next(((unit, size) for unit, size in _TIME_UNITS if seconds >= 2 * size), ("s", 1))
+    return f"{round(seconds / size)} {unit}"
+
+
+def format_bytes(count: float) -> str:
+    """A size: ``312 B``, ``1.5 MiB``."""
+    unit, size = next(((unit, size) for unit, size in _SIZE_UNITS if count >= size), ("B", 1))
+    return f"{round(count / size, 1):g} {unit}"
