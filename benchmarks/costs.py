@@ -12,7 +12,12 @@ also on a busy machine. --record counts them twice, and fails if they do not.
 On three real nodes, a client sends one write or read at a time, or replays recorded jobs of a queue
 library. The table has the bytecodes, system calls, sleeps (voluntary context switches), commits and
 processor time for each, from interleaved rounds. They include the nodes' timers, so they
-need a quiet machine. Bytecodes leave out what C and Lua do.
+need a quiet machine. Bytecodes leave out what C and Lua do. A commit is one synced write of the
+primary's log, and the row of a secondary is the mean of both.
+
+Commands are applied in entries of 10. Collections begin with 1,000 elements, and HSET and HINCRBY go
+to small hashes. The script makes two reads and three writes in a loop. A lone request is one of 200,
+and a job one of 20, whose replay checks the replies.
 
 Both checkouts run on the Python that runs this program. Take an optimized build, as users do.
 """
@@ -173,7 +178,7 @@ def measure(args: argparse.Namespace) -> None:
     recordings = [load() for name, load in REPLAYS.items() if name in args.only]
     _require_tools(*(("valgrind", "strace") if operations else ("strace",)))
     before = "0.7.0" if args.before == RELEASE else args.before
-    note = f"Ratios are to {before}. Both ran on {describe_python()}."
+    note = f"Counted on {describe_python()}."
     rows: Rows = {}
     with scratch_directory() as directory:
         machine = machine_facts(directory)
@@ -188,8 +193,9 @@ def measure(args: argparse.Namespace) -> None:
             if psutil.cpu_percent(interval=1) > BUSY_PERCENT:
                 note += " Other programs were busy, so the counts of real nodes are unreliable."
             rows |= measure_nodes(trees, recordings, directory)
-    report("costs", machine, {"rows": _rounded(rows)}, is_recorded=args.record, note=note)
-    print(f"\n{note}")
+    figures = {"before": before, "rows": _rounded(rows)}
+    report("costs", machine, figures, is_recorded=args.record, note=note)
+    print(f"\nRatios are to {before}. {note}")
 
 
 def _rounded(rows: Rows) -> Rows:

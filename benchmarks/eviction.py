@@ -5,6 +5,10 @@
 For each policy, one node and one redis-server are caches that hold the same number of keys. A client
 reads keys from both in step, and writes those that it misses. Both tell access times apart by the
 second, so the requests are paced. All policies run at once, for four minutes.
+
+In the Zipf load with scans, a third of the requests go to keys that never come again. The repeated scan
+reads 1,500 keys in turn. It favours uneven sampling, so Redis' random policies, which pick some keys
+less often than others, gain up to three points there.
 """
 
 from __future__ import annotations

@@ -9,7 +9,8 @@ gets 20 reads a second. A wait counts from the moment when its request was due. 
 run takes about an hour.
 
 Nodes, clients and this program share the machine's cores and its disk, so they slow each other down
-as they would not on three machines.
+as they would not on three machines. The steady load begins just after a start, so its growth of memory
+includes filling the log's cache and the table of access times.
 """
 
 from __future__ import annotations

@@ -1,5 +1,5 @@
-# Alerts for Prometheus. deploy/README.md ("Prometheus and Grafana") installs them, and docs/CLUSTERING.md
-# ("Monitoring") explains the metrics. The first two rules are for nodes that are down: these send no metrics.
+# Alerts for Prometheus. deploy/README.md ("Prometheus and Grafana") installs them, and docs/TROUBLESHOOTING.md
+# says what to do about each. The first two rules are for nodes that are down: these send no metrics.
 groups:
   - name: kv-store
     rules:

@@ -32,22 +32,7 @@ _PURPOSES: Final = {
     "docs/monitoring/": "Earlier paths of the monitoring files in `deploy/`",
     "packaging/": "Further distributions for pip",
     "packaging/client/": "The distribution that has only `kvstore.redis`",
-    "tests/": "Tests of the manual, the packages and the alerts, and rules for the code",
-    "tests/chaos/": "Real nodes under load, with injected faults",
-    "tests/crash_points/": "Nodes that crash between any two disk writes",
-    "tests/differential/": "The same requests to KV Store and to Redis",
-    "tests/dumps/": "RDB files of Redis and Valkey",
-    "tests/disturbances/": "What a client has set, under each disturbance",
-    "tests/fuzzing/": "Fuzzing of all inputs",
-    "tests/kvstore/": "Tests of `kvstore/`, in folders of the same names",
-    "tests/libraries/": "Redis' client libraries and job queues, on real nodes",
-    "tests/manager/": "The cluster manager, on fake and real nodes",
-    "tests/mutants/": "Deliberate bugs that the tests must catch",
-    "tests/offered/": "Backward compatibility: released interfaces, examples and data",
-    "tests/raft/": "Tests of `raft/`, which run without `kvstore/`",
-    "tests/request_paths/": "Each rule for requests, on each request path",
-    "tests/simulation/": "Whole clusters in one process, with faults drawn from a seed",
-    "tests/support/": "Test helpers: nodes, clusters, a linearizability checker",
+    "tests/": "All tests: the [testing guide](TESTING_GUIDE.md) explains each kind",
     ".gitignore": "What git ignores",
     "CHANGELOG.md": "What changed in each release, and how to upgrade",
     "CONTRIBUTING.md": "How to change the code",
@@ -136,14 +121,14 @@ def _commands_tables() -> str:
 
 
 def _decisions_table() -> str:
-    """The ADRs, each with its title, and its state unless that is "accepted"."""
+    """The ADRs that are in force, each with its title."""
     rows = []
     for path in filterfalse(is_redirect, sorted(DOCS.glob("adr/*.md"))):
         found = re.match(r"# (\d+)\. (.+)\n\nState: (.+)\n", path.read_text(encoding="utf-8"))
         assert found, f"{path.name} begins with neither its number and title nor its state"
         number, title, state = found.groups()
-        suffix = "" if state == "accepted" else f" ({state.replace('](', '](adr/')})"
-        rows.append(f"{int(number)}. [{title}](adr/{path.name}){suffix}")
+        if not state.startswith(("superseded", "merged")):
+            rows.append(f"- [{int(number)}. {title}](adr/{path.name})")
     return "\n".join(rows)
 
 
@@ -155,14 +140,14 @@ def list_files() -> list[str]:
 
 
 def _manifest() -> str:
-    """The root files, the packages, and the other folders of the two top levels."""
+    """The root files, and the folders of the two top levels, except those in tests/."""
     files = list_files()
     ends = (str.find, str.rfind)  # of the top folder, and of the file's own
     folders = {path[: end(path, "/") + 1] for path in files for end in ends} - {""}
     shown = [
         folder
         for folder in sorted(folders)
-        if folder.count("/") <= 2 or f"{folder}__init__.py" in files
+        if folder.count("/") <= (1 if folder.startswith("tests/") else 2)
     ]
     sections = {"root file": [path for path in files if "/" not in path], "folder": shown}
     return "\n\n".join(

@@ -16,6 +16,7 @@ from tests.support.program import ROOT, sources
 PLACE: Final = re.compile(r'(docs/[\w/.-]+\.md)(?: \("([^"]+)"\))?')
 # kv-cluster manual troubleshooting "A node is dead"
 COMMAND: Final = re.compile(r'kv-cluster manual ([a-z_]+) "([^"]+)"')
+WORDS_MAX: Final = 34_500
 
 
 def texts_of_programs() -> list[str]:
@@ -26,6 +27,13 @@ def texts_of_programs() -> list[str]:
         for node in ast.walk(ast.parse(path.read_text()))
         if isinstance(node, ast.Constant) and isinstance(node.value, str)
     ]
+
+
+def test_manual_stays_within_its_size():
+    """As ``cat README.md docs/*.md | wc -w`` counts. To add something, cut what stands twice."""
+    paths = (ROOT / "README.md", *ROOT.glob("docs/*.md"))
+
+    assert sum(len(path.read_text(encoding="utf-8").split()) for path in paths) <= WORDS_MAX
 
 
 def test_every_place_in_the_manual_that_a_text_names_is_there():
@@ -72,7 +80,7 @@ def test_every_alert_is_explained_in_the_manual():
 @pytest.mark.parametrize(
     ("question", "answer"),
     [
-        ("What machines do I need?", "1 GiB for a million"),
+        ("What machines do I need?", "A million keys"),
         ("Can it span zones or regions?", "--preferred-primary"),
         ("When is a deleted key really gone?", "GDPR"),
         ("Does it work with asyncio?", "kvstore.redis.asyncio"),
@@ -82,6 +90,19 @@ def test_every_alert_is_explained_in_the_manual():
         ("Can I go back after an upgrade?", "roll back"),
         ("How do backups get off site?", "rclone"),
         ("Can an LLM agent keep its state here?", "LangGraph"),
+        ("Can one cluster hold a cache and a queue?", "volatile-lru"),
+        ("Which set-up do I choose for Celery?", "Sentinel URLs"),
+        ("Do periodic tasks fire twice?", "RedBeat"),
+        ("Which commands does an import from a managed Redis need?", "`DUMP`"),
+        ("Do I need NTP?", "Not for safety"),
+        ("Can nodes have DNS names?", "Host names work"),
+        ("Is --fsync no for the whole cluster?", "each node has its own"),
+        ("Where do backups go by default?", "data/backups"),
+        ("How do backups leave a container?", "docker cp"),
+        ("What must applications change after a machine was replaced?", "discover=true"),
+        ("web sessions", "SESSION_ENGINE"),
+        ("Why is it slow?", "kv-cluster top"),
+        ("What fills the memory?", "kv-cluster memory"),
     ],
 )
 def test_search_for_a_common_question_shows_its_answer_first(question: str, answer: str):

@@ -614,7 +614,8 @@ def test_threads_in_the_guide_are_the_threads_in_the_code() -> None:
         r"^\| *thread\b.*\n\|[-:| ]+\n((?:\|.*\n)+)", guide, re.IGNORECASE | re.MULTILINE
     )
     assert table, "the guide has no table whose first column is 'thread'"
-    cells = re.findall(r"^\| *`([^`]+)`", table[1], re.MULTILINE)
+    first_column = " ".join(row.split("|")[1] for row in table[1].splitlines())
+    cells = re.findall(r"`([^`]+)`", first_column)
     in_guide = {re.sub(r"<[^>]*>|\b[A-Z]+$", "<>", cell) for cell in cells}
 
     assert in_code
@@ -624,7 +625,8 @@ def test_threads_in_the_guide_are_the_threads_in_the_code() -> None:
 def test_packages_in_the_guide_are_the_packages_of_the_code() -> None:
     """In the order in which imports point."""
     guide = (ROOT / "docs" / "ARCHITECTURE_VISUAL_GUIDE.md").read_text()
-    packages = re.findall(r"^ (?: {12}|kvstore/ {4})(\w+)/ ", guide, re.MULTILINE)
+    picture = guide.partition("\n kvstore/ ")[2].partition("\n\n")[0]
+    packages = re.findall(r" (\w+)/", picture)
 
     assert packages == [
         name.removeprefix("kvstore.") for name in LAYERS if name.startswith("kvstore.")

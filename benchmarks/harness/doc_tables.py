@@ -192,16 +192,13 @@ def speed_summary(compare: Figures, applications: Figures) -> str:
     """Say for the README how much slower than Redis KV Store is: bare commands, and job queues."""
     medians = _medians(compare)
 
-    def ratios(system: str) -> str:
-        names = (workload.name for workload in WORKLOADS)
-        found = [medians[name, "kv"]["rps"] / medians[name, system]["rps"] for name in names]
-        return f"{100 * min(found):.0f} to {100 * max(found):.0f} %"
-
+    names = (workload.name for workload in WORKLOADS)
+    ratios = [medians[name, "redis-everysec"]["rps"] / medians[name, "kv"]["rps"] for name in names]
     text = (
-        f"- **It is slower than Redis.** `SET` and `GET` reach {ratios('redis-everysec')} of the rate of "
-        "a Redis that waits for no disk and no replica, the least on a single connection. Beside a "
+        "- **It is slower than Redis.** A Redis that waits for no disk and no replica does `SET` and "
+        f"`GET` {min(ratios):.0f} to {max(ratios):.0f} times as fast, the most on a single connection. Beside a "
         f"Redis that waits for its own disk, {_application_slowdowns(applications)}, depending on "
-        "the job and the node."
+        "[the job and the node](docs/BENCHMARKS.md#applications)."
     )
     return textwrap.fill(text, PAGE_COLUMNS, subsequent_indent="  ")
 
@@ -253,20 +250,18 @@ def growth_table(figures: Figures) -> str:
 
 
 def growth_ratios_table(figures: Figures) -> str:
-    """Format each point's rates relative to the usual case, and its memory."""
+    """Format each point's rates relative to the usual case."""
     (usual,) = (point for point in figures["points"] if BASELINE.items() <= point.items())
     rows = [
         [
             f"{name}: {_label(name, point[name])}",
             *(f"{point[op]['rps'] / usual[op]['rps']:.2g}" for op in ("SET", "GET")),
-            f"{point['GET']['memory_mib']:.0f}",
         ]
         for name in BASELINE
         for point in _series(figures, name)
         if point[name] != BASELINE[name] and (name, point[name]) != ("connections", 1)
     ]
-    rows.insert(0, ["usual case", "1", "1", f"{usual['GET']['memory_mib']:.0f}"])
-    return markdown_table(["relative rate", "SET", "GET", "memory, MiB"], rows)
+    return markdown_table(["rate, relative to the usual case", "SET", "GET"], rows)
 
 
 # ---- The other tables ----------------------------------------------------------------------------
@@ -303,7 +298,7 @@ def operations_table(figures: Figures) -> str:
 
 
 def operation_waits_table(figures: Figures) -> str:
-    """Format the longest waits at each size, and what else KV Store did at the largest."""
+    """Format the longest waits at each size, and how long KV Store took at the largest."""
     found = {(row["operation"], row["system"], row["keys"]): row for row in figures["rows"]}
     sizes = sorted({keys for _, _, keys in found})
 
@@ -317,10 +312,28 @@ def operation_waits_table(figures: Figures) -> str:
     for operation, title in OPERATION_TITLES.items():
         waits = (cell(operation, keys, "longest_ms") for keys in sizes)
         rows.append([title, *waits, _operation_remarks(found.get((operation, "kv", sizes[-1])))])
-    for title, figure in (("*processor time, s*", "cpu_s"), ("*memory, MiB*", "memory_mib")):
-        rows.append([f"*a node's start:* {title}", *(cell("start", n, figure) for n in sizes), ""])
+    rows.append(
+        ["*a node's start: processor time, s*", *(cell("start", n, "cpu_s") for n in sizes), ""]
+    )
     heads = ["longest wait, ms (Redis)", *(f"{keys:,} keys" for keys in sizes)]
-    return markdown_table([*heads, f"KV Store with {sizes[-1]:,}"], rows)
+    return markdown_table([*heads, f"takes, with {sizes[-1]:,}"], rows)
+
+
+def memory_summary(figures: Figures) -> str:
+    """Say how much memory a million keys add to a node, from its starts at two sizes."""
+    found = {(row["operation"], row["system"], row["keys"]): row for row in figures["rows"]}
+    few, *_, many = sorted({keys for _, _, keys in found})
+
+    def million_mib(system: str) -> str:
+        low, high = (found["start", system, keys]["memory_mib"] for keys in (few, many))
+        return f"{round((high - low) / (many - few) * 1e6, -1):.0f}"
+
+    text = (
+        f"A million keys, such as sessions of 128 bytes and small hashes, take about {million_mib('kv')} MiB "
+        f"(Redis: {million_mib('redis')}), and {found['steady', 'kv', many]['memory_growth_percent']:.0f} % "
+        "more [under load](BENCHMARKS.md#routine-operations)."
+    )
+    return textwrap.fill(text, PAGE_COLUMNS)
 
 
 def _operation_remarks(row: Figures | None) -> str:
@@ -329,10 +342,6 @@ def _operation_remarks(row: Figures | None) -> str:
     remarks = []
     if row["operation"] not in ("flush", "unlink", "eviction", "clients", "invalidations"):
         remarks.append(f"{row['took_s']:.0f} s")
-    if row["operation"] in ("steady", "backup", "scheduled-backup", "full-sync", "replica"):
-        remarks.append(f"{row['memory_growth_percent']:.0f} % more memory")
-    if "late_s" in row:
-        remarks.append(f"event {row['late_s']:.2f} s late")
     if row["errors"]:
         remarks.append(f"{row['errors']:,} errors")
     if row["elections"] and row["operation"] != "restart":
@@ -448,18 +457,12 @@ def queue_commands_table(figures: Figures) -> str:
     return markdown_table(heads, rows)
 
 
-def queue_commands_summary(figures: Figures) -> str:
-    """Say how the rate of each command that queues send compares with that of SET."""
-    ratios = (
-        f"`{name}` {run['of_set']}" for name, run in figures["commands"].items() if name != "SET"
-    )
-    return textwrap.fill(f"Rates relative to `SET`: {', '.join(ratios)}.", PAGE_COLUMNS)
-
-
 def exactly_once_ratios_table(figures: Figures) -> str:
     """Format one client's latency with ``kvstore.redis``, relative to redis-py."""
     rows = [
-        [title, f"{run['ratio_quartiles'][1]:.2f}"] for title, run in figures["operations"].items()
+        [title, f"{run['ratio_quartiles'][1]:.2f}"]
+        for title, run in figures["operations"].items()
+        if not title.startswith("processor time")
     ]
     return markdown_table(["latency, relative to redis-py", "`kvstore.redis`"], rows)
 
@@ -509,6 +512,19 @@ def eviction_table(figures: Figures) -> str:
         for policy, runs in rates.items()
     ]
     return markdown_table(["hits in % (Redis)", *next(iter(rates.values()))], rows)
+
+
+def eviction_summary(figures: Figures) -> str:
+    """Say how far the hit rates of all policies are from those of Redis."""
+    gaps = [
+        run["kv"]["hit_percent"] - run["redis"]["hit_percent"]
+        for runs in figures["rates"].values()
+        for run in runs.values()
+    ]
+    return (
+        f"Under each of the {len(figures['rates'])} policies, the hit rate differs from Redis' by "
+        f"{min(gaps):+.1f} to {max(gaps):+.1f} percentage points."
+    )
 
 
 QUEUE_COLUMNS: Final[Mapping[str, Callable[[Figures], str]]] = {
@@ -591,11 +607,16 @@ def _time_cell(seconds: Mapping[str, Sequence[float | None]], system: str) -> st
 
 
 def application_ratios_table(figures: Figures) -> str:
-    """Format each job's time relative to Redis."""
-    rows = [
-        [run["job"], *(f"{_ratio(run['seconds'], name):.1f}" for name in ("primary", "secondary"))]
-        for run in figures["runs"]
-    ]
+    """Format the time relative to Redis of each application's best and worst job at any node."""
+    ratios: dict[str, dict[str, list[float]]] = {}
+    for run in figures["runs"]:
+        at_nodes = [_ratio(run["seconds"], node) for node in ("primary", "secondary")]
+        ratios.setdefault(run["application"], {})[run["job"]] = [*filter(None, at_nodes)]
+    rows = []
+    for jobs in ratios.values():
+        best = min(jobs.items(), key=lambda job: min(job[1]))
+        worst = max(jobs.items(), key=lambda job: max(job[1]))
+        rows += [[job, *(f"{n:.1f}" for n in found)] for job, found in dict((best, worst)).items()]
     return markdown_table(["time, relative to Redis", "at the primary", "at a secondary"], rows)
 
 
@@ -624,14 +645,14 @@ COST_COLUMNS: Final = {
 }
 
 
-def costs_table(figures: Figures, *, shows_before: bool = True) -> str:
+def costs_table(figures: Figures) -> str:
     """Format the counts of each operation, and in brackets their ratio to those before."""
 
     def cell(sides: Figures, name: str) -> str:
         if name not in sides["after"]:
             return ""
         before, after = sides["before"][name], sides["after"][name]
-        shown = " -> ".join(map(format_number, (before, after) if shows_before else (after,)))
+        shown = f"{format_number(before)} -> {format_number(after)}"
         # A rare event, such as the growth of the heap, has no ratio worth reading.
         return f"{shown} ({after / before:.2f})" if before >= 0.5 else shown
 
@@ -641,6 +662,17 @@ def costs_table(figures: Figures, *, shows_before: bool = True) -> str:
         ["for each", *(COST_COLUMNS[name] for name in names)],
         [[title, *(cell(sides, name) for name in names)] for title, sides in rows.items()],
     )
+
+
+def cost_totals_table(figures: Figures) -> str:
+    """Format what each request or job costs this version on three nodes together."""
+    names = ("system_calls", "commits", "processor_us")
+    rows = [
+        [title.removesuffix(": three nodes"), *(format_number(sides["after"][n]) for n in names)]
+        for title, sides in figures["rows"].items()
+        if title.endswith(": three nodes")
+    ]
+    return markdown_table(["for each", *(COST_COLUMNS[name] for name in names)], rows)
 
 
 # ---- Charts --------------------------------------------------------------------------------------
@@ -733,9 +765,8 @@ PAGE_TABLES: Final[Mapping[str, tuple[str, Callable[[Figures], str]]]] = {
     "exactly_once": ("exactly_once", exactly_once_ratios_table),
     "growth": ("growth", growth_ratios_table),
     "collection_costs": ("collection_costs", collection_costs_tables),
-    "queue_commands": ("queue_commands", queue_commands_summary),
-    "costs": ("costs", partial(costs_table, shows_before=False)),
-    "eviction": ("eviction", eviction_table),
+    "costs": ("costs", cost_totals_table),
+    "eviction": ("eviction", eviction_summary),
     "failover": ("failover", failover_summary),
     "queues": ("queues", queue_totals_table),
     "operations": ("operations", operation_waits_table),
@@ -753,6 +784,7 @@ def render_tables() -> dict[str, str]:
         "other_clients": failovers_table(clients, OTHER_CLIENTS, [*FAULTS][:2])
         + f"\n\nMeasured {' to '.join(dict.fromkeys((dates[0], dates[-1])))}. {clients['note']}",
         "other_nodes": ratios_table(compare),
+        "memory": memory_summary(load_results("operations")),
         "machine": f"The machine has {machine['cores']} cores ({machine['processor']}) and "
         f"{machine['python']}. A synced write of 4 KiB takes {machine['fdatasync_4k_p50_ms']} ms.",
     }

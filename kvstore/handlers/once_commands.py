@@ -5,6 +5,12 @@
     ONCE NODES                       the cluster's id, and the addresses of the members with data
     ONCE FROM token                  WAIT is to cover the batches of that connection too
 
+PROBE returns for each of up to 10,000 tokens ``[is_executing, bytes_received, bytes_sent, ms since
+the last push or -1]``; ``[]`` if the connection has ended; nil if it is another node's.
+``is_executing`` is 1 while the node owes a reply that it has not produced yet. With READ, it first
+waits or fails like a read. NODES has each ``host:port``, this node's first. After a restore, the
+batches of FROM count as lost.
+
 They run on the client's thread, and never take the store lock: a busy node must answer too.
 """
 

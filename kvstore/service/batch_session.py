@@ -1,12 +1,28 @@
 """The wire protocol of batch sessions: tags the requests of one connection. See docs/adr/0038.
 
-    ONCE HELLO                                  begins session mode; returns the lowest batch number
-    ONCE BATCH session batch count              has no reply; ``count`` ordinary requests follow
+    ONCE HELLO
+        Begins session mode. Returns the lowest batch number: cluster time in ns. From now on every
+        write must be in a batch, and WATCH answers ``OK token``.
+    ONCE BATCH session batch count
+        Has no reply; ``count`` ordinary requests follow, within REQUESTS_MAX and BATCH_BYTES_MAX.
+        The session is a random number below 2^62. Batch numbers grow with the clock. The client
+        reads all replies before its next batch.
     ONCE RESUME session batch attempt position count
-                                                a later attempt: the unanswered requests follow
-    ONCE FAILWATCH                              makes the next EXEC fail, like a changed key
-    ONCE ACK session batch                      acknowledges the element of a blocking pop
-    ONCE NACK session batch                     requeues that element, even after its ACK
+        A later attempt, at any node, after a lost connection or the error RESUME: the unanswered
+        requests follow. Positions count from 0, attempts from 1. The client first restores its login,
+        watches, database and an open MULTI. Returns OK, or EXPIRED if the outcome is unknown.
+    ONCE FAILWATCH
+        Makes the next EXEC fail, like a changed key: for a repeated WATCH that has another token.
+    ONCE ACK session batch
+        The next batch after a blocking pop of a list or sorted set, before the element is used.
+        Returns 1, or 0 if it was requeued: pop again.
+    ONCE NACK session batch
+        Requeues that element, once, if the application did not get it. Returns 1, or 0 if nothing
+        was requeued. It is sent in another session, and works after the ACK too, until the next
+        batch of the pop's session: for the newest 64 MiB of pops, or 3 % of ``--max-memory``.
+
+If a request gets EXPIRED, nothing from there on was done: the client reconnects, and sends the rest
+as a new batch. ``kvstore/handlers/once_commands.py`` has the subcommands about the connection.
 
 Rule 1: one batch is in flight at a time, and it is held until all of it has arrived. Only then is
 it known which reads precede a write. Those go through the log, and their replies are kept: run

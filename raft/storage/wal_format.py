@@ -1,5 +1,15 @@
 """The on-disk format of the log, and how torn writes are told from corruption.
 
+A segment is a header, records, and zeros. Numbers are big-endian, and sizes are in bytes:
+
+    header   "RLOG" | version 4 | sequence 4 | starts over 4 | first index 8 | base term 8 | term 8 |
+             voted for 64 | CRC32 4
+    record   length 4 | kind 4 | CRC32 of the payload 4 | CRC32 of these 4 | payload
+    payload  term 8 and voted for, in a record of kind 1; then entries
+    entry    index 8 | term 8 | kind 1 | length 4 | data
+
+The base term is the term of the entry before the first index.
+
 A disk writes a sector whole or not at all. So after a crash, sectors of the last record may be
 missing, which shows as zeros. That is a *torn* record: nobody relies on it, and it can be cut
 off. Anything else is damage, and stops the node. If the two look the same, it counts as damage,

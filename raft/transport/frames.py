@@ -1,5 +1,11 @@
 """Encodes and decodes peer messages as binary frames.
 
+    length 4 | version 1 | type 1 | cluster id 8 | sender 8 | receiver 8 | body | CRC32 4
+
+Each node connects to each other node, and a connection carries messages one way. First both sides
+send a HELLO, with their boot id, read mode, level and protocol, so that nobody is sent a frame that it
+does not know. Entries have the same format in a message as on disk.
+
 Rule 1: every frame has a length, a format version, a checksum, and the ids of the cluster, the
 sender and the receiver. So a message is never changed on its way, and never believed by another
 cluster that happens to use the same port.

@@ -2,7 +2,8 @@
 
 Each round strikes a secondary for a moment, and then the primary until another node leads. A
 primary may also stay, for example if it is busy, or during the pause after a transfer.
-``FaultClass.logged`` says which early failovers a run must show.
+``FaultClass.logged`` says which early failovers a run must show. Unlike most classes, these run with
+the default timers.
 
 ``tests/chaos/stage.py`` says what a round is, and what it may do.
 """

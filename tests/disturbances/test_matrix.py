@@ -1,6 +1,12 @@
 """The disturbance matrix: each row of ``rows.py`` under each column of ``disturbances.py``.
 
-The rows of a class share a cluster for each column, and go through the disturbance together.
+The rows of a class share a cluster for each column, and go through the disturbance together. A new
+row is a class there, named in a group here. A new column is a function.
+
+    python -m pytest -n 0 -m "" tests/disturbances -k "Follow and snapshot"
+
+The nodes are those of ``tests/support/local_cluster.py``: a crash saves nothing, but loses no unsynced
+data. Messages that are published during a disturbance are not checked, because pub/sub stores none.
 """
 
 from __future__ import annotations

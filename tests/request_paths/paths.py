@@ -2,7 +2,7 @@
 
 A class says how a write, a read and any other request is sent on its path. Each rule of the modules
 beside this one is tested on each path of the table. Where a rule does not apply, ``NOT_APPLICABLE``
-says why.
+says why. A new rule is a test that takes the fixture ``request_path``.
 """
 
 from __future__ import annotations

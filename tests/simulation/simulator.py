@@ -6,6 +6,9 @@
 
 ``tests/simulation/history.py`` says what a history is made of; ``tests/simulation/invariants.py``
 and ``tests/simulation/clients.py`` say what is checked. ``--help`` explains the printed lines.
+The exit status is 1 if a history fails, and 2 if clients had too few replies to prove anything.
+
+The failure detector's times are shortened here. ``tests/raft/support/timed_cluster.py`` tests the defaults.
 """
 
 from __future__ import annotations
