@@ -1,4 +1,4 @@
-"""The parser of the older spelling, ``--action ACTION``.
+"""The parser of the spelling with a flag, ``--action ACTION``.
 
 Scripts rely on it: its errors stay as they are, and it ignores ``KV_ENDPOINTS``.
 """
