@@ -43,6 +43,7 @@ PROC: Final = Path("/proc")  # Linux has it
 CREATE_TIME_TOLERANCE_S: Final = 1.0
 BACKOFF_S_MAX: Final = 30.0
 STABLE_S: Final = 60.0
+OPENS_PORT_S_MAX: Final = 60.0  # an older process with a closed port is stopping, not starting
 
 
 class NodeProcesses:
@@ -197,11 +198,12 @@ class NodeProcesses:
                 use_login(login_for(_settings_of(*process.cmdline()[2:])), node.local_address)
             # Its port is open already, but a query would only time out.
             if (loading := read_load_progress(node.directory, process.pid)) is not None:
-                problem = f"is loading its data: {loading:.0%}"
-                return replace(_with_identity(seen, node), loading=loading, problem=problem)
+                return _as_starting(seen, node, loading)
         try:
             return seen.with_status_reply(query_node(node.local_address, "CLUSTER"))
         except (OSError, LoginError) as error:
+            if process and (loading := _start_progress(node, process, error)) is not None:
+                return _as_starting(seen, node, loading)
             seen = _with_identity(seen, node)
             if isinstance(error, LoginError):
                 problem = f"refuses access: {error}"
@@ -211,6 +213,20 @@ class NodeProcesses:
             return replace(seen, problem=f"{seen.problem}{why}", overloaded=overloaded)
         except ValueError as error:
             return replace(seen, problem=f"does not report its status on port {node.port}: {error}")
+
+
+def _start_progress(node: LocalNode, process: psutil.Process, error: Exception) -> float | None:
+    """The share of its keys that a node has loaded, if it failed to answer because it is starting."""
+    with suppress(psutil.Error):
+        is_young = time.time() - process.create_time() < OPENS_PORT_S_MAX
+        if is_young and isinstance(error, ConnectionRefusedError):
+            return 0.0
+    return read_load_progress(node.directory, process.pid)  # it may have begun during the query
+
+
+def _as_starting(seen: NodeReport, node: LocalNode, loading: float) -> NodeReport:
+    problem = f"is loading its data: {loading:.0%}" if loading else "is starting"
+    return replace(_with_identity(seen, node), loading=loading, problem=problem)
 
 
 def _with_identity(seen: NodeReport, node: LocalNode) -> NodeReport:

@@ -173,7 +173,7 @@ def _role_cell(node: NodeReport) -> str:
     if node.removed:
         return "removed"
     if node.loading is not None:
-        return f"loading {node.loading:.0%}"
+        return f"loading {node.loading:.0%}" if node.loading else "starting"
     if node.installing is not None:
         return f"loads {node.installing:.0%}"
     if node.overloaded:

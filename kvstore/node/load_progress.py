@@ -45,6 +45,7 @@ def report_load_progress(directory: Path, clock: Clock) -> Iterator[LoadProgress
             path.unlink()
 
     remove()  # that of a process that was killed
+    report(0, 1)  # the first keys may take a while
     try:
         yield report
     finally:

@@ -23,7 +23,7 @@ def test_file_has_the_progress_of_this_process_until_the_load_ends(tmp_path: Pat
     pid = os.getpid()
     (tmp_path / FILE_NAME).write_text(f"{pid} 1000000 2000000\n")
     with report_load_progress(tmp_path, SteppedClock()) as progress:
-        assert read_load_progress(tmp_path, pid) is None, "a killed process has left it"
+        assert read_load_progress(tmp_path, pid) == 0, "not what a killed process has left"
         progress(5, 100)
         progress(43, 100)
 
