@@ -9,8 +9,8 @@ A demonstration checks what it claims: if a claim does not hold, the program exi
 uses its own keys and removes them. Only the failover demonstration kills a node, and for that it
 starts its own cluster.
 
-The prompt is in ``kvstore/client/repl.py``, the loader in ``kvstore/client/loader.py``, the client
-library in ``kvstore/client/client.py``.
+The flags are in ``kvstore/client/command_line.py``, the prompt in ``kvstore/client/repl.py``, the
+loader in ``kvstore/client/loader.py``, the client library in ``kvstore/client/client.py``.
 """
 
 from __future__ import annotations
@@ -32,16 +32,15 @@ from typing import TYPE_CHECKING, Final
 
 sys.path.append(str(Path(__file__).resolve().parent))  # PYTHONSAFEPATH leaves it out
 
-from kvstore.client import DEFAULT_NODES, JSONValue, KVStoreClient
+from kvstore.client import JSONValue, KVStoreClient
+from kvstore.client.command_line import parse_command_line
 from kvstore.client.loader import LoadError, load
-from kvstore.client.login import ENDPOINTS_VARIABLE, Login, parse_addresses
 from kvstore.client.repl import help_text, interact
-from kvstore.client.single_command import NEED_PROMPT, run_command
-from kvstore.client.terminal_output import ArgumentParser, print_error, print_text
+from kvstore.client.single_command import run_command, scan_keys
+from kvstore.client.terminal_output import print_error, print_text
 from kvstore.errors import KVError, MismatchError, NoPrimaryError, NotPrimaryError
-from kvstore.manual_links import MANUAL, HelpFormatter, cluster_command
+from kvstore.manual_links import cluster_command
 from kvstore.startup import explain_import_error
-from kvstore.version import VERSION
 
 if TYPE_CHECKING:
     from cluster_manager import ClusterManager
@@ -55,42 +54,6 @@ EXIT_INTERRUPTED: Final = 130  # by shell convention
 START_HINT: Final = f"Start a cluster first: {cluster_command('start')}"
 CONTINUE_HINT: Final = "To continue, run the same command again."
 NODES_HINT: Final = "If a cluster runs elsewhere, name some of its nodes: --nodes HOST:PORT,..."
-
-_MISPLACED_FLAGS: Final = ("--nodes", "--node", "--endpoints", "--endpoint", "--help")
-
-_DESCRIPTION: Final = """\
-Talks to a KV Store cluster. No cluster yet? Start one: kv-cluster start
-
-Open a prompt (HELP lists the commands), or run the lines of a file:
-  kv-client
-  kv-client < commands.txt
-Run one command. Flags stand before it. A pipe gets the stored bytes, and a
-line for each element of a list:
-  kv-client GET user:1
-"""
-
-_EPILOG: Final = f"""\
-For a password and TLS, set KV_PASSWORD_FILE and KV_TLS_CA.
-
-Demonstrations of the Python client (each removes its keys afterwards):
-  basic        store, read, count, compare and set, expire, delete
-  collections  a session, a queue, a set, a leaderboard and a log
-  json         JSON values keep their types
-  concurrent   many threads share one client and lose no update
-  replication  all nodes hold the same data
-  failover     start three nodes of its own, kill the primary, lose no write
-
-Exit status:
-  0    done. The prompt ends with 0 even after errors
-  1    failed: no node answers, COMMAND got an error, a line could not be
-       loaded, or a demonstration went wrong
-  2    an argument is wrong
-  3    the reply to COMMAND is nil: no such key, or SET NX did not set it
-  4    COMMAND got no reply, and may have been done
-  130  interrupted by Ctrl-C
-
-{MANUAL}
-"""
 
 
 class ClaimError(Exception):
@@ -402,90 +365,15 @@ def _require_reachable_node(client: KVStoreClient) -> None:
     why = ""
     for node in client.nodes:
         try:
-            client.ask(node, "PING")
+            client.ask(node, "CLUSTER")  # a PING would wait for the end of a CLIENT PAUSE
             return
         except OSError as error:
             why = error.strerror or str(error)
     raise NoPrimaryError(f"No node answers at {', '.join(client.nodes)} ({why}).")
 
 
-def _node_list(text: str) -> list[str]:
-    try:
-        nodes = text.split(",")
-        parse_addresses(nodes, Login())
-        return nodes
-    except ValueError as error:
-        raise argparse.ArgumentTypeError(str(error)) from None
-
-
-def _build_parser() -> argparse.ArgumentParser:
-    parser = ArgumentParser(
-        usage="%(prog)s [FLAGS] [COMMAND [ARGUMENT ...]]",
-        description=_DESCRIPTION,
-        epilog=_EPILOG,
-        formatter_class=HelpFormatter,
-    )
-    parser.add_argument("--version", action="version", version=f"%(prog)s {VERSION}")
-    action = parser.add_mutually_exclusive_group()
-    action.add_argument(
-        "--demo",
-        choices=[*DEMOS, "all", "interactive"],
-        metavar="NAME",
-        help="Run one of the demonstrations below, or all. interactive opens the prompt.",
-    )
-    action.add_argument(
-        "--load",
-        type=Path,
-        metavar="FILE.jsonl",
-        help='Store the lines {"key": ..., "value": ...} of a file. If it is interrupted, run the same'
-        " command again to continue. To load from the beginning, delete FILE.jsonl.progress first.",
-    )
-    parser.add_argument(
-        "--key-field",
-        metavar="NAME",
-        help="With --load: lines can be any JSON objects. Store each under the value of this field.",
-    )
-    parser.add_argument(
-        "--nodes",
-        type=_node_list,
-        metavar="HOST:PORT,...",
-        help="Some nodes of the cluster. The client finds the others. (default: "
-        f"${ENDPOINTS_VARIABLE}, or {','.join(DEFAULT_NODES)})",
-    )
-    return parser
-
-
 def _parse_args(arguments: Sequence[str]) -> tuple[argparse.Namespace, Sequence[str]]:
-    """The flags, and the command that follows them. Invalid arguments exit with status 2."""
-    at = 0
-    while at < len(arguments) and arguments[at].startswith("-") and arguments[at] != "--":
-        at += 1 if "=" in arguments[at] else 2  # each flag takes a value, or ends the program
-    parser = _build_parser()
-    if arguments[at:] and {"-h", "-p"} & {*arguments[:at]}:  # the habit of redis-cli
-        parser.error("name the node with --nodes HOST:PORT, not with -h and -p")
-    options, command = parser.parse_args(arguments[:at]), arguments[at:]
-    if command and command[0] == "--":
-        command = command[1:]
-    elif late := [arg for arg in command if arg.partition("=")[0] in _MISPLACED_FLAGS]:
-        # `DEL a --nodes other:6379` would delete three keys in the default cluster.
-        flag = late[0].partition("=")[0]
-        parser.error(
-            f"flags stand before the command. If {flag} is data, put -- before the command"
-        )
-    if command and (options.demo or options.load):
-        parser.error(f"a command does not go with --demo or --load: {command[0]}")
-    if command and (instead := NEED_PROMPT.get(command[0].upper())):
-        parser.error(f"{command[0]} has no effect as a single command: {instead}")
-    if options.key_field and not options.load:
-        parser.error("--key-field belongs to --load")
-    if options.nodes is None:
-        try:
-            options.nodes = _node_list(
-                os.environ.get(ENDPOINTS_VARIABLE) or ",".join(DEFAULT_NODES)
-            )
-        except argparse.ArgumentTypeError as error:
-            parser.error(f"{ENDPOINTS_VARIABLE}: {error}")
-    return options, command
+    return parse_command_line(arguments, DEMOS)
 
 
 def _run(client: KVStoreClient, options: argparse.Namespace, command: Sequence[str]) -> int:
@@ -498,12 +386,19 @@ def _run(client: KVStoreClient, options: argparse.Namespace, command: Sequence[s
         say(help_text(command[1].upper() if command[1:] else None))
     else:
         _require_reachable_node(client)
-        if command:
-            return run_command(client, [os.fsencode(argument) for argument in command])
-        lines = None if sys.stdin.isatty() else sys.stdin
-        is_legacy_script = lines is not None and options.demo == "interactive"
-        # The prompt escapes what it shows, and then adds colors of its own.
-        interact(client, lines, partial(print, flush=True), is_legacy_script=is_legacy_script)
+        is_raw = not sys.stdout.isatty() if options.raw is None else options.raw
+        if options.scan:
+            scan_keys(client, options.pattern, options.count, is_raw=is_raw)
+        elif command:
+            argv = [os.fsencode(argument) for argument in command]
+            argv += [sys.stdin.buffer.read()] if options.x else []
+            return run_command(client, argv, options.node, is_raw=is_raw)
+        else:
+            lines = None if sys.stdin.isatty() else sys.stdin
+            is_legacy_script = lines is not None and options.demo == "interactive"
+            # The prompt escapes what it shows, and then adds colors of its own.
+            output = partial(print, flush=True)
+            interact(client, lines, output, node=options.node, is_legacy_script=is_legacy_script)
     return 0
 
 
@@ -512,7 +407,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     _configure_stream_encodings()
     timeout_s = LOAD_TIMEOUT_S if options.load else CALL_TIMEOUT_S
     try:
-        with KVStoreClient(options.nodes, timeout_s=timeout_s) as client:
+        with KVStoreClient(options.nodes, timeout_s=timeout_s, login=options.login) as client:
             return _run(client, options, command)
     except ClaimError as error:
         return _fail(f"This is not true here: {error}")

@@ -195,13 +195,12 @@ def test_any_action_when_no_cluster_runs_then_says_how_to_start_one(
     [
         ("DEL a --nodes other:1", "flags stand before the command"),
         ("DEL a --node other:1", "flags stand before the command"),
-        ("-h other SET a b", "name the node with --nodes"),
         ("--demo basic GET a", "a command does not go with --demo"),
         ("multi", "multi has no effect as a single command"),
         ("--demo nothing", "invalid choice: 'nothing'"),
         ("--demo basic --load file", "not allowed with"),
         ("--demo basic --key-field id", "--key-field"),
-        ("--demo basic --nodes nohost", "argument --nodes: expected HOST:PORT, not 'nohost'\n"),
+        ("--demo basic --nodes :1", "argument --nodes: expected HOST:PORT, not ':1'\n"),
         (
             "--demo basic --nodes redis://:s3cret@host:port",
             "argument --nodes: expected redis://HOST:PORT or rediss://HOST:PORT",
@@ -416,9 +415,9 @@ def test_load_when_names_have_control_characters_then_shows_them_escaped(
 
 
 # The client library refuses these, because they concern one connection, and it has many.
-NO_USE = {"HELLO", "CLIENT", "READONLY", "READWRITE", "RESET", "BACKUP", "ONCE"}
+NO_USE = {"HELLO", "READONLY", "READWRITE", "RESET", "BACKUP", "ONCE"}
 NO_USE |= {name for name, row in COMMANDS.items() if "subscribes" in row.flags}
-NO_USE -= {"SUBSCRIBE", "PSUBSCRIBE", "SSUBSCRIBE"}
+NO_USE -= {"SUBSCRIBE", "PSUBSCRIBE", "SSUBSCRIBE", "MONITOR"}
 USEFUL = COMMANDS.keys() - NO_USE
 
 
@@ -978,9 +977,7 @@ def test_load_when_a_key_comes_twice_then_the_last_line_wins(cluster: FakeCluste
 )
 def test_key_that_the_prompt_prints_can_be_pasted(key: bytes) -> None:
     printed = repl._execute_and_format(
-        Mock(
-            transaction=repl.PromptTransaction(), execute=lambda _: [key], client=Mock(last_node="")
-        ),
+        Mock(transaction=repl.PromptTransaction(), execute=lambda _: [key], last_node=""),
         [b"keys", b"*"],
     )
     (quoted,) = re.findall(r'".*"', printed)

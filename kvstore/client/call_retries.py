@@ -224,7 +224,9 @@ def _classify_request(argv: list[bytes]) -> tuple[bool, bool, bool, float]:
     # If a session is opened twice, the unused one expires by itself. A published message is not
     # stored, but subscribers would get it twice.
     changes = spec.flags & {"write", "admin", "script", "primary"}
-    reads = not (changes or has_write_subcommand(spec, argv)) or argv == OPEN_SESSION
+    # A second CLIENT KILL would hit the clients that have just reconnected.
+    kills = spec.name == "CLIENT" and argv[1].upper() in (b"KILL", b"UNBLOCK")
+    reads = not (changes or kills or has_write_subcommand(spec, argv)) or argv == OPEN_SESSION
     # An element that this client has blocked for, and not read, is requeued.
     wait_s = _block_time_s(argv) if "blocking" in spec.flags else 0.0
     reads |= wait_s > 0

@@ -63,7 +63,7 @@ from kvstore.client.pool import (
 from kvstore.client.stored import StoredHash, StoredList, StoredSet
 from kvstore.client.watch import Changes
 from kvstore.commands.dispatch import validate
-from kvstore.commands.registry import TABLE
+from kvstore.commands.registry import COMMANDS, TABLE
 from kvstore.errors import (
     BadRequestError,
     BusyError,
@@ -104,6 +104,7 @@ UNSUITABLE_COMMANDS: Final[Mapping[bytes, str]] = {
         for row in TABLE
         if (row.group in ("connection", "transactions") and "in_batch" not in row.flags)
         or "subscribes" in row.flags
+        if row.name != "CLIENT"
     },
     b"AUTH": "as_user() gives a client with another login",
     b"SELECT": "in_database() gives a client for another database",
@@ -111,6 +112,10 @@ UNSUITABLE_COMMANDS: Final[Mapping[bytes, str]] = {
     b"BACKUP": f"its answer is a stream; use {cluster_command('backup')}",
     b"ONCE": _CONNECTION_SCOPED_REASON,
 }
+# The subcommands of CLIENT that leave their own connection as it is.
+_SUITABLE_CLIENT_SUBCOMMANDS: Final = frozenset(
+    b"GETNAME GETREDIR HELP ID INFO KILL LIST PAUSE TRACKINGINFO UNBLOCK UNPAUSE".split()
+)
 
 
 class Versioned(NamedTuple):
@@ -133,6 +138,18 @@ def _to_bytes(argument: object) -> bytes:
         )
     # Surrogates keep keys unharmed that another client stored as bytes that are not UTF-8.
     return str(argument).encode("utf-8", "surrogateescape")
+
+
+def _check_suitable(argv: Sequence[bytes]) -> None:
+    """Raises BadRequestError for a request that this client does not send."""
+    name, why = argv[:1], UNSUITABLE_COMMANDS.get(argv[0].upper())
+    if argv[0].upper() == b"CLIENT" and argv[1:]:
+        subcommand = argv[1].upper()
+        is_known = subcommand.decode(errors="replace") in COMMANDS["CLIENT"].subcommands
+        if is_known and subcommand not in _SUITABLE_CLIENT_SUBCOMMANDS:
+            name, why = argv[:2], _CONNECTION_SCOPED_REASON
+    if why:
+        raise BadRequestError(f"{b' '.join(name).decode()} is not supported by this client: {why}.")
 
 
 def _backoff_delays() -> Iterator[float]:
@@ -487,10 +504,14 @@ class KVStoreClient:
         with closing(NodeConnection(address, connect_s, login)) as connection:
             return connection.ask([_to_bytes(arg) for arg in argv], deadline)
 
-    def open_connection(self) -> NodeConnection:
-        """A connection to the primary that the caller owns and closes. Nothing on it is retried."""
-        self.ping()  # so that it is known who is the primary
-        address = self._pool.directory.pick_node(())
+    def open_connection(self, address: Address | None = None) -> NodeConnection:
+        """A connection that the caller owns and closes, by default to the primary.
+
+        Nothing on it is retried.
+        """
+        if address is None:
+            self.ping()  # so that it is known who is the primary
+            address = self._pool.directory.pick_node(())
         try:
             return self._connect_watcher(address, time.monotonic() + self._timeout_s)
         except OSError as error:
@@ -561,8 +582,7 @@ class KVStoreClient:
         if not argv:
             raise BadRequestError("A request needs at least a command.")
         args = [_to_bytes(argument) for argument in argv]
-        if why := UNSUITABLE_COMMANDS.get(args[0].upper()):
-            raise BadRequestError(f"{args[0].decode()} is not supported by this client: {why}.")
+        _check_suitable(args)
         return Call(args)
 
     def _pool_for_this_process(self) -> ConnectionPool:

@@ -1,7 +1,8 @@
 """How clients authenticate: passwords, TLS, URLs.
 
 A ``Login`` comes from an address such as ``rediss://ann:secret@10.0.0.1:6379``, from the environment,
-or from a server's settings. Never from a command line, which other users of the machine can read.
+or from a server's settings. ``kv-client`` also takes one from redis-cli's flags, and warns that other
+users of the machine can read a command line.
 
 | variable | holds |
 |---|---|
@@ -14,10 +15,13 @@ or from a server's settings. Never from a command line, which other users of the
 from __future__ import annotations
 
 import os
+import re
 import socket
 import ssl
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from ipaddress import IPv6Address
 from pathlib import Path
 from typing import Final, Self
 from urllib.parse import unquote, urlsplit
@@ -29,6 +33,7 @@ from kvstore.settings.passwords import DEFAULT_USER, read_passwords
 from raft.transport.sockets import dial
 from raft.transport.tls import CertificateError, TlsSocket, load_authority, load_certificate
 
+DEFAULT_PORT: Final = 6379
 ENDPOINTS_VARIABLE: Final = "KV_ENDPOINTS"  # the cluster of kv-cluster and kv-client
 LOGIN_VARIABLES: Final = (
     *("KV_USER", "KV_PASSWORD", "KV_PASSWORD_FILE"),
@@ -92,7 +97,8 @@ class Login:
             password = read_passwords(self.password_file)[0]
         if not password:
             return []
-        return [b"AUTH", (self.user or DEFAULT_USER).encode(), password.encode()]
+        texts = (self.user or DEFAULT_USER, password)
+        return [b"AUTH", *(text.encode("utf-8", "surrogateescape") for text in texts)]
 
     def connect(self, address: Address, timeout_s: float) -> socket.socket:
         """Connect to a node, with TLS if configured. The caller still has to send AUTH.
@@ -129,19 +135,56 @@ class Login:
         return context
 
 
-def parse_addresses(nodes: Iterable[str], login: Login) -> tuple[list[Address], Login]:
+def parse_endpoints(text: str, login: Login) -> tuple[list[Address], Login]:
+    """Parse ``HOST[:PORT],...`` from a command line. Otherwise like ``parse_addresses``."""
+    # The parts of a URL whose password has a comma must not pass for hosts.
+    if re.search(r"://[^@]*,(?![^@]*://)[^@]*@", text):
+        raise ValueError("expected a comma in a password as %2C")
+    try:
+        nodes = [_with_default_port(node.strip()) for node in text.split(",")]
+    except ValueError as error:
+        raise _repeating(error, text) from None
+    return parse_addresses(nodes, login, shown=text)
+
+
+def _with_default_port(node: str) -> str:
+    """The address with a port. Raises ValueError if it may have been meant to have one."""
+    if node.isdecimal():  # the resolver would take 6380 for the host 0.0.24.236
+        raise ValueError(f"expected HOST or HOST:PORT, such as 127.0.0.1:{DEFAULT_PORT}")
+    if _is_ipv6(node):
+        host, _, last = node.rpartition(":")
+        if _is_ipv6(host) and re.fullmatch(r"[0-9]{4}", last):
+            raise ValueError(f"expected brackets, as in [{host}]:{last} or [{node}]")
+        return f"[{node}]:{DEFAULT_PORT}"
+    lacks_port = "://" not in node and (":" not in node or node.endswith("]"))
+    return f"{node}:{DEFAULT_PORT}" if lacks_port else node
+
+
+def _is_ipv6(text: str) -> bool:
+    with suppress(ValueError):
+        IPv6Address(text)
+        return True
+    return False
+
+
+def _repeating(error: ValueError, text: str) -> ValueError:
+    """The error with the text that caused it, unless there may be a password in that."""
+    return ValueError(str(error) if "@" in text or "://" in text else f"{error}, not {text!r}")
+
+
+def parse_addresses(
+    nodes: Iterable[str], login: Login, *, shown: str = ""
+) -> tuple[list[Address], Login]:
     """As ``parse_nodes``, but checks the addresses too. The ValueError repeats what was given.
 
-    It does not if there may be a password in it.
+    It does not if there may be a password in it. ``shown`` is what was given, if not ``nodes``.
     """
     nodes = list(nodes)
-    text = ",".join(nodes)
     try:
         addresses, login = parse_nodes(nodes, login)
         return [Address.parse(address) for address in addresses], login
     except ValueError as error:
-        shown = "" if "@" in text or "://" in text else f", not {text!r}"
-        raise ValueError(f"{error}{shown}") from None
+        raise _repeating(error, shown or ",".join(nodes)) from None
 
 
 def parse_nodes(nodes: Iterable[str], login: Login) -> tuple[list[str], Login]:
@@ -157,10 +200,11 @@ def parse_nodes(nodes: Iterable[str], login: Login) -> tuple[list[str], Login]:
             continue
         try:
             url = urlsplit(node)
-            host, port = url.hostname, url.port or 6379
+            host, port = url.hostname, url.port or DEFAULT_PORT
         except ValueError:
             host = None
-        if not host or url.scheme not in ("redis", "rediss"):
+        # After a ? or a # in a password, its beginning would pass for the port.
+        if not host or url.scheme not in ("redis", "rediss") or "@" in url.query + url.fragment:
             raise ValueError(
                 "expected redis://HOST:PORT or rediss://HOST:PORT; in a password write / as %2F, "
                 "and other special characters like that"
@@ -169,7 +213,10 @@ def parse_nodes(nodes: Iterable[str], login: Login) -> tuple[list[str], Login]:
         if url.scheme == "rediss":
             login = replace(login, speaks_tls=True)
         if url.password:
-            user, password = unquote(url.username or ""), unquote(url.password)
+            user, password = (
+                unquote(url.username or ""),
+                unquote(url.password, errors="surrogateescape"),
+            )
             login = replace(login, user=user, password=password)
         elif url.username:
             login = replace(login, user=unquote(url.username))

@@ -22,6 +22,7 @@ from typing import Final, cast
 
 from kvstore import manual_links
 from kvstore.client import UNSUITABLE_COMMANDS, KVStoreClient
+from kvstore.client.node_commands import execute_at, is_node_command, monitor
 from kvstore.client.prompt_transaction import TRANSACTION_COMMANDS, PromptTransaction
 from kvstore.client.subscription import SUBSCRIBE_COMMANDS, subscribe
 from kvstore.client.terminal_output import escaped, print_error
@@ -49,11 +50,13 @@ from kvstore.protocol.replies import (
     Reply,
 )
 from kvstore.protocol.unsupported_commands import MISSING_TOP_LEVEL_COMMANDS, module_hint
+from kvstore.settings.address import Address
 from raft.util.text_file import strip_bom
 
 HELP_WIDTH: Final = 100
 WAIT_NOTICE_DELAY_S: Final = 1.0  # after which the prompt says that it still waits
 _NEEDS_CONFIRMATION: Final = frozenset(("FLUSHALL", "FLUSHDB"))
+_ENDLESS_COMMANDS: Final = SUBSCRIBE_COMMANDS | {"MONITOR"}
 HISTORY_FILE: Final = Path("~/.kvstore_history")
 
 Printer = Callable[[str], object]
@@ -64,15 +67,17 @@ def interact(
     lines: Iterable[str] | None,
     output: Printer = print,
     *,
+    node: Address | None = None,
     is_legacy_script: bool = False,
 ) -> None:
     """Send each line and show its reply, until ``quit`` or the last line. Errors do not stop it.
 
     Without ``lines``, they are typed at the terminal. ``is_legacy_script`` is for lines that are piped
     into ``--demo interactive``: a hash is a flat list, and SUBSCRIBE, which would never end, is refused.
+    Commands about one node go to ``node``, or without one to the primary.
     """
     with ExitStack() as clients_to_close:
-        session = _PromptState(client, clients_to_close)
+        session = _PromptState(client, node, clients_to_close)
         clients_to_close.callback(session.transaction.reset)
         for line in lines_from_terminal(output, session.prompt) if lines is None else lines:
             try:
@@ -88,10 +93,10 @@ def interact(
                     break
                 case ["HELP", *tokens]:
                     output(escaped(help_text(tokens[0] if tokens else None)))
-                case [name, *_] if name in SUBSCRIBE_COMMANDS and not (
+                case [name, *_] if name in _ENDLESS_COMMANDS and not (
                     is_legacy_script or session.transaction.handles(argv)
                 ):
-                    _show_messages(session.client, argv, output)
+                    _show_messages(session, argv, output)
                 case _:
                     output(_execute_and_format(session, argv, pairs_hashes=not is_legacy_script))
         if session.transaction.queued is not None:
@@ -101,8 +106,12 @@ def interact(
 class _PromptState:
     """The prompt's current client, which has the user and the database, and its transaction."""
 
-    def __init__(self, client: KVStoreClient, clients_to_close: ExitStack) -> None:
+    def __init__(
+        self, client: KVStoreClient, node: Address | None, clients_to_close: ExitStack
+    ) -> None:
         self.client = client
+        self.node = node
+        self._node_was_asked = False  # by the last command
         self.transaction = PromptTransaction()
         self._clients_to_close = clients_to_close
 
@@ -111,10 +120,18 @@ class _PromptState:
         database = f"[{self.client.database}]" if self.client.database else ""
         return f"kv{database}{'' if self.transaction.queued is None else '(TX)'}> "
 
+    @property
+    def last_node(self) -> str | None:
+        return str(self.node) if self._node_was_asked else self.client.last_node
+
     def execute(self, argv: Argv) -> Reply:
         """Like ``KVStoreClient.execute``; AUTH and SELECT switch to another client."""
+        self._node_was_asked = False
         if self.transaction.handles(argv):
             return self.transaction.execute(self.client, argv)
+        if self.node and is_node_command(argv):
+            self._node_was_asked = True
+            return execute_at(self.client, self.node, argv)
         match [argv[0].upper(), *argv[1:]]:
             case [b"AUTH" | b"SELECT", *_] if self.transaction.is_watching:
                 raise BadRequestError(
@@ -139,17 +156,22 @@ class _PromptState:
         return OK
 
 
-def _show_messages(client: KVStoreClient, argv: Argv, output: Printer) -> None:
-    """Subscribe, and show the messages until Ctrl-C."""
+def _show_messages(session: _PromptState, argv: Argv, output: Printer) -> None:
+    """Subscribe or monitor, and show the messages until Ctrl-C."""
+    is_monitor = argv[0].upper() == b"MONITOR"
     try:
         validate(argv)
-        output("Waiting for messages. Ctrl-C returns to the prompt.")
-        for push in subscribe(client, argv):
+        if is_monitor:
+            pushes = monitor(session.client, session.node, argv)
+        else:
+            output("Waiting for messages. Ctrl-C returns to the prompt.")
+            pushes = subscribe(session.client, argv)
+        for push in pushes:
             output(escaped(format_push(push)))
     except KVError as error:
         output(_format_error(argv, error))
     except KeyboardInterrupt:
-        output("Unsubscribed.")
+        output("Stopped." if is_monitor else "Unsubscribed.")
 
 
 def _execute_and_format(session: _PromptState, argv: Argv, *, pairs_hashes: bool = True) -> str:
@@ -173,7 +195,7 @@ def _execute_and_format(session: _PromptState, argv: Argv, *, pairs_hashes: bool
     elapsed_ms = (time.monotonic() - started_s) * 1000
     if session.transaction.queued is not None:
         return shown  # no node was asked
-    return f"{shown}\n  [{escaped(session.client.last_node or 'no node')}, {elapsed_ms:.1f} ms]"
+    return f"{shown}\n  [{escaped(session.last_node or 'no node')}, {elapsed_ms:.1f} ms]"
 
 
 def _format_error(argv: Argv, error: KVError) -> str:
@@ -204,6 +226,8 @@ def _unknown_command_hint(name: str) -> str:
     if hint := module_hint(name.encode()):
         text = hint.removeprefix("- ")
         return f"{text[0].upper()}{text[1:]}."
+    if name == "SHUTDOWN":
+        return f"To stop a node, run on its machine: {manual_links.CLUSTER} stop NAME"
     if name in MISSING_TOP_LEVEL_COMMANDS:
         return f"{name} is a command of Redis that KV Store does not have. HELP lists the commands."
     names = [*(spec.name for spec in _available_commands()), *MISSING_TOP_LEVEL_COMMANDS]
@@ -417,6 +441,11 @@ def format_reply_to(argv: Argv, reply: Reply) -> str:
     return format_reply(_annotate_reply(argv, reply))
 
 
+def format_key(key: bytes) -> str:
+    """A key's name on one line, as the reply to KEYS has it."""
+    return _format_item(_mark_reply_as_key_names(key))
+
+
 def format_push(push: Reply) -> str:
     """A message or a confirmation of a subscription, on one line."""
     match push:
@@ -491,7 +520,7 @@ def _format_value(stored: bytes) -> str:
 # ---- Help and completion -------------------------------------------------------------------------
 
 # The commands that the prompt does itself.
-_LOCAL_COMMANDS: Final = {"QUIT", "AUTH", "SELECT"} | TRANSACTION_COMMANDS | SUBSCRIBE_COMMANDS
+_LOCAL_COMMANDS: Final = {"QUIT", "AUTH", "SELECT"} | TRANSACTION_COMMANDS | _ENDLESS_COMMANDS
 
 
 def help_text(name: str | None) -> str:

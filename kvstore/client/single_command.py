@@ -1,4 +1,4 @@
-"""``kv-client GET a``: one command, with output and an exit status for scripts.
+"""``kv-client GET a`` and ``kv-client --scan``: one command, with output and an exit status for scripts.
 
 The arguments are sent as they are. A terminal shows the reply as the prompt does. A pipe or a file
 gets the stored bytes unescaped, and a line for each element, as from ``redis-cli``.
@@ -9,43 +9,71 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Iterator
-from typing import Final
+from typing import Final, cast
 
 from kvstore.client.client import KVStoreClient
+from kvstore.client.node_commands import execute_at, is_node_command, monitor
 from kvstore.client.prompt_transaction import TRANSACTION_COMMANDS
-from kvstore.client.repl import error_advice, format_push, format_reply, format_reply_to
+from kvstore.client.repl import error_advice, format_key, format_push, format_reply, format_reply_to
 from kvstore.client.subscription import SUBSCRIBE_COMMANDS, subscribe
 from kvstore.client.terminal_output import print_error, print_text
 from kvstore.errors import KVError, OutcomeUnknownError
 from kvstore.protocol.replies import Argv, NullArray, Reply
+from kvstore.settings.address import Address
 
 EXIT_FAILED: Final = 1
 EXIT_NIL: Final = 3
 EXIT_OUTCOME_UNKNOWN: Final = 4
+SCAN_COUNT_DEFAULT: Final = 1000  # with redis-cli's 10, nearly all time would go into round trips
 # Commands that have no effect alone, and what to do instead.
 NEED_PROMPT: Final = {
     **dict.fromkeys(TRANSACTION_COMMANDS, "type a transaction at the prompt, or pipe its lines in"),
     "AUTH": "set KV_PASSWORD_FILE, and KV_USER if needed",
-    "SELECT": "name the database in a URL, as in --nodes redis://127.0.0.1:6379/3",
+    "SELECT": "name the database with -n, as in -n 3 GET a",
 }
 
 
-def run_command(client: KVStoreClient, argv: Argv) -> int:
-    """Send the command and print its reply; returns the exit status."""
-    is_terminal = sys.stdout.isatty()
+def run_command(client: KVStoreClient, argv: Argv, node: Address | None, *, is_raw: bool) -> int:
+    """Send the command and print its reply; returns the exit status.
+
+    A command about one node goes to ``node``, or without one to the primary.
+    """
+    name = argv[0].decode(errors="replace").upper()
     try:
-        if argv[0].decode(errors="replace").upper() in SUBSCRIBE_COMMANDS:
-            for push in subscribe(client, argv):
-                if not _show(push, format_push(push) if is_terminal else None):
+        if name in SUBSCRIBE_COMMANDS or name == "MONITOR":
+            pushes = monitor(client, node, argv) if name == "MONITOR" else subscribe(client, argv)
+            for push in pushes:
+                if not _show(push, None if is_raw else format_push(push)):
                     break
             return 0
-        reply = client.execute(*argv)
+        if node and is_node_command(argv):
+            reply = execute_at(client, node, argv)
+        else:
+            reply = client.execute(*argv)
     except KVError as error:
         advice = error_advice(argv, error, at_prompt=False)
         print_error("\n  ".join([format_reply(error), *advice]))
         return EXIT_OUTCOME_UNKNOWN if isinstance(error, OutcomeUnknownError) else EXIT_FAILED
-    _show(reply, format_reply_to(argv, reply) if is_terminal else None)
+    if name == "CLIENT" and isinstance(reply, bytes) and is_raw:
+        _show([*reply.splitlines()], None)  # one line for each client, so that `wc -l` counts them
+    else:
+        _show(reply, None if is_raw else format_reply_to(argv, reply))
     return EXIT_NIL if reply is None or isinstance(reply, NullArray) else 0
+
+
+def scan_keys(
+    client: KVStoreClient, pattern: str | None, count: int | None, *, is_raw: bool
+) -> None:
+    """Print the keys as they are found, until all are listed or nobody reads. Raises KVError."""
+    match = () if pattern is None else ("MATCH", os.fsencode(pattern))
+    cursor = b"0"
+    while True:
+        reply = client.execute("SCAN", cursor, *match, "COUNT", count or SCAN_COUNT_DEFAULT)
+        cursor, keys = cast("tuple[bytes, list[bytes]]", reply)
+        if keys and not _show(keys, None if is_raw else "\n".join(map(format_key, keys))):
+            return
+        if cursor == b"0":
+            return
 
 
 def _show(reply: Reply, formatted: str | None) -> bool:

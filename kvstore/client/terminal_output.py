@@ -60,11 +60,16 @@ def _print(text: str, stream: TextIO | None) -> None:
         stream.flush()
 
 
+def without_passwords(text: str) -> str:
+    """The text with the user and the password of each URL hidden."""
+    return re.sub(r"://.*@", "://***@", text, flags=re.DOTALL)
+
+
 class ArgumentParser(argparse.ArgumentParser):
-    """An argument parser that escapes the arguments that its errors repeat."""
+    """An argument parser that escapes the arguments that its errors repeat, and hides passwords."""
 
     def error(self, message: str) -> NoReturn:
-        super().error(escaped(message))
+        super().error(escaped(without_passwords(message)))
 
 
 def safe_printer(write: Callable[[str], object]) -> Callable[[str], None]:

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import io
+import json
+import os
 import re
+import time
 from collections.abc import Iterable, Iterator
 from contextlib import closing
 
@@ -11,9 +14,11 @@ import pytest
 
 from example_client import main
 from kvstore.client import KVStoreClient, subscription
+from kvstore.client.node_commands import monitor
 from kvstore.client.pool import NodeConnection
 from kvstore.client.repl import interact
 from kvstore.errors import OutcomeUnknownError
+from kvstore.settings.address import Address
 from kvstore.testing import Cluster
 
 pytestmark = pytest.mark.cluster
@@ -52,6 +57,82 @@ def test_single_command_prints_raw_lines_and_a_status_for_scripts(kv, capsysbina
     assert run("--", "RPUSH", "list", "-h", "--nodes") == (0, b"2\n")
     assert run("--nodes", kv.nodes[1], "LRANGE", "list", "0", "-1") == (0, b"-h\n--nodes\n")
     assert run("HELP", "set")[1].startswith(b"SET key value")
+
+
+def test_last_argument_from_standard_input_keeps_every_byte(kv, monkeypatch, capsysbinary) -> None:
+    value = b"\xef\xbb\xbf" + bytes(range(256)) + b"\r\n"
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(value), "utf-8"))
+
+    assert main(["-n", "3", "-x", "SET", "a"]) == 0
+    assert main(["GET", "a"]) == 3
+    assert main(["-u", f"redis://{kv.nodes[1]}/3", "GET", "a"]) == 0
+    assert capsysbinary.readouterr().out == b"OK\n\n" + value + b"\n"
+
+
+def test_scan_lists_the_matching_keys_raw_or_escaped(kv, capsys) -> None:
+    keys = [f"user:{number}" for number in range(50)]
+    kv.mset(dict.fromkeys([*keys, "a\n\x1b"], 1))
+
+    assert main(["--scan", "--pattern", "user:*", "--count", "7"]) == 0
+    assert sorted(capsys.readouterr().out.splitlines()) == sorted(keys)
+    assert main(["--scan", "--pattern", "a*", "--no-raw"]) == 0
+    assert capsys.readouterr().out == '"a\\n\\u001b"\n'
+
+
+def test_scan_ends_when_nobody_reads(kv, monkeypatch) -> None:
+    requests = []
+
+    def endless_scan(_: KVStoreClient, *argv: object) -> object:
+        requests.append(argv)
+        return [b"1", [b"key"]]
+
+    monkeypatch.setattr(KVStoreClient, "execute", endless_scan)
+    read_end, write_end = os.pipe()
+    os.close(read_end)
+    with open(write_end, "w") as pipe, monkeypatch.context() as patch:
+        patch.setattr("sys.stdout", pipe)
+        assert main(["--scan"]) == 0
+
+    assert len(requests) == 1
+
+
+def test_command_about_one_node_goes_to_the_named_node(kv, cluster, capsys) -> None:
+    for node in cluster.nodes:
+        assert main(["-h", node.host, "-p", str(node.port), "STATUS"]) == 0
+        assert (
+            json.loads(capsys.readouterr().out)["node_id"]
+            == kv.status(f"{node.host}:{node.port}")["node_id"]
+        )
+
+        output: list[str] = []
+        interact(kv, ["STATUS", "GET a"], output.append, node=Address(node.host, node.port))
+        assert f"[{node.host}:{node.port}," in output[0]
+        assert f"[{kv.last_node}," in output[1]
+
+
+def test_clients_can_be_listed_killed_and_paused(kv, capsys) -> None:
+    with closing(kv.open_connection()) as other:
+        other.ask([b"CLIENT", b"SETNAME", b"victim"], time.monotonic() + 30)
+
+        assert main(["CLIENT", "LIST"]) == 0
+        lines = capsys.readouterr().out.splitlines()
+        assert all(line.startswith("id=") for line in lines)
+        (victim,) = (line.split()[0].removeprefix("id=") for line in lines if "victim" in line)
+        assert main(["client", "kill", "id", victim]) == 0
+    assert main(["CLIENT", "PAUSE", "600000"]) == main(["CLIENT", "UNPAUSE"]) == 0
+    assert main(["CLIENT", "REPLY", "OFF"]) == 1
+
+    output = capsys.readouterr()
+    assert output.out == "1\nOK\nOK\n"
+    assert "CLIENT REPLY is not supported by this client" in output.err
+
+
+def test_monitor_shows_the_requests_of_others(kv) -> None:
+    with closing(monitor(kv, None, [b"MONITOR"])) as lines:
+        assert next(lines) == "OK"
+        kv.get("watched")
+
+        assert any('"GET" "watched"' in line for line in lines)
 
 
 def test_single_command_whose_outcome_is_unknown_exits_with_4(kv, monkeypatch, capsys) -> None:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import re
 import socket
 import traceback
 
 import pytest
 
-from kvstore.client.login import Login, parse_nodes
+from kvstore.client.login import Login, parse_endpoints, parse_nodes
 from kvstore.manager.import_export import import_data
 from kvstore.progress_reports import ManagerError
 from raft.transport.sockets import listen
@@ -39,6 +40,8 @@ def test_url_when_it_has_only_a_user_then_the_password_comes_from_elsewhere() ->
         "redis://:s3cret/x@host",
         "redis://ann:12/s3cret@host",
         "redis://:[s3cret@host",
+        "redis://s3cret:12#3@host",
+        "redis://s3cret:12?3@host",
     ],
 )
 def test_url_when_wrong_then_the_error_does_not_show_its_password(url: str) -> None:
@@ -57,6 +60,33 @@ def test_import_when_it_fails_then_the_error_does_not_show_the_password(
     with closed_address() as address, pytest.raises(ManagerError, match=message) as caught:
         import_data(f"redis://:s3cret@{address}{path}", [], Login(), lambda _: None)
     assert "s3cret" not in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("text", "addresses"),
+    [
+        ("db.example, 10.0.0.1,b:7000", "db.example:6379 10.0.0.1:6379 b:7000"),
+        ("::1,[::1],[::1]:7000,fd00::6380", "[::1]:6379 [::1]:6379 [::1]:7000 [fd00::6380]:6379"),
+        ("redis://a,b,rediss://:pw@c", "a:6379 b:6379 c:6379"),
+    ],
+)
+def test_endpoint_without_a_port_gets_the_default_one(text: str, addresses: str) -> None:
+    assert [*map(str, parse_endpoints(text, Login())[0])] == addresses.split()
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("a,6380", "such as 127.0.0.1:6379, not 'a,6380'"),
+        ("::1:6380", "as in [::1]:6380 or [::1:6380]"),
+        ("a,", "expected HOST:PORT, not 'a,'"),
+        ("a:", "expected a port"),
+        ("redis://ann:12,::1:6380,x@host", "a comma in a password as %2C"),
+    ],
+)
+def test_endpoint_that_may_mean_something_else_is_refused(text: str, message: str) -> None:
+    with pytest.raises(ValueError, match=re.escape(message)):
+        parse_endpoints(text, Login())
 
 
 def test_connection_to_a_node_sends_small_messages_without_delay() -> None:

@@ -1,0 +1,62 @@
+"""Commands about one node, for the prompt and for ``kv-client``: INFO, MONITOR and their like.
+
+The client library sends everything to the primary. Who names a node by -h, -p or -u means that one.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from contextlib import closing, suppress
+from typing import Final
+
+from kvstore.client.client import KVStoreClient
+from kvstore.client.terminal_output import print_error
+from kvstore.errors import KVError, NoPrimaryError, OutcomeUnknownError
+from kvstore.protocol.replies import OK, Argv, Reply
+from kvstore.protocol.resp import encode_request
+from kvstore.settings.address import Address
+
+# Their replies or their effects depend on the node that gets them.
+NODE_COMMANDS: Final = frozenset(
+    b"BGSAVE CLUSTER CONFIG INFO LASTSAVE LATENCY MEMORY PING ROLE SAVE STATUS TIME".split()
+)
+REPLY_TIMEOUT_S: Final = 10.0
+
+
+def is_node_command(argv: Argv) -> bool:
+    return argv[0].upper() in NODE_COMMANDS
+
+
+def execute_at(client: KVStoreClient, node: Address, argv: Argv) -> Reply:
+    """Like ``KVStoreClient.execute``, but at this node and without retries. Raises KVError."""
+    with closing(client.open_connection(node)) as connection:
+        try:
+            reply = connection.ask(argv, time.monotonic() + REPLY_TIMEOUT_S)
+        except OSError as error:
+            raise OutcomeUnknownError(f"The answer was lost: {node}: {error}") from error
+    if isinstance(reply, KVError):
+        raise reply
+    return reply
+
+
+def monitor(client: KVStoreClient, node: Address | None, argv: Argv) -> Iterator[Reply]:
+    """Yield a line for each request that the node gets; None is the primary. Raises KVError."""
+    with closing(client.open_connection(node)) as connection:
+        try:
+            connection.send(encode_request(argv), time.monotonic() + REPLY_TIMEOUT_S)
+            while True:
+                lines: list[Reply] = []
+                with suppress(TimeoutError):  # no PING as for a subscription: monitors would see it
+                    lines = connection.pushes(REPLY_TIMEOUT_S)
+                for line in lines:
+                    if isinstance(line, KVError):
+                        raise line
+                    if line == OK:
+                        print_error(
+                            f"Showing the requests that {connection.address} gets, until Ctrl-C. "
+                            "-h and -p choose another node."
+                        )
+                    yield line
+        except OSError as error:
+            raise NoPrimaryError(f"{connection.address}: {error}") from error
