@@ -14,6 +14,7 @@ from kvstore.cli.parsing import (
     build_parser,
     check_endpoints,
     check_restore,
+    check_single_node,
     dest,
     overview,
 )
@@ -62,6 +63,7 @@ def parse_action_flag(args: Sequence[str], server_args: Sequence[str] | None) ->
     _check_options_fit_action(parser, options)
     if options.action == "restore":
         check_restore(parser, options, "--action restore needs --from FILE, or --at TIME")
+    check_single_node(parser, options)
     check_endpoints(parser, options, server_args)
     options.operands = [options.file]
     return options
@@ -82,6 +84,8 @@ def _check_options_fit_action(parser: argparse.ArgumentParser, options: argparse
                         ". Elsewhere --action remove takes a lost node out, and a new one joins by "
                         f"itself: {SERVER_NAME} --join HOST:PORT"
                     )
+            elif name == "FILE" and "--node-id" in fitting:
+                hint = f". To name a node: --action {options.action} --node-id {options.file}"
             parser.error(f"{name} goes with --action {actions} only{hint}")
         if not given and fitting.get(name):
             parser.error(f"--action {options.action} needs {name}")

@@ -7,20 +7,21 @@ nodes' client ports only.
 from __future__ import annotations
 
 import argparse
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from kvstore.cli.completion import completion_script
 from kvstore.cli.manual import show_manual
 from kvstore.cli.output import (
     print_line,
+    print_notice,
     print_status,
     progress_printer,
     show_monitor,
     watch_status,
 )
-from kvstore.cli.parsing import creates_cluster_by_restore
+from kvstore.cli.parsing import creates_cluster_by_restore, version_text
 from kvstore.client.login import ENDPOINTS_VARIABLE
 from kvstore.manager.backups import verify
 from kvstore.manager.local_node_registry import ClusterRecord
@@ -40,6 +41,8 @@ def run(options: argparse.Namespace, server_args: Sequence[str] | None, server_s
             show_manual(options.operands)
     elif options.action == "completion":
         print_line(completion_script(options.operands[0]))
+    elif options.action == "version":
+        print_line(version_text())
     elif options.action == "verify":
         path = Path(options.operands[0])
         print_line(f"{path} is intact: {verify(path)}.")
@@ -95,7 +98,9 @@ def _local_manager(
 def _run_local_action(manager: ClusterManager, options: argparse.Namespace) -> int:
     """Run an action on this host's processes and files, or pass it to ``_run_remote_action``."""
     report, progress = print_line, progress_printer()
-    if options.action == "start":
+    if options.action in ("start", "stop", "restart") and options.node_id:
+        _run_on_one_node(manager, options)
+    elif options.action == "start":
         manager.start(report, progress)
     elif options.action == "stop":
         if not manager.stop(report) and (found := manager.running_elsewhere()):
@@ -129,6 +134,16 @@ def _run_local_action(manager: ClusterManager, options: argparse.Namespace) -> i
     return 0
 
 
+def _run_on_one_node(manager: ClusterManager, options: argparse.Namespace) -> None:
+    arguments = options.node_id, print_line, progress_printer()
+    if options.action == "start":
+        manager.start_one(*arguments)
+    elif options.action == "stop":
+        manager.stop_one(*arguments, force=options.force)
+    else:
+        manager.restart_one(*arguments, force=options.force)
+
+
 def _has_no_cluster(manager: ClusterManager) -> bool:
     """Whether the data directory has no cluster, and no node answers at its ports either."""
     return not manager.is_founded and not any(node.role for node in manager.status().nodes)
@@ -154,8 +169,9 @@ def _restore_online(operator: ClusterOperator, options: argparse.Namespace) -> N
         past = PointInTimeRestore(
             directories, options.at, report, progress, options.endpoints or ()
         )
-        past.write_backup(_output_path(options), report)
-        report(f"{options.to} holds {verify(Path(options.to))}.")
+        with _output_file(options) as path:
+            past.write_backup(path, report)
+            report(f"{options.to} holds {verify(path)}.")
 
 
 def _source_directories(options: argparse.Namespace) -> list[Path]:
@@ -193,12 +209,14 @@ def _run_remote_action(operator: ClusterOperator, options: argparse.Namespace) -
         operator.remove(options.node_id, report, progress, force=options.force)
     elif options.action == "failover":
         operator.failover(options.to, report, progress)
-    elif options.action == "backup" and options.from_node:
-        operator.backup_from_survivor(options.from_node, _output_path(options), report, progress)
-    elif options.action == "backup":
-        operator.backup(_output_path(options), report, progress)
-    elif options.action == "export":
-        operator.export(_output_path(options), report, progress)
+    elif options.action in ("backup", "export"):
+        with _output_file(options) as path:
+            if options.action == "export":
+                operator.export(path, report, progress)
+            elif options.from_node:
+                operator.backup_from_survivor(options.from_node, path, report, progress)
+            else:
+                operator.backup(path, report, progress)
     elif options.action == "move":
         _migrate(operator, options)
     elif options.action == "import":
@@ -215,12 +233,16 @@ def _migrate(operator: ClusterOperator, options: argparse.Namespace) -> None:
         operator.move(options.to, print_line, dry_run=options.dry_run)
 
 
-def _output_path(options: argparse.Namespace) -> Path:
-    """The file to write. Raises ManagerError if it can't be made."""
+@contextmanager
+def _output_file(options: argparse.Namespace) -> Iterator[Path]:
+    """The file to write; says afterwards if it replaced one. ManagerError if it can't be made."""
     path = Path(options.to)
     if path.is_dir() or not path.parent.is_dir():
         wrong = (
             f"{path} is a directory" if path.is_dir() else f"there is no directory {path.parent}"
         )
         raise ManagerError(f"{wrong}: {options.target_label} names the file to write")
-    return path
+    existed = path.is_file()
+    yield path
+    if existed:
+        print_notice(f"The earlier {path} was replaced.")

@@ -93,12 +93,12 @@ def print_line(text: str) -> None:
     except OSError as error:  # a pipe that nobody reads, a full disk, a terminal that is gone
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         if not isinstance(error, BrokenPipeError):
-            _print_stderr(
+            print_notice(
                 f"{error_prefix()}: no more output ({error.strerror}), but the work continues"
             )
 
 
-_print_stderr = safe_printer(print_error)
+print_notice = safe_printer(print_error)
 
 
 def progress_printer() -> Report:
@@ -108,7 +108,7 @@ def progress_printer() -> Report:
     def progress(text: str) -> None:
         nonlocal last_text
         if text != last_text:
-            _print_stderr(f"  {text}")
+            print_notice(f"  {text}")
         last_text = text
 
     return progress if sys.stderr.isatty() else silent

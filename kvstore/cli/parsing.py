@@ -23,10 +23,16 @@ from kvstore.cli.subcommands import (
     SHELLS,
     SUBCOMMANDS,
     Subcommand,
-    parse_endpoints,
+    adopt_endpoints,
 )
 from kvstore.client.login import ENDPOINTS_VARIABLE
-from kvstore.client.terminal_output import ArgumentParser, print_error, print_text
+from kvstore.client.terminal_output import (
+    ArgumentParser,
+    print_error,
+    print_text,
+    without_passwords,
+)
+from kvstore.manager.manager import BY_OTHER_MEANS
 from kvstore.manual_links import CLUSTER, SERVER, HelpFormatter
 from kvstore.version import VERSION
 
@@ -56,13 +62,15 @@ def overview() -> str:
     lines = (
         f"usage: {CLUSTER} COMMAND [FLAGS]",
         "Creates, watches and changes a KV Store cluster.",
-        "",
         *(f"  {f'{name} {row.operand}':<25}{row.summary}" for name, row in SUBCOMMANDS.items()),
-        "",
         f"COMMAND --help shows its flags. {ENDPOINTS_VARIABLE}=HOST:PORT,... names a cluster.",
         "Exit status: 0 done, 1 failed, 2 wrong argument, 130 interrupted by Ctrl-C.",
     )
     return "\n".join(lines)
+
+
+def version_text() -> str:
+    return f"{os.path.basename(sys.argv[0])} {VERSION}"
 
 
 def parse_subcommand(args: Sequence[str], server_args: Sequence[str] | None) -> argparse.Namespace:
@@ -77,6 +85,7 @@ def parse_subcommand(args: Sequence[str], server_args: Sequence[str] | None) -> 
     _take_operand(parser, name, options)
     if name == "restore":
         check_restore(parser, options, "restore needs FILE, or --at TIME")
+    check_single_node(parser, options)
     check_endpoints(parser, options, server_args)
     _apply_endpoints_variable(parser, row, options, server_args)
     options.data_dir = options.data_dir or DATA_DIR_DEFAULT
@@ -96,14 +105,15 @@ def _split_subcommand(args: Sequence[str]) -> tuple[str, list[str]]:
         return _split_subcommand([*rest, "--help"])
     if name not in SUBCOMMANDS:
         hint = _did_you_mean(_SYNONYMS.get(name, name.lower()), SUBCOMMANDS)
-        print_error(f"{CLUSTER}: there is no command {name!r}.{hint} --help lists the commands.")
+        shown = without_passwords(name)
+        print_error(f"{CLUSTER}: there is no command {shown!r}.{hint} --help lists the commands.")
         sys.exit(EXIT_USAGE)
     return name, rest
 
 
 def _exit_without_subcommand(args: Sequence[str]) -> NoReturn:
     if "--version" in args:
-        print_text(f"{os.path.basename(sys.argv[0])} {VERSION}")
+        print_text(version_text())
     elif "--help" in args or "-h" in args:
         print_text(overview())
     else:
@@ -167,7 +177,8 @@ def add_flags(parser: argparse.ArgumentParser, helps: Mapping[str, str]) -> None
 def _explain_unknown_flag(name: str, flag: str) -> str:
     row = SUBCOMMANDS[name]
     if flag == "--endpoints" and "--data-dir" in row.flags:
-        return f"{name} has no --endpoints: it needs the nodes' own machine, so run it there"
+        why = f"{name} has no --endpoints: it needs the nodes' own machine, so run it there"
+        return f"{why}. {BY_OTHER_MEANS}" if name in ("stop", "restart") else why
     if owners := [other for other, its in SUBCOMMANDS.items() if flag in its.flags]:
         return f"{name} has no {flag}: it goes with {', '.join(owners)}"
     otherwise = (
@@ -193,6 +204,18 @@ def _take_operand(parser: argparse.ArgumentParser, name: str, options: argparse.
         parser.error("give either FILE or --at TIME. With --at, --from DIR names the backups")
     if operands and row.operand_flag:
         setattr(options, dest(row.operand_flag), operands[0])
+
+
+def check_single_node(parser: argparse.ArgumentParser, options: argparse.Namespace) -> None:
+    """Exit if the options of start, stop or restart do not go with a node's name, or need one."""
+    if options.action not in ("start", "stop", "restart"):
+        return
+    if options.node_id == "":  # an unset variable of a script must not mean all nodes
+        parser.error("--node-id is empty")
+    if options.force and not options.node_id:
+        parser.error(f"--force goes with the name of a node: {options.action} needs none for all")
+    if options.witness and options.node_id:
+        parser.error("--witness is for a new cluster, and a name for a node that exists. See add")
 
 
 def check_restore(
@@ -244,7 +267,7 @@ def _apply_endpoints_variable(
     if not text or options.endpoints or options.data_dir or "--data-dir" not in row.flags:
         return
     try:
-        endpoints = parse_endpoints(text)
+        endpoints = adopt_endpoints(text)
     except argparse.ArgumentTypeError as error:
         parser.error(f"{ENDPOINTS_VARIABLE}: {error}")
     options.expected_endpoints = endpoints

@@ -15,7 +15,7 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import Final
 
-from kvstore.client.login import ENDPOINTS_VARIABLE, parse_addresses
+from kvstore.client.login import DEFAULT_PORT, ENDPOINTS_VARIABLE, parse_endpoints
 from kvstore.manager.local_node_registry import NODES_DEFAULT
 from kvstore.manager.manager import BASE_PORT_DEFAULT
 from kvstore.manager.node_client import current_login, use_login
@@ -48,10 +48,10 @@ def _parse_hosts(text: str) -> list[str]:
     return hosts
 
 
-def parse_endpoints(text: str) -> tuple[Address, ...]:
+def adopt_endpoints(text: str) -> tuple[Address, ...]:
     """Parse addresses or URLs such as ``rediss://HOST:PORT``, and adopt the URLs' login."""
     try:
-        addresses, login = parse_addresses(text.split(","), current_login())
+        addresses, login = parse_endpoints(text, current_login())
     except ValueError as error:
         raise argparse.ArgumentTypeError(str(error)) from None
     use_login(login)
@@ -72,7 +72,7 @@ FLAGS: Final[Mapping[str, Flag]] = {
     "--nodes": Flag("N", int),
     "--base-port": Flag("PORT", int),
     "--data-dir": Flag("DIR", Path),
-    "--endpoints": Flag("HOST:PORT,...", parse_endpoints),
+    "--endpoints": Flag("HOST[:PORT],...", adopt_endpoints),
     "--node-id": Flag("NAME"),
     "--to": Flag("FILE"),
     "--from": Flag("DIR"),
@@ -110,8 +110,8 @@ _LOCAL: Final = {
     "--timeout": f"How long to wait for a node or a change. (default: {START_TIMEOUT_S:g})",
 }
 _LOCAL_OR_REMOTE: Final = {
-    "--endpoints": f"One or more nodes of a cluster on any machines. (default: ${ENDPOINTS_VARIABLE}, "
-    "unless --data-dir is given) For a password and TLS, set KV_PASSWORD_FILE and KV_TLS_CA.",
+    "--endpoints": f"One or more nodes of a cluster on any machines. Without a port, {DEFAULT_PORT}. "
+    f"(default: ${ENDPOINTS_VARIABLE}, unless --data-dir is given) For a password and TLS, set KV_PASSWORD_FILE and KV_TLS_CA.",
     **_LOCAL,
 }
 _LAYOUT: Final = {
@@ -123,10 +123,15 @@ _LAYOUT: Final = {
 SUBCOMMANDS: Final[Mapping[str, Subcommand]] = {
     "start": Subcommand(
         "Create a cluster on this machine, or start its nodes",
-        "Returns when all nodes vote. A higher --nodes than before adds nodes. The log of node1 is "
-        "DIR/node1.log.",
-        ("start", "start --nodes 5 --base-port 7000 --data-dir five", "start -- --http-port 8379"),
+        "Returns when all nodes vote. A higher --nodes than before adds nodes. With NAME, only that "
+        "node is started again. The log of node1 is DIR/node1.log.",
+        (
+            *("start", "start --nodes 5 --base-port 7000 --data-dir five"),
+            *("start -- --http-port 8379", "start node2"),
+        ),
         {**_LAYOUT, "--witness": "Make the last new node a witness.", **_LOCAL},
+        "[NAME]",
+        "--node-id",
         starts_nodes=True,
     ),
     "status": Subcommand(
@@ -143,16 +148,22 @@ SUBCOMMANDS: Final[Mapping[str, Subcommand]] = {
         },
     ),
     "stop": Subcommand(
-        "Stop the nodes on this machine; the data stays",
-        "The primary stops last. A node that takes longer than 10 s is killed.",
-        ("stop",),
-        _LOCAL,
+        "Stop this machine's nodes, or one; the data stays",
+        "The primary stops last. With NAME, a primary hands over first, and the node stays down "
+        "until start or restart, also under monitor. A node that takes longer than 10 s is killed.",
+        ("stop", "stop node2"),
+        {"--force": "With NAME: even if the cluster loses its majority.", **_LOCAL},
+        "[NAME]",
+        "--node-id",
     ),
     "restart": Subcommand(
         "Restart one node at a time while the others serve",
-        "A rolling restart, the primary last. Stops early if the cluster could lose its majority.",
-        ("restart", "restart -- --http-port 8379"),
-        _LOCAL,
+        "A rolling restart, the primary last. Stops early if the cluster could lose its majority. "
+        "With NAME, only that node. A primary hands over first, and a node that is down is started.",
+        ("restart", "restart node2", "restart -- --http-port 8379"),
+        {"--force": "With NAME: even if the cluster has no majority meanwhile.", **_LOCAL},
+        "[NAME]",
+        "--node-id",
         starts_nodes=True,
     ),
     "monitor": Subcommand(
@@ -207,7 +218,7 @@ SUBCOMMANDS: Final[Mapping[str, Subcommand]] = {
     ),
     "backup": Subcommand(
         "Save all data while the cluster serves",
-        "The backup is verified.",
+        "The backup is verified, and only then replaces an existing FILE.",
         ("backup monday.kv",),
         {
             "--from-node": "Save what this node has, even if the cluster has lost its majority.",
@@ -305,5 +316,10 @@ SUBCOMMANDS: Final[Mapping[str, Subcommand]] = {
         "kv-cluster completion fish | source",
         ("completion bash",),
         operand="SHELL",
+    ),
+    "version": Subcommand(
+        "Print the version of this program",
+        "status --json has the version that each node runs.",
+        ("version",),
     ),
 }

@@ -67,6 +67,7 @@ CATCH_UP_ROUND_S: Final = 0.5
 CATCH_UP_ROUNDS_MAX: Final = 10  # as in the Raft thesis, 4.2.1
 RESTORED_NAME: Final = "restored.backup"  # of a point-in-time restore, until its cluster exists
 NOT_RUNNING: Final = "The cluster is not running."
+BY_OTHER_MEANS: Final = "A node that systemd or Docker runs is stopped and started there; a primary hands over by itself"
 OUTGOING_PORTS_FROM: Final = 32768  # the default on Linux
 
 
@@ -473,7 +474,7 @@ class ClusterManager(ClusterOperator):
                 node = self._next_to_restart(left)
                 number = f"{count - len(left) + 1} of {count}"
                 try:
-                    self._restart_one(node, number, report, progress)
+                    self._restart_in_turn(node, number, report, progress)
                 except NodeRemovedError as error:
                     report(f"{error}. {self._retire_node(error.node)}")
                 except ManagerError as error:
@@ -490,7 +491,9 @@ class ClusterManager(ClusterOperator):
             left, key=lambda node: (node.node_id == primary, bool(self._processes.find(node)))
         )
 
-    def _restart_one(self, node: LocalNode, number: str, report: Report, progress: Report) -> None:
+    def _restart_in_turn(
+        self, node: LocalNode, number: str, report: Report, progress: Report
+    ) -> None:
         if self._processes.find(node):
             status = self._await_election(self._status_locked)
             reason = quorum_risk(status, node.node_id, voters=status.voters)
@@ -502,11 +505,14 @@ class ClusterManager(ClusterOperator):
             if node.node_id == status.primary:
                 self._transfer_leadership(node.node_id, None, report, progress)
         report(f"Restarting {node.node_id} ({number})...")
+        self._respawn(node)
+        self._await_caught_up(node, progress)
+
+    def _respawn(self, node: LocalNode) -> None:
         try:
             self._processes.terminate([node], silent)
         finally:
             self._spawn(node)  # also after a Ctrl-C: nobody asked for the node to stay down
-        self._await_caught_up(node, progress)
 
     def _await_caught_up(self, node: LocalNode, progress: Report) -> None:
         """Wait until the node is ready, and has also applied what was committed meanwhile."""
@@ -515,6 +521,131 @@ class ClusterManager(ClusterOperator):
             self._await_ready([node], self._deadline(), progress)
             if self._clock() - began_s <= CATCH_UP_ROUND_S:
                 return
+
+    # ---- Stop, start and restart of one node ----
+
+    def stop_one(
+        self,
+        node_id: str,
+        report: Report = print,
+        progress: Report = silent,
+        *,
+        force: bool = False,
+    ) -> None:
+        """Stop one node; a primary hands over first. The monitor leaves the node down.
+
+        Raises ManagerError if the cluster would lose its majority, unless ``force`` is set.
+        """
+        with self._locked_node(node_id, report) as node:
+            if not self._processes.find(node):
+                node.clean_up()  # if it has died, so that no monitor restarts it
+                report(f"{node_id} is stopped already.")
+                return
+            if not force:
+                self._prepare_stop(node, "stopped", report, progress)
+            self._processes.terminate([node], report)
+            report(f"{node_id} is stopped; {self._describe_service()}.")
+            report(f"To start it again: {cluster_command('start', node_id, '--node-id')}")
+
+    def start_one(self, node_id: str, report: Report = print, progress: Report = silent) -> None:
+        """Start one node of the cluster, and wait until it has caught up."""
+        with self._locked_node(node_id, report) as node:
+            self._local.check_flags(may_change=False)
+            if self._processes.find(node):
+                report(f"{node_id} is already running.")
+            else:
+                self._check_may_rejoin(node)
+                report(f"Starting {node_id} on port {node.port}...")
+                self._spawn(node)
+            self._await_rejoined(node, report, progress)
+
+    def restart_one(
+        self,
+        node_id: str,
+        report: Report = print,
+        progress: Report = silent,
+        *,
+        force: bool = False,
+    ) -> None:
+        """``stop_one`` and ``start_one``, without a gap in which the node could stay down."""
+        with self._locked_node(node_id, report) as node:
+            self._local.check_flags(may_change=False)
+            self._check_may_rejoin(node)
+            if self._processes.find(node) and not force:
+                self._prepare_stop(node, "restarted", report, progress)
+            report(f"Restarting {node_id}...")
+            self._respawn(node)
+            self._await_rejoined(node, report, progress)
+
+    @contextmanager
+    def _locked_node(self, node_id: str, report: Report) -> Iterator[LocalNode]:
+        """Lock out other managers. Raises ManagerError unless this one manages the named node."""
+        self._local.load()
+        if not self.is_founded:
+            raise ManagerError(
+                f"there is no cluster in {self.data_dir}/, so no {node_id} either. Give the --data-dir "
+                f"that the cluster was started with. {BY_OTHER_MEANS}"
+            )
+        with self._locked(report):
+            is_here = any(node.node_id == node_id for node in self.nodes)
+            if not is_here and (member := self._status_locked().member(node_id)):
+                raise ManagerError(
+                    f"{node_id} is at {member.address}, and was not started from {self.data_dir}/. "
+                    f"Run this with its --data-dir, on its machine. {BY_OTHER_MEANS}"
+                )
+            node = self.node(node_id)
+            if not (self._processes.find(node) or is_port_free(node.listen_host, node.port)):
+                raise ManagerError(
+                    f"{node_id} was not started from {self.data_dir}/, but its port {node.port} is in "
+                    f"use by {port_owner(node.port)}: stop that process"
+                )
+            yield node
+
+    def _prepare_stop(self, node: LocalNode, verb: str, report: Report, progress: Report) -> None:
+        """Let a primary hand over. Raises ManagerError if the majority may depend on the node."""
+        if node.learner:
+            return
+        status = self._await_election(self._status_locked)
+        if status.healthy:
+            reason = quorum_risk(status, node.node_id, voters=status.voters)
+        else:  # without a majority there is none to lose
+            reason = "" if status.has_lost_majority else status.outage_reason
+        if reason:
+            raise ManagerError(
+                f"{node.node_id} is not {verb}, because the cluster needs it: {reason}. "
+                f"{cluster_command('status')} says more. To do it anyway: --force"
+            )
+        if status.healthy and node.node_id == status.primary:
+            self._transfer_leadership(node.node_id, None, report, progress)
+
+    def _check_may_rejoin(self, node: LocalNode) -> None:
+        """Raises ManagerError if the node would find no cluster after its start."""
+        self._check_data_will_be_served()
+        others_run = any(self._processes.find(other) for other in self.nodes if other != node)
+        if not (others_run or node.holds_data()):
+            raise ManagerError(
+                f"{node.node_id} has no data on disk, and no other node runs here that it could join. "
+                f"To start all nodes anew: {cluster_command('stop')}, then {cluster_command('start')}"
+            )
+
+    def _await_rejoined(self, node: LocalNode, report: Report, progress: Report) -> None:
+        """Wait until a started node has caught up, or only until it answers if too few nodes run."""
+        deadline = self._deadline()
+        while not (row := (status := self._status_locked()).node(node.node_id)).role:
+            self._check_alive([node])
+            deadline.extend_on_progress(status)
+            progress(f"{node.node_id} {row.problem}")
+            self._sleep_or_time_out(deadline, f"{node.node_id} {row.problem}")
+        if not status.has_lost_majority:
+            self._await_caught_up(node, progress)
+        report(f"{node.node_id} is running; {self._describe_service()}.")
+
+    def _describe_service(self) -> str:
+        """Whether the cluster serves, and how many more failures it tolerates."""
+        status = self._await_election(self._status_locked)
+        if status.healthy:
+            return status.tolerance_text
+        return f"the cluster does not serve: {status.outage_reason}"
 
     # ---- Members ----
 

@@ -57,6 +57,7 @@ def test_backup_when_done_then_the_file_is_what_the_primary_sent(stream, cluster
     done = run("--action", "backup", "--to", path, "--data-dir", cluster.data_dir)
 
     assert done.stdout == f"{path} holds 40 keys, the state after entry 40.\n"
+    assert done.stderr == f"The earlier {path} was replaced.\n"
     assert path.read_bytes() == stream.read_bytes()
     assert path.lstat().st_mode & 0o177777 == 0o100600
     assert not (tmp_path / "theirs").exists()

@@ -25,6 +25,7 @@ from kvstore.manager.ports import find_free_ports
 from kvstore.manager.processes import process_start_time
 from kvstore.manager.status import summarize
 from kvstore.settings.config import PEER_PORT_OFFSET, ConfigError
+from kvstore.settings.parsing import parse_settings
 from tests.manager.managed import FAKE_NODE, Cluster, FakeTimeoutClock, command, run
 from tests.raft.support.waits import eventually
 from tests.support.cluster import WAIT_TIMEOUT_S
@@ -581,6 +582,27 @@ def test_status_when_a_node_hangs_then_it_is_alive_but_does_not_count(make):
     assert cluster.running() == []
 
 
+def test_status_when_a_process_has_not_opened_its_port_yet_then_it_is_starting(
+    make, monkeypatch, capsys
+):
+    """It must not look dead. After a minute it does not count as starting any more."""
+    cluster = make(nodes=1)
+    arguments = ["--action", "status", *map(str, cluster.layout_args)]
+
+    with monkeypatch.context() as patch:
+        patch.setattr(processes.NodeProcesses, "find", lambda *_: psutil.Process())
+        patch.setattr(processes, "_settings_of", lambda *_: parse_settings([], {}))
+        patch.setattr(processes, "OPENS_PORT_S_MAX", float("inf"))
+        main(arguments)
+        starting = capsys.readouterr().out
+        patch.setattr(processes, "OPENS_PORT_S_MAX", -float("inf"))
+        main(arguments)
+
+    assert starting.splitlines()[1].split()[:2] == ["node1", "starting"]
+    assert "node1 is starting." in starting and "Lost quorum" not in starting
+    assert "node1 does not answer" in capsys.readouterr().out
+
+
 def test_answer_when_a_node_closes_the_connection_instead_then_the_error_says_so():
     with pytest.raises(ValueError, match="closed the connection without an answer"):
         parse_reply(b"")
@@ -722,7 +744,7 @@ def test_monitor_when_a_node_was_stopped_on_purpose_then_leaves_it(make):
         (["--action", "start", "--nodes", "0"], "1 to 7 voters, not 0"),
         (["--action", "start", "--nodes", "8"], "1 to 7 voters, not 8. For more copies"),
         (["--action", "start", "--timeout", "-1"], "--timeout: expected seconds, more than 0, not"),
-        (["--action", "status", "--endpoints", "nohost"], "expected HOST:PORT, not 'nohost'"),
+        (["--action", "status", "--endpoints", ":1"], "expected HOST:PORT, not ':1'"),
         (["--action", "backup", "--to", "b", "--from-node", "h:"], "--from-node: expected a port"),
         (["--action", "start", "--fsync", "no"], "--fsync (flags for the servers go after --)"),
         (["--action", "start", "--base-port", "55534"], "peer port would be 65536"),
@@ -733,7 +755,9 @@ def test_monitor_when_a_node_was_stopped_on_purpose_then_leaves_it(make):
         (["--action", "start", "--", "--learner"], "leave out --learner: the manager sets it"),
         (["--action", "add"], "--action add needs --node-id"),
         (["--action", "replace"], "--action replace needs --node-id"),
-        (["--action", "start", "--node-id", "n"], "--node-id goes with --action add or remove or"),
+        (["--action", "status", "--node-id", "n"], "--node-id goes with --action start or stop or"),
+        (["--action", "stop", "node2"], "To name a node: --action stop --node-id node2"),
+        (["--action", "stop", "--node-id", ""], "--node-id is empty"),
         (["--action", "remove", "--node-id", "n", "--learner"], "--learner goes with --action add"),
         (["--action", "stop", "--json"], "--json goes with --action status only"),
         (["--action", "backup"], "--action backup needs --to"),
@@ -745,7 +769,7 @@ def test_monitor_when_a_node_was_stopped_on_purpose_then_leaves_it(make):
             ["--action", "restore", "--at", "1:00", "--endpoints", "h:1"],
             "--endpoints goes with --keys",
         ),
-        (["--action", "start", "--force"], "--force goes with --action remove or restore"),
+        (["--action", "start", "--force"], "--force goes with --action stop or restart or remove"),
         (["--action", "start", "backup.kv"], "FILE goes with --action verify only"),
         (
             ["--action", "restart", "--to", "n"],

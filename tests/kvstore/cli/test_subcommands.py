@@ -13,6 +13,7 @@ import pytest
 from cluster_manager import ClusterManager, _parse_args, main
 from kvstore.cli.completion import completion_script
 from kvstore.cli.subcommands import FLAGS, SHELLS, SUBCOMMANDS
+from kvstore.manager.local_node_registry import ClusterRecord, NodeRecord
 from kvstore.manager.ports import find_free_ports
 from kvstore.node.host_checks import RECORD_NAME
 from kvstore.settings.parsing import parse_settings
@@ -47,6 +48,10 @@ def exit_of(line: str, capsys) -> tuple[object, str]:
         ("add --learner n", "add --node-id n --learner"),
         ("remove n --force", "remove --node-id n --force"),
         ("replace --node-id n", "replace --node-id n"),
+        ("start n", "start --node-id n"),
+        ("stop n --force", "stop --node-id n --force"),
+        ("restart n", "restart --node-id n"),
+        ("status --endpoints h,::1", "status --endpoints h:6379,[::1]:6379"),
         ("failover", "failover"),
         ("failover n", "failover --to n"),
         ("backup f --from-node n", "backup --to f --from-node n"),
@@ -92,7 +97,13 @@ def test_overview_fits_on_one_screen(capsys) -> None:
         ("status --jsno", "Did you mean --json?"),
         ("start --http-port 80", "Flags for the servers go after --"),
         ("stop --endpoints h:1", "run it there"),
-        ("stop node1", "unexpected argument 'node1'"),
+        ("stop node1 --endpoints h", "systemd or Docker"),
+        ("stop node1 node2", "unexpected argument 'node2'"),
+        ("stop ''", "stop needs [NAME]"),
+        ("stop --force", "--force goes with the name of a node"),
+        ("start node3 --witness", "--witness is for a new cluster"),
+        ("status redis://ann:s3cret@h", "unexpected argument 'redis://***@h'"),
+        ("redis://ann:s3cret@h status", "there is no command 'redis://***@h'"),
         ("status -- --fsync no", "status starts no nodes"),
         ("backup", "backup needs FILE, as in"),
         ("failover ''", "failover needs [NAME]"),
@@ -146,6 +157,7 @@ def test_variable_names_the_cluster_unless_a_flag_does(line: str, hosts, monkeyp
     [
         "start",
         "stop",
+        "stop n",
         "restart",
         "add n",
         "replace n",
@@ -192,10 +204,17 @@ def test_status_without_a_cluster_says_so_instead_of_showing_dead_nodes(capsys) 
 
 
 def test_wrong_variable_is_named_by_the_manager_and_ignored_by_a_server(monkeypatch, capsys):
-    monkeypatch.setenv("KV_ENDPOINTS", "nonsense")
+    monkeypatch.setenv("KV_ENDPOINTS", ":1")
 
     assert "KV_ENDPOINTS: expected HOST:PORT" in exit_of("status", capsys)[1]
     assert parse_settings([], {"KV_ENDPOINTS": "nonsense"}) == parse_settings([], {})
+
+
+def test_version_prints_what_the_flag_prints(capsys) -> None:
+    assert main(["version"]) == 0
+    text = capsys.readouterr().out
+
+    assert exit_of("--version", capsys) == (0, text)
 
 
 def test_every_flag_of_the_table_belongs_to_a_subcommand() -> None:
@@ -212,9 +231,17 @@ def test_every_flag_of_the_table_belongs_to_a_subcommand() -> None:
         ("manual quicks", "quickstart"),
         ("completion z", "zsh"),
         ("backup a", ""),  # then bash offers files
+        ("stop n", "node1 node2"),
+        ("restart --data-dir other n", "north-1"),
+        ("stop --data-dir missing n", ""),
+        ("stop --data-dir n", ""),
     ],
 )
-def test_bash_completes_subcommands_flags_and_pages(typed: str, offered: str) -> None:
+def test_bash_completes_subcommands_flags_pages_and_nodes(typed: str, offered: str) -> None:
+    for directory, names in (("data", ("node1", "node2")), ("other", ("north-1",))):
+        Path(directory).mkdir()
+        nodes = dict.fromkeys(names, NodeRecord(7000))
+        ClusterRecord("id", 7000, nodes).save(Path(directory, RECORD_NAME))
     press_tab = f"COMP_WORDS=(kv-cluster {typed}); COMP_CWORD={len(typed.split())}; _kv_cluster"
     script = f"{completion_script('bash')}\n{press_tab}; echo ${{COMPREPLY[*]}}"
 
