@@ -89,7 +89,10 @@ _CONTAINERS: Final = frozenset(name.partition("|")[0] for name in _COVERED if "|
 _NEWER_TARGETS: Final = frozenset(("@array", *map(str.lower, NEWER_COMMANDS)))
 # Version 0.7.0 does the same with these.
 _TARGETS_OF_0_8: Final = frozenset(
-    f"once|{name}" for name in ("from", "id", "nack", "nodes", "probe")
+    (
+        *(f"once|{name}" for name in ("from", "id", "nack", "nodes", "probe")),
+        *(f"memory|{name}" for name in ("overview", "scan")),
+    )
 )
 # By convention the commands of a module have a prefix with a dot: json.get, _ft.config|get.
 _MODULE_COMMAND: Final = re.compile(r"\w+\.[\w.|-]+")

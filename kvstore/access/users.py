@@ -182,6 +182,10 @@ class User:
     def _may_read_all(self) -> bool:
         return any("R" in access and pattern == b"*" for access, pattern in self.keys)
 
+    def can_read_key(self, key: bytes) -> bool:
+        """Whether a key pattern of the user, or of a selector, grants read access to this key."""
+        return any(each._can_access_key(key, "R") for each in (self, *self.selectors))
+
     def can_follow_key(self, key: bytes) -> bool:
         """Whether FOLLOW may send this key's value to the user."""
         return any(

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from kvstore.cli.completion import completion_script
 from kvstore.cli.manual import show_manual
+from kvstore.cli.memory import show_memory
 from kvstore.cli.output import (
     print_line,
     print_notice,
@@ -199,24 +200,17 @@ def _run_remote_action(operator: ClusterOperator, options: argparse.Namespace) -
     """Run an action that needs only the nodes' client ports."""
     report, progress = print_line, progress_printer()
     if options.action == "status":
-        status = operator.await_ready(progress=progress) if options.wait else None
-        if options.watch:
-            return watch_status(operator)
-        return print_status(status or operator.health(), options)
+        return _show_status(operator, options)
     elif options.action == "monitor":
         show_monitor(operator)
+    elif options.action == "memory":
+        show_memory(operator, options)
     elif options.action == "remove":
         operator.remove(options.node_id, report, progress, force=options.force)
     elif options.action == "failover":
         operator.failover(options.to, report, progress)
     elif options.action in ("backup", "export"):
-        with _output_file(options) as path:
-            if options.action == "export":
-                operator.export(path, report, progress)
-            elif options.from_node:
-                operator.backup_from_survivor(options.from_node, path, report, progress)
-            else:
-                operator.backup(path, report, progress)
+        _save_to_file(operator, options)
     elif options.action == "move":
         _migrate(operator, options)
     elif options.action == "import":
@@ -224,6 +218,24 @@ def _run_remote_action(operator: ClusterOperator, options: argparse.Namespace) -
     elif options.action == "restore":
         _restore_online(operator, options)
     return 0
+
+
+def _show_status(operator: ClusterOperator, options: argparse.Namespace) -> int:
+    status = operator.await_ready(progress=progress_printer()) if options.wait else None
+    if options.watch:
+        return watch_status(operator)
+    return print_status(status or operator.health(), options)
+
+
+def _save_to_file(operator: ClusterOperator, options: argparse.Namespace) -> None:
+    report, progress = print_line, progress_printer()
+    with _output_file(options) as path:
+        if options.action == "export":
+            operator.export(path, report, progress)
+        elif options.from_node:
+            operator.backup_from_survivor(options.from_node, path, report, progress)
+        else:
+            operator.backup(path, report, progress)
 
 
 def _migrate(operator: ClusterOperator, options: argparse.Namespace) -> None:

@@ -28,7 +28,7 @@ WATCH_INTERVAL_S: Final = 0.5
 
 def watch_status(operator: ClusterOperator) -> int:
     """Show the status again and again until Ctrl-C. It changes nothing, unlike the monitor."""
-    console = _console()
+    console = stdout_console()
     with suppress(KeyboardInterrupt), Live(console=console, auto_refresh=False) as live:
         while True:
             live.update(render_status(operator.health(), console.width), refresh=True)
@@ -38,7 +38,7 @@ def watch_status(operator: ClusterOperator) -> int:
 
 def show_monitor(operator: ClusterOperator) -> None:
     """Report events with their time, and on a terminal show the status live below them."""
-    console = _console()
+    console = stdout_console()
 
     def report(event: str) -> None:
         now = datetime.now(UTC).astimezone()
@@ -69,7 +69,7 @@ def print_status(status: ClusterStatus, options: argparse.Namespace) -> int:
     if options.json:
         print_text(json.dumps({**asdict(status), "degraded": status.degraded}, indent=2))
     else:
-        console = _console()
+        console = stdout_console()
         console.print(render_status(status, console.width))
         here = [node for node in status.nodes if node.managed]
         if not all(node.alive for node in here):
@@ -81,8 +81,8 @@ def print_status(status: ClusterStatus, options: argparse.Namespace) -> int:
     return 0 if status.healthy else 1
 
 
-def _console() -> Console:
-    # COLUMNS is the width of the terminal. Output that goes elsewhere gets 80.
+def stdout_console() -> Console:
+    """A console as wide as the terminal (COLUMNS). Output that goes elsewhere gets 80 columns."""
     return Console() if sys.stdout.isatty() else Console(width=80)
 
 

@@ -81,7 +81,7 @@ FLAGS: Final[Mapping[str, Flag]] = {
     "--keys": Flag("PATTERN"),
     "--hosts": Flag("HOST,...", _parse_hosts),
     **dict.fromkeys(("--learner", "--witness", "--json", "--wait", "--watch"), Flag()),
-    **dict.fromkeys(("--force", "--dry-run", "--back"), Flag()),
+    **dict.fromkeys(("--force", "--dry-run", "--back", "--all"), Flag()),
 }
 MUTUALLY_EXCLUSIVE: Final = (("--learner", "--witness"), ("--dry-run", "--back"))
 # Every subcommand that has --data-dir accepts these, so that a script can pass the same ones to all.
@@ -173,6 +173,21 @@ SUBCOMMANDS: Final[Mapping[str, Subcommand]] = {
         ("monitor",),
         _LOCAL_OR_REMOTE,
         starts_nodes=True,
+    ),
+    "memory": Subcommand(
+        "Show what fills the memory",
+        "Prints the use beside --max-memory, evictions and hit rate, totals by database, type and key "
+        "prefix, and the largest keys. It examines all large values, and estimates the rest from a "
+        'sample of about 50,000 keys. A key counts under its longest listed prefix. "no TTL" is the '
+        "share of a row's memory that never expires: the volatile-* policies can't evict it. The "
+        "cluster keeps serving, and no key counts as used. An ACL user needs +cluster +memory, "
+        "and sees only the names of readable keys.",
+        ("memory", "memory --all --json", "memory --endpoints 10.0.0.1:6379"),
+        {
+            "--all": "Examine every key, for exact totals. Takes about 10 s for a million keys.",
+            "--json": "Print JSON for scripts.",
+            **_LOCAL_OR_REMOTE,
+        },
     ),
     "add": Subcommand(
         "Start one more node on this machine",

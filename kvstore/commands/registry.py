@@ -145,6 +145,8 @@ def keys_of(spec: CommandSpec, argv: Argv) -> list[bytes]:
         return []
     if spec.has_single_key:
         return [*argv[1:2]]
+    if spec.node_subcommands and len(argv) > 1 and argv[1].upper() in spec.node_subcommands:
+        return []
     end = spec.last_key + (len(argv) if spec.last_key < 0 else 0) + 1
     names = list(argv[spec.first_key : end : spec.key_step]) if spec.first_key else []
     return [*names, *spec.more_keys(argv)] if spec.more_keys else names

@@ -11,7 +11,7 @@ from kvstore.data.engine.expire_options import ExpireOptions
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.engine.rng import DeterministicRng
 from kvstore.data.engine.scan_options import parse_cursor, parse_scan_options
-from kvstore.data.engine.value_types import Value, type_of
+from kvstore.data.engine.value_types import type_name_of
 from kvstore.data.object_encoding import encoding_of
 from kvstore.data.table.scan_order import POSITIONS
 from kvstore.errors import BadRequestError
@@ -51,11 +51,7 @@ def exists(keys: Keyspace, names: Argv) -> Reply:
 def type_(keys: Keyspace, key: bytes) -> Reply:
     """Returns the type of a value: string, hash, list, set, zset or stream; or none."""
     value = keys.get(key)
-    return SimpleString("none" if value is None else _type_name(value))
-
-
-def _type_name(value: Value) -> str:
-    return "string" if isinstance(value, bytes) else type_of(value).name
+    return SimpleString("none" if value is None else type_name_of(value))
 
 
 def check_keys_pattern(argv: Argv) -> None:
@@ -111,7 +107,7 @@ def _of_type(keys: Keyspace, names: list[bytes], type_name: str | None) -> list[
     """The stored keys that have this type; all of them for None."""
     if type_name is None:
         return names
-    return [key for key in names if _type_name(keys.peek(key)) == type_name]
+    return [key for key in names if type_name_of(keys.peek(key)) == type_name]
 
 
 @commands.read("RANDOMKEY", "1.0.0 sorted")
@@ -183,8 +179,8 @@ def object_(keys: Keyspace, argv: Argv) -> Reply:
     "MEMORY subcommand [key [SAMPLES count]]",
     "4.0.0: RO",
     group="server",
-    subcommands="DOCTOR HELP MALLOC-STATS PURGE STATS USAGE",
-    node_subcommands="DOCTOR MALLOC-STATS PURGE STATS",
+    subcommands="DOCTOR HELP MALLOC-STATS OVERVIEW PURGE SCAN STATS USAGE",
+    node_subcommands="DOCTOR MALLOC-STATS OVERVIEW PURGE SCAN STATS",
 )
 def memory(keys: Keyspace, argv: Argv) -> Reply:
     """Shows how much memory is used: by a key and its value (USAGE), or by this node (STATS, DOCTOR)."""
@@ -202,8 +198,13 @@ _MEMORY_HELP: Final = (
     "MEMORY <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
     "DOCTOR",
     "    Says whether there is enough memory.",
+    "OVERVIEW",
+    "    Shows this node's memory beside its limit, and the cluster's hits and evictions, as JSON.",
     "PURGE",
     "    Does nothing.",
+    "SCAN <database> <cursor> [LARGE|SMALL <bytes>]",
+    "    Returns the next cursor and the totals of some keys, as JSON. kv-cluster memory adds them up.",
+    "    LARGE finds only the values of at least this size, quickly. SMALL leaves them out.",
     "STATS",
     "    Shows how this node uses its memory.",
     "USAGE <key> [SAMPLES <count>]",

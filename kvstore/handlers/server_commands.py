@@ -27,13 +27,13 @@ from kvstore.handlers.discovery_commands import (
     known_primary,
     replica_offset_of,
 )
-from kvstore.handlers.info import info, memory_stats
+from kvstore.handlers.info import info
 from kvstore.handlers.subcommands import Subcommand, SubcommandTable
 from kvstore.manual_links import cluster_command
 from kvstore.protocol.arguments import parse_canonical_int, parse_int, printable, syntax_error
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.glob_patterns import glob_match
-from kvstore.protocol.replies import OK, Argv, Reply, SetReply, SimpleString, Verbatim
+from kvstore.protocol.replies import OK, Argv, Reply, SetReply, SimpleString
 from kvstore.service.client import Client
 from kvstore.service.rdb_saves import FILE_NAME
 from kvstore.state.rdb_writer import Dialect
@@ -291,31 +291,6 @@ def _require_disk(client: Client) -> None:
         )
 
 
-def _diagnose_memory(client: Client, argv: Argv) -> Reply:
-    rejection = client.service.write_rejection()
-    return Verbatim(f"{rejection or 'There is enough memory. INFO memory has the figures.'}\n")
-
-
-# The MEMORY subcommands that take no key. They run locally.
-memory: Final = SubcommandTable(
-    "MEMORY",
-    Subcommand("DOCTOR", 2, "Says whether there is enough memory.", _diagnose_memory),
-    Subcommand(
-        "MALLOC-STATS",
-        2,
-        "Not supported.",
-        lambda client, _: b"Stats not supported for the current allocator",
-    ),
-    Subcommand("PURGE", 2, "Does nothing.", lambda client, _: OK),
-    Subcommand(
-        "STATS",
-        2,
-        "Shows how this node uses its memory.",
-        lambda client, _: memory_stats(client.service),
-    ),
-)
-
-
 module: Final[SubcommandTable[Client]] = SubcommandTable(
     "MODULE",
     Subcommand("LIST", 2, "Returns an empty list: there are no modules.", lambda client, _: []),
@@ -371,7 +346,6 @@ FUNCTIONS: Final[Mapping[str, Callable[[Client, Argv], Reply]]] = {
     "CONFIG": config,
     "ROLE": role,
     "MODULE": module,
-    "MEMORY": memory,
     "SAVE": save,
     "BGSAVE": bgsave,
     "BGREWRITEAOF": bgrewriteaof,

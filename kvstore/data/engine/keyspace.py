@@ -172,7 +172,11 @@ class Keyspace:
 
     def memory_usage(self, key: bytes) -> int:
         """The memory that a key and its value take."""
-        _, _, expiry, value = self._stored_row(key)
+        return self.row_memory_usage(self._stored_row(key))
+
+    def row_memory_usage(self, row: KeyRow) -> int:
+        """``memory_usage`` of the key that has this row."""
+        key, _, expiry, value = row
         size_bytes = self._row_bytes(key, expiry, value)
         if isinstance(value, str):
             size_bytes += sum(map(self.blocks.size_bytes, unpack(value)))
@@ -379,6 +383,12 @@ class Keyspace:
     def scan_order(self) -> ScanOrder:
         """The keys in SCAN order. Pages differ between nodes, so never ``get`` a key taken from one."""
         return self._table.scan_order()
+
+    def external_page(
+        self, position: int, keys_max: int, string_bytes_min: int
+    ) -> tuple[list[bytes], int]:
+        """The keys that may be large: see ``KeyTable.external_page``. Never ``get`` them."""
+        return self._table.external_page(position, keys_max, string_bytes_min)
 
     def random_key(self, below: Callable[[int], int]) -> bytes | None:
         """A random stored key, or None, which is likely only if there are few. Never ``get`` it."""

@@ -65,6 +65,11 @@ def type_of(value: str) -> ValueType:
     return _TYPES[value[0]]
 
 
+def type_name_of(value: Value) -> str:
+    """A value's type, as TYPE answers it."""
+    return "string" if isinstance(value, bytes) else type_of(value).name
+
+
 def pack(kind: ValueType, parts: Sequence[bytes]) -> str:
     """Pack a type and its parts into a value."""
     return pack_bytes(kind, parts).decode("latin-1")

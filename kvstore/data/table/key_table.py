@@ -32,12 +32,13 @@ from kvstore.data.table.records import (
     unpack_expiring_header,
     unpack_header,
 )
-from kvstore.data.table.scan_order import POSITION_BITS, ScanOrder
+from kvstore.data.table.scan_order import POSITION_BITS, POSITIONS, ScanOrder
 
 _SHARD_BITS: Final = 9
 SHARDS: Final = 1 << _SHARD_BITS
 SHARD_SHIFT: Final = POSITION_BITS - _SHARD_BITS
 UNSHARDED_KEYS_MAX: Final = 8192  # to distribute them takes 2 ms
+_PROBES_MAX: Final = 16_000  # by one ``external_page``: about 2 ms
 
 Row = tuple[bytes, int, int, bytes | str]  # key, version, expiry (0: none), value
 
@@ -140,6 +141,30 @@ class KeyTable:
         if self._scan_order is None:
             self._scan_order = ScanOrder(self.shards)
         return self._scan_order
+
+    def external_page(
+        self, position: int, keys_max: int, string_bytes_min: int
+    ) -> tuple[list[bytes], int]:
+        """Like ``ScanOrder.page``, for keys whose value is outside their record. It may be empty.
+
+        These are the keys with blocks, and SHARED strings of at least ``string_bytes_min``.
+        """
+        found: list[bytes] = []
+        span, probes = SHARDS // len(self.shards), 0  # a dict has ``span`` shard numbers
+        while position < POSITIONS and len(found) < keys_max and probes < _PROBES_MAX:
+            first = (position >> SHARD_SHIFT) // span * span
+            shard, end = self.shard_at[first], first + span << SHARD_SHIFT
+            names = shard.keys() & self.keys_with_blocks.keys()  # iterates over the smaller one
+            probes += min(len(shard), len(self.keys_with_blocks))
+            for strings in filter(None, map(self._shared.get, range(first, first + span))):
+                names.update(key for key in strings if len(strings[key]) >= string_bytes_min)
+                probes += len(strings)
+            ahead = {key: at for key in names if (at := crc32(key)) >= position}
+            if len(ahead) > (count := keys_max - len(found)):
+                end = sorted(ahead.values())[count - 1] + 1
+            found += (key for key, at in ahead.items() if at < end)
+            position = end
+        return found, position if position < POSITIONS else 0
 
     def random_key(self, below: Callable[[int], int]) -> bytes | None:
         """A random key of a random shard; None if that is empty. ``below(n)`` draws from [0, n)."""

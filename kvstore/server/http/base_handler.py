@@ -204,13 +204,14 @@ class BaseHttpHandler(BaseHTTPRequestHandler):
         if self.command != "HEAD":
             self.wfile.write(data)
 
-    def send_head(self, status: HTTPStatus, size_bytes: int, content_type: str) -> None:
-        """Send the status line and headers."""
+    def send_head(self, status: HTTPStatus, size_bytes: int | None, content_type: str) -> None:
+        """Send the status line and headers. A body without a size ends with the connection."""
         self.send_response(status)
         if status == HTTPStatus.UNAUTHORIZED:
             self.send_header("WWW-Authenticate", 'Basic realm="kv", charset="UTF-8"')
         self.send_header("Content-Type", content_type)
-        self.send_header("Content-Length", str(size_bytes))
+        if size_bytes is not None:
+            self.send_header("Content-Length", str(size_bytes))
         self.send_header("Cache-Control", "no-store")
         self.send_header("X-Content-Type-Options", "nosniff")
         self.send_header("X-Frame-Options", "DENY")

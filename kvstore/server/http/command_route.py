@@ -17,15 +17,17 @@ Arguments can hold any byte: one that is not valid UTF-8 is a lone surrogate (PE
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from http import HTTPStatus
 from typing import Final
 from urllib.parse import parse_qsl
 
 from kvstore.commands import registry
-from kvstore.errors import BadRequestError
+from kvstore.errors import BadRequestError, KVError
 from kvstore.feeds.output_buffers import DuplexSocket, Sendable, rechunk
 from kvstore.protocol.arguments import parse_database
-from kvstore.protocol.replies import ChunkedBytes, Encoded
+from kvstore.protocol.replies import ChunkedBytes, Encoded, Reply, join_encoded
+from kvstore.protocol.resp import ReplyParser
 from kvstore.protocol.resp_to_json import RespToJsonConverter
 from kvstore.server.connection import STALL_S
 from kvstore.server.executor import Executor
@@ -65,6 +67,19 @@ def prepare_client(client: Client, query: str) -> None:
         client.database = client.service.store.databases.check(parse_database(number))
     except BadRequestError as error:
         raise HttpError(HTTPStatus.BAD_REQUEST, str(error)) from None
+
+
+def execute_pipeline(client: Client, commands: Sequence[list[bytes]]) -> list[Reply]:
+    """The replies to a pipeline. Raises HttpError if one is an error."""
+    parser = ReplyParser()
+    parser.feed(join_encoded(Executor(client).execute(commands)))
+    replies = parser.take()
+    for reply in replies:
+        if isinstance(reply, KVError):
+            is_wrong = isinstance(reply, BadRequestError)
+            status = HTTPStatus.BAD_REQUEST if is_wrong else HTTPStatus.SERVICE_UNAVAILABLE
+            raise HttpError(status, str(reply))
+    return replies
 
 
 def _read_body(request: BaseHttpHandler) -> bytes:

@@ -17,12 +17,9 @@ from typing import Final
 from urllib.parse import parse_qsl
 
 from kvstore.commands import registry
-from kvstore.errors import BadRequestError, KVError
-from kvstore.protocol.replies import Argv, Reply, join_encoded
-from kvstore.protocol.resp import ReplyParser
-from kvstore.server.executor import Executor
+from kvstore.protocol.replies import Argv, Reply
 from kvstore.server.http.base_handler import BaseHttpHandler, HttpError
-from kvstore.server.http.command_route import prepare_client
+from kvstore.server.http.command_route import execute_pipeline, prepare_client
 from kvstore.service.client import Client
 
 SCAN_COUNT: Final = b"500"
@@ -40,7 +37,7 @@ def handle(request: BaseHttpHandler, query: str) -> None:
     client = request.authorize(*scan)
     prepare_client(client, query)
     with request.registered_client(client):
-        (found,) = _execute(client, [[*scan, b"COUNT", SCAN_COUNT]])
+        (found,) = execute_pipeline(client, [[*scan, b"COUNT", SCAN_COUNT]])
         assert isinstance(found, list)
         cursor, keys = found
         body = {"cursor": _json_value(cursor), "keys": _describe(client, keys)}
@@ -54,7 +51,7 @@ def _describe(client: Client, keys: Sequence[bytes]) -> list[dict[str, object]]:
         for field, command in _FIELDS.items()
         if _is_allowed(client, argv := [*command, key])
     }
-    replies = dict(zip(asked, _execute(client, list(asked.values())), strict=False))
+    replies = dict(zip(asked, execute_pipeline(client, list(asked.values())), strict=False))
     return [
         {"key": _json_value(key)} | {f: _json_value(replies.get((key, f))) for f in _FIELDS}
         for key in keys
@@ -64,19 +61,6 @@ def _describe(client: Client, keys: Sequence[bytes]) -> list[dict[str, object]]:
 
 def _is_allowed(client: Client, argv: Argv) -> bool:
     return client.user is not None and client.user.denial(registry.lookup(argv), argv) is None
-
-
-def _execute(client: Client, commands: Sequence[list[bytes]]) -> list[Reply]:
-    """The replies to a pipeline. Raises HttpError if one is an error."""
-    parser = ReplyParser()
-    parser.feed(join_encoded(Executor(client).execute(commands)))
-    replies = parser.take()
-    for reply in replies:
-        if isinstance(reply, KVError):
-            is_wrong = isinstance(reply, BadRequestError)
-            status = HTTPStatus.BAD_REQUEST if is_wrong else HTTPStatus.SERVICE_UNAVAILABLE
-            raise HttpError(status, str(reply))
-    return replies
 
 
 def _json_value(reply: Reply) -> object:

@@ -12,6 +12,7 @@
 | ``/`` | the status page: ``kvstore/server/http/page/`` |
 | ``/command`` | POST: one command as a JSON list of arguments. The status page uses it |
 | ``/keys`` | key names with type, size and expiry, for the status page |
+| ``/memory`` | what fills the memory: ``kvstore/server/http/memory_route.py`` |
 
 The first three need no login. The reason why a node is not ready names nodes, so it is shown only
 to users who may run STATUS. ``kvstore/server/http/base_handler.py`` authorizes the rest.
@@ -34,7 +35,7 @@ from kvstore.errors import NO_DATA_AT_WITNESS, KVError, NoSpaceError
 from kvstore.handlers import admin_commands
 from kvstore.handlers.readiness import unready_reason
 from kvstore.server.connection_limit import ConnectionSlot, LimitedTCPServer
-from kvstore.server.http import changes_route, command_route, keys_route
+from kvstore.server.http import changes_route, command_route, keys_route, memory_route
 from kvstore.server.http.base_handler import READ_S, BaseHttpHandler, HttpError
 from kvstore.server.http.page import render_page
 from kvstore.service.client import Client
@@ -124,6 +125,7 @@ class _Router(BaseHttpHandler):
             "/backup": self._serve_backup,
             "/changes": lambda: changes_route.handle(self, query),
             "/keys": lambda: keys_route.handle(self, query),
+            "/memory": lambda: memory_route.handle(self, query),
             "/": self._serve_page,
         }.get(path)
         self._run_handler(answer or self._not_found)

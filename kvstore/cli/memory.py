@@ -1,0 +1,150 @@
+"""``kv-cluster memory``: asks a node what fills its memory, and prints the report.
+
+``kvstore/commands/memory_report.py`` builds the report.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager
+from typing import Final
+
+from rich import progress as bars
+from rich.console import Console, RenderableType
+from rich.table import Column, Table
+from rich.text import Text
+
+from kvstore.cli.output import stdout_console
+from kvstore.client.terminal_output import escaped_line, print_text, safe_console
+from kvstore.commands.memory_report import Document, Progress, build_report
+from kvstore.manager.data_nodes import DataNodes
+from kvstore.manager.remote_cluster import ClusterOperator
+from kvstore.units import format_bytes
+
+_NAME_CHARS_MAX: Final = 200  # of a key in a table; --json has all of it
+_USAGE_TITLES: Final = ("keys", "memory", "share", "no TTL")
+
+
+def show_memory(operator: ClusterOperator, options: argparse.Namespace) -> None:
+    """Print the report. Raises ManagerError."""
+    with closing(DataNodes(operator)) as nodes, _progress_bar() as progress:
+        report = build_report(nodes.ask, progress, time.monotonic, scans_all=options.all)
+    if options.json:
+        print_text(json.dumps(report, indent=2))
+    else:
+        print_report(report, stdout_console())
+
+
+@contextmanager
+def _progress_bar() -> Iterator[Progress]:
+    """Show the progress on standard error, if that is a terminal."""
+    with bars.Progress(
+        bars.TextColumn("Examining keys"),
+        bars.BarColumn(),
+        bars.TextColumn("{task.completed:,} of {task.total:,}"),
+        bars.TimeRemainingColumn(),
+        console=safe_console(sys.stderr),
+        transient=True,
+        disable=not sys.stderr.isatty(),
+    ) as bar:
+        task = bar.add_task("", total=0, visible=False)
+        yield lambda done, planned: bar.update(task, completed=done, total=planned, visible=True)
+
+
+# ---- The report for people -----------------------------------------------------------------------
+
+
+def print_report(report: Document, console: Console) -> None:
+    """Print sentences and tables. Names stay text."""
+    parts: list[RenderableType] = [Text(escaped_line(line)) for line in _overview_lines(report)]
+    parts.append(Text(_coverage_text(report)))
+    if report["total"]["keys"]:
+        parts.append(Text(_ttl_text(report["total"])))
+        for table in _tables(report, console):
+            parts += "", table
+    for part in parts:
+        console.print(part)
+
+
+def _overview_lines(report: Document) -> Iterator[str]:
+    used, limit = format_bytes(report["used_bytes"]), report["limit_bytes"]
+    if limit:
+        share = _percent(report["used_bytes"], limit)
+        yield f"{report['node_id']} uses {used} of its limit of {format_bytes(limit)} ({share})."
+    else:
+        machine = format_bytes(report["machine_bytes"])
+        yield f"{report['node_id']} uses {used}. It has no --max-memory; its machine has {machine}."
+    data, resident = format_bytes(report["data_bytes"]), format_bytes(report["resident_bytes"])
+    yield f"The data takes {data}, and the whole process {resident}."
+    lookups_count = report["hits"] + report["misses"]
+    hit_rate = f"{_percent(report['hits'], lookups_count)} of {lookups_count:,} lookups"
+    yield (
+        f"Policy: {report['policy']}. Evicted keys: {report['evicted_keys']:,}. "
+        f"Hit rate: {hit_rate if lookups_count else 'no lookups yet'}."
+    )
+    if report["uncounted_nodes"]:
+        yield f"Not counted, as down or too old: {', '.join(report['uncounted_nodes'])}."
+
+
+def _coverage_text(report: Document) -> str:
+    examined, count = report["examined_keys"], report["total"]["keys"]
+    if not report["is_sample"]:
+        return f"Every key was examined: {count:,} of {count:,}." if count else "There are no keys."
+    return (
+        f"Estimated from a sample: {examined:,} of {count:,} keys, with every value of "
+        f"{format_bytes(report['all_examined_from_bytes'])} or more. --all examines every key."
+    )
+
+
+def _ttl_text(total: Document) -> str:
+    return (
+        f"Without a TTL: {_percent(total['bytes_without_ttl'], total['bytes'])} of the memory, "
+        f"{_percent(total['keys_without_ttl'], total['keys'])} of the keys."
+    )
+
+
+def _tables(report: Document, console: Console) -> Iterator[Table]:
+    total_bytes = report["total"]["bytes"]
+
+    def usage_cells(name: str, row: Document) -> tuple[str, ...]:
+        share = _percent(row["bytes"], total_bytes)
+        without_ttl = _percent(row["bytes_without_ttl"], row["bytes"])
+        return name, f"{row['keys']:,}", format_bytes(row["bytes"]), share, without_ttl
+
+    def key_cells(row: Document) -> tuple[str, ...]:
+        name = row["key"][:_NAME_CHARS_MAX] + "..." * (len(row["key"]) > _NAME_CHARS_MAX)
+        size, share = format_bytes(row["bytes"]), _percent(row["bytes"], total_bytes)
+        ttl = "yes" if row["has_ttl"] else "no"
+        return name, str(row["database"]), row["type"], size, share, ttl
+
+    for column, rows in (("database", report["databases"]), ("type", report["types"])):
+        cells = [usage_cells(str(row[column]), row) for row in rows]
+        yield _table((column, *_USAGE_TITLES), cells, console)
+    cells = [
+        usage_cells(f"{row['prefix']}*" if row["prefix"] else "(other keys)", row)
+        for row in report["prefixes"]
+    ]
+    if report["unreadable"]["keys"]:
+        cells.append(usage_cells("(keys that you may not read)", report["unreadable"]))
+    yield _table(("prefix", *_USAGE_TITLES), cells, console)
+    if cells := [*map(key_cells, report["largest_keys"])]:
+        yield _table(("largest keys", "database", "type", "memory", "share", "TTL"), cells, console)
+
+
+def _table(titles: Sequence[str], rows: Sequence[Sequence[str]], console: Console) -> Table:
+    """A table of names, which wrap, and figures, which don't."""
+    figures = (Column(title, justify="right", no_wrap=True) for title in titles[1:])
+    names = Column(titles[0], overflow="fold")
+    table = Table(names, *figures, box=None, pad_edge=False, header_style="bold")
+    for name, *cells in rows:
+        shown = escaped_line(name).encode(console.encoding, "backslashreplace")
+        table.add_row(*map(Text, (shown.decode(console.encoding), *cells)))
+    return table
+
+
+def _percent(part: int, whole: int) -> str:
+    return f"{100 * part / max(whole, 1):.1f}%"

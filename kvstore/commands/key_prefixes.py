@@ -1,0 +1,164 @@
+"""Key prefixes for the memory report: which one a key has, and which are worth a row.
+
+A key's *prefix* is its name up to the last separator before the first id: ``bull:mail:`` for
+``bull:mail:123:logs``. Names alone can't tell every id from a word, so a prefix with little memory
+is *rolled up* into its parent, as ``user:alice:`` into ``user:``. The root is the empty prefix.
+
+The prefixes that remain are known as hierarchical heavy hitters.
+"""
+
+from __future__ import annotations
+
+import re
+import struct
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping
+from functools import reduce
+from itertools import pairwise
+from typing import Final, NamedTuple
+
+PREFIX_CHARS_MAX: Final = 128
+_SEPARATORS: Final = r"-:./_|#@= "
+# A word has at most two digits, as v2, oauth2 and Django's ``:1:``. Without a word and a separator,
+# the letters before a number are the prefix: ``user`` for ``user123``.
+_PREFIX: Final = re.compile(
+    rf"(?:[^{_SEPARATORS}0-9]*(?:[0-9][^{_SEPARATORS}0-9]*){{0,2}}[{_SEPARATORS}])+"
+    rf"|[A-Za-z]+(?=[0-9]+(?:[{_SEPARATORS}]|$))|"
+)
+
+# The shares of all bytes from which a prefix gets a row.
+_TOP_LEVEL_SHARE_MIN: Final = 0.001
+_NESTED_SHARE_MIN: Final = 0.01
+# A nested prefix with a few small keys is one object's, as ``user:7:``.
+_NESTED_KEYS_MIN: Final = 10
+_NESTED_MEAN_BYTES_MIN: Final = 32 * 1024
+
+
+class Usage(NamedTuple):
+    """The totals of a group of keys. Estimates have fractions."""
+
+    keys: float = 0
+    bytes: float = 0
+    keys_without_ttl: float = 0
+    bytes_without_ttl: float = 0
+
+    def plus(self, other: Usage, factor: float = 1) -> Usage:
+        """The sum of these totals and ``factor`` times the other's."""
+        return Usage(
+            self.keys + factor * other.keys,
+            self.bytes + factor * other.bytes,
+            self.keys_without_ttl + factor * other.keys_without_ttl,
+            self.bytes_without_ttl + factor * other.bytes_without_ttl,
+        )
+
+
+_PACKED_USAGE: Final = struct.Struct("4d")
+
+
+class UsageTable(Mapping[str, Usage]):
+    """Totals by name.
+
+    They are packed into bytes, which the garbage collector ignores. Thousands of tuples would set
+    off full collections, and each stops a node with long lists for more than 50 ms.
+    """
+
+    def __init__(self) -> None:
+        self._packed: dict[str, bytes] = {}
+
+    def __len__(self) -> int:
+        return len(self._packed)
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._packed)
+
+    def __contains__(self, name: object) -> bool:
+        return name in self._packed
+
+    def __getitem__(self, name: str) -> Usage:
+        return Usage(*_PACKED_USAGE.unpack(self._packed[name]))
+
+    @property
+    def total(self) -> Usage:
+        return reduce(Usage.plus, self.values(), Usage())
+
+    def add(self, name: str, usage: Usage) -> None:
+        """Add to the totals of a name."""
+        total = self[name].plus(usage) if name in self._packed else usage
+        self._packed[name] = _PACKED_USAGE.pack(*total)
+
+    def add_all(self, other: Mapping[str, Usage], factor: float = 1) -> None:
+        """Add ``factor`` times each of the other's totals."""
+        for name, usage in other.items():
+            self.add(name, Usage().plus(usage, factor))
+
+    def pop(self, name: str) -> Usage:
+        """Remove a name. Returns its totals."""
+        return Usage(*_PACKED_USAGE.unpack(self._packed.pop(name)))
+
+
+def prefix_of(name: str) -> str:
+    """The prefix of a key's name; empty if it has none."""
+    found = _PREFIX.match(name, 0, PREFIX_CHARS_MAX)
+    assert found is not None
+    return found[0]
+
+
+def _parent(prefix: str) -> str:
+    return prefix_of(prefix[:-1])
+
+
+def _roll_up(prefixes: UsageTable, is_kept: Callable[[str, Usage], bool]) -> UsageTable:
+    """Empty the table into a new one. A prefix that is not kept is added to its parent.
+
+    A parent with only one child takes the child's name, which says more about the same keys.
+    """
+    by_length: defaultdict[int, list[str]] = defaultdict(list)
+    for prefix in prefixes:
+        by_length[len(prefix)].append(prefix)
+    kept, child_names = UsageTable(), dict[str, str]()
+    for length in range(PREFIX_CHARS_MAX, 0, -1):
+        for prefix in by_length.pop(length, ()):
+            name, usage = child_names.pop(prefix, prefix), prefixes.pop(prefix)
+            if is_kept(prefix, usage):
+                kept.add(name, usage)
+                continue
+            parent = _parent(prefix)
+            if parent in prefixes:
+                child_names.pop(parent, None)
+            else:
+                child_names[parent] = name
+                by_length[len(parent)].append(parent)
+            prefixes.add(parent, usage)
+    if "" in prefixes:
+        kept.add("", prefixes.pop(""))
+    return kept
+
+
+def compact(prefixes: UsageTable, count_max: int) -> UsageTable:
+    """Empty the table into one with at most ``count_max`` prefixes and the root."""
+    bytes_min = prefixes.total.bytes / count_max
+    return _roll_up(prefixes, lambda _, usage: usage.bytes >= bytes_min)
+
+
+def take_significant(prefixes: UsageTable, count_max: int) -> UsageTable:
+    """Empty the table into one with the root, and at most ``count_max`` prefixes worth a row."""
+    total_bytes = prefixes.total.bytes
+
+    def is_significant(prefix: str, usage: Usage) -> bool:
+        if not _parent(prefix):
+            return usage.bytes >= _TOP_LEVEL_SHARE_MIN * total_bytes
+        return usage.bytes >= _NESTED_SHARE_MIN * total_bytes and (
+            usage.keys >= _NESTED_KEYS_MIN or usage.bytes >= _NESTED_MEAN_BYTES_MIN * usage.keys
+        )
+
+    rows = _roll_up(prefixes, is_significant)
+    while len(rows.keys() - {""}) > count_max:
+        smallest = min(_leaves(rows), key=lambda prefix: rows[prefix].bytes)
+        rows.add(_parent(smallest), rows.pop(smallest))
+    return rows
+
+
+def _leaves(prefixes: UsageTable) -> Iterator[str]:
+    """The prefixes that no other one extends."""
+    pairs = pairwise([*sorted(prefixes), ""])
+    return (prefix for prefix, following in pairs if not following.startswith(prefix))

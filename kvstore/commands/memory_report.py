@@ -1,0 +1,239 @@
+"""The memory report of ``kv-cluster memory`` and the status page: what fills the memory.
+
+A node keeps no state for a report. Each MEMORY SCAN returns the totals of one page of keys
+(``summarize_page``), and the caller adds them up (``build_report``).
+
+Rule 1: a sample is stratified. A random one would miss the two lists that hold half of the data,
+or count one of them forty times. So all large keys are examined, and only the others are
+extrapolated, in each database for itself.
+Rule 2: the memory of a report is bounded, whatever the keys are.
+Rule 3: few containers are alive at a time, so that a node's garbage collector does not run.
+
+Names are text in which a byte that is not UTF-8 is a lone surrogate (PEP 383). No I/O.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Mapping
+from heapq import heappush, heappushpop, nlargest
+from math import inf
+from operator import itemgetter
+from typing import Any, Final, TypeVar
+
+from kvstore.commands.key_prefixes import (
+    PREFIX_CHARS_MAX,
+    Usage,
+    UsageTable,
+    compact,
+    prefix_of,
+    take_significant,
+)
+from kvstore.data.key_sizes import LARGE_BYTES_MIN, PAGE_KEYS, KeySize
+from kvstore.protocol.replies import Argv
+
+SAMPLE_KEYS: Final = 50_000  # a prefix with 1 % of the keys is then estimated within about 10 %
+SAMPLE_S_MAX: Final = 1.5  # after that each database gets only one more page
+# A key is large if it has this fraction of the data. That bounds the number of large keys, and the
+# error that any other key can cause.
+_LARGE_KEYS_MAX: Final = 20_000
+LARGEST_COUNT: Final = 10
+PREFIXES_COUNT: Final = 20
+_TRACKED_PREFIXES_MAX: Final = 10_000
+_COMPACTED_PREFIXES_MAX: Final = 2000
+
+Document = dict[str, Any]  # a JSON object
+Ask = Callable[[Argv], Document]  # sends a MEMORY subcommand, and returns its reply
+Progress = Callable[[int, int], object]  # takes the keys examined so far, and those planned
+_Group = TypeVar("_Group")
+
+
+# ---- On the node ---------------------------------------------------------------------------------
+
+
+def summarize_page(sizes: Iterable[KeySize], may_read: Callable[[bytes], bool] | None) -> Document:
+    """The totals of a page, and its largest keys. Without ``may_read``, all keys may be read.
+
+    The keys are grouped by type and TTL. A group has a list of prefixes, and lists with the keys
+    and bytes of each. Unreadable keys have the prefix null.
+    """
+    counts: defaultdict[tuple[str, bool], Counter[str | None]] = defaultdict(Counter)
+    totals: defaultdict[tuple[str, bool], Counter[str | None]] = defaultdict(Counter)
+    largest: list[tuple[int, KeySize]] = []  # a heap
+    for size in sizes:
+        key, type_name, size_bytes, has_ttl = size
+        prefix = None
+        if may_read is None or may_read(key):
+            name = _text(key[:PREFIX_CHARS_MAX])
+            prefix = prefix_of(name)
+            if not prefix and name.isalpha() and size.is_large(LARGE_BYTES_MIN):
+                prefix = name  # such as Celery's queue ``celery``
+            (heappush if len(largest) < LARGEST_COUNT else heappushpop)(largest, (size_bytes, size))
+        counts[type_name, has_ttl][prefix] += 1
+        totals[type_name, has_ttl][prefix] += size_bytes
+    return {
+        "groups": [
+            {
+                "type": type_name,
+                "has_ttl": has_ttl,
+                "prefixes": [*by_prefix],
+                "keys": [*by_prefix.values()],
+                "bytes": [*totals[type_name, has_ttl].values()],
+            }
+            for (type_name, has_ttl), by_prefix in counts.items()
+        ],
+        "largest_keys": [
+            {"key": _text(key), "type": type_name, "bytes": size_bytes, "has_ttl": has_ttl}
+            for _, (key, type_name, size_bytes, has_ttl) in sorted(largest, reverse=True)
+        ],
+    }
+
+
+def _text(name: bytes) -> str:
+    return name.decode("utf-8", "surrogateescape")
+
+
+# ---- At the caller -------------------------------------------------------------------------------
+
+
+class _Tally:
+    """Totals by type and by prefix."""
+
+    def __init__(self) -> None:
+        self.types = UsageTable()
+        self.prefixes = UsageTable()
+        self.unreadable = Usage()  # these keys have no prefix
+
+    def add_group(self, group: Document) -> None:
+        """Add a group of ``summarize_page``."""
+
+        def usage(count: int, size_bytes: int) -> Usage:
+            return Usage(count, size_bytes, *(() if group["has_ttl"] else (count, size_bytes)))
+
+        self.types.add(group["type"], usage(sum(group["keys"]), sum(group["bytes"])))
+        usages = map(usage, group["keys"], group["bytes"])
+        for prefix, found in zip(group["prefixes"], usages, strict=True):
+            if prefix is None:
+                self.unreadable = self.unreadable.plus(found)
+            else:
+                self.prefixes.add(prefix, found)
+        self._limit_prefixes()
+
+    def add(self, other: _Tally, factor: float) -> None:
+        """Add ``factor`` times another tally."""
+        self.types.add_all(other.types, factor)
+        self.prefixes.add_all(other.prefixes, factor)
+        self.unreadable = self.unreadable.plus(other.unreadable, factor)
+        self._limit_prefixes()
+
+    def _limit_prefixes(self) -> None:
+        if len(self.prefixes) > _TRACKED_PREFIXES_MAX:
+            self.prefixes = compact(self.prefixes, _COMPACTED_PREFIXES_MAX)
+
+
+class _Scan:
+    """The passes of one report over the databases, and what they have found."""
+
+    def __init__(self, ask: Ask, on_page: Callable[[int], object]) -> None:
+        """``on_page`` gets ``examined_count`` after each page."""
+        self._ask = ask
+        self._on_page = on_page
+        self.tally = _Tally()
+        self.databases: defaultdict[int, Usage] = defaultdict(Usage)
+        self.largest_keys: list[Document] = []
+        self.examined_count = 0
+        self.is_sample = False
+
+    def scan_all(self, database: int) -> None:
+        """Examine every key of a database."""
+        self._add(database, self._run_pass(database, [])[0])
+
+    def sample(
+        self, database: int, keys_count: int, large_bytes: int, is_enough: Callable[[float], bool]
+    ) -> None:
+        """Examine a database's large keys, and others until their number ``is_enough``."""
+        large, _ = self._run_pass(database, [b"LARGE", b"%d" % large_bytes])
+        self._add(database, large)
+        small, is_complete = self._run_pass(database, [b"SMALL", b"%d" % large_bytes], is_enough)
+        factor = (
+            1 if is_complete else (keys_count - large.types.total.keys) / small.types.total.keys
+        )
+        self._add(database, small, max(1, factor))
+        self.is_sample |= not is_complete
+
+    def _run_pass(
+        self, database: int, options: Argv, is_enough: Callable[[float], bool] = lambda _: False
+    ) -> tuple[_Tally, bool]:
+        """The totals of the pages, and whether the last page was reached."""
+        tally, cursor, before = _Tally(), 0, self.examined_count
+        while True:
+            page = self._ask([b"MEMORY", b"SCAN", b"%d" % database, b"%d" % cursor, *options])
+            for group in page["groups"]:
+                tally.add_group(group)
+            self._add_largest({"database": database, **key} for key in page["largest_keys"])
+            cursor, count = page["cursor"], round(tally.types.total.keys)
+            self.examined_count = before + count
+            self._on_page(self.examined_count)
+            if not cursor or (count and is_enough(count)):
+                return tally, not cursor
+
+    def _add_largest(self, keys: Iterable[Document]) -> None:
+        # A key that shrinks meanwhile is in both passes of a sample.
+        unique = {(key["database"], key["key"]): key for key in (*self.largest_keys, *keys)}
+        self.largest_keys = nlargest(LARGEST_COUNT, unique.values(), itemgetter("bytes"))
+
+    def _add(self, database: int, tally: _Tally, factor: float = 1) -> None:
+        self.tally.add(tally, factor)
+        self.databases[database] = self.databases[database].plus(tally.types.total, factor)
+
+
+def build_report(
+    ask: Ask, progress: Progress, now_s: Callable[[], float], *, scans_all: bool
+) -> Document:
+    """The fields of MEMORY OVERVIEW, and the totals of all keys or of a sample.
+
+    Raises what ``ask`` and ``progress`` raise.
+    """
+    until_s = now_s() + SAMPLE_S_MAX
+    overview = ask([b"MEMORY", b"OVERVIEW"])
+    counts = {row["database"]: row["keys"] for row in overview["databases"]}
+    share = 1 if scans_all else SAMPLE_KEYS / max(1, sum(counts.values()))
+    quotas = {
+        number: min(count, max(PAGE_KEYS, round(share * count))) for number, count in counts.items()
+    }
+    planned_count = sum(quotas.values())
+    large_bytes = max(LARGE_BYTES_MIN, overview["data_bytes"] // _LARGE_KEYS_MAX)
+    scan = _Scan(ask, lambda count: progress(count, max(count, planned_count)))
+
+    def stops_at(quota: float) -> Callable[[float], bool]:
+        return lambda count: count >= quota or now_s() > until_s
+
+    for number, count in counts.items():
+        if scans_all or count <= PAGE_KEYS:
+            scan.scan_all(number)
+        else:
+            quota = quotas[number] if quotas[number] < count else inf
+            scan.sample(number, count, large_bytes, stops_at(quota))
+    return overview | {
+        "is_sample": scan.is_sample,
+        "examined_keys": scan.examined_count,
+        "all_examined_from_bytes": large_bytes if scan.is_sample else 0,
+        "total": _fields(scan.tally.types.total),
+        "databases": _rows("database", scan.databases),
+        "types": _rows("type", scan.tally.types),
+        "prefixes": _rows("prefix", take_significant(scan.tally.prefixes, PREFIXES_COUNT)),
+        "unreadable": _fields(scan.tally.unreadable),
+        "largest_keys": scan.largest_keys,
+    }
+
+
+def _rows(column: str, groups: Mapping[_Group, Usage]) -> list[Document]:
+    """A row for each group that has keys, the largest first."""
+    rows: list[Document] = [
+        {column: name, **_fields(usage)} for name, usage in groups.items() if usage.keys
+    ]
+    return sorted(rows, key=itemgetter("bytes"), reverse=True)
+
+
+def _fields(usage: Usage) -> dict[str, int]:
+    return {name: round(number) for name, number in usage._asdict().items()}

@@ -1,0 +1,74 @@
+"""``DataNodes``: sends commands that any node with data can answer, and that reply with JSON."""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+from kvstore.client.pool import NodeConnection
+from kvstore.commands.registry import full_command_name
+from kvstore.errors import ForbiddenError, KVError
+from kvstore.manager.node_client import current_login
+from kvstore.manager.remote_cluster import COMMAND_TIMEOUT_S, ClusterOperator
+from kvstore.manager.status import NodeReport
+from kvstore.manual_links import cluster_command
+from kvstore.progress_reports import ManagerError
+from kvstore.protocol.replies import Argv
+from kvstore.version import VERSION
+from raft.util.json_input import parse_json
+
+
+class DataNodes:
+    """Asks one node, the primary if possible, and the next one if that fails. Needs no majority."""
+
+    def __init__(self, operator: ClusterOperator) -> None:
+        """Raises ManagerError if no node with data answers."""
+        self._nodes = _answering_nodes(operator)  # those that have not failed
+        self._connection: NodeConnection | None = None  # to the first of them
+        self._failures: list[str] = []
+
+    def ask(self, argv: Argv) -> dict[str, Any]:
+        """The JSON object that a node replies. Raises ManagerError."""
+        name = full_command_name(argv)
+        while self._nodes:
+            try:
+                return self._ask_first(argv)
+            except ForbiddenError as error:
+                raise ManagerError(f"{error}. It needs the ACL rule +{name.lower()}") from None
+            except (OSError, ValueError, KVError) as error:
+                self._failures.append(_failure_text(self._nodes.pop(0), error))
+                self.close()
+        raise ManagerError(f"no node answers {name.replace('|', ' ')}: {'; '.join(self._failures)}")
+
+    def _ask_first(self, argv: Argv) -> dict[str, Any]:
+        if self._connection is None:
+            address = self._nodes[0].address
+            self._connection = NodeConnection(address, COMMAND_TIMEOUT_S, current_login())
+        reply = self._connection.ask(argv, time.monotonic() + COMMAND_TIMEOUT_S)
+        if isinstance(reply, KVError):
+            raise reply
+        if not isinstance(reply, bytes) or not isinstance(document := parse_json(reply), dict):
+            raise ValueError("another program answers there")
+        return document
+
+    def close(self) -> None:
+        if self._connection is not None:
+            self._connection.close()
+            self._connection = None
+
+
+def _answering_nodes(operator: ClusterOperator) -> list[NodeReport]:
+    """The nodes with data that answer, the primary first. Raises ManagerError if there are none."""
+    status = operator.status()
+    if nodes := [node for node in status.live_data_nodes if node.role and node.cluster_id]:
+        return sorted(nodes, key=lambda node: (node.role != "PRIMARY", not node.serving))
+    if locked := next((node for node in status.nodes if node.locked and node.problem), None):
+        raise ManagerError(f"{locked.node_id} {locked.problem}")
+    operator.check_founded()
+    raise ManagerError(f"no node with data answers. {cluster_command('status')} says more")
+
+
+def _failure_text(node: NodeReport, error: Exception) -> str:
+    if isinstance(error, KVError) and str(error).startswith("unknown "):  # command or subcommand
+        return f"{node.node_id} runs version {node.version}, and needs an upgrade to {VERSION}"
+    return f"{node.node_id}: {error}"

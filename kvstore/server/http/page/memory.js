@@ -1,0 +1,107 @@
+// The status page's section "What fills the memory?", from /memory.
+"use strict";
+
+{  // a block, because all scripts of the page share one scope
+const NAME_CHARS_MAX = 200;
+const number = count => count.toLocaleString("en-US");
+const percent = (part, whole) => `${(100 * part / Math.max(whole, 1)).toFixed(1)}%`;
+
+async function fetchMemory(query, signal) {
+  const answer = await fetch(`memory${query}`, {signal});
+  if (!answer.ok) throw new Error((await answer.text()).trim());
+  return answer;
+}
+
+// ---- Use beside the limit ----
+
+function showOverview(memory) {
+  const {used_bytes: used, limit_bytes: limit, hits, misses, uncounted_nodes: uncounted} = memory;
+  say($("memory-use"), `${memory.node_id} uses ${byteSize(used)}` + (limit
+    ? ` of its limit of ${byteSize(limit)} (${percent(used, limit)}).`
+    : `. It has no --max-memory; its machine has ${byteSize(memory.machine_bytes)}.`));
+  const share = used / (limit ?? memory.machine_bytes);
+  const isCache = limit && memory.policy.startsWith("allkeys");  // which is full most of the time
+  Object.assign($("memory-meter"), {value: share, high: isCache ? 1 : 0.8});
+  say($("memory-facts"), `The data takes ${byteSize(memory.data_bytes)}, and the whole process ${byteSize(memory.resident_bytes)}. `
+    + `Policy: ${memory.policy}. Evicted keys: ${number(memory.evicted_keys)}. `
+    + `Hit rate: ${hits + misses ? `${percent(hits, hits + misses)} of ${number(hits + misses)} lookups` : "no lookups yet"}.`
+    + (uncounted.length ? ` Not counted, as down or too old: ${uncounted.join(", ")}.` : ""));
+}
+
+async function pollOverview() {
+  try {
+    showOverview(await (await fetchMemory("", AbortSignal.timeout(3000))).json());
+    $("memory-known").hidden = false;
+  } catch (error) {
+    say($("memory-use"), `The memory is not known: ${error.name === "Error" ? error.message : "this node does not answer."}`);
+    $("memory-known").hidden = true;
+  }
+  setTimeout(pollOverview, document.hidden ? 30000 : 3000);
+}
+
+// ---- The report ----
+
+function showReport(report) {
+  const {total, unreadable} = report;
+  const coverage = report.is_sample
+    ? `Estimated from a sample: ${number(report.examined_keys)} of ${number(total.keys)} keys, with every value of ${byteSize(report.all_examined_from_bytes)} or more.`
+    : `Every key was examined: ${number(total.keys)} of ${number(total.keys)}.`;
+  say($("memory-outcome"), `${new Date().toLocaleTimeString()}: `, !total.keys ? "There are no keys."
+    : `${coverage} Without a TTL: ${percent(total.bytes_without_ttl, total.bytes)} of the memory, ${percent(total.keys_without_ttl, total.keys)} of the keys.`);
+  const size = [["Memory", row => byteSize(row.bytes), "number"], ["Share", row => percent(row.bytes, total.bytes), "number"]];
+  const usage = [["Keys", row => number(row.keys), "number"], ...size, ["No TTL", row => percent(row.bytes_without_ttl, row.bytes), "number"]];
+  const aside = text => make("span", {className: "quiet"}, text);
+  const prefixOf = ({prefix}) => prefix ? `${visible(prefix)}*` : aside(prefix === "" ? "other keys" : "keys that you may not read");
+  const nameOf = ({key}) => visible([...key].slice(0, NAME_CHARS_MAX).join("")) + ([...key].length > NAME_CHARS_MAX ? "…" : "");
+  fillTable($("memory-prefixes"), [["Prefix", prefixOf, "text"], ...usage], [...report.prefixes, ...unreadable.keys ? [unreadable] : []], "");
+  fillTable($("memory-largest"), [["Largest keys", nameOf, "text"], ["DB", row => String(row.database), "number"], ["Type", row => row.type], ...size,
+    ["TTL", row => row.has_ttl ? "yes" : "no"]], report.largest_keys, "You may read none of these keys.");
+  fillTable($("memory-types"), [["Type", row => row.type], ...usage], report.types, "");
+  fillTable($("memory-databases"), [["Database", row => String(row.database)], ...usage], report.databases, "");
+  $("memory-report").hidden = !total.keys;
+}
+
+async function* jsonLines(answer) {
+  const reader = answer.body.pipeThrough(new TextDecoderStream()).getReader();
+  for (let rest = "", chunk; !(chunk = await reader.read()).done;) {
+    const lines = (rest + chunk.value).split("\n");
+    rest = lines.pop();
+    yield* lines.map(line => JSON.parse(line));
+  }
+}
+
+async function receiveReport(scan, signal) {
+  for await (const {progress, report, error} of jsonLines(await fetchMemory(`?scan=${scan}`, signal))) {
+    if (report) return report;
+    if (error) throw new Error(error);
+    const [examined, planned] = progress;
+    Object.assign($("memory-progress"), {max: planned || 1, value: examined});
+    say($("memory-count"), `${number(examined)} of ${number(planned)} keys`);
+  }
+  throw new Error("the node has closed the connection");
+}
+
+function showRunning(isRunning) {
+  $("memory-sample").disabled = $("memory-all").disabled = isRunning;
+  $("memory-running").hidden = !isRunning;
+  $("memory-progress").removeAttribute("value");
+  say($("memory-count"), "");
+}
+
+async function analyze(scan) {
+  const stop = new AbortController();
+  $("memory-stop").onclick = () => stop.abort();
+  showRunning(true);
+  try {
+    showReport(await receiveReport(scan, stop.signal));
+  } catch (error) {
+    $("memory-report").hidden = true;
+    say($("memory-outcome"), stop.signal.aborted ? "Stopped." : `No report: ${error.message}`);
+  }
+  showRunning(false);
+}
+
+$("memory-sample").addEventListener("click", () => analyze("sample"));
+$("memory-all").addEventListener("click", () => analyze("all"));
+pollOverview();
+}
