@@ -9,7 +9,7 @@ from typing import Final
 import pytest
 
 from kvstore import manual_links
-from kvstore.cli.manual import pages, search
+from kvstore.cli.manual import pages, search, show_manual
 from tests.support.program import ROOT, sources
 
 # docs/TROUBLESHOOTING.md, or docs/TROUBLESHOOTING.md ("A node is dead")
@@ -108,3 +108,10 @@ def test_every_alert_is_explained_in_the_manual():
 )
 def test_search_for_a_common_question_shows_its_answer_first(question: str, answer: str):
     assert answer in search(question, list(pages()))[0].with_subsections
+
+
+def test_search_for_sessions_shows_both_kinds(capsys):
+    show_manual(["sessions"])
+
+    shown = capsys.readouterr().out
+    assert "SESSION OPEN" in shown and "SESSION_ENGINE" in shown

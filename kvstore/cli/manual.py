@@ -35,6 +35,23 @@ _HEADING_WEIGHT: Final = 3.0
 _STOPWORDS: Final = frozenset(
     "a an and are can do does how i in is it my of the to use what when which with".split()  # noqa: SIM905
 )
+# What people type, and what the manual calls it.
+_SYNONYMS: Final = {
+    **dict.fromkeys(("auth", "authentication", "credentials", "login"), "password"),
+    **dict.fromkeys(("config", "configuration", "flags"), "settings"),
+    **dict.fromkeys(("encryption", "https", "ssl"), "tls"),
+    **dict.fromkeys(("acl", "permissions"), "users"),
+    **dict.fromkeys(("election", "leader"), "failover"),
+    **dict.fromkeys(("persistence", "replication"), "durability"),
+    "k8s": "kubernetes",
+    "nodejs": "ioredis",
+    "oom": "memory",
+    "pubsub": "pub",
+    "scaling": "sizing",
+    "snapshot": "backup",
+    "ttl": "expiry",
+}
+SHOWN_SECTIONS_MAX: Final = 3
 OTHER_SECTIONS_MAX: Final = 6
 
 
@@ -59,7 +76,7 @@ def _page_name(path: str) -> str:
 
 
 def show_manual(arguments: Sequence[str]) -> None:
-    """Print the list of pages, a page, or the best section. Raises ManagerError if nothing matches."""
+    """Print the list of pages, a page, or the best sections. Raises ManagerError if nothing matches."""
     if not pages():
         raise ManagerError(f"this copy has no manual: README.md and docs/ are missing in {_ROOT}")
     if not arguments:
@@ -78,11 +95,24 @@ def show_manual(arguments: Sequence[str]) -> None:
             f"the manual has nothing on {' '.join(arguments)!r}. Try another word, or list the "
             f"pages: {CLUSTER} manual"
         )
-    best, *others = found[: OTHER_SECTIONS_MAX + 1]
-    lines = [f"From the page {best.page}:", "", best.with_subsections]
+    shown = _best_of_each_meaning(found, query)
+    others = [section for section in found if section not in shown][:OTHER_SECTIONS_MAX]
+    lines = ["\n\n".join(f"From the page {s.page}:\n\n{s.with_subsections}" for s in shown)]
     if others:
         lines += ["", "See also:", *(f"  {_command_for(section)}" for section in others)]
     _page_through("\n".join(lines))
+
+
+def _best_of_each_meaning(found: Sequence[Section], query: str) -> list[Section]:
+    """The best section, and from other pages the best ones whose headings have the whole query.
+
+    A word may mean several things, as "sessions" and "cache" do. No ranking can tell which is meant.
+    """
+    by_page = {found[0].page: found[0]}
+    for section in found:
+        if not _is_secondary(section) and _query_stems(query) <= {*_stems(section.heading)}:
+            by_page.setdefault(section.page, section)
+    return [*by_page.values()][:SHOWN_SECTIONS_MAX]
 
 
 def _find_page(typed: str) -> str | None:
@@ -145,12 +175,13 @@ def search(query: str, page_names: Sequence[str]) -> list[Section]:
     """The sections that have words of the query, the best first.
 
     A heading that is the query comes first. The others are ranked by BM25, with more weight for a word
-    in the heading and for sections that have all words.
+    in the heading and for sections that have all words. A word brings in its synonym.
     """
     tokens = _tokens(query)
-    stems = {_stem(token) for token in set(tokens) - _STOPWORDS or tokens}
+    stems = _query_stems(query)
+    stems |= {_stem(synonym) for typed, synonym in _SYNONYMS.items() if _stem(typed) in stems}
     candidates = [section for page in page_names for section in sections(page)]
-    texts = {section: [*map(_stem, _tokens(section.text))] for section in candidates}
+    texts = {section: _stems(section.text) for section in candidates}
     mean_length = sum(map(len, texts.values())) / len(texts)
     rarity = {
         stem: math.log(1 + len(texts) / (1 + sum(stem in text for text in texts.values())))
@@ -165,12 +196,25 @@ def search(query: str, page_names: Sequence[str]) -> list[Section]:
             rarity[stem] * (n / (n + saturation) + _HEADING_WEIGHT * (stem in map(_stem, heading)))
             for stem, n in counts.items()
         )
-        if _SECONDARY.match(section.page) and section.heading != _FOR_USERS:
+        if _is_secondary(section):
             return heading == tokens and len(page_names) == 1, score * _SECONDARY_WEIGHT
         return heading == tokens, score
 
     matching = (section for section in candidates if not stems.isdisjoint(texts[section]))
     return sorted(matching, key=rank, reverse=True)
+
+
+def _is_secondary(section: Section) -> bool:
+    return bool(_SECONDARY.match(section.page)) and section.heading != _FOR_USERS
+
+
+def _query_stems(query: str) -> set[str]:
+    tokens = _tokens(query)
+    return {_stem(token) for token in set(tokens) - _STOPWORDS or tokens}
+
+
+def _stems(text: str) -> list[str]:
+    return [*map(_stem, _tokens(text))]
 
 
 def _tokens(text: str) -> list[str]:
@@ -179,5 +223,6 @@ def _tokens(text: str) -> list[str]:
 
 @cache
 def _stem(token: str) -> str:
-    """A word without its ending, so that "sizing" finds "size", and "zone" finds "zones"."""
-    return re.sub(r"(?<=...)(ing|ed|es|e|(?<!s)s)$", "", token)
+    """A word without its ending: "sizing" finds "size", "logs" "logging", "migrate" "migration"."""
+    stem = re.sub(r"(?<=...)((at)?(ing|ed|es|e|ions?)|ies|y|(?<!s)s)$", "", token)
+    return re.sub(r"(?<=..)([a-z])\1$", r"\1", stem)

@@ -17,7 +17,7 @@ PAGES = {
         "# From Redis\n\n## Reboot a machine\n\n```\n# a comment\n```\n\n### Afterwards\n\nWait.\n\n"
         "## Disk size\n\nEnough.\n"
     ),
-    "docs/LOCKS.md": "# Locks\n",
+    "docs/LOCKS.md": "# Locks\n\n## Lock size\n\nSmall, with TLS and logging.\n",
     "docs/adr/0001-former.md": "Moved to [Names](0001-names.md).\n",
     "docs/adr/0001-names.md": "# Names\n",
     "deploy/alerts.yml": "# not a heading\ngroups:\n",
@@ -67,7 +67,9 @@ def test_page_is_printed_as_it_is(show, typed: str, page: str) -> None:
     [
         ("reboot", "## Reboot a machine"),
         ("How do I reboot?", "## Reboot a machine"),
-        ("sizing", "## Disk size"),
+        ("disk sizing", "## Disk size"),
+        ("ssl", "## Lock size"),
+        ("logs", "## Lock size"),
         ("zone", "# KV Store"),
         ("changelog reboot", "## Reboot"),
         ("FROM_REDIS.md#disk-size", "## Disk size"),
@@ -75,6 +77,11 @@ def test_page_is_printed_as_it_is(show, typed: str, page: str) -> None:
 )
 def test_words_show_the_best_section(show, typed: str, heading: str) -> None:
     assert show(typed).splitlines()[2] == heading
+
+
+def test_word_in_the_headings_of_several_pages_shows_each_of_them(show) -> None:
+    assert {"Enough.", "Small, with TLS and logging."} <= {*show("size").splitlines()}
+    assert "Enough." not in show("locks size")
 
 
 def test_section_has_its_subsections_and_commands_for_the_next_best(show) -> None:
