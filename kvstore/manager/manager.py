@@ -631,7 +631,11 @@ class ClusterManager(ClusterOperator):
     def _await_rejoined(self, node: LocalNode, report: Report, progress: Report) -> None:
         """Wait until a started node has caught up, or only until it answers if too few nodes run."""
         deadline = self._deadline()
-        while not (row := (status := self._status_locked()).node(node.node_id)).role:
+        while True:
+            status = self._status_locked()
+            row = status.node(node.node_id)
+            if row.role or not row.problem:  # a witness that lacks our user shows no role
+                break
             self._check_alive([node])
             deadline.extend_on_progress(status)
             progress(f"{node.node_id} {row.problem}")
