@@ -20,6 +20,7 @@ import io
 import json
 import os
 import secrets
+import ssl
 import sys
 import tempfile
 import time
@@ -38,7 +39,7 @@ from kvstore.client.loader import LoadError, load
 from kvstore.client.repl import help_text, interact
 from kvstore.client.single_command import run_command, scan_keys
 from kvstore.client.terminal_output import print_error, print_text
-from kvstore.errors import KVError, MismatchError, NoPrimaryError, NotPrimaryError
+from kvstore.errors import AccessError, KVError, MismatchError, NoPrimaryError, NotPrimaryError
 from kvstore.manual_links import cluster_command
 from kvstore.startup import explain_import_error
 
@@ -361,14 +362,18 @@ def run_demos(client: KVStoreClient, names: Sequence[str]) -> None:
 
 
 def _require_reachable_node(client: KVStoreClient) -> None:
-    """Raise NoPrimaryError if no node answers, before the prompt fails on every command."""
-    why = ""
+    """Raise KVError if no node answers, before the prompt fails on every command."""
+    why = untrusted = ""
     for node in client.nodes:
         try:
             client.ask(node, "CLUSTER")  # a PING would wait for the end of a CLIENT PAUSE
             return
+        except ssl.SSLCertVerificationError as error:
+            untrusted = f"The TLS certificate of {node} is refused: {error.verify_message}"
         except OSError as error:
             why = error.strerror or str(error)
+    if untrusted:
+        raise AccessError(f"{untrusted}. KV_TLS_CA or --cacert names the CA certificate.")
     raise NoPrimaryError(f"No node answers at {', '.join(client.nodes)} ({why}).")
 
 

@@ -38,7 +38,7 @@ from kvstore.commands.dispatch import validate
 from kvstore.commands.registry import COMMANDS
 from kvstore.errors import AccessError, BadRequestError, BusyError, NoSpaceError, TooLargeError
 from kvstore.version import PROGRAM
-from tests.support.fake_cluster import FakeCluster, closed_address
+from tests.support.fake_cluster import FakeCluster, Fault, closed_address
 from tests.support.prompt_node import agree_on
 from tests.support.usages import requests
 
@@ -161,6 +161,25 @@ def test_prompt_when_no_node_can_be_used_then_says_why(
 
     assert run(cluster, "--demo", "interactive") == 1
     assert "(certificate verify failed)" in capsys.readouterr().err
+
+
+def test_command_when_a_certificate_is_not_trusted_then_names_the_flag(
+    cluster: FakeCluster, capsys, monkeypatch
+) -> None:
+    refusal = ssl.SSLCertVerificationError()
+    refusal.verify_message = "self-signed certificate"
+    monkeypatch.setattr(KVStoreClient, "ask", Mock(side_effect=refusal))
+
+    assert run(cluster, "--scan") == 1
+    assert capsys.readouterr().err.endswith("or --cacert names the CA certificate.\n")
+
+
+def test_client_kill_when_its_reply_is_lost_then_is_not_repeated(cluster: FakeCluster) -> None:
+    """It would hit the clients that have just reconnected."""
+    cluster.faults.append(Fault.DONE_AND_DROPPED)
+
+    assert main(["--nodes", cluster.addresses[0], "CLIENT", "KILL", "TYPE", "normal"]) == 4
+    assert cluster.done["CLIENT"] == 1
 
 
 def test_any_action_when_interrupted_then_exits_as_shells_expect(cluster, monkeypatch) -> None:
@@ -516,6 +535,16 @@ def test_set_when_its_text_looks_like_a_slip_then_nothing_is_guessed(text: str, 
 
     meant = re.split("as text: |, or ", str(refused.value))[-1]
     assert parse_line(f"SET k {meant}") == [b"SET", b"k", text.encode()]
+
+
+def test_reply_of_names_and_values_is_shown_in_pairs() -> None:
+    user = [b"flags", [b"on", b"nopass"], b"keys", b"~*"]
+
+    assert repl.format_reply_to([b"acl", b"getuser"], user).splitlines() == [
+        *('"flags":', '   1) "on"', '   2) "nopass"', '"keys": "~*"')
+    ]
+    groups = repl.format_reply_to([b"XINFO", b"GROUPS"], [[b"name", b"g", b"lag", 0]] * 10)
+    assert groups.splitlines()[-2:] == ['10) "name": "g"', '    "lag": 0']
 
 
 def test_reply_when_shown_then_types_can_be_told_apart() -> None:

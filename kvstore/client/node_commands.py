@@ -12,7 +12,13 @@ from typing import Final
 
 from kvstore.client.client import KVStoreClient
 from kvstore.client.terminal_output import print_error
-from kvstore.errors import KVError, NoPrimaryError, OutcomeUnknownError
+from kvstore.errors import (
+    BadRequestError,
+    KVError,
+    NoPrimaryError,
+    NotPrimaryError,
+    OutcomeUnknownError,
+)
 from kvstore.protocol.replies import OK, Argv, Reply
 from kvstore.protocol.resp import encode_request
 from kvstore.settings.address import Address
@@ -25,7 +31,8 @@ REPLY_TIMEOUT_S: Final = 10.0
 
 
 def is_node_command(argv: Argv) -> bool:
-    return argv[0].upper() in NODE_COMMANDS
+    is_about_key = b" ".join(argv[:2]).upper() == b"MEMORY USAGE"
+    return argv[0].upper() in NODE_COMMANDS and not is_about_key
 
 
 def execute_at(client: KVStoreClient, node: Address, argv: Argv) -> Reply:
@@ -35,6 +42,9 @@ def execute_at(client: KVStoreClient, node: Address, argv: Argv) -> Reply:
             reply = connection.ask(argv, time.monotonic() + REPLY_TIMEOUT_S)
         except OSError as error:
             raise OutcomeUnknownError(f"The answer was lost: {node}: {error}") from error
+    if isinstance(reply, NotPrimaryError):  # the primary's answer would pass for this node's
+        primary = Address(reply.host, reply.port)
+        raise BadRequestError(f"{node} does not answer this command. The primary is {primary}")
     if isinstance(reply, KVError):
         raise reply
     return reply

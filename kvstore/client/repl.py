@@ -14,8 +14,9 @@ import re
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from textwrap import fill, indent
 from typing import Final, cast
@@ -56,6 +57,12 @@ from raft.util.text_file import strip_bom
 HELP_WIDTH: Final = 100
 WAIT_NOTICE_DELAY_S: Final = 1.0  # after which the prompt says that it still waits
 _NEEDS_CONFIRMATION: Final = frozenset(("FLUSHALL", "FLUSHDB"))
+# Commands whose reply is a flat list of names and values, or a list of such lists.
+_MAP_COMMANDS: Final = (
+    *(b"HGETALL", b"CONFIG GET", b"MEMORY STATS", b"ACL GETUSER", b"ACL LOG", b"FUNCTION STATS"),
+    *(b"XINFO STREAM", b"XINFO GROUPS", b"XINFO CONSUMERS", b"PUBSUB NUMSUB"),
+    *(b"SENTINEL MASTER", b"SENTINEL MASTERS", b"SENTINEL REPLICAS", b"SENTINEL SENTINELS"),
+)
 _ENDLESS_COMMANDS: Final = SUBSCRIBE_COMMANDS | {"MONITOR"}
 HISTORY_FILE: Final = Path("~/.kvstore_history")
 
@@ -76,6 +83,8 @@ def interact(
     into ``--demo interactive``: a hash is a flat list, and SUBSCRIBE, which would never end, is refused.
     Commands about one node go to ``node``, or without one to the primary.
     """
+    # Scripts get what they have always got.
+    paired = _MAP_COMMANDS if lines is None else () if is_legacy_script else (b"HGETALL",)
     with ExitStack() as clients_to_close:
         session = _PromptState(client, node, clients_to_close)
         clients_to_close.callback(session.transaction.reset)
@@ -98,7 +107,7 @@ def interact(
                 ):
                     _show_messages(session, argv, output)
                 case _:
-                    output(_execute_and_format(session, argv, pairs_hashes=not is_legacy_script))
+                    output(_execute_and_format(session, argv, paired))
         if session.transaction.queued is not None:
             output("The transaction was discarded: there was no EXEC.")
 
@@ -174,7 +183,9 @@ def _show_messages(session: _PromptState, argv: Argv, output: Printer) -> None:
         output("Stopped." if is_monitor else "Unsubscribed.")
 
 
-def _execute_and_format(session: _PromptState, argv: Argv, *, pairs_hashes: bool = True) -> str:
+def _execute_and_format(
+    session: _PromptState, argv: Argv, paired: Collection[bytes] = _MAP_COMMANDS
+) -> str:
     """The reply as text, with the node that gave it and the time it took."""
     started_s = time.monotonic()
     queued = session.transaction.queued
@@ -182,11 +193,13 @@ def _execute_and_format(session: _PromptState, argv: Argv, *, pairs_hashes: bool
         with _show_notice_if_slow():
             reply = session.execute(argv)
         if queued is not None and isinstance(reply, list):
-            shown = format_reply([*map(_annotate_reply, queued, reply)])
+            shown = format_reply(
+                [*map(partial(_annotate_reply, paired=(*paired, b"HGETALL")), queued, reply)]
+            )
         elif queued is not None and argv[0].upper() == b"EXEC":
             shown = f"{format_reply(reply)}\n  A watched key has changed, so nothing was done."
         else:
-            shown = format_reply(_annotate_reply(argv, reply, pairs_hashes=pairs_hashes))
+            shown = format_reply(_annotate_reply(argv, reply, paired))
         shown = escaped(shown)
     except KVError as error:
         shown = _format_error(argv, error)
@@ -457,13 +470,21 @@ def format_push(push: Reply) -> str:
             return format_reply(push)
 
 
-def _annotate_reply(argv: Argv, reply: Reply, *, pairs_hashes: bool = True) -> Reply:
-    """The reply with what only its command tells: that it lists keys, or fields and values."""
+def _annotate_reply(argv: Argv, reply: Reply, paired: Collection[bytes] = _MAP_COMMANDS) -> Reply:
+    """The reply with what only its command tells: that it lists keys, or names and values."""
     name = argv[0].upper()
-    if name == b"HGETALL" and pairs_hashes and isinstance(reply, list) and reply:
-        fields = cast("list[bytes]", reply[::2])
-        return dict(zip(fields, cast("list[Reply]", reply[1::2]), strict=True))
+    if name in paired or b" ".join(argv[:2]).upper() in paired:
+        return _as_map(reply)
     return _mark_reply_as_key_names(reply) if name in _LISTS_KEYS else reply
+
+
+def _as_map(reply: Reply) -> Reply:
+    """A flat list of names and values as a map; a list of such lists as a list of maps."""
+    if not isinstance(reply, list) or not reply:
+        return reply
+    if isinstance(reply[0], list):
+        return [*map(_as_map, reply)]
+    return dict(zip(cast("list[bytes]", reply[::2]), reply[1::2], strict=True))
 
 
 def _mark_reply_as_key_names(reply: Reply) -> Reply:
@@ -489,12 +510,22 @@ def format_reply(reply: Reply) -> str:
         case EncodedReply() | LazyReply() | ChunkedList():
             return repr(reply)  # servers alone have these
         case dict():
-            return "\n".join(
-                f"{_format_item(key)}: {_format_item(value)}" for key, value in reply.items()
-            )
+            return "\n".join(_format_field(key, value) for key, value in reply.items())
         case _:
-            items = (indent(_format_item(item), "   ").lstrip() for item in reply)
-            return "\n".join(f"{n}) {item}" for n, item in enumerate(items, 1)) or "(none)"
+            items = (_hanging(f"{n}) ", _format_item(item)) for n, item in enumerate(reply, 1))
+            return "\n".join(items) or "(none)"
+
+
+def _hanging(label: str, text: str) -> str:
+    """The text after its label, with all lines aligned."""
+    return label + indent(text, " " * len(label)).lstrip()
+
+
+def _format_field(name: bytes, value: Reply) -> str:
+    """An entry of a map. A list stands below its name."""
+    if isinstance(value, list) and value:
+        return f"{_format_item(name)}:\n{indent(format_reply(value), '   ')}"
+    return f"{_format_item(name)}: {_format_item(value)}"
 
 
 def _format_item(reply: Reply) -> str:
