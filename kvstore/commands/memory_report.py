@@ -17,7 +17,6 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping
 from heapq import heappush, heappushpop, nlargest
-from math import inf
 from operator import itemgetter
 from typing import Any, Final, TypeVar
 
@@ -33,7 +32,8 @@ from kvstore.data.key_sizes import LARGE_BYTES_MIN, PAGE_KEYS, KeySize
 from kvstore.protocol.replies import Argv
 
 SAMPLE_KEYS: Final = 50_000  # a prefix with 1 % of the keys is then estimated within about 10 %
-SAMPLE_S_MAX: Final = 1.5  # after that each database gets only one more page
+SAMPLE_S_MAX: Final = 1.5
+_LATE_SHARE: Final = 0.1  # of the sample is enough after that time
 # A key is large if it has this fraction of the data. That bounds the number of large keys, and the
 # error that any other key can cause.
 _LARGE_KEYS_MAX: Final = 20_000
@@ -174,7 +174,7 @@ class _Scan:
             cursor, count = page["cursor"], round(tally.types.total.keys)
             self.examined_count = before + count
             self._on_page(self.examined_count)
-            if not cursor or (count and is_enough(count)):
+            if not cursor or is_enough(count):
                 return tally, not cursor
 
     def _add_largest(self, keys: Iterable[Document]) -> None:
@@ -205,15 +205,14 @@ def build_report(
     large_bytes = max(LARGE_BYTES_MIN, overview["data_bytes"] // _LARGE_KEYS_MAX)
     scan = _Scan(ask, lambda count: progress(count, max(count, planned_count)))
 
-    def stops_at(quota: float) -> Callable[[float], bool]:
-        return lambda count: count >= quota or now_s() > until_s
+    def stops_at(quota: int) -> Callable[[float], bool]:
+        return lambda count: count > quota * (_LATE_SHARE if now_s() > until_s else 1)
 
     for number, count in counts.items():
         if scans_all or count <= PAGE_KEYS:
             scan.scan_all(number)
         else:
-            quota = quotas[number] if quotas[number] < count else inf
-            scan.sample(number, count, large_bytes, stops_at(quota))
+            scan.sample(number, count, large_bytes, stops_at(quotas[number]))
     return overview | {
         "is_sample": scan.is_sample,
         "examined_keys": scan.examined_count,

@@ -151,7 +151,8 @@ class KeyTable:
         """
         found: list[bytes] = []
         span, probes = SHARDS // len(self.shards), 0  # a dict has ``span`` shard numbers
-        while position < POSITIONS and len(found) < keys_max and probes < _PROBES_MAX:
+        # A page that is half full ends, because a shard that is cut is probed again for the next.
+        while position < POSITIONS and 2 * len(found) < keys_max and probes < _PROBES_MAX:
             first = (position >> SHARD_SHIFT) // span * span
             shard, end = self.shard_at[first], first + span << SHARD_SHIFT
             names = shard.keys() & self.keys_with_blocks.keys()  # iterates over the smaller one

@@ -130,10 +130,14 @@ def test_sample_finds_every_large_value_and_is_not_skewed_by_them(filled: Any) -
     )
 
 
-def test_sample_when_time_is_over_then_it_is_smaller_and_has_the_large_values(filled: Any) -> None:
+def test_sample_when_time_is_over_then_a_tenth_and_the_large_values_are_enough(
+    filled: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(memory_report, "SAMPLE_KEYS", 15_000)
+
     report = report_of(filled, now_s=count(step=10).__next__)
 
-    assert report["examined_keys"] < 2 * PAGE_KEYS
+    assert 1500 < report["examined_keys"] < 1500 + 2 * PAGE_KEYS
     assert report["total"]["keys"] == SMALL_COUNT + 8
     assert column(report, "types")["list"] == 2
 
