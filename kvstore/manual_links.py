@@ -15,6 +15,9 @@ from contextlib import contextmanager
 from typing import Final
 
 _ROOT: Final = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
+_INSTALLED_MANUAL: Final = os.path.join(_ROOT, "kvstore", "manual")
+# The directory with README.md and docs/.
+MANUAL_ROOT: Final = _INSTALLED_MANUAL if os.path.isdir(_INSTALLED_MANUAL) else _ROOT
 # After `pip install -e .`, the installed commands run from the clone too.
 _RUNS_FROM_CLONE: Final = os.path.exists(os.path.join(_ROOT, "docs/QUICKSTART.md")) and (
     os.path.basename(sys.argv[0]) not in ("kv-cluster", "kv-client", "kv-store-server")
@@ -31,12 +34,26 @@ def _link(page: str, section: str = "") -> str:
     return f"kv-cluster manual {page.lower()}" + (f' "{section}"' if section else "")
 
 
+def troubleshooting(section: str) -> str:
+    """Where to read a section that a node has named."""
+    return _link("TROUBLESHOOTING", section)
+
+
 # The manager recognizes these in a node's alarms, however that node is installed.
 STRANDED_SECTION: Final = "Two of three are not enough"
 SPLIT_BRAIN_SECTION: Final = "Split brain: two clusters"
 
+# TOP names one of these with the likely cause.
+MESSAGES_SECTION: Final = "Messages, and what to do"
+SLOW_SECTION: Final = "Why is it slow?"
+SLOW_DISK_SECTION: Final = "A slow disk"
+SLOW_NETWORK_SECTION: Final = "A slow network"
+SLOW_COMMAND_SECTION: Final = "A slow command or script"
+LARGE_REPLY_SECTION: Final = "A large reply"
+OVERLOAD_SECTION: Final = "An overloaded node"
+
 DEAD_NODE: Final = _link("TROUBLESHOOTING", "A node is dead")
-MESSAGES: Final = _link("TROUBLESHOOTING", "Messages, and what to do")
+MESSAGES: Final = _link("TROUBLESHOOTING", MESSAGES_SECTION)
 LOST_QUORUM: Final = _link("TROUBLESHOOTING", "Lost quorum and disaster recovery")
 STRANDED: Final = _link("TROUBLESHOOTING", STRANDED_SECTION)
 SPLIT_BRAIN: Final = _link("TROUBLESHOOTING", SPLIT_BRAIN_SECTION)

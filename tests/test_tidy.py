@@ -56,6 +56,7 @@ SHARED: Final = (
         "kvstore.progress_reports",
         "kvstore.slot_map",
         "kvstore.startup",
+        "kvstore.top_report",
         "kvstore.units",
         "kvstore.version",
         "kvstore.node.host_checks",

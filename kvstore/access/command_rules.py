@@ -90,6 +90,7 @@ _NEWER_TARGETS: Final = frozenset(("@array", *map(str.lower, NEWER_COMMANDS)))
 # Version 0.7.0 does the same with these.
 _TARGETS_OF_0_8: Final = frozenset(
     (
+        "top",
         *(f"once|{name}" for name in ("from", "id", "nack", "nodes", "probe")),
         *(f"memory|{name}" for name in ("overview", "scan")),
     )
@@ -127,7 +128,7 @@ def is_rule_unknown_to_0_6(rule: str) -> bool:
 
 def is_rule_unknown_to_0_7(rule: str) -> bool:
     """Whether a rule names something that version 0.7.0 does not know."""
-    return rule[1:] in _TARGETS_OF_0_8
+    return rule[1:] in _TARGETS_OF_0_8 or rule[1:].partition("|")[0] in _TARGETS_OF_0_8
 
 
 def simplify_rules(rules: Sequence[str]) -> tuple[str, ...]:

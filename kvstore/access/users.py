@@ -157,7 +157,7 @@ class User:
         return commands_allowed_by(self.command_rules)
 
     def _keys_denial(self, spec: CommandSpec, argv: Argv) -> Denial | None:
-        if "reads_all" in spec.flags and not self._may_read_all:
+        if "reads_all" in spec.flags and not self.may_read_all:
             return Denial("key", "*")
         names = registry.keys_of(spec, argv)
         if not names or ("RW", b"*") in self.keys:
@@ -172,14 +172,14 @@ class User:
 
     def _sort_pattern_denial(self, spec: CommandSpec, argv: Argv) -> Denial | None:
         """Deny SORT's GET, and BY with a pattern, to a user who may not read all keys."""
-        if spec.name in ("SORT", "SORT_RO") and not self._may_read_all:
+        if spec.name in ("SORT", "SORT_RO") and not self.may_read_all:
             for token, rest in iter_sort_options(argv):
                 if token == b"GET" or (token == b"BY" and b"*" in b"".join(rest)):
                     return Denial("key", printable(b"".join(rest)), option=token.decode())
         return None
 
     @property
-    def _may_read_all(self) -> bool:
+    def may_read_all(self) -> bool:
         return any("R" in access and pattern == b"*" for access, pattern in self.keys)
 
     def can_read_key(self, key: bytes) -> bool:

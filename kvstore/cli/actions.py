@@ -23,6 +23,7 @@ from kvstore.cli.output import (
     watch_status,
 )
 from kvstore.cli.parsing import creates_cluster_by_restore, version_text
+from kvstore.cli.top_view import show_top
 from kvstore.client.login import ENDPOINTS_VARIABLE
 from kvstore.manager.backups import verify
 from kvstore.manager.local_node_registry import ClusterRecord
@@ -203,6 +204,8 @@ def _run_remote_action(operator: ClusterOperator, options: argparse.Namespace) -
         return _show_status(operator, options)
     elif options.action == "monitor":
         show_monitor(operator)
+    elif options.action == "top":
+        show_top(operator, options)
     elif options.action == "memory":
         show_memory(operator, options)
     elif options.action == "remove":

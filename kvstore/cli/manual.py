@@ -20,11 +20,10 @@ from typing import Final
 
 from kvstore.cli.manual_files import manual_files
 from kvstore.client.terminal_output import print_text
-from kvstore.manual_links import CLUSTER
+from kvstore.manual_links import CLUSTER, MANUAL_ROOT
 from kvstore.progress_reports import ManagerError
 
-_PACKAGE: Final = Path(__file__).resolve().parents[1]
-_ROOT: Final = _PACKAGE / "manual" if (_PACKAGE / "manual").is_dir() else _PACKAGE.parent
+_ROOT: Final = Path(MANUAL_ROOT)
 # Pages for developers, history and files to copy are found only where a user's page says less.
 _SECONDARY: Final = re.compile(
     r"changelog|adr/|deploy/(?!readme)|file_m|impl|archit|testing_g|raft_t|bench"

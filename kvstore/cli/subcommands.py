@@ -81,7 +81,7 @@ FLAGS: Final[Mapping[str, Flag]] = {
     "--keys": Flag("PATTERN"),
     "--hosts": Flag("HOST,...", _parse_hosts),
     **dict.fromkeys(("--learner", "--witness", "--json", "--wait", "--watch"), Flag()),
-    **dict.fromkeys(("--force", "--dry-run", "--back", "--all"), Flag()),
+    **dict.fromkeys(("--force", "--dry-run", "--back", "--all", "--once"), Flag()),
 }
 MUTUALLY_EXCLUSIVE: Final = (("--learner", "--witness"), ("--dry-run", "--back"))
 # Every subcommand that has --data-dir accepts these, so that a script can pass the same ones to all.
@@ -173,6 +173,19 @@ SUBCOMMANDS: Final[Mapping[str, Subcommand]] = {
         ("monitor",),
         _LOCAL_OR_REMOTE,
         starts_nodes=True,
+    ),
+    "top": Subcommand(
+        "Show why the cluster is slow, live",
+        "Shows the last minute of all nodes, and names the likely cause if anything is slow. A "
+        "write's time is split into queue (until its sync begins, with the run of a script), disk "
+        "(that sync), majority (other nodes and the network) and apply (execution). A command's time "
+        "is execution without waiting. Of a node's round trips, the longest is shown.",
+        ("top", "top --once", "top --json --endpoints 10.0.0.1:6379"),
+        {
+            "--once": "Print the report once, as it does when the output is no terminal.",
+            "--json": "Print it once, as JSON for scripts.",
+            **_LOCAL_OR_REMOTE,
+        },
     ),
     "memory": Subcommand(
         "Show what fills the memory",

@@ -207,6 +207,9 @@ TABLE: Final = (
             "Shows how long requests take at this node: DOCTOR, HISTOGRAM, HISTORY, LATEST or "
             "RESET.",
             subcommands="DOCTOR GRAPH HELP HISTOGRAM HISTORY LATEST RESET"),
+    _server("TOP", 1, "unpaused no_effect", NO_KEYS, "kv-0.8",
+            "Shows why the cluster is slow, as JSON: write phases, commands, clients and hot keys.",
+            extra_categories="dangerous"),
     _server("MODULE subcommand [argument ...]", -2, "admin", NO_KEYS, "4.0.0",
             "LIST returns an empty list: there are no modules.",
             subcommands="HELP LIST LOAD LOADEX UNLOAD"),

@@ -406,6 +406,7 @@ _REPLY_FORMATTERS: Final[Mapping[str, Callable[[Argv, Reply, int], Fields]]] = {
     "SESSION": _json_reply_for_session,
     "STATUS": _json_reply_from_document,
     "CLUSTER": _json_reply_from_document,
+    "TOP": _json_reply_from_document,
     "MEMBER": _json_reply_from_document,
     "FAILOVER": _json_reply_from_document,
     "HELP": _json_reply_for_help,

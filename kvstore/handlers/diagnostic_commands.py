@@ -22,7 +22,7 @@ from kvstore.service.cluster_query import ClusterQuery
 from kvstore.service.service import Service
 from kvstore.service.stats import LatencyTracker
 from kvstore.state.entry_payload import decode_argvs, encode_argvs
-from kvstore.state.local.slow_log import SlowLogEntry
+from kvstore.state.local.slow_log import SlowLogEntry, merge_slow_logs
 
 
 def monitor(client: Client, argv: Argv) -> Reply:
@@ -94,16 +94,7 @@ def _slowlog_get(client: Client, argv: Argv) -> Reply:
         if count < -1:
             raise BadRequestError("count should be greater than or equal to -1")
     answers, primary = _query_slow_logs(client, count)
-    entries = [
-        entry for each in answers for entry in each.newest if not entry.index or each is primary
-    ]
-    # Only the node that received a write knows its client.
-    clients = {
-        (entry.index, *entry.args): (entry.address.encode(), entry.client_name)
-        for each in answers
-        for entry in each.newest
-        if entry.index and entry.address
-    }
+    entries = merge_slow_logs([each.newest for each in answers], primary.newest)
     entries.sort(key=attrgetter("id"), reverse=True)
     return [
         [
@@ -111,7 +102,8 @@ def _slowlog_get(client: Client, argv: Argv) -> Reply:
             entry.unix_s,
             entry.duration_us,
             [*entry.args],
-            *clients.get((entry.index, *entry.args), (entry.address.encode(), entry.client_name)),
+            entry.address.encode(),
+            entry.client_name,
         ]
         for entry in entries[: None if count < 0 else count]
     ]

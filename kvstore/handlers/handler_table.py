@@ -24,6 +24,7 @@ from kvstore.handlers import (
     server_commands,
     wait_commands,
 )
+from kvstore.handlers.top import command as top_command
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.service.client import Client
 
@@ -33,6 +34,7 @@ FUNCTIONS: Final[Mapping[str, Callable[[Client, Argv], Reply]]] = {
     **server_commands.FUNCTIONS,
     **wait_commands.FUNCTIONS,
     **diagnostic_commands.FUNCTIONS,
+    **top_command.FUNCTIONS,
     **memory_commands.FUNCTIONS,
     **admin_commands.FUNCTIONS,
     **discovery_commands.FUNCTIONS,

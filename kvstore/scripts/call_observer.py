@@ -63,8 +63,11 @@ class ScriptObserver(Protocol):
     def feed_monitors(self, calls: Iterable[Call]) -> None:
         """Send the calls of a local client's script to MONITOR clients."""
 
-    def record_latency(self, duration_s: float, count: int, *, has_written: bool) -> None:
-        """Record how long a local client waited for a script request of ``count`` commands."""
+    def record_latency(self, began_s: float, count: int, write_index: int) -> None:
+        """Record how long a local client waited for a script request of ``count`` commands.
+
+        ``write_index`` is the log entry with its writes; 0 if it made none.
+        """
 
 
 # ---- Inside the worker ----

@@ -491,7 +491,7 @@ class ScriptScheduler:
             self.script_s_max if speculation is None else SHORT_SCRIPT_S,
         )
         if speculation is None:
-            batch.log_slow_steps(self._machine.slow_log)
+            batch.record_step_times(self._machine.slow_log)
         return batch
 
     def _start_batch(
@@ -669,13 +669,13 @@ class ScriptScheduler:
         for argv in chain(*batch.messages):
             self._publish(argv)
         self._observer.record_calls(batch.calls)
-        now_s = self._node.clock.now_s()
         for number, request in enumerate(batch.requests):
             if not request.name:  # a forwarded request is recorded by its own node
                 if number in batch.calls.monitored:
                     self._observer.feed_monitors(batch.calls.monitored[number])
-                took_s, count = now_s - request.began_s, len(batch.replies[number] or ())
-                self._observer.record_latency(took_s, count, has_written=bool(batch.writes[number]))
+                count = len(batch.replies[number] or ())
+                write_index = pending.last_index if batch.writes[number] else 0
+                self._observer.record_latency(request.began_s, count, write_index)
             # Continues in the request's callback, such as ``_finish_script`` in ``batch.py``.
             request.on_done(batch.replies[number], pending.last_index)
 

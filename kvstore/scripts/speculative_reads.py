@@ -256,12 +256,9 @@ class SpeculativeRunner:
                 self._forward_until_s[names] = self._node.clock.now_s() + FORWARD_DIRECTLY_S
 
     def _send_replies(self, batch: ScriptBatch, last_index: int) -> None:
-        batch.log_slow_steps(self._slow_log)
+        batch.record_step_times(self._slow_log)
         self._observer.record_calls(batch.calls)
         self._observer.feed_monitors(chain.from_iterable(batch.calls.monitored.values()))
-        now_s = self._node.clock.now_s()
         for request, replies in zip(batch.requests, batch.replies, strict=True):
-            self._observer.record_latency(
-                now_s - request.began_s, len(replies or ()), has_written=False
-            )
+            self._observer.record_latency(request.began_s, len(replies or ()), 0)
             request.on_done(replies, last_index)

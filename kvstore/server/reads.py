@@ -77,9 +77,11 @@ def execute_reads(
             if results:
                 request.set_results(results)
             now_s = clock.now_s()
-            if now_s - began_s >= slow_s and len(commands) == 1:
-                shown = request.argvs if type(request) is Watch else commands
-                _log_if_slow(request, shown[0], now_s - began_s)
+            if is_quick:
+                argv = (request.argvs if type(request) is Watch else commands)[0]
+                machine.slow_log.command_times.local_s[argv[0]] += now_s - began_s
+                if now_s - began_s >= slow_s and len(commands) == 1:
+                    _log_if_slow(request, argv, now_s - began_s)
             if now_s > until_s:
                 break
     finally:
@@ -115,7 +117,10 @@ def _bulk_lookup(
     """Set each request's ``strings``. Returns those with an expired key or a value that is not a
     short string.
     """
+    slow_log = store.local.slow_log
+    began_s = slow_log.clock.now_s()
     values = store.get_strings(gets[0].database, names, now_ms)
+    slow_log.command_times.local_s[b"GET"] += slow_log.clock.now_s() - began_s
     if values is None and len(gets) == 1:
         return gets
     remaining, begin = [], 0
@@ -131,7 +136,8 @@ def _bulk_lookup(
 
 def _timed_commands(request: Request, commands: Iterable[Argv], until_s: float) -> Iterator[Argv]:
     """Yield a request's commands until ``until_s``, timing each for the slow log."""
-    clock = request.client.service.clock
+    service = request.client.service
+    clock, totals_s = service.clock, service.machine.slow_log.command_times.local_s
     now_s = clock.now_s()
     for argv in commands:
         began_s = now_s
@@ -139,6 +145,7 @@ def _timed_commands(request: Request, commands: Iterable[Argv], until_s: float) 
             yield argv
         finally:  # also if a large reply makes this the last command
             now_s = clock.now_s()
+            totals_s[argv[0]] += now_s - began_s
             _log_if_slow(request, argv, now_s - began_s)
         if now_s > until_s:
             return

@@ -31,6 +31,7 @@ from kvstore.protocol.replies import (
 )
 from kvstore.service.client import Client
 from kvstore.state.batch_sessions import BatchExpiredError, ResumeError
+from kvstore.state.local.slow_log import truncated_args
 from kvstore.state.migration import WritesPausedError
 from kvstore.state.store import Result
 
@@ -100,13 +101,23 @@ def encode_all(client: Client, answered: Iterable[tuple[Argv, Result]]) -> Itera
         elif client.wire_protocol == "lines":
             with _LARGE_LINE:
                 line = encode(client, argv, reply, revision)
-            yield line
+            yield _record_large(client, argv, line)
         elif isinstance(reply, LazyReply | ChunkedList):  # a copy for each client
             budget = client.service.request_budget
-            yield budget.build_reply(client, partial(_build_long_reply, client, reply))
+            build = partial(_build_long_reply, client, reply)
+            yield _record_large(client, argv, budget.build_reply(client, build))
             budget.release(client)
         else:
-            yield resp.encode_chunked(reply, client.protocol)
+            yield _record_large(client, argv, resp.encode_chunked(reply, client.protocol))
+
+
+def _record_large(client: Client, argv: Argv, reply: Encoded) -> Encoded:
+    """Record a reply that may be large for TOP, and return it."""
+    size_bytes = sum(map(len, reply)) if isinstance(reply, ChunkedBytes) else len(reply)
+    if argv and size_bytes > REPLIES_BYTES_MAX:
+        args = truncated_args(registry.unwrap_session(argv))
+        client.service.statistics.recent.record_large_reply(size_bytes, args)
+    return reply
 
 
 def _build_long_reply(client: Client, reply: Reply) -> ChunkedBytes:

@@ -1,4 +1,4 @@
-"""Request accounting: statistics, MONITOR and key access (LRU/LFU). Any thread.
+"""Request accounting: statistics, samples for TOP, MONITOR and key access (LRU/LFU). Any thread.
 
 Rule 1: each request is recorded here exactly once, whichever request path it took. So it appears in
 all of the counters, MONITOR and the key access data, or in none.
@@ -15,6 +15,9 @@ from __future__ import annotations
 import re
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from itertools import accumulate
+from operator import attrgetter
 from typing import Final
 
 from kvstore.commands import registry
@@ -27,8 +30,10 @@ from kvstore.protocol.replies import Argv, EncodedReply, Reply, SimpleString
 from kvstore.server.admission import has_wrong_arguments
 from kvstore.server.reply_encoding import error_for_client
 from kvstore.server.request import NOT_DONE, Request
+from kvstore.service.activity.recent import RecentActivity, RequestSample
 from kvstore.service.client import Client
 from kvstore.service.service import Service
+from kvstore.state.local.slow_log import truncated_arg
 from kvstore.state.store import Result
 
 
@@ -52,6 +57,8 @@ _SIMPLE_COMMAND_NAMES: Final = frozenset(
     for name, row in registry.SPECS_BY_NAME.items()
     if not row.subcommands and row.name != "SESSION"
 )
+_EXEC: Final = [b"EXEC"]  # all that an empty transaction does
+_size_of: Final = attrgetter("size")
 _ERROR: Final = re.compile(rb"-(?:([A-Za-z0-9_-]{1,30}) )?")  # the error code in a script's reply
 
 
@@ -78,6 +85,32 @@ def record_completion(
         service.machine.slow_log.attribute_to_clients(last_index, whose)
     if service.feeds.monitors:
         _feed_monitors(requests)
+    sampler = service.statistics.recent.request_sampler
+    sampler.left -= reads_count + writes_count or sum(map(_size_of, requests))
+    if sampler.left < 1:
+        _sample_requests(service.statistics.recent, requests)
+
+
+def _sample_requests(recent: RecentActivity, requests: Sequence[Request]) -> None:
+    """Record the samples that are due, each of a random one of these commands."""
+    weights, rng = recent.request_sampler.take_weights(), recent.rng
+    ends = [*accumulate(max(1, len(request.argvs)) for request in requests)]
+    chosen = rng.choices(requests, cum_weights=ends, k=len(weights))
+    for weight, request in zip(weights, chosen, strict=True):
+        argv = rng.choice(request.argvs) if request.argvs else _EXEC
+        _record_sample(recent, weight, request.client, request.database, argv)
+
+
+def _record_sample(
+    recent: RecentActivity, weight: int, client: Client, database: int, argv: Argv
+) -> None:
+    key, user = None, client.user
+    with suppress(KVError):  # it has failed for its arguments
+        argv = registry.unwrap_session(argv)
+        if keys := registry.keys_of(registry.lookup(argv), argv):
+            key = truncated_arg(recent.rng.choice(keys))
+    who = client.socket.address, truncated_arg(client.name), user.name if user else ""
+    recent.current.samples.append(RequestSample(weight, *who, database, key))
 
 
 def _record_fast_path(
@@ -188,6 +221,10 @@ def record_local_command(client: Client, argv: Argv, reply: Reply, busy_s: float
     client.service.statistics.record_cpu_time(name, busy_s)
     _count_reply(client, name, reply)
     client.feed_monitors([argv])
+    recent = client.service.statistics.recent
+    recent.request_sampler.left -= 1
+    for weight in recent.request_sampler.take_weights():
+        _record_sample(recent, weight, client, client.database, argv)
 
 
 def record_rejection(client: Client, items: Iterable[ParsedRequest | Argv], error: KVError) -> None:

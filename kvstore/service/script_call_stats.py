@@ -53,8 +53,13 @@ class ScriptStats:
         for database, argv in calls:
             self._monitors.broadcast([argv], database, "lua")
 
-    def record_latency(self, duration_s: float, count: int, *, has_written: bool) -> None:
-        """Record how long a local client waited for a script request of ``count`` commands."""
-        statistics = self._statistics
-        statistics.scripts.record(duration_s, count)
-        (statistics.writes if has_written else statistics.reads).record(duration_s, count)
+    def record_latency(self, began_s: float, count: int, write_index: int) -> None:
+        """Record how long a local client waited for a script request of ``count`` commands.
+
+        ``write_index`` is the log entry with its writes; 0 if it made none.
+        """
+        statistics, now_s = self._statistics, self._machine.clock.now_s()
+        statistics.scripts.record(now_s - began_s, count)
+        (statistics.writes if write_index else statistics.reads).record(now_s - began_s, count)
+        if write_index:
+            statistics.recent.trace_writes(count, write_index, began_s, now_s)

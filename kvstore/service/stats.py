@@ -18,6 +18,7 @@ from kvstore.commands.registry import unwrap_session
 from kvstore.feeds.output_buffers import Traffic
 from kvstore.protocol.arguments import printable
 from kvstore.protocol.replies import Argv
+from kvstore.service.activity.recent import RecentActivity
 from raft.node import RaftNode
 from raft.util.clock import Clock
 from raft.util.histogram import LatencyHistogram
@@ -185,7 +186,8 @@ class Statistics:
         self.rejected_counts = Counter[str]()  # the errors that were rejected before execution
         # By error code: errors counted for both a call and its script. INFO shows each once.
         self.propagated_errors = Counter[str]()
-        self.busy_s: dict[str, float] = {}  # CPU time of local commands, by name
+        self.busy_s: dict[str, float] = {}  # execution time, by name
+        self.recent = RecentActivity(node, self.command_counts, self.busy_s)
         self.reads = LatencyTracker()
         self.writes = LatencyTracker()
         self.scripts = LatencyHistogram()  # including all waiting
@@ -204,6 +206,7 @@ class Statistics:
             rate.reset()
         for figure in (self.traffic, self.memory_excess, self.reads, self.writes, self.scripts):
             figure.reset()
+        self.recent.reset()
 
     def set_spike_threshold(self, spike_s: float) -> None:
         """Count requests that take at least this long as spikes."""
@@ -216,6 +219,7 @@ class Statistics:
         self.sent_rate.sample(self.traffic.sent.totals()[0])
         self.memory_excess.sample(is_over_limit=has_excess)
         self.history.cron()
+        self.recent.cron()
         self.memory_peak_bytes = max(self.memory_peak_bytes, memory_bytes)
 
     # ---- Request outcomes ----
@@ -245,7 +249,7 @@ class Statistics:
         return found - self.propagated_errors.copy()  # scripts may add some meanwhile
 
     def record_cpu_time(self, name: str, duration_s: float) -> None:
-        """Add to the CPU time of a local command."""
+        """Add to the execution time of a command."""
         self.busy_s[name] = self.busy_s.get(name, 0.0) + duration_s
 
     @property
@@ -257,6 +261,7 @@ class Statistics:
         """Record the latency of ``count`` writes. If they were slow, log where the time went."""
         now_s = self._clock.now_s()
         self.writes.record(now_s - began_s, count)
+        self.recent.trace_writes(count, last_index, began_s, now_s)
         if now_s - began_s < SLOW_WRITE_S or now_s - self._slow_logged_s < SLOW_WRITE_S:
             return
         self._slow_logged_s = now_s

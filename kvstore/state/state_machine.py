@@ -15,7 +15,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from functools import cached_property, partial
+from functools import partial
 from operator import attrgetter, methodcaller
 from pathlib import Path
 from typing import Final
@@ -29,7 +29,7 @@ from kvstore.protocol.replies import OK, Argv
 from kvstore.state.entry_payload import decode_payload, encode_payload, with_timestamp
 from kvstore.state.internal_entries import purge_request
 from kvstore.state.local.apply_observers import AppliedChanges, ApplyObserver, notify_observers
-from kvstore.state.local.slow_log import SlowLog
+from kvstore.state.local.local_state import LocalState
 from kvstore.state.migration import MIGRATION_KEY
 from kvstore.state.pause import PAUSE_KEY
 from kvstore.state.snapshots import SnapshotReader, SnapshotWriter
@@ -72,28 +72,24 @@ def commands_in(data: bytes) -> Sequence[Argv]:
 class _EntryInProgress:
     """An entry that is being applied, possibly over several calls."""
 
-    def __init__(self, index: int, data: bytes, steps: Iterator[Result]) -> None:
+    def __init__(self, index: int, steps: Iterator[Result]) -> None:
         self.results: list[Result] = []
         self._index = index
-        self._data = data
         self._steps = steps
 
-    @cached_property
-    def _commands(self) -> Sequence[Argv]:
-        return commands_in(self._data)
-
-    def resume(self, until_s: float, slow_log: SlowLog) -> bool:
+    def resume(self, until_s: float, local: LocalState) -> bool:
         """Execute at least one more command. False if ``until_s`` passed, and more may be left."""
-        clock = slow_log.clock
+        slow_log = local.slow_log
+        clock, totals_s = slow_log.clock, slow_log.command_times.applied_s
         now_s, slow_s = clock.now_s(), slow_log.slower_than_s
         next_check_s = min(until_s, now_s + slow_s)  # before that no command can have been slow
         for result in self._steps:
             self.results.append(result)
             before_s, now_s = now_s, clock.now_s()
+            totals_s[local.applied_command[0]] += now_s - before_s
             if now_s >= next_check_s:
                 if now_s - before_s >= slow_s:
-                    command = self._commands[len(self.results) - 1]
-                    slow_log.record(now_s - before_s, [command], index=self._index)
+                    slow_log.record(now_s - before_s, [local.applied_command], index=self._index)
                 if now_s > until_s:
                     return False
                 next_check_s = min(until_s, now_s + slow_s)
@@ -154,14 +150,13 @@ class StoreMachine(state_machine.StateMachine):
                 if results := self.store.apply_fast_path_sets(index, data):
                     applied.append(results)
                     busy_s = self.clock.now_s() - began_s
+                    self.slow_log.command_times.applied_s[b"SET"] += busy_s
                     if busy_s >= self.slow_log.slower_than_s * len(results):
                         self.slow_log.record(busy_s, commands_in(data), index=index)
                     continue
-                self._in_progress = _EntryInProgress(
-                    index, data, self.store.apply_steps(index, data)
-                )
+                self._in_progress = _EntryInProgress(index, self.store.apply_steps(index, data))
             try:
-                if not self._in_progress.resume(until_s, self.slow_log):
+                if not self._in_progress.resume(until_s, self.local):
                     break
             except NewerProgramNeededError as error:
                 if self._in_progress.results:

@@ -1,14 +1,18 @@
-"""Breaks the latency of a slow write down into queueing, disk, replication and apply."""
+"""Breaks the latency of a write down into queueing, disk, replication and apply."""
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import deque
-from itertools import pairwise
-from typing import Final, NamedTuple
+from collections.abc import Sequence
+from itertools import accumulate, pairwise
+from typing import Final, NamedTuple, TypeVar
 
 from raft.util.clock import Clock
 
 TRACED_BATCHES_MAX: Final = 1024  # batches that are remembered, of each kind
+
+_Batch = TypeVar("_Batch", tuple[int, float, float], tuple[int, float])
 
 
 class WritePhases(NamedTuple):
@@ -39,12 +43,21 @@ class LatencyTrace:
 
     def phases(self, index: int, began_s: float, ended_s: float) -> WritePhases | None:
         """The phases of entry ``index``; None if it is no longer traced, or predates ``began_s``."""
-        write = next((row for row in list(self._written) if row[0] >= index), None)
-        commit = next((row for row in list(self._committed) if row[0] >= index), None)
-        if write is None or commit is None or write[1] < began_s:
+        write, commit = _batch_of(index, self._written), _batch_of(index, self._committed)
+        first = write or commit
+        if first is None or first[1] < began_s:
             return None
-        # Others may have committed it before this disk was ready.
-        times = [began_s, write[1], min(write[2], commit[1]), commit[1], ended_s]
-        for at in range(1, 5):
-            times[at] = max(times[at], times[at - 1])
-        return WritePhases(*(round(b - a, 3) for a, b in pairwise(times)))
+        # Others may have committed it before this disk had it. With asynchronous replication, it
+        # is answered before its commit.
+        committed_s = commit[1] if commit else ended_s
+        write_began_s, written_s = write[1:] if write else (began_s, began_s)
+        steps = (min(each, ended_s, committed_s) for each in (write_began_s, written_s, ended_s))
+        times = accumulate((began_s, *steps, ended_s), max)
+        return WritePhases(*(round(b - a, 6) for a, b in pairwise(times)))
+
+
+def _batch_of(index: int, batches: Sequence[_Batch]) -> _Batch | None:
+    """The first batch that reaches ``index``. Another thread may append meanwhile."""
+    if not batches or batches[-1][0] < index:
+        return None
+    return batches[min(bisect_left(batches, (index,)), len(batches) - 1)]

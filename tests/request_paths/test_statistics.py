@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -34,6 +35,28 @@ def test_calls_are_counted_by_command(nodes: Nodes, request_path: BasicPath) -> 
     request_path.write(key)
 
     assert_grows_by(wanted, nodes.calls, before)
+
+
+def test_top_has_the_calls_time_key_and_phases_of_a_write(
+    nodes: Nodes, request_path: BasicPath
+) -> None:
+    """Keys and phases are sampled, so the write is repeated until they show."""
+    key = fresh()
+    names = {*request_path.counted(request_path.writing(key))}
+    nodes.ask("CONFIG", "RESETSTAT")
+
+    def is_shown() -> bool:
+        for _ in range(5):
+            request_path.write(key)
+        report = json.loads(nodes.ask("TOP", at=nodes.secondary))
+        return (
+            names <= {row["name"] for row in report["commands"] if row["calls"]}
+            and any(row["time_ms"] for row in report["commands"] if row["name"] in names)
+            and any(row["key"] == key for row in report["hot_keys"])
+            and report["writes"] is not None
+        )
+
+    soon(is_shown, f"{names} and {key} are in TOP")
 
 
 def test_refused_and_failed_calls_are_counted_by_command(

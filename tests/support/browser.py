@@ -16,7 +16,11 @@ from tests.raft.support.waits import eventually
 
 CHROMIUM: Final = shutil.which("chromium")
 WAIT_TIMEOUT_S: Final = 60.0
-FLAGS: Final = ("--headless=new", "--no-sandbox", "--disable-gpu", "--remote-debugging-pipe")
+FLAGS: Final = (
+    *("--headless=new", "--disable-gpu", "--remote-debugging-pipe", "--no-first-run"),
+    *("--disable-background-networking", "--disable-component-update", "--disable-sync"),
+    *(("--no-sandbox",) if os.geteuid() == 0 else ()),  # without it, it does not start as root
+)
 
 
 class Browser:
@@ -90,6 +94,11 @@ class Browser:
         """Load a page, with its script."""
         self.call("Page.navigate", url=url)
         self.wait_for(f"location.href === {json.dumps(url)} && document.readyState === 'complete'")
+
+    def resize(self, width: int) -> None:
+        """Give the tab this width, in CSS pixels."""
+        size = {"width": width, "height": 900, "deviceScaleFactor": 1, "mobile": False}
+        self.call("Emulation.setDeviceMetricsOverride", **size)
 
     def run(self, script: str) -> Any:
         """What an expression of JavaScript comes to."""

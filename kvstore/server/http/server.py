@@ -7,6 +7,8 @@
 | ``/readyz?primary`` | 200 on the primary alone |
 | ``/metrics`` | ``kvstore/server/http/metrics.py`` |
 | ``/status.json`` | the reply to CLUSTER, and the last hour's statistics |
+| ``/top.json`` | the reply to TOP |
+| ``/troubleshooting?section=`` | a section of the manual, which the status page links to |
 | ``/backup`` | the state as a file, which ``kv-cluster verify`` can check |
 | ``/changes?keys=config:*`` | changes to these keys, as server-sent events |
 | ``/`` | the status page: ``kvstore/server/http/page/`` |
@@ -34,8 +36,15 @@ from typing import Final
 from kvstore.errors import NO_DATA_AT_WITNESS, KVError, NoSpaceError
 from kvstore.handlers import admin_commands
 from kvstore.handlers.readiness import unready_reason
+from kvstore.handlers.top.command import top_report
 from kvstore.server.connection_limit import ConnectionSlot, LimitedTCPServer
-from kvstore.server.http import changes_route, command_route, keys_route, memory_route
+from kvstore.server.http import (
+    changes_route,
+    command_route,
+    keys_route,
+    memory_route,
+    troubleshooting_route,
+)
 from kvstore.server.http.base_handler import READ_S, BaseHttpHandler, HttpError
 from kvstore.server.http.page import render_page
 from kvstore.service.client import Client
@@ -122,6 +131,8 @@ class _Router(BaseHttpHandler):
             "/readyz": lambda: self._serve_readyz(needs_primary=query == "primary"),
             "/metrics": self._serve_metrics,
             "/status.json": self._serve_status,
+            "/top.json": self._serve_top,
+            "/troubleshooting": lambda: troubleshooting_route.handle(self, query),
             "/backup": self._serve_backup,
             "/changes": lambda: changes_route.handle(self, query),
             "/keys": lambda: keys_route.handle(self, query),
@@ -191,6 +202,10 @@ class _Router(BaseHttpHandler):
             sample._asdict() for sample in list(service.statistics.history.samples)
         ]
         self.send(HTTPStatus.OK, json.dumps(fields), "application/json")
+
+    def _serve_top(self) -> None:
+        report = top_report(self.authorize(b"TOP"))
+        self.send(HTTPStatus.OK, json.dumps(report), "application/json")
 
     def _serve_backup(self) -> None:
         self.authorize(b"BACKUP")

@@ -31,6 +31,7 @@ class LocalState(LocalKeyState):
         self.changes = AppliedChanges()  # that the observers have yet to get
         self.collects_events = False  # keyspace notifications are on
         self.slow_log = SlowLog()
+        self.applied_command: Argv = ()  # whose result ``apply_steps`` has just yielded
         self.kept_replies_bytes_max = math.inf  # of batch sessions, under --max-memory
         # Entries that this node has proposed, in decoded form: the results of ``decode_payload``
         # by the payload, and those of ``decode_set_commands`` by the bytes of the SETs.

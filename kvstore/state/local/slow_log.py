@@ -1,8 +1,7 @@
 """The slow log: commands that kept the store busy.
 
 Where a log entry wraps a client's command in another one, only the client's is shown. Every node
-executes the log's writes and records the slow ones; ``kvstore/handlers/diagnostic_commands.py``
-shows each once.
+executes the log's writes and records the slow ones; ``merge_slow_logs`` keeps each once.
 """
 
 from __future__ import annotations
@@ -11,12 +10,13 @@ import threading
 import time
 from collections import deque
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
-from itertools import pairwise
+from dataclasses import dataclass, replace
+from operator import sub
 from typing import Final
 
 from kvstore.commands.registry import unwrap_session
 from kvstore.protocol.replies import Argv
+from kvstore.state.local.command_times import CommandTimes
 from raft.util.clock import REAL_CLOCK
 
 SLOW_ARGS_MAX: Final = 32  # of a command in the slow log; the last one then counts the rest
@@ -76,6 +76,7 @@ class SlowLog:
         self.unclaimed: deque[SlowLogEntry] = deque(maxlen=UNCLAIMED_MAX)
         self._lock = threading.Lock()  # guards these, and the next field
         self._last_id = 0
+        self.command_times = CommandTimes()  # of all commands, slow or not
 
     def resize(self, entries_max: int) -> None:
         """Set the maximum number of entries."""
@@ -97,7 +98,7 @@ class SlowLog:
         first = commands[0][2:] if commands[0][0] == b"DELIVER" else commands[0]
         if first[0] in _RECORDED_ELSEWHERE:
             return
-        args = _truncated_args(first)
+        args = truncated_args(first)
         if shown := _VISIBLE_ARGS.get(first[0]):
             args[shown:] = [b"(redacted)"]
         if len(commands) > 1:
@@ -127,7 +128,7 @@ class SlowLog:
             for argv in map(unwrap_session, commands):
                 if len(argv) > 1 and argv[1][:SLOW_ARG_BYTES_MAX] not in keys:
                     continue
-                args = _truncated_args(argv)
+                args = truncated_args(argv)
                 for entry in due:
                     if not entry.address and entry.args[: len(args)] == args:
                         entry.address, entry.client_name = address, client_name
@@ -135,21 +136,39 @@ class SlowLog:
     def record_transaction(
         self, writes: Iterable[tuple[object, Argv]], times_s: Sequence[float], index: int = 0
     ) -> None:
-        """Record the slow ones of ``writes``. ``times_s`` has the start time, then each end time."""
-        if times_s[-1] - times_s[0] >= self.slower_than_s:
-            for (_, argv), (began_s, ended_s) in zip(writes, pairwise(times_s), strict=True):
-                if ended_s - began_s >= self.slower_than_s:
-                    self.record(ended_s - began_s, [argv], index=index)
+        """Record the times of ``writes``. ``times_s`` has the start time, then each end time."""
+        totals_s = self.command_times.applied_s if index else self.command_times.local_s
+        for (_, argv), took_s in zip(writes, map(sub, times_s[1:], times_s), strict=True):
+            totals_s[argv[0]] += took_s
+            if took_s >= self.slower_than_s:
+                self.record(took_s, [argv], index=index)
 
 
-def _truncated_args(argv: Argv) -> list[bytes]:
+def merge_slow_logs(
+    logs: Sequence[Sequence[SlowLogEntry]], primary: Sequence[SlowLogEntry]
+) -> list[SlowLogEntry]:
+    """The entries of all nodes. Those from the Raft log are taken from ``primary``, one of ``logs``."""
+    # Only the node that received a write knows its client.
+    known = {(e.index, *e.args): e for log in logs for e in log if e.index and e.address}
+    merged = [entry for log in logs for entry in log if not entry.index]
+    for entry in primary:
+        if entry.index:
+            origin = known.get((entry.index, *entry.args), entry)
+            merged.append(replace(entry, address=origin.address, client_name=origin.client_name))
+    return merged
+
+
+def truncated_arg(arg: bytes) -> bytes:
+    """An argument as the slow log shows it."""
+    if len(arg) <= SLOW_ARG_BYTES_MAX:
+        return arg
+    return arg[:SLOW_ARG_BYTES_MAX] + b"... (%d more bytes)" % (len(arg) - SLOW_ARG_BYTES_MAX)
+
+
+def truncated_args(argv: Argv) -> list[bytes]:
+    """A command as the slow log shows it."""
     shown = argv if len(argv) <= SLOW_ARGS_MAX else argv[: SLOW_ARGS_MAX - 1]
-    args = [
-        arg
-        if len(arg) <= SLOW_ARG_BYTES_MAX
-        else arg[:SLOW_ARG_BYTES_MAX] + b"... (%d more bytes)" % (len(arg) - SLOW_ARG_BYTES_MAX)
-        for arg in shown
-    ]
+    args = [*map(truncated_arg, shown)]
     if len(argv) > len(shown):
         args.append(b"... (%d more arguments)" % (len(argv) - len(shown)))
     return args

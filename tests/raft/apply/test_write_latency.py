@@ -15,7 +15,14 @@ def test_phases_when_asked_for_then_they_add_up() -> None:
     now_s = 7.0
     trace.record_committed(9)
     assert trace.phases(6, began_s=0.5, ended_s=8.0) == WritePhases(0.5, 2.0, 4.0, 1.0)
-    assert trace.phases(8, began_s=0.5, ended_s=8.0) is None
+    assert trace.phases(8, began_s=0.5, ended_s=8.0) == WritePhases(0.0, 0.0, 6.5, 1.0)  # unwritten
+    assert trace.phases(10, began_s=0.5, ended_s=8.0) is None
+
+
+def test_phases_when_answered_before_the_commit_then_they_end_with_the_disk() -> None:
+    trace = LatencyTrace(Clock(lambda: 3.0))
+    trace.record_written(7, began_s=1.0)
+    assert trace.phases(7, began_s=0.5, ended_s=3.0) == WritePhases(0.5, 2.0, 0.0, 0.0)
 
 
 def test_phases_when_a_majority_was_faster_than_this_disk_then_none_is_negative() -> None:

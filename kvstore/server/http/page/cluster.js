@@ -23,15 +23,15 @@ async function look() {
   setTimeout(look, document.hidden ? 5000 : 1000);
 }
 
-// Sections of the manual. Installed packages have no docs/, so these are no links.
-const DEAD_NODE = 'What to do: kv-cluster manual troubleshooting "A node is dead"';
-const LOST_QUORUM = 'What to do: kv-cluster manual troubleshooting "Lost quorum and disaster recovery"';
-const MESSAGES = 'What to do: kv-cluster manual troubleshooting "Messages, and what to do"';
+// Sections of TROUBLESHOOTING.
+const DEAD_NODE = "A node is dead", LOST_QUORUM = "Lost quorum and disaster recovery", MESSAGES = "Messages, and what to do";
+// For a node that can't serve the section.
+const commandToRead = section => `What to do: kv-cluster manual troubleshooting "${section}"`;
 
 function refuse(why) {
   say($("verdict"), why);
   $("verdict").className = "bad";
-  say($("advice"), MESSAGES);
+  say($("advice"), commandToRead(MESSAGES));
 }
 
 function isGone(member) { return !["", "up"].includes(member.link); }
@@ -60,7 +60,7 @@ function tellChanges(status) {
 function showSilence() {
   say($("verdict"), "This node does not answer.");
   $("verdict").className = "bad";
-  say($("advice"), DEAD_NODE);
+  say($("advice"), commandToRead(DEAD_NODE));
   if (!last) return;
   const links = last.members.filter(m => m.node_id !== last.node_id).map(m => pageOf(m));
   say($("about"), "To see the rest of the cluster, open ", ...links.flatMap((link, i) => i ? [" or ", link] : [link]), ".");
@@ -82,9 +82,9 @@ function show(status) {
   say($("verdict"), `${health}: ${health === "Not healthy" ? `${primary ? "this node" : "the cluster"} can't serve requests now`
     : `${primary} is the primary. The cluster ${survives(status.failures_tolerated)}`}.`);
   $("verdict").className = {Healthy: "good", Degraded: "warn"}[health] || "bad";
-  say($("advice"), health === "Healthy" ? "" : hasLostMajority(status) ? LOST_QUORUM : status.members.some(isMissed) ? DEAD_NODE : MESSAGES);
+  say($("advice"), ...health === "Healthy" ? [] : whatToDo(hasLostMajority(status) ? LOST_QUORUM : status.members.some(isMissed) ? DEAD_NODE : MESSAGES));
   const holds = status.role === "WITNESS" ? "the witness, which has no data"
-    : `${plural(status.keys, "key")}, ${plural(status.clients, "client")}, ${(status.memory_bytes / 1048576).toFixed(1)} MiB of data, last sync ${status.sync_ms} ms`;
+    : `${plural(status.keys, "key")}, ${plural(status.clients, "client")}, ${byteSize(status.memory_bytes)} of data, last sync ${latency(status.sync_ms)}`;
   say($("about"), `This page is from ${status.node_id}: ${holds}, version ${status.version}`,
     ...primary && primary !== status.node_id ? [". To see how far each node is behind, open ", pageOf(status.primary, status)] : []);
   const troubles = (status.trouble || status.unready_reason || "").split("; ").filter(Boolean);
@@ -93,13 +93,13 @@ function show(status) {
     make("td", {}, member.node_id), make("td", {}, roleOf(member, status)),
     make("td", {}, member.host, make("wbr"), `:${member.port}`),
     make("td", {className: "number"}, isGone(member) ? "" : String(member.lag ?? "")),
-    make("td", {className: "number"}, member.round_trip_ms === null || isGone(member) ? "" : `${member.round_trip_ms} ms`),
+    make("td", {className: "number"}, member.round_trip_ms === null || isGone(member) ? "" : roundTrip(member.round_trip_ms)),
     make("td", {className: isGone(member) ? "bad" : faultsOf(member).length ? "warn" : ""}, [member.link || "this node", ...faultsOf(member)].join(", ")),
     make("td", {}, member.version || ""))));
   drawNodes(status);
   const samples = status.history;
-  drawLines($("rates"), samples, ["reads_per_s", "writes_per_s"]);
-  drawLines($("times"), samples, ["read_p99_ms", "write_p99_ms"]);
+  drawLines($("rates"), samples, ["reads_per_s", "writes_per_s"], rate => rate >= 1000 ? `${+(rate / 1000).toPrecision(3)}k` : String(+rate.toPrecision(3)));
+  drawLines($("times"), samples, ["read_p99_ms", "write_p99_ms"], latency);
 }
 
 function showBackup(status) {
@@ -123,11 +123,21 @@ function roleOf(member, status) {
   return status.primary && status.primary.node_id === member.node_id ? "primary" : member.witness ? "witness" : member.voter ? "secondary" : "learner";
 }
 
+// Long names keep their beginning, their end, or a stretch between: the first that tells them all apart.
+function nodeLabels(names) {
+  const KEPT = 18, isLong = name => name.length > KEPT + 2;
+  const middles = Array.from(names.join(""), (_, at) => name => `…${name.slice(at, at + KEPT)}…`);
+  const cuts = [name => `${name.slice(0, KEPT)}…`, name => `…${name.slice(-KEPT)}`, ...middles];
+  const labelsBy = cut => names.map(name => isLong(name) ? cut(name) : name);
+  const labels = labelsBy(cuts.find(cut => new Set(labelsBy(cut)).size === names.length) ?? (name => name));
+  return new Map(names.map((name, i) => [name, labels[i]]));
+}
+
 function drawNodes(status) {
-  const members = status.members, center = [240, 150];
+  const members = status.members, center = [240, 155], labels = nodeLabels(members.map(member => member.node_id));
   const place = new Map(members.map((member, i) => {
     const angle = -Math.PI / 2 + 2 * Math.PI * i / members.length;
-    return [member.node_id, members.length === 1 ? center : [center[0] + 150 * Math.cos(angle), center[1] + 95 * Math.sin(angle)]];
+    return [member.node_id, members.length === 1 ? center : [center[0] + 150 * Math.cos(angle), center[1] + 82 * Math.sin(angle)]];
   }));
   const from = status.primary ? status.primary.node_id : status.node_id;
   const parts = [];
@@ -140,24 +150,24 @@ function drawNodes(status) {
   }
   for (const member of members) {
     const [x, y] = place.get(member.node_id), role = roleOf(member, status);
+    const labelY = y < center[1] - 1 ? y - 44 : y + 40;  // away from the lines
     const group = draw("g", {class: `node ${role}${isGone(member) ? " gone" : ""}`});
-    group.append(draw("circle", {cx: x, cy: y, r: 30}),
-      draw("text", {x, y: y + 4, "text-anchor": "middle"}, member.node_id.slice(0, 9)),
-      draw("text", {x, y: y + 46, "text-anchor": "middle", class: "small"}, role));
+    group.append(draw("title", {}, member.node_id), draw("circle", {cx: x, cy: y, r: 20}),
+      draw("text", {x, y: labelY, "text-anchor": "middle", class: "name"}, labels.get(member.node_id)),
+      draw("text", {x, y: labelY + 15, "text-anchor": "middle", class: "small"}, role));
     parts.push(group);
   }
   parts.push(draw("text", {x: 8, y: 16, class: "small"}, `term ${status.term}`));
   $("drawing").replaceChildren(...parts);
 }
 
-function drawLines(svg, samples, names) {
+function drawLines(svg, samples, names, format) {
   const top = Math.max(1, ...samples.flatMap(sample => names.map(name => sample[name] || 0)));
   const end = samples.length ? samples[samples.length - 1].unix_s : 0, begin = Math.min(end - 600, samples.length ? samples[0].unix_s : 0);
-  const x = s => 44 + 428 * (s.unix_s - begin) / Math.max(1, end - begin), y = value => 100 - 88 * value / top;
-  const short = value => value >= 1000 ? `${+(value / 1000).toPrecision(3)}k` : String(+value.toPrecision(3));
+  const x = s => 52 + 420 * (s.unix_s - begin) / Math.max(1, end - begin), y = value => 100 - 88 * value / top;
   const parts = [0, top].flatMap(value => [
-    draw("line", {x1: 44, x2: 472, y1: y(value), y2: y(value), stroke: "var(--line)"}),
-    draw("text", {x: 38, y: y(value) + 4, "text-anchor": "end", class: "small"}, short(value))]);
+    draw("line", {x1: 52, x2: 472, y1: y(value), y2: y(value), stroke: "var(--line)"}),
+    draw("text", {x: 46, y: y(value) + 4, "text-anchor": "end", class: "small"}, format(value))]);
   names.forEach((name, i) => {
     let path = "", pen = "M";
     for (const sample of samples) {
@@ -168,7 +178,7 @@ function drawLines(svg, samples, names) {
     parts.push(draw("path", {d: path, class: i ? "writes" : "reads"}));
   });
   const time = seconds => new Date(seconds * 1000).toLocaleTimeString([], {hour: "2-digit", minute: "2-digit"});
-  if (end) parts.push(draw("text", {x: 44, y: 116, class: "small"}, time(begin)), draw("text", {x: 472, y: 116, class: "small", "text-anchor": "end"}, time(end)));
+  if (end) parts.push(draw("text", {x: 52, y: 116, class: "small"}, time(begin)), draw("text", {x: 472, y: 116, class: "small", "text-anchor": "end"}, time(end)));
   else parts.push(draw("text", {x: 240, y: 60, class: "small", "text-anchor": "middle"}, "The first figures appear after ten seconds."));
   svg.replaceChildren(...parts);
 }

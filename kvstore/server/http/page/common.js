@@ -16,7 +16,7 @@ const draw = (name, attributes, text) => {
 const say = (node, ...parts) => {  // what stands there already keeps its focus
   if (node.textContent !== parts.map(part => part.textContent ?? part).join("")) node.replaceChildren(...parts);
 };
-const plural = (count, word) => `${count} ${word}${count === 1 ? "" : "s"}`;
+const plural = (count, word) => `${count.toLocaleString("en")} ${word}${count === 1 ? "" : "s"}`;
 const duration = seconds => {
   const [unit, size] = [["d", 86400], ["h", 3600], ["min", 60]].find(([, size]) => seconds >= 2 * size) ?? ["s", 1];
   return `${Math.round(seconds / size)} ${unit}`;
@@ -26,10 +26,14 @@ const byteSize = bytes => {
   return `${+(bytes / size).toFixed(1)} ${unit}`;
 };
 const latency = ms => Math.round(ms) >= 1000 ? `${+(ms / 1000).toFixed(1)} s` : `${+ms.toFixed(ms < 1 ? 2 : ms < 10 ? 1 : 0)} ms`;
+const roundTrip = ms => ms ? latency(ms) : "<1 ms";  // measured in whole milliseconds
 
 // Text has every byte: one that is not UTF-8 is a lone surrogate (PEP 383).
 const BYTES = /[\udc80-\udcff]/gu;
 const visible = text => text.replace(BYTES, byte => `\\x${(byte.charCodeAt(0) & 255).toString(16)}`);
+
+// A link to a section of TROUBLESHOOTING, which the node serves.
+const whatToDo = section => ["What to do: ", make("a", {href: `troubleshooting?${new URLSearchParams({section})}`, target: "_blank"}, section)];
 
 // Each column is [title, the content of a row's cell, the class of its cells]. Strings stay text.
 function fillTable(table, columns, rows, whenEmpty) {

@@ -13,9 +13,11 @@ from pathlib import Path
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from kvstore import manual_links
 from kvstore.manager.backups import verify
 from kvstore.manager.ports import find_free_ports
 from kvstore.service.backup_state import BackupState
+from kvstore.units import format_bytes, format_latency
 from tests.kvstore.server.test_server import exchange
 from tests.support.browser import CHROMIUM, Browser
 from tests.support.cluster import SHORT_TIMERS, Cluster
@@ -382,3 +384,123 @@ def test_keys_when_a_user_has_few_permissions_then_they_apply(trio: Cluster) -> 
         client.ask("ACL", "DELUSER", "lister")
     assert fetch(keys, headers={"Sec-Fetch-Site": "cross-site"})[0] == 403
     assert [fetch(f"{keys}?{q}")[0] for q in ("database=99", "database=x", "cursor=x")] == [400] * 3
+
+
+# ---- Why is it slow? ----
+
+MARKUP = "<img src=x onerror=alert(1)>"
+
+
+def make_slow(trio: Cluster, key: str) -> None:
+    """Let a client whose name is markup read this key often, once with a huge reply."""
+    with trio.resp(trio.primary()) as client:
+        client.ask("CLIENT", "SETNAME", "<b>name</b>")
+        client.ask("SET", key, "x" * (1 << 20))
+        client.ask("CONFIG", "RESETSTAT")
+        client.ask("CONFIG", "SET", "slowlog-log-slower-than", "0")
+        client.ask("MGET", *[key] * 30)
+        client.ask("CONFIG", "SET", "slowlog-log-slower-than", "10000")
+        for _ in range(100):
+            client.ask("STRLEN", key)
+        client.ask("DEL", key)
+
+
+def test_page_says_why_it_is_slow_in_text_and_fits_every_width(
+    trio: Cluster, browser: Browser
+) -> None:
+    key = MARKUP + "x" * 90
+    make_slow(trio, key)
+    with trio.resp(trio.primary()) as worker:
+        worker.send("BLPOP", MARKUP, "0")
+        browser.open(url(trio, trio.secondaries()[0], "/"))
+        browser.wait_for(f"$('top-blocked').textContent.includes({json.dumps(MARKUP)})")
+
+        shown = {
+            name: browser.run(f"$('top-{name}').textContent")
+            for name in ("keys", "clients", "by-count", "nodes")
+        }
+        assert (key in shown["keys"], "<b>name</b>" in shown["clients"]) == (True, True)
+        assert "STRLEN100" in shown["by-count"]
+        assert all(node_id in shown["nodes"] for node_id in trio.node_ids)
+        assert browser.run("document.querySelectorAll('main img, #top td b').length") == 0
+        for width in (1200, 390, 320):
+            browser.resize(width)
+            assert browser.run("document.documentElement.scrollWidth <= innerWidth"), width
+        browser.resize(1200)
+    requested = browser.run("performance.getEntriesByType('resource').map(each => each.name)")
+    assert all(each.startswith(browser.run("location.origin")) for each in requested)
+
+
+def test_page_links_each_cause_to_its_section_of_the_manual(
+    trio: Cluster, browser: Browser
+) -> None:
+    report = trio.ask(trio.primary(), "TOP")
+    browser.open(url(trio, trio.primary(), "/"))
+    sections = [text for name, text in vars(manual_links).items() if name.endswith("_SECTION")]
+    assert len(sections) >= 7
+
+    for section in sections:
+        shown = json.dumps({**report, "cause": {"text": MARKUP, "section": section}})
+        text, link = browser.run(
+            f"showTop({shown}), [$('cause').textContent, $('cause').querySelector('a').href]"
+        )
+        status, body = fetch(link)
+        assert text == f"{MARKUP} What to do: {section}"
+        assert (status, body.decode().lstrip("# ").splitlines()[0]) == (200, section)
+        assert b"\n## " not in body
+    assert fetch(url(trio, trio.primary(), "/troubleshooting?section=.*"))[0] == 404
+
+
+def test_top_over_http_when_a_user_has_few_permissions_then_they_apply(trio: Cluster) -> None:
+    primary = trio.primary()
+    login = {"Authorization": f"Basic {base64.b64encode(b'viewer:pw').decode()}"}
+    where = url(trio, primary, "/top.json")
+    make_slow(trio, "secret")
+    with trio.resp(primary) as client:
+        client.ask("ACL", "SETUSER", "viewer", "on", ">pw", "~app:*", "+cluster")
+        assert fetch(where, headers=login)[0] == 403
+        client.ask("ACL", "SETUSER", "viewer", "+top")
+
+        status, body = fetch(where, headers=login)
+
+        assert (status, b"secret" in body, b"<b>" in body) == (200, False, False)
+        assert b"secret" in fetch(where)[1]
+
+
+@pytest.mark.parametrize(
+    "names",
+    [
+        ["192.168.1.12-6379", "192.168.1.13-6379", "192.168.1.13-6380"],
+        [f"kv-{n}.kv-store.production.svc.cluster.local-6379" for n in range(3)],
+        [f"redis-production-eu-central-1-node-{n}" for n in (1, 2, 10, 11, 12)],
+        ["a" + "x" * 40 + "a", "a" + "x" * 40 + "b", "b" + "x" * 40 + "a"],
+    ],
+    ids=["addresses", "same end", "same beginning", "both"],
+)
+def test_picture_of_the_nodes_keeps_their_names_apart(
+    trio: Cluster, browser: Browser, names: list[str]
+) -> None:
+    browser.open(url(trio, trio.primary(), "/"))
+    browser.wait_for("last")
+    members = f"{json.dumps(names)}.map(node_id => ({{...last.members[0], node_id}}))"
+
+    labels = browser.run(
+        f"drawNodes({{...last, members: {members}}}), "
+        "[...$('drawing').querySelectorAll('.name')].map(label => label.textContent)"
+    )
+
+    assert len(set(labels)) == len(names)
+    assert all(label.strip("…") in name for label, name in zip(labels, names, strict=True))
+    assert labels == names or max(map(len, labels)) <= 20
+
+
+def test_page_and_terminal_write_times_and_sizes_alike(trio: Cluster, browser: Browser) -> None:
+    browser.open(url(trio, trio.primary(), "/"))
+    browser.wait_for("last")
+    times_ms, sizes = [0, 0.254, 1.26, 94.2, 999.7, 4194.3, 65_000], [0, 312, 1536, 48 << 20]
+    wanted = ["0 ms", "0.25 ms", "1.3 ms", "94 ms", "1 s", "4.2 s", "65 s"]
+
+    assert browser.run(f"{times_ms}.map(latency)") == [*map(format_latency, times_ms)] == wanted
+    assert browser.run(f"{sizes}.map(byteSize)") == [*map(format_bytes, sizes)]
+    sample = json.dumps({"unix_s": 1, "read_p99_ms": None, "write_p99_ms": 4194.3})
+    assert "4.2 s" in browser.run(f"show({{...last, history: [{sample}]}}), $('times').textContent")

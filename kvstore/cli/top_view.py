@@ -1,0 +1,223 @@
+"""``kv-cluster top``: TOP's report as tables, once or live."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import closing, suppress
+from operator import itemgetter
+from typing import Final, cast
+
+from rich.console import Console, Group, RenderableType
+from rich.live import Live
+from rich.table import Table
+from rich.text import Text
+
+from kvstore import manual_links
+from kvstore.cli.output import stdout_console
+from kvstore.client.terminal_output import escaped_line, print_text
+from kvstore.manager.data_nodes import DataNodes
+from kvstore.manager.remote_cluster import ClusterOperator
+from kvstore.progress_reports import ManagerError
+from kvstore.top_report import Node, TopReport, Writes
+from kvstore.units import format_duration, format_latency
+
+REFRESH_S: Final = 1.0
+ROWS_MAX: Final = 10  # of a list
+TWO_COLUMNS_WIDTH: Final = 80  # from which two short lists stand side by side
+_PHASES: Final = ("queue", "disk", "majority", "apply")
+_phases_ms: Final = itemgetter(*(f"{phase}_ms" for phase in _PHASES))
+
+
+def show_top(operator: ClusterOperator, options: argparse.Namespace) -> None:
+    """Print the report; on a terminal, keep it up to date until Ctrl-C. Raises ManagerError."""
+    console = stdout_console()
+    with closing(DataNodes(operator)) as nodes:
+        report = _fetch(nodes)
+    if options.json:
+        print_text(json.dumps(report, indent=2))
+    elif options.once or not console.is_terminal:
+        console.print(render_top(report, console.width))
+    else:
+        with suppress(KeyboardInterrupt):
+            _show_live(operator, report, console)
+
+
+def _fetch(nodes: DataNodes) -> TopReport:
+    return cast("TopReport", nodes.ask([b"TOP"]))
+
+
+def _show_live(operator: ClusterOperator, report: TopReport, console: Console) -> None:
+    with Live(_fit(report, console), console=console, auto_refresh=False, screen=True) as live:
+        live.refresh()
+        while True:
+            time.sleep(REFRESH_S)
+            try:
+                with closing(DataNodes(operator)) as nodes:
+                    while True:
+                        report = _fetch(nodes)
+                        live.update(_fit(report, console), refresh=True)
+                        time.sleep(REFRESH_S)
+            except ManagerError as error:  # the cluster may come back
+                warning = _text(f"These figures are old: {error}", "bold red")
+                live.update(_fit(report, console, warning), refresh=True)
+
+
+def _fit(report: TopReport, console: Console, *warnings: Text) -> Group:
+    """The view with as many rows of each list as the terminal has room for."""
+    for rows_max in range(ROWS_MAX, 0, -1):
+        view = Group(*warnings, render_top(report, console.width, rows_max))
+        if len(console.render_lines(view, console.options.update(height=None))) <= console.height:
+            break
+    return view
+
+
+def render_top(report: TopReport, width: int, rows_max: int = ROWS_MAX) -> Group:
+    """The likely cause, the nodes, and each list that is not empty."""
+    lists = _Lists(report, rows_max)
+    parts = [
+        _nodes_table(report),
+        *_side_by_side(
+            lists.commands("by time", "time_ms"), lists.commands("by count", "calls"), width
+        ),
+        lists.slow_log(),
+        lists.hot_keys(),
+        lists.clients(),
+        lists.blocked(),
+    ]
+    spaced = (each for part in parts if part is not None for each in (Text(), part))
+    return Group(*_headline(report), *spaced)
+
+
+def _headline(report: TopReport) -> Iterator[Text]:
+    if cause := report["cause"]:
+        yield _text(cause["text"], "bold yellow")
+        yield _text(f"What to do: {manual_links.troubleshooting(cause['section'])}")
+    span = f"In the last {report['window_s']} s"
+    if writes := report["writes"]:
+        phases = zip(_PHASES, map(format_latency, _phases_ms(writes)), strict=True)
+        yield _text(f"{span}, a write took {_total(writes)} on average:")
+        yield _text("  " + ", ".join(f"{phase} {took}" for phase, took in phases))
+    else:
+        yield _text(f"{span}, no write was measured.")
+    if missing := report["missing_nodes"]:
+        yield _text(f"Without {', '.join(missing)}: no answer, or older than 0.8.0.", "yellow")
+    hidden = {"INFO": "commands", "SLOWLOG GET": "slow_log", "CLIENT LIST": "clients"}
+    if denied := [command for command, field in hidden.items() if report.get(field) is None]:
+        yield _text(f"Some lists are hidden: this user may not run {', '.join(denied)}.")
+
+
+def _total(writes: Writes) -> str:
+    return format_latency(sum(_phases_ms(writes)))
+
+
+def _nodes_table(report: TopReport) -> Table | None:
+    def cells(node: Node) -> tuple[str, ...]:
+        trips_ms = node["round_trips_ms"].values()
+        return (
+            node["node_id"] + " (primary)" * node["is_primary"],
+            f"{node['clients']:,}",
+            f"{node['requests']:,}",
+            _total(node["writes"]) if node["writes"] else "",
+            "" if node["sync_ms"] is None else format_latency(node["sync_ms"]),
+            (format_latency(max(trips_ms)) if max(trips_ms) else "<1 ms") if trips_ms else "",
+            "" if node["cpu_percent"] is None else f"{node['cpu_percent']}%",
+        )
+
+    titles = ("<node", "clients", "requests", "write", "sync", "round trip", "CPU")
+    return _table(titles, [*map(cells, report["nodes"])])
+
+
+class _Lists:
+    """The report's lists as tables; None for one that is empty or hidden."""
+
+    def __init__(self, report: TopReport, rows_max: int) -> None:
+        self._report = report
+        self._rows_max = rows_max
+
+    def _table(self, titles: Sequence[str], rows: Sequence[Sequence[str]]) -> Table | None:
+        return _table(titles, rows[: self._rows_max])
+
+    def commands(self, title: str, order: str) -> Table | None:
+        found = sorted(self._report["commands"] or (), key=itemgetter(order), reverse=True)
+        rows = [(c["name"], f"{c['calls']:,}", format_latency(c["time_ms"])) for c in found]
+        return self._table((f"<commands {title}", "calls", "time"), rows)
+
+    def slow_log(self) -> Table | None:
+        rows = [
+            (
+                " ".join(each["args"]),
+                format_latency(each["duration_ms"]),
+                f"{format_duration(each['age_s'])} ago",
+                each["client"],
+            )
+            for each in self._report["slow_log"] or ()
+        ]
+        return self._table(("<slow log, longest of the last hour", "took", "when", "<client"), rows)
+
+    def hot_keys(self) -> Table | None:
+        rows = [
+            (each["key"], str(each["database"]), f"{each['requests']:,}", f"{each['percent']:.1f}%")
+            for each in self._report["hot_keys"]
+        ]
+        return self._table(("<hottest keys (sampled)", "db", "requests", "share"), rows)
+
+    def clients(self) -> Table | None:
+        rows = [
+            (
+                each["name"] or each["host"],
+                each["user"],
+                each["busiest_address"],
+                f"{each['requests']:,}",
+                f"{each['percent']:.1f}%",
+            )
+            for each in self._report["clients"] or ()
+        ]
+        titles = ("<busiest clients (sampled)", "<user", "<main connection", "requests", "share")
+        return self._table(titles, rows)
+
+    def blocked(self) -> Table | None:
+        rows = [
+            (
+                f"{each['command']} {each['key'] or ''}",
+                str(each["database"]),
+                f"{each['clients']:,}",
+                format_duration(each["longest_s"]),
+            )
+            for each in self._report["blocked"] or ()
+        ]
+        return self._table(("<blocked in", "db", "clients", "longest wait"), rows)
+
+
+def _table(titles: Sequence[str], rows: Sequence[Sequence[str]]) -> Table | None:
+    """A table with one line for each row. A title with ``<`` is that of text, which may be cut."""
+    if not rows:
+        return None
+    table = Table(box=None, pad_edge=False, padding=(0, 2, 0, 0), header_style="bold")
+    for title in titles:
+        is_text = title.startswith("<")
+        # rich narrows only the columns that may wrap. Their cells then refuse to.
+        table.add_column(
+            Text(title.removeprefix("<"), no_wrap=True),
+            justify="left" if is_text else "right",
+            no_wrap=not is_text,
+        )
+    for row in rows:
+        table.add_row(*(Text(escaped_line(c), no_wrap=True, overflow="ellipsis") for c in row))
+    return table
+
+
+def _side_by_side(
+    left: Table | None, right: Table | None, width: int
+) -> Sequence[RenderableType | None]:
+    if left is None or right is None or width < TWO_COLUMNS_WIDTH:
+        return left, right
+    grid = Table.grid(padding=(0, 5, 0, 0))
+    grid.add_row(left, right)
+    return [grid]
+
+
+def _text(text: str, style: str = "") -> Text:
+    return Text(escaped_line(text), style=style)

@@ -1,0 +1,112 @@
+"""Names the likely cause of slowness in one sentence, from what the nodes have measured.
+
+Rule 1: a healthy cluster has no cause. Each limit is well above what sound hardware does.
+Rule 2: what stops requests comes before what delays them. Among delays the longest wins, and one
+that every write suffers counts LASTING_FACTOR times.
+Rule 3: a process that uses a whole core is late for its own disk and pings, so it accuses neither.
+
+No I/O.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from operator import itemgetter
+from typing import Final, NamedTuple
+
+from kvstore import manual_links
+from kvstore.progress_reports import pluralize
+from kvstore.top_report import Cause, Node
+from kvstore.units import format_bytes, format_duration, format_latency
+
+SLOW_SYNC_MS: Final = 20  # a spinning disk takes about 10
+SLOW_ROUND_TRIP_MS: Final = 20
+SLOW_COMMAND_MS: Final = 100
+LARGE_REPLY_BYTES: Final = 16 << 20  # or any reply of several buffers, if its command was slow
+REPLY_BYTES_PER_MS: Final = 125_000  # a gigabit link
+OVERLOADED_PERCENT: Final = 85
+LASTING_FACTOR: Final = 10
+
+
+class Incident(NamedTuple):
+    """One slow command, or one large reply."""
+
+    amount: float  # milliseconds, or bytes
+    age_s: float | None  # None: it is still running
+    command: str  # as much of it as the user may see, such as "LRANGE jobs"
+
+
+class Evidence(NamedTuple):
+    """What the causes are chosen from."""
+
+    nodes: Sequence[Node] = ()
+    outage: str = ""  # why the node that asks can't serve
+    stuck_disks: Sequence[str] = ()  # node names
+    paused_clients: int = 0
+    slowest_command: Incident | None = None
+    largest_reply: Incident | None = None
+
+
+def likely_cause(evidence: Evidence) -> Cause | None:
+    """The cause that explains most; None if nothing is slow."""
+    if evidence.stuck_disks:
+        text = f"{evidence.stuck_disks[0]}'s disk takes no writes."
+        return Cause(text=text, section=manual_links.SLOW_DISK_SECTION)
+    if evidence.outage:
+        text = f"Requests are not served: {evidence.outage}."
+        return Cause(text=text, section=manual_links.MESSAGES_SECTION)
+    if evidence.paused_clients:
+        text = f"CLIENT PAUSE holds up {pluralize(evidence.paused_clients, 'client')}."
+        return Cause(text=text, section=manual_links.SLOW_SECTION)
+    overloaded = [n for n in evidence.nodes if (n["cpu_percent"] or 0) >= OVERLOADED_PERCENT]
+    delays = [*_lasting_delays(evidence.nodes, overloaded), *_single_delays(evidence)]
+    if delays:
+        _, text, section = max(delays, key=itemgetter(0))
+        return Cause(text=text, section=section)
+    if overloaded:
+        node = max(overloaded, key=itemgetter("is_primary", "cpu_percent"))
+        text = f"{node['node_id']} uses {node['cpu_percent']} % of a core, and can't use much more."
+        return Cause(text=text, section=manual_links.OVERLOAD_SECTION)
+    return None
+
+
+# A delay is its weight in milliseconds, its sentence, and its section.
+_Delay = tuple[float, str, str]
+
+
+def _lasting_delays(nodes: Sequence[Node], overloaded: Sequence[Node]) -> Iterator[_Delay]:
+    excused = {node["node_id"] for node in overloaded}
+    for node in nodes:
+        name, sync_ms = node["node_id"], node["sync_ms"] or 0.0
+        if name in excused:
+            continue
+        if sync_ms >= SLOW_SYNC_MS:
+            text = f"{name}'s disk takes {format_latency(sync_ms)} for a sync."
+            yield LASTING_FACTOR * sync_ms, text, manual_links.SLOW_DISK_SECTION
+        for peer, trip_ms in node["round_trips_ms"].items():
+            if trip_ms >= SLOW_ROUND_TRIP_MS and peer not in excused:
+                pair = " and ".join(sorted((name, peer)))
+                text = f"A round trip between {pair} takes {format_latency(trip_ms)}."
+                yield LASTING_FACTOR * trip_ms, text, manual_links.SLOW_NETWORK_SECTION
+
+
+def _single_delays(evidence: Evidence) -> Iterator[_Delay]:
+    slow, reply = evidence.slowest_command, evidence.largest_reply
+    slow_ms = slow.amount if slow and slow.amount >= SLOW_COMMAND_MS else 0.0
+    if reply is not None:
+        reply_ms = reply.amount / REPLY_BYTES_PER_MS if reply.amount >= LARGE_REPLY_BYTES else 0.0
+        if slow is not None and slow.command == reply.command:  # its size made it slow
+            reply_ms, slow_ms = reply_ms + slow_ms, 0.0
+        if reply_ms:
+            text = f"{reply.command} returned {format_bytes(reply.amount)}, {_when(reply)}."
+            yield reply_ms, text, manual_links.LARGE_REPLY_SECTION
+    if slow is not None and slow_ms:
+        verb = "has run" if slow.age_s is None else "ran"
+        text = f"{slow.command} {verb} for {format_latency(slow_ms)}, {_when(slow)}."
+        yield slow_ms, text, manual_links.SLOW_COMMAND_SECTION
+
+
+def _when(incident: Incident) -> str:
+    if incident.age_s is None:
+        return "and is still running"
+    return "just now" if incident.age_s < 1 else f"{format_duration(incident.age_s)} ago"

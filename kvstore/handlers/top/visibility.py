@@ -1,0 +1,60 @@
+"""What of TOP's report a user may see.
+
+Rule: TOP shows no more than the user could find out with the usual commands, and no key that the
+user may not read. Nothing is refused, so nothing reaches ACL LOG.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+
+from kvstore.commands import registry
+from kvstore.errors import KVError
+from kvstore.handlers.top.node_activity import as_text
+from kvstore.service.client import Client
+from kvstore.state.local.slow_log import SLOW_ARG_BYTES_MAX
+
+
+class Visibility:
+    """One user's permissions, as they were when the report began."""
+
+    def __init__(self, client: Client) -> None:
+        self._user = client.user
+        self.has_commands = self._may_run(b"INFO")
+        self.has_slow_log = self._may_run(b"SLOWLOG", b"GET")
+        self.has_clients = self._may_run(b"CLIENT", b"LIST")
+        self._has_all_keys = self._user is not None and self._user.may_read_all
+
+    def _may_run(self, *argv: bytes) -> bool:
+        return self._user is not None and self._user.denial(registry.lookup(argv), argv) is None
+
+    def has_key(self, text: str) -> bool:
+        """Whether the user may read this key. A shortened one can't be matched with a pattern."""
+        key = _as_bytes(text)
+        if self._user is None or len(key) > SLOW_ARG_BYTES_MAX:
+            return self._has_all_keys
+        return self._user.can_read_key(key)
+
+    def arguments(self, args: Sequence[str]) -> list[str]:
+        """A slow command as the user may see it. Any argument could reveal a key or its value."""
+        return [*args] if self._has_all_keys else self._name_and_key(args)
+
+    def describe(self, args: Sequence[str]) -> str:
+        """A command in a few words, for a sentence."""
+        name, *key = self._name_and_key(args)
+        spec = registry.COMMANDS.get(name)
+        if spec is not None and "script" in spec.flags:
+            return f"A script ({' on '.join((name, *key))})"
+        return " ".join((name, *key))
+
+    def _name_and_key(self, args: Sequence[str]) -> list[str]:
+        argv, keys = [*map(_as_bytes, args)], []
+        # It may be an internal command, or one whose arguments were cut off.
+        with suppress(KVError, LookupError, ValueError):
+            keys = [*map(as_text, registry.keys_of(registry.lookup(argv), argv)[:1])]
+        return [args[0].upper(), *filter(self.has_key, keys)]
+
+
+def _as_bytes(text: str) -> bytes:
+    return text.encode("utf-8", "surrogateescape")

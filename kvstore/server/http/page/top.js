@@ -1,0 +1,93 @@
+// The status page's section "Why is it slow?", from /top.json: see kvstore/top_report.py.
+"use strict";
+
+const PHASES = {
+  queue: "until its sync begins, with the run of a script", disk: "the sync of the node that received it",
+  majority: "the wait for other nodes, with the network", apply: "execution on the data",
+};
+const TOP_ROWS_MAX = 8, ARGUMENTS_SHOWN_MAX = 120;
+const wholeNumber = number => number.toLocaleString("en");
+const writeTime = writes => Object.keys(PHASES).reduce((sum, phase) => sum + writes[`${phase}_ms`], 0);
+
+async function refreshTop() {
+  try {
+    if (!document.hidden) {
+      const answer = await fetch("top.json", {signal: AbortSignal.timeout(5000)});
+      if (answer.ok) showTop(await answer.json());
+      else showNoTop((await answer.text()).trim());
+    }
+  } catch {
+    showNoTop("This node does not answer.");
+  }
+  setTimeout(refreshTop, 2000);
+}
+
+function showNoTop(reason) {
+  $("top-report").hidden = $("cause").hidden = true;
+  say($("top-span"), reason);
+}
+
+function showTop(report) {
+  $("top-report").hidden = false;
+  $("cause").hidden = !report.cause;
+  if (report.cause) say($("cause"), visible(report.cause.text), " ", ...whatToDo(report.cause.section));
+  const missing = report.missing_nodes.join(", ");
+  say($("top-span"), `The whole cluster, in the last ${report.window_s} s.`, missing && ` Without ${missing}: no answer, or older than 0.8.0.`);
+  showPhases(report.writes);
+  const optional = (value, format) => value === null ? "" : format(value);
+  const longestTrip = trips => trips.length ? roundTrip(Math.max(...trips)) : "";
+  fillTable($("top-nodes"), [
+    ["Node", node => make(node.is_primary ? "b" : "span", {title: node.is_primary ? "The primary" : ""}, node.node_id), "text"],
+    ["Clients", node => wholeNumber(node.clients), "number wide"],
+    ["Requests", node => wholeNumber(node.requests), "number wide"],
+    ["Write", node => optional(node.writes, writes => latency(writeTime(writes))), "number"],
+    ["Sync", node => optional(node.sync_ms, latency), "number"],
+    ["Round trip", node => longestTrip(Object.values(node.round_trips_ms)), "number"],
+    ["CPU", node => optional(node.cpu_percent, percent => `${percent}%`), "number"],
+  ], report.nodes, "");
+  showLists(report);
+}
+
+function showPhases(writes) {
+  $("phase-bar").hidden = $("phase-legend").hidden = !writes;
+  say($("write-time"), writes ? `A write takes ${latency(writeTime(writes))} on average` : "No write was measured");
+  if (!writes) return;
+  const phases = Object.keys(PHASES).map(name => [name, writes[`${name}_ms`]]);
+  $("phase-bar").replaceChildren(...phases.map(([name, ms]) => {
+    const part = make("span", {className: name});
+    part.style.flexGrow = 100 * ms / (writeTime(writes) || 1);
+    return part;
+  }));
+  say($("phase-legend"), ...phases.map(([name, ms]) =>
+    make("li", {className: name}, make("b", {}, `${name} ${latency(ms)}`), make("span", {className: "quiet"}, PHASES[name]))));
+}
+
+function showLists(report) {
+  const fill = (id, columns, rows, permission, whenEmpty) =>
+    fillTable($(id), columns, (rows ?? []).slice(0, TOP_ROWS_MAX), rows ? whenEmpty : `Hidden: you may not run ${permission}.`);
+  const commandColumns = [
+    ["Command", row => row.name, "text"], ["Calls", row => wholeNumber(row.calls), "number"], ["Time", row => latency(row.time_ms), "number"]];
+  const shares = [["Requests", row => wholeNumber(row.requests), "number"], ["Share", row => `${row.percent.toFixed(1)}%`, "number"]];
+  const shortened = text => text.length > ARGUMENTS_SHOWN_MAX ? `${[...text].slice(0, ARGUMENTS_SHOWN_MAX).join("")}…` : text;
+  fill("top-by-time", commandColumns, report.commands, "INFO", "No commands.");
+  fill("top-by-count", commandColumns, report.commands && [...report.commands].sort((a, b) => b.calls - a.calls), "INFO", "No commands.");
+  fill("top-slow", [
+    ["Command", row => shortened(visible(row.args.join(" "))), "text"],
+    ["Took", row => latency(row.duration_ms), "number"],
+    ["When", row => `${duration(row.age_s)} ago`, "number"],
+    ["Client", row => visible(row.client), "text wide"],
+  ], report.slow_log, "SLOWLOG GET", "No command was slow.");
+  fill("top-keys", [["Key", row => visible(row.key), "text"], ["DB", row => String(row.database), "number"], ...shares],
+    report.hot_keys, "", "No key stands out.");
+  fill("top-clients", [
+    ["Client", row => make("span", {}, visible(row.name || row.host), make("small", {className: "quiet"}, `${visible(row.user)}, mainly ${row.busiest_address}`)), "text"],
+    ...shares], report.clients, "CLIENT LIST", "No requests.");
+  fill("top-blocked", [
+    ["Blocked in", row => `${row.command} ${visible(row.key ?? "")}`, "text"],
+    ["DB", row => String(row.database), "number"],
+    ["Clients", row => wholeNumber(row.clients), "number"],
+    ["Longest wait", row => duration(row.longest_s), "number"],
+  ], report.blocked, "CLIENT LIST", "No client is blocked.");
+}
+
+refreshTop();

@@ -1,0 +1,28 @@
+"""``GET /troubleshooting?section=A+slow+disk``: a section of the manual, for the status page's links."""
+
+from __future__ import annotations
+
+import re
+from http import HTTPStatus
+from pathlib import Path
+from urllib.parse import parse_qsl
+
+from kvstore.manual_links import MANUAL_ROOT
+from kvstore.server.http.base_handler import BaseHttpHandler, HttpError
+
+
+def handle(request: BaseHttpHandler, query: str) -> None:
+    """Send the section with its subsections, as plain text. Raises HttpError."""
+    request.authorize(b"CLUSTER")
+    heading = dict(parse_qsl(query)).get("section", "")
+    try:
+        page = Path(MANUAL_ROOT, "docs/TROUBLESHOOTING.md").read_text(encoding="utf-8")
+    except FileNotFoundError:
+        text = "this copy has no manual: see docs/TROUBLESHOOTING.md in the source code"
+        raise HttpError(HTTPStatus.NOT_FOUND, text) from None
+    start = re.search(rf"^(#{{2,}}) {re.escape(heading)}$", page, re.MULTILINE)
+    if start is None:
+        raise HttpError(HTTPStatus.NOT_FOUND, "TROUBLESHOOTING has no such section")
+    # A single # may begin a comment in an example.
+    end = re.compile(rf"^#{{2,{len(start[1])}}} ", re.MULTILINE).search(page, start.end())
+    request.send(HTTPStatus.OK, page[start.start() : end.start() if end else None])

@@ -1,0 +1,1 @@
+"""A node's activity in the last minute, from which TOP is made."""

@@ -1,0 +1,155 @@
+"""`kv-cluster top` names the cause while real nodes have a slow disk, a slow link or a bad client."""
+
+from __future__ import annotations
+
+import json
+from contextlib import closing
+
+import pytest
+
+import cluster_manager
+from tests.chaos.classes import TROUBLED_SERVER
+from tests.chaos.links import LinkConditions, Network
+from tests.chaos.stage import ChaosCluster, Stage
+from tests.support.cluster import ENDLESS_TIMERS, eventually
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+
+SEED = 7
+# A few tenths of a second. Time stands still for a script, so it can't wait for a clock.
+LONG_SCRIPT = "for _ = 1, 2e8 do end return redis.call('SET', KEYS[1], 'done')"
+
+
+@pytest.fixture(scope="module")
+def shared_stage():
+    with closing(Network(SEED)) as network:
+        options = {"nodes": 3, "server_script": TROUBLED_SERVER, "timers": ENDLESS_TIMERS}
+        with closing(ChaosCluster(network, "--early-failover=no", **options)) as cluster:
+            cluster.heal()
+            yield Stage(cluster, network, SEED, until=0.0)
+
+
+@pytest.fixture
+def stage(shared_stage):
+    shared_stage.network.heal()
+    forget(shared_stage.cluster)
+    return shared_stage
+
+
+def forget(cluster):
+    with cluster.resp("node1") as operator:
+        operator.ask("CONFIG", "RESETSTAT")
+        operator.ask("SLOWLOG", "RESET")
+
+
+def top(cluster, node_id):
+    with cluster.resp(node_id) as operator:
+        return json.loads(operator.ask("TOP"))
+
+
+def await_cause(cluster, wanted, act):
+    """Act until every node names this cause. The machine's own load may cause another for a while."""
+    reports = []
+
+    def is_named():
+        forget(cluster)
+        act()
+        reports[:] = [top(cluster, node_id) for node_id in cluster.node_ids]
+        return all(wanted(report["cause"] or {"text": ""}) for report in reports) or None
+
+    eventually(is_named, "the cause is named", explain=lambda: json.dumps(reports))
+    return reports[0]
+
+
+def starting(text):
+    return lambda cause: cause["text"].startswith(text)
+
+
+def sender(cluster, node_id, *command):
+    def send():
+        with cluster.resp(node_id) as client:
+            client.ask(*command)
+
+    return send
+
+
+def longest_phase(report):
+    return max(("queue", "disk", "majority", "apply"), key=lambda p: report["writes"][f"{p}_ms"])
+
+
+def test_top_when_a_disk_is_slow_then_it_names_the_node(stage):
+    cluster = stage.cluster
+    victim = cluster.secondaries()[0]
+    write = sender(cluster, cluster.primary(), "SET", "k", "v")
+
+    with cluster.disk_is("slow", victim):
+        report = await_cause(cluster, starting(f"{victim}'s disk takes"), write)
+
+    assert report["cause"]["section"] == "A slow disk"
+    assert next(node for node in report["nodes"] if node["node_id"] == victim)["sync_ms"] >= 20
+
+
+@pytest.mark.parametrize("through", ["primary", "secondary"])
+def test_top_when_the_links_are_slow_then_writes_wait_for_the_majority(stage, through):
+    cluster = stage.cluster
+    primary = cluster.primary()
+    links = stage.both_ways([primary], cluster.node_ids)
+    stage.set_conditions("distant", links, LinkConditions(delay_s=0.1))
+    origin = primary if through == "primary" else cluster.others(primary)[0]
+    write = sender(cluster, origin, "SET", "k", "v")
+
+    def is_explained():
+        report = await_cause(cluster, starting("A round trip between"), write)
+        return report["writes"] and longest_phase(report) == "majority" and report
+
+    report = cluster.eventually(lambda: is_explained() or None, "the round trip is known")
+
+    assert primary in report["cause"]["text"]
+    assert report["cause"]["section"] == "A slow network"
+
+
+def test_top_when_the_faults_are_over_then_it_says_nothing(stage):
+    cluster = stage.cluster
+    write = sender(cluster, cluster.primary(), "SET", "k", "v")
+
+    report = await_cause(cluster, lambda cause: not cause["text"], write)
+
+    assert [node["node_id"] for node in report["nodes"]] == [*cluster.node_ids]
+
+
+def test_top_when_a_script_is_long_then_it_names_the_script_and_its_client(stage, capsys):
+    cluster = stage.cluster
+    secondary = cluster.secondaries()[0]
+    run = sender(cluster, secondary, "EVAL", LONG_SCRIPT, "1", "report\x1b[2J")
+
+    report = await_cause(cluster, starting("A script (EVAL on report\x1b[2J) ran for"), run)
+
+    assert report["commands"][0]["name"] == "EVAL"
+    assert report["slow_log"][0]["duration_ms"] >= 100
+    assert report["slow_log"][0]["client"]
+    assert longest_phase(report) == "queue"
+    assert cluster_manager.main(["top", "--endpoints", str(cluster.address(secondary))]) == 0
+    shown = capsys.readouterr().out
+    assert "report\\u001b[2J" in shown
+    assert "\x1b" not in shown
+    assert max(map(len, shown.splitlines())) <= 80
+
+
+def test_top_when_a_reply_is_huge_then_it_names_the_key(stage):
+    cluster = stage.cluster
+    sender(cluster, cluster.primary(), "SET", "piece", "x" * (1 << 20))()
+    read = sender(cluster, cluster.secondaries()[0], "MGET", *["piece"] * 40)
+
+    report = await_cause(cluster, starting("MGET piece returned 40 MiB"), read)
+
+    assert report["cause"]["section"] == "A large reply"
+
+
+def test_top_when_a_node_hangs_then_the_others_report_without_it(stage):
+    cluster = stage.cluster
+    victim = cluster.secondaries()[0]
+    cluster.suspend(victim)
+    try:
+        assert top(cluster, cluster.primary(cluster.others(victim)))["missing_nodes"] == [victim]
+    finally:
+        cluster.resume(victim)

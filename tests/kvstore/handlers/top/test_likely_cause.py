@@ -1,0 +1,86 @@
+"""Which cause TOP names for which measurements."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvstore.handlers.top.likely_cause import Evidence, Incident, likely_cause
+
+
+def node(name, sync_ms=0.3, cpu_percent=30, **round_trips_ms):
+    fields = {"node_id": name, "is_primary": name == "node1", "round_trips_ms": round_trips_ms}
+    return {**fields, "sync_ms": sync_ms, "cpu_percent": cpu_percent}
+
+
+SCRIPT = Incident(1200, 12.0, "A script (EVAL)")
+SLOW_DISK = [node("node1"), node("node2", sync_ms=94.2)]
+BUSY = [node("node1", sync_ms=40, cpu_percent=98, node2=50), node("node2", node1=50)]
+
+
+@pytest.mark.parametrize(
+    "evidence",
+    [
+        Evidence(),
+        Evidence([node("node1", sync_ms=None, cpu_percent=None)]),  # just started
+        Evidence([node("node1", sync_ms=12, cpu_percent=70, node2=8)]),  # spinning disks, two towns
+        Evidence(slowest_command=Incident(40, 1.0, "KEYS")),
+        Evidence(largest_reply=Incident(5 << 20, 1.0, "GET image")),
+    ],
+)
+def test_cause_when_the_cluster_is_healthy_then_there_is_none(evidence):
+    assert likely_cause(evidence) is None
+
+
+CAUSES = {
+    "node2's disk takes 94 ms for a sync.": (Evidence(SLOW_DISK), "A slow disk"),
+    "node3's disk takes no writes.": (
+        Evidence(SLOW_DISK, outage="no majority", stuck_disks=["node3"]),
+        "A slow disk",
+    ),
+    "A round trip between node1 and node3 takes 80 ms.": (
+        Evidence([node("node3", node1=80), node("node1", node2=25, node3=75)]),
+        "A slow network",
+    ),
+    "A script (EVAL) ran for 1.2 s, 12 s ago.": (
+        Evidence([node("node1", node2=22)], slowest_command=SCRIPT),
+        "A slow command or script",
+    ),
+    "A script (FCALL) has run for 6 s, and is still running.": (
+        Evidence(slowest_command=Incident(6000, None, "A script (FCALL)")),
+        "A slow command or script",
+    ),
+    "GET video returned 48 MiB, just now.": (
+        Evidence(largest_reply=Incident(48 << 20, 0.2, "GET video")),
+        "A large reply",
+    ),
+    "LRANGE jobs returned 3 MiB, 5 s ago.": (
+        Evidence(
+            slowest_command=Incident(300, 5.0, "LRANGE jobs"),
+            largest_reply=Incident(3 << 20, 5.0, "LRANGE jobs"),
+        ),
+        "A large reply",
+    ),
+    "node1 uses 98 % of a core, and can't use much more.": (Evidence(BUSY), "An overloaded node"),
+    "KEYS ran for 150 ms, just now.": (
+        Evidence(BUSY, slowest_command=Incident(150, 0.0, "KEYS")),
+        "A slow command or script",
+    ),
+    "CLIENT PAUSE holds up 2 clients.": (Evidence(SLOW_DISK, paused_clients=2), "Why is it slow?"),
+    "Requests are not served: no leader is known.": (
+        Evidence(SLOW_DISK, outage="no leader is known"),
+        "Messages, and what to do",
+    ),
+}
+
+
+@pytest.mark.parametrize("text", CAUSES)
+def test_cause_is_the_one_that_explains_most(text):
+    evidence, section = CAUSES[text]
+
+    assert likely_cause(evidence) == {"text": text, "section": section}
+
+
+def test_cause_when_every_write_waits_then_one_slow_command_is_not_blamed():
+    evidence = Evidence(SLOW_DISK, slowest_command=Incident(300, 30.0, "KEYS"))
+
+    assert likely_cause(evidence)["section"] == "A slow disk"
