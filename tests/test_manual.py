@@ -45,6 +45,9 @@ def test_every_place_in_the_manual_that_a_text_names_is_there():
     commands = (found for text in texts for found in COMMAND.findall(text))
     links |= {(f"docs/{page.upper()}.md", section) for page, section in commands}
 
+    sections = (text for name, text in vars(manual_links).items() if name.endswith("_SECTION"))
+    links |= {("docs/TROUBLESHOOTING.md", section) for section in sections}
+
     assert ("docs/TROUBLESHOOTING.md", "A node is dead") in links
     for page, section in links:
         lines = (ROOT / page).read_text().splitlines()

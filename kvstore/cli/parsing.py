@@ -60,8 +60,7 @@ _SERVER_FLAGS_HELP: Final = (
 def overview() -> str:
     """The top-level help. It fits on one screen."""
     lines = (
-        f"usage: {CLUSTER} COMMAND [FLAGS]",
-        "Creates, watches and changes a KV Store cluster.",
+        f"usage: {CLUSTER} COMMAND [FLAGS]  # operates a KV Store cluster",
         *(f"  {f'{name} {row.operand}':<25}{row.summary}" for name, row in SUBCOMMANDS.items()),
         f"COMMAND --help shows its flags. {ENDPOINTS_VARIABLE}=HOST:PORT,... names a cluster.",
         "Exit status: 0 done, 1 failed, 2 wrong argument, 130 interrupted by Ctrl-C.",

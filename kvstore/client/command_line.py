@@ -121,7 +121,7 @@ def _build_parser(demos: Iterable[str]) -> argparse.ArgumentParser:
         allow_abbrev=False,
         add_help=False,
     )
-    parser.add_argument("--help", action="help", help="Show this help. So does -h without a host.")
+    parser.add_argument("--help", action="help", help="Show this help.")
     parser.add_argument("--version", action="version", version=f"%(prog)s {VERSION}")
     _add_action_flags(parser, demos)
     _add_node_flags(parser)
@@ -186,7 +186,8 @@ def _add_node_flags(parser: argparse.ArgumentParser) -> None:
         "-h",
         dest="host",
         type=_argument_type(_parse_host),
-        help=f"A node's host. (default: {DEFAULT_HOST})",
+        help=f"A node's host. (default: {DEFAULT_HOST}) Without a command, -h shows this help: for a "
+        "prompt, add -p.",
     )
     add(
         "-p",
@@ -271,7 +272,7 @@ def _split_flags(arguments: Sequence[str]) -> tuple[list[str], list[str]]:
         if name.startswith("--") and not (name == "--key" and has_certificate):
             name = next((flag for flag in _ABBREVIATED_FLAGS if flag.startswith(name)), name)
         is_joined = len(name) > 2 and not name.startswith("--")  # -p6380
-        if name == "-help" or (name == "-h" and not equals and rest in ([], ["--help"])):
+        if name == "-help" or (name == "-h" and not equals and not rest):
             flags.append("--help")
         elif equals or is_joined or name in _SWITCHES or not rest:
             flags.append(name + equals + value)
@@ -279,6 +280,9 @@ def _split_flags(arguments: Sequence[str]) -> tuple[list[str], list[str]]:
             flags.append(f"{name}={rest.pop(0)}")
         else:
             flags += (name, rest.pop(0))
+    names = {flag.partition("=")[0] for flag in flags if flag.startswith("-")}
+    if "-h" in names and not rest and names <= {"-h", "--help", *_ABBREVIATED_FLAGS}:
+        return ["--help"], []  # what -h has always meant without a command
     return flags, rest
 
 

@@ -759,7 +759,7 @@ def test_monitor_when_a_node_was_stopped_on_purpose_then_leaves_it(make):
         (["--action", "stop", "node2"], "To name a node: --action stop --node-id node2"),
         (["--action", "stop", "--node-id", ""], "--node-id is empty"),
         (["--action", "remove", "--node-id", "n", "--learner"], "--learner goes with --action add"),
-        (["--action", "stop", "--json"], "--json goes with --action status only"),
+        (["--action", "stop", "--json"], "--json goes with --action status or top or memory only"),
         (["--action", "backup"], "--action backup needs --to"),
         (["--action", "move", "--to", "u", "--back", "--dry-run"], "not allowed with"),
         (["--action", "verify"], "--action verify needs FILE"),

@@ -26,7 +26,7 @@ def parsed(line: str):
     [
         ("--endpoints a,b:1", "a:6379 b:1", False),
         ("--nodes a", "a:6379", False),
-        ("-h a", "a:6379", True),
+        ("-h a PING", "a:6379", True),
         ("-p 7000", "127.0.0.1:7000", True),
         ("-c -e -p7000 -h ::1 GET a", "[::1]:7000", True),
         ("-u redis://:a,b@c", "c:6379", True),
@@ -62,7 +62,7 @@ def test_flags_win_over_the_environment(monkeypatch) -> None:
 
     assert parsed("").login == Login("ann", "old", database=1)
     assert parsed("-n 0 --user bob -a new").login == Login("bob", "new")
-    assert parsed("-h other").login == Login()
+    assert parsed("-h other PING").login == Login()
 
 
 def test_password_that_is_not_utf8_is_sent_as_it_is() -> None:
@@ -93,7 +93,9 @@ def test_every_abbreviation_of_a_released_flag_keeps_its_meaning(flag: str, rest
         assert parsed(f"{flag[:length]}={rest}") == parsed(f"{flag} {rest}")
 
 
-@pytest.mark.parametrize("line", ["-h", "--h", "--help", "--nodes h:1 -h", "--v"])
+@pytest.mark.parametrize(
+    "line", ["-h", "--h", "--help", "--nodes h:1 -h", "-h GET", "-h --help", "--v"]
+)
 def test_help_and_version_exit_with_0(line: str) -> None:
     with pytest.raises(SystemExit) as exited:
         parsed(line)
@@ -111,8 +113,8 @@ def test_help_and_version_exit_with_0(line: str) -> None:
         ("--nodes redis://ann:s3cret@a --user bob", "differ in the user"),
         ("-u redis://:s3cret@a?db=3", "as in redis://HOST/3"),
         ("-u s3cret@a", "expected redis://HOST:PORT"),
-        ("-h redis://:s3cret@a", "a URL after -u"),
-        ("-h a:7000", "A port goes after -p"),
+        ("-h redis://:s3cret@a PING", "a URL after -u"),
+        ("-h a:7000 PING", "A port goes after -p"),
         ("-h -p 7000 SET a b", "argument -h: expected one argument"),
         ("-n -1", "expected a whole number, 0 or more"),
         ("--user ann", "--user needs a password"),

@@ -25,13 +25,14 @@ async function look() {
 
 // Sections of TROUBLESHOOTING.
 const DEAD_NODE = "A node is dead", LOST_QUORUM = "Lost quorum and disaster recovery", MESSAGES = "Messages, and what to do";
-// For a node that can't serve the section.
-const commandToRead = section => `What to do: kv-cluster manual troubleshooting "${section}"`;
+// Without a link, for a node that can't serve it.
+const NO_ANSWER_ADVICE = 'What to do: kv-cluster manual troubleshooting "A node is dead"';
+const REFUSAL_ADVICE = 'What to do: kv-cluster manual troubleshooting "Messages, and what to do"';
 
 function refuse(why) {
   say($("verdict"), why);
   $("verdict").className = "bad";
-  say($("advice"), commandToRead(MESSAGES));
+  say($("advice"), REFUSAL_ADVICE);
 }
 
 function isGone(member) { return !["", "up"].includes(member.link); }
@@ -60,7 +61,7 @@ function tellChanges(status) {
 function showSilence() {
   say($("verdict"), "This node does not answer.");
   $("verdict").className = "bad";
-  say($("advice"), commandToRead(DEAD_NODE));
+  say($("advice"), NO_ANSWER_ADVICE);
   if (!last) return;
   const links = last.members.filter(m => m.node_id !== last.node_id).map(m => pageOf(m));
   say($("about"), "To see the rest of the cluster, open ", ...links.flatMap((link, i) => i ? [" or ", link] : [link]), ".");
