@@ -63,17 +63,17 @@ class BusyClient(TypedDict):
     name: str
     user: str
     requests: int
-    percent: float  # of all requests
+    percent: int  # of all requests
     busiest_address: str  # of its connections, for CLIENT KILL
 
 
 class HotKey(TypedDict):
-    """A key that many requests name, from a sample."""
+    """A key that many requests name among their first eight, from a sample."""
 
     database: int
     key: str
     requests: int
-    percent: float  # of all requests
+    percent: int  # of all requests
 
 
 class BlockedClients(TypedDict):
@@ -92,7 +92,7 @@ class TopReport(TypedDict):
     window_s: int
     cause: Cause | None
     nodes: list[Node]
-    missing_nodes: list[str]  # members with data that gave no answer
+    missing_nodes: dict[str, str]  # why each other member with data is not in the report
     writes: Writes | None
     commands: list[Command] | None  # INFO; the longest time first
     slow_log: list[SlowCommand] | None  # SLOWLOG GET; the longest of the last hour

@@ -79,7 +79,8 @@ def _overview_lines(report: Document) -> Iterator[str]:
         machine = format_bytes(report["machine_bytes"])
         yield f"{report['node_id']} uses {used}. It has no --max-memory; its machine has {machine}."
     data, resident = format_bytes(report["data_bytes"]), format_bytes(report["resident_bytes"])
-    yield f"The data takes {data}, and the whole process {resident}."
+    rest = ", and the rest is reserved for the process and its buffers" if limit else ""
+    yield f"The data takes {data}{rest}. The process holds {resident} now."
     lookups_count = report["hits"] + report["misses"]
     hit_rate = f"{_percent(report['hits'], lookups_count)} of {lookups_count:,} lookups"
     yield (

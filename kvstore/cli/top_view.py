@@ -21,11 +21,12 @@ from kvstore.client.terminal_output import escaped_line, print_text
 from kvstore.manager.data_nodes import DataNodes
 from kvstore.manager.remote_cluster import ClusterOperator
 from kvstore.progress_reports import ManagerError
-from kvstore.top_report import Node, TopReport, Writes
+from kvstore.top_report import BusyClient, HotKey, Node, TopReport, Writes
 from kvstore.units import format_duration, format_latency
 
 REFRESH_S: Final = 1.0
 ROWS_MAX: Final = 10  # of a list
+COMPACT_ROWS_MAX: Final = 4  # lists as short as this have no empty line between them
 TWO_COLUMNS_WIDTH: Final = 80  # from which two short lists stand side by side
 _PHASES: Final = ("queue", "disk", "majority", "apply")
 _phases_ms: Final = itemgetter(*(f"{phase}_ms" for phase in _PHASES))
@@ -68,7 +69,9 @@ def _show_live(operator: ClusterOperator, report: TopReport, console: Console) -
 def _fit(report: TopReport, console: Console, *warnings: Text) -> Group:
     """The view with as many rows of each list as the terminal has room for."""
     for rows_max in range(ROWS_MAX, 0, -1):
-        view = Group(*warnings, render_top(report, console.width, rows_max))
+        hint = f" Lists are cut after {rows_max}: --once shows more." if rows_max < ROWS_MAX else ""
+        footer = _text(f"Ctrl-C quits.{hint}", "dim")
+        view = Group(*warnings, render_top(report, console.width, rows_max), footer)
         if len(console.render_lines(view, console.options.update(height=None))) <= console.height:
             break
     return view
@@ -87,7 +90,8 @@ def render_top(report: TopReport, width: int, rows_max: int = ROWS_MAX) -> Group
         lists.clients(),
         lists.blocked(),
     ]
-    spaced = (each for part in parts if part is not None for each in (Text(), part))
+    gap = [Text()] if rows_max > COMPACT_ROWS_MAX else []
+    spaced = (each for part in parts if part is not None for each in (*gap, part))
     return Group(*_headline(report), *spaced)
 
 
@@ -95,6 +99,8 @@ def _headline(report: TopReport) -> Iterator[Text]:
     if cause := report["cause"]:
         yield _text(cause["text"], "bold yellow")
         yield _text(f"What to do: {manual_links.troubleshooting(cause['section'])}")
+    for name, why in report["missing_nodes"].items():
+        yield _text(f"{name} {why}, so its figures are missing.", "bold red")
     span = f"In the last {report['window_s']} s"
     if writes := report["writes"]:
         phases = zip(_PHASES, map(format_latency, _phases_ms(writes)), strict=True)
@@ -102,8 +108,6 @@ def _headline(report: TopReport) -> Iterator[Text]:
         yield _text("  " + ", ".join(f"{phase} {took}" for phase, took in phases))
     else:
         yield _text(f"{span}, no write was measured.")
-    if missing := report["missing_nodes"]:
-        yield _text(f"Without {', '.join(missing)}: no answer, or older than 0.8.0.", "yellow")
     hidden = {"INFO": "commands", "SLOWLOG GET": "slow_log", "CLIENT LIST": "clients"}
     if denied := [command for command, field in hidden.items() if report.get(field) is None]:
         yield _text(f"Some lists are hidden: this user may not run {', '.join(denied)}.")
@@ -159,7 +163,7 @@ class _Lists:
 
     def hot_keys(self) -> Table | None:
         rows = [
-            (each["key"], str(each["database"]), f"{each['requests']:,}", f"{each['percent']:.1f}%")
+            (each["key"], str(each["database"]), *_shares(each))
             for each in self._report["hot_keys"]
         ]
         return self._table(("<hottest keys (sampled)", "db", "requests", "share"), rows)
@@ -170,8 +174,7 @@ class _Lists:
                 each["name"] or each["host"],
                 each["user"],
                 each["busiest_address"],
-                f"{each['requests']:,}",
-                f"{each['percent']:.1f}%",
+                *_shares(each),
             )
             for each in self._report["clients"] or ()
         ]
@@ -191,11 +194,15 @@ class _Lists:
         return self._table(("<blocked in", "db", "clients", "longest wait"), rows)
 
 
+def _shares(row: HotKey | BusyClient) -> tuple[str, str]:
+    return f"~{row['requests']:,}", f"{row['percent']}%"
+
+
 def _table(titles: Sequence[str], rows: Sequence[Sequence[str]]) -> Table | None:
     """A table with one line for each row. A title with ``<`` is that of text, which may be cut."""
     if not rows:
         return None
-    table = Table(box=None, pad_edge=False, padding=(0, 2, 0, 0), header_style="bold")
+    table = Table(box=None, pad_edge=False, padding=(0, 2, 0, 0), header_style="bold underline")
     for title in titles:
         is_text = title.startswith("<")
         # rich narrows only the columns that may wrap. Their cells then refuse to.

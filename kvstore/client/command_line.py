@@ -52,8 +52,8 @@ Talks to a KV Store cluster. No cluster yet? Start one: kv-cluster start
 Open a prompt (HELP lists the commands), or run the lines of a file:
   kv-client
   kv-client < commands.txt
-Run one command. Flags stand before it. A pipe gets the stored bytes, and a
-line for each element of a list:
+Run one command. Flags stand before it. As with redis-cli, a pipe gets the
+stored bytes and a newline, for a value or for each element of a list:
   kv-client GET user:1
   kv-client -n 3 -x SET photo < photo.jpg
   kv-client -h 10.0.0.2 INFO memory

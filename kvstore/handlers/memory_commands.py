@@ -11,7 +11,6 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 from kvstore.access.users import NO_PERMISSIONS_USER
-from kvstore.commands import registry
 from kvstore.commands.memory_report import Document, summarize_page
 from kvstore.data.engine.scan_options import parse_cursor
 from kvstore.data.key_sizes import LARGE_BYTES_MIN, page_of_keys, page_of_large_keys
@@ -61,7 +60,7 @@ def overview(service: Service) -> Document:
         "hits": sum(hits),
         "misses": sum(misses),
         "hit_rate": sum(hits) / lookups_count if lookups_count else None,
-        "uncounted_nodes": sorted(answers.missing),
+        "uncounted_nodes": [*service.cluster_queries.absent_nodes(answers)],
         "databases": [
             {"database": keys.number, "keys": count}
             for keys in service.store.databases
@@ -102,12 +101,10 @@ def _parse_stratum(options: Argv) -> tuple[bytes, int]:
 
 def _read_permission(client: Client, database: int) -> Callable[[bytes], bool] | None:
     """Which keys of a database the client may read; None: all. Nothing goes into ACL LOG."""
-    user, select = client.user or NO_PERMISSIONS_USER, [b"SELECT", b"%d" % database]
+    user = client.user or NO_PERMISSIONS_USER
     if user.is_unrestricted:
         return None
-    if database and user.denial(registry.lookup(select), select) is not None:
-        return NO_PERMISSIONS_USER.can_read_key
-    return user.can_read_key
+    return (user if user.can_use_database(database) else NO_PERMISSIONS_USER).can_read_key
 
 
 memory: Final[SubcommandTable[Client]] = SubcommandTable(

@@ -20,7 +20,7 @@ from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.replies import Argv, EncodedReply, Reply
 from kvstore.scripts.call_observer import CallReport, decode_call_report
 from kvstore.scripts.script_cache import sha_of
-from kvstore.scripts.script_request import ScriptRequest
+from kvstore.scripts.script_request import ScriptRequest, scripts_first
 from kvstore.state.entry_payload import (
     Envelope,
     Write,
@@ -92,26 +92,17 @@ class ScriptBatch:
 
     def record_step_times(self, slow_log: SlowLog) -> None:
         """Add each step's time to that of its command, and the slow steps to the slow log."""
-        totals_s = slow_log.command_times.local_s
+        totals_s = slow_log.command_times.totals_s
         # ``steps_s`` is empty after a conflict.
         for request, steps_s in zip(self.requests, self.steps_s, strict=False):
             end = 0
             for step, took_s in enumerate(steps_s):
                 begin, end = end, end + request.steps[step]
-                if end > begin:
-                    totals_s[_main_command(request.commands[begin:end])] += took_s
+                if not (commands := scripts_first(request.commands[begin:end])):
+                    continue  # an empty transaction
+                totals_s[commands[0][0]] += took_s
                 if took_s >= slow_log.slower_than_s:
-                    slow_log.record(
-                        took_s, request.step_commands(step), request.address, request.client_name
-                    )
-
-
-def _main_command(step: Sequence[Write]) -> bytes:
-    """The name of a step's command; of a transaction's first script, if it has one."""
-    for _, argv in step if len(step) > 1 else ():
-        if "script" in registry.lookup(argv).flags:
-            return argv[0]
-    return step[0][1][0]
+                    slow_log.record(took_s, commands, request.address, request.client_name)
 
 
 def locate_step(requests: Sequence[ScriptRequest], number: int) -> tuple[int, int]:

@@ -7,6 +7,7 @@ from itertools import accumulate, pairwise
 from typing import Final
 
 from kvstore.access.users import NO_PERMISSIONS_USER, User
+from kvstore.commands import registry
 from kvstore.errors import KVError
 from kvstore.protocol.batch_tag import PRECEDES_WRITE
 from kvstore.protocol.replies import Argv, EncodedReply, Reply
@@ -86,8 +87,9 @@ class ScriptRequest:
         self.is_slow = False  # it has exceeded SHORT_SCRIPT_S
 
     def step_commands(self, step: int) -> Sequence[Argv]:
+        """A step's commands for reports, as in ``scripts_first``."""
         begin = sum(self.steps[:step])
-        return [argv for _, argv in self.commands[begin : begin + self.steps[step]]]
+        return scripts_first(self.commands[begin : begin + self.steps[step]])
 
     def keep_commands(self, replies: Sequence[Reply] | None, *, has_written: bool) -> list[Write]:
         """The KEEP commands that record the executed steps in the client's batch session, if any.
@@ -113,3 +115,11 @@ class ScriptRequest:
     def fail(self, step: int, error: KVError) -> None:
         """Fail the request because of this step. Nothing took effect."""
         self.on_done(error if len(self.steps) == 1 else StepFailedError(step, error), 0)
+
+
+def scripts_first(step: Sequence[Write]) -> list[Argv]:
+    """A step's commands, with its scripts first: a step is timed as a whole, under its first command."""
+    argvs = [argv for _, argv in step]
+    if len(argvs) > 1:
+        argvs.sort(key=lambda argv: "script" not in registry.lookup(argv).flags)
+    return argvs

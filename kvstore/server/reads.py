@@ -79,7 +79,7 @@ def execute_reads(
             now_s = clock.now_s()
             if is_quick:
                 argv = (request.argvs if type(request) is Watch else commands)[0]
-                machine.slow_log.command_times.local_s[argv[0]] += now_s - began_s
+                machine.slow_log.command_times.totals_s[argv[0]] += now_s - began_s
                 if now_s - began_s >= slow_s and len(commands) == 1:
                     _log_if_slow(request, argv, now_s - began_s)
             if now_s > until_s:
@@ -120,7 +120,7 @@ def _bulk_lookup(
     slow_log = store.local.slow_log
     began_s = slow_log.clock.now_s()
     values = store.get_strings(gets[0].database, names, now_ms)
-    slow_log.command_times.local_s[b"GET"] += slow_log.clock.now_s() - began_s
+    slow_log.command_times.totals_s[b"GET"] += slow_log.clock.now_s() - began_s
     if values is None and len(gets) == 1:
         return gets
     remaining, begin = [], 0
@@ -137,7 +137,7 @@ def _bulk_lookup(
 def _timed_commands(request: Request, commands: Iterable[Argv], until_s: float) -> Iterator[Argv]:
     """Yield a request's commands until ``until_s``, timing each for the slow log."""
     service = request.client.service
-    clock, totals_s = service.clock, service.machine.slow_log.command_times.local_s
+    clock, totals_s = service.clock, service.machine.slow_log.command_times.totals_s
     now_s = clock.now_s()
     for argv in commands:
         began_s = now_s

@@ -13,9 +13,9 @@ takes.
 from __future__ import annotations
 
 import re
+from bisect import bisect
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import suppress
 from itertools import accumulate
 from operator import attrgetter
 from typing import Final
@@ -30,7 +30,7 @@ from kvstore.protocol.replies import Argv, EncodedReply, Reply, SimpleString
 from kvstore.server.admission import has_wrong_arguments
 from kvstore.server.reply_encoding import error_for_client
 from kvstore.server.request import NOT_DONE, Request
-from kvstore.service.activity.recent import RecentActivity, RequestSample
+from kvstore.service.activity.recent import SAMPLED_KEYS_MAX, RecentActivity, RequestSample
 from kvstore.service.client import Client
 from kvstore.service.service import Service
 from kvstore.state.local.slow_log import truncated_arg
@@ -57,7 +57,6 @@ _SIMPLE_COMMAND_NAMES: Final = frozenset(
     for name, row in registry.SPECS_BY_NAME.items()
     if not row.subcommands and row.name != "SESSION"
 )
-_EXEC: Final = [b"EXEC"]  # all that an empty transaction does
 _size_of: Final = attrgetter("size")
 _ERROR: Final = re.compile(rb"-(?:([A-Za-z0-9_-]{1,30}) )?")  # the error code in a script's reply
 
@@ -93,24 +92,34 @@ def record_completion(
 
 def _sample_requests(recent: RecentActivity, requests: Sequence[Request]) -> None:
     """Record the samples that are due, each of a random one of these commands."""
-    weights, rng = recent.request_sampler.take_weights(), recent.rng
-    ends = [*accumulate(max(1, len(request.argvs)) for request in requests)]
-    chosen = rng.choices(requests, cum_weights=ends, k=len(weights))
-    for weight, request in zip(weights, chosen, strict=True):
-        argv = rng.choice(request.argvs) if request.argvs else _EXEC
-        _record_sample(recent, weight, request.client, request.database, argv)
+    ends, random = [*accumulate(map(_size_of, requests))], recent.rng.random
+    for weight in recent.request_sampler.take_weights():
+        request = requests[min(bisect(ends, random() * ends[-1]), len(ends) - 1)]
+        argvs = request.argvs
+        keys: Sequence[bytes] = ()
+        if type(argvs) in FAST_PATH_TYPES:
+            names = argvs.keys  # type: ignore[attr-defined]
+            keys = (truncated_arg(names[int(random() * len(names))]),)
+        elif argvs:  # a transaction may be empty
+            keys = _sampled_keys(argvs[int(random() * len(argvs))])
+        _record_sample(recent, weight, request.client, request.database, keys)
+
+
+def _sampled_keys(argv: Argv) -> tuple[bytes, ...]:
+    try:
+        argv = registry.unwrap_session(argv)
+        keys = registry.keys_of(registry.lookup(argv), argv)
+    except KVError:  # it has failed for its arguments
+        return ()
+    return (*{*map(truncated_arg, keys[:SAMPLED_KEYS_MAX])},)
 
 
 def _record_sample(
-    recent: RecentActivity, weight: int, client: Client, database: int, argv: Argv
+    recent: RecentActivity, weight: int, client: Client, database: int, keys: Sequence[bytes]
 ) -> None:
-    key, user = None, client.user
-    with suppress(KVError):  # it has failed for its arguments
-        argv = registry.unwrap_session(argv)
-        if keys := registry.keys_of(registry.lookup(argv), argv):
-            key = truncated_arg(recent.rng.choice(keys))
-    who = client.socket.address, truncated_arg(client.name), user.name if user else ""
-    recent.current.samples.append(RequestSample(weight, *who, database, key))
+    user = client.user  # another thread may change it meanwhile
+    fields = weight, client.socket.address, client.name, user.name if user else "", database, keys
+    recent.current.samples.append(RequestSample._make(fields))
 
 
 def _record_fast_path(
@@ -224,7 +233,7 @@ def record_local_command(client: Client, argv: Argv, reply: Reply, busy_s: float
     recent = client.service.statistics.recent
     recent.request_sampler.left -= 1
     for weight in recent.request_sampler.take_weights():
-        _record_sample(recent, weight, client, client.database, argv)
+        _record_sample(recent, weight, client, client.database, ())
 
 
 def record_rejection(client: Client, items: Iterable[ParsedRequest | Argv], error: KVError) -> None:

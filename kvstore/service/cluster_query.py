@@ -27,7 +27,7 @@ from typing import Any, Final, Generic, NamedTuple, TypeVar
 from kvstore.errors import KVError, OutcomeUnknownError
 from kvstore.protocol.replies import Argv
 from kvstore.state.entry_payload import decode_argvs, encode_argvs
-from kvstore.version import CLUSTER_QUERIES_LEVEL
+from kvstore.version import CLUSTER_QUERIES_LEVEL, PROGRAM
 from raft.core.membership import MemberId
 from raft.node import RaftNode
 from raft.util.clock import RealDeadline
@@ -171,6 +171,18 @@ class ClusterQueries(Generic[ContextT]):
         pending = self._send_query(query, args)
         found += self._receive_answers(pending)
         return QueryAnswers(found, [*pending.others.values()])
+
+    def absent_nodes(self, answers: QueryAnswers) -> dict[str, str]:
+        """The members with data that have not answered, also those known to be dead, and why."""
+        status, asked = self._node.status(), self._node.peers.other_nodes().values()
+        absent = {}
+        for each in status.members:
+            name, program = each.member.node_id, each.program
+            is_expected = not each.member.witness and name != status.identity.node_id
+            if is_expected and (name in answers.missing or name not in asked):
+                is_older = each.link == "up" and program and program.level < PROGRAM.level
+                absent[name] = "runs an older version" if is_older else "does not answer"
+        return dict(sorted(absent.items()))
 
     def query_until_found(self, query: ClusterQuery[ContextT], *args: bytes) -> int:
         """Run a query that at most one node can satisfy. Returns that node's count, or 0.

@@ -80,13 +80,14 @@ class _EntryInProgress:
     def resume(self, until_s: float, local: LocalState) -> bool:
         """Execute at least one more command. False if ``until_s`` passed, and more may be left."""
         slow_log = local.slow_log
-        clock, totals_s = slow_log.clock, slow_log.command_times.applied_s
+        clock, times = slow_log.clock, slow_log.command_times
         now_s, slow_s = clock.now_s(), slow_log.slower_than_s
         next_check_s = min(until_s, now_s + slow_s)  # before that no command can have been slow
         for result in self._steps:
             self.results.append(result)
             before_s, now_s = now_s, clock.now_s()
-            totals_s[local.applied_command[0]] += now_s - before_s
+            if times.counts_applied:
+                times.totals_s[local.applied_command[0]] += now_s - before_s
             if now_s >= next_check_s:
                 if now_s - before_s >= slow_s:
                     slow_log.record(now_s - before_s, [local.applied_command], index=self._index)
@@ -150,7 +151,8 @@ class StoreMachine(state_machine.StateMachine):
                 if results := self.store.apply_fast_path_sets(index, data):
                     applied.append(results)
                     busy_s = self.clock.now_s() - began_s
-                    self.slow_log.command_times.applied_s[b"SET"] += busy_s
+                    if (times := self.slow_log.command_times).counts_applied:
+                        times.totals_s[b"SET"] += busy_s
                     if busy_s >= self.slow_log.slower_than_s * len(results):
                         self.slow_log.record(busy_s, commands_in(data), index=index)
                     continue

@@ -412,7 +412,7 @@ class KeyValueStore(ReleasedMembers):
                 if local.touched:
                     self._notify_command(envelope.database, argv, reply)
                 notify_observers(local.write_observers, _END_WRITE)
-            local.applied_command = argv
+            local.applied_command = argv[2:] if argv[0] == b"DELIVER" else argv
             yield reply, context.revision
             self._log_position += 1
         local.applied_command = ()  # which may hold a large value
@@ -678,7 +678,7 @@ class KeyValueStore(ReleasedMembers):
                 return error
             finally:
                 busy_s = slow_log.clock.thread_cpu_s() - began_s
-                slow_log.command_times.local_s[argv[0]] += busy_s
+                slow_log.command_times.totals_s[argv[0]] += busy_s
                 if busy_s >= slow_log.slower_than_s:
                     slow_log.record(busy_s, [argv])
 

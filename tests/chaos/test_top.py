@@ -120,7 +120,14 @@ def test_top_when_the_faults_are_over_then_it_says_nothing(stage):
 def test_top_when_a_script_is_long_then_it_names_the_script_and_its_client(stage, capsys):
     cluster = stage.cluster
     secondary = cluster.secondaries()[0]
-    run = sender(cluster, secondary, "EVAL", LONG_SCRIPT, "1", "report\x1b[2J")
+
+    def run():
+        """The transaction's first command is innocent."""
+        with cluster.resp(secondary) as client:
+            client.ask("MULTI")
+            client.ask("SET", "first", "1")
+            client.ask("EVAL", LONG_SCRIPT, "1", "report\x1b[2J")
+            client.ask("EXEC")
 
     report = await_cause(cluster, starting("A script (EVAL on report\x1b[2J) ran for"), run)
 
@@ -145,11 +152,23 @@ def test_top_when_a_reply_is_huge_then_it_names_the_key(stage):
     assert report["cause"]["section"] == "A large reply"
 
 
+def test_top_and_memory_when_a_node_is_dead_then_they_say_that_it_is_missing(stage):
+    cluster = stage.cluster
+    primary, victim = cluster.primary(), cluster.secondaries()[0]
+    cluster.kill(victim)
+
+    with cluster.resp(primary) as operator:
+        assert json.loads(operator.ask("MEMORY", "OVERVIEW"))["uncounted_nodes"] == [victim]
+    assert top(cluster, primary)["missing_nodes"] == {victim: "does not answer"}
+    cluster.heal()
+
+
 def test_top_when_a_node_hangs_then_the_others_report_without_it(stage):
     cluster = stage.cluster
     victim = cluster.secondaries()[0]
     cluster.suspend(victim)
     try:
-        assert top(cluster, cluster.primary(cluster.others(victim)))["missing_nodes"] == [victim]
+        report = top(cluster, cluster.primary(cluster.others(victim)))
+        assert report["missing_nodes"] == {victim: "does not answer"}
     finally:
         cluster.resume(victim)

@@ -48,15 +48,14 @@ def top(client: Client, argv: Argv) -> Reply:
 def top_report(client: Client) -> TopReport:
     """Query all nodes, and return what the client's user may see."""
     service, visible = client.service, Visibility(client)
-    found = service.cluster_queries.query_all(ACTIVITY_QUERY).found
-    answers = [NodeActivity.decode(each) for each in found]
+    gathered = service.cluster_queries.query_all(ACTIVITY_QUERY)
+    answers = [NodeActivity.decode(each) for each in gathered.found]
     summaries = [each.summary for each in answers]
     nodes = sorted((each["node"] for each in summaries), key=itemgetter("node_id"))
     primary = next((each for each in answers if each.summary["node"]["is_primary"]), answers[0])
     slow = merge_slow_logs([each.slow_entries for each in answers], primary.slow_entries)
     slow.sort(key=attrgetter("duration_us"), reverse=True)
     status = service.node.status()
-    members = {each.member.node_id for each in status.members if not each.member.witness}
     requests = sum(node["requests"] for node in nodes)
     evidence = Evidence(
         nodes=nodes,
@@ -70,7 +69,7 @@ def top_report(client: Client) -> TopReport:
         window_s=round(max(each["window_s"] for each in summaries)),
         cause=likely_cause(evidence),
         nodes=nodes,
-        missing_nodes=sorted(members - {node["node_id"] for node in nodes}),
+        missing_nodes=service.cluster_queries.absent_nodes(gathered),
         writes=_merge_writes([node["writes"] for node in nodes if node["writes"]]),
         commands=_merge_commands(summaries) if visible.has_commands else None,
         slow_log=_slow_commands(slow, visible) if visible.has_slow_log else None,
@@ -145,6 +144,11 @@ def _client_of(entry: SlowLogEntry) -> str:
     return as_text(truncated_arg(entry.client_name)) or entry.address
 
 
+def _estimate(count: int) -> int:
+    """A count from a sample, without the digits that mean nothing."""
+    return round(count, 2 - len(str(count)))
+
+
 def _merge_clients(summaries: Sequence[Summary], total: int) -> list[BusyClient]:
     groups: defaultdict[tuple[str, str, str], Counter[str]] = defaultdict(Counter)
     for host, name, user, requests, address in (r for each in summaries for r in each["clients"]):
@@ -154,8 +158,8 @@ def _merge_clients(summaries: Sequence[Summary], total: int) -> list[BusyClient]
             host=host,
             name=name,
             user=user,
-            requests=addresses.total(),
-            percent=round(100 * addresses.total() / total, 1),
+            requests=_estimate(addresses.total()),
+            percent=round(100 * addresses.total() / total),
             busiest_address=addresses.most_common(1)[0][0],
         )
         for (host, name, user), addresses in groups.items()
@@ -166,10 +170,15 @@ def _merge_clients(summaries: Sequence[Summary], total: int) -> list[BusyClient]
 def _merge_keys(summaries: Sequence[Summary], total: int, visible: Visibility) -> list[HotKey]:
     counts = Counter[tuple[int, str]]()
     for database, key, requests in (row for each in summaries for row in each["keys"]):
-        if visible.has_key(key):
+        if visible.has_key(key, database):
             counts[database, key] += requests
     return [
-        HotKey(database=database, key=key, requests=count, percent=round(100 * count / total, 1))
+        HotKey(
+            database=database,
+            key=key,
+            requests=_estimate(count),
+            percent=round(100 * count / total),
+        )
         for (database, key), count in counts.most_common(ROWS_SHOWN_MAX)
         if 100 * count >= total  # less than a percent is not hot
     ]
@@ -178,7 +187,7 @@ def _merge_keys(summaries: Sequence[Summary], total: int, visible: Visibility) -
 def _merge_blocked(summaries: Sequence[Summary], visible: Visibility) -> list[BlockedClients]:
     rows: dict[tuple[str, int, str | None], BlockedClients] = {}
     for command, database, found, count, wait_s in (r for s in summaries for r in s["blocked"]):
-        key = found if found is not None and visible.has_key(found) else None
+        key = found if found is not None and visible.has_key(found, database) else None
         empty = BlockedClients(command=command, database=database, key=key, clients=0, longest_s=0)
         row = rows.setdefault((command, database, key), empty)
         row["clients"] += count

@@ -1,7 +1,7 @@
 """One node's share of TOP: its recent activity, summarized for the node that asks.
 
-Nothing is filtered here: that node applies the ACL. The work grows with the samples of a minute, a
-few thousand, and with the blocked clients. It holds no lock.
+Nothing is filtered here: that node applies the ACL. The work grows with the samples of a minute,
+some thousands, and with the blocked clients. It holds no lock.
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ import json
 import time
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
-from operator import attrgetter
-from typing import Final, NamedTuple, TypedDict, cast
+from operator import attrgetter, itemgetter
+from typing import Final, NamedTuple, TypedDict, TypeVar, cast
 
 from kvstore.commands import registry
 from kvstore.protocol.replies import Argv
@@ -28,8 +28,10 @@ from raft.util.json_input import parse_json
 ROWS_MAX: Final = 100  # of each list; more than are shown, because nodes add up and the ACL hides
 SLOW_LOG_S: Final = 3600  # as far back as the status page's chart
 SLOW_ENTRIES_MAX: Final = 10
-# A key with fewer samples may have been drawn by chance, and its weight would be far too high.
-KEY_SAMPLES_MIN: Final = 3
+# A key or client with fewer samples may have been drawn by chance, and would weigh far too much.
+SAMPLES_MIN: Final = 3
+
+_Item = TypeVar("_Item")
 
 
 class Summary(TypedDict):
@@ -119,30 +121,35 @@ def mean_writes(count: int, totals_ms: Iterable[float]) -> Writes | None:
     return Writes(count=count, queue_ms=queue, disk_ms=disk, majority_ms=majority, apply_ms=apply)
 
 
-def _busiest_clients(samples: Iterable[RequestSample]) -> list[tuple[str, str, str, int, str]]:
+def _heaviest(weighted: Iterable[tuple[_Item, int]]) -> list[tuple[_Item, int]]:
+    """The sampled items with the highest total weight, without those that chance can explain."""
+    weights: defaultdict[_Item, list[int]] = defaultdict(list)
+    for item, weight in weighted:
+        weights[item].append(weight)
+    totals = (
+        (item, sum(each))
+        for item, each in weights.items()
+        if len(each) >= SAMPLES_MIN or max(each) == 1
+    )
+    return heapq.nlargest(ROWS_MAX, totals, key=itemgetter(1))
+
+
+def _busiest_clients(samples: Sequence[RequestSample]) -> list[tuple[str, str, str, int, str]]:
     """Group the connections: a pool has many, and some applications open one for each request."""
-    groups: defaultdict[tuple[str, bytes, str], Counter[str]] = defaultdict(Counter)
+    connections = Counter[tuple[str, bytes, str]]()
     for weight, address, name, user, _, _ in samples:
-        groups[address.rpartition(":")[0], name, user][address] += weight
-    rows = [
-        (host, as_text(name), user, addresses.total(), addresses.most_common(1)[0][0])
-        for (host, name, user), addresses in groups.items()
+        connections[address, name, user] += weight
+    groups = {each: (each[0].rpartition(":")[0], *each[1:]) for each in connections}
+    busiest = {groups[each]: each[0] for each, _ in reversed(connections.most_common())}
+    return [
+        (host, as_text(truncated_arg(name)), user, requests, busiest[host, name, user])
+        for (host, name, user), requests in _heaviest((groups[s[1:4]], s.weight) for s in samples)
     ]
-    return heapq.nlargest(ROWS_MAX, rows, key=lambda row: row[3])
 
 
 def _hottest_keys(samples: Iterable[RequestSample]) -> list[tuple[int, str, int]]:
-    weights, counts = Counter[tuple[int, bytes]](), Counter[tuple[int, bytes]]()
-    for weight, _, _, _, database, key in samples:
-        if key is not None:
-            weights[database, key] += weight
-            counts[database, key] += 1
-    rows = [
-        (database, as_text(key), weight)
-        for (database, key), weight in weights.items()
-        if counts[database, key] >= min(KEY_SAMPLES_MIN, weight)
-    ]
-    return heapq.nlargest(ROWS_MAX, rows, key=lambda row: row[2])
+    found = _heaviest(((s.database, key), s.weight) for s in samples for key in s.keys)
+    return [(database, as_text(key), requests) for (database, key), requests in found]
 
 
 def _blocked_clients(

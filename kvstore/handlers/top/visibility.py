@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 
+from kvstore.access.users import NO_PERMISSIONS_USER
 from kvstore.commands import registry
 from kvstore.errors import KVError
 from kvstore.handlers.top.node_activity import as_text
@@ -20,25 +21,25 @@ class Visibility:
     """One user's permissions, as they were when the report began."""
 
     def __init__(self, client: Client) -> None:
-        self._user = client.user
+        self._user = client.user or NO_PERMISSIONS_USER
         self.has_commands = self._may_run(b"INFO")
         self.has_slow_log = self._may_run(b"SLOWLOG", b"GET")
         self.has_clients = self._may_run(b"CLIENT", b"LIST")
-        self._has_all_keys = self._user is not None and self._user.may_read_all
 
     def _may_run(self, *argv: bytes) -> bool:
-        return self._user is not None and self._user.denial(registry.lookup(argv), argv) is None
+        return self._user.denial(registry.lookup(argv), argv) is None
 
-    def has_key(self, text: str) -> bool:
-        """Whether the user may read this key. A shortened one can't be matched with a pattern."""
-        key = _as_bytes(text)
-        if self._user is None or len(key) > SLOW_ARG_BYTES_MAX:
-            return self._has_all_keys
-        return self._user.can_read_key(key)
+    def has_key(self, text: str, database: int | None = None) -> bool:
+        """Whether the user may read this key. None: it may be in any database."""
+        user, key = self._user, _as_bytes(text)
+        is_whole = len(key) <= SLOW_ARG_BYTES_MAX  # else it can't be matched with a pattern
+        can_read = user.can_read_key(key) if is_whole else user.may_read_all
+        return can_read and user.can_use_database(database)
 
     def arguments(self, args: Sequence[str]) -> list[str]:
         """A slow command as the user may see it. Any argument could reveal a key or its value."""
-        return [*args] if self._has_all_keys else self._name_and_key(args)
+        has_all_keys = self._user.may_read_all and self._user.can_use_database(None)
+        return [*args] if has_all_keys else self._name_and_key(args)
 
     def describe(self, args: Sequence[str]) -> str:
         """A command in a few words, for a sentence."""

@@ -23,6 +23,10 @@ INTERVALS: Final = 6  # complete ones that are kept
 WINDOW_S: Final = INTERVALS * INTERVAL_S
 # Slower writes are all traced: a few of them can outweigh all others.
 TRACE_ALL_S: Final = 0.02
+# See ``Sampler``. A mean needs fewer samples than a ranking.
+REQUEST_DENSITY: Final = 100
+WRITE_DENSITY: Final = 10
+SAMPLED_KEYS_MAX: Final = 8  # of one request
 
 
 class RequestSample(NamedTuple):
@@ -33,7 +37,7 @@ class RequestSample(NamedTuple):
     client_name: bytes
     user: str
     database: int
-    key: bytes | None  # one of its keys, shortened as in the slow log
+    keys: Sequence[bytes]  # its first ones, shortened as in the slow log
 
 
 class LargeReply(NamedTuple):
@@ -78,7 +82,8 @@ class RecentActivity:
         self._intervals = deque([self._begin_interval()], INTERVALS + 1)
 
     def _begin_interval(self) -> Interval:
-        self.request_sampler, self.write_sampler = Sampler(self.rng), Sampler(self.rng)
+        self.request_sampler = Sampler(self.rng, REQUEST_DENSITY)
+        self.write_sampler = Sampler(self.rng, WRITE_DENSITY)
         self.current = Interval(self._clock.now_s(), self._calls, self._busy_s)
         return self.current
 

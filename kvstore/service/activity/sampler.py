@@ -2,21 +2,22 @@
 
 from __future__ import annotations
 
-import math
 import random
 
 
 class Sampler:
-    """Samples a stream of events at random gaps, which grow with the root of their number.
+    """Samples a stream of events at random gaps, which grow in proportion to their number.
 
-    So a handful of events are nearly all seen, and a million cost 2,000 samples. A sample's
-    *weight* is its gap: the number of events that it stands for.
+    So the first events are all seen, and ten times as many cost only 2.3 * ``density`` more
+    samples. A sample's *weight* is its gap: the number of events that it stands for.
 
     The caller subtracts its events from ``left``, and calls ``take_weights`` if that is below 1.
     """
 
-    def __init__(self, rng: random.Random) -> None:
-        self._rng = rng
+    def __init__(self, rng: random.Random, density: int) -> None:
+        """The mean gap grows by one with each ``density`` events."""
+        self._random = rng.random
+        self._density = density
         self._seen = 0
         self._gap = 1
         self.left = 1  # events until the next sample
@@ -28,6 +29,6 @@ class Sampler:
             weights.append(self._gap)
             self._seen += self._gap
             # A fixed gap could fall on the same command of a repeating pattern every time.
-            self._gap = 1 + self._rng.randint(0, 2 * math.isqrt(self._seen) - 2)
+            self._gap = 1 + int(self._seen / self._density * (0.5 + self._random()))
             self.left += self._gap
         return weights

@@ -137,9 +137,13 @@ class SlowLog:
         self, writes: Iterable[tuple[object, Argv]], times_s: Sequence[float], index: int = 0
     ) -> None:
         """Record the times of ``writes``. ``times_s`` has the start time, then each end time."""
-        totals_s = self.command_times.applied_s if index else self.command_times.local_s
+        times = self.command_times
+        is_counted = times.counts_applied or not index
+        if not is_counted and times_s[-1] - times_s[0] < self.slower_than_s:
+            return
         for (_, argv), took_s in zip(writes, map(sub, times_s[1:], times_s), strict=True):
-            totals_s[argv[0]] += took_s
+            if is_counted:
+                times.totals_s[argv[0]] += took_s
             if took_s >= self.slower_than_s:
                 self.record(took_s, [argv], index=index)
 

@@ -22,7 +22,8 @@ function showOverview(memory) {
   const share = used / (limit ?? memory.machine_bytes);
   const isCache = limit && memory.policy.startsWith("allkeys");  // which is full most of the time
   Object.assign($("memory-meter"), {value: share, high: isCache ? 1 : 0.8});
-  say($("memory-facts"), `The data takes ${byteSize(memory.data_bytes)}, and the whole process ${byteSize(memory.resident_bytes)}. `
+  say($("memory-facts"), `The data takes ${byteSize(memory.data_bytes)}${limit ? ", and the rest is reserved for the process and its buffers" : ""}. `
+    + `The process holds ${byteSize(memory.resident_bytes)} now. `
     + `Policy: ${memory.policy}. Evicted keys: ${number(memory.evicted_keys)}. `
     + `Hit rate: ${hits + misses ? `${percent(hits, hits + misses)} of ${number(hits + misses)} lookups` : "no lookups yet"}.`
     + (uncounted.length ? ` Not counted, as down or too old: ${uncounted.join(", ")}.` : ""));

@@ -31,8 +31,8 @@ function showTop(report) {
   $("top-report").hidden = false;
   $("cause").hidden = !report.cause;
   if (report.cause) say($("cause"), visible(report.cause.text), " ", ...whatToDo(report.cause.section));
-  const missing = report.missing_nodes.join(", ");
-  say($("top-span"), `The whole cluster, in the last ${report.window_s} s.`, missing && ` Without ${missing}: no answer, or older than 0.8.0.`);
+  const missing = Object.entries(report.missing_nodes).map(([name, why]) => ` ${name} ${why}, so its figures are missing.`);
+  say($("top-span"), `The whole cluster, in the last ${report.window_s} s.`, ...missing);
   showPhases(report.writes);
   const optional = (value, format) => value === null ? "" : format(value);
   const longestTrip = trips => trips.length ? roundTrip(Math.max(...trips)) : "";
@@ -67,7 +67,7 @@ function showLists(report) {
     fillTable($(id), columns, (rows ?? []).slice(0, TOP_ROWS_MAX), rows ? whenEmpty : `Hidden: you may not run ${permission}.`);
   const commandColumns = [
     ["Command", row => row.name, "text"], ["Calls", row => wholeNumber(row.calls), "number"], ["Time", row => latency(row.time_ms), "number"]];
-  const shares = [["Requests", row => wholeNumber(row.requests), "number"], ["Share", row => `${row.percent.toFixed(1)}%`, "number"]];
+  const shares = [["Requests", row => `~${wholeNumber(row.requests)}`, "number"], ["Share", row => `${row.percent}%`, "number"]];
   const shortened = text => text.length > ARGUMENTS_SHOWN_MAX ? `${[...text].slice(0, ARGUMENTS_SHOWN_MAX).join("")}…` : text;
   fill("top-by-time", commandColumns, report.commands, "INFO", "No commands.");
   fill("top-by-count", commandColumns, report.commands && [...report.commands].sort((a, b) => b.calls - a.calls), "INFO", "No commands.");

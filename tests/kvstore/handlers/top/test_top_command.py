@@ -43,7 +43,7 @@ def test_top_when_the_node_is_healthy_then_it_names_no_cause(client, clock):
 
     report = top(client)
 
-    assert (report["cause"], report["slow_log"], report["missing_nodes"]) == (None, [], [])
+    assert (report["cause"], report["slow_log"], report["missing_nodes"]) == (None, [], {})
     assert (report["window_s"], calls(report)["SET"]) == (3, 100)
 
 
@@ -80,7 +80,23 @@ def test_hot_keys_when_one_has_a_third_of_the_requests_then_only_it_stands_out(c
     (row,) = top(client)["hot_keys"]
 
     assert row["key"] == "hot"
-    assert 20 < row["percent"] < 47
+    assert 22 < row["percent"] < 45
+
+
+def test_hot_keys_when_a_command_names_many_then_its_first_ones_count_in_full(client):
+    send(client, [("MGET", "hot", *(f"cold:{n}:{m}" for m in range(50))) for n in range(500)])
+    client.ping()
+
+    row = top(client)["hot_keys"][0]
+
+    assert (row["key"], row["percent"] > 90) == ("hot", True)
+
+
+def test_commands_when_they_run_in_a_transaction_then_its_time_is_not_counted_again(server):
+    times = server.service.machine.slow_log.command_times
+    times.totals_s.update({b"EXEC": 3.0, b"incr": 2.0, b"GET": 1.0})
+
+    assert dict(times.take()) == {"GET": 1.0, "INCR": 2.0}
 
 
 def test_clients_when_each_request_has_a_new_connection_then_they_add_up(server, client):
@@ -198,6 +214,15 @@ def test_top_when_the_user_may_not_run_a_command_then_its_list_is_hidden(
     assert client.acl_log() == []
 
 
+@pytest.mark.parametrize(("rule", "shown"), [("-select", 0), ("+select|3", 1), ("+select", 1)])
+def test_top_names_no_key_of_a_database_that_the_user_may_not_select(server, client, rule, shown):
+    send(client, [("SELECT", 3), *[("GET", "secret")] * 100, ("SELECT", 0)])
+
+    report = top_of(server, client, "+@all", "~*", "-select", rule)
+
+    assert str(report).count("secret") == shown
+
+
 def test_top_is_a_dangerous_command_like_info(server, client):
     with pytest.raises(redis.exceptions.NoPermissionError):
         top_of(server, client, "+@all", "-@dangerous", "~*")
@@ -208,12 +233,12 @@ def test_top_is_a_dangerous_command_like_info(server, client):
 
 @pytest.mark.parametrize("batch", [1, 7, 1000])
 def test_sampler_takes_few_samples_whose_weights_add_up(batch):
-    sampler, weights, events = Sampler(random.Random(batch)), [], 280_000
+    sampler, weights, events = Sampler(random.Random(batch), recent.REQUEST_DENSITY), [], 280_000
     for _ in range(events // batch):
         sampler.left -= batch
         if sampler.left < 1:
             weights += sampler.take_weights()
 
     assert weights[:2] == [1, 1]
-    assert 0.99 * events < sum(weights) <= events
-    assert len(weights) < 0.005 * events
+    assert 0.98 * events < sum(weights) <= events
+    assert len(weights) < 1000

@@ -422,7 +422,7 @@ def test_page_says_why_it_is_slow_in_text_and_fits_every_width(
         assert (key in shown["keys"], "<b>name</b>" in shown["clients"]) == (True, True)
         assert "STRLEN100" in shown["by-count"]
         assert all(node_id in shown["nodes"] for node_id in trio.node_ids)
-        assert browser.run("document.querySelectorAll('main img, #top td b').length") == 0
+        assert browser.run("document.querySelectorAll('main img, #top-clients b').length") == 0
         for width in (1200, 390, 320):
             browser.resize(width)
             assert browser.run("document.documentElement.scrollWidth <= innerWidth"), width
