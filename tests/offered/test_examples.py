@@ -11,6 +11,7 @@ from __future__ import annotations
 import json
 import re
 import shlex
+import sys
 import time
 from pathlib import Path
 from typing import Final
@@ -179,7 +180,8 @@ def run_step(terminal: Terminal, language: str, functions: str, text: str) -> st
 def stop_counter(terminal: Terminal, counted: Path | None) -> int:
     """Its last number. It has counted through all failures, without a gap or an error."""
     assert counted is not None
-    terminal.kill(containing="python -")
+    terminal.kill(containing="python -")  # its shell first, which would report the kill
+    terminal.kill(containing=f"{sys.executable} -")  # which may be named python3
     numbers = [line.split()[0] for line in counted.read_text().splitlines()]
     assert numbers == [str(number) for number in range(1, len(numbers) + 1)]
     return len(numbers)
