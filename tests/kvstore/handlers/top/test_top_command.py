@@ -145,6 +145,17 @@ def test_top_in_a_transaction_or_in_plain_text_then_it_is_the_same_document(serv
     assert line.keys() == json.loads(queued).keys() == top(client).keys()
 
 
+def test_reports_when_they_are_repeated_then_they_push_nothing_out_of_the_slow_log(client):
+    client.config_set("slowlog-log-slower-than", 0)
+    top(client)
+    client.execute_command("memory", "scan", 0, 0)
+    client.execute_command("MEMORY", "DOCTOR")
+
+    logged = {entry["command"].upper() for entry in client.slowlog_get()}
+
+    assert logged & {b"TOP", b"MEMORY SCAN 0 0", b"MEMORY DOCTOR"} == {b"MEMORY DOCTOR"}
+
+
 # ---- The ACL ----
 
 
