@@ -106,6 +106,8 @@ def test_every_alert_is_explained_in_the_manual():
         ("What must applications change after a machine was replaced?", "discover=true"),
         ("web sessions", "SESSION_ENGINE"),
         ("Why is it slow?", "kv-cluster top"),
+        ("slower than redis", "times as"),
+        ("How much slower than Redis?", "times as"),
         ("What fills the memory?", "kv-cluster memory"),
     ],
 )
