@@ -195,13 +195,13 @@ def speed_summary(compare: Figures, applications: Figures) -> str:
     names = (workload.name for workload in WORKLOADS)
     ratios = [medians[name, "redis-everysec"]["rps"] / medians[name, "kv"]["rps"] for name in names]
     text = (
-        "- **It is slower than Redis.** A Redis that waits for no disk and no replica does plain `SET` and "
+        "A Redis that waits for no disk and no replica does plain `SET` and "
         f"`GET` {min(ratios):.0f} to {max(ratios):.0f} times as fast, the most on a single connection; "
         "[scripts](docs/BENCHMARKS.md#application-traffic) can fall further behind. Beside a "
         f"Redis that waits for its own disk, {_application_slowdowns(applications)}, depending on "
         "[the job and the node](docs/BENCHMARKS.md#applications)."
     )
-    return textwrap.fill(text, PAGE_COLUMNS, subsequent_indent="  ")
+    return textwrap.fill(text, PAGE_COLUMNS)
 
 
 # ---- Growth --------------------------------------------------------------------------------------
