@@ -182,10 +182,14 @@ class User:
     def may_read_all(self) -> bool:
         return any("R" in access and pattern == b"*" for access, pattern in self.keys)
 
+    def can_run(self, argv: Argv) -> bool:
+        """Whether the user may send this valid request."""
+        return self.denial(registry.lookup(argv), argv) is None
+
     def can_use_database(self, number: int | None) -> bool:
         """Whether the user may be in this database; with None, in every one."""
         select = [b"SELECT", b"" if number is None else b"%d" % number]
-        return number == 0 or self.denial(registry.lookup(select), select) is None
+        return number == 0 or self.can_run(select)
 
     def can_read_key(self, key: bytes) -> bool:
         """Whether a key pattern of the user, or of a selector, grants read access to this key."""

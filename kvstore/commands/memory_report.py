@@ -29,6 +29,7 @@ from kvstore.commands.key_prefixes import (
     take_significant,
 )
 from kvstore.data.key_sizes import LARGE_BYTES_MIN, PAGE_KEYS, KeySize
+from kvstore.protocol.arguments import decode_arg
 from kvstore.protocol.replies import Argv
 
 SAMPLE_KEYS: Final = 50_000  # a prefix with 1 % of the keys is then estimated within about 10 %
@@ -64,7 +65,7 @@ def summarize_page(sizes: Iterable[KeySize], may_read: Callable[[bytes], bool] |
         key, type_name, size_bytes, has_ttl = size
         prefix = None
         if may_read is None or may_read(key):
-            name = _text(key[:PREFIX_CHARS_MAX])
+            name = decode_arg(key[:PREFIX_CHARS_MAX])
             prefix = prefix_of(name)
             if not prefix and name.isalpha() and size.is_large(LARGE_BYTES_MIN):
                 prefix = name  # such as Celery's queue ``celery``
@@ -83,14 +84,10 @@ def summarize_page(sizes: Iterable[KeySize], may_read: Callable[[bytes], bool] |
             for (type_name, has_ttl), by_prefix in counts.items()
         ],
         "largest_keys": [
-            {"key": _text(key), "type": type_name, "bytes": size_bytes, "has_ttl": has_ttl}
+            {"key": decode_arg(key), "type": type_name, "bytes": size_bytes, "has_ttl": has_ttl}
             for _, (key, type_name, size_bytes, has_ttl) in sorted(largest, reverse=True)
         ],
     }
-
-
-def _text(name: bytes) -> str:
-    return name.decode("utf-8", "surrogateescape")
 
 
 # ---- At the caller -------------------------------------------------------------------------------

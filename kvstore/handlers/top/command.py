@@ -19,10 +19,10 @@ from kvstore.handlers.top.node_activity import (
     SLOW_ENTRIES_MAX,
     NodeActivity,
     Summary,
-    as_text,
     mean_writes,
 )
 from kvstore.handlers.top.visibility import Visibility
+from kvstore.protocol.arguments import decode_arg
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.service.activity.recent import WINDOW_S
 from kvstore.service.client import Client
@@ -97,7 +97,7 @@ def _slowest_command(
         return Incident(1000 * took_s, None, visible.describe(args))
     for entry in slow:
         if (age_s := _age_s(entry)) <= WINDOW_S:
-            command = visible.describe([*map(as_text, entry.args)])
+            command = visible.describe([*map(decode_arg, entry.args)])
             return Incident(entry.duration_us / 1000, age_s, command)
     return None
 
@@ -133,7 +133,7 @@ def _slow_commands(entries: Sequence[SlowLogEntry], visible: Visibility) -> list
         SlowCommand(
             age_s=round(_age_s(entry)),
             duration_ms=entry.duration_us / 1000,
-            args=visible.arguments([*map(as_text, entry.args)]),
+            args=visible.arguments([*map(decode_arg, entry.args)]),
             client=_client_of(entry) if visible.has_clients else "",
         )
         for entry in entries[:SLOW_ENTRIES_MAX]
@@ -141,7 +141,7 @@ def _slow_commands(entries: Sequence[SlowLogEntry], visible: Visibility) -> list
 
 
 def _client_of(entry: SlowLogEntry) -> str:
-    return as_text(truncated_arg(entry.client_name)) or entry.address
+    return decode_arg(truncated_arg(entry.client_name)) or entry.address
 
 
 def _estimate(count: int) -> int:

@@ -15,6 +15,7 @@ from operator import attrgetter, itemgetter
 from typing import Final, NamedTuple, TypedDict, TypeVar, cast
 
 from kvstore.commands import registry
+from kvstore.protocol.arguments import decode_arg
 from kvstore.protocol.replies import Argv
 from kvstore.service.activity.recent import WINDOW_S, Interval, RequestSample
 from kvstore.service.client import Client
@@ -61,11 +62,6 @@ class NodeActivity(NamedTuple):
         return cls(cast("Summary", parse_json(summary)), [*map(SlowLogEntry.decode, entries)])
 
 
-def as_text(value: bytes) -> str:
-    """A key or an argument for JSON, with every byte."""
-    return value.decode("utf-8", "surrogateescape")
-
-
 def _answer(service: Service, args: Argv) -> Sequence[bytes]:
     summary = _summarize(service)
     entries = _longest_slow_entries(service)
@@ -102,8 +98,9 @@ def _summarize(service: Service) -> Summary:
         clients=_busiest_clients(samples),
         keys=_hottest_keys(samples),
         blocked=_blocked_clients(cast("list[Client]", list(service.blocked.values())), now_s),
-        largest_reply=reply and (reply.size_bytes, now_s - reply.at_s, [*map(as_text, reply.args)]),
-        running_script=script and (script[1], [*map(as_text, truncated_args(script[0][0]))]),
+        largest_reply=reply
+        and (reply.size_bytes, now_s - reply.at_s, [*map(decode_arg, reply.args)]),
+        running_script=script and (script[1], [*map(decode_arg, truncated_args(script[0][0]))]),
     )
 
 
@@ -142,14 +139,14 @@ def _busiest_clients(samples: Sequence[RequestSample]) -> list[tuple[str, str, s
     groups = {each: (each[0].rpartition(":")[0], *each[1:]) for each in connections}
     busiest = {groups[each]: each[0] for each, _ in reversed(connections.most_common())}
     return [
-        (host, as_text(truncated_arg(name)), user, requests, busiest[host, name, user])
+        (host, decode_arg(truncated_arg(name)), user, requests, busiest[host, name, user])
         for (host, name, user), requests in _heaviest((groups[s[1:4]], s.weight) for s in samples)
     ]
 
 
 def _hottest_keys(samples: Iterable[RequestSample]) -> list[tuple[int, str, int]]:
     found = _heaviest(((s.database, key), s.weight) for s in samples for key in s.keys)
-    return [(database, as_text(key), requests) for (database, key), requests in found]
+    return [(database, decode_arg(key), requests) for (database, key), requests in found]
 
 
 def _blocked_clients(
@@ -161,7 +158,7 @@ def _blocked_clients(
         if (blocked := client.blocked) is not None and not command:
             spec = registry.lookup(blocked.argv)
             command = spec.name
-            key = as_text(truncated_arg(registry.keys_of(spec, blocked.argv)[0]))
+            key = decode_arg(truncated_arg(registry.keys_of(spec, blocked.argv)[0]))
         if command:  # else it has been served meanwhile
             waits_s[command, client.database, key].append(now_s - client.last_request.at_s)
     rows = [(*group, len(each), max(each)) for group, each in waits_s.items()]

@@ -12,7 +12,7 @@ from contextlib import suppress
 from kvstore.access.users import NO_PERMISSIONS_USER
 from kvstore.commands import registry
 from kvstore.errors import KVError
-from kvstore.handlers.top.node_activity import as_text
+from kvstore.protocol.arguments import decode_arg, encode_arg
 from kvstore.service.client import Client
 from kvstore.state.local.slow_log import SLOW_ARG_BYTES_MAX
 
@@ -22,16 +22,13 @@ class Visibility:
 
     def __init__(self, client: Client) -> None:
         self._user = client.user or NO_PERMISSIONS_USER
-        self.has_commands = self._may_run(b"INFO")
-        self.has_slow_log = self._may_run(b"SLOWLOG", b"GET")
-        self.has_clients = self._may_run(b"CLIENT", b"LIST")
-
-    def _may_run(self, *argv: bytes) -> bool:
-        return self._user.denial(registry.lookup(argv), argv) is None
+        self.has_commands = self._user.can_run([b"INFO"])
+        self.has_slow_log = self._user.can_run([b"SLOWLOG", b"GET"])
+        self.has_clients = self._user.can_run([b"CLIENT", b"LIST"])
 
     def has_key(self, text: str, database: int | None = None) -> bool:
         """Whether the user may read this key. None: it may be in any database."""
-        user, key = self._user, _as_bytes(text)
+        user, key = self._user, encode_arg(text)
         is_whole = len(key) <= SLOW_ARG_BYTES_MAX  # else it can't be matched with a pattern
         can_read = user.can_read_key(key) if is_whole else user.may_read_all
         return can_read and user.can_use_database(database)
@@ -50,12 +47,8 @@ class Visibility:
         return " ".join((name, *key))
 
     def _name_and_key(self, args: Sequence[str]) -> list[str]:
-        argv, keys = [*map(_as_bytes, args)], []
+        argv, keys = [*map(encode_arg, args)], []
         # It may be an internal command, or one whose arguments were cut off.
         with suppress(KVError, LookupError, ValueError):
-            keys = [*map(as_text, registry.keys_of(registry.lookup(argv), argv)[:1])]
+            keys = [*map(decode_arg, registry.keys_of(registry.lookup(argv), argv)[:1])]
         return [args[0].upper(), *filter(self.has_key, keys)]
-
-
-def _as_bytes(text: str) -> bytes:
-    return text.encode("utf-8", "surrogateescape")

@@ -16,7 +16,6 @@ from http import HTTPStatus
 from typing import Final
 from urllib.parse import parse_qsl
 
-from kvstore.commands import registry
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.server.http.base_handler import BaseHttpHandler, HttpError
 from kvstore.server.http.command_route import execute_pipeline, prepare_client
@@ -60,7 +59,7 @@ def _describe(client: Client, keys: Sequence[bytes]) -> list[dict[str, object]]:
 
 
 def _is_allowed(client: Client, argv: Argv) -> bool:
-    return client.user is not None and client.user.denial(registry.lookup(argv), argv) is None
+    return client.user is not None and client.user.can_run(argv)
 
 
 def _json_value(reply: Reply) -> object:

@@ -16,7 +16,8 @@ const draw = (name, attributes, text) => {
 const say = (node, ...parts) => {  // what stands there already keeps its focus
   if (node.textContent !== parts.map(part => part.textContent ?? part).join("")) node.replaceChildren(...parts);
 };
-const plural = (count, word) => `${count.toLocaleString("en")} ${word}${count === 1 ? "" : "s"}`;
+const wholeNumber = count => count.toLocaleString("en-US");
+const plural = (count, word) => `${wholeNumber(count)} ${word}${count === 1 ? "" : "s"}`;
 const duration = seconds => {
   const [unit, size] = [["d", 86400], ["h", 3600], ["min", 60]].find(([, size]) => seconds >= 2 * size) ?? ["s", 1];
   return `${Math.round(seconds / size)} ${unit}`;

@@ -3,7 +3,6 @@
 
 {  // a block, because all scripts of the page share one scope
 const NAME_CHARS_MAX = 200;
-const number = count => count.toLocaleString("en-US");
 const percent = (part, whole) => `${(100 * part / Math.max(whole, 1)).toFixed(1)}%`;
 
 async function fetchMemory(query, signal) {
@@ -24,8 +23,8 @@ function showOverview(memory) {
   Object.assign($("memory-meter"), {value: share, high: isCache ? 1 : 0.8});
   say($("memory-facts"), `The data takes ${byteSize(memory.data_bytes)}${limit ? ", and the rest is reserved for the process and its buffers" : ""}. `
     + `The process holds ${byteSize(memory.resident_bytes)} now. `
-    + `Policy: ${memory.policy}. Evicted keys: ${number(memory.evicted_keys)}. `
-    + `Hit rate: ${hits + misses ? `${percent(hits, hits + misses)} of ${number(hits + misses)} lookups` : "no lookups yet"}.`
+    + `Policy: ${memory.policy}. Evicted keys: ${wholeNumber(memory.evicted_keys)}. `
+    + `Hit rate: ${hits + misses ? `${percent(hits, hits + misses)} of ${wholeNumber(hits + misses)} lookups` : "no lookups yet"}.`
     + (uncounted.length ? ` Not counted, as down or too old: ${uncounted.join(", ")}.` : ""));
 }
 
@@ -45,12 +44,12 @@ async function pollOverview() {
 function showReport(report) {
   const {total, unreadable} = report;
   const coverage = report.is_sample
-    ? `Estimated from a sample: ${number(report.examined_keys)} of ${number(total.keys)} keys, with every value of ${byteSize(report.all_examined_from_bytes)} or more.`
-    : `Every key was examined: ${number(total.keys)} of ${number(total.keys)}.`;
+    ? `Estimated from a sample: ${wholeNumber(report.examined_keys)} of ${wholeNumber(total.keys)} keys, with every value of ${byteSize(report.all_examined_from_bytes)} or more.`
+    : `Every key was examined: ${wholeNumber(total.keys)} of ${wholeNumber(total.keys)}.`;
   say($("memory-outcome"), `${new Date().toLocaleTimeString()}: `, !total.keys ? "There are no keys."
     : `${coverage} Without a TTL: ${percent(total.bytes_without_ttl, total.bytes)} of the memory, ${percent(total.keys_without_ttl, total.keys)} of the keys.`);
   const size = [["Memory", row => byteSize(row.bytes), "number"], ["Share", row => percent(row.bytes, total.bytes), "number"]];
-  const usage = [["Keys", row => number(row.keys), "number"], ...size, ["No TTL", row => percent(row.bytes_without_ttl, row.bytes), "number"]];
+  const usage = [["Keys", row => wholeNumber(row.keys), "number"], ...size, ["No TTL", row => percent(row.bytes_without_ttl, row.bytes), "number"]];
   const aside = text => make("span", {className: "quiet"}, text);
   const prefixOf = ({prefix}) => prefix ? `${visible(prefix)}*` : aside(prefix === "" ? "other keys" : "keys that you may not read");
   const nameOf = ({key}) => visible([...key].slice(0, NAME_CHARS_MAX).join("")) + ([...key].length > NAME_CHARS_MAX ? "…" : "");
@@ -77,7 +76,7 @@ async function receiveReport(scan, signal) {
     if (error) throw new Error(error);
     const [examined, planned] = progress;
     Object.assign($("memory-progress"), {max: planned || 1, value: examined});
-    say($("memory-count"), `${number(examined)} of ${number(planned)} keys`);
+    say($("memory-count"), `${wholeNumber(examined)} of ${wholeNumber(planned)} keys`);
   }
   throw new Error("the node has closed the connection");
 }

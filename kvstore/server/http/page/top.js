@@ -6,7 +6,6 @@ const PHASES = {
   majority: "the wait for other nodes, with the network", apply: "execution on the data",
 };
 const TOP_ROWS_MAX = 8, ARGUMENTS_SHOWN_MAX = 120;
-const wholeNumber = number => number.toLocaleString("en");
 const writeTime = writes => Object.keys(PHASES).reduce((sum, phase) => sum + writes[`${phase}_ms`], 0);
 
 async function refreshTop() {
