@@ -125,7 +125,11 @@ def test_log_when_it_is_rotated_then_the_node_goes_on_in_the_same_file(tmp_path:
         cluster.manager.stop(lambda _: None)
 
         assert node.log.with_name("node1.log.1").read_text().startswith(before)
-        assert "stopping" in node.log.read_text().splitlines()[0]
+        # A periodic task may log before the stop does.
+        after = node.log.read_text()
+        assert re.match(r"\d{4}-\d\d-\d\dT", after)  # and not a hole of zeros
+        assert "stopping" in after
+        assert before.splitlines()[0] not in after
 
 
 # ---- Containers ----------------------------------------------------------------------------------

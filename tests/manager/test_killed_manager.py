@@ -13,6 +13,7 @@ import json
 import os
 import re
 import shutil
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -72,6 +73,9 @@ class Process:
 
     def resume(self) -> None:
         """It was not suspended."""
+
+    def create_time(self) -> float:
+        return time.time()
 
     def memory_info(self) -> object:
         raise psutil.NoSuchProcess(self.pid)
