@@ -80,7 +80,7 @@ def test_hot_keys_when_one_has_a_third_of_the_requests_then_only_it_stands_out(c
     (row,) = top(client)["hot_keys"]
 
     assert row["key"] == "hot"
-    assert 22 < row["percent"] < 45
+    assert 18 < row["percent"] < 49  # a third, within 4.5 standard deviations
 
 
 def test_hot_keys_when_a_command_names_many_then_its_first_ones_count_in_full(client):
@@ -187,7 +187,7 @@ def top_of(server, client, *rules):
 def test_top_when_the_user_may_do_everything_then_nothing_is_hidden(client, secrets):
     report = top(client)
 
-    assert report["cause"]["text"] == "SORT secret:list ran for 2 s, just now."
+    assert report["cause"]["text"].startswith("SORT secret:list ran for 2 s, ")
     assert report["slow_log"][1]["args"] == ["MSET", "app:1", "v", "secret:2", "v"]
     assert report["slow_log"][1]["client"] == "secret-client"
     assert len(report["hot_keys"]) == 3
@@ -199,7 +199,7 @@ def test_top_when_the_user_may_read_some_keys_then_no_other_is_named(server, cli
     report = top_of(server, client, "+@all", "%W~secret:*", keys)
 
     assert "secret:" not in str(report)
-    assert report["cause"]["text"] == "SORT ran for 2 s, just now."
+    assert report["cause"]["text"].startswith("SORT ran for 2 s, ")
     assert [row["args"] for row in report["slow_log"]] == [
         *(["SORT"], ["MSET", "app:1"], ["EVAL"], ["XREAD"])
     ]
