@@ -142,6 +142,7 @@ def _table(titles: Sequence[str], rows: Sequence[Sequence[str]], console: Consol
     names = Column(titles[0], overflow="fold")
     table = Table(names, *figures, box=None, pad_edge=False, header_style="bold")
     for name, *cells in rows:
+        # The console would escape these characters too, but only after the columns are measured.
         shown = escaped_line(name).encode(console.encoding, "backslashreplace")
         table.add_row(*map(Text, (shown.decode(console.encoding), *cells)))
     return table

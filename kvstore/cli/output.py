@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import io
 import json
 import os
 import sys
@@ -83,6 +84,8 @@ def print_status(status: ClusterStatus, options: argparse.Namespace) -> int:
 
 def stdout_console() -> Console:
     """A console as wide as the terminal (COLUMNS). Output that goes elsewhere gets 80 columns."""
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        sys.stdout.reconfigure(errors="backslashreplace")  # its encoding may lack some characters
     return Console() if sys.stdout.isatty() else Console(width=80)
 
 

@@ -1,0 +1,17 @@
+"""The console of ``kv-cluster``'s tables."""
+
+from __future__ import annotations
+
+import io
+import sys
+
+from kvstore.cli.output import stdout_console
+
+
+def test_console_when_the_encoding_lacks_a_character_then_it_is_escaped(monkeypatch):
+    stream = io.TextIOWrapper(io.BytesIO(), encoding="ascii")
+    monkeypatch.setattr(sys, "stdout", stream)
+
+    stdout_console().print("café…")
+
+    assert stream.buffer.getvalue() == b"caf\\xe9\\u2026\n"
