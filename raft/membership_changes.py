@@ -155,6 +155,7 @@ class MembershipChanger:
 
     def _add(self, address: str) -> None:
         """Add a node and wait until it votes: only then does it add fault tolerance."""
+        before = self._node.membership
         member_id, until_s = (
             self._add_as_learner(address),
             self._node.clock.now_s() + self._timeout_s,
@@ -170,6 +171,19 @@ class MembershipChanger:
                     f"{address} was not added: {refusal}. If it has bootstrapped a cluster by mistake, "
                     "start it with an empty directory, and without found=True"
                 )
+            time.sleep(TICK_S)
+        if not before.is_voter(member_id):
+            # The others can commit its promotion without it.
+            self._wait_for_replication(member_id, until_s)
+
+    def _wait_for_replication(self, member_id: MemberId, until_s: float) -> None:
+        """Wait until the member has all entries that are committed now, or until the deadline."""
+        node = self._node
+        commit_index = node.status().commit_index
+        while node.is_leader and node.clock.now_s() < until_s:
+            found = (each for each in node.status().members if each.member.member_id == member_id)
+            if all((each.match_index or 0) >= commit_index for each in found):
+                return
             time.sleep(TICK_S)
 
     def _add_as_learner(self, address: str) -> MemberId:

@@ -10,6 +10,10 @@ from dataclasses import replace
 import pytest
 
 import raft
+from raft.core.consensus import RaftCore
+from raft.core.entries import EntryKind
+from raft.core.membership import Membership
+from raft.core.messages import AppendEntries, Message
 from raft.testing import QUICK, Cluster
 from tests.raft.support.waits import eventually
 
@@ -31,6 +35,13 @@ class Counter(raft.State):
 @pytest.fixture
 def cluster() -> Iterator[Cluster[Counter]]:
     with Cluster(Counter) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def patient_cluster() -> Iterator[Cluster[Counter]]:
+    """A cluster in which no timeout ends before the test does: neither an election's nor a call's."""
+    with Cluster(Counter, config=raft.NodeConfig(0.1, 3000.0, 4000.0)) as cluster:
         yield cluster
 
 
@@ -106,8 +117,9 @@ def test_state_survives_the_crash_of_all_nodes(cluster: Cluster[Counter]) -> Non
 
 
 @pytest.mark.slow
-def test_members_are_changed_at_any_node(cluster: Cluster[Counter]) -> None:
+def test_members_are_changed_at_any_node(patient_cluster: Cluster[Counter]) -> None:
     """The leader's objections reach the one who asked."""
+    cluster = patient_cluster
     follower = cluster.replicas[(cluster.leader() + 1) % 3]
     with pytest.raises(raft.BusyError, match="start it first"):
         follower.add_member("node3:1")
@@ -127,14 +139,39 @@ def test_members_are_changed_at_any_node(cluster: Cluster[Counter]) -> None:
 
 
 @pytest.mark.slow
-def test_leader_that_is_removed_hands_over() -> None:
+def test_add_member_when_the_promotion_is_lost_on_its_way_then_it_waits_for_the_retry(
+    patient_cluster: Cluster[Counter], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Three of four voters commit the promotion, so the new one need not have heard of it."""
+    step, lost = RaftCore.step, []
+
+    def step_or_lose(core: RaftCore, message: Message) -> None:
+        is_promotion = isinstance(message, AppendEntries) and any(
+            entry.kind is EntryKind.MEMBERSHIP and len(Membership.decode(entry.data).voters) == 4
+            for entry in message.entries
+        )
+        if is_promotion and not core.membership.is_voter(core.member_id) and len(lost) < 3:
+            lost.append(message)
+        else:
+            step(core, message)
+
+    monkeypatch.setattr(RaftCore, "step", step_or_lose)
+    new = patient_cluster.start(3)
+
+    patient_cluster.replicas[0].add_member("node3:1")
+
+    assert new.status().is_voter
+    assert len(lost) == 3
+
+
+@pytest.mark.slow
+def test_leader_that_is_removed_hands_over(patient_cluster: Cluster[Counter]) -> None:
     """The others would wait for longer than the test does."""
-    with Cluster(Counter, config=raft.NodeConfig(0.1, 3000.0, 4000.0)) as cluster:
-        leader = cluster.leader()
+    leader = patient_cluster.leader()
 
-        cluster.replicas[(leader + 1) % 3].remove_member(f"node{leader}")
+    patient_cluster.replicas[(leader + 1) % 3].remove_member(f"node{leader}")
 
-        assert cluster.leader() != leader
+    assert patient_cluster.leader() != leader
 
 
 def test_node_that_never_ran_can_not_be_isolated(cluster: Cluster[Counter]) -> None:
