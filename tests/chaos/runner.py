@@ -277,9 +277,7 @@ def stop(cluster: ChaosCluster, *, remove: bool) -> None:
     if remove:
         cluster.close()
         return
-    for node_id in cluster.node_ids:
-        if cluster.process(node_id) is not None:
-            cluster.manager.kill_node(node_id)
+    cluster.kill_if_running(*cluster.node_ids)
 
 
 # ---- Command line ------------------------------------------------------------------------------

@@ -165,8 +165,7 @@ def test_node_alone_when_it_dies_at_a_step_then_every_acknowledged_write_is_ther
 ) -> None:
     """While it saves its state, cuts its log, begins a segment of it, appends, or votes."""
     cluster, writes = alone
-    if cluster.process("node1") is not None:
-        cluster.kill("node1")
+    cluster.kill_if_running("node1")
     process = start_with_failpoint(cluster, "node1", monkeypatch, point)
     cluster.eventually(
         lambda: process.poll() is not None or cluster.status("node1"), "node1 answers"

@@ -81,8 +81,7 @@ def trio_with_small_disk() -> Iterator[tuple[Cluster, str]]:
             try:
                 yield cluster, node_id
             finally:
-                if cluster.process(node_id) is not None:
-                    cluster.kill(node_id)
+                cluster.kill_if_running(node_id)
 
 
 def test_secondary_when_its_disk_is_full_then_it_waits_and_resumes_when_space_is_free() -> None:

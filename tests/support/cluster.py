@@ -20,6 +20,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, Self, TypeVar
@@ -30,12 +31,13 @@ from cluster_manager import ClusterManager
 from kvstore.client import KVStoreClient
 from kvstore.manager.local_node_registry import LocalNode
 from kvstore.manager.manager import SERVER_SCRIPT
+from kvstore.progress_reports import ManagerError
 from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import ReplyParser, encode_request
 from kvstore.settings.address import Address
 from tests.raft.support.waits import WAIT_TIMEOUT_S as WAIT_TIMEOUT_S
 from tests.raft.support.waits import eventually as eventually
-from tests.support.node_forks import spawn_node, waitable
+from tests.support.node_forks import spawn_node
 
 T = TypeVar("T")
 # A reply of the plain-text protocol, as a test reads it.
@@ -224,9 +226,7 @@ class Cluster:
 
     def close(self) -> None:
         """Kill all nodes at once, and delete the data."""
-        for node_id in self.node_ids:
-            if self.process(node_id) is not None:
-                self.manager.kill_node(node_id)
+        self.kill_if_running(*self.node_ids)
         for node in self.manager.nodes:
             node.clean_up()
         shutil.rmtree(self.directory)
@@ -244,6 +244,12 @@ class Cluster:
         for node_id in node_ids:
             self._suspended.discard(node_id)
             self.manager.kill_node(node_id)
+
+    def kill_if_running(self, *node_ids: str) -> None:
+        """Like ``kill``, for nodes that may be down, or may exit by themselves at this moment."""
+        for node_id in node_ids:
+            with suppress(ManagerError):
+                self.kill(node_id)
 
     def leave_alone(self, node_id: str) -> None:
         """Kill the others, the primary last, so that this one does not lead for a moment.
@@ -291,16 +297,8 @@ class Cluster:
         return self.manager.node(node_id).address
 
     def process(self, node_id: str) -> psutil.Process | None:
-        """The node's process; None if it does not run."""
-        try:
-            mark = json.loads(self.node(node_id).pid_file.read_bytes())
-            process = psutil.Process(mark["pid"])
-            runs = process.status() != psutil.STATUS_ZOMBIE
-            # This also raises if the process has become a zombie meanwhile.
-            is_node = runs and f"--node-id={node_id}" in process.cmdline()
-            return waitable(process) if is_node else None
-        except (FileNotFoundError, psutil.NoSuchProcess):
-            return None
+        """The node's process; None if it does not run, so that ``start`` may be called."""
+        return self.manager._processes.find(self.node(node_id))
 
     def client(self, timeout_s: float = CLIENT_S) -> KVStoreClient:
         """A client that knows all nodes and rides out failovers."""

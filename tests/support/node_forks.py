@@ -96,18 +96,11 @@ class ForkedNode(psutil.Process):
 
 _servers: Final[dict[str, _ForkServer]] = {}  # by the flag with the node's id
 _servers_lock: Final = threading.Lock()
-_nodes: Final[dict[int, ForkedNode]] = {}  # by pid
 
 
 def fork_server_pids() -> set[int]:
     """The fork servers of this process. They run until it exits."""
     return {server.process.pid for server in list(_servers.values())}
-
-
-def waitable(process: psutil.Process) -> psutil.Process:
-    """The same process, with a ``wait`` that works for a fork too."""
-    node = _nodes.get(process.pid)
-    return node if node == process else process
 
 
 def spawn_node(command: Sequence[str], **options: Any) -> ForkedNode | psutil.Popen:
@@ -126,5 +119,4 @@ def spawn_node(command: Sequence[str], **options: Any) -> ForkedNode | psutil.Po
             _servers[name] = _ForkServer(options["env"])
     server, log = _servers[name], os.path.abspath(options["stdout"].name)
     pid = server.call("fork", command, options["env"], os.getcwd(), log)
-    _nodes[pid] = ForkedNode(server, pid)
-    return _nodes[pid]
+    return ForkedNode(server, pid)
