@@ -24,7 +24,7 @@ from typing import Final, Literal
 
 from kvstore.commands import registry
 from kvstore.commands.text_protocol import LineScanner, split_line
-from kvstore.errors import BadRequestError, KVError
+from kvstore.errors import BadRequestError, KVError, without_traceback
 from kvstore.protocol.parser import LINE_BYTES_MAX, HangUpError, ParsedRequest, Parser
 from kvstore.protocol.resp import RequestScanner, scan_complete_requests
 
@@ -98,7 +98,7 @@ class RequestParser(Parser):
                 self._buffer, self._bytes_needed = buffer[scanner.rewind() :], 0
                 self.is_paused = True
             else:
-                items.append(error)
+                items.append(without_traceback(error))
                 self._mark_broken()
         except HangUpError:
             self._mark_broken()

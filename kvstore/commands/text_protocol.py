@@ -33,6 +33,7 @@ from kvstore.errors import (
     NotPrimaryError,
     TooLargeError,
     WitnessError,
+    without_traceback,
 )
 from kvstore.protocol.json_values import read_json
 from kvstore.protocol.keyless_command_checks import SESSION_PREFIX_ARGS
@@ -128,7 +129,7 @@ class LineScanner:
             try:
                 argv = split_line(line)
             except BadRequestError as error:
-                items.append(error)
+                items.append(without_traceback(error))
             else:
                 if argv:
                     items.append(argv)

@@ -37,7 +37,7 @@ from typing import Final
 from kvstore.access.users import User
 from kvstore.commands import registry
 from kvstore.data.engine.unique_timestamps import ASK_FOR_TIME, timestamp_digit_for_term
-from kvstore.errors import BadRequestError, BusyError, KVError, TooLargeError
+from kvstore.errors import BadRequestError, BusyError, KVError, TooLargeError, without_traceback
 from kvstore.protocol.replies import Argv, EncodedReply, Reply
 from kvstore.protocol.resp import error_text
 from kvstore.scripts.call_observer import CallReport, ScriptObserver, encode_monitored_calls
@@ -696,4 +696,4 @@ def internal_error(error: Exception) -> KVError:
 
 def _fail_requests(requests: Sequence[ScriptRequest], error: KVError | RaftError) -> None:
     for request in requests:
-        request.on_done(error, 0)
+        request.on_done(without_traceback(error), 0)

@@ -170,16 +170,18 @@ class BatchEncoder:
 
 def _may_run_scripts(user: User, request: ScriptRequest) -> bool:
     """Whether a user may still run the request's scripts. The worker checks all other commands."""
+    return user.is_unrestricted or all(
+        _may_run_script(user, argv, is_forwarded=bool(request.name)) for _, argv in request.commands
+    )
 
-    def is_permitted(argv: Argv) -> bool:
-        spec = registry.lookup(argv)
-        if "script" not in spec.flags or user.denial(spec, argv) is None:
-            return True
-        # A node forwards EVALSHA as EVAL if the primary may lack the script.
-        was_by_sha = bool(request.name) and spec.name in ("EVAL", "EVAL_RO")
-        return was_by_sha and is_permitted(_rewrite_to_script_sha(spec.name, argv)[0])
 
-    return user.is_unrestricted or all(is_permitted(argv) for _, argv in request.commands)
+def _may_run_script(user: User, argv: Argv, *, is_forwarded: bool = False) -> bool:
+    spec = registry.lookup(argv)
+    if "script" not in spec.flags or user.denial(spec, argv) is None:
+        return True
+    # A node forwards EVALSHA as EVAL if the primary may lack the script.
+    was_by_sha = is_forwarded and spec.name in ("EVAL", "EVAL_RO")
+    return was_by_sha and _may_run_script(user, _rewrite_to_script_sha(spec.name, argv)[0])
 
 
 def _rewrite_to_script_sha(name: str, argv: Argv) -> tuple[Argv, bytes | None]:

@@ -12,7 +12,13 @@ from typing import Final, Literal, TypeGuard
 from kvstore.commands import registry
 from kvstore.commands.dispatch import validate, validate_args
 from kvstore.data.keys import databases_of
-from kvstore.errors import BadRequestError, KVError, NotYetKnownError, StaleAdmissionError
+from kvstore.errors import (
+    BadRequestError,
+    KVError,
+    NotYetKnownError,
+    StaleAdmissionError,
+    without_traceback,
+)
 from kvstore.handlers import witness_commands
 from kvstore.handlers.script_commands import SCRIPTS_NEED_RESP
 from kvstore.protocol.arguments import SubcommandError
@@ -53,7 +59,7 @@ def check_request(client: Client, item: ParsedRequest) -> CommandSpec | KVError:
             for number in databases_of(registry.unwrap_session(item)):
                 client.service.store.databases.check(number)
     except KVError as error:
-        return error
+        return without_traceback(error)
     if "script" in spec.flags and client.wire_protocol == "lines":
         return BadRequestError(SCRIPTS_NEED_RESP)
     if not client.is_unrestricted and (

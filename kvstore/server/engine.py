@@ -15,7 +15,7 @@ from functools import partial
 from typing import Final
 
 from kvstore.commands import registry
-from kvstore.errors import KVError, OutOfMemoryError, StaleAdmissionError
+from kvstore.errors import KVError, OutOfMemoryError, StaleAdmissionError, without_traceback
 from kvstore.feeds.blocking.blocked_clients import BlockedClient
 from kvstore.protocol.batch_tag import BatchTag
 from kvstore.protocol.fast_path import FastPathGets, FastPathSets
@@ -70,7 +70,7 @@ class Attempt:
 
     def _fail(self, error: RaftError | KVError) -> None:
         for request in self._requests:
-            request.failure = error.with_traceback(None)  # which refers to the requests
+            request.failure = without_traceback(error)
         self._on_done(self._requests, 0)
 
     # ---- Writes ----

@@ -9,7 +9,14 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Final, Protocol
 
-from kvstore.errors import BadRequestError, ForbiddenError, KVError, NotPrimaryError, TooLargeError
+from kvstore.errors import (
+    BadRequestError,
+    ForbiddenError,
+    KVError,
+    NotPrimaryError,
+    TooLargeError,
+    without_traceback,
+)
 from kvstore.protocol.arguments import NoDatabaseError
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.parser import ParsedRequest
@@ -102,7 +109,7 @@ class TransactionHandler:
             try:
                 queue.add(spec, with_session_id(item))
             except TooLargeError as error:
-                refusal = error
+                refusal = without_traceback(error)
         if refusal is not None:
             queue.abort()
             return refusal

@@ -23,6 +23,7 @@ from kvstore.errors import (
     StaleAdmissionError,
     TooLargeError,
     from_raft,
+    without_traceback,
 )
 from kvstore.protocol.would_block import WouldBlockError
 from kvstore.server import admission, request_stats
@@ -221,7 +222,7 @@ class RequestRunner:
             except RaftError as error:
                 return from_raft(error)
             except KVError as error:
-                return error
+                return without_traceback(error)
             else:
                 return None
 

@@ -15,6 +15,7 @@ import os
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 from typing import Final
 
@@ -135,7 +136,7 @@ def physical_memory_bytes() -> int:
         return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGESIZE")
     except ValueError:  # many a Python for macOS does not know the first name
         size, its_bytes = ctypes.c_uint64(), ctypes.c_size_t(8)
-        ctypes.CDLL(None).sysctlbyname(
+        _libc().sysctlbyname(
             b"hw.memsize", ctypes.byref(size), ctypes.byref(its_bytes), None, ctypes.c_size_t(0)
         )
         return size.value
@@ -168,12 +169,17 @@ def unmap_large_buffers_when_freed() -> None:
     _mallopt(_M_TRIM_THRESHOLD, _TRIM_BYTES_MIN)
 
 
+@cache
+def _libc() -> ctypes.CDLL:
+    return ctypes.CDLL(None)
+
+
 def _mallopt(parameter: int, value: int) -> None:
     with suppress(OSError, AttributeError):  # other C libraries have no such call
-        ctypes.CDLL(None).mallopt(parameter, value)
+        _libc().mallopt(parameter, value)
 
 
 def release_freed_memory_to_os() -> None:
     """Give the system the memory that this process has freed. By itself, glibc keeps much of it."""
     with suppress(OSError, AttributeError):  # other C libraries have no such call
-        ctypes.CDLL(None).malloc_trim(0)
+        _libc().malloc_trim(0)

@@ -43,7 +43,14 @@ from kvstore.data.engine.databases import BLOCK_TABLE, SYSTEM_TABLE, Databases, 
 from kvstore.data.engine.dirty_rows import KeyRow, RowBatch, SessionRow, TableFlush
 from kvstore.data.engine.execution_context import ExecutionContext, ExpiryTime
 from kvstore.data.engine.keyspace import Keyspace, SystemKeyspace
-from kvstore.errors import BadRequestError, BusyError, KVError, NoSessionError, StaleAdmissionError
+from kvstore.errors import (
+    BadRequestError,
+    BusyError,
+    KVError,
+    NoSessionError,
+    StaleAdmissionError,
+    without_traceback,
+)
 from kvstore.protocol.arguments import DATABASES, parse_int
 from kvstore.protocol.batch_tag import IS_BLOCKING, BatchTag
 from kvstore.protocol.fast_path import FastPathSets
@@ -407,7 +414,7 @@ class KeyValueStore(ReleasedMembers):
                     reply = self._execute_command(envelope, argv, function)
             except KVError as error:
                 require_known_command(argv, error)
-                reply = _as_reply(error)
+                reply = without_traceback(error)
             if local.write_observers:
                 if local.touched:
                     self._notify_command(envelope.database, argv, reply)
@@ -502,7 +509,7 @@ class KeyValueStore(ReleasedMembers):
                     replies.append(self._execute_command(envelope, command, function))
             except KVError as error:
                 require_known_command(command, error)
-                replies.append(_as_reply(error))
+                replies.append(without_traceback(error))
             times_s.append(clock())
             if local.write_observers and local.touched:
                 self._notify_command(envelope.database, command, replies[-1])
@@ -524,7 +531,7 @@ class KeyValueStore(ReleasedMembers):
             reply = function(keys, argv)
         except KVError as error:  # cached too: a duplicate gets the same error
             require_known_command(argv, error)
-            reply = _as_reply(error)
+            reply = without_traceback(error)
         self.sessions.cache_reply(
             *(session_tag, argv, reply),
             log_position=self._next_session_position(),
@@ -545,7 +552,7 @@ class KeyValueStore(ReleasedMembers):
             reply = function(keys, argv)
         except KVError as error:
             require_known_command(argv, error)
-            reply = _as_reply(error)
+            reply = without_traceback(error)
         is_empty = reply is None or reply is NULL_ARRAY or isinstance(reply, KVError)
         if not (tag.flags & IS_BLOCKING and is_empty):
             self._keep_reply(tag, encode_kept(tag, argv, reply))
@@ -639,7 +646,7 @@ class KeyValueStore(ReleasedMembers):
                         return
                     reply = self._lazy_read(keys, argv, read)
                 except KVError as error:
-                    reply = _as_reply(error)
+                    reply = without_traceback(error)
                 results.append((reply, 0))
                 size_bytes += len(reply) if type(reply) is bytes else reply_size_bytes(reply)
                 if size_bytes > REPLIES_BYTES_MAX:
@@ -675,7 +682,7 @@ class KeyValueStore(ReleasedMembers):
             try:
                 return make()
             except KVError as error:
-                return error
+                return without_traceback(error)
             finally:
                 busy_s = slow_log.clock.thread_cpu_s() - began_s
                 slow_log.command_times.totals_s[argv[0]] += busy_s
@@ -1131,11 +1138,6 @@ class KeyValueStore(ReleasedMembers):
         except NoSessionError:
             return 0
         return 1
-
-
-def _as_reply(error: KVError) -> KVError:
-    """Drop an error's traceback, whose frames hold all that the command had built so far."""
-    return error.with_traceback(None)
 
 
 def _cache_decoded_payload(cache: dict[bytes, _Decoded], data: bytes, decoded: _Decoded) -> None:

@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import chain
 from typing import Final, NamedTuple
 
-from kvstore.errors import BadRequestError, KVError, TooLargeError
+from kvstore.errors import BadRequestError, KVError, TooLargeError, without_traceback
 from kvstore.protocol.arguments import parse_database
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.replies import Argv
@@ -90,7 +90,7 @@ class CommandQueue:
             try:
                 self._database = self._check(parse_database(argv[1]))
             except BadRequestError as error:  # by EXEC there may be more databases
-                self.commands.append(error)
+                self.commands.append(without_traceback(error))
                 return
         envelope = NO_ENVELOPE
         if command.is_for_store:

@@ -140,6 +140,7 @@ class ChunkedWrites:
         on_done: Callable[[PendingRequest], None],
         pending: PendingRequest,
     ) -> None:
+        pending.on_done = on_done  # or a reference cycle with ``write`` would keep its commands
         if write.has_begun and pending.error is not None:
             self._failed_ids.append(write.write_id)
         _finish_write(on_done, pending)

@@ -1310,7 +1310,7 @@ MUTANTS: Final = (
         "session-error-not-kept",
         "a repeated write that failed is tried again, not answered with the same error",
         "kvstore/state/store.py",
-        "            reply = _as_reply(error)\n        self.sessions.cache_reply(",
+        "            reply = without_traceback(error)\n        self.sessions.cache_reply(",
         "            raise\n        self.sessions.cache_reply(",
         "tests/kvstore/state/test_sessions.py::test_serial_when_it_comes_again_then_the_first_answer_and_nothing_else",
     ),

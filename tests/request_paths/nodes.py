@@ -12,9 +12,11 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
+from pathlib import Path
 from typing import Any, Final, Self
 
 from kvstore.errors import KVError
+from kvstore.manager.manager import SERVER_SCRIPT
 from kvstore.manager.ports import find_free_ports
 from kvstore.protocol.replies import Reply
 from tests.support.cluster import ANSWER_S, ENDLESS_TIMERS, Cluster, RespConnection, eventually
@@ -44,8 +46,9 @@ soon = partial(eventually, within_s=ANSWER_S)
 class Nodes:
     """The cluster of a module."""
 
-    def __init__(self) -> None:
-        self.cluster = Cluster(*ENDLESS_TIMERS, *_FLAGS, f"--http-port={find_free_ports(3)[0]}")
+    def __init__(self, *flags: str, server_script: Path = SERVER_SCRIPT) -> None:
+        flags = *ENDLESS_TIMERS, *_FLAGS, f"--http-port={find_free_ports(3)[0]}", *flags
+        self.cluster = Cluster(*flags, server_script=server_script)
 
     def __enter__(self) -> Self:
         self.cluster.__enter__()

@@ -21,7 +21,7 @@ evicts by access, the generation that is dropped goes into an archive, which onl
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import islice, repeat
 from math import isqrt
 from typing import Final
@@ -81,14 +81,12 @@ class KeyAccessTracker:
         # By fingerprint: the time of the last access in ms, or the number of accesses.
         self._recent: dict[int, int] = {}
         self._older: dict[int, int] = {}
+        self._new_key_set: Callable[[], _Keys] = Counter if is_lfu else set
         # Local accesses that are not flushed yet, double-buffered: another thread may still be
         # adding to the buffer that was just closed.
         self._pending: _KeysByDatabase = defaultdict(self._new_key_set)
         self._closed: _KeysByDatabase = defaultdict(self._new_key_set)
         self._closed_ms = 0
-
-    def _new_key_set(self) -> _Keys:
-        return Counter() if self.is_lfu else set()
 
     def invalidate(self) -> None:
         """Stop relying on the accesses that were recorded so far."""

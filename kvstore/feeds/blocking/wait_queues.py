@@ -22,7 +22,7 @@ from kvstore.commands.registry import keys_of, lookup
 from kvstore.data.engine.databases import Databases
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.engine.value_types import STREAM
-from kvstore.errors import KVError
+from kvstore.errors import KVError, without_traceback
 from kvstore.protocol.replies import Argv
 
 W = TypeVar("W")
@@ -90,7 +90,7 @@ class WaitQueues(Generic[W]):
             try:
                 left = count_servable_clients(keys, key, queue, incoming)
             except KVError as error:
-                yield from ((client, error) for client in waiting)
+                yield from ((client, without_traceback(error)) for client in waiting)
                 continue
             for client, request in waiting.items():
                 if left <= 0:
