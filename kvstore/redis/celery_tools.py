@@ -35,11 +35,8 @@ def own_options(*sources: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def hook_reports() -> None:
-    """Mask the passwords in URLs that kombu can't parse: with several nodes, or a class's name."""
-    sanitize_url, filter_settings = kombu_url.sanitize_url, celery_utils.filter_hidden_settings
-
-    def sanitize(url: str, mask: str = "**") -> Any:
-        return mask_passwords(url, mask) if is_redis_url(url) else sanitize_url(url, mask)
+    """Mask the passwords that Celery misses: in a query, or with several nodes or a class's name."""
+    filter_settings = celery_utils.filter_hidden_settings
 
     def filter_hidden_settings(settings: Mapping[Any, Any]) -> dict[Any, Any]:
         urls = {name: value for name, value in settings.items() if is_redis_url(value)}
@@ -47,8 +44,19 @@ def hook_reports() -> None:
         masked = {name: mask_passwords(urls[name], _MASK) for name in urls if shown[name] != _MASK}
         return {**shown, **masked}
 
-    kombu_url.sanitize_url = sanitize
     celery_utils.filter_hidden_settings = filter_hidden_settings
+    _hook_sanitize_url(kombu_url, "**")
+    if hasattr(celery_utils, "sanitize_url"):  # older releases use kombu's
+        _hook_sanitize_url(celery_utils, _MASK)
+
+
+def _hook_sanitize_url(module: Any, default_mask: str) -> None:
+    original = module.sanitize_url
+
+    def sanitize_url(url: str, mask: str = default_mask) -> Any:
+        return mask_passwords(url, mask) if is_redis_url(url) else original(url, mask)
+
+    module.sanitize_url = sanitize_url
 
 
 # ---- Flower --------------------------------------------------------------------------------------

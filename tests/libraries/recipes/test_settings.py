@@ -134,6 +134,15 @@ def test_broker_backend_flower_and_redbeat_reach_the_second_node(fill, make_app,
         channel.close()
 
 
+@pytest.mark.parametrize("nodes", ["{live}", "{dead},{live}"])
+def test_password_in_the_backends_query_is_in_no_report(fill, make_app, nodes):
+    """kombu takes no password there for the broker."""
+    url = fill(f"redis://{nodes}/3")
+    app = make_app(url, result_backend=f"{url}?password={ADMIN_PASSWORD}")
+
+    assert ADMIN_PASSWORD not in app.bugreport() + app.backend.as_uri()
+
+
 def test_broker_url_may_be_a_python_list(fill, make_app):
     urls = fill(["rediss://{login}{dead}", "rediss://{login}{live}"])
     app = make_app(urls, result_backend="redis://", broker_use_ssl=fill(TLS))
