@@ -13,13 +13,11 @@ wire.
 from __future__ import annotations
 
 import copyreg
-from typing import ClassVar, Final, Self, TypeVar
+from typing import ClassVar, Final, Self
 
 from kvstore.aliases import REDIRECT_MEMBERS
 from raft.core import errors as raft_errors
 from raft.util.aliases import alias_members
-
-E = TypeVar("E", bound=BaseException)
 
 NO_DATA_AT_WITNESS: Final = "this node is a witness, which has no data"
 # The text of a WrongPasswordError after which another node may let the client in.
@@ -268,16 +266,6 @@ class ChangesGoneError(KVError):
         "as SINCE 0 does (since=0)",
     ) -> None:
         super().__init__(message)
-
-
-def without_traceback(error: E) -> E:
-    """Make a caught error safe to keep as a value, such as a reply.
-
-    Its traceback refers to the frames that keep it. That reference cycle would hold their requests
-    in memory until the garbage collector runs, beyond ``--max-memory``.
-    """
-    error.__traceback__ = error.__context__ = error.__cause__ = None
-    return error
 
 
 def from_raft(error: raft_errors.RaftError) -> KVError:

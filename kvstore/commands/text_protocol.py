@@ -33,7 +33,6 @@ from kvstore.errors import (
     NotPrimaryError,
     TooLargeError,
     WitnessError,
-    without_traceback,
 )
 from kvstore.protocol.json_values import read_json
 from kvstore.protocol.keyless_command_checks import SESSION_PREFIX_ARGS
@@ -54,6 +53,7 @@ from kvstore.protocol.replies import (
     NullArray,
     Reply,
     reply_size_bytes,
+    without_traceback,
 )
 
 Fields = Mapping[str, object]

@@ -7,9 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, TypeVar
 
 from kvstore.errors import KVError
+
+_Error = TypeVar("_Error", bound=Exception)
 
 # A request: the command's name, then its arguments.
 Argv = Sequence[bytes]
@@ -161,3 +163,13 @@ def reply_size_bytes(reply: Reply) -> int:
     if isinstance(reply, dict):
         return sum(map(len, reply)) + sum(map(reply_size_bytes, reply.values()))
     return sum(map(reply_size_bytes, reply)) if isinstance(reply, list | tuple) else 0
+
+
+def without_traceback(error: _Error) -> _Error:
+    """Make a caught error safe to keep as a value, such as a reply.
+
+    Its traceback refers to the frames that keep it. That reference cycle would hold their requests
+    in memory until the garbage collector runs, beyond ``--max-memory``.
+    """
+    error.__traceback__ = error.__context__ = error.__cause__ = None
+    return error

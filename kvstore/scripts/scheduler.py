@@ -37,8 +37,8 @@ from typing import Final
 from kvstore.access.users import User
 from kvstore.commands import registry
 from kvstore.data.engine.unique_timestamps import ASK_FOR_TIME, timestamp_digit_for_term
-from kvstore.errors import BadRequestError, BusyError, KVError, TooLargeError, without_traceback
-from kvstore.protocol.replies import Argv, EncodedReply, Reply
+from kvstore.errors import BadRequestError, BusyError, KVError, TooLargeError
+from kvstore.protocol.replies import Argv, EncodedReply, Reply, without_traceback
 from kvstore.protocol.resp import error_text
 from kvstore.scripts.call_observer import CallReport, ScriptObserver, encode_monitored_calls
 from kvstore.scripts.script_batch import BatchEncoder, ScriptBatch, locate_step

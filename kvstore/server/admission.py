@@ -17,14 +17,13 @@ from kvstore.errors import (
     KVError,
     NotYetKnownError,
     StaleAdmissionError,
-    without_traceback,
 )
 from kvstore.handlers import witness_commands
 from kvstore.handlers.script_commands import SCRIPTS_NEED_RESP
 from kvstore.protocol.arguments import SubcommandError
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.parser import ParsedRequest
-from kvstore.protocol.replies import Argv
+from kvstore.protocol.replies import Argv, without_traceback
 from kvstore.service.batch_session import precedes_write
 from kvstore.service.client import Client
 from kvstore.service.service import Service

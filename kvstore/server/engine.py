@@ -15,11 +15,11 @@ from functools import partial
 from typing import Final
 
 from kvstore.commands import registry
-from kvstore.errors import KVError, OutOfMemoryError, StaleAdmissionError, without_traceback
+from kvstore.errors import KVError, OutOfMemoryError, StaleAdmissionError
 from kvstore.feeds.blocking.blocked_clients import BlockedClient
 from kvstore.protocol.batch_tag import BatchTag
 from kvstore.protocol.fast_path import FastPathGets, FastPathSets
-from kvstore.protocol.replies import OK, Argv
+from kvstore.protocol.replies import OK, Argv, without_traceback
 from kvstore.scripts.script_request import Outcome, ScriptRequest, StepFailedError
 from kvstore.server.admission import admit
 from kvstore.server.reads import execute_reads

@@ -15,12 +15,19 @@ from kvstore.errors import (
     KVError,
     NotPrimaryError,
     TooLargeError,
-    without_traceback,
 )
 from kvstore.protocol.arguments import NoDatabaseError
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.parser import ParsedRequest
-from kvstore.protocol.replies import NULL_ARRAY, OK, Argv, EncodedReply, Reply, SimpleString
+from kvstore.protocol.replies import (
+    NULL_ARRAY,
+    OK,
+    Argv,
+    EncodedReply,
+    Reply,
+    SimpleString,
+    without_traceback,
+)
 from kvstore.protocol.resp import error_text
 from kvstore.protocol.would_block import CatchUpNeededError, WouldBlockError
 from kvstore.server import admission, request_stats

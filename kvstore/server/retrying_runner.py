@@ -23,8 +23,8 @@ from kvstore.errors import (
     StaleAdmissionError,
     TooLargeError,
     from_raft,
-    without_traceback,
 )
+from kvstore.protocol.replies import without_traceback
 from kvstore.protocol.would_block import WouldBlockError
 from kvstore.server import admission, request_stats
 from kvstore.server.engine import Attempt, track_reads

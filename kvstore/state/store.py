@@ -49,7 +49,6 @@ from kvstore.errors import (
     KVError,
     NoSessionError,
     StaleAdmissionError,
-    without_traceback,
 )
 from kvstore.protocol.arguments import DATABASES, parse_int
 from kvstore.protocol.batch_tag import IS_BLOCKING, BatchTag
@@ -62,6 +61,7 @@ from kvstore.protocol.replies import (
     LazyReply,
     Reply,
     reply_size_bytes,
+    without_traceback,
 )
 from kvstore.protocol.resp import OK_LINE
 from kvstore.slot_map import Shard

@@ -19,10 +19,10 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import chain
 from typing import Final, NamedTuple
 
-from kvstore.errors import BadRequestError, KVError, TooLargeError, without_traceback
+from kvstore.errors import BadRequestError, KVError, TooLargeError
 from kvstore.protocol.arguments import parse_database
 from kvstore.protocol.command_spec import CommandSpec
-from kvstore.protocol.replies import Argv
+from kvstore.protocol.replies import Argv, without_traceback
 from kvstore.state.entry_payload import (
     ENVELOPE_PREFIXES,
     NO_ENVELOPE,

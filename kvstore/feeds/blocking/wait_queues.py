@@ -22,8 +22,8 @@ from kvstore.commands.registry import keys_of, lookup
 from kvstore.data.engine.databases import Databases
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.engine.value_types import STREAM
-from kvstore.errors import KVError, without_traceback
-from kvstore.protocol.replies import Argv
+from kvstore.errors import KVError
+from kvstore.protocol.replies import Argv, without_traceback
 
 W = TypeVar("W")
 K = TypeVar("K")
