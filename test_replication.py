@@ -617,10 +617,17 @@ class TestClusterConsistency(ClusterTestCase):
             self.assertEqual(self.client.mget(chunk), chunk, "acknowledged writes are lost")
         self.cluster.await_in_sync()
         for node_id in self.cluster.node_ids:
-            self.assertIsNone(self.cluster.ask(node_id, "STATUS")["trouble"], node_id)
+            self.assertNotIn("state differs", self.trouble(node_id), node_id)
             for chunk in _chunks(wanted, 500):
                 stored = self.stale_reads(node_id, "MGET", *chunk)
                 self.assertEqual(stored, [key.encode() for key in chunk], node_id)
+        # A node that has just hung, in this test or an earlier one, counts as slow for a while.
+        self.cluster.eventually(
+            lambda: not any(map(self.trouble, self.cluster.node_ids)), "no node reports trouble"
+        )
+
+    def trouble(self, node_id: str) -> str:
+        return str(self.cluster.ask(node_id, "STATUS")["trouble"] or "")
 
     def test_primary_killed_under_load_loses_no_acknowledged_write(self) -> None:
         with Load(self.cluster, "kill") as load:

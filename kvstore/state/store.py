@@ -43,13 +43,7 @@ from kvstore.data.engine.databases import BLOCK_TABLE, SYSTEM_TABLE, Databases, 
 from kvstore.data.engine.dirty_rows import KeyRow, RowBatch, SessionRow, TableFlush
 from kvstore.data.engine.execution_context import ExecutionContext, ExpiryTime
 from kvstore.data.engine.keyspace import Keyspace, SystemKeyspace
-from kvstore.errors import (
-    BadRequestError,
-    BusyError,
-    KVError,
-    NoSessionError,
-    StaleAdmissionError,
-)
+from kvstore.errors import BadRequestError, BusyError, KVError, NoSessionError, StaleAdmissionError
 from kvstore.protocol.arguments import DATABASES, parse_int
 from kvstore.protocol.batch_tag import IS_BLOCKING, BatchTag
 from kvstore.protocol.fast_path import FastPathSets
