@@ -617,7 +617,7 @@ class TestClusterConsistency(ClusterTestCase):
             self.assertEqual(self.client.mget(chunk), chunk, "acknowledged writes are lost")
         self.cluster.await_in_sync()
         for node_id in self.cluster.node_ids:
-            self.assertNotIn("state differs", self.trouble(node_id), node_id)
+            self.assertNotIn("differs", self.trouble(node_id), node_id)
             for chunk in _chunks(wanted, 500):
                 stored = self.stale_reads(node_id, "MGET", *chunk)
                 self.assertEqual(stored, [key.encode() for key in chunk], node_id)

@@ -12,12 +12,7 @@ from typing import Final, Literal, TypeGuard
 from kvstore.commands import registry
 from kvstore.commands.dispatch import validate, validate_args
 from kvstore.data.keys import databases_of
-from kvstore.errors import (
-    BadRequestError,
-    KVError,
-    NotYetKnownError,
-    StaleAdmissionError,
-)
+from kvstore.errors import BadRequestError, KVError, NotYetKnownError, StaleAdmissionError
 from kvstore.handlers import witness_commands
 from kvstore.handlers.script_commands import SCRIPTS_NEED_RESP
 from kvstore.protocol.arguments import SubcommandError

@@ -9,13 +9,7 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Final, Protocol
 
-from kvstore.errors import (
-    BadRequestError,
-    ForbiddenError,
-    KVError,
-    NotPrimaryError,
-    TooLargeError,
-)
+from kvstore.errors import BadRequestError, ForbiddenError, KVError, NotPrimaryError, TooLargeError
 from kvstore.protocol.arguments import NoDatabaseError
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.parser import ParsedRequest
