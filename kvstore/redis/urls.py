@@ -65,8 +65,9 @@ def _common(part: str, values: Iterable[str]) -> str:
 def mask_passwords(urls: str | Iterable[str], mask: str) -> str:
     """A URL or a list of URLs, with ``mask`` in place of each password."""
     text = urls if isinstance(urls, str) else ";".join(urls)
-    text = re.sub(r"(://[^:/@]*:)(?:(?!://).)*@", lambda found: f"{found[1]}{mask}@", text)
-    return re.sub(r"([?&]\w*password=)[^&]*", lambda found: found[1] + mask, text)
+    # The query first: an "@" in its password would pass for the end of a login.
+    text = re.sub(r"([?&]\w*password=)[^&]*", lambda found: found[1] + mask, text)
+    return re.sub(r"(://[^:/]*:)(?:(?!://).)*@", lambda found: f"{found[1]}{mask}@", text)
 
 
 def django_cache_nodes() -> list[str]:

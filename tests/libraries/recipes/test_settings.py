@@ -135,12 +135,13 @@ def test_broker_backend_flower_and_redbeat_reach_the_second_node(fill, make_app,
 
 
 @pytest.mark.parametrize("nodes", ["{live}", "{dead},{live}"])
-def test_password_in_the_backends_query_is_in_no_report(fill, make_app, nodes):
-    """kombu takes no password there for the broker."""
-    url = fill(f"redis://{nodes}/3")
-    app = make_app(url, result_backend=f"{url}?password={ADMIN_PASSWORD}")
+@pytest.mark.parametrize("password", ["SECRET", "SECRET@SECRET", "SECRET:SECRET"])
+@pytest.mark.parametrize("form", [":{1}@{0}/3", "me@example.com:{1}@{0}/3", "{0}/3?password={1}"])
+def test_backends_password_is_in_no_report(fill, make_app, form, password, nodes):
+    backend_url = "redis://" + form.format(fill(nodes), password)
+    app = make_app(fill("redis://{live}/3"), result_backend=backend_url)
 
-    assert ADMIN_PASSWORD not in app.bugreport() + app.backend.as_uri()
+    assert "SECRET" not in app.bugreport() + app.backend.as_uri()
 
 
 def test_broker_url_may_be_a_python_list(fill, make_app):
