@@ -422,7 +422,7 @@ class ScriptScheduler:
             blamed.is_slow = True
             self._slow.append(blamed)
         else:
-            blamed.fail(step, error)
+            blamed.fail(step, without_traceback(error))
         with self._changed:
             self._reruns.extendleft(filter(None, reversed(others)))
 

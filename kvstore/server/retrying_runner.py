@@ -122,7 +122,19 @@ class RequestRunner:
         return None
 
     def _attempt(self, request: Request) -> None:
-        """Make one attempt, with all its steps on this thread. Raises its failure."""
+        """Make one attempt. Raises its failure.
+
+        The traceback keeps this frame, so no variable here may lead back to the failure.
+        """
+        self._run_steps(request)
+        if request.failure is not None:
+            try:
+                raise request.failure
+            finally:
+                request.failure = None
+
+    def _run_steps(self, request: Request) -> None:
+        """Run all steps of an attempt on this thread."""
         client, blocked_clients = self._client, self._service.blocked_clients
         steps: SimpleQueue[Callable[[], None]] = SimpleQueue()
         done: list[object] = []
@@ -146,11 +158,6 @@ class RequestRunner:
             if kind == "wait":
                 client.socket.unwatch_disconnect()
             step()
-        if request.failure is not None:
-            try:
-                raise request.failure
-            finally:
-                request.failure = None  # its traceback refers to the request
 
     # ---- Pauses, and permissions that change while a request is in flight ----
 

@@ -108,7 +108,10 @@ def wait_for(begin: Callable[[Callable[[PendingRequest], None]], None]) -> Pendi
     begin(done.put)
     pending = done.get()
     if pending.error is not None:
-        raise pending.error
+        try:
+            raise pending.error
+        finally:
+            del pending  # or a reference cycle through the traceback would keep its commands
     return pending
 
 

@@ -7,15 +7,17 @@ values in memory for an unknown time, beyond ``--max-memory``.
 from __future__ import annotations
 
 import json
+import select
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Any, Final
 
 import pytest
 
 from kvstore.errors import KVError
 from tests.request_paths.nodes import Nodes, fresh
-from tests.request_paths.paths import LIBRARY, Http, OpenPath, PlainText
-from tests.support.cluster import eventually
+from tests.request_paths.paths import LIBRARY, PRIMARY, SECONDARY, Http, OpenPath, PlainText
+from tests.support.cluster import SHORT_TIMERS, Cluster, eventually
 from tests.support.cycle_reporting_server import PREFIX, SCRIPT, SIGNAL
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
@@ -32,27 +34,27 @@ def nodes() -> Iterator[Nodes]:
         yield nodes
 
 
-def collect_garbage(nodes: Nodes) -> list[dict[str, Any]]:
-    """Each node's report on the reference cycles that it has left since the last call."""
+def collect_garbage(cluster: Cluster, node_id: str) -> dict[str, Any]:
+    """A node's report on the reference cycles that it has left since the last call."""
 
-    def reports(node_id: str) -> list[str]:
-        *lines, _ = nodes.cluster.node(node_id).log.read_text().split("\n")
+    def reports() -> list[str]:
+        *lines, _ = cluster.node(node_id).log.read_text().split("\n")
         return [line.removeprefix(PREFIX) for line in lines if line.startswith(PREFIX)]
 
-    def collect_at(node_id: str) -> dict[str, Any]:
-        count = len(reports(node_id))
-        nodes.cluster.process(node_id).send_signal(SIGNAL)
-        return json.loads(eventually(lambda: reports(node_id)[count:], "it reports")[0])
+    count = len(reports())
+    cluster.process(node_id).send_signal(SIGNAL)
+    return json.loads(eventually(lambda: reports()[count:], "it reports")[0])
 
-    nodes.everywhere("DBSIZE")  # each node has applied all entries
-    return [*map(collect_at, nodes.node_ids)]
+
+def assert_no_cycle_holds(size_bytes: int, cluster: Cluster, *node_ids: str) -> None:
+    reports = [collect_garbage(cluster, node_id) for node_id in node_ids]
+    assert max(report["held_bytes"] for report in reports) < size_bytes, reports
 
 
 def test_large_request_when_it_is_done_or_refused_then_no_cycle_holds_it(
     nodes: Nodes, open_path: OpenPath
 ) -> None:
     path, key = open_path(user=nodes.new_user()), fresh()
-    collect_garbage(nodes)
 
     has_lower_limit = isinstance(path, PlainText | Http)
     for size_bytes in SIZES_BYTES[:1] if has_lower_limit else SIZES_BYTES:
@@ -67,6 +69,33 @@ def test_large_request_when_it_is_done_or_refused_then_no_cycle_holds_it(
         with nodes.setting("maxmemory", "1"):
             assert isinstance(path.execute("SET", key, value), KVError)
     assert isinstance(path.execute("SET", key, "v" * REQUEST_BYTES_MAX), KVError)
+    nodes.everywhere("DBSIZE")  # each node has applied all entries
 
-    reports = collect_garbage(nodes)
-    assert max(report["held_bytes"] for report in reports) < min(SIZES_BYTES), reports
+    assert_no_cycle_holds(min(SIZES_BYTES), nodes.cluster, *nodes.node_ids)
+
+
+def test_script_when_it_is_killed_then_no_cycle_holds_it(nodes: Nodes) -> None:
+    value = "v" * min(SIZES_BYTES)
+    with nodes.cluster.resp(nodes.primary) as client, nodes.cluster.resp(nodes.primary) as operator:
+        client.send("EVAL", "while true do end", "0", value)
+        while not select.select([client.sock], [], [], 0.05)[0]:
+            operator.ask("SCRIPT", "KILL")  # refused until the script runs
+        assert isinstance(next(client.replies()), KVError)
+        assert client.ask("EVAL", "return 1", "0") == 1
+
+    assert_no_cycle_holds(len(value), nodes.cluster, *nodes.node_ids)
+
+
+@pytest.mark.parametrize("role", [PRIMARY, SECONDARY])
+def test_long_write_when_the_majority_is_lost_then_no_cycle_holds_it(role: str) -> None:
+    value = "v" * max(SIZES_BYTES)
+    with Cluster(*SHORT_TIMERS, server_script=SCRIPT) as cluster:
+        node_id = cluster.primary() if role == PRIMARY else cluster.secondaries()[0]
+        cluster.suspend(*cluster.others(node_id))
+        # A primary that steps down closes its connections, perhaps in the middle of the request.
+        with cluster.resp(node_id) as client, suppress(ConnectionError):
+            client.send("SET", "key", value)
+            assert next(client.replies(), None) != "OK"
+        cluster.eventually(lambda: cluster.status(node_id), "it answers")
+
+        assert_no_cycle_holds(len(value), cluster, node_id)
