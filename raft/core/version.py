@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from typing import Final
 
-VERSION: Final = "0.8.0"
+VERSION: Final = "0.9.0"
 PROTOCOL: Final = 8
 
 FORWARDING_PROTOCOL: Final = 6

@@ -44,6 +44,6 @@ def test_write_that_a_released_level_does_not_know_needs_a_higher_level(level: i
     ]
 
     assert len(writes) > 100
-    assert unknown or level == PROGRAM.level - 1
+    assert unknown or level >= 8  # no later level has added a write or an option
     too_low = [(each.name, option) for each, option in unknown if level_of(each, option) <= level]
     assert not too_low, f"new writes and their new options need level={PROGRAM.level}"
