@@ -73,6 +73,11 @@ XREADGROUP GROUP group ada STREAMS jobs >
 XNACK jobs group FAIL IDS 1 1-1
 ACL SETUSER eve on nopass ~* +delifeq
 """
+# Before b0c9e748 the state has no pause, and the rules are refused.
+LEVEL_9: Final = """
+CLIENT PAUSE 1 WRITE
+ACL SETUSER ops on nopass +top +memory|overview
+"""
 BATCH_SESSION: Final = b"68"
 SCRIPT: Final = b"return 'loaded'"
 # In Redis' protocol, as it has more than one line.
@@ -100,7 +105,7 @@ def main(program: str, commit: str) -> None:
 
         manage("--action=start", "--nodes=1", f"--base-port={PORT}")
         try:
-            session = send_lines(FIRST + NEWER + COLLECTIONS + LEVEL_7 + LEVEL_8)
+            session = send_lines(FIRST + NEWER + COLLECTIONS + LEVEL_7 + LEVEL_8 + LEVEL_9)
             send(b"FUNCTION", b"LOAD", LIBRARY)
             send(b"SCRIPT", b"LOAD", SCRIPT)
             send_batch()

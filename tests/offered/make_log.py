@@ -6,27 +6,47 @@
 Nodes compare these hashes, also while a cluster is upgraded. So every later program has to come to the
 same ones, down to which elements of a collection share a block.
 
-This script imports the modules of 0.7.0 and later. For older releases, use its version in commit 0b26ef2a.
+This script imports the modules of 0.8.0 and later. For 0.7.0, use its version in commit b0c9e748, and for
+older releases that in 0b26ef2a.
 """
 
 from __future__ import annotations
 
+import itertools
 import lzma
 import random
+import re
 import struct
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
-# An entry: its length, and the hash after it. One in so many has it, the others 0.
+# An entry: its length, and the hash after it or 0. The hash is there for one entry in so many, and for
+# each of ``proposer``.
 RECORD: Final = struct.Struct(">IQ")
 HASHED: Final = 50
 
 _ENTRIES: Final = 2000  # of random commands
 _BEGIN_MS: Final = 1_700_000_000_000
 Args = Sequence[bytes]
+# Applies an entry of these commands, and returns their replies: see ``proposer``.
+Propose = Callable[..., list[Any]]
+
+# Each asks for memory while it is applied. RESTORE gets the dump of the key that it names last.
+GUARDED: Final = (
+    *("SETRANGE d 1024 x", "SETRANGE d 1025 x", "SETRANGE bits 90000 x", "SETBIT d 800000 1"),
+    *("BITFIELD d GET u8 0 SET u8 80000 1", "BITOP NOT d bits", "BITOP XOR d bits missing"),
+    *(f"COPY {key} d" for key in ("bits", "set", "list", "hash", "zset", "stream")),
+    *(f"RESTORE d 0 {key}" for key in ("bits", "set", "list", "hash", "zset", "stream")),
+    *("COPY set hll2 REPLACE", "COPY list d DB 1", "PFMERGE d hll"),
+    *("SUNIONSTORE d set few", "SINTERSTORE d set set", "SDIFFSTORE d set few"),
+    *("ZUNIONSTORE d 2 zset set", "ZINTERSTORE d 2 zset set", "ZDIFFSTORE d 2 zset few"),
+    *("ZRANGESTORE d zset 0 -1", "GEOSEARCHSTORE d zset FROMLONLAT 0 0 BYRADIUS 900 km"),
+    *("GEORADIUS zset 0 0 900 km STOREDIST d", "SORT list ALPHA STORE d"),
+    "SORT few BY nosort GET bit* STORE d",
+)
 
 
 def recorded(path: Path) -> Iterator[tuple[bytes, int]]:
@@ -75,11 +95,177 @@ def growing(rng: random.Random) -> Iterator[Args]:
         yield b"SADD", b"S3", *some(4, lambda n: (common * 12 + b"%d" % n,))
 
 
-def main(program: str, commit: str) -> None:
-    """Everything below is that program's own."""
-    sys.path.insert(0, program)
+def fill(propose: Propose) -> None:
+    """Write the keys that ``GUARDED`` reads."""
+    names = [b"%d" % number for number in range(4000)]
+    points = ((b"0.%d" % (n % 7), b"0.%d" % (n % 9), name) for n, name in enumerate(names))
+    propose(
+        [b"SADD", b"set", *names],
+        [b"SADD", b"few", b"s", b"t"],
+        [b"RPUSH", b"list", *names],
+        [b"HSET", b"hash", *(name for name in names for _ in range(2))],
+        [b"GEOADD", b"zset", *(arg for point in points for arg in point)],
+        *([b"XADD", b"stream", b"*", b"text", name * 200] for name in names[:20]),
+        [b"SET", b"bits", b"bits" * 5000],
+        [b"SET", b"bitt", b"t" * 1_100_000],
+        [b"PFADD", b"hll", *names],
+        [b"PFADD", b"hll2", *names],
+    )
+
+
+def record_exact_limits(store: Any, propose: Propose) -> None:
+    """Each guarded command with a byte less than each of its checks asks for, and with just enough."""
+    for line in GUARDED:
+        argv = line.encode().split()
+        if argv[0] == b"RESTORE":
+            (argv[-1],) = propose([b"DUMP", argv[-1]], in_exec=True)[0]
+        used_bytes = store.keys.data_bytes
+        (reply,) = propose(argv, memory_limit=used_bytes)
+        while needs := re.search(r"it needs about (\d+)", str(reply)):
+            propose(argv, memory_limit=used_bytes + int(needs[1]) - 1)
+            (reply,) = propose(argv, memory_limit=used_bytes + int(needs[1]))
+        assert not isinstance(reply, Exception), (line, reply)
+        propose([b"DEL", b"d"])
+    # Small temporary copies are never refused: the set shrinks until its copies count as small.
+    propose([b"SET", b"d", b"to be deleted"])
+    for number in range(3999, 0, -10):
+        propose([b"SREM", b"set", *(b"%d" % (number - each) for each in range(10))])
+        if propose(b"SDIFFSTORE d set set".split(), memory_limit=1) == [0]:
+            break
+
+
+def record_refusals_among_other_writes(store: Any, propose: Propose) -> None:
+    """OOM beside other commands of an entry or a transaction, in a session and in a batch session."""
+    from kvstore.state.entry_payload import NO_ENVELOPE, BatchTag, Envelope
+    from kvstore.state.forwarded_script_entries import encode_script_result
+    from kvstore.state.transactions import encode_exec
+
+    (session,) = propose([b"SESSION", b"OPEN", b"1"])
+    serials = itertools.count(1)
+    for line in (
+        *("COPY list d", "SETRANGE d 50000 x", "ZUNIONSTORE d 2 zset today", "BITOP NOT d bits"),
+        *("SUNIONSTORE d set few", "SORT list LIMIT 0 500 STORE d"),
+    ):
+        guarded = line.encode().split()
+        commands = [b"ZADD", b"today", b"1", b"a"], guarded, [b"DEL", b"today"], [b"INCR", b"n"]
+        writes = [(NO_ENVELOPE, argv) for argv in commands]
+        transaction = encode_exec(writes)
+        limit = store.keys.data_bytes + 2000
+        propose(*commands, memory_limit=limit)
+        propose(transaction, memory_limit=limit)
+        propose(encode_exec([(NO_ENVELOPE, transaction), *writes]), memory_limit=limit)
+        propose([b"JOB", b"name", b"text"])
+        propose(encode_script_result(b"name", [b":1"], writes), memory_limit=limit)
+        for argv in (guarded, transaction):
+            serial = next(serials)
+            tag = BatchTag(99, store.last_stamp_ms * 10**6 + serial, 0, 0, 0)
+            in_session = Envelope(session_tag=(session, serial, serial))
+            for envelope in (in_session, Envelope(batch_tag=tag)):
+                propose(argv, envelope=envelope, memory_limit=limit)
+                propose(argv, envelope=envelope, memory_limit=1 << 30)  # a retry, now with room
+        # The earlier commands of a transaction free the memory that it needs, or take it.
+        propose([b"COPY", b"bitt", b"large"])
+        freeing = [b"DEL", b"large"], guarded, [b"DEL", b"d"]
+        propose(*freeing, in_exec=True, memory_limit=store.keys.data_bytes)
+        taking = [b"COPY", b"bitt", b"large"], guarded, [b"DEL", b"large", b"d"]
+        limit = store.keys.data_bytes + store.keys.memory_usage(b"bitt")
+        propose(*taking, in_exec=True, memory_limit=limit)
+
+
+def record_stale_admissions(store: Any, propose: Propose) -> None:
+    """Writes that were admitted before a user changed, or that meet a CLIENT PAUSE."""
+    from kvstore.state.entry_payload import BatchTag, Envelope
+    from kvstore.state.pause import PAUSE_KEY, Pause
+    from kvstore.state.store import USER
+
+    (session,) = propose([b"SESSION", b"OPEN", b"2"])
+    serials = itertools.count(1)
+
+    def set_system(name: bytes, text: bytes) -> None:
+        propose([b"SYSTEM", name, b"%d" % store.system_version(name), text])
+
+    def write(revision: int) -> None:
+        serial, increment = next(serials), [b"INCR", b"n"]
+        tag = BatchTag(98, store.last_stamp_ms * 10**6 + serial, 0, 0, 0)
+        propose(increment, acl_revision=revision)
+        propose(increment, increment, in_exec=True, acl_revision=revision, memory_limit=1 << 30)
+        propose([b"SET", b"fast", b"%d" % serial], as_sent=True, acl_revision=revision)
+        for envelope in Envelope(session_tag=(session, serial, serial)), Envelope(batch_tag=tag):
+            propose(increment, envelope=envelope, acl_revision=revision)
+
+    # The user is created, set to the rules that it has, changed, and deleted twice.
+    for rules in (b"on nopass ~* +@all", b"on nopass ~* +@all", b"on nopass ~a +get", b"", b""):
+        before = store.acl_revision
+        set_system(USER + b"bob", rules)
+        write(before)
+        write(store.acl_revision)
+    for only_writes in (True, False):  # each pause ends between two writes
+        set_system(PAUSE_KEY, Pause(store.last_stamp_ms + 8, only_writes).encode())
+        for _ in range(3):
+            write(store.acl_revision)
+    set_system(PAUSE_KEY, Pause(store.last_stamp_ms + 60_000).encode())
+    write(store.acl_revision)
+    propose([b"INCR", b"n"])  # a server's own write has no ACL revision
+    set_system(PAUSE_KEY, b"")
+    write(store.acl_revision)
+
+
+def record_refusals(store: Any, propose: Propose) -> int:
+    """Entries that are refused when they are applied. Returns the time of the last one."""
+    fill(propose)
+    record_refusals_among_other_writes(store, propose)
+    record_exact_limits(store, propose)
+    record_stale_admissions(store, propose)
+    return int(store.last_stamp_ms)
+
+
+def proposer(store: Any, apply: Callable[..., list[Any]]) -> Propose:
+    """Each of its entries is a millisecond later than the last, and is recorded with its hash."""
+    from kvstore.protocol.fast_path import parse_fast_path_sets
+    from kvstore.protocol.resp import encode_request
+    from kvstore.state.entry_payload import NO_ENVELOPE, encode_batch, encode_set_commands
+    from kvstore.state.transactions import encode_exec
+    from kvstore.version import PROGRAM
+
+    def propose(
+        *commands: Args,
+        envelope: Any = NO_ENVELOPE,
+        in_exec: bool = False,
+        as_sent: bool = False,
+        **header: int,
+    ) -> list[Any]:
+        now_ms, writes = store.last_stamp_ms + 1, [(envelope, argv) for argv in commands]
+        if in_exec:
+            writes = [(NO_ENVELOPE, encode_exec(writes))]
+        if as_sent:
+            data = b"".join(map(encode_request, commands))
+            sets = parse_fast_path_sets(data, data.split(b"\r\n"))
+            payload = encode_set_commands(now_ms, sets, **header)
+        else:
+            payload = encode_batch(now_ms, writes, PROGRAM.level, **header)
+        return [reply for reply, _ in apply(payload, is_hashed=True)]
+
+    return propose
+
+
+def random_writes(rng: random.Random) -> Iterator[Args]:
+    """Valid writes of all commands, without end."""
     from kvstore.commands.dispatch import validate
     from kvstore.errors import KVError
+    from tests.differential.histories import HistoryGenerator
+
+    writer = HistoryGenerator(1, for_redis=False)
+    while True:
+        argv = writer.mutate(writer.random_args())
+        with suppress(KVError):
+            row = validate(argv)
+            if "write" in row.flags and (row.name[:5] != "FLUSH" or rng.random() < 0.05):
+                yield argv
+
+
+def main(program: str, commit: str) -> None:
+    """Record the log. All modules of the project that this file imports are that program's own."""
+    sys.path.insert(0, program)
     from kvstore.state.entry_payload import (
         IN_DATABASE,
         NO_ENVELOPE,
@@ -90,34 +276,26 @@ def main(program: str, commit: str) -> None:
     from kvstore.state.store import USER, KeyValueStore
     from kvstore.state.transactions import encode_exec
     from kvstore.version import PROGRAM
-    from tests.differential.histories import HistoryGenerator
 
     rng = random.Random(commit)
     store, now_ms, lines = KeyValueStore(), _BEGIN_MS, bytearray()
-    writer = HistoryGenerator(1, for_redis=False)
 
-    def random_writes() -> Iterator[Args]:
-        while True:
-            argv = writer.mutate(writer.random_args())
-            with suppress(KVError):
-                row = validate(argv)
-                if "write" in row.flags and (row.name[:5] != "FLUSH" or rng.random() < 0.05):
-                    yield argv
-
-    def apply(payload: bytes) -> None:
+    def apply(payload: bytes, *, is_hashed: bool = False) -> list[Any]:
         index = store.applied_index + 1
-        store.apply(index, payload)
-        lines.extend(RECORD.pack(len(payload), 0 if index % HASHED else store.state_hash))
-        lines.extend(payload)
+        results = store.apply(index, payload)
+        state_hash = store.state_hash if is_hashed or index % HASHED == 0 else 0
+        lines.extend(RECORD.pack(len(payload), state_hash) + payload)
+        return results
 
-    level = b"LEVEL", b"%d" % PROGRAM.level, PROGRAM.version.encode()
-    apply(encode_batch(now_ms, [(NO_ENVELOPE, [*level])], 1))
+    level = [b"LEVEL", b"%d" % PROGRAM.level, PROGRAM.version.encode()]
+    apply(encode_batch(now_ms, [(NO_ENVELOPE, level)], 1))
+    now_ms = record_refusals(store, proposer(store, apply))
     for argv in growing(rng):
         now_ms += rng.randrange(50)
         apply(encode_batch(now_ms, [(NO_ENVELOPE, [*argv])], PROGRAM.level))
     draw = [(NO_ENVELOPE, [b"SPOP", b"S"]), (NO_ENVELOPE, [b"SADD", b"S", b"back"])]
     apply(encode_batch(now_ms, [(NO_ENVELOPE, encode_exec(draw * 9)), *draw * 9], PROGRAM.level))
-    requests = random_writes()
+    requests = random_writes(rng)
     for number in range(100):  # batch sessions, some of them fenced, among changes of a user
         now_ms += rng.randrange(50)
         session, batch, name = 1 + number % 7, now_ms * 10**6 + number, USER + b"ada"

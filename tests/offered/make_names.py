@@ -212,13 +212,17 @@ def reflect(listed: Collection[str]) -> None:
     sys.stdout.write("\n".join(offered(listed)))
 
 
+def listed_names() -> list[tuple[str, str]]:
+    """The dotted names in ``offered.txt``, each after the commit that first offered it."""
+    text = NAMES.with_name("offered.txt").read_text()
+    return re.findall(r"(?m)^(\w+) +(?:name|call) +([\w.]+)", text)
+
+
 def all_rows() -> str:
     """The text of ``names.txt``, from the releases in the git history."""
     from tests.raft.support.released import RELEASED, older_tree
 
-    rows = re.findall(
-        r"(?m)^(\w+) +(?:name|call) +([\w.]+)", NAMES.with_name("offered.txt").read_text()
-    )
+    rows = listed_names()
     since: dict[str, str] = {}
     for version, (commit, _) in RELEASED.items():
         history = subprocess.check_output(["git", "rev-list", commit], cwd=NAMES.parent, text=True)

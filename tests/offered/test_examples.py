@@ -139,7 +139,7 @@ PRINTS: Final = {
 
 
 @pytest.mark.cluster
-@pytest.mark.parametrize("version", sample(reversed(RELEASED), every=4))
+@pytest.mark.parametrize("version", sample(reversed(RELEASED), every=len(RELEASED) - 1))
 def test_readme_and_quickstart_do_what_they_said(terminal: Terminal, version: str) -> None:
     functions, counted = "", None
     versions: dict[str, str] = {}
@@ -544,7 +544,7 @@ def test_socket_file_answers(terminal: Terminal) -> None:
 
 
 @pytest.mark.cluster
-@pytest.mark.parametrize("version", sample(["0.7.0", "0.6.0", "0.5.0", "0.4.0"], every=4))
+@pytest.mark.parametrize("version", sample([*RELEASED][:0:-1], every=len(RELEASED)))
 def test_counter_of_the_library_counts_on_after_a_kill(terminal: Terminal, version: str) -> None:
     """Before 0.6.0 only the leader counts. That takes the line of the changelog's upgrade note."""
     examples = [each.text for each in on_page(version, "raft/README.md")]

@@ -19,6 +19,8 @@ from tests.offered.make_names import (
     NAMES,
     all_rows,
     given_by,
+    is_ours,
+    listed_names,
     members,
     parameters,
     resolve,
@@ -97,6 +99,18 @@ def holds(row: str) -> bool:
         return False
 
 
+def last_name(path: str) -> str:
+    return re.split(r"\.|->", path)[-1]
+
+
+def owners(path: str) -> list[type]:
+    """Our classes of which the path names a member."""
+    try:
+        return [cls for _, cls in targets(path) if cls is not None and is_ours(cls)]
+    except AttributeError:  # it is in GONE
+        return []
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("needs_libraries", [False, True])
 def test_names_of_all_releases_are_there(needs_libraries: bool) -> None:
@@ -137,6 +151,26 @@ def test_change_of_an_object_that_a_call_returns_is_noticed(
 @pytest.mark.exhaustive
 def test_list_is_what_reflection_on_the_releases_gives() -> None:
     assert NAMES.read_text() == all_rows()
+
+
+@pytest.mark.slow
+def test_new_public_member_of_an_offered_class_has_a_row_in_offered_txt() -> None:
+    """Otherwise the next release would offer it by accident. An internal one gets an underscore."""
+    for library in ("django", "celery", "rq"):
+        pytest.importorskip(library)
+    listed = [path for _, path in listed_names() if "." in path]
+    known = {*listed, *(row.split()[1].partition("(")[0] for row in ROWS)} - {"pickle"}
+    known_members = {(cls, last_name(path)) for path in known for cls in owners(path)}
+
+    assert (
+        sorted(
+            f"{cls.__name__}.{name}"
+            for cls in {cls for cls, _ in known_members}
+            for name, owner in members(cls).items()
+            if not any(name == known and owner in of.__mro__ for of, known in known_members)
+        )
+        == []
+    )
 
 
 def test_list_has_the_latest_release() -> None:

@@ -42,7 +42,7 @@ from tests.support.cluster import SHORT_TIMERS, Cluster, LineConnection, RespCon
 from tests.support.program import ROOT
 
 HERE: Final = Path(__file__).parent
-COMMITS: Final = ("4b0cb43", "e7266ee", "de6a4be", "db8d712", "71388c47")
+COMMITS: Final = ("4b0cb43", "e7266ee", "de6a4be", "db8d712", "71388c47", "b0c9e748")
 
 
 class Offer(NamedTuple):
@@ -294,6 +294,19 @@ def test_batch_sessions_and_released_entries_of_an_earlier_version_are_there(
         connection.send("ONCE", "RESUME", BATCH_SESSION.decode(), batch, "1", "0", "1")
         connection.send("INCR", "once")
         assert [*islice(connection.replies(), 2)] == ["OK", 1]
+
+
+@pytest.mark.cluster
+def test_rules_of_an_earlier_version_are_there_and_its_pause_has_ended(
+    earlier: tuple[str, Address],
+) -> None:
+    commit, address = earlier
+    if commit in COMMITS[:5]:
+        pytest.skip("it had none")
+    with RespConnection(address) as connection:
+        assert connection.ask("SET", "after", "the pause") == "OK"
+        assert connection.ask("ACL", "DRYRUN", "ops", "MEMORY", "OVERVIEW") == "OK"
+        assert connection.ask("ACL", "DRYRUN", "ops", "MEMORY", "STATS") != "OK"
 
 
 @pytest.mark.cluster

@@ -15,10 +15,13 @@ import pytest
 
 from kvstore.data.engine import block_constants, memory_constants
 from kvstore.data.stream import entries
+from kvstore.errors import OutOfMemoryError, StaleAdmissionError
+from kvstore.state.entry_payload import decode_payload
 from kvstore.state.store import KeyValueStore
-from tests.offered.make_log import recorded
+from tests.offered.make_log import GUARDED, recorded
 
-LOGS: Final = sorted(Path(__file__).parent.glob("*.log.xz"))
+HERE: Final = Path(__file__).parent
+LOGS: Final = sorted(HERE.glob("*.log.xz"))
 # A FILL_FACTOR above 1 would change nothing: blocks have a limit too.
 OTHERS: Final = {"FILL_FACTOR": 0.9, "MAP_FILL_FACTOR": 0.9}
 
@@ -36,6 +39,27 @@ def differing_entries(log: Path) -> Iterator[int]:
 @pytest.mark.parametrize("log", LOGS, ids=lambda log: log.name)
 def test_log_of_an_earlier_version_gives_the_same_state(log: Path) -> None:
     assert next(differing_entries(log), None) is None
+
+
+@pytest.mark.slow
+def test_log_of_level_9_has_each_kind_of_refusal() -> None:
+    """At that level a transaction goes on after an OOM, and a session caches it."""
+    store, found = KeyValueStore(), set()
+    for index, (payload, state_hash) in enumerate(recorded(HERE / "b0c9e748.log.xz"), 1):
+        if not state_hash and index > 1:
+            break  # the random commands begin
+        (envelope, argv), *_ = decode_payload(payload)[1]
+        (reply, _), *_ = store.apply(index, payload)
+        replies = reply if isinstance(reply, list) else [reply]
+        name = "session" if envelope.session_tag else "batch" if envelope.batch_tag else argv[0]
+        found.add((name, *map(type, replies)))
+
+    stale = (b"INCR", b"SET", b"EXEC", "session", "batch")
+    alone = (*(line.split()[0].encode() for line in GUARDED), "session", "batch")
+    assert {(name, StaleAdmissionError) for name in stale} <= found
+    assert {(name, OutOfMemoryError) for name in alone} <= found
+    for name in (b"EXEC", "session", "batch"):
+        assert (name, int, OutOfMemoryError, int, int) in found
 
 
 @pytest.mark.proof
@@ -61,7 +85,7 @@ def test_recorded_log_shows_any_change_of_the_layout(
 
 
 def test_constants_that_decide_whether_a_command_gets_oom_are_those_of_level_9():
-    """No recorded log has a memory limit yet, so none would show a change."""
+    """The recorded log would not show a small change of each."""
     assert {name: value for name, value in vars(memory_constants).items() if name.isupper()} == {
         "KEY_OVERHEADS": (140, 0, 30),
         "LEGACY_KEY_OVERHEADS": (240, 40, 165),

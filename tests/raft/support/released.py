@@ -30,9 +30,10 @@ RELEASED: Final = {
     "0.5.0": Release("de6a4be", 6),
     "0.6.0": Release("db8d712", 7),
     "0.7.0": Release("71388c47", 8),
+    "0.8.0": Release("b0c9e748", 9),
 }
-# CI has no time for every release. This one is closest to its successor.
-_EXHAUSTIVE: Final = ("0.6.0",)
+# CI has no time for every release. These are closest to their successors.
+_EXHAUSTIVE: Final = ("0.6.0", "0.7.0")
 # Compiling a release takes five times as long as starting its server.
 _CACHE: Final = ROOT / ".pytest_cache" / "releases"
 
