@@ -6,14 +6,20 @@ PYTHON ?= $(if $(wildcard .venv/bin/python),.venv/bin/python,python3)
 endif
 
 .DEFAULT_GOAL := help
-.PHONY: help check tables test proofs exhaustive races sim bench costs growth failover clients queues operations soak mutants fuzz chaos chaos-smoke crash-points power-loss
+.PHONY: help check check-format check-lint check-types tables test proofs exhaustive races sim bench costs growth failover clients queues operations soak mutants fuzz chaos chaos-smoke crash-points power-loss
 
 help:  ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1\t\2/p' $(firstword $(MAKEFILE_LIST)) | expand -t 20
 
-check:  ## formatting and lint of everything, and types of the source
+check: check-format check-lint check-types  ## formatting and lint of everything, and types of the source
+
+check-format:
 	$(PYTHON) -m ruff format --check .
+
+check-lint:
 	$(PYTHON) -m ruff check .
+
+check-types:
 	$(PYTHON) -m mypy
 
 tables:  ## write the tables and charts of the docs, from the code and from what was measured

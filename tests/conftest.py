@@ -14,6 +14,7 @@ from pathlib import Path
 
 import psutil
 import pytest
+from hypothesis import settings
 
 from kvstore.client import client
 from kvstore.client import pool as client_nodes
@@ -22,7 +23,7 @@ from kvstore.manager.node_client import use_login
 from tests.raft.support.fixtures import restless_threads as restless_threads
 from tests.support.fake_cluster import Pauses
 from tests.support.node_forks import fork_server_pids
-from tests.support.sampling import SAMPLE_VARIABLE, sample_seed
+from tests.support.sampling import SEED_VARIABLE, run_seed
 from tests.support.times import TimeRecorder
 
 # Nodes that compile their source at each start would take twice as long.
@@ -110,14 +111,20 @@ def has_no_login() -> Iterator[None]:
     use_login(Login())
 
 
+@pytest.hookimpl(tryfirst=True)  # before the plugin of Hypothesis reads its option
 def pytest_configure(config: pytest.Config) -> None:
-    """Record times if ``KV_TEST_TIMES`` names a file. A pytest that a test starts counts for that test."""
+    """Give Hypothesis the seed, and record times if ``KV_TEST_TIMES`` names a file."""
+    if hasattr(config.option, "hypothesis_seed"):
+        config.option.hypothesis_seed = config.option.hypothesis_seed or str(run_seed())
+        settings.register_profile("seeded", settings(), derandomize=False)
+        settings.load_profile("seeded")
+    # A pytest that a test starts counts for that test.
     if (times := os.environ.get("KV_TEST_TIMES")) and "PYTEST_CURRENT_TEST" not in os.environ:
         config.pluginmanager.register(TimeRecorder(Path(times).absolute()))
 
 
 def pytest_report_header() -> str:
-    return f"sample of mutants and seeds: {SAMPLE_VARIABLE}={sample_seed()}"
+    return f"seed of samples and random tests: {SEED_VARIABLE}={run_seed()}"
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

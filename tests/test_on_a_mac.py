@@ -11,7 +11,7 @@ import pytest
 
 from tests.support.cluster import Cluster
 from tests.support.program import ROOT, run_program
-from tests.support.sampling import sample_seed
+from tests.support.sampling import run_seed
 
 MAC: Final = str(ROOT / "tests/support/mac")
 FAST: Final = "not (slow or proof or cluster)"
@@ -67,7 +67,7 @@ def test_fast_tests_pass(package: str) -> None:
     python = os.environ.get("KV_TEST_PYTHON", sys.executable)
     # Other proofs run beside this one, so a process for each core would only collect all tests once more.
     tests = [python, "-m", "pytest", "-n", "0", "-m", FAST, f"tests/{package}"]
-    repeated = PORTABLE[sample_seed() % len(PORTABLE)]
+    repeated = PORTABLE[run_seed() % len(PORTABLE)]
     tests += (f"--ignore=tests/{folder}" for folder in PORTABLE if folder != repeated)
 
     run_program(tests, ROOT, {**os.environ, "PYTHONPATH": MAC})

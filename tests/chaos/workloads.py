@@ -322,7 +322,7 @@ class Registers(Workload):
                     seen[key] = error.version
                 self.count_reply("compare-and-sets")
 
-        return lambda: random.choice((read, cas))(self._pick())
+        return lambda: self.rng.choice((read, cas))(self._pick())
 
     def _raw_client(self) -> Callable[[], None]:
         client = self.raw()
@@ -344,7 +344,7 @@ class Registers(Workload):
                 self.count_reply("deletions")
 
         steps = (read, read, read, read, write, write, write, delete)
-        return lambda: random.choice(steps)(self._pick())
+        return lambda: self.rng.choice(steps)(self._pick())
 
     def check(self, final: KVStoreClient) -> list[str]:
         keys = sorted(self._operations)
@@ -673,7 +673,7 @@ class Load:
         ]
 
     def _loop(self, workload: Workload, step: Callable[[], None]) -> None:
-        while not workload.stop.wait(random.uniform(0, PAUSE_S_MAX)):
+        while not workload.stop.wait(workload.rng.uniform(0, PAUSE_S_MAX)):
             try:
                 step()
             except Exception as error:  # noqa: BLE001  # the workload has a bug, and proves nothing

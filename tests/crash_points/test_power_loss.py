@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import os
 import random
-import secrets
 import signal
 import tempfile
 import threading
@@ -48,6 +47,7 @@ from tests.crash_points.test_crash_points import (
     Writes,
 )
 from tests.support.cluster import SHORT_TIMERS, WAIT_TIMEOUT_S, Cluster
+from tests.support.sampling import SEED_VARIABLE, run_seed
 from tests.support.states import read_one
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -167,8 +167,7 @@ def environment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
 
 def seeded(name: str) -> tuple[random.Random, str]:
     """A random number generator, and the setting that reproduces it."""
-    seed = int(os.environ.get("KV_TEST_SEED", secrets.randbits(32)))
-    return random.Random(f"{name} {seed}"), f"KV_TEST_SEED={seed}"
+    return random.Random(f"{name} {run_seed()}"), f"{SEED_VARIABLE}={run_seed()}"
 
 
 # ---- One kill, many possible disks: they are loaded in this process ----------------------------

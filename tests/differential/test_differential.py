@@ -16,7 +16,7 @@ from tests.differential.histories import History, Request, chosen
 from tests.differential.runner import compare, random_histories, recorded
 from tests.differential.servers import Address, our_server, play, redis_server
 from tests.support.program import ROOT
-from tests.support.sampling import rotating_sample
+from tests.support.sampling import seeded_sample
 
 needs_redis = pytest.mark.skipif(
     not shutil.which("redis-server"), reason="redis-server is not installed: see the recording"
@@ -86,7 +86,7 @@ def test_replies_to_chosen_requests_are_those_of_redis(ours: Address, redis: Add
 
 @needs_redis
 @pytest.mark.proof
-@pytest.mark.parametrize("first", rotating_sample(range(10_000, 10_505, 101), every=5))
+@pytest.mark.parametrize("first", seeded_sample(range(10_000, 10_505, 101), every=5))
 def test_answers_are_those_of_redis(ours: Address, redis: Address, first: int) -> None:
     """These requests follow from the command table as it is now."""
     assert_same_replies(random_histories(range(first, first + 101)), ours, redis)

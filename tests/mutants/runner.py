@@ -57,16 +57,20 @@ class Verdict(NamedTuple):
 # ---- The tree ----------------------------------------------------------------------------------
 
 
-def apply(mutant: Mutant, tree: Path) -> None:
-    """Change the source in ``tree``. Raises ValueError unless the mutant fits there."""
-    path = tree / mutant.file
-    source = path.read_text()
+def mutated_source(mutant: Mutant, tree: Path) -> str:
+    """The mutant's file in ``tree``, with its change. Raises ValueError unless it fits there."""
+    source = (tree / mutant.file).read_text()
     count = source.count(mutant.old)
     if count != 1:
         raise ValueError(f"its text stands {count} times in {mutant.file}")
     if mutant.new == mutant.old:
         raise ValueError("it changes nothing")
-    changed = source.replace(mutant.old, mutant.new)
+    return source.replace(mutant.old, mutant.new)
+
+
+def apply(mutant: Mutant, tree: Path) -> None:
+    """Change the source in ``tree``. Raises ValueError or SyntaxError unless the mutant fits there."""
+    path, changed = tree / mutant.file, mutated_source(mutant, tree)
     ast.parse(changed, filename=mutant.file)
     path.unlink()  # it may be a link to the file of another tree
     path.write_text(changed)
@@ -81,6 +85,7 @@ def copy_tree(to: Path, tree: Path = ROOT) -> Path:
     """
     copy_program(to, tree)
     shutil.copy(tree / "pyproject.toml", to)
+    shutil.copytree(tree / ".ci", to / ".ci")  # which has the seed
     shutil.copytree(tree / "tests", to / "tests")
     # A benchmark that runs has its nodes in ``data``.
     shutil.copytree(tree / "benchmarks", to / "benchmarks", ignore=shutil.ignore_patterns("data"))

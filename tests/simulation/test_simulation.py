@@ -20,7 +20,7 @@ import pytest
 
 from tests.simulation.simulator import run
 from tests.support.program import ROOT
-from tests.support.sampling import rotating_sample
+from tests.support.sampling import seeded_sample
 
 SEEDS = range(200)
 SEEDS_PER_TEST = 10
@@ -181,7 +181,7 @@ def histories(processes: Pool) -> Histories:
 
 
 @pytest.mark.proof
-@pytest.mark.parametrize("first", rotating_sample(SEEDS[::SEEDS_PER_TEST], every=5))
+@pytest.mark.parametrize("first", seeded_sample(SEEDS[::SEEDS_PER_TEST], every=5))
 def test_simulation_of_many_seeds_breaks_no_invariant(histories: Histories, first: int) -> None:
     """Whatever fails, Raft's safety holds (figure 3 of the paper), and clients see one store."""
     for history in [histories(seed) for seed in SEEDS[first : first + SEEDS_PER_TEST]]:

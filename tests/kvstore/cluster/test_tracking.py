@@ -196,7 +196,7 @@ def test_own_writes_when_another_node_leads_then_noloop_still_knows_them(trio: C
     """A NOLOOP client keeps what it has written, and is notified of others' writes."""
     primary = trio.primary()
     with trio.resp(primary) as writer, trio.resp(trio.others(primary)[0]) as connection:
-        reader = CachingReader(connection, Random())
+        reader = CachingReader(connection, Random(1))
         reader.ask("CLIENT TRACKING ON NOLOOP")
         reader.get(b"mine")
         reader.ask("SET mine 1", "MULTI", "INCR mine", "EXEC", "PING")
@@ -210,7 +210,7 @@ def test_node_when_it_is_alone_then_its_clients_drop_everything(trio: Cluster) -
     """The others could have a primary that this node can't reach. The connection stays open."""
     alone = trio.secondaries()[0]
     with trio.resp(alone) as connection:
-        reader = CachingReader(connection, Random())
+        reader = CachingReader(connection, Random(1))
         reader.get(b"a")
         assert reader.cache
 

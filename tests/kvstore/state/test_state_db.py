@@ -768,7 +768,7 @@ from kvstore.state.state_db import StateDb
 from kvstore.state.state_schema import StateHeader
 
 file, process = StateDb(pathlib.Path(sys.argv[1]), fsync=False), psutil.Process()
-rows = [(b"%d" % n, 1, 0, bytes(200)) for n in random.sample(range(100_000), 100_000)]
+rows = [(b"%d" % n, 1, 0, bytes(200)) for n in random.Random(1).sample(range(100_000), 100_000)]
 before = process.memory_info().rss
 file.save(StateHeader(), [RowBatch(Table.KEY, rows, ())])
 print(process.memory_info().rss - before)

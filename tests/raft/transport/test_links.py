@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import logging
 import os
+import random
 import socket
 import struct
 import threading
@@ -681,7 +682,7 @@ def test_caller_that_does_not_belong_gets_the_reason_once(
         b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n",
         struct.pack(">I", 1 << 30),
         struct.pack(">I", FRAME_BYTES_MAX) + b"\x01\x01",
-        struct.pack(">I", 40) + os.urandom(40),
+        struct.pack(">I", 40) + random.Random(1).randbytes(40),
         encode_message(CLUSTER, vote(1)),
         encode_handshake(Refused(CLUSTER, A, B, A, "no")),
     ],

@@ -56,7 +56,7 @@ def test_data_when_both_sides_send_at_once_then_all_of_it_arrives(
     pair: tuple[TlsSocket, TlsSocket],
 ) -> None:
     """Two threads use each socket: one sends while the other receives."""
-    data = [random.randbytes(5_000_000) for _ in pair]
+    data = [random.Random(seed).randbytes(5_000_000) for seed in range(len(pair))]
     received = [bytearray(), bytearray()]
 
     def receive(sock: TlsSocket, into: bytearray) -> None:
@@ -79,7 +79,7 @@ def test_data_when_the_other_side_reads_slowly_then_it_can_be_sent_in_parts(
 ) -> None:
     """Whoever must not wait gets the rest back, and sends it later: nothing is lost or doubled."""
     server, client = pair
-    data = random.randbytes(3_000_000)
+    data = random.Random(1).randbytes(3_000_000)
     left, received, receiver = data, b"", SocketReader(64 * 1024)
     refusals = 0
     while len(received) < len(data):

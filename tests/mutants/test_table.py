@@ -1,0 +1,39 @@
+"""The table of mutants fits today's source and tests."""
+
+from __future__ import annotations
+
+import ast
+import re
+
+import pytest
+
+from tests.mutants.runner import mutated_source
+from tests.mutants.table import MUTANTS, READS_WITHOUT_A_LEASE
+from tests.support.program import ROOT
+
+
+def test_every_mutant_still_fits_the_source() -> None:
+    """A change of the source that moves a mutant's place has to change the mutant too."""
+    misfits = []
+    for mutant in (*MUTANTS, READS_WITHOUT_A_LEASE):
+        try:
+            mutated_source(mutant, ROOT)
+        except (OSError, ValueError) as error:
+            misfits.append(f"{mutant.name}: {error}")
+
+    assert not misfits
+
+
+@pytest.mark.slow
+def test_every_mutant_is_valid_python() -> None:
+    for mutant in (*MUTANTS, READS_WITHOUT_A_LEASE):
+        ast.parse(mutated_source(mutant, ROOT), filename=mutant.name)
+
+
+def test_every_mutant_has_its_own_name_and_names_tests_that_exist() -> None:
+    names = [mutant.name for mutant in MUTANTS]
+    assert len(set(names)) == len(names)
+    assert all(mutant.test or mutant.seed is not None for mutant in MUTANTS)
+    for test in {mutant.test for mutant in MUTANTS} - {""}:
+        file, _, name = test.partition("::")
+        assert re.search(rf"^def {name}\(", (ROOT / file).read_text(), re.MULTILINE), test
