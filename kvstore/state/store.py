@@ -821,15 +821,17 @@ class KeyValueStore(ReleasedMembers):
         return [name.removeprefix(prefix) for name in self._system if name.startswith(prefix)]
 
     def system_value(self, name: bytes) -> bytes | None:
-        """The value of a system key; None if it is not set. See USER and the names after it."""
-        text = self._system.get(name)
+        """The value of a system key; None if it is not set. See USER and the names after it.
+
+        Any thread may call it, without the store lock.
+        """
+        _, text = self._system.find(name)
         assert not isinstance(text, str), "none is so long that it has blocks"
         return text
 
     def system_version(self, name: bytes) -> int:
-        """The revision that set a system key; 0 if it is not set."""
-        row = self._system.row(name)
-        return 0 if row is None else row[1]
+        """The revision that set a system key; 0 if it is not set. Needs no store lock."""
+        return self._system.find(name)[0]
 
     def _apply_system(self, keys: Keyspace, argv: Argv) -> Reply:
         """SYSTEM: compare-and-set a system key by its version. An empty value deletes it."""

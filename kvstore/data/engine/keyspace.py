@@ -890,13 +890,44 @@ class Keyspace:
 
 
 class SystemKeyspace(Keyspace):
-    """The system keys, which clients can't name. It emits no keyspace events."""
+    """The system keys, which clients can't name. It emits no keyspace events.
+
+    They have neither blocks nor expiries. Any thread may call ``find``, without the store lock.
+    """
 
     def __init__(
         self, context: ExecutionContext, databases: Databases[Keyspace], blocks: Blocks
     ) -> None:
         super().__init__(context, SYSTEM_TABLE, databases, blocks)
         self.dirty.table_number = SYSTEM_TABLE
+        # Each key's version and value. The table takes two lookups for a long value, and a write
+        # could come between them.
+        self._current: dict[bytes, tuple[int, Value | None]] = {}
+
+    def find(self, key: bytes) -> tuple[int, Value | None]:
+        """A key's version and value, in one atomic step; (0, None) if it is not set."""
+        return self._current.get(key, (0, None))
+
+    def put(
+        self,
+        key: bytes,
+        value: Value,
+        expires_at: ExpiryTime | None = None,
+        event: str = "set",
+        keeps_blocks: bool = False,
+        keeps_version: bool = False,
+    ) -> None:
+        assert expires_at is None and not keeps_version
+        super().put(key, value)
+        self._current[key] = self.context.next_revision, value
+
+    def delete(self, key: bytes, event: str = "del", *, keeps_blocks: bool = False) -> None:
+        super().delete(key)
+        del self._current[key]
+
+    def load(self, rows: Iterable[KeyRow]) -> None:
+        super().load(rows)
+        self._current = {key: (version, value) for key, version, _, value in self._table.rows()}
 
     def notify(self, event: str, key: bytes) -> None:
         """Do nothing."""
