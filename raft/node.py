@@ -434,6 +434,11 @@ class RaftNode:
         return self.driver.has_caught_up
 
     @property
+    def _has_caught_up_once(self) -> bool:
+        """Whether it has applied all that was committed before it started. It stays true."""
+        return self.driver.has_caught_up_once
+
+    @property
     def has_leader(self) -> bool:
         """Whether this node knows who leads."""
         return self._core.serving_id is not None

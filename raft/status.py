@@ -124,8 +124,7 @@ def _has_caught_up_locked(driver: Driver) -> bool:
     is_sent_log = not core.rejected_last_append and core.last_append_commit_index > 0
     is_near = core.leaders_commit_index - core.log.commit_index <= CATCH_UP_LAG_MAX
     is_applied = core.log.commit_index - driver.applied_index <= APPLY_LAG_MAX
-    has_loaded = driver.has_caught_up_once or driver.has_caught_up
-    return has_loaded and is_sent_log and is_near and is_applied
+    return driver.has_caught_up_once and is_sent_log and is_near and is_applied
 
 
 def _cut_link_names(core: RaftCore) -> tuple[tuple[str, str], ...]:

@@ -32,6 +32,7 @@ from raft.apply.halt_file import HaltFile
 from raft.apply.hash_check import HashCheck
 from raft.apply.witness import WitnessMachine
 from raft.core.config import NodeConfig
+from raft.core.consensus import RaftCore
 from raft.core.membership import Identity, MemberId, Membership, Snapshot
 from raft.core.messages import Message, SnapshotChunk, SnapshotOutcome
 from raft.core.ready import Ready, Role
@@ -53,6 +54,17 @@ log = logging.getLogger(__name__)
 # A leader's event loop writes the log itself while it serves no more clients than this: the
 # connections of a producer and a worker that take turns.
 INLINE_CLIENTS_MAX: Final = 4
+
+
+def cluster_commit_index(core: RaftCore) -> int:
+    """The cluster's commit index, as of the leader's last message; 0 if it is not known.
+
+    A new leader's commit index may be too low until an entry of its term is committed (paper 8).
+    """
+    log = core.log
+    if log.term_at(log.commit_index) != core.term:
+        return 0
+    return log.commit_index if core.committed_in_own_term else core.leaders_commit_index
 
 
 class CoreLock:
@@ -109,7 +121,8 @@ class Driver:
         self.links = links
         self.stopping = False
         self.long_work_count = 0  # see ``RaftNode.long_work``
-        self.has_caught_up_once = False  # since the start; the timer sets it
+        # The first commit index that this node knew to be the cluster's; 0 until then.
+        self._catch_up_index = 0
         self.leader_changes = 0  # that this node has seen
         # Notified when another node leads, and when this one may begin to serve.
         self.leader_changed = threading.Condition(self.lock)
@@ -279,6 +292,8 @@ class Driver:
         """React to a change of the core, before unlocking: lease, members, role and ready reads."""
         core = self.core
         self.lease.update(core.leadership)  # before the messages of a new round leave
+        if not self._catch_up_index:
+            self._catch_up_index = cluster_commit_index(core)
         if core.membership is not self._seen_membership:
             self._on_membership_change_locked()
         if (core.role, core.term, core.leader_id) != self._seen:
@@ -377,6 +392,11 @@ class Driver:
         if core.role is Role.LEADER:
             committed = core.log.commit_index if core.committed_in_own_term else 0
         return 0 < committed <= self.applied_index
+
+    @property
+    def has_caught_up_once(self) -> bool:
+        """Whether this node has applied all that was committed before it started. It stays true."""
+        return 0 < self._catch_up_index <= self.applied_index
 
     @property
     def clock_skew_warning(self) -> str:

@@ -94,7 +94,6 @@ class Ticker:
         driver.legacy_chunks.evict_expired(now_s)
         driver.after_change_locked()
         driver.tracker.tick(ticks, now_s)
-        driver.has_caught_up_once |= driver.has_caught_up
         self._report_clock_locked(now_s)
         # A removed member keeps its link until it has heard of that, and is gone.
         needed = {core.leader_id, *core.leadership.progress, *driver.links.connected}

@@ -83,6 +83,10 @@ class PromptNode(RaftNode):
     def store(self) -> KeyValueStore:
         return self.machine.store
 
+    @property
+    def _has_caught_up_once(self) -> bool:
+        return self.has_caught_up
+
     def limit_log_cache(self, bytes_max: int) -> None:
         """It has no log."""
 

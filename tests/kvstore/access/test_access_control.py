@@ -15,6 +15,8 @@ from typing import Any
 
 import pytest
 import redis
+from redis.backoff import NoBackoff
+from redis.retry import Retry
 
 from kvstore.access.access_control import AUTH_FAILURES_FREE, AuthThrottle, is_loopback
 from kvstore.access.users import User, parse_stored_user
@@ -34,6 +36,7 @@ from raft.util.clock import Clock
 from tests.raft.support.certificates import make_certificates
 from tests.support.cluster import LineConnection, eventually
 from tests.support.prompt_node import PromptNode, RawClient, agree_on, client_of, serving
+from tests.support.single_node import SingleNode
 
 
 def client(server: TCPServer, user: str | None = None, password: str | None = None) -> redis.Redis:
@@ -813,3 +816,15 @@ def test_change_when_a_client_logs_in_meanwhile_then_it_has_the_new_rules(server
     thread.join()
     client.send_lines("GET k")
     assert client.file.readline().startswith(b"-NOPERM")
+
+
+@pytest.mark.cluster
+def test_first_password_when_set_just_after_a_start_then_its_sender_stays_logged_in(
+    start: Callable[..., SingleNode],
+) -> None:
+    started = start()
+    started.serves()
+
+    with redis.Redis(*started.address, retry=Retry(NoBackoff(), 0)) as admin:
+        assert admin.execute_command("ACL SETUSER", "default", ">secret")  # type: ignore[no-untyped-call]
+        assert admin.acl_whoami() == "default"

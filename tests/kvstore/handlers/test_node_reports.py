@@ -49,7 +49,7 @@ def test_info_says_loading_only_where_clients_should_wait(
     halt_reason: str,
     loading: int,
 ) -> None:
-    node.has_caught_up = server.service._has_caught_up = False
+    node.has_caught_up = False
     node.driver.hash_check.halt_reason = halt_reason
     server.service.settings = replace(server.service.settings, **settings)
 
