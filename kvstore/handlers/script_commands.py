@@ -85,7 +85,7 @@ def _load(client: Client, argv: Argv) -> Reply:
             _compile(client, code)
         return service.scripts.cache.add_local(code)
     sha = sha_of(code)
-    service.proposer.catch_up()
+    service.proposer.catch_up_for_change()
     if service.scripts.cache.get_replicated(sha) is None:
         _compile(client, code)
         new = SCRIPT + sha, encode_script(code)
@@ -158,7 +158,7 @@ def _flush(client: Client, argv: Argv) -> Reply:
     if not _scripts_are_replicated(service):
         service.scripts.cache.clear()
         return OK
-    service.proposer.catch_up()
+    service.proposer.catch_up_for_change()
     mark = SCRIPTS_FLUSHED, secrets.token_bytes(8)
     _update_loaded_scripts(
         service, lambda store: [*((SCRIPT + sha, b"") for sha in store.scripts), mark]

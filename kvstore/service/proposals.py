@@ -232,10 +232,7 @@ class Proposer:
         cluster level ``level``, and what the caller's ``RECHECK_ADMISSION`` raises.
         """
         while True:
-            self.catch_up(forward_to_leader)  # raises a redirect if only the leader may do this
-            if recheck := RECHECK_ADMISSION.get():
-                RECHECK_ADMISSION.set(None)  # the command's own changes must not stop it half way
-                recheck()
+            self.catch_up_for_change(forward_to_leader)
             with self._machine.lock:
                 store = self._machine.store
                 present = store.cluster_level.level
@@ -275,6 +272,16 @@ class Proposer:
             if not (self._forward_to_leader() if forward_to_leader is None else forward_to_leader):
                 raise
             self._node.read_barrier(forward_to_leader=True)
+
+    def catch_up_for_change(self, forward_to_leader: bool | None = None) -> None:
+        """Catch up, and check the running command's admission again, before it changes the state.
+
+        Raises what ``RECHECK_ADMISSION`` raises, or a RaftError, such as a redirect to the leader.
+        """
+        self.catch_up(forward_to_leader)
+        if recheck := RECHECK_ADMISSION.get():
+            RECHECK_ADMISSION.set(None)  # the command's own changes must not stop it half way
+            recheck()
 
     def catch_up_later(self, on_done: Callable[[PendingRequest], None]) -> None:
         """Non-blocking ``catch_up``. Continues in ``on_done``, or raises a RaftError."""

@@ -247,10 +247,22 @@ def test_read_when_a_pause_of_all_has_begun_then_it_waits(ann, server, node, bef
     assert "-" not in replies_to(ann).replace("$-1", "")
 
 
-@pytest.mark.parametrize(
-    "line",
-    ["ACL SETUSER eve on", "CONFIG SET maxmemory 1gb", "FUNCTION FLUSH", "CLIENT PAUSE 99999"],
-)
+# The local commands that change replicated state. Those that need the script worker first, such as
+# FUNCTION LOAD, end like FUNCTION FLUSH.
+CHANGES = [
+    *("ACL SETUSER eve on", "ACL DELUSER eve", "CONFIG SET maxmemory 1gb"),
+    *("FUNCTION FLUSH", "FUNCTION DELETE lib", "SCRIPT FLUSH", "SCRIPT LOAD return(1)"),
+    *(
+        "CLIENT PAUSE 99999",
+        "CLIENT UNPAUSE",
+        "HANDOVER STOP 10",
+        "HANDOVER END",
+        "HANDOVER RETURN",
+    ),
+]
+
+
+@pytest.mark.parametrize("line", CHANGES)
 def test_change_of_the_cluster_when_its_permission_was_revoked_then_it_is_refused(
     ann, node, before, line
 ):
@@ -258,6 +270,15 @@ def test_change_of_the_cluster_when_its_permission_was_revoked_then_it_is_refuse
     ann.send_lines(line)
 
     assert replies_to(ann).startswith("-NOPERM")
+    assert not node.entries
+
+
+@pytest.mark.parametrize("line", ["SCRIPT FLUSH", "SCRIPT LOAD return(1)", "FUNCTION FLUSH"])
+def test_change_of_the_cluster_when_a_pause_has_begun_then_it_is_refused(ann, node, before, line):
+    before(lambda: pause(node, only_writes=False), "wait_until_applied")
+    ann.send_lines(line)
+
+    assert b"clients are paused" in ann.file.readline()
     assert not node.entries
 
 
