@@ -53,8 +53,10 @@ def start(service: Service) -> None:
     """Apply the cluster-wide settings, now and on every change. Called before the node starts."""
     names = FOR_ALL_NODES | FOR_THIS_NODE
     service.runtime_config.startup_values = {name: current_value(service, name) for name in names}
-    # It is added last, so the events of the entries before a change follow the old settings.
+    # It comes after the feeds, so the events of the entries before a change follow the old settings.
     service.machine.add_observer(SystemKeyObserver(partial(apply_changes, service), SETTINGS))
+    # A snapshot may turn keyspace notifications on, and has none of those that were due since.
+    service.machine.add_observer(SystemKeyObserver(service.feeds.disconnect_event_subscribers))
     apply_changes(service)
     # The values include those of a restored backup.
     if cluster_values := service.runtime_config.cluster_values:

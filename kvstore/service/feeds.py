@@ -16,7 +16,7 @@ from kvstore.feeds.pubsub import PubSub, SubscriptionKind
 from kvstore.feeds.tracking.redirects import RedirectTarget
 from kvstore.feeds.tracking.tracker import Tracker
 from kvstore.protocol.keyless_command_checks import CHANNEL_BYTES_MAX
-from kvstore.protocol.keyspace_events import event_messages
+from kvstore.protocol.keyspace_events import channel_prefixes, event_messages
 from kvstore.protocol.replies import Argv
 from kvstore.state.entry_payload import encode_payload
 from kvstore.state.local.apply_observers import AppliedChanges, ApplyObserver
@@ -110,10 +110,15 @@ class Feeds(ApplyObserver):
         self._event_classes = classes
         self._machine.local.collects_events = bool(classes)
 
+    def disconnect_event_subscribers(self) -> None:
+        """Disconnect the subscribers of keyspace events, if any are published: a snapshot has none."""
+        for prefix in channel_prefixes(self._event_classes):
+            self.pubsub.disconnect_subscribers(prefix)
+
     def on_applied(self, changes: AppliedChanges) -> None:
-        """Publish the keyspace events. A snapshot has none, so their subscribers must start over."""
+        """Publish the keyspace events."""
         if changes.is_snapshot:
-            self.pubsub.disconnect_subscribers(b"__key")
+            self.disconnect_event_subscribers()
         if changes.events and self.pubsub.has_subscribers:
             for channel, message in event_messages(changes.events, self._event_classes):
                 if len(channel) <= CHANNEL_BYTES_MAX:

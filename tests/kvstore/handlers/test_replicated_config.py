@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from unittest.mock import patch
 
@@ -425,3 +426,39 @@ def test_config_when_there_is_no_primary_then_get_answers_and_set_says_what_to_d
         assert "Nothing was changed" in str(error)
         assert "Start the missing nodes" in str(error)
         assert client.ask("CONFIG", "SET", "maxclients", "5000") == OK
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "pattern", "stays"),
+    [
+        *((off, off, "*", True) for off in ("", "KE", "A")),
+        ("KA", "KA", "__keyevent@*", True),
+        ("KA", "KA", "*", False),
+        ("Ex", "", "*", False),
+        ("", "Ex", "*", False),
+    ],
+)
+def test_subscriber_when_a_snapshot_is_installed_then_it_stays_unless_it_may_miss_events(
+    client: redis.Redis,
+    server: TCPServer,
+    node: PromptNode,
+    before: str,
+    after: str,
+    pattern: str,
+    stays: bool,
+) -> None:
+    client.config_set("notify-keyspace-events", after)
+    node.save_state()
+    _, snapshot = node.machine._file.load()
+    client.config_set("notify-keyspace-events", before)
+    subscriber = RawClient(server)
+    subscriber.send_lines(f"PSUBSCRIBE {pattern}")
+    subscriber.expect(f"*3 $10 psubscribe ${len(pattern)} {pattern} :1")
+
+    node.machine.replace_store(snapshot)
+
+    reply = b""
+    with suppress(ConnectionError):
+        subscriber.send_lines("PING")
+        reply = subscriber.file.readline()
+    assert bool(reply) == stays
