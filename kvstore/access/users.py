@@ -90,6 +90,17 @@ def _required_key_access(spec: CommandSpec, argv: Argv) -> list[str]:
     ]
 
 
+# The read commands that need read access to their keys, and FOLLOW. Not EXISTS, TYPE or KEYS.
+_VALUE_READS: Final = frozenset(
+    spec.name.lower()
+    for spec in registry.TABLE
+    if "read" in spec.flags
+    and (spec.first_key or spec.more_keys)
+    and not spec.subcommands
+    and "access" in (spec.key_flags or ("RO access",))[0]
+) | {"follow"}
+
+
 def _channels_of(spec: CommandSpec, argv: Argv) -> Sequence[bytes]:
     if spec.name in ("PUBLISH", "SPUBLISH"):
         return argv[1:2]
@@ -192,8 +203,19 @@ class User:
         return number == 0 or self.can_run(select)
 
     def can_read_key(self, key: bytes) -> bool:
-        """Whether a key pattern of the user, or of a selector, grants read access to this key."""
-        return any(each._can_access_key(key, "R") for each in (self, *self.selectors))
+        """Whether the user's own rules, or one selector, allow a read command on this key's value."""
+        return any(each._can_access_key(key, "R") for each in self._reading_selectors)
+
+    @property
+    def can_read_all_keys(self) -> bool:
+        """Whether one pattern makes ``can_read_key`` true for every key."""
+        return any(each.may_read_all for each in self._reading_selectors)
+
+    @cached_property
+    def _reading_selectors(self) -> Sequence[User]:
+        """Those of the user's own rules and its selectors that allow a command which reads values."""
+        everyone = self, *self.selectors
+        return [each for each in everyone if not each._allowed_commands.isdisjoint(_VALUE_READS)]
 
     def can_follow_key(self, key: bytes) -> bool:
         """Whether FOLLOW may send this key's value to the user."""

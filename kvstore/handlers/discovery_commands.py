@@ -22,6 +22,7 @@ import logging
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
+from kvstore.access.users import NO_PERMISSIONS_USER
 from kvstore.commands.registry import crc16_slot
 from kvstore.errors import BadRequestError, KVError, NoPrimaryError
 from kvstore.handlers import admin_commands
@@ -582,7 +583,9 @@ def _get_keys_in_slot(client: Client, argv: Argv) -> Reply:
     slot, count = _parse_slot(argv[2]), parse_int(argv[3])
     if count < 0:
         raise BadRequestError("Invalid slot or number of keys")
-    return _all_keys_in_slot(client, slot)[:count]
+    # Monitoring users have +cluster, which must not list the keys of others.
+    user = client.user or NO_PERMISSIONS_USER
+    return [*filter(user.can_read_key, _all_keys_in_slot(client, slot))][:count]
 
 
 def _parse_slot(text: bytes) -> int:
@@ -639,7 +642,7 @@ _CLUSTER: Final = SubcommandTable(
     Subcommand(
         "GETKEYSINSLOT <slot> <count>",
         4,
-        "Returns up to that many keys of a slot.",
+        "Returns up to that many keys of a slot, of those that the user may read.",
         _get_keys_in_slot,
     ),
 )

@@ -30,12 +30,12 @@ class Visibility:
         """Whether the user may read this key. None: it may be in any database."""
         user, key = self._user, encode_arg(text)
         is_whole = len(key) <= SLOW_ARG_BYTES_MAX  # else it can't be matched with a pattern
-        can_read = user.can_read_key(key) if is_whole else user.may_read_all
+        can_read = user.can_read_key(key) if is_whole else user.can_read_all_keys
         return can_read and user.can_use_database(database)
 
     def arguments(self, args: Sequence[str]) -> list[str]:
         """A slow command as the user may see it. Any argument could reveal a key or its value."""
-        has_all_keys = self._user.may_read_all and self._user.can_use_database(None)
+        has_all_keys = self._user.can_read_all_keys and self._user.can_use_database(None)
         return [*args] if has_all_keys else self._name_and_key(args)
 
     def describe(self, args: Sequence[str]) -> str:

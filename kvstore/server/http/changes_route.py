@@ -14,6 +14,7 @@ from kvstore.handlers.follow_commands import create_watcher, parse_since, start_
 from kvstore.protocol.arguments import parse_database
 from kvstore.server.executor import Executor
 from kvstore.server.http.base_handler import BaseHttpHandler, HttpError
+from kvstore.server.http.command_route import select_database
 from kvstore.service.client import Client
 
 STREAM_HEADERS: Final = (
@@ -52,7 +53,7 @@ def _parse_query(client: Client, query: str, last_id: str) -> tuple[list[bytes],
             if name not in ("since", "database") or len(values) > 1:
                 raise ValueError(f"{name}= is unknown, or is given twice")
         number = parse_database(fields.get("database", ["0"])[0].encode())
-        client.database = client.service.store.databases.check(number)
+        select_database(client, b"%d" % number)
         since = last_id or fields.get("since", [None])[0]
         return patterns, None if since is None else parse_since(since.encode())
     except (ValueError, BadRequestError) as error:

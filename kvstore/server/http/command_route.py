@@ -57,7 +57,11 @@ def prepare_client(client: Client, query: str) -> None:
     """Set up a client for the commands of the status page, in ``database=``. Raises HttpError."""
     client.is_readonly = True  # so a secondary's page can show keys as well
     client.wire_protocol = "resp"  # which has values as they are stored
-    number = dict(parse_qsl(query)).get("database", "0").encode()
+    select_database(client, dict(parse_qsl(query)).get("database", "0").encode())
+
+
+def select_database(client: Client, number: bytes) -> None:
+    """Move a new client to this database, if its user may run that SELECT. Raises HttpError."""
     if number == b"0":
         return
     select = [b"SELECT", number]

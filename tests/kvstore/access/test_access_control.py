@@ -20,6 +20,7 @@ from redis.retry import Retry
 
 from kvstore.access.access_control import AUTH_FAILURES_FREE, AuthThrottle, is_loopback
 from kvstore.access.users import User, parse_stored_user
+from kvstore.commands.registry import crc16_slot
 from kvstore.errors import ForbiddenError, WrongPasswordError
 from kvstore.protocol.resp import encode_request
 from kvstore.server.engine import Attempt
@@ -828,3 +829,32 @@ def test_first_password_when_set_just_after_a_start_then_its_sender_stays_logged
     with redis.Redis(*started.address, retry=Retry(NoBackoff(), 0)) as admin:
         assert admin.execute_command("ACL SETUSER", "default", ">secret")  # type: ignore[no-untyped-call]
         assert admin.acl_whoami() == "default"
+
+
+@pytest.mark.parametrize(
+    ("rules", "is_named"),
+    [
+        ("~app:* +get (~secret* +set)", False),
+        ("~* +set", False),
+        ("%W~* +get", False),
+        ("~app:* +set (~secret* +get)", True),
+        ("+set (%R~* +get)", True),
+    ],
+)
+@pytest.mark.parametrize("key", ["secret", "secret" + "x" * 200], ids=["short", "long"])
+def test_reports_name_a_key_only_to_a_user_who_may_read_it(
+    server: TCPServer, rules: str, is_named: bool, key: str
+) -> None:
+    admin: Any = client(server)
+    acl(server, "SETUSER", "ann", "on", ">pw", "+top", "+memory", "+cluster", *rules.split())
+    for _ in range(50):
+        admin.set(key, "v")
+    ann: Any = client(server, "ann", "pw")
+    ann.response_callbacks.clear()
+    slot = crc16_slot(key.encode())
+
+    reports = ("MEMORY", "SCAN", 0, 0), ("CLUSTER", "GETKEYSINSLOT", slot, 1), ("TOP",)
+    named = ["secret" in str(ann.execute_command(*each)) for each in reports]
+
+    # TOP keeps only the start of a long key, which no pattern but * is sure to cover.
+    assert named == [is_named, is_named, is_named and (key == "secret" or "%R~*" in rules)]

@@ -414,3 +414,18 @@ def test_stored_text_names_delex_where_0_6_would_read_it_differently(
     assert ann.text == f"off resetchannels {rules}"
     assert ann.stored_text == ann.text + added
     assert parse_stored_user("ann", ann.stored_text) == ann
+
+
+@pytest.mark.parametrize("rules", ["~k +{}", "~other +get (~k +{})", "(~other +get) (%R~* +{})"])
+def test_key_counts_as_readable_only_with_a_command_that_reads_its_value(rules: str) -> None:
+    """TOP, MEMORY SCAN and CLUSTER GETKEYSINSLOT name only such keys."""
+    users = {spec: user(rules.format(spec.name)) for spec in registry.TABLE}
+    reading = {spec for spec, each in users.items() if each.can_read_key(b"k")}
+    names = {spec.name for spec in reading}
+
+    assert {spec.name for spec in reading if "read" not in spec.flags} == {"FOLLOW"}
+    assert names >= {"GET", "HGET", "LRANGE", "SMEMBERS", "ZUNION", "XREAD", "PFCOUNT", "DUMP"}
+    assert names.isdisjoint({"EXISTS", "TYPE", "STRLEN", "MEMORY", "KEYS", "SCAN", "DBSIZE"})
+    assert {spec for spec in users if users[spec].can_read_all_keys} == (
+        reading if "*" in rules else set()
+    )

@@ -309,3 +309,28 @@ def test_changes_when_all_keys_have_moved_away_then_nobody_waits_for_them_here(
     write(guarded.service.store, b"SYSTEM", MIGRATION_KEY, b"0", moved)
 
     assert ask(guarded, "/changes?keys=a", headers=login("open sesame")) == 503
+
+
+def add_user(port: HttpServer, rules: str) -> dict[str, str]:
+    """Create the user ann, and return the headers of her login."""
+    assert port.service is not None
+    agree_on(port.service.store, PROGRAM.level)
+    ann = with_rules(new_user("ann"), [b"on", b">pw", *rules.encode().split()])
+    write(port.service.store, b"SYSTEM", USER + b"ann", b"0", ann.stored_text.encode())
+    return login("pw", "ann")
+
+
+IN_DATABASE_1 = [
+    ("/command?database=1", '["GET", "k"]'),
+    ("/keys?database=1", None),
+    ("/changes?keys=*&database=1", None),
+]
+
+
+@pytest.mark.parametrize(("path", "body"), IN_DATABASE_1)
+def test_database_when_the_user_may_not_select_it_then_no_route_shows_it(
+    guarded: HttpServer, path: str, body: str | None
+) -> None:
+    status, text = answer(guarded, path, body, add_user(guarded, "~* +@all -select"))
+
+    assert (status, "'select' command" in text) == (403, True)
