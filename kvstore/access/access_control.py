@@ -354,8 +354,7 @@ class AccessControl:
         matter.
         """
         if not client.is_unrestricted and any(
-            self.permission_error(client, lookup(argv), argv)
-            for argv in client.subscription_commands()
+            self.refusal(client, argv) for argv in client.subscription_commands()
         ):
             log.info("closed a subscriber that lost its permission from=%s", client.socket.address)
             client.socket.disconnect()
@@ -406,8 +405,16 @@ class AccessControl:
             text = "this user has no permissions to access one of the channels used as arguments"
         return ForbiddenError(text, denial.reason, denial.object)
 
-    def record_denial(self, client: AclClient, error: ForbiddenError) -> None:
-        """Record in ACL LOG and in the log that a client gets this error."""
+    def refusal(self, client: AclClient, argv: Argv) -> KVError | None:
+        """``permission_error`` for a check that is final: it records a denial."""
+        error = self.permission_error(client, lookup(argv), argv)
+        self.record_denial(client, error)
+        return error
+
+    def record_denial(self, client: AclClient, error: KVError | None) -> None:
+        """Record in ACL LOG and in the log that a client gets this error, if it is a denial."""
+        if not (isinstance(error, ForbiddenError) and error.reason):
+            return
         name = client.user.name if client.user is not None else ""
         if self._add_to_acl_log(client, error.reason, error.what, name):
             log.warning(

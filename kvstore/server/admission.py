@@ -1,7 +1,8 @@
 """Admission control: the only place that rejects or pauses a request. Any thread.
 
 Nothing is recorded here, so a request can be checked repeatedly: on arrival, just before execution
-(permissions and free memory may have changed), and at EXEC.
+(permissions and free memory may have changed), and at EXEC. The exception is
+``recheck_permissions``, whose refusal is final and goes into ACL LOG.
 """
 
 from __future__ import annotations
@@ -164,9 +165,11 @@ def _may_write(service: Service, spec: CommandSpec, argv: Argv) -> bool:
 def recheck_permissions(
     client: Client, commands: Iterable[tuple[CommandSpec, Argv]]
 ) -> KVError | None:
-    """Check admitted commands again after an ACL change. Returns the first refusal, if any."""
+    """Check admitted commands again after an ACL change. Records and returns the first refusal."""
     client.refresh_user()
-    return permission_error(client, commands)
+    error = permission_error(client, commands)
+    client.service.access.record_denial(client, error)
+    return error
 
 
 def permission_error(

@@ -15,7 +15,7 @@ from functools import partial
 from typing import Final
 
 from kvstore.commands import registry
-from kvstore.errors import KVError, OutOfMemoryError, StaleAdmissionError
+from kvstore.errors import ForbiddenError, KVError, OutOfMemoryError, StaleAdmissionError
 from kvstore.feeds.blocking.blocked_clients import BlockedClient
 from kvstore.protocol.batch_tag import BatchTag
 from kvstore.protocol.fast_path import FastPathGets, FastPathSets
@@ -193,6 +193,8 @@ class Attempt:
         def refusal() -> KVError | None:
             client.refresh_user()
             found = admit(client, [*argv])
+            if isinstance(found, ForbiddenError):
+                client.service.access.record_denial(client, found)
             # Moving an existing element to another list needs no more memory.
             is_free = isinstance(found, OutOfMemoryError)
             return found if isinstance(found, KVError) and not is_free else None

@@ -162,6 +162,9 @@ class TransactionHandler:
                 self._preload_scripts(client.queue)
                 self._runner.execute(request)
             return self._finish(caller, request)
+        except ForbiddenError as error:
+            self._service.access.record_denial(client, error)
+            raise
         finally:
             client.end_transaction()
 
@@ -201,10 +204,10 @@ class TransactionHandler:
         queued = (
             (each.command, each.argv) for each in queue.commands if not isinstance(each, KVError)
         )
-        if admission.permission_error(client, queued):
-            raise ForbiddenError(
-                "the rules of this user have changed since MULTI: nothing was done"
-            )
+        if error := admission.permission_error(client, queued):
+            denied = (error.reason, error.what) if isinstance(error, ForbiddenError) else ()
+            text = "the rules of this user have changed since MULTI: nothing was done"
+            raise ForbiddenError(text, *denied)
         request = QueuedTransaction(
             client, queue.store_commands(), exec_argv, partial(self._reply, caller)
         )

@@ -140,11 +140,16 @@ class BaseHttpHandler(BaseHTTPRequestHandler):
         origin = self.headers.get("Origin")
         return origin is not None and origin.partition("://")[2] != self.headers.get("Host")
 
-    def authorize(self, *args: bytes) -> Client:
-        """Return the client if it may run this command. Raises HttpError."""
+    def authorize(self, *args: bytes, is_probe: bool = False) -> Client:
+        """Return the client if it may run this command. Raises HttpError.
+
+        The refusal goes into ACL LOG, unless the client did not ask for the command (``is_probe``).
+        """
         client = self.authenticate()
         refusal = self.service.access.permission_error(client, registry.lookup(args), args)
         if refusal is not None:
+            if not is_probe:
+                self.service.access.record_denial(client, refusal)
             known = client.user is not None
             status = HTTPStatus.FORBIDDEN if known else HTTPStatus.UNAUTHORIZED
             raise HttpError(status, str(refusal))
@@ -170,7 +175,7 @@ class BaseHttpHandler(BaseHTTPRequestHandler):
                 and self._is_host_header_ip_or_local()
             )
         try:
-            self.authorize(b"STATUS")
+            self.authorize(b"STATUS", is_probe=True)
         except HttpError:
             return False
         return True

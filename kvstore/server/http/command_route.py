@@ -64,8 +64,7 @@ def select_database(client: Client, number: bytes) -> None:
     """Move a new client to this database, if its user may run that SELECT. Raises HttpError."""
     if number == b"0":
         return
-    select = [b"SELECT", number]
-    if refusal := client.service.access.permission_error(client, registry.lookup(select), select):
+    if refusal := client.service.access.refusal(client, [b"SELECT", number]):
         raise HttpError(HTTPStatus.FORBIDDEN, str(refusal))
     try:
         client.database = client.service.store.databases.check(parse_database(number))

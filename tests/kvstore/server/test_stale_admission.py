@@ -27,7 +27,7 @@ from kvstore.version import ACL_REVISION_LEVEL, PROGRAM
 from raft.core.entries import Entry, EntryKind
 from raft.core.errors import OutdatedError
 from tests.raft.support.waits import eventually
-from tests.support.prompt_node import RawClient, agree_on, client_of
+from tests.support.prompt_node import RawClient, agree_on, blocked, client_of
 from tests.support.states import NOW, write
 
 SCRIPT = "redis.call('SET',KEYS[1],'v')"
@@ -112,6 +112,11 @@ def send_write(client, path, change, before):
     client.send_lines(*lines)
 
 
+def denials(server):
+    """The reason and the object of each entry of ACL LOG."""
+    return [(each.reason, each.object) for each in server.service.access.denials]
+
+
 def replies_to(client):
     """All replies that are due, as text."""
     client.send_lines("AUTH default any", "ECHO last")
@@ -120,13 +125,19 @@ def replies_to(client):
 
 @pytest.mark.parametrize("rules", ["~public:* +@all", "~* +@connection +@transaction"])
 @pytest.mark.parametrize("path", PATHS)
-def test_write_when_its_permission_was_revoked_then_it_is_refused(ann, node, before, path, rules):
+def test_write_when_its_permission_was_revoked_then_it_is_refused(
+    ann, server, node, before, path, rules
+):
     send_write(ann, path, lambda: set_user(node, "ann", rules), before)
 
     replies = replies_to(ann)
 
     assert "-NOPERM" in replies or "The user executing the script can't" in replies
     assert [*node.store.keys] == [b"q"]
+    if path != "script":
+        assert {reason for reason, _ in denials(server)} == {
+            "key" if "@all" in rules else "command"
+        }
 
 
 @pytest.mark.parametrize("path", PATHS)
@@ -234,6 +245,7 @@ def test_read_when_its_permission_was_revoked_then_it_is_refused(
 
     replies = replies_to(client)
     assert "-NOPERM" in replies
+    assert [each.count for each in server.service.access.denials] == [1]
 
 
 @pytest.mark.parametrize("line", READS[:3])
@@ -264,13 +276,14 @@ CHANGES = [
 
 @pytest.mark.parametrize("line", CHANGES)
 def test_change_of_the_cluster_when_its_permission_was_revoked_then_it_is_refused(
-    ann, node, before, line
+    ann, server, node, before, line
 ):
     before(lambda: set_user(node, "ann", "+auth +echo"), "wait_until_applied")
     ann.send_lines(line)
 
     assert replies_to(ann).startswith("-NOPERM")
     assert not node.entries
+    assert denials(server) == [("command", "|".join(line.lower().split()[:2]))]
 
 
 @pytest.mark.parametrize("line", ["SCRIPT FLUSH", "SCRIPT LOAD return(1)", "FUNCTION FLUSH"])
@@ -280,6 +293,36 @@ def test_change_of_the_cluster_when_a_pause_has_begun_then_it_is_refused(ann, no
 
     assert b"clients are paused" in ann.file.readline()
     assert not node.entries
+
+
+@pytest.mark.parametrize(
+    ("first", "then", "denied"),
+    [
+        (["MULTI", "SET k v"], ["EXEC"], ("multi", "key", "k")),
+        (["MULTI", "GET k"], ["EXEC"], ("multi", "key", "k")),
+        (["MULTI", "PUBLISH news v"], ["EXEC"], ("multi", "channel", "news")),
+        (["BLPOP jobs 0"], [], ("toplevel", "key", "jobs")),
+        (["XREAD BLOCK 0 STREAMS x $"], [], ("toplevel", "key", "x")),
+        (["SUBSCRIBE news"], [], ("toplevel", "channel", "news")),
+    ],
+)
+def test_waiting_command_when_it_loses_its_permission_then_acl_log_has_it(
+    ann, server, node, first, then, denied
+):
+    ann.send_lines(*first)
+    if then:
+        ann.expect("+OK +QUEUED")
+    else:
+        eventually(lambda: blocked(server) or ann.has_reply(), "it waits")
+
+    set_user(node, "ann", "+@all")
+    ann.send_lines(*then)
+    with client_of(server) as other:
+        other.rpush("jobs", 1)
+        other.xadd("x", {"f": "v"})
+
+    [record] = eventually(lambda: [*server.service.access.denials], "it is refused")
+    assert (record.context, record.reason, record.object, record.user) == (*denied, "ann")
 
 
 # ---- Below ACL_REVISION_LEVEL ----

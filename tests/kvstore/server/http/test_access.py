@@ -334,3 +334,21 @@ def test_database_when_the_user_may_not_select_it_then_no_route_shows_it(
     status, text = answer(guarded, path, body, add_user(guarded, "~* +@all -select"))
 
     assert (status, "'select' command" in text) == (403, True)
+
+
+@pytest.mark.parametrize(
+    ("path", "body"),
+    [
+        *IN_DATABASE_1,
+        *((path, None) for path in ("/", "/metrics", "/top.json", "/backup", "/memory")),
+        ("/command", '["SET", "k", "v"]'),
+    ],
+)
+def test_route_when_it_is_forbidden_then_acl_log_has_it(
+    guarded: HttpServer, path: str, body: str | None
+) -> None:
+    assert guarded.service is not None
+
+    answer(guarded, path, body, add_user(guarded, "~* +get +scan +follow"))
+
+    assert [(each.user, each.count) for each in guarded.service.access.denials] == [("ann", 1)]
