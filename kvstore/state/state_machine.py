@@ -357,6 +357,13 @@ class StoreMachine(state_machine.StateMachine):
     def refused_when_short(self) -> str:
         return "all but deletions"
 
+    def is_urgent(self, command: bytes) -> bool:
+        """Whether it is a CLIENT UNPAUSE, without which a full disk could keep reads paused too."""
+        return PAUSE_KEY in command and any(
+            argv[0] == b"SYSTEM" and argv[1] == PAUSE_KEY and not argv[3]
+            for _, argv in decode_payload(command)[1]
+        )
+
     def bytes_free(self) -> int:
         return self._file.bytes_free()
 

@@ -150,6 +150,13 @@ class StateMachine(Protocol):
         """Describes the writes that the application refuses while a disk is almost full."""
         return ""
 
+    def is_urgent(self, command: bytes) -> bool:
+        """Whether ``command`` is appended even when all others are refused for lack of disk space.
+
+        Such commands must be small and rare. Called with the node's lock held.
+        """
+        return False
+
     def bytes_free(self) -> int:
         """How much the saved state may grow before it reaches a limit other than the disk's."""
         return sys.maxsize

@@ -316,7 +316,7 @@ class RequestTracker:
         return is_ready and core.leadership.transferee is None and not core.leadership.is_full
 
     def _propose(self, pending: PendingRequest) -> None:
-        self._check_writable()
+        self._check_writable(pending.commands)
         if pending.admitted_index < self.min_admitted_index:
             raise OutdatedError("the state has changed; try again")
         commands = pending.commands
@@ -353,11 +353,16 @@ class RequestTracker:
             DiskSpaceReport(me, member_id, term, self.disk_space) for member_id in self._links
         )
 
-    def _check_writable(self) -> None:
-        """Raise an error unless this leader may take writes now."""
+    def _check_writable(self, commands: Sequence[bytes] = ()) -> None:
+        """Raise an error unless this leader may take writes now, or at least these."""
         self.check_leading()
-        if self.disk_space is DiskSpace.NONE:
+        if self.disk_space is DiskSpace.NONE and not (
+            commands and all(map(self._is_urgent, commands))
+        ):
             raise NoSpaceError(self.disk_space_alarm)
+
+    def _is_urgent(self, command: bytes) -> bool:
+        return not isinstance(command, EntryChunk) and self._machine.is_urgent(command)
 
     def _with_timestamps(self, commands: Sequence[bytes]) -> Sequence[bytes]:
         if not self._cluster_clock.is_synchronized:
@@ -415,7 +420,7 @@ class RequestTracker:
 
     def _append_forwarded(self, proposal: Proposal, mark: bytes, commands: Sequence[bytes]) -> None:
         """Append what a follower has sent. Raises RaftError."""
-        self._check_writable()
+        self._check_writable(commands)
         if self._core.membership.get(proposal.sender) is None:
             raise NoLeaderError("the sender is not a member")
         if proposal.admitted_index < self.min_admitted_index:

@@ -6,14 +6,15 @@ these tests are skipped. ``tests/raft/driver/test_disk_faults.py`` has who leads
 
 from __future__ import annotations
 
+import shutil
 import subprocess
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import pytest
 
-from kvstore.errors import OutOfMemoryError
+from kvstore.errors import NoSpaceError, OutOfMemoryError
 from kvstore.protocol.replies import Reply
 from tests.crash_points.failpoint_server import DISK
 from tests.crash_points.test_crash_points import EVERY_POINT
@@ -108,6 +109,40 @@ def test_secondary_when_its_disk_is_full_then_it_waits_and_resumes_when_space_is
         assert process.is_running()
         cluster.eventually(lambda: not alarm(cluster, victim), "it has no trouble any more")
         assert "the disk can be written to again" in log_of(cluster, victim)
+
+
+def test_pause_can_be_ended_at_any_node_when_all_disks_are_too_full_for_other_writes() -> None:
+    """Otherwise reads would stay paused until space is freed."""
+    with Cluster(*SHORT_TIMERS, "--max-log", "1MiB") as cluster, ExitStack() as stack:
+        for node_id in cluster.node_ids:
+            cluster.kill(node_id)
+            stack.enter_context(small_disk(cluster.node(node_id).directory, 64 * MIB))
+            stack.callback(cluster.kill_if_running, node_id)
+            cluster.start(node_id)
+        cluster.await_in_sync()
+        ballast = [cluster.node(each).directory / BALLAST for each in cluster.node_ids]
+
+        def ask(node_id: str, *argv: str) -> Reply:
+            with cluster.resp(node_id) as connection:
+                return connection.ask(*argv)
+
+        def refusing_count() -> int:
+            return sum("all writes are refused" in alarm(cluster, n) for n in cluster.node_ids)
+
+        for node_id in (cluster.primary(), cluster.secondaries()[0]):
+            assert ask(node_id, "CLIENT", "PAUSE", "1000000", "ALL") == "OK"
+            for path in ballast:
+                path.write_bytes(bytes(shutil.disk_usage(path.parent).free - MIB))
+            cluster.eventually(lambda: refusing_count() == 3, "all writes are refused")
+
+            assert ask(node_id, "CLIENT", "UNPAUSE") == "OK"
+
+            assert ask(node_id, "GET", "k") is None
+            assert isinstance(ask(node_id, "CLIENT", "PAUSE", "1000"), NoSpaceError)
+            assert isinstance(ask(node_id, "DEL", "client pause"), NoSpaceError)
+            for path in ballast:
+                path.unlink()
+            cluster.eventually(lambda: refusing_count() == 0, "writes are accepted")
 
 
 @only_with_every_point
