@@ -97,6 +97,14 @@ def memory_warning_text(store: KeyValueStore, settings: Settings) -> str:
     return f"the data takes {store.memory_bytes / limit:.0%} of --max-memory"
 
 
+def _clients_warning(service: Service) -> str:
+    """Return a warning if there are clients beyond the limit, as on a reserved connection; else ""."""
+    limit = service.settings.max_clients
+    if len(service.clients) <= limit:
+        return ""
+    return f"it is full of clients (--max-clients is {limit}): see CLIENT LIST, or raise the limit"
+
+
 def preferred_primary_warning(status: NodeStatus, name: str | None) -> str:
     """Return a warning if ``--preferred-primary`` names a node that can never lead; else ""."""
     if name is None or not status.members:
@@ -148,7 +156,7 @@ def _service_status_fields(service: Service, status: NodeStatus) -> dict[str, ob
             service.store,
             service.settings,
             service.statistics.uptime_s,
-            service.alarms.texts(),
+            [*service.alarms.texts(), _clients_warning(service)],
             service.restorable_since_ms,
             service.runtime_config.effective_overrides(),
             service.routing.other_shards,

@@ -29,6 +29,7 @@ from raft.util.libc import IS_LINUX
 
 log = logging.getLogger(__name__)
 
+TOO_MANY_CLIENTS: Final = "max number of clients reached"  # as in Redis
 SLOTS_MAX: Final = 64
 EVICTION_WAIT_S: Final = 1.0  # the thread of an evicted connection exits within milliseconds
 ACCEPT_PAUSE_S: Final = 0.1
@@ -72,6 +73,10 @@ class ConnectionSlot:
         if self._is_disconnected:
             shutdown_socket(encrypted)
         return encrypted
+
+    def await_client(self) -> bool:
+        """Wait for a client that may not stay silent. Returns whether to go on with it."""
+        return True
 
     def disconnect(self) -> None:
         """Shut the connection down. Any thread."""
@@ -149,7 +154,7 @@ class LimitedTCPServer(socketserver.ThreadingTCPServer):
             self._warn_throttled(
                 "connection refused: the last open files are for the log (ulimit -n)"
             )
-            self.refuse(request, "max number of clients reached")
+            self.refuse(request, TOO_MANY_CLIENTS)
             return
         has_thread = self.has_thread_left()
         if not self._acquire_slot(request, has_thread=has_thread):
@@ -158,8 +163,9 @@ class LimitedTCPServer(socketserver.ThreadingTCPServer):
                     "connection refused: the last threads are reserved for the node. Raise the task "
                     "limit (--pids-limit of a container, TasksMax of systemd, ulimit -u)"
                 )
-            self.refuse(request, "max number of clients reached")
-            return
+            if not self._acquire_reserved_slot(request, has_thread=has_thread):
+                self.refuse(request, TOO_MANY_CLIENTS)
+                return
         try:
             self.start_serving(request, client_address)
         except RuntimeError as error:
@@ -187,6 +193,10 @@ class LimitedTCPServer(socketserver.ThreadingTCPServer):
             self._slots[sock] = self._unauthenticated[sock] = ConnectionSlot(sock)
             return True
 
+    def _acquire_reserved_slot(self, sock: socket.socket, *, has_thread: bool) -> bool:
+        """Take a slot beyond the limit, or return False. A port has none unless it overrides this."""
+        return False
+
     def _evict_unauthenticated(self) -> bool:
         """Evict the oldest unauthenticated connection. Returns whether its slot was freed."""
         while self._unauthenticated:
@@ -195,8 +205,12 @@ class LimitedTCPServer(socketserver.ThreadingTCPServer):
                 break
         else:
             return False
-        self._slots[oldest].disconnect()
-        return self._slot_freed.wait_for(lambda: oldest not in self._slots, EVICTION_WAIT_S)
+        return self._evict(oldest)
+
+    def _evict(self, request: object) -> bool:
+        """Disconnect a connection. Returns whether its slot was freed in time."""
+        self._slots[request].disconnect()
+        return self._slot_freed.wait_for(lambda: request not in self._slots, EVICTION_WAIT_S)
 
     def close_request(self, request: object) -> None:
         """Release the slot. Called for every connection, including refused ones."""
@@ -205,4 +219,4 @@ class LimitedTCPServer(socketserver.ThreadingTCPServer):
             self._unauthenticated.pop(request, None)
             if (slot := self._slots.pop(request, None)) is not None:
                 slot.close()
-                self._slot_freed.notify()
+                self._slot_freed.notify_all()

@@ -23,12 +23,14 @@ from kvstore.commands import text_protocol
 from kvstore.errors import AccessError
 from kvstore.handlers.script_commands import ScriptCaller
 from kvstore.protocol import resp
+from kvstore.server import reserve
 from kvstore.server.client_threads import ClientThread, ClientThreadPool
 from kvstore.server.connection import Connection, lingering_close
 from kvstore.server.connection_limit import ConnectionSlot, LimitedTCPServer, accept_client
 from kvstore.server.cron import ServerCron
 from kvstore.server.loop_acceptor import LoopAcceptor
 from kvstore.server.reader import ClientReader
+from kvstore.server.reserve import ReservedConnection, ReservedSlot
 from kvstore.server.unix_socket import UnixSocketListener
 from kvstore.service.service import Service
 from raft.transport.sockets import describe_error
@@ -70,6 +72,9 @@ class TCPServer(LimitedTCPServer):
         self._acceptors: list[LoopAcceptor] = []  # for each of ``sockets``
         self._client_threads = ClientThreadPool(clock)
         self._connections: set[Connection] = set()
+        # The slots beyond the limit, by accepted socket. Guarded by ``_slot_freed``.
+        self._reserved: dict[object, ReservedSlot] = {}
+        self._uses_thread_reserve = False  # a reserved connection got a thread that no other could
         self._is_shut = False  # set before ``close_clients`` iterates over the connections
         self._tls_warned_s = 0.0  # when a failed handshake was last logged
 
@@ -180,8 +185,17 @@ class TCPServer(LimitedTCPServer):
         threads = self._client_threads
         may_defer = threads.starter.is_active and accepted_count < BURST_ACCEPTS_MAX
         return len(self._slots) + SPARE_SLOTS < self.slots_max and (
-            threads.has_idle_thread or (may_defer and self._allows(SPARE_SLOTS))
+            self._may_reuse_thread() or (may_defer and self._allows(SPARE_SLOTS))
         )
+
+    def _may_reuse_thread(self) -> bool:
+        return self._client_threads.has_idle_thread and self._is_thread_reserve_free()
+
+    def _is_thread_reserve_free(self) -> bool:
+        """Whether no client thread belongs to the reserve. A regular connection would keep it."""
+        if self._uses_thread_reserve and self._allows(1):
+            self._uses_thread_reserve = False
+        return not self._uses_thread_reserve
 
     def _allows(self, threads_count: int) -> bool:
         """Whether the task limit has room for so many threads, after those that have yet to start."""
@@ -193,8 +207,33 @@ class TCPServer(LimitedTCPServer):
 
     @property
     def slots_max(self) -> int:
-        """The ``--max-clients`` limit, minus the clients on ``--http-port``."""
-        return self.service.settings.max_clients - self.service.http_clients_count
+        """The ``--max-clients`` limit, minus the clients on ``--http-port``, plus the reserved ones."""
+        service = self.service
+        return service.settings.max_clients - service.http_clients_count + len(self._reserved)
+
+    def _acquire_reserved_slot(self, sock: socket.socket, *, has_thread: bool) -> bool:
+        """Take a reserved slot. May wait for EVICTION_WAIT_S."""
+        may_run = self._client_threads.has_idle_thread or self._task_limit.allows_thread(
+            reserve.TASK_RESERVE_SHARE, self._client_threads.starter.pending_count + 1
+        )
+        with self._slot_freed:
+            if not may_run and not self._evict_reserved():
+                return False
+            # The other accepting thread may take the freed slot first.
+            while len(self._reserved) >= reserve.RESERVED_SLOTS:
+                if not self._evict_reserved():
+                    return False
+            self._uses_thread_reserve |= not has_thread
+            slot = ReservedSlot(sock, self.service, partial(self._try_promote, sock))
+            self._slots[sock] = self._reserved[sock] = slot
+            return True
+
+    def _evict_reserved(self) -> bool:
+        if not self._reserved:
+            return False
+        request = reserve.next_to_evict(self._reserved)
+        self._reserved[request].refuse()
+        return self._evict(request)
 
     @old_keywords(SERVER_KEYWORDS)
     def refuse(self, request: socket.socket, reason: str) -> None:
@@ -206,20 +245,45 @@ class TCPServer(LimitedTCPServer):
 
     def has_thread_left(self) -> bool:
         """Whether a new connection can have a thread, new or reused."""
-        return self._client_threads.has_idle_thread or self._allows(1)
+        return self._may_reuse_thread() or self._allows(1)
 
     def start_serving(self, request: socket.socket, client_address: object) -> None:
-        """Give a connection its thread, which stays asleep unless there may be a TLS handshake."""
+        """Give a connection its thread, which stays asleep unless it must wait for the first bytes."""
         assert isinstance(client_address, tuple)
         address = f"{client_address[0]}:{client_address[1]}"
         thread = self._client_threads.acquire(self.service.statistics.connections_count + 1)
-        if self.service.certificates is None or request.family == socket.AF_UNIX:
-            self._open(request, request, address, thread)
+        if request in self._reserved or self._may_speak_tls(request):
+            task = partial(self._open_when_ready, request, address, thread)
+            self.reader.pacers.requests.call(partial(thread.submit, task))
         else:
-            handshake = partial(self._open_after_handshake, request, address, thread)
-            self.reader.pacers.requests.call(partial(thread.submit, handshake))
+            self._open(request, request, address, thread)
 
     # ---- Any thread ----
+
+    def _may_speak_tls(self, request: socket.socket) -> bool:
+        return self.service.certificates is not None and request.family != socket.AF_UNIX
+
+    def _try_promote(self, request: object) -> bool:
+        """Make a reserved connection a regular one if there is room. Returns whether it is one."""
+        with self._slot_freed:
+            if (slot := self._reserved.get(request)) is None:
+                return True
+            has_slot = len(self._slots) < self.slots_max and self._is_thread_reserve_free()
+            if has_slot and not slot.is_refused:
+                self._unauthenticated[request] = self._reserved.pop(request)
+                slot.is_promoted = True
+            return slot.is_promoted
+
+    def close_request(self, request: object) -> None:
+        """Release a connection's slot. A regular one goes to a reserved connection, operators first."""
+        if not self._reserved:
+            super().close_request(request)
+            return
+        with self._slot_freed:
+            super().close_request(request)
+            self._reserved.pop(request, None)
+            for each in sorted(self._reserved, key=lambda key: not self._reserved[key].is_operator):
+                self._try_promote(each)
 
     def _open(
         self, request: socket.socket, sock: socket.socket, address: str, thread: ClientThread
@@ -230,8 +294,12 @@ class TCPServer(LimitedTCPServer):
             self._connections.remove(closed)
             self._release(request, thread)
 
-        connection = Connection(sock, address, self.service, self.reader, thread, on_closed)
-        self.slot_of(request).client = connection.client
+        slot = self.slot_of(request)
+        args = sock, address, self.service, self.reader, thread, on_closed
+        connection = (
+            ReservedConnection(slot, *args) if isinstance(slot, ReservedSlot) else Connection(*args)
+        )
+        slot.client = connection.client
         self._connections.add(connection)
         if self._is_shut:  # the handshake took until now
             connection.stop_reading()
@@ -243,10 +311,15 @@ class TCPServer(LimitedTCPServer):
 
     # ---- Threads client-N ----
 
-    def _open_after_handshake(
-        self, request: socket.socket, address: str, thread: ClientThread
-    ) -> None:
-        if (sock := self._negotiate_tls(request, address, self.slot_of(request))) is None:
+    def _open_when_ready(self, request: socket.socket, address: str, thread: ClientThread) -> None:
+        """Open a connection after any TLS handshake, and a reserved one only if its client speaks."""
+        slot = self.slot_of(request)
+        sock = request if slot.await_client() else None
+        if sock is not None and self._may_speak_tls(request):
+            sock = self._negotiate_tls(request, address, slot)
+            if sock is not None and not slot.await_client():
+                sock = None
+        if sock is None:
             self._release(request, thread)
         else:
             self._open(request, sock, address, thread)

@@ -10,8 +10,8 @@ import sys
 from contextlib import suppress
 from typing import Final
 
-# Open files that are kept for the log, the state, the peers (128 connections at most) and --http-port
-# (64).
+# Open files that are kept for the log, the state, the peers (128 connections at most), --http-port
+# (64) and the reserved connections (16).
 FILES_RESERVED: Final = 256
 # No connection may take the last file descriptors, however many the log uses or a lower limit
 # allows. With a small limit they are a share of it.

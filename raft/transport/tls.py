@@ -89,6 +89,12 @@ class TlsSocket(socket.socket):
 
     # ---- Receiving: one thread at a time ----
 
+    @property
+    def has_buffered(self) -> bool:
+        """Whether bytes have arrived that ``poll`` can't see any more."""
+        with self._lock:
+            return bool(self._incoming.pending or self._engine.pending())
+
     def recv(self, bufsize: int, flags: int = 0, /) -> bytes:
         if flags & socket.MSG_PEEK:
             return super().recv(bufsize, flags)  # only to see whether the connection has ended

@@ -28,7 +28,7 @@ from kvstore.commands import registry
 from kvstore.errors import AccessError
 from kvstore.handlers import witness_commands
 from kvstore.server.connection import RECEIVE_BYTES, STALL_S
-from kvstore.server.connection_limit import ConnectionSlot
+from kvstore.server.connection_limit import TOO_MANY_CLIENTS, ConnectionSlot
 from kvstore.service.client import Client
 from kvstore.service.service import Service
 from kvstore.settings.config import Settings
@@ -189,7 +189,7 @@ class BaseHttpHandler(BaseHTTPRequestHandler):
         """
         service = self.service
         if not self.server.add_client(client, self.slot):
-            raise HttpError(HTTPStatus.SERVICE_UNAVAILABLE, "max number of clients reached")
+            raise HttpError(HTTPStatus.SERVICE_UNAVAILABLE, TOO_MANY_CLIENTS)
         try:
             service.statistics.connections_count += 1
             configure_socket(self.connection, service.runtime_config.dead_peer_timeout_s, STALL_S)

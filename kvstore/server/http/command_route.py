@@ -3,7 +3,8 @@
 ``/command?database=3`` runs it in that database, for users who may run SELECT.
 
 Rule 1: until it has read the response, the caller is a client like those on the client port. CLIENT
-can list and kill it, and it does not take a slot from health checks.
+can list and kill it, and it does not take a slot from health checks. Only CONFIG on a full node runs
+without that, as on a reserved connection (``kvstore/server/reserve.py``).
 Rule 2: a command's result has status 200, even if it is an error: see
 ``kvstore/protocol/resp_to_json.py``. Any other status means that nothing was executed.
 Rule 3: an executed command always gets its response, which may have any length and is encoded while
@@ -18,6 +19,7 @@ Arguments can hold any byte: one that is not valid UTF-8 is a lone surrogate (PE
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import nullcontext
 from http import HTTPStatus
 from typing import Final
 from urllib.parse import parse_qsl
@@ -33,6 +35,7 @@ from kvstore.server.connection import STALL_S
 from kvstore.server.executor import Executor
 from kvstore.server.http.base_handler import READ_S, BaseHttpHandler, HttpError
 from kvstore.server.request_stats import record_arrival
+from kvstore.server.reserve import is_administration
 from kvstore.service.client import Client
 from raft.util.json_input import parse_json
 
@@ -48,7 +51,9 @@ def handle(request: BaseHttpHandler, query: str) -> None:
         raise HttpError(HTTPStatus.UNAUTHORIZED, text)
     argv = _parse_argv(body)
     prepare_client(client, query)
-    with request.registered_client(client):
+    is_full = len(client.service.clients) >= client.service.settings.max_clients
+    is_reserved = is_full and is_administration(client, argv)
+    with nullcontext() if is_reserved else request.registered_client(client):
         record_arrival(client, [argv])
         _execute(request, client, argv)
 

@@ -20,7 +20,7 @@ from kvstore.server.unix_socket import listen_at
 from raft.transport.sockets import listen
 from raft.util.clock import REAL_CLOCK, Clock
 from tests.raft.support.clock import SteppedClock
-from tests.support.cluster import WAIT_TIMEOUT_S
+from tests.support.cluster import WAIT_TIMEOUT_S, eventually
 from tests.support.prompt_node import PromptNode, connect, serving
 
 REFUSAL = b"-ERR max number of clients reached\r\n"
@@ -97,11 +97,29 @@ def test_client_beyond_the_limit_is_refused_and_others_are_served(
     with connect(server) as early:
         (tmp_path / "pids.current").write_text("96")
         with socket.create_connection(server.socket.getsockname(), WAIT_TIMEOUT_S) as late:
+            late.sendall(b"PING\r\n")
             assert late.recv(100) == REFUSAL
 
         early.sendall(b"PING\r\n")
         assert early.recv(100) == b"+PONG\r\n"
     assert server._task_limit.allows_thread(HttpServer.task_reserve_share)
+
+
+def test_operator_gets_a_thread_of_the_reserve_which_no_application_inherits(
+    server: TCPServer, tmp_path: Path
+) -> None:
+    def ask(line: bytes) -> bytes:
+        with socket.create_connection(server.socket.getsockname(), WAIT_TIMEOUT_S) as client:
+            client.sendall(line)
+            return client.recv(100)
+
+    server._task_limit = limit_in(tmp_path, {"pids.max": 128, "pids.current": 96})
+    assert b'"OK"' in ask(b"STATUS\n")
+    eventually(lambda: server._client_threads.has_idle_thread, "its thread is free")
+    assert ask(b"PING\n") == REFUSAL
+
+    (tmp_path / "pids.current").write_text("20")
+    assert b"PONG" in ask(b"PING\n")
 
 
 def test_unauthenticated_client_yields_its_thread(node: PromptNode, tmp_path: Path) -> None:

@@ -203,6 +203,7 @@ def test_connection_slots_are_shared_by_clients_of_the_file_and_of_the_port(
     server.service.apply_settings(replace(server.service.settings, max_clients=2))
 
     with connect(path) as third:
+        third.sendall(b"PING\r\n")
         assert third.recv(100) == b"-ERR max number of clients reached\r\n"
 
 

@@ -174,6 +174,7 @@ def test_waits_when_there_are_many_then_health_is_answered_until_there_are_too_m
             503,
             "max number of clients reached\n",
         )
+        assert do(port, "CONFIG", "GET", "maxclients") == ["maxclients", str(SLOTS_MAX + 1)]
         assert ask(port, "/livez") == 200
     eventually(lambda: not clients, "they have gone")
     assert do(port, "EXISTS", "late") == 0
