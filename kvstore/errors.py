@@ -142,7 +142,8 @@ class NoPrimaryError(KVError):
 class StaleAdmissionError(NoPrimaryError):
     """Users have changed, or a pause has begun, since the request was admitted. Not executed.
 
-    The server admits it again, so a client sees this only if a part of its pipeline has executed.
+    The server admits it again. A client sees this only if a part of its pipeline has executed, or
+    after many attempts.
     """
 
     def __init__(

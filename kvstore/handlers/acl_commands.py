@@ -78,7 +78,8 @@ def _update_user(client: Client, name: bytes, change: Callable[[User | None], Us
         level = service.store.cluster_level.level
         if level < new.level:
             raise NotYetKnownError.at(level, new.level)
-        return encode_arg(new.stored_text)
+        text = encode_arg(new.stored_text)
+        return None if text == old else text
 
     if not service.proposer.update_system_key(USER + name, USERS_LEVEL, change_text):
         return False

@@ -105,6 +105,8 @@ class Attempt:
                 tagged_sets=tagged_sets,
                 ack_before_apply=first.ack_before_apply,
                 acl_revision=None if is_exempt else min(map(_acl_revision_of, requests)),
+                # A batch has many users. If it is refused, each client's thread tries again.
+                user=b"" if self._is_batched else first.client.user_name,
             )
         except RaftError as error:
             self._fail(error)
@@ -206,6 +208,7 @@ class Attempt:
             *callbacks,
             client.cache,
             *request.tags,
+            user=client.user_name,
             began_s=client.service.clock.now_s(),
         )
         client.update_blocked_index()

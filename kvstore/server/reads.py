@@ -43,10 +43,12 @@ def execute_reads(
     try:
         if barrier is not None and service.node.is_outdated(barrier):
             return ReadAgainError("another node may have led since the read barrier")
-        acl_revision = min(map(_acl_revision_of, requests))
-        if acl_revision < machine.store.acl_revision or service.pause.pauses_all:
-            return StaleAdmissionError()
         store, is_stale, slow_s = machine.store, barrier is None, machine.slow_log.slower_than_s
+        if service.pause.pauses_all or (
+            min(map(_acl_revision_of, requests)) < store.acl_revision
+            and any(store._has_user_changed(r.client.user_name, r.acl_revision) for r in requests)
+        ):
+            return StaleAdmissionError()
         until_s = clock.now_s() + READS_S_MAX
         remaining = (
             _read_fast_path_gets(store, requests, now_ms, lambda: clock.now_s() > until_s)

@@ -4,13 +4,14 @@ Rule 1: a write gets a definite error only if it was not proposed (promise G4).
 Rule 2: while no primary is known, a request is held briefly instead of refused. So a failover is a
 pause, not an error.
 Rule 3: the event loop never waits to retry. It hands the request to its client's thread.
+Rule 4: a request is admitted again only a bounded number of times (promise G8).
 """
 
 from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from queue import SimpleQueue
 from typing import Final
@@ -31,11 +32,14 @@ from kvstore.server.engine import Attempt, track_reads
 from kvstore.server.reads import ReadAgainError
 from kvstore.server.request import Request, Transaction
 from kvstore.service.client import Client
+from kvstore.state.state_machine import STALE_ATTEMPTS_MAX
 from kvstore.version import USERS_LEVEL
 from raft.core.errors import AskAgainError, NoLeaderError, NotLeaderError, RaftError
 
 PRIMARY_WAIT_S: Final = 1.5
 STALE_ADMISSION_RETRY_S: Final = 0.02
+# How many changes of users may refuse one request. Each can cost an entry as long as the request.
+USER_CHANGES_MAX: Final = 16
 PAUSE_POLL_S: Final = 5.0  # how often to check that a paused client is still connected
 # The most arguments of a blocking command. The event loop handles each of its keys and must not
 # stall: with a million keys, a primary was presumed dead.
@@ -88,11 +92,17 @@ class RequestRunner:
         is_async = self._service.settings.replication == "async"
         request.ack_before_apply = is_async and request.can_ack_before_apply()
         error, attempt = self._prepare(request), partial(self._attempt, request)
+        stale_revisions: list[int] = []  # the ACL revision of each attempt that was refused
         while error is None:
             error = self.run_with_retry(attempt, needs_primary=not request.is_local)
             if isinstance(error, StaleAdmissionError):
                 request.has_expired_key = False
-                error = self._admit_again(request) or self._prepare(request)
+                stale_revisions.append(request.acl_revision)
+                error = (
+                    self._admit_again(request)
+                    or self._give_up(error, stale_revisions)
+                    or self._prepare(request)
+                )
             elif isinstance(error, ReadAgainError):
                 error = None
             else:
@@ -170,6 +180,13 @@ class RequestRunner:
         if request.acl_revision == client.acl_revision:
             time.sleep(STALE_ADMISSION_RETRY_S)  # this node, or its clock, may be behind
         request.acl_revision = client.acl_revision
+        return error
+
+    def _give_up(self, error: KVError, stale_revisions: Sequence[int]) -> KVError | None:
+        """Refuse a request and the rest of its pipeline with ``error``, if it has no attempt left."""
+        if len(stale_revisions) < STALE_ATTEMPTS_MAX and len({*stale_revisions}) < USER_CHANGES_MAX:
+            return None
+        self._refusal = error
         return error
 
     def wait_out_pause(self, *, writes: bool) -> KVError | None:

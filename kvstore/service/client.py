@@ -17,6 +17,7 @@ from kvstore.feeds.output_buffers import BufferLimit, DuplexSocket, OutputBuffer
 from kvstore.feeds.psync.replica_server import RdbFilter, RedisReplica
 from kvstore.feeds.pubsub import SubscriptionKind
 from kvstore.feeds.tracking.tracking_table import ClientCache
+from kvstore.protocol.arguments import encode_arg
 from kvstore.protocol.parser import Parser
 from kvstore.protocol.replies import Argv
 from kvstore.protocol.resp import encode_request
@@ -124,6 +125,12 @@ class Client:
         if self.acl_revision < revision:
             self.service.access.on_users_changed([self])
             self.acl_revision = revision
+
+    @property
+    def user_name(self) -> bytes:
+        """The name of its user, as in the state; empty if it has none."""
+        user = self.user  # another thread may change it meanwhile
+        return b"" if user is None else encode_arg(user.name)
 
     @property
     def is_unrestricted(self) -> bool:

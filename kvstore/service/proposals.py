@@ -10,7 +10,7 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Final, Literal
 
-from kvstore.errors import KVError, NotYetKnownError
+from kvstore.errors import BusyError, KVError, NotYetKnownError
 from kvstore.protocol.arguments import DATABASES
 from kvstore.protocol.batch_tag import BatchTag
 from kvstore.protocol.fast_path import FastPathSets
@@ -31,7 +31,7 @@ from kvstore.state.entry_payload import (
 from kvstore.state.internal_entries import PURGE_KEYS_MAX, due_payloads
 from kvstore.state.state_machine import StoreMachine, write_results
 from kvstore.state.store import DATABASE_COUNT
-from kvstore.version import ACL_REVISION_LEVEL, DATABASES_LEVEL
+from kvstore.version import ACL_REVISION_LEVEL, DATABASES_LEVEL, ENTRY_USER_LEVEL
 from raft.core.errors import OutdatedError, RaftError
 from raft.core.membership import MemberId
 from raft.node import RaftNode
@@ -48,6 +48,8 @@ CRON_LATENCY_S_MAX: Final = 0.025
 PURGE_STEP_KEYS: Final = PURGE_KEYS_MAX // 20
 # Enough to keep up with the fastest writers, in one batch for each run of the cron.
 PURGE_BATCH_KEYS_MAX: Final = 32 * PURGE_KEYS_MAX
+# How often a change of a system key may lose to another. Each of so many clients at once succeeds.
+CONFLICTS_MAX: Final = 1000
 # Set while a client's thread runs a handler. It raises KVError if the command would no longer be
 # admitted: a node that lags may have admitted it under old permissions.
 RECHECK_ADMISSION: Final = ContextVar[Callable[[], None] | None]("recheck", default=None)
@@ -137,13 +139,15 @@ class Proposer:
         tagged_sets: Sequence[tuple[BatchTag, FastPathSets]] = (),
         ack_before_apply: bool = False,
         acl_revision: int | None = None,
+        user: bytes = b"",
         forward_to_leader: bool | None = None,
     ) -> None:
         """Propose ``sets``, ``tagged_sets`` and ``writes``. See ``RaftNode.propose_later``, also for errors.
 
         ``forward_to_leader`` defaults to whether secondaries serve clients. ``acl_revision`` is the
         one under which clients' writes were admitted. If it turns out to be stale, or clients are
-        paused, the result is OutdatedError, or StaleAdmissionError for each write.
+        paused, the result is OutdatedError, or StaleAdmissionError for each write. If they are all
+        of one ``user``, changes of other users do not make it stale, from ENTRY_USER_LEVEL on.
 
         At --max-memory, evictions are appended and produce extra results. Takes the store lock.
         """
@@ -153,7 +157,7 @@ class Proposer:
         now_ms = self._timestamp_ms(forward_to_leader)
         acl_revision, admitted_index = self._proof_of_admission(acl_revision)
         self._node.propose_later(
-            self._encode_payloads(now_ms, acl_revision, writes, sets, tagged_sets),
+            self._encode_payloads(now_ms, acl_revision, user, writes, sets, tagged_sets),
             on_done,
             ack_before_apply=ack_before_apply,
             forward_to_leader=forward_to_leader,
@@ -192,6 +196,7 @@ class Proposer:
         self,
         now_ms: int,
         acl_revision: int | None,
+        user: bytes,
         writes: Sequence[Write],
         sets: Sequence[FastPathSets] = (),
         tagged_sets: Sequence[tuple[BatchTag, FastPathSets]] = (),
@@ -200,18 +205,21 @@ class Proposer:
         level = store.cluster_level.level
         if level == 1:  # a session's id is its log position
             writes = [(each, argv[:2] if argv[:2] == _OPEN else argv) for each, argv in writes]
+        if level < ENTRY_USER_LEVEL:
+            user = b""
         payloads, sets_bytes = [], 0
         for group in batch_fast_path_sets(sets):
-            payloads.append(encode_set_commands(now_ms, group, (), acl_revision))
+            payloads.append(encode_set_commands(now_ms, group, (), acl_revision, user))
             sets_bytes += len(group.data)
             store.cache_decoded_sets(group)
         for group, runs in batch_tagged_sets(tagged_sets) if tagged_sets else ():
-            payloads.append(encode_set_commands(now_ms, group, runs, acl_revision))
+            payloads.append(encode_set_commands(now_ms, group, runs, acl_revision, user))
             sets_bytes += len(group.data)
             store.cache_decoded_sets(group)
         if writes := self._memory.with_evictions(writes, sets_bytes):
             memory_limit = self._memory.command_bytes_max(level)
-            for payload, batch in encode_batches(now_ms, writes, level, acl_revision, memory_limit):
+            batches = encode_batches(now_ms, writes, level, acl_revision, memory_limit, user)
+            for payload, batch in batches:
                 if now_ms:
                     store.cache_decoded(payload, now_ms, batch)
                 payloads.append(payload)
@@ -229,9 +237,10 @@ class Proposer:
 
         An empty value means that the key is absent. ``change`` is called again after a conflict. If
         it returns None, nothing is written and the result is False. Raises NotYetKnownError below
-        cluster level ``level``, and what the caller's ``RECHECK_ADMISSION`` raises.
+        cluster level ``level``, BusyError after CONFLICTS_MAX conflicts, and what the caller's
+        ``RECHECK_ADMISSION`` raises.
         """
-        while True:
+        for _ in range(CONFLICTS_MAX):
             self.catch_up_for_change(forward_to_leader)
             with self._machine.lock:
                 store = self._machine.store
@@ -247,6 +256,7 @@ class Proposer:
                 == 1
             ):
                 return True
+        raise BusyError("other clients keep changing this too: nothing was done, try again")
 
     def add_databases(self, wanted: int) -> None:
         """Raise the number of databases to at least ``wanted``. Raises like ``update_system_key``."""

@@ -5,7 +5,8 @@ an *envelope*: its database, and its position in the client's session or batch s
 
     format 4    a header, a column for each field of the envelopes that any of them has, the args;
                 or the header, the tags of any batches, and fast-path SETs as they were sent.
-                From level 9 on, the header of clients' writes ends with their ACL revision
+                From level 9 on, the header of clients' writes ends with their ACL revision,
+                which from level 10 on their user may follow
     format 3    the same without envelopes: before level 6 they are encoded as args
     format 1    one command, with its envelope as args: for the servers' internal entries
     format 2    one command of a client session, at level 1
@@ -81,10 +82,14 @@ _TAGGED_SETS: Final = 12
 # From level 9 on, beside any of those: an ACL revision follows that byte, and precedes the rest.
 _HAS_ACL_REVISION: Final = 16
 _WITH_ACL_REVISION = struct.Struct(">BQ")
+# From level 10 on, beside an ACL revision: the length and the name of a user follow it.
+_HAS_USER: Final = 32
+_USER_LENGTH_BYTES: Final = 4
 # From level 9 on, beside columns or none: a memory limit precedes them.
 _HAS_MEMORY_LIMIT: Final = 128
 _MEMORY_LIMIT_BYTES: Final = 8
 _WHICH_AT: Final = _BATCH_HEADER.size  # the index of the byte that says which columns are there
+_USER_AT: Final = _WHICH_AT + _WITH_ACL_REVISION.size
 _SESSION_TAG = struct.Struct(">QQQ")
 _NO_SESSION_TAG: Final = (0, 0, 0)
 _BATCH_TAG = struct.Struct(">QQHHB")
@@ -170,11 +175,13 @@ def encode_batch(
     level: int,
     acl_revision: int | None = None,
     memory_limit: int = 0,
+    user: bytes = b"",
 ) -> bytes:
     """Encode validated commands that are proposed together, and a timestamp, as ``Entry.data``.
 
     ``acl_revision`` is the one under which clients' writes were admitted. ``memory_limit`` bounds
-    what they create (``kvstore/data/engine/memory_guard.py``). Both need level 9.
+    what they create (``kvstore/data/engine/memory_guard.py``). Both need level 9. ``user`` is
+    the one who has sent all the writes, and needs level 10.
     """
     if level < ENVELOPES_LEVEL:
         return encode_argvs(now_ms, [*map(inline_envelope, writes)])
@@ -185,15 +192,18 @@ def encode_batch(
         which |= _HAS_MEMORY_LIMIT
         columns = min(memory_limit, INT64_MAX).to_bytes(_MEMORY_LIMIT_BYTES) + columns
     return _encode(
-        _FORMAT_ENVELOPES, now_ms, commands, _encode_which(which, acl_revision) + columns
+        _FORMAT_ENVELOPES, now_ms, commands, _encode_which(which, acl_revision, user) + columns
     )
 
 
-def _encode_which(which: int, acl_revision: int | None) -> bytes:
-    """Encode the byte that says which columns follow, and the ACL revision if there is one."""
+def _encode_which(which: int, acl_revision: int | None, user: bytes) -> bytes:
+    """Encode the byte that says which columns follow, and any ACL revision with its user."""
     if acl_revision is None:
         return bytes((which,))
-    return _WITH_ACL_REVISION.pack(which | _HAS_ACL_REVISION, acl_revision)
+    if not user:
+        return _WITH_ACL_REVISION.pack(which | _HAS_ACL_REVISION, acl_revision)
+    head = _WITH_ACL_REVISION.pack(which | _HAS_ACL_REVISION | _HAS_USER, acl_revision)
+    return head + len(user).to_bytes(_USER_LENGTH_BYTES) + user
 
 
 def _encode_columns(envelopes: Sequence[Envelope]) -> tuple[int, bytes]:
@@ -216,6 +226,7 @@ def encode_batches(
     level: int,
     acl_revision: int | None = None,
     memory_limit: int = 0,
+    user: bytes = b"",
 ) -> Iterator[tuple[bytes, Sequence[Write]]]:
     """Encode ``writes`` as few entries, and yield each payload with its commands.
 
@@ -225,7 +236,7 @@ def encode_batches(
     if level == 1:
         yield from ((encode_payload(now_ms, inline_envelope(write)), [write]) for write in writes)
         return
-    payload = encode_batch(now_ms, writes, level, acl_revision, memory_limit)
+    payload = encode_batch(now_ms, writes, level, acl_revision, memory_limit, user)
     if len(payload) <= BATCH_BYTES_MAX or len(writes) == 1:  # the common case
         yield payload, writes
         return
@@ -235,12 +246,12 @@ def encode_batches(
         size_bytes += command_bytes
         if size_bytes > BATCH_BYTES_MAX and end > begin:
             yield (
-                encode_batch(now_ms, writes[begin:end], level, acl_revision, memory_limit),
+                encode_batch(now_ms, writes[begin:end], level, acl_revision, memory_limit, user),
                 writes[begin:end],
             )
             begin, size_bytes = end, command_bytes
     rest = writes[begin:]
-    yield encode_batch(now_ms, rest, level, acl_revision, memory_limit), rest
+    yield encode_batch(now_ms, rest, level, acl_revision, memory_limit, user), rest
 
 
 def batch_fast_path_sets(groups: Sequence[FastPathSets]) -> Iterator[FastPathSets]:
@@ -273,12 +284,16 @@ def batch_tagged_sets(
 
 
 def encode_set_commands(
-    now_ms: int, sets: FastPathSets, runs: TaggedRuns = (), acl_revision: int | None = None
+    now_ms: int,
+    sets: FastPathSets,
+    runs: TaggedRuns = (),
+    acl_revision: int | None = None,
+    user: bytes = b"",
 ) -> bytes:
     """Encode a group of fast-path SETs as ``Entry.data``. ``runs`` cover all of them, or none."""
     count = len(sets.keys)
     header = _BATCH_HEADER.pack(_FORMAT_ENVELOPES, now_ms, count, SET_ARGC * count)
-    header += _encode_which(_TAGGED_SETS if runs else _SETS, acl_revision)
+    header += _encode_which(_TAGGED_SETS if runs else _SETS, acl_revision, user)
     if not runs:
         return header + sets.data
     packed = [_RUN.pack(*tag, run_count) for tag, run_count in runs]
@@ -304,11 +319,16 @@ def payload_timestamp(data: bytes) -> int:
 
 def payload_acl_revision(data: bytes) -> int | None:
     """Decode only the ACL revision; None if there is none, as in the servers' own entries."""
-    is_whole = len(data) >= _WHICH_AT + _WITH_ACL_REVISION.size
+    is_whole = len(data) >= _USER_AT
     if is_whole and data[0] == _FORMAT_ENVELOPES and data[_WHICH_AT] & _HAS_ACL_REVISION:
         revision: int = _WITH_ACL_REVISION.unpack_from(data, _WHICH_AT)[1]
         return revision
     return None
+
+
+def payload_user(data: bytes) -> bytes:
+    """Decode only the user of a payload that has an ACL revision; empty if it names none."""
+    return data[_USER_AT + _USER_LENGTH_BYTES : _decode_which(data)[1]]
 
 
 def payload_memory_limit(data: bytes) -> int:
@@ -321,9 +341,12 @@ def payload_memory_limit(data: bytes) -> int:
 
 def _decode_which(data: bytes) -> tuple[int, int]:
     """Decode which columns a payload of format 4 has, and where they begin."""
-    if (which := data[_WHICH_AT]) & _HAS_ACL_REVISION:
-        return which ^ _HAS_ACL_REVISION, _WHICH_AT + _WITH_ACL_REVISION.size
-    return which, _WHICH_AT + 1
+    if not (which := data[_WHICH_AT]) & _HAS_ACL_REVISION:
+        return which, _WHICH_AT + 1
+    if not which & _HAS_USER:
+        return which ^ _HAS_ACL_REVISION, _USER_AT
+    name_at = _USER_AT + _USER_LENGTH_BYTES
+    return which ^ _HAS_ACL_REVISION ^ _HAS_USER, name_at + int.from_bytes(data[_USER_AT:name_at])
 
 
 def decode_set_commands(

@@ -50,6 +50,8 @@ log = logging.getLogger(__name__)
 
 # An entry that sets one of these system keys has its name just after that of the command.
 _REFUSING_COMMAND: Final = re.compile(b"SYSTEM(?:%b|%b|%b)" % (MIGRATION_KEY, PAUSE_KEY, USER))
+# After so many attempts that end in StaleAdmissionError, the client gets that error.
+STALE_ATTEMPTS_MAX: Final = 250
 DIRTY_ROW_BYTES: Final = 100  # its place among the dirty rows, and its name if it was deleted
 # Entries are applied at this rate while a save holds too many old values. They never stop: writes
 # would time out.

@@ -58,6 +58,7 @@ from kvstore.protocol.replies import (
     without_traceback,
 )
 from kvstore.protocol.resp import OK_LINE
+from kvstore.settings.passwords import DEFAULT_USER
 from kvstore.slot_map import Shard
 from kvstore.state.batch_sessions import KeptReply, encode_kept
 from kvstore.state.entry_payload import (
@@ -71,6 +72,7 @@ from kvstore.state.entry_payload import (
     decode_set_commands,
     payload_acl_revision,
     payload_memory_limit,
+    payload_user,
 )
 from kvstore.state.forwarded_script_entries import decode_script_result
 from kvstore.state.local.apply_observers import ScriptResult, notify_observers
@@ -233,7 +235,7 @@ class KeyValueStore(ReleasedMembers):
             _with_hash_weight(self._system),
         )
         # No user has changed since this revision. A request that was admitted under an earlier
-        # one must be admitted again.
+        # one must be admitted again, unless it is known that its own user has not changed.
         self.acl_revision = 0
         self.pause = Pause()
         self.scripts: dict[bytes, int] = {}  # the size of each loaded script, the oldest first
@@ -350,8 +352,16 @@ class KeyValueStore(ReleasedMembers):
         """
         revision = payload_acl_revision(data)
         return revision is not None and (
-            revision < self.acl_revision or self.last_stamp_ms < self.pause.ends_ms
+            (revision < self.acl_revision and self._has_user_changed(payload_user(data), revision))
+            or self.last_stamp_ms < self.pause.ends_ms
         )
+
+    def _has_user_changed(self, name: bytes, acl_revision: int) -> bool:
+        """Whether a user was set or deleted after an ACL revision. An empty name means any user."""
+        if not name:
+            return acl_revision < self.acl_revision
+        version = self.system_version(USER + name)
+        return version > acl_revision if version else name != DEFAULT_USER.encode()
 
     def _try_keep_sets(self, runs: TaggedRuns) -> bool:
         """Record batches of SETs in their sessions. Does nothing if any of them may be refused."""

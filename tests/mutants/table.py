@@ -2080,8 +2080,8 @@ MUTANTS: Final = (
         "acl-revision-not-compared",
         "the store executes a write that was admitted before its user changed",
         "kvstore/state/store.py",
-        "revision < self.acl_revision or ",
-        "",
+        "revision < self.acl_revision and ",
+        "False and ",
         "tests/kvstore/server/test_stale_admission.py::test_async_write_is_answered_early_only_if_nothing_can_refuse_it",
     ),
     Mutant(

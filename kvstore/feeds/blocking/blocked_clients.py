@@ -54,7 +54,12 @@ from kvstore.protocol.batch_tag import IS_BLOCKING, BatchTag
 from kvstore.protocol.replies import NULL_ARRAY, Argv, LazyReply
 from kvstore.state.entry_payload import IN_DATABASE, Write, with_batch_tag
 from kvstore.state.local.apply_observers import AppliedChanges, ApplyObserver
-from kvstore.state.state_machine import StoreMachine, needs_new_admission, write_results
+from kvstore.state.state_machine import (
+    STALE_ATTEMPTS_MAX,
+    StoreMachine,
+    needs_new_admission,
+    write_results,
+)
 from kvstore.state.store import Result
 from raft.core.errors import (
     AskAgainError,
@@ -103,6 +108,7 @@ class BlockedClient:
         cache: ClientCache | None,
         batch_tag: BatchTag | None = None,
         *,
+        user: bytes = b"",
         began_s: float,
     ) -> None:
         """``check`` returns an error if the client may no longer run the command.
@@ -114,7 +120,9 @@ class BlockedClient:
         self.argv = argv
         self.database = database
         self.batch_tag = batch_tag and batch_tag._replace(flags=batch_tag.flags | IS_BLOCKING)
+        self.user = user
         self.check = check
+        self.stale_pops_count = 0  # refused because its user had changed, or a pause had begun
         self.on_read = on_read
         self.on_done = on_done
         # Set only for NOLOOP, when it must not get invalidations for its own writes.
@@ -181,14 +189,14 @@ class BlockedClients(ApplyObserver):
         node: RaftNode,
         machine: StoreMachine,
         *,
-        propose: Callable[[Sequence[Write], Callable[[PendingRequest], None], int], None],
+        propose: Callable[[Sequence[Write], Callable[[PendingRequest], None], int, bytes], None],
         defer_if_closed: Callable[[Callable[[], None]], bool],
         pop_acks: PopAcks,
         forward_to_leader: Callable[[], bool],
         pause: PauseState,
         tracking: Tracker,
     ) -> None:
-        """``propose`` takes the writes, a completion callback, and the ACL revision of their check.
+        """``propose`` takes the writes, a completion callback, their ACL revision and their user.
 
         ``defer_if_closed`` is the ``WriteGate``'s. ``forward_to_leader`` reports whether this node
         serves clients as a secondary.
@@ -512,8 +520,8 @@ class BlockedClients(ApplyObserver):
                 pops.append((client, request))
         if not_caught_up:
             self._start_barrier(not_caught_up)
-        # A NOLOOP client needs entries that hold only its own writes.
-        for _, together in itertools.groupby(pops, lambda each: each[0].cache):
+        # A NOLOOP client needs entries that hold only its own writes. An entry names one user.
+        for _, together in itertools.groupby(pops, lambda each: (each[0].cache, each[0].user)):
             self._start_pops([*together], acl_revision)
 
     def _wait_for_end_of_pause(self, client: BlockedClient) -> None:
@@ -612,7 +620,7 @@ class BlockedClients(ApplyObserver):
             self._call_on_loop(partial(self._done.append, in_flight))
 
         try:
-            self._propose(writes, on_done, acl_revision)
+            self._propose(writes, on_done, acl_revision, clients[0].user)
         except RaftError as error:
             if on_acks is not None:
                 on_acks(error)
@@ -645,8 +653,11 @@ class BlockedClients(ApplyObserver):
             was_early = client.is_pop_early
             self._clear_in_flight(client)
             is_error = isinstance(result[0], KVError)
-            if is_error:
-                is_final = not (was_early or isinstance(result[0], StaleAdmissionError))
+            if isinstance(result[0], StaleAdmissionError):
+                client.stale_pops_count += 1
+                is_final = client.stale_pops_count >= STALE_ATTEMPTS_MAX
+            elif is_error:
+                is_final = not was_early
             else:
                 is_final = client.delivery is None or self._pop_acks.is_pending(client.delivery)
             if result[0] is not None and result[0] is not NULL_ARRAY and is_final:

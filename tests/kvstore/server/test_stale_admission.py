@@ -19,11 +19,13 @@ from kvstore.state.entry_payload import (
     encode_payload,
     encode_set_commands,
     payload_acl_revision,
+    payload_memory_limit,
+    payload_user,
     with_timestamp,
 )
 from kvstore.state.pause import PAUSE_KEY, Pause
 from kvstore.state.store import USER, KeyValueStore
-from kvstore.version import ACL_REVISION_LEVEL, PROGRAM
+from kvstore.version import ACL_REVISION_LEVEL, ENTRY_USER_LEVEL, PROGRAM
 from raft.core.entries import Entry, EntryKind
 from raft.core.errors import OutdatedError
 from tests.raft.support.waits import eventually
@@ -148,6 +150,88 @@ def test_write_when_another_user_has_changed_then_it_executes_once(ann, node, be
     assert_written_once(node, path)
 
 
+@pytest.fixture
+def before_each(node, monkeypatch):
+    """Sets a user's rules anew before each call of a method of the node. Returns the calls so far."""
+
+    def patch(method, name, rules):
+        calls, real = [], getattr(node, method)
+
+        def call(*args, **options):
+            calls.append(args)
+            set_user(node, name, f"{rules} >{len(calls)}")
+            return real(*args, **options)
+
+        monkeypatch.setattr(node, method, call)
+        return calls
+
+    return patch
+
+
+UNSCRIPTED = [path for path in WRITES if path != "script"]
+
+
+@pytest.mark.parametrize("user", ["ann", "default"])
+@pytest.mark.parametrize("path", UNSCRIPTED)
+def test_write_when_another_user_changes_all_the_time_then_it_executes_once(
+    ann, server, node, before_each, path, user
+):
+    client = ann if user == "ann" else RawClient(server)
+
+    send_write(client, path, None, lambda *_: before_each("propose_later", "bob", "+get"))
+
+    assert "\n-" not in "\n" + replies_to(client)
+    assert_written_once(node, path)
+    assert len(node.entries) <= (1 if path == "on its thread" else 4)
+
+
+@pytest.mark.parametrize("path", UNSCRIPTED)
+def test_write_when_its_user_changes_all_the_time_then_it_ends_with_a_definite_error(
+    ann, node, before_each, path
+):
+    send_write(ann, path, None, lambda *_: before_each("propose_later", "ann", "~* +@all"))
+
+    assert "not executed, try again" in replies_to(ann)
+    assert [*node.store.keys] == [b"q"]
+
+
+@pytest.mark.parametrize("path", UNSCRIPTED)
+def test_write_when_its_user_was_deleted_then_it_is_not_executed(ann, server, node, before, path):
+    send_write(ann, path, lambda: set_system_key(node, USER + b"ann", b""), before)
+
+    eventually(lambda: node.entries and not server.service.clients, "the connection has ended")
+    assert [*node.store.keys] == [b"q"]
+
+
+def test_write_when_the_store_refuses_it_for_ever_then_it_ends_with_a_definite_error(
+    ann, node, monkeypatch
+):
+    """As if this node's clock had passed the end of a pause long before the primary's."""
+    monkeypatch.setattr("kvstore.server.retrying_runner.STALE_ADMISSION_RETRY_S", 0.0)
+    monkeypatch.setattr(node.store, "is_admission_stale", lambda _: True)
+    ann.send_lines("INCR k")
+
+    assert "not executed, try again" in replies_to(ann)
+
+
+def test_setuser_when_it_changes_nothing_then_nothing_is_logged(ann, node):
+    ann.send_lines(*["ACL SETUSER bob on >pw ~b:* +@read"] * 3)
+    ann.expect("+OK +OK +OK")
+
+    assert len(node.entries) == 1
+
+
+def test_setuser_when_it_always_loses_to_another_then_it_ends_with_a_definite_error(
+    ann, before_each, monkeypatch
+):
+    monkeypatch.setattr("kvstore.service.proposals.CONFLICTS_MAX", 3)
+    calls = before_each("propose_later", "bob", "+get")
+    ann.send_lines("ACL SETUSER bob off")
+
+    assert "nothing was done, try again" in replies_to(ann)
+    assert len(calls) == 3
+
+
 def assert_written_once(node, path):
     expected = 600_000 if path == "on its thread" else 1
     assert write(
@@ -246,6 +330,18 @@ def test_read_when_its_permission_was_revoked_then_it_is_refused(
     replies = replies_to(client)
     assert "-NOPERM" in replies
     assert [each.count for each in server.service.access.denials] == [1]
+
+
+@pytest.mark.parametrize("lines", READS[:5])
+def test_read_when_another_user_changes_all_the_time_then_it_needs_one_barrier(
+    ann, before_each, lines
+):
+    calls = before_each("read_later", "bob", "+get")
+    ann.send_lines(*lines.split("|"))
+    eventually(ann.has_reply, "it is answered")
+
+    assert len(calls) == 1
+    assert "\n-" not in "\n" + replies_to(ann)
 
 
 @pytest.mark.parametrize("line", READS[:3])
@@ -358,29 +454,76 @@ def test_old_level_then_a_write_carries_an_index_and_no_acl_revision(server, nod
     assert how["admitted_index"] == node.store.applied_index
 
 
+@pytest.mark.parametrize("level", [ENTRY_USER_LEVEL - 1, ENTRY_USER_LEVEL])
+def test_entry_names_its_user_only_once_all_members_know_that(server, node, level):
+    agree_on(node.store, level)
+
+    with client_of(server) as client:
+        client.set("k", "v" * 600_000)
+
+    assert payload_user(node.entries[-1]) == (b"default" if level == ENTRY_USER_LEVEL else b"")
+
+
 # ---- Entries ----
 
 
-def payloads(acl_revision, now_ms=NOW):
+def payloads(acl_revision, now_ms=NOW, user=b""):
     """One of each kind of entry that clients' writes have."""
     data = encode_request([b"SET", b"k", b"v"])
     sets = parse_fast_path_sets(data, data.split(b"\r\n"))
     return [
-        encode_set_commands(now_ms, sets, (), acl_revision),
-        encode_set_commands(now_ms, sets, [(BatchTag(1, 1, 0, 0, 0), 1)], acl_revision),
+        encode_set_commands(now_ms, sets, (), acl_revision, user),
+        encode_set_commands(now_ms, sets, [(BatchTag(1, 1, 0, 0, 0), 1)], acl_revision, user),
         *(
-            encode_batch(now_ms, [(envelope, [b"INCR", b"n"])], PROGRAM.level, acl_revision)
-            for envelope in IN_DATABASE[:2]
+            encode_batch(
+                now_ms, [(each, [b"INCR", b"n"])], PROGRAM.level, acl_revision, limit, user
+            )
+            for each, limit in zip(IN_DATABASE, (0, 0, 2**30), strict=False)
         ),
     ]
 
 
-def test_acl_revision_of_an_entry_changes_nothing_else_in_it():
-    for plain, payload in zip(payloads(None), payloads(2**53, now_ms=0), strict=True):
+@pytest.mark.parametrize("user", [b"", b"ann", b"\xff" * 70_000], ids=["none", "short", "long"])
+def test_acl_revision_and_user_of_an_entry_change_nothing_else_in_it(user):
+    for plain, payload in zip(payloads(None), payloads(2**53, 0, user), strict=True):
         stamped = with_timestamp(payload, NOW)
 
         assert (payload_acl_revision(plain), payload_acl_revision(stamped)) == (None, 2**53)
+        assert payload_user(stamped) == user
+        assert payload_memory_limit(stamped) == payload_memory_limit(plain)
         assert decode_payload(stamped) == decode_payload(plain)
+
+
+@pytest.mark.parametrize(
+    ("user", "changes", "is_stale"),
+    [
+        ("ann", ["bob on"], False),
+        ("ann", ["bob"], False),
+        ("default", ["ann off"], False),
+        ("", ["bob on"], True),
+        ("ann", ["ann off", "bob on"], True),
+        ("ann", ["ann"], True),
+        ("ann", ["ann", "ann on"], True),
+        ("default", ["default off"], True),
+    ],
+)
+def test_entry_is_stale_if_its_user_was_set_or_deleted(user, changes, is_stale):
+    store = KeyValueStore()
+    agree_on(store, PROGRAM.level)
+
+    def change(line):
+        name, _, text = line.encode().partition(b" ")
+        write(store, b"SYSTEM", USER + name, b"%d" % store.system_version(USER + name), text)
+
+    change("bob off")
+    change("ann on")
+    entries = payloads(store.acl_revision, user=user.encode())
+    for line in changes:
+        change(line)
+
+    for payload in entries:
+        [(reply, _)] = store.apply(store.applied_index + 1, payload)
+        assert isinstance(reply, StaleAdmissionError) == is_stale
 
 
 def test_store_refuses_writes_until_the_timestamp_at_which_a_pause_ends():
