@@ -7,14 +7,13 @@ import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
-from functools import partial
 from typing import Final, Literal
 
 from kvstore.errors import BusyError, KVError, NotYetKnownError
 from kvstore.protocol.arguments import DATABASES
 from kvstore.protocol.batch_tag import BatchTag
 from kvstore.protocol.fast_path import FastPathSets
-from kvstore.protocol.replies import Argv, Reply
+from kvstore.protocol.replies import Argv, Reply, without_traceback
 from kvstore.service.client_pause import ClientPause
 from kvstore.service.memory_limit import MemoryLimit
 from kvstore.service.stats import Statistics
@@ -106,8 +105,13 @@ class Proposer:
         pause: ClientPause,
         statistics: Statistics,
         forward_to_leader: Callable[[], bool],
+        defer_if_closed: Callable[[Callable[[], None]], bool],
     ) -> None:
-        """``forward_to_leader`` reports whether clients may write through a secondary."""
+        """``forward_to_leader`` reports whether clients may write through a secondary.
+
+        ``defer_if_closed`` is the ``WriteGate``'s.
+        """
+        self._defer_if_closed = defer_if_closed
         self._node = node
         self._machine = machine
         self._memory = memory
@@ -168,8 +172,24 @@ class Proposer:
     def propose(
         self, writes: Sequence[Write], *, forward_to_leader: bool | None = None
     ) -> PendingRequest:
-        """Propose this node's own writes, and wait until they are applied. Raises a RaftError."""
-        return wait_for(partial(self.propose_later, writes, forward_to_leader=forward_to_leader))
+        """Propose this node's own writes, and wait until they are applied. Raises a RaftError.
+
+        Like clients' writes they wait at the write gate, or a running script could conflict for ever.
+        """
+
+        def begin(on_done: Callable[[PendingRequest], None]) -> None:
+            def submit() -> None:
+                try:
+                    self.propose_later(writes, on_done, forward_to_leader=forward_to_leader)
+                except RaftError as error:  # this may be the gate's thread
+                    refused = PendingRequest(0, 0.0, on_done)
+                    refused.error = without_traceback(error)
+                    refused.finish()
+
+            if not self._defer_if_closed(submit):
+                submit()
+
+        return wait_for(begin)
 
     def _proof_of_admission(self, acl_revision: int | None) -> tuple[int | None, int | None]:
         """Return the ACL revision for the entries, and the ``admitted_index`` for Raft.

@@ -421,6 +421,26 @@ def test_waiting_command_when_it_loses_its_permission_then_acl_log_has_it(
     assert (record.context, record.reason, record.object, record.user) == (*denied, "ann")
 
 
+@pytest.mark.parametrize("has_leader", [True, False])
+@pytest.mark.parametrize(
+    "line", ["ACL SETUSER eve on", "CONFIG SET maxmemory 1gb", "SCRIPT FLUSH", "CLIENT PAUSE 1"]
+)
+def test_change_of_the_cluster_when_a_script_runs_then_it_waits_at_the_write_gate(
+    ann, server, node, line, has_leader
+):
+    """Or each change would make that script run again."""
+    gate = server.service.scripts.gate
+    gate.close()
+    ann.send_lines(line)
+    eventually(lambda: gate._deferred or node.entries, "it has come to the gate")
+    assert not node.entries
+    node.refusals = not has_leader
+
+    gate.open()
+
+    assert ann.file.readline().startswith(b"+OK" if has_leader else b"-")
+
+
 # ---- Below ACL_REVISION_LEVEL ----
 
 
