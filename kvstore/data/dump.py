@@ -40,7 +40,7 @@ VERSION: Final = 10  # of the format, as Redis 7.0 writes it
 # Every node stalls while it parses the elements: some 30 ms a MiB.
 DUMP_BYTES_MAX: Final = 32 * 1024 * 1024
 _MEMORY_FACTOR: Final = 4  # a value takes less than so many times the memory of its dump
-_ELEMENT_BYTES: Final = 32  # of a string, that take as long as one element of a collection
+_ELEMENT_BYTES: Final = 32  # of a value, that take as long as one element of a collection
 _TRAILER_BYTES: Final = 10
 # Of a RESTORE that all members can do from level 4 on.
 OLD_DUMP_BYTES_MAX: Final = 1024 * 1024
@@ -144,10 +144,13 @@ def dump(keys: Keyspace, key: bytes) -> Reply:
     size_bytes = keys.memory_usage(key)
     if size_bytes > _MEMORY_FACTOR * DUMP_BYTES_MAX:
         raise _too_large("DUMP")
-    if isinstance(value, str) and type_of(value) is LONG_STRING:
-        if string_length(*unpack(value)) > DUMP_BYTES_MAX:
-            raise _too_large("DUMP")
-        keys.blocks.charge_read(size_bytes // _ELEMENT_BYTES)
+    if (
+        isinstance(value, str)
+        and type_of(value) is LONG_STRING
+        and string_length(*unpack(value)) > DUMP_BYTES_MAX
+    ):
+        raise _too_large("DUMP")
+    keys.blocks.charge_read(size_bytes // _ELEMENT_BYTES)
     data = encode_dump(export_value(keys, value))
     if len(data) > DUMP_BYTES_MAX:
         raise _too_large("DUMP")

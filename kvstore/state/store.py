@@ -119,7 +119,7 @@ READ_MAX: Final = 10_000
 # A request on these types with more arguments is slow as well.
 READ_ARGS_MAX: Final = 1000
 _COLLECTIONS: Final = frozenset(
-    ("hash", "list", "set", "sorted-set", "geo", "stream", "hyperloglog")
+    ("hash", "list", "set", "sorted-set", "geo", "stream", "hyperloglog", "bitmap")
 )
 
 # The rows that a flush hands out under one hold of the store lock: about 0.3 ms worth.

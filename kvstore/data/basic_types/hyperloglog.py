@@ -46,6 +46,7 @@ _SPARSE_BYTES_MAX: Final = 3000  # Redis' hll-sparse-max-bytes
 _SPARSE_VALUE_MAX: Final = 32
 # With more elements than this, the sparse encoding is rebuilt rather than edited.
 _SPARSE_EDITS_MAX: Final = 100
+_MERGE_COST: Final = 500  # elements of a collection that are read in the time of one merge
 _EMPTY: Final = b"HYLL\x01" + bytes(11) + b"\x7f\xff"
 # In the last byte of the cached count: registers have changed since.
 _CACHE_STALE: Final = 0x80
@@ -434,6 +435,7 @@ def pfcount(keys: Keyspace, names: Argv) -> Reply:
     values = _get_hlls(keys, names)
     if len(names) == 1:
         return _count(*values) if values else 0
+    keys.blocks.charge_read(_MERGE_COST * len(values))
     return _estimate(_union_registers(values))
 
 

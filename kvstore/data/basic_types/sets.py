@@ -173,7 +173,14 @@ def spop(keys: Keyspace, key: bytes, count: int | None) -> Reply:
 def _open_sets(keys: Keyspace, names: Sequence[bytes]) -> list[BlockMap]:
     """The members of each key. Those after the first come once: SDIFF needs no more."""
     keys.report_expired(names)
-    return [_open_set(keys, name) for name in (names[0], *dict.fromkeys(names[1:]))]
+    sets = [_open_set(keys, name) for name in (names[0], *dict.fromkeys(names[1:]))]
+    charge_inline_sets(keys, sets)
+    return sets
+
+
+def charge_inline_sets(keys: Keyspace, sets: Iterable[BlockMap]) -> None:
+    """Charge the sets without blocks to the read budget: many of them make a long read too."""
+    keys.blocks.charge_read(sum([len(members) for members in sets if members.is_inline]))
 
 
 def _filter_members(names: Collection[bytes], members: BlockMap) -> list[bytes]:

@@ -27,7 +27,7 @@ from operator import itemgetter
 from typing import Any, Final, TypeVar
 from zlib import crc32
 
-from kvstore.data.engine.block_constants import STRING_CHUNK_BYTES
+from kvstore.data.engine.block_constants import BLOCK_BYTES_MAX, STRING_CHUNK_BYTES
 from kvstore.data.engine.dirty_rows import DirtyTracker, KeyRow, Table, TableFlush
 from kvstore.data.engine.memory_constants import BLOCK_OVERHEAD_BYTES
 from kvstore.data.engine.memory_guard import MemoryGuard
@@ -240,6 +240,7 @@ REPLY_CHUNK_MAX: Final = 1000
 SORT_CHUNK_MAX: Final = 10_000  # items sorted at once, so that other threads can get the GIL
 _HEAP_SHARE: Final = 50  # a heap finds fewer than one in so many items faster than a sort
 SINGLE_READ_COST: Final = 10  # elements that are read in bulk in the time of one lookup
+_DECODED_BYTES: Final = 256  # of a long element, that take as long as one short element
 
 
 class LongReadError(Exception):
@@ -282,8 +283,11 @@ class Blocks:
         self.write(self._rows[value_id_of(key)], key, block)
 
     def read(self, directory: BlockDirectory, at: int) -> bytes:
-        """The block at index ``at``."""
-        return directory.blocks[directory.keys[at]]
+        """The block at index ``at``. Raises LongReadError: long elements count by their bytes."""
+        block = directory.blocks[directory.keys[at]]
+        if len(block) > BLOCK_BYTES_MAX:
+            self.charge_read(len(block) // _DECODED_BYTES)
+        return block
 
     def write(self, rows: ValueBlocks, key: bytes, block: bytes) -> None:
         """Add a block to those of a value, or replace it."""

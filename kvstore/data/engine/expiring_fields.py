@@ -23,7 +23,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 from kvstore.data.engine.block_map import BlockMap, Pair
-from kvstore.data.engine.blocks import Blocks
+from kvstore.data.engine.blocks import NO_LIMIT, Blocks
 from kvstore.data.engine.execution_context import ExecutionContext, ExpiredKeysError, ExpiryTime
 from kvstore.data.engine.value_types import EXPIRING_HASH, HASH, Value, ValueType, unpack
 
@@ -72,6 +72,7 @@ class ExpiringFields:
         self._order = BlockMap(blocks, order)
         self._next_part: bytes | None = next_  # None: the expiries have changed
         self._next = _parse_next_expiries(next_)  # as they were when the command began
+        self._blocks = blocks
         self._context = context
 
     def to_parts(self) -> tuple[ValueType, tuple[bytes, ...]]:
@@ -119,9 +120,14 @@ class ExpiringFields:
 
     def has_live_fields(self) -> bool:
         """Whether any field is unexpired. Raises ExpiredKeysError only if the answer depends on it."""
-        if len(self.values) > sum(map(len, self._expired_ranks(self._context.now_ms))):
-            return True
-        return len(self) > 0
+        # It is free of charge: KEYS and SCAN ask too, and can't continue on a snapshot of their keys.
+        blocks = self._blocks
+        budget, blocks.read_budget = blocks.read_budget, NO_LIMIT
+        try:
+            expired_count = sum(map(len, self._expired_ranks(self._context.now_ms)))
+            return len(self.values) > expired_count or len(self) > 0
+        finally:
+            blocks.read_budget = budget
 
     def purge(self, count_max: int) -> Sequence[bytes]:
         """Remove fields that have expired; returns their names."""

@@ -87,7 +87,10 @@ class StreamEntries(BlockMap):
         indexes = range(first_at, last_at + 1)
         layouts = _decode_layouts(self.layouts)
         for at in reversed(indexes) if latest_first else indexes:
-            elements = self._block(at).split(ELEMENT_MARK)
+            block = self._block(at)
+            if len(block) > BLOCK_BYTES_MAX:  # an entry may have any number of fields
+                self._blocks.charge_read(block.count(VALUE_MARK) // 2)
+            elements = block.split(ELEMENT_MARK)
             self._blocks.charge_read(SINGLE_READ_COST // 2 * (len(elements) - 1))
             end = bisect_left(elements, stop, 1) if at == last_at else len(elements)
             positions = range(bisect_left(elements, start, 1, end) if at == first_at else 1, end)

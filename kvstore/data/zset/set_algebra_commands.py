@@ -11,7 +11,12 @@ from itertools import islice, repeat
 from operator import itemgetter
 from typing import Final, NamedTuple
 
-from kvstore.data.basic_types.sets import each_that_fits, intersection_size, require_memory_to_read
+from kvstore.data.basic_types.sets import (
+    charge_inline_sets,
+    each_that_fits,
+    intersection_size,
+    require_memory_to_read,
+)
 from kvstore.data.engine.block_map import BlockMap
 from kvstore.data.engine.blocks import SINGLE_READ_COST
 from kvstore.data.engine.command_declaration import CommandGroup
@@ -196,6 +201,7 @@ def _combine(keys: Keyspace, operation: CombineArgs) -> Collection[ScoredMember]
     """The members of the result, in no order."""
     found_by_key = {key: _open_source(keys, key) for key in operation.keys}
     sources = [found_by_key[key] for key in operation.keys]
+    charge_inline_sets(keys, (source.members for source in sources))
     return _FUNCTIONS[operation.name.removesuffix("store")](keys, sources, operation)
 
 
@@ -252,4 +258,5 @@ def zcombinestore(keys: Keyspace, destination: bytes, operation: CombineArgs) ->
 def zintercard(keys: Keyspace, operation: CombineArgs) -> Reply:
     """Returns how many members all of these sorted sets have in common."""
     sets = [_open_source(keys, key).members for key in dict.fromkeys(operation.keys)]
+    charge_inline_sets(keys, sets)
     return intersection_size(sets, operation.limit)

@@ -9,13 +9,15 @@ from unittest.mock import patch
 import pytest
 
 from benchmarks.blocks import new_store
+from kvstore.commands import registry
 from kvstore.data.basic_types import strings
 from kvstore.data.basic_types.lcs import backtrack_matches, lcs_rows
 from kvstore.data.engine.blocks import Blocks
 from kvstore.data.engine.execution_context import ExpiredKeysError
 from kvstore.data.stream.stream_state import open_stream
-from kvstore.errors import TooLargeError
-from kvstore.protocol.replies import LazyReply
+from kvstore.errors import KVError, TooLargeError
+from kvstore.protocol.replies import LazyReply, Reply
+from kvstore.protocol.resp import encode_reply
 from kvstore.state import store as store_module
 from kvstore.state.entry_payload import NO_ENVELOPE
 from kvstore.state.store import KeyValueStore
@@ -105,6 +107,85 @@ def test_long_read_hides_no_key_before_the_log_says_that_it_has_expired(
 ) -> None:
     with pytest.raises(ExpiredKeysError):
         read_one(store, _to_argv(line), NOW + 10)
+
+
+def _assert_made_later(store: KeyValueStore, argv: list[bytes]) -> None:
+    """The reply is lazy, and that of a transaction, which reads under the store lock."""
+    reply = read_one(store, argv, NOW)
+    in_transaction: Any = read_one(store, encode_exec([(NO_ENVELOPE, argv)]), NOW)
+
+    assert isinstance(reply, LazyReply)
+    assert _encoded(reply.make()) == _encoded(in_transaction[0])
+
+
+def _encoded(reply: Reply) -> bytes:
+    assert not isinstance(reply, KVError)
+    return encode_reply(reply)
+
+
+_OF_SMALL_VALUES = {
+    "PFCOUNT": "p1 p2",
+    **dict.fromkeys(("SINTER", "SUNION", "SDIFF"), "s1 s2 s3"),
+    "SINTERCARD": "3 s1 s2 s3",
+    **dict.fromkeys(("ZINTER", "ZUNION", "ZDIFF", "ZINTERCARD"), "3 z1 z2 s3"),
+    "XREAD": "STREAMS x1 x2 x3 0 0 0",
+    "LCS": "t1 t2",
+}
+
+
+@pytest.mark.parametrize("name", _OF_SMALL_VALUES)
+def test_read_of_many_small_values_is_long(store: KeyValueStore, name: str) -> None:
+    for n in (1, 2, 3):
+        write_lines(store, f"PFADD p{n} {n}", f"SADD s{n} a b c d e f g {n}", f"SET t{n} {n:020}")
+        write_lines(store, f"ZUNIONSTORE z{n} 1 s{n}", f"XADD x{n} 1 f v", f"XADD x{n} 2 f v")
+
+    _assert_made_later(store, _to_argv(f"{name} {_OF_SMALL_VALUES[name]}"))
+
+
+def test_every_read_of_several_values_is_tried_with_small_ones() -> None:
+    reads = (spec for spec in registry.TABLE if "read" in spec.flags)
+    names = {s.name for s in reads if s.more_keys or s.first_key != s.last_key}
+
+    # These decode no value, but for SORT_RO, which has one key.
+    assert names - {*_OF_SMALL_VALUES} == {"MGET", "EXISTS", "TOUCH", "SORT_RO"}
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        *("LRANGE long-l 0 -1", "LINDEX long-l 0", "LPOS long-l x", "SORT_RO long-l ALPHA"),
+        *("HGETALL long-h", "HKEYS long-h", "HVALS long-h", "HGET long-h f", "HMGET long-h f"),
+        *("SMEMBERS long-s", "SRANDMEMBER long-s", "SUNION long-s", "SINTER long-s long-s"),
+        *("ZRANGE long-z 0 -1", "ZRANDMEMBER long-z", "ZUNION 1 long-z", "ZDIFF 1 long-z"),
+        *("XRANGE long-x - +", "XREVRANGE long-x + -", "XREAD STREAMS long-x 0"),
+        *("XINFO STREAM long-x", "XRANGE fields - +", "DUMP long-l", "DUMP fields"),
+        pytest.param("BITFIELD_RO bits" + " GET u8 0" * 400, id="BITFIELD_RO"),
+    ],
+)
+def test_read_of_a_few_long_elements_is_long(store: KeyValueStore, line: str) -> None:
+    for start in (
+        "RPUSH long-l",
+        "HSET long-h f",
+        "SADD long-s",
+        "ZADD long-z 1",
+        "XADD long-x 1 f",
+    ):
+        write(store, *_to_argv(start), b"e" * 8000)
+    write(store, b"XADD", b"fields", b"1", *_NUMBERS[:400])
+
+    _assert_made_later(store, _to_argv(line))
+
+
+@pytest.mark.parametrize("line", ["KEYS *", "SCAN 0", "RANDOMKEY", "HLEN h"])
+def test_hash_with_long_expiring_fields_is_found_by_a_read_without_keys(
+    line: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(store_module, "READ_MAX", 20)
+    store, name = new_store(), "f" * 8000
+    write_lines(store, f"HSET h {name} v g v", f"HPEXPIRE h 10 FIELDS 1 {name}")
+    write(store, b"DEL", b"other", stamp_ms=NOW + 10)
+
+    assert read_made(store, _to_argv(line), NOW + 10) in ([b"h"], [b"0", [b"h"]], b"h", 1)
 
 
 def test_bits_are_found_and_counted_across_chunks() -> None:
