@@ -32,14 +32,17 @@ _CACHES_COUNT: Final = 3  # while the file is compacted: its own, the copy's, an
 # The recent changes hold values that the data has too, or has had just before.
 RECENT_BYTES_MAX: Final = 32 << 20
 _RECENT_SHARE: Final = 32
-# If less than a quarter would be left for the data, the limit counts the data alone.
-_DATA_SHARE_MIN: Final = 4
+# A limit up to this size is too small for a process, and counts the data alone. Beyond it the data
+# gets an eighth of each further byte, until the overhead is covered: at 158 MiB.
+_DATA_ONLY_BYTES_MAX: Final = 82 << 20
+_TRANSITION_SHARE: Final = 8
 _LOG_SHARE: Final = 64  # a node that is slow to apply keeps UNAPPLIED_FACTOR times as much
 _REQUESTS_SHARE: Final = 64  # a request is in memory several times until it is applied
 _SAVE_SHARE: Final = 32
 _KEY_ACCESS_SHARE: Final = 8
 _COMMAND_SHARE: Final = 8
 _COMMAND_BYTES_MIN: Final = 16 << 20
+_RESERVE_SHARE: Final = 4  # of a limit so small that the margin is larger than the data
 _BUFFER_BYTES_MIN: Final = 2 << 20  # smaller buffers would cost speed, and save next to nothing
 
 # The parameters of glibc's mallopt.
@@ -93,14 +96,20 @@ def _overhead_bytes(memory_bytes_max: int) -> int:
 
 
 def data_bytes_max(memory_bytes_max: int) -> int:
-    """What ``--max-memory`` leaves for the data; all of it if it is too small for a node."""
-    left_bytes = memory_bytes_max - _overhead_bytes(memory_bytes_max)
-    return left_bytes if left_bytes >= memory_bytes_max // _DATA_SHARE_MIN else memory_bytes_max
+    """What ``--max-memory`` leaves for the data. A higher limit never leaves less."""
+    beyond_bytes = max(0, memory_bytes_max - _DATA_ONLY_BYTES_MAX)
+    least_bytes = memory_bytes_max - beyond_bytes + beyond_bytes // _TRANSITION_SHARE
+    return max(memory_bytes_max - _overhead_bytes(memory_bytes_max), least_bytes)
 
 
 def command_margin_bytes(memory_bytes_max: int) -> int:
     """How far one command, or a batch of them, may take the data and its copies beyond their share."""
     return max(memory_bytes_max // _COMMAND_SHARE, _COMMAND_BYTES_MIN)
+
+
+def consumer_reserve_bytes(memory_bytes_max: int) -> int:
+    """How far the consumers of a queue may take the data beyond its share: a part of that margin."""
+    return min(memory_bytes_max // _RESERVE_SHARE, command_margin_bytes(memory_bytes_max) // 2)
 
 
 def peak_bytes(memory_bytes_max: int) -> int:
@@ -113,10 +122,14 @@ def memory_warnings(memory_bytes_max: int, host_bytes: int) -> Iterator[str]:
     """Yield warnings if this ``--max-memory`` can't be honored on a host with ``host_bytes``."""
     if not memory_bytes_max:
         return
-    if data_bytes_max(memory_bytes_max) == memory_bytes_max:
+    data_bytes = data_bytes_max(memory_bytes_max)
+    if (more_bytes := data_bytes + _overhead_bytes(memory_bytes_max) - memory_bytes_max) > 0:
+        covers = (
+            "only the data" if data_bytes == memory_bytes_max else f"the data to {_mib(data_bytes)}"
+        )
         yield (
-            f"--max-memory {_mib(memory_bytes_max)} limits only the data: the process needs about "
-            f"{_mib(_overhead_bytes(memory_bytes_max))} more"
+            f"--max-memory {_mib(memory_bytes_max)} limits {covers}: the process needs about "
+            f"{_mib(more_bytes)} more"
         )
     if (needed := peak_bytes(memory_bytes_max)) > host_bytes:
         yield (

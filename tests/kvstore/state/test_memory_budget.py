@@ -27,13 +27,26 @@ MIB = 1 << 20
 
 
 @pytest.mark.parametrize(
-    ("limit_mib", "data_mib"), [(0, 0), (1, 1), (64, 64), (96, 34), (1024, 904), (65536, 65416)]
+    ("limit_mib", "data_mib"),
+    [(0, 0), (1, 1), (82, 82), (98, 84), (160, 94), (1024, 904), (65536, 65416)],
 )
 def test_data_bytes_max_when_a_limit_is_given_is_what_the_process_leaves(
     limit_mib: int, data_mib: int
 ) -> None:
     """A limit that is too small for a process counts the data alone, as it always did."""
     assert data_bytes_max(limit_mib * MIB) == data_mib * MIB
+
+
+def test_data_bytes_max_grows_with_the_limit_and_is_at_least_that_of_0_8_0() -> None:
+    def released(limit: int) -> int:
+        left = limit - 56 * MIB - min(64 * MIB, limit // 16)
+        return left if left >= limit // 4 else limit
+
+    limits = [*range(0, 2048 * MIB, MIB // 7), 1 << 36]
+    shares = [*map(data_bytes_max, limits)]
+
+    assert all(lower < higher for lower, higher in itertools.pairwise(shares))
+    assert all(released(limit) <= data_bytes_max(limit) <= limit for limit in limits)
 
 
 @pytest.mark.parametrize("limit_mib", [256, 1024, 65536])
@@ -53,19 +66,20 @@ def test_buffers_when_there_is_no_limit_keep_their_full_size() -> None:
 
 
 def test_needed_bytes_when_a_state_arrives_counts_the_data_twice() -> None:
-    assert peak_bytes(96 * MIB) == (96 + 34 + 2) * MIB
+    assert peak_bytes(192 * MIB) == (192 + 124 + 4) * MIB
 
 
 @pytest.mark.parametrize(
     ("limit_mib", "host_mib", "says"),
     [
         (0, 64, []),
-        (96, 256, []),
+        (192, 512, []),
         (
-            96,
-            128,
-            ["need up to 132 MiB while it receives a snapshot. The system allows only 128 MiB"],
+            192,
+            256,
+            ["need up to 320 MiB while it receives a snapshot. The system allows only 256 MiB"],
         ),
+        (98, 512, ["limits the data to 84 MiB: the process needs about 49 MiB more"]),
         (20, 256, ["limits only the data: the process needs about 58 MiB more"]),
         (64, 128, ["limits only the data", "need up to 190 MiB"]),
     ],
@@ -111,15 +125,15 @@ def test_memory_of_host_when_a_group_has_less_is_the_least(
 @pytest.mark.cluster
 @pytest.mark.parametrize("value_bytes", [100, 100_000])
 def test_max_memory_when_a_node_is_full_bounds_the_process(value_bytes: int) -> None:
-    """A container a third larger than --max-memory holds a full node, also after a restart."""
-    with Cluster("--max-memory", "96mb", nodes=1, forks=False) as cluster:
+    """A container a quarter larger than --max-memory holds a full node, also after a restart."""
+    with Cluster("--max-memory", "160mb", nodes=1, forks=False) as cluster:
         fill(cluster, value_bytes)
         peak_mib = peak_memory_mib(cluster)
         cluster.kill("node1")
         cluster.heal()
         fill(cluster, value_bytes)
 
-        assert max(peak_mib, peak_memory_mib(cluster)) < 128
+        assert max(peak_mib, peak_memory_mib(cluster)) < 200
 
 
 @pytest.mark.cluster
