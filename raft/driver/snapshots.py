@@ -32,6 +32,7 @@ from raft.core.errors import StateError
 from raft.core.membership import MemberId, Membership, Snapshot
 from raft.core.messages import Message, SnapshotChunk, SnapshotOutcome, SnapshotReply
 from raft.core.state_machine import SnapshotReader, SnapshotWriter, StateMachine
+from raft.storage.disk_health import DISK_WARNING_BYTES
 from raft.storage.wal import ReplicationLog
 from raft.storage.wal_format import DataFilesDeletedError
 from raft.util.clock import Clock
@@ -64,6 +65,10 @@ TRANSFERS_MAX: Final = 2
 # More entries are not kept for slow followers, however small they are: to apply this many takes
 # seconds, and a snapshot is no slower.
 TAIL_ENTRIES_MAX: Final = 200_000
+# On a disk that is running out of space, the log takes a quarter of what is free, but at least an
+# eighth of its usual size.
+FREE_SPACE_DIVISOR: Final = 4
+SHORT_LOG_DIVISOR: Final = 8
 # For this long the status names a follower that could not keep up.
 BEHIND_S: Final = 60.0
 
@@ -418,12 +423,23 @@ class Snapshotter:
     def _is_save_due(self) -> bool:
         if self._machine.wants_save and not self.alarm:
             return True
-        log_bytes = self._save_share * self._log_bytes_max / 2
+        log_bytes = self._save_share * self._affordable_log_bytes() / 2
         # Chunks would only move from the log into the state, and be gone soon after.
         log_bytes += sum(self._machine.parts.progress().values())
         if self._disk.size_bytes - self._saved_log_bytes > log_bytes:
             return True
         return self._clock.now_s() - self._saved_s > self._save_share * SAVE_INTERVAL_S
+
+    def _affordable_log_bytes(self) -> int:
+        """The size that the log may have now: less than usual if the disk is running out of space.
+
+        Deletions are logged too. If they took the last of the space, nothing could free any.
+        """
+        free_bytes = self._disk.bytes_free()
+        if free_bytes >= DISK_WARNING_BYTES or self._disk.is_witness:  # whose log is all it has
+            return self._log_bytes_max
+        shortest_bytes = self._log_bytes_max // SHORT_LOG_DIVISOR
+        return min(self._log_bytes_max, max(shortest_bytes, free_bytes // FREE_SPACE_DIVISOR))
 
     def save(self) -> None:
         """Save the state and compact the log. Any thread. A failure sets ``alarm``."""
@@ -456,7 +472,7 @@ class Snapshotter:
             self._saved_log_bytes -= max(0, size_bytes - self._disk.size_bytes)
 
     def _compact_log(self) -> None:
-        tail = self._disk.tail_start(self._log_bytes_max // 2)
+        tail = self._disk.tail_start(self._affordable_log_bytes() // 2)
         entries_max = witness.TAIL_ENTRIES_MAX if self._disk.is_witness else TAIL_ENTRIES_MAX
         tail = max(tail, self._disk.last_index - entries_max + 1)
         keep = min(self._saved_index + 1, tail)
@@ -474,7 +490,7 @@ class Snapshotter:
     def _may_retain_log(self) -> bool:
         """Whether the log may stay as long as it is for the sake of a follower."""
         size_bytes = self._disk.size_bytes
-        if size_bytes < PINNED_FACTOR * self._log_bytes_max:
+        if size_bytes < PINNED_FACTOR * self._affordable_log_bytes():
             return True
         wanted_bytes = PINNED_FACTOR * max(self._snapshot_bytes, PINNED_BYTES_MIN)
         return size_bytes < min(wanted_bytes, self._disk.bytes_free() // 2)

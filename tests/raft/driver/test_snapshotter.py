@@ -181,6 +181,20 @@ def test_short_log_keeps_large_commands_during_a_transfer_within_bounds(
     assert kept.host.dropped == ([] if is_kept else [3])
 
 
+@pytest.mark.parametrize(("free_kib", "kept_kib"), [(1 << 20, 512), (2048, 256), (0, 64)])
+def test_log_is_shorter_on_a_disk_that_runs_out_of_space(
+    kept: SnapshotterHarness, monkeypatch: pytest.MonkeyPatch, free_kib: int, kept_kib: int
+) -> None:
+    """The log's usual size is 1 MiB, of which it keeps half."""
+    monkeypatch.setattr(kept.disk, "bytes_free", lambda: free_kib << 10)
+    monkeypatch.setattr(kept.disk, "tail_start", lambda bytes_max: bytes_max >> 10)
+    kept.snapshotter._saved_index = 1000
+
+    kept.snapshotter._compact_log()
+
+    assert kept.host.dropped == [kept_kib]
+
+
 def test_saves_of_nodes_whose_logs_grow_alike_are_due_at_different_moments(
     kept: SnapshotterHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
