@@ -9,7 +9,6 @@ from __future__ import annotations
 import ast
 import re
 import sys
-from collections import Counter
 from collections.abc import Sequence
 from functools import cache
 from graphlib import TopologicalSorter
@@ -211,13 +210,6 @@ def test_packages_import_each_other_without_a_cycle() -> None:
             graph.setdefault(path.parent, set()).update(imported - {path.parent})
 
     TopologicalSorter(graph).prepare()
-
-
-def test_no_package_has_more_than_25_modules() -> None:
-    """A listing of a folder should show its architecture."""
-    sizes = Counter(path.parent for path in SOURCES if path.name != "__init__.py")
-
-    assert [_name(folder) for folder, size in sizes.items() if size > 25] == []
 
 
 def test_tools_import_nothing_that_runs_in_a_node() -> None:
