@@ -64,6 +64,9 @@ COMPACT_KEYS_LEVEL: Final = 9  # keys count with the memory that one record take
 ACL_REVISION_LEVEL: Final = 9  # the ACL revision is saved, and entries of client writes carry it
 PAUSE_LEVEL: Final = 9  # CLIENT PAUSE is replicated
 NACK_LEVEL: Final = 9  # ONCE NACK with its undo records; ACL rules for the new subcommands
+ATOMIC_REFUSALS_LEVEL: Final = (
+    10  # the memory limit refuses a whole EXEC, and no session keeps that
+)
 REDIS_8_8_LEVEL: Final = 9  # SET IFEQ ... XX, the error of DELEX IFEQ, entries-read after a trim
 ENTRY_USER_LEVEL: Final = (
     10  # an entry may name its user, and then only a change of that one counts

@@ -218,7 +218,7 @@ def _cluster_level_for_restore(argv: Argv) -> int:
 
 @commands.write(
     "RESTORE key ttl dump [REPLACE|ABSTTL|IDLETIME seconds|FREQ frequency ...]",
-    "2.6.0 resp: OW update",
+    "2.6.0 resp amplifies: OW update",
     parse_restore,
     check=check_restore,
     level_of=_cluster_level_for_restore,
@@ -227,7 +227,7 @@ def _cluster_level_for_restore(argv: Argv) -> int:
 )
 @commands.write(
     "RESTORE-ASKING key ttl dump [REPLACE|ABSTTL|IDLETIME seconds|FREQ frequency ...]",
-    "3.0.0 resp: OW update",
+    "3.0.0 resp amplifies: OW update",
     parse_restore,
     check=check_restore,
     level_of=_cluster_level_for_restore,

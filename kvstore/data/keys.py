@@ -267,7 +267,10 @@ def parse_copy(argv: Argv) -> CopyOptions:
 
 
 @commands.write(
-    "COPY key new-key [DB index] [REPLACE]", "6.2.0: RO access, OW update", parse_copy, level=4
+    "COPY key new-key [DB index] [REPLACE]",
+    "6.2.0 amplifies: RO access, OW update",
+    parse_copy,
+    level=4,
 )
 def copy(keys: Keyspace, key: bytes, new_key: bytes, options: CopyOptions) -> Reply:
     """Copies a key if the new one does not exist. Returns 1 or 0."""
@@ -337,7 +340,7 @@ def parse_swapdb(argv: Argv) -> tuple[int, int]:
 
 @commands.write(
     "SWAPDB index index",
-    "4.0.0 fast",
+    "4.0.0 fast allow_oom",
     parse_swapdb,
     group="server",
     level=4,

@@ -102,7 +102,7 @@ def _store_key(argv: Argv) -> Argv:
 
 @commands.write(
     "SORT key [BY pattern] [LIMIT offset count] [GET pattern ...] [ASC|DESC] [ALPHA] [STORE key]",
-    "1.0.0: RO access, OW update",
+    "1.0.0 amplifies: RO access, OW update",
     parse_sort,
     more_keys=_store_key,
     only_reads=lambda argv: not _store_key(argv),

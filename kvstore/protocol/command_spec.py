@@ -36,6 +36,7 @@ class CommandSpec:
     ``write_subcommands``. ACL rules can allow ``subcommands`` one by one: Redis' and ours.
     ``node_subcommands`` concern this node, while the others query the store; their spec is
     ``node_spec``. ``blocking_subcommands`` are the exceptions to the flag ``on_loop``.
+    ``allow_oom_subcommands`` count as if the command had the flag ``allow_oom``.
 
     Other clients see only the first ``visible_args`` arguments, as a password may follow.
 
@@ -68,7 +69,9 @@ class CommandSpec:
     ``ack_before_apply``  is a write whose reply is always OK, so it need not wait for apply
     ``simple``    passes ``check`` with the minimum of arguments, so that is skipped
     ``numbers``   is simple too, but ``check`` runs. Neither may block or have absolute expiries
-    ``allow_oom`` is allowed while memory or disk is short: it deletes, or opens a session
+    ``allow_oom`` is allowed while memory or disk is short: it deletes, moves, or opens a session
+    ``pushes``    adds elements to a list, so it may not use the consumer reserve
+    ``amplifies`` can create far more than its request, so it calls ``Keyspace.require_memory``
     ``sorted``    reads keys in scan order, so which keys it meets differs between nodes
     ``blocking``  can block: it has ``wait_ms``
     ``noscript``  is not allowed in scripts
@@ -108,6 +111,7 @@ class CommandSpec:
         write_subcommands: str = "",
         node_subcommands: str = "",
         blocking_subcommands: str = "",
+        allow_oom_subcommands: str = "",
         visible_args: int = 0,
         line_help: tuple[str, str] | None = None,
         line_rest: int = 0,
@@ -138,6 +142,7 @@ class CommandSpec:
         self.write_subcommands = frozenset(write_subcommands.split())
         self.node_subcommands = frozenset(node_subcommands.encode().split())
         self.blocking_subcommands = frozenset(blocking_subcommands.encode().split())
+        self.allow_oom_subcommands = frozenset(allow_oom_subcommands.encode().split())
         self.visible_args = visible_args
         self.line_help = line_help or (usage, summary)
         self.line_rest = line_rest
@@ -155,6 +160,17 @@ class CommandSpec:
         if node_subcommands:
             node_flags = " ".join(self.flags & {"unpaused"})
             self.node_spec = CommandSpec(group, usage, arity, node_flags, NO_KEYS, since, summary)
+
+    def may_add_data(self, argv: Argv) -> bool:
+        """Whether this request is a write that a full node refuses: Redis' flag ``denyoom``."""
+        if "write" not in self.flags or "allow_oom" in self.flags:
+            return False
+        allowed = self.allow_oom_subcommands
+        return not (allowed and argv[1].upper() in allowed)
+
+    def fits_reserve(self, argv: Argv, reserve_bytes: int) -> bool:
+        """Whether this write may use what is left of ``kvstore/service/consumer_reserve.py``."""
+        return "pushes" not in self.flags and sum(map(len, argv)) <= reserve_bytes
 
     def runs_on_loop(self, argv: Argv) -> bool:
         """Whether the event loop may run this local command itself."""

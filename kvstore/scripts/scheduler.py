@@ -20,6 +20,8 @@ Rule 5: a secondary runs scripts too, but discards their writes: see
 ``kvstore/scripts/speculative_reads.py``. Such runs need no gate and no entry.
 Rule 6: whatever goes wrong with a script, its client gets an error and the node survives. A script
 that crashed this node could crash them all, because each new primary would run it.
+Rule 7: a limit refuses a step before its batch is proposed, and the batch's other steps run again.
+The entry carries no memory limit, so nothing of it can be refused later.
 
 Runs on the thread ``script-scheduler``. ``kvstore/scripts/runner.py`` is the worker's side.
 """
@@ -97,7 +99,8 @@ class ScriptScheduler:
         with_evictions: Callable[[Sequence[Write]], Sequence[Write]],
         publish: Callable[[Argv], object],
         forward_to_leader: Callable[[], bool],
-        headroom_bytes: Callable[[], int | None],
+        reserve_bytes: Callable[[], int],
+        ceiling_bytes: Callable[[], int],
         find_user: Callable[[str], User | None],
         observer: ScriptObserver,
         next_time_us: Callable[[], int],
@@ -105,6 +108,8 @@ class ScriptScheduler:
     ) -> None:
         """``write_rejection`` returns the error for writes that add data, if any.
 
+        ``reserve_bytes`` returns what is then left of the consumer reserve, and ``ceiling_bytes``
+        the most memory that scripts may let the data take (0: any amount).
         ``with_evictions`` appends any evictions that writes need. ``forward_to_leader`` reports
         whether a batch's entry may be forwarded to a new primary. ``next_time_us`` is this node's
         TIME.
@@ -117,7 +122,8 @@ class ScriptScheduler:
         self._machine = machine
         self._write_rejection = write_rejection
         self._with_evictions = with_evictions
-        self._headroom_bytes = headroom_bytes  # how much scripts may create; None: any amount
+        self._reserve_bytes = reserve_bytes
+        self._ceiling_bytes = ceiling_bytes
         self._publish = publish
         self._forward_to_leader = forward_to_leader
         self._find_user = find_user
@@ -389,22 +395,41 @@ class ScriptScheduler:
     def _after_batch(self, batch: ScriptBatch) -> None:
         """Rerun or commit a batch that the worker has finished."""
         if batch.remaining:
-            self._requests_max = len(batch.requests)
-            with self._changed:
-                self._queue.extendleft(reversed(batch.remaining))
+            self._defer(batch.remaining, len(batch.requests))
         else:
             self._requests_max = min(2 * self._requests_max, REQUESTS_MAX)
+        store = self._machine.store
         if batch.has_conflict:
             self._rerun_batch(batch)
-        elif any(batch.writes) and batch.read_version.now_ms < self._machine.store.pause.ends_ms:
+        elif batch.refusal is not None:
+            self._refuse_step(batch, *batch.refusal)
+        elif batch.read_version.now_ms < store.pause.ends_ms and any(batch.may_write()):
             # They were admitted before CLIENT PAUSE. One that begins later causes a conflict.
-            pairs = [*zip(batch.requests, batch.writes, strict=True)]
+            pairs = [*zip(batch.requests, batch.may_write(), strict=True)]
             batch.requests = [request for request, writes in pairs if not writes]
             self._rerun_batch(batch)  # these may have seen the writes
             _fail_requests([request for request, writes in pairs if writes], OutdatedError())
         else:
+            if batch.read_version.now_ms < store.pause.ends_ms or store.migration is not None:
+                batch.keep_expired_keys()
             self._commit_batch(batch)
             self._committing = batch.settled
+
+    def _defer(self, requests: Sequence[ScriptRequest], fitting_count: int) -> None:
+        """Put requests back at the head of the queue, and let batches be as short as this one was."""
+        self._requests_max = fitting_count
+        with self._changed:
+            self._queue.extendleft(reversed(requests))
+
+    def _refuse_step(self, batch: ScriptBatch, number: int, error: KVError) -> None:
+        """Fail one step of a batch. Nothing is committed, so the other requests run again."""
+        index, step = locate_step(batch.requests, number)
+        refused, later = batch.requests[index], batch.requests[index + 1 :]
+        if later:
+            self._defer(later, index + 1)
+        batch.requests = batch.requests[:index]
+        self._rerun_batch(batch)
+        refused.fail(step, error)
 
     def _handle_worker_death(
         self, requests: Sequence[ScriptRequest], error: WorkerDiedError
@@ -448,11 +473,10 @@ class ScriptScheduler:
         speculation: SpeculativeRun | None = None,
     ) -> ScriptBatch:
         encoder = BatchEncoder(requests)
-        write_rejection = self._write_rejection()
         wants_argv = self._observer.wants_argv or any(request.wants_argv for request in requests)
         if speculation is None:
             batch, forgets_rows, rows = self._start_batch(requests, encoder.keys)
-            digit = timestamp_digit_for_term(batch.term)
+            digit, batch.rejection = timestamp_digit_for_term(batch.term), self._write_rejection()
         else:
             batch, forgets_rows, rows = self._start_speculative_batch(speculation, encoder.keys)
             digit = ASK_FOR_TIME
@@ -469,7 +493,7 @@ class ScriptScheduler:
             *(b"TURN", b"%d" % batch.read_version.revision, b"%d" % cluster_level.clock_offset_ms),
             *(
                 b"%d" % cluster_level.level,
-                error_text(write_rejection).encode() if write_rejection else b"",
+                error_text(batch.rejection).encode() if batch.rejection else b"",
                 b"%d" % forgets,
                 forgets_rows,
                 b"%d" % len(codes),
@@ -477,9 +501,7 @@ class ScriptScheduler:
                 b"%d" % self._node.cluster_clock.unix_us(),
                 b"%d" % digit,
                 b"%d" % wants_argv,
-                b""
-                if (headroom_bytes := self._headroom_bytes()) is None
-                else b"%d" % headroom_bytes,
+                b"%d" % self._reserve_bytes() if batch.rejection else b"0",
             ),
         ]
         worker.run_batch(
@@ -492,6 +514,9 @@ class ScriptScheduler:
         )
         if speculation is None:
             batch.record_step_times(self._machine.slow_log)
+            if any(batch.writes) and (bytes_max := self._ceiling_bytes()):
+                with self._machine.lock:
+                    batch.check_ceiling(self._machine.store.keys, bytes_max)
         return batch
 
     def _start_batch(
@@ -570,6 +595,10 @@ class ScriptScheduler:
         if results[0][0] == b"TORN":
             if not batch.has_conflict:
                 raise ValueError
+        elif results[0][0] == b"REFUSED":
+            if batch.rejection is None:
+                raise ValueError
+            batch.refusal = int(results[0][1]), batch.rejection
         else:
             batch.load_results(results)
 
@@ -620,7 +649,7 @@ class ScriptScheduler:
                 [payload], on_done, forward_to_leader=self._forward_to_leader(), preserve_order=True
             )
         else:
-            self._node.read_later(on_done)
+            self._node.read_later(on_done, needs_timestamp=batch.has_met_expired_keys)
 
     def _trim_to_entry_size(self, batch: ScriptBatch, keeps: Sequence[list[Write]]) -> None:
         """Cut the batch to what fits in one entry, and rerun the remaining requests."""
@@ -636,7 +665,8 @@ class ScriptScheduler:
         if not count:
             does = "write and return together, at a secondary," if rest[0].name else "write"
             text = f"a script may {does} {COMMANDS_BYTES_MAX} bytes at most"
-            rest[0].fail(len(batch.steps_s[0]) - 1, TooLargeError(text))  # the last step that ran
+            last_step = len(batch.step_reports[0]) // 3 - 1
+            rest[0].fail(last_step, TooLargeError(text))
             rest = rest[1:]
         if rest:
             with self._changed:

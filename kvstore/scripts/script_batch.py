@@ -10,17 +10,19 @@ import threading
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
-from typing import Final
+from typing import Final, NamedTuple
 
 from kvstore.access.users import NO_PERMISSIONS_USER, User
 from kvstore.commands import registry
 from kvstore.commands.dispatch import validate_args
-from kvstore.errors import BadRequestError
+from kvstore.data.engine.keyspace import Keyspace
+from kvstore.errors import BadRequestError, KVError, OutOfMemoryError
 from kvstore.protocol.command_spec import CommandSpec
-from kvstore.protocol.replies import Argv, EncodedReply, Reply
+from kvstore.protocol.replies import Argv, EncodedReply, Reply, without_traceback
 from kvstore.scripts.call_observer import CallReport, decode_call_report
 from kvstore.scripts.script_cache import sha_of
 from kvstore.scripts.script_request import ScriptRequest, scripts_first
+from kvstore.state.dry_run import DryRun, needs_dry_run
 from kvstore.state.entry_payload import (
     Envelope,
     Write,
@@ -33,6 +35,15 @@ from kvstore.state.transactions import ReadVersion
 
 # The commands that name or include a script.
 _WITH_CODE: Final = frozenset(("EVAL", "EVALSHA", "EVAL_RO", "EVALSHA_RO", "SCRIPT"))
+
+
+class FinishedStep(NamedTuple):
+    """A script, command or transaction that the worker has run."""
+
+    number: int  # its index in the batch
+    commands: Sequence[Argv]  # as the client sent them
+    writes: Sequence[Write]
+    allows_oom: bool
 
 
 class ScriptBatch:
@@ -52,7 +63,11 @@ class ScriptBatch:
         self.term = term  # the term when the scripts started
         self.settled = threading.Event()  # set when its entry is applied, or has failed
         self.has_conflict = False  # the store differs from the state that the scripts ran on
-        self.steps_s: list[Sequence[float]] = []  # each step's worker time, by request
+        self.rejection: KVError | None = None  # the node's, for writes that add data
+        self.refusal: tuple[int, KVError] | None = None  # a step that a limit refuses, and why
+        # By request, three numbers for each finished step: see DONE in the worker's protocol.
+        self.step_reports: list[list[int]] = []
+        self.has_met_expired_keys = False  # they stay, so the log needs the batch's time instead
         self.replies: list[Sequence[Reply] | None] = []
         self.writes: list[list[Write]] = []  # by request
         self.messages: list[list[Argv]] = []  # PUBLISH commands, by request
@@ -65,44 +80,89 @@ class ScriptBatch:
         """
         rest: Iterator[Argv] = iter(results)
         _, *ends = next(rest)
-        done = len(ends) // 2
-        if self.requests and not done:
+        if self.requests and not ends:
             raise ValueError
-        self.requests, self.remaining = self.requests[:done], self.requests[done:]
-        for request, count, times in zip(self.requests, ends[::2], ends[1::2], strict=True):
+        self.requests, self.remaining = self.requests[: len(ends)], self.requests[len(ends) :]
+        for request, end in zip(self.requests, ends, strict=True):
             replies = next(rest)
             has_changed = replies[0] == b""  # a watched key
-            steps_us = [*map(int, times.split())]
-            is_whole = len(replies) == sum(request.steps[: len(steps_us)]) and steps_us
-            if not (request.watched if has_changed else is_whole):
+            report = [*map(int, end.split())]
+            is_whole = len(replies) == sum(request.steps[: len(report) // 3]) and report
+            if len(report) % 3 or not (request.watched if has_changed else is_whole):
                 raise ValueError
-            self.steps_s.append([step_us / 1e6 for step_us in steps_us])
             self.replies.append(None if has_changed else [EncodedReply(r) for r in replies])
             writes: list[Write] = []
             messages: list[Argv] = []
-            for args in islice(rest, int(count)):
-                write = split_envelope(args)
-                if "primary" in _validate_write(write, request.user).flags:
-                    messages.append(write[1])
-                else:
-                    writes.append(write)
+            for at in range(1, len(report), 3):
+                for args in islice(rest, report[at]):
+                    write = split_envelope(args)
+                    if "primary" in _validate_write(write, request.user).flags:
+                        messages.append(write[1])
+                        report[at] -= 1
+                    else:
+                        writes.append(write)
+            self.step_reports.append(report)
             self.writes.append(writes)
             self.messages.append(messages)
         self.calls = decode_call_report([*rest])
 
+    def may_write(self) -> Iterator[bool]:
+        """For each request, whether it has made a write. A read that met an expired key is none."""
+        return (any(_is_write(argv) for _, argv in writes) for writes in self.writes)
+
+    def keep_expired_keys(self) -> None:
+        """Let a batch of reads delete no expired keys, because the data must not change now."""
+        if any(self.writes) and not any(self.may_write()):
+            self.writes, self.has_met_expired_keys = [[] for _ in self.writes], True
+
+    def check_ceiling(self, keys: Keyspace, bytes_max: int) -> None:
+        """Set ``refusal`` if a step would take the data beyond this. The caller holds the store lock."""
+        writes = [argv for each in self.writes for _, argv in each]
+        if not needs_dry_run(writes, bytes_max - keys.data_bytes):
+            return
+        with DryRun(keys, self.read_version.now_ms) as dry_run:
+            for step in self._finished_steps():
+                adds = any(registry.lookup(argv).may_add_data(argv) for _, argv in step.writes)
+                # A full node admits scripts too, so only another one has room for their arguments.
+                admitted = () if self.rejection else step.commands
+                try:
+                    dry_run.run(step.writes, bytes_max * (adds and not step.allows_oom), admitted)
+                except OutOfMemoryError as error:
+                    self.refusal = step.number, without_traceback(error)
+                    return
+
+    def _finished_steps(self) -> Iterator[FinishedStep]:
+        """Yield the steps that the worker has run, in order."""
+        first = 0
+        for request, report, writes in zip(
+            self.requests, self.step_reports, self.writes, strict=True
+        ):
+            commands, rest = iter(request.commands), iter(writes)
+            steps = zip(request.steps, report[1::3], report[2::3], strict=False)
+            for number, (count, writes_count, allows_oom) in enumerate(steps, first):
+                sent = [argv for _, argv in islice(commands, count)]
+                yield FinishedStep(number, sent, [*islice(rest, writes_count)], bool(allows_oom))
+            first += len(request.steps)
+
     def record_step_times(self, slow_log: SlowLog) -> None:
         """Add each step's time to that of its command, and the slow steps to the slow log."""
         totals_s = slow_log.command_times.totals_s
-        # ``steps_s`` is empty after a conflict.
-        for request, steps_s in zip(self.requests, self.steps_s, strict=False):
+        # ``step_reports`` is empty after a conflict.
+        for request, report in zip(self.requests, self.step_reports, strict=False):
             end = 0
-            for step, took_s in enumerate(steps_s):
+            for step, took_us in enumerate(report[::3]):
+                took_s = took_us / 1e6
                 begin, end = end, end + request.steps[step]
                 if not (commands := scripts_first(request.commands[begin:end])):
                     continue  # an empty transaction
                 totals_s[commands[0][0]] += took_s
                 if took_s >= slow_log.slower_than_s:
                     slow_log.record(took_s, commands, request.address, request.client_name)
+
+
+def _is_write(argv: Argv) -> bool:
+    spec = registry.lookup(argv)
+    return "write" in spec.flags and not registry.only_reads(spec, argv)
 
 
 def locate_step(requests: Sequence[ScriptRequest], number: int) -> tuple[int, int]:

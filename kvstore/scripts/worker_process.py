@@ -124,7 +124,7 @@ class ScriptWorker:
                 message: Sequence[Argv] = ()
                 with suppress(TimeoutError):
                     _, message = self._pipe.receive(_POLL_S)
-                if message and message[0][0] in (b"DONE", b"TORN"):
+                if message and message[0][0] in (b"DONE", b"TORN", b"REFUSED"):
                     # Continues in ``ScriptScheduler._on_results``.
                     on_results(message)
                     return
@@ -218,7 +218,7 @@ def _check_lupa() -> None:
 
 def main() -> None:
     """Run script batches until the server closes the connection."""
-    from kvstore.scripts.runner import ScriptRunner
+    from kvstore.scripts.runner import ScriptRunner, StepRefusedError
 
     # An upgrade replaces the files under a running server. 0.5.0 does not pass its version.
     if sys.argv[4:] != [VERSION]:
@@ -251,6 +251,8 @@ def main() -> None:
             results = runner.run_batch(now_ms, batch)
         except StateConflictError:
             results = [[b"TORN"]]
+        except StepRefusedError as refusal:
+            results = [[b"REFUSED", b"%d" % refusal.step]]
         pipe.send(now_ms, results)
 
 

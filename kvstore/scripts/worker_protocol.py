@@ -4,14 +4,14 @@ The two sides alternate: one sends a message and waits for the reply. A message 
 commands in the log's format (``kvstore/state/entry_payload.py``), whose decoder checks all lengths
 and runs no code. The server starts a script batch with
 
-    TURN revision clock-offset level rejection forget-scripts rows-before scripts rows time digit keys args room
+    TURN revision clock-offset level rejection forget-scripts rows-before scripts rows time digit args reserve
                                             the state that the scripts see, whether to
                                             drop all cached scripts, and which cached rows
                                             to drop: ALL, or those that scripts CHANGED;
                                             for TIME see
                                             kvstore/data/engine/unique_timestamps.py; and what
-                                            to report about the scripts' calls; and how many bytes
-                                            they may create, if there is a limit
+                                            to report about the scripts' calls; and the bytes
+                                            left in the consumer reserve, with a rejection
       sha code                              each script that the worker lacks
       row                                   each row that has changed or is a declared key
       protocol steps permissions touches blocked [database key version]*
@@ -30,12 +30,15 @@ The worker responds with a query or with the results:
     USES IDLETIME|FREQ database key number* answered by USES number [error]
     TIME                                    answered by TIME microseconds
     CALL command                            INFO or PUBSUB; answered by CALL reply, in RESP
-    DONE [writes times]*                    for each request: the
-      reply*  write*                        number of writes that follow its RESP replies,
-                                            and the microseconds of each finished step;
-                                            "" for null. The last requests may be missing
+    DONE [time writes allow-oom ...]*       for each request, about each finished step: its
+      reply*  write*                        microseconds, its number of writes, and whether
+                                            it is exempt from the memory ceiling. Then each
+                                            request's RESP replies, "" for null, and its
+                                            writes. The last requests may be missing
       call*                                 see kvstore/scripts/call_observer.py
     TORN                                    a conflict: no request has finished
+    REFUSED step                            the rejection refuses this step whole: no
+                                            request has finished
 
 Rows have these forms. If the bracketed fields are absent, the row does not exist:
 

@@ -95,8 +95,10 @@ def check_availability(client: Client, spec: CommandSpec, argv: Argv) -> KVError
         and (service.node.is_leader or client.is_served_by_any_node)
     )
     if takes_writes and (rejection := service.write_rejection()):
-        inner_spec = registry.lookup(registry.unwrap_session(argv))
-        return None if "allow_oom" in inner_spec.flags else rejection
+        argv = registry.unwrap_session(argv)
+        spec = registry.lookup(argv)
+        if spec.may_add_data(argv) and not spec.fits_reserve(argv, service.reserve.left_bytes()):
+            return rejection
     return None
 
 

@@ -15,7 +15,7 @@ from functools import partial
 from typing import Final
 
 from kvstore.commands import registry
-from kvstore.errors import ForbiddenError, KVError, OutOfMemoryError, StaleAdmissionError
+from kvstore.errors import ForbiddenError, KVError, StaleAdmissionError
 from kvstore.feeds.blocking.blocked_clients import BlockedClient
 from kvstore.protocol.batch_tag import BatchTag
 from kvstore.protocol.fast_path import FastPathGets, FastPathSets
@@ -197,9 +197,7 @@ class Attempt:
             found = admit(client, [*argv])
             if isinstance(found, ForbiddenError):
                 client.service.access.record_denial(client, found)
-            # Moving an existing element to another list needs no more memory.
-            is_free = isinstance(found, OutOfMemoryError)
-            return found if isinstance(found, KVError) and not is_free else None
+            return found if isinstance(found, KVError) else None
 
         callbacks = refusal, partial(track_reads, request), partial(self._run, self._on_unblocked)
         client.blocked = BlockedClient(

@@ -22,7 +22,6 @@ from kvstore.protocol.replies import (
     SimpleString,
     without_traceback,
 )
-from kvstore.protocol.resp import error_text
 from kvstore.protocol.would_block import CatchUpNeededError, WouldBlockError
 from kvstore.server import admission, request_stats
 from kvstore.server.reply_encoding import is_resumable
@@ -34,6 +33,7 @@ from kvstore.state.batch_sessions import WATCH_FAILED, KeptReply
 from kvstore.state.transactions import (
     WATCHED_BYTES_MAX,
     CommandQueue,
+    ExecAbortError,
     QueuedCommand,
     watched_key_size_bound,
 )
@@ -50,12 +50,6 @@ class TransactionExecutor(Protocol):
 
     def call_handler(self, name: str, argv: Argv) -> tuple[Reply, float]:
         """Run a local command's handler. Returns the reply and the CPU time spent."""
-
-
-class ExecAbortError(BadRequestError):
-    """EXEC discarded the transaction without running any command."""
-
-    resp_code = "EXECABORT"
 
 
 class TransactionHandler:
@@ -123,7 +117,7 @@ class TransactionHandler:
         if isinstance(item, KVError) or item[0].upper() != b"EXEC":
             return error
         self._client.end_transaction()
-        return _exec_abort_error(error)
+        return ExecAbortError.because_of(error)
 
     def _check_queueable(self, spec: CommandSpec) -> KVError | None:
         if "subscribes" in spec.flags or spec.name in _NEVER_QUEUED:
@@ -214,7 +208,7 @@ class TransactionHandler:
         # Memory or disk may have run out since they were queued.
         for spec, argv in request.commands_with_specs():
             if error := admission.check_availability(client, spec, argv):
-                raise _exec_abort_error(error)
+                raise ExecAbortError.because_of(error)
         return request
 
     def _reply(self, caller: TransactionExecutor, request: QueuedTransaction) -> Reply:
@@ -312,8 +306,3 @@ def watch_error(client: Client, argv: Argv) -> KVError | None:
     if watched.size_bytes + sum(map(watched_key_size_bound, added)) > WATCHED_BYTES_MAX:
         return TooLargeError(f"the watched keys may have {WATCHED_BYTES_MAX} bytes at most")
     return None
-
-
-def _exec_abort_error(error: KVError) -> ExecAbortError:
-    reason = error_text(error).removeprefix("ERR ")
-    return ExecAbortError(f"Transaction discarded because of: {reason}")

@@ -13,7 +13,7 @@ from typing import Final, Literal, Protocol
 
 from kvstore.commands import registry
 from kvstore.commands.dispatch import can_ack_before_apply
-from kvstore.errors import KVError, MovedAwayError, StaleAdmissionError
+from kvstore.errors import KVError, MovedAwayError, OutOfMemoryError, StaleAdmissionError
 from kvstore.protocol.batch_tag import PRECEDES_WRITE, BatchTag
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.replies import OK, Argv, LazyReply, Reply, SimpleString
@@ -22,7 +22,7 @@ from kvstore.service.client import Client
 from kvstore.state.batch_sessions import ResumeError
 from kvstore.state.entry_payload import IN_DATABASE, NO_ENVELOPE, Write, with_batch_tag
 from kvstore.state.store import Result
-from kvstore.state.transactions import QueuedCommand, Watched, encode_exec
+from kvstore.state.transactions import ExecAbortError, QueuedCommand, Watched, encode_exec
 from raft.core.errors import RaftError
 
 # Where a request goes: to the log, the store, the script worker, or the wait queues. A "call" is a
@@ -417,7 +417,7 @@ class Transaction(Request):
 
     def _set_exec_reply(self, reply: Reply, revision: int) -> None:
         if isinstance(reply, KVError):
-            self.error = reply
+            self.fail_step(0, reply)
         elif reply is None:
             self.watch_failed = True
         else:
@@ -432,7 +432,8 @@ class Transaction(Request):
         self._set_exec_reply(None if replies is None else [*replies], 0)
 
     def fail_step(self, step: int, error: KVError) -> None:
-        self.error = error
+        is_oom = error.resp_code == OutOfMemoryError.resp_code  # also if the primary has sent it
+        self.error = ExecAbortError.because_of(error) if is_oom else error
 
     def commands_with_specs(self) -> Iterable[tuple[CommandSpec, Argv]]:
         return ((each.command, each.argv) for each in self.queued)

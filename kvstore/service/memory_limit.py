@@ -95,10 +95,10 @@ class MemoryLimit:
             return 0
         return max(0, self._counted_bytes - self._ceiling_bytes())
 
-    def headroom_bytes(self) -> int | None:
-        """How much more scripts may create now; None without a limit."""
-        bytes_max = self.command_bytes_max(self._machine.level)
-        return bytes_max - self._machine.store.keys.data_bytes if bytes_max else None
+    @property
+    def reserve_left_bytes(self) -> int:
+        """What is left of the consumer reserve: see ``kvstore/service/consumer_reserve.py``."""
+        return memory_budget.consumer_reserve_bytes(self._bytes_max) - self.excess_bytes
 
     @property
     def _bytes_to_evict(self) -> int:
@@ -182,13 +182,14 @@ class MemoryLimit:
         Of the overflow they free up to ``bytes_max``, or EVICTED_BYTES_MIN if that is more. Writers
         ask for twice what they add, so none can outrun eviction and none waits long. What commands
         such as COPY have created since the last call counts likewise. Nothing is evicted during a
-        migration. The caller holds the store lock.
+        migration or CLIENT PAUSE. The caller holds the store lock.
         """
         store = self._machine.store
         guard = store.keys.blocks.memory_guard
         bytes_max, guard.granted_bytes = bytes_max + 2 * guard.granted_bytes, 0
         wanted_bytes = min(self.overflow_bytes, max(bytes_max, EVICTED_BYTES_MIN))
-        if store.migration is not None or not self.may_evict:
+        is_paused = self._node.cluster_clock.now_ms() < store.pause.ends_ms
+        if is_paused or store.migration is not None or not self.may_evict:
             return []
         backlog_bytes = self._bytes_to_evict - wanted_bytes if with_backlog else 0
         return list(self.evictor.choose(store.databases, wanted_bytes, backlog_bytes))

@@ -43,7 +43,14 @@ from kvstore.data.engine.databases import BLOCK_TABLE, SYSTEM_TABLE, Databases, 
 from kvstore.data.engine.dirty_rows import KeyRow, RowBatch, SessionRow, TableFlush
 from kvstore.data.engine.execution_context import ExecutionContext, ExpiryTime
 from kvstore.data.engine.keyspace import Keyspace, SystemKeyspace
-from kvstore.errors import BadRequestError, BusyError, KVError, NoSessionError, StaleAdmissionError
+from kvstore.errors import (
+    BadRequestError,
+    BusyError,
+    KVError,
+    NoSessionError,
+    OutOfMemoryError,
+    StaleAdmissionError,
+)
 from kvstore.protocol.arguments import DATABASES, parse_int
 from kvstore.protocol.batch_tag import IS_BLOCKING, BatchTag
 from kvstore.protocol.fast_path import FastPathSets
@@ -61,6 +68,7 @@ from kvstore.protocol.resp import OK_LINE
 from kvstore.settings.passwords import DEFAULT_USER
 from kvstore.slot_map import Shard
 from kvstore.state.batch_sessions import KeptReply, encode_kept
+from kvstore.state.dry_run import check_transaction, is_write_on_keys
 from kvstore.state.entry_payload import (
     BATCH_BYTES_MAX,
     NO_ENVELOPE,
@@ -96,6 +104,7 @@ from kvstore.state.unacked_pops import (
 )
 from kvstore.version import (
     ACL_REVISION_LEVEL,
+    ATOMIC_REFUSALS_LEVEL,
     BLOCKS_LEVEL,
     COMPACT_KEYS_LEVEL,
     DRAWS_LEVEL,
@@ -484,7 +493,8 @@ class KeyValueStore(ReleasedMembers):
     def _execute_transaction(self, keys: Keyspace, argv: Argv) -> Reply:
         """Execute an EXEC and return its replies; None if a watched key or the read version changed.
 
-        A command that fails does not abort the others (as in Redis).
+        A command that fails does not abort the others (as in Redis). Raises OutOfMemoryError, with
+        nothing written, if the transaction does not fit under the entry's memory limit.
         """
         transaction, context = decode_exec(argv), self.context
         if transaction.read_version not in (None, (context.revision, context.now_ms)):
@@ -500,11 +510,35 @@ class KeyValueStore(ReleasedMembers):
             database = self.databases[number]
             if version != (0 if database.get(key) is None else database.version(key)):
                 return None
+        guard = self._blocks.memory_guard
+        bytes_max = guard.bytes_max
+        if not bytes_max or self.cluster_level.level < ATOMIC_REFUSALS_LEVEL:
+            return self._execute_queued(transaction.commands)
+        writes = filter(self._is_new_write, transaction.commands)
+        if not check_transaction(self.keys, [*writes]):
+            guard.bytes_max = 0  # the decision is made: no later command may be refused
+        try:
+            return self._execute_queued(transaction.commands)
+        finally:
+            guard.bytes_max = bytes_max
+
+    def _is_new_write(self, write: Write) -> bool:
+        """Whether a queued command is a write on keys that its session will let execute."""
+        (_, session_tag, _), argv = write
+        if not is_write_on_keys(argv):
+            return False
+        try:
+            return session_tag is None or self.sessions.cached_reply(session_tag, argv) is None
+        except KVError:
+            return False
+
+    def _execute_queued(self, commands: Sequence[Write]) -> list[Reply]:
+        """Execute the commands of a transaction, and return their replies."""
         replies: list[Reply] = []
         local = self.local
         clock = local.slow_log.clock.now_s
         times_s = [clock()]
-        for envelope, command in transaction.commands:
+        for envelope, command in commands:
             try:
                 function = find_handler(command)
                 if envelope is NO_ENVELOPE and function is not None:
@@ -512,15 +546,27 @@ class KeyValueStore(ReleasedMembers):
                 else:
                     replies.append(self._execute_command(envelope, command, function))
             except KVError as error:
-                require_known_command(command, error)
-                replies.append(without_traceback(error))
+                replies.append(self._error_as_reply(command, error))
             times_s.append(clock())
             if local.write_observers and local.touched:
                 self._notify_command(envelope.database, command, replies[-1])
-        is_in_log = context.if_expired == "delete"
+        is_in_log = self.context.if_expired == "delete"
         index = self.applied_index + 1 if is_in_log else 0
-        local.slow_log.record_transaction(transaction.commands, times_s, index)
+        local.slow_log.record_transaction(commands, times_s, index)
         return replies
+
+    def _error_as_reply(self, argv: Argv, error: KVError) -> KVError:
+        """Return the error of a command in a transaction or session. Raises it if it is a refusal.
+
+        A refusal is no result: the transaction ends, and the session lets the client try again.
+        """
+        require_known_command(argv, error)
+        if type(error) is OutOfMemoryError and self.cluster_level.level >= ATOMIC_REFUSALS_LEVEL:
+            try:
+                raise error
+            finally:
+                del error  # or its traceback would lead back to it
+        return without_traceback(error)
 
     def _execute_in_session(
         self, session_tag: SessionTag, function: CommandFunction, keys: Keyspace, argv: Argv
@@ -534,8 +580,7 @@ class KeyValueStore(ReleasedMembers):
         try:
             reply = function(keys, argv)
         except KVError as error:  # cached too: a duplicate gets the same error
-            require_known_command(argv, error)
-            reply = without_traceback(error)
+            reply = self._error_as_reply(argv, error)
         self.sessions.cache_reply(
             *(session_tag, argv, reply),
             log_position=self._next_session_position(),
@@ -555,8 +600,7 @@ class KeyValueStore(ReleasedMembers):
         try:
             reply = function(keys, argv)
         except KVError as error:
-            require_known_command(argv, error)
-            reply = without_traceback(error)
+            reply = self._error_as_reply(argv, error)
         is_empty = reply is None or reply is NULL_ARRAY or isinstance(reply, KVError)
         if not (tag.flags & IS_BLOCKING and is_empty):
             self._keep_reply(tag, encode_kept(tag, argv, reply))

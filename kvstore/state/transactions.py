@@ -23,6 +23,7 @@ from kvstore.errors import BadRequestError, KVError, TooLargeError
 from kvstore.protocol.arguments import parse_database
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.replies import Argv, without_traceback
+from kvstore.protocol.resp import error_text
 from kvstore.state.entry_payload import (
     ENVELOPE_PREFIXES,
     NO_ENVELOPE,
@@ -41,6 +42,17 @@ _ARGCS: Final = {b"%d" % argc: argc for argc in range(100)}  # five times as fas
 
 # The version of each watched key by its database and name; 0: there was no such key.
 Watched = Mapping[tuple[int, bytes], int]
+
+
+class ExecAbortError(BadRequestError):
+    """EXEC discarded the transaction without running any command."""
+
+    resp_code = "EXECABORT"
+
+    @classmethod
+    def because_of(cls, error: KVError) -> ExecAbortError:
+        reason = error_text(error).removeprefix("ERR ")
+        return cls(f"Transaction discarded because of: {reason}")
 
 
 class QueuedCommand(NamedTuple):

@@ -11,13 +11,17 @@ import random
 import re
 import shlex
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from kvstore.commands import registry
+from kvstore.commands.dispatch import validate
 from kvstore.data.dump import encode_dump
+from kvstore.errors import KVError
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.resp import encode_request
+from kvstore.state.entry_payload import IN_DATABASE, Write
 from tests.support.usages import alternatives, closing, of_keys
 
 CHOSEN: Final = Path(__file__).with_name("chosen.txt")
@@ -444,6 +448,17 @@ class HistoryGenerator:
 
     def _with_probability(self, share: float) -> bool:
         return self._random.random() < share
+
+
+def random_writes(rng: random.Random, seed: int) -> Iterator[Write]:
+    """An endless supply of valid writes of all kinds, on a few keys in two databases."""
+    writer = HistoryGenerator(seed, for_redis=False)
+    while True:
+        argv = writer.mutate(writer.random_args())
+        with suppress(KVError):
+            row = validate(argv)
+            if "write" in row.flags and (not row.name.startswith("FLUSH") or rng.random() < 0.1):
+                yield IN_DATABASE[rng.choice((0, 0, 0, 1))], argv
 
 
 def _deterministic(args: list[bytes]) -> list[bytes]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 import shutil
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -31,7 +31,7 @@ from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import encode_exec
 from kvstore.version import PROGRAM
 from tests.differential import newer
-from tests.differential.histories import HistoryGenerator
+from tests.differential.histories import random_writes
 from tests.differential.servers import Connection, redis_server
 from tests.support.effects import RecordedEffects
 from tests.support.states import flush, open_db, snapshot, write
@@ -43,16 +43,6 @@ pytestmark = pytest.mark.skipif(
 # Shortly before the times that ``Writer`` names. It is so late that Redis lets no key expire by itself,
 # like a replica.
 NOW: Final = 4_102_444_800_000 - 60_000
-
-
-def _writes(rng: random.Random, seed: int) -> Iterator[Write]:
-    writer = HistoryGenerator(seed, for_redis=False)
-    while True:
-        argv = writer.mutate(writer.random_args())
-        with suppress(KVError):
-            row = validate(argv)
-            if "write" in row.flags and (not row.name.startswith("FLUSH") or rng.random() < 0.1):
-                yield IN_DATABASE[rng.choice((0, 0, 0, 1))], argv
 
 
 def _without_times(content: RdbValue) -> RdbValue:
@@ -101,7 +91,7 @@ class _History:
         # A time to live moves in Unix time when the members' clocks are set. Replicas keep theirs.
         self.shift_ms = 3000 * (seed % 2)
         self._rng = random.Random(seed)
-        self._requests = _writes(self._rng, seed)
+        self._requests = random_writes(self._rng, seed)
         self._now_ms = NOW
 
     def advance(self, entries: int) -> None:

@@ -35,6 +35,23 @@ READS_WITHOUT_A_LEASE: Final = Mutant(
 )
 
 MUTANTS: Final = (
+    # ---- A full node ----
+    Mutant(
+        "transaction-without-a-dry-run",
+        "a command in the middle of a transaction is refused, after others have written",
+        "kvstore/state/dry_run.py",
+        "    if not needs_dry_run(commands[1:], bytes_max - keys.data_bytes):\n",
+        "    if True:\n",
+        "tests/kvstore/state/test_dry_run.py::test_transaction_that_does_not_fit_changes_nothing",
+    ),
+    Mutant(
+        "refused-script-keeps-its-writes",
+        "a script that had a call refused commits its other writes",
+        "kvstore/scripts/runner.py",
+        "                if self._was_refused:\n",
+        "                if False:\n",
+        "tests/kvstore/service/test_consumer_reserve.py::test_script_that_pushes_is_refused_whole_and_another_is_not",
+    ),
     # ---- Restores to a moment ----
     Mutant(
         "restore-stops-too-early",
@@ -1310,7 +1327,7 @@ MUTANTS: Final = (
         "session-error-not-kept",
         "a repeated write that failed is tried again, not answered with the same error",
         "kvstore/state/store.py",
-        "            reply = without_traceback(error)\n        self.sessions.cache_reply(",
+        "            reply = self._error_as_reply(argv, error)\n        self.sessions.cache_reply(",
         "            raise\n        self.sessions.cache_reply(",
         "tests/kvstore/state/test_sessions.py::test_serial_when_it_comes_again_then_the_first_answer_and_nothing_else",
     ),

@@ -60,7 +60,7 @@ def parse_setbit(argv: Argv) -> tuple[int, int]:
     return offset, int(argv[3])
 
 
-@commands.write("SETBIT key offset bit", "2.2.0", parse_setbit)
+@commands.write("SETBIT key offset bit", "2.2.0 amplifies", parse_setbit)
 def setbit(keys: Keyspace, key: bytes, parsed: tuple[int, int]) -> Reply:
     """Sets one bit of a value. Returns the old bit."""
     offset, bit = parsed
@@ -168,7 +168,7 @@ def parse_bitop(argv: Argv) -> bytes:
 
 
 @commands.write(
-    "BITOP operation key source [source ...]", "2.6.0: OW update, RO access", parse_bitop
+    "BITOP operation key source [source ...]", "2.6.0 amplifies: OW update, RO access", parse_bitop
 )
 def bitop(keys: Keyspace, key: bytes, sources: Argv, name: bytes) -> Reply:
     """Combines values bit by bit (AND, OR, XOR or NOT), and stores the result in a key.
@@ -271,7 +271,7 @@ def _parse_field(kind: bytes, offset: bytes) -> tuple[bool, int, int]:
 @commands.write(
     "BITFIELD key [GET type offset|SET type offset n|INCRBY type offset n|OVERFLOW WRAP|OVERFLOW "
     "SAT|OVERFLOW FAIL ...]",
-    "3.2.0",
+    "3.2.0 amplifies",
     parse_bitfield,
     only_reads=_only_reads,
 )

@@ -439,7 +439,7 @@ def pfcount(keys: Keyspace, names: Argv) -> Reply:
     return _estimate(_union_registers(values))
 
 
-@commands.write("PFMERGE destination [source ...]", "2.8.9: RW access insert, RO access")
+@commands.write("PFMERGE destination [source ...]", "2.8.9 amplifies: RW access insert, RO access")
 def pfmerge(keys: Keyspace, argv: Argv) -> Reply:
     """Merges HyperLogLogs."""
     values = _get_hlls(keys, argv[1:])

@@ -257,7 +257,7 @@ def sinter(keys: Keyspace, names: Argv) -> Reply:
     return _as_reply(_intersect(_open_sets(keys, names)))
 
 
-@commands.write("SINTERSTORE destination key [key ...]", "1.0.0: RW update, RO access")
+@commands.write("SINTERSTORE destination key [key ...]", "1.0.0 amplifies: RW update, RO access")
 def sinterstore(keys: Keyspace, destination: bytes, names: Argv) -> Reply:
     """Stores the result of SINTER in a key. Returns its size."""
     sets = _open_sets(keys, names)
@@ -271,7 +271,7 @@ def sunion(keys: Keyspace, names: Argv) -> Reply:
     return _as_reply(_union(_open_sets(keys, names)))
 
 
-@commands.write("SUNIONSTORE destination key [key ...]", "1.0.0: OW update, RO access")
+@commands.write("SUNIONSTORE destination key [key ...]", "1.0.0 amplifies: OW update, RO access")
 def sunionstore(keys: Keyspace, destination: bytes, names: Argv) -> Reply:
     """Stores the result of SUNION in a key. Returns its size."""
     found: dict[bytes, None] = {}
@@ -288,7 +288,7 @@ def sdiff(keys: Keyspace, names: Argv) -> Reply:
     return _as_reply(_diff(_open_sets(keys, names)))
 
 
-@commands.write("SDIFFSTORE destination key [key ...]", "1.0.0: OW update, RO access")
+@commands.write("SDIFFSTORE destination key [key ...]", "1.0.0 amplifies: OW update, RO access")
 def sdiffstore(keys: Keyspace, destination: bytes, names: Argv) -> Reply:
     """Stores the result of SDIFF in a key. Returns its size."""
     sets = _open_sets(keys, names)

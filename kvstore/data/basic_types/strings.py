@@ -528,7 +528,7 @@ def parse_setrange(argv: Argv) -> int:
     return offset
 
 
-@commands.write("SETRANGE key offset value", "2.2.0: RW update", parse_setrange, level=4)
+@commands.write("SETRANGE key offset value", "2.2.0 amplifies: RW update", parse_setrange, level=4)
 def setrange(keys: Keyspace, key: bytes, value: bytes, offset: int) -> Reply:
     """Overwrites a part of a value. Returns its new length.
 

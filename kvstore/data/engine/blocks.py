@@ -85,9 +85,9 @@ class ValueBlocks:
         return [self.blocks]
 
     def copy(self) -> ValueBlocks:
-        """A read-only snapshot."""
+        """A shallow copy, without the hash."""
         copy = ValueBlocks(self.id)
-        copy.blocks = self.blocks.copy()
+        copy.blocks, copy.memory_bytes = self.blocks.copy(), self.memory_bytes
         return copy
 
 
@@ -119,7 +119,7 @@ class BlockDirectory(ValueBlocks):
 
     def copy(self) -> BlockDirectory:
         copy = BlockDirectory(self.id)
-        copy.blocks = self.blocks.copy()
+        copy.blocks, copy.memory_bytes = self.blocks.copy(), self.memory_bytes
         copy.boundaries, copy.keys, copy.counts = self.boundaries[:], self.keys[:], self.counts[:]
         copy.count, copy.by_age = self.count, self.by_age[:]
         return copy
@@ -424,10 +424,21 @@ class Blocks:
         copy = Blocks(self.dirty.database)
         copy.reply_chunk_max = REPLY_CHUNK_MAX
         copy.open_name_bytes_max = -1  # so that it is freed without the garbage collector
-        for part in filter(is_pointer, parts):
-            rows = self._rows_of(part)
-            copy._rows[rows.id] = rows.copy()
+        copy.add_copies(self, parts)
         return copy
+
+    def add_copies(self, source: Blocks, parts: Iterable[bytes]) -> None:
+        """Add shallow copies of the blocks that these parts point to in ``source``. Counts no memory."""
+        for part in filter(is_pointer, parts):
+            rows = source._rows_of(part)
+            self._rows[rows.id] = rows.copy()
+
+    def overlay(self) -> Blocks:
+        """A writable table that counts the memory of all blocks, and has those of ``add_copies``."""
+        overlay = Blocks(self.dirty.database)
+        overlay.is_partial, overlay.open_name_bytes_max = True, -1
+        overlay._rows[0], overlay.memory_bytes = self._rows[0].copy(), self.memory_bytes
+        return overlay
 
     def snapshot_all(self) -> Blocks:
         """Like ``snapshot``, with the blocks of all values."""

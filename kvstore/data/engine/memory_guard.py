@@ -3,6 +3,7 @@
 Admission sees only the size of a request, and SETBIT, COPY or SUNIONSTORE create far more. How much
 depends on the state that the command meets, which an earlier command of the same transaction may
 change. So the command itself asks, before it changes anything: see ``Keyspace.require_memory``.
+``kvstore/state/dry_run.py`` makes that one decision for a whole transaction or script.
 
 Rule: all nodes decide alike. The limit is the one in the log entry, not that of the node that
 applies it, and all sizes follow from the state and from ``kvstore/data/engine/memory_constants.py``.
@@ -32,6 +33,9 @@ class MemoryGuard:
         self.granted_bytes = 0  # what commands were allowed to create, until eviction resets it
         # What a refused command needs, if eviction should make room for its retry; and since when.
         self.wanted_bytes = self.wanted_ms = 0
+
+    def copy_wanted_from(self, other: MemoryGuard) -> None:
+        self.wanted_bytes, self.wanted_ms = other.wanted_bytes, other.wanted_ms
 
     def require(self, used_bytes: int, kept_bytes: int, temporary_bytes: int, now_ms: int) -> None:
         """Raises OutOfMemoryError unless this much fits beside the data."""

@@ -153,6 +153,7 @@ def parse_xgroup(argv: Argv) -> XgroupOptions:
     "XGROUP subcommand [key [argument ...]]",
     "5.0.0: RW update",
     parse_xgroup,
+    allow_oom_subcommands="DELCONSUMER DESTROY HELP SETID",
     subcommands="CREATE CREATECONSUMER DELCONSUMER DESTROY HELP SETID",
 )
 def xgroup(keys: Keyspace, argv: Argv, options: XgroupOptions) -> Reply:

@@ -369,13 +369,13 @@ def _search_points(keys: Keyspace, members: SortedSet, search: GeoSearchOptions)
 @commands.write(
     "GEOSEARCHSTORE destination source <FROMMEMBER member|FROMLONLAT longitude latitude> "
     "<BYRADIUS radius|BYBOX width height> M|KM|FT|MI [ASC|DESC] [COUNT count [ANY]] [STOREDIST]",
-    "6.2.0: OW update, RO access",
+    "6.2.0 amplifies: OW update, RO access",
     parse_geosearch,
 )
 @commands.write(
     "GEORADIUS key longitude latitude radius M|KM|FT|MI [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT "
     "count [ANY]] [ASC|DESC] [STORE key|STOREDIST key]",
-    "3.2.0: RO access, OW update",
+    "3.2.0 amplifies: RO access, OW update",
     parse_georadius,
     more_keys=_store_key,
     only_reads=_only_reads,
@@ -389,7 +389,7 @@ def _search_points(keys: Keyspace, members: SortedSet, search: GeoSearchOptions)
 @commands.write(
     "GEORADIUSBYMEMBER key member radius M|KM|FT|MI [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT "
     "count [ANY]] [ASC|DESC] [STORE key|STOREDIST key]",
-    "3.2.0: RO access, OW update",
+    "3.2.0 amplifies: RO access, OW update",
     parse_georadius,
     more_keys=_store_key,
     only_reads=_only_reads,

@@ -191,7 +191,7 @@ def zrange(keys: Keyspace, key: bytes, query: RangeQuery) -> Reply:
 
 @commands.write(
     "ZRANGESTORE destination source min max [<BYSCORE|BYLEX> [LIMIT offset count]] [REV]",
-    "6.2.0: OW update, RO access",
+    "6.2.0 amplifies: OW update, RO access",
     parse_zrange,
 )
 def zrangestore(keys: Keyspace, destination: bytes, source: bytes, query: RangeQuery) -> Reply:

@@ -231,18 +231,18 @@ def zcombine(keys: Keyspace, operation: CombineArgs) -> Reply:
 @commands.write(
     "ZUNIONSTORE destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE "
     "<SUM|MIN|MAX>]",
-    "2.0.0: OW update, RO access",
+    "2.0.0 amplifies: OW update, RO access",
     parse_combine_args,
 )
 @commands.write(
     "ZINTERSTORE destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE "
     "<SUM|MIN|MAX>]",
-    "2.0.0: OW update, RO access",
+    "2.0.0 amplifies: OW update, RO access",
     parse_combine_args,
 )
 @commands.write(
     "ZDIFFSTORE destination numkeys key [key ...]",
-    "6.2.0: OW update, RO access",
+    "6.2.0 amplifies: OW update, RO access",
     parse_combine_args,
 )
 def zcombinestore(keys: Keyspace, destination: bytes, operation: CombineArgs) -> Reply:

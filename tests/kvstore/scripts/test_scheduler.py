@@ -130,6 +130,28 @@ def test_script_that_writes_nothing_then_a_pause_of_writes_does_not_hold_it_up(
     client.client_unpause()
 
 
+@pytest.mark.parametrize("is_forwarded", [False, True])
+@pytest.mark.parametrize("call", ["'GET', 'a'", "'HGET', 'h', 'f'", "'SORT_RO', 'a'"])
+def test_script_that_reads_an_expired_key_during_a_pause_then_is_answered_and_deletes_nothing(
+    server, node, clock, monkeypatch, call: str, is_forwarded: bool
+) -> None:
+    agree_on(node.store, PROGRAM.level)
+    if is_forwarded:
+        forward = server.service.forwarded_scripts.forward
+        monkeypatch.setattr(server.service, "_route_scripts", forward)
+    with client_of(server) as client:
+        client.set("a", 1, px=1000)
+        client.hset("h", "f", 1)
+        client.pexpire("h", 1000)
+        client.client_pause(100000, all=False)
+        clock.skip(2)
+
+        assert not client.eval_ro(f"return redis.call({call})", 0)
+        assert len(node.store) == 2
+        assert node.store.expired_keys(0, 2), "the log has a time after the expiry"
+        client.client_unpause()
+
+
 def test_script_that_fails_then_it_is_counted_as_other_errors_are(
     connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:

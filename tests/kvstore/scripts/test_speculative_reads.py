@@ -116,7 +116,7 @@ def batch_of(
 ) -> ScriptBatch:
     turn = attempt.batch = ScriptBatch(attempt.requests, ReadVersion(1, 0), 1, 0.0)
     for _ in attempt.requests:
-        turn.steps_s.append([0.0])
+        turn.step_reports.append([0, len(writes), 0])
         turn.replies.append(cast("Sequence[Reply]", DONE))
         turn.writes.append([*writes])
         turn.messages.append([*messages])

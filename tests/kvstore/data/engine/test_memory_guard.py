@@ -222,20 +222,6 @@ def test_refusal_keeps_nothing_that_the_command_had_unpacked(in_transaction: boo
     assert "OutOfMemoryError" in repr(reply)
 
 
-def test_transaction_counts_what_its_earlier_commands_have_made_and_deleted() -> None:
-    store = KeyValueStore()
-    agree_on(store, PROGRAM.level)
-    lines = "SETBIT a 8000000 1", "COPY a b DB 1", "COPY a c", "COPY a b DB 1 REPLACE", "FLUSHDB"
-    writes = [(NO_ENVELOPE, line.encode().split()) for line in lines]
-
-    replies = within(
-        store, 2_500_000, encode_exec([*writes, (IN_DATABASE[1], [b"COPY", b"b", b"c"])])
-    )
-
-    assert isinstance(replies, list)
-    assert [at for at, each in enumerate(replies) if isinstance(each, Exception)] == [2]
-
-
 @pytest.mark.slow
 def test_data_counts_the_same_after_a_restart(store: KeyValueStore, tmp_path: Path) -> None:
     """Otherwise a node that has restarted would refuse other commands than its peers."""
@@ -306,46 +292,3 @@ def test_cache_when_its_limit_was_lowered_then_commands_need_not_wait_for_evicti
         client.config_set("maxmemory", 5 * MIB, "maxmemory-policy", "allkeys-lru")
 
         assert not client.setbit("new", MIB_BITS, 1)
-
-
-@pytest.mark.slow
-def test_script_counts_what_it_has_made_and_deleted(node: PromptNode, server: TCPServer) -> None:
-    make = "for i = 1, 6 do redis.call('SETRANGE', i, 5e6, 'x') %s end"
-    agree_on(node.store, PROGRAM.level)
-    with client_of(server) as client:
-        client.config_set("maxmemory", MIB)
-        client.eval(make % "redis.call('DEL', i)", 0)
-
-        with pytest.raises(redis.exceptions.OutOfMemoryError, match="it needs about"):
-            client.eval(make % "", 0)
-        assert client.dbsize() == 3
-
-
-@pytest.mark.slow
-def test_script_command_that_gets_oom_is_not_committed_even_if_its_key_had_expired(
-    clock, server, node
-):
-    agree_on(node.store, PROGRAM.level)
-    with client_of(server) as client:
-        client.config_set("maxmemory", MIB)
-        client.set("k", "v", px=1)
-        clock.skip(1)  # without the periodic tasks, which would purge the key
-
-        with pytest.raises(redis.exceptions.OutOfMemoryError, match="it needs about"):
-            client.eval("redis.call('SETRANGE', KEYS[1], 2e7, 'x')", 1, "k")
-        assert client.strlen("k") == 0
-
-
-@pytest.mark.slow
-def test_script_with_allow_oom_may_create_more_than_fits_and_the_next_one_may_not(server, node):
-    make = "return redis.call('SETRANGE', KEYS[1], 2e7, 'x')"
-    agree_on(node.store, PROGRAM.level)
-    with client_of(server) as client:
-        client.config_set("maxmemory", MIB)
-
-        scripts = client.pipeline(transaction=False)
-        scripts.eval("#!lua flags=allow-oom\n" + make, 1, "a").eval(make, 1, "b")
-        allowed, refused = scripts.execute(raise_on_error=False)
-
-    assert allowed == 20_000_001
-    assert isinstance(refused, redis.exceptions.OutOfMemoryError)

@@ -1,0 +1,133 @@
+"""A full node refuses the producers of a queue, and keeps room for its workers."""
+
+from __future__ import annotations
+
+import pytest
+import redis
+
+from kvstore.data.engine.keyspace import BACKLOG_ELEMENTS_MIN
+from kvstore.data.table.key_table import UNSHARDED_KEYS_MAX
+from kvstore.service.consumer_reserve import DISK_RESERVE_BYTES
+from kvstore.state.store import KeyValueStore
+from kvstore.version import PROGRAM
+from raft.core.messages import DiskSpace
+from tests.support.prompt_node import agree_on, client_of
+from tests.support.states import flush, load, open_db, write, write_lines
+
+LIMIT_BYTES = 1 << 20
+RESERVE_BYTES = {"memory": LIMIT_BYTES // 4, "disk": DISK_RESERVE_BYTES}
+REFUSED = r"maxmemory|almost full"
+JOB = "x" * 20_000
+
+
+@pytest.fixture(params=["memory", "disk"])
+def resource(request):
+    return request.param
+
+
+@pytest.fixture
+def r(server, node):
+    agree_on(node.store, PROGRAM.level)
+    with client_of(server) as client:
+        yield client
+
+
+@pytest.fixture
+def set_full(r, node, clock, resource):
+    """Makes the node full, or not, and lets it notice. The data must be just above LIMIT_BYTES."""
+
+    def set_full(is_full=True):
+        if resource == "memory":
+            r.config_set("maxmemory", LIMIT_BYTES * is_full)
+        else:
+            tracker = node.driver.tracker
+            tracker.disk_space = DiskSpace.LOW if is_full else DiskSpace.PLENTY
+            tracker.leader_disk_space = tracker.disk_space
+        clock.advance(0.1)
+
+    return set_full
+
+
+def fill(r, node, *command):
+    while node.store.memory_bytes <= LIMIT_BYTES:
+        r.execute_command(*command, JOB)
+
+
+def test_producers_are_refused_whole_and_workers_are_not(r, node, set_full):
+    fill(r, node, "LPUSH", "queue")
+    set_full()
+    before = node.store.state_hash
+
+    with pytest.raises(redis.ResponseError, match=REFUSED):
+        r.lpush("queue", "job")
+    with pytest.raises(redis.ResponseError, match=REFUSED):
+        r.pipeline().hset("job:1", "data", 1).rpush("ids", 1).execute()
+    assert node.store.state_hash == before
+    assert r.sadd("workers", "me")
+    _, job = r.brpop("queue")
+    assert r.pipeline().zadd("index", {"1": 1}).hset("unacked", "1", job).execute() == [1, 1]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("shebang", ["", "#!lua\n"])
+@pytest.mark.parametrize("call", ["call", "pcall"])
+def test_script_that_pushes_is_refused_whole_and_another_is_not(r, node, set_full, shebang, call):
+    pytest.importorskip("lupa")
+    fill(r, node, "LPUSH", "queue")
+    set_full()
+
+    with pytest.raises(redis.ResponseError, match=REFUSED):
+        r.eval(f"{shebang}redis.{call}('LPUSH', 'queue', redis.call('INCR', 'id'))", 0)
+    assert r.eval(f"{shebang}return redis.{call}('INCR', 'id')", 0) == 1
+
+
+def test_reserve_is_bounded(r, node, set_full, resource):
+    fill(r, node, "LPUSH", "queue")
+    set_full()
+
+    with pytest.raises(redis.ResponseError, match=REFUSED):
+        r.set("large", "x" * RESERVE_BYTES[resource])
+    with pytest.raises(redis.ResponseError, match=REFUSED):
+        for number in range(200):
+            r.set(number, JOB)
+
+    assert abs(node.store.memory_bytes - LIMIT_BYTES - RESERVE_BYTES[resource]) < 2 * len(JOB)
+
+
+def test_reserve_needs_a_backlog_and_outlasts_it_while_the_node_is_full(r, node, set_full):
+    fill(r, node, "APPEND", "data")
+    r.rpush("queue", *range(BACKLOG_ELEMENTS_MIN))
+    set_full()
+    r.delete("queue")
+    set_full()
+    assert r.set("result", 1)
+
+    set_full(False)
+    r.rpush("queue", *range(BACKLOG_ELEMENTS_MIN - 1))
+    set_full()
+
+    with pytest.raises(redis.ResponseError, match=REFUSED):
+        r.set("result", 2)
+
+
+@pytest.mark.slow
+def test_backlog_among_many_keys_is_found_after_any_change_and_a_restart(tmp_path):
+    store = KeyValueStore()
+    agree_on(store, PROGRAM.level)
+    write(store, b"MSET", *(b"%d" % (number // 2) for number in range(2 * UNSHARDED_KEYS_MAX + 2)))
+    for line, has_backlog in (
+        (f"HSET hash field {JOB}", False),
+        (f"RPUSH queue {JOB}", True),
+        ("RENAME queue other", True),
+        ("COPY other queue", True),
+        ("LPOP other", True),
+        ("RENAME hash queue", False),
+        (f"RPUSH list {JOB}", True),
+        ("EXPIRE list 100", True),
+    ):
+        write_lines(store, line)
+        assert store.keys.has_backlog() == has_backlog, line
+    with open_db(tmp_path) as db:
+        flush(store, db)
+
+    assert load(tmp_path).keys.has_backlog()
