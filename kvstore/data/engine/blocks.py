@@ -284,6 +284,8 @@ class Blocks:
 
     def read(self, directory: BlockDirectory, at: int) -> bytes:
         """The block at index ``at``. Raises LongReadError: long elements count by their bytes."""
+        if self.read_budget == NO_LIMIT:  # as for every write
+            return directory.blocks[directory.keys[at]]
         block = directory.blocks[directory.keys[at]]
         if len(block) > BLOCK_BYTES_MAX:
             self.charge_read(len(block) // _DECODED_BYTES)
