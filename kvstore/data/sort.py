@@ -7,12 +7,20 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
+from itertools import islice
 from typing import Final, NamedTuple
 
 from kvstore.data.basic_types.hashes import open_hash
 from kvstore.data.engine.block_list import BlockList
 from kvstore.data.engine.block_map import BlockMap
 from kvstore.data.engine.blocks import NO_LIMIT
+from kvstore.data.engine.bulk_load import (
+    ExternalSort,
+    batches,
+    is_large,
+    pair_bytes,
+    require_to_load,
+)
 from kvstore.data.engine.command_declaration import CommandGroup
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.engine.memory_constants import SMALL_TEMPORARY_BYTES_MAX
@@ -121,7 +129,12 @@ def sort(keys: Keyspace, key: bytes, options: SortOptions) -> Reply:
     SORT_RO: Like SORT, but can only read.
     """
     if options.destination is not None:
-        _require_memory_to_sort(keys, key, options)
+        count, size_bytes = _held_elements(keys, key, options)
+        limited = _limited_count(keys, key, options)
+        if is_large(keys, count + limited * len(options.gets), size_bytes):
+            return _store_large(keys, key, options.destination, options)
+        references_bytes = _REFERENCE_BYTES * limited * len(options.gets)
+        keys.require_memory(0, read_bytes(count, size_bytes) + references_bytes)
     if options.reads_other_keys:  # which the store's snapshot would lack
         length = len(_open_collection(keys, key))
         count = length if options.is_sorting else len(range(length)[options.limit_slice(length)])
@@ -135,15 +148,68 @@ def sort(keys: Keyspace, key: bytes, options: SortOptions) -> Reply:
     return _sort(keys, key, options)
 
 
-def _require_memory_to_sort(keys: Keyspace, key: bytes, options: SortOptions) -> None:
-    """Raises OutOfMemoryError unless a write has room for the elements and their sort keys."""
+def _limited_count(keys: Keyspace, key: bytes, options: SortOptions) -> int:
+    """The number of elements that LIMIT asks for."""
+    length = len(_open_collection(keys, key))
+    return len(range(length)[options.limit_slice(length)])
+
+
+def _held_elements(keys: Keyspace, key: bytes, options: SortOptions) -> tuple[int, int]:
+    """The count and the size of the elements and sort keys that ``_sort`` holds at once."""
     elements = _open_collection(keys, key)
     length = len(elements)
     size_bytes = (elements.members if isinstance(elements, SortedSet) else elements).size_bytes
-    limited = len(range(length)[options.limit_slice(length)])
-    count = 2 * length if options.is_sorting else limited
-    held_bytes = read_bytes(count, size_bytes * count // max(length, 1))
-    keys.require_memory(0, held_bytes + _REFERENCE_BYTES * limited * len(options.gets))
+    count = 2 * length if options.is_sorting else _limited_count(keys, key, options)
+    return count, size_bytes * count // max(length, 1)
+
+
+def _store_large(keys: Keyspace, key: bytes, destination: bytes, options: SortOptions) -> int:
+    """Like ``_sort`` with STORE, by bulk loading."""
+    source, ordered = _open_collection(keys, key), ExternalSort(is_reversed=options.is_descending)
+    start, stop, _ = options.limit_slice(len(source)).indices(len(source))
+    found: Iterable[bytes]
+    if options.is_sorting or options.is_descending:
+        pairs = _with_sort_keys(keys, _iter_elements(source, 0, len(source)), options)
+        for batch in batches(pairs, pair_bytes):
+            ordered.add(batch)
+            require_to_load(keys, 0, ordered.packed_bytes)
+        found = (element for _, element in islice(ordered.take(), start, stop))
+    else:
+        found = _iter_elements(source, start, stop)
+    if options.gets:
+        readers = [_pattern_lookup(keys, pattern) for pattern in options.gets]
+        found = (read(each) or b"" for each in found for read in readers)
+    waiting = ExternalSort()
+    for values in batches(found, len):
+        waiting.add_values(values)
+        require_to_load(keys, waiting.stored_bytes, ordered.packed_bytes)
+    result = BlockList(keys.blocks)
+    for values in batches((value for _, value in waiting.take()), len):
+        result.push(values, left=False)
+    keys.replace(destination, LIST, (result.part,), "sortstore")
+    return len(result)
+
+
+def _iter_elements(
+    source: BlockList | BlockMap | SortedSet, start: int, stop: int
+) -> Iterator[bytes]:
+    """The elements with indexes in [start, stop), in their own order."""
+    if isinstance(source, SortedSet):
+        return (member for member, _ in source.iter_slice(start, stop))
+    if isinstance(source, BlockMap):
+        return source.iter_names_between(start, stop)
+    return source.iter_slice(start, stop)
+
+
+def _with_sort_keys(
+    keys: Keyspace, elements: Iterator[bytes], options: SortOptions
+) -> Iterator[tuple[bytes, bytes]]:
+    """Each element after its sort key, which is its index if the options keep the order."""
+    if not options.is_sorting:
+        return ((index.to_bytes(8), each) for index, each in enumerate(elements))
+    weight_of = None if options.by is None else _pattern_lookup(keys, options.by)
+    sort_key = _alpha_key if options.is_alpha else _numeric_key
+    return ((sort_key(weight_of(each) if weight_of else each, each), each) for each in elements)
 
 
 def _while_they_fit(keys: Keyspace, values: Iterable[bytes | None]) -> Iterator[bytes | None]:
@@ -226,12 +292,16 @@ def _sort_elements(keys: Keyspace, elements: list[bytes], options: SortOptions) 
     if options.by is not None:
         weights = _collect(keys, map(_pattern_lookup(keys, options.by), elements), options)
     # No tuples as sort keys: they compare three times as slowly, and keep the garbage collector busy.
-    if options.is_alpha:
-        texts = [b"" if weight is None else b"+" + weight for weight in weights]
-    else:
-        pairs = zip(map(_parse_weight, weights), elements, strict=True)
-        texts = [sorted_set.order_key(element, number) for number, element in pairs]
+    texts = [*map(_alpha_key if options.is_alpha else _numeric_key, weights, elements)]
     return [elements[i] for i in in_order(range(len(texts)), texts.__getitem__)[part]]
+
+
+def _alpha_key(weight: bytes | None, element: bytes) -> bytes:
+    return b"" if weight is None else b"+" + weight
+
+
+def _numeric_key(weight: bytes | None, element: bytes) -> bytes:
+    return sorted_set.order_key(element, _parse_weight(weight))
 
 
 def _parse_weight(weight: bytes | None) -> float:

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Sequence, Sized
 from functools import reduce
-from itertools import repeat, zip_longest
+from itertools import chain, repeat, zip_longest
 from typing import Final
 
 from kvstore.data.engine.block_map import BlockMap
 from kvstore.data.engine.blocks import SINGLE_READ_COST
+from kvstore.data.engine.bulk_load import ExternalSort, partitions, require_to_load, split_if_large
 from kvstore.data.engine.command_declaration import CommandGroup
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.engine.memory_guard import read_bytes
@@ -242,13 +243,21 @@ def each_that_fits(keys: Keyspace, sets: Iterable[BlockMap], union: Sized) -> It
         union_bytes += size_bytes * (len(union) - count) // max(len(members), 1)
 
 
-def _store(keys: Keyspace, key: bytes, event: str, names: list[bytes]) -> Reply:
-    """Set a key to these members."""
-    keys.require_collection(len(names), sum(map(len, names)))
+def _store(keys: Keyspace, key: bytes, event: str, parts: Iterable[Iterable[bytes]]) -> Reply:
+    """Set a key to the members of these parts, of which no two have one in common."""
     members = BlockMap(keys.blocks)
-    members.fill(zip(names, repeat(b"")))
+    found = split_if_large(keys, chain.from_iterable(parts), len)
+    if isinstance(found, list):
+        keys.require_collection(len(found), sum(map(len, found)))
+        members.fill(zip(found, repeat(b"")))
+    else:
+        waiting = ExternalSort()
+        for batch in found:
+            waiting.add(zip(batch, repeat(b"")))
+            require_to_load(keys, waiting.stored_bytes)
+        waiting.load_into(members)
     keys.replace(key, SET, (members.part,), event)
-    return len(names)
+    return len(members)
 
 
 @commands.read("SINTER key [key ...]", "1.0.0")
@@ -260,9 +269,14 @@ def sinter(keys: Keyspace, names: Argv) -> Reply:
 @commands.write("SINTERSTORE destination key [key ...]", "1.0.0 amplifies: RW update, RO access")
 def sinterstore(keys: Keyspace, destination: bytes, names: Argv) -> Reply:
     """Stores the result of SINTER in a key. Returns its size."""
+
+    def intersect(sets: Sequence[BlockMap]) -> list[bytes]:
+        require_memory_to_read(keys, min(sets, key=len))
+        return _intersect(sets)
+
     sets = _open_sets(keys, names)
-    require_memory_to_read(keys, min(sets, key=len))
-    return _store(keys, destination, "sinterstore", _intersect(sets))
+    parts = partitions(keys, sets, [min(sets, key=len)])
+    return _store(keys, destination, "sinterstore", map(intersect, parts))
 
 
 @commands.read("SUNION key [key ...]", "1.0.0")
@@ -274,12 +288,15 @@ def sunion(keys: Keyspace, names: Argv) -> Reply:
 @commands.write("SUNIONSTORE destination key [key ...]", "1.0.0 amplifies: OW update, RO access")
 def sunionstore(keys: Keyspace, destination: bytes, names: Argv) -> Reply:
     """Stores the result of SUNION in a key. Returns its size."""
-    found: dict[bytes, None] = {}
-    for members in each_that_fits(keys, _open_sets(keys, names), found):
-        found.update(zip(members.iter_names(), repeat(None)))
-    union = [*found]
-    found.clear()
-    return _store(keys, destination, "sunionstore", union)
+
+    def unite(sets: Sequence[BlockMap]) -> list[bytes]:
+        found: dict[bytes, None] = {}
+        for members in each_that_fits(keys, sets, found):
+            found.update(zip(members.iter_names(), repeat(None)))
+        return [*found]
+
+    sets = _open_sets(keys, names)
+    return _store(keys, destination, "sunionstore", map(unite, partitions(keys, sets, sets)))
 
 
 @commands.read("SDIFF key [key ...]", "1.0.0")
@@ -291,9 +308,13 @@ def sdiff(keys: Keyspace, names: Argv) -> Reply:
 @commands.write("SDIFFSTORE destination key [key ...]", "1.0.0 amplifies: OW update, RO access")
 def sdiffstore(keys: Keyspace, destination: bytes, names: Argv) -> Reply:
     """Stores the result of SDIFF in a key. Returns its size."""
+
+    def subtract(sets: Sequence[BlockMap]) -> list[bytes]:
+        require_memory_to_read(keys, sets[0])
+        return _diff(sets)
+
     sets = _open_sets(keys, names)
-    require_memory_to_read(keys, sets[0])
-    return _store(keys, destination, "sdiffstore", _diff(sets))
+    return _store(keys, destination, "sdiffstore", map(subtract, partitions(keys, sets, sets[:1])))
 
 
 def parse_sintercard(argv: Argv) -> tuple[Sequence[bytes], int | None]:

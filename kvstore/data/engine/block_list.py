@@ -10,6 +10,7 @@ renumbered.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain
 from typing import Final
 
 from kvstore.data.engine.block_constants import (
@@ -114,6 +115,10 @@ class BlockList(BlockCollection):
     def slice(self, start: int, stop: int) -> list[bytes]:
         """The elements with indexes in [start, stop)."""
         return self._read(start, stop, _decode_values)
+
+    def iter_slice(self, start: int, stop: int) -> Iterator[bytes]:
+        """Like ``slice`` for valid indexes, without holding all elements."""
+        return chain.from_iterable(self._read_blocks(start, stop, _decode_values))
 
     def indexes(
         self, value: bytes, *, backwards: bool = False, length: int | None = None

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import chain, compress, pairwise
+from itertools import chain, compress, pairwise, repeat
 from operator import itemgetter, not_
 from typing import Final
 
@@ -155,6 +155,20 @@ class BlockMap(BlockCollection):
             elements[part] = _encode_elements(elements[part], raw)
         del raw
         self._rebuild_in_blocks(elements)
+
+    def extend(self, pairs: Sequence[Pair]) -> None:
+        """Add pairs that are in order, and follow all present names. Faster than ``put_all``."""
+        if (directory := self._directory) is None:
+            self.put_all(pairs)
+            return
+        names, values = (escape_all([*map(itemgetter(at), pairs)]) for at in (0, 1))
+        elements = [*map(VALUE_MARK.join, zip(names, values, strict=True))]
+        groups = [*group_by_size(elements, BLOCK_BYTES_MAX * self._fill_factor)]
+        end = len(directory.keys)
+        _, *firsts = self._initial_boundaries(
+            [self._sorted_elements(self._block(end - 1)), *groups]
+        )
+        self._blocks.add(directory, [*zip(repeat(end), *encode_blocks(firsts, groups))])
 
     # ---- Many names, block by block ----
 
@@ -320,6 +334,12 @@ class BlockMap(BlockCollection):
         """Like ``names``, without holding all of them."""
         return chain.from_iterable(flat[::2] for flat in self.flat_items_by_block())
 
+    def block_names(self) -> Iterable[tuple[bytes, int]]:
+        """For each block, an encoded name that lies in or just before it, and its element count."""
+        if self._directory is not None:
+            return zip(self._directory.boundaries, self._directory.counts, strict=True)
+        return [(_element_name(self.part[1:]), len(self))] if self.part else []
+
     def name_batches(self) -> Iterator[list[bytes]]:
         """All names, in batches that double in size. Only the batches that are taken cost anything."""
         start, size = 0, _FIRST_BATCH
@@ -353,6 +373,10 @@ class BlockMap(BlockCollection):
     def names_between(self, start: int, stop: int) -> list[bytes]:
         """The names with ranks in [start, stop), in order."""
         return [*unescape_all(self._read(start, stop, _sorted_names))]
+
+    def iter_names_between(self, start: int, stop: int) -> Iterator[bytes]:
+        """Like ``names_between``, without holding all of them."""
+        return chain.from_iterable(map(unescape_all, self._read_blocks(start, stop, _sorted_names)))
 
     def at_ranks(self, ranks: Iterable[int]) -> list[Pair]:
         """The pairs that have these ranks, in the order of ``ranks``."""
@@ -465,6 +489,45 @@ class BlockMap(BlockCollection):
         before, after = _element_name(before), _element_name(after)
         lengths = range(1, len(after))
         return after[: 1 + bisect_left(lengths, True, key=lambda length: after[:length] > before)]
+
+
+class MapSlice(BlockMap):
+    """A read-only view of a map, whose iteration yields only the names in [start, stop).
+
+    Both are encoded; a ``stop`` of None is the end. Its length and size are those of the blocks
+    that overlap the range. Lookups see the whole map.
+    """
+
+    def __init__(self, whole: BlockMap, start: bytes, stop: bytes | None) -> None:
+        super().__init__(whole._blocks, whole.part)
+        self._whole, self._start, self._stop = whole, start, stop
+        last = 0 if self._directory is None else len(self._directory.keys) - 1
+        self._indexes = range(
+            self._block_index(start), 1 + (last if stop is None else self._block_index(stop))
+        )
+
+    def __len__(self) -> int:
+        return sum(map(self._whole._count, self._indexes))
+
+    @property
+    def size_bytes(self) -> int:
+        return self._whole.size_bytes * len(self) // max(len(self._whole), 1)
+
+    def flat_items_by_block(self) -> Iterator[list[bytes]]:
+        start, stop = self._start, self._stop
+        for at in self._indexes:
+            flat = _flat_items(self._block(at))
+            if at in (self._indexes[0], self._indexes[-1]):
+                pairs = zip(flat[::2], flat[1::2], strict=True)
+                is_inside = [
+                    start <= name and (stop is None or name < stop)
+                    for name in escape_all(flat[::2])
+                ]
+                flat = [*chain.from_iterable(compress(pairs, is_inside))]
+            yield flat
+
+    def names(self) -> list[bytes]:
+        return [*self.iter_names()]
 
 
 def _pairs_in_order(block: bytes) -> list[Pair]:

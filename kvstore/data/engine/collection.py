@@ -169,6 +169,16 @@ class BlockCollection:
             at += 1
         return found[index:count]
 
+    def _read_blocks(
+        self, start: int, stop: int, elements_of: Callable[[bytes], list[_T]]
+    ) -> Iterator[list[_T]]:
+        """Like ``_read`` for valid indexes, in one list per block."""
+        at, index = self._find(start)
+        while start < stop:
+            found = elements_of(self._block(at))[index : index + stop - start]
+            start, at, index = start + len(found), at + 1, 0
+            yield found
+
     def _write(self, at: int, block: bytes, count_delta: int) -> None:
         """Replace a block, whose element count changes by ``count_delta``. May split or merge."""
         directory = self._directory

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import heapq
 from collections.abc import Iterable, Iterator
-from itertools import islice
+from itertools import chain, islice
+from operator import attrgetter
 from typing import Final, NamedTuple
 
 from kvstore.data.engine.blocks import SINGLE_READ_COST, Blocks
+from kvstore.data.engine.bulk_load import is_large
 from kvstore.data.engine.command_declaration import CommandGroup
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.engine.memory_guard import read_bytes
@@ -341,7 +344,9 @@ def _while_they_fit(keys: Keyspace, points: Iterable[_GeoMatch]) -> Iterator[_Ge
         yield point
 
 
-def _search_points(keys: Keyspace, members: SortedSet, search: GeoSearchOptions) -> list[_GeoMatch]:
+def _search_points(
+    keys: Keyspace, members: SortedSet, search: GeoSearchOptions
+) -> Iterable[_GeoMatch]:
     center, area = search.center, search.area
     if isinstance(center, bytes):
         center = _point_of(members, center)
@@ -349,6 +354,12 @@ def _search_points(keys: Keyspace, members: SortedSet, search: GeoSearchOptions)
         raise BadRequestError("could not decode requested zset member")
     assert area is not None
     points = _points_within(keys.blocks, members, center, area)
+    if search.target is not None and is_large(keys, len(members), 0):
+        if search.limit is None or search.is_any:
+            return islice(points, search.limit)  # the order makes no difference to what is stored
+        nearest = heapq.nlargest if search.order == b"DESC" else heapq.nsmallest
+        held = chain(_while_they_fit(keys, islice(points, search.limit)), points)
+        return nearest(search.limit, held, key=attrgetter("distance_m"))
     if search.target is not None:
         points = _while_they_fit(keys, points)
     found = [*islice(points, search.limit if search.is_any else None)]
@@ -414,8 +425,7 @@ def geosearch(keys: Keyspace, search: GeoSearchOptions) -> Reply:
     unit_m, fields = search.unit_m, search.fields
     if search.target is not None:
         by_distance = search.stores_distances
-        pairs = [(f.member, f.distance_m / unit_m if by_distance else f.score) for f in found]
-        del found
+        pairs = ((f.member, f.distance_m / unit_m if by_distance else f.score) for f in found)
         return store_members(keys, search.target, search.event, pairs)
     if not fields:
         return [each.member for each in found]

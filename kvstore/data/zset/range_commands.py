@@ -10,6 +10,7 @@ from functools import partial
 from itertools import islice
 from typing import Final, NamedTuple
 
+from kvstore.data.engine.bulk_load import is_large
 from kvstore.data.engine.command_declaration import CommandGroup
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.zset.sorted_set import (
@@ -18,6 +19,7 @@ from kvstore.data.zset.sorted_set import (
     open_sorted_set,
     require_sorted_set,
     save_sorted_set,
+    store_members,
     store_sorted_set,
     with_scores,
 )
@@ -199,8 +201,11 @@ def zrangestore(keys: Keyspace, destination: bytes, source: bytes, query: RangeQ
     members, stored = open_sorted_set(keys, source), SortedSet(keys.blocks)
     if ranks := query.ranks(members):
         names_bytes = members.members.size_bytes * len(ranks) // len(members)
+        start, stop = min(ranks[0], ranks[-1]), max(ranks[0], ranks[-1]) + 1
+        if is_large(keys, len(ranks), names_bytes):
+            return store_members(keys, destination, "zrangestore", members.iter_slice(start, stop))
         require_sorted_set(keys, len(ranks), names_bytes)
-        stored.fill_from(members, min(ranks[0], ranks[-1]), max(ranks[0], ranks[-1]) + 1)
+        stored.fill_from(members, start, stop)
     return store_sorted_set(keys, destination, "zrangestore", stored)
 
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from itertools import islice, repeat
+from itertools import chain, islice, repeat
 from operator import itemgetter
 from typing import Final, NamedTuple
 
@@ -19,6 +19,7 @@ from kvstore.data.basic_types.sets import (
 )
 from kvstore.data.engine.block_map import BlockMap
 from kvstore.data.engine.blocks import SINGLE_READ_COST
+from kvstore.data.engine.bulk_load import partitions
 from kvstore.data.engine.command_declaration import CommandGroup
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.engine.value_types import SET, type_of
@@ -110,6 +111,9 @@ class _UnitScoreSet:
     def __len__(self) -> int:
         return len(self.members)
 
+    def with_members(self, members: BlockMap) -> _UnitScoreSet:
+        return _UnitScoreSet(members)
+
     def scores(self, members: Iterable[bytes]) -> dict[bytes, float]:
         return dict.fromkeys(self.members.get_all(members), 1.0)
 
@@ -118,6 +122,7 @@ class _UnitScoreSet:
 
 
 _Members = SortedSet | _UnitScoreSet
+_Weighted = Sequence[tuple[_Members, float]]  # the sources, each with its weight
 
 
 def _open_source(keys: Keyspace, key: bytes) -> _Members:
@@ -138,11 +143,8 @@ def _scores_of(members: _Members, names: Collection[bytes]) -> Mapping[bytes, fl
 # ---- Union, intersection, difference -------------------------------------------------------------------
 
 
-def _union(
-    keys: Keyspace, sources: Sequence[_Members], operation: CombineArgs
-) -> Collection[ScoredMember]:
+def _union(keys: Keyspace, weighted: _Weighted, operation: CombineArgs) -> Collection[ScoredMember]:
     found: dict[bytes, float] = {}
-    weighted = _smallest_first(sources, operation)
     sets: Iterable[BlockMap] = [source.members for source, _ in weighted]
     if operation.does_store:
         sets = each_that_fits(keys, sets, found)
@@ -155,9 +157,9 @@ def _union(
 
 
 def _intersect(
-    keys: Keyspace, sources: Sequence[_Members], operation: CombineArgs
+    keys: Keyspace, weighted: _Weighted, operation: CombineArgs
 ) -> Collection[ScoredMember]:
-    (smallest, weight), *others = _smallest_first(sources, operation)
+    (smallest, weight), *others = weighted
     if operation.does_store:
         require_memory_to_read(keys, smallest.members, copies=3)
     pairs = [(member, _nan_to_zero(weight * score)) for member, score in smallest.pairs()]
@@ -171,13 +173,12 @@ def _intersect(
     return pairs
 
 
-def _diff(
-    keys: Keyspace, sources: Sequence[_Members], operation: CombineArgs
-) -> Collection[ScoredMember]:
+def _diff(keys: Keyspace, weighted: _Weighted, operation: CombineArgs) -> Collection[ScoredMember]:
+    (first, _), *others = weighted
     if operation.does_store:
-        require_memory_to_read(keys, sources[0].members)
-    found = dict(sources[0].pairs())
-    for members in sources[1:]:
+        require_memory_to_read(keys, first.members)
+    found = dict(first.pairs())
+    for members, _ in others:
         if len(members) < len(found):
             gone = [member for member, _ in members.pairs()]
         else:
@@ -187,22 +188,29 @@ def _diff(
     return found.items()
 
 
-def _smallest_first(
-    sources: Sequence[_Members], operation: CombineArgs
-) -> list[tuple[_Members, float]]:
-    """The sources with their weights, in Redis' order, which decides how sums are rounded."""
-    return sorted(zip(sources, operation.weights, strict=True), key=lambda source: len(source[0]))
-
-
 _FUNCTIONS: Final = {"zunion": _union, "zinter": _intersect, "zdiff": _diff}
 
 
-def _combine(keys: Keyspace, operation: CombineArgs) -> Collection[ScoredMember]:
-    """The members of the result, in no order."""
+def _combine(keys: Keyspace, operation: CombineArgs) -> Iterable[ScoredMember]:
+    """The members of the result, in no order. A large one to store is computed range by range."""
     found_by_key = {key: _open_source(keys, key) for key in operation.keys}
     sources = [found_by_key[key] for key in operation.keys]
     charge_inline_sets(keys, (source.members for source in sources))
-    return _FUNCTIONS[operation.name.removesuffix("store")](keys, sources, operation)
+    weighted = [*zip(sources, operation.weights, strict=True)]
+    combine = _FUNCTIONS[operation.name.removesuffix("store")]
+    if combine is not _diff:  # Redis' order, which decides how sums are rounded
+        weighted.sort(key=lambda source: len(source[0]))
+    if not operation.does_store:
+        return combine(keys, weighted, operation)
+
+    def combine_slices(slices: Sequence[BlockMap]) -> Iterable[ScoredMember]:
+        pairs = zip(weighted, slices, strict=True)
+        views = [(source.with_members(part), weight) for (source, weight), part in pairs]
+        return combine(keys, views, operation)
+
+    maps = [source.members for source, _ in weighted]
+    parts = partitions(keys, maps, maps if combine is _union else maps[:1])
+    return chain.from_iterable(map(combine_slices, parts))
 
 
 @commands.read(

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import struct
 from bisect import bisect_left
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from copy import copy
 from itertools import chain, repeat
 from operator import add
 from typing import Final
@@ -17,6 +18,7 @@ from typing import Final
 from kvstore.data.engine.block_constants import UNBATCHED_NAMES_MAX
 from kvstore.data.engine.block_map import BlockMap
 from kvstore.data.engine.blocks import Blocks
+from kvstore.data.engine.bulk_load import ExternalSort, require_to_load, split_if_large
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.engine.value_types import SORTED_SET
 from kvstore.protocol.replies import Double, Pairs
@@ -49,6 +51,12 @@ class SortedSet:
     def members(self) -> BlockMap:
         """The members as a set, to be read."""
         return self._scores
+
+    def with_members(self, members: BlockMap) -> SortedSet:
+        """A view for ``pairs`` and ``scores``, given a ``MapSlice`` of ``members``."""
+        view = copy(self)
+        view._scores = members
+        return view
 
     @property
     def is_empty(self) -> bool:
@@ -120,6 +128,17 @@ class SortedSet:
         self._scores.fill(zip(scores, codes, strict=True))
         self._order.fill(zip(map(add, codes, scores), repeat(b""), strict=False))
 
+    def bulk_load(self, keys: Keyspace, batches: Iterable[Sequence[ScoredMember]]) -> None:
+        """Like ``fill`` for a new sorted set. Raises OutOfMemoryError before any change."""
+        by_member, by_score = ExternalSort(), ExternalSort()
+        for batch in batches:
+            names, codes = [name for name, _ in batch], _encode_scores([s for _, s in batch])
+            by_member.add(zip(names, codes, strict=True))
+            by_score.add(zip(map(add, codes, names), repeat(b"")))
+            require_to_load(keys, by_member.stored_bytes + by_score.stored_bytes)
+        by_member.load_into(self._scores)
+        by_score.load_into(self._order)
+
     def fill_from(self, other: SortedSet, start: int, stop: int) -> None:
         """Replace the contents with the members of ``other`` that have ranks in [start, stop)."""
         names = other._order.names_between(start, stop)
@@ -135,6 +154,11 @@ class SortedSet:
     def slice(self, start: int, stop: int) -> list[ScoredMember]:
         """The members with ranks in [start, stop), with their scores."""
         return _decode_order_names(self._order.names_between(start, stop))
+
+    def iter_slice(self, start: int, stop: int) -> Iterator[ScoredMember]:
+        """Like ``slice`` for valid ranks, without holding all members."""
+        names = self._order.iter_names_between(start, stop)
+        return ((name[_SCORE_BYTES:], _decode_score(name[:_SCORE_BYTES])) for name in names)
 
     def at_ranks(self, ranks: Iterable[int]) -> list[ScoredMember]:
         """The members that have these ranks, in the order of ``ranks``."""
@@ -219,11 +243,15 @@ def require_sorted_set(keys: Keyspace, count: int, names_bytes: int) -> None:
     keys.require_collection(2 * count, 2 * (names_bytes + count * _SCORE_BYTES))
 
 
-def store_members(keys: Keyspace, key: bytes, event: str, pairs: Collection[ScoredMember]) -> int:
+def store_members(keys: Keyspace, key: bytes, event: str, pairs: Iterable[ScoredMember]) -> int:
     """Replace a key with these members, and return their count. Raises OutOfMemoryError."""
-    require_sorted_set(keys, len(pairs), sum(len(member) for member, _ in pairs))
     members = SortedSet(keys.blocks)
-    members.fill(pairs)
+    found = split_if_large(keys, pairs, lambda pair: len(pair[0]))
+    if isinstance(found, list):
+        require_sorted_set(keys, len(found), sum(len(member) for member, _ in found))
+        members.fill(found)
+    else:
+        members.bulk_load(keys, found)
     return store_sorted_set(keys, key, event, members)
 
 
