@@ -24,7 +24,9 @@ LONG_SCRIPT = "for _ = 1, 2e8 do end return redis.call('SET', KEYS[1], 'done')"
 def shared_stage():
     with closing(Network(SEED)) as network:
         options = {"nodes": 3, "server_script": TROUBLED_SERVER, "timers": ENDLESS_TIMERS}
-        with closing(ChaosCluster(network, "--early-failover=no", **options)) as cluster:
+        # Without syncs, only a disk that a test slows down is slow, whatever this machine has.
+        flags = "--early-failover=no", "--fsync=no"
+        with closing(ChaosCluster(network, *flags, **options)) as cluster:
             cluster.heal()
             yield Stage(cluster, network, SEED, until=0.0)
 
