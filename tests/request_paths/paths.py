@@ -141,10 +141,10 @@ class BasicPath:
 
     # ---- The connection ----
 
-    def send(self, *requests: Args) -> None:
+    def send(self, *requests: Sequence[str | bytes]) -> None:
         with suppress(ConnectionError):  # the node may have refused the first part already
-            data = [encode_request([arg.encode() for arg in args]) for args in requests]
-            self.connection.sock.sendall(b"".join(data))
+            encoded = ([a.encode() if isinstance(a, str) else a for a in args] for args in requests)
+            self.connection.sock.sendall(b"".join(map(encode_request, encoded)))
 
     def next_reply(self) -> Reply:
         try:

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import shutil
-import sys
 from collections import Counter
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
@@ -18,25 +15,12 @@ from kvstore.progress_reports import silent
 from kvstore.settings.address import Address
 from tests.libraries.queues.projects import LATE, LIBRARIES, Project
 from tests.support.cluster import Cluster, eventually
-from tests.support.program import run_program
 
-PROGRAMS = Path(__file__).with_name("programs")
 KILLS = 4
 TASKS = 40  # for each library, at each kill
 GIVE_UP_S = 60.0
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
-
-
-@pytest.fixture(scope="module")
-def programs(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Path:
-    """A directory with the programs, and the libraries that are installed for them alone."""
-    directory = shutil.copytree(PROGRAMS, tmp_path_factory.mktemp("queues"), dirs_exist_ok=True)
-    pip = (sys.executable, "-m", "pip", "install", "--quiet", "--no-compile", "--target=older")
-    run_program((*pip, "--requirement=requirements.txt"), directory, os.environ)
-    if shutil.which("npm"):
-        (directory / "node_modules").symlink_to(request.getfixturevalue("node_modules"))
-    return directory
 
 
 # ---- One library at a time -----------------------------------------------------------------------

@@ -1,7 +1,7 @@
 """Uses the tasks of a module: ``python producer.py celery_tasks show``, or ``send``.
 
 ``show`` uses what the library's documentation shows first, and fails if a result is wrong. ``send``
-sends a task for each number that comes on a line of the standard input.
+sends a task for each number that comes on a line of the standard input, and prints "accepted" with it.
 """
 
 from __future__ import annotations
@@ -9,9 +9,18 @@ from __future__ import annotations
 import asyncio
 import inspect
 import sys
+from collections.abc import Iterator
 from importlib import import_module
 
+
+def numbers() -> Iterator[int]:
+    for number in map(int, sys.stdin):
+        yield number
+        sys.stdout.write(f"accepted {number}\n")
+        sys.stdout.flush()
+
+
 tasks = import_module(sys.argv[1])
-done = tasks.show() if sys.argv[2] == "show" else tasks.send(map(int, sys.stdin))
+done = tasks.show() if sys.argv[2] == "show" else tasks.send(numbers())
 if inspect.iscoroutine(done):
     asyncio.run(done)

@@ -1,0 +1,16 @@
+"""The servers of the limits matrix. The tests of a module share them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from tests.limits.servers import Store, running_store
+
+
+@pytest.fixture(scope="module")
+def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
+    """One node."""
+    with running_store(tmp_path_factory.mktemp("store")) as store:
+        yield store

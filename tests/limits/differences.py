@@ -1,0 +1,141 @@
+"""What each cell of the limits matrix must be: as in Redis, except for ``DIFFERENCES``."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection
+from typing import Final, NamedTuple
+
+from tests.limits.cells import Verdict
+from tests.limits.columns import (
+    DISK_FULL,
+    DISK_LOW,
+    MEMORY,
+    NO_LIMIT,
+    NOEVICTION,
+    PAUSE_ALL,
+    PAUSE_WRITE,
+)
+from tests.limits.redis_verdicts import recorded
+from tests.limits.rows import Row
+
+ALLOWED: Final = frozenset({Verdict.ALLOWED})
+REFUSED: Final = frozenset({Verdict.REFUSED})
+_NO_SPACE: Final = (*MEMORY, DISK_LOW)
+_WITHOUT_SHEBANG: Final = "MULTI (EVAL|EVAL EVAL|command EVAL)"
+_QUEUED: Final = r"( \(\d queued earlier\))?"
+
+
+class Difference(NamedTuple):
+    """Cells that differ from Redis on purpose."""
+
+    columns: Collection[str]
+    rows: Collection[str]  # regular expressions for whole names
+    verdicts: frozenset[Verdict]
+    reason: str
+
+
+DIFFERENCES: Final = (
+    Difference(
+        (*_NO_SPACE, PAUSE_WRITE),
+        ("BITFIELD string GET .*", "SORT list ALPHA", "GEORADIUS(BYMEMBER)? .* KM"),
+        ALLOWED,
+        "without the option that writes, the request is a read",
+    ),
+    Difference(
+        (PAUSE_WRITE,),
+        ("PFCOUNT hll",),
+        ALLOWED,
+        "it is a read; Redis writes the count into the value",
+    ),
+    Difference(
+        _NO_SPACE,
+        (
+            f"(MULTI|{_WITHOUT_SHEBANG}): (read|delete|delete, publish){_QUEUED}",
+            "Celery: acknowledge",
+        ),
+        ALLOWED,
+        "a transaction that adds nothing runs, so workers can acknowledge jobs; Redis 7.0 queues "
+        "no command at all at full memory",
+    ),
+    Difference(
+        _NO_SPACE,
+        (f"{_WITHOUT_SHEBANG}: delete( nothing)?, add{_QUEUED}",),
+        ALLOWED,
+        "a transaction runs whole after its first write, as a script does; Redis refuses to queue "
+        "it, or fails a later script and keeps the deletion",
+    ),
+    Difference(
+        _NO_SPACE,
+        (f"MULTI EVAL( EVAL)?: add, delete{_QUEUED}|{_WITHOUT_SHEBANG}: read, add",),
+        ALLOWED | REFUSED,
+        "a transaction whose first write is a script's runs whole or not at all; Redis fails that "
+        "script, and runs the rest",
+    ),
+    Difference(
+        (DISK_LOW,),
+        ("(EVAL|FCALL) allow-oom: (add, delete|read, add)",),
+        REFUSED,
+        "allow-oom is about memory: it does not lift the disk's alarm for a script's first write",
+    ),
+    Difference(
+        (DISK_FULL,),
+        (
+            "ACL (SET|DEL)USER .*",
+            "CONFIG SET .*",
+            "SCRIPT FLUSH",
+            "CLIENT PAUSE .*",
+            "HANDOVER STOP 1",
+        ),
+        REFUSED,
+        "it holds for the whole cluster, so it needs an entry in the log",
+    ),
+    Difference(
+        (PAUSE_WRITE, PAUSE_ALL),
+        ("ONCE N?ACK .*",),
+        ALLOWED,
+        "it completes a pop that was made before the pause",
+    ),
+    Difference(
+        (PAUSE_ALL,),
+        (
+            *("AUTH .*", "HELLO 2", "SELECT 1", "CLIENT SET(INFO|NAME) .*", "RESET", "QUIT"),
+            *("ONCE (?!N?ACK).*", "CLIENT UNPAUSE"),
+        ),
+        ALLOWED,
+        "a pause outlasts restarts, so an operator must be able to connect and to end it",
+    ),
+    Difference(
+        (PAUSE_ALL,),
+        (
+            *("STATUS", "TOP", "HELP", "FAILOVER", "REPLCONF .*"),
+            *("CLUSTER.*", "SENTINEL .*", "MEMBER .*", "HANDOVER .*"),
+        ),
+        ALLOWED,
+        "operators, other nodes and clients that search for the primary need it during a pause",
+    ),
+)
+
+
+def as_in_redis(row: Row, column: str) -> frozenset[Verdict]:
+    """The verdicts that follow from Redis' own.
+
+    A nearly full disk is like full memory. A full disk may refuse what a pause of writes holds.
+    """
+    verdicts = recorded()[row.like or row.name]
+    if column == DISK_FULL:
+        unlimited = frozenset({Verdict(verdicts[NO_LIMIT])})
+        return unlimited | REFUSED if verdicts[PAUSE_WRITE] == Verdict.HELD else unlimited
+    return frozenset({Verdict(verdicts[NOEVICTION if column == DISK_LOW else column])})
+
+
+def patterns(column: str) -> dict[str, Difference]:
+    """The differences of a column, by each of their regular expressions."""
+    return {rows: each for each in DIFFERENCES if column in each.columns for rows in each.rows}
+
+
+def expected(row: Row, column: str) -> frozenset[Verdict]:
+    """The verdicts that are right for a cell."""
+    found = (each for rows, each in patterns(column).items() if re.fullmatch(rows, row.name))
+    difference = next(found, None)
+    return difference.verdicts if difference else as_in_redis(row, column)

@@ -1,0 +1,133 @@
+"""How a row's requests are sent: on the connections of ``tests/request_paths/paths.py``."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from types import SimpleNamespace
+from typing import Any, ClassVar, Final, Self
+
+from kvstore.commands.registry import COMMANDS
+from kvstore.errors import KVError
+from kvstore.protocol.replies import Reply
+from tests.limits.rows import Row, command_name, decoded
+from tests.limits.servers import Request
+from tests.request_paths.paths import BasicPath, Http, Once
+from tests.support.local_cluster import Client
+
+
+def _has_flag(row: Row, flag: str) -> bool:
+    return any(flag in COMMANDS[name].flags for name in row.command_names)
+
+
+class Alone(BasicPath):
+    """A row's requests in one write, and nothing else."""
+
+    changes_hash: ClassVar = False  # whether the state records even a refused request
+
+    def __init__(self, server: Any, node: int = 0) -> None:
+        """``node`` counts from the primary."""
+        cluster = SimpleNamespace(
+            resp=lambda _: Client(server.nodes[node].address if node else server.address),
+            node=lambda _: SimpleNamespace(http_port=server.http_ports[node]),
+        )
+        super().__init__(SimpleNamespace(cluster=cluster), "")
+
+    @staticmethod
+    def takes(row: Row) -> bool:
+        """Whether the row can be sent on this path."""
+        return True
+
+    def __enter__(self) -> Self:
+        """Make sure that the server has accepted the connection."""
+        assert not isinstance(self.exchange([["EXISTS", "other"]])[0], KVError)
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.close()
+
+    def exchange(self, requests: Sequence[Request]) -> list[Reply]:
+        self.send(*requests)
+        return [self.next_reply() for _ in requests]
+
+    def confirm_pop(self) -> None:
+        """Show that the reply to a blocking pop has arrived."""
+        self.exchange([["PING"]])
+
+
+class Pipelined(Alone):
+    """Between reads of a pipeline."""
+
+    def exchange(self, requests: Sequence[Request]) -> list[Reply]:
+        return super().exchange([["GET", "other"], *requests, ["GET", "other"]])[1:-1]
+
+    @staticmethod
+    def takes(row: Row) -> bool:
+        return not row.before
+
+
+class OneByOne(Alone):
+    """Each request after the reply to the previous one."""
+
+    def exchange(self, requests: Sequence[Request]) -> list[Reply]:
+        return [Alone.exchange(self, [request])[0] for request in requests]
+
+    @staticmethod
+    def takes(row: Row) -> bool:
+        return len(row.requests) > 1
+
+
+class InSession(Alone):
+    """Each write inside SESSION DO."""
+
+    changes_hash = True
+
+    def __enter__(self) -> Self:
+        self.session, self.serial = self.ask("SESSION", "OPEN"), 0
+        return self
+
+    def exchange(self, requests: Sequence[Request]) -> list[Reply]:
+        return super().exchange([self._wrapped(request) for request in requests])
+
+    def _wrapped(self, request: Request) -> Request:
+        if "write" not in COMMANDS[command_name(request)].flags:
+            return request
+        self.serial += 1
+        return "SESSION", "DO", str(self.session), str(self.serial), "1", *request
+
+    @staticmethod
+    def takes(row: Row) -> bool:
+        return not (_has_flag(row, "script") or _has_flag(row, "blocking"))
+
+
+class InBatch(Alone, Once):
+    """In a batch session."""
+
+    changes_hash = True
+
+    def confirm_pop(self) -> None:
+        self.ask("ONCE", "ACK", str(self._session), str(self._batch))
+
+
+class OverHttp(Alone, Http):
+    """Over HTTP, which has neither transactions nor blocking commands."""
+
+    def exchange(self, requests: Sequence[Request]) -> list[Reply]:
+        return [self.execute(*map(decoded, request)) for request in requests]
+
+    @staticmethod
+    def takes(row: Row) -> bool:
+        is_text = all(decoded(arg).isascii() for request in row.requests for arg in request)
+        is_blocking = _has_flag(row, "blocking") or bool(row.waiter)
+        return is_text and not is_blocking and "MULTI" not in row.command_names
+
+
+# Beside ``Alone`` at the primary, which takes all rows. With the node, counted from the primary.
+OTHER_PATHS: Final[Mapping[str, tuple[type[Alone], int]]] = {
+    "pipelined": (Pipelined, 0),
+    "one-by-one": (OneByOne, 0),
+    "session": (InSession, 0),
+    "batch": (InBatch, 0),
+    "http": (OverHttp, 0),
+    "secondary": (Alone, 1),
+    "secondary-batch": (InBatch, 1),
+}

@@ -1,0 +1,223 @@
+"""The two servers of the limits matrix, KV Store and Redis, as their operator sees them.
+
+Only ``Store`` reaches inside a node: for its disk, its clock, and work that is still pending.
+"""
+
+from __future__ import annotations
+
+import errno
+import json
+import re
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+from unittest.mock import Mock, patch
+
+from kvstore.errors import KVError
+from kvstore.protocol.resp import error_text
+from raft.driver.leader_eligibility import LeaderEligibility
+from raft.storage.disk import RecoverableDiskError
+from tests.differential.servers import Address, redis_server
+from tests.raft.support.ports import find_free_ports
+from tests.support.cluster import eventually
+from tests.support.local_cluster import Client, LocalCluster, Node, local_cluster
+
+Request = Sequence[str | bytes]
+
+_DISK_BYTES: Final = 1 << 40
+_TIMESTAMP: Final = re.compile(rb"\b\d{13}(-\d+)?\b")  # also as a stream id
+_TIMESTAMP_MIN: Final = 10**12
+
+
+def normalized(reply: Any) -> object:
+    """A reply without its timestamps, and with errors as text."""
+    if isinstance(reply, KVError):
+        return f"-{error_text(reply)}"
+    if isinstance(reply, list):
+        return [normalized(each) for each in reply]
+    if isinstance(reply, int):
+        return min(reply, _TIMESTAMP_MIN)
+    return _TIMESTAMP.sub(b"(time)", reply) if isinstance(reply, bytes) else reply
+
+
+class Value(NamedTuple):
+    """What a key holds."""
+
+    is_volatile: bool
+    content: object
+
+
+Data = dict[bytes, Value]
+
+
+class Server:
+    """A server with an operator's connection, which was opened before any limit."""
+
+    def __init__(self, address: Address, operator: Client) -> None:
+        self.address = address
+        self.operator = operator
+        self.operators = [operator]  # one for each node
+
+    def call_all(self, *requests: Request) -> list[Any]:
+        """The replies to a pipeline of the operator. Raises the first error."""
+        replies = self.operator.ask_all(*requests)
+        for request, reply in zip(requests, replies, strict=True):
+            assert not isinstance(reply, KVError), f"{request!r:.200}: {reply}"
+        return replies
+
+    def reset(self, *setup: Request) -> None:
+        """Start again with one key, so that the data is never empty, and run ``setup``."""
+        self.call_all(["FLUSHALL"], ["FUNCTION", "FLUSH"], ["SET", "other", "1"], *setup)
+
+    def configure_each_node(self, name: str, value: str) -> None:
+        for operator in self.operators:
+            operator.call("CONFIG", "SET", name, value)
+
+    def info(self, section: str) -> dict[str, str]:
+        return info_fields(self.operator.call("INFO", section))
+
+    def data(self) -> Data:
+        """The keys of database 0, in a form that is equal after equal requests."""
+        keys = self.operator.call("KEYS", "*")
+        replies = self.call_all(*((name, key) for key in keys for name in ("TYPE", "TTL", "DUMP")))
+        return {
+            key: Value(ttl >= 0, self._stream(key) if kind == "stream" else dump)
+            for key, kind, ttl, dump in zip(keys, *[iter(replies)] * 3, strict=False)
+        }
+
+    def _stream(self, key: bytes) -> object:
+        return normalized(self.operator.call("XINFO", "STREAM", key, "FULL", "COUNT", "0"))
+
+    def state_hash(self) -> str:
+        """A hash of the whole state; empty if the server has none."""
+        return ""
+
+    def waiting_count(self) -> int:
+        """How many clients are blocked or paused."""
+        raise NotImplementedError
+
+    def unpause(self) -> None:
+        self.operator.call("CLIENT", "UNPAUSE")
+
+    def settle(self) -> None:
+        """Wait until every node has applied all that was acknowledged."""
+
+
+def info_fields(text: bytes) -> dict[str, str]:
+    """The fields of a reply to INFO."""
+    rows = (line.partition(":") for line in text.decode().splitlines())
+    return {name: value for name, colon, value in rows if colon}
+
+
+class Redis(Server):
+    """A real Redis. CLIENT PAUSE ALL holds every connection there but those in MONITOR mode."""
+
+    def __init__(self, address: Address, operator: Client, monitor: Client) -> None:
+        super().__init__(address, operator)
+        self._monitor = monitor
+        monitor.call("MONITOR")
+        operator.call("CONFIG", "SET", "repl-diskless-sync-delay", "0", "hz", "100")
+
+    def _ask_unpaused(self, *request: str) -> Any:
+        reply = self._monitor.ask(*request)
+        while isinstance(reply, str) and reply != "OK":  # a line of MONITOR
+            reply = self._monitor.read()
+        return reply
+
+    def waiting_count(self) -> int:
+        return int(info_fields(self._ask_unpaused("INFO", "clients"))["blocked_clients"])
+
+    def unpause(self) -> None:
+        assert self._ask_unpaused("CLIENT", "UNPAUSE") == "OK"
+
+
+@contextmanager
+def running_redis(directory: Path) -> Iterator[Redis]:
+    with redis_server(directory) as address, Client(address) as operator, Client(address) as other:
+        yield Redis(address, operator, other)
+
+
+class Store(Server):
+    """A cluster in this process. Disk faults hit all its secondaries, or its only node."""
+
+    def __init__(self, cluster: LocalCluster, http_ports: Sequence[int]) -> None:
+        self.nodes, self.http_ports = cluster.nodes, http_ports
+        super().__init__(self.nodes[0].address, self.nodes[0].connect())
+        self.operators += [node.connect() for node in self.nodes[1:]]
+        self._disks = [node.raft.disk for node in self.nodes[1:] or self.nodes]
+        self.set_free_disk_bytes(_DISK_BYTES)
+
+    def reset(self, *setup: Request) -> None:
+        """Also waits until the pops so far are acknowledged, as that changes the state hash."""
+        super().reset(*setup)
+        self.operator.call("PING")
+        state = self.nodes[0].server._service.store
+        eventually(lambda: not state.deliveries, "all pops are acknowledged")
+
+    def status(self) -> dict[str, Any]:
+        return json.loads(self.operator.call("STATUS"))
+
+    def state_hash(self) -> str:
+        return self.status()["state_hash"]
+
+    def waiting_count(self) -> int:
+        return sum(len(node.server._service.blocked) for node in self.nodes)
+
+    def settle(self) -> None:
+        for node in self.nodes[1:]:
+            node.raft.read_barrier(forward_to_leader=True)
+
+    # ---- The disk ----
+
+    def set_free_disk_bytes(self, free_bytes: int = _DISK_BYTES) -> None:
+        """Let the disk report this much free space, and wait until all nodes act on that."""
+        for disk in self._disks:
+            disk.bytes_total, disk.bytes_free = lambda: _DISK_BYTES, lambda: free_bytes
+
+        def is_known() -> bool:
+            for node in reversed(self.nodes):
+                driver = node.raft.driver
+                driver.disk_health.check_disk_space()
+                with driver.core_lock:  # what the next tick would do
+                    LeaderEligibility(driver).tick_locked(0)
+                self.settle()  # its messages carry the disk's state
+            alarms = (node.raft.driver.tracker.disk_space_alarm for node in self.nodes)
+            return all(bool(alarm) == (free_bytes < _DISK_BYTES) for alarm in alarms)
+
+        eventually(is_known, "all nodes know the state of the disk")
+
+    @contextmanager
+    def failing_log_writes(self) -> Iterator[Mock]:
+        """Let each write of the log get ENOSPC. The mock counts them."""
+        fail = Mock(side_effect=RecoverableDiskError(errno.ENOSPC, "No space left on device"))
+        with ExitStack() as stack:
+            for disk in self._disks:
+                stack.enter_context(patch.object(disk, "append", fail))
+            yield fail
+
+    # ---- Time ----
+
+    def skip(self, duration_ms: int) -> None:
+        """Move the primary's cluster time ahead."""
+        raft = self.nodes[0].raft
+        with raft.driver.core_lock:
+            raft.cluster_clock.advance_to(raft.cluster_clock.now_ms() + duration_ms)
+
+    def await_cron(self) -> None:
+        """Wait until a whole run of the primary's expiry and eviction has been applied."""
+        proposer = self.nodes[0].server._service.proposer
+        with patch.object(proposer, "cron_payloads", wraps=proposer.cron_payloads) as cron:
+            eventually(lambda: cron.call_count >= 2, "the cron runs")
+
+
+@contextmanager
+def running_store(directory: Path, nodes: int = 1) -> Iterator[Store]:
+    with ExitStack() as stack:
+        cluster = stack.enter_context(local_cluster(directory, nodes=0))
+        http_ports = find_free_ports(nodes)
+        for number, port in enumerate(http_ports):
+            cluster.nodes.append(Node(cluster, number, [f"--http-port={port}"]))
+            cluster.nodes[-1].start()
+            cluster.settle()
+        yield Store(cluster, http_ports)

@@ -1,0 +1,107 @@
+"""Expiry, eviction and the requeueing of pops in each column of the limits matrix.
+
+As in Redis, they go on at full memory, and stop during a pause. They also stop on a full disk,
+because each needs an entry in the log. Blocked clients are rows of the matrix itself.
+"""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from typing import Final
+
+import pytest
+
+from tests.limits.cells import waits
+from tests.limits.columns import (
+    COLUMNS,
+    DISK_FULL,
+    DISK_LOW,
+    LIMITS,
+    MAX_CLIENTS,
+    PAUSE_ALL,
+    PAUSE_WRITE,
+    PAUSES,
+    memory_limit,
+)
+from tests.limits.paths import Alone, InBatch
+from tests.limits.servers import Store
+from tests.support.cluster import ANSWER_S, eventually
+
+pytestmark = pytest.mark.slow
+
+STOPS_WRITES: Final = (*PAUSES, DISK_FULL)
+TTL_MS: Final = 600_000
+
+
+def await_keys(store: Store, count: int) -> None:
+    """Wait until the node holds so many keys, including the expired ones."""
+    eventually(lambda: store.status()["keys"] == count, f"{count} keys are left", ANSWER_S)
+
+
+def check_deletion(store: Store, column: str) -> None:
+    """The second key goes while the limit lasts, unless that stops all writes."""
+    if column in STOPS_WRITES:
+        store.await_cron()
+        assert store.status()["keys"] == 2
+    else:
+        await_keys(store, 1)
+
+
+@pytest.mark.parametrize("column", LIMITS)
+def test_expired_key_is_deleted_unless_writes_are_stopped(store: Store, column: str) -> None:
+    store.reset(["SET", "volatile", "1", "PX", str(TTL_MS)])
+    with COLUMNS[column](store):
+        store.skip(TTL_MS)
+
+        check_deletion(store, column)
+    await_keys(store, 1)
+
+
+@pytest.mark.parametrize("column", [column for column in LIMITS if column != PAUSE_ALL])
+@pytest.mark.parametrize(
+    "read",
+    [
+        ("GET", "volatile"),
+        ("EVAL_RO", "return redis.call('GET', KEYS[1])", "1", "volatile"),
+        ("EVAL", "#!lua flags=no-writes\nreturn redis.call('GET', KEYS[1])", "1", "volatile"),
+    ],
+    ids=lambda read: read[0],
+)
+def test_expired_key_is_hidden_from_reads_at_once(
+    store: Store, column: str, read: tuple[str, ...]
+) -> None:
+    store.reset(["SET", "volatile", "1", "PX", str(TTL_MS)])
+    with Alone(store) as client, ThreadPoolExecutor(1) as thread, COLUMNS[column](store):
+        store.skip(TTL_MS)
+        answer = thread.submit(client.ask, *read)
+
+        assert not waits(store, answer)
+        assert answer.result() is None
+
+
+@pytest.mark.parametrize("column", [DISK_LOW, PAUSE_WRITE, MAX_CLIENTS])
+def test_key_is_evicted_unless_writes_are_stopped(store: Store, column: str) -> None:
+    """In the other columns the memory limit can't be lowered, or nothing may be evicted."""
+    store.reset(["SET", "volatile", "1", "PX", str(TTL_MS)])
+    with ExitStack() as memory:
+        with COLUMNS[column](store):
+            memory.enter_context(memory_limit(store, "volatile-lru"))
+
+            check_deletion(store, column)
+        await_keys(store, 1)
+
+
+@pytest.mark.parametrize("column", LIMITS)
+def test_pop_that_was_not_acknowledged_is_requeued(store: Store, column: str) -> None:
+    """The element was accepted once, so full memory does not keep it out (G12)."""
+    store.reset(["RPUSH", "list", "job"])
+    with InBatch(store) as client:
+        assert client.ask("BLPOP", "list", "0") == [b"list", b"job"]
+        with COLUMNS[column](store):
+            client.close()
+
+            if column not in STOPS_WRITES:
+                await_keys(store, 2)
+    await_keys(store, 2)
+    assert store.operator.call("LRANGE", "list", "0", "-1") == [b"job"]

@@ -1,0 +1,187 @@
+"""A limit that is crossed in the middle of a script or transaction refuses all of it, or nothing.
+
+Each command adds a known amount, so the test chooses the one at which the data crosses the limit.
+The ceiling is ``--max-memory`` plus ``command_margin_bytes``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from typing import Final
+
+import pytest
+
+from kvstore.errors import OutcomeUnknownError
+from kvstore.state.memory_budget import command_margin_bytes
+from tests.limits.cells import is_refusal
+from tests.limits.columns import COLUMNS, DISK_LOW, NOEVICTION, memory_limit
+from tests.limits.paths import Alone, InBatch, InSession
+from tests.limits.rows import FORMS, Row, split
+from tests.limits.servers import Store, normalized
+from tests.support.cluster import eventually
+
+pytestmark = pytest.mark.slow
+
+COMMANDS_COUNT: Final = 3
+LIMIT_BYTES: Final = 1 << 20
+MARGIN_BYTES: Final = command_margin_bytes(LIMIT_BYTES)
+SMALL_BYTES: Final = 100_000
+
+# Each form alone, and the two main ones in sessions.
+CASES: Final = (
+    *((form, Alone) for form in FORMS),
+    *(("MULTI", InSession), ("MULTI", InBatch), ("EVAL", InBatch)),
+)
+each_case = pytest.mark.parametrize(
+    ("form", "path"), CASES, ids=[f"{form}-{path.__name__}" for form, path in CASES]
+)
+each_position = pytest.mark.parametrize("position", range(1, COMMANDS_COUNT + 1))
+
+
+def growing(form: str, size_bytes: int) -> Row:
+    """A row that takes a job, and then creates values of this size."""
+    commands = [["SETRANGE", f"new{n}", str(size_bytes - 1), "x"] for n in range(COMMANDS_COUNT)]
+    return FORMS[form](form, [["LPOP", "list"], *commands])
+
+
+def sizes(store: Store) -> list[int]:
+    """The length of the list, and of each value of ``growing``."""
+    return store.call_all(["LLEN", "list"], *(["STRLEN", f"new{n}"] for n in range(COMMANDS_COUNT)))
+
+
+@contextmanager
+def free_memory(store: Store, free_bytes: int) -> Iterator[None]:
+    """Set the limit, and fill the memory until about so much is left."""
+    with memory_limit(store, bytes_max=LIMIT_BYTES):
+        left_bytes = LIMIT_BYTES - int(store.info("memory")["used_memory"])
+        store.operator.call("SETRANGE", "ballast", str(left_bytes - free_bytes), "x")
+        yield
+
+
+@each_case
+@each_position
+def test_request_when_max_memory_is_crossed_at_a_command_then_it_is_done_whole(
+    store: Store, form: str, path: type[Alone], position: int
+) -> None:
+    row = growing(form, SMALL_BYTES)
+    store.reset(*row.setup)
+    with path(store) as client, free_memory(store, position * SMALL_BYTES - SMALL_BYTES // 2):
+        replies = normalized(client.exchange(row.requests))
+
+        assert is_refusal(normalized(store.operator.ask("SET", "more", "1")))
+    assert not is_refusal(replies)
+    assert sizes(store) == [1, *[SMALL_BYTES] * COMMANDS_COUNT]
+
+
+@each_case
+@each_position
+def test_request_when_the_ceiling_is_crossed_at_a_command_then_it_is_refused_whole(
+    store: Store, form: str, path: type[Alone], position: int
+) -> None:
+    """``pcall`` can't catch that, and ``allow-oom`` does not lift it."""
+    row = growing(form, int(MARGIN_BYTES / (position - 0.25)))
+    store.reset(*row.setup)
+    with path(store) as client, free_memory(store, SMALL_BYTES):
+        state_hash = store.state_hash()
+
+        replies = normalized(client.exchange(row.requests))
+
+        assert sizes(store) == [2, *[0] * COMMANDS_COUNT], replies
+        assert client.changes_hash or store.state_hash() == state_hash
+    assert "OOM" in str(replies)
+
+
+@each_case
+def test_request_when_it_stays_below_the_ceiling_then_it_is_done_whole(
+    store: Store, form: str, path: type[Alone]
+) -> None:
+    size_bytes = MARGIN_BYTES // (COMMANDS_COUNT + 2)
+    row = growing(form, size_bytes)
+    store.reset(*row.setup)
+    with path(store) as client, free_memory(store, SMALL_BYTES):
+        replies = normalized(client.exchange(row.requests))
+
+    assert sizes(store) == [1, *[size_bytes] * COMMANDS_COUNT], replies
+
+
+@pytest.mark.parametrize("form", ["MULTI", "EVAL", "EVAL pcall", "MULTI command EVAL"])
+@pytest.mark.parametrize(
+    "commands",
+    ["DEL large; SETRANGE new {last} x; DEL string", "COPY large new; DEL large; DEL string"],
+    ids=["delete-first", "copy-first"],
+)
+def test_request_when_it_frees_memory_on_balance_then_it_is_done_whole(
+    store: Store, form: str, commands: str
+) -> None:
+    """The new value alone is larger than the margin."""
+    size_bytes = MARGIN_BYTES + 2 * LIMIT_BYTES
+    row = FORMS[form](form, split(commands.format(last=size_bytes - 1)))
+    store.reset(["SETRANGE", "large", str(size_bytes - 1), "x"], ["SET", "string", "x" * 1000])
+    with Alone(store) as client, memory_limit(store, bytes_max=size_bytes + LIMIT_BYTES):
+        replies = normalized(client.exchange(row.requests))
+
+    found = store.call_all(["STRLEN", "new"], ["EXISTS", "large", "string"])
+    assert found == [size_bytes, 0], replies
+
+
+@pytest.mark.parametrize(
+    ("add", "command"),
+    [
+        ("ZADD", "ZUNIONSTORE new 2 source source"),
+        ("ZADD", "ZRANGESTORE new source 0 -1"),
+        ("SADD", "SUNIONSTORE new source source"),
+        ("RPUSH", "SORT source ALPHA STORE new"),
+        ("RPUSH", "COPY source new"),
+    ],
+)
+def test_command_when_its_result_is_a_fifth_of_the_margin_then_it_is_done(
+    store: Store, add: str, command: str
+) -> None:
+    store.reset()
+    count, score = 0, "1" if add == "ZADD" else ""
+    while (store.operator.call("MEMORY", "USAGE", "source") or 0) < MARGIN_BYTES // 5:
+        members = (f"{score} {count + n:0100}" for n in range(1000))
+        store.operator.call(add, "source", *" ".join(members).split())
+        count += 1000
+    used_bytes = int(store.info("memory")["used_memory"])
+
+    with memory_limit(store, bytes_max=used_bytes + LIMIT_BYTES):
+        assert store.operator.ask(*command.split()) in (count, 1)
+
+
+@pytest.mark.parametrize(
+    ("column", "size_bytes"),
+    [(NOEVICTION, 1), (DISK_LOW, 1), ("ceiling", 2 * MARGIN_BYTES)],
+)
+def test_write_in_a_session_when_it_is_refused_then_its_serial_is_not_used_up(
+    store: Store, column: str, size_bytes: int
+) -> None:
+    store.reset()
+    session = str(store.operator.call("SESSION", "OPEN"))
+    request = "SESSION", "DO", session, "1", "1", "SETRANGE", "new", str(size_bytes - 1), "x"
+    with COLUMNS[column](store) if column in COLUMNS else free_memory(store, SMALL_BYTES):
+        assert is_refusal(normalized(store.operator.ask(*request)))
+
+    assert store.operator.ask(*request) == size_bytes
+
+
+@pytest.mark.parametrize("form", ["MULTI", "EVAL"])
+def test_request_when_the_disk_fills_before_the_alarm_then_it_is_done_whole_once_space_is_free(
+    store: Store, form: str
+) -> None:
+    """Its entry is in the log's queue already, so it can't be refused any more."""
+    row = growing(form, 1)
+    store.reset(*row.setup)
+    state_hash = store.state_hash()
+    with Alone(store) as client, ThreadPoolExecutor(1) as thread:
+        with store.failing_log_writes() as failure:
+            answer = thread.submit(client.exchange, row.requests)
+            eventually(lambda: failure.called, "the write fails")
+
+            assert store.state_hash() == state_hash
+        reply = answer.result()[-1]
+
+    assert isinstance(reply, list | OutcomeUnknownError)
+    eventually(lambda: sizes(store) == [1, *[1] * COMMANDS_COUNT], "it is applied")

@@ -1,0 +1,183 @@
+"""The limits matrix: each row of ``rows.py`` in each column of ``columns.py``.
+
+A request is done whole, or refused or held with the state unchanged (G2, G4). Which of these is
+right follows from Redis: see ``differences.py``. A failure lists all wrong cells of its column.
+
+    python -m pytest -n 0 -m "" tests/limits -k noeviction
+"""
+
+from __future__ import annotations
+
+import re
+import shutil
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+
+import pytest
+
+from kvstore.commands.registry import COMMANDS
+from tests.limits.cells import Cell, Runner
+from tests.limits.columns import LIMITS, MAX_CLIENTS, NOEVICTION, PAUSE_WRITE, REDIS_COLUMNS
+from tests.limits.differences import as_in_redis, expected, patterns
+from tests.limits.paths import OTHER_PATHS, OverHttp
+from tests.limits.redis_verdicts import ask_redis, recorded
+from tests.limits.rows import ATOMIC_ROWS, BLOCKING_ROWS, COMMAND_ROWS, JOB_ROWS, ROWS, Row
+from tests.limits.servers import Store, running_redis, running_store
+
+# They are answered by a file, and a node delays each further full sync by up to a minute.
+WITHOUT_ROW = {"BACKUP", "PSYNC", "SYNC"}
+# Writes whose rows change no key: they are about sessions, or lack the option that writes.
+CHANGES_NO_KEY = re.compile(r"(SESSION|ONCE) .*|.* (HELP|GET u8 0|ALPHA|KM)")
+# Reads and writes whose rows end in an error even without a limit.
+FAILS_ANYWAY = re.compile(r"OBJECT FREQ .*|SESSION DO .*|ONCE (FROM|BATCH|RESUME) .*")
+# CI runs these on the other paths. ``make exhaustive`` runs all rows that are no single command.
+SAMPLE = re.compile(
+    r"(MULTI|EVAL|MULTI command EVAL): (delete, add|add, delete)|BullMQ: finish|Celery: (add|ack.*)"
+    r"|EVAL_RO: read|BLMOVE: .*|BLPOP: blocks"
+)
+
+
+def run(runner: Runner, rows: Sequence[Row], column: str) -> Mapping[Row, Cell]:
+    return {row: cell for row in rows if (cell := runner.cell(row, column))}
+
+
+def check(cells: Mapping[Row, Cell], column: str) -> None:
+    wrong = [
+        f"{row.name}: {verdict}, not {' or '.join(sorted(expected(row, column)))}: {evidence}"
+        for row, (verdict, evidence) in cells.items()
+        if verdict not in expected(row, column)
+    ]
+    assert cells
+    if wrong:
+        pytest.fail("\n".join([f"{len(wrong)} of {len(cells)} cells:", *wrong]), pytrace=False)
+
+
+# ---- The rows ------------------------------------------------------------------------------------
+
+
+def test_each_command_and_subcommand_has_a_row() -> None:
+    declared = {
+        f"{spec.name} {subcommand}".strip()
+        for spec in COMMANDS.values()
+        for subcommand in spec.subcommands or [""]
+    }
+    named = {" ".join(row.name.split()[:count]) for row in COMMAND_ROWS for count in (1, 2)}
+
+    assert declared - named == WITHOUT_ROW
+
+
+def test_each_row_has_a_name_of_its_own_and_recorded_verdicts() -> None:
+    """After a new row: ``python -m tests.limits.redis_verdicts``."""
+    assert len({row.name for row in ROWS}) == len(ROWS)
+    assert {row.like or row.name for row in ROWS} == set(recorded())
+
+
+@pytest.mark.proof
+@pytest.mark.cluster
+@pytest.mark.skipif(not shutil.which("redis-server"), reason="apt-get install redis-server")
+@pytest.mark.parametrize(
+    "columns",
+    [(NOEVICTION, PAUSE_WRITE), pytest.param(REDIS_COLUMNS, marks=pytest.mark.exhaustive)],
+    ids=["sample", "all"],
+)
+def test_recorded_verdicts_are_those_of_a_live_redis(
+    tmp_path: Path, columns: Sequence[str]
+) -> None:
+    with running_redis(tmp_path) as redis:
+        if not redis.info("server")["redis_version"].startswith("7.0."):
+            pytest.skip("the verdicts are those of Redis 7.0")
+
+        found = ask_redis(redis, columns)
+
+    assert found == {name: {at: row[at] for at in columns} for name, row in recorded().items()}
+
+
+# ---- Alone, at the primary -----------------------------------------------------------------------
+
+
+@pytest.fixture(scope="module")
+def runner(store: Store) -> Runner:
+    return Runner(store)
+
+
+@pytest.mark.proof
+def test_row_without_a_limit_does_its_work(runner: Runner) -> None:
+    """Otherwise its cells would prove nothing."""
+    failing, idle = [], []
+    for row in ROWS:
+        initial, outcome = runner.unlimited(row)
+        spec = COMMANDS.get(row.name.split()[0]) if row in COMMAND_ROWS else None
+        has_error = any(str(reply).startswith("-") for reply in outcome.replies if reply != -1)
+        if has_error and (not spec or spec.is_for_store) and not FAILS_ANYWAY.fullmatch(row.name):
+            failing.append((row.name, outcome.replies))
+        is_write = spec and "write" in spec.flags and not CHANGES_NO_KEY.fullmatch(row.name)
+        if is_write and outcome.data == initial:
+            idle.append(row.name)
+
+    assert (failing, idle) == ([], [])
+
+
+@pytest.mark.proof
+@pytest.mark.parametrize("column", LIMITS, scope="class")
+class TestColumn:
+    @pytest.fixture(scope="class")
+    @staticmethod
+    def cells(runner: Runner, column: str) -> Mapping[Row, Cell]:
+        return run(runner, ROWS, column)
+
+    def test_request_is_done_whole_or_not_at_all_as_in_redis(
+        self, cells: Mapping[Row, Cell], column: str
+    ) -> None:
+        check(cells, column)
+
+    def test_each_listed_difference_exists(self, cells: Mapping[Row, Cell], column: str) -> None:
+        differing = [
+            row.name for row, cell in cells.items() if cell.verdict not in as_in_redis(row, column)
+        ]
+
+        assert not [
+            rows for rows in patterns(column) if not any(map(re.compile(rows).fullmatch, differing))
+        ]
+
+
+# ---- On the other request paths ------------------------------------------------------------------
+
+
+@pytest.fixture(scope="module")
+def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
+    """A primary and a secondary."""
+    with running_store(tmp_path_factory.mktemp("pair"), nodes=2) as store:
+        yield store
+
+
+@pytest.fixture(scope="module")
+def runners(store: Store, pair: Store) -> Mapping[str, Runner]:
+    return {
+        name: Runner(pair if node else store, path, node)
+        for name, (path, node) in OTHER_PATHS.items()
+    }
+
+
+@pytest.mark.proof
+@pytest.mark.parametrize(
+    "is_sample", [True, pytest.param(False, marks=pytest.mark.exhaustive)], ids=["sample", "rest"]
+)
+@pytest.mark.parametrize(
+    ("path", "column"),
+    [
+        (name, column)
+        for name, (path, _) in OTHER_PATHS.items()
+        for column in LIMITS
+        if (path, column) != (OverHttp, MAX_CLIENTS)  # each request is a new client there
+    ],
+)
+def test_request_on_another_path_is_treated_as_alone(
+    runners: Mapping[str, Runner], path: str, column: str, is_sample: bool
+) -> None:
+    rows = [
+        row
+        for row in (*ATOMIC_ROWS, *JOB_ROWS, *BLOCKING_ROWS)
+        if OTHER_PATHS[path][0].takes(row) and bool(SAMPLE.fullmatch(row.name)) == is_sample
+    ]
+
+    check(run(runners[path], rows, column), column)

@@ -1,0 +1,152 @@
+"""In each column of the limits matrix, an operator can connect, see what is wrong, and end it.
+
+The operator has the password, and opens a new connection after the limit was reached.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from kvstore.errors import KVError
+from tests.limits.columns import (
+    COLUMNS,
+    DISK_FULL,
+    DISK_LOW,
+    MAX_CLIENTS,
+    NOEVICTION,
+    PAUSE_ALL,
+    PAUSE_WRITE,
+    VOLATILE_LRU,
+)
+from tests.limits.servers import Store, info_fields, running_store
+from tests.support.cluster import eventually
+from tests.support.local_cluster import Client
+
+pytestmark = pytest.mark.slow
+
+PASSWORD: Final = "the operator's password"
+CLIENTS_COUNT: Final = 4
+
+
+@pytest.fixture
+def store(tmp_path: Path) -> Iterator[Store]:
+    """A node with a password, a key, and a user for applications."""
+    with running_store(tmp_path) as store:
+        store.reset(
+            ["ACL", "SETUSER", "app", "on", ">app", "~*", "+@all", "-@admin", "-@dangerous"]
+        )
+        store.nodes[0].ask("ACL", "SETUSER", "default", f">{PASSWORD}")
+        store.operator = store.operators[0] = log_in(store, "default", PASSWORD)
+        yield store
+
+
+def log_in(store: Store, user: str, password: str) -> Client:
+    client = store.nodes[0].connect()
+    assert client.ask("AUTH", user, password) == "OK"
+    return client
+
+
+def trouble(operator: Client) -> str:
+    return json.loads(operator.call("STATUS"))["trouble"] or ""
+
+
+def end_full_memory(operator: Client, store: Store) -> None:
+    memory = info_fields(operator.call("INFO", "memory"))
+    assert int(memory["used_memory"]) > int(memory["maxmemory"])
+    assert "--max-memory is reached" in trouble(operator)
+    assert b"user=app" in operator.call("CLIENT", "LIST")
+    assert operator.call("DEL", "other") == 1
+    operator.call("FLUSHALL")
+    operator.call("CONFIG", "SET", "maxmemory", "1gb")
+
+
+def end_low_disk(operator: Client, store: Store) -> None:
+    assert "the disk is almost full" in trouble(operator)
+    assert b"user=app" in operator.call("CLIENT", "LIST")
+    assert operator.call("DEL", "other") == 1
+    operator.call("FLUSHALL")
+    store.set_free_disk_bytes()
+
+
+def see_full_disk(operator: Client, store: Store) -> None:
+    """No command can end it: the operator frees space on the machine."""
+    assert "the disk is" in trouble(operator)
+    assert b"user=app" in operator.call("CLIENT", "LIST")
+    assert operator.call("GET", "other") == b"1"
+
+
+def end_pause(operator: Client, store: Store) -> None:
+    """A pause of all commands holds INFO and CLIENT LIST, as in Redis, but not TOP."""
+    blocked = json.loads(operator.call("TOP"))["blocked"]
+    assert [(each["command"], each["clients"]) for each in blocked] == [("PAUSE", CLIENTS_COUNT)]
+    operator.call("CLIENT", "UNPAUSE")
+
+
+def end_max_clients(operator: Client, store: Store) -> None:
+    clients = info_fields(operator.call("INFO", "clients"))
+    assert int(clients["connected_clients"]) >= int(clients["maxclients"])
+    assert b"user=app" in operator.call("CLIENT", "LIST")
+    assert operator.call("CLIENT", "KILL", "USER", "app") == CLIENTS_COUNT
+    operator.call("CONFIG", "SET", "maxclients", "100")
+
+
+REMEDIES: Final[Mapping[str, Callable[[Client, Store], None]]] = {
+    NOEVICTION: end_full_memory,
+    VOLATILE_LRU: end_full_memory,
+    DISK_LOW: end_low_disk,
+    DISK_FULL: see_full_disk,
+    PAUSE_WRITE: end_pause,
+    PAUSE_ALL: end_pause,
+    MAX_CLIENTS: end_max_clients,
+}
+
+
+@pytest.mark.parametrize(
+    ("column", "is_crowded"),
+    [
+        pytest.param(column, is_crowded, id=column + "-and-max-clients" * is_crowded)
+        for column in REMEDIES
+        for is_crowded in (False, True)
+        if not (is_crowded and column == MAX_CLIENTS)
+    ],
+)
+def test_operator_connects_sees_the_limit_and_ends_it(
+    store: Store, column: str, is_crowded: bool
+) -> None:
+    """Also if the clients that wait have taken all connections."""
+    applications = [log_in(store, "app", "app") for _ in range(CLIENTS_COUNT)]
+    if is_crowded:
+        store.configure_each_node("maxclients", str(CLIENTS_COUNT))
+    with ExitStack() as limit:
+        limit.enter_context(COLUMNS[column](store))
+        if column != DISK_FULL:  # which refuses a pop
+            for application in applications:
+                application.send("BLPOP", "empty", "0")
+            eventually(lambda: store.waiting_count() == CLIENTS_COUNT, "the clients wait")
+        operator = log_in(store, "default", PASSWORD)
+
+        REMEDIES[column](operator, store)
+
+        if column == DISK_FULL:
+            limit.close()
+        assert store.operator.ask("SET", "new", "1") == "OK"
+
+
+@pytest.mark.parametrize("is_logged_in", [False, True])
+def test_new_client_when_max_clients_is_reached_then_it_is_refused_and_changes_nothing(
+    store: Store, is_logged_in: bool
+) -> None:
+    with COLUMNS[MAX_CLIENTS](store):
+        state_hash = store.state_hash()
+        requests = [("AUTH", "app", "app")] * is_logged_in + [("SET", "new", "1")]
+
+        replies = store.nodes[0].connect().ask_all(*requests)
+
+        assert isinstance(replies[-1], KVError)
+        assert store.state_hash() == state_hash
