@@ -60,17 +60,39 @@ DIFFERENCES: Final = (
     ),
     Difference(
         _NO_SPACE,
-        (f"{_WITHOUT_SHEBANG}: delete( nothing)?, add{_QUEUED}",),
+        ("B?LMOVE list .*", "B?RPOPLPUSH list .*"),
         ALLOWED,
-        "a transaction runs whole after its first write, as a script does; Redis refuses to queue "
-        "it, or fails a later script and keeps the deletion",
+        "a move adds no element, and workers take their jobs with it",
     ),
     Difference(
         _NO_SPACE,
-        (f"MULTI EVAL( EVAL)?: add, delete{_QUEUED}|{_WITHOUT_SHEBANG}: read, add",),
+        ("(BLMOVE|BRPOPLPUSH): blocks",),
+        frozenset({Verdict.HELD}),
+        "a move is allowed, so it may wait for an element",
+    ),
+    Difference(
+        (NOEVICTION, DISK_LOW),
+        ("BullMQ: take",),
+        ALLOWED,
+        "its first write is a move; on a full Redis, BullMQ's workers can't start",
+    ),
+    Difference(
+        _NO_SPACE,
+        ("EVAL pcall: add, delete",),
+        REFUSED,
+        "a script that has caught a refusal is refused whole; in Redis it goes on to delete",
+    ),
+    Difference(
+        _NO_SPACE,
+        ("MULTI EVAL: delete( nothing)?, add",),
+        ALLOWED,
+        "the script runs as it does alone; Redis 7.0 refuses to queue it",
+    ),
+    Difference(
+        _NO_SPACE,
+        (f"MULTI (EVAL|command) EVAL: (delete( nothing)?, add|add, delete){_QUEUED}",),
         ALLOWED | REFUSED,
-        "a transaction whose first write is a script's runs whole or not at all; Redis fails that "
-        "script, and runs the rest",
+        "a transaction runs whole or not at all; Redis fails the script that adds, and runs the rest",
     ),
     Difference(
         (DISK_LOW,),

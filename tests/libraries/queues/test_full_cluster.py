@@ -1,8 +1,8 @@
 """A queue whose workers are down fills a cluster. When they return, every accepted job runs.
 
-As on a full Redis 7.0, only BullMQ's delayed jobs drain without help. The other workers add data
-before they take their first job: BullMQ's RPOPLPUSH, Celery's bindings, RQ's registration. So once a
-worker has been refused, the test does what an operator would: it lifts the limit, and restarts the worker.
+BullMQ drains a full cluster without help. The workers of Celery and RQ add data when they start, so
+they exit, here and on a full Redis 7.0. For them the test does what an operator would: it lifts the
+limit, and restarts the worker.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ QUEUES: Final = {
     DELAYED: replace(LIBRARIES["bullmq"], environ={"DELAY_MS": "1"}),
     **{name: LIBRARIES[name] for name in ("bullmq", "celery", "rq")},
 }
+NEED_OPERATOR: Final = "celery", "rq"
 EARLY_JOBS: Final = 10  # before the limit is set
 JOBS_MAX: Final = 1000
 FREE_BYTES: Final = 5000
@@ -81,11 +82,11 @@ def test_queue_when_it_has_filled_the_cluster_then_every_accepted_job_runs(
             eventually(lambda: was_refused(producer), "the producer is refused")
             with project.work() as worker:
                 assert worker
-                if name == DELAYED:
+                if name not in NEED_OPERATOR:
                     await_all_jobs()
                 else:
                     eventually(lambda: was_refused(worker), "the worker is refused")
-    if name != DELAYED:
+    if name in NEED_OPERATOR:
         with project.work():
             await_all_jobs()
 
