@@ -22,6 +22,7 @@ from tests.limits.columns import (
     NOEVICTION,
     PAUSE_ALL,
     PAUSE_WRITE,
+    PAUSES,
     VOLATILE_LRU,
 )
 from tests.limits.servers import Store, info_fields, running_store
@@ -130,6 +131,9 @@ def test_operator_connects_sees_the_limit_and_ends_it(
                 application.send("BLPOP", "empty", "0")
             eventually(lambda: store.waiting_count() == CLIENTS_COUNT, "the clients wait")
         operator = log_in(store, "default", PASSWORD)
+        if is_crowded and column not in PAUSES:  # a reserved connection can't touch keys
+            operator.call("CONFIG", "SET", "maxclients", "100")
+            operator = log_in(store, "default", PASSWORD)
 
         REMEDIES[column](operator, store)
 
