@@ -8,10 +8,12 @@ from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from types import NoneType
 from typing import Final
 
 import pytest
 
+from kvstore.errors import NoSpaceError
 from tests.limits.cells import waits
 from tests.limits.columns import (
     COLUMNS,
@@ -71,13 +73,14 @@ def test_expired_key_is_deleted_unless_writes_are_stopped(store: Store, column: 
 def test_expired_key_is_hidden_from_reads_at_once(
     store: Store, column: str, read: tuple[str, ...]
 ) -> None:
+    """On a full disk the read is refused: it must first log that the time has passed (G5)."""
     store.reset(["SET", "volatile", "1", "PX", str(TTL_MS)])
     with Alone(store) as client, ThreadPoolExecutor(1) as thread, COLUMNS[column](store):
         store.skip(TTL_MS)
         answer = thread.submit(client.ask, *read)
 
         assert not waits(store, answer)
-        assert answer.result() is None
+        assert isinstance(answer.result(), NoSpaceError if column == DISK_FULL else NoneType)
 
 
 @pytest.mark.parametrize("column", [DISK_LOW, PAUSE_WRITE, MAX_CLIENTS])

@@ -80,14 +80,18 @@ def test_request_when_max_memory_is_crossed_at_a_command_then_it_is_done_whole(
 def test_request_when_the_ceiling_is_crossed_at_a_command_then_it_is_refused_whole(
     store: Store, form: str, path: type[Alone], position: int
 ) -> None:
-    """``pcall`` can't catch that, and ``allow-oom`` does not lift it."""
-    row = growing(form, int(MARGIN_BYTES / (position - 0.25)))
+    """``pcall`` can't catch that. A script with ``allow-oom`` is exempt, and done whole."""
+    size_bytes = int(MARGIN_BYTES / (position - 0.25))
+    row = growing(form, size_bytes)
     store.reset(*row.setup)
     with path(store) as client, free_memory(store, SMALL_BYTES):
         state_hash = store.state_hash()
 
         replies = normalized(client.exchange(row.requests))
 
+        if "allow-oom" in form:
+            assert sizes(store) == [1, *[size_bytes] * COMMANDS_COUNT], replies
+            return
         assert sizes(store) == [2, *[0] * COMMANDS_COUNT], replies
         assert client.changes_hash or store.state_hash() == state_hash
     assert "OOM" in str(replies)
@@ -107,17 +111,10 @@ def test_request_when_it_stays_below_the_ceiling_then_it_is_done_whole(
 
 
 @pytest.mark.parametrize("form", ["MULTI", "EVAL", "EVAL pcall", "MULTI command EVAL"])
-@pytest.mark.parametrize(
-    "commands",
-    ["DEL large; SETRANGE new {last} x; DEL string", "COPY large new; DEL large; DEL string"],
-    ids=["delete-first", "copy-first"],
-)
-def test_request_when_it_frees_memory_on_balance_then_it_is_done_whole(
-    store: Store, form: str, commands: str
-) -> None:
+def test_request_when_it_frees_memory_first_then_it_may_use_that(store: Store, form: str) -> None:
     """The new value alone is larger than the margin."""
     size_bytes = MARGIN_BYTES + 2 * LIMIT_BYTES
-    row = FORMS[form](form, split(commands.format(last=size_bytes - 1)))
+    row = FORMS[form](form, split(f"DEL large; SETRANGE new {size_bytes - 1} x; DEL string"))
     store.reset(["SETRANGE", "large", str(size_bytes - 1), "x"], ["SET", "string", "x" * 1000])
     with Alone(store) as client, memory_limit(store, bytes_max=size_bytes + LIMIT_BYTES):
         replies = normalized(client.exchange(row.requests))

@@ -154,6 +154,7 @@ def parse_xgroup(argv: Argv) -> XgroupOptions:
     "5.0.0: RW update",
     parse_xgroup,
     allow_oom_subcommands="DELCONSUMER DESTROY HELP SETID",
+    only_reads=lambda argv: argv[1].upper() == b"HELP",
     subcommands="CREATE CREATECONSUMER DELCONSUMER DESTROY HELP SETID",
 )
 def xgroup(keys: Keyspace, argv: Argv, options: XgroupOptions) -> Reply:

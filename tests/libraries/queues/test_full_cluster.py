@@ -1,8 +1,6 @@
 """A queue whose workers are down fills a cluster. When they return, every accepted job runs.
 
-BullMQ drains a full cluster without help. The workers of Celery and RQ add data when they start, so
-they exit, here and on a full Redis 7.0. For them the test does what an operator would: it lifts the
-limit, and restarts the worker.
+Celery and RQ need the consumer reserve for that. On a full Redis 7.0 their workers exit at the start.
 """
 
 from __future__ import annotations
@@ -29,9 +27,9 @@ QUEUES: Final = {
     DELAYED: replace(LIBRARIES["bullmq"], environ={"DELAY_MS": "1"}),
     **{name: LIBRARIES[name] for name in ("bullmq", "celery", "rq")},
 }
-NEED_OPERATOR: Final = "celery", "rq"
-EARLY_JOBS: Final = 10  # before the limit is set
+EARLY_JOBS: Final = 20  # before the limit is set: a backlog
 JOBS_MAX: Final = 1000
+OTHER_DATA_BYTES: Final = 1 << 20  # the reserve is a share of the limit
 FREE_BYTES: Final = 5000
 
 
@@ -67,12 +65,9 @@ def test_queue_when_it_has_filled_the_cluster_then_every_accepted_job_runs(
 ) -> None:
     if missing := QUEUES[name].missing():
         pytest.skip(missing)
-    store.reset()
+    store.reset(["SETRANGE", "other", str(OTHER_DATA_BYTES), "x"])
     secondaries = (Address(*node.address) for node in store.nodes[1:])
     project = Project(QUEUES[name], programs, tmp_path, *secondaries)
-
-    def await_all_jobs() -> None:
-        eventually(lambda: set(project.done()) >= accepted(producer), "all jobs run", ANSWER_S)
 
     with project.produce() as producer:
         producer.send(range(EARLY_JOBS))
@@ -80,14 +75,9 @@ def test_queue_when_it_has_filled_the_cluster_then_every_accepted_job_runs(
         with limit(store, column):
             producer.send(range(EARLY_JOBS, JOBS_MAX))
             eventually(lambda: was_refused(producer), "the producer is refused")
-            with project.work() as worker:
-                assert worker
-                if name not in NEED_OPERATOR:
-                    await_all_jobs()
-                else:
-                    eventually(lambda: was_refused(worker), "the worker is refused")
-    if name in NEED_OPERATOR:
-        with project.work():
-            await_all_jobs()
+            with project.work():
+                eventually(
+                    lambda: set(project.done()) >= accepted(producer), "all jobs run", ANSWER_S
+                )
 
     assert set(project.done()) == accepted(producer)
