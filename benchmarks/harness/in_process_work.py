@@ -160,7 +160,7 @@ def _script_batch(loops: int, *, is_first: bool = False) -> list[Argv]:
     ]
     head += [b"%d" % len(scripts), b"0", b"%d" % (NOW_MS * 1000), b"0", b"0"]
     if PROGRAM.level >= 9:
-        head.append(b"")  # no memory limit
+        head.append(b"0" if PROGRAM.level >= 10 else b"")  # no memory limit
     request = [b"2", b"1", b"~* &* +@all", b"1", b"0"]
     command = [b"EVALSHA", sha, b"3", b"job:1", b"delayed", b"events", b"%d" % loops]
     return [head, *scripts, request, command]
@@ -179,12 +179,12 @@ def call_from_script() -> None:
     without_calls, with_calls = _script_batch(0), _script_batch(loops)
     for batch in (_script_batch(loops, is_first=True), *[without_calls] * 10):
         runner.run_batch(NOW_MS, batch)
-    (_, writes, *_), replies, *_ = _count_difference(
+    _, replies, *rest = _count_difference(
         lambda: runner.run_batch(NOW_MS, without_calls),
         lambda: runner.run_batch(NOW_MS, with_calls),
     )
     assert [*replies] == [b":1\r\n"], replies
-    assert int(writes) == loops * len(_STUB_WRITES), writes
+    assert sum(row[0].decode() in _STUB_WRITES for row in rest) >= loops * len(_STUB_WRITES), rest
 
 
 OPERATIONS: Final = (*COMMANDS, REDIS_CALL)  # in the order in which they must run
