@@ -170,7 +170,8 @@ class CommandSpec:
 
     def fits_reserve(self, argv: Argv, reserve_bytes: int) -> bool:
         """Whether this write may use what is left of ``kvstore/service/consumer_reserve.py``."""
-        return "pushes" not in self.flags and sum(map(len, argv)) <= reserve_bytes
+        is_for_workers = self.flags.isdisjoint(("pushes", "amplifies"))
+        return is_for_workers and sum(map(len, argv)) <= reserve_bytes
 
     def runs_on_loop(self, argv: Argv) -> bool:
         """Whether the event loop may run this local command itself."""

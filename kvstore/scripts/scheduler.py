@@ -41,9 +41,9 @@ from kvstore.commands import registry
 from kvstore.data.engine.unique_timestamps import ASK_FOR_TIME, timestamp_digit_for_term
 from kvstore.errors import BadRequestError, BusyError, KVError, TooLargeError
 from kvstore.protocol.replies import Argv, EncodedReply, Reply, without_traceback
-from kvstore.protocol.resp import error_text
+from kvstore.protocol.resp import decode_error, error_text
 from kvstore.scripts.call_observer import CallReport, ScriptObserver, encode_monitored_calls
-from kvstore.scripts.script_batch import BatchEncoder, ScriptBatch, locate_step
+from kvstore.scripts.script_batch import BatchEncoder, Ceilings, ScriptBatch, locate_step
 from kvstore.scripts.script_cache import ScriptCache
 from kvstore.scripts.script_request import GATE_TIMEOUT_S, ScriptRequest
 from kvstore.scripts.speculative_reads import SpeculativeRun
@@ -100,7 +100,7 @@ class ScriptScheduler:
         publish: Callable[[Argv], object],
         forward_to_leader: Callable[[], bool],
         reserve_bytes: Callable[[], int],
-        ceiling_bytes: Callable[[], int],
+        ceilings: Callable[[], Ceilings],
         find_user: Callable[[str], User | None],
         observer: ScriptObserver,
         next_time_us: Callable[[], int],
@@ -108,7 +108,7 @@ class ScriptScheduler:
     ) -> None:
         """``write_rejection`` returns the error for writes that add data, if any.
 
-        ``reserve_bytes`` returns what is then left of the consumer reserve, and ``ceiling_bytes``
+        ``reserve_bytes`` returns what is then left of the consumer reserve, and ``ceilings``
         the most memory that scripts may let the data take (0: any amount).
         ``with_evictions`` appends any evictions that writes need. ``forward_to_leader`` reports
         whether a batch's entry may be forwarded to a new primary. ``next_time_us`` is this node's
@@ -123,7 +123,7 @@ class ScriptScheduler:
         self._write_rejection = write_rejection
         self._with_evictions = with_evictions
         self._reserve_bytes = reserve_bytes
-        self._ceiling_bytes = ceiling_bytes
+        self._ceilings = ceilings
         self._publish = publish
         self._forward_to_leader = forward_to_leader
         self._find_user = find_user
@@ -372,6 +372,8 @@ class ScriptScheduler:
                     worker, speculation.requests, speculation
                 )
                 speculation.requests = batch.requests
+                if batch.refusal is not None:  # it writes, so the primary decides
+                    speculation.batch, speculation.has_failed = None, True
                 if batch.remaining:
                     self.submit_speculative(speculation.for_remaining(batch.remaining))
             except WorkerDiedError as error:
@@ -403,9 +405,9 @@ class ScriptScheduler:
             self._rerun_batch(batch)
         elif batch.refusal is not None:
             self._refuse_step(batch, *batch.refusal)
-        elif batch.read_version.now_ms < store.pause.ends_ms and any(batch.may_write()):
+        elif batch.read_version.now_ms < store.pause.ends_ms and any(batch.have_written()):
             # They were admitted before CLIENT PAUSE. One that begins later causes a conflict.
-            pairs = [*zip(batch.requests, batch.may_write(), strict=True)]
+            pairs = [*zip(batch.requests, batch.have_written(), strict=True)]
             batch.requests = [request for request, writes in pairs if not writes]
             self._rerun_batch(batch)  # these may have seen the writes
             _fail_requests([request for request, writes in pairs if writes], OutdatedError())
@@ -488,7 +490,7 @@ class ScriptScheduler:
         forgets, codes = self._cache_sync.scripts_to_send(encoder.scripts)
         for code in encoder.eval_scripts:
             self.cache.add_local(code)
-        cluster_level = self._machine.store.cluster_level
+        cluster_level, ceilings = self._machine.store.cluster_level, self._ceilings()
         head = [
             *(b"TURN", b"%d" % batch.read_version.revision, b"%d" % cluster_level.clock_offset_ms),
             *(
@@ -502,6 +504,7 @@ class ScriptScheduler:
                 b"%d" % digit,
                 b"%d" % wants_argv,
                 b"%d" % self._reserve_bytes() if batch.rejection else b"0",
+                b"%d" % ceilings.consumer_memory_bytes,
             ),
         ]
         worker.run_batch(
@@ -514,9 +517,9 @@ class ScriptScheduler:
         )
         if speculation is None:
             batch.record_step_times(self._machine.slow_log)
-            if any(batch.writes) and (bytes_max := self._ceiling_bytes()):
+            if any(ceilings) and any(batch.writes):
                 with self._machine.lock:
-                    batch.check_ceiling(self._machine.store.keys, bytes_max)
+                    batch.check_ceilings(self._machine.store.keys, ceilings)
         return batch
 
     def _start_batch(
@@ -596,9 +599,8 @@ class ScriptScheduler:
             if not batch.has_conflict:
                 raise ValueError
         elif results[0][0] == b"REFUSED":
-            if batch.rejection is None:
-                raise ValueError
-            batch.refusal = int(results[0][1]), batch.rejection
+            _, step, error = results[0]
+            batch.refusal = int(step), decode_error(error.decode())
         else:
             batch.load_results(results)
 
@@ -665,7 +667,7 @@ class ScriptScheduler:
         if not count:
             does = "write and return together, at a secondary," if rest[0].name else "write"
             text = f"a script may {does} {COMMANDS_BYTES_MAX} bytes at most"
-            last_step = len(batch.step_reports[0]) // 3 - 1
+            last_step = len(batch.step_reports[0]) - 1
             rest[0].fail(last_step, TooLargeError(text))
             rest = rest[1:]
         if rest:

@@ -35,6 +35,30 @@ from kvstore.state.transactions import ReadVersion
 
 # The commands that name or include a script.
 _WITH_CODE: Final = frozenset(("EVAL", "EVALSHA", "EVAL_RO", "EVALSHA_RO", "SCRIPT"))
+# What the consumer of a queue calls, even if it pushes too.
+_TAKING: Final = frozenset(
+    (
+        *("LPOP", "RPOP", "LMPOP", "LMOVE", "RPOPLPUSH", "LREM"),
+        *("ZPOPMIN", "ZPOPMAX", "ZMPOP", "ZREM"),
+    )
+)
+
+
+class Ceilings(NamedTuple):
+    """What the data may take after a script; 0: any amount. Producers leave room for consumers."""
+
+    producer_memory_bytes: int = 0
+    consumer_memory_bytes: int = 0
+    producer_disk_bytes: int = 0
+    consumer_disk_bytes: int = 0
+
+
+class StepReport(NamedTuple):
+    """What the worker says about a finished step: see DONE in its protocol."""
+
+    took_us: int
+    writes_count: int
+    allows_oom: bool
 
 
 class FinishedStep(NamedTuple):
@@ -65,8 +89,7 @@ class ScriptBatch:
         self.has_conflict = False  # the store differs from the state that the scripts ran on
         self.rejection: KVError | None = None  # the node's, for writes that add data
         self.refusal: tuple[int, KVError] | None = None  # a step that a limit refuses, and why
-        # By request, three numbers for each finished step: see DONE in the worker's protocol.
-        self.step_reports: list[list[int]] = []
+        self.step_reports: list[list[StepReport]] = []  # by request
         self.has_met_expired_keys = False  # they stay, so the log needs the batch's time instead
         self.replies: list[Sequence[Reply] | None] = []
         self.writes: list[list[Write]] = []  # by request
@@ -86,49 +109,54 @@ class ScriptBatch:
         for request, end in zip(self.requests, ends, strict=True):
             replies = next(rest)
             has_changed = replies[0] == b""  # a watched key
-            report = [*map(int, end.split())]
-            is_whole = len(replies) == sum(request.steps[: len(report) // 3]) and report
-            if len(report) % 3 or not (request.watched if has_changed else is_whole):
+            numbers = map(int, end.split())
+            steps = [*zip(numbers, numbers, numbers, strict=True)]
+            is_whole = steps and len(replies) == sum(request.steps[: len(steps)])
+            if not (request.watched if has_changed else is_whole):
                 raise ValueError
             self.replies.append(None if has_changed else [EncodedReply(r) for r in replies])
             writes: list[Write] = []
             messages: list[Argv] = []
-            for at in range(1, len(report), 3):
-                for args in islice(rest, report[at]):
+            reports: list[StepReport] = []
+            for took_us, count, allows_oom in steps:
+                before = len(writes)
+                for args in islice(rest, count):
                     write = split_envelope(args)
                     if "primary" in _validate_write(write, request.user).flags:
                         messages.append(write[1])
-                        report[at] -= 1
                     else:
                         writes.append(write)
-            self.step_reports.append(report)
+                reports.append(StepReport(took_us, len(writes) - before, bool(allows_oom)))
+            self.step_reports.append(reports)
             self.writes.append(writes)
             self.messages.append(messages)
         self.calls = decode_call_report([*rest])
 
-    def may_write(self) -> Iterator[bool]:
+    def have_written(self) -> Iterator[bool]:
         """For each request, whether it has made a write. A read that met an expired key is none."""
         return (any(_is_write(argv) for _, argv in writes) for writes in self.writes)
 
     def keep_expired_keys(self) -> None:
         """Let a batch of reads delete no expired keys, because the data must not change now."""
-        if any(self.writes) and not any(self.may_write()):
+        if any(self.writes) and not any(self.have_written()):
             self.writes, self.has_met_expired_keys = [[] for _ in self.writes], True
 
-    def check_ceiling(self, keys: Keyspace, bytes_max: int) -> None:
-        """Set ``refusal`` if a step would take the data beyond this. The caller holds the store lock."""
+    def check_ceilings(self, keys: Keyspace, ceilings: Ceilings) -> None:
+        """Set ``refusal`` if a step would take the data too far. The caller holds the store lock."""
         writes = [argv for each in self.writes for _, argv in each]
-        if not needs_dry_run(writes, bytes_max - keys.data_bytes):
+        if not needs_dry_run(writes, min(filter(None, ceilings)) - keys.data_bytes):
             return
         with DryRun(keys, self.read_version.now_ms) as dry_run:
             for step in self._finished_steps():
-                adds = any(registry.lookup(argv).may_add_data(argv) for _, argv in step.writes)
+                memory_bytes, disk_bytes = _ceilings_of(step, ceilings)
+                bytes_max = min(filter(None, (memory_bytes, disk_bytes)), default=0)
                 # A full node admits scripts too, so only another one has room for their arguments.
                 admitted = () if self.rejection else step.commands
                 try:
-                    dry_run.run(step.writes, bytes_max * (adds and not step.allows_oom), admitted)
+                    dry_run.run(step.writes, bytes_max, admitted)
                 except OutOfMemoryError as error:
-                    self.refusal = step.number, without_traceback(error)
+                    disk_error = self.rejection if bytes_max == disk_bytes else None
+                    self.refusal = step.number, disk_error or without_traceback(error)
                     return
 
     def _finished_steps(self) -> Iterator[FinishedStep]:
@@ -138,10 +166,10 @@ class ScriptBatch:
             self.requests, self.step_reports, self.writes, strict=True
         ):
             commands, rest = iter(request.commands), iter(writes)
-            steps = zip(request.steps, report[1::3], report[2::3], strict=False)
-            for number, (count, writes_count, allows_oom) in enumerate(steps, first):
+            steps = zip(request.steps, report, strict=False)
+            for number, (count, (_, writes_count, allows_oom)) in enumerate(steps, first):
                 sent = [argv for _, argv in islice(commands, count)]
-                yield FinishedStep(number, sent, [*islice(rest, writes_count)], bool(allows_oom))
+                yield FinishedStep(number, sent, [*islice(rest, writes_count)], allows_oom)
             first += len(request.steps)
 
     def record_step_times(self, slow_log: SlowLog) -> None:
@@ -150,7 +178,7 @@ class ScriptBatch:
         # ``step_reports`` is empty after a conflict.
         for request, report in zip(self.requests, self.step_reports, strict=False):
             end = 0
-            for step, took_us in enumerate(report[::3]):
+            for step, (took_us, _, _) in enumerate(report):
                 took_s = took_us / 1e6
                 begin, end = end, end + request.steps[step]
                 if not (commands := scripts_first(request.commands[begin:end])):
@@ -158,6 +186,19 @@ class ScriptBatch:
                 totals_s[commands[0][0]] += took_s
                 if took_s >= slow_log.slower_than_s:
                     slow_log.record(took_s, commands, request.address, request.client_name)
+
+
+def _ceilings_of(step: FinishedStep, ceilings: Ceilings) -> tuple[int, int]:
+    """The ceilings that memory and disk set for this step."""
+    specs = [(registry.lookup(argv), argv) for _, argv in step.writes]
+    if not any(spec.may_add_data(argv) for spec, argv in specs):
+        return 0, 0
+    pushes = any("pushes" in spec.flags for spec, _ in specs)
+    if pushes and not any(spec.name in _TAKING for spec, _ in specs):
+        memory_bytes, disk_bytes = ceilings.producer_memory_bytes, ceilings.producer_disk_bytes
+    else:
+        memory_bytes, disk_bytes = ceilings.consumer_memory_bytes, ceilings.consumer_disk_bytes
+    return 0 if step.allows_oom else memory_bytes, disk_bytes
 
 
 def _is_write(argv: Argv) -> bool:

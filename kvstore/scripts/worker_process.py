@@ -252,7 +252,7 @@ def main() -> None:
         except StateConflictError:
             results = [[b"TORN"]]
         except StepRefusedError as refusal:
-            results = [[b"REFUSED", b"%d" % refusal.step]]
+            results = [[b"REFUSED", b"%d" % refusal.step, refusal.error.encode()]]
         pipe.send(now_ms, results)
 
 

@@ -4,14 +4,15 @@ The two sides alternate: one sends a message and waits for the reply. A message 
 commands in the log's format (``kvstore/state/entry_payload.py``), whose decoder checks all lengths
 and runs no code. The server starts a script batch with
 
-    TURN revision clock-offset level rejection forget-scripts rows-before scripts rows time digit args reserve
+    TURN revision clock-offset level rejection forget-scripts rows-before scripts rows time digit args reserve growth
                                             the state that the scripts see, whether to
                                             drop all cached scripts, and which cached rows
                                             to drop: ALL, or those that scripts CHANGED;
                                             for TIME see
                                             kvstore/data/engine/unique_timestamps.py; and what
-                                            to report about the scripts' calls; and the bytes
-                                            left in the consumer reserve, with a rejection
+                                            to report about the scripts' calls; the bytes
+                                            left in the consumer reserve, with a rejection; and
+                                            how many the batch may create, or 0 for any number
       sha code                              each script that the worker lacks
       row                                   each row that has changed or is a declared key
       protocol steps permissions touches blocked [database key version]*
@@ -37,7 +38,7 @@ The worker responds with a query or with the results:
                                             writes. The last requests may be missing
       call*                                 see kvstore/scripts/call_observer.py
     TORN                                    a conflict: no request has finished
-    REFUSED step                            the rejection refuses this step whole: no
+    REFUSED step error                      a limit refuses this step whole: no
                                             request has finished
 
 Rows have these forms. If the bracketed fields are absent, the row does not exist:

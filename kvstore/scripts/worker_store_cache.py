@@ -9,7 +9,7 @@ from __future__ import annotations
 import struct
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from itertools import islice
 from typing import Final
 
@@ -77,6 +77,26 @@ class WorkerState:
         if self._level >= COMPACT_KEYS_LEVEL:
             keys.enable_compact_overheads()
         return keys
+
+    def limit_growth(self, headroom_bytes: int | None) -> None:
+        """Let the next scripts create this much; None: any amount. The copy counts only changes."""
+        if headroom_bytes is None:
+            self._blocks.memory_guard.bytes_max = 0
+            return
+        for keys in self.databases:
+            keys.memory_bytes = 0
+        self._blocks.memory_bytes = 0
+        self._blocks.memory_guard.bytes_max = max(headroom_bytes, 1)
+
+    @contextmanager
+    def unlimited_growth(self) -> Iterator[None]:
+        """Lift the limit of ``limit_growth``, for a script with the flag ``allow-oom``."""
+        guard = self._blocks.memory_guard
+        bytes_max, guard.bytes_max = guard.bytes_max, 0
+        try:
+            yield
+        finally:
+            guard.bytes_max = bytes_max
 
     def observe_reply(self, number: int, name: str, argv: Argv, reply: Reply) -> None:
         """Show the prefetcher a reply that a script got. It may name the keys needed next."""
@@ -254,6 +274,10 @@ class WorkerBlocks(Blocks):
 
     def write(self, rows: ValueBlocks, key: bytes, block: bytes) -> None:
         self.dirty.touch(key)
+        old = rows.blocks.get(key)
+        added_bytes = len(block) + (BLOCK_OVERHEAD_BYTES if old is None else -len(old))
+        rows.memory_bytes += added_bytes
+        self.memory_bytes += added_bytes
         rows.blocks[key] = block
 
     def put(self, key: bytes, block: bytes) -> None:
@@ -264,7 +288,9 @@ class WorkerBlocks(Blocks):
     def remove(self, directory: BlockDirectory, start: int, stop: int) -> None:
         for key in directory.keys[start:stop]:
             self.dirty.touch(key)
-            directory.blocks.pop(key, None)
+            if (block := directory.blocks.pop(key, None)) is not None:
+                directory.memory_bytes -= BLOCK_OVERHEAD_BYTES + len(block)
+                self.memory_bytes -= BLOCK_OVERHEAD_BYTES + len(block)
         directory.delete(start, stop)
 
     def new_collection(self) -> tuple[bytes, BlockDirectory]:
@@ -376,6 +402,11 @@ class WorkerKeyspace(Keyspace):
                 self._store_row(*loaded)
         elif key in self._table:
             self._index_value(key, self._table.pop(key)[3], None)
+
+    def _store_row(self, key: bytes, version: int, expiry: int, value: Value) -> None:
+        """Like ``put``, but it is no change: the key is not dirty, and no memory is counted."""
+        old = self._table.put(key, version, expiry, value)
+        self._index_value(key, None if old is None else old[3], value)
 
     # ---- Fetching ----
 

@@ -7,7 +7,7 @@ Nothing is recorded here, so a request can be checked repeatedly: on arrival, ju
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Final, Literal, TypeGuard
 
 from kvstore.commands import registry
@@ -100,6 +100,21 @@ def check_availability(client: Client, spec: CommandSpec, argv: Argv) -> KVError
         if spec.may_add_data(argv) and not spec.fits_reserve(argv, service.reserve.left_bytes()):
             return rejection
     return None
+
+
+def check_queued(client: Client, commands: Sequence[tuple[CommandSpec, Argv]]) -> KVError | None:
+    """``check_availability`` for a transaction, which must fit into the consumer reserve as a whole."""
+    for spec, argv in commands:
+        if error := check_availability(client, spec, argv):
+            return error
+    service = client.service
+    takes_writes = service.node.is_leader or client.is_served_by_any_node
+    if not (takes_writes and (rejection := service.write_rejection())):
+        return None
+    argvs = (registry.unwrap_session(argv) for _, argv in commands)
+    added = (argv for argv in argvs if registry.lookup(argv).may_add_data(argv))
+    size_bytes = sum(len(arg) for argv in added for arg in argv)
+    return rejection if size_bytes and size_bytes > service.reserve.left_bytes() else None
 
 
 def has_wrong_arguments(item: ParsedRequest | Argv) -> TypeGuard[Argv]:

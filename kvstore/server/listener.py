@@ -23,14 +23,14 @@ from kvstore.commands import text_protocol
 from kvstore.errors import AccessError
 from kvstore.handlers.script_commands import ScriptCaller
 from kvstore.protocol import resp
-from kvstore.server import reserve
+from kvstore.server import reserved_connections
 from kvstore.server.client_threads import ClientThread, ClientThreadPool
 from kvstore.server.connection import Connection, lingering_close
 from kvstore.server.connection_limit import ConnectionSlot, LimitedTCPServer, accept_client
 from kvstore.server.cron import ServerCron
 from kvstore.server.loop_acceptor import LoopAcceptor
 from kvstore.server.reader import ClientReader
-from kvstore.server.reserve import ReservedConnection, ReservedSlot
+from kvstore.server.reserved_connections import ReservedConnection, ReservedSlot
 from kvstore.server.unix_socket import UnixSocketListener
 from kvstore.service.service import Service
 from raft.transport.sockets import describe_error
@@ -214,13 +214,13 @@ class TCPServer(LimitedTCPServer):
     def _acquire_reserved_slot(self, sock: socket.socket, *, has_thread: bool) -> bool:
         """Take a reserved slot. May wait for EVICTION_WAIT_S."""
         may_run = self._client_threads.has_idle_thread or self._task_limit.allows_thread(
-            reserve.TASK_RESERVE_SHARE, self._client_threads.starter.pending_count + 1
+            reserved_connections.TASK_RESERVE_SHARE, self._client_threads.starter.pending_count + 1
         )
         with self._slot_freed:
             if not may_run and not self._evict_reserved():
                 return False
             # The other accepting thread may take the freed slot first.
-            while len(self._reserved) >= reserve.RESERVED_SLOTS:
+            while len(self._reserved) >= reserved_connections.RESERVED_SLOTS:
                 if not self._evict_reserved():
                     return False
             self._uses_thread_reserve |= not has_thread
@@ -231,7 +231,7 @@ class TCPServer(LimitedTCPServer):
     def _evict_reserved(self) -> bool:
         if not self._reserved:
             return False
-        request = reserve.next_to_evict(self._reserved)
+        request = reserved_connections.next_to_evict(self._reserved)
         self._reserved[request].refuse()
         return self._evict(request)
 

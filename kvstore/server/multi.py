@@ -206,9 +206,8 @@ class TransactionHandler:
             client, queue.store_commands(), exec_argv, partial(self._reply, caller)
         )
         # Memory or disk may have run out since they were queued.
-        for spec, argv in request.commands_with_specs():
-            if error := admission.check_availability(client, spec, argv):
-                raise ExecAbortError.because_of(error)
+        if error := admission.check_queued(client, [*request.commands_with_specs()]):
+            raise ExecAbortError.because_of(error)
         return request
 
     def _reply(self, caller: TransactionExecutor, request: QueuedTransaction) -> Reply:

@@ -96,9 +96,9 @@ class MemoryLimit:
         return max(0, self._counted_bytes - self._ceiling_bytes())
 
     @property
-    def reserve_left_bytes(self) -> int:
-        """What is left of the consumer reserve: see ``kvstore/service/consumer_reserve.py``."""
-        return memory_budget.consumer_reserve_bytes(self._bytes_max) - self.excess_bytes
+    def reserve_bytes(self) -> int:
+        """The size of the consumer reserve: see ``kvstore/service/consumer_reserve.py``."""
+        return memory_budget.consumer_reserve_bytes(self._bytes_max)
 
     @property
     def _bytes_to_evict(self) -> int:

@@ -54,18 +54,19 @@ def needs_dry_run(commands: Sequence[Argv], headroom_bytes: int) -> bool:
     )
 
 
-def check_transaction(keys: Keyspace, writes: Sequence[Write]) -> bool:
-    """Raises OutOfMemoryError unless the writes fit under the limit of the running entry.
+def only_first_may_not_fit(keys: Keyspace, writes: Sequence[Write]) -> bool:
+    """Whether the first write's own check, which comes before any change, is enough for all.
 
-    Returns True if that is left to the first write's own check, which comes before any change. So
-    ZUNIONSTORE followed by DEL or EXPIRE is not computed twice.
+    So ZUNIONSTORE followed by DEL or EXPIRE is not computed twice.
     """
-    bytes_max, commands = keys.blocks.memory_guard.bytes_max, [argv for _, argv in writes]
-    if not needs_dry_run(commands[1:], bytes_max - keys.data_bytes):
-        return True
+    headroom_bytes = keys.blocks.memory_guard.bytes_max - keys.data_bytes
+    return not needs_dry_run([argv for _, argv in writes[1:]], headroom_bytes)
+
+
+def check_transaction(keys: Keyspace, writes: Sequence[Write]) -> None:
+    """Raises OutOfMemoryError unless the writes fit under the limit of the running entry."""
     with DryRun(keys, keys.context.now_ms) as dry_run:
-        dry_run.run(writes, bytes_max, commands)
-    return False
+        dry_run.run(writes, keys.blocks.memory_guard.bytes_max, [argv for _, argv in writes])
 
 
 class _RequestGuard(MemoryGuard):

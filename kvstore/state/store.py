@@ -19,6 +19,7 @@ in between the keys of an MSET would see half of it.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
@@ -68,7 +69,7 @@ from kvstore.protocol.resp import OK_LINE
 from kvstore.settings.passwords import DEFAULT_USER
 from kvstore.slot_map import Shard
 from kvstore.state.batch_sessions import KeptReply, encode_kept
-from kvstore.state.dry_run import check_transaction, is_write_on_keys
+from kvstore.state.dry_run import check_transaction, is_write_on_keys, only_first_may_not_fit
 from kvstore.state.entry_payload import (
     BATCH_BYTES_MAX,
     NO_ENVELOPE,
@@ -512,25 +513,41 @@ class KeyValueStore(ReleasedMembers):
                 return None
         guard = self._blocks.memory_guard
         bytes_max = guard.bytes_max
-        if not bytes_max or self.cluster_level.level < ATOMIC_REFUSALS_LEVEL:
+        is_write = bytes_max and context.if_expired == "delete"
+        if not is_write or self.cluster_level.level < ATOMIC_REFUSALS_LEVEL:
             return self._execute_queued(transaction.commands)
-        writes = filter(self._is_new_write, transaction.commands)
-        if not check_transaction(self.keys, [*writes]):
+        writes = [
+            each for each in self._unanswered(transaction.commands) if is_write_on_keys(each[1])
+        ]
+        if not only_first_may_not_fit(self.keys, writes):
+            check_transaction(self.keys, writes)
             guard.bytes_max = 0  # the decision is made: no later command may be refused
         try:
             return self._execute_queued(transaction.commands)
         finally:
             guard.bytes_max = bytes_max
 
-    def _is_new_write(self, write: Write) -> bool:
-        """Whether a queued command is a write on keys that its session will let execute."""
-        (_, session_tag, _), argv = write
-        if not is_write_on_keys(argv):
-            return False
-        try:
-            return session_tag is None or self.sessions.cached_reply(session_tag, argv) is None
-        except KVError:
-            return False
+    def _unanswered(self, commands: Sequence[Write]) -> Iterator[Write]:
+        """Yield the queued commands that their sessions will let execute, each after the previous."""
+        used: set[tuple[int, int]] = set()  # sessions with serials
+        floors: dict[int, float] = {}  # by session, the first serial that will be unanswered
+        for envelope, argv in commands:
+            if envelope.session_tag is not None:
+                session, serial, first_unanswered = envelope.session_tag
+                floor = floors.get(session, 0)
+                if serial < floor or (session, serial) in used:
+                    continue
+                tag = session, serial, max(int(floor), first_unanswered)
+                try:
+                    if self.sessions.cached_reply(tag, argv) is not None:
+                        continue
+                except KVError:
+                    continue
+                used.add((session, serial))
+                floors[session] = tag[2]
+            elif argv[0].upper() == b"SESSION" and argv[1].upper() == b"CLOSE":
+                floors[parse_int(argv[2])] = math.inf
+            yield envelope, argv
 
     def _execute_queued(self, commands: Sequence[Write]) -> list[Reply]:
         """Execute the commands of a transaction, and return their replies."""

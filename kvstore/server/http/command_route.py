@@ -4,7 +4,7 @@
 
 Rule 1: until it has read the response, the caller is a client like those on the client port. CLIENT
 can list and kill it, and it does not take a slot from health checks. Only CONFIG on a full node runs
-without that, as on a reserved connection (``kvstore/server/reserve.py``).
+without that, as on a reserved connection (``kvstore/server/reserved_connections.py``).
 Rule 2: a command's result has status 200, even if it is an error: see
 ``kvstore/protocol/resp_to_json.py``. Any other status means that nothing was executed.
 Rule 3: an executed command always gets its response, which may have any length and is encoded while
@@ -35,7 +35,7 @@ from kvstore.server.connection import STALL_S
 from kvstore.server.executor import Executor
 from kvstore.server.http.base_handler import READ_S, BaseHttpHandler, HttpError
 from kvstore.server.request_stats import record_arrival
-from kvstore.server.reserve import is_administration
+from kvstore.server.reserved_connections import is_administration
 from kvstore.service.client import Client
 from raft.util.json_input import parse_json
 

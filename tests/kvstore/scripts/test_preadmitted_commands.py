@@ -51,7 +51,7 @@ def run_calls(calls: Sequence[Argv], conditions: Conditions) -> list[Argv]:
     sent = SentRows(store)
     rows = [*sent.changed_rows(), *sent.unsent_rows({0: ARGS})]
     head = [b"TURN", b"%d" % store.revision, b"0", b"%d" % conditions.level, conditions.rejection]
-    head += [b"0", b"ALL", b"1", b"%d" % len(rows), b"0", b"0", b"1", b"0"]
+    head += [b"0", b"ALL", b"1", b"%d" % len(rows), b"0", b"0", b"1", b"0", b"0"]
     request = [b"2", b"1 " * len(calls), conditions.permissions, conditions.touches, b"0"]
     scripts = [[conditions.command, b"sha", b"0", *argv] for argv in calls]
     worker = ScriptRunner(lambda query: sent.answer_query(query[0]), lambda _: None, "7.0.0")

@@ -17,7 +17,7 @@ from kvstore.access.users import default_user
 from kvstore.protocol.replies import Argv, EncodedReply, Reply
 from kvstore.scripts import speculative_reads
 from kvstore.scripts.runner import BATCH_BYTES_MAX
-from kvstore.scripts.script_batch import ScriptBatch
+from kvstore.scripts.script_batch import ScriptBatch, StepReport
 from kvstore.scripts.script_cache import ScriptCache, sha_of
 from kvstore.scripts.script_request import Outcome, ScriptRequest
 from kvstore.scripts.speculative_reads import TRIES_MAX, SpeculativeRun, SpeculativeRunner
@@ -116,7 +116,7 @@ def batch_of(
 ) -> ScriptBatch:
     turn = attempt.batch = ScriptBatch(attempt.requests, ReadVersion(1, 0), 1, 0.0)
     for _ in attempt.requests:
-        turn.step_reports.append([0, len(writes), 0])
+        turn.step_reports.append([StepReport(0, len(writes), False)])
         turn.replies.append(cast("Sequence[Reply]", DONE))
         turn.writes.append([*writes])
         turn.messages.append([*messages])

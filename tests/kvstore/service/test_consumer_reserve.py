@@ -7,7 +7,8 @@ import redis
 
 from kvstore.data.engine.keyspace import BACKLOG_ELEMENTS_MIN
 from kvstore.data.table.key_table import UNSHARDED_KEYS_MAX
-from kvstore.service.consumer_reserve import DISK_RESERVE_BYTES
+from kvstore.service.alarms import ANOTHER_CLUSTER
+from kvstore.service.consumer_reserve import DISK_GROWTH_BYTES
 from kvstore.state.store import KeyValueStore
 from kvstore.version import PROGRAM
 from raft.core.messages import DiskSpace
@@ -15,7 +16,7 @@ from tests.support.prompt_node import agree_on, client_of
 from tests.support.states import flush, load, open_db, write, write_lines
 
 LIMIT_BYTES = 1 << 20
-RESERVE_BYTES = {"memory": LIMIT_BYTES // 4, "disk": DISK_RESERVE_BYTES}
+RESERVE_BYTES = {"memory": LIMIT_BYTES // 4, "disk": DISK_GROWTH_BYTES}
 REFUSED = r"maxmemory|almost full"
 JOB = "x" * 20_000
 
@@ -92,6 +93,79 @@ def test_reserve_is_bounded(r, node, set_full, resource):
             r.set(number, JOB)
 
     assert abs(node.store.memory_bytes - LIMIT_BYTES - RESERVE_BYTES[resource]) < 2 * len(JOB)
+
+
+def test_reserve_admits_no_request_that_creates_more(r, node, set_full, resource):
+    fill(r, node, "LPUSH", "queue")
+    set_full()
+    before, half = node.store.state_hash, "x" * (RESERVE_BYTES[resource] // 2)
+
+    with pytest.raises(redis.ResponseError, match=REFUSED):
+        r.setrange("large", 100 << 20, "x")
+    with pytest.raises(redis.ResponseError, match=REFUSED):
+        r.copy("queue", "copy")
+    with pytest.raises(redis.ResponseError, match=REFUSED):
+        r.pipeline().set("a", half).set("b", half).set("c", half).execute()
+    assert node.store.state_hash == before
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "script",
+    [
+        "redis.call('DEL', 'queue') redis.call('SETRANGE', 'large', 30 * 2^20, 'x')",
+        "redis.call('DEL', 'queue') for n = 1, 1500 do redis.call('SET', n, ARGV[1]) end",
+        "for n = 1, 1500 do redis.call('SET', n, ARGV[1]) end",
+        "for n = 1, 9 do redis.call('DEL', 'x') redis.pcall('SETRANGE', n, 9 * 2^20, 'x') end",
+    ],
+)
+def test_script_that_creates_far_more_than_the_reserve_is_refused_whole(r, node, set_full, script):
+    pytest.importorskip("lupa")
+    fill(r, node, "LPUSH", "queue")
+    set_full()
+    before = node.store.state_hash
+
+    with pytest.raises(redis.ResponseError, match=REFUSED):
+        r.eval(script, 0, JOB)
+    assert node.store.state_hash == before
+
+
+WORKER = "redis.call('RPOPLPUSH', 'queue', 'active') return redis.call('SET', 'lock', ARGV[1])"
+
+
+@pytest.mark.slow
+def test_workers_get_through_after_producers_have_reached_the_ceiling(r, node, set_full):
+    """A script that begins with a deletion passes admission, as in Redis."""
+    pytest.importorskip("lupa")
+    fill(r, node, "LPUSH", "queue")
+    set_full()
+    producer = "redis.call('DEL', 'none') redis.call('LPUSH', 'queue', ARGV[1])"
+    for size_bytes in (1 << 20, 1 << 16, 1 << 12):
+        with pytest.raises(redis.ResponseError, match=REFUSED):
+            for _ in range(40):
+                r.eval(producer, 0, "x" * size_bytes)
+
+    assert r.eval(WORKER, 0, JOB)
+
+
+@pytest.mark.slow
+def test_workers_get_through_after_one_request_has_gone_beyond_the_ceiling(r, node, set_full):
+    pytest.importorskip("lupa")
+    r.lpush("queue", *[JOB] * 1000)
+    set_full()
+
+    assert r.eval(WORKER, 0, JOB)
+    assert r.pipeline().zadd("index", {"1": 1}).hset("unacked", "1", JOB).execute() == [1, 1]
+
+
+@pytest.mark.slow
+def test_script_that_deletes_first_does_not_pass_the_guard_against_two_clusters(r, server):
+    pytest.importorskip("lupa")
+    server.service.alarms.set_alarm(ANOTHER_CLUSTER, "there are two clusters")
+
+    with pytest.raises(redis.RedisError, match="two clusters"):
+        r.eval("redis.call('DEL', 'none') redis.call('SET', 'k', 1)", 0)
+    assert not r.exists("k")
 
 
 def test_reserve_needs_a_backlog_and_outlasts_it_while_the_node_is_full(r, node, set_full):

@@ -193,6 +193,25 @@ def test_refusal_does_not_use_up_a_serial_and_a_duplicate_is_not_refused(store, 
     assert b"copy" not in store.keys
 
 
+@pytest.mark.parametrize(
+    "lines",
+    [
+        ("SESSION DO 7 4000 4000 DEL small", "SESSION DO 7 5000 1 COPY big copy"),
+        ("SESSION DO 7 1 1 DEL small", "SESSION DO 7 1 1 DEL big", "COPY big copy"),
+        ("SESSION DO 7 1 1 DEL none", "SESSION DO 7 1 1 DEL big", "SETRANGE a 900000 x"),
+        ("SESSION DO 7 5 5 DEL small", "SESSION DO 7 2 1 DEL big", "SETRANGE a 900000 x"),
+        ("SESSION CLOSE 7", "SESSION DO 7 1 1 DEL big", "DEL small", "SETRANGE a 900000 x"),
+    ],
+    ids=["window moves", "copy", "serial twice", "serial forgotten", "closed"],
+)
+def test_transaction_that_changes_its_own_session_is_refused_whole(store, lines):
+    write(store, b"SESSION", b"OPEN", b"7")
+    before = store.state_hash
+
+    assert isinstance(apply_within(store, MB // 2, transaction(*lines)), OutOfMemoryError)
+    assert store.state_hash == before
+
+
 def test_refused_transaction_is_not_kept_by_its_batch_session(store):
     """A kept reply says that it was executed."""
     tag = BatchTag(session=1, batch=NOW * 10**6, attempt=0, position=0, flags=0)

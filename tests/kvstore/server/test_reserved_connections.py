@@ -19,9 +19,9 @@ import redis
 
 from kvstore.protocol.replies import OK
 from kvstore.protocol.resp import encode_request
-from kvstore.server import reserve
+from kvstore.server import reserved_connections
 from kvstore.server.listener import TCPServer
-from kvstore.server.reserve import RESERVED_SLOTS
+from kvstore.server.reserved_connections import RESERVED_SLOTS
 from kvstore.version import PROGRAM
 from raft.transport.tls import Certificates
 from tests.raft.support.certificates import make_certificates
@@ -84,7 +84,7 @@ def full(node: PromptNode, tmp_path_factory: pytest.TempPathFactory) -> Iterator
 @pytest.fixture(autouse=True)
 def _patience(monkeypatch: pytest.MonkeyPatch) -> None:
     """A busy machine may keep a test from sending for any time."""
-    monkeypatch.setattr(reserve, "SILENCE_S", WAIT_TIMEOUT_S)
+    monkeypatch.setattr(reserved_connections, "SILENCE_S", WAIT_TIMEOUT_S)
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
@@ -175,17 +175,17 @@ def test_client_that_sends_nothing_is_refused(
 ) -> None:
     if speaks_tls:
         certificates = full.server.service.certificates = Certificates(make_certificates(tmp_path))
-        wait_readable = reserve.wait_readable
+        wait_readable = reserved_connections.wait_readable
         # Only the wait after the handshake ends at once.
         monkeypatch.setattr(
-            reserve,
+            reserved_connections,
             "wait_readable",
             lambda sock, within_s: type(sock) is socket.socket and wait_readable(sock, within_s),
         )
         with certificates.client_context().wrap_socket(full.connect().sock) as sock:
             assert sock.recv(100) == REFUSAL
     else:
-        monkeypatch.setattr(reserve, "SILENCE_S", 0)
+        monkeypatch.setattr(reserved_connections, "SILENCE_S", 0)
         assert full.connect().replies.read() == REFUSAL
 
 
