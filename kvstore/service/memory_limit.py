@@ -149,6 +149,8 @@ class MemoryLimit:
             return True  # the next write checks again
         try:
             excess_bytes, now_ms = self.excess_bytes, self._node.cluster_clock.now_ms()
+            if excess_bytes <= 0:  # a deletion was applied before this thread had the lock
+                return True
             return self._machine.store.expired_bytes(now_ms, excess_bytes) >= excess_bytes
         finally:
             self._machine.lock.release()

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest.mock import patch
+
 import pytest
 import redis
 
@@ -166,6 +168,23 @@ def test_script_that_deletes_first_does_not_pass_the_guard_against_two_clusters(
     with pytest.raises(redis.RedisError, match="two clusters"):
         r.eval("redis.call('DEL', 'none') redis.call('SET', 'k', 1)", 0)
     assert not r.exists("k")
+
+
+def test_memory_check_when_a_worker_frees_memory_meanwhile_then_finds_room(r, node, server):
+    """The check runs on the cron's thread too, where an exception ends the process."""
+    fill(r, node, "LPUSH", "queue")
+    r.lpush("queue", JOB)
+    r.set("lock", 1, ex=100)
+    r.config_set("maxmemory", LIMIT_BYTES)
+    machine = server.service.machine
+    try_lock = machine.try_lock
+
+    def pop_and_lock(timeout_s):
+        write_lines(node.store, "LPOP queue 20")
+        return try_lock(timeout_s)
+
+    with patch.object(machine, "try_lock", pop_and_lock):
+        assert not server.service.memory.is_out_of_memory
 
 
 def test_reserve_needs_a_backlog_and_outlasts_it_while_the_node_is_full(r, node, set_full):
