@@ -39,9 +39,9 @@ MUTANTS: Final = (
     Mutant(
         "transaction-without-a-dry-run",
         "a command in the middle of a transaction is refused, after others have written",
-        "kvstore/state/dry_run.py",
-        "    if not needs_dry_run(commands[1:], bytes_max - keys.data_bytes):\n",
-        "    if True:\n",
+        "kvstore/state/store.py",
+        "        if not only_first_may_not_fit(self.keys, writes):\n",
+        "        if False:\n",
         "tests/kvstore/state/test_dry_run.py::test_transaction_that_does_not_fit_changes_nothing",
     ),
     Mutant(

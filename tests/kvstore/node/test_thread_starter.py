@@ -87,15 +87,15 @@ def test_burst_is_served_before_its_threads_start_and_then_each_connection_has_o
     assert len({*threads}) == 30
 
 
-@pytest.mark.usefixtures("may_start")
 def test_threads_that_have_yet_to_start_count_toward_the_task_limit(
-    server: TCPServer, burst: Burst, tmp_path: Path
+    server: TCPServer, burst: Burst, may_start: threading.Event, tmp_path: Path
 ) -> None:
     server._task_limit = limit_in(tmp_path, {"pids.max": 128, "pids.current": 66})
     socks = burst(33)  # the count of tasks stands still, so the first thread is not in it
 
-    assert [sock.recv(100) for sock in socks[31:]] == [REFUSAL] * 2
     assert [_reply(sock, PING) for sock in socks[:31]] == [PONG] * 31
+    eventually(lambda: len(server._reserved) == 2, "the others get only reserved connections")
+    may_start.set()
 
 
 def test_threads_with_work_start_first(may_start: threading.Event) -> None:

@@ -507,7 +507,7 @@ def test_read_when_it_waits_for_others_while_users_change_then_admitted_again(
         patch.setattr(service, "blocked_clients", waiting)
         assert batch.try_add(early, [[b"GET", b"a"]])
     client = RawClient(server)
-    client.send_lines("ACL SETUSER someone on")
+    client.send_lines("ACL SETUSER default -keys")
     client.expect("+OK")
 
     assert batch.try_add(late, [[b"GET", b"a"]])
@@ -531,7 +531,7 @@ def test_read_when_users_change_while_it_is_checked_then_admitted_again(
     def check(run: Sequence[list[bytes]]) -> str:
         if run[0][0] != b"GET":
             return ""
-        client.send_lines("ACL SETUSER someone on")
+        client.send_lines("ACL SETUSER default -keys")
         client.expect("+OK")
         return "read"
 

@@ -122,9 +122,8 @@ def test_applying_when_a_save_holds_too_many_old_values_is_throttled(
 
 def test_save_when_many_rows_are_dirty_is_due_early(machine: StoreMachine) -> None:
     machine.save_bytes_max = (machine.store.dirty_count + 10) * state_machine.DIRTY_ROW_BYTES
-    snapshotter = Snapshotter(
-        "a", mock.Mock(size_bytes=0), machine, mock.Mock(), 1 << 20, REAL_CLOCK
-    )
+    disk = mock.Mock(size_bytes=0, bytes_free=lambda: 1 << 40)
+    snapshotter = Snapshotter("a", disk, machine, mock.Mock(), 1 << 20, REAL_CLOCK)
 
     set_all(machine.store, 10, b"")
     assert not snapshotter._is_save_due()
