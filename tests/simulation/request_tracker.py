@@ -76,6 +76,10 @@ class SimMachine:
     def stamp(now_ms: int) -> bytes:
         return encode_payload(now_ms, purge_request(()))
 
+    @staticmethod
+    def is_urgent(command: bytes) -> bool:
+        return False
+
     @property
     def protocol(self) -> int:
         return min(self._server.store.cluster_level.level, CHUNKS_LEVEL)
