@@ -15,15 +15,15 @@ pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 def test_write_when_memory_has_run_out_then_nothing_is_written(
     nodes: Nodes, request_path: BasicPath
 ) -> None:
-    """Redis refuses an EXEC too, if its commands were queued before."""
-    key = fresh()
+    """Redis refuses an EXEC too, if its commands were queued before. A move adds nothing, so it passes."""
+    key, is_move = fresh(), request_path.writes == "BLMOVE"
     request_path.feed(key)
     request_path.begin(*request_path.writing(key))
     with nodes.setting("maxmemory", "1"):
         request_path.send_rest()
 
-        assert "used memory > 'maxmemory'" in str(request_path.reply())
-    assert not nodes.exists(key)
+        assert ("new" if is_move else "used memory > 'maxmemory'") in str(request_path.reply())
+    assert bool(nodes.exists(key)) == is_move
 
 
 def test_read_and_deletion_when_memory_has_run_out_then_they_are_done(
