@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import argparse
 import difflib
+import json
 import math
 import re
 import shlex
@@ -44,6 +45,7 @@ from kvstore.settings.config import (
     Setting,
     Settings,
 )
+from kvstore.settings.toml_errors import explain_syntax_error
 from kvstore.settings.validation import check_setting_conflicts, is_local_address
 from kvstore.version import VERSION
 from raft.util.text_file import read_text
@@ -217,10 +219,14 @@ _TYPE_NAMES: Final[Mapping[type, str]] = {
 
 def _from_file(path: Path) -> dict[str, _RawValue]:
     try:
-        document: Mapping[str, object] = tomllib.loads(read_text(path))
+        text = read_text(path)
+        document: Mapping[str, object] = tomllib.loads(text)
+    except tomllib.TOMLDecodeError as error:
+        why = explain_syntax_error(text, error, _advise_toml_line)
+        raise ConfigError(f"--config: {path} is not a TOML file: {why}") from error
     except OSError as error:
         raise ConfigError(f"--config: cannot read {path}: {error.strerror}") from error
-    except (ValueError, RecursionError) as error:  # not TOML, not UTF-8, or nested without end
+    except (ValueError, RecursionError) as error:  # not UTF-8, or nested without end
         raise ConfigError(f"--config: {path} is not a TOML file: {error}") from error
     known_settings = {setting.name: setting for setting in SETTINGS if setting.name != "config"}
     found: dict[str, _RawValue] = {}
@@ -236,6 +242,28 @@ def _from_file(path: Path) -> dict[str, _RawValue]:
             _toml_text(known_settings[name], value, f"{path}: {key}"), f"{path}: {key}"
         )
     return found
+
+
+def _advise_toml_line(key: str, text: str) -> str:
+    """How to write this setting in the TOML file. A value that may be secret is not repeated."""
+    known_settings = {setting.name: setting for setting in SETTINGS}
+    setting = known_settings.get(key.replace("_", "-"))
+    if setting is None:
+        return f"Also, {key!r} is no setting{_did_you_mean(key, known_settings)}"
+    if setting.metavar == "COMMAND":
+        return f'Write: {key} = ["program", "argument"]'
+    parse, types = _value_type(setting)
+    if list in types and text.startswith("[") and text.endswith("]"):
+        text = text[1:-1].replace(" ", "")
+    advice = "Write"
+    try:
+        value = parse(text)
+    except ValueError as error:
+        advice, text = f"For {key}, {error}", setting.default
+        if not text:
+            return advice + ", in quotes" * (str in types)
+        advice, value = f"{advice}. The default is written", parse(text)
+    return f"{advice}: {key} = {json.dumps(text if str in types else value, ensure_ascii=False)}"
 
 
 def _toml_text(setting: Setting, value: object, origin: str) -> str:

@@ -317,6 +317,51 @@ def test_file_when_it_is_wrong_then_names_file_key_and_remedy(toml, text, expect
 
 
 @pytest.mark.parametrize(
+    ("line", "cause", "remedy"),
+    [
+        (
+            'max-memory =\u00a0"2gb"',
+            "column 13 has an invisible character (U+00A0",
+            "space instead",
+        ),
+        ("\u200bport = 1", "ZERO WIDTH SPACE", "remove it"),
+        ("port = 1 # \x1b[0m", "invisible character (U+001B)", "remove it"),
+        ("max-memory = \u201c2gb\u201d", "typographic quote", 'plain " instead'),
+        ('max-memory = "2gb\u201d', "column 18 has a typographic quote", 'plain " instead'),
+        ("max\u2013memory = 1", "typographic dash", "plain - instead"),
+        ("max-memory = 2gb # it\u2019s\u00a0much", "without quotes", 'max-memory = "2gb"'),
+        ("election-timeout = 5s", "expected MIN-MAX", 'election-timeout = "5.0-8.0"'),
+        ("heartbeat-interval = 1s", "expected seconds", "heartbeat-interval = 2.0"),
+        ("host = 10.0.0.1", "without quotes", 'host = "10.0.0.1"'),
+        ("join = [a:1, b:2]", "without quotes", 'join = "a:1,b:2"'),
+        ("primary = yes", "without quotes", "primary = true"),
+        ("port 7000", "expected =", "port = 7000"),
+        ('max_memory: "2gb"', "expected =", 'max_memory = "2gb"'),
+        ("maxmemory 2gb", "is no setting", "did you mean 'max-memory'?"),
+        ("backup-command = upload s3cret", "without quotes", '["program", "argument"]'),
+        ("requirepass s3cret", "expected =", "'requirepass' is no setting"),
+    ],
+)
+@pytest.mark.parametrize("end", ["", "\r\n"])
+def test_file_when_it_is_not_toml_then_names_line_cause_and_remedy(toml, line, cause, remedy, end):
+    message = refusal(toml(f"# \u201cfine\u201d\u00a0here\n{line}{end}"))
+
+    assert "line 2" in message
+    assert cause in message
+    assert message.endswith(remedy)
+    assert "s3cret" not in message
+
+
+@pytest.mark.parametrize("setting", SETTINGS, ids=lambda setting: setting.name)
+def test_file_when_any_value_lacks_quotes_then_is_explained(toml, setting):
+    assert "line 1: without quotes" in refusal(toml(f"{setting.name} = ?"))
+
+
+def test_file_when_the_cause_is_not_known_then_has_the_parsers_message(toml):
+    assert "Cannot overwrite a value (at line 2" in refusal(toml("port = 1\nport = 2\n"))
+
+
+@pytest.mark.parametrize(
     ("argv", "message"),
     [
         (["--prot", "1"], "unknown argument '--prot'; did you mean '--port'?"),

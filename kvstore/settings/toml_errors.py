@@ -1,0 +1,69 @@
+"""Explains a syntax error in a TOML file: ``tomllib`` gives the position, but seldom the cause.
+
+A line may hold a secret, so only the caller's ``Advise`` decides whether to repeat it. No I/O.
+"""
+
+from __future__ import annotations
+
+import re
+import tomllib
+import unicodedata
+from collections.abc import Callable
+from typing import Final
+
+# Takes a key and its value without quotes. Returns what to write instead.
+Advise = Callable[[str, str], str]
+
+_POSITION: Final = re.compile(r"\(at line (\d+), column (\d+)\)$")
+_STRING_OR_COMMENT: Final = re.compile(r""""(?:\\.|[^"\\])*"|'[^']*'|#.*""")
+# Also as in redis.conf and YAML: ``key value`` and ``key: value``.
+_ASSIGNMENT: Final = re.compile(r"\s*([\w-]+)(\s*[=:]\s*|\s+)([^\s=#].*?)(?:\s+#.*)?\s*")
+_QUOTE_NAME: Final = re.compile("QUOTATION|APOSTROPHE|PRIME|(ACUTE|GRAVE) ACCENT")
+
+
+def explain_syntax_error(text: str, error: tomllib.TOMLDecodeError, advise: Advise) -> str:
+    """The line, the cause and the remedy; the parser's message if the cause is not known."""
+    lines = text.replace("\r\n", "\n").split("\n")
+    position = _POSITION.search(str(error))  # none at the end of the document
+    number, column = map(int, position.groups()) if position else (len(lines), 0)
+    line = lines[number - 1]
+    if cause := _odd_character(line, column):
+        return f"line {number}, {cause}"
+    if cause := _bad_assignment(line, advise):
+        return f"line {number}: {cause}"
+    return str(error)
+
+
+def _odd_character(line: str, error_column: int) -> str:
+    """Describe the first character that only looks like TOML's syntax; "" if there is none."""
+    syntax = _STRING_OR_COMMENT.sub(lambda match: " " * len(match[0]), line)
+    for column, each in enumerate(line, 1):
+        if each in " \t" or (syntax[column - 1] == " " and column != error_column):
+            continue
+        name = unicodedata.name(each, "")
+        shown = f"U+{ord(each):04X} {name}".rstrip()
+        if not each.isprintable():
+            remedy = "type a plain space instead" if each.isspace() else "remove it"
+            return f"column {column} has an invisible character ({shown}): {remedy}"
+        if each not in "\"'" and _QUOTE_NAME.search(name):
+            return f'column {column} has a typographic quote ({shown}): type a plain " instead'
+        if each != "-" and (unicodedata.category(each) == "Pd" or name == "MINUS SIGN"):
+            return f"column {column} has a typographic dash ({shown}): type a plain - instead"
+    return ""
+
+
+def _bad_assignment(line: str, advise: Advise) -> str:
+    """Describe a missing ``=`` or missing quotes; "" if the line has another fault."""
+    match = _ASSIGNMENT.fullmatch(line)
+    if match is None:
+        return ""
+    key, separator, value = match.groups()
+    if "=" not in separator:
+        return "expected = after the name. " + advise(key, value.strip("\"'"))
+    if re.search("[\"']", value) or (value.startswith("[") and not value.endswith("]")):
+        return ""
+    try:
+        tomllib.loads(line)
+    except (ValueError, RecursionError):
+        return "without quotes, a value must be a number, true or false. " + advise(key, value)
+    return ""
