@@ -25,6 +25,7 @@ from kvstore.cli.output import (
 from kvstore.cli.parsing import creates_cluster_by_restore, version_text
 from kvstore.cli.top_view import show_top
 from kvstore.client.login import ENDPOINTS_VARIABLE
+from kvstore.client.terminal_output import print_error
 from kvstore.manager.backups import verify
 from kvstore.manager.local_node_registry import ClusterRecord
 from kvstore.manager.manager import BASE_PORT_DEFAULT, ClusterManager
@@ -33,6 +34,8 @@ from kvstore.manager.remote_cluster import ClusterOperator
 from kvstore.node.host_checks import RECORD_NAME
 from kvstore.progress_reports import ManagerError
 from kvstore.settings.config import ConfigError
+from kvstore.settings.parsing import parse_settings
+from kvstore.settings.validation import tiny_memory_warning
 from kvstore.startup import explain_import_error
 
 
@@ -54,8 +57,17 @@ def run(options: argparse.Namespace, server_args: Sequence[str] | None, server_s
         operator = ClusterOperator(options.endpoints, timeout_s=options.timeout)
         return _run_remote_action(operator, options)
     else:
-        return _run_local_action(_local_manager(options, server_args, server_script), options)
+        manager = _local_manager(options, server_args, server_script)
+        _warn_of_tiny_memory(server_args)
+        return _run_local_action(manager, options)
     return 0
+
+
+def _warn_of_tiny_memory(server_args: Sequence[str] | None) -> None:
+    """The nodes warn too, but only in their logs."""
+    with suppress(ConfigError):  # some flags are valid only beside the recorded ones
+        if warning := tiny_memory_warning(parse_settings(server_args or (), {}).memory_bytes_max):
+            print_error(f"Warning: {warning}")
 
 
 def _variable_names_local_cluster(options: argparse.Namespace, server_script: Path) -> bool:

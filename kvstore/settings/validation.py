@@ -28,6 +28,21 @@ SOCKET_PATH_BYTES_MAX: Final = 103 if sys.platform == "darwin" else 107
 DISCARD_PORT: Final = 9
 _FIRST_START_FILES: Final = ("restore-from", "acl-file")
 
+_IN_BYTES: Final = " bytes. A size may have a unit, as in 64mb"
+_USEFUL_MEMORY_BYTES_MIN: Final = 100_000
+_LIKELY_MIB_MIN: Final = 64  # a smaller number more likely means gigabytes
+
+
+def tiny_memory_warning(memory_bytes_max: int) -> str:
+    """A warning for a ``--max-memory`` that probably lacks its unit; "" for any other."""
+    if not 0 < memory_bytes_max < _USEFUL_MEMORY_BYTES_MIN:
+        return ""
+    unit = "gb" if memory_bytes_max < _LIKELY_MIB_MIN else "mb"
+    return (
+        f"--max-memory is only {memory_bytes_max} bytes, so hardly any key fits. A number without "
+        f"a unit is bytes: did you mean {memory_bytes_max}{unit}?"
+    )
+
 
 def check_setting_conflicts(settings: Settings) -> None:
     """Raises ConfigError if two settings contradict each other."""
@@ -89,13 +104,15 @@ def _check_witness(settings: Settings) -> None:
 
 def _check_limits(settings: Settings) -> None:
     if settings.log_bytes_max < LOG_BYTES_MIN:
-        raise ConfigError(f"--max-log: {settings.log_bytes_max} is less than {LOG_BYTES_MIN}")
+        raise ConfigError(
+            f"--max-log: {settings.log_bytes_max} is less than {LOG_BYTES_MIN}{_IN_BYTES}"
+        )
     if settings.databases > DATABASES_MAX:
         raise ConfigError(f"--databases: {settings.databases} is more than {DATABASES_MAX}")
     low, high = REQUEST_BYTES_RANGE
     if not low <= settings.request_bytes_max <= high:
         raise ConfigError(
-            f"--max-request-bytes: {settings.request_bytes_max} is not from {low} to {high}"
+            f"--max-request-bytes: {settings.request_bytes_max} is not from {low} to {high}{_IN_BYTES}"
         )
 
 

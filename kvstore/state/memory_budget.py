@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Final
 
 from kvstore import cgroups
+from kvstore.settings.validation import tiny_memory_warning
 from raft.core.log import WINDOW_BYTES_MAX
 
 # Python, the server's code, and some tens of connections: measured with 3.11 to 3.13.
@@ -121,6 +122,9 @@ def peak_bytes(memory_bytes_max: int) -> int:
 def memory_warnings(memory_bytes_max: int, host_bytes: int) -> Iterator[str]:
     """Yield warnings if this ``--max-memory`` can't be honored on a host with ``host_bytes``."""
     if not memory_bytes_max:
+        return
+    if warning := tiny_memory_warning(memory_bytes_max):
+        yield warning
         return
     data_bytes = data_bytes_max(memory_bytes_max)
     if (more_bytes := data_bytes + _overhead_bytes(memory_bytes_max) - memory_bytes_max) > 0:

@@ -256,3 +256,13 @@ def test_completion_script_is_valid_in_its_shell(shell: str, capsys) -> None:
     assert all(name in script for name in SUBCOMMANDS)
     if shutil.which(shell):
         subprocess.run([shell, "-n"], input=script, text=True, check=True)
+
+
+@pytest.mark.parametrize(("size", "warns"), [("512", True), ("512mb", False), ("0", False)])
+def test_start_when_max_memory_lacks_its_unit_then_warns(
+    size, warns, tmp_path, monkeypatch, capsys
+) -> None:
+    monkeypatch.setattr("kvstore.cli.actions._run_local_action", lambda *_: 0)
+
+    assert main(["start", "--data-dir", str(tmp_path), "--", "--max-memory", size]) == 0
+    assert ("did you mean 512mb?" in capsys.readouterr().err) is warns

@@ -93,6 +93,14 @@ def test_memory_warnings_when_a_limit_does_not_fit_say_so(
     assert all(text in warning for text, warning in zip(says, warnings, strict=True))
 
 
+@pytest.mark.parametrize(("number", "meant"), [(2, "2gb"), (512, "512mb"), (16384, "16384mb")])
+def test_memory_warnings_when_the_unit_is_missing_then_guess_it(number: int, meant: str) -> None:
+    (warning,) = memory_warnings(number, 1024 * MIB)
+
+    assert f"only {number} bytes" in warning
+    assert f"did you mean {meant}?" in warning
+
+
 @pytest.mark.parametrize(
     ("own", "limits", "mib"),
     [
