@@ -26,6 +26,7 @@ from __future__ import annotations
 
 import logging
 import random
+import re
 import select
 import socket
 import threading
@@ -53,6 +54,8 @@ log = logging.getLogger(__name__)
 
 # Of ``last_error``, if the peer refused the handshake.
 REFUSED_PREFIX: Final = "refused by the peer: "
+# How every version of ``PeerListener`` refuses a call that is meant for another member.
+_OTHER_MEMBER: Final = re.compile(r"(?P<name>.+?) is member \S+ of cluster \S+, not member ")
 QUEUE_MESSAGES_MAX: Final = 256
 APP_MESSAGES_BYTES_MAX: Final = 16 << 20  # queued for a slow peer; more are dropped
 JOINED_BYTES_MAX: Final = 16 << 10  # app messages are joined up to this size, to save system calls
@@ -328,7 +331,7 @@ class PeerLink:
             return None
         if isinstance(answer, Refused):
             self._release(sock)
-            self._record_failure(logging.ERROR, REFUSED_PREFIX + answer.reason)
+            self._record_failure(logging.ERROR, REFUSED_PREFIX + self._explain_refusal(answer))
             self._detect_peer_death(answer.boot_id)
             return None
         self._detect_peer_death(answer.boot_id)
@@ -336,6 +339,18 @@ class PeerLink:
         self.peer_version = answer.peer_version
         self.is_authenticated = answer.is_authenticated
         return _Connection(sock, self._send_timeout_s)
+
+    def _explain_refusal(self, answer: Refused) -> str:
+        """The peer's reason, unless it is another node of this cluster: it can't know who was meant."""
+        peer = self.peer
+        other = _OTHER_MEMBER.match(answer.reason)
+        if other is None or other["name"] == peer.node_id:
+            return answer.reason
+        return (
+            f"{other['name']} answers at {peer.node_id}'s address (host {peer.host}, port "
+            f"{peer.peer_port}). Check DNS and the addresses of both. If {peer.node_id} is gone "
+            "permanently, remove it from the cluster"
+        )
 
     def _handshake(self, sock: socket.socket) -> Hello | Refused:
         with self._lock:

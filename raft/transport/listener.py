@@ -345,9 +345,10 @@ class PeerListener:
         if hello.cluster_id != me.cluster_id:
             return f"{mine}, not of cluster {hello.cluster_id}; check the addresses of both"
         if hello.to != me.member_id:
+            # Only the caller knows that member's name: see ``PeerLink._explain_refusal``.
             return (
-                f"{mine}, not member {hello.to}: a node that has lost its data directory joins as a new "
-                "member, and replaces the old one of the same name. Remove an old one of another name"
+                f"{mine}, not member {hello.to}. If that member is another node, check DNS and its "
+                f"address. If it was {me.node_id} with an earlier data directory, the new member replaces it"
             )
         if hello.sender == me.member_id:
             return f"{mine}, so no other node can be that member: never start a copy of a data directory"

@@ -545,6 +545,22 @@ def test_node_that_lost_its_disk_refuses_and_shows_that_the_old_member_is_dead(
     assert reborn.events == []
 
 
+def test_link_when_another_node_has_the_address_then_names_it_and_blames_no_disk(
+    peers: Peers, heard: Recorder, caplog: pytest.LogCaptureFixture
+) -> None:
+    """As with stale DNS, after two nodes have swapped their addresses."""
+    listener = peers.listener(Recorder(Identity(CLUSTER, C, "node-c")), boot_id=C)
+
+    link = peers.link(listener.address[1], heard)
+
+    expected = (
+        f"node-c answers at {NODE_B.node_id}'s address (host 127.0.0.1, port {listener.address[1]})"
+    )
+    eventually(lambda: expected in link.last_error, expected, explain=lambda: link.last_error)
+    assert "Check DNS" in link.last_error
+    assert "lost" not in caplog.text
+
+
 @given(st.integers(1, 10_000))
 def test_backoff_doubles_to_its_maximum_with_jitter(failures: int) -> None:
     """From 50 ms to 1 s, minus up to a half, so that nodes don't dial in step."""
