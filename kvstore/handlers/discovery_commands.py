@@ -42,6 +42,7 @@ from raft.status import MemberStatus, NodeStatus
 
 log = logging.getLogger(__name__)
 
+_USE_FAILOVER: Final = "To make another node the primary, use FAILOVER [TO node-id]."
 REPLICA_CHANNEL: Final = b"+slave"  # where a Sentinel announces each replica of a new master
 # The replies to these subcommands depend on who the primary is.
 _ABOUT_THE_PRIMARY: Final = frozenset(
@@ -550,6 +551,7 @@ _SENTINEL: Final = SubcommandTable(
         _require_service_name(_status_handler(check_quorum)),
     ),
     Subcommand("MYID", 2, "Returns the id of this node.", _my_id),
+    alternatives={b"FAILOVER": _USE_FAILOVER},
 )
 
 
@@ -645,6 +647,11 @@ _CLUSTER: Final = SubcommandTable(
         "Returns up to that many keys of a slot, of those that the user may read.",
         _get_keys_in_slot,
     ),
+    alternatives={
+        b"FAILOVER": _USE_FAILOVER,
+        b"MEET": "To add a node, start it with --join, or use kv-cluster add.",
+        b"FORGET": "To remove a node, use MEMBER REMOVE node-id, or kv-cluster remove.",
+    },
 )
 
 

@@ -6,7 +6,7 @@ messages.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Generic, NamedTuple, TypeVar
 
 from kvstore.errors import BadRequestError
@@ -34,8 +34,15 @@ class Subcommand(NamedTuple, Generic[CallerT]):
 class SubcommandTable(Generic[CallerT]):
     """A command handler that dispatches on the subcommand."""
 
-    def __init__(self, name: str, *subcommands: Subcommand[CallerT]) -> None:
+    def __init__(
+        self,
+        name: str,
+        *subcommands: Subcommand[CallerT],
+        alternatives: Mapping[bytes, str] | None = None,
+    ) -> None:
+        """``alternatives`` says what to use instead of subcommands that only Redis has."""
         self._name = name
+        self._alternatives = alternatives or {}
         self._subcommands = {
             subcommand.usage.split()[0].encode(): subcommand for subcommand in subcommands
         }
@@ -53,9 +60,8 @@ class SubcommandTable(Generic[CallerT]):
                 raise wrong_arity(f"{self._name}|{name.decode()}")
             return self._help()
         if subcommand is None:
-            raise BadRequestError(
-                f"unknown subcommand '{printable(argv[1])}'. Try {self._name} HELP."
-            )
+            advice = self._alternatives.get(name, f"Try {self._name} HELP.")
+            raise BadRequestError(f"unknown subcommand '{printable(argv[1])}'. {advice}")
         if not matches_arity(subcommand.arity, argv):
             raise wrong_arity(f"{self._name}|{name.decode()}")
         return subcommand.function(client, argv)

@@ -73,3 +73,17 @@ def test_publish_when_a_client_claims_to_know_the_primary_then_refused(tmp_path:
         pytest.raises(redis.ResponseError, match="reserved for failover announcements"),
     ):
         client.publish(*claim)
+
+
+def test_subcommand_when_only_redis_has_it_then_the_error_names_ours(tmp_path: Path) -> None:
+    advice = {
+        "SENTINEL failover mymaster": "use FAILOVER",
+        "CLUSTER FAILOVER": "use FAILOVER",
+        "CLUSTER MEET 127.0.0.1 1": "--join",
+        "CLUSTER FORGET id": "MEMBER REMOVE",
+        "SENTINEL nonsense": "Try SENTINEL HELP",
+    }
+    with serving(PromptNode(), tmp_path) as server, client_of(server) as client:
+        for line, expected in advice.items():
+            with pytest.raises(redis.ResponseError, match=f"^unknown subcommand .*{expected}"):
+                client.execute_command(*line.split())
