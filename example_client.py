@@ -41,6 +41,8 @@ from kvstore.client.single_command import run_command, scan_keys
 from kvstore.client.terminal_output import print_error, print_text
 from kvstore.errors import AccessError, KVError, MismatchError, NoPrimaryError, NotPrimaryError
 from kvstore.manual_links import cluster_command
+from kvstore.progress_reports import ManagerError
+from kvstore.settings.config import ConfigError
 from kvstore.startup import explain_import_error
 
 if TYPE_CHECKING:
@@ -54,7 +56,8 @@ SETTLE_TIMEOUT_S: Final = 30.0  # for the secondaries to catch up, or to elect a
 EXIT_INTERRUPTED: Final = 130  # by shell convention
 START_HINT: Final = f"Start a cluster first: {cluster_command('start')}"
 CONTINUE_HINT: Final = "To continue, run the same command again."
-NODES_HINT: Final = "If a cluster runs elsewhere, name some of its nodes: --nodes HOST:PORT,..."
+NODES_HINT: Final = "If a cluster runs elsewhere, name some of its nodes: --endpoints HOST:PORT,..."
+LOCAL_RECORD: Final = Path("data", "cluster.json")  # of kv-cluster without --data-dir
 
 
 class ClaimError(Exception):
@@ -299,7 +302,7 @@ def _print_nodes(client: KVStoreClient) -> None:
 def demo_failover(_: KVStoreClient) -> None:
     """The primary is killed between two writes: another node takes over, and no write is lost."""
     # Imported here, so that all the rest runs without psutil.
-    from cluster_manager import ClusterManager, ManagerError
+    from cluster_manager import ClusterManager
 
     with tempfile.TemporaryDirectory(prefix="kvstore-demo-") as directory:
         say("Three nodes are started on free ports, with their data in a temporary directory")
@@ -377,6 +380,39 @@ def _require_reachable_node(client: KVStoreClient) -> None:
     raise NoPrimaryError(f"No node answers at {', '.join(client.nodes)} ({why}).")
 
 
+def _find_nodes(options: argparse.Namespace) -> Sequence[str]:
+    """The nodes of the options, or those of ``kv-cluster`` if only that cluster runs."""
+    nodes: Sequence[str] = options.nodes
+    if not (options.has_default_nodes and os.path.exists(LOCAL_RECORD)):
+        return nodes
+    with KVStoreClient(nodes, timeout_s=CALL_TIMEOUT_S, login=options.login) as client:
+        if any(_may_be_node(client, node) for node in nodes):
+            return nodes
+        local = _local_nodes()
+        return local if any(_may_be_node(client, node) for node in local) else nodes
+
+
+def _may_be_node(client: KVStoreClient, address: str) -> bool:
+    """False only if the port is closed or a Redis has it: a node may hang, or refuse the login."""
+    try:
+        reply = client.ask(address, "CLUSTER")
+    except (KVError, OSError) as error:
+        return not isinstance(error, ConnectionRefusedError)
+    return not (isinstance(reply, KVError) and "wrong number of arguments" in str(reply))
+
+
+def _local_nodes() -> list[str]:
+    """The addresses in ``LOCAL_RECORD``; none if it can't be used."""
+    try:
+        # Imported here, because it is slow to import and seldom needed.
+        from kvstore.manager.local_node_registry import LocalNodes
+
+        nodes = LocalNodes(None, None, LOCAL_RECORD.parent, None).nodes
+    except (ConfigError, ManagerError, ImportError, OSError):
+        return []
+    return [str(node.local_address) for node in nodes]
+
+
 def _parse_args(arguments: Sequence[str]) -> tuple[argparse.Namespace, Sequence[str]]:
     return parse_command_line(arguments, DEMOS)
 
@@ -412,7 +448,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     _configure_stream_encodings()
     timeout_s = LOAD_TIMEOUT_S if options.load else CALL_TIMEOUT_S
     try:
-        with KVStoreClient(options.nodes, timeout_s=timeout_s, login=options.login) as client:
+        nodes = _find_nodes(options)
+        with KVStoreClient(nodes, timeout_s=timeout_s, login=options.login) as client:
             return _run(client, options, command)
     except ClaimError as error:
         return _fail(f"This is not true here: {error}")

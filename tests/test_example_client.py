@@ -23,7 +23,8 @@ from prompt_toolkit.output import DummyOutput
 import example_client
 from cluster_manager import ClusterManager
 from example_client import ClaimError, KVStoreClient, main
-from kvstore.client import repl
+from kvstore.cli.subcommands import DATA_DIR_DEFAULT
+from kvstore.client import DEFAULT_NODES, repl
 from kvstore.client.loader import LoadPosition
 from kvstore.client.loader import load as load_file
 from kvstore.client.pool import NodeConnection
@@ -37,6 +38,9 @@ from kvstore.client.repl import (
 from kvstore.commands.dispatch import validate
 from kvstore.commands.registry import COMMANDS
 from kvstore.errors import AccessError, BadRequestError, BusyError, NoSpaceError, TooLargeError
+from kvstore.manager import node_client
+from kvstore.manager.local_node_registry import ClusterRecord, NodeRecord
+from kvstore.node.host_checks import RECORD_NAME
 from kvstore.version import PROGRAM
 from tests.support.fake_cluster import FakeCluster, Fault, closed_address
 from tests.support.prompt_node import agree_on
@@ -206,7 +210,52 @@ def test_any_action_when_no_cluster_runs_then_says_how_to_start_one(
     with closed_address() as nobody:
         assert main([*arguments, "--nodes", nobody]) == 1
 
-    assert "python cluster_manager.py start" in capsys.readouterr().err
+    advice = capsys.readouterr().err
+    assert "python cluster_manager.py start" in advice
+    assert "--endpoints HOST:PORT" in advice
+
+
+@pytest.mark.parametrize(
+    ("default", "recorded", "named_by", "chosen"),
+    [
+        ("closed", "node", "", "recorded"),
+        ("redis", "node", "", "recorded"),
+        ("node", "node", "", "default"),
+        ("hung", "node", "", "default"),
+        ("locked", "node", "", "default"),
+        ("closed", "closed", "", "default"),
+        ("closed", "damaged", "", "default"),
+        ("closed", "node", "flag", "default"),
+        ("closed", "node", "variable", "default"),
+    ],
+)
+def test_local_cluster_is_used_only_if_no_other_is_named_or_has_the_default_ports(
+    default: str, recorded: str, named_by: str, chosen: str, tmp_path: Path, monkeypatch
+) -> None:
+    addresses = {"default": DEFAULT_NODES[0], "recorded": "127.0.0.1:7379"}
+    outcomes = {
+        "node": [b"{}"],
+        "closed": ConnectionRefusedError,
+        "hung": TimeoutError,
+        "locked": AccessError("wrong password"),
+        "redis": lambda: BadRequestError("wrong number of arguments for 'cluster' command"),
+    }
+
+    def ask(_: KVStoreClient, node: str, *__: str) -> object:
+        kind = recorded if node == addresses["recorded"] else default
+        return Mock(side_effect=outcomes[kind])()
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(KVStoreClient, "ask", ask)
+    monkeypatch.setattr(node_client, "_login", node_client._login)  # the record sets it
+    monkeypatch.setenv("KV_ENDPOINTS", DEFAULT_NODES[0] if named_by == "variable" else "")
+    DATA_DIR_DEFAULT.mkdir()
+    ClusterRecord("id", 7379, {"node1": NodeRecord(7379)}).save(DATA_DIR_DEFAULT / RECORD_NAME)
+    if recorded == "damaged":
+        (DATA_DIR_DEFAULT / RECORD_NAME).write_text("{")
+    options, _ = example_client._parse_args(["-p", "6379"] if named_by == "flag" else [])
+
+    assert example_client._find_nodes(options)[0] == addresses[chosen]
 
 
 @pytest.mark.parametrize(

@@ -88,7 +88,7 @@ def parse_command_line(
     """The options, and the command that follows them. Invalid arguments exit with status 2.
 
     The options have ``nodes``, the addresses to begin with, their ``login``, and ``node``: the
-    address that -h, -p or -u name, or None.
+    address that -h, -p or -u name, or None. ``has_default_nodes`` is true if nothing names a node.
     """
     parser = _build_parser(demos)
     flags, command = _split_flags(arguments)
@@ -98,6 +98,8 @@ def parse_command_line(
             raise ValueError(_explain_unknown_flag(unknown[0]))
         command = _checked_command(command)
         _check_action(options, command)
+        named = options.endpoints, options.nodes, options.url, options.host, options.port
+        options.has_default_nodes = not (any(named) or os.environ.get(ENDPOINTS_VARIABLE))
         options.node, options.nodes, in_url = _choose_nodes(options)
         options.login = _choose_login(options, in_url)
     except ValueError as error:
@@ -179,7 +181,8 @@ def _add_node_flags(parser: argparse.ArgumentParser) -> None:
         "--endpoints",
         type=endpoints,
         metavar="HOST[:PORT],...",
-        help=f"Some nodes. (default: ${ENDPOINTS_VARIABLE}, or {','.join(DEFAULT_NODES)})",
+        help=f"Some nodes. (default: ${ENDPOINTS_VARIABLE}, or {','.join(DEFAULT_NODES)}, "
+        "or if no node is there, the cluster in ./data)",
     )
     add("--nodes", type=endpoints, metavar="HOST[:PORT],...", help="The same as --endpoints.")
     add(
