@@ -26,7 +26,7 @@ from typing import Final, NamedTuple, Protocol
 from raft.core.log import RaftLog
 from raft.core.membership import MemberId, Membership
 from raft.core.messages import Ping
-from raft.core.peer_health import PeerHealth
+from raft.core.peer_health import STALL_MS, PeerHealth
 from raft.core.ready import RaftConfig, Role
 
 PING_TICKS: Final = 10
@@ -79,6 +79,7 @@ class FailureDetector:
         self.peers: defaultdict[MemberId, PeerHealth] = defaultdict(PeerHealth)
         self.local = LocalHealth()
         self.now_ms = 0  # at the last call
+        self._awake_since_ms = -math.inf  # the end of this server's last stall
         self._active_ticks = self._joined_ticks = 0  # left
         self._ticks_since_ping = 0
         self._pings_count = 0
@@ -105,7 +106,8 @@ class FailureDetector:
 
     def tick(self, ticks: int, now_ms: int, local: LocalHealth) -> list[Ping]:
         """Advance by ``ticks``, and return the pings to send now."""
-        self.now_ms, self.local = now_ms, local
+        self._set_time(now_ms)
+        self.local = local
         ticks = min(ticks, TICKS_AT_ONCE_MAX)
         self._active_ticks = ACTIVE_TICKS if local.has_requests else self._active_ticks - ticks
         self._joined_ticks -= ticks
@@ -132,6 +134,11 @@ class FailureDetector:
         self._sent_view = view
         return self.pings()
 
+    def _set_time(self, now_ms: int) -> None:
+        if self.now_ms and now_ms - self.now_ms > STALL_MS:
+            self._awake_since_ms = now_ms
+        self.now_ms = now_ms
+
     def pings(self) -> list[Ping]:
         """Judge the peers afresh, and return a ping for each."""
         self._ticks_since_ping = 0
@@ -145,9 +152,9 @@ class FailureDetector:
 
     def on_ping(self, ping: Ping, now_ms: int) -> list[Ping]:
         """Record a ping or an answer. Returns the answer to send, if any."""
-        self.now_ms = now_ms
+        self._set_time(now_ms)
         if self._core.membership.is_voter(ping.sender):
-            self.peers[ping.sender].on_report(ping, now_ms)
+            self.peers[ping.sender].on_report(ping, now_ms, self._awake_since_ms)
         # The leader may be cut off from the only server with requests. It then joins a voter that
         # pings all others. Nobody joins the leader in turn, so the pings still end.
         if ping.has_requests or (ping.reaches_all and self._core.role is Role.LEADER):

@@ -3,6 +3,9 @@
 Silence is counted in ticks, so that time in which this server did not run accuses nobody. Round
 trips need a finer clock, whose milliseconds the caller passes in. Used by
 ``raft/core/failure_detector.py``.
+
+A round trip that spans a stall of either server (SIGSTOP, a paused VM) says nothing about the link.
+It counts as late and towards the longest, but not towards the median or the shortest.
 """
 
 from __future__ import annotations
@@ -19,6 +22,9 @@ LATE_MS: Final = 50
 LATE_FACTOR: Final = 3
 BASELINE_SAMPLES: Final = 6000  # ten minutes of pings: a distance that lasts so long is normal
 PROMPT_MS: Final = 500  # a link with a slower answer is not known to work
+STALL_MS: Final = 500  # a longer gap between ticks, or between awaited answers, is a stall
+STALL_TICKS: Final = 50  # the same, as silence
+RECOVERY_MS: Final = 500  # after a stall, a server is still reading what has queued up
 REPORT_MS_MAX: Final = 1000  # an older report is stale
 
 
@@ -31,6 +37,9 @@ class PeerHealth:
         self.report: Ping | None = None  # the last ping or answer from it
         self._reported_ms = -math.inf
         self._round_trips: deque[tuple[int, int]] = deque()  # arrival and duration, oldest first
+        self._link_trips: deque[tuple[int, int]] = deque()  # the round trips that span no stall
+        self._recovered_ms = -math.inf  # from the last stall in its answers
+        self._excused_until_ms = -math.inf  # pings sent earlier don't measure the link
         self._answered_ms = -math.inf
         self._prompt_since_ms = math.inf  # every answer since then was prompt
         # The shortest round trips of the previous and the present BASELINE_SAMPLES.
@@ -38,19 +47,31 @@ class PeerHealth:
         self._samples_count = 0
         self.sick_ms = -math.inf  # when it was last slow, or had a bad disk
 
-    def on_report(self, ping: Ping, now_ms: int) -> None:
-        """Record a ping or an answer from this peer."""
+    def on_report(self, ping: Ping, now_ms: int, awake_since_ms: float = -math.inf) -> None:
+        """Record a ping or an answer from this peer. ``awake_since_ms`` ended this server's stall."""
         self.report, self._reported_ms = ping, now_ms
         if ping.has_bad_disk:
             self.sick_ms = now_ms
         if not ping.is_answer:
             return
         took_ms = max(0, now_ms - ping.sent_ms)
+        # By silence too, because the first answer after a reconnect is to a new ping.
+        ends_stall = (
+            min(took_ms, now_ms - self._answered_ms) > STALL_MS or self.silent_ticks > STALL_TICKS
+        )
         self.silent_ticks, self.is_awaited = 0, False
         if max(took_ms, now_ms - self._answered_ms) > PROMPT_MS:
             self._prompt_since_ms = now_ms
+        if ends_stall:
+            # One stall right after another is how a congested link delivers, so it is measured.
+            if ping.sent_ms >= self._recovered_ms:
+                self._excused_until_ms = now_ms + RECOVERY_MS
+            self._recovered_ms = now_ms + RECOVERY_MS
         self._answered_ms = now_ms
         self._round_trips.append((now_ms, took_ms))
+        if ping.sent_ms < max(self._excused_until_ms, awake_since_ms + RECOVERY_MS):
+            return
+        self._link_trips.append((now_ms, took_ms))
         self._samples_count += 1
         if not self._samples_count % BASELINE_SAMPLES:
             self._shortest_ms = [self._shortest_ms[1], math.inf]
@@ -58,8 +79,9 @@ class PeerHealth:
 
     def expire(self, now_ms: int) -> None:
         """Drop the round trips that have left the window."""
-        while self._round_trips and self._round_trips[0][0] <= now_ms - WINDOW_MS:
-            self._round_trips.popleft()
+        for trips in (self._round_trips, self._link_trips):
+            while trips and trips[0][0] <= now_ms - WINDOW_MS:
+                trips.popleft()
 
     def fresh_report(self, now_ms: int, age_ms_max: int = REPORT_MS_MAX) -> Ping | None:
         """The peer's last report, unless it is stale."""
@@ -79,13 +101,13 @@ class PeerHealth:
     @property
     def median_ms(self) -> int | None:
         """The median round trip in the window; None if there is none."""
-        durations = sorted(took_ms for _, took_ms in self._round_trips)
+        durations = sorted(took_ms for _, took_ms in self._link_trips)
         return durations[len(durations) // 2] if durations else None
 
     @property
     def shortest_ms(self) -> int:
         """The shortest round trip in the window."""
-        return min((took_ms for _, took_ms in self._round_trips), default=0)
+        return min((took_ms for _, took_ms in self._link_trips), default=0)
 
     @property
     def longest_ms(self) -> int:

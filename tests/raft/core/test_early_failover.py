@@ -11,6 +11,7 @@ import pytest
 
 from raft.core.failure_detector import CALM_MS, PADDING, failures_tolerated_despite
 from raft.core.messages import Ping
+from raft.core.peer_health import PeerHealth
 from tests.raft.support.raft_servers import membership
 from tests.raft.support.timed_cluster import TimedCluster
 
@@ -232,6 +233,46 @@ def test_leaders_when_each_stalls_in_turn_then_the_leadership_settles() -> None:
 
 
 # ---- Pings ---------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("frozen", ["a", "c"])
+@pytest.mark.parametrize("clients", ["b", ""])
+def test_round_trips_when_they_span_a_freeze_then_do_not_measure_the_link(
+    frozen: str, clients: str
+) -> None:
+    """Neither for the server that was frozen nor for the others, and not the second time either."""
+    cluster = TimedCluster(early_failover=False)
+    detectors = [core.detector for core in cluster.cores.values()]
+
+    for _ in range(2):
+        cluster.clients = "b"
+        cluster.freeze(frozen, 1)
+        cluster.clients = clients
+        cluster.freeze(frozen, 7)
+        for _ in range(12):
+            cluster.run(1)
+
+            assert max(p.median_ms or 0 for d in detectors for p in d.peers.values()) <= 2
+            assert not any(d.slow_peers or d.network_delay_ms > 2 for d in detectors)
+
+
+def test_round_trips_when_the_link_turns_slower_than_a_stall_then_are_measured() -> None:
+    cluster = TimedCluster(early_failover=False)
+
+    cluster.slow_ms["c"] = 600
+    cluster.run(8)
+
+    assert cluster["b"].detector.peers["c"].median_ms == 1202
+    assert cluster["b"].detector.slow_peers == {"c"}
+
+
+def test_round_trips_when_answers_only_come_in_bursts_then_are_measured() -> None:
+    peer = PeerHealth()
+
+    for sent_ms in range(0, 6000, 100):
+        peer.on_report(Ping("a", "b", 1, sent_ms, 0, is_answer=True), (sent_ms // 2000 + 1) * 2000)
+
+    assert (peer.median_ms or 0) >= 900
 
 
 @pytest.mark.slow
