@@ -120,7 +120,8 @@ def _tables(report: Document, console: Console) -> Iterator[Table]:
         name = row["key"][:_NAME_CHARS_MAX] + "..." * (len(row["key"]) > _NAME_CHARS_MAX)
         size, share = format_bytes(row["bytes"]), _percent(row["bytes"], total_bytes)
         ttl = "yes" if row["has_ttl"] else "no"
-        return name, str(row["database"]), row["type"], size, share, ttl
+        length = "" if row["length"] is None else f"{row['length']:,}"
+        return name, str(row["database"]), row["type"], length, size, share, ttl
 
     for column, rows in (("database", report["databases"]), ("type", report["types"])):
         cells = [usage_cells(str(row[column]), row) for row in rows]
@@ -133,7 +134,8 @@ def _tables(report: Document, console: Console) -> Iterator[Table]:
         cells.append(usage_cells("(keys that you may not read)", report["unreadable"]))
     yield _table(("prefix", *_USAGE_TITLES), cells, console)
     if cells := [*map(key_cells, report["largest_keys"])]:
-        yield _table(("largest keys", "database", "type", "memory", "share", "TTL"), cells, console)
+        titles = "largest keys", "database", "type", "length", "memory", "share", "TTL"
+        yield _table(titles, cells, console)
 
 
 def _table(titles: Sequence[str], rows: Sequence[Sequence[str]], console: Console) -> Table:

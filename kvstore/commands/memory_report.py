@@ -62,7 +62,7 @@ def summarize_page(sizes: Iterable[KeySize], may_read: Callable[[bytes], bool] |
     totals: defaultdict[tuple[str, bool], Counter[str | None]] = defaultdict(Counter)
     largest: list[tuple[int, KeySize]] = []  # a heap
     for size in sizes:
-        key, type_name, size_bytes, has_ttl = size
+        key, type_name, size_bytes, has_ttl, _ = size
         prefix = None
         if may_read is None or may_read(key):
             name = decode_arg(key[:PREFIX_CHARS_MAX])
@@ -84,8 +84,14 @@ def summarize_page(sizes: Iterable[KeySize], may_read: Callable[[bytes], bool] |
             for (type_name, has_ttl), by_prefix in counts.items()
         ],
         "largest_keys": [
-            {"key": decode_arg(key), "type": type_name, "bytes": size_bytes, "has_ttl": has_ttl}
-            for _, (key, type_name, size_bytes, has_ttl) in sorted(largest, reverse=True)
+            {
+                "key": decode_arg(key),
+                "type": type_name,
+                "bytes": size_bytes,
+                "has_ttl": has_ttl,
+                "length": length,
+            }
+            for _, (key, type_name, size_bytes, has_ttl, length) in sorted(largest, reverse=True)
         ],
     }
 
@@ -167,7 +173,10 @@ class _Scan:
             page = self._ask([b"MEMORY", b"SCAN", b"%d" % database, b"%d" % cursor, *options])
             for group in page["groups"]:
                 tally.add_group(group)
-            self._add_largest({"database": database, **key} for key in page["largest_keys"])
+            self._add_largest(
+                {"database": database, **key, "length": key.get("length")}  # 0.8.0 sends none
+                for key in page["largest_keys"]
+            )
             cursor, count = page["cursor"], round(tally.types.total.keys)
             self.examined_count = before + count
             self._on_page(self.examined_count)

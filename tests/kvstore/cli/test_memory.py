@@ -51,6 +51,7 @@ def test_tables_fit_80_columns_and_keys_stay_text(trio: Cluster, capsys: Any) ->
     assert "Every key was examined: 3,002 of 3,002." in text
     assert ["user:*", "3,000"] in [line.split()[:2] for line in text.splitlines()]
     assert r"[red]\u001b[2J\n:smile:\udcff" in text
+    assert ["list", "500"] in [line.split()[2:4] for line in text.splitlines()]
     assert max(map(len, text.splitlines())) <= 80
 
 

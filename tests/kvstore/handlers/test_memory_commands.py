@@ -116,6 +116,38 @@ def test_full_scan_has_exact_totals(filled: Any) -> None:
     )
 
 
+@pytest.mark.parametrize("count", [3, 1500])  # inline, and in blocks
+def test_largest_keys_have_the_length_of_each_collection(admin: Any, count: int) -> None:
+    names = [f"{n:050}" for n in range(count)]
+    admin.rpush("list", *names)
+    admin.sadd("set", *names)
+    admin.zadd("zset", dict.fromkeys(names, 1))
+    for key in ("hash", "expiring"):
+        admin.hset(key, mapping=dict.fromkeys(names, "v"))
+    run(admin, [f"HEXPIRE expiring 1000 FIELDS 1 {names[0]}", "XGROUP CREATE empty g $ MKSTREAM"])
+    run(admin, (f"XADD stream * name {name}" for name in names))
+    admin.set("string", "".join(names))
+
+    lengths = {row["key"]: row["length"] for row in report_of(admin)["largest_keys"]}
+
+    collections = dict.fromkeys(("list", "set", "zset", "hash", "expiring", "stream"), count)
+    assert lengths == collections | {"empty": 0, "string": None}
+
+
+def test_report_when_an_older_node_sends_no_length_then_it_is_null(admin: Any) -> None:
+    admin.rpush("list", "a")
+
+    def ask(argv: Argv) -> Any:
+        reply = json.loads(admin.execute_command(*argv))
+        for row in reply.get("largest_keys", ()):
+            del row["length"]
+        return reply
+
+    report = build_report(ask, lambda *_: None, lambda: 0, scans_all=True)
+
+    assert report["largest_keys"][0]["length"] is None
+
+
 def test_sample_finds_every_large_value_and_is_not_skewed_by_them(filled: Any) -> None:
     exact, report = report_of(filled, scans_all=True), report_of(filled)
 

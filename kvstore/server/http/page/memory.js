@@ -54,8 +54,8 @@ function showReport(report) {
   const prefixOf = ({prefix}) => prefix ? `${visible(prefix)}*` : aside(prefix === "" ? "other keys" : "keys that you may not read");
   const nameOf = ({key}) => visible([...key].slice(0, NAME_CHARS_MAX).join("")) + ([...key].length > NAME_CHARS_MAX ? "…" : "");
   fillTable($("memory-prefixes"), [["Prefix", prefixOf, "text"], ...usage], [...report.prefixes, ...unreadable.keys ? [unreadable] : []], "");
-  fillTable($("memory-largest"), [["Largest keys", nameOf, "text"], ["DB", row => String(row.database), "number"], ["Type", row => row.type], ...size,
-    ["TTL", row => row.has_ttl ? "yes" : "no"]], report.largest_keys, "You may read none of these keys.");
+  fillTable($("memory-largest"), [["Largest keys", nameOf, "text"], ["DB", row => String(row.database), "number"], ["Type", row => row.type],
+    ["Length", row => row.length == null ? "" : wholeNumber(row.length), "number"], ...size, ["TTL", row => row.has_ttl ? "yes" : "no"]], report.largest_keys, "You may read none of these keys.");
   fillTable($("memory-types"), [["Type", row => row.type], ...usage], report.types, "");
   fillTable($("memory-databases"), [["Database", row => String(row.database)], ...usage], report.databases, "");
   $("memory-report").hidden = !total.keys;
