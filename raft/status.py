@@ -2,20 +2,45 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from typing import Final
+from enum import StrEnum, auto
+from typing import Final, NamedTuple
 
 from raft.core.config import TICK_S
 from raft.core.consensus import RaftCore
 from raft.core.failure_detector import failures_tolerated_despite
 from raft.core.membership import Identity, Member, MemberId
-from raft.core.messages import PeerVersion
+from raft.core.messages import DiskSpace, PeerVersion
 from raft.core.ready import Role
 from raft.driver.driver import Driver
 from raft.requests.tracker import APPLY_LAG_MAX
 
 CATCH_UP_LAG_MAX: Final = 1000  # committed entries that a follower may lack, and count as caught up
+
+
+class AlarmKind(StrEnum):
+    """What an alarm is about."""
+
+    NOT_SERVING = auto()
+    HALTED = auto()
+    STATE_DIFFERS = auto()
+    DISK_STUCK = auto()
+    DISK_FULL = auto()  # so that writes are refused
+    DISK_LOW = auto()
+    DISK_SLOW = auto()
+    CLOCK_SKEW = auto()
+    LOST_ENTRIES = auto()
+    SAVE_FAILS = auto()
+    CANT_CATCH_UP = auto()
+
+
+class Alarm(NamedTuple):
+    """One part of a node's ``trouble``."""
+
+    kind: AlarmKind
+    text: str
+    node_id: str = ""  # of the member concerned, if that is another one
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,6 +63,8 @@ class MemberStatus:
     is_slow: bool = False  # it answers late although it is not busy, and another voter does not
     is_busy: bool = False  # it uses much of a core or network
     has_bad_disk: bool = False  # as it reports: slow, stuck or almost full
+    # A leader knows this too: the member needs a snapshot, or lacks entries committed seconds ago.
+    is_behind: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,6 +103,7 @@ class NodeStatus:
     is_busy: bool = False  # it uses much of a core or network
     # The names of other voters that this node reaches, but which can't reach each other.
     cut_links: tuple[tuple[str, str], ...] = ()
+    alarms: tuple[Alarm, ...] = ()  # ``trouble``, for programs
 
 
 def collect_status(driver: Driver) -> NodeStatus:
@@ -85,12 +113,14 @@ def collect_status(driver: Driver) -> NodeStatus:
         members = tuple(_member_status_locked(driver, m) for m in core.membership.members)
         unreachable = {m.member.member_id: m.link for m in members if m.link not in ("", "up")}
         why_not = _outage_reason_locked(driver, unreachable)
+        found = Alarm(AlarmKind.NOT_SERVING, why_not), *_alarms_locked(driver)
+        alarms = tuple(alarm for alarm in found if alarm.text)
         failed = {**unreachable}
         if driver.disk_health.is_stuck:
             failed[core.member_id] = driver.disk_health.hang_cause
         return NodeStatus(
             identity=driver.identity,
-            trouble="; ".join(filter(None, (why_not, *_alarms_locked(driver)))),
+            trouble="; ".join(alarm.text for alarm in alarms),
             is_serving=not (why_not or driver.applier.halt_reason or driver.hash_check.halt_reason),
             role=core.role,
             is_voter=core.membership.is_voter(core.member_id),
@@ -113,6 +143,7 @@ def collect_status(driver: Driver) -> NodeStatus:
             sync_s=driver.disk_health.sync_s,
             is_busy=core.detector.local.is_busy,
             cut_links=_cut_link_names(core),
+            alarms=alarms,
         )
 
 
@@ -135,10 +166,11 @@ def _cut_link_names(core: RaftCore) -> tuple[tuple[str, str], ...]:
 
 def _member_status_locked(driver: Driver, member: Member) -> MemberStatus:
     core, member_id = driver.core, member.member_id
-    match_index = None
+    match_index, is_behind = None, False
     if core.role is Role.LEADER:
         progress = core.leadership.progress.get(member_id)
         match_index = progress.match_index if progress else core.log.stable_index
+        is_behind = progress is not None and not core.leadership.is_keeping_up(member_id)
     link = driver.links.get(member_id)
     state = "" if link is None else "up" if link.is_up else link.last_error or "not tried yet"
     is_inactive = core.role is Role.LEADER and member_id not in core.leadership.active_members
@@ -164,6 +196,7 @@ def _member_status_locked(driver: Driver, member: Member) -> MemberStatus:
         is_slow=member_id in core.detector.slow_peers,
         is_busy=report is not None and report.is_busy,
         has_bad_disk=report is not None and report.has_bad_disk,
+        is_behind=is_behind,
     )
 
 
@@ -185,18 +218,25 @@ def stall_reason(driver: Driver) -> str:
     return "this node is catching up with the leader: use another node, or try again"
 
 
-def _alarms_locked(driver: Driver) -> tuple[str, ...]:
-    leads = driver.core.role is Role.LEADER
-    disk, refused = driver.disk_health.alarm, driver.tracker.disk_space_alarm
-    return (
-        driver.hash_check.halt_reason or (driver.hash_check.mismatch if leads else ""),
-        driver.applier.halt_reason,
-        "" if refused.startswith(disk) else disk,  # the longer text says it too
-        refused,
-        driver.clock_skew_warning,
-        *driver.core.leadership.alarms,
-        driver.snapshotter.alarm,
-    )
+def _alarms_locked(driver: Driver) -> Iterator[Alarm]:
+    """Yield all that may be wrong besides an outage. What is not has no text."""
+    mismatch = driver.hash_check.mismatch if driver.core.role is Role.LEADER else ""
+    yield Alarm(AlarmKind.STATE_DIFFERS, driver.hash_check.halt_reason or mismatch)
+    yield Alarm(AlarmKind.HALTED, driver.applier.halt_reason)
+    disk, refused = driver.disk_health, driver.tracker.disk_space_alarm
+    if disk.is_stuck:
+        yield Alarm(AlarmKind.DISK_STUCK, disk.alarm)
+    elif disk.is_slow and disk.disk_space is DiskSpace.PLENTY:
+        yield Alarm(AlarmKind.DISK_SLOW, disk.alarm)
+    elif not refused.startswith(disk.alarm):  # or the longer text says it too
+        yield Alarm(AlarmKind.DISK_LOW, disk.alarm)
+    yield Alarm(AlarmKind.DISK_FULL, refused)
+    yield Alarm(AlarmKind.CLOCK_SKEW, driver.clock_skew_warning)
+    for node_id, text in driver.core.leadership.alarms.items():
+        yield Alarm(AlarmKind.LOST_ENTRIES, text, node_id)
+    yield Alarm(AlarmKind.SAVE_FAILS, driver.snapshotter.alarm)
+    if not _has_caught_up_locked(driver):
+        yield Alarm(AlarmKind.CANT_CATCH_UP, driver.snapshotter.install_alarm)
 
 
 def outage_reason(core: RaftCore, unreachable: Mapping[MemberId, str], applied_index: int) -> str:

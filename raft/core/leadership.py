@@ -570,14 +570,9 @@ class Leadership:
 
     @property
     def failures_tolerated(self) -> int:
-        """How many of the voters that answer may fail, with a majority left."""
-        serving = [
-            member_id
-            for member_id in self.active_members
-            if self.membership.is_voter(member_id)
-            and (member_id == self._member_id or not self.progress[member_id].has_lost_entries)
-        ]
-        tolerated = len(serving) - self.membership.quorum
+        """How many voters may fail, with a majority left that can take part in a commit now."""
+        serving = filter(self._can_acknowledge, self.active_members)
+        tolerated = sum(map(self.membership.is_voter, serving)) - self.membership.quorum
         if self.membership.witness_id is not None:
             # One full voter must remain that has everything, or can get it from the witness's log.
             # The leader does not know how far back that reaches.
@@ -585,11 +580,20 @@ class Leadership:
             tolerated = min(tolerated, len(whole))
         return max(0, tolerated)
 
+    def _can_acknowledge(self, member_id: MemberId) -> bool:
+        if member_id == self._member_id:
+            return True
+        progress = self.progress[member_id]
+        is_full = progress.disk_space is DiskSpace.NONE
+        return self.is_keeping_up(member_id) and not (progress.has_lost_entries or is_full)
+
     def is_keeping_up(self, member_id: MemberId) -> bool:
         """Whether this follower has all that was committed one or two election timeouts ago."""
         progress = self.progress[member_id]
         is_sent_log = progress.state is not ProgressState.SNAPSHOT
-        return is_sent_log and progress.match_index >= self._earlier_commits[0]
+        # Between two attempts to send a snapshot, its state is PROBE.
+        needed_index = max(self._earlier_commits[0], self.log.first_index - 1)
+        return is_sent_log and progress.match_index >= needed_index
 
     @property
     def full_voters(self) -> list[MemberId]:
@@ -658,14 +662,14 @@ class Leadership:
         return max(heirs)[1] if heirs else None
 
     @property
-    def alarms(self) -> list[str]:
-        """Advice for an operator about members that have lost entries which they acknowledged."""
-        return [
-            _lost_entries_message(member)
+    def alarms(self) -> dict[str, str]:
+        """Advice for an operator about members that have lost acknowledged entries, by name."""
+        return {
+            member.node_id: _lost_entries_message(member)
             for member in self.membership.members
             if (progress := self.progress.get(member.member_id)) is not None
             and progress.has_lost_entries
-        ]
+        }
 
 
 def _lost_entries_message(member: Member) -> str:

@@ -185,6 +185,7 @@ class Snapshotter:
         self._save_share = random.uniform(SAVE_SHARE_MIN, 1)
         self._is_log_pinned = False  # entries that the last save covers are kept for a follower
         self.alarm = ""  # why the state can't be saved; "" if it can
+        self.install_alarm = ""  # why the last snapshot was not installed; "" if it was
 
     # ---- Any thread, any lock held -------------------------------------------------------------
 
@@ -326,7 +327,8 @@ class Snapshotter:
             try:
                 incoming = _IncomingTransfer(chunk, self._machine.receive_snapshot())
             except OSError as error:
-                log.error("a snapshot can't be received: %s", error)
+                self.install_alarm = f"a snapshot can't be received: {error}"
+                log.error("%s", self.install_alarm)
                 with self._lock:
                     self._incoming = None
                 self._host.reply_to_snapshot_chunk(chunk, 0, SnapshotOutcome.REFUSED)
@@ -368,7 +370,8 @@ class Snapshotter:
         incoming.writer.abort()
 
     def _reject_snapshot(self, incoming: _IncomingTransfer, error: Exception) -> None:
-        log.error("a snapshot can't be installed: %s", error)
+        self.install_alarm = f"a snapshot can't be installed: {error}"
+        log.error("%s", self.install_alarm)
         incoming.writer.abort()
         with self._lock:
             self._incoming = None
@@ -554,6 +557,7 @@ class Snapshotter:
             installed = self._host.install(snapshot, incoming.writer.install)
             if installed:
                 self._saved_index = snapshot.index
+        self.install_alarm = ""
         if installed:
             log.info("installed a snapshot index=%d", snapshot.index)
         incoming.writer.abort()

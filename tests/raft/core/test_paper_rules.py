@@ -426,14 +426,14 @@ def test_follower_that_lacks_what_it_acknowledged_is_named_and_counted_on_no_mor
     refusal = AppendReply("b", "a", core.term, False, 0, core.leadership.round, match_index, 0, 0)
     core.step(refusal)
     # Sent before "b" acknowledged, perhaps.
-    assert core.take_log_events() == core.leadership.alarms == []
+    assert (core.take_log_events(), core.leadership.alarms) == ([], {})
 
     for _ in range(core.config.heartbeat_ticks):
         core.tick()
     core.step(refusal._replace(round=core.leadership.round))
     core.step(refusal._replace(round=core.leadership.round))
 
-    [trouble] = core.leadership.alarms
+    [trouble] = core.leadership.alarms.values()
     assert "b has lost entries that it had acknowledged" in trouble
     assert core.take_log_events() == [trouble]
     assert core.leadership.progress["b"].match_index == match_index
