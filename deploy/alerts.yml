@@ -1,5 +1,5 @@
 # Alerts for Prometheus. deploy/README.md ("Prometheus and Grafana") installs them, and docs/TROUBLESHOOTING.md
-# says what to do about each. The first two rules are for nodes that are down: these send no metrics.
+# says what to do about each. The first group is for what no node can report: silence, and trends.
 groups:
   - name: kv-store
     rules:
@@ -44,14 +44,6 @@ groups:
         annotations:
           summary: "The next failure ends the service"
           description: "A node or a link is missing. kv-cluster status names it."
-      - alert: MemberLags
-        expr: max by (member) (kv_member_lag_entries) > 10000
-        for: 5m
-        labels:
-          severity: warning
-        annotations:
-          summary: "{{ $labels.member }} is {{ $value }} entries behind"
-          description: "Its disk or its network is too slow, or it hangs."
       - alert: NodeIsNotReady
         expr: kv_up == 0 and on (job) kv_up == 1
         for: 5m
@@ -60,30 +52,6 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is not ready, while other nodes serve"
           description: "STATUS says why: it is catching up, is cut off, or its disk takes no writes."
-      - alert: MemberIsSlow
-        expr: max by (member) (kv_member_is_slow) == 1
-        for: 5m
-        labels:
-          severity: warning
-        annotations:
-          summary: "{{ $labels.member }} answers late"
-          description: "Its machine is overloaded, or its network is bad."
-      - alert: LinkIsCut
-        expr: kv_cut_links > 0
-        for: 5m
-        labels:
-          severity: warning
-        annotations:
-          summary: "{{ $labels.instance }} reaches two nodes that can't reach each other"
-          description: "kv-cluster status names them. Check firewalls and certificates."
-      - alert: DiskIsStuck
-        expr: kv_disk_is_stuck == 1
-        for: 1m
-        labels:
-          severity: warning
-        annotations:
-          summary: "The disk of {{ $labels.instance }} takes no writes"
-          description: "It hangs or is full. The node does not count for the majority."
       - alert: ManyElections
         expr: increase(kv_leader_changes_total[1h]) > 3
         for: 0m
@@ -116,36 +84,62 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B left for its log"
           description: "Writes are refused when there is no room."
+  # The problems that nodes of 0.9.0 or later report: one rule for each code. Every node reports the whole list.
+  - name: kv-store-problems
+    rules:
+      - alert: RequestsAreRefused
+        expr: max by (job, code, member) (kv_problem{severity="critical", code!~"DISK_STUCK"})
+        for: 1m
+        labels:
+          severity: critical
+        annotations: &problem
+          summary: "{{ $labels.member }} has the problem {{ $labels.code }}"
+          description: "kv-cluster status says what is wrong, and what to do."
+      - alert: DiskIsStuck
+        expr: max by (job, code, member) (kv_problem{code="DISK_STUCK"})
+        for: 1m
+        labels:
+          severity: warning
+        annotations: *problem
+      - alert: MemberLags
+        expr: max by (job, code, member) (kv_problem{code=~"CATCHING_UP|CANT_CATCH_UP"})
+        for: 5m
+        labels:
+          severity: warning
+        annotations: *problem
+      - alert: MemberIsSlow
+        expr: max by (job, code, member) (kv_problem{code="NODE_SLOW"})
+        for: 5m
+        labels:
+          severity: warning
+        annotations: *problem
+      - alert: LinkIsCut
+        expr: max by (job, code, member) (kv_problem{code="LINK_CUT"})
+        for: 5m
+        labels:
+          severity: warning
+        annotations: *problem
       - alert: MemoryIsAlmostFull
-        expr: kv_max_data_bytes > 0 and kv_data_bytes > 0.9 * kv_max_data_bytes
+        expr: max by (job, code, member) (kv_problem{code="MEMORY_LOW"})
         for: 5m
         labels:
           severity: warning
-        annotations:
-          summary: "The data has reached 90 % of --max-memory"
-          description: "Writes are refused at 100 %, unless --max-memory-policy deletes keys."
-      - alert: NodeHasTrouble
-        expr: kv_has_trouble == 1
-        for: 5m
-        labels:
-          severity: warning
-        annotations:
-          summary: "{{ $labels.instance }} complains"
-          description: "STATUS says about what, and what to do."
+        annotations: *problem
       - alert: BackupFailed
-        expr: kv_backup_failed == 1
+        expr: max by (job, code, member) (kv_problem{code=~"BACKUP_FAILS|BACKUP_COPY_FAILS"})
         for: 5m
         labels:
           severity: warning
-        annotations:
-          summary: "{{ $labels.instance }} can't make a backup, or its --backup-command fails"
-          description: "STATUS says which. The node's log has the command's output."
-      # Nodes with a backup directory each know different backups, and the newest counts.
+        annotations: *problem
       - alert: BackupIsOld
-        expr: min by (job) (kv_backup_age_seconds) > 2 * max by (job) (kv_backup_interval_seconds)
+        expr: max by (job, code, member) (kv_problem{code="BACKUP_OLD"})
         for: 1h
         labels:
           severity: critical
-        annotations:
-          summary: "{{ $labels.job }} has no good backup from the last two intervals"
-          description: "Backups fail, or --backup-command fails or is too slow. See kv-cluster status."
+        annotations: *problem
+      - alert: NodeHasTrouble
+        expr: max by (job, code, member) (kv_problem{severity="warning", code!~"CATCHING_UP|CANT_CATCH_UP|NODE_SLOW|LINK_CUT|MEMORY_LOW|BACKUP_FAILS|BACKUP_OLD|BACKUP_COPY_FAILS"})
+        for: 5m
+        labels:
+          severity: warning
+        annotations: *problem

@@ -15,6 +15,8 @@ from typing import Final
 
 from kvstore.cli.manual_files import is_redirect
 from kvstore.commands.registry import COMMANDS
+from kvstore.health.codes import Code, Severity
+from kvstore.manual_links import MESSAGES_SECTION
 from kvstore.settings.config import GROUPS
 
 DOCS: Final = Path(__file__).resolve().parent
@@ -79,6 +81,7 @@ def render_tables() -> dict[str, str]:
     return {
         "settings": _settings_table(),
         "commands": _commands_tables(),
+        "problems": _problems_table(),
         "decisions": _decisions_table(),
         "files": _manifest(),
     }
@@ -118,6 +121,18 @@ def _commands_tables() -> str:
             _table(("only here, or different from Redis", "what it does"), others),
         )
     )
+
+
+def _problems_table() -> str:
+    """List the problem codes, the critical ones in bold."""
+
+    def row(code: Code) -> tuple[str, str, str]:
+        name = f"**`{code}`**" if code.severity is Severity.CRITICAL else f"`{code}`"
+        anchor = re.sub(r"[^\w -]", "", code.section.lower()).replace(" ", "-")
+        cure = code.cure if code.section == MESSAGES_SECTION else f"[{code.cure}](#{anchor})"
+        return name, code.summary.format(nodes="NODE"), cure
+
+    return _table(("code", "means", "do"), map(row, Code))
 
 
 def _decisions_table() -> str:

@@ -39,26 +39,30 @@ def troubleshooting(section: str) -> str:
     return _link("TROUBLESHOOTING", section)
 
 
-# The manager recognizes these in a node's alarms, however that node is installed.
+# Sections of TROUBLESHOOTING, which problems and causes of slowness name. The manager recognizes the
+# first two in the ``trouble`` of nodes before 0.9.0.
 STRANDED_SECTION: Final = "Two of three are not enough"
 SPLIT_BRAIN_SECTION: Final = "Split brain: two clusters"
-
-# TOP names one of these with the likely cause.
+DEAD_NODE_SECTION: Final = "A node is dead"
+LOST_QUORUM_SECTION: Final = "Lost quorum and disaster recovery"
+REBUILD_SECTION: Final = "Rebuild a node"
+STATE_DIFFERS_SECTION: Final = "The nodes' data differs"
+FULL_SECTION: Final = "Disk or memory is full"
+MEMORY_SECTION: Final = "What fills the memory?"
+LOGIN_SECTION: Final = "A tool's login is refused"
 MESSAGES_SECTION: Final = "Messages, and what to do"
-SLOW_SECTION: Final = "Why is it slow?"
 SLOW_DISK_SECTION: Final = "A slow disk"
 SLOW_NETWORK_SECTION: Final = "A slow network"
 SLOW_COMMAND_SECTION: Final = "A slow command or script"
 LARGE_REPLY_SECTION: Final = "A large reply"
 OVERLOAD_SECTION: Final = "An overloaded node"
 
-DEAD_NODE: Final = _link("TROUBLESHOOTING", "A node is dead")
-MESSAGES: Final = _link("TROUBLESHOOTING", MESSAGES_SECTION)
-LOST_QUORUM: Final = _link("TROUBLESHOOTING", "Lost quorum and disaster recovery")
-STRANDED: Final = _link("TROUBLESHOOTING", STRANDED_SECTION)
-SPLIT_BRAIN: Final = _link("TROUBLESHOOTING", SPLIT_BRAIN_SECTION)
-REBUILD: Final = _link("TROUBLESHOOTING", "Rebuild a node")
-DISK_FULL: Final = _link("TROUBLESHOOTING", "Disk or memory is full")
+MESSAGES: Final = troubleshooting(MESSAGES_SECTION)
+LOST_QUORUM: Final = troubleshooting(LOST_QUORUM_SECTION)
+STRANDED: Final = troubleshooting(STRANDED_SECTION)
+SPLIT_BRAIN: Final = troubleshooting(SPLIT_BRAIN_SECTION)
+REBUILD: Final = troubleshooting(REBUILD_SECTION)
+DISK_FULL: Final = troubleshooting(FULL_SECTION)
 NEW_ADDRESSES: Final = _link("CLUSTERING", "New addresses and names")
 OFF_SITE: Final = _link("BACKUPS", "Off-site backups in an S3 bucket")
 SECURITY: Final = _link("SECURITY")

@@ -2,11 +2,12 @@
 
 Unless a field says otherwise, it covers the whole cluster during the last ``window_s``. A key, an
 argument or a name is text in which a byte that is not UTF-8 is a lone surrogate (PEP 383).
+Fields that are ``NotRequired`` are missing in what a node before 0.9.0 sends.
 """
 
 from __future__ import annotations
 
-from typing import TypedDict
+from typing import Any, NotRequired, TypedDict
 
 
 class Cause(TypedDict):
@@ -14,6 +15,7 @@ class Cause(TypedDict):
 
     text: str  # one sentence
     section: str  # the heading in TROUBLESHOOTING that says what to do
+    code: NotRequired[str]  # only if the cause is one of the ``problems``
 
 
 class Writes(TypedDict):
@@ -37,6 +39,9 @@ class Node(TypedDict):
     cpu_percent: int | None  # of one core, in the last seconds
     sync_ms: float | None  # the median of the newest syncs of its log
     round_trips_ms: dict[str, int]  # to the other voters
+    clients_max: NotRequired[int]
+    memory_bytes: NotRequired[int]  # what counts toward the limit
+    memory_bytes_max: NotRequired[int]  # 0: no limit
 
 
 class Command(TypedDict):
@@ -67,6 +72,22 @@ class BusyClient(TypedDict):
     busiest_address: str  # of its connections, for CLIENT KILL
 
 
+class ConnectionGroup(TypedDict):
+    """The open connections that share a host, a name and a user."""
+
+    host: str
+    name: str
+    user: str
+    connections: int
+
+
+class ErrorCount(TypedDict):
+    """The errors of one kind that clients got."""
+
+    code: str  # the first word of the error; "refused connection" for those beyond the limit
+    count: int
+
+
 class HotKey(TypedDict):
     """A key that many requests name among their first eight, from a sample."""
 
@@ -90,6 +111,8 @@ class TopReport(TypedDict):
     """The whole document. A list is None if the user may not run the command beside it."""
 
     window_s: int
+    headline: NotRequired[str]  # as in STATUS
+    problems: NotRequired[list[dict[str, Any]]]  # as in STATUS
     cause: Cause | None
     nodes: list[Node]
     missing_nodes: dict[str, str]  # why each other member with data is not in the report
@@ -99,3 +122,5 @@ class TopReport(TypedDict):
     clients: list[BusyClient] | None  # CLIENT LIST
     hot_keys: list[HotKey]  # those that the user may read
     blocked: list[BlockedClients] | None  # CLIENT LIST
+    errors: NotRequired[list[ErrorCount] | None]  # INFO
+    connections: NotRequired[list[ConnectionGroup] | None]  # CLIENT LIST; the most first

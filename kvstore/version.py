@@ -67,6 +67,8 @@ NACK_LEVEL: Final = 9  # ONCE NACK with its undo records; ACL rules for the new 
 ATOMIC_REFUSALS_LEVEL: Final = (
     10  # the memory limit refuses a whole EXEC, and no session keeps that
 )
+HEALTH_REPORTS_LEVEL: Final = 10  # nodes send each other their problems
+PAUSE_ORIGIN_LEVEL: Final = 10  # a pause names the client that began it
 BULK_LOAD_LEVEL: Final = 10  # large results of SUNIONSTORE and the like are built in batches
 REDIS_8_8_LEVEL: Final = 9  # SET IFEQ ... XX, the error of DELEX IFEQ, entries-read after a trim
 ENTRY_USER_LEVEL: Final = (

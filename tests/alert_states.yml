@@ -41,13 +41,12 @@ tests:
               summary: "a does not answer"
               description: "Its process has ended, or its machine is off or can't be reached."
 
-  - name: the last of three nodes runs, and complains
+  - name: the last of three nodes runs
     interval: 1m
     input_series:
       - {series: 'kv_up{instance="a"}', values: "0x30"}
       - {series: 'kv_is_primary{instance="a"}', values: "0x30"}
       - {series: 'kv_failures_tolerated{instance="a"}', values: "0x30"}
-      - {series: 'kv_has_trouble{instance="a"}', values: "1x30"}
     alert_rule_test:
       - eval_time: 10m
         alertname: NothingIsServed
@@ -70,27 +69,12 @@ tests:
             exp_annotations:
               summary: "The next failure ends the service"
               description: "A node or a link is missing. kv-cluster status names it."
-      - eval_time: 10m
-        alertname: NodeHasTrouble
-        exp_alerts:
-          - exp_labels: {severity: warning, instance: a}
-            exp_annotations:
-              summary: "a complains"
-              description: "STATUS says about what, and what to do."
 
-  - name: a secondary hangs, and the primary changes every ten minutes
+  - name: the primary changes every ten minutes
     interval: 1m
     input_series:
-      - {series: 'kv_member_lag_entries{instance="a", member="node2"}', values: "0+20000x90"}
       - {series: 'kv_leader_changes_total{instance="a"}', values: "1x9 2x9 3x9 4x9 5x9 6x9 7x9 8x9"}
     alert_rule_test:
-      - eval_time: 10m
-        alertname: MemberLags
-        exp_alerts:
-          - exp_labels: {severity: warning, member: node2}
-            exp_annotations:
-              summary: "node2 is 200000 entries behind"
-              description: "Its disk or its network is too slow, or it hangs."
       - eval_time: 60m
         alertname: ManyElections
         exp_alerts:
@@ -99,7 +83,7 @@ tests:
               summary: "6 new primaries within an hour"
               description: "A slow disk, a busy machine, or timers that are too short."
 
-  - name: a disk that takes half a second, and is as full as the memory
+  - name: a disk that takes half a second, and is nearly full
     interval: 1m
     input_series:
       - {series: 'kv_log_write_duration_seconds_bucket{instance="a", le="0.262144"}', values: "0x30"}
@@ -109,8 +93,6 @@ tests:
       - {series: 'kv_request_duration_seconds_bucket{kind="write", le="0.524288"}', values: "0+60x30"}
       - {series: 'kv_request_duration_seconds_bucket{kind="write", le="+Inf"}', values: "0+60x30"}
       - {series: 'kv_disk_free_bytes{instance="a"}', values: "1073741824x30"}
-      - {series: 'kv_data_bytes{instance="a"}', values: "95x30"}
-      - {series: 'kv_max_data_bytes{instance="a"}', values: "100x30"}
     alert_rule_test:
       - eval_time: 20m
         alertname: DiskIsSlow
@@ -133,22 +115,12 @@ tests:
             exp_annotations:
               summary: "a has 1GiB left for its log"
               description: "Writes are refused when there is no room."
-      - eval_time: 20m
-        alertname: MemoryIsAlmostFull
-        exp_alerts:
-          - exp_labels: {severity: warning, instance: a}
-            exp_annotations:
-              summary: "The data has reached 90 % of --max-memory"
-              description: "Writes are refused at 100 %, unless --max-memory-policy deletes keys."
 
-  - name: one node has a stuck disk, another is slow, and a link is cut
+  - name: one node is not ready
     interval: 1m
     input_series:
       - {series: 'kv_up{job="kv", instance="a"}', values: "1x30"}
       - {series: 'kv_up{job="kv", instance="b"}', values: "0x30"}
-      - {series: 'kv_disk_is_stuck{instance="b"}', values: "1x30"}
-      - {series: 'kv_member_is_slow{instance="a", member="node3"}', values: "1x30"}
-      - {series: 'kv_cut_links{instance="a"}', values: "1x30"}
     alert_rule_test:
       - {eval_time: 10m, alertname: NothingIsServed}
       - eval_time: 10m
@@ -158,50 +130,88 @@ tests:
             exp_annotations:
               summary: "b is not ready, while other nodes serve"
               description: "STATUS says why: it is catching up, is cut off, or its disk takes no writes."
-      - eval_time: 10m
-        alertname: MemberIsSlow
-        exp_alerts:
-          - exp_labels: {severity: warning, member: node3}
-            exp_annotations:
-              summary: "node3 answers late"
-              description: "Its machine is overloaded, or its network is bad."
-      - eval_time: 10m
-        alertname: LinkIsCut
-        exp_alerts:
-          - exp_labels: {severity: warning, instance: a}
-            exp_annotations:
-              summary: "a reaches two nodes that can't reach each other"
-              description: "kv-cluster status names them. Check firewalls and certificates."
-      - eval_time: 10m
-        alertname: DiskIsStuck
-        exp_alerts:
-          - exp_labels: {severity: warning, instance: b}
-            exp_annotations:
-              summary: "The disk of b takes no writes"
-              description: "It hangs or is full. The node does not count for the majority."
 
-  - name: one cluster has no recent backup, and in another only one node has the new ones
+  - name: no backup has succeeded for hours
     interval: 1m
     input_series:
-      - {series: 'kv_backup_interval_seconds{job="bad", instance="a"}', values: "3600x70"}
-      - {series: 'kv_backup_age_seconds{job="bad", instance="a"}', values: "7300+60x70"}
-      - {series: 'kv_backup_failed{job="bad", instance="a"}', values: "1x70"}
-      - {series: 'kv_backup_interval_seconds{job="good", instance="b"}', values: "3600x70"}
-      - {series: 'kv_backup_age_seconds{job="good", instance="b"}', values: "4000x70"}
-      - {series: 'kv_backup_age_seconds{job="good", instance="c"}', values: "90000x70"}
-      - {series: 'kv_backup_failed{job="good", instance="b"}', values: "0x70"}
+      - {series: 'kv_problem{instance="a", member="node3", code="BACKUP_OLD", severity="warning"}', values: "1x70"}
     alert_rule_test:
-      - eval_time: 10m
-        alertname: BackupFailed
-        exp_alerts:
-          - exp_labels: {severity: warning, job: bad, instance: a}
-            exp_annotations:
-              summary: "a can't make a backup, or its --backup-command fails"
-              description: "STATUS says which. The node's log has the command's output."
+      - {eval_time: 65m, alertname: NodeHasTrouble}
       - eval_time: 65m
         alertname: BackupIsOld
         exp_alerts:
-          - exp_labels: {severity: critical, job: bad}
+          - exp_labels: {severity: critical, member: node3, code: BACKUP_OLD}
             exp_annotations:
-              summary: "bad has no good backup from the last two intervals"
-              description: "Backups fail, or --backup-command fails or is too slow. See kv-cluster status."
+              summary: "node3 has the problem BACKUP_OLD"
+              description: "kv-cluster status says what is wrong, and what to do."
+
+  - name: the nodes report problems, and two of them the same one
+    interval: 1m
+    input_series:
+      - {series: 'kv_problem{instance="b", member="node3", code="PAUSED", severity="critical"}', values: "1x30"}
+      - {series: 'kv_problem{instance="a", member="node3", code="OLD_VERSION", severity="info"}', values: "1x30"}
+      - {series: 'kv_problem{instance="a", member="node3", code="PAUSED", severity="critical"}', values: "1x30"}
+      - {series: 'kv_problem{instance="a", member="node3", code="DISK_STUCK", severity="critical"}', values: "1x30"}
+      - {series: 'kv_problem{instance="a", member="node3", code="CANT_CATCH_UP", severity="warning"}', values: "1x30"}
+      - {series: 'kv_problem{instance="a", member="node3", code="NODE_SLOW", severity="warning"}', values: "1x30"}
+      - {series: 'kv_problem{instance="a", member="node3", code="LINK_CUT", severity="warning"}', values: "1x30"}
+      - {series: 'kv_problem{instance="a", member="node3", code="MEMORY_LOW", severity="warning"}', values: "1x30"}
+      - {series: 'kv_problem{instance="a", member="node3", code="BACKUP_FAILS", severity="warning"}', values: "1x30"}
+      - {series: 'kv_problem{instance="a", member="node3", code="CERTIFICATE", severity="warning"}', values: "1x30"}
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: RequestsAreRefused
+        exp_alerts:
+          - exp_labels: {severity: critical, member: node3, code: PAUSED}
+            exp_annotations:
+              summary: "node3 has the problem PAUSED"
+              description: "kv-cluster status says what is wrong, and what to do."
+      - eval_time: 10m
+        alertname: DiskIsStuck
+        exp_alerts:
+          - exp_labels: {severity: warning, member: node3, code: DISK_STUCK}
+            exp_annotations:
+              summary: "node3 has the problem DISK_STUCK"
+              description: "kv-cluster status says what is wrong, and what to do."
+      - eval_time: 10m
+        alertname: MemberLags
+        exp_alerts:
+          - exp_labels: {severity: warning, member: node3, code: CANT_CATCH_UP}
+            exp_annotations:
+              summary: "node3 has the problem CANT_CATCH_UP"
+              description: "kv-cluster status says what is wrong, and what to do."
+      - eval_time: 10m
+        alertname: MemberIsSlow
+        exp_alerts:
+          - exp_labels: {severity: warning, member: node3, code: NODE_SLOW}
+            exp_annotations:
+              summary: "node3 has the problem NODE_SLOW"
+              description: "kv-cluster status says what is wrong, and what to do."
+      - eval_time: 10m
+        alertname: LinkIsCut
+        exp_alerts:
+          - exp_labels: {severity: warning, member: node3, code: LINK_CUT}
+            exp_annotations:
+              summary: "node3 has the problem LINK_CUT"
+              description: "kv-cluster status says what is wrong, and what to do."
+      - eval_time: 10m
+        alertname: MemoryIsAlmostFull
+        exp_alerts:
+          - exp_labels: {severity: warning, member: node3, code: MEMORY_LOW}
+            exp_annotations:
+              summary: "node3 has the problem MEMORY_LOW"
+              description: "kv-cluster status says what is wrong, and what to do."
+      - eval_time: 10m
+        alertname: BackupFailed
+        exp_alerts:
+          - exp_labels: {severity: warning, member: node3, code: BACKUP_FAILS}
+            exp_annotations:
+              summary: "node3 has the problem BACKUP_FAILS"
+              description: "kv-cluster status says what is wrong, and what to do."
+      - eval_time: 10m
+        alertname: NodeHasTrouble
+        exp_alerts:
+          - exp_labels: {severity: warning, member: node3, code: CERTIFICATE}
+            exp_annotations:
+              summary: "node3 has the problem CERTIFICATE"
+              description: "kv-cluster status says what is wrong, and what to do."

@@ -27,7 +27,7 @@ LAYERS: Final = (
     *("kvstore.cli", "kvstore.testing"),
     *("kvstore.manager", "kvstore.server", "kvstore.node", "kvstore.handlers", "kvstore.service"),
     *("kvstore.scripts", "kvstore.feeds", "kvstore.access", "kvstore.state", "kvstore.django"),
-    *("kvstore.redis", "kvstore.client"),
+    *("kvstore.redis", "kvstore.client", "kvstore.health"),
     *(
         "kvstore.settings",
         "kvstore.commands",
@@ -51,6 +51,7 @@ SHARED: Final = (
     *(
         "kvstore.aliases",
         "kvstore.errors",
+        "kvstore.health",
         "kvstore.manual_links",
         "kvstore.progress_reports",
         "kvstore.slot_map",
@@ -82,7 +83,7 @@ SHARED: Final = (
 
 # Packages and modules whose results depend on their input only.
 PURE: Final = (
-    *("kvstore.commands", "kvstore.data", "kvstore.protocol", "kvstore.errors"),
+    *("kvstore.commands", "kvstore.data", "kvstore.protocol", "kvstore.errors", "kvstore.health"),
     *("kvstore.feeds.pubsub", "kvstore.scripts.prefetch"),
     *("kvstore.state.eviction", "kvstore.state.sessions", "kvstore.state.entry_payload"),
     *(
@@ -115,6 +116,7 @@ IMPURE_IMPORTS = {
     *("datetime", "time", "random", "secrets", "uuid"),
 }
 IMPURE_ALLOWED = {
+    ("kvstore.health.node_checks", "datetime"),  # to format a given time
     ("raft.core.membership", "secrets"),  # for new_id(), which no pure module may call (see below)
     ("raft.driver.legacy_chunks", "io"),  # for BytesIO, which returns its content without a copy
     ("kvstore.state.entry_payload", "io"),  # for BytesIO, which cuts bytes into pieces in C

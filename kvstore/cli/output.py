@@ -18,8 +18,8 @@ from rich.live import Live
 from rich.text import Text
 
 from kvstore.client.terminal_output import escaped, print_error, print_text, safe_printer
+from kvstore.health.cluster_checks import ClusterStatus, cluster_headline
 from kvstore.manager.remote_cluster import ClusterOperator
-from kvstore.manager.status import ClusterStatus
 from kvstore.manager.status_table import render_status
 from kvstore.manual_links import cluster_command, error_prefix
 from kvstore.progress_reports import Report, silent
@@ -68,7 +68,8 @@ def show_monitor(operator: ClusterOperator) -> None:
 def print_status(status: ClusterStatus, options: argparse.Namespace) -> int:
     """Print the status; returns the matching exit status."""
     if options.json:
-        print_text(json.dumps({**asdict(status), "degraded": status.degraded}, indent=2))
+        verdict = {"degraded": status.degraded, "headline": cluster_headline(status)}
+        print_text(json.dumps(asdict(status) | verdict, indent=2))
     else:
         console = stdout_console()
         console.print(render_status(status, console.width))

@@ -176,10 +176,11 @@ SUBCOMMANDS: Final[Mapping[str, Subcommand]] = {
     ),
     "top": Subcommand(
         "Show why the cluster is slow, live",
-        "Shows the last minute of all nodes, and names the likely cause if anything is slow. A "
+        "Shows the cluster's problems, and the rates of all nodes in the last minute, until you press "
+        "q. It names the likely cause if anything is slow. A "
         "write's time is split into queue (until its sync begins, with the run of a script), disk "
         "(that sync), majority (other nodes and the network) and apply (execution). A command's time "
-        "is execution without waiting. Of a node's round trips, the longest is shown.",
+        "is execution without waiting. RTT is the longest of a node's round trips.",
         ("top", "top --once", "top --json --endpoints 10.0.0.1:6379"),
         {
             "--once": "Print the report once, as it does when the output is no terminal.",

@@ -4,28 +4,39 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
+import select
+import termios
+import threading
 import time
-from collections.abc import Iterator, Sequence
-from contextlib import closing, suppress
+import tty
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
+from functools import partial
 from operator import itemgetter
 from typing import Final, cast
 
 from rich.console import Console, Group, RenderableType
 from rich.live import Live
+from rich.segment import Segments
 from rich.table import Table
 from rich.text import Text
 
 from kvstore import manual_links
 from kvstore.cli.output import stdout_console
 from kvstore.client.terminal_output import escaped_line, print_text
+from kvstore.health.problems import from_json
 from kvstore.manager.data_nodes import DataNodes
 from kvstore.manager.remote_cluster import ClusterOperator
+from kvstore.manager.status_table import headline_text, problem_lines
 from kvstore.progress_reports import ManagerError
 from kvstore.top_report import BusyClient, HotKey, Node, TopReport, Writes
-from kvstore.units import format_duration, format_latency
+from kvstore.units import format_bytes, format_duration, format_latency
 
 REFRESH_S: Final = 1.0
+KEY_WAIT_S: Final = 0.1
 ROWS_MAX: Final = 10  # of a list
+PROBLEMS_MIN: Final = 3  # so many are spelled out, however little room the lists then have
 COMPACT_ROWS_MAX: Final = 4  # lists as short as this have no empty line between them
 TWO_COLUMNS_WIDTH: Final = 80  # from which two short lists stand side by side
 _PHASES: Final = ("queue", "disk", "majority", "apply")
@@ -33,7 +44,7 @@ _phases_ms: Final = itemgetter(*(f"{phase}_ms" for phase in _PHASES))
 
 
 def show_top(operator: ClusterOperator, options: argparse.Namespace) -> None:
-    """Print the report; on a terminal, keep it up to date until Ctrl-C. Raises ManagerError."""
+    """Print the report; on a terminal, keep it up to date until q or Ctrl-C. Raises ManagerError."""
     console = stdout_console()
     with closing(DataNodes(operator)) as nodes:
         report = _fetch(nodes)
@@ -51,40 +62,67 @@ def _fetch(nodes: DataNodes) -> TopReport:
 
 
 def _show_live(operator: ClusterOperator, report: TopReport, console: Console) -> None:
-    with Live(_fit(report, console), console=console, auto_refresh=False, screen=True) as live:
-        live.refresh()
+    """Show each new report until ``q``. A thread fetches them, so a hung node delays no key."""
+    latest: list[tuple[TopReport, str]] = [(report, "")]  # with the reason why it is old
+
+    def fetch_forever() -> None:
         while True:
             time.sleep(REFRESH_S)
             try:
                 with closing(DataNodes(operator)) as nodes:
                     while True:
-                        report = _fetch(nodes)
-                        live.update(_fit(report, console), refresh=True)
+                        latest[0] = _fetch(nodes), ""
                         time.sleep(REFRESH_S)
             except ManagerError as error:  # the cluster may come back
-                warning = _text(f"These figures are old: {error}", "bold red")
-                live.update(_fit(report, console, warning), refresh=True)
+                latest[0] = latest[0][0], str(error)
+
+    threading.Thread(target=fetch_forever, name="top", daemon=True).start()
+    shown = None
+    with _keyboard() as read_key, Live(console=console, auto_refresh=False, screen=True) as live:
+        while read_key(KEY_WAIT_S).lower() != b"q":
+            if shown != (state := (latest[0], console.size)):
+                shown = state
+                live.update(_fit(*state[0], console), refresh=True)
 
 
-def _fit(report: TopReport, console: Console, *warnings: Text) -> Group:
-    """The view with as many rows of each list as the terminal has room for."""
+@contextmanager
+def _keyboard() -> Iterator[Callable[[float], bytes]]:
+    """Yields a function that waits so long for a key, without echo or Enter; b"" if none comes."""
+    is_terminal = os.isatty(0)
+
+    def read_key(wait_s: float) -> bytes:
+        is_ready = select.select([0] if is_terminal else [], [], [], wait_s)[0]
+        return (os.read(0, 1) or b"q") if is_ready else b""  # nothing: the terminal is gone
+
+    with ExitStack() as stack:
+        if is_terminal:
+            stack.callback(termios.tcsetattr, 0, termios.TCSAFLUSH, termios.tcgetattr(0))
+            tty.setcbreak(0)
+        yield read_key
+
+
+def _fit(report: TopReport, failure: str, console: Console) -> Segments:
+    """The view with as many rows of each list as the terminal has room for, above a footer."""
+    options, room = console.options.update(height=None), console.height - 1
+    warnings = [_text(f"These figures are old: {failure}", "bold red")] if failure else []
     for rows_max in range(ROWS_MAX, 0, -1):
-        hint = f" Lists are cut after {rows_max}: --once shows more." if rows_max < ROWS_MAX else ""
-        footer = _text(f"Ctrl-C quits.{hint}", "dim")
-        view = Group(*warnings, render_top(report, console.width, rows_max), footer)
-        if len(console.render_lines(view, console.options.update(height=None))) <= console.height:
+        view = Group(*warnings, render_top(report, console.width, rows_max))
+        if len(lines := console.render_lines(view, options, new_lines=True)) <= room:
             break
-    return view
+    hint = " Lists are cut: --once shows more." if rows_max < ROWS_MAX else ""
+    footer = console.render_lines(_text(f"q quits.{hint}", "dim"), options)[:1]
+    return Segments(segment for line in (*lines[:room], *footer) for segment in line)
 
 
 def render_top(report: TopReport, width: int, rows_max: int = ROWS_MAX) -> Group:
-    """The likely cause, the nodes, and each list that is not empty."""
+    """The headline, the problems, the likely cause, the nodes, and each list that is not empty."""
     lists = _Lists(report, rows_max)
     parts = [
         _nodes_table(report),
         *_side_by_side(
             lists.commands("by time", "time_ms"), lists.commands("by count", "calls"), width
         ),
+        *_side_by_side(lists.errors(), lists.connections(), width),
         lists.slow_log(),
         lists.hot_keys(),
         lists.clients(),
@@ -92,13 +130,21 @@ def render_top(report: TopReport, width: int, rows_max: int = ROWS_MAX) -> Group
     ]
     gap = [Text()] if rows_max > COMPACT_ROWS_MAX else []
     spaced = (each for part in parts if part is not None for each in (*gap, part))
-    return Group(*_headline(report), *spaced)
+    return Group(*_first_lines(report, max(rows_max, PROBLEMS_MIN)), *spaced)
 
 
-def _headline(report: TopReport) -> Iterator[Text]:
-    if cause := report["cause"]:
+def _first_lines(report: TopReport, problems_max: int) -> Iterator[Text]:
+    problems, cause = from_json(report.get("problems")), report["cause"]
+    if headline := report.get("headline"):
+        yield headline_text(headline)
+    yield from problem_lines(problems[:problems_max])
+    if problems[problems_max:]:
+        yield _text(f"Also: {', '.join(each.code for each in problems[problems_max:])}")
+    if cause and "code" not in cause:
         yield _text(cause["text"], "bold yellow")
-        yield _text(f"What to do: {manual_links.troubleshooting(cause['section'])}")
+    sections = [cause["section"]] if cause else [each.section for each in problems if each.is_flaw]
+    if sections:
+        yield _text(f"What to do: {manual_links.troubleshooting(sections[0])}")
     for name, why in report["missing_nodes"].items():
         yield _text(f"{name} {why}, so its figures are missing.", "bold red")
     span = f"In the last {report['window_s']} s"
@@ -117,20 +163,35 @@ def _total(writes: Writes) -> str:
     return format_latency(sum(_phases_ms(writes)))
 
 
+def _rate(count: float, report: TopReport) -> str:
+    rate = count / max(1, report["window_s"])
+    return f"{rate:,.0f}" if rate >= 10 or not rate else f"{rate:.2f}" if rate >= 0.005 else "<0.01"
+
+
+def _memory_cell(node: Node) -> str:
+    if "memory_bytes" not in node:
+        return ""
+    used, limit = format_bytes(node["memory_bytes"]), node.get("memory_bytes_max")
+    return (f"{used}/{format_bytes(limit)}" if limit else used).replace(" ", "").replace("iB", "")
+
+
 def _nodes_table(report: TopReport) -> Table | None:
     def cells(node: Node) -> tuple[str, ...]:
         trips_ms = node["round_trips_ms"].values()
         return (
-            node["node_id"] + " (primary)" * node["is_primary"],
-            f"{node['clients']:,}",
-            f"{node['requests']:,}",
+            node["node_id"] + "*" * node["is_primary"],
+            f"{node['clients']}/{node['clients_max']}"
+            if "clients_max" in node
+            else str(node["clients"]),
+            _memory_cell(node),
+            _rate(node["requests"], report),
             _total(node["writes"]) if node["writes"] else "",
             "" if node["sync_ms"] is None else format_latency(node["sync_ms"]),
             (format_latency(max(trips_ms)) if max(trips_ms) else "<1 ms") if trips_ms else "",
             "" if node["cpu_percent"] is None else f"{node['cpu_percent']}%",
         )
 
-    titles = ("<node", "clients", "requests", "write", "sync", "round trip", "CPU")
+    titles = ("<node (*primary)", "clients", "memory", "req/s", "write", "sync", "RTT", "CPU")
     return _table(titles, [*map(cells, report["nodes"])])
 
 
@@ -146,8 +207,21 @@ class _Lists:
 
     def commands(self, title: str, order: str) -> Table | None:
         found = sorted(self._report["commands"] or (), key=itemgetter(order), reverse=True)
-        rows = [(c["name"], f"{c['calls']:,}", format_latency(c["time_ms"])) for c in found]
-        return self._table((f"<commands {title}", "calls", "time"), rows)
+        rate = partial(_rate, report=self._report)
+        rows = [(each["name"], rate(each["calls"]), rate(each["time_ms"])) for each in found]
+        return self._table((f"<commands {title}", "calls/s", "ms/s"), rows)
+
+    def errors(self) -> Table | None:
+        found = self._report.get("errors") or ()
+        rows = [(each["code"], _rate(each["count"], self._report)) for each in found]
+        return self._table(("<errors", "per s"), rows)
+
+    def connections(self) -> Table | None:
+        rows = [
+            (f"{each['host']} {each['name']}", each["user"], f"{each['connections']:,}")
+            for each in self._report.get("connections") or ()
+        ]
+        return self._table(("<clients", "<user", "connections"), rows)
 
     def slow_log(self) -> Table | None:
         rows = [
@@ -163,10 +237,10 @@ class _Lists:
 
     def hot_keys(self) -> Table | None:
         rows = [
-            (each["key"], str(each["database"]), *_shares(each))
+            (each["key"], str(each["database"]), *self._shares(each))
             for each in self._report["hot_keys"]
         ]
-        return self._table(("<hottest keys (sampled)", "db", "requests", "share"), rows)
+        return self._table(("<hottest keys (sampled)", "db", "req/s", "share"), rows)
 
     def clients(self) -> Table | None:
         rows = [
@@ -174,11 +248,11 @@ class _Lists:
                 each["name"] or each["host"],
                 each["user"],
                 each["busiest_address"],
-                *_shares(each),
+                *self._shares(each),
             )
             for each in self._report["clients"] or ()
         ]
-        titles = ("<busiest clients (sampled)", "<user", "<main connection", "requests", "share")
+        titles = ("<busiest clients (sampled)", "<user", "<main connection", "req/s", "share")
         return self._table(titles, rows)
 
     def blocked(self) -> Table | None:
@@ -193,9 +267,8 @@ class _Lists:
         ]
         return self._table(("<blocked in", "db", "clients", "longest wait"), rows)
 
-
-def _shares(row: HotKey | BusyClient) -> tuple[str, str]:
-    return f"~{row['requests']:,}", f"{row['percent']}%"
+    def _shares(self, row: HotKey | BusyClient) -> tuple[str, str]:
+        return f"~{_rate(row['requests'], self._report)}", f"{row['percent']}%"
 
 
 def _table(titles: Sequence[str], rows: Sequence[Sequence[str]]) -> Table | None:

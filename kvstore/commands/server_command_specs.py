@@ -179,7 +179,7 @@ TABLE: Final = (
     _server("ROLE", 1, "fast no_effect", NO_KEYS, "2.8.12",
             "Returns whether this node is the master or a replica, and of which master.",
             extra_categories="admin dangerous"),
-    _server("COMMAND [subcommand [argument ...]]", -1, "no_effect", NO_KEYS, "2.8.13",
+    _server("COMMAND [subcommand [argument ...]]", -1, "unpaused no_effect", NO_KEYS, "2.8.13",
             "Describes the commands, for client libraries.",
             extra_categories="connection", subcommands="COUNT DOCS GETKEYS GETKEYSANDFLAGS HELP INFO LIST"),
     _server("CONFIG subcommand [argument ...]", -2, "admin", NO_KEYS, "2.0.0",

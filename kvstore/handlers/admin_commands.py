@@ -12,7 +12,9 @@ from __future__ import annotations
 import json
 import logging
 import struct
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+import time
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from dataclasses import replace
 from enum import StrEnum
 from threading import Semaphore
 from typing import Final, TypeVar
@@ -27,17 +29,18 @@ from kvstore.errors import (
     NotPrimaryError,
     from_raft,
 )
-from kvstore.handlers.readiness import unready_reason
+from kvstore.health.codes import Code
+from kvstore.health.node_checks import unready_reason
+from kvstore.health.problems import Problem, to_json
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.service.backup_state import BackupState
 from kvstore.service.client import Client
+from kvstore.service.health_report import HealthReport, health_report
 from kvstore.service.service import Service
 from kvstore.settings.address import Address, parse_host, parse_port
 from kvstore.settings.config import Settings
 from kvstore.settings.parsing import parse_node_id
 from kvstore.slot_map import Shard
-from kvstore.state.eviction import has_candidates
-from kvstore.state.memory_budget import data_bytes_max
 from kvstore.state.snapshots import SnapshotReader
 from kvstore.state.state_machine import StoreMachine
 from kvstore.state.state_schema import StateDbError
@@ -54,7 +57,6 @@ from raft.transport.frames import FrameError, Hello
 
 log = logging.getLogger(__name__)
 
-MEMORY_WARNING: Final = 0.8  # of --max-memory
 NO_WITNESS_YET: Final = "a witness can join once every node runs version 0.6.0 or later"
 _CHUNK_LENGTH = struct.Struct(">I")
 
@@ -85,53 +87,6 @@ class NodeRole(StrEnum):
         return cls.SECONDARY if status.is_voter else cls.LEARNER
 
 
-def memory_warning_text(store: KeyValueStore, settings: Settings) -> str:
-    """Return a warning if writes are, or will soon be, refused for lack of memory; else ""."""
-    limit = data_bytes_max(settings.memory_bytes_max)
-    if not limit or store.memory_bytes < MEMORY_WARNING * limit:
-        return ""
-    if has_candidates(settings.memory_policy, store.databases):
-        return ""  # a cache is full most of the time
-    if store.memory_bytes > limit:
-        return f"--max-memory is reached: writes are refused, except deletes. See {manual_links.DISK_FULL}"
-    return f"the data takes {store.memory_bytes / limit:.0%} of --max-memory"
-
-
-def _clients_warning(service: Service) -> str:
-    """Return a warning if there are clients beyond the limit, as on a reserved connection; else ""."""
-    limit = service.settings.max_clients
-    if len(service.clients) <= limit:
-        return ""
-    return f"it is full of clients (--max-clients is {limit}): see CLIENT LIST, or raise the limit"
-
-
-def preferred_primary_warning(status: NodeStatus, name: str | None) -> str:
-    """Return a warning if ``--preferred-primary`` names a node that can never lead; else ""."""
-    if name is None or not status.members:
-        return ""
-    found = next((each.member for each in status.members if each.member.node_id == name), None)
-    if found is not None and not (found.witness or found.stays_learner):
-        return ""
-    what = "no member" if found is None else "the witness" if found.witness else "a learner"
-    return f"--preferred-primary has no effect: {name} is {what}. Name a voter with data"
-
-
-def peer_warnings(status: NodeStatus) -> list[str]:
-    """Return a warning for each slow voter, and for each cut link between two other voters."""
-    slow = [each.member.node_id for each in status.members if each.is_slow]
-    return [
-        *(f"{name} is slow: its machine is overloaded, or its network is bad" for name in slow),
-        *(f"{first} and {second} can't reach each other" for first, second in status.cut_links),
-    ]
-
-
-def raft_problem_text(status: NodeStatus) -> str:
-    """Return Raft's current problem as human-readable text."""
-    return (
-        f"{status.trouble}. See {manual_links.STRANDED}" if status.is_stranded else status.trouble
-    )
-
-
 def status(client: Client, argv: Argv) -> Reply:
     """STATUS: this node's state as JSON."""
     return json.dumps(_service_status_fields(client.service, client.service.node.status())).encode()
@@ -150,13 +105,13 @@ def cluster_fields(service: Service) -> dict[str, object]:
 
 
 def _service_status_fields(service: Service, status: NodeStatus) -> dict[str, object]:
+    health = health_report(service, status)
     with service.machine.lock:
         return _status_fields(
-            status,
+            health,
             service.store,
             service.settings,
             service.statistics.uptime_s,
-            [*service.alarms.texts(), _clients_warning(service)],
             service.restorable_since_ms,
             service.runtime_config.effective_overrides(),
             service.routing.other_shards,
@@ -169,34 +124,24 @@ def unjoined_fields(
 ) -> dict[str, object]:
     """Return the STATUS and CLUSTER fields of a node that has not joined a cluster yet."""
     status = NodeStatus(identity, waits_for, is_witness=settings.witness)
-    return _status_fields(status, KeyValueStore(), settings, uptime_s) | {"members": []}
+    problem = Problem.of(Code.NOT_JOINED, waits_for, identity.node_id)
+    health = HealthReport(status, [replace(problem, since=int(time.time() - uptime_s))], {})
+    return _status_fields(health, KeyValueStore(), settings, uptime_s) | {"members": []}
 
 
 def _status_fields(
-    status: NodeStatus,
+    health: HealthReport,
     store: KeyValueStore,
     settings: Settings,
     uptime_s: float,
-    alarms: Iterable[str] = (),
     restorable_since_ms: int | None = None,
     config_set: Mapping[str, str] | None = None,
     other_shards: Sequence[Shard] = (),
     backup: BackupState | None = None,
 ) -> dict[str, object]:
+    status = health.status
     primary, unready = status.leader, unready_reason(status)
     applied_index, state_hash = applied_index_and_hash(store)
-    behind = [f"{n} can't keep up with the log: raise --max-log" for n in status.left_behind]
-    moved_to = str(other_shards[0].master) if other_shards else None
-    if moved_to:
-        behind.append(f"all keys have moved to {moved_to}")
-    problems = [
-        *alarms,
-        raft_problem_text(status),
-        *behind,
-        *peer_warnings(status),
-        memory_warning_text(store, settings),
-        preferred_primary_warning(status, settings.preferred_primary),
-    ]
     return {
         "status": "OK",
         "node_id": status.identity.node_id,
@@ -216,10 +161,10 @@ def _status_fields(
         "state_hash": None if status.is_witness else f"{state_hash:016x}",
         "keys": len(store),
         "databases": store.databases.count,
-        "moved_to": moved_to,  # the store that has them now
+        "moved_to": str(other_shards[0].master) if other_shards else None,  # it has the keys now
         "sessions": len(store.sessions) + len(store.sessions.batches),
         "voters": status.voters,
-        "failures_tolerated": status.failures_tolerated,
+        "failures_tolerated": health.failures_tolerated,
         "serving": status.is_serving,
         "ready": not unready,
         "unready_reason": unready or None,
@@ -227,7 +172,10 @@ def _status_fields(
         "sync_ms": round(1000 * status.sync_s, 1),
         "busy": status.is_busy,
         "cut_links": status.cut_links,
-        "trouble": "; ".join(filter(None, problems)) or None,
+        "trouble": health.trouble or None,
+        "headline": health.headline,
+        "problems": to_json(health.problems),
+        "own_problems": to_json(health.own),
         "level": None if status.is_witness else store.cluster_level.level,
         "program_level": PROGRAM.level,
         "memory_bytes": store.memory_bytes,

@@ -174,7 +174,12 @@ def _pause(client: Client, argv: Argv) -> Reply:
     kind = argv[3].upper() if len(argv) == 4 else b"ALL"
     if kind not in (b"WRITE", b"ALL"):
         raise BadRequestError("CLIENT PAUSE mode must be WRITE or ALL")
-    client.service.pause_clients(parse_timeout_ms(argv[2]), only_writes=kind == b"WRITE")
+    user = client.user.name if client.user else "default"
+    origin = f"CLIENT PAUSE of the user {user} at {client.socket.address}"
+    if client.name:
+        origin += f" ({printable(client.name)})"
+    duration_ms = parse_timeout_ms(argv[2])
+    client.service.pause_clients(duration_ms, only_writes=kind == b"WRITE", origin=origin)
     return OK
 
 

@@ -18,8 +18,8 @@ from kvstore.errors import (
     NoPrimaryError,
     WitnessError,
 )
-from kvstore.handlers.admin_commands import raft_problem_text
 from kvstore.handlers.advertised_master import advertised_status
+from kvstore.health.node_checks import raft_problems, trouble_text
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.replies import Argv
 from kvstore.service.client import Client
@@ -51,7 +51,8 @@ def rejection(client: Client, spec: CommandSpec, argv: Argv) -> KVError | None:
         service.node.status() if client.wire_protocol == "lines" else advertised_status(service)
     )
     if (primary := status.leader) is None:
-        reason = f"{NO_DATA_AT_WITNESS}, and {raft_problem_text(status) or 'no primary is known'}"
+        why = trouble_text(raft_problems(status)) or "no primary is known"
+        reason = f"{NO_DATA_AT_WITNESS}, and {why}"
         return NoPrimaryError(reason) if follows_redirects else BadRequestError(reason)
     error = WitnessError(primary.node_id, primary.host, primary.port)
     return error if follows_redirects else BadRequestError(str(error))

@@ -8,9 +8,9 @@ from typing import Any
 from kvstore.client.pool import NodeConnection
 from kvstore.commands.registry import full_command_name
 from kvstore.errors import ForbiddenError, KVError
+from kvstore.health.reports import NodeReport
 from kvstore.manager.node_client import current_login
 from kvstore.manager.remote_cluster import COMMAND_TIMEOUT_S, ClusterOperator
-from kvstore.manager.status import NodeReport
 from kvstore.manual_links import cluster_command
 from kvstore.progress_reports import ManagerError
 from kvstore.protocol.replies import Argv

@@ -29,6 +29,8 @@ from typing import Final
 import psutil
 
 from kvstore.aliases import MANAGER_MEMBERS
+from kvstore.health.cluster_checks import ClusterStatus
+from kvstore.health.reports import MemberReport
 from kvstore.manager import backups
 from kvstore.manager.local_node_registry import LocalNode, LocalNodes
 from kvstore.manager.node_client import query_node
@@ -43,7 +45,7 @@ from kvstore.manager.remote_cluster import (
     Deadline,
     quorum_risk,
 )
-from kvstore.manager.status import ClusterStatus, MemberReport, collect_status
+from kvstore.manager.status import collect_status
 from kvstore.manual_links import SERVER_NAME, cluster_command
 from kvstore.node.host_checks import (
     RECORD_NAME,

@@ -20,11 +20,11 @@ from typing import Final
 
 import psutil
 
+from kvstore.health.reports import NodeReport
 from kvstore.manager.acl_users import login_for
 from kvstore.manager.local_node_registry import LocalNode, node_environment, write_durably
 from kvstore.manager.node_client import LoginError, OverloadedError, query_node, use_login
 from kvstore.manager.ports import is_port_free
-from kvstore.manager.status import NodeReport
 from kvstore.node.host_checks import describe_process
 from kvstore.node.load_progress import read_load_progress
 from kvstore.progress_reports import ManagerError, Report

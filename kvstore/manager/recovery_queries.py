@@ -11,8 +11,9 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from kvstore.health.cluster_checks import ClusterStatus
 from kvstore.manager.node_client import query_node
-from kvstore.manager.status import ClusterStatus, collect_status, query_nodes
+from kvstore.manager.status import collect_status, query_nodes
 from kvstore.manual_links import cluster_command
 from kvstore.progress_reports import ManagerError
 from kvstore.settings.address import Address

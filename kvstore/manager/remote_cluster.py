@@ -15,14 +15,16 @@ from typing import Final
 
 from kvstore import manual_links
 from kvstore.aliases import OPERATOR_KEYWORDS, OPERATOR_MEMBERS
+from kvstore.health.cluster_checks import ClusterStatus, able_voters, outage
+from kvstore.health.codes import Code
 from kvstore.manager import backups, import_export, point_in_time
 from kvstore.manager.local_node_registry import LocalNode
 from kvstore.manager.migration import migrate
 from kvstore.manager.migration.source_cluster import SourceCluster
 from kvstore.manager.node_client import RefusedError, current_login, query_node
 from kvstore.manager.point_in_time import PointInTimeRestore
-from kvstore.manager.status import ClusterStatus, collect_status, query_nodes, retry_overloaded
-from kvstore.manager.status_table import health_summary, outage_section
+from kvstore.manager.status import collect_status, query_nodes, retry_overloaded
+from kvstore.manager.status_table import health_summary
 from kvstore.progress_reports import ManagerError, Report, pluralize, silent
 from kvstore.settings.address import Address
 from kvstore.settings.config import ConfigError
@@ -42,9 +44,9 @@ LAG_S: Final = 1.0
 
 def quorum_risk(status: ClusterStatus, without: str, *, voters: int) -> str:
     """Why a cluster of ``voters`` cannot do without that node; "" if it can."""
-    left, needed = status.following - {without}, voters // 2 + 1
+    left, needed = able_voters(status) - {without}, voters // 2 + 1
     if not status.healthy:
-        return "no majority of the voters follows a primary"
+        return status.outage_reason
     if len(left) < needed:
         return f"it takes {needed} of {pluralize(voters, 'voter')}, and {len(left)} would be left"
     cut = sorted({tuple(sorted(link)) for link in status.cut_links if left.issuperset(link)})
@@ -317,7 +319,7 @@ class ClusterOperator:
             )
         if not status.healthy or not status.members:
             self.check_founded()  # only now: nodes that were started by hand have no record
-            if outage_section(status) != manual_links.LOST_QUORUM:
+            if outage(status).code != Code.NO_MAJORITY:
                 raise ManagerError(
                     f"no primary is available: {status.outage_reason}. {manual_links.cluster_command('status')} says more"
                     f"{otherwise}. See {manual_links.MESSAGES}"

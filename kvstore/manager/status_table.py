@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import time
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final, Literal
 
 from rich.console import Group
@@ -11,7 +12,10 @@ from rich.text import Text
 
 from kvstore import manual_links
 from kvstore.client.terminal_output import escaped, escaped_line
-from kvstore.manager.status import ClusterStatus, NodeReport
+from kvstore.health.cluster_checks import ClusterStatus, cluster_headline, outage
+from kvstore.health.codes import Severity
+from kvstore.health.problems import Problem
+from kvstore.health.reports import NodeReport
 from kvstore.manager.timestamps import local_datetime
 
 _GOOD: Final = "green"
@@ -20,7 +24,7 @@ _BAD: Final = "red"
 
 
 def render_status(status: ClusterStatus, width: int) -> Group:
-    """The table, a sentence for each flaw, the verdict, and what to do about it.
+    """The table, the problems, the verdict, and what to do about it.
 
     The table fits into ``width`` columns, if these are at least 80: when space is short the
     addresses go first, then the middle of long names.
@@ -42,6 +46,7 @@ def render_status(status: ClusterStatus, width: int) -> Group:
     return Group(
         table,
         *map(_text, _status_hints(status)),
+        *problem_lines(each for each in status.problems if each.nodes),  # the headline has the rest
         health_summary(status),
         *map(_text, _advice(status)),
     )
@@ -53,18 +58,28 @@ def _text(text: str, style: str = "") -> Text:
 
 
 def health_summary(status: ClusterStatus) -> Text:
-    """The cluster's health in one sentence."""
-    if status.is_unreachable:
-        return _text("Not known: no node answers at the addresses in --endpoints.", style=_BAD)
-    if not status.is_known:
-        return _text("Not known: the nodes answer, but refuse access.", style=_BAD)
-    if not status.healthy:
-        how = "Not known" if status.unknown_reason else "Not healthy"
-        return _text(f"{how}: {status.outage_reason}.", style=_BAD)
-    how, style = ("Degraded", _DOUBTFUL) if status.degraded else ("Healthy", _GOOD)
-    if status.stranger:
-        how, style = f"{how}, but another cluster", _DOUBTFUL
-    return _text(f"{how}: {status.primary} is primary; {status.tolerance_text}.", style=style)
+    """The cluster's health in one line."""
+    return headline_text(cluster_headline(status))
+
+
+def headline_text(line: str) -> Text:
+    """A headline in the colour of its verdict."""
+    colours = {"Healthy:": _GOOD, "Not": _BAD}
+    return _text(line, style=colours.get(line.partition(" ")[0], _DOUBTFUL))
+
+
+def problem_lines(problems: Iterable[Problem]) -> Iterator[Text]:
+    """Two lines for each problem: what is wrong; and its code, age and cure."""
+    colours = {Severity.CRITICAL.value: _BAD, Severity.WARNING.value: _DOUBTFUL}
+    for each in problems:
+        age = (
+            ""
+            if each.since is None
+            else f" for {format_duration(max(0, int(time.time()) - each.since))}"
+        )
+        cure = each.cure.replace("`", "").replace("kv-cluster", manual_links.CLUSTER)
+        yield Text(escaped_line(f"{each.text}."), style=colours.get(each.severity, ""))
+        yield Text(escaped_line(f"  {each.code}{age}: {cure}"), style="dim")
 
 
 def _advice(status: ClusterStatus) -> list[str]:
@@ -74,42 +89,21 @@ def _advice(status: ClusterStatus) -> list[str]:
             "Ask another node of the cluster: --endpoints HOST:PORT",
             f"If none answers: {manual_links.LOST_QUORUM}",
         ]
-    if not status.is_known:
-        return [f"What to do: {manual_links.SECURITY}"]
-    if status.stranded_reason:
-        return [f"What to do: {manual_links.STRANDED}"]
-    if not status.healthy:
-        return [f"What to do: {outage_section(status)}"]
-    if status.degraded:
-        if any(manual_links.SPLIT_BRAIN_SECTION in problem for problem in status.flaws):
-            return [f"What to do: {manual_links.SPLIT_BRAIN}"]
-        is_down = any(n.problem and not n.overloaded and n.loading is None for n in status.nodes)
-        return [f"What to do: {manual_links.DEAD_NODE if is_down else manual_links.MESSAGES}"]
-    return []
-
-
-def outage_section(status: ClusterStatus) -> str:
-    """The manual's section for a cluster that is not healthy."""
-    is_lost = status.has_lost_majority and not (status.awaits_bootstrap or status.unknown_reason)
-    return manual_links.LOST_QUORUM if is_lost else manual_links.MESSAGES
+    if status.healthy and not status.degraded:
+        return []
+    worst = status.problems[0] if status.healthy else outage(status)
+    return [f"What to do: {manual_links.troubleshooting(worst.section)}"]
 
 
 def _status_hints(status: ClusterStatus) -> list[str]:
-    """Hints for a person besides the numbers, a sentence each."""
-    remarks = [f"{problem}." for problem in status.flaws]
+    """Hints for a person besides the numbers and the problems, a sentence each."""
+    remarks = []
     unmanaged = [n.node_id for n in status.nodes if n.managed and n.role and n.pid is None]
     if status.stranger:
         remarks.append(f"{status.stranger}.")
     elif unmanaged:
         names = ", ".join(unmanaged)
         remarks.append(f"{names}: not started by the manager from this --data-dir.")
-    away = [node for node in status.nodes if node.is_unreachable_learner]
-    remarks += [f"{node.node_id} is a learner, and {node.problem}." for node in away if node.locked]
-    if silent := [node.node_id for node in away if not node.locked]:
-        remarks.append(
-            f"Learners that do not answer: {', '.join(silent)}. The cluster does not need them. If the "
-            f"machine of one is permanently gone: {manual_links.cluster_command('remove', 'NAME', '--node-id')}."
-        )
     if any(node.backup_every_seconds for node in status.nodes):
         remarks.append(_backup_remark(status))
     since_ms = [n.restorable_since_ms for n in status.nodes if n.restorable_since_ms is not None]
@@ -122,13 +116,6 @@ def _status_hints(status: ClusterStatus) -> list[str]:
     if primary and primary.config_set:
         values = ", ".join(f"{name}={value}" for name, value in primary.config_set.items())
         remarks.append(f"CONFIG SET applies to all nodes, and overrides flags: {values}.")
-    versions = sorted({node.version for node in status.nodes if node.version})
-    if len(versions) > 1:
-        of_each = (
-            f"{version} on {', '.join(n.node_id for n in status.nodes if n.version == version)}"
-            for version in versions
-        )
-        remarks.append(f"Different versions run: {'; '.join(of_each)}.")
     return remarks
 
 
@@ -189,7 +176,7 @@ def _style(node: NodeReport, status: ClusterStatus) -> str:
         return _DOUBTFUL if node.is_unreachable_learner else _BAD
     if node.node_id == status.primary:
         return f"bold {_GOOD}"
-    is_named = any(problem.startswith(f"{node.node_id} ") for problem in status.flaws)
+    is_named = any(each.is_flaw and node.node_id in each.nodes for each in status.problems)
     return _DOUBTFUL if is_named else ""
 
 

@@ -25,6 +25,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
+from kvstore.health.codes import Code
 from kvstore.node.backup_check import verify_in_child
 from kvstore.node.backup_command import BackupCommand
 from kvstore.node.log_retention import remove_expired_segments
@@ -114,10 +115,9 @@ class BackupSchedule:
                 log.info("backup path=%s bytes=%d", path, path.stat().st_size)
         except (OSError, StateError) as error:
             self._failed_s = self._service.clock.now_s()
-            text = f"no backup could be made: {error}"
-            self._service.alarms.set_alarm("backups", text, logging.ERROR)
+            self._service.health.set_alarm(Code.BACKUP_FAILS, f"no backup could be made: {error}")
         else:
-            self._service.alarms.set_alarm("backups", "")  # another node may have made it
+            self._service.health.set_alarm(Code.BACKUP_FAILS, "")  # another node may have made it
 
     def copy_if_due(self) -> None:
         """Start ``--backup-command`` for the newest backup, if that is this node's task."""
@@ -139,13 +139,13 @@ class BackupSchedule:
                 newest = self._newest_backup()
                 self._good_unix_s = None if newest is None else _made_unix_s(newest.name)
         alarm = self._command.alarm_text() if has_command else ""
-        service.alarms.set_alarm("backup command", alarm, logging.ERROR)
+        service.health.set_alarm(Code.BACKUP_COPY_FAILS, alarm)
         member = _backup_member(service.node.status())
         service.backup_state = BackupState(
             self._settings.backup_every_s,
             None if member is None else member.node_id,
             self._good_unix_s,
-            bool(alarm or service.alarms.text_for("backups")),
+            bool(alarm or service.health.alarms.get(Code.BACKUP_FAILS)),
         )
 
     def trim_log_archive(self) -> None:

@@ -15,6 +15,7 @@ import shutil
 from collections.abc import Sequence
 from typing import Final
 
+from kvstore.health.codes import Code
 from kvstore.service.service import Service
 from kvstore.state.point_in_time import BaseBackup
 from raft.storage.disk_health import DISK_WARNING_BYTES
@@ -80,7 +81,7 @@ class LogRetention:
         promised_s = self._settings.backup_log_s or 0.0
         if now_s - self._cut_s < promised_s:  # after that time it is whole again
             alarm = "the disk has too little space to keep the log for as long as --backup-log says"
-        self._service.alarms.set_alarm("kept log", alarm)
+        self._service.health.set_alarm(Code.LOG_ARCHIVE_SHORT, alarm)
 
     def _free_disk_space(self) -> bool:
         """Delete the oldest segments until enough is free. True if any went for lack of space."""

@@ -1,8 +1,7 @@
 """Periodic health checks, on the thread ``watchdog``.
 
 1. State files were deleted: the process exits, because what it saves from then on is lost.
-2. The data nears --max-memory, or the certificate its expiry: this is logged. The password file has
-changed: it is reloaded.
+2. The certificate nears its expiry: this is reported. The password file has changed: it is reloaded.
 3. This node, or every node, has a new address: the cluster is informed.
 4. --join leads to another cluster: this one takes no writes as long as it is empty.
 5. The node was removed from the cluster while it was down: the process exits.
@@ -10,7 +9,6 @@ changed: it is reloaded.
 7. --databases asks for more databases than there are: the increase is proposed.
 8. The archived log takes too much disk space: its oldest part is removed.
 9. A ``dump.rdb`` is due under CONFIG SET save: a thread writes it.
-10. The witness can't bring the other node up to date: this is logged, with the node to start.
 
 It queries other nodes through ``kvstore/node/joining.py``.
 """
@@ -28,15 +26,14 @@ from kvstore import manual_links
 from kvstore.errors import KVError, NoPrimaryError, NotPrimaryError
 from kvstore.handlers import admin_commands
 from kvstore.handlers.admin_commands import NodeRole
+from kvstore.health.codes import Code
 from kvstore.node.cluster_secret import PeerAuthPolicy, SecretFile
 from kvstore.node.joining import AdminClient, joining_member
 from kvstore.node.log_retention import LogRetention
-from kvstore.service.alarms import ANOTHER_CLUSTER
 from kvstore.service.service import Service
 from kvstore.settings.address import Address
 from kvstore.settings.config import EXIT_CONFIG, EXIT_REMOVED
 from kvstore.settings.passwords import PasswordFileError
-from kvstore.state.eviction import has_candidates
 from kvstore.state.state_db import StateDb
 from kvstore.state.store import PEER_AUTH_REQUIRED
 from kvstore.version import DATABASES_LEVEL
@@ -47,9 +44,8 @@ from raft.storage.wal_format import DataFilesDeletedError
 log = logging.getLogger(__name__)
 
 INTERVAL_S: Final = 0.5
-OTHER_CLUSTERS_INTERVAL_S: Final = 5.0
-CERTIFICATE_INTERVAL_S: Final = 10.0
-STRANDED_CHECKS: Final = 3  # it briefly seems so whenever two logs are compared
+OTHER_CLUSTERS_INTERVAL_S: Final = 3.0
+CERTIFICATE_INTERVAL_S: Final = 3.0
 FIRST_CONTACT_S: Final = 5.0  # by then a newly added node has heard from the primary
 
 
@@ -76,9 +72,7 @@ class HealthChecks:
         self._request_exit = request_exit
         self._stopping = threading.Event()
         self._log_retention = LogRetention(service)
-        self._memory_alarm = ""
         self._databases_message = ""
-        self._stranded_checks = 0  # in a row
         self._next_certificate_check_s = 0.0  # the next time (monotonic)
         # When this was last so (monotonic):
         self._asked_for_clusters_s = -OTHER_CLUSTERS_INTERVAL_S
@@ -96,8 +90,6 @@ class HealthChecks:
         while not self._stopping.wait(INTERVAL_S):
             if path := self._files.missing_file():
                 raise DataFilesDeletedError(path)
-            self._check_memory()
-            self._check_witness()
             self._check_databases()
             self._reload_passwords()
             self._check_certificate()
@@ -117,27 +109,6 @@ class HealthChecks:
             self._check_address(me)
             self._check_for_other_clusters()
             self._check_membership(me)
-
-    def _check_memory(self) -> None:
-        store, settings = self._service.store, self._service.settings
-        alarm = admin_commands.memory_warning_text(store, settings)
-        if alarm and not self._memory_alarm:
-            log.warning("%s", alarm)
-        elif self._memory_alarm and not alarm:
-            if has_candidates(settings.memory_policy, store.databases):
-                log.warning("--max-memory no longer refuses writes: keys can be evicted")
-            else:
-                log.warning("the data takes less than 80 % of --max-memory again")
-        self._memory_alarm = alarm
-
-    def _check_witness(self) -> None:
-        status = None if self._node.has_leader else self._node.status()
-        if status is None or not status.is_stranded:
-            self._stranded_checks = 0
-            return
-        self._stranded_checks += 1
-        if self._stranded_checks == STRANDED_CHECKS:
-            log.error("nothing is served: %s", admin_commands.raft_problem_text(status))
 
     def _check_databases(self) -> None:
         """Raise the number of databases to --databases, once the cluster level allows it."""
@@ -168,7 +139,7 @@ class HealthChecks:
                 self._service.on_acl_change()
         except PasswordFileError as error:
             alarm = str(error)
-        self._service.alarms.set_alarm("passwords", alarm, logging.ERROR)
+        self._service.health.set_alarm(Code.PASSWORD_FILE, alarm)
 
     def _check_certificate(self) -> None:
         certificates = self._service.certificates
@@ -176,7 +147,7 @@ class HealthChecks:
             return
         self._next_certificate_check_s = self._service.clock.now_s() + CERTIFICATE_INTERVAL_S
         alarm = certificates.alarm(time.time())
-        self._service.alarms.set_alarm("certificate", alarm, logging.ERROR)
+        self._service.health.set_alarm(Code.CERTIFICATE, alarm)
 
     # ---- Addresses ----
 
@@ -196,7 +167,7 @@ class HealthChecks:
                 alarm = (
                     "it has joined the cluster, but has not received anything from the primary yet"
                 )
-        self._service.alarms.set_alarm("address", alarm)
+        self._service.health.set_alarm(Code.ADDRESS_UNKNOWN, alarm)
 
     def _report_address(self, here: Member) -> str:
         """Report the new address to the cluster. Returns why that failed; "" on success."""
@@ -279,7 +250,7 @@ class HealthChecks:
                     "one cluster, move their data directories away, and start them again: they join the "
                     f"other cluster. While this one is empty, it takes no writes. See {manual_links.SPLIT_BRAIN}"
                 )
-        self._service.alarms.set_alarm(ANOTHER_CLUSTER, found, logging.ERROR)
+        self._service.health.set_alarm(Code.TWO_CLUSTERS, found)
 
     # ---- Removal ----
 

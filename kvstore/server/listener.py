@@ -238,7 +238,7 @@ class TCPServer(LimitedTCPServer):
     @old_keywords(SERVER_KEYWORDS)
     def refuse(self, request: socket.socket, reason: str) -> None:
         """Refuse with a RESP error, as the client's protocol is not known yet."""
-        self.service.statistics.refusals_count += 1
+        self.service.statistics.record_refusal()
         with suppress(OSError):
             request.sendall(f"-ERR {reason}\r\n".encode())
         super().refuse(request, reason)

@@ -30,7 +30,12 @@ from kvstore.protocol.replies import Argv, EncodedReply, Reply, SimpleString
 from kvstore.server.admission import has_wrong_arguments
 from kvstore.server.reply_encoding import error_for_client
 from kvstore.server.request import NOT_DONE, Request
-from kvstore.service.activity.recent import SAMPLED_KEYS_MAX, RecentActivity, RequestSample
+from kvstore.service.activity.recent import (
+    SAMPLED_KEYS_MAX,
+    TOOL_COMMANDS,
+    RecentActivity,
+    RequestSample,
+)
 from kvstore.service.client import Client
 from kvstore.service.service import Service
 from kvstore.state.local.slow_log import truncated_arg
@@ -101,7 +106,10 @@ def _sample_requests(recent: RecentActivity, requests: Sequence[Request]) -> Non
             names = argvs.keys  # type: ignore[attr-defined]
             keys = (truncated_arg(names[int(random() * len(names))]),)
         elif argvs:  # a transaction may be empty
-            keys = _sampled_keys(argvs[int(random() * len(argvs))])
+            argv = argvs[int(random() * len(argvs))]
+            if argv[0] == b"MEMORY" and _stats_name(argv) in TOOL_COMMANDS:
+                continue
+            keys = _sampled_keys(argv)
         _record_sample(recent, weight, request.client, request.database, keys)
 
 
@@ -230,6 +238,8 @@ def record_local_command(client: Client, argv: Argv, reply: Reply, busy_s: float
     client.service.statistics.record_cpu_time(name, busy_s)
     _count_reply(client, name, reply)
     client.feed_monitors([argv])
+    if name in TOOL_COMMANDS:
+        return
     recent = client.service.statistics.recent
     recent.request_sampler.left -= 1
     for weight in recent.request_sampler.take_weights():

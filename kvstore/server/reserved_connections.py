@@ -124,7 +124,7 @@ class ReservedSlot(ConnectionSlot):
             if self.is_refused:
                 return
             self.is_refused = True
-            self._service.statistics.refusals_count += 1
+            self._service.statistics.record_refusal()
             if not (self._is_answering or self._is_in_handshake):
                 with suppress(OSError):
                     send_nonblocking(self._sock, f"-ERR {TOO_MANY_CLIENTS}\r\n".encode())

@@ -113,7 +113,8 @@ class RequestRunner:
             request.error = error
         if request.error is None:
             last_index = self._client.last_write_index
-            request_stats.record_completion(self._service, [request], began_s, last_index)
+            if request.client.is_recorded:
+                request_stats.record_completion(self._service, [request], began_s, last_index)
 
     def _prepare(self, request: Request) -> KVError | None:
         """Do the slow work that follows admission. Returns the error, if any."""

@@ -82,6 +82,7 @@ class Client:
         self.protocol = 2  # the version of RESP
         self.is_cluster_aware = False  # it has sent CLUSTER, as cluster clients do
         self.is_readonly = False  # READONLY: a secondary may answer its reads
+        self.is_recorded = True  # in the statistics; False while it lists keys for the status page
         self.touches_keys = True  # its reads count as key access; False after CLIENT NO-TOUCH
         self.database = 0  # set by SELECT
         self.queue: CommandQueue | None = None  # the commands queued since MULTI

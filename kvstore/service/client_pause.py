@@ -72,9 +72,19 @@ class ClientPause:
                 self._changed.wait(min(left_ms / 1000, wait_s))
             return left_ms > 0
 
-    def _left_ms(self, *, writes: bool) -> int:
+    @property
+    def current(self) -> Pause | None:
+        """The strictest of the pauses that hold clients now; None if none does."""
+        now_ms = self._now_ms()
+        active = (each for each in self._pauses() if each.ends_ms > now_ms)
+        return max(active, key=lambda each: (not each.only_writes, each.ends_ms), default=None)
+
+    def _pauses(self) -> tuple[Pause, ...]:
         store = self._machine.store
         migration = store.migration
-        pauses = store.pause, self._unreplicated, Pause(migration.ends_ms if migration else 0)
-        ends_ms = [each.ends_ms for each in pauses if writes or not each.only_writes]
+        moving = Pause(migration.ends_ms if migration else 0, origin="a move to another store")
+        return store.pause, self._unreplicated, moving
+
+    def _left_ms(self, *, writes: bool) -> int:
+        ends_ms = [each.ends_ms for each in self._pauses() if writes or not each.only_writes]
         return max(ends_ms, default=0) - self._now_ms()

@@ -10,8 +10,10 @@ import itertools
 import logging
 import math
 import time
+from bisect import bisect
 from collections import Counter, deque
 from collections.abc import Sequence
+from operator import attrgetter
 from typing import Final, NamedTuple
 
 from kvstore.commands.registry import unwrap_session
@@ -62,6 +64,27 @@ class SampleHistory:
             longest.append(quantile_us(new, 990) / 1000 if any(new) else None)
         self._before = now
         self.samples.append(Sample(int(time.time()), *rates, *longest))
+
+
+def merge_histories(histories: Sequence[Sequence[Sample]]) -> list[Sample]:
+    """The samples of a whole cluster: the sum of the nodes' rates, and their highest latency.
+
+    Nodes sample at different moments. So each time of the longest history gets every node's nearest
+    sample, if that overlaps it.
+    """
+    merged = []
+    for unix_s, *_ in max(histories, key=len):
+        nearest = (_nearest(each, unix_s) for each in histories if each)
+        group = [each for each in nearest if abs(each.unix_s - unix_s) <= INTERVAL_S + 1]
+        _, reads, writes, *latencies = zip(*group, strict=True)
+        highest = (max(filter(None, each), default=None) for each in latencies)
+        merged.append(Sample(unix_s, round(sum(reads), 1), round(sum(writes), 1), *highest))
+    return merged
+
+
+def _nearest(samples: Sequence[Sample], unix_s: int) -> Sample:
+    at = bisect(samples, unix_s, key=attrgetter("unix_s"))
+    return min(samples[max(0, at - 1) : at + 1], key=lambda each: abs(each.unix_s - unix_s))
 
 
 def quantile_us(counts: Sequence[int], thousandths: int) -> int:
@@ -177,6 +200,7 @@ class Statistics:
         self._started_s = self._clock.now_s()
         self.connections_count = 0
         self.refusals_count = 0  # connections refused for lack of a slot or thread
+        self.refused_s = -math.inf  # when the last one was
         self.commands_count = 0  # executed commands
         self.commands_rate = RateMeter(clock)
         self.traffic = Traffic()  # of clients
@@ -187,7 +211,7 @@ class Statistics:
         # By error code: errors counted for both a call and its script. INFO shows each once.
         self.propagated_errors = Counter[str]()
         self.busy_s: dict[str, float] = {}  # execution time, by name
-        self.recent = RecentActivity(node, self.command_counts, self.busy_s)
+        self.recent = RecentActivity(node, self.command_counts, self.busy_s, self._errors_by_kind)
         self.reads = LatencyTracker()
         self.writes = LatencyTracker()
         self.scripts = LatencyHistogram()  # including all waiting
@@ -222,6 +246,11 @@ class Statistics:
         self.recent.cron()
         self.memory_peak_bytes = max(self.memory_peak_bytes, memory_bytes)
 
+    def record_refusal(self) -> None:
+        """Count a connection that was refused."""
+        self.refusals_count += 1
+        self.refused_s = self._clock.now_s()
+
     # ---- Request outcomes ----
 
     def record_success(self, name: str, count: int = 1) -> None:
@@ -247,6 +276,9 @@ class Statistics:
         for (_, code), count in list(self.error_counts.items()):
             found[code] += count
         return found - self.propagated_errors.copy()  # scripts may add some meanwhile
+
+    def _errors_by_kind(self) -> Counter[str]:
+        return self.errors_by_code() + Counter({"refused connection": self.refusals_count})
 
     def record_cpu_time(self, name: str, duration_s: float) -> None:
         """Add to the execution time of a command."""

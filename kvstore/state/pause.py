@@ -17,19 +17,24 @@ class Pause(NamedTuple):
 
     ends_ms: int = 0  # in cluster time
     only_writes: bool = True
+    origin: str = ""  # who has set its end, for operators; "" below PAUSE_ORIGIN_LEVEL
 
     @classmethod
     def decode(cls, text: bytes | None) -> Pause:
         if not text:
             return cls()
-        ends_ms, mode = text.split()
-        return cls(int(ends_ms), mode == b"WRITE")
+        ends_ms, mode, *origin = text.split(b" ", 2)
+        return cls(int(ends_ms), mode == b"WRITE", b"".join(origin).decode(errors="replace"))
 
     def encode(self) -> bytes:
-        return b"%d %b" % (self.ends_ms, b"WRITE" if self.only_writes else b"ALL")
+        fields = str(self.ends_ms), "WRITE" if self.only_writes else "ALL", self.origin
+        return " ".join(filter(None, fields)).encode(errors="replace")
 
-    def extended(self, now_ms: int, duration_ms: int, *, only_writes: bool) -> Pause:
+    def extended(
+        self, now_ms: int, duration_ms: int, *, only_writes: bool, origin: str = ""
+    ) -> Pause:
         """The pause after another CLIENT PAUSE. As in Redis, the later end and the stricter mode win."""
+        added = Pause(now_ms + duration_ms, only_writes, origin)
         if self.ends_ms <= now_ms:
-            return Pause(now_ms + duration_ms, only_writes)
-        return Pause(max(self.ends_ms, now_ms + duration_ms), self.only_writes and only_writes)
+            return added
+        return max(self, added)._replace(only_writes=self.only_writes and only_writes)

@@ -19,11 +19,11 @@ import psutil
 import pytest
 
 from cluster_manager import ClusterBusyError, ManagerError, main
+from kvstore.health.cluster_checks import summarize
 from kvstore.manager import processes
 from kvstore.manager.node_client import parse_reply
 from kvstore.manager.ports import find_free_ports
 from kvstore.manager.processes import process_start_time
-from kvstore.manager.status import summarize
 from kvstore.settings.config import PEER_PORT_OFFSET, ConfigError
 from kvstore.settings.parsing import parse_settings
 from tests.manager.managed import FAKE_NODE, Cluster, FakeTimeoutClock, command, run

@@ -49,7 +49,10 @@ def test_status_when_one_endpoint_is_given_then_shows_all_members(cluster: Clust
     unhealthy = run(*argv)
 
     assert degraded.returncode == 0
-    assert "Degraded: node1 is primary; 2 of 3 nodes tolerate 0 failures." in degraded.stdout
+    assert (
+        "Degraded: no answer from node3. node1 is primary; 2 of 3 nodes tolerate 0"
+        in degraded.stdout
+    )
     assert unhealthy.returncode == 1
     address = str(cluster.node("node3").address)
     assert f"node3 does not answer at {address}: Connection refused." in unhealthy.stdout

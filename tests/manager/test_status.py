@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+import re
 from dataclasses import replace
 from io import StringIO
 
@@ -10,8 +12,11 @@ from rich.console import Console
 
 from cluster_manager import main
 from kvstore import manual_links
+from kvstore.health.cluster_checks import ClusterStatus, find_primary, summarize
+from kvstore.health.codes import Code
+from kvstore.health.problems import Problem, from_json, to_json
+from kvstore.health.reports import MemberReport, NodeReport
 from kvstore.manager.remote_cluster import ClusterOperator, quorum_risk
-from kvstore.manager.status import ClusterStatus, MemberReport, NodeReport, find_primary, summarize
 from kvstore.manager.status_table import health_summary, render_status
 
 COLUMNS = 80
@@ -159,7 +164,7 @@ def test_verdict_when_a_node_is_unhealthy_then_is_degraded_and_yellow(third, pro
 
     assert status.healthy
     assert status.flaws == (problem,)
-    assert health_summary(status).plain.startswith("Degraded: node1 is primary; ")
+    assert re.match(r"Degraded: .*node3.*\. node1 is primary; ", health_summary(status).plain)
     assert health_summary(status).style == "yellow"
     assert f"{problem}." in shown(status)
 
@@ -177,7 +182,7 @@ def test_verdict_when_a_learner_is_away_then_is_healthy_and_says_how_to_remove_i
 
     assert status.flaws == ()
     assert health_summary(status).plain == "Healthy: node1 is primary; 3 nodes tolerate 1 failure."
-    assert "Learners that do not answer: app." in " ".join(shown(status))
+    assert "LEARNER_AWAY: If it is permanently gone: " in " ".join(shown(status))
     assert status.unready_reasons(10, ["app"]) == ["app does not answer at 10.0.0.9:6379"]
 
     locked = replace(
@@ -294,6 +299,62 @@ def test_action_when_the_primary_is_briefly_unavailable_then_polls_again(
 
     assert main(["--action", *argv, "--endpoints", nobody]) == 0
     assert "node1 is" in capsys.readouterr().out
+
+
+def reporting(node_id: str, *problems: Problem, role: str = "SECONDARY") -> NodeReport:
+    return healthy(node_id, role, own_problems=problems)
+
+
+def test_problems_when_nodes_report_the_same_then_are_one_and_the_worst_is_the_headline():
+    def full(name: str, since: int) -> Problem:
+        return replace(Problem.of(Code.MEMORY_FULL, "it is full", name), since=since)
+
+    low = Problem.of(Code.DISK_LOW, "little is left", "node1")
+    nodes = (
+        reporting("node1", low, full("node1", 9), role="PRIMARY"),
+        reporting("node2", full("node2", 5)),
+    )
+
+    status = status_of(*nodes, healthy("node3")).with_flaws(10)
+
+    assert status.flaws == ("node1, node2 report: it is full", "node1 reports: little is left")
+    assert status.problems[0].since == 5
+    assert health_summary(status).plain.startswith(
+        "Degraded: writes are refused, because the memory is full. node1 is primary;"
+    )
+
+
+def test_node_that_is_cut_off_does_not_lead_to_disaster_recovery():
+    """It sees no majority, but there is one."""
+    lost = Problem.of(Code.NO_MAJORITY, "no majority can be reached", "node3")
+    gone = Problem.of(Code.NODE_DOWN, "node1 does not answer node3", "node1")
+    nodes = healthy("node1", "PRIMARY"), healthy("node2"), reporting("node3", lost, gone)
+
+    status = status_of(*nodes).with_flaws(10)
+
+    assert [each.code for each in status.problems] == [Code.NOT_SERVING]
+
+
+def test_refused_login_is_not_taken_for_a_lost_majority():
+    locked = [
+        NodeReport(f"node{n}", 6379, alive=True, locked=True, problem="refuses access: WRONGPASS")
+        for n in (1, 2, 3)
+    ]
+
+    status = status_of(*locked).with_flaws(0)
+
+    assert {each.code for each in status.problems} == {Code.LOGIN_REFUSED}
+    assert quorum_risk(status, "node1", voters=3) == "the nodes answer, but refuse access"
+    assert manual_links.LOGIN_SECTION in shown(status)[-1]
+
+
+def test_problem_with_a_code_of_a_newer_version_is_shown():
+    newer = Problem("FROM_THE_FUTURE", "critical", ("node3",), "it is odd", "Wait.", "Oddities")
+    third = reporting("node3", *from_json(json.loads(json.dumps(to_json([newer])))))
+
+    status = status_of(healthy("node1", "PRIMARY"), healthy("node2"), third).with_flaws(10)
+
+    assert health_summary(status).plain.startswith("Degraded: node3 reports: it is odd. ")
 
 
 # ---- Columns and remarks -------------------------------------------------------------------------

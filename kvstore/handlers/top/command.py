@@ -13,7 +13,6 @@ from operator import attrgetter, itemgetter
 from typing import Final
 
 from kvstore.commands import registry
-from kvstore.handlers.top.likely_cause import Evidence, Incident, likely_cause
 from kvstore.handlers.top.node_activity import (
     ACTIVITY_QUERY,
     SLOW_ENTRIES_MAX,
@@ -22,15 +21,20 @@ from kvstore.handlers.top.node_activity import (
     mean_writes,
 )
 from kvstore.handlers.top.visibility import Visibility
+from kvstore.health.problems import to_json
+from kvstore.health.slowness import Evidence, Incident, likely_cause
 from kvstore.protocol.arguments import decode_arg
 from kvstore.protocol.replies import Argv, Reply
-from kvstore.service.activity.recent import WINDOW_S
+from kvstore.service.activity.recent import TOOL_COMMANDS, WINDOW_S
 from kvstore.service.client import Client
+from kvstore.service.health_report import health_report
 from kvstore.state.local.slow_log import SlowLogEntry, merge_slow_logs, truncated_arg
 from kvstore.top_report import (
     BlockedClients,
     BusyClient,
     Command,
+    ConnectionGroup,
+    ErrorCount,
     HotKey,
     SlowCommand,
     TopReport,
@@ -38,6 +42,7 @@ from kvstore.top_report import (
 )
 
 ROWS_SHOWN_MAX: Final = 10  # of clients, keys and blocked clients
+_TOOL_READS: Final = ("SCAN", "TYPE", "PTTL", "MEMORY")
 
 
 def top(client: Client, argv: Argv) -> Reply:
@@ -55,18 +60,18 @@ def top_report(client: Client) -> TopReport:
     primary = next((each for each in answers if each.summary["node"]["is_primary"]), answers[0])
     slow = merge_slow_logs([each.slow_entries for each in answers], primary.slow_entries)
     slow.sort(key=attrgetter("duration_us"), reverse=True)
-    status = service.node.status()
+    health = health_report(service, service.node.status())
     requests = sum(node["requests"] for node in nodes)
     evidence = Evidence(
         nodes=nodes,
-        outage="" if status.is_serving else status.trouble.partition("; ")[0],
-        stuck_disks=[each["node"]["node_id"] for each in summaries if each["is_disk_stuck"]],
-        paused_clients=sum(r[3] for each in summaries for r in each["blocked"] if r[0] == "PAUSE"),
+        problems=health.problems,
         slowest_command=_slowest_command(summaries, slow, visible),
         largest_reply=_largest_reply(summaries, visible),
     )
     return TopReport(
         window_s=round(max(each["window_s"] for each in summaries)),
+        headline=health.headline,
+        problems=to_json(evidence.problems),
         cause=likely_cause(evidence),
         nodes=nodes,
         missing_nodes=service.cluster_queries.absent_nodes(gathered),
@@ -76,6 +81,8 @@ def top_report(client: Client) -> TopReport:
         clients=_merge_clients(summaries, requests) if visible.has_clients else None,
         hot_keys=_merge_keys(summaries, requests, visible),
         blocked=_merge_blocked(summaries, visible) if visible.has_clients else None,
+        errors=_merge_errors(summaries) if visible.has_commands else None,
+        connections=_merge_connections(summaries) if visible.has_clients else None,
     )
 
 
@@ -121,11 +128,28 @@ def _merge_commands(summaries: Sequence[Summary]) -> list[Command]:
     rows: dict[str, Command] = {}
     for full_name, calls, took_s in (row for each in summaries for row in each["commands"]):
         name = full_name.partition("|")[0]  # the store times no subcommands
-        if name in registry.COMMANDS:
+        if name in registry.COMMANDS and full_name not in TOOL_COMMANDS:
             row = rows.setdefault(name, Command(name=name, calls=0, time_ms=0.0))
             row["calls"] += calls
             row["time_ms"] = round(row["time_ms"] + 1000 * took_s, 3)
-    return sorted(rows.values(), key=itemgetter("time_ms", "calls", "name"), reverse=True)
+    # The store also times the requests of tools, which are not counted.
+    called = (row for row in rows.values() if row["calls"] or row["name"] not in _TOOL_READS)
+    return sorted(called, key=itemgetter("time_ms", "calls", "name"), reverse=True)
+
+
+def _merge_errors(summaries: Sequence[Summary]) -> list[ErrorCount]:
+    counts = sum((Counter(each.get("errors", {})) for each in summaries), Counter[str]())
+    return [ErrorCount(code=code, count=n) for code, n in counts.most_common(ROWS_SHOWN_MAX)]
+
+
+def _merge_connections(summaries: Sequence[Summary]) -> list[ConnectionGroup]:
+    counts = Counter[tuple[str, str, str]]()
+    for host, name, user, count in (r for each in summaries for r in each.get("connections", ())):
+        counts[host, name, user] += count
+    return [
+        ConnectionGroup(host=host, name=name, user=user, connections=count)
+        for (host, name, user), count in counts.most_common(ROWS_SHOWN_MAX)
+    ]
 
 
 def _slow_commands(entries: Sequence[SlowLogEntry], visible: Visibility) -> list[SlowCommand]:

@@ -1,7 +1,7 @@
 """One node's share of TOP: its recent activity, summarized for the node that asks.
 
 Nothing is filtered here: that node applies the ACL. The work grows with the samples of a minute,
-some thousands, and with the blocked clients. It holds no lock.
+some thousands, and with the connected clients. It holds no lock.
 """
 
 from __future__ import annotations
@@ -12,12 +12,12 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from operator import attrgetter, itemgetter
-from typing import Final, NamedTuple, TypedDict, TypeVar, cast
+from typing import Final, NamedTuple, NotRequired, TypedDict, TypeVar, cast
 
 from kvstore.commands import registry
 from kvstore.protocol.arguments import decode_arg
 from kvstore.protocol.replies import Argv
-from kvstore.service.activity.recent import WINDOW_S, Interval, RequestSample
+from kvstore.service.activity.recent import TOOL_COMMANDS, WINDOW_S, Interval, RequestSample
 from kvstore.service.client import Client
 from kvstore.service.cluster_query import ClusterQuery
 from kvstore.service.service import Service
@@ -40,13 +40,15 @@ class Summary(TypedDict):
 
     node: Node
     window_s: float
-    is_disk_stuck: bool
+    is_disk_stuck: bool  # for nodes of 0.8.0
     commands: list[tuple[str, int, float]]  # name, calls, seconds
     clients: list[tuple[str, str, str, int, str]]  # host, name, user, requests, busiest address
     keys: list[tuple[int, str, int]]  # database, key, requests
     blocked: list[tuple[str, int, str | None, int, float]]  # as ``BlockedClients``
     largest_reply: tuple[int, float, list[str]] | None  # bytes, age in seconds, arguments
     running_script: tuple[float, list[str]] | None  # seconds so far, arguments
+    errors: NotRequired[dict[str, int]]  # by kind
+    connections: NotRequired[list[tuple[str, str, str, int]]]  # as ``ConnectionGroup``
 
 
 class NodeActivity(NamedTuple):
@@ -69,6 +71,11 @@ def _answer(service: Service, args: Argv) -> Sequence[bytes]:
 
 
 ACTIVITY_QUERY: Final = ClusterQuery("TOP", _answer, reads=True)
+HISTORY_QUERY: Final = ClusterQuery[Service](
+    "HISTORY",
+    lambda service, _: [json.dumps(list(service.statistics.history.samples)).encode()],
+    reads=True,
+)
 
 
 def _summarize(service: Service) -> Summary:
@@ -91,6 +98,9 @@ def _summarize(service: Service) -> Summary:
             cpu_percent=None if cpu_share is None else round(100 * cpu_share),
             sync_ms=None if sync_s is None else round(1000 * sync_s, 3),
             round_trips_ms=probes.round_trips_ms(since_s),
+            clients_max=service.settings.max_clients,
+            memory_bytes=service.memory.used_bytes,
+            memory_bytes_max=service.settings.memory_bytes_max,
         ),
         window_s=now_s - intervals[0].began_s,
         is_disk_stuck=service.node.driver.disk_health.is_stuck,
@@ -101,7 +111,25 @@ def _summarize(service: Service) -> Summary:
         largest_reply=reply
         and (reply.size_bytes, now_s - reply.at_s, [*map(decode_arg, reply.args)]),
         running_script=script and (script[1], [*map(decode_arg, truncated_args(script[0][0]))]),
+        errors=recent.error_totals(intervals[0]),
+        connections=_connection_groups(cast("list[Client]", list(service.clients.values()))),
     )
+
+
+def _connection_groups(clients: Iterable[Client]) -> list[tuple[str, str, str, int]]:
+    groups = Counter(
+        (
+            each.socket.address.rpartition(":")[0],
+            each.name,
+            user.name if (user := each.user) else "",
+        )
+        for each in clients
+        if each.last_request.command not in TOOL_COMMANDS
+    )
+    return [
+        (host, decode_arg(truncated_arg(name)), user, count)
+        for (host, name, user), count in groups.most_common(ROWS_MAX)
+    ]
 
 
 def _mean_phases(intervals: Sequence[Interval]) -> Writes | None:

@@ -6,6 +6,7 @@
 Rule 1: it runs ordinary commands as the caller, so the ACL applies. What the user may not ask about
 a key is null. It is not asked, so that a listing does not flood ACL LOG.
 Rule 2: no value is read. So the size of the values does not matter, and eviction sees no access.
+Rule 3: its commands are not recorded, or the page would lead its own reports.
 """
 
 from __future__ import annotations
@@ -35,6 +36,7 @@ def handle(request: BaseHttpHandler, query: str) -> None:
     scan = [b"SCAN", given.get("cursor", b"0"), b"MATCH", given.get("match", b"*")]
     client = request.authorize(*scan)
     prepare_client(client, query)
+    client.is_recorded = False
     with request.registered_client(client):
         (found,) = execute_pipeline(client, [[*scan, b"COUNT", SCAN_COUNT]])
         assert isinstance(found, list)

@@ -12,14 +12,15 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
-from kvstore.handlers.admin_commands import NodeRole, cluster_fields
-from kvstore.handlers.readiness import unready_reason
+from kvstore.handlers.admin_commands import NodeRole
+from kvstore.health.node_checks import unready_reason
+from kvstore.service.health_report import HealthReport, health_report
 from kvstore.service.resident_memory import resident_bytes
 from kvstore.service.service import Service
 from kvstore.service.stats import Statistics
 from kvstore.state.memory_budget import data_bytes_max
 from kvstore.version import PROGRAM
-from raft.status import MemberStatus, NodeStatus
+from raft.status import MemberStatus
 from raft.util.histogram import LatencyHistogram
 
 if TYPE_CHECKING:
@@ -71,7 +72,17 @@ class _Collector:
         yield writes
         for name, text, total in _counters(service):
             yield CounterMetricFamily(name, text, value=total)
-        gauges = _gauges(service, status), _data_gauges(service), _backup_gauges(service)
+        health = health_report(service, status)
+        problems = GaugeMetricFamily(
+            "kv_problem",
+            "1 for each problem of the cluster, and each member that it concerns.",
+            labels=["code", "severity", "member"],
+        )
+        found = {(p.code, p.severity, name) for p in health.problems for name in p.nodes}
+        for labels in sorted(found):
+            problems.add_metric(labels, 1)
+        yield problems
+        gauges = _gauges(service, health), _data_gauges(service), _backup_gauges(service)
         for name, text, value in itertools.chain(*gauges):
             yield GaugeMetricFamily(name, text, value=value)
         info = GaugeMetricFamily(
@@ -162,7 +173,8 @@ def _counters(service: Service) -> Iterator[tuple[str, str, float]]:
     )
 
 
-def _gauges(service: Service, status: NodeStatus) -> Iterator[tuple[str, str, float]]:
+def _gauges(service: Service, health: HealthReport) -> Iterator[tuple[str, str, float]]:
+    status = health.status
     yield "kv_up", "Whether this node is ready, as in /readyz.", not unready_reason(status)
     yield (
         "kv_is_primary",
@@ -170,14 +182,13 @@ def _gauges(service: Service, status: NodeStatus) -> Iterator[tuple[str, str, fl
         NodeRole.of(status) == NodeRole.PRIMARY,
     )
     yield "kv_is_witness", "Whether this node is the witness, which has no data.", status.is_witness
-    trouble = cluster_fields(service)["trouble"]
-    yield "kv_has_trouble", "Whether STATUS reports an alarm.", bool(trouble)
+    yield "kv_has_trouble", "Whether STATUS reports an alarm.", bool(health.trouble)
     yield "kv_term", "Raft's term.", status.term
     yield "kv_commit_index", "The last committed entry.", status.commit_index
     yield "kv_applied_index", "The last applied entry.", status.applied_index
     yield "kv_log_entries", "Entries in the log.", status.last_index - status.first_index + 1
     yield "kv_voters", "Members that vote.", status.voters
-    yield "kv_failures_tolerated", "How many more voters may fail.", status.failures_tolerated
+    yield "kv_failures_tolerated", "How many more voters may fail.", health.failures_tolerated
     yield (
         "kv_cut_links",
         "Pairs of other voters that can't reach each other.",

@@ -3,10 +3,11 @@
 | path | answers |
 |---|---|
 | ``/livez`` | 200 while the process works |
-| ``/readyz`` | 200 if this node is ready (``kvstore/handlers/readiness.py``), else 503; never on a witness |
+| ``/readyz`` | 200 if this node is ready (``kvstore/health/node_checks.py``), else 503; never on a witness |
 | ``/readyz?primary`` | 200 on the primary alone |
 | ``/metrics`` | ``kvstore/server/http/metrics.py`` |
 | ``/status.json`` | the reply to CLUSTER, and the last hour's statistics |
+| ``/history.json`` | those statistics for the whole cluster |
 | ``/top.json`` | the reply to TOP |
 | ``/troubleshooting?section=`` | a section of the manual, which the status page links to |
 | ``/backup`` | the state as a file, which ``kv-cluster verify`` can check |
@@ -35,12 +36,13 @@ from typing import Final
 
 from kvstore.errors import NO_DATA_AT_WITNESS, KVError, NoSpaceError
 from kvstore.handlers import admin_commands
-from kvstore.handlers.readiness import unready_reason
 from kvstore.handlers.top.command import top_report
+from kvstore.health.node_checks import unready_reason
 from kvstore.server.connection_limit import ConnectionSlot, LimitedTCPServer
 from kvstore.server.http import (
     changes_route,
     command_route,
+    history_route,
     keys_route,
     memory_route,
     troubleshooting_route,
@@ -131,6 +133,7 @@ class _Router(BaseHttpHandler):
             "/readyz": lambda: self._serve_readyz(needs_primary=query == "primary"),
             "/metrics": self._serve_metrics,
             "/status.json": self._serve_status,
+            "/history.json": lambda: history_route.handle(self),
             "/top.json": self._serve_top,
             "/troubleshooting": lambda: troubleshooting_route.handle(self, query),
             "/backup": self._serve_backup,

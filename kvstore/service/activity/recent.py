@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import random
 from collections import Counter, deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from kvstore.service.activity.probes import Probes
@@ -27,6 +27,8 @@ TRACE_ALL_S: Final = 0.02
 REQUEST_DENSITY: Final = 100
 WRITE_DENSITY: Final = 10
 SAMPLED_KEYS_MAX: Final = 8  # of one request
+# What ``kv-cluster`` polls, and which would otherwise lead the reports of an idle cluster.
+TOOL_COMMANDS: Final = frozenset(("STATUS", "CLUSTER", "TOP", "MEMORY|SCAN", "MEMORY|OVERVIEW"))
 
 
 class RequestSample(NamedTuple):
@@ -52,11 +54,16 @@ class Interval:
     """The activity of ten seconds."""
 
     def __init__(
-        self, began_s: float, calls: Mapping[str, int], busy_s: Mapping[str, float]
+        self,
+        began_s: float,
+        calls: Mapping[str, int],
+        busy_s: Mapping[str, float],
+        errors: Counter[str],
     ) -> None:
         self.began_s = began_s
         # The node's totals by command at that time.
         self.calls_before, self.busy_before_s = dict(calls), dict(busy_s)
+        self.errors_before = errors  # by kind
         self.samples: list[RequestSample] = []
         self.traced_count = 0  # the writes that ``phases_s`` stands for
         self.phases_s = [0.0] * len(WritePhases._fields)  # their total time in each phase
@@ -67,12 +74,16 @@ class RecentActivity:
     """The newest intervals. Any thread may record and read; one calls ``cron``."""
 
     def __init__(
-        self, node: RaftNode, calls: Mapping[str, int], busy_s: Mapping[str, float]
+        self,
+        node: RaftNode,
+        calls: Mapping[str, int],
+        busy_s: Mapping[str, float],
+        errors: Callable[[], Counter[str]],
     ) -> None:
-        """``calls`` and ``busy_s`` are the node's growing totals by command."""
+        """``calls`` and ``busy_s`` are the node's growing totals by command, ``errors`` by kind."""
         self._clock = node.clock
         self._node = node
-        self._calls, self._busy_s = calls, busy_s
+        self._calls, self._busy_s, self._errors = calls, busy_s, errors
         self.probes = Probes(node)
         self.rng = random.Random(0)  # for the choice of samples
         self.reset()
@@ -84,7 +95,7 @@ class RecentActivity:
     def _begin_interval(self) -> Interval:
         self.request_sampler = Sampler(self.rng, REQUEST_DENSITY)
         self.write_sampler = Sampler(self.rng, WRITE_DENSITY)
-        self.current = Interval(self._clock.now_s(), self._calls, self._busy_s)
+        self.current = Interval(self._clock.now_s(), self._calls, self._busy_s, self._errors())
         return self.current
 
     def cron(self) -> None:
@@ -138,3 +149,7 @@ class RecentActivity:
             if total_s > (before_s := since.busy_before_s.get(name, 0.0))
         }
         return calls, busy_s
+
+    def error_totals(self, since: Interval) -> Counter[str]:
+        """The errors of each kind, from the start of an interval."""
+        return self._errors() - since.errors_before

@@ -187,7 +187,7 @@ def test_cluster_when_it_is_empty_and_join_leads_to_another_then_takes_no_writes
 
     process = nodes.start(2)
 
-    process.await_output("ERROR watchdog there are two clusters")
+    process.await_output("code=TWO_CLUSTERS nodes=node2: there are two clusters")
     refusal = nodes.ask(2, "SET k v")
     assert refusal["code"] == "NO_PRIMARY"
     assert "move their data directories away" in refusal["message"]

@@ -12,14 +12,15 @@ from unittest.mock import Mock
 
 import pytest
 
+from kvstore.health.cluster_checks import summarize
+from kvstore.health.reports import NodeReport
 from kvstore.manager.backups import verify
 from kvstore.manager.ports import find_free_ports
-from kvstore.manager.status import NodeReport, summarize
 from kvstore.manager.status_table import _status_hints
 from kvstore.node import backup_command
 from kvstore.node.backup_schedule import BackupSchedule
 from kvstore.node.child_process import Outcome
-from kvstore.service.alarms import Alarms
+from kvstore.service.health_monitor import HealthMonitor
 from kvstore.settings.config import ConfigError
 from kvstore.settings.parsing import parse_settings
 from raft.core.membership import Identity
@@ -39,7 +40,7 @@ class Node:
     def __init__(self, folder: Path, command: str = f"{sys.executable} {{}} secret") -> None:
         flags = ["--backup-every=1h", "--backup-keep=1", f"--backup-to={folder}"]
         settings = parse_settings([*flags, f"--backup-command={command}"], {})
-        self.service = Mock(settings=settings, alarms=Alarms(), clock=SteppedClock())
+        self.service = Mock(settings=settings, health=HealthMonitor(Mock()), clock=SteppedClock())
         self.service.node.identity = Identity("c", "b", "b")
         self.set_primary("a")
         self.schedule = BackupSchedule(self.service)
@@ -54,7 +55,7 @@ class Node:
             if thread.name == "backup-command":
                 thread.join()
         self.schedule.update_state()
-        return "".join(self.service.alarms.texts())
+        return "".join(self.service.health.alarms.values())
 
 
 @pytest.fixture

@@ -10,6 +10,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from kvstore.health.codes import Code
 from kvstore.manager.backups import verify
 from kvstore.node import backup_schedule
 from kvstore.node.backup_schedule import BackupSchedule, is_backup_node
@@ -108,11 +109,11 @@ def test_schedule_when_its_folder_fails_then_says_so_until_all_is_well(tmp_path:
     service.node.identity = Identity("c", "a", "a")
     schedule = BackupSchedule(service)
     schedule.back_up_if_due()
-    assert "the host is down" in service.alarms.set_alarm.call_args.args[1]
+    assert "the host is down" in service.health.set_alarm.call_args.args[1]
     (tmp_path / "kv-1-c.backup").touch()
     folder.glob = tmp_path.glob
     schedule.back_up_if_due()
-    service.alarms.set_alarm.assert_called_with("backups", "")
+    service.health.set_alarm.assert_called_with(Code.BACKUP_FAILS, "")
 
 
 def test_backup_when_the_node_dies_at_it_then_the_next_one_takes_the_place_of_the_rest(

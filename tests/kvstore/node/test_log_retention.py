@@ -8,6 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from kvstore.health.codes import Code
 from kvstore.node.log_retention import FREE_BYTES_MIN, LogRetention, remove_expired_segments
 from kvstore.state.point_in_time import BaseBackup
 from raft.storage.log_archive import archived_ranges
@@ -109,12 +110,12 @@ def test_kept_log_when_the_disk_gets_full_then_leaves_as_much_as_it_takes(
     retaining.free_bytes = FREE_BYTES_MIN + 2 * SIZE_BYTES
     LogRetention(retaining.service).cron()
     assert retaining.left() == [3, 4, 5]
-    retaining.service.alarms.set_alarm.assert_called_with("kept log", "")
+    retaining.service.health.set_alarm.assert_called_with(Code.LOG_ARCHIVE_SHORT, "")
     retaining.service.settings.backup_log_s = 86400.0
     retaining.free_bytes = FREE_BYTES_MIN
     LogRetention(retaining.service).cron()
     assert retaining.left() == [5]
-    assert "--backup-log" in retaining.service.alarms.set_alarm.call_args.args[1]
+    assert "--backup-log" in retaining.service.health.set_alarm.call_args.args[1]
 
 
 def test_kept_log_when_a_segment_goes_during_the_check_then_there_is_no_alarm(
@@ -125,4 +126,4 @@ def test_kept_log_when_a_segment_goes_during_the_check_then_there_is_no_alarm(
     monkeypatch.setattr("kvstore.node.log_retention.archived_ranges", lambda _: stretches)
     stretches[0].path.unlink()
     LogRetention(retaining.service).cron()
-    assert not [call for call in retaining.service.alarms.set_alarm.mock_calls if call.args[1]]
+    assert not [call for call in retaining.service.health.set_alarm.mock_calls if call.args[1]]

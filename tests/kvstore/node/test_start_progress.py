@@ -8,8 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from kvstore.health.cluster_checks import ClusterStatus, summarize
+from kvstore.health.reports import NodeReport
 from kvstore.manager.remote_cluster import Deadline
-from kvstore.manager.status import ClusterStatus, NodeReport, summarize
 from kvstore.node.load_progress import (
     FILE_NAME,
     LOG_INTERVAL_S,

@@ -16,7 +16,7 @@ from kvstore.node import thread_starter
 from kvstore.node.thread_starter import ThreadStarter
 from kvstore.server.client_threads import ClientThread
 from kvstore.server.listener import TCPServer
-from tests.kvstore.node.test_thread_limit import REFUSAL, limit_in
+from tests.kvstore.node.test_thread_limit import limit_in
 from tests.support.cluster import WAIT_TIMEOUT_S, eventually
 
 PING, PONG = b"*1\r\n$4\r\nPING\r\n", b"+PONG\r\n"

@@ -23,6 +23,7 @@ import pytest
 import redis
 
 from kvstore.errors import BadRequestError, KVError
+from kvstore.health.codes import Code
 from kvstore.manager.ports import find_free_ports
 from kvstore.node.watchdog import FIRST_CONTACT_S, HealthChecks
 from kvstore.server.connection import lingering_close
@@ -596,8 +597,8 @@ def test_new_node_when_it_has_not_heard_from_the_primary_then_complains_only_aft
     monkeypatch.setattr(watch, "_report_address", lambda _: "")  # the others know it
 
     watch._check_address(None)
-    service.alarms.set_alarm.assert_called_with("address", "")
+    service.health.set_alarm.assert_called_with(Code.ADDRESS_UNKNOWN, "")
 
     service.clock.advance(FIRST_CONTACT_S + 1)
     watch._check_address(None)
-    assert "has not received anything" in service.alarms.set_alarm.call_args.args[1]
+    assert "has not received anything" in service.health.set_alarm.call_args.args[1]

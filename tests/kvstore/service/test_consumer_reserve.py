@@ -9,7 +9,7 @@ import redis
 
 from kvstore.data.engine.keyspace import BACKLOG_ELEMENTS_MIN
 from kvstore.data.table.key_table import UNSHARDED_KEYS_MAX
-from kvstore.service.alarms import ANOTHER_CLUSTER
+from kvstore.health.codes import Code
 from kvstore.service.consumer_reserve import DISK_GROWTH_BYTES
 from kvstore.state.store import KeyValueStore
 from kvstore.version import PROGRAM
@@ -163,7 +163,7 @@ def test_workers_get_through_after_one_request_has_gone_beyond_the_ceiling(r, no
 @pytest.mark.slow
 def test_script_that_deletes_first_does_not_pass_the_guard_against_two_clusters(r, server):
     pytest.importorskip("lupa")
-    server.service.alarms.set_alarm(ANOTHER_CLUSTER, "there are two clusters")
+    server.service.health.set_alarm(Code.TWO_CLUSTERS, "there are two clusters")
 
     with pytest.raises(redis.RedisError, match="two clusters"):
         r.eval("redis.call('DEL', 'none') redis.call('SET', 'k', 1)", 0)

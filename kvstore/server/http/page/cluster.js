@@ -1,4 +1,4 @@
-// The status page's header, nodes, charts, members and events, from /status.json.
+// The status page's header, nodes, charts, members and events, from /status.json and /history.json.
 "use strict";
 
 let last = null, misses = 0;
@@ -23,9 +23,7 @@ async function look() {
   setTimeout(look, document.hidden ? 5000 : 1000);
 }
 
-// Sections of TROUBLESHOOTING.
-const DEAD_NODE = "A node is dead", LOST_QUORUM = "Lost quorum and disaster recovery", MESSAGES = "Messages, and what to do";
-// Without a link, for a node that can't serve it.
+// For a node that sends no status, and so can't serve a link either.
 const NO_ANSWER_ADVICE = 'What to do: kv-cluster manual troubleshooting "A node is dead"';
 const REFUSAL_ADVICE = 'What to do: kv-cluster manual troubleshooting "Messages, and what to do"';
 
@@ -33,35 +31,30 @@ function refuse(why) {
   say($("verdict"), why);
   $("verdict").className = "bad";
   say($("advice"), REFUSAL_ADVICE);
+  say($("problems"));
 }
 
 function isGone(member) { return !["", "up"].includes(member.link); }
-function isMissed(member) { return isGone(member) && !member.stays_learner; }  // a learner's machine may be switched off
 function faultsOf(member) { return [member.slow && "slow", member.bad_disk && "bad disk"].filter(Boolean); }
-
-function hasLostMajority(status) {
-  return !status.primary && 2 * status.members.filter(m => m.voter && !isGone(m)).length <= status.voters;
-}
 
 function tellChanges(status) {
   if (!last) return;
   const name = s => s.primary && s.primary.node_id;
   if (name(status) !== name(last) || (name(status) && status.term !== last.term))
     note(name(status) ? `${name(status)} is the primary (term ${status.term})` : `no primary is known (term ${status.term})`);
-  const before = new Map(last.members.map(m => [m.node_id, m]));
-  for (const member of status.members) {
-    const old = before.get(member.node_id);
-    if (!old) note(`${member.node_id} has joined the cluster`);
-    else if (isGone(member) !== isGone(old)) note(`${member.node_id} ${isGone(member) ? `can't be reached: ${member.link}` : "is back"}`);
-    before.delete(member.node_id);
-  }
-  for (const gone of before.keys()) note(`${gone} was removed from the cluster`);
+  const added = (now, before, key) => now.filter(each => !before.some(other => key(other) === key(each)));
+  const nameOf = member => member.node_id, keyOf = problem => `${problem.code} (${problem.nodes.join(", ")})`;
+  for (const member of added(status.members, last.members, nameOf)) note(`${member.node_id} has joined`);
+  for (const member of added(last.members, status.members, nameOf)) note(`${member.node_id} has left`);
+  for (const problem of added(last.problems, status.problems, keyOf)) note(`${keyOf(problem)} ended`);
+  for (const problem of added(status.problems, last.problems, keyOf)) note(`${keyOf(problem)} began`);
 }
 
 function showSilence() {
   say($("verdict"), "This node does not answer.");
   $("verdict").className = "bad";
   say($("advice"), NO_ANSWER_ADVICE);
+  say($("problems"));
   if (!last) return;
   const links = last.members.filter(m => m.node_id !== last.node_id).map(m => pageOf(m));
   say($("about"), "To see the rest of the cluster, open ", ...links.flatMap((link, i) => i ? [" or ", link] : [link]), ".");
@@ -78,18 +71,11 @@ function show(status) {
   say($("cluster"), `cluster ${status.cluster_id}`);
   while ($("database").length < status.databases) $("database").add(new Option($("database").length));
   showBackup(status);
-  const hasFlaw = status.trouble || !status.ready || status.members.some(m => isMissed(m) || faultsOf(m).length);
-  const health = !status.serving || !primary ? "Not healthy" : hasFlaw ? "Degraded" : "Healthy";
-  say($("verdict"), `${health}: ${health === "Not healthy" ? `${primary ? "this node" : "the cluster"} can't serve requests now`
-    : `${primary} is the primary. The cluster ${survives(status.failures_tolerated)}`}.`);
-  $("verdict").className = {Healthy: "good", Degraded: "warn"}[health] || "bad";
-  say($("advice"), ...health === "Healthy" ? [] : whatToDo(hasLostMajority(status) ? LOST_QUORUM : status.members.some(isMissed) ? DEAD_NODE : MESSAGES));
+  showProblems(status);
   const holds = status.role === "WITNESS" ? "the witness, which has no data"
     : `${plural(status.keys, "key")}, ${plural(status.clients, "client")}, ${byteSize(status.memory_bytes)} of data, last sync ${latency(status.sync_ms)}`;
   say($("about"), `This page is from ${status.node_id}: ${holds}, version ${status.version}`,
     ...primary && primary !== status.node_id ? [". To see how far each node is behind, open ", pageOf(status.primary, status)] : []);
-  const troubles = (status.trouble || status.unready_reason || "").split("; ").filter(Boolean);
-  $("troubles").replaceChildren(...troubles.map(text => make("li", {}, text)));
   $("members").replaceChildren(...status.members.map(member => make("tr", {},
     make("td", {}, member.node_id), make("td", {}, roleOf(member, status)),
     make("td", {}, member.host, make("wbr"), `:${member.port}`),
@@ -98,7 +84,29 @@ function show(status) {
     make("td", {className: isGone(member) ? "bad" : faultsOf(member).length ? "warn" : ""}, [member.link || "this node", ...faultsOf(member)].join(", ")),
     make("td", {}, member.version || ""))));
   drawNodes(status);
-  const samples = status.history;
+}
+
+function showProblems({headline, problems}) {
+  say($("verdict"), headline);
+  $("verdict").className = {Healthy: "good", Degraded: "warn"}[headline.split(":")[0]] ?? "bad";
+  say($("advice"));
+  const time = seconds => new Date(seconds * 1000).toLocaleString();
+  const code = text => text.split("`").map((part, i) => i % 2 ? make("code", {}, part) : part);
+  say($("problems"), ...problems.map(problem => make("li", {className: problem.severity},
+    make("b", {}, `${visible(problem.text)}.`), make("br"), ...code(problem.cure), " ", ...whatToDo(problem.section),
+    make("small", {className: "quiet"}, `${problem.code}, since ${time(problem.since)}`))));
+}
+
+async function refreshCharts() {
+  try {
+    if (!document.hidden) drawCharts(await (await fetch("history.json", {signal: AbortSignal.timeout(5000)})).json());
+  } catch { /* the headline says why */ }
+  setTimeout(refreshCharts, 5000);
+}
+
+function drawCharts({samples, missing_nodes}) {
+  const missing = Object.keys(missing_nodes);
+  say($("charted"), missing.length ? `without ${missing.join(", ")}` : "");
   drawLines($("rates"), samples, ["reads_per_s", "writes_per_s"], rate => rate >= 1000 ? `${+(rate / 1000).toPrecision(3)}k` : String(+rate.toPrecision(3)));
   drawLines($("times"), samples, ["read_p99_ms", "write_p99_ms"], latency);
 }
@@ -107,15 +115,10 @@ function showBackup(status) {
   const backup = status.backup, age = backup?.age_seconds ?? null;
   // Without a shared directory, only the node that makes the backups knows the newest.
   const maker = status.members.find(m => m.node_id === backup?.node_id && m.node_id !== status.node_id);
-  $("backup").className = !backup ? "quiet" : backup.failed ? "bad" : !maker && age > 2 * backup.every_seconds ? "warn" : "quiet";
   if (!backup) return say($("backup"), status.role === "WITNESS" ? "" : "This node makes no scheduled backups (--backup-every).");
   say($("backup"), `Backups every ${duration(backup.every_seconds)}`, ...maker ? [", by ", pageOf(maker, status)] : [],
-    `. ${backup.failed ? "They fail on this node. " : ""}`,
+    ". ",
     age === null ? "This node knows of no good one." : `The last good one${maker ? " that this node knows of" : ""} is ${duration(age)} old.`);
-}
-
-function survives(failures) {
-  return failures ? `survives the loss of ${plural(failures, "more node")}` : "does not survive another failure";
 }
 
 function roleOf(member, status) {
@@ -185,3 +188,4 @@ function drawLines(svg, samples, names, format) {
 }
 
 look();
+refreshCharts();

@@ -36,7 +36,7 @@ $("database").addEventListener("change", () => {  // else Delete would hit a key
   closeKey();
   $("found").replaceChildren();
   say($("outcome"), "");
-  $("search").requestSubmit();
+  searchAgain();
 });
 
 function rowOf({key, type, bytes, ttl_ms}) {  // null: the user may not ask that
@@ -48,6 +48,7 @@ function rowOf({key, type, bytes, ttl_ms}) {  // null: the user may not ask that
 }
 
 let searches = 0;  // only the last one may show its result
+const searchAgain = () => searches && $("search").requestSubmit();  // keys are listed only on request
 
 $("search").addEventListener("submit", async event => {
   event.preventDefault();
@@ -134,7 +135,7 @@ $("editor").addEventListener("submit", async event => {
     if (opened === old && (old || $("key").value === key)) opened = {key, text, isFixed: false};  // else the form has moved on
     allow();
     say($("outcome"), "Saved.");
-    $("search").requestSubmit();
+    searchAgain();
   } catch (error) { say($("outcome"), `Not saved: ${error.message.replace(/\.?$/, ".")}`); }
 });
 $("delete").addEventListener("click", async () => {
@@ -144,8 +145,6 @@ $("delete").addEventListener("click", async () => {
     await ask("DELEX", old.key);
     if (opened === old) closeKey();
     say($("outcome"), "Deleted.");
-    $("search").requestSubmit();
+    searchAgain();
   } catch (error) { say($("outcome"), error.message); }
 });
-
-$("search").requestSubmit();

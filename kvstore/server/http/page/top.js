@@ -6,6 +6,7 @@ const PHASES = {
   majority: "the wait for other nodes, with the network", apply: "execution on the data",
 };
 const TOP_ROWS_MAX = 8, ARGUMENTS_SHOWN_MAX = 120;
+const perSecond = (count, {window_s}) => (rate => rate >= 10 ? wholeNumber(Math.round(rate)) : rate.toFixed(2))(count / Math.max(1, window_s));
 const writeTime = writes => Object.keys(PHASES).reduce((sum, phase) => sum + writes[`${phase}_ms`], 0);
 
 async function refreshTop() {
@@ -28,17 +29,19 @@ function showNoTop(reason) {
 
 function showTop(report) {
   $("top-report").hidden = false;
-  $("cause").hidden = !report.cause;
+  $("cause").hidden = !report.cause || "code" in report.cause;  // the list of problems has that one
   if (report.cause) say($("cause"), visible(report.cause.text), " ", ...whatToDo(report.cause.section));
   const missing = Object.entries(report.missing_nodes).map(([name, why]) => ` ${name} ${why}, so its figures are missing.`);
   say($("top-span"), `The whole cluster, in the last ${report.window_s} s.`, ...missing);
   showPhases(report.writes);
   const optional = (value, format) => value === null ? "" : format(value);
+  const ofLimit = (used, limit, format) => used === undefined ? "" : format(used) + (limit ? ` of ${format(limit)}` : "");
   const longestTrip = trips => trips.length ? roundTrip(Math.max(...trips)) : "";
   fillTable($("top-nodes"), [
     ["Node", node => make(node.is_primary ? "b" : "span", {title: node.is_primary ? "The primary" : ""}, node.node_id), "text"],
-    ["Clients", node => wholeNumber(node.clients), "number wide"],
-    ["Requests", node => wholeNumber(node.requests), "number wide"],
+    ["Clients", node => ofLimit(node.clients, node.clients_max, wholeNumber), "number wide"],
+    ["Memory", node => ofLimit(node.memory_bytes, node.memory_bytes_max, byteSize), "number wide"],
+    ["Requests/s", node => perSecond(node.requests, report), "number wide"],
     ["Write", node => optional(node.writes, writes => latency(writeTime(writes))), "number"],
     ["Sync", node => optional(node.sync_ms, latency), "number"],
     ["Round trip", node => longestTrip(Object.values(node.round_trips_ms)), "number"],
@@ -65,11 +68,16 @@ function showLists(report) {
   const fill = (id, columns, rows, permission, whenEmpty) =>
     fillTable($(id), columns, (rows ?? []).slice(0, TOP_ROWS_MAX), rows ? whenEmpty : `Hidden: you may not run ${permission}.`);
   const commandColumns = [
-    ["Command", row => row.name, "text"], ["Calls", row => wholeNumber(row.calls), "number"], ["Time", row => latency(row.time_ms), "number"]];
-  const shares = [["Requests", row => `~${wholeNumber(row.requests)}`, "number"], ["Share", row => `${row.percent}%`, "number"]];
+    ["Command", row => row.name, "text"], ["Calls/s", row => perSecond(row.calls, report), "number"],
+    ["ms/s", row => perSecond(row.time_ms, report), "number"]];
+  const shares = [["Requests/s", row => `~${perSecond(row.requests, report)}`, "number"], ["Share", row => `${row.percent}%`, "number"]];
   const shortened = text => text.length > ARGUMENTS_SHOWN_MAX ? `${[...text].slice(0, ARGUMENTS_SHOWN_MAX).join("")}…` : text;
   fill("top-by-time", commandColumns, report.commands, "INFO", "No commands.");
   fill("top-by-count", commandColumns, report.commands && [...report.commands].sort((a, b) => b.calls - a.calls), "INFO", "No commands.");
+  fill("top-errors", [["Error", row => row.code, "text"], ["Per second", row => perSecond(row.count, report), "number"]],
+    report.errors, "INFO", "No errors.");
+  fill("top-connections", [["Client", row => visible(`${row.host} ${row.name}`), "text"], ["User", row => visible(row.user), "text"],
+    ["Connections", row => wholeNumber(row.connections), "number"]], report.connections, "CLIENT LIST", "No connections.");
   fill("top-slow", [
     ["Command", row => shortened(visible(row.args.join(" "))), "text"],
     ["Took", row => latency(row.duration_ms), "number"],

@@ -130,9 +130,9 @@ def test_top_during_client_pause_then_it_answers_and_names_the_pause(server, cli
     client.execute_command("CLIENT PAUSE", 60_000, "ALL")
     writer.send_lines("SET k v")
 
-    cause = eventually(lambda: top(client)["cause"], "the writer waits")
+    cause = eventually(lambda: top(client)["cause"], "the pause is named")
 
-    assert cause["text"] == "CLIENT PAUSE holds up 1 client."
+    assert (cause["code"], "all requests are paused" in cause["text"]) == ("PAUSED", True)
     client.client_unpause()
 
 
@@ -210,9 +210,9 @@ def test_top_when_the_user_may_read_some_keys_then_no_other_is_named(server, cli
 @pytest.mark.parametrize(
     ("denied", "hidden"),
     [
-        ("info", {"commands"}),
+        ("info", {"commands", "errors"}),
         ("slowlog|get", {"slow_log"}),
-        ("client|list", {"clients", "blocked"}),
+        ("client|list", {"clients", "blocked", "connections"}),
     ],
 )
 def test_top_when_the_user_may_not_run_a_command_then_its_list_is_hidden(

@@ -17,6 +17,7 @@ from kvstore import manual_links
 from kvstore.manager.backups import verify
 from kvstore.manager.ports import find_free_ports
 from kvstore.service.backup_state import BackupState
+from kvstore.service.stats import Sample, merge_histories
 from kvstore.units import format_bytes, format_latency
 from tests.kvstore.server.test_server import exchange
 from tests.support.browser import CHROMIUM, Browser
@@ -152,6 +153,8 @@ def browser() -> Iterator[Browser]:
 def choose(browser: Browser, where: str, key: str) -> None:
     """Open a node's page, and click on a key."""
     browser.open(where)
+    assert browser.run("$('found').rows.length") == 0, "keys are listed only on request"
+    browser.run("$('search').requestSubmit()")
     click = (
         f"[...$('found').querySelectorAll('button')].find(b => b.textContent === {json.dumps(key)})"
     )
@@ -176,7 +179,7 @@ def test_page_when_a_browser_opens_it_then_it_shows_the_cluster(
     with trio.resp(primary) as client:
         client.ask("SET", "<b>seen</b>", "v")
     choose(browser, url(trio, primary, "/"), "<b>seen</b>")  # a key is text, whatever it says
-    healthy = f"Healthy: {primary} is the primary. The cluster survives the loss of 1 more node."
+    healthy = f"Healthy: {primary} is primary; 3 nodes tolerate 1 failure."
     browser.wait_for(f"$('verdict').textContent === {json.dumps(healthy)}")
 
 
@@ -334,31 +337,43 @@ def test_page_when_a_database_is_chosen_then_it_lists_and_changes_only_its_keys(
         assert client.ask("GET", "new") == b"in 3"
 
 
-def test_page_when_backups_fail_then_it_says_so_with_the_age_of_the_last_good_one(
-    trio: Cluster, browser: Browser
-) -> None:
+def test_page_shows_the_age_of_the_last_good_backup(trio: Cluster, browser: Browser) -> None:
     browser.open(url(trio, trio.primary(), "/"))
     browser.wait_for("$('backup').textContent.includes('no scheduled backups')")
-    backup = json.dumps(BackupState(21600, None, time.time() - 3 * 86400, True).status_fields())
+    backup = json.dumps(BackupState(21600, None, time.time() - 3 * 86400).status_fields())
 
     shown = browser.run(f"showBackup({{...last, backup: {backup}}}), $('backup').textContent")
 
-    assert shown == "Backups every 6 h. They fail on this node. The last good one is 3 d old."
+    assert shown == "Backups every 6 h. The last good one is 3 d old."
 
 
-def test_page_warns_of_an_old_backup_only_at_the_node_that_makes_them(
-    trio: Cluster, browser: Browser
-) -> None:
-    """The others may know only their own earlier ones."""
-    here = trio.primary()
-    browser.open(url(trio, here, "/"))
-    browser.wait_for("$('backup').textContent.includes('no scheduled backups')")
+def test_page_shows_a_problem_as_text_until_it_is_cured(trio: Cluster, browser: Browser) -> None:
+    browser.open(url(trio, trio.secondaries()[0], "/"))
+    with trio.resp(trio.primary()) as client:
+        client.ask("CLIENT", "SETNAME", "<img/src=x>")
+        client.ask("CLIENT", "PAUSE", "600000")
+        try:
+            browser.wait_for("$('problems').textContent.includes('<img/src=x>')")
+            assert browser.run("$('verdict').textContent").startswith("Degraded: requests hang, ")
+            assert (
+                browser.run("$('problems').querySelector('code').textContent") == "CLIENT UNPAUSE"
+            )
+            assert browser.run("$('problems').querySelector('img')") is None
+        finally:
+            client.ask("CLIENT", "UNPAUSE")
 
-    def colour(maker: str | None) -> object:
-        backup = json.dumps(BackupState(60, maker, time.time() - 600, False).status_fields())
-        return browser.run(f"showBackup({{...last, backup: {backup}}}), $('backup').className")
+    browser.wait_for(
+        "$('verdict').className === 'good' && /PAUSED .* ended/.test($('events').textContent)"
+    )
 
-    assert [*map(colour, (here, None, trio.others(here)[0]))] == ["warn", "warn", "quiet"]
+
+def test_history_has_the_requests_of_all_nodes(trio: Cluster) -> None:
+    history = json.loads(fetch(url(trio, trio.secondaries()[0], "/history.json"))[1])
+    first = [Sample(10, 1.0, 2.0, None, 4.0), Sample(20, 1.0, 0.0, 1.0, None)]
+    restarted = [Sample(24, 5.0, 1.0, 0.5, None)]
+
+    assert history["missing_nodes"] == {}
+    assert merge_histories([restarted, first, []]) == [first[0], Sample(20, 6.0, 1.0, 1.0, None)]
 
 
 def test_keys_when_a_user_has_few_permissions_then_they_apply(trio: Cluster) -> None:
@@ -503,4 +518,6 @@ def test_page_and_terminal_write_times_and_sizes_alike(trio: Cluster, browser: B
     assert browser.run(f"{times_ms}.map(latency)") == [*map(format_latency, times_ms)] == wanted
     assert browser.run(f"{sizes}.map(byteSize)") == [*map(format_bytes, sizes)]
     sample = json.dumps({"unix_s": 1, "read_p99_ms": None, "write_p99_ms": 4194.3})
-    assert "4.2 s" in browser.run(f"show({{...last, history: [{sample}]}}), $('times').textContent")
+    assert "4.2 s" in browser.run(
+        f"drawCharts({{samples: [{sample}], missing_nodes: {{}}}}), $('times').textContent"
+    )

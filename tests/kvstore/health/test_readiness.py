@@ -9,7 +9,8 @@ from typing import Any
 
 import pytest
 
-from kvstore.handlers.admin_commands import cluster_fields, preferred_primary_warning
+from kvstore.handlers.admin_commands import cluster_fields
+from kvstore.health.node_checks import preferred_primary_warning
 from kvstore.server.http.metrics import render_metrics
 from kvstore.server.http.server import HttpServer
 from kvstore.service.service import Service

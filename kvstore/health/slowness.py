@@ -1,11 +1,9 @@
 """Names the likely cause of slowness in one sentence, from what the nodes have measured.
 
 Rule 1: a healthy cluster has no cause. Each limit is well above what sound hardware does.
-Rule 2: what stops requests comes before what delays them. Among delays the longest wins, and one
-that every write suffers counts LASTING_FACTOR times.
+Rule 2: a problem that stops requests comes before what delays them. Among delays the longest wins,
+and one that every write suffers counts LASTING_FACTOR times.
 Rule 3: a process that uses a whole core is late for its own disk and pings, so it accuses neither.
-
-No I/O.
 """
 
 from __future__ import annotations
@@ -15,7 +13,8 @@ from operator import itemgetter
 from typing import Final, NamedTuple
 
 from kvstore import manual_links
-from kvstore.progress_reports import pluralize
+from kvstore.health.codes import OUTAGES, Code
+from kvstore.health.problems import Problem
 from kvstore.top_report import Cause, Node
 from kvstore.units import format_bytes, format_duration, format_latency
 
@@ -26,6 +25,7 @@ LARGE_REPLY_BYTES: Final = 16 << 20  # or any reply of several buffers, if its c
 REPLY_BYTES_PER_MS: Final = 125_000  # a gigabit link
 OVERLOADED_PERCENT: Final = 85
 LASTING_FACTOR: Final = 10
+_STOPPAGES: Final = OUTAGES | {Code.PAUSED, Code.DISK_STUCK}
 
 
 class Incident(NamedTuple):
@@ -40,24 +40,16 @@ class Evidence(NamedTuple):
     """What the causes are chosen from."""
 
     nodes: Sequence[Node] = ()
-    outage: str = ""  # why the node that asks can't serve
-    stuck_disks: Sequence[str] = ()  # node names
-    paused_clients: int = 0
+    problems: Sequence[Problem] = ()  # the worst first
     slowest_command: Incident | None = None
     largest_reply: Incident | None = None
 
 
 def likely_cause(evidence: Evidence) -> Cause | None:
     """The cause that explains most; None if nothing is slow."""
-    if evidence.stuck_disks:
-        text = f"{evidence.stuck_disks[0]}'s disk takes no writes."
-        return Cause(text=text, section=manual_links.SLOW_DISK_SECTION)
-    if evidence.outage:
-        text = f"Requests are not served: {evidence.outage}."
-        return Cause(text=text, section=manual_links.MESSAGES_SECTION)
-    if evidence.paused_clients:
-        text = f"CLIENT PAUSE holds up {pluralize(evidence.paused_clients, 'client')}."
-        return Cause(text=text, section=manual_links.SLOW_SECTION)
+    for each in evidence.problems:
+        if each.code in _STOPPAGES:
+            return Cause(text=f"{each.text}.", section=each.section, code=each.code)
     overloaded = [n for n in evidence.nodes if (n["cpu_percent"] or 0) >= OVERLOADED_PERCENT]
     delays = [*_lasting_delays(evidence.nodes, overloaded), *_single_delays(evidence)]
     if delays:

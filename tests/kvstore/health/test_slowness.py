@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.handlers.top.likely_cause import Evidence, Incident, likely_cause
+from kvstore.health.codes import Code
+from kvstore.health.problems import Problem
+from kvstore.health.slowness import Evidence, Incident, likely_cause
 
 
 def node(name, sync_ms=0.3, cpu_percent=30, **round_trips_ms):
@@ -33,10 +35,6 @@ def test_cause_when_the_cluster_is_healthy_then_there_is_none(evidence):
 
 CAUSES = {
     "node2's disk takes 94 ms for a sync.": (Evidence(SLOW_DISK), "A slow disk"),
-    "node3's disk takes no writes.": (
-        Evidence(SLOW_DISK, outage="no majority", stuck_disks=["node3"]),
-        "A slow disk",
-    ),
     "A round trip between node1 and node3 takes 80 ms.": (
         Evidence([node("node3", node1=80), node("node1", node2=25, node3=75)]),
         "A slow network",
@@ -65,11 +63,6 @@ CAUSES = {
         Evidence(BUSY, slowest_command=Incident(150, 0.0, "KEYS")),
         "A slow command or script",
     ),
-    "CLIENT PAUSE holds up 2 clients.": (Evidence(SLOW_DISK, paused_clients=2), "Why is it slow?"),
-    "Requests are not served: no leader is known.": (
-        Evidence(SLOW_DISK, outage="no leader is known"),
-        "Messages, and what to do",
-    ),
 }
 
 
@@ -84,3 +77,13 @@ def test_cause_when_every_write_waits_then_one_slow_command_is_not_blamed():
     evidence = Evidence(SLOW_DISK, slowest_command=Incident(300, 30.0, "KEYS"))
 
     assert likely_cause(evidence)["section"] == "A slow disk"
+
+
+@pytest.mark.parametrize("code", [Code.DISK_STUCK, Code.PAUSED, Code.NO_MAJORITY])
+def test_cause_is_a_problem_that_stops_requests_but_no_other(code):
+    other, stoppage = Problem.of(Code.MEMORY_FULL, "full"), Problem.of(code, "it hangs", "node3")
+
+    cause = likely_cause(Evidence(SLOW_DISK, [other, stoppage]))
+
+    assert cause == {"text": "it hangs.", "section": code.section, "code": code}
+    assert likely_cause(Evidence(SLOW_DISK, [other]))["section"] == "A slow disk"

@@ -1,0 +1,401 @@
+"""A cluster's health as a tool sees it, from the reports of all nodes.
+
+The primary of the highest term decides who belongs to the cluster and who votes. Every voter's view
+counts for the links. The tool has asked each node itself, so it knows best which ones answer, and
+whether the cluster serves. All other problems are those that the nodes report.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import Final
+
+from kvstore import manual_links
+from kvstore.aliases import STATUS_MEMBERS
+from kvstore.health.codes import Code
+from kvstore.health.problems import Problem, headline, merge, tolerance_text, version_problems
+from kvstore.health.reports import MemberReport, NodeReport, observed_problems
+from raft.util.aliases import alias_members
+
+_NO_PRIMARY: Final = "no primary is elected"
+_NOT_JOINED: Final = "no node that answers has joined a cluster yet"
+# A voter with one of these can't take part in a commit.
+_UNABLE: Final = (Code.CANT_CATCH_UP, Code.LOST_ENTRIES, Code.HALTED)
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterStatus:
+    """A snapshot of the cluster's status, as seen from here."""
+
+    healthy: bool  # a majority of the voters follows a primary that serves
+    primary: str | None  # its node id
+    failures_tolerated: int  # this many more voters may fail now
+    cluster_id: str | None
+    nodes: tuple[NodeReport, ...]
+    members: tuple[MemberReport, ...]  # empty if there is no primary to name them
+    flaws: tuple[str, ...] = ()  # what is wrong, a sentence each; empty before ``with_flaws``
+    stranger: str = ""  # where this cluster is, if it is not the one that was asked for
+    problems: tuple[Problem, ...] = ()  # the worst first; empty before ``with_flaws``
+
+    @property
+    def degraded(self) -> bool:
+        """The cluster serves, but a node is missing, lags, or complains."""
+        return self.healthy and bool(self.flaws)
+
+    @property
+    def is_known(self) -> bool:
+        """Whether the status is known: false if nodes answer, but all refuse access."""
+        # The witness lacks a password that was set by ACL SETUSER.
+        tells = any(node.role and not node.witness for node in self.nodes)
+        return tells or not any(node.locked and not node.witness for node in self.nodes)
+
+    @property
+    def is_unreachable(self) -> bool:
+        """Whether no node answers, and others may run of which nothing is known here."""
+        return not any(node.alive or node.managed or node.overloaded for node in self.nodes)
+
+    @property
+    def unknown_reason(self) -> str:
+        """Why the cluster may serve although no primary has answered; "" if nothing suggests that."""
+        if self.primary:
+            return ""
+        overloaded = [node.node_id for node in self.nodes if node.overloaded]
+        for node in self.nodes:
+            if node.serving and node.primary in overloaded:
+                return (
+                    f"{node.node_id} follows {node.primary}, which is too busy to answer, or hangs"
+                )
+        if overloaded and not any(node.role for node in self.nodes):
+            return "the nodes that run are too busy to answer, or hang"
+        return ""
+
+    @property
+    def has_lost_majority(self) -> bool:
+        """Whether no node follows a primary, and at least half of the voters are gone."""
+        if any(node.serving and node.primary not in (None, node.node_id) for node in self.nodes):
+            return False
+        voters = self.voters or max((node.voters or 0 for node in self.nodes), default=0)
+        present = sum(
+            bool(node.cluster_id and node.role != "LEARNER")
+            if node.role
+            else (node.overloaded or node.locked or node.loading is not None) and not node.learner
+            for node in self.nodes
+        )
+        return 2 * present <= (voters or len(self.nodes))
+
+    @property
+    def outage_reason(self) -> str:
+        """Why a cluster that is not ``healthy`` is not known to serve."""
+        return outage(self).text
+
+    @property
+    def cut_links(self) -> dict[tuple[str, str], str]:
+        """Why the first voter can't reach the second, for pairs of voters that both answer."""
+        voters = [node for node in self.nodes if node.voter and not node.problem]
+        return {
+            (node.node_id, other.node_id): node.unreachable[other.node_id]
+            for node in voters
+            for other in voters
+            if other.node_id in node.unreachable
+        }
+
+    @property
+    def awaits_bootstrap(self) -> bool:
+        """Whether nodes answer, but none of them has joined a cluster."""
+        answering = [node for node in self.nodes if node.role]
+        return bool(answering) and not any(node.cluster_id for node in answering)
+
+    @property
+    def stranded_reason(self) -> str:
+        """Why the witness and the other nodes that run are not enough, and what to start; else ""."""
+        alarms = (node.trouble or "" for node in self.nodes if node.cluster_id and not self.primary)
+        alarm = next((text for text in alarms if manual_links.STRANDED_SECTION in text), "")
+        why = alarm.partition(manual_links.STRANDED_SECTION)[0].rpartition(". See ")[0]
+        wanted = why.rpartition(": start ")[2].split()
+        is_empty = any(n.node_id in wanted and n.role and not n.cluster_id for n in self.nodes)
+        return f"{why} with its old data directory. It runs with an empty one" if is_empty else why
+
+    @property
+    def committed(self) -> int:
+        """The highest entry that is known to be committed in this cluster."""
+        return max((node.commit_index or 0 for node in self.nodes if not node.problem), default=0)
+
+    @property
+    def voters(self) -> int:
+        return sum(member.voter for member in self.members)
+
+    @property
+    def data_voters(self) -> list[str]:
+        """The names of the voters that have the data."""
+        return [member.node_id for member in self.members if member.voter and not member.witness]
+
+    @property
+    def live_data_nodes(self) -> list[NodeReport]:
+        """The nodes that are alive, but for the witness."""
+        return [node for node in self.nodes if node.alive and not node.witness]
+
+    @property
+    def following(self) -> frozenset[str]:
+        """The names of the voters that follow the primary, the primary included."""
+        return frozenset(node.node_id for node in self.nodes if node.follows)
+
+    @property
+    def tolerance_text(self) -> str:
+        """How many failures the cluster tolerates now, in words."""
+        return tolerance_text(len(self.following), self.voters, self.failures_tolerated)
+
+    def node(self, node_id: str) -> NodeReport:
+        return next(node for node in self.nodes if node.node_id == node_id)
+
+    def member(self, node_id: str) -> MemberReport | None:
+        return next((member for member in self.members if member.node_id == node_id), None)
+
+    def unready_reasons(self, committed: int, node_ids: Sequence[str] | None = None) -> list[str]:
+        """Why these nodes are not ready yet, a sentence each; empty if they are.
+
+        A node is ready when it follows the primary as a voter, or is a learner that is meant to
+        stay one, has applied the entry ``committed``, calls itself ready, and has no cut link.
+        ``node_ids=None`` checks all nodes but learners that are away, and that the primary reaches
+        every voter.
+        """
+        found = [each.text for each in _unready_nodes(self, committed, node_ids)]
+        if self.primary is None:
+            return [*found, _NOT_JOINED if self.awaits_bootstrap else _NO_PRIMARY]
+        return found or (
+            [] if self.healthy else [f"{self.primary} is primary, but can't serve now"]
+        )
+
+    def has_lagging_node(self, committed: int) -> bool:
+        """Whether a node that answers has not applied the entry ``committed``."""
+        return any(
+            node.lag is not None and (node.applied_index or 0) < committed for node in self.nodes
+        )
+
+    def with_flaws(self, committed: int) -> ClusterStatus:
+        """The status with its problems. A node that has not applied ``committed`` lags."""
+        problems = merge(_reports(self, committed))
+        flaws = tuple(each.text for each in problems if each.is_flaw and each.nodes)
+        return replace(self, problems=problems, flaws=flaws)
+
+
+# ---- The verdict ---------------------------------------------------------------------------------
+
+
+def outage(status: ClusterStatus) -> Problem:
+    """Why a cluster that is not ``healthy`` is not known to serve."""
+    if status.is_unreachable:
+        return Problem.of(Code.NODE_DOWN, "no node answers at the addresses in --endpoints")
+    if not status.is_known:
+        return Problem.of(Code.LOGIN_REFUSED, "the nodes answer, but refuse access")
+    if status.awaits_bootstrap:
+        return Problem.of(Code.NOT_JOINED, _NOT_JOINED)
+    if status.stranded_reason:
+        return Problem.of(Code.STRANDED, status.stranded_reason)
+    text = status.unknown_reason or Code.NO_MAJORITY.summary
+    if status.primary and not status.node(status.primary).serving:
+        text = f"{status.primary} is primary, but can't serve now"
+    # Only then may anybody be sent to disaster recovery.
+    is_lost = status.has_lost_majority and not status.unknown_reason
+    return Problem.of(Code.NO_MAJORITY if is_lost else Code.NOT_SERVING, text)
+
+
+def cluster_headline(status: ClusterStatus) -> str:
+    """The cluster's health in one line, which begins with the verdict."""
+    if not status.healthy:
+        is_unknown = status.is_unreachable or not status.is_known or status.unknown_reason
+        return f"{'Not known' if is_unknown else 'Not healthy'}: {status.outage_reason}."
+    state = f"{status.primary} is primary; {status.tolerance_text}"
+    line = headline(status.problems, state, serves=True)
+    return line.replace(":", ", but another cluster:", 1) if status.stranger else line
+
+
+def able_voters(status: ClusterStatus) -> frozenset[str]:
+    """The names of the voters that follow the primary, and can take part in a commit now."""
+    return status.following - {
+        name
+        for node in status.nodes
+        for each in node.own_problems
+        for name in each.nodes
+        # Only the primary knows who lacks entries: one that applies them late still acknowledges.
+        if each.code in _UNABLE or (each.code == Code.CATCHING_UP and name != node.node_id)
+    }
+
+
+# ---- The problems --------------------------------------------------------------------------------
+
+
+def _reports(status: ClusterStatus, committed: int) -> Iterator[tuple[str, Iterable[Problem]]]:
+    """Yield the tool's observations, without a name, and then those of each node."""
+    found = [*_unready_nodes(status, committed, None)]
+    found += [
+        Problem.of(Code.LEARNER_AWAY, f"{n.node_id} is a learner, and {n.problem}", n.node_id)
+        for n in status.nodes
+        if n.is_unreachable_learner
+    ]
+    found += version_problems({n.node_id: n.version for n in status.nodes if n.version})
+    is_lost = False
+    if not status.healthy:
+        found.append(outage(status))
+        is_lost = outage(status).code == Code.NO_MAJORITY
+    yield "", found
+    keys = {each.key for each in found}
+    for node in status.nodes:
+        yield (
+            node.node_id,
+            (
+                _as_not_serving(each) if each.code == Code.NO_MAJORITY and not is_lost else each
+                for each in observed_problems(node)
+                if each.key in keys or not _is_for_the_tool(each, node)
+            ),
+        )
+
+
+def _is_for_the_tool(problem: Problem, observer: NodeReport) -> bool:
+    """Whether the tool judges this better than the node, whose report then only gives the time."""
+    is_membership = problem.code in (Code.NODE_DOWN, Code.LEARNER_AWAY, Code.OLD_VERSION)
+    is_of_a_stranger = observer.problem is not None and problem.nodes != (observer.node_id,)
+    return is_membership or is_of_a_stranger or problem.code == Code.STRANDED
+
+
+def _as_not_serving(problem: Problem) -> Problem:
+    """The problem of a node that is cut off from a majority which may be well."""
+    return replace(Problem.of(Code.NOT_SERVING, problem.text, *problem.nodes), since=problem.since)
+
+
+def _unready_nodes(
+    status: ClusterStatus, committed: int, node_ids: Sequence[str] | None
+) -> list[Problem]:
+    """The problems that ``ClusterStatus.unready_reasons`` waits for."""
+    if node_ids is None:
+        rows = [node for node in status.nodes if not node.is_unreachable_learner]
+    else:
+        rows = [node for node in status.nodes if node.node_id in node_ids]
+    reasons = [(node, _absence_code(node), node.problem) for node in rows if node.problem]
+    if status.primary is not None:
+        reasons += [(n, *_unready_reason(status, n, committed)) for n in rows if not n.problem]
+    found = [
+        Problem.of(code, f"{n.node_id} {text}", n.node_id) for n, code, text in reasons if text
+    ]
+    if status.primary is None:
+        return found
+    found += [
+        Problem.of(Code.LINK_CUT, f"{first} can't reach {second}: {why}", first, second)
+        for (first, second), why in status.cut_links.items()
+        if node_ids is None or first in node_ids or second in node_ids
+    ]
+    # A full disk lowers the figure too, but waiting does not free it.
+    is_full = any(p.code in (Code.DISK_LOW, Code.DISK_FULL) for n in rows for p in n.own_problems)
+    is_short = status.failures_tolerated < (status.voters - 1) // 2
+    if is_short and not found and node_ids is None and not is_full:
+        names = sorted(status.following - able_voters(status)) or [status.primary]
+        text = f"{status.primary} has not reached every voter yet"
+        found.append(Problem.of(Code.CATCHING_UP, text, *names))
+    return found
+
+
+def _absence_code(node: NodeReport) -> Code:
+    """The code of a node that does not count."""
+    if node.locked:
+        return Code.LOGIN_REFUSED
+    if node.loading is not None:
+        return Code.CATCHING_UP
+    if node.role:
+        return Code.REMOVED if node.removed else Code.TWO_CLUSTERS
+    return Code.NODE_DOWN
+
+
+def _unready_reason(status: ClusterStatus, node: NodeReport, committed: int) -> tuple[Code, str]:
+    if node.installing is not None:
+        return Code.CATCHING_UP, f"is copying the data: {node.installing:.0%}"
+    if not (node.voter or node.learner):
+        return Code.CATCHING_UP, "is not a voter yet"
+    if (node.applied_index or 0) < committed and not node.locked:
+        return Code.CATCHING_UP, f"has applied {node.applied_index} of {committed} entries"
+    if node.disk == "stuck":
+        return Code.DISK_STUCK, "can't write to its disk"
+    if node.voter and not node.follows:
+        return Code.CATCHING_UP, f"does not follow {status.primary} yet"
+    if not (node.unready_reason and status.healthy):
+        return Code.CATCHING_UP, ""
+    is_reported = node.unready_reason in (node.trouble or "")
+    return Code.CATCHING_UP, "is not ready" + f": {node.unready_reason}" * (not is_reported)
+
+
+# ---- Putting the answers together ----------------------------------------------------------------
+
+
+def find_primary(nodes: Iterable[NodeReport], cluster_id: str | None) -> NodeReport | None:
+    """The primary of the highest term: an older one may not know yet that it was deposed."""
+    claims = [node for node in nodes if node.role == "PRIMARY"]
+    if cluster_id:
+        claims = [node for node in claims if node.cluster_id == cluster_id]
+    return max(claims, key=lambda node: node.term or 0, default=None)
+
+
+def summarize(
+    nodes: Sequence[NodeReport], primary: NodeReport | None, members: Sequence[MemberReport]
+) -> ClusterStatus:
+    """The rows, completed by what ``primary`` knows of them."""
+    rows, following = [], 0
+    voters = sum(member.voter for member in members)
+    by_id = {member.member_id: member for member in members}
+    by_name = {member.node_id: member for member in members}
+    for node in nodes:
+        member = by_id.get(node.member_id) if node.member_id else by_name.get(node.node_id)
+        if member:
+            learner = node.learner or member.stays_learner
+            node = replace(
+                node, installing=member.snapshot, learner=learner, witness=member.witness
+            )
+        if primary and node.cluster_id in (None, primary.cluster_id):
+            node = replace(node, voter=_is_voter(node, members))
+        if primary and node.cluster_id:
+            node = _with_membership_problem(node, primary, members)
+        if primary and node.applied_index is not None and not node.problem:
+            behind = (primary.commit_index or 0) - node.applied_index
+            # One that has just started is still in the term, but has not heard the primary yet.
+            hears = node.term == primary.term and node.role != "CANDIDATE" and node.knows_primary
+            follows = bool(node.voter) and hears and node.disk != "stuck"
+            node = replace(node, lag=max(0, behind), follows=follows)
+        elif member and member.witness and node.locked and member.link == "up":
+            # It knows no users but the default one, so rely on the primary's report.
+            node = replace(node, problem=None, follows=member.voter)
+        following += node.follows
+        rows.append(node)
+    majority = voters // 2 + 1
+    tolerated = following - majority
+    # The primary knows which nodes have lost their data, and each voter which links it lacks. One that
+    # has yet to hear of a change of members counts the wrong ones.
+    views = [primary] if primary else []
+    views += [node for node in rows if node.follows and node.voters == voters]
+    tolerated = min([tolerated, *(node.tolerates for node in views if node.tolerates is not None)])
+    return ClusterStatus(
+        healthy=following >= majority and primary is not None and primary.serving,
+        primary=primary.node_id if primary else None,
+        failures_tolerated=max(0, tolerated),
+        cluster_id=primary.cluster_id if primary else None,
+        nodes=tuple(rows),
+        members=tuple(members),
+    )
+
+
+def _is_voter(node: NodeReport, members: Sequence[MemberReport]) -> bool:
+    """Whether the node has a vote, which it keeps while it is down."""
+    if node.member_id:
+        return any(member.voter for member in members if member.member_id == node.member_id)
+    return any(member.voter for member in members if member.node_id == node.node_id)
+
+
+def _with_membership_problem(
+    node: NodeReport, primary: NodeReport, members: Sequence[MemberReport]
+) -> NodeReport:
+    """The row, with the problem if the node does not belong to the primary's cluster."""
+    if node.cluster_id != primary.cluster_id:
+        return replace(node, problem=f"belongs to another cluster, {node.cluster_id}")
+    if members and all(member.member_id != node.member_id for member in members):
+        return replace(node, removed=True, problem="was removed from the cluster")
+    return node
+
+
+alias_members(ClusterStatus, STATUS_MEMBERS)

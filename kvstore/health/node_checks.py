@@ -1,0 +1,208 @@
+"""One node's health checks: the problems that it observes, and whether it is ready for clients."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from datetime import UTC, datetime
+from typing import Final, NamedTuple
+
+from kvstore import manual_links
+from kvstore.health.codes import Code
+from kvstore.health.problems import Problem, version_problems
+from kvstore.units import format_bytes, format_duration
+from raft.status import AlarmKind, MemberStatus, NodeStatus
+
+ROUND_TRIP_MS_MAX: Final = 1000  # to the primary. Above it, requests take many seconds
+MEMORY_WARNING: Final = 0.8  # of what --max-memory leaves for the data
+CLIENTS_WARNING: Final = 0.9  # of --max-clients
+BACKUP_GRACE_S: Final = 60  # for a backup that is due, also after a start
+_LAST_DATE_S: Final = 253_402_300_799  # the end of the year 9999
+_LATE_PRIMARY: Final = (
+    "answers of the primary take over a second: check this node's network and load"
+)
+
+
+class ClientLoad(NamedTuple):
+    """A node's client connections."""
+
+    connected: int = 0
+    limit: int = 1
+    has_refused: bool = False  # in the last seconds; also for lack of threads
+    busiest_host: tuple[str, int] | None = None  # with its connections; known near the limit
+
+
+class ActivePause(NamedTuple):
+    """A pause that holds clients now."""
+
+    ends_ms: int  # in Unix time
+    only_writes: bool
+    origin: str  # who began it; "" if that is not known
+
+
+class BackupAge(NamedTuple):
+    """The scheduled backups, as the node that makes them knows them."""
+
+    every_s: float
+    age_s: float | None  # of the last good one; None: there is none
+    uptime_s: float
+
+
+class NodeFacts(NamedTuple):
+    """What a node's problems are derived from."""
+
+    status: NodeStatus
+    alarms: Mapping[Code, str] = {}  # the findings of checks that need I/O; "" for none
+    data_bytes: int = 0
+    data_bytes_max: int = 0  # 0: no limit, or keys are evicted to keep it
+    clients: ClientLoad = ClientLoad()
+    pause: ActivePause | None = None
+    backup: BackupAge | None = None
+    preferred_primary: str | None = None
+    moved_to: str | None = None  # the store that has all keys now
+
+
+def node_problems(facts: NodeFacts) -> list[Problem]:
+    """The problems that a node observes: its own, and those of the other members."""
+    status = facts.status
+    own = (
+        *facts.alarms.items(),
+        (Code.KEYS_MOVED, facts.moved_to and f"all keys have moved to {facts.moved_to}"),
+        _memory(facts.data_bytes, facts.data_bytes_max),
+        _clients(facts.clients),
+        (Code.PAUSED, facts.pause and _pause_text(facts.pause)),
+        (Code.BACKUP_OLD, facts.backup and _backup_text(facts.backup)),
+        (Code.PREFERRED_PRIMARY, preferred_primary_warning(status, facts.preferred_primary)),
+        _readiness(status),
+    )
+    versions = {m.member.node_id: m.program.version for m in status.members if m.program}
+    return [
+        *raft_problems(status),
+        *(Problem.of(code, text, status.identity.node_id) for code, text in own if text),
+        *_member_problems(status),
+        *version_problems(versions),
+    ]
+
+
+def trouble_text(problems: Iterable[Problem]) -> str:
+    """The field ``trouble`` of STATUS. A member that is down, or catching up, has never been in it."""
+    left_out = Code.NODE_DOWN, Code.CATCHING_UP
+    texts = (each.text for each in problems if each.is_flaw and each.code not in left_out)
+    return "; ".join(dict.fromkeys(texts))
+
+
+def raft_problems(status: NodeStatus) -> Iterator[Problem]:
+    """Yield Raft's alarms as problems."""
+    reached = sum(each.member.voter and not _is_gone(each) for each in status.members)
+    for kind, text, node_id in status.alarms:
+        code = Code[kind.name]
+        if kind is AlarmKind.NOT_SERVING and status.is_stranded:
+            # Managers before 0.9.0 recognize it by the link.
+            code, text = Code.STRANDED, f"{text}. See {manual_links.STRANDED}"
+        elif kind is AlarmKind.NOT_SERVING and 0 < 2 * reached <= status.voters:
+            code = Code.NO_MAJORITY
+        yield Problem.of(code, text, node_id or status.identity.node_id)
+
+
+def _memory(used_bytes: int, limit_bytes: int) -> tuple[Code, str]:
+    if 0 < limit_bytes < used_bytes:
+        return Code.MEMORY_FULL, "--max-memory is reached: writes are refused, except deletes"
+    if 0 < MEMORY_WARNING * limit_bytes <= used_bytes:
+        share, limit = used_bytes / limit_bytes, format_bytes(limit_bytes)
+        return Code.MEMORY_LOW, f"the data takes {share:.0%} of --max-memory ({limit} are for data)"
+    return Code.MEMORY_LOW, ""
+
+
+def _clients(load: ClientLoad) -> tuple[Code, str]:
+    text = f"{load.connected:,} are connected, and --max-clients is {load.limit:,}"
+    if load.busiest_host:
+        text += f"; {load.busiest_host[0]} has {load.busiest_host[1]:,} connections"
+    if load.connected >= load.limit:
+        return Code.CLIENTS_FULL, f"it is full of clients: {text}"
+    is_near = load.connected >= CLIENTS_WARNING * load.limit
+    if load.has_refused:
+        return Code.CLIENTS_FULL, f"it has just refused clients: {text}"
+    return Code.CLIENTS_HIGH, f"it is nearly full of clients: {text}" * is_near
+
+
+def _pause_text(pause: ActivePause) -> str:
+    end = datetime.fromtimestamp(min(pause.ends_ms // 1000, _LAST_DATE_S), UTC)
+    what = "writes" if pause.only_writes else "all requests"
+    return (
+        f"{what} are paused until {end:%Y-%m-%d %H:%M:%S} UTC, by {pause.origin or 'CLIENT PAUSE'}"
+    )
+
+
+def _backup_text(backup: BackupAge) -> str:
+    age_s = backup.uptime_s if backup.age_s is None else backup.age_s
+    is_old = min(age_s - 2 * backup.every_s, backup.uptime_s) > BACKUP_GRACE_S
+    return f"there has been no good backup for {format_duration(age_s)}" if is_old else ""
+
+
+def preferred_primary_warning(status: NodeStatus, name: str | None) -> str:
+    """Return a warning if ``--preferred-primary`` names a node that can never lead; else ""."""
+    if name is None or not status.members:
+        return ""
+    found = next((each.member for each in status.members if each.member.node_id == name), None)
+    if found is not None and not (found.witness or found.stays_learner):
+        return ""
+    what = "no member" if found is None else "the witness" if found.witness else "a learner"
+    return f"--preferred-primary has no effect: {name} is {what}"
+
+
+def _readiness(status: NodeStatus) -> tuple[Code, str]:
+    """The reason why a node is not ready, unless one of Raft's alarms has it."""
+    reason = unready_reason(status) if status.is_serving and not status.is_disk_stuck else ""
+    return Code.NODE_SLOW if reason == _LATE_PRIMARY else Code.CATCHING_UP, reason
+
+
+def _member_problems(status: NodeStatus) -> Iterator[Problem]:
+    for name in status.left_behind:
+        yield Problem.of(Code.CANT_CATCH_UP, f"{name} can't keep up with the log", name)
+    for each in status.members:
+        name = each.member.node_id
+        if _is_gone(each):
+            code = Code.LEARNER_AWAY if each.member.stays_learner else Code.NODE_DOWN
+            yield Problem.of(
+                code, f"{name} does not answer {status.identity.node_id}: {each.link}", name
+            )
+        elif each.snapshot is not None:
+            yield Problem.of(
+                Code.CATCHING_UP, f"{name} is copying the data: {each.snapshot:.0%}", name
+            )
+        elif each.is_behind:
+            yield Problem.of(Code.CATCHING_UP, f"{name} is {each.lag:,} entries behind", name)
+        if each.is_slow:
+            text = f"{name} is slow: its machine is overloaded, or its network is bad"
+            yield Problem.of(Code.NODE_SLOW, text, name)
+    for pair in status.cut_links:
+        yield Problem.of(Code.LINK_CUT, f"{' and '.join(pair)} can't reach each other", *pair)
+
+
+def _is_gone(member: MemberStatus) -> bool:
+    return member.link not in ("", "up")
+
+
+def unready_reason(status: NodeStatus) -> str:
+    """Return why this node is not ready, for ``/readyz``, ``kv_up`` and STATUS; "" if it is.
+
+    Kubernetes' rolling updates and disruption budgets take a ready node for one that the majority
+    can rely on, so serving is not enough. What all nodes suffer alike, such as a pause or a full
+    memory, is no reason: no other node would serve better.
+    """
+    if not status.is_serving:
+        return status.trouble or "no primary is known"
+    if status.is_disk_stuck:
+        return status.trouble or "the disk takes no writes"
+    if not status.has_caught_up:
+        return "this node is catching up with the primary"
+    if any(map(_is_primary_behind_bad_link, status.members)):
+        return _LATE_PRIMARY
+    me = status.identity.member_id
+    stays_learner = any(m.member.member_id == me and m.member.stays_learner for m in status.members)
+    return "" if status.is_voter or stays_learner else "this node is not a voter yet"
+
+
+def _is_primary_behind_bad_link(member: MemberStatus) -> bool:
+    """Whether this is the primary, and answers late through no fault of its own."""
+    is_late = (member.round_trip_ms or 0) > ROUND_TRIP_MS_MAX
+    return member.is_leader and is_late and not (member.is_slow or member.is_busy)

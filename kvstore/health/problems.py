@@ -1,0 +1,148 @@
+"""Problems, how the reports of several observers become one list, and that list's headline."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import asdict, dataclass, replace
+from typing import Any, Final
+
+from kvstore.health.codes import OUTAGES, Code, Severity
+from kvstore.progress_reports import pluralize
+
+_RANKS: Final[Mapping[str, int]] = {code: rank for rank, code in enumerate(Code)}
+# A problem is left out if one of these, about the same node, says more.
+_EXPLAINED_BY: Final[Mapping[str, Sequence[Code]]] = {
+    Code.NODE_DOWN: (Code.LINK_CUT,),
+    Code.NOT_SERVING: (Code.LOST_ENTRIES, Code.CANT_CATCH_UP, Code.DISK_STUCK),
+    Code.CATCHING_UP: (
+        *(Code.NODE_DOWN, Code.LOST_ENTRIES, Code.CANT_CATCH_UP),
+        *(Code.DISK_STUCK, Code.HALTED, Code.NOT_SERVING, Code.NODE_SLOW, Code.STATE_DIFFERS),
+    ),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Problem:
+    """One thing that is wrong. Its fields are those of the JSON object in STATUS."""
+
+    code: str  # a ``Code``, or one that only a newer node knows
+    severity: str
+    nodes: tuple[str, ...]  # the names of those concerned; empty: the cluster as a whole
+    text: str  # one sentence, without its full stop
+    cure: str
+    section: str  # the heading in TROUBLESHOOTING that says more
+    since: int | None = None  # in Unix time; None: not known
+
+    @classmethod
+    def of(cls, code: Code, text: str, *nodes: str) -> Problem:
+        """A problem with its code's severity and cure."""
+        return cls(code.value, code.severity.value, nodes, text, code.cure, code.section)
+
+    @property
+    def key(self) -> tuple[str, tuple[str, ...]]:
+        """What identifies the problem while its text changes."""
+        return self.code, tuple(sorted(self.nodes))
+
+    @property
+    def is_flaw(self) -> bool:
+        """Whether it makes a cluster that serves ``Degraded``."""
+        return self.severity != Severity.INFO
+
+    @property
+    def summary(self) -> str:
+        """The problem in a few words."""
+        if not self.nodes or self.code not in _RANKS:
+            return self.text
+        *others, last = self.nodes
+        nodes = f"{', '.join(others)} and {last}" if others else last
+        return Code(self.code).summary.format(nodes=nodes)
+
+
+def to_json(problems: Iterable[Problem]) -> list[dict[str, Any]]:
+    """The problems as JSON objects."""
+    return [*map(asdict, problems)]
+
+
+def from_json(objects: object) -> tuple[Problem, ...]:
+    """The problems in a node's reply; none if it has no list of them. Raises ValueError."""
+    try:
+        return tuple(
+            Problem(
+                *(str(each["code"]), str(each["severity"]), tuple(map(str, each["nodes"]))),
+                *(str(each["text"]), str(each["cure"]), str(each["section"])),
+                since=None if each["since"] is None else int(each["since"]),
+            )
+            for each in (objects if isinstance(objects, list) else ())
+        )
+    except (KeyError, TypeError) as error:
+        raise ValueError(f"its list of problems is malformed: {error}") from None
+
+
+def merge(reports: Iterable[tuple[str, Iterable[Problem]]]) -> tuple[Problem, ...]:
+    """One list from the reports of named observers, the worst problem first.
+
+    Of two reports about the same thing, the first gives the text and the older gives the time.
+    What nodes say about themselves in the same words becomes one problem, which names them.
+    """
+    seen: dict[object, tuple[str, Problem]] = {}
+    for observer, problems in reports:
+        for problem in problems:
+            first_observer, first = seen.get(problem.key, (observer, problem))
+            seen[problem.key] = first_observer, replace(first, since=_oldest((first, problem)))
+    codes = {(each.code, node) for _, each in seen.values() for node in each.nodes}
+    merged: list[Problem] = []
+    alike: dict[tuple[str, str], list[Problem]] = {}
+    for observer, each in seen.values():
+        if any((c, node) in codes for c in _EXPLAINED_BY.get(each.code, ()) for node in each.nodes):
+            continue
+        if each.nodes == (observer,):
+            alike.setdefault((each.code, each.text), []).append(each)
+        else:
+            merged.append(each)
+    for group in alike.values():
+        nodes = tuple(sorted(each.nodes[0] for each in group))
+        text = f"{', '.join(nodes)} report{'s' * (len(nodes) == 1)}: {group[0].text}"
+        merged.append(replace(group[0], nodes=nodes, text=text, since=_oldest(group)))
+    return tuple(sorted(merged, key=_seriousness))
+
+
+def _oldest(problems: Iterable[Problem]) -> int | None:
+    return min((each.since for each in problems if each.since is not None), default=None)
+
+
+def _seriousness(problem: Problem) -> tuple[object, ...]:
+    is_critical = problem.severity == Severity.CRITICAL
+    rank = _RANKS.get(problem.code, len(_RANKS))
+    return not problem.is_flaw, not is_critical, rank, problem.nodes
+
+
+def headline(problems: Sequence[Problem], state: str, *, serves: bool) -> str:
+    """The verdict, with the worst of the merged problems. ``state`` says who leads, if one does."""
+    flaws = [each for each in problems if each.is_flaw]
+    if not serves:
+        causes = [each for each in flaws if each.code in OUTAGES] or flaws
+        return f"Not healthy: {causes[0].summary if causes else 'no primary is known'}."
+    if flaws:
+        same = {node for each in flaws if each.code == flaws[0].code for node in each.nodes}
+        return f"Degraded: {replace(flaws[0], nodes=tuple(sorted(same))).summary}. {state}."
+    return f"Healthy: {state}."
+
+
+def tolerance_text(well: int, voters: int, failures_tolerated: int) -> str:
+    """How many failures a cluster with so many working voters tolerates, in words."""
+    nodes = pluralize(voters, "node")
+    if well < voters:
+        nodes = f"{well} of {nodes}"
+    verb = "tolerates" if well == 1 else "tolerate"
+    return f"{nodes} {verb} {pluralize(failures_tolerated, 'failure')}"
+
+
+def version_problems(versions: Mapping[str, str]) -> Iterator[Problem]:
+    """Yield a problem if the nodes, given by name, run different versions."""
+    found = sorted({*versions.values()}, key=lambda text: [*map(int, re.findall(r"\d{1,9}", text))])
+    if len(found) > 1:
+        names = sorted(versions)
+        each = (f"{one} on {', '.join(n for n in names if versions[n] == one)}" for one in found)
+        older = (name for name in names if versions[name] != found[-1])
+        yield Problem.of(Code.OLD_VERSION, f"Different versions run: {'; '.join(each)}", *older)

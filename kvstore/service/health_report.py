@@ -1,0 +1,126 @@
+"""A node's view of the cluster's health, which STATUS, TOP, the metrics and the status page display.
+
+The node checks itself anew for each request. The other nodes' reports are a second old at most.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from kvstore.health.codes import Code
+from kvstore.health.node_checks import (
+    CLIENTS_WARNING,
+    ActivePause,
+    BackupAge,
+    ClientLoad,
+    NodeFacts,
+    node_problems,
+    trouble_text,
+)
+from kvstore.health.problems import Problem, headline, merge, tolerance_text
+from kvstore.service.health_monitor import PeerReport
+from kvstore.service.rdb_saves import FILE_NAME
+from kvstore.service.service import Service
+from kvstore.state.eviction import has_candidates
+from kvstore.state.memory_budget import data_bytes_max
+from raft.status import NodeStatus
+
+REFUSAL_SHOWN_S: Final = 2.0  # a node counts as full for so long after it has refused a client
+
+
+class HealthReport(NamedTuple):
+    """One node's findings, and those that it has received."""
+
+    status: NodeStatus
+    own: Sequence[Problem]
+    peers: dict[str, PeerReport]  # by name
+
+    @property
+    def _of_primary(self) -> PeerReport | None:
+        return self.peers.get(self.status.leader.node_id) if self.status.leader else None
+
+    @property
+    def told(self) -> list[Problem]:
+        """What the primary knows about this node."""
+        problems = self._of_primary.problems if self._of_primary else ()
+        return [each for each in problems if each.nodes == (self.status.identity.node_id,)]
+
+    @property
+    def trouble(self) -> str:
+        """This node's problems in words; "" if it has none."""
+        return trouble_text((*self.own, *self.told))
+
+    @property
+    def failures_tolerated(self) -> int:
+        """How many more voters may fail. Only the primary knows which ones keep up."""
+        views = self.status, self._of_primary or self.status
+        return min(each.failures_tolerated for each in views)
+
+    @property
+    def problems(self) -> tuple[Problem, ...]:
+        """All problems of the cluster, the worst first."""
+        others = ((name, report.problems) for name, report in self.peers.items())
+        return merge([(self.status.identity.node_id, self.own), *others])
+
+    @property
+    def headline(self) -> str:
+        """The verdict and the worst problem, in one line."""
+        status = self.status
+        well = sum(each.member.voter and each.link in ("", "up") for each in status.members)
+        tolerance = tolerance_text(well, status.voters, self.failures_tolerated)
+        state = f"{status.leader.node_id} is primary; {tolerance}" if status.leader else ""
+        return headline(self.problems, state, serves=bool(status.is_serving and state))
+
+
+def health_report(service: Service, status: NodeStatus) -> HealthReport:
+    """Check this node now. Any thread, without a lock."""
+    own = service.health.dated(node_problems(_facts(service, status)))
+    return HealthReport(status, own, service.health.peer_reports)
+
+
+def check_health(service: Service) -> None:
+    """Check this node for the log and the other nodes. Called periodically by one thread."""
+    report = health_report(service, service.node.status())
+    if not service.node.driver.stopping:  # it has closed its links
+        service.health.update(report.status, report.own, report.told)
+
+
+def _facts(service: Service, status: NodeStatus) -> NodeFacts:
+    settings, store, pause = service.settings, service.store, service.pause.current
+    error, shards = service.rdb_saver.last_error, service.routing.other_shards
+    saves = {Code.RDB_SAVE_FAILS: error and f"{FILE_NAME} was not written: {error}"}
+    # A cache is full most of the time.
+    evicts = has_candidates(settings.memory_policy, store.databases)
+    limit = 0 if evicts else data_bytes_max(settings.memory_bytes_max)
+    return NodeFacts(
+        status=status,
+        alarms=service.health.alarms | saves,
+        data_bytes=limit + service.memory.excess_bytes,
+        data_bytes_max=limit,
+        clients=_client_load(service),
+        pause=pause and ActivePause(*pause),
+        backup=_backup_age(service),
+        preferred_primary=settings.preferred_primary,
+        moved_to=str(shards[0].master) if shards else None,
+    )
+
+
+def _backup_age(service: Service) -> BackupAge | None:
+    """Without a shared directory, only the node that makes the backups knows the newest."""
+    state = service.backup_state
+    if state is None or state.node_id != service.node.identity.node_id:
+        return None
+    return BackupAge(state.every_s, state.age_s, service.statistics.uptime_s)
+
+
+def _client_load(service: Service) -> ClientLoad:
+    connected, limit = len(service.clients), service.settings.max_clients
+    has_refused = service.clock.now_s() < service.statistics.refused_s + REFUSAL_SHOWN_S
+    busiest = None
+    if has_refused or connected >= CLIENTS_WARNING * limit:
+        clients = list(service.clients.values())
+        hosts = Counter(each.socket.address.rpartition(":")[0] for each in clients)
+        busiest = next(iter(hosts.most_common(1)), None)
+    return ClientLoad(connected, limit, has_refused, busiest)

@@ -1,0 +1,479 @@
+"""The matrix of problems and tools: each tool names each problem, and is silent again after the cure.
+
+An incident is a generator: it provokes its problem, yields, and cures it. The nodes are real, in this
+process; disks and clocks fail by patches. The page displays ``/status.json``, which
+``tests/kvstore/server/http/test_server.py`` checks in a browser.
+"""
+
+from __future__ import annotations
+
+import errno
+import json
+import logging
+import re
+import shutil
+import socketserver
+import threading
+import time
+import urllib.request
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
+from io import StringIO
+from pathlib import Path
+from unittest.mock import Mock, PropertyMock, patch
+
+import pytest
+from rich.console import Console
+
+from kvstore.cli.top_view import render_top
+from kvstore.health.codes import Code, Severity
+from kvstore.manager import remote_cluster
+from kvstore.manager.manager import SERVER_SCRIPT
+from kvstore.manager.remote_cluster import ClusterOperator, quorum_risk
+from kvstore.manager.status_table import render_status
+from kvstore.node import backup_schedule, watchdog
+from kvstore.server import cron
+from kvstore.service.backup_state import BackupState
+from kvstore.settings.address import Address
+from raft.status import AlarmKind
+from raft.storage.disk import RecoverableDiskError
+from tests.raft.support.ports import find_free_ports
+from tests.support.cluster import ANSWER_S, SHORT_TIMERS, Cluster
+from tests.support.local_cluster import Client, LocalCluster, Node, local_cluster
+from tests.support.older_server import older_program
+from tests.support.program import ROOT
+
+pytestmark = pytest.mark.slow
+
+MIB = 1 << 20
+NO_SPACE = OSError(errno.ENOSPC, "No space left on device")
+
+
+class Stage:
+    """Three nodes, and all the tools that look at the second."""
+
+    def __init__(self, cluster: LocalCluster, log: pytest.LogCaptureFixture, *flags: str) -> None:
+        self.cluster, self._log = cluster, log
+        self._http_ports = find_free_ports(3)
+        for number, port in enumerate(self._http_ports):
+            cluster.nodes.append(Node(cluster, number, [f"--http-port={port}", *flags]))
+            cluster.nodes[-1].start()
+            cluster.settle()
+        self.primary, self.watched, self.third = cluster.nodes
+        self.admin = self.primary.connect()
+
+    def fetch(self, path: str) -> str:
+        url = f"http://127.0.0.1:{self._http_ports[1]}{path}"
+        with urllib.request.urlopen(url, timeout=ANSWER_S) as answer:
+            return answer.read().decode()
+
+    def health(self):
+        return ClusterOperator([Address(*self.watched.address)]).health()
+
+    def outputs(self) -> dict[str, str]:
+        """What each tool prints."""
+        status = self.watched.status()
+        return {
+            "STATUS": json.dumps([status["headline"], status["problems"]]),
+            "page": json.dumps(json.loads(self.fetch("/status.json"))["problems"]),
+            "top": printed(render_top(json.loads(self.watched.call("TOP")), 200)),
+            "status": printed(render_status(self.health(), 200)),
+            "metrics": "\n".join(
+                re.findall(r"^kv_problem\{.*", self.fetch("/metrics"), re.MULTILINE)
+            ),
+            "log": "\n".join(self._open_log_lines()),
+        }
+
+    def _open_log_lines(self) -> list[str]:
+        """The lines of the problems that have begun on any node, and not ended."""
+        lines: list[tuple[str, str]] = []
+        for message in self._log.messages:
+            if found := re.match(r"problem (began|ended) (code=\w+ nodes=[\w,]*)", message):
+                if found[1] == "began":
+                    lines.append((found[2], message))
+                else:
+                    lines.remove(next(each for each in lines if each[0] == found[2]))
+        return [message for _, message in lines]
+
+    def await_tools(self, is_right: Callable[[str], object], *, without: str = "") -> None:
+        wrong = {}
+
+        def are_right() -> bool:
+            nonlocal wrong
+            shown = self.outputs().items()
+            wrong = {tool: text for tool, text in shown if tool != without and not is_right(text)}
+            return not wrong
+
+        try:
+            self.cluster.eventually(are_right, "all tools agree")
+        except AssertionError:
+            pytest.fail(json.dumps(wrong, indent=2))
+
+    def await_silence(self) -> None:
+        self.await_tools(lambda text: not any(code in text for code in Code))
+        assert self.health().failures_tolerated == 1
+
+
+def printed(view: object) -> str:
+    text = StringIO()
+    Console(file=text, width=200).print(view)
+    return text.getvalue()
+
+
+@pytest.fixture
+def start(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> Iterator[Callable[..., Stage]]:
+    caplog.set_level(logging.INFO, "kvstore.service.health_monitor")
+    with ExitStack() as stack:
+        stack.enter_context(patch.object(cron, "CHECK_INTERVAL_S", 0.0))
+        stack.enter_context(patch.object(watchdog, "INTERVAL_S", 0.05))
+        stack.enter_context(patch.object(watchdog, "OTHER_CLUSTERS_INTERVAL_S", 0.05))
+        stack.enter_context(patch.object(watchdog, "CERTIFICATE_INTERVAL_S", 0.05))
+        stack.enter_context(patch.object(backup_schedule, "RETRY_S", 0.05))
+        stack.enter_context(patch.object(backup_schedule, "POLL_INTERVAL_S", 0.05))
+        stack.enter_context(
+            patch.object(socketserver.BaseServer.serve_forever, "__defaults__", (0.02,))
+        )
+        stack.enter_context(patch.object(remote_cluster, "LAG_S", 0.2))
+        cluster = stack.enter_context(local_cluster(tmp_path, nodes=0))
+        yield lambda *flags: Stage(cluster, caplog, *flags)
+
+
+# ---- The incidents ----
+
+INCIDENTS: dict[str, tuple] = {}
+
+
+def incident(code: Code, words: str, *flags: str):
+    """Register an incident. Each tool that has sentences must show ``words``."""
+
+    def register(play):
+        INCIDENTS[play.__name__] = code, words, flags, contextmanager(play)
+        return play
+
+    return register
+
+
+def filling(stage: Stage, share: float) -> Iterator[None]:
+    stage.admin.call("CONFIG", "SET", "maxmemory", "4mb")
+    limit = stage.primary.server._service.memory
+    stage.admin.call("SET", "big", b"x" * int(share * -limit.excess_bytes))
+    yield
+    stage.admin.call("DEL", "big")
+
+
+@incident(Code.MEMORY_LOW, "% of --max-memory")
+def memory_nearly_full(stage):
+    yield from filling(stage, 0.85)
+
+
+@incident(Code.MEMORY_FULL, "--max-memory is reached")
+def memory_full(stage):
+    yield from filling(stage, 1.01)
+
+
+@contextmanager
+def free_disk(free_bytes: int, *nodes: Node) -> Iterator[None]:
+    with ExitStack() as stack:
+        for node in nodes:
+            stack.enter_context(patch.object(node.raft.disk, "bytes_free", lambda: free_bytes))
+        yield
+
+
+@incident(Code.DISK_LOW, "node3")
+def disk_nearly_full(stage):
+    with free_disk(100 * MIB, stage.third):
+        yield
+
+
+@incident(Code.DISK_FULL, "are refused until space is freed")
+def disks_full(stage):
+    with free_disk(40 * MIB, *stage.cluster.nodes):
+        yield
+
+
+@incident(Code.DISK_STUCK, "node3")
+def disk_takes_no_writes(stage):
+    error = RecoverableDiskError(*NO_SPACE.args)
+    with patch.object(stage.third.raft.disk, "append", side_effect=error):
+        stage.admin.call("SET", "k", "v")
+        yield
+
+
+@incident(Code.DISK_SLOW, "the disk is slow")
+def disk_slow(stage):
+    with patch.multiple(stage.third.raft.driver.disk_health, _slow_count=99, _synced_s=1e18):
+        yield
+
+
+def pausing(stage: Stage, mode: str) -> Iterator[None]:
+    stage.admin.call("CLIENT", "SETNAME", "deploy-job")
+    stage.admin.call("CLIENT", "PAUSE", str(10**15), mode)
+    yield
+    assert stage.fetch("/readyz") == "ready\n", "no other node would serve better"
+    assert stage.watched.call("COMMAND", "DOCS", "GET"), "the prompt of redis-cli begins with it"
+    stage.admin.call("CLIENT", "UNPAUSE")
+
+
+@incident(
+    Code.PAUSED, r"writes are paused until 9999-12-31 .* default at 127.0.0.1:\d+ \(deploy-job"
+)
+def writes_paused(stage):
+    yield from pausing(stage, "WRITE")
+
+
+@incident(Code.PAUSED, "all requests are paused until")
+def all_paused(stage):
+    yield from pausing(stage, "ALL")
+
+
+def crowding(node: Node, count: int) -> Iterator[None]:
+    with ExitStack() as stack:
+        for _ in range(count):
+            stack.enter_context(Client(node.address)).call("PING")
+        yield
+
+
+@incident(Code.CLIENTS_HIGH, r"127.0.0.1 has 4\d connections", "--max-clients=50")
+def clients_near_the_limit(stage):
+    yield from crowding(stage.third, 45)
+
+
+@incident(Code.CLIENTS_FULL, r"127.0.0.1 has 2\d connections", "--max-clients=20")
+def clients_at_the_limit(stage):
+    yield from crowding(stage.watched, 20)
+
+
+@incident(Code.NODE_DOWN, "node3 does not answer")
+def node_dead(stage):
+    stage.third.crash()
+    stage.third.server._http.server_close()  # as the end of its process would
+    yield
+    stage.third.start()
+
+
+@incident(Code.CANT_CATCH_UP, "a snapshot can't be received: .*No space left")
+def snapshot_does_not_fit(stage):
+    with ExitStack() as stack:
+        with stage.cluster.partition(stage.third, loses_entries=True):
+            stage.admin.call("SET", "k", "v")
+            stage.primary.compact_log()
+            machine = stage.third.raft.driver.machine
+            stack.enter_context(patch.object(machine, "receive_snapshot", side_effect=NO_SPACE))
+        yield
+        assert [each.status()["failures_tolerated"] for each in stage.cluster.nodes] == [0, 0, 0]
+        assert "1 would be left" in quorum_risk(stage.health(), "node2", voters=3)
+
+
+@incident(Code.SAVE_FAILS, "the state can't be saved")
+def saves_fail(stage):
+    stage.admin.call("SET", "k", "v")
+    stage.cluster.settle()
+    with patch.object(stage.third.raft.driver.machine, "begin_save") as begin:
+        begin.return_value.side_effect = NO_SPACE
+        with suppress(OSError):
+            stage.third.raft.save_state()
+        yield
+    stage.third.raft.save_state()
+
+
+@incident(Code.RDB_SAVE_FAILS, "dump.rdb was not written")
+def rdb_saves_fail(stage):
+    (stage.third.directory / "dump.rdb/in the way").mkdir(parents=True)
+    stage.third.ask("SAVE")
+    yield
+    shutil.rmtree(stage.third.directory / "dump.rdb")
+    stage.third.call("SAVE")
+
+
+@incident(Code.BACKUP_FAILS, "no backup could be made", "--backup-every=1s")
+def backups_fail(stage):
+    with patch.object(backup_schedule.BackupSchedule, "make_backup", side_effect=NO_SPACE):
+        stage.admin.call("SET", "k", "v")
+        yield
+
+
+@incident(Code.BACKUP_OLD, "no good backup for 3 h")
+def backups_overdue(stage):
+    service = stage.third.server._service
+    with patch.object(service, "backup_state", BackupState(3600, "node3", time.time() - 10800)):
+        service.statistics._started_s -= 100
+        yield
+
+
+@incident(Code.CERTIFICATE, "certificate expires at")
+def certificate_expires(stage):
+    """``tests/raft/transport/test_tls.py`` has the certificates that raise this alarm."""
+    checks = stage.third.server._health_checks
+
+    class WithCertificates:
+        certificates = Mock(**{"alarm.return_value": "this node's certificate expires at noon"})
+        __getattr__ = checks._service.__getattribute__
+
+    checks._service = WithCertificates()
+    yield
+    WithCertificates.certificates.alarm.return_value = ""
+
+
+@incident(Code.CLOCK_SKEW, "60 s ahead")
+def clock_wrong(stage):
+    clock = stage.third.raft.cluster_clock
+
+    class Wrong(type(clock)):
+        alarm = PropertyMock(return_value="this machine's clock is 60 s ahead")
+
+    right, clock.__class__ = clock.__class__, Wrong
+    yield
+    clock.__class__ = right
+
+
+@incident(Code.TWO_CLUSTERS, "there are two clusters")
+def two_clusters(stage):
+    other = stage.cluster.directory / "other"
+    other.mkdir()
+    with local_cluster(other, nodes=1) as stranger:
+        checks = stage.third.server._health_checks
+        join = (Address(*stranger.nodes[0].address),)
+        with patch.object(checks, "_settings", replace(checks._settings, join=join)):
+            yield
+
+
+@incident(Code.PREFERRED_PRIMARY, "node9 is no member")
+def preferred_primary_unknown(stage):
+    service = stage.third.server._service
+    with patch.object(service, "settings", replace(service.settings, preferred_primary="node9")):
+        yield
+
+
+@pytest.mark.parametrize("name", INCIDENTS)
+def test_every_tool_names_the_problem_until_it_is_cured(name, start):
+    code, words, flags, play = INCIDENTS[name]
+    stage = start(*flags)
+    stage.await_silence()
+
+    with play(stage):
+        stage.await_tools(lambda text: code in text)
+        stage.await_tools(lambda text: re.search(words, text), without="metrics")
+        summary = code.summary.format(nodes="node3" if "{" in code.summary else "")
+        summary = summary.replace("node3", "node2") if name == "clients_at_the_limit" else summary
+        shown = stage.outputs()
+        assert all(f"Degraded: {summary}. " in shown[t] for t in ("STATUS", "top", "status")), shown
+
+    stage.await_silence()
+
+
+def test_every_tool_names_a_lost_majority(start):
+    stage = start()
+    stage.primary.crash()
+    stage.third.crash()
+
+    stage.await_tools(lambda text: Code.NO_MAJORITY in text)
+
+    shown = stage.outputs()
+    assert all("Not healthy: no majority" in shown[tool] for tool in ("STATUS", "top", "status"))
+
+
+@pytest.mark.cluster
+def test_member_of_an_older_version_is_named(tmp_path):
+    """It gets and sends no reports, and would not understand who has paused the clients."""
+    with Cluster(*SHORT_TIMERS, server_script=older_program(tmp_path, "0.8.0")) as cluster:
+        cluster.run_program(SERVER_SCRIPT)
+        cluster.kill("node3")
+        cluster.heal()
+        with cluster.resp("node3") as client:
+            client.ask("CLIENT", "PAUSE", "600000", "WRITE")
+            cluster.await_in_sync()
+
+            def codes(command):
+                return {each["code"] for each in json.loads(client.ask(command))["problems"]}
+
+            assert codes("STATUS") & codes("TOP") >= {Code.PAUSED, Code.OLD_VERSION}
+        shown = printed(render_status(cluster.manager.health(), 200))
+
+    assert "Different versions run: 0.8.0 on node1, node2; " in shown
+    assert "UTC, by CLIENT PAUSE." in shown
+
+
+@pytest.mark.cluster
+def test_cluster_whose_frozen_node_has_woken_shows_nothing():
+    with Cluster(*SHORT_TIMERS) as cluster:
+        primary, frozen = cluster.primary(), cluster.secondaries()[0]
+        cluster.suspend(frozen)
+        cluster.eventually(lambda: cluster.status(primary)["problems"], "it is missed")
+        cluster.resume(frozen)
+
+        def is_silent():
+            reports = [cluster.ask(each, "TOP") for each in cluster.node_ids]
+            return (
+                not any(each["problems"] for each in reports) and not cluster.manager.health().flaws
+            )
+
+        cluster.eventually(is_silent, "no tool shows a problem")
+
+
+def test_node_says_what_the_primary_knows_about_it(start):
+    stage = start()
+    progress = stage.primary.raft.driver.core.leadership.progress
+    progress[stage.third.raft.identity.member_id].has_lost_entries = True
+
+    stage.await_tools(lambda text: Code.LOST_ENTRIES in text)
+
+    assert "node3 has lost entries" in stage.third.status()["trouble"]
+    assert stage.watched.status()["trouble"] is None
+
+
+def test_cluster_under_load_shows_nothing(start):
+    stage, stop = start(), threading.Event()
+    stage.await_silence()
+
+    def write(client: Client) -> None:
+        while not stop.is_set():
+            client.ask_all(*[("INCR", "n")] * 20)
+
+    writers = [threading.Thread(target=write, args=[n.connect()]) for n in stage.cluster.nodes]
+    for each in writers:
+        each.start()
+    try:
+        lists = [node.status()["problems"] for _ in range(20) for node in stage.cluster.nodes]
+    finally:
+        stop.set()
+        for each in writers:
+            each.join()
+
+    assert not any(lists)
+
+
+def test_tools_stay_out_of_their_own_reports(start):
+    stage = start()
+    stage.admin.call("MSET", *(word for n in range(50) for word in (f"key:{n}", "x")))
+    stage.admin.call("CONFIG", "RESETSTAT")
+    stage.outputs()
+    assert len(json.loads(stage.fetch("/keys"))["keys"]) == 50
+    stage.fetch("/memory?scan=all")
+    stage.watched.ask("INCR", "key:1")
+
+    report = json.loads(stage.watched.call("TOP"))
+
+    assert {each["name"] for each in report["commands"]} <= {"CONFIG", "INCR", "MSET"}
+    assert report["errors"] == [{"code": "ERR", "count": 1}]
+    assert [(each["host"], each["connections"]) for each in report["connections"]] == [
+        ("127.0.0.1", 1)
+    ]
+
+
+def test_each_alarm_of_raft_has_a_code():
+    assert {kind.name for kind in AlarmKind} <= set(Code)
+
+
+def test_each_code_has_exactly_one_alert():
+    rules = re.findall(r"kv_problem\{(.*?)\}", (ROOT / "deploy/alerts.yml").read_text())
+
+    def matches(rule: str, code: Code) -> bool:
+        labels = {"code": code, "severity": code.severity}
+        return all(
+            bool(re.fullmatch(pattern, labels[label])) == (operator != "!~")
+            for label, operator, pattern in re.findall(r'(\w+)(=~|!~|=)"(.*?)"', rule)
+        )
+
+    counts = {code: sum(matches(rule, code) for rule in rules) for code in Code}
+    assert counts == {code: int(code.severity is not Severity.INFO) for code in Code}
