@@ -60,6 +60,14 @@ groups:
         annotations:
           summary: "{{ $value }} new primaries within an hour"
           description: "A slow disk, a busy machine, or timers that are too short."
+      - alert: ClientsWereRefused
+        expr: increase(kv_rejected_connections_total[5m]) > 0
+        for: 0m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} has refused connections"
+          description: "It was full of clients, perhaps only for a moment between two scrapes."
       - alert: DiskIsSlow
         expr: histogram_quantile(0.99, rate(kv_log_write_duration_seconds_bucket[5m])) > 0.1
         for: 10m
@@ -84,7 +92,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B left for its log"
           description: "Writes are refused when there is no room."
-  # The problems that nodes of 0.9.0 or later report: one rule for each code. Every node reports the whole list.
+  # The problems that nodes of 0.9.0 or later report. Every node reports the whole list.
   - name: kv-store-problems
     rules:
       - alert: RequestsAreRefused
@@ -120,11 +128,13 @@ groups:
           severity: warning
         annotations: *problem
       - alert: MemoryIsAlmostFull
-        expr: max by (job, code, member) (kv_problem{code="MEMORY_LOW"})
+        expr: max by (job, member) (kv_problem{code=~"MEMORY_LOW|MEMORY_FULL"})  # a queue may swing between them
         for: 5m
         labels:
           severity: warning
-        annotations: *problem
+        annotations:
+          summary: "{{ $labels.member }} has the problem MEMORY_LOW or MEMORY_FULL"
+          description: "kv-cluster status says what is wrong, and what to do."
       - alert: BackupFailed
         expr: max by (job, code, member) (kv_problem{code=~"BACKUP_FAILS|BACKUP_COPY_FAILS"})
         for: 5m

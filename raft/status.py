@@ -229,7 +229,8 @@ def _alarms_locked(driver: Driver) -> Iterator[Alarm]:
     elif disk.is_slow and disk.disk_space is DiskSpace.PLENTY:
         yield Alarm(AlarmKind.DISK_SLOW, disk.alarm)
     elif not refused.startswith(disk.alarm):  # or the longer text says it too
-        yield Alarm(AlarmKind.DISK_LOW, disk.alarm)
+        is_full = disk.disk_space is DiskSpace.NONE  # so a commit can't rely on this node
+        yield Alarm(AlarmKind.DISK_STUCK if is_full else AlarmKind.DISK_LOW, disk.alarm)
     yield Alarm(AlarmKind.DISK_FULL, refused)
     yield Alarm(AlarmKind.CLOCK_SKEW, driver.clock_skew_warning)
     for node_id, text in driver.core.leadership.alarms.items():

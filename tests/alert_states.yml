@@ -155,7 +155,9 @@ tests:
       - {series: 'kv_problem{instance="a", member="node3", code="CANT_CATCH_UP", severity="warning"}', values: "1x30"}
       - {series: 'kv_problem{instance="a", member="node3", code="NODE_SLOW", severity="warning"}', values: "1x30"}
       - {series: 'kv_problem{instance="a", member="node3", code="LINK_CUT", severity="warning"}', values: "1x30"}
-      - {series: 'kv_problem{instance="a", member="node3", code="MEMORY_LOW", severity="warning"}', values: "1x30"}
+      - {series: 'kv_problem{instance="a", member="node3", code="MEMORY_LOW", severity="warning"}', values: "1 1 stale 1 1 stale 1 1 stale 1 1"}
+      - {series: 'kv_problem{instance="a", member="node3", code="MEMORY_FULL", severity="critical"}', values: "_ _ 1 stale _ 1 stale _ 1 stale"}
+      - {series: 'kv_rejected_connections_total{instance="a"}', values: "0x7 5x9"}
       - {series: 'kv_problem{instance="a", member="node3", code="BACKUP_FAILS", severity="warning"}', values: "1x30"}
       - {series: 'kv_problem{instance="a", member="node3", code="CERTIFICATE", severity="warning"}', values: "1x30"}
     alert_rule_test:
@@ -197,9 +199,9 @@ tests:
       - eval_time: 10m
         alertname: MemoryIsAlmostFull
         exp_alerts:
-          - exp_labels: {severity: warning, member: node3, code: MEMORY_LOW}
+          - exp_labels: {severity: warning, member: node3}
             exp_annotations:
-              summary: "node3 has the problem MEMORY_LOW"
+              summary: "node3 has the problem MEMORY_LOW or MEMORY_FULL"
               description: "kv-cluster status says what is wrong, and what to do."
       - eval_time: 10m
         alertname: BackupFailed
@@ -215,3 +217,10 @@ tests:
             exp_annotations:
               summary: "node3 has the problem CERTIFICATE"
               description: "kv-cluster status says what is wrong, and what to do."
+      - eval_time: 10m
+        alertname: ClientsWereRefused
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: a}
+            exp_annotations:
+              summary: "a has refused connections"
+              description: "It was full of clients, perhaps only for a moment between two scrapes."

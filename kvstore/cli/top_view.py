@@ -28,7 +28,7 @@ from kvstore.client.terminal_output import escaped_line, print_text
 from kvstore.health.problems import from_json
 from kvstore.manager.data_nodes import DataNodes
 from kvstore.manager.remote_cluster import ClusterOperator
-from kvstore.manager.status_table import headline_text, problem_lines
+from kvstore.manager.status_table import headline_lines, problem_lines
 from kvstore.progress_reports import ManagerError
 from kvstore.top_report import BusyClient, HotKey, Node, TopReport, Writes
 from kvstore.units import format_bytes, format_duration, format_latency
@@ -63,7 +63,7 @@ def _fetch(nodes: DataNodes) -> TopReport:
 
 def _show_live(operator: ClusterOperator, report: TopReport, console: Console) -> None:
     """Show each new report until ``q``. A thread fetches them, so a hung node delays no key."""
-    latest: list[tuple[TopReport, str]] = [(report, "")]  # with the reason why it is old
+    latest = [report]
 
     def fetch_forever() -> None:
         while True:
@@ -71,10 +71,11 @@ def _show_live(operator: ClusterOperator, report: TopReport, console: Console) -
             try:
                 with closing(DataNodes(operator)) as nodes:
                     while True:
-                        latest[0] = _fetch(nodes), ""
+                        latest[0] = _fetch(nodes)
                         time.sleep(REFRESH_S)
             except ManagerError as error:  # the cluster may come back
-                latest[0] = latest[0][0], str(error)
+                headline = f"Not known, and the figures are old: {error}"
+                latest[0] = {**latest[0], "headline": headline, "problems": [], "cause": None}
 
     threading.Thread(target=fetch_forever, name="top", daemon=True).start()
     shown = None
@@ -82,7 +83,7 @@ def _show_live(operator: ClusterOperator, report: TopReport, console: Console) -
         while read_key(KEY_WAIT_S).lower() != b"q":
             if shown != (state := (latest[0], console.size)):
                 shown = state
-                live.update(_fit(*state[0], console), refresh=True)
+                live.update(_fit(state[0], console), refresh=True)
 
 
 @contextmanager
@@ -101,12 +102,11 @@ def _keyboard() -> Iterator[Callable[[float], bytes]]:
         yield read_key
 
 
-def _fit(report: TopReport, failure: str, console: Console) -> Segments:
+def _fit(report: TopReport, console: Console) -> Segments:
     """The view with as many rows of each list as the terminal has room for, above a footer."""
     options, room = console.options.update(height=None), console.height - 1
-    warnings = [_text(f"These figures are old: {failure}", "bold red")] if failure else []
     for rows_max in range(ROWS_MAX, 0, -1):
-        view = Group(*warnings, render_top(report, console.width, rows_max))
+        view = render_top(report, console.width, rows_max)
         if len(lines := console.render_lines(view, options, new_lines=True)) <= room:
             break
     hint = " Lists are cut: --once shows more." if rows_max < ROWS_MAX else ""
@@ -136,7 +136,7 @@ def render_top(report: TopReport, width: int, rows_max: int = ROWS_MAX) -> Group
 def _first_lines(report: TopReport, problems_max: int) -> Iterator[Text]:
     problems, cause = from_json(report.get("problems")), report["cause"]
     if headline := report.get("headline"):
-        yield headline_text(headline)
+        yield from headline_lines(headline)
     yield from problem_lines(problems[:problems_max])
     if problems[problems_max:]:
         yield _text(f"Also: {', '.join(each.code for each in problems[problems_max:])}")

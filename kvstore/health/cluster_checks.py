@@ -14,14 +14,22 @@ from typing import Final
 from kvstore import manual_links
 from kvstore.aliases import STATUS_MEMBERS
 from kvstore.health.codes import Code
-from kvstore.health.problems import Problem, headline, merge, tolerance_text, version_problems
+from kvstore.health.problems import (
+    Problem,
+    beside_a_majority,
+    headline,
+    merge,
+    tolerance_text,
+    version_problems,
+)
 from kvstore.health.reports import MemberReport, NodeReport, observed_problems
 from raft.util.aliases import alias_members
 
 _NO_PRIMARY: Final = "no primary is elected"
 _NOT_JOINED: Final = "no node that answers has joined a cluster yet"
 # A voter with one of these can't take part in a commit.
-_UNABLE: Final = (Code.CANT_CATCH_UP, Code.LOST_ENTRIES, Code.HALTED)
+_UNABLE: Final = (Code.CANT_CATCH_UP, Code.LOST_ENTRIES, Code.HALTED, Code.DISK_STUCK)
+_DISK_SPACE: Final = (Code.DISK_FULL, Code.DISK_STUCK)
 
 
 @dataclass(frozen=True, slots=True)
@@ -187,6 +195,8 @@ def outage(status: ClusterStatus) -> Problem:
     if status.is_unreachable:
         return Problem.of(Code.NODE_DOWN, "no node answers at the addresses in --endpoints")
     if not status.is_known:
+        if any(_absence_code(node) is Code.CERTIFICATE for node in status.nodes):
+            return Problem.of(Code.CERTIFICATE, "the nodes answer, but a certificate has expired")
         return Problem.of(Code.LOGIN_REFUSED, "the nodes answer, but refuse access")
     if status.awaits_bootstrap:
         return Problem.of(Code.NOT_JOINED, _NOT_JOINED)
@@ -215,7 +225,7 @@ def able_voters(status: ClusterStatus) -> frozenset[str]:
     return status.following - {
         name
         for node in status.nodes
-        for each in node.own_problems
+        for each in observed_problems(node)
         for name in each.nodes
         # Only the primary knows who lacks entries: one that applies them late still acknowledges.
         if each.code in _UNABLE or (each.code == Code.CATCHING_UP and name != node.node_id)
@@ -244,23 +254,18 @@ def _reports(status: ClusterStatus, committed: int) -> Iterator[tuple[str, Itera
         yield (
             node.node_id,
             (
-                _as_not_serving(each) if each.code == Code.NO_MAJORITY and not is_lost else each
+                each if is_lost else beside_a_majority(each)
                 for each in observed_problems(node)
-                if each.key in keys or not _is_for_the_tool(each, node)
+                if each.key in keys or not _is_judged_by_tool(each, node)
             ),
         )
 
 
-def _is_for_the_tool(problem: Problem, observer: NodeReport) -> bool:
+def _is_judged_by_tool(problem: Problem, observer: NodeReport) -> bool:
     """Whether the tool judges this better than the node, whose report then only gives the time."""
     is_membership = problem.code in (Code.NODE_DOWN, Code.LEARNER_AWAY, Code.OLD_VERSION)
     is_of_a_stranger = observer.problem is not None and problem.nodes != (observer.node_id,)
     return is_membership or is_of_a_stranger or problem.code == Code.STRANDED
-
-
-def _as_not_serving(problem: Problem) -> Problem:
-    """The problem of a node that is cut off from a majority which may be well."""
-    return replace(Problem.of(Code.NOT_SERVING, problem.text, *problem.nodes), since=problem.since)
 
 
 def _unready_nodes(
@@ -285,7 +290,7 @@ def _unready_nodes(
         if node_ids is None or first in node_ids or second in node_ids
     ]
     # A full disk lowers the figure too, but waiting does not free it.
-    is_full = any(p.code in (Code.DISK_LOW, Code.DISK_FULL) for n in rows for p in n.own_problems)
+    is_full = any(p.code in _DISK_SPACE for n in rows for p in observed_problems(n))
     is_short = status.failures_tolerated < (status.voters - 1) // 2
     if is_short and not found and node_ids is None and not is_full:
         names = sorted(status.following - able_voters(status)) or [status.primary]
@@ -297,7 +302,8 @@ def _unready_nodes(
 def _absence_code(node: NodeReport) -> Code:
     """The code of a node that does not count."""
     if node.locked:
-        return Code.LOGIN_REFUSED
+        has_expired = "certificate has expired" in (node.problem or "")  # OpenSSL's words
+        return Code.CERTIFICATE if has_expired else Code.LOGIN_REFUSED
     if node.loading is not None:
         return Code.CATCHING_UP
     if node.role:
@@ -306,6 +312,7 @@ def _absence_code(node: NodeReport) -> Code:
 
 
 def _unready_reason(status: ClusterStatus, node: NodeReport, committed: int) -> tuple[Code, str]:
+    """Why a node that answers is not ready. The text is empty if it is."""
     if node.installing is not None:
         return Code.CATCHING_UP, f"is copying the data: {node.installing:.0%}"
     if not (node.voter or node.learner):

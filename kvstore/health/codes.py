@@ -72,7 +72,7 @@ class Code(StrEnum):
     LOGIN_REFUSED = ("LOGIN_REFUSED", _WARNING, "this tool's login is refused by {nodes}",
         "Set its password and TLS variables.", links.LOGIN_SECTION)
     NODE_DOWN = ("NODE_DOWN", _WARNING, "no answer from {nodes}",
-        "Start it, or check its load and firewall.", links.DEAD_NODE_SECTION)
+        "Start it; if it hangs, kill it first.", links.DEAD_NODE_SECTION)
     LOST_ENTRIES = ("LOST_ENTRIES", _WARNING, "acknowledged writes are missing on {nodes}",
         "Rebuild it on a good disk.", links.REBUILD_SECTION)
     CANT_CATCH_UP = ("CANT_CATCH_UP", _WARNING, "{nodes} can't catch up",
@@ -92,23 +92,23 @@ class Code(StrEnum):
     CLIENTS_HIGH = ("CLIENTS_HIGH", _WARNING, "the limit of clients is near on {nodes}",
         "Look for a connection leak, or raise `maxclients`.")
     SAVE_FAILS = ("SAVE_FAILS", _WARNING, "{nodes} can't save the state, so the log grows",
-        "Free space, or replace the disk.", links.FULL_SECTION)
+        "Free space; it retries by itself.", links.FULL_SECTION)
     DISK_SLOW = ("DISK_SLOW", _WARNING, "the disk of {nodes} is slow",
         "Keep other programs off it.", links.SLOW_DISK_SECTION)
     NODE_SLOW = ("NODE_SLOW", _WARNING, "answers of {nodes} are late",
         "Check its load and network.", links.SLOW_NETWORK_SECTION)
     BACKUP_FAILS = ("BACKUP_FAILS", _WARNING, "scheduled backups fail",
-        "Check `--backup-to`.")
+        "Check `--backup-to`; it retries after a minute.")
     BACKUP_COPY_FAILS = ("BACKUP_COPY_FAILS", _WARNING, "backups are not copied",
-        "Run `--backup-command` as the node's user.")
-    BACKUP_OLD = ("BACKUP_OLD", _WARNING, "the last good backup is two intervals old",
+        "Read `--backup-command`'s output in the log.")
+    BACKUP_OLD = ("BACKUP_OLD", _WARNING, "backups are overdue",
         "Check how long backups take.")
     LOG_ARCHIVE_SHORT = ("LOG_ARCHIVE_SHORT", _WARNING, "{nodes} can't keep the log for restores",
         "Free disk space, or lower `--backup-log`.")
     RDB_SAVE_FAILS = ("RDB_SAVE_FAILS", _WARNING, "{nodes} can't write dump.rdb",
         "Remove the cause, and send `BGSAVE`.")
     CERTIFICATE = ("CERTIFICATE", _WARNING, "a certificate of {nodes} expires or is refused",
-        "Renew it: `kv-cluster certs`.")
+        "Run `kv-cluster certs DIR`.")
     PASSWORD_FILE = ("PASSWORD_FILE", _WARNING, "{nodes} can't use the password file",
         "Repair it; old passwords still apply.")
     CLOCK_SKEW = ("CLOCK_SKEW", _WARNING, "the clock of {nodes} is wrong",

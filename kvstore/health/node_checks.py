@@ -16,6 +16,7 @@ ROUND_TRIP_MS_MAX: Final = 1000  # to the primary. Above it, requests take many 
 MEMORY_WARNING: Final = 0.8  # of what --max-memory leaves for the data
 CLIENTS_WARNING: Final = 0.9  # of --max-clients
 BACKUP_GRACE_S: Final = 60  # for a backup that is due, also after a start
+LATE_S: Final = 1.0  # by which a member may miss its heartbeat, or its answer to one
 _LAST_DATE_S: Final = 253_402_300_799  # the end of the year 9999
 _LATE_PRIMARY: Final = (
     "answers of the primary take over a second: check this node's network and load"
@@ -52,8 +53,10 @@ class NodeFacts(NamedTuple):
 
     status: NodeStatus
     alarms: Mapping[Code, str] = {}  # the findings of checks that need I/O; "" for none
+    heartbeat_s: float = 2.0
     data_bytes: int = 0
     data_bytes_max: int = 0  # 0: no limit, or keys are evicted to keep it
+    was_memory_full: bool = False  # in the last seconds
     clients: ClientLoad = ClientLoad()
     pause: ActivePause | None = None
     backup: BackupAge | None = None
@@ -67,7 +70,7 @@ def node_problems(facts: NodeFacts) -> list[Problem]:
     own = (
         *facts.alarms.items(),
         (Code.KEYS_MOVED, facts.moved_to and f"all keys have moved to {facts.moved_to}"),
-        _memory(facts.data_bytes, facts.data_bytes_max),
+        _memory(facts),
         _clients(facts.clients),
         (Code.PAUSED, facts.pause and _pause_text(facts.pause)),
         (Code.BACKUP_OLD, facts.backup and _backup_text(facts.backup)),
@@ -78,7 +81,7 @@ def node_problems(facts: NodeFacts) -> list[Problem]:
     return [
         *raft_problems(status),
         *(Problem.of(code, text, status.identity.node_id) for code, text in own if text),
-        *_member_problems(status),
+        *_member_problems(status, facts.heartbeat_s),
         *version_problems(versions),
     ]
 
@@ -103,13 +106,14 @@ def raft_problems(status: NodeStatus) -> Iterator[Problem]:
         yield Problem.of(code, text, node_id or status.identity.node_id)
 
 
-def _memory(used_bytes: int, limit_bytes: int) -> tuple[Code, str]:
-    if 0 < limit_bytes < used_bytes:
+def _memory(facts: NodeFacts) -> tuple[Code, str]:
+    share = facts.data_bytes / facts.data_bytes_max if facts.data_bytes_max else 0.0
+    if share < MEMORY_WARNING:
+        return Code.MEMORY_LOW, ""
+    if share > 1 or facts.was_memory_full:
         return Code.MEMORY_FULL, "--max-memory is reached: writes are refused, except deletes"
-    if 0 < MEMORY_WARNING * limit_bytes <= used_bytes:
-        share, limit = used_bytes / limit_bytes, format_bytes(limit_bytes)
-        return Code.MEMORY_LOW, f"the data takes {share:.0%} of --max-memory ({limit} are for data)"
-    return Code.MEMORY_LOW, ""
+    limit = format_bytes(facts.data_bytes_max)
+    return Code.MEMORY_LOW, f"the data takes {share:.0%} of --max-memory ({limit} are for data)"
 
 
 def _clients(load: ClientLoad) -> tuple[Code, str]:
@@ -155,21 +159,23 @@ def _readiness(status: NodeStatus) -> tuple[Code, str]:
     return Code.NODE_SLOW if reason == _LATE_PRIMARY else Code.CATCHING_UP, reason
 
 
-def _member_problems(status: NodeStatus) -> Iterator[Problem]:
+def _member_problems(status: NodeStatus, heartbeat_s: float) -> Iterator[Problem]:
     for name in status.left_behind:
         yield Problem.of(Code.CANT_CATCH_UP, f"{name} can't keep up with the log", name)
     for each in status.members:
         name = each.member.node_id
-        if _is_gone(each):
+        # A new primary asks all members at once, and knows nothing of their logs until they answer.
+        is_unheard = each.is_behind and not each.match_index
+        is_silent = (each.silent_s or 0) > LATE_S + (0 if is_unheard else heartbeat_s)
+        if _is_gone(each) or (each.link and is_silent and each.snapshot is None):
             code = Code.LEARNER_AWAY if each.member.stays_learner else Code.NODE_DOWN
-            yield Problem.of(
-                code, f"{name} does not answer {status.identity.node_id}: {each.link}", name
-            )
+            why = each.link if _is_gone(each) else "connected, but silent"
+            yield Problem.of(code, f"{name} does not answer {status.identity.node_id}: {why}", name)
         elif each.snapshot is not None:
             yield Problem.of(
                 Code.CATCHING_UP, f"{name} is copying the data: {each.snapshot:.0%}", name
             )
-        elif each.is_behind:
+        elif each.is_behind and not is_unheard:
             yield Problem.of(Code.CATCHING_UP, f"{name} is {each.lag:,} entries behind", name)
         if each.is_slow:
             text = f"{name} is slow: its machine is overloaded, or its network is bad"

@@ -107,6 +107,13 @@ def merge(reports: Iterable[tuple[str, Iterable[Problem]]]) -> tuple[Problem, ..
     return tuple(sorted(merged, key=_seriousness))
 
 
+def beside_a_majority(problem: Problem) -> Problem:
+    """A node's problem, given that a majority may be well: nobody may be sent to disaster recovery."""
+    if problem.code != Code.NO_MAJORITY:
+        return problem
+    return replace(Problem.of(Code.NOT_SERVING, problem.text, *problem.nodes), since=problem.since)
+
+
 def _oldest(problems: Iterable[Problem]) -> int | None:
     return min((each.since for each in problems if each.since is not None), default=None)
 

@@ -59,7 +59,7 @@ class NodeReport:
     backup_every_seconds: int | None = None  # None: it makes no scheduled backups
     backup_age_seconds: int | None = None  # of the last good backup that it knows of
     loading: float | None = None  # the share of its saved keys that a starting node has loaded
-    own_problems: tuple[Problem, ...] = ()  # those that it observes itself
+    own_problems: tuple[Problem, ...] | None = None  # what it observes; from version 0.9.0 on
 
     @property
     def address(self) -> Address:
@@ -119,7 +119,7 @@ class NodeReport:
             unreachable=_down_links(status.get("members")),
             backup_every_seconds=backup.get("every_seconds"),
             backup_age_seconds=backup.get("age_seconds"),
-            own_problems=from_json(status.get("own_problems")),
+            own_problems=from_json(status["own_problems"]) if "own_problems" in status else None,
         )
 
 
@@ -153,8 +153,8 @@ class MemberReport:
 
 def observed_problems(node: NodeReport) -> tuple[Problem, ...]:
     """The problems that a node reports. One before 0.9.0 has only its ``trouble``."""
-    if node.own_problems or not node.trouble:
-        return node.own_problems
+    if node.own_problems is not None or not node.trouble:
+        return node.own_problems or ()
     code = Code.TWO_CLUSTERS if manual_links.SPLIT_BRAIN_SECTION in node.trouble else Code.OTHER
     return (Problem.of(code, node.trouble, node.node_id),)
 

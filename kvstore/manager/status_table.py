@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final, Literal
@@ -47,7 +48,7 @@ def render_status(status: ClusterStatus, width: int) -> Group:
         table,
         *map(_text, _status_hints(status)),
         *problem_lines(each for each in status.problems if each.nodes),  # the headline has the rest
-        health_summary(status),
+        *headline_lines(cluster_headline(status)),
         *map(_text, _advice(status)),
     )
 
@@ -59,13 +60,17 @@ def _text(text: str, style: str = "") -> Text:
 
 def health_summary(status: ClusterStatus) -> Text:
     """The cluster's health in one line."""
-    return headline_text(cluster_headline(status))
+    return _text(line := cluster_headline(status), style=_verdict_colour(line))
 
 
-def headline_text(line: str) -> Text:
-    """A headline in the colour of its verdict."""
-    colours = {"Healthy:": _GOOD, "Not": _BAD}
-    return _text(line, style=colours.get(line.partition(" ")[0], _DOUBTFUL))
+def headline_lines(line: str) -> list[Text]:
+    """A headline, with the tolerance on a line of its own: scripts search for it, so it must not wrap."""
+    parts = re.split(r"(?<=\.) (?=\S+ is primary; )", line)
+    return [_text(part, style=_verdict_colour(line)) for part in parts]
+
+
+def _verdict_colour(line: str) -> str:
+    return {"Healthy:": _GOOD, "Not": _BAD}.get(line.partition(" ")[0], _DOUBTFUL)
 
 
 def problem_lines(problems: Iterable[Problem]) -> Iterator[Text]:

@@ -17,7 +17,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import Final, NamedTuple
 
-from kvstore.health.codes import Code, Severity
+from kvstore.health.codes import Code
 from kvstore.health.problems import Problem, from_json, to_json
 from kvstore.state.entry_payload import encode_payload
 from kvstore.version import HEALTH_REPORTS_LEVEL
@@ -31,7 +31,13 @@ HEALTH_MESSAGE: Final = b"HEALTH"  # the app message type
 CHECK_INTERVAL_S: Final = 0.5
 REPEAT_S: Final = 1.0
 EXPIRY_S: Final = 3.5
-_LOG_LEVELS: Final = {Severity.CRITICAL.value: logging.ERROR, Severity.INFO.value: logging.INFO}
+# What no election and no client can cure. The other flaws come and go, and are logged as warnings.
+_ERRORS: Final = frozenset(
+    (
+        *(Code.STRANDED, Code.TWO_CLUSTERS, Code.CERTIFICATE, Code.PASSWORD_FILE),
+        *(Code.BACKUP_FAILS, Code.BACKUP_COPY_FAILS),
+    )
+)
 
 
 class PeerReport(NamedTuple):
@@ -88,7 +94,8 @@ class HealthMonitor:
     def _log_changes(self, current: dict[object, Problem]) -> None:
         for key, each in current.items():
             if key not in self._logged:
-                level = _LOG_LEVELS.get(each.severity, logging.WARNING)
+                level = logging.WARNING if each.is_flaw else logging.INFO
+                level = logging.ERROR if each.code in _ERRORS else level
                 log.log(level, "problem began %s: %s. %s", _fields(each), each.text, each.cure)
         for key, each in self._logged.items():
             if key not in current:

@@ -19,7 +19,7 @@ from kvstore.health.node_checks import (
     node_problems,
     trouble_text,
 )
-from kvstore.health.problems import Problem, headline, merge, tolerance_text
+from kvstore.health.problems import Problem, beside_a_majority, headline, merge, tolerance_text
 from kvstore.service.health_monitor import PeerReport
 from kvstore.service.rdb_saves import FILE_NAME
 from kvstore.service.service import Service
@@ -27,7 +27,8 @@ from kvstore.state.eviction import has_candidates
 from kvstore.state.memory_budget import data_bytes_max
 from raft.status import NodeStatus
 
-REFUSAL_SHOWN_S: Final = 2.0  # a node counts as full for so long after it has refused a client
+# A node counts as full for so long afterwards. Or one that hovers at its limit would never seem so.
+FULL_FOR_S: Final = 2.0
 
 
 class HealthReport(NamedTuple):
@@ -61,17 +62,30 @@ class HealthReport(NamedTuple):
     @property
     def problems(self) -> tuple[Problem, ...]:
         """All problems of the cluster, the worst first."""
-        others = ((name, report.problems) for name, report in self.peers.items())
-        return merge([(self.status.identity.node_id, self.own), *others])
+        reports = [(self.status.identity.node_id, self.own)]
+        for name, report in self.peers.items():
+            # That another follower misses a member may be the fault of that follower.
+            ignored = () if report is self._of_primary else (Code.NODE_DOWN, Code.LEARNER_AWAY)
+            found = [each for each in report.problems if each.code not in ignored]
+            reports.append((name, [*map(beside_a_majority, found)] if self._serves else found))
+        return merge(reports)
 
     @property
     def headline(self) -> str:
         """The verdict and the worst problem, in one line."""
-        status = self.status
-        well = sum(each.member.voter and each.link in ("", "up") for each in status.members)
+        status, problems = self.status, self.problems
+        down = {name for each in problems if each.code == Code.NODE_DOWN for name in each.nodes}
+        well = sum(m.member.voter and m.member.node_id not in down for m in status.members)
         tolerance = tolerance_text(well, status.voters, self.failures_tolerated)
         state = f"{status.leader.node_id} is primary; {tolerance}" if status.leader else ""
-        return headline(self.problems, state, serves=bool(status.is_serving and state))
+        return headline(problems, state, serves=self._serves)
+
+    @property
+    def _serves(self) -> bool:
+        """Whether this node serves. It may still hear a primary that has lost its majority."""
+        of_primary = self._of_primary.problems if self._of_primary else ()
+        is_lost = any(each.code == Code.NO_MAJORITY for each in of_primary)
+        return self.status.is_serving and self.status.leader is not None and not is_lost
 
 
 def health_report(service: Service, status: NodeStatus) -> HealthReport:
@@ -97,8 +111,11 @@ def _facts(service: Service, status: NodeStatus) -> NodeFacts:
     return NodeFacts(
         status=status,
         alarms=service.health.alarms | saves,
+        heartbeat_s=settings.heartbeat_interval_s,
         data_bytes=limit + service.memory.excess_bytes,
         data_bytes_max=limit,
+        was_memory_full=service.clock.now_s()
+        < service.statistics.memory_excess.last_s + FULL_FOR_S,
         clients=_client_load(service),
         pause=pause and ActivePause(*pause),
         backup=_backup_age(service),
@@ -117,7 +134,7 @@ def _backup_age(service: Service) -> BackupAge | None:
 
 def _client_load(service: Service) -> ClientLoad:
     connected, limit = len(service.clients), service.settings.max_clients
-    has_refused = service.clock.now_s() < service.statistics.refused_s + REFUSAL_SHOWN_S
+    has_refused = service.clock.now_s() < service.statistics.refused_s + FULL_FOR_S
     busiest = None
     if has_refused or connected >= CLIENTS_WARNING * limit:
         clients = list(service.clients.values())

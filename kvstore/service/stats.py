@@ -167,6 +167,7 @@ class OverLimitTimer:
         self._clock = clock
         self._since_s: float | None = None  # None: not over the limit now
         self._earlier_s = 0.0
+        self.last_s = -math.inf  # when it was last seen over the limit
 
     def reset(self) -> None:
         self._since_s, self._earlier_s = None, 0.0
@@ -176,8 +177,10 @@ class OverLimitTimer:
         if not is_over_limit:
             self._earlier_s += self.current_s
             self._since_s = None
-        elif self._since_s is None:
-            self._since_s = self._clock.now_s()
+            return
+        self.last_s = self._clock.now_s()
+        if self._since_s is None:
+            self._since_s = self.last_s
 
     @property
     def current_s(self) -> float:

@@ -206,11 +206,13 @@ def test_memory_when_it_runs_out_then_there_is_a_warning_a_refusal_and_a_way_bac
         def is_warned() -> bool:
             return "% of --max-memory" in alarm(cluster, "node1") or write_one() != "OK"
 
+        def is_logged(words: str) -> bool:
+            """Whether the last line about a problem has these words."""
+            return words in log_of(cluster, "node1").rpartition(" problem ")[2]
+
         cluster.eventually(is_warned, "a warning")
         assert "8" in alarm(cluster, "node1").partition("% of")[0]
-        cluster.eventually(
-            lambda: "WARNING watchdog the data takes" in log_of(cluster, "node1"), "it is logged"
-        )
+        cluster.eventually(lambda: is_logged("began code=MEMORY_LOW"), "it is logged")
         while (reply := write_one()) == "OK":
             pass
         assert isinstance(reply, OutOfMemoryError)
@@ -224,21 +226,15 @@ def test_memory_when_it_runs_out_then_there_is_a_warning_a_refusal_and_a_way_bac
         assert write_one() == "OK"
 
         assert not alarm(cluster, "node1")
-        cluster.eventually(
-            lambda: "takes less than 80 % of --max-memory again" in log_of(cluster, "node1"),
-            "the log says so",
-        )
+        cluster.eventually(lambda: is_logged("ended code=MEMORY_"), "the log says so")
 
         while write_one() == "OK":
             pass
+        full = "problem began code=MEMORY_FULL"
         cluster.eventually(
-            lambda: (
-                "WARNING watchdog" in log_of(cluster, "node1").partition("--max-memory again")[2]
-            ),
+            lambda: full in log_of(cluster, "node1").rpartition("ended code=MEMORY_FULL")[2],
             "it is logged again",
         )
         with cluster.resp("node1") as connection:
             connection.ask("CONFIG", "SET", "maxmemory-policy", "allkeys-lru")
-        cluster.eventually(
-            lambda: "keys can be evicted" in log_of(cluster, "node1"), "the log says why it is over"
-        )
+        cluster.eventually(lambda: is_logged("ended code=MEMORY_FULL"), "a cache may be full")

@@ -122,7 +122,7 @@ DIFFERENCES: Final = (
         (PAUSE_ALL,),
         (
             *("AUTH .*", "HELLO 2", "SELECT 1", "CLIENT SET(INFO|NAME) .*", "RESET", "QUIT"),
-            *("ONCE (?!N?ACK).*", "CLIENT UNPAUSE"),
+            *("ONCE (?!N?ACK).*", "CLIENT UNPAUSE", "COMMAND.*"),
         ),
         ALLOWED,
         "a pause outlasts restarts, so an operator must be able to connect and to end it",

@@ -50,7 +50,7 @@ def test_status_when_one_endpoint_is_given_then_shows_all_members(cluster: Clust
 
     assert degraded.returncode == 0
     assert (
-        "Degraded: no answer from node3. node1 is primary; 2 of 3 nodes tolerate 0"
+        "Degraded: no answer from node3.\nnode1 is primary; 2 of 3 nodes tolerate 0 failures."
         in degraded.stdout
     )
     assert unhealthy.returncode == 1

@@ -335,6 +335,17 @@ def test_node_that_is_cut_off_does_not_lead_to_disaster_recovery():
     assert [each.code for each in status.problems] == [Code.NOT_SERVING]
 
 
+def test_trouble_is_a_problem_of_its_own_only_from_a_node_without_codes():
+    """A newer node's ``trouble`` also has what the primary has told it."""
+
+    def codes(**fields: object) -> list[str]:
+        third = healthy("node3", trouble="it is slow", **fields)
+        status = status_of(healthy("node1", "PRIMARY"), healthy("node2"), third)
+        return [each.code for each in status.with_flaws(10).problems]
+
+    assert (codes(), codes(own_problems=())) == ([Code.OTHER], [])
+
+
 def test_refused_login_is_not_taken_for_a_lost_majority():
     locked = [
         NodeReport(f"node{n}", 6379, alive=True, locked=True, problem="refuses access: WRONGPASS")
@@ -346,6 +357,17 @@ def test_refused_login_is_not_taken_for_a_lost_majority():
     assert {each.code for each in status.problems} == {Code.LOGIN_REFUSED}
     assert quorum_risk(status, "node1", voters=3) == "the nodes answer, but refuse access"
     assert manual_links.LOGIN_SECTION in shown(status)[-1]
+
+
+def test_expired_certificate_is_not_taken_for_a_refused_login():
+    why = "refuses access: its TLS certificate is refused: certificate has expired"
+
+    status = status_of(NodeReport("node1", 6379, alive=True, locked=True, problem=why)).with_flaws(
+        0
+    )
+
+    assert {each.code for each in status.problems} == {Code.CERTIFICATE}
+    assert health_summary(status).plain.startswith("Not known: ")
 
 
 def test_problem_with_a_code_of_a_newer_version_is_shown():

@@ -36,6 +36,7 @@ from kvstore.node import backup_schedule, watchdog
 from kvstore.server import cron
 from kvstore.service.backup_state import BackupState
 from kvstore.settings.address import Address
+from kvstore.settings.passwords import PasswordFileError
 from raft.status import AlarmKind
 from raft.storage.disk import RecoverableDiskError
 from tests.raft.support.ports import find_free_ports
@@ -206,6 +207,13 @@ def disk_slow(stage):
         yield
 
 
+@incident(Code.DISK_STUCK, "the disk is almost full")
+def one_disk_below_the_floor(stage):
+    with free_disk(MIB, stage.third):
+        yield
+        assert "1 would be left" in quorum_risk(stage.health(), "node2", voters=3)
+
+
 def pausing(stage: Stage, mode: str) -> Iterator[None]:
     stage.admin.call("CLIENT", "SETNAME", "deploy-job")
     stage.admin.call("CLIENT", "PAUSE", str(10**15), mode)
@@ -315,6 +323,13 @@ def certificate_expires(stage):
     WithCertificates.certificates.alarm.return_value = ""
 
 
+@incident(Code.PASSWORD_FILE, "it is gone")
+def password_file_unreadable(stage):
+    access = stage.third.server._service.access
+    with patch.object(access, "reload_password_file", side_effect=PasswordFileError("it is gone")):
+        yield
+
+
 @incident(Code.CLOCK_SKEW, "60 s ahead")
 def clock_wrong(stage):
     clock = stage.third.raft.cluster_clock
@@ -357,7 +372,7 @@ def test_every_tool_names_the_problem_until_it_is_cured(name, start):
         summary = code.summary.format(nodes="node3" if "{" in code.summary else "")
         summary = summary.replace("node3", "node2") if name == "clients_at_the_limit" else summary
         shown = stage.outputs()
-        assert all(f"Degraded: {summary}. " in shown[t] for t in ("STATUS", "top", "status")), shown
+        assert all(f"Degraded: {summary}." in shown[t] for t in ("STATUS", "top", "status")), shown
 
     stage.await_silence()
 
@@ -409,6 +424,17 @@ def test_cluster_whose_frozen_node_has_woken_shows_nothing():
             )
 
         cluster.eventually(is_silent, "no tool shows a problem")
+
+
+def test_tool_whose_login_is_refused_names_that_and_no_outage(start):
+    stage = start()
+    stage.admin.call("ACL", "SETUSER", "default", ">secret")
+    stage.cluster.eventually(lambda: not any(n.status() for n in stage.cluster.nodes), "it applies")
+
+    assert {each.code for each in stage.health().problems} == {Code.LOGIN_REFUSED}
+    stage.admin.call("ACL", "SETUSER", "default", "nopass")
+    stage.cluster.eventually(stage.watched.status, "it applies")
+    stage.await_silence()
 
 
 def test_node_says_what_the_primary_knows_about_it(start):
@@ -465,7 +491,7 @@ def test_each_alarm_of_raft_has_a_code():
     assert {kind.name for kind in AlarmKind} <= set(Code)
 
 
-def test_each_code_has_exactly_one_alert():
+def test_each_flaw_has_an_alert():
     rules = re.findall(r"kv_problem\{(.*?)\}", (ROOT / "deploy/alerts.yml").read_text())
 
     def matches(rule: str, code: Code) -> bool:
@@ -475,5 +501,5 @@ def test_each_code_has_exactly_one_alert():
             for label, operator, pattern in re.findall(r'(\w+)(=~|!~|=)"(.*?)"', rule)
         )
 
-    counts = {code: sum(matches(rule, code) for rule in rules) for code in Code}
-    assert counts == {code: int(code.severity is not Severity.INFO) for code in Code}
+    alerted = {code for code in Code if any(matches(rule, code) for rule in rules)}
+    assert alerted == {code for code in Code if code.severity is not Severity.INFO}

@@ -1,0 +1,76 @@
+"""What a node makes of its own state, and of the other nodes' reports. No node runs."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from kvstore.health.codes import Code
+from kvstore.health.node_checks import NodeFacts, node_problems
+from kvstore.health.problems import Problem
+from kvstore.service.health_monitor import PeerReport
+from kvstore.service.health_report import HealthReport
+from raft.status import Alarm, AlarmKind
+from tests.kvstore.handlers.test_advertised_master import as_learner, member, status_of
+
+# node1 leads, and node2 reports.
+READY = replace(status_of(me=2), is_voter=True, has_caught_up=True, voters=3, failures_tolerated=1)
+OUTAGE = replace(READY, is_serving=False, alarms=(Alarm(AlarmKind.NOT_SERVING, "why"),))
+
+
+def with_third(third):
+    return NodeFacts(replace(READY, members=(*READY.members[:2], third)))
+
+
+@pytest.mark.parametrize(
+    ("facts", "code"),
+    [
+        (NodeFacts(READY), None),
+        (NodeFacts(OUTAGE), Code.NOT_SERVING),
+        (NodeFacts(replace(OUTAGE, is_stranded=True)), Code.STRANDED),
+        (NodeFacts(replace(OUTAGE, alarms=(Alarm(AlarmKind.HALTED, "why"),))), Code.HALTED),
+        (NodeFacts(replace(READY, has_caught_up=False)), Code.CATCHING_UP),
+        (NodeFacts(replace(READY, cut_links=(("node1", "node3"),))), Code.LINK_CUT),
+        (NodeFacts(replace(READY, left_behind=("node3",))), Code.CANT_CATCH_UP),
+        (NodeFacts(READY, moved_to="10.0.0.9:6379"), Code.KEYS_MOVED),
+        (NodeFacts(READY, data_bytes=79, data_bytes_max=100, was_memory_full=True), None),
+        (NodeFacts(READY, data_bytes=99, data_bytes_max=100), Code.MEMORY_LOW),
+        (
+            NodeFacts(READY, data_bytes=99, data_bytes_max=100, was_memory_full=True),
+            Code.MEMORY_FULL,
+        ),
+        (with_third(replace(member(3), is_slow=True)), Code.NODE_SLOW),
+        (with_third(replace(member(3), is_behind=True, match_index=1, lag=5)), Code.CATCHING_UP),
+        (with_third(replace(member(3), silent_s=2.5)), None),
+        (with_third(replace(member(3), silent_s=3.5)), Code.NODE_DOWN),
+        # After an election:
+        (with_third(replace(member(3), is_behind=True, match_index=0, silent_s=0.1)), None),
+        (
+            with_third(replace(member(3), is_behind=True, match_index=0, silent_s=1.5)),
+            Code.NODE_DOWN,
+        ),
+        (with_third(replace(as_learner(member(3)), link="timed out")), Code.LEARNER_AWAY),
+    ],
+)
+def test_problem_is_derived_from_the_facts(facts, code):
+    assert [each.code for each in node_problems(facts)] == [code] * bool(code)
+
+
+def hearing(name, *problems):
+    return HealthReport(READY, [], {name: PeerReport(problems, 0, 0.0)})
+
+
+def test_follower_that_is_cut_off_accuses_nobody_else():
+    lost = Problem.of(Code.NO_MAJORITY, "no majority can be reached", "node3")
+
+    report = hearing("node3", lost, Problem.of(Code.NODE_DOWN, "no answer", "node1"))
+
+    assert [(each.code, each.nodes) for each in report.problems] == [("NOT_SERVING", ("node3",))]
+    assert report.headline.startswith("Degraded: node3 can't serve requests now. ")
+
+
+def test_node_is_not_healthy_once_its_primary_has_lost_the_majority():
+    report = hearing("node1", Problem.of(Code.NO_MAJORITY, "no majority answers", "node1"))
+
+    assert report.headline == "Not healthy: no majority of the voters follows a primary."
