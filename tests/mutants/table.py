@@ -642,7 +642,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "            if not self._has_vote and self.membership_is_settled:\n",
         "            if not self.membership.members:\n",
-        seed=7,
+        seed=15,
     ),
     Mutant(
         "removed-server-not-told",
@@ -1692,7 +1692,7 @@ MUTANTS: Final = (
         "        return self._number + 1\n",
         "        return self._number + (self._request is None)\n",
         "tests/raft/requests/test_follower_reads.py::test_request_is_for_all_reads_that_came_before_it_and_no_later_one",
-        seed=33,
+        seed=55,
     ),
     # ---- Writes through any node ----
     Mutant(
