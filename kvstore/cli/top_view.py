@@ -104,14 +104,14 @@ def _keyboard() -> Iterator[Callable[[float], bytes]]:
 
 def _fit(report: TopReport, console: Console) -> Segments:
     """The view with as many rows of each list as the terminal has room for, above a footer."""
-    options, room = console.options.update(height=None), console.height - 1
+    options, height = console.options.update(height=None), console.height - 1
     for rows_max in range(ROWS_MAX, 0, -1):
         view = render_top(report, console.width, rows_max)
-        if len(lines := console.render_lines(view, options, new_lines=True)) <= room:
+        if len(lines := console.render_lines(view, options, new_lines=True)) <= height:
             break
     hint = " Lists are cut: --once shows more." if rows_max < ROWS_MAX else ""
     footer = console.render_lines(_text(f"q quits.{hint}", "dim"), options)[:1]
-    return Segments(segment for line in (*lines[:room], *footer) for segment in line)
+    return Segments(segment for line in (*lines[:height], *footer) for segment in line)
 
 
 def render_top(report: TopReport, width: int, rows_max: int = ROWS_MAX) -> Group:
@@ -142,7 +142,7 @@ def _first_lines(report: TopReport, problems_max: int) -> Iterator[Text]:
         yield _text(f"Also: {', '.join(each.code for each in problems[problems_max:])}")
     if cause and "code" not in cause:
         yield _text(cause["text"], "bold yellow")
-    sections = [cause["section"]] if cause else [each.section for each in problems if each.is_flaw]
+    sections = [cause["section"]] if cause else [each.section for each in problems if each.degrades]
     if sections:
         yield _text(f"What to do: {manual_links.troubleshooting(sections[0])}")
     for name, why in report["missing_nodes"].items():

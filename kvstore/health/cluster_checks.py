@@ -183,7 +183,7 @@ class ClusterStatus:
     def with_flaws(self, committed: int) -> ClusterStatus:
         """The status with its problems. A node that has not applied ``committed`` lags."""
         problems = merge(_reports(self, committed))
-        flaws = tuple(each.text for each in problems if each.is_flaw and each.nodes)
+        flaws = tuple(each.text for each in problems if each.degrades and each.nodes)
         return replace(self, problems=problems, flaws=flaws)
 
 
@@ -264,8 +264,8 @@ def _reports(status: ClusterStatus, committed: int) -> Iterator[tuple[str, Itera
 def _is_judged_by_tool(problem: Problem, observer: NodeReport) -> bool:
     """Whether the tool judges this better than the node, whose report then only gives the time."""
     is_membership = problem.code in (Code.NODE_DOWN, Code.LEARNER_AWAY, Code.OLD_VERSION)
-    is_of_a_stranger = observer.problem is not None and problem.nodes != (observer.node_id,)
-    return is_membership or is_of_a_stranger or problem.code == Code.STRANDED
+    is_from_non_member = observer.problem is not None and problem.nodes != (observer.node_id,)
+    return is_membership or is_from_non_member or problem.code == Code.STRANDED
 
 
 def _unready_nodes(

@@ -89,7 +89,7 @@ def node_problems(facts: NodeFacts) -> list[Problem]:
 def trouble_text(problems: Iterable[Problem]) -> str:
     """The field ``trouble`` of STATUS. A member that is down, or catching up, has never been in it."""
     left_out = Code.NODE_DOWN, Code.CATCHING_UP
-    texts = (each.text for each in problems if each.is_flaw and each.code not in left_out)
+    texts = (each.text for each in problems if each.degrades and each.code not in left_out)
     return "; ".join(dict.fromkeys(texts))
 
 

@@ -45,7 +45,7 @@ class Problem:
         return self.code, tuple(sorted(self.nodes))
 
     @property
-    def is_flaw(self) -> bool:
+    def degrades(self) -> bool:
         """Whether it makes a cluster that serves ``Degraded``."""
         return self.severity != Severity.INFO
 
@@ -121,12 +121,12 @@ def _oldest(problems: Iterable[Problem]) -> int | None:
 def _seriousness(problem: Problem) -> tuple[object, ...]:
     is_critical = problem.severity == Severity.CRITICAL
     rank = _RANKS.get(problem.code, len(_RANKS))
-    return not problem.is_flaw, not is_critical, rank, problem.nodes
+    return not problem.degrades, not is_critical, rank, problem.nodes
 
 
 def headline(problems: Sequence[Problem], state: str, *, serves: bool) -> str:
     """The verdict, with the worst of the merged problems. ``state`` says who leads, if one does."""
-    flaws = [each for each in problems if each.is_flaw]
+    flaws = [each for each in problems if each.degrades]
     if not serves:
         causes = [each for each in flaws if each.code in OUTAGES] or flaws
         return f"Not healthy: {causes[0].summary if causes else 'no primary is known'}."

@@ -181,7 +181,7 @@ def _style(node: NodeReport, status: ClusterStatus) -> str:
         return _DOUBTFUL if node.is_unreachable_learner else _BAD
     if node.node_id == status.primary:
         return f"bold {_GOOD}"
-    is_named = any(each.is_flaw and node.node_id in each.nodes for each in status.problems)
+    is_named = any(each.degrades and node.node_id in each.nodes for each in status.problems)
     return _DOUBTFUL if is_named else ""
 
 

@@ -44,8 +44,8 @@ from raft.storage.wal_format import DataFilesDeletedError
 log = logging.getLogger(__name__)
 
 INTERVAL_S: Final = 0.5
-OTHER_CLUSTERS_INTERVAL_S: Final = 3.0
-CERTIFICATE_INTERVAL_S: Final = 3.0
+OTHER_CLUSTERS_INTERVAL_S: Final = 2.0
+CERTIFICATE_INTERVAL_S: Final = 2.0
 FIRST_CONTACT_S: Final = 5.0  # by then a newly added node has heard from the primary
 
 

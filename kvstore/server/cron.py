@@ -13,9 +13,9 @@ from typing import Final
 from kvstore.handlers.discovery_commands import SwitchMasterNotifier
 from kvstore.server.connection import Connection
 from kvstore.server.connection_states import ConnectionState
-from kvstore.service.health_monitor import CHECK_INTERVAL_S
 from kvstore.service.health_report import check_health
 from kvstore.service.service import Service
+from raft.status import NodeStatus
 from raft.util.fatal import FatalErrorGuard
 
 INTERVAL_S: Final = 0.1
@@ -39,7 +39,7 @@ class ServerCron:
         self._switch_notifier = SwitchMasterNotifier(service)
         self._was_halted = False  # at the last tick
         self._idle_checked_s = 0.0  # when idle clients were last checked
-        self._health_checked_s = 0.0
+        self._checked_status: NodeStatus | None = None  # each second brings a new one
         self._stopped = threading.Event()
         self._thread: threading.Thread | None = None
 
@@ -71,9 +71,10 @@ class ServerCron:
         self._stop_idle_threads()
         service.cron()
         self._switch_notifier.cron()
-        if service.clock.now_s() >= self._health_checked_s + CHECK_INTERVAL_S:
-            self._health_checked_s = service.clock.now_s()
-            check_health(service)
+        status = service.statistics.recent.probes.status
+        if status is not None and status is not self._checked_status:
+            self._checked_status = status
+            check_health(service, status)
 
     def _close_idle_clients(self) -> None:
         limit_s, now_s = self._service.runtime_config.idle_s_max, self._service.clock.now_s()

@@ -28,9 +28,7 @@ from raft.util.json_input import parse_json
 log = logging.getLogger(__name__)
 
 HEALTH_MESSAGE: Final = b"HEALTH"  # the app message type
-CHECK_INTERVAL_S: Final = 0.5
-REPEAT_S: Final = 1.0
-EXPIRY_S: Final = 3.5
+EXPIRY_S: Final = 3.5  # of a report, which is repeated each second
 # What no election and no client can cure. The other flaws come and go, and are logged as warnings.
 _ERRORS: Final = frozenset(
     (
@@ -58,8 +56,9 @@ class HealthMonitor:
         self._since: dict[object, int | None] = {}  # of the last check's problems, by their key
         self._logged: dict[object, Problem] = {}
         self._peer_reports: dict[str, PeerReport] = {}  # by node name
-        self._sent: Sequence[Problem] = ()
-        self._sent_s = 0.0
+        self._has_reported = (
+            False  # the last report had problems, so their end must be reported too
+        )
 
     def set_alarm(self, code: Code, text: str) -> None:
         """Record what a check has found. An empty text clears it."""
@@ -82,19 +81,20 @@ class HealthMonitor:
         report = from_json(parse_json(problems)), int(failures_tolerated), self._clock.now_s()
         self._peer_reports[node_id.decode()] = PeerReport(*report)
 
-    def update(self, status: NodeStatus, own: Sequence[Problem], told: Sequence[Problem]) -> None:
-        """Process a check's result. ``told`` is what the primary knows about this node."""
+    def update(
+        self, status: NodeStatus, own: Sequence[Problem], from_primary: Sequence[Problem]
+    ) -> None:
+        """Process a check's result. ``from_primary`` is what the primary knows about this node."""
         lasting = [each for each in own if each.key in self._since]
         self._since = {each.key: each.since for each in own}
-        self._log_changes({each.key: each for each in (*told, *lasting)})
-        is_due = bool(lasting) and self._clock.now_s() >= self._sent_s + REPEAT_S
-        if is_due or lasting != self._sent:
+        self._log_changes({each.key: each for each in (*from_primary, *lasting)})
+        if lasting or self._has_reported:
             self._send_report(status, lasting)
 
     def _log_changes(self, current: dict[object, Problem]) -> None:
         for key, each in current.items():
             if key not in self._logged:
-                level = logging.WARNING if each.is_flaw else logging.INFO
+                level = logging.WARNING if each.degrades else logging.INFO
                 level = logging.ERROR if each.code in _ERRORS else level
                 log.log(level, "problem began %s: %s. %s", _fields(each), each.text, each.cure)
         for key, each in self._logged.items():
@@ -104,7 +104,7 @@ class HealthMonitor:
         self._logged = current
 
     def _send_report(self, status: NodeStatus, problems: Sequence[Problem]) -> None:
-        self._sent, self._sent_s = problems, self._clock.now_s()
+        self._has_reported = bool(problems)
         me, tolerated = status.identity.node_id.encode(), b"%d" % status.failures_tolerated
         args = HEALTH_MESSAGE, me, tolerated, json.dumps(to_json(problems)).encode()
         message = encode_payload(0, args)

@@ -39,24 +39,24 @@ class HealthReport(NamedTuple):
     peers: dict[str, PeerReport]  # by name
 
     @property
-    def _of_primary(self) -> PeerReport | None:
+    def _primary_report(self) -> PeerReport | None:
         return self.peers.get(self.status.leader.node_id) if self.status.leader else None
 
     @property
-    def told(self) -> list[Problem]:
+    def from_primary(self) -> list[Problem]:
         """What the primary knows about this node."""
-        problems = self._of_primary.problems if self._of_primary else ()
+        problems = self._primary_report.problems if self._primary_report else ()
         return [each for each in problems if each.nodes == (self.status.identity.node_id,)]
 
     @property
     def trouble(self) -> str:
         """This node's problems in words; "" if it has none."""
-        return trouble_text((*self.own, *self.told))
+        return trouble_text((*self.own, *self.from_primary))
 
     @property
     def failures_tolerated(self) -> int:
         """How many more voters may fail. Only the primary knows which ones keep up."""
-        views = self.status, self._of_primary or self.status
+        views = self.status, self._primary_report or self.status
         return min(each.failures_tolerated for each in views)
 
     @property
@@ -65,7 +65,7 @@ class HealthReport(NamedTuple):
         reports = [(self.status.identity.node_id, self.own)]
         for name, report in self.peers.items():
             # That another follower misses a member may be the fault of that follower.
-            ignored = () if report is self._of_primary else (Code.NODE_DOWN, Code.LEARNER_AWAY)
+            ignored = () if report is self._primary_report else (Code.NODE_DOWN, Code.LEARNER_AWAY)
             found = [each for each in report.problems if each.code not in ignored]
             reports.append((name, [*map(beside_a_majority, found)] if self._serves else found))
         return merge(reports)
@@ -83,7 +83,7 @@ class HealthReport(NamedTuple):
     @property
     def _serves(self) -> bool:
         """Whether this node serves. It may still hear a primary that has lost its majority."""
-        of_primary = self._of_primary.problems if self._of_primary else ()
+        of_primary = self._primary_report.problems if self._primary_report else ()
         is_lost = any(each.code == Code.NO_MAJORITY for each in of_primary)
         return self.status.is_serving and self.status.leader is not None and not is_lost
 
@@ -94,11 +94,11 @@ def health_report(service: Service, status: NodeStatus) -> HealthReport:
     return HealthReport(status, own, service.health.peer_reports)
 
 
-def check_health(service: Service) -> None:
-    """Check this node for the log and the other nodes. Called periodically by one thread."""
-    report = health_report(service, service.node.status())
+def check_health(service: Service, status: NodeStatus) -> None:
+    """Check this node for the log and the other nodes. One thread calls it each second."""
+    report = health_report(service, status)
     if not service.node.driver.stopping:  # it has closed its links
-        service.health.update(report.status, report.own, report.told)
+        service.health.update(report.status, report.own, report.from_primary)
 
 
 def _facts(service: Service, status: NodeStatus) -> NodeFacts:

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import Final
 
 from raft.node import RaftNode
+from raft.status import NodeStatus
 
 INTERVAL_S: Final = 1.0  # between readings of the links and the processor
 CPU_READINGS: Final = 6
@@ -27,6 +28,7 @@ class Probes:
         self._cpu_s = deque([(node.clock.now_s(), cpu_clock())], CPU_READINGS)
         self._round_trips_ms: dict[str, tuple[float, int]] = {}  # by node name
         self.primary_round_trip_s = 0.0  # 0 on the primary, and while it is not known
+        self.status: NodeStatus | None = None  # of the last reading; the health check uses it too
 
     def cron(self) -> None:
         """Take the readings that are due."""
@@ -39,7 +41,8 @@ class Probes:
 
     def _read_links(self, now_s: float) -> None:
         readings, primary_ms = {}, 0
-        for each in self._node.status().members:
+        self.status = self._node.status()
+        for each in self.status.members:
             name = each.member.node_id
             if each.round_trip_ms is not None and each.link == "up":
                 readings[name] = now_s, each.round_trip_ms

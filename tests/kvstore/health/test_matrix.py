@@ -33,7 +33,7 @@ from kvstore.manager.manager import SERVER_SCRIPT
 from kvstore.manager.remote_cluster import ClusterOperator, quorum_risk
 from kvstore.manager.status_table import render_status
 from kvstore.node import backup_schedule, watchdog
-from kvstore.server import cron
+from kvstore.service.activity import probes
 from kvstore.service.backup_state import BackupState
 from kvstore.settings.address import Address
 from kvstore.settings.passwords import PasswordFileError
@@ -126,7 +126,7 @@ def printed(view: object) -> str:
 def start(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> Iterator[Callable[..., Stage]]:
     caplog.set_level(logging.INFO, "kvstore.service.health_monitor")
     with ExitStack() as stack:
-        stack.enter_context(patch.object(cron, "CHECK_INTERVAL_S", 0.0))
+        stack.enter_context(patch.object(probes, "INTERVAL_S", 0.05))
         stack.enter_context(patch.object(watchdog, "INTERVAL_S", 0.05))
         stack.enter_context(patch.object(watchdog, "OTHER_CLUSTERS_INTERVAL_S", 0.05))
         stack.enter_context(patch.object(watchdog, "CERTIFICATE_INTERVAL_S", 0.05))
