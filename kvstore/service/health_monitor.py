@@ -56,9 +56,7 @@ class HealthMonitor:
         self._since: dict[object, int | None] = {}  # of the last check's problems, by their key
         self._logged: dict[object, Problem] = {}
         self._peer_reports: dict[str, PeerReport] = {}  # by node name
-        self._has_reported = (
-            False  # the last report had problems, so their end must be reported too
-        )
+        self._has_reported = False  # the last report had problems, so another must end them
 
     def set_alarm(self, code: Code, text: str) -> None:
         """Record what a check has found. An empty text clears it."""

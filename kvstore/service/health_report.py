@@ -114,8 +114,7 @@ def _facts(service: Service, status: NodeStatus) -> NodeFacts:
         heartbeat_s=settings.heartbeat_interval_s,
         data_bytes=limit + service.memory.excess_bytes,
         data_bytes_max=limit,
-        was_memory_full=service.clock.now_s()
-        < service.statistics.memory_excess.last_s + FULL_FOR_S,
+        was_memory_full=service.clock.now_s() < service.statistics.memory_full_s + FULL_FOR_S,
         clients=_client_load(service),
         pause=pause and ActivePause(*pause),
         backup=_backup_age(service),

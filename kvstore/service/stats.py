@@ -167,7 +167,6 @@ class OverLimitTimer:
         self._clock = clock
         self._since_s: float | None = None  # None: not over the limit now
         self._earlier_s = 0.0
-        self.last_s = -math.inf  # when it was last seen over the limit
 
     def reset(self) -> None:
         self._since_s, self._earlier_s = None, 0.0
@@ -177,10 +176,8 @@ class OverLimitTimer:
         if not is_over_limit:
             self._earlier_s += self.current_s
             self._since_s = None
-            return
-        self.last_s = self._clock.now_s()
-        if self._since_s is None:
-            self._since_s = self.last_s
+        elif self._since_s is None:
+            self._since_s = self._clock.now_s()
 
     @property
     def current_s(self) -> float:
@@ -221,6 +218,7 @@ class Statistics:
         self.history = SampleHistory(self.reads, self.writes, clock)
         self.memory_peak_bytes = 0
         self.memory_excess = OverLimitTimer(clock)
+        self.memory_full_s = -math.inf  # when it last had an excess
         self._slow_logged_s = 0.0  # when a slow write was last logged
 
     def reset(self) -> None:
@@ -245,6 +243,8 @@ class Statistics:
         self.received_rate.sample(self.traffic.received.totals()[0])
         self.sent_rate.sample(self.traffic.sent.totals()[0])
         self.memory_excess.sample(is_over_limit=has_excess)
+        if has_excess:
+            self.memory_full_s = self._clock.now_s()
         self.history.cron()
         self.recent.cron()
         self.memory_peak_bytes = max(self.memory_peak_bytes, memory_bytes)
