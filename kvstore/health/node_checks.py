@@ -17,6 +17,7 @@ MEMORY_WARNING: Final = 0.8  # of what --max-memory leaves for the data
 CLIENTS_WARNING: Final = 0.9  # of --max-clients
 BACKUP_GRACE_S: Final = 60  # for a backup that is due, also after a start
 LATE_S: Final = 1.0  # by which a member may miss its heartbeat, or its answer to one
+FIRST_ANSWER_S: Final = 0.25  # to a new primary
 _LAST_DATE_S: Final = 253_402_300_799  # the end of the year 9999
 _LATE_PRIMARY: Final = (
     "answers of the primary take over a second: check this node's network and load"
@@ -166,7 +167,7 @@ def _member_problems(status: NodeStatus, heartbeat_s: float) -> Iterator[Problem
         name = each.member.node_id
         # A new primary asks all members at once, and knows nothing of their logs until they answer.
         is_unheard = each.is_behind and not each.match_index
-        is_silent = (each.silent_s or 0) > LATE_S + (0 if is_unheard else heartbeat_s)
+        is_silent = (each.silent_s or 0) > (FIRST_ANSWER_S if is_unheard else heartbeat_s + LATE_S)
         if _is_gone(each) or (each.link and is_silent and each.snapshot is None):
             code = Code.LEARNER_AWAY if each.member.stays_learner else Code.NODE_DOWN
             why = each.link if _is_gone(each) else "connected, but silent"

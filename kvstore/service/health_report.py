@@ -76,7 +76,9 @@ class HealthReport(NamedTuple):
         status, problems = self.status, self.problems
         down = {name for each in problems if each.code == Code.NODE_DOWN for name in each.nodes}
         well = sum(m.member.voter and m.member.node_id not in down for m in status.members)
-        tolerance = tolerance_text(well, status.voters, self.failures_tolerated)
+        # Raft gives up on a silent member some seconds later.
+        tolerated = min(self.failures_tolerated, max(0, well - status.voters // 2 - 1))
+        tolerance = tolerance_text(well, status.voters, tolerated)
         state = f"{status.leader.node_id} is primary; {tolerance}" if status.leader else ""
         return headline(problems, state, serves=self._serves)
 

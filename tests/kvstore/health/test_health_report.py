@@ -74,3 +74,9 @@ def test_node_is_not_healthy_once_its_primary_has_lost_the_majority():
     report = hearing("node1", Problem.of(Code.NO_MAJORITY, "no majority answers", "node1"))
 
     assert report.headline == "Not healthy: no majority of the voters follows a primary."
+
+
+def test_headline_does_not_count_on_a_silent_member():
+    report = HealthReport(READY, node_problems(with_third(replace(member(3), silent_s=4))), {})
+
+    assert report.headline.endswith("2 of 3 nodes tolerate 0 failures.")
