@@ -241,16 +241,22 @@ class Node:
     def compact_log(self) -> None:
         """Save the state of this primary, and drop the log so far, even if clients can't write."""
         raft = self.raft
-        with patch.object(raft.disk, "_segment_bytes_max", 1):
-            for _ in range(3):
-                last_index = raft.propose([raft.driver.machine.stamp(raft.stamp_ms())]).last_index
-        raft.save_state()
+
+        def append() -> int:
+            return raft.propose([raft.driver.machine.stamp(raft.stamp_ms())]).last_index
 
         def is_compacted() -> bool:
+            # Followers may commit entries before this node writes them, and then it may write them
+            # into one segment. So each attempt begins another.
+            last_index = append()
+            raft.save_state()
             raft.driver.compact_log(last_index)
-            return raft.disk.first_index >= last_index - 1
+            return raft.disk.first_index >= wanted_index
 
-        eventually(is_compacted, "the log is compacted")
+        with patch.object(raft.disk, "_segment_bytes_max", 1):
+            append()
+            wanted_index = append()
+            eventually(is_compacted, "the log is compacted")
 
     @contextmanager
     def misapplying(self, right: bytes, wrong: bytes) -> Iterator[None]:
