@@ -246,8 +246,9 @@ def _reports(status: ClusterStatus, committed: int) -> Iterator[tuple[str, Itera
     found += version_problems({n.node_id: n.version for n in status.nodes if n.version})
     is_lost = False
     if not status.healthy:
-        found.append(outage(status))
-        is_lost = outage(status).code == Code.NO_MAJORITY
+        cause = outage(status)
+        found.append(cause)
+        is_lost = cause.code == Code.NO_MAJORITY
     yield "", found
     keys = {each.key for each in found}
     for node in status.nodes:

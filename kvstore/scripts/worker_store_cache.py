@@ -403,11 +403,6 @@ class WorkerKeyspace(Keyspace):
         elif key in self._table:
             self._index_value(key, self._table.pop(key)[3], None)
 
-    def _store_row(self, key: bytes, version: int, expiry: int, value: Value) -> None:
-        """Like ``put``, but it is no change: the key is not dirty, and no memory is counted."""
-        old = self._table.put(key, version, expiry, value)
-        self._index_value(key, None if old is None else old[3], value)
-
     # ---- Fetching ----
 
     def _ensure_cached(self, keys: Iterable[bytes]) -> None:
