@@ -16,6 +16,8 @@ from unittest.mock import Mock, patch
 
 from kvstore.errors import KVError
 from kvstore.protocol.resp import error_text
+from kvstore.state import batch_sessions, sessions
+from kvstore.state.internal_entries import due_payloads
 from raft.driver.leader_eligibility import LeaderEligibility
 from raft.storage.disk import RecoverableDiskError
 from tests.differential.servers import Address, redis_server
@@ -26,6 +28,7 @@ from tests.support.local_cluster import Client, LocalCluster, Node, local_cluste
 Request = Sequence[str | bytes]
 
 _DISK_BYTES: Final = 1 << 40
+_YEAR_MS: Final = 365 * 24 * 3600 * 1000
 _TIMESTAMP: Final = re.compile(rb"\b\d{13}(-\d+)?\b")  # also as a stream id
 _TIMESTAMP_MIN: Final = 10**12
 
@@ -149,11 +152,18 @@ class Store(Server):
         self.set_free_disk_bytes(_DISK_BYTES)
 
     def reset(self, *setup: Request) -> None:
-        """Also waits until the pops so far are acknowledged, as that changes the state hash."""
+        """Also waits for all pending work, so that only new requests change the state hash."""
         super().reset(*setup)
         self.operator.call("PING")
-        state = self.nodes[0].server._service.store
-        eventually(lambda: not state.deliveries, "all pops are acknowledged")
+        eventually(self._is_idle, "all pops are acknowledged, and the cron has nothing to propose")
+
+    def _is_idle(self) -> bool:
+        """A node is ready before its cron has numbered the members and advertised a master."""
+        primary = self.nodes[0]
+        service, new_master = primary.server._service, primary.server._announcer.due_master()
+        with service.machine.lock:
+            due = due_payloads(primary.raft, service.store, new_master=new_master)
+            return not (due or service.store.deliveries)
 
     def status(self) -> dict[str, Any]:
         return json.loads(self.operator.call("STATUS"))
@@ -213,7 +223,10 @@ class Store(Server):
 
 @contextmanager
 def running_store(directory: Path, nodes: int = 1) -> Iterator[Store]:
+    """Its sessions never expire: one of an earlier test would change the state hash in a later one."""
     with ExitStack() as stack:
+        stack.enter_context(patch.object(sessions, "SESSION_TTL_MS", _YEAR_MS))
+        stack.enter_context(patch.object(batch_sessions, "BATCH_SESSION_TTL_MS", _YEAR_MS))
         cluster = stack.enter_context(local_cluster(directory, nodes=0))
         http_ports = find_free_ports(nodes)
         for number, port in enumerate(http_ports):
