@@ -476,14 +476,15 @@ def test_tools_stay_out_of_their_own_reports(start):
     stage.outputs()
     assert len(json.loads(stage.fetch("/keys"))["keys"]) == 50
     stage.fetch("/memory?scan=all")
-    stage.watched.ask("INCR", "key:1")
+    # It stays open, because a closed connection counts until its node has noticed that.
+    stage.watched.connect().ask("INCR", "key:1")
 
     report = json.loads(stage.watched.call("TOP"))
 
     assert {each["name"] for each in report["commands"]} <= {"CONFIG", "INCR", "MSET"}
     assert report["errors"] == [{"code": "ERR", "count": 1}]
     assert [(each["host"], each["connections"]) for each in report["connections"]] == [
-        ("127.0.0.1", 1)
+        ("127.0.0.1", 2)
     ]
 
 
