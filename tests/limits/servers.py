@@ -153,7 +153,8 @@ class Store(Server):
 
     def reset(self, *setup: Request) -> None:
         """Also waits for all pending work, so that only new requests change the state hash."""
-        super().reset(*setup)
+        # A pause that has ended stays in the state, and the next CLIENT UNPAUSE would log an entry.
+        super().reset(["CLIENT", "UNPAUSE"], *setup)
         self.operator.call("PING")
         eventually(self._is_idle, "all pops are acknowledged, and the cron has nothing to propose")
 
