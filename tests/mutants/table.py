@@ -212,7 +212,7 @@ MUTANTS: Final = (
         "        return self.role is Role.LEADER and not self.is_witness\n",
         "        return self.role is Role.LEADER\n",
         "tests/raft/core/test_witness.py::test_witness_that_leads_takes_no_write_no_read_and_no_change",
-        seed=15,
+        seed=7,
     ),
     Mutant(
         "witness-waits-for-a-commit",

@@ -300,4 +300,7 @@ class RawClient:
     def expect(self, wanted: str) -> None:
         """The next bytes are these; a blank stands for CR LF."""
         data = wanted.replace(" ", "\r\n").encode() + b"\r\n"
-        assert self.file.read(len(data)) == data
+        # Line by line, or a shorter reply would fail only at the socket's timeout.
+        for line in data.splitlines(keepends=True):
+            found = self.file.read(len(line))
+            assert found == line, f"{found!r}, not {line!r} of {wanted!r}"

@@ -103,11 +103,14 @@ def test_long_command_is_one_entry_until_all_members_know_chunks(
 ) -> None:
     """An older version would take a chunk for damage."""
     trio = make_trio(ENDLESS)
+    leader, follower, _ = trio.servers
 
-    trio.await_applied(trio.servers[0].set("long", VALUE))
+    index = leader.set("long", VALUE)
+    trio.await_applied(index)
 
     whole = EntryKind.COMMAND, len(LONG)
-    eventually(lambda: kinds_and_sizes(trio.servers[1])[-1] == whole, "it is on the disk")
+    eventually(lambda: follower.node.disk.last_index >= index, "it is on the disk")
+    assert kinds_and_sizes(follower)[-1] == whole
 
 
 def test_long_write_lets_others_pass_and_goes_back_to_its_caller_when_the_leader_changes(
