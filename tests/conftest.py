@@ -49,6 +49,7 @@ LONGEST = (
     "tests/simulation/test_simulation.py",
     "tests/libraries/queues/test_queues.py",
     "tests/disturbances/test_matrix.py",
+    "tests/limits/test_matrix.py",
     "tests/offered/test_todays_examples.py",
     "tests/differential/test_differential.py",
     "tests/request_paths/test_limits.py",

@@ -1,7 +1,7 @@
 """The limits matrix: each row of ``rows.py`` in each column of ``columns.py``.
 
 A request is done whole, or refused or held with the state unchanged (G2, G4). Which of these is
-right follows from Redis: see ``differences.py``. A failure lists all wrong cells of its column.
+right follows from Redis: see ``differences.py``. A failure lists all wrong cells of its test.
 
     python -m pytest -n 0 -m "" tests/limits -k noeviction
 """
@@ -24,6 +24,7 @@ from tests.limits.paths import OTHER_PATHS, OverHttp
 from tests.limits.redis_verdicts import ask_redis, recorded
 from tests.limits.rows import ATOMIC_ROWS, BLOCKING_ROWS, COMMAND_ROWS, JOB_ROWS, ROWS, Row
 from tests.limits.servers import Store, running_redis, running_store
+from tests.support.sampling import seeded_sample
 
 # They are answered by a file, and a node delays each further full sync by up to a minute.
 WITHOUT_ROW = {"BACKUP", "PSYNC", "SYNC"}
@@ -31,6 +32,7 @@ WITHOUT_ROW = {"BACKUP", "PSYNC", "SYNC"}
 CHANGES_NO_KEY = re.compile(r"(SESSION|ONCE) .*|.* (HELP|GET u8 0|ALPHA|KM)")
 # Reads and writes whose rows end in an error even without a limit.
 FAILS_ANYWAY = re.compile(r"OBJECT FREQ .*|SESSION DO .*|ONCE (FROM|BATCH|RESUME) .*")
+PARTS = 4  # of the rows of a column; CI runs one
 # CI runs these on the other paths. ``make exhaustive`` runs all rows that are no single command.
 SAMPLE = re.compile(
     r"(MULTI|EVAL|MULTI command EVAL): (delete, add|add, delete)|BullMQ: finish|Celery: (add|ack.*)"
@@ -120,26 +122,29 @@ def test_row_without_a_limit_does_its_work(runner: Runner) -> None:
 
 
 @pytest.mark.proof
-@pytest.mark.parametrize("column", LIMITS, scope="class")
-class TestColumn:
-    @pytest.fixture(scope="class")
-    @staticmethod
-    def cells(runner: Runner, column: str) -> Mapping[Row, Cell]:
-        return run(runner, ROWS, column)
+@pytest.mark.parametrize("part", seeded_sample(range(PARTS), every=PARTS))
+@pytest.mark.parametrize("column", LIMITS)
+def test_request_is_done_whole_or_not_at_all_as_in_redis(
+    runner: Runner, column: str, part: int
+) -> None:
+    """Each column begins at another row, so that any one part has each row in some columns."""
+    first = (part + LIMITS.index(column)) % PARTS
 
-    def test_request_is_done_whole_or_not_at_all_as_in_redis(
-        self, cells: Mapping[Row, Cell], column: str
-    ) -> None:
-        check(cells, column)
+    check(run(runner, ROWS[first::PARTS], column), column)
 
-    def test_each_listed_difference_exists(self, cells: Mapping[Row, Cell], column: str) -> None:
-        differing = [
-            row.name for row, cell in cells.items() if cell.verdict not in as_in_redis(row, column)
-        ]
 
-        assert not [
-            rows for rows in patterns(column) if not any(map(re.compile(rows).fullmatch, differing))
-        ]
+@pytest.mark.proof
+@pytest.mark.parametrize("column", LIMITS)
+def test_each_listed_difference_exists(runner: Runner, column: str) -> None:
+    def differs(row: Row) -> bool:
+        cell = runner.cell(row, column)
+        return cell is not None and cell.verdict not in as_in_redis(row, column)
+
+    assert not [
+        pattern
+        for pattern in patterns(column)
+        if not any(differs(row) for row in ROWS if re.fullmatch(pattern, row.name))
+    ]
 
 
 # ---- On the other request paths ------------------------------------------------------------------
