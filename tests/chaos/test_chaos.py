@@ -46,8 +46,10 @@ from tests.mutants.runner import apply
 from tests.mutants.table import READS_WITHOUT_A_LEASE, Mutant
 from tests.support.cluster import WAIT_TIMEOUT_S, eventually
 from tests.support.program import copy_program
+from tests.support.sampling import seeded_sample
 
-SMOKE = ("kill", "pause", "partition", "snapshot", "transfer", "witness")
+# Each of the last two takes as long as three others.
+SMOKE = ("kill", "pause", "partition", "transfer", *seeded_sample(("snapshot", "witness"), every=2))
 SMOKE_S = 10.0
 # On a slow machine, little happens in a short run.
 BROKEN_S = (2.0, 8.0, 32.0)

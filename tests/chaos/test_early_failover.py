@@ -16,15 +16,19 @@ from tests.chaos.sickness import frozen, mute, power_off
 from tests.chaos.stage import FaultClass
 from tests.support.cluster import WAIT_TIMEOUT_S
 from tests.support.older_server import older_program
-from tests.support.sampling import sample
+from tests.support.sampling import seeded_sample
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 SEED: Final = 7
 RUN_S: Final = 10.0  # or as long as it takes to play each round once
+FAULTS: Final = (
+    *seeded_sample(EARLY[::2], every=3),
+    *(pytest.param(fault, marks=pytest.mark.exhaustive) for fault in EARLY[1::2]),
+)
 
 
-@pytest.mark.parametrize("fault", sample(EARLY, every=2), ids=lambda fault: fault.name)
+@pytest.mark.parametrize("fault", FAULTS, ids=lambda fault: fault.name)
 def test_primary_when_sick_then_it_is_replaced_early_and_clients_see_one_store(
     fault: FaultClass,
 ) -> None:

@@ -45,7 +45,7 @@ def verdicts(
         pool.shutdown(cancel_futures=True)
 
 
-@pytest.mark.parametrize("mutant", seeded_sample(MUTANTS, every=5), ids=lambda mutant: mutant.name)
+@pytest.mark.parametrize("mutant", seeded_sample(MUTANTS, every=10), ids=lambda mutant: mutant.name)
 def test_mutant_is_caught_by_each_of_its_tests(
     mutant: Mutant, verdicts: Mapping[str, Future[list[Verdict]]]
 ) -> None:

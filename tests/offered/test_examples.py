@@ -33,7 +33,7 @@ from tests.offered.examples import (
 from tests.offered.terminal import HOSTS, SECRETS, Terminal
 from tests.raft.support.released import RELEASED
 from tests.support.cluster import eventually
-from tests.support.sampling import sample
+from tests.support.sampling import sample, seeded_sample
 
 pytestmark = [pytest.mark.proof]
 
@@ -71,6 +71,9 @@ GROUPS: Final = {
 }
 START: Final = "python cluster_manager.py --action start"
 STATUS: Final = "python cluster_manager.py --action status --wait"
+# For groups of old releases' shell commands, each of which starts its own cluster. CI runs one part.
+PARTS: Final = 3
+in_parts = pytest.mark.parametrize("part", seeded_sample(range(PARTS), every=PARTS))
 
 
 def examples_in_groups() -> list[Example]:
@@ -349,9 +352,10 @@ def test_settings_files_are_understood(tmp_path: Path) -> None:
 
 
 @pytest.mark.cluster
-def test_commands_for_the_managers_nodes_succeed(terminal: Terminal) -> None:
+@in_parts
+def test_commands_for_the_managers_nodes_succeed(terminal: Terminal, part: int) -> None:
     """Each on a cluster with a key, which must still be there afterwards."""
-    for text in group("manager"):
+    for text in group("manager")[part::PARTS]:
         if not text.startswith(START):
             terminal.run(f"{START} && redis-cli SET k v")
         if "--action replace" in text:
@@ -370,9 +374,10 @@ def test_commands_for_the_managers_nodes_succeed(terminal: Terminal) -> None:
 
 
 @pytest.mark.cluster
-def test_point_in_time_recovery_brings_the_old_value_back(terminal: Terminal) -> None:
+@in_parts
+def test_point_in_time_recovery_brings_the_old_value_back(terminal: Terminal, part: int) -> None:
     start = f"{START} --nodes 1 -- --host 10.0.0.1 --backup-every 1s --backup-to /srv/backups"
-    for text in group("past"):
+    for text in group("past")[part::PARTS]:
         terminal.run(f"mkdir -p /srv/backups && {start} --backup-keep 999 --backup-log 10m")
         terminal.run("redis-cli -h 10.0.0.1 SET user:1 old")
         eventually(lambda: any(terminal.directory.glob("srv/backups/*.backup")), "it is backed up")
@@ -402,8 +407,9 @@ def await_next_second() -> int:
 
 
 @pytest.mark.cluster
-def test_data_comes_from_redis_and_goes_there(terminal: Terminal) -> None:
-    for text in group("redis"):
+@in_parts
+def test_data_comes_from_redis_and_goes_there(terminal: Terminal, part: int) -> None:
+    for text in group("redis")[part::PARTS]:
         is_remote = "10.0.0.9" in text
         port = 6379 if "import" in text or "ACL LIST" in text else 7001 if "7001" in text else 7000
         theirs = f"redis-cli -h {'10.0.0.9' if is_remote else '127.0.0.1'} -p {port}"

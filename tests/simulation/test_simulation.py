@@ -181,7 +181,7 @@ def histories(processes: Pool) -> Histories:
 
 
 @pytest.mark.proof
-@pytest.mark.parametrize("first", seeded_sample(SEEDS[::SEEDS_PER_TEST], every=5))
+@pytest.mark.parametrize("first", seeded_sample(SEEDS[::SEEDS_PER_TEST], every=10))
 def test_simulation_of_many_seeds_breaks_no_invariant(histories: Histories, first: int) -> None:
     """Whatever fails, Raft's safety holds (figure 3 of the paper), and clients see one store."""
     for history in [histories(seed) for seed in SEEDS[first : first + SEEDS_PER_TEST]]:

@@ -23,7 +23,10 @@ def sample(cases: Iterable[object], every: int, offset: int = 0) -> list[object]
 
 
 def seeded_sample(cases: Iterable[object], every: int) -> list[object]:
-    """Like ``sample``, but the seed decides which. Each case has to be deterministic."""
+    """Like ``sample``, but the seed decides which.
+
+    Each case has to be deterministic, or known to be stable: any new seed may bring it into CI.
+    """
     return sample(cases, every, run_seed())
 
 
