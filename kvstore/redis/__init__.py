@@ -3,10 +3,9 @@
     from kvstore.redis import Redis
     r = Redis.from_url("redis://a:6379,b:6379,c:6379/0")
 
-In reading order: ``session.py`` cuts requests into batches, ``connection_state.py`` records what to
-restore, and ``nodes.py`` chooses a node, all without I/O. ``failover.py`` drives them, through the
-sockets of ``client.py`` or the streams of ``asyncio.py``. ``silence.py`` tells a slow request from
-a dead connection. ``retry.py``, ``interruptions.py`` and ``pops.py`` end a call that has raised.
+``kvstore/failover/`` makes the decisions. ``connection.py`` drives it, through the sockets of
+``client.py`` or the streams of ``asyncio.py``. ``retry.py``, ``interruptions.py`` and ``pops.py`` end
+a call that has raised.
 """
 
 from __future__ import annotations

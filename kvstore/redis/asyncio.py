@@ -1,4 +1,4 @@
-"""``kvstore.redis`` for asyncio: ``failover.py`` on redis-py's streams, with pools and a client.
+"""``kvstore.redis`` for asyncio: ``connection.py`` on redis-py's streams, with pools and a client.
 
 from kvstore.redis.asyncio import Redis
 r = Redis.from_url("redis://a:6379,b:6379,c:6379/0")
@@ -17,8 +17,11 @@ import redis.asyncio
 from redis.asyncio.retry import Retry
 from redis.backoff import NoBackoff
 
-from kvstore.redis.clock import now_s
-from kvstore.redis.commands import BLOCKING_POPS, Request, command_name, split_requests
+from kvstore.failover.clock import now_s
+from kvstore.failover.commands import BLOCKING_POPS, Request
+from kvstore.failover.outage import Deadline
+from kvstore.failover.session import PENDING
+from kvstore.redis.connection import RedisPyConnection
 from kvstore.redis.errors import (
     NoNodeError,
     NotExactlyOnceWarning,
@@ -27,13 +30,11 @@ from kvstore.redis.errors import (
     ReplyTimeoutError,
     UnreachableError,
 )
-from kvstore.redis.failover import FailoverConnection
-from kvstore.redis.failures import Deadline
 from kvstore.redis.interruptions import raise_if_swallowed
 from kvstore.redis.options import ConnectionClasses, with_hostname_check
-from kvstore.redis.pops import Call, requeue
+from kvstore.redis.pops import CallPops, requeue
+from kvstore.redis.requests import command_name, split_requests
 from kvstore.redis.retry import AsyncGuardedRetry
-from kvstore.redis.session import PENDING
 
 __all__ = [
     "BlockingConnectionPool",
@@ -51,7 +52,7 @@ __all__ = [
 ]
 
 
-_TIMEOUT_CANCELS: Final = sys.version_info < (3, 11, 3)  # see ``_run_step``
+_TIMEOUT_CANCELS: Final = sys.version_info < (3, 11, 3)  # see ``_await_uncancelled``
 
 
 class _TimedReader(asyncio.StreamReader):
@@ -87,8 +88,8 @@ class _TimedReader(asyncio.StreamReader):
             raise redis.TimeoutError("no data")
 
 
-async def _run_step(step: Awaitable[Any]) -> Any:
-    """Await a step that uses redis-py's timeouts, and raise CancelledError only if it was cancelled.
+async def _await_uncancelled(call: Awaitable[Any]) -> Any:
+    """Await a call that uses redis-py's timeouts, and raise CancelledError only if it was cancelled.
 
     Before Python 3.12, ``wait_for`` can swallow a cancellation. Before 3.11.3, a timeout in a task
     that has caught one ends in another.
@@ -97,7 +98,7 @@ async def _run_step(step: Awaitable[Any]) -> Any:
     assert task is not None
     count = task.cancelling()
     try:
-        result = await step
+        result = await call
     except CancelledError:
         if _TIMEOUT_CANCELS and 0 < task.cancelling() <= count:
             raise redis.TimeoutError("timed out") from None
@@ -110,7 +111,7 @@ async def _run_step(step: Awaitable[Any]) -> Any:
     return result
 
 
-class Connection(FailoverConnection, redis.asyncio.Connection):
+class Connection(RedisPyConnection, redis.asyncio.Connection):
     """A ``redis.asyncio.Connection`` with failover and exactly-once writes."""
 
     _no_retry: ClassVar[Any] = Retry(NoBackoff(), 0)
@@ -154,6 +155,8 @@ class Connection(FailoverConnection, redis.asyncio.Connection):
 
     async def _send_requests(self, requests: list[Request], check_health: bool) -> None:
         if not self._is_ready:
+            if self._must_defer(requests):
+                return
             if not (self.awaits_reply or self._is_direct()):
                 await self.connect()
             if self._is_direct():
@@ -175,7 +178,13 @@ class Connection(FailoverConnection, redis.asyncio.Connection):
         self, disable_decoding: bool = False, timeout: float | None = None, **options: Any
     ) -> Any:
         session = self._session
-        if options or timeout is not None or not (self._is_ready and session.in_flight):
+        is_decoded_pop = self._decodes and session.is_popping
+        if (
+            options
+            or is_decoded_pop
+            or timeout is not None
+            or not (self._is_ready and session.in_flight)
+        ):
             return await self._read_with_options(disable_decoding, timeout, options)
         started_s, failure, self._silence = now_s(), None, None
         closes = self._closes
@@ -189,7 +198,7 @@ class Connection(FailoverConnection, redis.asyncio.Connection):
         except BaseException as error:  # noqa: BLE001 - ``_read`` handles or raises it
             reply, failure = PENDING, error
         read = partial(self._io_read, disable_decoding=disable_decoding)
-        deadline = Deadline.after(self._options.reply_timeout_s, started_s=started_s)
+        deadline = Deadline.after(self._reply_timeout_s, started_s=started_s)
         try:
             return await self._read(read, deadline, failure=failure, reply=reply)
         finally:
@@ -203,16 +212,18 @@ class Connection(FailoverConnection, redis.asyncio.Connection):
         closes = options.pop("disconnect_on_error", True)
         read = partial(self._io_read, disable_decoding=disable_decoding, **options)
         if timeout_s is None:
-            deadline = Deadline.after(self._options.reply_timeout_s, is_poll=not closes)
+            deadline = Deadline.after(self._reply_timeout_s, is_poll=not closes)
         else:
             deadline = Deadline.after(timeout_s, is_poll=True)
-        if (reply := await self._read(read, deadline, closes=closes)) is not PENDING:
+        is_decoded_pop = self._decodes and not disable_decoding and self._session.is_popping
+        read_reply = self._read_pop if is_decoded_pop else self._read
+        if (reply := await read_reply(read, deadline, closes=closes)) is not PENDING:
             return reply
         if timeout_s is None:
             raise self._timeout_error()
         return None  # as redis-py does at the end of an explicit timeout
 
-    # ---- I/O for ``FailoverConnection`` ----
+    # ---- I/O for ``RedisPyConnection`` ----
 
     def _io_caller(self) -> object:
         try:
@@ -244,18 +255,15 @@ class Connection(FailoverConnection, redis.asyncio.Connection):
                 self._silence = None
 
     async def _io_connect(self) -> None:
-        await _run_step(super().connect())
+        await _await_uncancelled(super().connect())
 
     async def _io_disconnect(self) -> None:
         await self.disconnect(nowait=True)
 
-    def _io_address_count(self) -> int:
-        return 1  # one timeout covers all of a host's addresses
-
     async def _io_probe(self, probe: Any, request: bytes, timeout_s: float) -> Any:
         probe.socket_timeout = probe.socket_connect_timeout = timeout_s
-        await _run_step(probe.send_packed_command([request]))
-        return await _run_step(probe.read_response())
+        await _await_uncancelled(probe.send_packed_command([request]))
+        return await _await_uncancelled(probe.read_response())
 
     async def _io_close_probe(self, probe: Any) -> None:
         await probe.disconnect(nowait=True)
@@ -320,11 +328,11 @@ class _Pipeline(redis.asyncio.client.Pipeline):
     """A pipeline that requeues the elements of its blocking pops if it fails to return them."""
 
     async def execute(self, raise_on_error: bool = True) -> list[Any]:
-        call = Call()
+        pops = CallPops()
         try:
             return await super().execute(raise_on_error)
         except BaseException as error:
-            requeue(call, error)
+            requeue(pops, error)
             raise
 
 
@@ -340,11 +348,11 @@ class Redis(redis.asyncio.Redis):
     async def execute_command(self, *args: Any, **options: Any) -> Any:
         if command_name(args[0]) not in BLOCKING_POPS:
             return await super().execute_command(*args, **options)
-        call = Call()
+        pops = CallPops()
         try:
             return await super().execute_command(*args, **options)
         except BaseException as error:
-            requeue(call, error)
+            requeue(pops, error)
             raise
 
     def pipeline(self, *args: Any, **options: Any) -> redis.asyncio.client.Pipeline:

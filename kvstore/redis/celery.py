@@ -25,9 +25,9 @@ from celery.states import READY_STATES
 from kombu.transport import redis as redis_transport
 from kombu.utils.url import as_url, parse_url
 
+from kvstore.failover.nodes import split_url
 from kvstore.redis import Connection, ConnectionPool, SSLConnection
 from kvstore.redis.celery_tools import hook_redbeat, hook_reports, own_options, url_for_flower
-from kvstore.redis.nodes import split_url
 from kvstore.redis.options import OWN_OPTIONS
 from kvstore.redis.urls import join_urls
 

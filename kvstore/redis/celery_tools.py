@@ -15,8 +15,8 @@ import celery
 from celery.app import utils as celery_utils
 from kombu.utils import url as kombu_url
 
+from kvstore.failover.nodes import DEFAULT_PORT, Address, Node, parse_nodes, split_url
 from kvstore.redis import Redis, SSLConnection
-from kvstore.redis.nodes import DEFAULT_PORT, Address, Node, parse_nodes, split_url
 from kvstore.redis.options import OWN_OPTIONS
 from kvstore.redis.urls import is_redis_url, join_urls, mask_passwords
 

@@ -1,4 +1,4 @@
-"""The blocking client: ``failover.py`` on redis-py's sockets, and the pools and client around it."""
+"""The blocking client: ``connection.py`` on redis-py's sockets, and the pools and client around it."""
 
 from __future__ import annotations
 
@@ -7,34 +7,25 @@ import socket
 import sys
 import threading
 import time
-from collections.abc import Coroutine
 from functools import partial
-from typing import Any, ClassVar, Final, Self, TypeVar
+from typing import Any, ClassVar, Final, Self
 
 import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from kvstore.redis.clock import now_s
-from kvstore.redis.commands import BLOCKING_POPS, Request, command_name, split_requests
-from kvstore.redis.failover import TIMEOUT_MIN_S, FailoverConnection
-from kvstore.redis.failures import Deadline
+from kvstore.failover.clock import now_s
+from kvstore.failover.commands import BLOCKING_POPS, Request
+from kvstore.failover.link import TIMEOUT_MIN_S
+from kvstore.failover.outage import Deadline
+from kvstore.failover.session import PENDING
+from kvstore.redis.blocking import complete
+from kvstore.redis.connection import RedisPyConnection
 from kvstore.redis.interruptions import raise_if_swallowed, raise_interruption
 from kvstore.redis.options import ConnectionClasses, with_hostname_check
-from kvstore.redis.pops import Call, requeue
+from kvstore.redis.pops import CallPops, requeue
+from kvstore.redis.requests import command_name, split_requests
 from kvstore.redis.retry import GuardedRetry
-from kvstore.redis.session import PENDING
-
-T = TypeVar("T")
-
-
-def _complete(coroutine: Coroutine[Any, Any, T]) -> T:
-    """The result of a coroutine that never suspends."""
-    try:
-        coroutine.send(None)
-    except StopIteration as end:
-        return end.value  # type: ignore[no-any-return]
-    raise AssertionError("a coroutine of the blocking client has suspended")
 
 
 def _is_readable(sock: socket.socket, timeout_s: float) -> bool:
@@ -46,7 +37,7 @@ def _is_readable(sock: socket.socket, timeout_s: float) -> bool:
     return bool(poller.poll(timeout_s * 1000))
 
 
-class Connection(FailoverConnection, redis.Connection):
+class Connection(RedisPyConnection, redis.Connection):
     """A ``redis.Connection`` with failover and exactly-once writes."""
 
     _no_retry: ClassVar[Any] = Retry(NoBackoff(), 0)
@@ -60,9 +51,9 @@ class Connection(FailoverConnection, redis.Connection):
         if self._is_connector():
             super().connect()
         elif self._cluster.has_sessions is False:
-            self.retry.call_with_retry(lambda: _complete(self._open()), lambda error: None)
+            self.retry.call_with_retry(lambda: complete(self._open()), lambda error: None)
         else:
-            _complete(self._open())
+            complete(self._open())
 
     def disconnect(self, *args: Any, **options: Any) -> None:
         self._on_disconnect()
@@ -84,6 +75,8 @@ class Connection(FailoverConnection, redis.Connection):
 
     def _send_requests(self, requests: list[Request], check_health: bool) -> None:
         if not self._is_ready:
+            if self._must_defer(requests):
+                return
             if not (self.awaits_reply or self._is_direct()):
                 self.connect()
             if self._is_direct():
@@ -99,11 +92,12 @@ class Connection(FailoverConnection, redis.Connection):
             self.disconnect()
             raise
         if not is_sent:
-            _complete(self._send_rest())
+            complete(self._send_rest())
 
     def read_response(self, disable_decoding: bool = False, **options: Any) -> Any:
         session = self._session
-        if options or not (self._is_ready and session.in_flight) or self._unsent:
+        is_decoded_pop = self._decodes and session.is_popping
+        if options or is_decoded_pop or not (self._is_ready and session.in_flight) or self._unsent:
             return self._read_with_options(disable_decoding, options)
         started_s, failure, self._silence = now_s(), None, None
         closes = self._closes
@@ -117,9 +111,9 @@ class Connection(FailoverConnection, redis.Connection):
         except BaseException as error:  # noqa: BLE001 - ``_read`` handles or raises it
             reply, failure = PENDING, error
         read = partial(self._io_read, disable_decoding=disable_decoding)
-        deadline = Deadline.after(self._options.reply_timeout_s, started_s=started_s)
+        deadline = Deadline.after(self._reply_timeout_s, started_s=started_s)
         try:
-            return _complete(self._read(read, deadline, failure=failure, reply=reply))
+            return complete(self._read(read, deadline, failure=failure, reply=reply))
         finally:
             del failure  # its traceback refers to this frame
 
@@ -129,10 +123,12 @@ class Connection(FailoverConnection, redis.Connection):
         closes = options.pop("disconnect_on_error", True)
         timeout_s = options.pop("timeout", PENDING)
         if not isinstance(timeout_s, int | float | None):  # absent, or redis-py's sentinel
-            timeout_s = self._options.reply_timeout_s
+            timeout_s = self._reply_timeout_s
         read = partial(self._io_read, disable_decoding=disable_decoding, **options)
         deadline = Deadline.after(timeout_s, is_poll=not closes)
-        if (reply := _complete(self._read(read, deadline, closes=closes))) is PENDING:
+        is_decoded_pop = self._decodes and not disable_decoding and self._session.is_popping
+        read_reply = self._read_pop if is_decoded_pop else self._read
+        if (reply := complete(read_reply(read, deadline, closes=closes))) is PENDING:
             raise self._timeout_error()
         return reply
 
@@ -141,13 +137,13 @@ class Connection(FailoverConnection, redis.Connection):
             return bool(super().can_read(timeout))  # type: ignore[arg-type]
         deadline = Deadline.after(timeout, is_poll=True)
         wait = partial(self._receive, self._await_data, deadline)
-        return _complete(self._run(wait, deadline, closes=False)) is not PENDING
+        return complete(self._run(wait, deadline, closes=False)) is not PENDING
 
     async def _await_data(self, timeout_s: float) -> None:
         if not self._parser.can_read(timeout_s):
             raise redis.TimeoutError("no data")
 
-    # ---- I/O for ``FailoverConnection`` ----
+    # ---- I/O for ``RedisPyConnection`` ----
 
     def _io_caller(self) -> object:
         return threading.get_ident()  # with gevent, that of the greenlet
@@ -266,11 +262,11 @@ class _Pipeline(redis.client.Pipeline):
     """A pipeline that requeues the elements of its blocking pops if it fails to return them."""
 
     def execute(self, raise_on_error: bool = True) -> list[Any]:
-        call = Call()
+        pops = CallPops()
         try:
             return super().execute(raise_on_error)
         except BaseException as error:
-            requeue(call, error)
+            requeue(pops, error)
             raise
 
 
@@ -288,11 +284,11 @@ class Redis(redis.Redis):
     def execute_command(self, *args: Any, **options: Any) -> Any:
         if command_name(args[0]) not in BLOCKING_POPS:
             return super().execute_command(*args, **options)
-        call = Call()
+        pops = CallPops()
         try:
             return super().execute_command(*args, **options)
         except BaseException as error:
-            requeue(call, error)
+            requeue(pops, error)
             raise
 
     def pipeline(self, *args: Any, **options: Any) -> redis.client.Pipeline:

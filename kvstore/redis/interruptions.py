@@ -14,7 +14,7 @@ from typing import Final
 
 from redis import RedisError
 
-_CLIENT_MODULES: Final = ("kvstore.redis.", "redis.")
+_CLIENT_MODULES: Final = ("kvstore.redis.", "kvstore.failover.", "redis.")
 _GREENLET_MODULES: Final = ("gevent.", "eventlet.")
 # The modules that run during a call, and whose exceptions are about the connection.
 _IO_MODULES: Final = (*_CLIENT_MODULES, "asyncio.", "socket.", "ssl.", "encodings.")

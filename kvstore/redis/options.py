@@ -11,7 +11,8 @@ from typing import Any, Final
 
 from redis.credentials import CredentialProvider
 
-from kvstore.redis.nodes import parse_nodes, split_url
+from kvstore.failover.link import FAILOVER_TIMEOUT_S, FailoverOptions
+from kvstore.failover.nodes import parse_nodes, split_url
 from kvstore.redis.urls import django_cache_nodes
 
 OWN_OPTIONS: Final[tuple[str, ...]] = (
@@ -22,34 +23,24 @@ OWN_OPTIONS: Final[tuple[str, ...]] = (
     "keep_watches",
 )
 SILENCE_TIMEOUT_S: Final = 1.0
-FAILOVER_TIMEOUT_S: Final = 30.0
 # ``redis.Redis`` passes its defaults for these on as if the caller had chosen them.
 _ONLY_IF_GIVEN: Final = ("socket_timeout", "socket_connect_timeout", "ssl_check_hostname")
 _BOOLEANS: Final = {"true": True, "yes": True, "1": True, "false": False, "no": False, "0": False}
 
 
-@dataclass(frozen=True, slots=True)
-class FailoverOptions:
-    """A connection's options. The caller's timeouts are None unless the caller gave them."""
+def failover_options(options: dict[str, Any]) -> FailoverOptions:
+    """Parse a connection's options. Values from a URL's query are strings. Raises ValueError."""
+    return FailoverOptions(
+        silence_s=_seconds(options, "silence_timeout", SILENCE_TIMEOUT_S),
+        failover_s=_seconds(options, "failover_timeout", FAILOVER_TIMEOUT_S),
+        keeps_watches=_boolean(options, "keep_watches", default=True),
+        connect_timeout_s=options.get("socket_connect_timeout"),
+        accepts_rebuilt_cluster=True,
+    )
 
-    silence_s: float
-    failover_s: float
-    keeps_watches: bool
-    discovers: bool
-    reply_timeout_s: float | None
-    connect_timeout_s: float | None
 
-    @classmethod
-    def parse(cls, options: dict[str, Any]) -> FailoverOptions:
-        """Values from a URL's query are strings."""
-        return cls(
-            _seconds(options, "silence_timeout", SILENCE_TIMEOUT_S),
-            _seconds(options, "failover_timeout", FAILOVER_TIMEOUT_S),
-            _boolean(options, "keep_watches", default=True),
-            _boolean(options, "discover", default=False),
-            options.get("socket_timeout"),
-            options.get("socket_connect_timeout"),
-        )
+def discovers(options: dict[str, Any]) -> bool:
+    return _boolean(options, "discover", default=False)
 
 
 def _boolean(options: dict[str, Any], name: str, *, default: bool) -> bool:
@@ -124,7 +115,8 @@ class ConnectionClasses:
         _refuse_cache(
             options.get("cache") or options.get("cache_config") or options.get("cache_factory")
         )
-        FailoverOptions.parse(options)
+        failover_options(options)
+        discovers(options)
         parse_nodes(options.get("nodes", ()))
         given = options.get("connection_class", self._tcp)
         replacements = {self._library.Connection: self._tcp, self._library.SSLConnection: self._tls}

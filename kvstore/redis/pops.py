@@ -3,9 +3,7 @@
 The cluster requeues an element by itself until it is acknowledged. But a call can be interrupted
 after that, at any line up to its return. So each layer that the exception passes calls ``requeue``.
 
-Rule 1: a call that succeeds does nothing more: there is no last step that could be interrupted.
-Rule 2: the cluster keeps an acknowledged element until its session's next batch. So a session is
-not used while its last ``Pop`` object is alive.
+A call that succeeds does nothing more: there is no last step that could be interrupted.
 """
 
 from __future__ import annotations
@@ -20,34 +18,40 @@ from typing import Any, Final
 
 from redis import RedisError, ResponseError
 
-from kvstore.redis.commands import pack
+from kvstore.failover.session import Pop
 
 log = logging.getLogger(__name__)
 
 
-class Pop:
-    """One element that a blocking pop has taken."""
+class CallerPop(Pop):
+    """A pop that belongs to the current call, and can be requeued from any thread."""
 
-    __slots__ = ("__weakref__", "is_requeued", "make_connection", "requests")
+    __slots__ = ("is_settled", "make_connection")
 
     def __init__(
-        self, session: int, batch: int, make_connection: Callable[[], Any], logins: list[bytes]
+        self, make_connection: Callable[[], Any], logins: list[bytes], nack: bytes
     ) -> None:
+        super().__init__(logins, nack)
         self.make_connection = make_connection  # a blocking one, with failover
-        self.requests = [*logins, pack(b"ONCE", b"NACK", b"%d" % session, b"%d" % batch)]
-        self.is_requeued = False
+        self.is_settled = False  # it was requeued, or is not to be
         if (reference := _current_call.get()) and (call := reference()) is not None:
             call.append(self)
 
 
-class Call(list[Pop]):
+class CallPops(list[Pop]):
     """The pops of one call of a client or pipeline, which outlasts its use of a connection."""
 
     def __init__(self) -> None:
         _current_call.set(weakref.ref(self))
 
 
-_current_call: Final[ContextVar[weakref.ref[Call] | None]] = ContextVar("call", default=None)
+_current_call: Final[ContextVar[weakref.ref[CallPops] | None]] = ContextVar("call", default=None)
+
+
+def keep_popped(pop: Pop) -> None:
+    """Keep ``requeue`` from returning this element."""
+    assert isinstance(pop, CallerPop)
+    pop.is_settled = True
 
 
 def requeue(pops: Iterable[Pop], error: BaseException | None = None) -> None:
@@ -57,20 +61,20 @@ def requeue(pops: Iterable[Pop], error: BaseException | None = None) -> None:
     """
     if isinstance(error, ResponseError):
         return  # as in redis-py, one command's error reply undoes no other command of a pipeline
-    if due := [pop for pop in pops if not pop.is_requeued]:
+    if due := [pop for pop in pops if isinstance(pop, CallerPop) and not pop.is_settled]:
         with suppress(RuntimeError):  # the interpreter is shutting down
             threading.Thread(
                 target=_send, args=(due,), name="kvstore-requeue", daemon=False
             ).start()
         for pop in due:
-            pop.is_requeued = True
+            pop.is_settled = True
 
 
-def _send(pops: list[Pop]) -> None:
+def _send(pops: list[CallerPop]) -> None:
     for pop in reversed(pops):  # each goes back to the front
         connection = pop.make_connection()
         try:
-            for request in pop.requests:
+            for request in (*pop.logins, pop.nack):
                 connection.send_packed_command([request])
                 connection.read_response()
         except RedisError as error:

@@ -13,10 +13,10 @@ from typing import Any
 
 from redis import RedisError
 
+from kvstore.failover.session import Session
 from kvstore.redis.errors import NoNodeError, OutcomeUnknownError
 from kvstore.redis.interruptions import find_interruption, raise_interruption
 from kvstore.redis.pops import requeue
-from kvstore.redis.session import Session
 
 
 class GuardedRetry:

@@ -16,12 +16,16 @@ from setuptools.command.sdist import sdist
 
 ROOT = Path("source") if Path("source").is_dir() else Path("../..")  # an sdist has a copy
 VERSION_FILE = "kvstore/version.py"
+MODULES = (
+    *("kvstore/failover/*.py", "kvstore/redis/*.py", "kvstore/proxy/*.py"),
+    *("kvstore/protocol/__init__.py", "kvstore/protocol/inline.py"),
+)
 
 
 def copy_client(target: Path, *others: str) -> None:
     """Copy the client's modules and the other files, with their paths from the project's root."""
     shutil.rmtree(target, ignore_errors=True)  # an earlier build may have left deleted modules
-    modules = [path.relative_to(ROOT) for path in ROOT.glob("kvstore/redis/**/*.py")]
+    modules = [path.relative_to(ROOT) for pattern in MODULES for path in ROOT.glob(pattern)]
     for name in (*modules, "kvstore/py.typed", "LICENSE", *others):
         (target / name).parent.mkdir(parents=True, exist_ok=True)
         shutil.copyfile(ROOT / name, target / name)

@@ -15,7 +15,8 @@ from hypothesis import strategies as st
 import kvstore.protocol.resp
 from kvstore.commands.request_parser import RequestParser
 from kvstore.errors import BadRequestError, KVError
-from kvstore.protocol.parser import LINE_BYTES_MAX, ParsedRequest
+from kvstore.protocol.inline import LINE_BYTES_MAX
+from kvstore.protocol.parser import ParsedRequest
 from kvstore.protocol.resp import encode_request
 
 MEBIBYTE = 1024 * 1024

@@ -24,7 +24,7 @@ from kvstore.errors import (
     ProtocolError,
 )
 from kvstore.protocol import resp
-from kvstore.protocol.parser import LINE_BYTES_MAX
+from kvstore.protocol.inline import LINE_BYTES_MAX
 from kvstore.protocol.replies import (
     OK,
     DeduplicatedReply,

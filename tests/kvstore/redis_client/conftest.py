@@ -11,7 +11,7 @@ import redis
 import redis.asyncio
 
 import kvstore.redis.asyncio
-from kvstore.redis import nodes
+from kvstore.failover import nodes
 from tests.kvstore.redis_client.proxy import Proxy
 
 _WRAPPED = (redis.asyncio.Redis, redis.asyncio.client.PubSub, redis.asyncio.Connection)

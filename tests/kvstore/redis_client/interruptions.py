@@ -28,11 +28,12 @@ from contextlib import closing, contextmanager, nullcontext
 
 import redis
 
+import kvstore.failover
 import kvstore.redis.asyncio
 from tests.kvstore.redis_client.proxy import HOST, Proxy
 from tests.raft.support.waits import WAIT_TIMEOUT_S
 
-OURS = os.path.dirname(kvstore.redis.__file__)
+OURS = tuple(os.path.dirname(package.__file__) for package in (kvstore.redis, kvstore.failover))
 THEIRS = os.path.dirname(redis.__file__)
 # redis-py's metrics and its handling of maintenance: many lines that touch no request.
 SKIPPED = ("observability", "maint_notifications", "event.py", "utils.py", "driver_info")
@@ -102,7 +103,7 @@ class AtLine:
 
     def _on_call(self, frame, event, argument):
         path = frame.f_code.co_filename
-        if not path.startswith((OURS, THEIRS)) or any(each in path for each in SKIPPED):
+        if not path.startswith((*OURS, THEIRS)) or any(each in path for each in SKIPPED):
             return None
         return None if _is_finalizing(frame) else self._on_line
 

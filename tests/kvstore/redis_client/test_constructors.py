@@ -11,7 +11,8 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 import kvstore.redis
-from kvstore.redis.nodes import split_url
+from kvstore.failover.nodes import split_url
+from kvstore.redis.requests import split_requests
 from tests.support.program import ROOT
 
 
@@ -56,9 +57,9 @@ def test_positional_arguments():
 
 
 def test_default_timeouts_of_redis_py_do_not_limit_a_failover(connect):
-    options = connect.module.Redis(host="a").connection_pool.make_connection()._options
+    connection = connect.module.Redis(host="a").connection_pool.make_connection()
 
-    assert (options.reply_timeout_s, options.connect_timeout_s) == (None, None)
+    assert (connection._reply_timeout_s, connection._options.connect_timeout_s) == (None, None)
 
 
 REFUSED = {
@@ -105,7 +106,8 @@ def test_import_loads_no_server_code():
     modules = subprocess.check_output([sys.executable, "-c", code], cwd=ROOT, text=True).split()
 
     ours = {name for name in modules if name.startswith(("kvstore", "raft"))}
-    assert {name for name in ours if ".redis" not in name} == {"kvstore", "kvstore.startup"}
+    client = ("kvstore.redis", "kvstore.failover")
+    assert {name for name in ours if not name.startswith(client)} == {"kvstore", "kvstore.startup"}
 
 
 @pytest.mark.slow
@@ -129,3 +131,9 @@ def test_retry_on_error_when_a_retry_policy_is_given_then_it_adds_to_its_errors(
         connection.retry.call_with_retry(refuse, failures.append)
 
     assert len(failures) == 3
+
+
+@pytest.mark.parametrize("data", [b"PING\r\n", b"*1\r\n$4\r\nPI", b"*0\r\n", b"*1\r\n$-1\r\n"])
+def test_malformed_packed_request_is_refused(data):
+    with pytest.raises(redis.DataError):
+        split_requests(data)

@@ -21,8 +21,8 @@ import redis
 
 import kvstore.redis
 from kvstore import testing
+from kvstore.failover.nodes import shared_node, split_url
 from kvstore.redis import NoNodeError, NotExactlyOnceWarning, discovery
-from kvstore.redis.nodes import shared_node, split_url
 from kvstore.redis.options import login_options
 from tests.differential.servers import redis_server
 from tests.raft.support.certificates import make_certificates
@@ -220,7 +220,7 @@ def single():
 def test_url_with_one_node_has_a_failover_once_it_has_connected(
     connect, three, make_proxy, monkeypatch
 ):
-    monkeypatch.setattr(discovery.DiscoveringCluster, "start_refresher", lambda self: None)
+    monkeypatch.setattr(discovery.RefreshedCluster, "start_refresher", lambda self: None)
     proxy = make_proxy(three.nodes[0].port)
     client = connect(url_of(three, proxy.port), decode_responses=True)
     assert client.incr("n") == 1
@@ -273,7 +273,7 @@ def test_thread_ends_when_the_clients_are_gone(single):
 def test_node_without_once_nodes_serves_with_one_warning(connect, single, monkeypatch):
     unknown = discovery.NODES.replace(b"NODES", b"NOSES")
     for name, module in list(sys.modules.items()):
-        if name.startswith("kvstore.redis.") and hasattr(module, "NODES"):
+        if name.startswith(("kvstore.redis.", "kvstore.failover.")) and hasattr(module, "NODES"):
             monkeypatch.setattr(module, "NODES", unknown)
 
     with pytest.warns(RuntimeWarning, match="name all nodes in the URL") as warnings:
@@ -286,7 +286,7 @@ def test_node_without_once_nodes_serves_with_one_warning(connect, single, monkey
 def stranger_at_a_learned_address(connect, single, make_proxy, port):
     """A client whose given node is down, and whose learned address leads to ``port``."""
     given, learned = make_proxy(single.port), make_proxy(port)
-    with mock.patch.object(discovery.DiscoveringCluster, "start_refresher"):
+    with mock.patch.object(discovery.RefreshedCluster, "start_refresher"):
         client = connect(f"redis://{given.address}", discover=True, failover_timeout=0.5)
         client.ping()
         cluster = cluster_of(client)
@@ -333,7 +333,7 @@ def test_learned_address_of_another_cluster_gets_no_request(connect, single, str
 def test_given_address_of_another_cluster_is_the_last_resort(connect, single, stranger, make_proxy):
     """The cluster may have been rebuilt at the same addresses."""
     first, second = make_proxy(single.port), make_proxy(single.port)
-    with mock.patch.object(discovery.DiscoveringCluster, "start_refresher"):
+    with mock.patch.object(discovery.RefreshedCluster, "start_refresher"):
         client = connect(f"redis://{first.address},{second.address}", discover=True)
         client.set("where", "old")
         cluster = cluster_of(client)

@@ -12,9 +12,10 @@ import pytest
 import redis
 
 import kvstore.redis.asyncio
-from kvstore.redis import Redis, failures, nodes, silence
-from kvstore.redis.failures import Outage
-from kvstore.redis.silence import Probes, Silence
+from kvstore.failover import nodes, outage, silence
+from kvstore.failover.outage import Outage
+from kvstore.failover.silence import Probes, Silence
+from kvstore.redis import Redis
 from kvstore.testing import Cluster
 from tests.raft.support.waits import WAIT_TIMEOUT_S, eventually
 
@@ -39,7 +40,7 @@ class Clock:
 def clock(monkeypatch):
     clock = Clock()
     monkeypatch.setattr(silence, "now_s", clock)
-    monkeypatch.setattr(failures, "now_s", clock)
+    monkeypatch.setattr(outage, "now_s", clock)
     return clock
 
 

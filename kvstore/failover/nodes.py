@@ -9,12 +9,13 @@ from __future__ import annotations
 import os
 import re
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 from urllib.parse import unquote, urlsplit
 
-from kvstore.redis.silence import Probes
+from kvstore.failover.errors import LinkError
+from kvstore.failover.silence import Probes
 
 DEFAULT_PORT: Final = 6379
 IDLE_SESSIONS_MAX: Final = 1000
@@ -48,7 +49,8 @@ class IdleSession(NamedTuple):
 
     id: int
     batch: int  # its last one
-    last_pop: Callable[[], object]  # a weak reference: see ``pops.py``, rule 2
+    last_pop: Callable[[], object]  # a weak reference: see ``Pop``
+    pid: int  # uWSGI forks without calling ``_after_fork``
 
 
 class Cluster:
@@ -57,6 +59,7 @@ class Cluster:
     def __init__(self, nodes: list[Node]) -> None:
         self.given = nodes
         self.nodes = nodes  # in order of preference; discovery replaces the list
+        self.id: str | None = None  # as the first node that was reached has said
         self.has_sessions: bool | None = None  # as of the last connection; None before the first
         self.has_warned = False
         # Reusing sessions keeps short connections from filling the cluster's session table.
@@ -69,6 +72,23 @@ class Cluster:
     def is_known(self, node: Node) -> bool:
         """Whether the address is known to lead to this cluster, so that its refusal counts."""
         return node in self.given
+
+    def check_id(self, node: Node, cluster_id: str) -> None:
+        """Raise a LinkError if a node names another cluster than the first one did."""
+        if self.id not in (None, cluster_id):
+            raise LinkError(
+                f"{node} belongs to another cluster now (if yours was rebuilt or restored, restart"
+                " this process)"
+            )
+        self.id = cluster_id
+
+    def is_replaced_by(self, cluster_id: str, answers: Mapping[Node, str | None]) -> bool:
+        """Whether the cluster was rebuilt at the same addresses, going by ``Outage.cluster_ids``.
+
+        A single reused address of three is not enough, even while the other two are down.
+        """
+        count = sum(answers.get(node) == cluster_id for node in self.given)
+        return 2 * count >= len(self.given) and set(answers.values()) == {cluster_id}
 
 
 _nodes: Final[dict[Address, Node]] = {}

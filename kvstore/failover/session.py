@@ -3,7 +3,8 @@
 Rule 1: one batch is in flight at a time. Requests that the caller sends meanwhile are queued.
 Rule 2: a request is kept until its reply is read, so that another node can resume its batch.
 Rule 3: the caller gets a popped element only after the cluster has committed its acknowledgment.
-If the call fails after that, ``pops.py`` returns the element.
+If the caller does not get it after all, the driver returns it: see ``Pop``.
+Rule 4: the timeout of a blocking request does not start again when the request is sent again.
 """
 
 from __future__ import annotations
@@ -16,24 +17,22 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Any, Final
 
-from redis.exceptions import DataError
-
-from kvstore.redis.clock import now_ns
-from kvstore.redis.commands import (
+from kvstore.failover.clock import now_ns, now_s
+from kvstore.failover.commands import (
     BLOCKING,
     BLOCKING_POPS,
     REPEATABLE,
     STATEFUL,
-    STREAMING,
     Request,
     is_unrepeatable_admin_command,
+    may_block,
     pack,
     unpack,
+    with_rest_of_timeout,
 )
-from kvstore.redis.connection_state import ConnectionState
-from kvstore.redis.errors import OutcomeUnknownError, ReplyLostError, UnknownReplyError
-from kvstore.redis.nodes import Cluster, IdleSession
-from kvstore.redis.pops import Pop, requeue
+from kvstore.failover.connection_state import ConnectionState
+from kvstore.failover.errors import UnresumableError, is_lost_reply
+from kvstore.failover.nodes import Cluster, IdleSession
 
 # The server's limits.
 BATCH_REQUESTS_MAX: Final = 1000
@@ -41,32 +40,53 @@ BATCH_BYTES_MAX: Final = 1024 * 1024  # the request that reaches it is the last
 ATTEMPTS_MAX: Final = 999
 ID_LIMIT: Final = 2**62
 
+_TIMEOUT_PRECISION_S: Final = 0.01  # after a shorter wait, a blocking request is sent as it is
+
 HELLO: Final = pack(b"ONCE", b"HELLO")
 FAILWATCH: Final = pack(b"ONCE", b"FAILWATCH")
 # id, number, count. Fixed widths make it one formatting step.
 _BATCH: Final = b"*5\r\n$4\r\nONCE\r\n$5\r\nBATCH\r\n$19\r\n%019d\r\n$19\r\n%019d\r\n$4\r\n%04d\r\n"
-_ACK: Final = b"ONCE ACK"  # no caller's request has a space in its name
-_CHECKED: Final = STREAMING | {b"CLIENT"}
-_ENDS_BATCH: Final = BLOCKING_POPS | {_ACK}
-_STREAM_READS: Final = frozenset((b"XREAD", b"XREADGROUP"))
-_RECORDED: Final = STATEFUL | BLOCKING_POPS | {_ACK}
+ACK: Final = b"once ack"  # the names of the caller's requests are in upper case
+_MAY_END_BATCH: Final = BLOCKING | {ACK}
+_RECORDED: Final = STATEFUL | BLOCKING_POPS | {ACK}
 
 # Returned by ``on_reply`` if the caller's reply is yet to come.
 PENDING: Final = object()
 
 
+class Pop:
+    """One element that a blocking pop has taken, and the requests that return it to the cluster.
+
+    The cluster keeps an acknowledged element until its session's next batch. So a session is not
+    used while its last ``Pop`` object is alive.
+    """
+
+    __slots__ = ("__weakref__", "logins", "nack")
+
+    def __init__(self, logins: list[bytes], nack: bytes) -> None:
+        self.logins, self.nack = logins, nack
+
+
 class Session:
     """The requests of one connection, from ``submit`` until their replies are read."""
 
-    def __init__(self, cluster: Cluster, database: int, make_connection: Callable[[], Any]) -> None:
+    def __init__(
+        self,
+        cluster: Cluster,
+        database: int = 0,
+        make_pop: Callable[[list[bytes], bytes], Pop] = Pop,
+    ) -> None:
         self._cluster, self._database = cluster, database
-        self._make_connection = make_connection  # for ``Pop``
+        self._make_pop = make_pop
         self.pops: list[Pop] = []  # since the caller last began to send
         self._last_pop: Callable[[], object] = _no_pop  # a weak reference
         self._id = self._number = 0  # the session and its last batch; 0 until the first write
         self._pid = os.getpid()
         self._clock_offset_ns = 0  # the cluster's time minus ``now_ns``
         self.batch_count = 0  # batches with a header, ever
+        self.token = b""  # the node's name for the connection; nodes before 0.8.0 give none
+        self.writer_token = b""  # that of the last connection that has sent a write
+        self.is_logged_in = True  # if not, the node executes nothing, and takes no header
         self._clear()
 
     def _clear(self) -> None:
@@ -76,23 +96,26 @@ class Session:
         self._batch_size = self._attempt = 0
         self._has_header = False
         self._popped: tuple[Request, Any, Pop] | None = None  # with its reply, until the ACK's
+        self._blocking: tuple[Request, float] | None = None  # the last one, and when it began
         self.may_have_written = False  # since the caller last had all its replies
         self.is_streaming = False  # after SUBSCRIBE and the like: replies are no longer counted
         self._awaits_message = False  # none has come since the last request
 
-    def close(self) -> None:
-        """Drop all requests and state. Another connection may reuse a session that is at rest."""
+    def close(self) -> list[Pop]:
+        """Drop all requests and state, and return the element that the caller has yet to get.
+
+        Another connection may reuse a session that is at rest.
+        """
         popped, self._popped = self._popped, None
-        if self._pid == os.getpid():
-            if popped:
-                requeue([popped[2]])
-            elif self._id and not self.in_flight:
-                self._cluster.idle_sessions.append(self._leave())
+        is_own = self._pid == os.getpid()
+        if is_own and self._id and not (popped or self.in_flight):
+            self._cluster.idle_sessions.append(self._leave())
         self._id = 0
         self._clear()
+        return [popped[2]] if popped and is_own else []
 
     def _leave(self) -> IdleSession:
-        idle, self._id = IdleSession(self._id, self._number, self._last_pop), 0
+        idle, self._id = IdleSession(self._id, self._number, self._last_pop, self._pid), 0
         return idle
 
     def _choose_session(self) -> None:
@@ -102,7 +125,8 @@ class Session:
             idle_sessions.appendleft(self._leave())
         self._last_pop = _no_pop
         with suppress(IndexError):
-            idle = idle_sessions.pop()
+            while (idle := idle_sessions.pop()).pid != self._pid:
+                pass  # the parent goes on with it
             if idle.last_pop() is None:
                 self._number, self._id = idle.batch, idle.id
                 return
@@ -113,6 +137,23 @@ class Session:
         self._clock_offset_ns = cluster_time_ns - now_ns()
         if self._pid != os.getpid() and not self.in_flight:
             self._id, self._pid = 0, os.getpid()  # the parent goes on with its session
+
+    @property
+    def awaits_reply(self) -> bool:
+        """Whether a request was submitted whose reply has not been read."""
+        return bool(self.in_flight or self.queued)
+
+    @property
+    def is_in_write(self) -> bool:
+        """Whether an error now would leave the outcome of a write unknown."""
+        return self.may_have_written and self.awaits_reply
+
+    @property
+    def is_popping(self) -> bool:
+        """Whether the caller's next reply is that of a blocking pop, which may have an element."""
+        due = self.in_flight or self.queued
+        is_pop = bool(due) and (due[0][0] in BLOCKING_POPS or due[0][0] == ACK)
+        return is_pop and not self.state.transaction
 
     @property
     def is_blocked(self) -> bool:
@@ -131,25 +172,15 @@ class Session:
     # ---- Requests ----
 
     def submit(self, requests: list[Request]) -> None:
-        """Queue the caller's requests. Raises DataError, and queues none, if one is unsupported."""
-        for name, data in requests:
-            if name in _CHECKED:
-                self._check(name, data, requests)
+        """Queue the caller's requests."""
         if not (self.in_flight or self.queued):
-            self.may_have_written, self.pops = False, []
+            self.may_have_written, self.pops, self._blocking = False, [], None
+            if requests and requests[0][0] in BLOCKING:  # it may have to wait for a node first
+                self._blocking = requests[0], now_s()
         self.queued += requests
 
-    def _check(self, name: bytes, data: bytes, requests: list[Request]) -> None:
-        if name == b"CLIENT":
-            if [each.upper() for each in unpack(data)[1:]] in (
-                [b"REPLY", b"OFF"],
-                [b"REPLY", b"SKIP"],
-            ):
-                raise DataError("kvstore.redis needs every reply: use a pipeline, not CLIENT REPLY")
-            return
-        others = {each for each, _ in (*self.in_flight, *self.queued, *requests)}
-        if not others <= STREAMING | REPEATABLE:
-            raise DataError(f"{name.decode()} can't be pipelined with writes: send it by itself")
+    def begin_streaming(self) -> None:
+        """Stop counting replies, for a caller that tells them from messages by itself."""
         self.in_flight.clear()
         self.is_streaming = True
 
@@ -160,16 +191,28 @@ class Session:
             return self.take_queued()
         if self.in_flight:
             return b""
-        pieces, self._has_header = _take_batch(self.queued, self.in_flight)
+        pieces, may_write = _take_batch(self.queued, self.in_flight)
         self._batch_size, self._attempt = len(pieces), 0
+        self._has_header = may_write and self.is_logged_in
+        if pieces and self.in_flight[-1][0] in BLOCKING:
+            pieces[-1] = self._with_rest_of_timeout(self.in_flight[-1])
         if not self._has_header:
             return b"".join(pieces)
         if not self._id or (self._last_pop() is not None and self._popped is None):
             self._choose_session()
         self._number = max(self._number + 1, self._clock_offset_ns + now_ns())
-        self.may_have_written = True
+        self.may_have_written, self.writer_token = True, self.token
         self.batch_count += 1
         return b"".join([_BATCH % (self._id, self._number, len(pieces)), *pieces])
+
+    def _with_rest_of_timeout(self, request: Request) -> bytes:
+        """The data of a batch's last request (rule 4)."""
+        if self._blocking is None or self._blocking[0] is not request:
+            self._blocking = request, now_s()
+        waited_s = now_s() - self._blocking[1]
+        if waited_s < _TIMEOUT_PRECISION_S or not may_block(request):
+            return request[1]
+        return with_rest_of_timeout(request, waited_s)
 
     def take_queued(self) -> bytes:
         """All queued requests without a header. Their replies are not counted."""
@@ -190,29 +233,29 @@ class Session:
             return self.state.record(request, reply)
         if name not in _RECORDED:
             return reply
-        if name == _ACK:
+        if name == ACK:
             return self._on_ack_reply(reply)
         if name in BLOCKING_POPS:
             return self._on_pop_reply(request, reply)
         return self.state.record(request, reply)
 
     def _on_pop_reply(self, request: Request, reply: Any) -> Any:
-        if isinstance(reply, ReplyLostError | UnknownReplyError):
+        if isinstance(reply, Exception) and is_lost_reply(str(reply)):
             self.queued.appendleft(request)  # without an ACK, the cluster requeues the element
         elif reply is None or isinstance(reply, Exception):
             return reply
         else:
-            pop = Pop(self._id, self._number, self._make_connection, self.state.logins)
+            numbers = b"%d" % self._id, b"%d" % self._number
+            pop = self._make_pop(self.state.logins, pack(b"ONCE", b"NACK", *numbers))
             self.pops.append(pop)
             self._last_pop, self._popped = weakref.ref(pop), (request, reply, pop)
-            ack = pack(b"ONCE", b"ACK", b"%d" % self._id, b"%d" % self._number)
-            self.queued.appendleft((_ACK, ack))
+            self.queued.appendleft((ACK, pack(b"ONCE", b"ACK", *numbers)))
         return PENDING
 
     def _on_ack_reply(self, is_ours: Any) -> Any:
         assert self._popped is not None
         if isinstance(is_ours, Exception):
-            raise OutcomeUnknownError(f"an element was popped, but not acknowledged: {is_ours}")
+            raise UnresumableError(f"an element was popped, but not acknowledged: {is_ours}")
         (request, reply, _), self._popped = self._popped, None
         if is_ours:
             return reply
@@ -238,7 +281,7 @@ class Session:
             self.requeue()
             return b""
         if any(map(is_unrepeatable_admin_command, self.in_flight)):
-            raise OutcomeUnknownError(
+            raise UnresumableError(
                 "the connection was lost during a change of functions or users, which took effect"
                 " once or not at all: check with FUNCTION LIST or ACL USERS"
             )
@@ -246,16 +289,26 @@ class Session:
         count = len(self.in_flight)
         numbers = self._id, self._number, self._attempt, self._batch_size - count, count
         header = pack(b"ONCE", b"RESUME", *(b"%d" % number for number in numbers))
-        return b"".join([header, *(data for _, data in self.in_flight)])
+        pieces = [data for _, data in self.in_flight]
+        pieces[-1] = self._with_rest_of_timeout(self.in_flight[-1])
+        self.writer_token = self.token
+        return b"".join([header, *pieces])
 
     def on_resume_expired(self) -> None:
-        """Requeue the unanswered requests if that is safe, or raise OutcomeUnknownError."""
+        """Requeue the unanswered requests if that is safe, or raise UnresumableError."""
         if not all(map(_can_restart, self.in_flight)):
-            raise OutcomeUnknownError(
+            raise UnresumableError(
                 "the cluster dropped this connection's session before the reply was read:"
                 " the request took effect once or not at all"
             )
         self.requeue()
+
+    def unanswered(self) -> Iterator[bool]:
+        """For each reply that is due, whether its request may have taken effect."""
+        for request in self.in_flight:
+            yield self._has_header and not _can_restart(request)
+        for name, _ in self.queued:
+            yield name == ACK
 
     def requeue(self) -> None:
         """Put the unanswered requests into the next batch. They must not have taken effect."""
@@ -275,7 +328,7 @@ def _take_batch(source: deque[Request], batch: deque[Request]) -> tuple[list[byt
         if name not in REPEATABLE:
             may_write = True
         # What a blocked command got is replayed only if it is the last of its batch.
-        if name in _ENDS_BATCH or (name in _STREAM_READS and b"\nBLOCK\r" in data.upper()):
+        if name in _MAY_END_BATCH and (name == ACK or may_block(request)):
             break
     return pieces, may_write
 

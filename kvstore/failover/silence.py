@@ -13,8 +13,8 @@ from __future__ import annotations
 import math
 from typing import Any, Final
 
-from kvstore.redis.clock import now_s
-from kvstore.redis.commands import pack
+from kvstore.failover.clock import now_s
+from kvstore.failover.commands import pack
 
 TOKENS_MAX: Final = 10_000  # in one probe
 
@@ -26,6 +26,7 @@ class Silence:
         self.started_s = started_s
         self.has_report = False
         self.is_dead = False
+        self.is_closed_on_purpose = False  # the node says that only to a proxy
         self._awaits_reply = awaits_reply  # a subscriber does not
         self._grace_s = grace_s  # for bytes that are in flight
         self._received_bytes: int | None = None  # by the node
@@ -35,11 +36,14 @@ class Silence:
     def is_suspect(self) -> bool:
         return self._suspect_since_s is not None
 
-    def add(self, report: list[int] | None, asked_s: float) -> None:
+    def add(self, report: list[int] | bytes | None, asked_s: float) -> None:
         """Take this connection's item of a reply to ONCE PROBE."""
         if report is None:  # a load balancer has led the probe to another node
             return
         self.has_report = True
+        if isinstance(report, bytes):
+            self.is_dead = self.is_closed_on_purpose = True
+            return
         if not report:  # the node has closed the connection, and that news was lost
             self._suspect()
             return

@@ -5,39 +5,39 @@ It follows the replies that were read, so it is the state before the first unans
 
 from __future__ import annotations
 
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
-from kvstore.redis.commands import STATEFUL, Request, pack, unpack
+from kvstore.failover.commands import STATEFUL, Request, pack, unpack
 
-_CLIENT_SETTINGS: Final = (b"SETNAME", b"SETINFO", b"NO-EVICT", b"NO-TOUCH")
+_CLIENT_SETTINGS: Final = (
+    *((b"SETNAME",), (b"NO-EVICT",), (b"NO-TOUCH",)),
+    *((b"SETINFO", b"LIB-NAME"), (b"SETINFO", b"LIB-VER")),
+)
+_RESET: Final = pack(b"RESET")
 # Replayed in place of a request that MULTI refused: the next node might accept the original.
-_ABORTS_TRANSACTION: Final[Request] = (b"GET", pack(b"GET"))
-
-
-class Watch(NamedTuple):
-    """One WATCH request."""
-
-    database: int
-    request: bytes
-    reply: Any  # "OK token": equal on every node while the keys are unchanged
+ABORTS_TRANSACTION: Final[Request] = (b"GET", pack(b"GET"))
 
 
 class ConnectionState:
     """Login, database, watched keys and an open transaction."""
 
     def __init__(self, database: int) -> None:
+        self.initial_database = database  # where the driver's handshake leaves a new connection
         self.database = database
-        self.settings: dict[tuple[object, ...], bytes] = {}  # requests, in the order to replay
-        self.was_reset = False
-        self.watches: list[Watch] = []
+        self.logins: list[bytes] = []  # the last AUTH, if there was one
+        self._others: dict[tuple[bytes, ...], bytes] = {}  # requests, in the order to replay
+        self._was_reset = False
+        # By database and request, the reply to its first WATCH. That is "OK token", and equal on
+        # every node while the keys are unchanged.
+        self.watches: dict[tuple[int, bytes], Any] = {}
         self.watch_failed = False  # a failover has found a watched key changed
         self.transaction: list[Request] = []  # MULTI and the queued requests
         self.is_tracking = False  # CLIENT TRACKING ON
 
     @property
-    def logins(self) -> list[bytes]:
-        """The requests that give another connection the same user."""
-        return [data for key, data in self.settings.items() if key[0] in (b"AUTH", b"HELLO")]
+    def settings(self) -> list[bytes]:
+        """The requests that give another connection the same user, protocol and options."""
+        return [_RESET] * self._was_reset + self.logins + [*self._others.values()]
 
     def record(self, request: Request, reply: Any) -> Any:
         """Note what an answered request has changed. Returns the reply for the caller."""
@@ -45,7 +45,7 @@ class ConnectionState:
         if self.transaction and name != b"RESET":
             self._record_in_transaction(request, reply)
         elif name == b"WATCH" and not has_failed:
-            self.watches.append(Watch(self.database, request[1], reply))
+            self.watches.setdefault((self.database, request[1]), reply)
             return reply[:2]
         elif not has_failed:
             self._apply(request)
@@ -59,10 +59,12 @@ class ConnectionState:
                 for each, result in zip(queued, reply, strict=False):
                     if each[0] in STATEFUL and not isinstance(result, Exception):
                         self._apply(each)
+        elif self.transaction[-1] is ABORTS_TRANSACTION:
+            return
         elif not isinstance(reply, Exception):
             self.transaction.append(request)
         elif request[0] not in (b"MULTI", b"WATCH"):  # their errors leave the transaction valid
-            self.transaction.append(_ABORTS_TRANSACTION)
+            self.transaction.append(ABORTS_TRANSACTION)
 
     def _apply(self, request: Request) -> None:
         name, data = request
@@ -75,24 +77,38 @@ class ConnectionState:
                 self.database = int(unpack(data)[1])
             case b"RESET":
                 self._unwatch()
-                self.settings, self.transaction = {(name,): data}, []
-                self.database, self.was_reset, self.is_tracking = 0, True, False
-            case b"AUTH" | b"READONLY" | b"READWRITE":
+                self.logins, self._others, self.transaction = [], {}, []
+                self.database = self.initial_database = 0
+                self._was_reset, self.is_tracking = True, False
+            case b"AUTH":
+                self.logins = [data]
+            case b"READONLY" | b"READWRITE":
                 self._set((name,), data)
             case b"HELLO":
-                self._set((name, len(unpack(data))), data)  # a shorter one keeps the login
+                self._apply_hello(unpack(data))
             case b"CLIENT":
                 self._apply_client([argument.upper() for argument in unpack(data)], data)
 
+    def _apply_hello(self, arguments: list[bytes]) -> None:
+        """Keep the login apart, so that a later AUTH replaces it: its password may be revoked."""
+        hello, options = arguments[:2], iter(arguments[2:])
+        for option in options:
+            if option.upper() == b"AUTH":
+                self.logins = [pack(b"AUTH", next(options), next(options))]
+            else:
+                self._set((b"SETNAME",), pack(*hello, option, next(options)))
+        if len(hello) == 2:
+            self._set((b"HELLO",), pack(*hello))
+
     def _apply_client(self, arguments: list[bytes], data: bytes) -> None:
-        if arguments[1] in _CLIENT_SETTINGS:
-            self._set(tuple(arguments[:-1]), data)
+        if (setting := tuple(arguments[1:-1])) in _CLIENT_SETTINGS:
+            self._set(setting, data)
         elif arguments[1] == b"TRACKING":
             self.is_tracking = arguments[2] == b"ON"
 
-    def _set(self, key: tuple[object, ...], data: bytes) -> None:
-        self.settings.pop(key, None)
-        self.settings[key] = data
+    def _set(self, key: tuple[bytes, ...], data: bytes) -> None:
+        self._others.pop(key, None)
+        self._others[key] = data
 
     def _unwatch(self) -> None:
-        self.watches, self.watch_failed = [], False
+        self.watches, self.watch_failed = {}, False

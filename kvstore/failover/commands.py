@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-from functools import lru_cache
+import math
 from typing import Final
-
-from redis.exceptions import DataError
 
 # The command's name in upper case, and the packed request.
 Request = tuple[bytes, bytes]
@@ -19,10 +17,17 @@ def _names(text: str) -> frozenset[bytes]:
 STATEFUL: Final = _names(
     "AUTH HELLO SELECT CLIENT READONLY READWRITE RESET WATCH UNWATCH MULTI EXEC DISCARD"
 )
+# After one of these, the connection gets messages instead of one reply for each request.
+STREAMING: Final = _names(
+    "SUBSCRIBE PSUBSCRIBE SSUBSCRIBE UNSUBSCRIBE PUNSUBSCRIBE SUNSUBSCRIBE MONITOR FOLLOW"
+)
 # Commands that never write, so they need no batch header and are simply sent again. A command that
 # is missing here is still safe: it only costs a header.
-REPEATABLE: Final = (STATEFUL - {b"EXEC"}) | _names(
-    """
+REPEATABLE: Final = (
+    (STATEFUL - {b"EXEC"})
+    | STREAMING
+    | _names(
+        """
     PING ECHO INFO TIME DBSIZE KEYS SCAN RANDOMKEY EXISTS TYPE TTL PTTL EXPIRETIME PEXPIRETIME DUMP
     GET MGET STRLEN GETRANGE GETBIT BITCOUNT BITPOS
     HGET HMGET HGETALL HKEYS HVALS HLEN HEXISTS HSTRLEN HRANDFIELD HSCAN
@@ -32,27 +37,13 @@ REPEATABLE: Final = (STATEFUL - {b"EXEC"}) | _names(
     ZRANGE ZRANGEBYLEX ZRANGEBYSCORE ZREVRANGE ZREVRANGEBYLEX ZREVRANGEBYSCORE
     GEODIST GEOHASH GEOPOS GEOSEARCH XINFO XLEN XPENDING XRANGE XREAD XREVRANGE
     """
+    )
 )
 # The cluster requeues the element of these unless the client acknowledges it.
 BLOCKING_POPS: Final = _names("BLPOP BRPOP BLMOVE BRPOPLPUSH BLMPOP BZPOPMIN BZPOPMAX BZMPOP")
-BLOCKING: Final = BLOCKING_POPS | _names("XREAD XREADGROUP WAIT WAITAOF")
-# After one of these, the connection gets messages instead of one reply for each request.
-STREAMING: Final = _names(
-    "SUBSCRIBE PSUBSCRIBE SSUBSCRIBE UNSUBSCRIBE PUNSUBSCRIBE SUNSUBSCRIBE MONITOR FOLLOW"
-)
-
-
-class PackedRequests(list[bytes]):
-    """The result of ``pack_commands``. It carries the names, so that nothing is parsed again."""
-
-    names: list[bytes]
-
-
-@lru_cache(maxsize=1024)
-def command_name(first_argument: str | bytes) -> bytes:
-    """``b"CLIENT"`` for ``"client setname"``: redis-py splits the first argument at spaces."""
-    text = first_argument.encode() if isinstance(first_argument, str) else first_argument
-    return b"".join(text.split()[:1]).upper()
+_STREAM_READS: Final = _names("XREAD XREADGROUP")
+BLOCKING: Final = BLOCKING_POPS | _STREAM_READS | _names("WAIT WAITAOF")
+_TIMEOUT_S_MAX: Final = 1e9  # a longer one may be out of range
 
 
 def is_unrepeatable_admin_command(request: Request) -> bool:
@@ -65,6 +56,42 @@ def is_unrepeatable_admin_command(request: Request) -> bool:
     return subcommand in (b"DELETE", b"DELUSER") or (name == b"FUNCTION" and is_addition)
 
 
+def may_block(request: Request) -> bool:
+    """Whether a healthy node may leave the request unanswered for long, outside MULTI."""
+    name, data = request
+    return name in BLOCKING and (name not in _STREAM_READS or b"\nBLOCK\r" in data.upper())
+
+
+def with_rest_of_timeout(request: Request, waited_s: float) -> bytes:
+    """A blocking request whose timeout is shorter by the time that it has waited already."""
+    name, data = request
+    arguments = unpack(data)
+    try:
+        at, units_per_s = _timeout_position(name, arguments)
+        timeout_s = float(arguments[at]) / units_per_s
+    except (ValueError, IndexError):  # the node says what is wrong with it
+        return data
+    if not 0 < timeout_s < _TIMEOUT_S_MAX:
+        return data
+    rest_ms = max(1, math.ceil((timeout_s - waited_s) * 1000))  # 0 would mean for ever
+    if units_per_s == 1:
+        arguments[at] = b"%d.%03d" % divmod(rest_ms, 1000)
+    elif arguments[at].isdigit():
+        arguments[at] = b"%d" % rest_ms
+    return pack(*arguments)
+
+
+def _timeout_position(name: bytes, arguments: list[bytes]) -> tuple[int, int]:
+    """The index of a blocking command's timeout, and how many of its units make a second."""
+    if name in _STREAM_READS:
+        options = [argument.upper() for argument in arguments]
+        start = 4 if name == b"XREADGROUP" else 1
+        return options.index(b"BLOCK", start, options.index(b"STREAMS", start)) + 1, 1000
+    if name in BLOCKING_POPS:
+        return 1 if name in (b"BLMPOP", b"BZMPOP") else -1, 1
+    return -1, 1000
+
+
 def pack(*arguments: bytes) -> bytes:
     bulks = [b"$%d\r\n%b\r\n" % (len(argument), argument) for argument in arguments]
     return b"*%d\r\n%b" % (len(arguments), b"".join(bulks))
@@ -72,28 +99,11 @@ def pack(*arguments: bytes) -> bytes:
 
 def unpack(request: bytes) -> list[bytes]:
     """The arguments of one packed request."""
-    return _parse(request, 0)[0]
+    return parse_request(request, 0)[0]
 
 
-def split_requests(packed: object) -> list[Request]:
-    """The requests in an argument of ``send_packed_command``."""
-    if isinstance(packed, PackedRequests) and len(packed) == len(packed.names):
-        return list(zip(packed.names, packed, strict=True))
-    pieces = [packed] if isinstance(packed, str | bytes) else packed
-    data = b"".join(each.encode() if isinstance(each, str) else each for each in pieces)  # type: ignore[attr-defined]
-    requests, start = [], 0
-    while start < len(data):
-        try:
-            arguments, end = _parse(data, start)
-            requests.append((arguments[0].upper(), data[start:end]))
-        except (ValueError, IndexError):
-            raise DataError("send whole requests in RESP, as pack_command returns them") from None
-        start = end
-    return requests
-
-
-def _parse(data: bytes, start: int) -> tuple[list[bytes], int]:
-    """The arguments of the request at ``start``, and where it ends."""
+def parse_request(data: bytes, start: int) -> tuple[list[bytes], int]:
+    """The arguments of the request at ``start``, and where it ends. Raises ValueError."""
     count, position = _parse_length(data, start, b"*")
     arguments = []
     for _ in range(count):

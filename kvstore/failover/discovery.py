@@ -1,0 +1,176 @@
+"""Discovery: learns a cluster's nodes from ``ONCE NODES``, and keeps the list current.
+
+Rule 1: only a node that has accepted the login and can serve is believed.
+Rule 2: a learned address is not used if it is out of reach from here, or leads to another cluster.
+
+Each connection asks when it connects. A ``Refresher`` asks every second, since an idle, blocked or
+subscribed connection can't. Each update is a single assignment, as in ``nodes.py``.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import logging
+from contextlib import suppress
+from typing import Any, Final
+
+from kvstore.failover.commands import pack
+from kvstore.failover.errors import NodeUnavailableError, SilenceError
+from kvstore.failover.nodes import Cluster, Node, parse_nodes, shared_node
+
+log = logging.getLogger(__name__)
+
+NODES: Final = pack(b"ONCE", b"NODES")
+REFRESH_INTERVAL_S: Final = 1.0
+RECHECK_ROUNDS: Final = 5  # between attempts to reach an address that has never answered
+
+
+class DiscoveringCluster(Cluster):
+    """The given nodes, followed by those that the cluster has named."""
+
+    def __init__(self, given: list[Node]) -> None:
+        super().__init__(given)
+        self.learned: list[Node] = []
+        # Whether a learned node has ever answered. Absent until the refresher has tried it.
+        self.is_reachable: dict[Node, bool] = {}
+
+    def is_known(self, node: Node) -> bool:
+        return node in self.given or self.is_reachable.get(node, False)
+
+    def on_connect(self, node: Node, reply: Any) -> None:
+        """Take a new connection's reply to ``NODES``. A node before 0.8.0 gives an error reply."""
+        if not isinstance(reply, Exception):
+            self.learn(node, reply)
+
+    def learn(self, source: Node, reply: Any) -> None:
+        """Replace the learned nodes by those in a reply to ``NODES``."""
+        named = self.parse(source, reply)
+        # The source names itself first. If it was given under another name, that address is the
+        # least likely to help when it fails. Otherwise the order stays.
+        if source in self.given:
+            named = named[1:] + named[:1]
+        else:
+            named = [node for node in dict.fromkeys(self.learned + named) if node in named]
+        self.learned = [node for node in named if node not in self.given]
+        self.is_reachable = {
+            node: value for node, value in self.is_reachable.copy().items() if node in named
+        }
+        self._update_nodes()
+
+    def parse(self, source: Node, reply: Any) -> list[Node]:
+        """The nodes to dial in a reply to ``NODES``. Raises a LinkError for another cluster's."""
+        cluster_id, *texts = (each.decode() if isinstance(each, bytes) else each for each in reply)
+        self.check_id(source, cluster_id)
+        return [shared_node(each) for each in parse_nodes(texts) if _may_dial(each[0], source.host)]
+
+    def set_reachable(self, node: Node, is_reachable: bool) -> None:
+        self.is_reachable[node] = is_reachable
+        self._update_nodes()
+
+    def _update_nodes(self) -> None:
+        self.nodes = self.given + [n for n in self.learned if self.is_reachable.get(n, True)]
+
+
+def _may_dial(host: str, source_host: str) -> bool:
+    """Whether an address means here what it means to the node that has named it."""
+    with suppress(ValueError):
+        if ipaddress.ip_address(host).is_unspecified:
+            return False
+    return _is_loopback(source_host) or not _is_loopback(host)
+
+
+def _is_loopback(host: str) -> bool:
+    try:
+        address = ipaddress.ip_address(host)
+    except ValueError:
+        return host.lower() == "localhost"
+    return address.is_loopback or address.is_unspecified
+
+
+class Refresher:
+    """Keeps a cluster's list current. The driver calls ``refresh`` every REFRESH_INTERVAL_S."""
+
+    def __init__(self, cluster: DiscoveringCluster) -> None:
+        self._cluster = cluster
+        self._source: tuple[Node, Any] | None = None  # the node that answered last, connected
+        self._rounds = 0
+        self.last_error = ""  # of the last node that did not answer
+
+    async def refresh(self) -> bool:
+        """Ask for the list, and try its new addresses. Returns whether a node has answered."""
+        retries, self._rounds = self._rounds % RECHECK_ROUNDS == 0, self._rounds + 1
+        if not await self._ask_any_node():
+            return False
+        await self._check_learned(retries=retries)
+        return True
+
+    async def _ask_any_node(self) -> bool:
+        cluster = self._cluster
+        known = cluster.given + cluster.learned
+        last = [self._source[0]] if self._source and self._source[0] in known else []
+        for node in last + known:
+            if not self._is_needed():
+                break
+            try:
+                if self._source is None or self._source[0] is not node:
+                    self.close()
+                    self._source = node, self._io_new_connection(node)
+                if (reply := await self._io_ask_nodes(self._source[1])) is not None:
+                    cluster.learn(node, reply)
+            except Exception as error:  # noqa: BLE001 - a credential provider may raise anything
+                log.debug("no list of nodes from %s: %s", node, error)
+                self.last_error = f"{node}: {error}"
+                self.close()
+            else:
+                if node in cluster.learned:
+                    cluster.set_reachable(node, True)
+                return True
+        return False
+
+    async def _check_learned(self, *, retries: bool) -> None:
+        """Try each learned address that has never answered, so that no request waits for it."""
+        cluster = self._cluster
+        for node in cluster.learned:
+            state = cluster.is_reachable.get(node)
+            if state or (state is False and not retries) or not self._is_needed():
+                continue
+            connection = self._io_new_connection(node)
+            try:
+                if (reply := await self._io_ask_nodes(connection)) is not None:
+                    cluster.parse(node, reply)
+            except Exception as error:  # noqa: BLE001 - as above
+                if isinstance(error, NodeUnavailableError) and not isinstance(error, SilenceError):
+                    continue  # it is within reach, and is starting or joining
+                if state is None:
+                    log.warning("no failover to the node at %s until it answers: %s", node, error)
+                cluster.set_reachable(node, False)
+            else:
+                cluster.set_reachable(node, True)
+            finally:
+                self._io_close(connection)
+
+    def close(self) -> None:
+        """Close the connection that is kept between rounds."""
+        source, self._source = self._source, None
+        if source is not None:
+            self._io_close(source[1])
+
+    # ---- From the driver ----
+
+    def _is_needed(self) -> bool:
+        """Whether the round is to go on."""
+        return True
+
+    def _io_new_connection(self, node: Node) -> Any:
+        """A connection that connects at its first request."""
+        raise NotImplementedError
+
+    async def _io_ask_nodes(self, connection: Any) -> Any:
+        """The reply to ``NODES``; None if the node serves, but names no nodes. Raises a LinkError.
+
+        ONCE HELLO goes first: it fails on a node that is cut off, whose list may be old.
+        """
+        raise NotImplementedError
+
+    def _io_close(self, connection: Any) -> None:
+        raise NotImplementedError

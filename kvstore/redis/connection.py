@@ -1,0 +1,522 @@
+"""``RedisPyConnection``: drives ``kvstore.failover`` for one of redis-py's connections.
+
+The logic is written once, as coroutines over a few ``_io_`` methods. ``asyncio.py`` awaits them.
+``client.py`` gives them blocking I/O, so they never suspend and need no event loop. A request that
+meets no trouble uses none of them: see ``_send_now`` and each subclass's ``read_response``.
+
+Rule 1: redis-py never sends a write again. Its ``retry`` would make it a new request.
+Rule 2: an error closes the connection, and says whether a write may have taken effect.
+Rule 3: redis-py's own methods run unchanged during its handshake, and with a plain server.
+Rule 4: an exception can come at any line. Nothing is repaired after one: the connection is closed,
+here or else by ``retry.py`` or the pool, and the application gets its own exception.
+"""
+
+from __future__ import annotations
+
+import inspect
+import math
+import warnings
+from asyncio import CancelledError
+from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
+from importlib import import_module
+from typing import Any, ClassVar, Final
+
+from redis import exceptions
+
+from kvstore.failover.clock import now_s
+from kvstore.failover.commands import REPEATABLE, STREAMING, Request, unpack
+from kvstore.failover.connection import FailoverConnection
+from kvstore.failover.errors import (
+    ConnectTimeoutError,
+    DeadlineError,
+    GaveUpError,
+    LinkError,
+    ReplyError,
+    SilenceError,
+    UnresumableError,
+    is_lost_reply,
+    was_executed,
+)
+from kvstore.failover.link import READ, Reader
+from kvstore.failover.nodes import DEFAULT_PORT, shared_cluster
+from kvstore.failover.outage import Deadline, Outage
+from kvstore.failover.session import PENDING, Session
+from kvstore.redis.discovery import refreshed_cluster
+from kvstore.redis.errors import (
+    NoNodeError,
+    NoNodeTimeoutError,
+    NotExactlyOnceWarning,
+    OutcomeUnknownError,
+    ReplyLostError,
+    ReplyTimeoutError,
+    UnknownReplyError,
+    UnreachableError,
+)
+from kvstore.redis.failures import failure_of, is_login_error, may_follow_close
+from kvstore.redis.interruptions import find_interruption, raise_interruption
+from kvstore.redis.options import (
+    OWN_OPTIONS,
+    discovers,
+    failover_options,
+    login_options,
+    probe_options,
+)
+from kvstore.redis.pops import CallerPop, keep_popped, requeue
+from kvstore.redis.requests import PackedRequests, command_name
+
+_CONNECT_POLL_S: Final = 0.01
+_CHECKED: Final = STREAMING | {b"CLIENT"}
+
+
+def _blocking_connection(class_name: str, **options: Any) -> Any:
+    return getattr(import_module("kvstore.redis"), class_name)(**options)  # which imports this
+
+
+class RedisPyConnection(FailoverConnection):
+    """A mixin that stands before one of redis-py's connection classes."""
+
+    # From the subclass.
+    _no_retry: ClassVar[Any]
+    _retry_class: ClassVar[Any]
+    _probe_class: ClassVar[Any]
+    _blocking_class_name: ClassVar[str] = "Connection"
+
+    # From redis-py's class.
+    host: Any
+    port: Any
+    encoder: Any
+    socket_timeout: Any
+    socket_connect_timeout: Any
+    pack_command: Callable[..., Any]
+
+    def __init__(self, host: str = "localhost", port: int = DEFAULT_PORT, **options: Any) -> None:
+        failover = failover_options(options)
+        cluster = shared_cluster(host, port, options.get("nodes", ()))
+        if discovers(options):
+            cluster = refreshed_cluster(cluster, self, options)
+        own_options = {name: options[name] for name in OWN_OPTIONS if name in options}
+        make_connection = partial(
+            _blocking_connection,
+            self._blocking_class_name,
+            host=host,
+            port=port,
+            **own_options,
+            **login_options(options),
+        )
+        session = Session(cluster, int(options.get("db") or 0), partial(CallerPop, make_connection))
+        self._reply_timeout_s: float | None = options.get("socket_timeout")
+        self._decodes = bool(options.get("decode_responses"))
+        self._is_plain = False  # connected to a server without sessions
+        self._connector: object = None  # the thread or task that is connecting
+        self._closes = 0  # by the caller, who may be another thread
+        self._closed_in_write = False  # the last time
+        self._callbacks: list[Any] = []
+        options = {name: value for name, value in options.items() if name not in OWN_OPTIONS}
+        self._probe_options = probe_options(options)
+        super().__init__(cluster, session, failover, host=host, port=port, **options)
+        self._plain_timeouts_s = self.socket_timeout, self.socket_connect_timeout
+        self._first_wait_s = min(failover.silence_s, self._reply_timeout_s or failover.silence_s)
+
+    @property
+    def awaits_reply(self) -> bool:
+        """Whether a request was sent whose reply has not been read. False with a plain server."""
+        return bool(self._session.in_flight or self._session.queued)
+
+    @property
+    def retry(self) -> Any:
+        """The caller's retry policy. It repeats reads, but no call that has sent a write."""
+        return self._retry if self._connector is None else self._no_retry
+
+    @retry.setter
+    def retry(self, retry: Any) -> None:
+        self._retry = self._retry_class(retry, self, self._session)
+
+    @property
+    def _connect_callbacks(self) -> list[Any]:
+        """redis-py's list, hidden from its handshake: the callbacks wait until a node is chosen."""
+        return [] if self._is_connector() else self._callbacks
+
+    @_connect_callbacks.setter
+    def _connect_callbacks(self, callbacks: list[Any]) -> None:
+        if not self._is_connector():
+            self._callbacks = callbacks
+
+    def pack_commands(self, commands: Iterable[Any]) -> Any:
+        if self._is_plain:
+            return super().pack_commands(commands)  # type: ignore[misc]
+        packed, pack_command = PackedRequests(), self.pack_command
+        packed.names = []
+        for arguments in commands:
+            packed.append(b"".join(pack_command(*arguments)))
+            packed.names.append(command_name(arguments[0]))
+        return packed
+
+    def _is_direct(self) -> bool:
+        """Whether a call goes straight to redis-py (rule 3)."""
+        return self._is_plain or self._is_connector()
+
+    def _is_connector(self) -> bool:
+        return self._connector is not None and self._connector == self._io_caller()
+
+    def _is_subscriber(self) -> bool:
+        """Whether this is an open connection that gets messages instead of counted replies."""
+        if self._is_plain:
+            return bool(self._callbacks)
+        return self._is_ready and self._session.is_streaming and not self._session.queued
+
+    def _on_disconnect(self) -> None:
+        self._is_plain = False
+        self._forget_link()
+        if not self._is_connector():
+            self._closes += 1
+            self._closed_in_write = self._session.is_in_write
+            self._outage = None
+            if pops := self._session.close():
+                requeue(pops)
+
+    # ---- Sending ----
+
+    def _must_defer(self, requests: list[Request]) -> bool:
+        """Queue a subscriber's requests if they have interrupted its own move to another node.
+
+        The garbage collector can run a finalizer that unsubscribes, as that of Celery's results does.
+        Sent at once, its reply would be taken for one of the handshake.
+        """
+        if not (requests and requests[0][0] in STREAMING and self._is_connector()):
+            return False
+        self._session.submit(requests)
+        return True
+
+    def _send_now(self, requests: list[Request]) -> bool:
+        """Take the requests, and send them if that needs no waiting. Else ``_send_rest`` is due.
+
+        Raises DataError, and takes none, if one is unsupported.
+        """
+        session = self._session
+        if not (session.in_flight or session.is_streaming):
+            self._outage = None
+        for request in requests:
+            if request[0] in _CHECKED:
+                self._check_countable(request, requests)
+        session.submit(requests)
+        if self._unsent or not self._is_ready or self._epoch is not self._node.epoch:
+            return False
+        self._unsent = session.next_batch()
+        self._heard_s, self._silence = now_s(), None
+        return self._io_write_unsent()
+
+    def _check_countable(self, request: Request, requests: list[Request]) -> None:
+        """Raise DataError unless the replies can be counted, or no write depends on that."""
+        (name, data), session = request, self._session
+        if name == b"CLIENT":
+            arguments = [each.upper() for each in unpack(data)[1:]]
+            if arguments in ([b"REPLY", b"OFF"], [b"REPLY", b"SKIP"]):
+                raise exceptions.DataError(
+                    "kvstore.redis needs every reply: use a pipeline, not CLIENT REPLY"
+                )
+        elif {each for each, _ in (*session.in_flight, *session.queued, *requests)} <= REPEATABLE:
+            session.begin_streaming()
+        else:
+            raise exceptions.DataError(
+                f"{name.decode()} can't be pipelined with writes: send it by itself"
+            )
+
+    def _io_write_unsent(self) -> bool:
+        data = self._unsent
+        try:
+            count = self._io_write(data)
+        except OSError as error:
+            raise_interruption(error)
+            # After another error the next read fails too, and begins the failover.
+            count = 0 if isinstance(error, TimeoutError) and not error.errno else len(data)
+        self._unsent = b"" if count == len(data) else memoryview(data)[count:]
+        return not self._unsent
+
+    async def _send_rest(self) -> None:
+        # A subscriber is moved by its reader, which may be another thread.
+        is_outdated = self._epoch is not self._node.epoch and not self._session.is_streaming
+        if is_outdated and not (self._session.in_flight or self._session.state.is_tracking):
+            self._is_ready = False
+        await self._run(None, Deadline.after(self._reply_timeout_s))
+
+    # ---- Reading ----
+
+    async def _read_pop(self, read: Reader, deadline: Deadline, *, closes: bool) -> Any:
+        """``_read`` for a blocking pop, whose element is decoded only when it is acknowledged.
+
+        One that can't be decoded is not requeued: it would block its queue for ever.
+        """
+        reply = await self._read(partial(read, disable_decoding=True), deadline, closes=closes)  # type: ignore[call-arg]
+        try:
+            return self._decoded(reply)
+        except UnicodeDecodeError as error:
+            raise_interruption(error)
+            keep_popped(self._session.pops[-1])
+            raise
+
+    def _decoded(self, reply: Any) -> Any:
+        if isinstance(reply, list):
+            return [self._decoded(each) for each in reply]
+        return self.encoder.decode(reply)
+
+    async def _read(
+        self,
+        read: Reader,
+        deadline: Deadline,
+        *,
+        closes: bool = True,
+        failure: BaseException | None = None,
+        reply: Any = PENDING,
+    ) -> Any:
+        """The caller's next reply, or PENDING at the end of a poll.
+
+        The subclass may have tried already, and got a ``failure``, or a ``reply`` that ends a batch.
+        """
+
+        close_count = self._closes
+
+        async def read_reply() -> Any:
+            nonlocal failure
+            first, failure = failure, None
+            try:
+                received = await self._receive(read, deadline, first)
+            except exceptions.ResponseError as error:
+                self._on_heard()
+                received = self._error_reply(error)
+            self._check_not_closed(close_count)  # the request has gone with the connection
+            self._outage = None
+            return self._session.on_reply(received)
+
+        if failure is not None and (interruption := find_interruption(failure)) is not None:
+            await self._io_disconnect()
+            raise interruption
+        if reply is PENDING:
+            if not (self._is_ready or self.awaits_reply or self._session.is_streaming):
+                if failure is not None and not may_follow_close(failure):
+                    raise failure
+                raise self._closed_error() from failure
+            reply = await self._run(read_reply, deadline, closes=closes)
+        if self._session.queued and not self._session.in_flight and reply is not PENDING:
+            self._outage = None
+            await self._send_rest()
+        if isinstance(reply, exceptions.ResponseError):
+            try:
+                raise reply
+            finally:
+                del reply  # the traceback refers to this frame
+        return reply
+
+    def _error_reply(self, error: exceptions.ResponseError) -> exceptions.ResponseError:
+        """The error for the caller. Raises a LinkError for those that end the batch."""
+        text = str(error)
+        self._check_batch_goes_on(text)
+        if not is_lost_reply(text):
+            return error
+        if was_executed(text):
+            return ReplyLostError(text)
+        return UnknownReplyError("REPLYLOST the request took effect once or not at all")
+
+    # ---- Failing over ----
+
+    async def _open(self) -> None:
+        await self._run(None, Deadline.after(self._reply_timeout_s))
+
+    async def _run(
+        self, read: Callable[[], Awaitable[Any]] | None, deadline: Deadline, *, closes: bool = True
+    ) -> Any:
+        """Connect, send what is due, and ``read`` until it has a result, on any number of nodes."""
+        try:
+            return await self._run_with_failover(read, deadline)
+        except DeadlineError:
+            if deadline.is_poll:
+                return PENDING
+            error: BaseException = self._timeout_error()
+            was_probed = self._silence is not None and self._silence.has_report
+            if self._is_ready and not (self._session.is_blocked or was_probed):
+                self._mark_failed(SilenceError())  # with a short timeout, no probe would find it
+        except BaseException as other:  # noqa: BLE001 - raised below
+            error = find_interruption(other) or self._for_caller(other)
+        self._stop_connecting()
+        if closes or not self._may_read_on(error):
+            await self._io_disconnect()
+        try:
+            raise error
+        finally:
+            del error  # the traceback refers to this frame
+
+    def _stop_connecting(self) -> None:
+        if self._is_connector():
+            self._is_ready, self._connector = False, None
+
+    def _may_read_on(self, error: BaseException) -> bool:
+        """Whether an interrupted read leaves a clean connection. A cancellation comes in a wait."""
+        if isinstance(error, exceptions.RedisError):
+            return False
+        return self._is_subscriber() or (self._is_ready and isinstance(error, CancelledError))
+
+    async def _run_with_failover(
+        self, read: Callable[[], Awaitable[Any]] | None, deadline: Deadline
+    ) -> Any:
+        closes = self._closes
+        while True:
+            if not (self._is_ready or self._is_plain):
+                await self._reconnect(deadline, closes)
+            try:
+                session = self._session
+                self._unsent = self._unsent or (
+                    session.take_queued() if self._is_plain else session.next_batch()
+                )
+                await self._flush(deadline)
+                if read is None:
+                    return None
+                if (result := await read()) is not PENDING:
+                    return result
+            except (exceptions.AuthenticationError, exceptions.BusyLoadingError):
+                raise  # the reply to a request: in session mode only a script says LOADING
+            except Exception as error:
+                raise_interruption(error)
+                if may_follow_close(error):
+                    self._check_not_closed(closes)
+                failure = failure_of(error)
+                if failure is None or isinstance(error, exceptions.ResponseError):
+                    raise
+                self._is_ready = False
+                self._add_failure(failure)
+                if not self._can_move():
+                    raise self._lost_error(error) from error
+
+    def _can_move(self) -> bool:
+        """Whether a failover would leave the caller with nothing missed that it must know of."""
+        session = self._session
+        if session.is_streaming:  # redis-py's PubSub subscribes again in a connect callback
+            return any(each() for each in self._callbacks)
+        return self.awaits_reply and not session.state.is_tracking
+
+    def _check_not_closed(self, closes: int) -> None:
+        if closes != self._closes:
+            raise self._closed_error()
+
+    async def _reconnect(self, deadline: Deadline, closes: int) -> None:
+        """Try the nodes in turn until one takes over."""
+        while self._connector is not None:  # a subscriber may have a reader and a writer
+            await self._io_sleep(_CONNECT_POLL_S)
+            deadline.check()
+        if self._is_ready or self._is_plain:
+            return
+        try:
+            self._connector = self._io_caller()
+            await self._find_node(deadline, partial(self._check_not_closed, closes))
+            self._connector = None
+            for reference in list(self._callbacks):
+                if (callback := reference()) and inspect.isawaitable(result := callback(self)):
+                    await result
+        except BaseException:
+            await self._io_disconnect()
+            self._stop_connecting()
+            raise
+
+    async def _handshake(self, outage: Outage, deadline: Deadline) -> None:
+        """Let redis-py connect and log in."""
+        self.host, self.port = self._node.host, self._node.port
+        if self._cluster.has_sessions is False:
+            self.socket_timeout, self.socket_connect_timeout = self._plain_timeouts_s
+            self._begin_wait(math.inf)
+            await self._io_connect()
+        else:
+            await self._with_timeout(self._connect_within, deadline)
+        self._io_set_timeout(self._first_wait_s)
+
+    async def _connect_within(self, timeout_s: float) -> None:
+        self.socket_timeout = timeout_s
+        self.socket_connect_timeout = min(timeout_s, self._options.connect_timeout_s or timeout_s)
+        try:
+            await self._io_connect()
+        except (exceptions.TimeoutError, TimeoutError):
+            await self._io_disconnect()  # for the next attempt
+            raise
+
+    async def _go_on_without_session(
+        self, refusal: ReplyError, outage: Outage, deadline: Deadline
+    ) -> None:
+        """Go on like redis-py, unless that would take a guarantee from a request."""
+        session, cluster = self._session, self._cluster
+        if is_login_error(refusal):
+            raise refusal
+        if self._node not in cluster.given:  # another server has taken a learned address
+            raise LinkError(f"{self._node} has no sessions: {refusal}")
+        await self._ask(READ, deadline)  # raises at an older witness, which knows no ONCE either
+        outage.has_logged_in = True
+        needs_session = session.is_in_write or session.state.watches or session.state.transaction
+        if needs_session or (cluster.has_sessions and not outage.has_tried_all):
+            raise LinkError(f"{self._node} has no sessions: {refusal}")
+        if not cluster.has_warned:
+            text = (
+                f"{self._node} is plain Redis or a cluster that is not fully upgraded, so writes"
+                f" are not exactly once, and the client behaves like redis-py ({refusal})"
+            )
+            warnings.warn(text, NotExactlyOnceWarning, stacklevel=1)
+            cluster.has_warned = True
+        await self._restore_watches(deadline)
+        session.requeue()  # reads
+        self.socket_connect_timeout = self._plain_timeouts_s[1]
+        cluster.has_sessions, self._is_plain = False, True
+        self._io_set_timeout(self._plain_timeouts_s[0])
+
+    # ---- The caller's errors ----
+
+    def _for_caller(self, error: BaseException) -> BaseException:
+        """redis-py's error, or one of ``errors.py``, in place of one of ``kvstore.failover``."""
+        translated: BaseException
+        if isinstance(error, ConnectTimeoutError):
+            return self._timeout_error()
+        if isinstance(error, LinkError):
+            return error.__cause__ or exceptions.ConnectionError(str(error))
+        if isinstance(error, GaveUpError):
+            translated = self._lost_error(error)
+        elif isinstance(error, UnresumableError):
+            translated = OutcomeUnknownError(str(error))
+        else:
+            return error
+        translated.__cause__ = error.__cause__ and self._for_caller(error.__cause__)
+        return translated
+
+    def _lost_error(self, reason: object) -> Exception:
+        if self._session.is_in_write:
+            return UnreachableError(f"the request took effect once or not at all: {reason}")
+        return NoNodeError(f"connection to {self._node} failed, nothing was written: {reason}")
+
+    def _closed_error(self) -> Exception:
+        if self._closed_in_write:
+            return UnreachableError("Connection closed: the request took effect once or not at all")
+        return exceptions.ConnectionError("Connection closed")
+
+    def _timeout_error(self) -> Exception:
+        cause = self._outage and self._outage.last_failure
+        text = f"Timeout waiting for {self._node}" + (f" (last error: {cause})" if cause else "")
+        if self._session.is_in_write:
+            return ReplyTimeoutError(f"{text}: the request takes effect once or not at all")
+        return NoNodeTimeoutError(f"{text}: nothing was written")
+
+    # ---- I/O, from the subclass ----
+
+    def _failure_of(self, error: BaseException) -> LinkError | None:
+        return failure_of(error)
+
+    def _io_new_probe(self) -> Any:
+        return self._probe_class(host=self.host, port=self.port, **self._probe_options)
+
+    def _io_caller(self) -> object:
+        """The identity of the current thread or task."""
+        raise NotImplementedError
+
+    def _io_set_timeout(self, timeout_s: float | None) -> None:
+        """Set redis-py's timeout for the open socket."""
+        raise NotImplementedError
+
+    def _io_write(self, data: bytes | memoryview) -> int:
+        """Write the start of ``data``, and return its length."""
+        raise NotImplementedError
+
+    async def _io_connect(self) -> None:
+        raise NotImplementedError

@@ -1,0 +1,39 @@
+"""Turns what redis-py sends into the requests of a ``Session``."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+
+from redis.exceptions import DataError
+
+from kvstore.failover.commands import Request, parse_request
+
+
+class PackedRequests(list[bytes]):
+    """The result of ``pack_commands``. It carries the names, so that nothing is parsed again."""
+
+    names: list[bytes]
+
+
+@lru_cache(maxsize=1024)
+def command_name(first_argument: str | bytes) -> bytes:
+    """``b"CLIENT"`` for ``"client setname"``: redis-py splits the first argument at spaces."""
+    text = first_argument.encode() if isinstance(first_argument, str) else first_argument
+    return b"".join(text.split()[:1]).upper()
+
+
+def split_requests(packed: object) -> list[Request]:
+    """The requests in an argument of ``send_packed_command``."""
+    if isinstance(packed, PackedRequests) and len(packed) == len(packed.names):
+        return list(zip(packed.names, packed, strict=True))
+    pieces = [packed] if isinstance(packed, str | bytes) else packed
+    data = b"".join(each.encode() if isinstance(each, str) else each for each in pieces)  # type: ignore[attr-defined]
+    requests, start = [], 0
+    while start < len(data):
+        try:
+            arguments, end = parse_request(data, start)
+            requests.append((arguments[0].upper(), data[start:end]))
+        except (ValueError, IndexError):
+            raise DataError("send whole requests in RESP, as pack_command returns them") from None
+        start = end
+    return requests

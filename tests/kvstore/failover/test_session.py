@@ -1,0 +1,183 @@
+"""Sessions and connection state: what is sent, sent again and restored."""
+
+from __future__ import annotations
+
+import os
+
+import pytest
+
+from kvstore.commands import registry
+from kvstore.failover import commands
+from kvstore.failover import session as sessions
+from kvstore.failover.commands import pack, parse_request, unpack
+from kvstore.failover.errors import ReplyError, UnresumableError
+from kvstore.failover.nodes import Cluster, Node
+from kvstore.failover.session import PENDING, Session
+
+
+def request(line: str):
+    arguments = line.encode().split()
+    return arguments[0].upper(), pack(*arguments)
+
+
+def session_with(*lines: str, cluster: Cluster | None = None) -> Session:
+    session = Session(cluster or Cluster([Node("a", 1)]))
+    session.submit([*map(request, lines)])
+    return session
+
+
+def requests_in(data: bytes) -> list[list[bytes]]:
+    found, at = [], 0
+    while at < len(data):
+        arguments, at = parse_request(data, at)
+        found.append(arguments)
+    return found
+
+
+def sent(data: bytes) -> list[bytes]:
+    """Each request's name, with the subcommand of ONCE."""
+    return [each[1] if each[0] == b"ONCE" else each[0] for each in requests_in(data)]
+
+
+def test_commands_without_a_header_never_write():
+    for name in commands.REPEATABLE:
+        spec = registry.SPECS_BY_NAME[name]
+        assert not ({"write", "script"} & set(spec.flags) or spec.write_subcommands), name
+
+
+def test_client_knows_all_blocking_commands():
+    blocking = {name for name, spec in registry.SPECS_BY_NAME.items() if "blocking" in spec.flags}
+
+    assert {name.upper() for name in blocking} <= commands.BLOCKING
+
+
+def test_next_batch_waits_for_all_replies():
+    session = session_with("INCR n")
+    assert sent(session.next_batch()) == [b"BATCH", b"INCR"]
+    session.submit([(b"GET", pack(b"GET", b"n"))])
+
+    assert session.next_batch() == b""
+    session.on_reply(1)
+    assert sent(session.next_batch()) == [b"GET"]
+
+
+def test_resume_names_the_first_unanswered_request():
+    session = session_with("INCR a", "INCR b", "INCR c")
+    session.next_batch()
+    session.on_reply(1)
+
+    for attempt in (b"1", b"2"):
+        assert unpack(session.resume())[4:] == [attempt, b"1", b"2"]
+
+
+def test_pop_is_sent_again_if_its_element_was_requeued_or_its_reply_lost():
+    session = session_with("BLPOP queue 0", "INCR n")
+    steps = [
+        (b"BLPOP", ReplyError("REPLYLOST the reply was not kept")),
+        *((b"BLPOP", "first"), (b"ACK", 0)),
+        (b"BLPOP", "second"),
+    ]
+    for name, reply in steps:
+        assert sent(session.next_batch()) == [b"BATCH", name]
+        assert session.on_reply(reply) is PENDING
+
+    assert sent(session.next_batch()) == [b"BATCH", b"ACK"]
+    assert session.on_reply(1) == "second"
+
+
+def test_expired_resumption_restarts_only_what_is_safe():
+    pop, write = session_with("BLPOP queue 0"), session_with("LPOP queue")
+    pop.next_batch()
+    write.next_batch()
+
+    pop.on_resume_expired()
+    assert sent(pop.next_batch()) == [b"BATCH", b"BLPOP"]
+    with pytest.raises(UnresumableError):
+        write.on_resume_expired()
+
+
+def test_session_with_a_request_in_flight_is_not_reused():
+    cluster = Cluster([Node("a", 1)])
+    session = session_with("INCR n", cluster=cluster)
+    session.next_batch()
+    session.close()
+
+    assert not cluster.idle_sessions
+
+
+def test_idle_session_is_reused_but_not_by_a_forked_process(monkeypatch):
+    """uWSGI forks without Python's hooks."""
+    cluster = Cluster([Node("a", 1)])
+
+    def session_of_a_connection():
+        session = session_with("INCR n", cluster=cluster)
+        header = unpack(session.next_batch())
+        session.on_reply(1)
+        session.close()
+        return header[2]
+
+    first, second = session_of_a_connection(), session_of_a_connection()
+    monkeypatch.setattr(os, "getpid", lambda: -1)
+
+    assert first == second != session_of_a_connection()
+
+
+def test_transaction_with_a_refused_request_is_reopened_as_failed():
+    session = session_with("MULTI", "INCR a", "SET b 1")
+    session.next_batch()
+    for reply in (b"OK", b"QUEUED", ReplyError("OOM")):
+        session.on_reply(reply)
+
+    ((batch, count),) = session.transaction_batches()
+    assert (sent(batch), count) == ([b"BATCH", b"MULTI", b"INCR", b"GET"], 3)
+
+
+@pytest.mark.parametrize(
+    ("line", "rest"),
+    [
+        ("BLPOP a b 5", "BLPOP a b 3.000"),
+        ("BLMOVE a b LEFT LEFT 2.5", "BLMOVE a b LEFT LEFT 0.500"),
+        ("BZPOPMIN a 1", "BZPOPMIN a 0.001"),
+        ("BLMPOP 5 1 a LEFT COUNT 9", "BLMPOP 3.000 1 a LEFT COUNT 9"),
+        ("XREAD block 5000 STREAMS block 7", "XREAD block 3000 STREAMS block 7"),
+        (
+            "XREADGROUP GROUP block 9 BLOCK 5000 STREAMS s >",
+            "XREADGROUP GROUP block 9 BLOCK 3000 STREAMS s >",
+        ),
+        ("WAIT 1 5000", "WAIT 1 3000"),
+        *(
+            (line, line)
+            for line in ("BLPOP a 0", "BLPOP a -1", "BLPOP a nan", "BLPOP a x", "BLPOP")
+        ),
+        *((line, line) for line in ("XREAD STREAMS block 5000", "WAIT 1 5000.5", "INCRBY a 5")),
+    ],
+)
+def test_timeout_of_a_blocking_request_does_not_start_again(monkeypatch, line, rest):
+    monkeypatch.setattr(sessions, "now_s", lambda: 100.0)
+    session = session_with(line)
+    assert requests_in(session.next_batch())[-1] == line.encode().split()
+
+    monkeypatch.setattr(sessions, "now_s", lambda: 102.0)
+
+    assert requests_in(session.resume() or session.next_batch())[-1] == rest.encode().split()
+
+
+@pytest.mark.parametrize(
+    ("lines", "replayed"),
+    [
+        (["AUTH old", "CLIENT SETNAME a", "AUTH new"], ["AUTH new", "CLIENT SETNAME a"]),
+        (["HELLO 3 AUTH ann old", "AUTH ann new"], ["AUTH ann new", "HELLO 3"]),
+        (
+            ["HELLO 3 SETNAME a AUTH ann p", "HELLO", "HELLO 2"],
+            ["AUTH ann p", "HELLO 3 SETNAME a", "HELLO 2"],
+        ),
+        (["HELLO 3 AUTH ann p", "RESET", "AUTH q"], ["RESET", "AUTH q"]),
+    ],
+)
+def test_only_the_last_login_is_replayed_and_it_comes_first(lines, replayed):
+    session = session_with(*lines)
+    session.next_batch()
+    for _ in lines:
+        session.on_reply(b"OK")
+
+    assert session.state.settings == [request(line)[1] for line in replayed]
