@@ -27,7 +27,7 @@ LAYERS: Final = (
     *("kvstore.cli", "kvstore.testing"),
     *("kvstore.manager", "kvstore.server", "kvstore.node", "kvstore.handlers", "kvstore.service"),
     *("kvstore.scripts", "kvstore.feeds", "kvstore.access", "kvstore.state", "kvstore.django"),
-    *("kvstore.redis", "kvstore.client", "kvstore.health"),
+    *("kvstore.redis", "kvstore.proxy", "kvstore.failover", "kvstore.client", "kvstore.health"),
     *(
         "kvstore.settings",
         "kvstore.commands",
@@ -43,7 +43,7 @@ FACES: Final = ("kvstore", "kvstore.lock", "kvstore.login")
 # Tools reach nodes only by sockets and signals, as users do. These packages and modules run in both.
 TOOLS: Final = (
     *("kvstore.cli", "kvstore.manager", "kvstore.django", "kvstore.redis", "kvstore.testing"),
-    *("cluster_manager", "example_client"),
+    *("kvstore.proxy", "kvstore.failover", "cluster_manager", "example_client"),
 )
 SHARED: Final = (
     *("kvstore.access.acl_file", "kvstore.access.users"),  # for ACL files

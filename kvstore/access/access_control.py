@@ -98,7 +98,9 @@ class AclSocket(Protocol):
     def host(self) -> str: ...
     @property
     def is_untrusted_remote(self) -> bool: ...
-    def disconnect(self) -> None: ...
+    @property
+    def origin(self) -> str: ...
+    def disconnect(self, *, on_purpose: bool = True) -> None: ...
     def sleep_while_connected(self, duration_s: float) -> bool: ...
 
 
@@ -316,7 +318,7 @@ class AccessControl:
         shown = printable(name)
         if self._add_to_acl_log(client, "auth", "AUTH", shown) or not count & (count - 1):
             log.warning(
-                "wrong password user=%s from=%s count=%d", shown, client.socket.address, count
+                "wrong password user=%s from=%s count=%d", shown, client.socket.origin, count
             )
         if self._is_witness:  # the other nodes may know this password
             raise WrongPasswordError(UNKNOWN_AT_WITNESS)
@@ -356,7 +358,7 @@ class AccessControl:
         if not client.is_unrestricted and any(
             self.refusal(client, argv) for argv in client.subscription_commands()
         ):
-            log.info("closed a subscriber that lost its permission from=%s", client.socket.address)
+            log.info("closed a subscriber that lost its permission from=%s", client.socket.origin)
             client.socket.disconnect()
 
     # ---- Requests ----
@@ -384,6 +386,8 @@ class AccessControl:
             return None
         user = client.user
         if user is None:
+            if spec.name == "ONCE" and argv[1].upper() == b"PROXY":
+                return None
             denial = SENTINEL_CLIENT_USER.denial(spec, argv)
             may_ask = denial is None or denial.object == REDIS_PY_PROBE_COMMAND
             return (
@@ -420,7 +424,7 @@ class AccessControl:
             log.warning(
                 "refused user=%s from=%s %s=%s",
                 name,
-                client.socket.address,
+                client.socket.origin,
                 error.reason,
                 error.what,
             )

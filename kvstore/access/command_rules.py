@@ -131,6 +131,11 @@ def is_rule_unknown_to_0_7(rule: str) -> bool:
     return rule[1:] in _TARGETS_OF_0_8 or rule[1:].partition("|")[0] in _TARGETS_OF_0_8
 
 
+def is_rule_unknown_to_0_8(rule: str) -> bool:
+    """Whether a rule names something that version 0.8.0 does not know."""
+    return rule[1:] == "once|proxy"
+
+
 def simplify_rules(rules: Sequence[str]) -> tuple[str, ...]:
     """Equivalent rules, without those that later ones override and those that change nothing.
 

@@ -25,7 +25,8 @@ from typing import Final, Literal
 from kvstore.commands import registry
 from kvstore.commands.text_protocol import LineScanner, split_line
 from kvstore.errors import BadRequestError, KVError
-from kvstore.protocol.parser import LINE_BYTES_MAX, HangUpError, ParsedRequest, Parser
+from kvstore.protocol.inline import LINE_BYTES_MAX, HangUpError
+from kvstore.protocol.parser import ParsedRequest, Parser
 from kvstore.protocol.replies import without_traceback
 from kvstore.protocol.resp import RequestScanner, scan_complete_requests
 

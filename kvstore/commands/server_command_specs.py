@@ -41,11 +41,11 @@ TABLE: Final = (
              subcommands="CLOSE DO OPEN", check=check_session),
     _session("ONCE subcommand [argument ...]", -2, "write allow_oom resp immediate unpaused", NO_KEYS,
              "kv-0.7",
-             "Makes a connection's requests safe to repeat, for kvstore.redis: HELLO; BATCH session "
-             "batch count; RESUME session batch attempt position count; FAILWATCH; ACK session batch; "
-             "NACK session batch; ID; PROBE READ|LOCAL token...; NODES; FROM token.",
-             subcommands="ACK BATCH FAILWATCH FROM HELLO ID NACK NODES PROBE RESUME",
-             node_subcommands="BATCH FAILWATCH FROM HELLO ID NODES PROBE RESUME", check=check_once,
+             "Makes a connection's requests safe to repeat: HELLO; "
+             "BATCH session batch count; RESUME session batch attempt position count; FAILWATCH; ACK session batch; "
+             "NACK session batch; ID; PROBE READ|LOCAL token...; NODES; FROM token; PROXY [address].",
+             subcommands="ACK BATCH FAILWATCH FROM HELLO ID NACK NODES PROBE PROXY RESUME",
+             node_subcommands="BATCH FAILWATCH FROM HELLO ID NODES PROBE PROXY RESUME", check=check_once,
              level=8, level_of=level_of_once),
     _transaction("MULTI", 1, "fast immediate on_loop", NO_KEYS, "1.2.0",
                  "Begins a transaction: the next commands are queued until EXEC."),

@@ -34,15 +34,10 @@ from kvstore.errors import (
     TooLargeError,
     WitnessError,
 )
+from kvstore.protocol.inline import LINE_BYTES_MAX, reject_http_request, skip_blanks, unescape
 from kvstore.protocol.json_values import read_json
 from kvstore.protocol.keyless_command_checks import SESSION_PREFIX_ARGS
-from kvstore.protocol.parser import (
-    LINE_BYTES_MAX,
-    ParsedRequest,
-    reject_http_request,
-    skip_blanks,
-    unescape,
-)
+from kvstore.protocol.parser import ParsedRequest
 from kvstore.protocol.replies import (
     Argv,
     ChunkedBytes,

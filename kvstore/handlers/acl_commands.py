@@ -85,7 +85,7 @@ def _update_user(client: Client, name: bytes, change: Callable[[User | None], Us
         return False
     what = "deleted" if new is None else "set"
     by = client.user.name if client.user else ""
-    log.info("user %s user=%s by=%s from=%s", what, printable(name), by, client.socket.address)
+    log.info("user %s user=%s by=%s from=%s", what, printable(name), by, client.socket.origin)
     # Once the primary has applied this, it accepts nothing under the old permissions.
     service.proposer.catch_up()
     return True

@@ -66,8 +66,20 @@ def without_other_learners(status: NodeStatus) -> NodeStatus:
     )
 
 
-def advertised_status(service: Service) -> NodeStatus:
+def as_standalone(status: NodeStatus) -> NodeStatus:
+    """Return the status as if this node were a master without replicas.
+
+    A proxy's client must neither go around the proxy, nor refuse it as a replica.
+    """
+    me = _find_member(status, status.identity.member_id)
+    members = () if me is None else (replace(me, is_leader=True),)
+    return replace(status, role=Role.LEADER, is_serving=True, members=members)
+
+
+def advertised_status(service: Service, *, is_proxied: bool = False) -> NodeStatus:
     """Return the node's status as Redis clients should see it."""
+    if is_proxied:
+        return as_standalone(service.node.status())
     status = without_other_learners(service.node.status())
     return (
         with_advertised_leader(status, service.routing.master)

@@ -135,7 +135,7 @@ def _disconnect_clients(victims: Sequence[Client], caller: Client | None = None)
     """Disconnect the clients, and return their number."""
     for each in victims:
         if each is caller:
-            each.close_after_reply = True  # after this reply
+            each.close_after_reply = each.socket.is_closed_on_purpose = True  # after this reply
         else:
             each.socket.disconnect()
     return len(victims)

@@ -47,7 +47,11 @@ def _config_get(client: Client, argv: Argv) -> Reply:
                     found[each] = each.encode()
     if any(_canonical_name(name) in FOR_ALL_NODES for name in found):
         client.service.proposer.try_catch_up()
-    return {arg: current_value(client.service, name) for name, arg in found.items()}
+    hidden = ("replicaof",) if client.is_proxied else ()  # see ``as_standalone``
+    return {
+        arg: b"" if _canonical_name(name) in hidden else current_value(client.service, name)
+        for name, arg in found.items()
+    }
 
 
 def _canonical_name(name: str) -> str:
@@ -87,7 +91,7 @@ def _set_cluster_wide(client: Client, new: Mapping[str, bytes | None]) -> bool:
     try:
         if replicated_config.set_cluster_wide(client.service, new):
             by = client.user.name if client.user else ""
-            names, host = " ".join(new), client.socket.address
+            names, host = " ".join(new), client.socket.origin
             log.info("settings of all nodes changed names=%s by=%s from=%s", names, by, host)
     except NotYetKnownError:
         return False

@@ -131,7 +131,8 @@ def hello(client: Client, argv: Argv) -> Reply:
 def _hello_role(client: Client) -> bytes:
     if client.service.settings.witness:
         return b"sentinel"  # as in ROLE: it has no data to be a master or a replica of
-    return b"master" if is_serving_primary(advertised_status(client.service)) else b"replica"
+    status = advertised_status(client.service, is_proxied=client.is_proxied)
+    return b"master" if is_serving_primary(status) else b"replica"
 
 
 # ---- CLIENT --------------------------------------------------------------------------------------
@@ -175,7 +176,7 @@ def _pause(client: Client, argv: Argv) -> Reply:
     if kind not in (b"WRITE", b"ALL"):
         raise BadRequestError("CLIENT PAUSE mode must be WRITE or ALL")
     user = client.user.name if client.user else "default"
-    origin = f"CLIENT PAUSE of the user {user} at {client.socket.address}"
+    origin = f"CLIENT PAUSE of the user {user} at {client.socket.origin}"
     if client.name:
         origin += f" ({printable(client.name)})"
     duration_ms = parse_timeout_ms(argv[2])

@@ -10,6 +10,7 @@ Rule 2: Sentinel clients are told of replicas only if every node serves every cl
 replicas without READONLY, which a secondary may refuse. With no replicas, most read from the
 master.
 Rule 3: the witness is only a Sentinel. It appears in no list of replicas or cluster nodes.
+Rule 4: a proxy's client gets no answer, which would lead it around the proxy.
 
 The replies match Redis 7.0. Pure functions build them from a status in which the master is the
 leader, and the two tables at the end supply that status. ``kvstore/server/retrying_runner.py`` holds a
@@ -659,7 +660,17 @@ def _cluster(client: Client, argv: Argv) -> Reply:
     """CLUSTER. Without a subcommand, or in the plain-text protocol, it is this store's own command."""
     if len(argv) == 1 or client.wire_protocol == "lines":
         return admin_commands.cluster(client, argv)
+    if client.is_proxied:
+        raise BadRequestError("This instance has cluster support disabled")  # as in Redis
     return _CLUSTER(client, argv)
 
 
-FUNCTIONS: Final[Mapping[str, _Function]] = {"SENTINEL": _SENTINEL, "CLUSTER": _cluster}
+def _sentinel(client: Client, argv: Argv) -> Reply:
+    if client.is_proxied:
+        raise BadRequestError(
+            "unknown command 'SENTINEL': this is kv-proxy, so connect as to a standalone Redis"
+        )
+    return _SENTINEL(client, argv)
+
+
+FUNCTIONS: Final[Mapping[str, _Function]] = {"SENTINEL": _sentinel, "CLUSTER": _cluster}

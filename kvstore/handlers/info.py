@@ -27,7 +27,7 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Final
 
 from kvstore.commands.registry import COMMANDS
@@ -117,11 +117,11 @@ def error_stats(service: Service) -> Mapping[str, object]:
 _NO_ID: Final = "0" * 40
 
 
-def replication_section(service: Service) -> Mapping[str, object]:
+def replication_section(service: Service, *, is_proxied: bool = False) -> Mapping[str, object]:
     """Return the Replication section. It follows the advertised master, which ioredis compares with
     SENTINEL.
     """
-    status = advertised_status(service)
+    status = advertised_status(service, is_proxied=is_proxied)
     if is_serving_primary(status):
         others = connected_secondaries(status)
         fields: dict[str, object] = {"role": "master", "connected_slaves": len(others)}
@@ -298,14 +298,14 @@ def info(client: Client, argv: Argv) -> Reply:
     """INFO: the named sections, or the default ones."""
     if client.service.node.has_leader:  # otherwise no CONFIG SET will be answered soon
         client.service.runtime_config.wait_for_config_sets()
-    return info_text(client.service, argv)
+    return info_text(client.service, argv, is_proxied=client.is_proxied)
 
 
-def info_text(service: Service, argv: Argv) -> Reply:
+def info_text(service: Service, argv: Argv, *, is_proxied: bool = False) -> Reply:
     """Return the reply to INFO without waiting."""
     wanted = {arg.lower().decode(errors="replace") for arg in argv[1:]} or {"default"}
     parts = []
-    for title, make in _SECTIONS.items():
+    for title, make in (_PROXIED_SECTIONS if is_proxied else _SECTIONS).items():
         is_default = "default" in wanted and title not in _ON_REQUEST
         if is_default or wanted & {title.lower(), "all", "everything"}:
             fields = "".join([f"{name}:{value}\r\n" for name, value in make(service).items()])
@@ -516,6 +516,10 @@ _SECTIONS: Final[Mapping[str, Callable[[Service], Section]]] = {
     "Raft": _raft_section,
     "Cluster": lambda service: {"cluster_enabled": 0},
     "Keyspace": _keyspace_section,
+}
+_PROXIED_SECTIONS: Final[Mapping[str, Callable[[Service], Section]]] = {
+    **_SECTIONS,
+    "Replication": partial(replication_section, is_proxied=True),
 }
 # These are shown only by name, or with "all".
 _ON_REQUEST: Final = frozenset({"Commandstats", "Latencystats"})

@@ -4,12 +4,18 @@
     ONCE PROBE READ|LOCAL token...   whether this node works, and what those connections are doing
     ONCE NODES                       the cluster's id, and the addresses of the members with data
     ONCE FROM token                  WAIT is to cover the batches of that connection too
+    ONCE PROXY [host:port]           the connection is a proxy's, for a remote client at that address
 
 PROBE returns for each of up to 10,000 tokens ``[is_executing, bytes_received, bytes_sent, ms since
 the last push or -1]``; ``[]`` if the connection has ended; nil if it is another node's.
 ``is_executing`` is 1 while the node owes a reply that it has not produced yet. With READ, it first
 waits or fails like a read. NODES has each ``host:port``, this node's first. After a restore, the
-batches of FROM count as lost.
+batches of FROM count as lost. A token begins with the cluster's id and a colon.
+
+PROXY needs no login, and returns ``[cluster id, --max-request-bytes, is logged in, is serving]``.
+From then on the node looks like a standalone master, and PROBE says CLOSED once the node has closed
+the connection on purpose. An address takes away the trust that the proxy's own host or certificate
+gave. It is shown in place of the proxy's, but nothing is decided by it: anybody can claim one.
 
 They run on the client's thread, and never take the store lock: a busy node must answer too.
 """
@@ -17,18 +23,23 @@ They run on the client's thread, and never take the store lock: a busy node must
 from __future__ import annotations
 
 import math
+import re
 import secrets
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Final, NamedTuple
 
 from kvstore.errors import BadRequestError, NotYetKnownError
-from kvstore.protocol.replies import OK, Argv, Reply
+from kvstore.handlers.subcommands import check_max_args
+from kvstore.protocol.replies import OK, Argv, Reply, SimpleString
 from kvstore.service.batch_session import BatchSessionMode
 from kvstore.service.client import Client, local_clients
 from kvstore.service.service import Service
 from kvstore.settings.address import Address
 from kvstore.version import BATCH_SESSIONS_LEVEL
+
+_CLOSED: Final = SimpleString("CLOSED")
+_IP_AND_PORT: Final = re.compile(rb"([\d.]{7,15}|\[[\da-f:.]{2,45}\]):\d{1,5}")
 
 
 class _Token(NamedTuple):
@@ -114,18 +125,35 @@ def _probe(client: Client, argv: Argv) -> Reply:
 
 
 def _describe_connection(service: Service, text: bytes) -> Reply:
-    """Its ``Activity``; an empty list if it has ended; None if it is another member's."""
+    """One connection's item in the reply to PROBE."""
     token = _Token.parse(text)
     if token.member_id != service.node.identity.member_id:
         return None
     found = local_clients(service).get(token.client_id)
     if found is None or found.activity.token != text:
-        return []
+        return _CLOSED if text in service.closed_tokens else []
+    if found.is_proxied and found.socket.is_closed_on_purpose:
+        return _CLOSED
     activity = found.activity
     pushed_s = activity.pushed_s
     push_age_ms = -1 if pushed_s is None else math.ceil((service.clock.now_s() - pushed_s) * 1000)
     # In this order, a reply that is produced meanwhile shows in one of the two.
     return [int(activity.is_executing()), activity.received_bytes, activity.sent_bytes, push_age_ms]
+
+
+def _proxy(client: Client, argv: Argv) -> Reply:
+    check_max_args(argv, 3)
+    service = client.service
+    if len(argv) == 3:
+        if not _IP_AND_PORT.fullmatch(argv[2]):
+            raise BadRequestError("give the client's address as IP:port or [IPv6]:port")
+        client.socket.set_remote_client(argv[2].decode())
+        service.access.log_in_as_default(client)
+    client.is_proxied = True
+    node = service.node
+    is_logged_in, is_serving = client.user is not None, node.status().is_serving
+    limit_bytes = service.settings.request_bytes_max
+    return [node.identity.cluster_id.encode(), limit_bytes, int(is_logged_in), int(is_serving)]
 
 
 def _nodes(client: Client, argv: Argv) -> Reply:
@@ -144,5 +172,6 @@ _SUBCOMMANDS: Final[Mapping[bytes, Callable[[Client, Argv], Reply]]] = {
     b"ID": _id,
     b"NODES": _nodes,
     b"PROBE": _probe,
+    b"PROXY": _proxy,
 }
 FUNCTIONS: Final[Mapping[str, Callable[[Client, Argv], Reply]]] = {"ONCE": once}

@@ -298,7 +298,7 @@ module: Final[SubcommandTable[Client]] = SubcommandTable(
 
 
 def role(client: Client, argv: Argv) -> Reply:
-    status = advertised_status(client.service)
+    status = advertised_status(client.service, is_proxied=client.is_proxied)
     if status.is_witness:
         return [b"sentinel", [client.service.settings.service_name.encode()]]
     if is_serving_primary(status):

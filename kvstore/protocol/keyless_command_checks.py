@@ -33,6 +33,7 @@ _ONCE_ARITIES: Final = {
     b"NACK": 4,
     b"NODES": 2,
     b"PROBE": -3,
+    b"PROXY": -2,
     b"RESUME": -2,
 }
 

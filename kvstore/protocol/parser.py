@@ -10,20 +10,13 @@ No I/O. Read on in ``kvstore/commands/request_parser.py``, ``kvstore/protocol/re
 
 from __future__ import annotations
 
-import re
 from typing import Final
 
 from kvstore.errors import KVError
+from kvstore.protocol.inline import LINE_BYTES_MAX
 
 # A parsed request: its argv, or the error that replaces it.
 ParsedRequest = list[bytes] | KVError
-
-# Redis' PROTO_INLINE_MAX_SIZE. It bounds every line: headers, inline requests, requests in lines.
-LINE_BYTES_MAX: Final = 64 * 1024
-
-
-class HangUpError(Exception):
-    """Close the connection without an answer."""
 
 
 class Parser:
@@ -81,41 +74,6 @@ class Parser:
     def _mark_broken(self) -> None:
         self.broken = True
         self._buffer = b""
-
-
-# ---- Inline arguments-----------------------------------------------------------------------------
-
-# A web page can make a browser send such lines to a port of the user's machine. Redis hangs up on
-# them too ("cross protocol scripting").
-_HTTP = re.compile(
-    rb"(?:POST |HOST:|(?:GET|HEAD|PUT|PATCH|DELETE|OPTIONS|CONNECT|TRACE) \S+ HTTP/\d)",
-    re.IGNORECASE,
-)
-_BLANKS = re.compile(rb"\s*+")
-_ESCAPE = re.compile(rb"\\(?:x([0-9a-fA-F]{2})|(.))", re.DOTALL)
-_ESCAPED = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b"b": b"\b", b"a": b"\a"}
-
-
-def reject_http_request(line: bytes) -> None:
-    """Raise HangUpError if the line looks like HTTP."""
-    if _HTTP.match(line):
-        raise HangUpError
-
-
-def skip_blanks(line: bytes, at: int) -> int:
-    """The offset of the first non-blank at or after ``at``."""
-    blanks = _BLANKS.match(line, at)
-    return blanks.end() if blanks else at
-
-
-def unescape(text: bytes) -> bytes:
-    r"""Resolve the escapes of a double-quoted string: ``\n``, ``\"``, ``\x00`` ..."""
-    return _ESCAPE.sub(_unescape_one, text) if b"\\" in text else text
-
-
-def _unescape_one(escape: re.Match[bytes]) -> bytes:
-    code, char = escape.groups()
-    return bytes.fromhex(code.decode()) if code else _ESCAPED.get(char, char)
 
 
 _SHORT_ESCAPES: Final = {

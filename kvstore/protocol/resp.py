@@ -8,7 +8,6 @@ No I/O. Servers use it through ``kvstore/commands/request_parser.py``, the clien
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final
@@ -36,15 +35,9 @@ from kvstore.errors import (
 )
 from kvstore.protocol.arguments import parse_canonical_int
 from kvstore.protocol.fast_path import BULK_HEADER, parse_fast_path
+from kvstore.protocol.inline import LINE_BYTES_MAX, UNBALANCED_QUOTES, inline_arguments
 from kvstore.protocol.keyless_command_checks import KEY_BYTES_MAX
-from kvstore.protocol.parser import (
-    LINE_BYTES_MAX,
-    ParsedRequest,
-    Parser,
-    reject_http_request,
-    skip_blanks,
-    unescape,
-)
+from kvstore.protocol.parser import ParsedRequest, Parser
 from kvstore.protocol.replies import (
     OK,
     ChunkedBytes,
@@ -82,10 +75,6 @@ def _find_header_end(buffer: bytes, at: int, what: str) -> int:
 # The array headers that the fast scanner (``_scan_short_requests``) knows; see also BULK_HEADER.
 _ARGC = {b"*%d" % argc: argc for argc in range(1, 65)}
 _SPLIT_BYTES_MAX: Final = 2 * LINE_BYTES_MAX
-# As Redis' sdssplitargs: a quote may open inside a word and must close at its end.
-_INLINE_ARG = re.compile(
-    rb"""([^\s"']*+)(?:"((?:\\.|[^"\\])*+)"|'((?:\\'|[^'])*+)')?(?=\s|\Z)""", re.DOTALL
-)
 
 
 SPLIT_REQUEST_ADVICE: Final = "send it in parts, and a value with APPEND"
@@ -260,16 +249,8 @@ def _scan_short_requests(parts: list[bytes], items: list[ParsedRequest] | list[l
 
 def split_inline(line: bytes) -> list[bytes]:
     """Split an inline request into arguments. Raises ProtocolError."""
-    reject_http_request(line)
-    argv: list[bytes] = []
-    at = skip_blanks(line, 0)
-    while at < len(line):
-        match = _INLINE_ARG.match(line, at)
-        if match is None:
-            raise ProtocolError("Protocol error: unbalanced quotes in request")
-        bare, double, single = match.groups(b"")
-        argv.append(bare + unescape(double) + single.replace(b"\\'", b"'"))
-        at = skip_blanks(line, match.end())
+    if (argv := inline_arguments(line)) is None:
+        raise ProtocolError(UNBALANCED_QUOTES)
     return argv
 
 

@@ -212,6 +212,8 @@ class Connection:
             client.end_transaction()
             engine.finish(client)
             client.unacked_pops.on_disconnect(was_reset=was_reset)
+            if client.is_proxied and client.socket.is_closed_on_purpose:
+                service.closed_tokens.add(self._activity.token)
             del service.clients[client.id]
             service.blocked.pop(client.id, None)
             # Break the reference cycles.
@@ -259,6 +261,7 @@ class Connection:
             if self._reading_stopped and self.client.unacked_pops:
                 self._was_reset |= half_close_and_detect_unread(self._sock, FINAL_ACK_WAIT_S)
             if self._parser.broken:
+                self.client.socket.is_closed_on_purpose = True
                 lingering_close(self._sock)
         except Exception as error:  # noqa: BLE001  # the client is gone, or a bug ends this connection
             self._failure = None  # its traceback refers to this connection
@@ -337,7 +340,8 @@ class Connection:
         self._activity.sent_bytes += sum(map(len, chunks))
         sock, output_buffer = self._reply_socket, self.client.output_buffer
         if output_buffer is None:
-            self._await_client(self._service.replies.send, sock, replies, self._disconnect)
+            disconnect = self.client.socket.disconnect
+            self._await_client(self._service.replies.send, sock, replies, disconnect)
         else:
             self._await_client(output_buffer.send, replies, sock.receive_now)
 

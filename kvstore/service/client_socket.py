@@ -20,7 +20,9 @@ class ClientSocket:
 
     def __init__(self, sock: socket.socket, address: str, loop: EventLoop) -> None:
         self.sock = sock
-        self.address = address
+        self.address = address  # the client's, even behind a proxy that has named it
+        self._peer_address = address
+        self.is_closed_on_purpose = False  # so that a proxy must not continue it at another node
         # Whether the client presented a verified certificate, which the TLS settings may require.
         self.has_certificate = isinstance(sock, TlsSocket) and sock.has_certificate
         self._loop = loop
@@ -29,8 +31,18 @@ class ClientSocket:
 
     @property
     def host(self) -> str:
-        """The client's host, without the port."""
-        return self.address.rpartition(":")[0]
+        """The host at the other end of the socket, which may be a proxy's."""
+        return self._peer_address.rpartition(":")[0]
+
+    @property
+    def origin(self) -> str:
+        """The client's address for the log, with that of the proxy which has named it."""
+        is_named = self.address != self._peer_address
+        return f"{self.address} via={self._peer_address}" if is_named else self.address
+
+    def set_remote_client(self, address: str) -> None:
+        """Treat the client as one on another host without a certificate, whatever its proxy is."""
+        self.address, self.is_untrusted_remote = address, True
 
     @cached_property
     def is_unix_socket(self) -> bool:
@@ -66,7 +78,9 @@ class ClientSocket:
 
     # ---- Connection status ----
 
-    def disconnect(self) -> None:
+    def disconnect(self, *, on_purpose: bool = True) -> None:
+        """Shut the connection down. Not ``on_purpose``: so that the client goes on at another node."""
+        self.is_closed_on_purpose |= on_purpose
         shutdown_socket(self.sock)
 
     def sleep_while_connected(self, duration_s: float) -> bool:

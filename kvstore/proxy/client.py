@@ -1,0 +1,357 @@
+"""``Client``: an application's connection to the proxy.
+
+Its bytes wait in ``_input``, then as requests in ``_backlog``, then in the session of its
+``Upstream``. ``_advance`` moves them on after each event.
+
+Rule 1: while the application does not read, neither does the proxy read from the node.
+Rule 2: most libraries send a whole pipeline before they read a reply. So the proxy then reads ahead,
+within a budget for all clients, and otherwise only as fast as the node answers.
+Rule 3: a request is buffered only up to the size that the node would accept from this client.
+Rule 4: a client that has closed its side still gets the replies that are due. But nothing blocks or
+is resumed on its behalf: it may have timed out, and sent the requests again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ipaddress
+import socket
+import struct
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+from kvstore.failover.clock import now_s
+from kvstore.failover.commands import Request
+from kvstore.failover.session import BATCH_BYTES_MAX, Pop
+from kvstore.proxy.node_socket import limit_reads
+from kvstore.proxy.pops import Deliveries, requeue, unacknowledged_bytes
+from kvstore.proxy.reply_scanner import encode_error
+from kvstore.proxy.request_scanner import RequestScanner
+from kvstore.proxy.shared import Shared
+from kvstore.proxy.special_requests import SPECIAL, SpecialRequests
+from kvstore.proxy.upstream import Upstream
+
+INPUT_BYTES_MAX: Final = 128 * 1024  # that wait unparsed, unless it reads ahead
+READ_AHEAD_BYTES_MAX: Final = 128 * 1024 * 1024  # one client may take as much as it leaves free
+UNAUTHENTICATED_BYTES_MAX: Final = 16 * 1024  # of a request, as at a node
+STALL_S: Final = 60.0  # in mid-request or with a reply unread, as at a node
+LINGER_S: Final = 2.0  # for the last replies to be read, or the last requests to find a node
+_PROMPT_S: Final = 0.1  # a client that closes its side sooner has not timed out
+_CHUNK_BYTES: Final = 64  # what a chunk of input, or a request, takes beside its data
+_KEEPALIVE_S: Final = 20
+
+
+class Client(asyncio.Protocol):
+    """One application's connection."""
+
+    def __init__(
+        self, shared: Shared, transport: asyncio.Transport, on_closed: Callable[[Client], None]
+    ) -> None:
+        self._shared, self._transport, self._on_closed = shared, transport, on_closed
+        self._scanner = RequestScanner()
+        self._input: deque[bytes] = deque()
+        self._input_bytes = 0
+        self._backlog: deque[Request] = deque()
+        self._queued_bytes = 0  # parsed since the session last had nothing queued
+        self._deliveries = Deliveries()
+        self._is_output_full = False  # the socket does not take all that was written
+        self._is_input_ended = False  # by the application, a missed message, or SIGTERM
+        self._is_at_eof = False
+        self._is_finished = False  # all that is left is to close the socket
+        self._progress: tuple[int, float] | None = None  # a count of bytes, and since when
+        self._received_bytes = 0
+        transport.set_protocol(self)
+        transport.set_write_buffer_limits(0)
+        limit_reads(transport)
+        self._socket = transport.get_extra_info("socket")
+        remote_address = _remote_address(transport)
+        if remote_address:
+            _detect_dead_host(self._socket)
+        self.upstream = Upstream(self._shared, self, remote_address)
+        self._special = SpecialRequests(self._shared, self.upstream)
+        self._shared.upstreams.add(self.upstream)
+
+    # ---- Requests ----
+
+    def data_received(self, data: bytes) -> None:
+        if self._is_input_ended:
+            return
+        self._received_bytes += len(data)
+        if self._deliveries:
+            self._deliveries.settle(self._undelivered_bytes())
+        session = self.upstream.session
+        if self._input or self._backlog or session.in_flight or session.queued or self._must_wait():
+            self._input.append(data)
+            self._count_input(len(data) + _CHUNK_BYTES)
+        else:
+            requests = self._scanner.feed(data)
+            is_ordinary = len(requests) == 1 and requests[0][0] not in SPECIAL
+            if is_ordinary and requests[0][1] == data and not self._must_send_alone():
+                self._shared.counters.requests += 1  # the fast path
+                self.upstream.send(requests)
+                return
+            self._backlog += requests
+            self._queued_bytes = len(data)
+        self._advance()
+
+    def _advance(self) -> None:
+        """Send the requests that may go now, and close if none can follow."""
+        while not (self._is_finished or self._is_output_full) and self._step():
+            pass
+        if self._is_finished:
+            return
+        session = self.upstream.session
+        is_done = not (session.awaits_reply or self._backlog or self._is_output_full)
+        if is_done and (error := self._protocol_error()) is not None:
+            self._finish(encode_error(f"ERR {error}") if error else b"")
+        elif self._is_input_ended and ((is_done and not self._input) or self._is_only_waiting()):
+            self._finish()
+        else:
+            self._regulate_reading()
+
+    def _step(self) -> bool:
+        """Send or parse something. Returns False if all has to wait."""
+        backlog, session = self._backlog, self.upstream.session
+        if not backlog:
+            return self._parse()
+        if backlog[0][0] not in SPECIAL and not self._must_send_alone():
+            requests = []
+            while backlog and backlog[0][0] not in SPECIAL:
+                requests.append(backlog.popleft())
+            self._shared.counters.requests += len(requests)
+            self.upstream.send(requests)
+        elif not session.awaits_reply:
+            request = backlog.popleft()
+            self._shared.counters.requests += 1
+            reply = self._special.execute(request)
+            (self._finish if request[0] == b"QUIT" else self._write)(reply)
+        else:
+            return False
+        return True
+
+    def _must_send_alone(self) -> bool:
+        """Whether even an ordinary request must wait for the reply to the previous one."""
+        upstream = self.upstream
+        return not upstream.session.is_logged_in or self._special.is_exclusive
+
+    def _parse(self) -> bool:
+        if not self.upstream.session.queued:
+            self._queued_bytes = 0
+        if self._must_wait():
+            if self._scanner.error is None:
+                self.upstream.connect()  # to learn the limit
+            return False
+        if not self._input or self._queued_bytes >= BATCH_BYTES_MAX:
+            return False
+        data = self._input.popleft()
+        self._count_input(-len(data) - _CHUNK_BYTES)
+        requests = self._scanner.feed(data)
+        self._queued_bytes += sum([len(each) + _CHUNK_BYTES for _, each in requests])
+        self._backlog += requests
+        return True
+
+    def _must_wait(self) -> bool:
+        """Whether no more input may be parsed now."""
+        scanner = self._scanner
+        is_too_large = scanner.announced_bytes > self._request_bytes_max()
+        return is_too_large or scanner.error is not None or self._is_output_full
+
+    def _request_bytes_max(self) -> int:
+        limit_bytes = self._shared.request_bytes_max
+        is_logged_in = self.upstream.session.is_logged_in
+        return limit_bytes if is_logged_in else min(limit_bytes, UNAUTHENTICATED_BYTES_MAX)
+
+    def _protocol_error(self) -> str | None:
+        """The error that ends the connection once all earlier requests are answered (rule 3)."""
+        limit_bytes = self._request_bytes_max()
+        if self._scanner.announced_bytes > limit_bytes and self.upstream.is_ready:
+            is_logged_in = self.upstream.session.is_logged_in
+            advice = "send it in parts, and a value with APPEND" if is_logged_in else "log in first"
+            return f"the request is larger than {limit_bytes} bytes: {advice}"
+        return self._scanner.error
+
+    def _count_input(self, added_bytes: int) -> None:
+        self._input_bytes += added_bytes
+        self._shared.input_bytes += added_bytes
+
+    def _regulate_reading(self) -> None:
+        """Rule 2."""
+        limit_bytes = INPUT_BYTES_MAX
+        if self._is_output_full and self.upstream.session.is_logged_in:
+            limit_bytes = max(limit_bytes, READ_AHEAD_BYTES_MAX - self._shared.input_bytes)
+        if self._input_bytes >= limit_bytes and not self._is_input_ended:
+            self._transport.pause_reading()
+        elif not self._is_at_eof:
+            self._transport.resume_reading()
+
+    # ---- Replies ----
+
+    def on_pop(self, pop: Pop, end_bytes: int) -> None:
+        if self._deliveries:
+            self._deliveries.settle(self._undelivered_bytes())
+        self._deliveries.add(pop, end_bytes)
+
+    def on_replies(self, data: bytes) -> None:
+        self._write(data)
+        if self._backlog or self._input or self._is_input_ended or self._scanner.has_rest:
+            self._advance()
+
+    def _write(self, data: bytes) -> None:
+        transport = self._transport
+        if data and not transport.is_closing():
+            transport.write(data)
+            if not transport.is_closing():  # else none of it was sent
+                self._deliveries.written_bytes += len(data)
+
+    def pause_writing(self) -> None:
+        self._is_output_full = True
+        self.upstream.set_reading(False)
+        if not self._is_finished:
+            self._regulate_reading()
+
+    def resume_writing(self) -> None:
+        self._is_output_full = False
+        self.upstream.set_reading(True)
+        # Not at once: asyncio's transport is not ready to be closed here.
+        asyncio.get_running_loop().call_soon(self._advance)
+
+    def _undelivered_bytes(self, error: BaseException | None = None) -> int:
+        """How much of the output has certainly not reached the application's host."""
+        buffered_bytes = max(self._transport.get_write_buffer_size(), self._is_output_full)
+        return buffered_bytes + unacknowledged_bytes(self._socket, error)
+
+    # ---- The end ----
+
+    def end_input(self) -> None:
+        """Take no further request, and close when those that have arrived are answered."""
+        self._is_input_ended = True
+        self._advance()
+
+    on_messages_missed = end_input
+
+    def stop(self) -> None:
+        """Like ``end_input``, but close as soon as the application's host has the replies."""
+        self.end_input()
+        if self._is_finished and not self._undelivered_bytes():
+            self._transport.close()
+
+    def eof_received(self) -> bool:
+        self._is_at_eof = True
+        self._deliveries.settle(self._undelivered_bytes())  # its FIN acknowledges all that it has
+        upstream = self.upstream
+        upstream.may_resume = False
+        has_waited = bool(upstream.session.in_flight) or upstream.silent_s(now_s()) >= _PROMPT_S
+        if self._deliveries:
+            self.abort()
+        elif self._is_finished:
+            self._transport.close()
+        elif upstream.session.awaits_reply and not upstream.is_ready and has_waited:
+            self._finish()
+        else:
+            self.end_input()
+        return True
+
+    def _is_only_waiting(self) -> bool:
+        """Whether its next reply is that of a pop, which the cluster can give to another client."""
+        session = self.upstream.session
+        return session.is_popping and (self._is_at_eof or session.is_blocked)
+
+    def on_end(self, errors: bytes = b"", refusal: bytes = b"") -> None:
+        self._finish(errors + refusal * len(self._backlog))
+
+    def _finish(self, last_replies: bytes = b"") -> None:
+        """Let go of the node and all requests, and close once the replies are sent."""
+        if self._is_finished:
+            return
+        self._is_finished = self._is_input_ended = True
+        self._progress = None
+        self._write(last_replies)
+        self._shared.upstreams.discard(self.upstream)
+        self._special.close()
+        requeue(self._shared, self.upstream.close())
+        self._count_input(-self._input_bytes)
+        self._input.clear()
+        self._backlog.clear()
+        self._scanner = RequestScanner()
+        if self._is_at_eof:
+            self._transport.close()
+        elif not self._transport.is_closing():
+            # Closing with unread input would send a reset, which can destroy the last replies.
+            self._transport.resume_reading()
+            try:
+                self._transport.write_eof()
+            except OSError:
+                self._transport.abort()
+
+    def abort(self) -> None:
+        """Close at once, with a reset, so that no unsent element arrives after all."""
+        with suppress(OSError):
+            self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        self._transport.abort()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        if self._deliveries:
+            self._deliveries.settle(self._undelivered_bytes(exc))
+        self._finish()
+        requeue(self._shared, self._deliveries.take())
+        self._on_closed(self)
+
+    # ---- For the watchdog ----
+
+    def check(self, time_s: float) -> None:
+        """Close the connection if it has waited too long for the application (rule 4, and stalls)."""
+        upstream = self.upstream
+        if self._is_input_ended and not self._is_finished and not self._is_output_full:
+            is_waiting = upstream.session.is_blocked if upstream.is_ready else self._is_at_eof
+            limit_s = self._shared.options.silence_s if upstream.is_ready else LINGER_S
+            if is_waiting and upstream.silent_s(time_s) >= limit_s:
+                self._finish()
+        if not (self._is_finished or self._is_output_full or self._scanner.has_rest):
+            self._progress = None
+        elif self._stalled_s(time_s) >= STALL_S:
+            self._shared.warn("closed a client that stalled for %d s", STALL_S)
+            self.abort()
+        elif self._is_finished and self._stalled_s(time_s) >= LINGER_S:
+            self.stop()
+
+    def _stalled_s(self, time_s: float) -> float:
+        """For how long no byte has passed, although it is the application's turn."""
+        is_own_turn = self._is_finished or self._is_output_full
+        if not is_own_turn and (self._input or self.upstream.session.awaits_reply):
+            self._progress = None
+            return 0.0
+        sent_bytes = self._deliveries.written_bytes - self._undelivered_bytes()
+        if self._progress is None or self._progress[0] != self._received_bytes + sent_bytes:
+            self._progress = self._received_bytes + sent_bytes, time_s
+        return time_s - self._progress[1]
+
+
+def _remote_address(transport: asyncio.BaseTransport) -> str:
+    """The application's address if it is on another host, by a node's own rule; else empty."""
+    there, here = (transport.get_extra_info(name) for name in ("peername", "sockname"))
+    if not isinstance(here, tuple):  # a socket file
+        return ""
+    if there is None:  # it has gone already, but its requests may still be read
+        return "0.0.0.0:0"
+    address = ipaddress.ip_address(there[0].partition("%")[0])
+    address = getattr(address, "ipv4_mapped", None) or address
+    if there[0] == here[0] or address.is_loopback:
+        return ""
+    return f"[{address}]:{there[1]}" if address.version == 6 else f"{address}:{there[1]}"
+
+
+def _detect_dead_host(sock: socket.socket) -> None:
+    """End the connection within about STALL_S if the application's host stops answering."""
+    options = {
+        "TCP_KEEPIDLE": _KEEPALIVE_S,
+        "TCP_KEEPINTVL": _KEEPALIVE_S,
+        "TCP_KEEPCNT": 2,
+        "TCP_USER_TIMEOUT": int(STALL_S * 1000),
+    }
+    with suppress(OSError):
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        for name, value in options.items():
+            if hasattr(socket, name):
+                sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)

@@ -1,0 +1,168 @@
+"""The command line of ``kv-proxy``."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import logging
+import math
+import os
+import signal
+import sys
+from collections.abc import Sequence
+from contextlib import ExitStack, closing
+from pathlib import Path
+from typing import Final
+
+from kvstore.failover.discovery import DiscoveringCluster
+from kvstore.failover.link import FAILOVER_TIMEOUT_S, FailoverOptions
+from kvstore.failover.nodes import DEFAULT_PORT, Address, parse_nodes, shared_node
+from kvstore.proxy.health import HealthServer
+from kvstore.proxy.node_socket import Connector, TlsFiles
+from kvstore.proxy.server import ListenError, Proxy
+from kvstore.proxy.shared import Shared
+
+log = logging.getLogger(__name__)
+
+SILENCE_TIMEOUT_S: Final = 0.5
+_DESCRIPTION: Final = """\
+Run this beside an application, which then connects to it as to one Redis server. When a node dies,
+hangs or restarts, the proxy moves to another: the connection stays, and each write takes effect once.
+"""
+_EPILOG: Final = """\
+examples:
+  kv-proxy --endpoints a:6379,b:6379,c:6379      the application uses redis://127.0.0.1
+  kv-proxy --endpoints 127.0.0.1 --port 7379     beside a cluster on this machine
+  kv-proxy --endpoints a,b,c --tls-ca ca.pem --port 0 --unix-socket /run/kv/proxy.sock
+
+The proxy has no password: the application logs in as it would at a node.
+SIGTERM or Ctrl-C stops it after the requests in flight, and a second one at once.
+Exit status: 0 after a signal, 1 if an address or a file can't be used, 2 for a wrong argument.
+"""
+
+
+def _parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(
+        prog="kv-proxy",
+        description=_DESCRIPTION,
+        epilog=_EPILOG,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+        allow_abbrev=False,
+    )
+
+    def add(flag: str, metavar: str, text: str, variable: str = "", **options: object) -> None:
+        if variable:
+            options["default"], text = os.environ.get(variable) or None, f"{text} (or ${variable})"
+        elif "default" in options:
+            text += " (default: %(default)s)"
+        group.add_argument(flag, metavar=metavar, help=text, **options)  # type: ignore[arg-type]
+
+    group = parser.add_argument_group("the cluster")
+    add("--endpoints", "HOST:PORT,...", "some of its nodes; the others are learned", "KV_ENDPOINTS")
+    add("--tls-ca", "FILE", "use TLS, and trust this authority", "KV_TLS_CA", type=Path)
+    add("--tls-cert", "FILE", "a client certificate for the nodes", "KV_TLS_CERT", type=Path)
+    add("--tls-key", "FILE", "its key", "KV_TLS_KEY", type=Path)
+    text = "probe a node after this much silence, and leave it after as much again"
+    add("--silence-timeout", "SECONDS", text, type=_seconds, default=SILENCE_TIMEOUT_S)
+    text = "how long a request waits for a node before it gets an error"
+    add("--failover-timeout", "SECONDS", text, type=_seconds, default=FAILOVER_TIMEOUT_S)
+    group = parser.add_argument_group("the application")
+    text = "the address to listen on; clients on other hosts always need a password"
+    add("--host", "ADDRESS", text, default="127.0.0.1")
+    add("--port", "PORT", "0 for only the socket file", type=_port, default=DEFAULT_PORT)
+    add("--unix-socket", "PATH", "also listen on a socket file", type=Path)
+    group = parser.add_argument_group("monitoring")
+    add("--http-port", "PORT", "serve /livez, /readyz and /metrics", type=_port)
+    add("--http-host", "ADDRESS", "the address for that, if it is not --host")
+    return parser
+
+
+def _seconds(text: str) -> float:
+    try:
+        if 0 < float(text) < math.inf:
+            return float(text)
+    except ValueError:
+        pass
+    raise argparse.ArgumentTypeError(f"expected a positive number of seconds, not {text!r}")
+
+
+def _port(text: str) -> int:
+    if not (text.isascii() and text.isdigit() and int(text) < 2**16):
+        raise argparse.ArgumentTypeError(f"expected a port from 0 to 65535, not {text!r}")
+    return int(text)
+
+
+def parse_endpoints(text: str) -> tuple[list[Address], bool]:
+    """The addresses in ``--endpoints``, and whether a URL among them asks for TLS. Raises ValueError."""
+    if "@" in text:
+        raise ValueError("leave out the login: the application sends its own")
+    nodes, has_tls = [], False
+    for each in filter(None, map(str.strip, text.split(","))):
+        scheme, separator, rest = each.rpartition("://")
+        if separator and scheme not in ("redis", "rediss"):
+            raise ValueError("a URL must begin with redis:// or rediss://")
+        if (node := rest.removesuffix("/0").removesuffix("/")).isdigit():
+            raise ValueError(f"give a host too, as in 127.0.0.1:{node}")
+        nodes.append(node)
+        has_tls |= scheme == "rediss"
+    if not nodes:
+        raise ValueError("name the cluster's nodes, as in --endpoints a:6379,b:6379,c:6379")
+    return [*dict.fromkeys(parse_nodes(nodes))], has_tls
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    """Run the proxy until a signal, and return the exit status."""
+    parser = _parser()
+    args = parser.parse_args(argv)
+    try:
+        addresses, has_tls = parse_endpoints(args.endpoints or "")
+    except ValueError as error:
+        parser.error(f"--endpoints: {error}")
+    if not (args.port or args.unix_socket):
+        parser.error("--port 0 needs --unix-socket")
+    if args.tls_key and not args.tls_cert:
+        parser.error("--tls-key needs --tls-cert")
+    if args.http_host and not args.http_port:
+        parser.error("--http-host needs --http-port")
+    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
+    files = TlsFiles(args.tls_ca, args.tls_cert, args.tls_key)
+    try:
+        connector = Connector(files if has_tls or args.tls_ca or args.tls_cert else None)
+    except ValueError as error:
+        return _fail(error)
+    cluster = DiscoveringCluster([shared_node(address) for address in addresses])
+    options = FailoverOptions(args.silence_timeout, args.failover_timeout)
+    try:
+        asyncio.run(_run(Shared(cluster, options, connector), args))
+    except ListenError as error:
+        return _fail(error)
+    return 0
+
+
+def _fail(error: Exception) -> int:
+    sys.stderr.write(f"kv-proxy: {error}\n")
+    return 1
+
+
+async def _run(shared: Shared, args: argparse.Namespace) -> None:
+    proxy, stop = Proxy(shared), asyncio.Event()
+
+    def on_signal() -> None:
+        if stop.is_set():
+            os._exit(0)
+        stop.set()
+
+    for number in (signal.SIGTERM, signal.SIGINT):
+        asyncio.get_running_loop().add_signal_handler(number, on_signal)
+    with ExitStack() as stack:
+        stack.callback(proxy.close_listeners)
+        if args.port:
+            await proxy.listen(args.host, args.port)
+            log.info("listening host=%s port=%d", args.host, args.port)
+        if args.unix_socket:
+            await proxy.listen_at(args.unix_socket)
+            log.info("listening socket=%s", args.unix_socket)
+        if args.http_port:
+            server = await HealthServer(proxy).listen(args.http_host or args.host, args.http_port)
+            stack.enter_context(closing(server))
+        await proxy.serve(stop)

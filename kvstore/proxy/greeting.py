@@ -1,0 +1,50 @@
+"""ONCE PROXY: the first request on each connection to a node, and its reply. No I/O.
+
+It comes before any login, so another cluster gets no password. ``kvstore/handlers/once_commands.py``
+has the node's side.
+"""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+from kvstore.failover.commands import pack
+from kvstore.failover.errors import LinkError, ReplyError
+
+
+class Greeting(NamedTuple):
+    """What a node says about itself and the connection."""
+
+    cluster_id: str
+    request_bytes_max: int
+    is_logged_in: bool
+    is_serving: bool
+
+
+def greeting_request(remote_address: str = "") -> bytes:
+    """ONCE PROXY, with the application's address if it is on another host."""
+    return pack(b"ONCE", b"PROXY", *[remote_address.encode()] * bool(remote_address))
+
+
+def parse_greeting(reply: Any, *, is_remote: bool = False) -> Greeting | None:
+    """The decoded reply; None from a node before 0.9.0. Raises a LinkError."""
+    match reply:
+        case [bytes(cluster_id), int(size_bytes), int(is_logged_in), int(is_serving), *_]:
+            name = cluster_id.decode(errors="replace")
+            return Greeting(name, size_bytes, bool(is_logged_in), bool(is_serving))
+        case ReplyError() if str(reply).startswith("ERR unknown command"):
+            raise ReplyError("ERR kv-proxy: an endpoint is not a KV Store node of 0.7.0 or newer")
+        case ReplyError() if not str(reply).startswith("ERR unknown subcommand"):
+            raise reply
+        case ReplyError() if is_remote:  # the node would trust it as it trusts this host (G10)
+            raise ReplyError("DENIED kv-proxy serves other hosts only with nodes of 0.9.0 or newer")
+        case ReplyError():
+            return None
+    raise LinkError("the server is not a KV Store node")
+
+
+def is_login_error(error: LinkError | None) -> bool:
+    """Whether a node has answered that the client must log in, or can't."""
+    return isinstance(error, ReplyError) and str(error).startswith(
+        ("NOAUTH", "WRONGPASS", "DENIED")
+    )

@@ -1,0 +1,86 @@
+"""``Monitor``: asks the cluster every second for its nodes, and so knows whether the proxy is ready.
+
+The proxy has no login of its own. Where the nodes demand one, it borrows that of a connected client,
+and without one it learns only whether a node serves.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import Any, Final
+
+from kvstore.failover.discovery import NODES, REFRESH_INTERVAL_S, Refresher
+from kvstore.failover.errors import NotServingError, ReplyError
+from kvstore.failover.nodes import Node
+from kvstore.failover.session import HELLO
+from kvstore.proxy.greeting import greeting_request, is_login_error, parse_greeting
+from kvstore.proxy.node_socket import NodeSocket
+from kvstore.proxy.shared import Shared
+
+log = logging.getLogger(__name__)
+
+_UNREADY_INTERVAL_S: Final = 0.2
+
+
+class Monitor(Refresher):
+    """Drives the discovery of ``kvstore.failover`` for the proxy."""
+
+    def __init__(self, shared: Shared) -> None:
+        super().__init__(shared.cluster)
+        self._shared = shared
+        self._timeout_s = max(shared.options.silence_s, REFRESH_INTERVAL_S)
+        self.is_ready: bool | None = None  # whether a node serves; None before the first round
+        self.last_error = "no node was asked yet"
+
+    async def run(self) -> None:
+        """Runs until it is cancelled."""
+        try:
+            while True:
+                self._shared.connector.reload_files()
+                self._set_ready(await self.refresh())
+                await asyncio.sleep(REFRESH_INTERVAL_S if self.is_ready else _UNREADY_INTERVAL_S)
+        finally:
+            self.close()
+
+    def _set_ready(self, is_ready: bool) -> None:
+        if is_ready and not self.is_ready:
+            log.info("ready nodes=%s", ",".join(map(str, self._cluster.nodes)))
+        elif not is_ready and self.is_ready is not False:
+            log.warning("no node serves, so requests wait for one last_error=%r", self.last_error)
+        self.is_ready = is_ready
+
+    def _io_new_connection(self, node: Node) -> NodeSocket:
+        return NodeSocket(node, self._shared.connector)
+
+    async def _io_ask_nodes(self, connection: NodeSocket) -> Any:
+        greeting = parse_greeting(await self._ask(connection, greeting_request()))
+        if greeting is not None:
+            if not greeting.is_serving:
+                raise NotServingError("it does not serve: see kv-cluster status")
+            self._cluster.check_id(connection.node, greeting.cluster_id)
+        requests = [HELLO, NODES]
+        if greeting is None or not greeting.is_logged_in:
+            requests[:0] = logins = self._borrowed_login()
+            if greeting is not None and not logins:
+                return None
+        for request in requests:
+            if isinstance(reply := await self._ask(connection, request), ReplyError):
+                if request is NODES or is_login_error(reply):  # it is of 0.7.0, or wants another
+                    return None
+                raise reply
+        return reply
+
+    def _borrowed_login(self) -> list[bytes]:
+        logins = (each.session.state.logins for each in self._shared.upstreams if each.is_ready)
+        return next(filter(None, logins), [])
+
+    async def _ask(self, connection: NodeSocket, request: bytes) -> Any:
+        """The reply or error reply."""
+        try:
+            return await connection.ask(request, self._timeout_s)
+        except ReplyError as error:
+            return error
+
+    def _io_close(self, connection: NodeSocket) -> None:
+        connection.close()

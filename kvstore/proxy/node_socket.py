@@ -1,0 +1,218 @@
+"""``NodeSocket``: one asyncio connection to a node, and ``Connector``, which opens it."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import ssl
+from asyncio import sslproto
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final, Protocol
+
+from kvstore.failover.errors import (
+    LinkError,
+    ReplyError,
+    SilenceError,
+    failure_of_os_error,
+    failure_of_reply,
+)
+from kvstore.failover.nodes import Node
+from kvstore.proxy.reply_scanner import ReplyScanner, decode
+
+log = logging.getLogger(__name__)
+
+# asyncio allocates this for each read, and keeps it for each TLS connection. Its default is 256 KiB.
+READ_BYTES: Final = 64 * 1024
+_TLS_READ_BYTES: Final = 17 * 1024  # a record
+_OWN_REPLY_BYTES_MAX: Final = 16 * 1024 * 1024  # far more than any node sends
+
+
+class FrameHandler(Protocol):
+    """Gets the frames of a ``NodeSocket`` as they arrive."""
+
+    def on_frames(self, frames: list[bytes], scanner: ReplyScanner) -> None: ...
+    def on_link_lost(self, failure: LinkError) -> None: ...
+
+
+class NodeSocket(asyncio.Protocol):
+    """A connection to a node. Its frames wait for ``read``, until a handler takes over."""
+
+    def __init__(self, node: Node, connector: Connector) -> None:
+        self.node, self._connector = node, connector
+        self._transport: asyncio.Transport | None = None
+        self._handler: FrameHandler | None = None
+        self._scanner = ReplyScanner()
+        self._frames: deque[bytes] | None = deque()
+        self._failure: LinkError | None = None
+        self._waiter: asyncio.Future[None] | None = None
+
+    @property
+    def is_new(self) -> bool:
+        return self._transport is None
+
+    async def connect(self, timeout_s: float) -> None:
+        """Raises a LinkError."""
+        try:
+            async with asyncio.timeout(timeout_s):
+                self._transport = await self._connector.connect(self.node, lambda: self)
+        except (OSError, UnicodeError) as error:  # IDNA's, for a host name
+            raise self._failure_of(error) from None
+
+    def _failure_of(self, error: BaseException) -> LinkError:
+        return failure_of_os_error(error)(f"{self.node}: {str(error) or 'no answer'}")
+
+    def write(self, data: bytes | memoryview) -> None:
+        """Send all of ``data``. After a failure, the next read fails."""
+        if self._transport is not None and not self._transport.is_closing():
+            self._transport.write(data)
+
+    async def read(self, timeout_s: float) -> Any:
+        """The next reply, decoded. Raises a LinkError for an error reply, too."""
+        assert self._frames is not None
+        loop = asyncio.get_running_loop()
+        # Not ``asyncio.timeout``: bytes that have arrived while this process was stopped must count.
+        if not self._frames and self._failure is None:
+            self._waiter = loop.create_future()
+            timer = loop.call_later(timeout_s, self._wake)
+            try:
+                await self._waiter
+            finally:
+                timer.cancel()
+        if not self._frames:
+            raise self._failure or SilenceError(f"{self.node}: no answer")
+        reply = decode(self._frames.popleft())
+        if isinstance(reply, ReplyError):
+            raise failure_of_reply(str(reply))
+        return reply
+
+    async def ask(self, request: bytes, timeout_s: float) -> Any:
+        """Connect if need be, send a request, and return its reply. Raises a LinkError."""
+        if self.is_new:
+            await self.connect(timeout_s)
+        self.write(request)
+        return await self.read(timeout_s)
+
+    def hand_to(self, handler: FrameHandler) -> None:
+        """Give the handler the frames that have arrived, and all further ones."""
+        frames, self._frames, self._handler = [*(self._frames or ())], None, handler
+        handler.on_frames(frames, self._scanner)
+        if self._failure is not None and self._handler is handler:
+            handler.on_link_lost(self._failure)
+
+    def take_back(self) -> None:
+        """Let frames wait for ``read`` again."""
+        self._frames, self._handler = deque(), None
+
+    def set_reading(self, is_reading: bool) -> None:
+        if self._transport is not None and not self._transport.is_closing():
+            (self._transport.resume_reading if is_reading else self._transport.pause_reading)()
+
+    def close(self) -> None:
+        """Close at once: a frozen node would never take what is unsent."""
+        self._handler = None
+        if self._transport is not None:
+            self._transport.abort()
+
+    # ---- From asyncio ----
+
+    def data_received(self, data: bytes) -> None:
+        try:
+            frames = self._scanner.feed(data)
+        except LinkError as failure:
+            self._fail(failure)
+            return
+        if self._handler is not None:
+            self._handler.on_frames(frames, self._scanner)
+        elif len(self._scanner.begun) > _OWN_REPLY_BYTES_MAX:
+            self._fail(LinkError(f"{self.node}: the reply is too long"))
+        elif frames and self._frames is not None:
+            self._frames += frames
+            self._wake()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._fail(self._failure_of(exc or ConnectionError("the connection was closed")))
+
+    def _fail(self, failure: LinkError) -> None:
+        if self._failure is None:
+            self._failure, handler = failure, self._handler
+            self.close()
+            self._wake()
+            if handler is not None:
+                handler.on_link_lost(failure)
+
+    def _wake(self) -> None:
+        if self._waiter is not None and not self._waiter.done():
+            self._waiter.set_result(None)
+
+
+@dataclass(frozen=True)
+class TlsFiles:
+    """The files for TLS towards the nodes. Without an authority, those of the system are trusted."""
+
+    authority: Path | None = None
+    certificate: Path | None = None
+    key: Path | None = None
+
+    def load(self) -> ssl.SSLContext:
+        """Raises ValueError, which names the file and what is wrong with it."""
+        for path in filter(None, (self.authority, self.certificate, self.key)):
+            try:
+                path.open("rb").close()
+            except OSError as error:
+                raise ValueError(f"can't read {path}: {error.strerror}") from None
+        try:
+            context = ssl.create_default_context(cafile=self.authority)
+        except OSError:
+            raise ValueError(f"{self.authority} has no certificate in PEM format") from None
+        try:
+            if self.certificate is not None:
+                context.load_cert_chain(self.certificate, self.key, password=b"")
+        except OSError:
+            raise ValueError(
+                f"{self.certificate} and {self.key or 'the key in it'} must be a certificate and its"
+                " own key, in PEM format and without a passphrase"
+            ) from None
+        return context
+
+    def versions(self) -> list[int]:
+        """Values that change when one of the files does. Raises OSError."""
+        paths = filter(None, (self.authority, self.certificate, self.key))
+        return [path.stat().st_mtime_ns for path in paths]
+
+
+class Connector:
+    """Opens connections to nodes, with TLS if there are ``files``. Raises ValueError for those."""
+
+    def __init__(self, files: TlsFiles | None = None) -> None:
+        self._files = files
+        self._context = None if files is None else files.load()
+        self._versions = [] if files is None else files.versions()
+        sslproto.SSLProtocol.max_size = _TLS_READ_BYTES
+
+    def reload_files(self) -> None:
+        """Use renewed certificates for new connections. Unusable ones are logged once."""
+        try:
+            if self._files is not None and (versions := self._files.versions()) != self._versions:
+                self._versions = versions
+                self._context = self._files.load()
+                log.info("loaded the changed TLS files")
+        except ValueError as error:
+            log.warning("keeping the old TLS files: %s", error)
+        except OSError:
+            return  # one is being replaced
+
+    async def connect(self, node: Node, make: Callable[[], asyncio.Protocol]) -> asyncio.Transport:
+        """Raises OSError."""
+        loop = asyncio.get_running_loop()
+        transport, _ = await loop.create_connection(make, node.host, node.port, ssl=self._context)
+        limit_reads(transport)
+        return transport
+
+
+def limit_reads(transport: asyncio.BaseTransport) -> None:
+    """Make a socket's reads so small that malloc serves them without a system call."""
+    if hasattr(transport, "max_size"):
+        transport.max_size = READ_BYTES

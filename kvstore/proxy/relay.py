@@ -1,0 +1,122 @@
+"""``Relay``: matches a node's frames to a session's requests, and says what the application gets. No I/O.
+
+A frame is passed on whole, so that another node can send it again. Only one of more than
+FRAME_BYTES_MAX is passed on in parts, which bounds the memory that it takes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final
+
+from kvstore.failover.commands import BLOCKING_POPS, STATEFUL, STREAMING, Request
+from kvstore.failover.errors import ReplyError, is_lost_reply, was_executed
+from kvstore.failover.session import ACK, PENDING, Pop, Session
+from kvstore.proxy.reply_scanner import ERROR, NULLS, PUSH, ReplyScanner, decode, encode_error
+from kvstore.proxy.subscriptions import Subscriptions
+
+FRAME_BYTES_MAX: Final = 1024 * 1024
+_HEAD_BYTES: Final = 64  # they tell what kind of frame it is
+_DECODED: Final = BLOCKING_POPS | {ACK, b"WATCH", b"EXEC"}
+_EXECUTED: Final = encode_error("UNKNOWN the request was executed once, but its reply was lost")
+_UNKNOWN: Final = encode_error("UNKNOWN the request took effect once or not at all")
+
+# Returns what the application gets in place of a reply.
+ReplyEditor = Callable[[bytes], bytes]
+
+
+class Relay:
+    """The replies of one application's connection."""
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+        self.subscriptions: Subscriptions | None = None  # from the first subscribing request
+        self.drops_replies = False  # after CLIENT REPLY OFF or SKIP
+        self.pop: Pop | None = (
+            None  # whose element ``take`` has returned, until the caller clears it
+        )
+        self.long_frame_head = b""  # of the frame that is being passed on in parts
+        self._edit_reply: ReplyEditor | None = None
+
+    @property
+    def is_listening(self) -> bool:
+        """Whether the node may send messages at any time."""
+        is_subscriber = self.subscriptions is not None and self.subscriptions.is_listening
+        return is_subscriber or self._session.state.is_tracking
+
+    def expect(self, request: Request, edit_reply: ReplyEditor | None) -> None:
+        """Prepare for the reply to a request that is alone in flight."""
+        self._edit_reply = edit_reply
+        if request[0] in STREAMING:
+            self.subscriptions = self.subscriptions or Subscriptions()
+            self.subscriptions.expect(request)
+            self._edit_reply = bytes  # a confirmation is a push, which is never dropped
+
+    def take(self, frame: bytes) -> bytes:
+        """What the application gets of a frame. Raises what ``Session.on_reply`` raises."""
+        if head := self.long_frame_head:
+            self.long_frame_head = b""
+            return frame if self.take(head) else b""
+        session, subscriptions = self._session, self.subscriptions
+        if frame[0] == PUSH if subscriptions is None else not subscriptions.ends_reply(frame):
+            return frame
+        if not session.in_flight:
+            return frame  # an error that ends a feed, or precedes the node's close
+        if frame[0] != ERROR and session.in_flight[0][0] not in _DECODED:
+            session.on_reply(frame)
+        elif not (frame := self._take_decoded(frame)):
+            return b""
+        if self._edit_reply is not None:
+            edit_reply, self._edit_reply = self._edit_reply, None
+            return edit_reply(frame)
+        return b"" if self.drops_replies else frame
+
+    def _take_decoded(self, frame: bytes) -> bytes:
+        """Give the session a reply that it looks into. Empty if the application's is yet to come."""
+        session = self._session
+        name, value = session.in_flight[0][0], frame
+        decoded: Any = value
+        if frame[0] == ERROR or frame in NULLS or self._needs_value():
+            decoded = decode(frame, depth=1)
+        if isinstance(decoded, ReplyError) and is_lost_reply(text := str(decoded)):
+            value = _EXECUTED if was_executed(text) else _UNKNOWN
+        reply = session.on_reply(decoded)
+        if reply is PENDING:
+            return b""
+        if name == ACK:
+            self.pop, session.pops = session.pops[-1], []
+            return bytes(reply)
+        return value if reply is decoded else b"+%b\r\n" % reply  # WATCH's, without its token
+
+    def _needs_value(self) -> bool:
+        """Whether the session needs the value of the next reply, even if it is no error."""
+        name, transaction = self._session.in_flight[0][0], self._session.state.transaction
+        if name == b"EXEC":
+            return any(queued in STATEFUL for queued, _ in transaction[1:])
+        return name in (ACK, b"WATCH")
+
+    def take_part(self, scanner: ReplyScanner) -> bytes:
+        """What has arrived of an incomplete frame, if it is to be passed on in parts."""
+        if not self.long_frame_head and len(scanner.begun) < FRAME_BYTES_MAX:
+            return b""
+        session, subscriptions = self._session, self.subscriptions
+        head = self.long_frame_head or bytes(scanner.begun[:_HEAD_BYTES])
+        is_message = head[0] == PUSH if subscriptions is None else subscriptions.is_message(head)
+        if session.in_flight and not is_message:
+            is_held = head[0] == ERROR or session.is_popping or self._edit_reply is not None
+            if is_held or self._needs_value():
+                return b""
+        part, self.long_frame_head = bytes(scanner.begun), head
+        scanner.begun.clear()
+        return b"" if self.drops_replies and not is_message else part
+
+    def forget_feeds(self) -> bool:
+        """End the feeds of a lost connection. Returns whether the replies that are due can follow."""
+        subscriptions, session = self.subscriptions, self._session
+        session.state.is_tracking = False
+        if subscriptions is None or not subscriptions.is_listening:
+            return not self.long_frame_head  # a first SUBSCRIBE is simply sent again
+        self.subscriptions = None
+        # A subscriber's PING has another reply in RESP2, and a confirmation has a count.
+        has_own_replies = subscriptions.is_resp2 and not session.is_in_write
+        return not (self.long_frame_head or has_own_replies or subscriptions.is_changing)

@@ -1,0 +1,111 @@
+"""``ReplyScanner``: finds the frames in a node's bytes, and leaves them encoded. No I/O.
+
+A *frame* is one whole reply or push, in RESP2 or RESP3. Few have to be decoded.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from kvstore.failover.errors import LinkError, ReplyError
+
+ERROR: Final = ord("-")
+PUSH: Final = ord(">")
+NULLS: Final = (b"$-1\r\n", b"*-1\r\n", b"_\r\n")
+_LINES: Final = b"+-:_,#("
+_BULKS: Final = b"$=!"
+# By its first byte, how many values an aggregate has for each that it counts. Nodes send no attributes.
+_AGGREGATES: Final = {ord("*"): 1, ord("~"): 1, PUSH: 1, ord("%"): 2}
+_HEADER_BYTES_MAX: Final = 24
+
+
+class ReplyScanner:
+    """Incremental scanner of frames. Its time is linear in the bytes."""
+
+    __slots__ = ("_bulk_left_bytes", "_header", "_is_in_line", "_missing", "begun")
+
+    def __init__(self) -> None:
+        # The incomplete frame so far. If the caller empties it, ``feed`` returns only the rest.
+        self.begun = bytearray()
+        self._header = b""  # an incomplete header, which follows that
+        self._missing = 0  # the values whose first line is incomplete
+        self._bulk_left_bytes = 0
+        self._is_in_line = False  # of a simple value, which may be long
+
+    def feed(self, data: bytes) -> list[bytes]:
+        """The frames that ``data`` completes. Raises a LinkError if it is not RESP."""
+        data = self._header + data
+        frames: list[bytes] = []
+        start, at, size, missing = 0, self._bulk_left_bytes, len(data), self._missing
+        is_in_line = self._is_in_line
+        while at <= size:
+            if not missing and at > start:
+                frames.append(self._complete(data[start:at]) if self.begun else data[start:at])
+                start = at
+            if at == size:
+                break
+            missing, kind, end = missing or 1, data[at], data.find(b"\n", at)
+            if is_in_line or kind in _LINES:
+                is_in_line = end < 0
+                at, missing = (size, missing) if is_in_line else (end + 1, missing - 1)
+            elif end < 0:
+                if size - at > _HEADER_BYTES_MAX:
+                    raise _not_resp(data[at:])
+                break
+            elif kind in _BULKS:
+                length = _parse_length(data, at, end)
+                at, missing = end + 1 if length < 0 else end + length + 3, missing - 1
+            elif kind in _AGGREGATES:
+                missing += max(_parse_length(data, at, end), 0) * _AGGREGATES[kind] - 1
+                at = end + 1
+            else:
+                raise _not_resp(data[at:])
+        if at > start:
+            self.begun += data[start:at]
+        self._header, self._bulk_left_bytes = data[at:], max(at - size, 0)
+        self._missing, self._is_in_line = missing, is_in_line
+        return frames
+
+    def _complete(self, rest: bytes) -> bytes:
+        self.begun += rest
+        frame, self.begun = bytes(self.begun), bytearray()
+        return frame
+
+
+def _parse_length(data: bytes, at: int, end: int) -> int:
+    text = data[at + 1 : end - 1]
+    if end - at > _HEADER_BYTES_MAX or not (text.isdigit() or text == b"-1"):
+        raise _not_resp(data[at:])
+    return int(text)
+
+
+def _not_resp(data: bytes) -> LinkError:
+    return LinkError(f"the server does not speak Redis' protocol: it sent {data[:20]!r}")
+
+
+def decode(frame: bytes, depth: int = 2) -> Any:
+    """A frame's value: None, an integer, bytes, a ReplyError, or a list down to ``depth``.
+
+    Any other frame is returned as it is.
+    """
+    if frame in NULLS:
+        return None
+    line, _, rest = frame.partition(b"\r\n")
+    match line[:1]:
+        case b"-":
+            return ReplyError(line[1:].decode("utf-8", "backslashreplace"))
+        case b"+":
+            return line[1:]
+        case b":" if line[1:].removeprefix(b"-").isdigit() and len(line) <= _HEADER_BYTES_MAX:
+            return int(line[1:])
+        case b"$":
+            return rest[:-2]
+        case b"*" | b">" if depth:
+            return [decode(each, depth - 1) for each in ReplyScanner().feed(rest)]
+    return frame
+
+
+def encode_error(text: str) -> bytes:
+    """An error reply. The text begins with its code."""
+    line = text.replace("\r", " ").replace("\n", " ")
+    return b"-%b\r\n" % line.encode("utf-8", "backslashreplace")

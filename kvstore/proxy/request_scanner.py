@@ -1,0 +1,145 @@
+"""``RequestScanner``: finds the requests in an application's bytes, and leaves them encoded. No I/O.
+
+Rule 1: it accepts what a node accepts, and finds the same boundaries. Otherwise a batch would have
+another number of requests than its header says.
+Rule 2: memory follows the bytes that came, and time is linear in them.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from kvstore.failover.commands import Request, pack
+from kvstore.protocol.inline import (
+    LINE_BYTES_MAX,
+    UNBALANCED_QUOTES,
+    HangUpError,
+    inline_arguments,
+)
+
+_BULK_BYTES_MAX: Final = 512 * 1024 * 1024  # Redis' proto-max-bulk-len
+_ARGUMENTS_MAX: Final = 2**31 - 1
+_NAME_BYTES_MAX: Final = 32  # more than any command's
+_NUMBER: Final = re.compile(rb"0|-?[1-9]\d{0,18}")
+_NAME_HEADER: Final = re.compile(rb"\*\d+\r\n\$(\d+)\r\n")
+# The usual headers, which then need no validation.
+_COUNTS: Final = {b"*%d" % count: count for count in range(1, 65)}
+_LENGTHS: Final = {b"$%d" % length: length for length in range(1025)}
+
+
+class _MalformedError(Exception):
+    """No further request can be found. The text is Redis' error."""
+
+
+class RequestScanner:
+    """Incremental scanner of RESP and inline requests."""
+
+    __slots__ = ("_begun", "_bulk_left_bytes", "_line", "_missing", "error")
+
+    def __init__(self) -> None:
+        # Set when no further request can be found: the error reply's text, or "" for no reply.
+        self.error: str | None = None
+        self._begun = bytearray()  # an incomplete request, up to ``_line``
+        self._line = b""  # an incomplete header or inline request
+        self._missing = 0  # the arguments whose header has not come
+        self._bulk_left_bytes = 0  # of the last one whose header has, with its CRLF
+
+    @property
+    def has_rest(self) -> bool:
+        """Whether something has come after the last request: part of another, or an error."""
+        return bool(self._begun or self._line) or self.error is not None
+
+    @property
+    def announced_bytes(self) -> int:
+        """The size of the incomplete request, as far as its headers tell; 0 if there is none."""
+        return len(self._begun) + len(self._line) + self._bulk_left_bytes
+
+    def feed(self, data: bytes) -> list[Request]:
+        """The requests that ``data`` completes, up to an ``error``."""
+        requests: list[Request] = []
+        try:
+            self._scan(self._line + data, requests)
+        except _MalformedError as error:
+            self.error = str(error)
+        except HangUpError:
+            self.error = ""
+        return requests
+
+    def _scan(self, data: bytes, requests: list[Request]) -> None:
+        start, at, size, missing = 0, self._bulk_left_bytes, len(data), self._missing
+        find, length_of = data.find, _LENGTHS.get
+        while at <= size:
+            if missing:
+                if (end := find(b"\r\n", at)) < 0:
+                    _check_header_size(size - at, "bulk count string")
+                    break
+                if (length := length_of(header := data[at:end])) is None:
+                    length = _parse_length(header)
+                at, missing = end + length + 4, missing - 1
+                continue
+            if at > start:
+                requests.append(self._complete(data[start:at]))
+                start = at
+            if at == size or (end := self._find_line_end(data, at)) < 0:
+                break
+            if data[at] == 0x2A:  # "*"
+                missing = _COUNTS.get(header := data[at:end]) or _parse_count(header)
+                at = end + 2
+            else:
+                requests += _inline_request(data[at:end])
+                at = end + 1
+            if not missing:  # *0 and *-1 are requests for nothing
+                start = at
+        if at > start:
+            self._begun += data[start:at]
+        self._line, self._missing, self._bulk_left_bytes = data[at:], missing, max(at - size, 0)
+
+    def _find_line_end(self, data: bytes, at: int) -> int:
+        """Where the first line of a request ends; -1 if it is incomplete."""
+        if data[at] == 0x2A:
+            if (end := data.find(b"\r\n", at)) < 0:
+                _check_header_size(len(data) - at, "mbulk count string")
+            return end
+        end = data.find(b"\n", at, at + LINE_BYTES_MAX + 1)
+        if end < 0 and len(data) - at > LINE_BYTES_MAX:
+            raise _MalformedError("Protocol error: too big inline request")
+        return end
+
+    def _complete(self, rest: bytes) -> Request:
+        if self._begun:
+            self._begun += rest
+            rest, self._begun = bytes(self._begun), bytearray()
+        header = _NAME_HEADER.match(rest)
+        assert header is not None
+        start = header.end()
+        return rest[start : start + min(int(header[1]), _NAME_BYTES_MAX)].upper(), rest
+
+
+def _check_header_size(size_bytes: int, what: str) -> None:
+    if size_bytes >= LINE_BYTES_MAX + 2:
+        raise _MalformedError(f"Protocol error: too big {what}")
+
+
+def _parse_count(header: bytes) -> int:
+    _check_header_size(len(header) + 1, "mbulk count string")
+    if not (_NUMBER.fullmatch(header, 1) and -(2**63) <= int(header[1:]) <= _ARGUMENTS_MAX):
+        raise _MalformedError("Protocol error: invalid multibulk length")
+    return max(int(header[1:]), 0)
+
+
+def _parse_length(header: bytes) -> int:
+    _check_header_size(len(header) + 1, "bulk count string")
+    if header[:1] != b"$":
+        got = (header[:1] or b" ").decode("utf-8", "backslashreplace")
+        raise _MalformedError(f"Protocol error: expected '$', got '{got}'")
+    if not (_NUMBER.fullmatch(header, 1) and 0 <= int(header[1:]) <= _BULK_BYTES_MAX):
+        raise _MalformedError("Protocol error: invalid bulk length")
+    return int(header[1:])
+
+
+def _inline_request(line: bytes) -> list[Request]:
+    """The request in a line, if it is not blank."""
+    if (arguments := inline_arguments(line)) is None:
+        raise _MalformedError(UNBALANCED_QUOTES)
+    return [(arguments[0][:_NAME_BYTES_MAX].upper(), pack(*arguments))] if arguments else []

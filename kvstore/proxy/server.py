@@ -1,0 +1,170 @@
+"""``Proxy``: accepts applications' connections, and stops without dropping a request in flight."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import logging
+import os
+import resource
+import socket
+import stat
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, cast
+
+from kvstore.failover.errors import TOO_MANY_CLIENTS
+from kvstore.proxy.client import Client
+from kvstore.proxy.monitor import Monitor
+from kvstore.proxy.reply_scanner import encode_error
+from kvstore.proxy.shared import Shared
+from kvstore.proxy.watchdog import Watchdog
+
+log = logging.getLogger(__name__)
+
+BACKLOG: Final = 4096
+SOCKET_MODE: Final = 0o660  # as a node's: the group of the directory says who may connect
+DRAIN_S: Final = 10.0
+_RESERVED_FILES: Final = 64  # for listeners, probes, HTTP and the resolver
+_FILES_MAX: Final = 65_536
+_DRAIN_POLL_S: Final = 0.02
+
+
+class ListenError(Exception):
+    """An address can't be used. The text says which, and why."""
+
+
+class Proxy:
+    """The listeners, their clients, and the background tasks."""
+
+    def __init__(self, shared: Shared) -> None:
+        self.shared = shared
+        self.clients: set[Client] = set()
+        self.clients_max = (_raise_file_limit() - _RESERVED_FILES) // 2
+        self.monitor = Monitor(shared)
+        self.watchdog = Watchdog(shared, self.clients)
+        self.is_stopping = False
+        self._servers: list[asyncio.Server] = []
+        self._socket_file: tuple[Path, os.stat_result] | None = None
+
+    async def listen(self, host: str, port: int) -> int:
+        """Accept clients on a TCP port, and return its number. Raises ListenError."""
+        try:
+            loop = asyncio.get_running_loop()
+            server = await loop.create_server(self.new_connection, host, port, backlog=BACKLOG)
+        except (OSError, UnicodeError) as error:
+            raise listen_error(host, port, "--port", error) from None
+        self._servers.append(server)
+        return int(server.sockets[0].getsockname()[1])
+
+    async def listen_at(self, path: Path) -> None:
+        """Accept clients on a socket file, which replaces that of a killed process. Raises ListenError."""
+        try:
+            _check_is_unused(path)
+            loop = asyncio.get_running_loop()
+            server = await loop.create_unix_server(
+                self.new_connection, path, backlog=BACKLOG, start_serving=False
+            )
+            self._servers.append(server)
+            self._socket_file = path, path.lstat()
+            path.chmod(SOCKET_MODE)
+            await server.start_serving()
+        except OSError as error:
+            raise ListenError(f"can't listen on {path}: {error.strerror or error}") from None
+
+    def new_connection(self) -> asyncio.Protocol:
+        return _NewConnection(self._admit)
+
+    def _admit(self, transport: asyncio.Transport) -> None:
+        shared = self.shared
+        if len(self.clients) < self.clients_max:
+            shared.counters.connections += 1
+            self.clients.add(Client(shared, transport, self.clients.discard))
+        else:
+            shared.counters.refused_connections += 1
+            shared.warn("refused a client: %d are connected (see ulimit -n)", len(self.clients))
+            transport.write(encode_error(f"ERR {TOO_MANY_CLIENTS}"))
+            transport.close()
+
+    async def serve(self, stop: asyncio.Event) -> None:
+        """Serve until ``stop`` is set, and the requests in flight are answered."""
+        async with asyncio.TaskGroup() as group:  # a bug in one of them ends the process
+            tasks = [group.create_task(each.run()) for each in (self.monitor, self.watchdog)]
+            await stop.wait()
+            await self._drain()
+            for task in tasks:
+                task.cancel()
+
+    async def _drain(self) -> None:
+        self.close_listeners()
+        log.info("stopping clients=%d", len(self.clients))
+        with suppress(TimeoutError):
+            async with asyncio.timeout(DRAIN_S):
+                while self.clients or self.shared.requeues:
+                    for client in [*self.clients]:
+                        client.stop()
+                    await asyncio.sleep(_DRAIN_POLL_S)
+        if self.clients or self.shared.requeues:
+            log.warning(
+                "stopped after %d s with clients=%d pops_to_requeue=%d",
+                *(DRAIN_S, len(self.clients), len(self.shared.requeues)),
+            )
+        for client in [*self.clients]:
+            client.abort()
+
+    def close_listeners(self) -> None:
+        """Stop accepting, and remove the socket file unless another process has replaced it."""
+        self.is_stopping = True
+        if self._socket_file is not None:
+            (path, status), self._socket_file = self._socket_file, None
+            with suppress(OSError):
+                if os.path.samestat(path.lstat(), status):
+                    path.unlink()
+        while self._servers:
+            self._servers.pop().close()
+
+
+class _NewConnection(asyncio.Protocol):
+    """Stands in for a ``Client`` until the connection has a transport."""
+
+    def __init__(self, admit: Callable[[asyncio.Transport], None]) -> None:
+        self._admit = admit
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._admit(cast("asyncio.Transport", transport))
+
+
+def listen_error(host: str, port: int, flag: str, error: Exception) -> ListenError:
+    """The error for a TCP address that can't be bound."""
+    if getattr(error, "errno", None) == errno.EADDRINUSE:
+        why = f"another process does, such as Redis or a node. Choose another {flag}"
+    elif isinstance(error, OSError) and (error.errno or 0) > 0:
+        why = os.strerror(error.errno or 0)
+    else:
+        why = "it is no address of this machine"
+    return ListenError(f"can't listen on {host} port {port}: {why}")
+
+
+def _check_is_unused(path: Path) -> None:
+    with suppress(FileNotFoundError):
+        if not stat.S_ISSOCK(path.lstat().st_mode):
+            raise ListenError(
+                f"can't listen on {path}: a file that is not a socket is in its place"
+            )
+        with socket.socket(socket.AF_UNIX) as probe:
+            probe.setblocking(False)
+            if probe.connect_ex(str(path)) != errno.ECONNREFUSED:
+                raise ListenError(f"can't listen on {path}: another process does")
+
+
+def _raise_file_limit() -> int:
+    """Raise the limit of open files as far as allowed, and return it. A client takes two."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    wanted = _FILES_MAX if hard == resource.RLIM_INFINITY else min(hard, _FILES_MAX)
+    while soft != resource.RLIM_INFINITY and wanted > soft:
+        with suppress(OSError, ValueError):  # macOS has a lower limit than it reports
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+            return wanted
+        wanted //= 2
+    return _FILES_MAX if soft == resource.RLIM_INFINITY else soft

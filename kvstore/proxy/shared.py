@@ -1,0 +1,91 @@
+"""``Shared``: the cluster, the options and the counters of all connections of the proxy."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Callable, Coroutine
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from kvstore.failover.clock import now_s
+from kvstore.failover.discovery import DiscoveringCluster
+from kvstore.failover.errors import LinkError
+from kvstore.failover.link import FailoverOptions
+from kvstore.failover.nodes import Node
+from kvstore.proxy.node_socket import Connector
+
+log = logging.getLogger(__name__)
+
+REQUEST_BYTES_MAX: Final = 64 * 1024 * 1024  # the default of a node's --max-request-bytes
+WARNING_INTERVAL_S: Final = 10.0
+
+
+@dataclass(slots=True)
+class Counters:
+    """What /metrics counts."""
+
+    connections: int = 0
+    refused_connections: int = 0
+    requests: int = 0
+    moves: int = 0
+    resumed_connections: int = 0
+    unknown_requests: int = 0
+    failed_requests: int = 0
+    requeued_pops: int = 0
+
+
+@dataclass(eq=False)
+class Shared:
+    """The state of the proxy beyond one connection. Only the event loop's thread uses it."""
+
+    cluster: DiscoveringCluster
+    options: FailoverOptions
+    connector: Connector
+    counters: Counters = field(default_factory=Counters)
+    node: Node | None = None  # the last one that took a connection
+    last_failure: LinkError | None = None  # of that node
+    request_bytes_max: int = REQUEST_BYTES_MAX  # as that node has said
+    input_bytes: int = 0  # that wait unparsed, of all clients
+    upstreams: set[Any] = field(default_factory=set)  # each open ``Upstream``
+    # The connections that have sent CLIENT ID, by the reply: see ``special_requests.py``.
+    client_ids: dict[bytes, Callable[[], bytes]] = field(default_factory=dict)
+    watchdog_is_due: asyncio.Event = field(default_factory=asyncio.Event)
+    tasks: set[asyncio.Task[None]] = field(default_factory=set)
+    requeues: set[asyncio.Task[None]] = field(default_factory=set)  # those that SIGTERM waits for
+    _warned_s: dict[str, float] = field(default_factory=dict)  # by the message's format
+
+    def start(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Run a task, and keep it from the garbage collector."""
+        task = asyncio.get_running_loop().create_task(coroutine)
+        self.tasks.add(task)
+        task.add_done_callback(self.tasks.discard)
+        return task
+
+    def warn(self, text: str, *values: object) -> None:
+        """Log a warning that many connections may have, at most once in WARNING_INTERVAL_S."""
+        if now_s() >= self._warned_s.get(text, -math.inf) + WARNING_INTERVAL_S:
+            self._warned_s[text] = now_s()
+            log.warning(text, *values)
+
+    def on_gave_up(self, error: Exception, *, unknown_count: int, failed_count: int) -> None:
+        self.counters.unknown_requests += unknown_count
+        self.counters.failed_requests += failed_count
+        self.warn("gave up on a connection reason=%r", str(error))
+
+    def on_failure(self, node: Node, failure: LinkError) -> None:
+        if node is self.node and self.last_failure is None:
+            self.last_failure = failure
+
+    def on_connected(self, node: Node) -> None:
+        """Log one line for each move, however many connections take part in it."""
+        if self.node is None:
+            log.info("using node=%s", node)
+        elif node is not self.node:
+            if node is not self.cluster.best_node():
+                return  # it has failed since
+            self.counters.moves += 1
+            reason = self.last_failure or "it is no member now"
+            log.warning("moved from=%s to=%s reason=%r", self.node, node, str(reason))
+        self.node, self.last_failure = node, None

@@ -1,0 +1,122 @@
+"""The requests that the proxy answers itself, or changes. No I/O.
+
+Each waits until all earlier ones are answered, and is alone in flight. So it sees the connection's
+exact state, and its reply needs no reordering.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Final
+
+from kvstore.failover.commands import STREAMING, Request, pack, unpack
+from kvstore.failover.connection_state import ABORTS_TRANSACTION
+from kvstore.proxy.relay import ReplyEditor
+from kvstore.proxy.reply_scanner import ERROR, encode_error
+from kvstore.proxy.shared import Shared
+from kvstore.proxy.upstream import Upstream
+
+OK: Final = b"+OK\r\n"
+_NO_STREAM: Final = "ERR kv-proxy does not pass on {}: connect to a node itself"
+_REFUSALS: Final = {
+    # In the words of a server that lacks it, so that kvstore.redis goes on as with plain Redis.
+    b"ONCE": encode_error("ERR unknown command 'ONCE': this is kv-proxy, which sends it itself"),
+    **{
+        name.encode(): encode_error(_NO_STREAM.format(name))
+        for name in ("SYNC", "PSYNC", "REPLCONF", "BACKUP", "HANDOVER")
+    },
+}
+SPECIAL: Final = STREAMING | {b"CLIENT", b"RESET", b"QUIT", *_REFUSALS}
+# How many further replies each mode of CLIENT REPLY drops.
+_REPLY_MODES: Final = {b"ON": 0, b"SKIP": 1, b"OFF": math.inf}
+_REPLY_ON: Final[Request] = b"CLIENT", pack(b"CLIENT", b"REPLY", b"ON")
+# The argument after which these subcommands of CLIENT have a client's id.
+_BEFORE_ID: Final = {b"UNBLOCK": b"UNBLOCK", b"KILL": b"ID", b"TRACKING": b"REDIRECT"}
+
+
+class SpecialRequests:
+    """The special requests of one application's connection."""
+
+    __slots__ = ("_known_id", "_replies_to_drop", "_shared", "_upstream", "is_exclusive")
+
+    def __init__(self, shared: Shared, upstream: Upstream) -> None:
+        self._shared, self._upstream = shared, upstream
+        self._replies_to_drop: float = 0
+        self._known_id = b""  # the last reply to its CLIENT ID
+        # Whether the next request must go through ``execute``, even if it is an ordinary one.
+        self.is_exclusive = False
+
+    def execute(self, request: Request) -> bytes:
+        """Send or answer any request, while no other is unanswered. Returns the proxy's own reply."""
+        name, relay = request[0], self._upstream.relay
+        relay.drops_replies = bool(self._replies_to_drop)
+        self._replies_to_drop = max(self._replies_to_drop - 1, 0)
+        # It follows a special one, which may change what is dropped, or a skipped reply.
+        self.is_exclusive = name in SPECIAL or (relay.drops_replies and not self._replies_to_drop)
+        is_queued = bool(self._upstream.session.state.transaction)
+        if name in _REFUSALS and is_queued:  # EXEC must fail, too
+            self._send(ABORTS_TRANSACTION, lambda _: self._unless_dropped(_REFUSALS[name]))
+        elif name in _REFUSALS or name == b"QUIT":
+            return self._unless_dropped(_REFUSALS.get(name, OK))
+        elif name == b"MONITOR" and relay.subscriptions and relay.subscriptions.is_monitor:
+            return b""  # as in Redis
+        elif name == b"RESET":
+            self._send(request, self._on_reset)
+        elif name == b"CLIENT" and not is_queued:
+            self._execute_client(request)
+        else:
+            self._send(request)
+        return b""
+
+    def close(self) -> None:
+        self._shared.client_ids.pop(self._known_id, None)
+
+    def _send(self, request: Request, edit_reply: ReplyEditor | None = None) -> None:
+        self._upstream.relay.expect(request, edit_reply)
+        self._upstream.send([request])
+
+    def _unless_dropped(self, reply: bytes) -> bytes:
+        return b"" if self._upstream.relay.drops_replies else reply
+
+    def _on_reset(self, reply: bytes) -> bytes:
+        if reply[0] != ERROR:
+            self._upstream.relay.subscriptions, self._replies_to_drop = None, 0
+            return reply
+        return self._unless_dropped(reply)
+
+    def _execute_client(self, request: Request) -> None:
+        arguments = unpack(request[1])
+        match [argument.upper() for argument in arguments[1:]]:
+            case [b"REPLY", mode] if mode in _REPLY_MODES:
+                # The session needs every reply. The node still checks the permission.
+                self._send(_REPLY_ON, lambda reply: self._on_reply_mode(mode, reply))
+            case [b"ID"]:
+                self._send(request, self._on_id)
+            case [subcommand, *_] if subcommand in _BEFORE_ID:
+                self._send((b"CLIENT", self._with_current_ids(arguments, _BEFORE_ID[subcommand])))
+            case _:
+                self._send(request)
+
+    def _on_reply_mode(self, mode: bytes, reply: bytes) -> bytes:
+        if reply[0] == ERROR:
+            return self._unless_dropped(reply)
+        if mode == b"ON":
+            self._replies_to_drop = 0
+            return reply
+        self._replies_to_drop = max(self._replies_to_drop, _REPLY_MODES[mode])
+        return b""
+
+    def _on_id(self, reply: bytes) -> bytes:
+        """Let the id go on naming this connection, although a move gives it another."""
+        if reply.startswith(b":"):
+            self.close()
+            self._known_id, upstream = reply[1:-2], self._upstream
+            self._shared.client_ids[self._known_id] = lambda: upstream.client_id
+        return self._unless_dropped(reply)
+
+    def _with_current_ids(self, arguments: list[bytes], before_id: bytes) -> bytes:
+        for at in range(2, len(arguments)):
+            current_id = self._shared.client_ids.get(arguments[at])
+            if current_id is not None and arguments[at - 1].upper() == before_id:
+                arguments[at] = current_id() or arguments[at]
+        return pack(*arguments)

@@ -1,0 +1,92 @@
+"""``Subscriptions``: tells a connection's messages from its replies. No I/O.
+
+A subscribing request is answered by a push for each channel, and RESP2 does not mark pushes. The
+proxy still has to count replies, because the connection may write, too.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from kvstore.failover.commands import Request, unpack
+from kvstore.proxy.reply_scanner import ERROR, PUSH
+
+# The first item of an array or a push.
+_KIND: Final = re.compile(rb"[*>]\d+\r\n\$\d\d?\r\n([a-z]+)\r\n")
+_MONITORED: Final = re.compile(rb"\+\d+\.\d{6} \[")
+_MESSAGES: Final = (b"message", b"pmessage", b"smessage")
+_CHANNELS, _PATTERNS, _SHARD_CHANNELS = b"", b"p", b"s"  # the prefixes of their commands
+
+
+class Subscriptions:
+    """What a connection listens to. A subscribing request must be alone in flight."""
+
+    def __init__(self) -> None:
+        self._counts = dict.fromkeys((_CHANNELS, _PATTERNS, _SHARD_CHANNELS), 0)
+        self.is_monitor = self._follows = False
+        self.is_resp2 = False  # as of the last confirmation
+        self._command = b""  # the one in flight, in lower case
+        self._missing = 0  # its confirmations
+
+    @property
+    def is_subscribed(self) -> bool:
+        return any(self._counts.values())
+
+    @property
+    def is_listening(self) -> bool:
+        return self.is_subscribed or self.is_monitor or self._follows
+
+    @property
+    def is_changing(self) -> bool:
+        """Whether a subscribing request is in flight."""
+        return bool(self._command)
+
+    def expect(self, request: Request) -> None:
+        """Prepare for the confirmations of a subscribing request."""
+        self._command = request[0].lower()
+        # Without arguments, there is one for each subscription of that kind.
+        subscribed = self._counts.get(self._command.removesuffix(b"unsubscribe"), 0)
+        self._missing = len(unpack(request[1])) - 1 or subscribed or 1
+
+    def is_message(self, frame: bytes) -> bool:
+        """Whether a frame answers no request. Its first bytes suffice."""
+        kind = found[1] if (found := _KIND.match(frame)) else b""
+        if frame[0] == PUSH:
+            return not self._confirms(kind)
+        if kind in _MESSAGES:
+            return self.is_subscribed and self.is_resp2
+        if kind == b"changes":
+            return self._follows
+        return self.is_monitor and bool(_MONITORED.match(frame))
+
+    def _confirms(self, kind: bytes) -> bool:
+        if self._command == b"follow":
+            return kind == b"changes" and not self._follows
+        return bool(kind) and kind == self._command
+
+    def ends_reply(self, frame: bytes) -> bool:
+        """Take the next frame. Returns whether it completes the first request in flight."""
+        if self.is_message(frame):
+            return False
+        command = self._command
+        if not command or frame[0] == ERROR:
+            self._missing = 0
+        elif command in (b"monitor", b"follow"):
+            self.is_monitor |= command == b"monitor"
+            self._follows |= command == b"follow"
+            self._missing = 0
+        else:
+            self._count(command.removesuffix(b"subscribe").removesuffix(b"un"), frame)
+            self._missing -= 1
+        if self._missing:
+            return False
+        self._command = b""
+        return True
+
+    def _count(self, prefix: bytes, confirmation: bytes) -> None:
+        """Take the number at a confirmation's end, which is one for channels and patterns together."""
+        count = int(confirmation.rpartition(b":")[2])
+        if prefix != _SHARD_CHANNELS:
+            count -= self._counts[_PATTERNS if prefix == _CHANNELS else _CHANNELS]
+        self._counts[prefix], self.is_resp2 = count, confirmation[0] != PUSH

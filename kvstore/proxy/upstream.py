@@ -1,0 +1,414 @@
+"""``Upstream``: drives ``kvstore.failover`` for one application's connection.
+
+Requests and replies pass in the event loop's callbacks. A task runs only while it connects, and it
+connects only when there is a request: idle connections don't compete with busy ones in a failover.
+
+Rule 1: when a node closes the connection, it is asked why before anything is resumed.
+Rule 2: a connection that may have missed a message ends, after the replies that are due.
+Rule 3: if no node takes over, each request gets an error that says whether it may have taken effect.
+Then the connection ends: later requests might rely on a SELECT or a MULTI that has failed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from functools import partial
+from typing import Any, Final, NamedTuple, Protocol
+
+from kvstore.failover.clock import now_s
+from kvstore.failover.commands import Request
+from kvstore.failover.connection import FailoverConnection
+from kvstore.failover.errors import (
+    TOO_MANY_CLIENTS,
+    DeadConnectionError,
+    GaveUpError,
+    LinkError,
+    NotServingError,
+    RefusedError,
+    ReplyError,
+    UnresumableError,
+)
+from kvstore.failover.nodes import Node
+from kvstore.failover.outage import Deadline, Outage
+from kvstore.failover.session import Pop, Session
+from kvstore.failover.silence import Silence
+from kvstore.proxy.greeting import greeting_request, is_login_error, parse_greeting
+from kvstore.proxy.node_socket import NodeSocket
+from kvstore.proxy.relay import Relay
+from kvstore.proxy.reply_scanner import ERROR, ReplyScanner, encode_error
+from kvstore.proxy.shared import Shared
+
+log = logging.getLogger(__name__)
+
+_NO_DEADLINE: Final = Deadline(math.inf)
+
+
+class Caller(Protocol):
+    """Gets the replies of an ``Upstream``."""
+
+    def on_pop(self, pop: Pop, end_bytes: int) -> None:
+        """The element of this pop ends at this offset of the next replies."""
+
+    def on_replies(self, data: bytes) -> None:
+        """Take frames, or a part of one. Also called without any, when the connection is ready."""
+
+    def on_messages_missed(self) -> None:
+        """Take no further request, and close when those that have arrived are answered."""
+
+    def on_end(self, errors: bytes = b"", refusal: bytes = b"") -> None:
+        """Close after ``errors``, and a ``refusal`` for each request that was not sent."""
+
+
+class ProbeGroup(NamedTuple):
+    """Connections that can share a probe. Groups don't wait for each other's."""
+
+    node: Node
+    is_closed: bool
+    is_blocked: bool
+
+
+class _LinkReplacedError(Exception):
+    """The connection has moved or ended while its probe was in flight."""
+
+
+class Upstream(FailoverConnection):
+    """The connection to the cluster, for one ``Caller``."""
+
+    def __init__(self, shared: Shared, caller: Caller, remote_address: str = "") -> None:
+        """``remote_address`` is the application's, if it is on another host."""
+        self.session = Session(shared.cluster)
+        self.session.is_logged_in = False  # until a node says so
+        super().__init__(shared.cluster, self.session, shared.options)
+        self.relay = Relay(self.session)
+        self.may_resume = True  # False once the caller may have sent its requests elsewhere
+        self._shared, self._remote_address = shared, remote_address
+        self._caller: Caller | None = caller  # None once it is closed
+        self._socket: NodeSocket | None = None
+        self._task: asyncio.Task[None] | None = None  # that connects
+        self._is_closed_by_node = False  # until the node was asked why
+        self._is_reading = True
+        self._has_connected = False
+        self._needs_login = False  # as the node's greeting says
+
+    @property
+    def is_ready(self) -> bool:
+        return self._is_ready
+
+    @property
+    def client_id(self) -> bytes:
+        """What CLIENT ID would return now; empty without a node."""
+        return b"".join(self.session.token.split(b":")[2:3])
+
+    def _is_listening(self) -> bool:
+        return self.relay.is_listening
+
+    def close(self) -> list[Pop]:
+        """Drop the connection and its requests. Returns the element that the caller has yet to get."""
+        if self._task is not None:
+            self._task.cancel()
+        self._task = self._caller = None
+        self._disconnect()
+        return self.session.close()
+
+    # ---- Requests and replies ----
+
+    def send(self, requests: list[Request]) -> None:
+        """Send requests. Until ``session.is_logged_in``, each must be alone in flight."""
+        session = self.session
+        session.submit(requests)
+        if not session.in_flight:
+            self._send_batch()
+
+    def _send_batch(self) -> None:
+        if self._is_ready and self._epoch is not self._node.epoch and not self._is_listening():
+            self._disconnect()
+        if self._is_ready and self._socket is not None:
+            self._socket.write(self.session.next_batch())
+            self._heard_s, self._silence = now_s(), None
+        else:
+            self.connect()
+
+    def set_reading(self, is_reading: bool) -> None:
+        """Stop or go on reading from the node, as the application takes its replies."""
+        self._is_reading = is_reading
+        if self._is_ready and self._socket is not None:
+            self._on_heard()
+            self._socket.set_reading(is_reading)
+
+    def on_frames(self, frames: list[bytes], scanner: ReplyScanner) -> None:
+        """Pass the node's frames on, and send the next batch."""
+        session, relay, caller, socket = self.session, self.relay, self._caller, self._socket
+        assert caller is not None
+        assert socket is not None
+        self._heard_s, self._silence = now_s(), None
+        output: list[bytes] = []
+        try:
+            for frame in frames:
+                if frame[0] == ERROR:
+                    self._check_goes_on(frame[1:].decode(errors="replace").rstrip())
+                output.append(relay.take(frame))
+                if relay.pop is not None:
+                    caller.on_pop(relay.pop, sum(map(len, output)))
+                    relay.pop = None
+                self._outage = None
+        except (LinkError, UnresumableError) as failure:
+            self._is_ready, self._is_closed_by_node = False, True  # so that nothing is sent
+            caller.on_replies(b"".join(output))
+            self._on_failure(failure)
+            return
+        if scanner.begun:
+            output.append(relay.take_part(scanner))
+        if not session.is_logged_in and session.state.logins:
+            self._is_ready, self._needs_login = False, False
+            socket.take_back()
+            self._task = self._shared.start(self._connect(has_logged_in=True))
+        elif session.queued and not session.in_flight:
+            self._send_batch()
+        caller.on_replies(b"".join(output))
+
+    def _check_goes_on(self, error_reply: str) -> None:
+        """Raise a LinkError if another node should answer in place of this error."""
+        self._check_batch_goes_on(error_reply)
+        if not self.session.is_logged_in and error_reply.startswith("LOADING "):
+            raise NotServingError(error_reply)
+
+    # ---- Failures ----
+
+    def on_link_lost(self, failure: LinkError) -> None:
+        """Have the watchdog ask the node why it has closed the connection (rule 1)."""
+        if self.session.awaits_reply and not self.session.token:  # the node can't tell
+            self._on_failure(failure)
+            return
+        self._is_ready, self._is_closed_by_node, self._silence = False, True, None
+        self._shared.watchdog_is_due.set()
+        self._end_feeds()
+
+    def _on_failure(self, failure: LinkError | UnresumableError) -> None:
+        if isinstance(failure, UnresumableError):
+            self._give_up(failure)
+            return
+        self._add_failure(failure)
+        self._disconnect()
+        if self._caller is not None and self.session.in_flight and not self.may_resume:
+            self._caller.on_end()
+        self._end_feeds()
+        if self.session.awaits_reply:
+            self.connect()
+        elif self._task is None:
+            self._outage = None
+
+    def _end_feeds(self) -> None:
+        """End the application's connection if it can't go on unnoticed (rule 2)."""
+        was_listening = self._is_listening()
+        if self._caller is not None and not self.relay.forget_feeds():
+            self._caller.on_end()
+        elif self._caller is not None and was_listening:
+            self._caller.on_messages_missed()
+
+    def _mark_failed(self, failure: LinkError) -> None:
+        super()._mark_failed(failure)
+        self._shared.on_failure(self._node, failure)
+
+    def _give_up(self, error: Exception) -> None:
+        """Answer all requests with errors, and end the connection (rule 3)."""
+        if self._caller is None:
+            return
+        code = "ERR" if isinstance(error, RefusedError) else "LOADING"
+        text = f"{code} kv-proxy did not execute the request: {error}"
+        refusal = encode_error(str(error) if isinstance(error, ReplyError) else text)
+        unknown = encode_error(f"UNKNOWN the request took effect once or not at all: {error}")
+        outcomes = [*self.session.unanswered()]
+        self._shared.on_gave_up(
+            error, unknown_count=sum(outcomes), failed_count=outcomes.count(False)
+        )
+        if self.relay.drops_replies or self.relay.long_frame_head:
+            self._caller.on_end()
+        else:
+            errors = [unknown if is_unknown else refusal for is_unknown in outcomes]
+            self._caller.on_end(b"".join(errors), refusal)
+
+    # ---- For the watchdog ----
+
+    def silent_s(self, time_s: float) -> float:
+        """For how long nothing has arrived, or it has been connecting."""
+        if not self._is_ready and self._outage is not None:
+            return self._outage.elapsed_s
+        return time_s - self._heard_s
+
+    def due_check(self, time_s: float) -> ProbeGroup | None:
+        """Its group, if ``check`` is due."""
+        if self._probe is not None and self._is_probe_outdated():
+            self._close_probe()
+        if self._is_closed_by_node:
+            return ProbeGroup(self._node, is_closed=True, is_blocked=False)
+        if not (self._is_ready and self._is_reading):
+            return None
+        if self.session.in_flight:
+            is_outdated = self._epoch is not self._node.epoch and not self._is_listening()
+            is_due = is_outdated or self.silent_s(time_s) >= self._probe_interval_s
+        else:
+            is_due = self._is_listening() and self.silent_s(time_s) >= self._probe_interval_s
+        return ProbeGroup(self._node, False, self.session.is_blocked) if is_due else None
+
+    def prepare_check(self) -> None:
+        """Have the node's next probe report on this connection."""
+        self._ask_next_probe(self._begin_silence())
+
+    async def check(self, node_failure: LinkError | None) -> LinkError | None:
+        """Find out why the connection is silent or closed, and act on that. Returns its failure.
+
+        ``node_failure`` is what the probe of another connection of the group has found.
+        """
+        silence = self._silence
+        if silence is None or self._task is not None:  # it has heard, moved or ended meanwhile
+            return None
+        try:
+            if node_failure is not None:
+                raise node_failure
+            if self._is_closed_by_node:
+                await self._ask_why_closed(silence)
+            self._check_epoch()
+            await self._on_silence(_NO_DEADLINE)
+        except _LinkReplacedError:
+            return None
+        except LinkError as failure:
+            if self._silence is not silence or self._caller is None:
+                return None
+            if silence.is_closed_on_purpose:
+                self._caller.on_end()
+            else:
+                self._on_failure(failure)
+            return failure.with_traceback(None)
+        return None
+
+    async def _ask_why_closed(self, silence: Silence) -> None:
+        """Raise the failure of a connection that the node has closed."""
+        if not silence.has_report:
+            self._ask_next_probe(silence)
+            refusal = await self._probe_node(_NO_DEADLINE, needs_majority=True)
+            # A node that refuses the login now would not take the connection back either.
+            silence.is_closed_on_purpose |= is_login_error(refusal)
+        raise DeadConnectionError("the connection was closed, although its node works")
+
+    # ---- Connecting ----
+
+    def connect(self) -> None:
+        """Connect, unless that is done or under way."""
+        is_busy = self._is_ready or self._is_closed_by_node or self._task is not None
+        if not is_busy and self._caller is not None:
+            self._task = self._shared.start(self._connect(has_logged_in=False))
+
+    async def _connect(self, *, has_logged_in: bool) -> None:
+        """Make the connection ready. ``has_logged_in``: the open socket lacks only its session."""
+        has_failed, outage = self._outage is not None, self._begin_outage()
+        try:
+            steps = partial(self._begin_session, outage, _NO_DEADLINE)
+            if not (has_logged_in and await self._try(outage, steps())):
+                await self._find_node(_NO_DEADLINE)
+        except Exception as error:
+            if not isinstance(error, GaveUpError | UnresumableError | LinkError):
+                log.exception("internal error while connecting")
+            self._task = None
+            self._give_up(error)
+            return
+        if not self.session.awaits_reply:
+            self._outage = None
+        self._shared.counters.resumed_connections += has_failed
+        self._shared.on_connected(self._node)
+        self._task, self._has_connected = None, True
+        assert self._socket is not None
+        self._socket.set_reading(self._is_reading)
+        self._socket.hand_to(self)
+
+    async def _handshake(self, outage: Outage, deadline: Deadline) -> None:
+        await self._with_timeout(self._open_socket, deadline)
+        (reply,) = await self._ask(greeting_request(self._remote_address), deadline)
+        greeting = parse_greeting(reply, is_remote=bool(self._remote_address))
+        self._needs_login = greeting is not None and not greeting.is_logged_in
+        if greeting is not None:
+            if self._cluster.id is None and not greeting.is_serving:  # it may have no cluster yet
+                raise NotServingError(f"{self._node} does not serve yet")
+            self._check_cluster(greeting.cluster_id, outage)
+            self._shared.request_bytes_max = greeting.request_bytes_max
+
+    async def _open_socket(self, timeout_s: float) -> None:
+        self._socket = NodeSocket(self._node, self._shared.connector)
+        await self._socket.connect(timeout_s)
+
+    async def _say_hello(self, outage: Outage, deadline: Deadline) -> ReplyError | None:
+        if self._needs_login and not self.session.state.logins:  # it would count as an error there
+            return ReplyError("NOAUTH Authentication required.")
+        refusal = await super()._say_hello(outage, deadline)
+        self.session.is_logged_in |= refusal is None
+        return refusal
+
+    async def _go_on_without_session(
+        self, refusal: ReplyError, outage: Outage, deadline: Deadline
+    ) -> None:
+        """Pass requests on one by one until a login succeeds. The node executes nothing before."""
+        session, state = self.session, self.session.state
+        if not is_login_error(refusal):  # its members may not have agreed on their level yet
+            raise LinkError(f"{self._node} can't begin a session: {refusal}")
+        has_pipelined = len(session.in_flight) + len(session.queued) > 1
+        if (
+            session.is_in_write
+            or has_pipelined
+            or state.logins
+            or state.transaction
+            or state.database
+        ):
+            raise refusal  # a password was set since it connected
+        session.requeue()
+        session.is_logged_in, self._is_ready = False, True
+
+    # ---- I/O for ``FailoverConnection`` ----
+
+    def _disconnect(self) -> None:
+        self._forget_link()
+        socket, self._socket, self._is_closed_by_node = self._socket, None, False
+        if socket is not None:
+            socket.close()
+        self._close_probe()
+
+    def _close_probe(self) -> None:
+        probe, self._probe = self._probe, None
+        if probe is not None:
+            probe.close()
+
+    def _failure_of(self, error: BaseException) -> LinkError | None:
+        if not isinstance(error, LinkError):
+            return None
+        # Only a new client is turned away when all nodes are full.
+        is_final = TOO_MANY_CLIENTS in str(error) and not self._has_connected
+        return ReplyError(f"ERR {TOO_MANY_CLIENTS}") if is_final else error
+
+    def _io_write_unsent(self) -> bool:
+        assert self._socket is not None
+        self._socket.write(self._unsent)
+        self._unsent = b""
+        return True
+
+    async def _io_read(self, timeout_s: float) -> Any:
+        assert self._socket is not None
+        return await self._socket.read(timeout_s)
+
+    def _io_new_probe(self) -> NodeSocket:
+        return NodeSocket(self._node, self._shared.connector)
+
+    async def _io_probe(self, probe: NodeSocket, request: bytes, timeout_s: float) -> Any:
+        socket = self._socket
+        reply = await probe.ask(request, timeout_s)
+        if self._socket is not socket:
+            raise _LinkReplacedError
+        return reply
+
+    async def _io_close_probe(self, probe: NodeSocket) -> None:
+        probe.close()
+
+    async def _io_disconnect(self) -> None:
+        self._disconnect()
+
+    async def _io_sleep(self, duration_s: float) -> None:
+        await asyncio.sleep(duration_s)

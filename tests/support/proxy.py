@@ -1,0 +1,83 @@
+"""``ProxyProcess``: a real ``kv-proxy`` in front of some nodes."""
+
+from __future__ import annotations
+
+import http.client
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Self
+
+from kvstore.manager.ports import find_free_ports
+from kvstore.settings.address import Address
+from tests.support.cluster import ANSWER_S, eventually
+from tests.support.program import ROOT
+
+# On a slow machine, only the tests of silence may take a node for silent.
+PATIENT = ("--silence-timeout=20", "--failover-timeout=60")
+
+
+class ProxyProcess:
+    """Listens once it is entered. Leaving fails if it has logged an error. Later flags win."""
+
+    def __init__(self, nodes: Iterable[object], *flags: str, **popen_options: object) -> None:
+        """Each of ``nodes`` prints as HOST:PORT."""
+        self.port, self.http_port = find_free_ports(2)
+        self.address = Address("127.0.0.1", self.port)
+        self._popen_options = popen_options
+        self._command = [
+            *(sys.executable, "-m", "kvstore.proxy", "--endpoints", ",".join(map(str, nodes))),
+            *(f"--port={self.port}", f"--http-port={self.http_port}", *PATIENT, *flags),
+        ]
+
+    def __enter__(self) -> Self:
+        self._log = tempfile.NamedTemporaryFile()
+        self.process = subprocess.Popen(
+            self._command, cwd=ROOT, stderr=self._log, **self._popen_options
+        )
+        try:
+            eventually(self._is_listening, "the proxy listens", ANSWER_S)
+        except BaseException:
+            self.__exit__()
+            raise
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.process.kill()
+        self.process.wait()
+        with self._log:
+            log = self.log()
+        assert " ERROR " not in log, log
+        assert "Traceback" not in log, log
+
+    def _is_listening(self) -> bool:
+        assert self.process.poll() is None, self.log()
+        with socket.socket() as sock:
+            return not sock.connect_ex(("127.0.0.1", self.http_port))
+
+    def log(self) -> str:
+        return Path(self._log.name).read_text()
+
+    def get(self, path: str) -> tuple[int, str]:
+        """The status and body of a page of its HTTP port."""
+        connection = http.client.HTTPConnection("127.0.0.1", self.http_port, timeout=ANSWER_S)
+        try:
+            connection.request("GET", path)
+            response = connection.getresponse()
+            return response.status, response.read().decode()
+        finally:
+            connection.close()
+
+    def metric(self, name: str) -> int:
+        """The value of ``kv_proxy_NAME``."""
+        lines = self.get("/metrics")[1].splitlines()
+        return int(next(each for each in lines if each.startswith(f"kv_proxy_{name} ")).split()[1])
+
+    def terminate(self) -> None:
+        """Send SIGTERM, and wait until it has stopped accepting."""
+        self.process.send_signal(signal.SIGTERM)
+        eventually(lambda: "stopping" in self.log(), "the proxy stops", ANSWER_S)
