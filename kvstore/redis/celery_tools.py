@@ -119,10 +119,20 @@ def hook_redbeat(app_class: type, transport_class: type) -> None:
             is_shared = is_ours and _first_node(url) in _broker_nodes(broker)
             if not is_shared and not issubclass(type(app), app_class):
                 return None
+            _require_supported_redbeat(conf)
             app.redbeat_redis = _redbeat_client(redbeat, conf, url, broker if is_shared else None)
             return app.redbeat_redis
 
     celery.Celery.redbeat_redis = Client()
+
+
+def _require_supported_redbeat(conf: Any) -> None:
+    """Raises ImportError. RedBeat would swallow an AttributeError, and make a plain client."""
+    if not hasattr(conf, "is_key_in_conf"):
+        raise ImportError(
+            "this release of RedBeat is too old for kvstore.redis.celery, and would have no"
+            " failover. Run pip install 'celery-redbeat>=2.4,<3'"
+        )
 
 
 def _first_node(url: str) -> Address:

@@ -223,6 +223,20 @@ def test_redbeat_with_a_url_and_options_of_its_own(fill):
     assert is_protected(get_redis(app).wrapped_connection)
 
 
+def test_old_redbeat_is_refused_only_where_it_would_lose_its_failover():
+    """The settings object of RedBeat 2.2 has no ``is_key_in_conf``."""
+    conf = SimpleNamespace(redis_url="redis://a/0", redbeat_redis_options={})
+    ours, other = (
+        each(set_as_current=False, fixups=[], broker="memory://")
+        for each in (Celery, celery.Celery)
+    )
+    ours.redbeat_conf = other.redbeat_conf = conf
+
+    with pytest.raises(ImportError, match=r"pip install 'celery-redbeat>=2\.4"):
+        hasattr(ours, "redbeat_redis")  # as RedBeat asks
+    assert other.redbeat_redis is None
+
+
 @pytest.fixture(params=["django", "django-redis"])
 def make_cache(request, monkeypatch):
     settings = SimpleNamespace()  # Django's own are configured once for a process
