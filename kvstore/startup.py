@@ -13,7 +13,7 @@ from types import TracebackType
 
 PROGRAMS = (
     *("kv_store_server.py", "cluster_manager.py", "example_client.py", "test_replication.py"),
-    *("kv-store-server", "kv-cluster", "kv-client"),  # as pip installs them
+    *("kv-store-server", "kv-cluster", "kv-client", "kv-proxy"),  # as pip installs them
 )
 # Other people's packages have these names too. This is how ours begin.
 PACKAGES = {"raft": '"""Raft: a state'}

@@ -1,12 +1,14 @@
-"""``packaging/client`` installs ``kvstore.redis`` alone, and coexists with kv-store-server."""
+"""``packaging/client`` installs ``kvstore.redis`` and kv-proxy, and coexists with kv-store-server."""
 
 from __future__ import annotations
 
+import ast
 import shutil
 import sys
 import tomllib
 import venv
 import zipfile
+from collections.abc import Iterator
 from importlib.metadata import distribution
 from pathlib import Path
 
@@ -15,6 +17,7 @@ import pytest
 from kvstore.cli.manual_files import manual_files
 from kvstore.testing import Cluster
 from kvstore.version import VERSION
+from tests.support.installed_proxy import incr_through_proxy
 from tests.support.program import ROOT, copy_program, run_program
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
@@ -64,6 +67,7 @@ class Environment:
         self.directory = directory
         venv.create(directory / "venv", symlinks=True)
         self.python = directory / "venv/bin/python"
+        self.proxy = directory / "venv/bin/kv-proxy"
         (directory / "requirements.txt").write_text(f"{wheel}\n")
         self.pip("install", "--no-compile", f"--find-links={wheel.parent}", "-rrequirements.txt")
 
@@ -79,9 +83,14 @@ def environment(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Enviro
     return Environment(tmp_path_factory.mktemp("application"), wheel)
 
 
-def test_client_needs_only_redis_py(environment: Environment) -> None:
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[Cluster]:
     with Cluster(1) as cluster:
-        output = environment.run(f"""
+        yield cluster
+
+
+def test_client_needs_only_redis_py(environment: Environment, cluster: Cluster) -> None:
+    output = environment.run(f"""
 from importlib.metadata import distributions, version
 import kvstore.redis, kvstore.redis.asyncio
 print(*sorted(each.name for each in distributions()), version("kv-store-redis"))
@@ -89,6 +98,53 @@ print(kvstore.redis.from_url({cluster.url!r}, discover=True).incr("n"))
 """)
 
     assert output.split() == [*sorted(["kv-store-redis", *REDIS_PY]), VERSION, "1"]
+
+
+def test_proxy_serves_without_redis_py(
+    wheel: Path, environment: Environment, cluster: Cluster, tmp_path: Path
+) -> None:
+    """As the command and as a module. -S leaves out the installed packages."""
+    shutil.unpack_archive(wheel, tmp_path, "zip")
+    python, environ = (environment.python, "-S"), {"PYTHONPATH": str(tmp_path)}
+
+    values = [
+        incr_through_proxy((*python, *program), cluster.url, tmp_path, environ)
+        for program in ([environment.proxy], ["-m", "kvstore.proxy"])
+    ]
+
+    assert values == [1, 2]
+
+
+def test_proxy_imports_only_the_standard_library_and_what_is_shipped(wheel: Path) -> None:
+    """Also inside functions, which one request would not reach."""
+    with zipfile.ZipFile(wheel) as archive:
+        shipped = {
+            ".".join(Path(name).with_suffix("").parts[1:]).removesuffix(".__init__"): archive.read(
+                name
+            )
+            for name in archive.namelist()
+            if name.startswith("kv_store_redis/") and name.endswith(".py") and "/redis/" not in name
+        }
+    imported = set()
+    for node in (node for code in shipped.values() for node in ast.walk(ast.parse(code))):
+        if isinstance(node, ast.Import):
+            imported |= {alias.name for alias in node.names}
+        elif isinstance(node, ast.ImportFrom):
+            imported.add(node.module)
+
+    others = {name for name in imported if name.partition(".")[0] not in sys.stdlib_module_names}
+    assert "kvstore.proxy.command_line" in others
+    assert not others - shipped.keys()
+
+
+def test_proxy_says_when_an_older_server_package_hides_it(
+    environment: Environment, tmp_path: Path
+) -> None:
+    (tmp_path / "kvstore").mkdir()
+    (tmp_path / "kvstore/__init__.py").touch()
+
+    with pytest.raises(AssertionError, match=r"kv-proxy: \S+ has no proxy.* kv-store-server"):
+        run_program((environment.proxy, "--help"), tmp_path, {"PYTHONPATH": str(tmp_path)})
 
 
 def test_every_module_works_without_the_rest_of_the_project(environment: Environment) -> None:
@@ -124,6 +180,7 @@ def test_sdist_gives_the_same_files(source: Path, wheel: Path, tmp_path: Path) -
 def test_either_distribution_survives_the_removal_of_the_other(
     source: Path, wheel: Path, environment: Environment, tmp_path: Path
 ) -> None:
+    """This comes after the tests of the script ``kv-proxy``, which pip deletes with either."""
     server = build("wheel", source, tmp_path)
     with zipfile.ZipFile(server) as one, zipfile.ZipFile(wheel) as other:
         assert not {*one.namelist()} & {*other.namelist()}  # so pip deletes none of the other's
@@ -133,6 +190,8 @@ def test_either_distribution_survives_the_removal_of_the_other(
 
     environment.pip("uninstall", "--yes", "kv-store-server")
     assert "kv_store_redis" in environment.run(IMPORT)
+    module = (environment.python, "-m", "kvstore.proxy", "--help")
+    assert "usage: kv-proxy" in run_program(module, tmp_path, {})
 
 
 def test_client_accepts_the_same_python_and_redis_py_as_the_extra() -> None:

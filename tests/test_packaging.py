@@ -17,6 +17,7 @@ from kvstore.client import KVStoreClient
 from kvstore.errors import NoPrimaryError
 from kvstore.manager.ports import find_free_ports
 from kvstore.version import VERSION
+from tests.support.installed_proxy import incr_through_proxy
 from tests.support.program import ROOT, copy_program, run_program, sources
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
@@ -122,10 +123,10 @@ with KVStoreClient("127.0.0.1:{port}") as kv:
     assert [path.name for path in installed.folder.iterdir()] == ["data"]
 
 
-def test_server_alone_needs_the_standard_library_only(
+def test_server_and_proxy_need_the_standard_library_only(
     installed: Installation, tmp_path: Path
 ) -> None:
-    """``pip install --no-deps`` is enough on a machine that only runs a node."""
+    """``pip install --no-deps`` is enough on a machine that only runs a node or a proxy."""
     (port,) = find_free_ports(1)
     flags = ("--primary", f"--port={port}", f"--data-dir={tmp_path / 'node1'}")
     # -S leaves out the folder of installed packages; ours stands in PYTHONPATH.
@@ -138,6 +139,16 @@ def test_server_alone_needs_the_standard_library_only(
                     assert server.poll() is None
                 client.set("city", "Berlin")
                 assert client.get("city") == "Berlin"
+            values = [
+                incr_through_proxy(
+                    (sys.executable, "-S", *program),
+                    f"127.0.0.1:{port}",
+                    tmp_path,
+                    installed.environ,
+                )
+                for program in ([installed.program("kv-proxy")], ["-m", "kvstore.proxy"])
+            ]
+            assert values == [1, 2]
         finally:
             server.terminate()
 

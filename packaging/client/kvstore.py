@@ -1,4 +1,4 @@
-"""The package ``kvstore`` where only the client is installed. It has ``kvstore.redis``, and no more.
+"""The package ``kvstore`` where only the client is installed: ``kvstore.redis`` and the proxy.
 
 Python prefers a package to a module of the same name, so kv-store-server takes over if it is there.
 """

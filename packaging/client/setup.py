@@ -1,8 +1,11 @@
-"""Builds ``kvstore.redis`` as a distribution of its own, from the project's source code.
+"""Builds ``kvstore.redis`` and kv-proxy as a distribution of their own, from the project's source code.
 
-It shares no file with kv-store-server, because pip would delete such a file with either of them. So
-the code goes to ``kv_store_redis/kvstore/redis/``, and ``kvstore.py`` points there. Type checkers
-and editors don't run that module, and find the code through a ``.pth`` file.
+It shares no module with kv-store-server, because pip would delete such a file with either of them.
+So the code goes to ``kv_store_redis/kvstore/``, and ``kvstore.py`` points there. Type checkers and
+editors don't run that module, and find the code through a ``.pth`` file.
+
+The script ``kv-proxy`` is the one file that both install, so it goes when either is uninstalled.
+``python -m kvstore.proxy`` still works then.
 """
 
 import re
