@@ -1,4 +1,5 @@
 # One node in a container. deploy/README.md ("Docker") builds and starts it.
+# With `--entrypoint kv-proxy`, the same image runs the proxy.
 FROM python:3.13-slim
 # Only what pip needs: a clone may hold data and passwords as well.
 COPY *.py pyproject.toml requirements.txt README.md CHANGELOG.md LICENSE /src/

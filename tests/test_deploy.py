@@ -17,6 +17,8 @@ from urllib.request import urlopen
 import pytest
 
 from kvstore.manager.ports import find_free_ports
+from kvstore.proxy import command_line as proxy_command_line
+from kvstore.proxy.server import DRAIN_S
 from kvstore.settings.config import EXIT_CONFIG, EXIT_REMOVED
 from kvstore.settings.parsing import parse_settings
 from tests.support.cluster import SHORT_TIMERS, Cluster, Process, eventually
@@ -24,6 +26,7 @@ from tests.support.program import PACKAGES, ROOT
 
 DEPLOY = ROOT / "deploy"
 UNIT = DEPLOY / "kv-store.service"
+PROXY_UNIT = DEPLOY / "kv-proxy.service"
 LOGROTATE = DEPLOY / "kv-store.logrotate"
 EXIT_USAGE = 2
 HTTP_PORT = "8379"
@@ -58,11 +61,12 @@ def test_file_when_its_own_program_checks_it_then_it_is_valid(command: str):
 
 @pytest.mark.slow
 @needs("systemd-analyze")
-def test_unit_when_systemd_checks_it_then_it_finds_no_fault(tmp_path: Path):
+@pytest.mark.parametrize("file", [UNIT, PROXY_UNIT], ids=lambda file: file.name)
+def test_unit_when_systemd_checks_it_then_it_finds_no_fault(tmp_path: Path, file: Path):
     """Only the paths are changed to those of this machine."""
-    unit = UNIT.read_text()
+    unit = file.read_text().replace("/opt/kv-proxy/bin/kv-proxy", sys.executable)
     unit = unit.replace("/opt/kv-store/.venv/bin/python", sys.executable)
-    path = tmp_path / UNIT.name
+    path = tmp_path / file.name
     path.write_text(unit.replace("/opt/kv-store", str(ROOT)))
 
     done = subprocess.run(
@@ -99,6 +103,38 @@ def test_unit_when_the_settings_are_those_of_the_page_then_the_node_starts(tmp_p
 
     assert settings.join == (("10.0.0.2", 6379), ("10.0.0.3", 6379))
     assert settings.http_port == int(HTTP_PORT)
+
+
+def proxy_service() -> Mapping[str, str]:
+    unit = ConfigParser()
+    unit.read(PROXY_UNIT)
+    return unit["Service"]
+
+
+def test_proxy_unit_when_it_stops_then_the_proxy_has_time_to_drain():
+    assert int(proxy_service()["TimeoutStopSec"]) > DRAIN_S
+
+
+def test_proxy_unit_when_the_proxy_exits_then_only_wrong_arguments_prevent_a_restart():
+    service = proxy_service()
+
+    assert (service["Restart"], service["RestartPreventExitStatus"]) == ("always", str(EXIT_USAGE))
+
+
+def test_proxy_unit_when_the_settings_are_those_of_the_page_then_the_proxy_takes_them(
+    monkeypatch: pytest.MonkeyPatch,
+):
+    service, page = proxy_service(), (DEPLOY / "README.md").read_text()
+    lines = page.partition(f"cat > {service['EnvironmentFile']} ")[2].partition("\nEND")[0]
+    variables = dict(line.split("=", 1) for line in lines.splitlines()[1:])
+    _, *flags = service["ExecStart"].replace("$FLAGS", variables.pop("FLAGS")).split()
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+
+    args = proxy_command_line._parser().parse_args(flags)
+
+    assert len(proxy_command_line.parse_endpoints(args.endpoints)[0]) == 3
+    assert args.unix_socket.parent == Path("/run", service["RuntimeDirectory"])
 
 
 @pytest.mark.cluster
