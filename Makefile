@@ -6,7 +6,7 @@ PYTHON ?= $(if $(wildcard .venv/bin/python),.venv/bin/python,python3)
 endif
 
 .DEFAULT_GOAL := help
-.PHONY: help check check-format check-lint check-types tables test proofs exhaustive races sim bench costs growth failover clients queues operations soak mutants fuzz chaos chaos-smoke crash-points power-loss
+.PHONY: help check check-format check-lint check-types tables test proofs exhaustive races sim bench costs growth failover clients proxy queues operations soak mutants fuzz chaos chaos-smoke crash-points power-loss
 
 help:  ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1\t\2/p' $(firstword $(MAKEFILE_LIST)) | expand -t 20
@@ -78,7 +78,10 @@ failover:  ## measure how long writes stop when the primary is killed, 20 times
 	$(PYTHON) -m benchmarks.failover --record
 
 clients:  ## count what Redis' client libraries notice of failovers, here and with Redis Sentinel
-	$(PYTHON) -m benchmarks.redis_clients --only learner,sentinel,kvstore.redis --rounds 3 --record
+	$(PYTHON) -m benchmarks.redis_clients --only kv-proxy,learner,sentinel,kvstore.redis --rounds 3 --record
+
+proxy:  ## measure the rate through kv-proxy beside a direct connection, and the proxy's memory
+	$(PYTHON) -m benchmarks.proxy --record
 
 queues:  ## count the tasks that queues lose while the primary is killed, here and with Redis
 	$(PYTHON) -m benchmarks.queues --record

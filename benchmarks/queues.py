@@ -1,11 +1,13 @@
 """Counts the queue tasks that are lost or run twice while the primary is killed repeatedly.
 
     python -m benchmarks.queues --record
+    python -m benchmarks.queues --system kv-proxy --record    # the other rows stay
 
 Four libraries share a cluster. Each has six workers, and a program that sends 10,000 tasks while
 the primary is killed ten times, and started again after each. ``queue_celery.py`` and its like are
 these programs, set up as the documentation of the libraries says. With ``kvstore.redis``, the three
-Python libraries follow docs/REDIS_PY.md, and the node that is killed is their own.
+Python libraries follow docs/REDIS_PY.md, and the node that is killed is their own. BullMQ
+uses kv-proxy instead, and the node that is killed is the proxy's.
 
 A task adds a line to a file, of which no server under test knows. **Lost** is one whose call has
 returned without an error, and that was not done: all nodes ran again, the workers had nothing to
@@ -43,6 +45,7 @@ from benchmarks.harness.failing_clusters import (
     LastNodeLeads,
     RedisWithSentinel,
     ThisStore,
+    WithProxy,
 )
 from benchmarks.harness.report import add_record_option, machine_facts, print_progress, report
 from benchmarks.harness.systems import ROOT, require_programs, scratch_directory, wait_until
@@ -68,7 +71,7 @@ class Setup(NamedTuple):
     name: str
     cluster: Callable[[], FailingCluster]
     urls: Callable[[FailingCluster], Sequence[str]]  # of a producer, then of its workers
-    is_for_python: bool = False  # only the libraries that use redis-py take part
+    libraries: Sequence[str] = ("celery", "rq", "dramatiq", "bullmq")  # that take part
 
 
 def _one_node_each(cluster: FailingCluster) -> Sequence[str]:
@@ -90,6 +93,11 @@ def _one_url(cluster: FailingCluster) -> Sequence[str]:
     return [f"redis://{nodes}/0?discover=true"] * (1 + WORKERS)
 
 
+def _proxy(cluster: FailingCluster) -> Sequence[str]:
+    (proxy,) = cluster.addresses_for_client("kv-proxy", 0)
+    return [f"redis://{proxy}"] * (1 + WORKERS)
+
+
 def _sentinels(cluster: FailingCluster) -> Sequence[str]:
     return [";".join(f"sentinel://{each}" for each in cluster.sentinels)] * (1 + WORKERS)
 
@@ -99,8 +107,9 @@ SETUPS: Final = {
     "kv-all-nodes": Setup("KV Store, at all nodes", ThisStore, _all_nodes),
     "kv-sentinel": Setup("KV Store, by Sentinel", ThisStore, _sentinels),
     "kvstore.redis": Setup(
-        "KV Store, kvstore.redis", ClientsNodeLeads, _one_url, is_for_python=True
+        "KV Store, kvstore.redis", ClientsNodeLeads, _one_url, ("celery", "rq", "dramatiq")
     ),
+    "kv-proxy": Setup("KV Store, kv-proxy", WithProxy, _proxy, ("bullmq",)),
     "redis": Setup("Redis with Sentinel", RedisWithSentinel, _sentinels),
 }
 
@@ -343,7 +352,8 @@ def await_quiet(trials: Sequence[QueueTrial]) -> float:
 
 def merge_with_recorded(runs: Sequence[Run]) -> list[Run]:
     """These runs, and the recorded ones that they do not replace."""
-    recorded = doc_tables.load_results("queues")["runs"]
+    old = doc_tables.load_results("queues")
+    recorded = [{"date": old["machine"]["date"], **run} for run in old["runs"]]
     by_name = {(str(run["system"]), str(run["library"])): run for run in (*recorded, *runs)}
     return [by_name[name] for name in sorted(by_name)]
 
@@ -359,9 +369,7 @@ def main() -> None:
     if "redis" in args.system:
         require_programs("redis-server")
     names = {
-        system: [
-            each for each in args.library if each != "bullmq" or not SETUPS[system].is_for_python
-        ]
+        system: [each for each in args.library if each in SETUPS[system].libraries]
         for system in args.system
     }
     with scratch_directory() as directory:
@@ -370,7 +378,8 @@ def main() -> None:
         runs: list[Run] = []
         for system in filter(names.get, names):
             chosen = [libraries[name] for name in names[system]]
-            runs += measure(SETUPS[system], chosen, args.tasks, args.kills, directory / system)
+            found = measure(SETUPS[system], chosen, args.tasks, args.kills, directory / system)
+            runs += [{**run, "date": str(machine["date"])} for run in found]
     figures = {"runs": merge_with_recorded(runs) if args.record else runs}
     report("queues", machine, figures, is_recorded=args.record)
 

@@ -2,7 +2,7 @@
 
     python -m benchmarks.redis_clients --record
     python -m benchmarks.redis_clients --only learner,sentinel --record
-    python -m benchmarks.redis_clients --only kvstore.redis --record
+    python -m benchmarks.redis_clients --only kv-proxy,kvstore.redis --record
     python -m benchmarks.redis_clients --fault SIGSTOP --record
 
 For each kind of client there is a program with each library, unmodified and with default settings,
@@ -11,6 +11,7 @@ primary is killed, stopped, suspended and failed over, and all voters are restar
 
 - ``plain`` clients know the address of one node, which may be the one that fails.
 - ``learner`` is a plain client as well, but of a learner on the same machine.
+- ``kv-proxy`` is a plain client of a proxy, which is connected to the primary.
 - ``sentinel`` and ``cluster`` clients know all nodes.
 - ``kvstore.redis``, sync and asyncio, knows all nodes too, and is connected to the primary.
 
@@ -47,13 +48,14 @@ from benchmarks.harness.failing_clusters import (
     FailingCluster,
     RedisWithSentinel,
     WithLearner,
+    WithProxy,
 )
 from benchmarks.harness.report import add_record_option, machine_facts, print_progress, report
 from benchmarks.harness.systems import require_programs, run_tool, scratch_directory, wait_until
 from kvstore.settings.address import Address
 
 CLIENTS: Final = Path(__file__).with_name("clients")
-KINDS: Final = (*WithLearner.clients, *ClientsNodeLeads.clients)
+KINDS: Final = (*WithLearner.clients, *WithProxy.clients, *ClientsNodeLeads.clients)
 CALM_S: Final = 1.0  # before each fault
 FOLLOW_S: Final = 2.0  # for clients to find the new primary, before the old one is back
 # The same for each system: a client without a timeout waits until the hang is over.
@@ -316,10 +318,11 @@ def main() -> None:
     programs: list[Mapping[str, object]] = []
     with scratch_directory() as directory:
         machine = machine_facts(directory)
-        needs_others = set(args.only) & set(WithLearner.clients)
+        needs_others = set(args.only) - set(ClientsNodeLeads.clients)
         others = list(install_libraries(directory)) if needs_others else []
         for cluster, faults, libraries in (
             (WithLearner(), FAULTS, others),
+            (WithProxy(), FAULTS, others),
             (ClientsNodeLeads(), FAULTS, OWN_LIBRARIES),
             (RedisWithSentinel(), COMPARED, others),
         ):

@@ -17,7 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from benchmarks.harness.workload import BASELINE, WORKLOADS, Workload
+from benchmarks.harness.workload import BASELINE, RECONNECTING, WORKLOADS, Workload
 from docs.tables import DOCS, insert_into_page
 
 RESULTS: Final = Path(__file__).parents[1] / "results"
@@ -399,13 +399,16 @@ def _format_duration(time_s: float) -> str:
     return f"{time_s:.1f} s" if time_s >= 0.1 else f"{time_s * 1000:.0f} ms"
 
 
+THROUGH_PROXY: Final = {"KV Store, `kv-proxy`": {"system": "KV Store", "kind": "kv-proxy"}}
 # The clients that the README compares, and the others.
 COMPARED: Final = {
+    **THROUGH_PROXY,
     "Redis with Sentinel": {"system": "Redis with Sentinel", "kind": "sentinel"},
     "KV Store, the same clients": {"system": "KV Store", "kind": "sentinel"},
     "KV Store, `kvstore.redis`": {"system": "KV Store", "kind": "kvstore.redis"},
 }
 OTHER_CLIENTS: Final = {
+    **THROUGH_PROXY,
     "a learner's address": {"system": "KV Store", "kind": "learner"},
     "another node's address": {"system": "KV Store", "kind": "plain", "node": "lives"},
     "only that node's address": {"system": "KV Store", "kind": "plain", "node": "fails"},
@@ -434,6 +437,38 @@ def failovers_table(
                 title = ""
     heads = ["the primary", "", "longest wait", "errors", "writes lost", "duplicates"]
     return markdown_table(heads, rows, text_columns=2)
+
+
+# ---- kv-proxy ------------------------------------------------------------------------------------
+
+
+def proxy_table(figures: Figures) -> str:
+    """Format the rates of each workload, directly and through the proxy."""
+    rows = []
+    for workload in (*WORKLOADS, *RECONNECTING):
+        run = figures["workloads"][workload.name]
+        rates = format_number(run["direct_rps"]), format_number(run["proxy_rps"])
+        rows.append([workload.title, *rates, f"{run['ratio']:.2f}"])
+    table = markdown_table(["requests/s", "direct", "through kv-proxy", "ratio"], rows)
+    return f"{table}\n\n{_proxy_memory(figures)}"
+
+
+def proxy_ratios_table(figures: Figures) -> str:
+    """Format the rates through the proxy, relative to a direct connection."""
+    rows: dict[str, list[str]] = {}
+    for workload in (*WORKLOADS, *RECONNECTING):
+        ratio = figures["workloads"][workload.name]["ratio"]
+        rows.setdefault(workload.title.partition(", ")[2], []).append(f"{ratio:.2f}")
+    heads = ["rate through `kv-proxy`, relative to direct", "SET", "GET"]
+    table = markdown_table(heads, [[title, *ratios] for title, ratios in rows.items()])
+    return f"{table}\n\n{_proxy_memory(figures)}"
+
+
+def _proxy_memory(figures: Figures) -> str:
+    return (
+        f"The idle proxy has {figures['idle_mib']:.0f} MiB of resident memory, and "
+        f"{figures['after_load_mib']:.0f} MiB after these loads."
+    )
 
 
 # ---- Queues --------------------------------------------------------------------------------------
@@ -562,7 +597,8 @@ def queue_totals_table(figures: Figures) -> str:
             name: sum(run[name] for run in runs) for name in ("refused", "lost", "twice", "ended")
         }
         totals["pause_s"] = max(run["pause_s"] for run in runs)
-        rows.append([system, *(cell(totals) for cell in QUEUE_COLUMNS.values())])
+        title = system if len(runs) > 1 else f"{system} (only {runs[0]['library']})"
+        rows.append([title, *(cell(totals) for cell in QUEUE_COLUMNS.values())])
     return markdown_table(["clients of", *QUEUE_COLUMNS], rows)
 
 
@@ -740,6 +776,7 @@ TABLES: Final[Mapping[str, Callable[[Figures], str]]] = {
     "failover": failover_summary,
     "operations": operations_table,
     "redis_clients": partial(failovers_table, clients=COMPARED | OTHER_CLIENTS, faults=FAULTS),
+    "proxy": proxy_table,
     "queues": queues_table,
     "queue_commands": queue_commands_table,
     "secondary": secondary_table,
@@ -769,29 +806,38 @@ PAGE_TABLES: Final[Mapping[str, tuple[str, Callable[[Figures], str]]]] = {
     "costs": ("costs", cost_totals_table),
     "eviction": ("eviction", eviction_summary),
     "failover": ("failover", failover_summary),
+    "proxy": ("proxy", proxy_ratios_table),
     "queues": ("queues", queue_totals_table),
     "operations": ("operations", operation_waits_table),
 }
+
+
+def _dates(figures: Figures) -> str:
+    """The day of the measurements, or the first and the last if rows were recorded separately."""
+    rows = figures.get("programs") or figures.get("runs") or ()
+    dates = [row["date"] for row in rows if "date" in row] or [figures["machine"]["date"]]
+    return " to ".join(sorted({min(dates), max(dates)}))
 
 
 def render_tables() -> dict[str, str]:
     """Return the text of each table, by the name of its marker in the pages."""
     compare, clients = load_results("compare"), load_results("redis_clients")
     machine = compare["machine"]
-    dates = sorted({program["date"] for program in clients["programs"]})
     found = {
         "speed": speed_summary(compare, load_results("applications")),
         "failovers": failovers_table(clients, COMPARED, [*FAULTS][:3]),
         "other_clients": failovers_table(clients, OTHER_CLIENTS, [*FAULTS][:2])
-        + f"\n\nMeasured {' to '.join(dict.fromkeys((dates[0], dates[-1])))}. {clients['note']}",
+        + f"\n\nMeasured {_dates(clients)}. {clients['note']}",
         "other_nodes": ratios_table(compare),
         "memory": memory_summary(load_results("operations")),
         "machine": f"The machine has {machine['cores']} cores ({machine['processor']}) and "
         f"{machine['python']}. A synced write of 4 KiB takes {machine['fdatasync_4k_p50_ms']} ms.",
     }
     for marker, (name, table) in PAGE_TABLES.items():
+        if not (RESULTS / f"{name}.json").exists():
+            continue  # a new benchmark, which has not been recorded yet
         figures = load_results(name)
-        conditions = f"Measured {figures['machine']['date']}. {figures['note']}"
+        conditions = f"Measured {_dates(figures)}. {figures['note']}"
         found[marker] = f"{table(figures)}\n\n{textwrap.fill(conditions, PAGE_COLUMNS)}"
     return found
 

@@ -22,6 +22,7 @@ from redis.retry import Retry
 from benchmarks.harness.systems import (
     HOST,
     NODES,
+    ProxyProcess,
     discard_report,
     primary_of,
     processes_of,
@@ -157,6 +158,28 @@ class ClientsNodeLeads(ThisStore):
             each.status == psutil.CONN_ESTABLISHED and each.laddr.port == node.port
             for each in self.process(node).net_connections()
         )
+
+
+class WithProxy(ClientsNodeLeads):
+    """KV Store, plus a kv-proxy that never fails. The node that it uses is the primary."""
+
+    clients: Sequence[str] = ("kv-proxy",)
+
+    def start(self, directory: Path) -> None:
+        super().start(directory)
+        try:
+            primary_first = super().addresses_for_client("kv-proxy", 0)
+            self._proxy = ProxyProcess(primary_first, directory / "proxy.log")
+        except BaseException:
+            super().stop()
+            raise
+
+    def addresses_for_client(self, kind: str, number: int) -> Sequence[Address]:
+        return [self._proxy.address]
+
+    def stop(self) -> None:
+        self._proxy.stop()
+        super().stop()
 
 
 class RedisWithSentinel(FailingCluster):

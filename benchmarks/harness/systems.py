@@ -51,6 +51,7 @@ from kvstore.manager.manager import SERVER_SCRIPT
 from kvstore.manager.node_client import query_node
 from kvstore.manager.ports import find_free_ports
 from kvstore.manager.processes import Spawn
+from kvstore.settings.address import Address
 
 ROOT = Path(__file__).resolve().parents[2]
 DATA = ROOT / "benchmarks" / "data"
@@ -282,7 +283,14 @@ def redis_benchmark(
     command = ["-x", "SET"] if workload.op == "SET" else [workload.op]
     args = [*command, f"{KEY_PREFIX}__rand_int__"]
     return run_redis_benchmark(
-        port, args, workload.connections, requests, keys, pipeline=workload.pipeline, value=value
+        port,
+        args,
+        workload.connections,
+        requests,
+        keys,
+        pipeline=workload.pipeline,
+        value=value,
+        reconnects=workload.reconnects,
     )
 
 
@@ -295,13 +303,14 @@ def run_redis_benchmark(
     *,
     pipeline: int = 1,
     value: str = "",
+    reconnects: bool = False,
 ) -> Sample:
     """Run redis-benchmark with any request. __rand_int__ stands for a number below ``keys``."""
     output = run_tool(
         [
             "redis-benchmark",
             *("-h", HOST, "-p", str(port), "--csv", "-e"),
-            *("-c", str(connections), "-P", str(pipeline)),
+            *("-c", str(connections), "-P", str(pipeline), "-k", str(int(not reconnects))),
             *("-n", str(requests), "-r", str(keys)),
             *args,
         ],
@@ -391,6 +400,33 @@ def processes_of(manager: ClusterManager) -> dict[str, psutil.Process]:
 
 def discard_report(_: str) -> None:
     """Discard a progress report of the manager."""
+
+
+class ProxyProcess:
+    """A running kv-proxy with its default settings. It uses the first of the nodes."""
+
+    def __init__(self, nodes: Sequence[Address], log: Path) -> None:
+        """Return when a request through it succeeds. If that fails, nothing is left running."""
+        self.address = Address(HOST, *find_free_ports(1))
+        self._processes = Processes()
+        flags = (f"--port={self.address.port}", f"--endpoints={','.join(map(str, nodes))}")
+        self._processes.spawn([sys.executable, "-m", "kvstore.proxy", *flags], log)
+        try:
+            wait_until(self._serves, "kv-proxy")
+        except BaseException:
+            self.stop()
+            raise
+
+    def _serves(self) -> bool:
+        with _load_errors(), redis.Redis(*self.address) as client:
+            return client.dbsize() is not None
+
+    def memory_mib(self) -> float:
+        """Its resident memory."""
+        return self._processes.running()[0].memory_info().rss / 2**20
+
+    def stop(self) -> None:
+        self._processes.stop()
 
 
 class KVCluster:

@@ -27,11 +27,13 @@ class Workload:
     connections: int
     pipeline: int = 1  # requests in flight on each connection
     value_bytes: int = VALUE_BYTES
+    reconnects: bool = False  # whether each request has a new connection
 
     @property
     def name(self) -> str:
         """The name for ``--only``."""
         suffix = f"-p{self.pipeline}" if self.pipeline > 1 else ""
+        suffix += "-new" if self.reconnects else ""
         return f"{self.op.lower().replace(' ', '-')}-{self.connections}c{suffix}"
 
     @property
@@ -39,7 +41,8 @@ class Workload:
         """The title for tables and progress messages."""
         who = "1 connection" if self.connections == 1 else f"{self.connections} connections"
         depth = f" x {self.pipeline} pipelined" if self.pipeline > 1 else ""
-        return f"{self.op}, {who}{depth}"
+        renewal = ", new for each request" if self.reconnects else ""
+        return f"{self.op}, {who}{depth}{renewal}"
 
     @property
     def in_flight(self) -> int:
@@ -51,6 +54,11 @@ WORKLOADS = tuple(
     Workload(op, connections, pipeline)
     for op in ("SET", "GET")
     for connections, pipeline in ((1, 1), (50, 1), (50, 16))
+)
+
+# As PHP connects without persistent connections.
+RECONNECTING = tuple(
+    Workload(op, connections, reconnects=True) for op in ("SET", "GET") for connections in (1, 50)
 )
 
 # As KVStoreClient writes. Only KV Store has sessions.
