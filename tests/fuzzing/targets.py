@@ -4,6 +4,8 @@
 |---|---|---|
 | commands | what a client sends | answer it in both protocols, and keep the state hash right |
 | replies | what a server sends | give the same replies, or ProtocolError, however they are cut |
+| proxy-requests | what a client sends to kv-proxy | find the requests and the error that a node finds, however they are cut |
+| proxy-replies | what a node sends to kv-proxy | give the same frames, or LinkError, however they are cut |
 | frames | what a peer sends after the handshake | give messages as they were sent, or FrameError |
 | handshakes | a peer's first frame | give a greeting that can be printed, or FrameError |
 | tls | what a caller sends to a port with TLS | receive what was said up to some byte, no other |
@@ -48,11 +50,15 @@ from kvstore.commands.text_protocol import encode_line, value_to_json
 from kvstore.data.engine.execution_context import ExpiredKeysError
 from kvstore.data.rdb.crc64 import crc64
 from kvstore.errors import KVError
+from kvstore.failover.errors import LinkError
 from kvstore.manager.ports import find_free_ports
 from kvstore.protocol.batch_tag import BatchTag
 from kvstore.protocol.fast_path import CRLF, parse_fast_path_sets
+from kvstore.protocol.inline import LINE_BYTES_MAX, HangUpError
+from kvstore.protocol.parser import ParsedRequest
 from kvstore.protocol.replies import OK, Reply
-from kvstore.protocol.resp import encode_reply, encode_request
+from kvstore.protocol.resp import RequestScanner, encode_reply, encode_request
+from kvstore.proxy import reply_scanner, request_scanner
 from kvstore.service.batch_session import REQUESTS_MAX
 from kvstore.settings.address import Address
 from kvstore.state import batch_sessions, snapshots
@@ -315,6 +321,120 @@ class Replies(Target):
 
     def run(self, data: bytes) -> None:
         assert replies_of([data]) == replies_of(_pieces(data)), "cuts change the outcome"
+
+
+# ---- What kv-proxy receives --------------------------------------------------------------------
+
+_BYTEWISE_MAX: Final = 300  # a longer input is not fed byte by byte
+_NO_LIMIT_BYTES: Final = 2**40  # the proxy's scanner leaves the size of a request to its caller
+
+
+def _splits(data: bytes) -> list[list[bytes]]:
+    """The data whole, in pieces, and byte by byte."""
+    bytewise = [[bytes([byte]) for byte in data]] if len(data) <= _BYTEWISE_MAX else []
+    return [[data], _pieces(data), *bytewise]
+
+
+def _scan_as_node(
+    scanner: RequestScanner, data: bytes
+) -> tuple[list[ParsedRequest], bytes, str | None]:
+    """The requests, the bytes that are left, and the error as the proxy's scanner has it."""
+    items: list[ParsedRequest] = []
+    try:
+        return items, data[scanner.scan(data, items) :], None
+    except (KVError, HangUpError) as error:
+        return items, b"", str(error)
+
+
+class ProxyRequests(Target):
+    """The proxy's scanner of requests, beside a node's. A batch's header has the proxy's count."""
+
+    name = "proxy-requests"
+    executions = 250
+    _TOKENS = (
+        *_CLIENT_TOKENS,
+        *(b"*-1\r\n", b"*01\r\n", b"*65\r\n", b"*2147483647\r\n", b"*2147483648\r\n", b"\r"),
+        *(b"*-9223372036854775808\r\n", b"*-9223372036854775809\r\n", b"*-0\r\n", b"*+1\r\n"),
+        *(b"$536870912\r\n", b"$536870913\r\n", b"$01\r\n", b"$1_0\r\n", b"Host: x\n"),
+        *(encode_request([b"n" * 40]), encode_request([b"set", b"\r\n", b"v" * 1025])),
+    )
+
+    def make(self, rng: random.Random) -> bytes:
+        data = _joined(rng, (*_AS_RESP, *_AS_LINES), 3)
+        if rng.random() < 0.1:  # a line of about the greatest length
+            head = rng.choice((b"", b"*", b"*1\r\n", b"*1\r\n$"))
+            line = b"1" * (LINE_BYTES_MAX + rng.randint(-2, 2))
+            return data + head + line + rng.choice((b"", b"\r", b"\n", b"\r\n"))
+        if rng.random() < 0.3:
+            return data + _joined(rng, self._TOKENS, 3) + data
+        return mutated(rng, data, self._TOKENS)
+
+    def run(self, data: bytes) -> None:
+        whole, *others = map(self._scan, _splits(data))
+        assert all(other == whole for other in others), "cuts change the outcome"
+
+    @staticmethod
+    def _scan(pieces: list[bytes]) -> tuple[list[tuple[bytes, bytes]], str | None]:
+        """The requests and the error, compared with the node's after each piece."""
+        proxy, node = request_scanner.RequestScanner(), RequestScanner(_NO_LIMIT_BYTES)
+        found, rest = [], b""
+        for piece in pieces:
+            requests = proxy.feed(piece)
+            items, rest, error = _scan_as_node(node, rest + piece)
+            assert proxy.error == error, f"{proxy.error!r}, but a node says {error!r}"
+            assert len(requests) == len(items), "a node finds another number of requests"
+            for (name, request), argv in zip(requests, items, strict=True):
+                assert isinstance(argv, list)
+                assert name == argv[0][:32].upper()
+                assert _scan_as_node(RequestScanner(_NO_LIMIT_BYTES), request) == (
+                    [argv],
+                    b"",
+                    None,
+                )
+            found += requests
+            if error is not None:
+                break
+            assert proxy.has_rest == (bool(rest) or node.has_partial_request)
+        return found, proxy.error
+
+
+class ProxyReplies(Replies):
+    """The proxy's scanner of frames, and its decoder."""
+
+    name = "proxy-replies"
+    executions = 400
+    _TOKENS = (
+        *(token for token in Replies._TOKENS if token[:1] not in b"|\r"),  # which no node sends
+        *(b"*-1\r\n", b"%-1\r\n", b"$0\r\n\r\n", b"$4\r\n\r\n\r\n\r\n", b":-1\r\n", b"-\xff\r\n"),
+        *(b"$%022d\r\n\r\n" % 0, b"*%023d\r\n" % 1, b":%b\r\n" % (b"9" * 5000), b"*1\r\n" * 50),
+    )
+    _HEADER_BYTES_MAX = 24
+
+    def run(self, data: bytes) -> None:
+        splits = [self._scan(pieces) for pieces in _splits(data)]
+        longest = max((frames for frames, _ in splits), key=len)
+        for frames, has_failed in splits:
+            assert has_failed == splits[0][1], "cuts change the outcome"
+            # The call that raises returns none of its frames.
+            assert frames == (longest[: len(frames)] if has_failed else longest)
+        for frame in longest:
+            assert reply_scanner.ReplyScanner().feed(frame) == [frame]
+            with contextlib.suppress(LinkError):
+                reply_scanner.decode(frame)
+
+    def _scan(self, pieces: list[bytes]) -> tuple[list[bytes], bool]:
+        """The frames, and whether a LinkError has followed them."""
+        scanner, frames = reply_scanner.ReplyScanner(), list[bytes]()
+        try:
+            for piece in pieces:
+                frames += scanner.feed(piece)
+        except LinkError:
+            assert b"".join(pieces).startswith(b"".join(frames))
+            return frames, True
+        data, taken = b"".join(pieces), b"".join([*frames, scanner.begun])
+        assert data.startswith(taken), "the frames are not the input"
+        assert len(data) - len(taken) <= self._HEADER_BYTES_MAX, "bytes are missing"
+        return frames, False
 
 
 # ---- What peers send ---------------------------------------------------------------------------
@@ -963,7 +1083,8 @@ class HttpPort(ClientPort):
 
 
 _ALL: Final[tuple[type[Target], ...]] = (
-    *(Commands, Replies, Frames, Handshakes, Tls, Log, SealedLog, Backup),
+    *(Commands, Replies, ProxyRequests, ProxyReplies),
+    *(Frames, Handshakes, Tls, Log, SealedLog, Backup),
     *(Payloads, SessionRows, Dumps, Rules, ClientPort, Batches, PeerPort, HttpPort),
 )
 TARGETS: Final[dict[str, type[Target]]] = {target.name: target for target in _ALL}

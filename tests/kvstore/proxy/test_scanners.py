@@ -1,0 +1,176 @@
+"""The proxy's scanners of requests and replies, by example. ``tests/fuzzing/targets.py`` fuzzes them."""
+
+from __future__ import annotations
+
+import tracemalloc
+from collections.abc import Callable, Iterable
+from typing import Final, TypeVar
+
+import pytest
+
+from kvstore.failover.commands import pack
+from kvstore.failover.errors import LinkError, ReplyError
+from kvstore.protocol.inline import LINE_BYTES_MAX, UNBALANCED_QUOTES
+from kvstore.proxy.reply_scanner import ReplyScanner, decode
+from kvstore.proxy.request_scanner import RequestScanner
+
+T = TypeVar("T")
+
+LONG_BYTES: Final = 256 * 1024
+CHUNK_BYTES: Final = 256
+# Copies of a long input. If each chunk caused a copy of the earlier ones, they would be 500.
+COPIES_MAX: Final = 16
+
+
+def _halves(data: bytes) -> list[tuple[bytes, bytes]]:
+    return [(data[:at], data[at:]) for at in range(len(data) + 1)]
+
+
+def _chunks(data: bytes) -> list[bytes]:
+    return [data[at : at + CHUNK_BYTES] for at in range(0, len(data), CHUNK_BYTES)]
+
+
+def _feed_all(feed: Callable[[bytes], list[T]], chunks: Iterable[bytes]) -> tuple[list[T], int]:
+    """What the calls return, and the sum of their peak allocations: unlike time, it never varies."""
+    found: list[T] = []
+    allocated_bytes = 0
+    tracemalloc.start()
+    try:
+        for chunk in chunks:
+            tracemalloc.reset_peak()
+            before_bytes, _ = tracemalloc.get_traced_memory()
+            found += feed(chunk)
+            allocated_bytes += tracemalloc.get_traced_memory()[1] - before_bytes
+    finally:
+        tracemalloc.stop()
+    return found, allocated_bytes
+
+
+# ---- Requests ----
+
+
+def test_requests_when_split_anywhere_then_are_found_with_their_names() -> None:
+    """An inline request becomes RESP, and a request for nothing is dropped."""
+    first, last = pack(b"set", b"k", b"*1\r\n$1\r\n"), pack(b"GET", b"")
+    data = first + b"*0\r\n*-1\r\n\r\n" + b'echo "a\\x20b"\n' + last
+    for head, tail in _halves(data):
+        scanner = RequestScanner()
+
+        requests = scanner.feed(head) + scanner.feed(tail)
+
+        assert requests == [(b"SET", first), (b"ECHO", pack(b"echo", b"a b")), (b"GET", last)]
+        assert not scanner.has_rest
+
+
+@pytest.mark.parametrize(
+    ("data", "error"),
+    [
+        (b"*x\r\n", "Protocol error: invalid multibulk length"),
+        (b"*1\r\n:1\r\n", "Protocol error: expected '$', got ':'"),
+        (b"*1\r\n$-1\r\n", "Protocol error: invalid bulk length"),
+        (b'ECHO "a\n', UNBALANCED_QUOTES),
+        (b"POST / HTTP/1.1\r\n", ""),
+    ],
+)
+def test_request_when_malformed_then_earlier_ones_count_and_later_ones_do_not(
+    data: bytes, error: str
+) -> None:
+    scanner, ping = RequestScanner(), pack(b"PING")
+
+    assert scanner.feed(ping + data + ping) == [(b"PING", ping)]
+    assert scanner.error == error
+
+
+def test_request_when_it_announces_a_long_value_then_no_memory_is_taken_for_it() -> None:
+    scanner, head = RequestScanner(), b"*2\r\n$4\r\nECHO\r\n$500000000\r\n"
+
+    _, allocated_bytes = _feed_all(scanner.feed, [head])
+
+    assert scanner.announced_bytes == len(head) + 500_000_000 + 2
+    assert allocated_bytes < LONG_BYTES
+
+
+@pytest.mark.parametrize(
+    "arguments", [[b"v" * LONG_BYTES], [b"v" * 500] * 512], ids=["long", "many"]
+)
+def test_request_when_its_values_come_in_chunks_then_the_work_is_linear(
+    arguments: list[bytes],
+) -> None:
+    request = pack(b"RPUSH", b"k", *arguments)
+
+    found, allocated_bytes = _feed_all(RequestScanner().feed, _chunks(request))
+
+    assert found == [(b"RPUSH", request)]
+    assert allocated_bytes < COPIES_MAX * len(request)
+
+
+@pytest.mark.parametrize(
+    ("head", "what"),
+    [(b"", "inline request"), (b"*", "mbulk count string"), (b"*1\r\n$", "bulk count string")],
+)
+def test_request_when_a_line_has_no_end_then_is_refused_at_the_limit(
+    head: bytes, what: str
+) -> None:
+    """As at a node, each chunk of a line causes a copy of the earlier ones. The limit bounds that."""
+    scanner = RequestScanner()
+    for chunk in _chunks(head + b"1" * (LINE_BYTES_MAX - 1)):
+        scanner.feed(chunk)
+    assert scanner.error is None
+
+    assert scanner.feed(b"11") == []
+    assert scanner.error == f"Protocol error: too big {what}"
+
+
+# ---- Replies ----
+
+
+def test_frames_when_split_anywhere_then_are_found_as_they_were_sent() -> None:
+    frames = [
+        *(b"+OK\r\n", b"-ERR x\r\n", b":-1\r\n", b"$-1\r\n", b"*-1\r\n", b"*0\r\n", b"$0\r\n\r\n"),
+        *(b"$5\r\n+OK\r\n\r\n", b"*2\r\n*1\r\n:1\r\n$-1\r\n", b"_\r\n", b",1.5\r\n", b"#t\r\n"),
+        *(b"(12\r\n", b"=5\r\ntxt:x\r\n", b"%1\r\n+a\r\n~1\r\n:1\r\n", b">1\r\n!1\r\nE\r\n"),
+    ]
+    for head, tail in _halves(b"".join(frames)):
+        scanner = ReplyScanner()
+
+        assert scanner.feed(head) + scanner.feed(tail) == frames
+
+
+@pytest.mark.parametrize("data", [b"HTTP/1.1 400\r\n", b"$x\r\n", b"*-2\r\n", b"$" + b"1" * 30])
+def test_reply_when_it_is_not_resp_then_the_link_fails(data: bytes) -> None:
+    with pytest.raises(LinkError, match="does not speak"):
+        ReplyScanner().feed(data)
+
+
+@pytest.mark.parametrize(
+    "frame",
+    [
+        b"$%d\r\n%b\r\n" % (LONG_BYTES, b"v" * LONG_BYTES),
+        b"+%b\r\n" % (b"v" * LONG_BYTES),
+        pack(*[b"v" * 500] * 512),
+    ],
+    ids=["value", "line", "array"],
+)
+def test_frame_when_it_comes_in_chunks_then_the_work_is_linear(frame: bytes) -> None:
+    found, allocated_bytes = _feed_all(ReplyScanner().feed, _chunks(frame))
+
+    assert found == [frame]
+    assert allocated_bytes < COPIES_MAX * len(frame)
+
+
+def test_frame_when_the_caller_takes_its_beginning_then_only_the_rest_is_returned() -> None:
+    scanner = ReplyScanner()
+    scanner.feed(b"$4\r\nab")
+    scanner.begun.clear()
+
+    assert scanner.feed(b"cd\r\n:1\r\n") == [b"cd\r\n", b":1\r\n"]
+
+
+def test_decode_when_a_frame_is_nested_then_stops_at_its_depth() -> None:
+    frame = b"*5\r\n:-1\r\n$1\r\na\r\n_\r\n*1\r\n+b\r\n-ERR c\r\n"
+
+    *values, error = decode(frame, depth=1)
+
+    assert values == [-1, b"a", None, b"*1\r\n+b\r\n"]
+    assert isinstance(error, ReplyError)
+    assert decode(frame)[3] == [b"b"]
