@@ -52,6 +52,31 @@ MUTANTS: Final = (
         "                if False:\n",
         "tests/kvstore/service/test_consumer_reserve.py::test_script_that_pushes_is_refused_whole_and_another_is_not",
     ),
+    # ---- The proxy ----
+    Mutant(
+        "resent-without-resume",
+        "a write whose reply is missing goes to the next node as a new batch",
+        "kvstore/failover/session.py",
+        "        if not (self.in_flight and self._has_header):\n",
+        "        if True:\n",
+        "tests/kvstore/proxy/test_cuts.py::test_node_link_when_cut_at_any_byte_then_the_client_notices_nothing",
+    ),
+    Mutant(
+        "requeued-element-passed-on",
+        "the caller gets an element although ONCE ACK says that it was requeued",
+        "kvstore/failover/session.py",
+        "        if is_ours:\n",
+        "        if True:\n",
+        "tests/kvstore/proxy/test_cuts.py::test_node_link_when_cut_at_any_byte_then_the_client_notices_nothing",
+    ),
+    Mutant(
+        "undelivered-element-dropped",
+        "the proxy forgets an element that it has written to a client that is gone",
+        "kvstore/proxy/pops.py",
+        "        return [pop for _, pop in pops]\n",
+        "        return []\n",
+        "tests/kvstore/proxy/test_cuts.py::test_client_link_when_cut_at_any_byte_then_only_whole_requests_take_effect",
+    ),
     # ---- Restores to a moment ----
     Mutant(
         "restore-stops-too-early",

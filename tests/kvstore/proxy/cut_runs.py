@@ -1,0 +1,327 @@
+"""One run of an application through the real proxy to a ``DrivenNode``, with cuts on either side.
+
+| a node's link | the proxy sees | the node sees | its address then |
+|---|---|---|---|
+| reset | a reset | a reset | works |
+| crash | a reset | nothing | refuses connections |
+| silence | nothing | nothing | works |
+| hang | nothing | nothing | is silent on all links |
+
+If the node sees nothing, the bytes that were cut off reach it late: by default, after the last reply.
+
+| the client's link | the proxy sees | later replies |
+|---|---|---|
+| fin | a FIN | are lost |
+| half-close | a FIN | arrive |
+| reset | a reset | are lost |
+| silence | nothing, until its kernel gives up | are lost |
+
+Every run checks that no callback has raised, and that the proxy keeps nothing of a client that has left.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import math
+from collections.abc import Callable, Sequence
+from contextlib import closing, suppress
+from dataclasses import dataclass, field
+from typing import Any, Final, NamedTuple, cast
+
+from kvstore.failover.commands import pack
+from kvstore.failover.discovery import DiscoveringCluster
+from kvstore.failover.link import FailoverOptions
+from kvstore.failover.nodes import Node
+from kvstore.proxy.client import Client
+from kvstore.proxy.command_line import SILENCE_TIMEOUT_S
+from kvstore.proxy.shared import Shared
+from kvstore.proxy.watchdog import Watchdog
+from tests.kvstore.proxy.driven_node import DrivenNode, NodeConnection
+from tests.kvstore.proxy.virtual_network import (
+    LATENCY_S,
+    SEND_BUFFER_BYTES,
+    Cut,
+    Cutter,
+    Transport,
+    VirtualLoop,
+    link,
+)
+
+FEED_AFTER_S: Final = 0.1
+# A kernel takes a minute or more, and each tick of the watchdog costs time here.
+KERNEL_TIMEOUT_S: Final = 0.3
+_REPLY_TIMEOUT_S: Final = 10.0
+_SETTLE_S: Final = 20 * LATENCY_S
+
+
+def resp(text: str) -> bytes:
+    """Replies, from a text in which a blank stands for CR LF."""
+    return b"".join(line.encode() + b"\r\n" for line in text.split())
+
+
+_PONGS: Final = (resp("+PONG"), resp("*2 $4 pong $0") + b"\r\n")  # the second is a subscriber's
+
+
+class Call(NamedTuple):
+    """A request, if any, its reply for ``resp``, and what it appends to the key ``log``."""
+
+    line: str
+    reply: str
+    effect: str = ""
+
+    @property
+    def request(self) -> bytes:
+        return pack(*self.line.encode().split()) if self.line else b""
+
+
+class Scenario(NamedTuple):
+    """What an application does. It sends each pipeline when it has the replies to the previous one."""
+
+    name: str
+    pipelines: Sequence[Sequence[Call]]
+    elements: str = ""  # in the list ``q`` at the start
+    feed: str = ""  # another client's command, FEED_AFTER_S after the last pipeline is due
+    is_connected: bool = True  # the proxy has its connection to a node before the cuts are armed
+    send_buffer_bytes: int = SEND_BUFFER_BYTES  # of the proxy's socket for the application
+
+    @property
+    def calls(self) -> list[Call]:
+        return [call for pipeline in self.pipelines for call in pipeline]
+
+    @property
+    def replies(self) -> bytes:
+        return resp(" ".join(call.reply for call in self.calls))
+
+
+class State(NamedTuple):
+    """The node's data."""
+
+    log: str
+    elements: str
+
+
+@dataclass
+class Outcome:
+    """What the application and the node were left with."""
+
+    received: bytes = b""
+    wait_s: float = 0.0  # until the last reply or the close, without FEED_AFTER_S
+    held_s: float = 0.0  # from a cut of its link until the proxy has let go of it
+    is_open: bool = False  # it has answered a further request
+    is_closed: bool = False  # by the proxy
+    arrived_bytes: int = 0  # of the requests, at the proxy
+    state: State = field(default_factory=lambda: State("", ""))
+    missed_cuts: int = 0
+    # The positions of each send since the last cut, on the side that is cut; and of those to a node.
+    sends: list[range] = field(default_factory=list)
+    requests: list[range] = field(default_factory=list)
+
+    @property
+    def positions(self) -> range:
+        return range(self.sends[-1].stop if self.sends else 0)
+
+
+class _Application(asyncio.Protocol):
+    """The application's end of its connection."""
+
+    def __init__(self, transport: Transport) -> None:
+        self.transport, self.received, self.has_ended = transport, b"", False
+        self._changed = asyncio.Event()
+        transport.set_protocol(self)
+
+    def data_received(self, data: bytes) -> None:
+        self.received += data
+        self._changed.set()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self.end()
+
+    def end(self) -> None:
+        self.has_ended = True
+        self._changed.set()
+
+    async def exchange(self, calls: Sequence[Call]) -> bool:
+        """Send a pipeline. Returns whether as many bytes as its replies have arrived in time."""
+        wanted_bytes = len(self.received) + sum(len(resp(call.reply)) for call in calls)
+        if not self.has_ended:
+            self.transport.write(b"".join(call.request for call in calls))
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_REPLY_TIMEOUT_S):
+                while len(self.received) < wanted_bytes and not self.has_ended:
+                    self._changed.clear()
+                    await self._changed.wait()
+        return len(self.received) >= wanted_bytes
+
+
+class _Network:
+    """The links between the proxy and the nodes. It is the proxy's ``Connector``."""
+
+    def __init__(self, node: DrivenNode, cuts: Sequence[Cut], late_after: float) -> None:
+        self._node, self._late_after = node, late_after
+        self.cutter = Cutter(cuts, self._on_cut)
+        self.links: dict[Transport, Node] = {}  # by the proxy's end
+        self._failures: dict[Node, str] = {}
+
+    async def connect(self, node: Node, make: Callable[[], asyncio.Protocol]) -> Transport:
+        await asyncio.sleep(2 * LATENCY_S)
+        if self._failures.get(node) == "hang":
+            await asyncio.Event().wait()
+        if node in self._failures:
+            raise ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused")
+        near, far = link(self.cutter)
+        self.links[near] = node
+        NodeConnection(self._node, far)
+        near.set_protocol(protocol := make())
+        protocol.connection_made(near)
+        return near
+
+    def _on_cut(self, sender: Transport, kind: str) -> None:
+        self.cutter.before_send = self._before_send
+        ends = [sender if sender in self.links else sender.peer]
+        if kind in ("crash", "hang"):
+            self._failures[node := self.links[ends[0]]] = kind
+            ends = [end for end, each in self.links.items() if each is node]
+        for end in ends:
+            end.cut()
+            if kind in ("reset", "crash"):
+                end.receive_reset()
+            if kind == "reset":
+                end.peer.receive_reset()
+
+    def _before_send(self) -> None:
+        if len(self.cutter.sends) == self._late_after:
+            self.deliver_late()
+
+    def deliver_late(self) -> None:
+        for end in self.links:
+            end.peer.receive_late()
+
+
+class _Run:
+    """The parts of one run. It needs a running ``VirtualLoop``."""
+
+    def __init__(
+        self,
+        node: DrivenNode,
+        scenario: Scenario,
+        network: _Network,
+        client_cuts: Sequence[Cut],
+        kernel_timeout_s: float,
+    ) -> None:
+        self._node, self._scenario, self._network = node, scenario, network
+        self._loop, self._kernel_timeout_s = asyncio.get_running_loop(), kernel_timeout_s
+        cluster = DiscoveringCluster([Node(name, 1) for name in ("node1", "node2", "node3")])
+        self._shared = Shared(cluster, FailoverOptions(SILENCE_TIMEOUT_S), cast("Any", network))
+        self.cutter = Cutter(client_cuts, self._on_client_cut)
+        self._end, far = link(self.cutter, scenario.send_buffer_bytes)
+        self._application = _Application(far)
+        self._clients: set[Client] = set()
+        self._has_left = asyncio.Event()
+        self._is_cut = False
+        self._clients.add(Client(self._shared, self._end, self._on_closed))
+        self._watchdog = self._loop.create_task(Watchdog(self._shared, self._clients).run())
+
+    def _on_closed(self, client: Client) -> None:
+        self._clients.remove(client)
+        self._has_left.set()
+
+    def _on_client_cut(self, sender: Transport, kind: str) -> None:
+        end, self._is_cut = self._end, True
+        self._application.end()
+        if kind == "half-close":
+            end.peer.is_cut = True
+            end.receive(b"")
+            if sender is end:
+                end.peer.receive_late()
+            return
+        end.cut()
+        if kind == "fin":
+            end.receive(b"")
+        if kind == "reset":
+            end.receive_reset()
+        else:
+            error = TimeoutError(errno.ETIMEDOUT, "Connection timed out")
+            self._loop.call_later(self._kernel_timeout_s, end.receive, error)
+
+    async def converse(self, cutter: Cutter) -> Outcome:
+        """Play the scenario while ``cutter`` is armed, and then let the application leave."""
+        scenario, application, outcome = self._scenario, self._application, Outcome()
+        if scenario.is_connected:
+            assert await application.exchange([Call("PING", "+PONG")])
+        application.received, self._end.received_bytes, cutter.is_armed = b"", 0, True
+        began_s = fed_s = self._loop.time()
+        for pipeline in scenario.pipelines:
+            if scenario.feed and pipeline is scenario.pipelines[-1]:
+                began_s, fed_s = began_s + FEED_AFTER_S, self._loop.time() + FEED_AFTER_S
+                self._loop.call_at(fed_s, self._node.feed, scenario.feed)
+            if not await application.exchange(pipeline):
+                break
+        outcome.wait_s = self._loop.time() - began_s
+        if self._is_cut:
+            await asyncio.wait_for(self._has_left.wait(), self._kernel_timeout_s + _REPLY_TIMEOUT_S)
+            outcome.held_s = self._loop.time() - began_s - outcome.wait_s
+            await asyncio.sleep(_SETTLE_S)
+        cutter.is_armed = False
+        outcome.received, outcome.arrived_bytes = application.received, self._end.received_bytes
+        outcome.missed_cuts, outcome.sends = len(cutter.cuts), [send for _, send in cutter.sends]
+        outcome.requests = [send for end, send in cutter.sends if end in self._network.links]
+        await application.exchange([Call("PING", "+PONG")])
+        outcome.is_open = application.received.removeprefix(outcome.received) in _PONGS
+        outcome.is_closed = application.has_ended
+        outcome.received = outcome.received if outcome.is_open else application.received
+        application.transport.close()
+        await asyncio.sleep(max(_SETTLE_S, fed_s - self._loop.time() + _SETTLE_S))
+        return outcome
+
+    async def finish(self) -> None:
+        """Check that the proxy has let go of everything. Then the node gets the last of each link."""
+        shared, links = self._shared, self._network.links
+        assert not self._watchdog.done(), self._watchdog.exception()
+        kept = [*self._clients, *shared.upstreams, *shared.tasks, *shared.requeues]
+        assert not kept, kept
+        assert shared.input_bytes == 0, shared.input_bytes
+        assert all(end.is_closed for end in (self._end, *links)), "a socket is still open"
+        self._network.deliver_late()
+        for end in links:
+            if not end.peer.is_closed:
+                end.peer.receive(b"")
+        await asyncio.sleep(_SETTLE_S)
+
+
+def run(
+    node: DrivenNode,
+    scenario: Scenario,
+    *,
+    node_cuts: Sequence[Cut] = (),
+    client_cuts: Sequence[Cut] | None = None,
+    late_after: float = math.inf,
+    kernel_timeout_s: float = KERNEL_TIMEOUT_S,
+) -> Outcome:
+    """Play a scenario within ``virtual_system``, with cuts on one side.
+
+    The bytes that a node's cut has held back arrive after ``late_after`` further sends.
+    """
+
+    async def play() -> Outcome:
+        network = _Network(node, node_cuts, late_after)
+        parts = _Run(node, scenario, network, client_cuts or (), kernel_timeout_s)
+        outcome = await parts.converse(network.cutter if client_cuts is None else parts.cutter)
+        await parts.finish()
+        return outcome
+
+    node.ask("DEL log q", *[f"RPUSH q {scenario.elements}"] * bool(scenario.elements))
+    with closing(VirtualLoop(node.clock.skip)) as loop:
+        try:
+            outcome = loop.run_until_complete(play())
+        finally:
+            while tasks := asyncio.all_tasks(loop):  # the watchdog
+                for task in tasks:
+                    task.cancel()
+                loop.run_until_complete(asyncio.wait(tasks))
+            for connection in [*node.connections]:  # after a failure
+                connection.connection_lost(None)
+        assert not loop.errors, loop.errors
+    log, _, elements = node.ask("GET log", "LRANGE q 0 -1").decode().partition("*")
+    outcome.state = State("".join(log.split()[1:]), " ".join(elements.split()[2::2]))
+    return outcome

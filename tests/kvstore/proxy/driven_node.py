@@ -1,0 +1,166 @@
+"""A real node's request path, driven call by call from a ``VirtualLoop``.
+
+The parser, batch sessions, the executor, the store, scripts and the requeueing of pops are the
+node's own, on a ``PromptNode``. ``NodeConnection`` stands in for ``kvstore/server/connection.py``.
+Each call returns only when the node's threads have done their part, so a run is deterministic.
+
+Two things are modelled. A BLPOP of an empty list waits here, and not in the node's wait queues. And
+all addresses lead to this one node, as if replication took no time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import socket
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import Any, Final, cast
+from unittest.mock import patch
+
+from kvstore.commands.request_parser import RequestParser
+from kvstore.protocol.parser import ParsedRequest
+from kvstore.protocol.replies import Encoded, join_encoded
+from kvstore.server import engine
+from kvstore.server.executor import Executor
+from kvstore.server.request_stats import record_arrival
+from kvstore.service.client import Client
+from kvstore.service.service import Service
+from kvstore.version import PROGRAM
+from tests.raft.support.clock import SteppedClock, step_loop
+from tests.support.prompt_node import PromptNode, agree_on, serving
+
+PASSWORD: Final = "a-password-for-tests"
+_FIRST_ID: Final = 2**61
+
+
+class DrivenNode:
+    """The node, and a direct connection to it."""
+
+    def __init__(self, service: Service, clock: SteppedClock, sock: socket.socket) -> None:
+        self.service, self.clock, self._sock = service, clock, sock
+        self.connections: list[NodeConnection] = []  # the open ones
+        self._direct = Executor(self.new_client())
+
+    def new_client(self) -> Client:
+        """A client whose socket is open and never used."""
+        client = Client(self.service, self._sock, "127.0.0.1:1")
+        client.wire_protocol = "resp"
+        self.service.access.log_in_as_default(client)
+        return client
+
+    def ask(self, *lines: str) -> bytes:
+        """The replies to these commands on the direct connection."""
+        return join_encoded(self._direct.execute([line.encode().split() for line in lines]))
+
+    def feed(self, line: str) -> None:
+        """Push or publish, and serve the connections that wait for it."""
+        self.ask(line)
+        step_loop(self.service.node.loop)
+        for connection in [*self.connections]:
+            connection.answer()
+
+
+@contextmanager
+def driven_node(directory: Path, *, has_password: bool = False) -> Iterator[DrivenNode]:
+    """A node. Meanwhile the ids of sessions have a fixed length, so that positions repeat."""
+    node, clock, ids = PromptNode(), SteppedClock(), itertools.count(_FIRST_ID)
+    near, far = socket.socketpair()
+    with (
+        closing(near),
+        closing(far),
+        serving(node, directory, clock=clock) as server,
+        patch("secrets.randbelow", lambda _: next(ids)),
+    ):
+        agree_on(node.store, PROGRAM.level)
+        driven = DrivenNode(server.service, clock, near)
+        if has_password:
+            replies = driven.ask(f"ACL SETUSER default resetpass >{PASSWORD}", f"AUTH {PASSWORD}")
+            assert replies == b"+OK\r\n" * 2, replies
+        yield driven
+
+
+class _Pushes:
+    """Stands in for an ``OutputBuffer``. Any thread may push."""
+
+    def __init__(self) -> None:
+        self.messages: list[bytes] = []
+        self.push = self.messages.append
+
+
+class NodeConnection(asyncio.Protocol):
+    """The node's end of one connection."""
+
+    def __init__(self, node: DrivenNode, transport: asyncio.Transport) -> None:
+        self._node, self._transport = node, transport
+        client = self._client = node.new_client()
+        self._parser = client.parser = RequestParser(node.service.settings.request_bytes_max)
+        self._executor = Executor(client)
+        self._items: list[ParsedRequest] = []  # received, and not begun
+        self._replies: Iterator[Encoded] | None = None  # of the items that were begun
+        self._awaited_key = ""  # of the BLPOP among those
+        self._is_blocked = False
+        self._pushes = _Pushes()
+        client.activity.is_executing = lambda: self._is_blocked
+        client.open_output_buffer = self._open_output_buffer  # type: ignore[method-assign]
+        node.service.clients[client.id] = client
+        node.connections.append(self)
+        transport.set_protocol(self)
+
+    def _open_output_buffer(self) -> None:
+        self._client.output_buffer = cast("Any", self._pushes)
+
+    def data_received(self, data: bytes) -> None:
+        client, parser = self._client, self._parser
+        client.activity.received_bytes += len(data)
+        parser.feed(data)
+        parser.set_authenticated(client.user is not None)
+        items = parser.take()
+        self._items += client.session_mode.take(client, items) if client.session_mode else items
+        self.answer()
+
+    def answer(self) -> None:
+        """Execute what has arrived, up to a BLPOP that has to wait."""
+        output: list[bytes] = []
+        while not self._must_wait() and (self._replies or self._items):
+            if self._replies is None:
+                self._begin()
+            elif (reply := next(self._replies, None)) is None:
+                self._replies = None
+                engine.finish(self._client)
+            else:
+                output.append(join_encoded([reply]))
+                # The executor flushes with an empty reply before it blocks, and after a delivery.
+                is_pop = bool(self._awaited_key) and self._client.delivery is None
+                self._is_blocked = is_pop and reply == b""
+        self._transport.write(b"".join(output + self._pushes.messages))
+        self._pushes.messages.clear()
+        if self._client.close_after_reply:
+            self._transport.close()
+
+    def _begin(self) -> None:
+        items, self._items = self._items, []
+        last = items[-1]
+        is_pop = isinstance(last, list) and last[0] == b"BLPOP"
+        self._awaited_key = last[1].decode() if is_pop else ""  # type: ignore[index]
+        record_arrival(self._client, items)
+        self._replies = self._executor.execute(items)
+
+    def _must_wait(self) -> bool:
+        if self._is_blocked:
+            self._is_blocked = self._node.ask(f"LLEN {self._awaited_key}") == b":0\r\n"
+        return self._is_blocked
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        client, service = self._client, self._node.service
+        self._node.connections.remove(self)
+        client.end_transaction()
+        engine.finish(client)
+        client.unacked_pops.on_disconnect(was_reset=exc is not None)
+        del service.clients[client.id]
+        if client.output_buffer is not None:
+            client.cancel_push_feeds()
+        if service.store.deliveries:
+            service.pop_acks.cron()
+            self._node.feed("PING")

@@ -1,0 +1,268 @@
+"""Cuts the proxy's link to a node, and the application's link to the proxy, at every byte.
+
+The real proxy runs on virtual time, before a real node's request path. ``cut_runs.py`` has the kinds
+of cuts, and ``driven_node.py`` says what is modelled.
+
+``make exhaustive`` makes every cut. ``make proofs`` makes those at both ends of each send, and a
+seeded sample of the others.
+"""
+
+from __future__ import annotations
+
+import logging
+import random
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from itertools import accumulate, product
+from typing import Final
+
+import pytest
+
+from kvstore.proxy.client import STALL_S
+from tests.kvstore.proxy.cut_runs import Call, Outcome, Scenario, State, resp, run
+from tests.kvstore.proxy.driven_node import PASSWORD, DrivenNode, driven_node
+from tests.kvstore.proxy.virtual_network import Cut, virtual_system
+from tests.support.sampling import run_seed
+
+pytestmark = pytest.mark.proof
+
+WAIT_S_MAX: Final = {"reset": 0.5, "crash": 0.5, "silence": 2.0, "hang": 2.0}
+CLIENT_KINDS: Final = ("fin", "half-close", "reset", "silence")
+STEPS: Final = (
+    pytest.param(13, id="sample"),
+    pytest.param(1, id="all", marks=pytest.mark.exhaustive),
+)
+
+_APPEND: Final = Call("APPEND log a", ":1", "a")
+_POP: Final = Call("BLPOP q 0", "*2 $1 q $1 x")
+_TRANSACTION: Final = (
+    Call("MULTI", "+OK"),
+    Call("APPEND log a", "+QUEUED"),
+    Call("APPEND log b", "+QUEUED"),
+    Call("EXEC", "*2 :1 :2", "ab"),
+)
+
+READ: Final = Scenario("read", [[Call("LRANGE q 0 -1", "*2 $1 x $1 y")]], "x y")
+WRITE: Final = Scenario("write", [[_APPEND]])
+# Its first read would see the later write if it ran again. Its replies fill the socket.
+PIPELINE: Final = Scenario(
+    "pipeline",
+    [[_APPEND, Call("GET log", "$1 a"), Call("APPEND log b", ":2", "b"), Call("GET log", "$2 ab")]],
+    send_buffer_bytes=8,
+)
+TRANSACTION: Final = Scenario("transaction", [_TRANSACTION])
+WATCHED: Final = Scenario(
+    "watched-transaction", [[Call("WATCH log", "+OK")], _TRANSACTION[:2], _TRANSACTION[2:]]
+)
+SCRIPT: Final = Scenario(
+    "script", [[Call("EVAL return(redis.call('APPEND','log','a')) 0", ":1", "a")]]
+)
+POP: Final = Scenario("pop", [[_POP]], "x y")
+BLOCKED_POP: Final = Scenario("blocked-pop", [[_POP]], feed="RPUSH q x y", send_buffer_bytes=8)
+HANDSHAKE: Final = Scenario("handshake", [[_APPEND]], is_connected=False)
+LOGIN: Final = Scenario("login", [[Call(f"AUTH {PASSWORD}", "+OK"), _APPEND]], is_connected=False)
+SCENARIOS: Final = (
+    READ,
+    WRITE,
+    PIPELINE,
+    TRANSACTION,
+    WATCHED,
+    SCRIPT,
+    POP,
+    BLOCKED_POP,
+    HANDSHAKE,
+    LOGIN,
+)
+
+_CONFIRMATION: Final = "*3 $9 subscribe $1 c :1"
+_MESSAGE: Final = "*3 $7 message $1 c $2 hi"
+SUBSCRIBER: Final = Scenario(
+    "subscriber", [[Call("SUBSCRIBE c", _CONFIRMATION)], [Call("", _MESSAGE)]], feed="PUBLISH c hi"
+)
+
+# Faults of the proxy, by side, scenario and kind of cut.
+_FAULTS: Final = {
+    ("node", "login", "silence"): "a dead link is noticed after 30 s while AUTH is in flight",
+    ("node", "subscriber", "silence"): "a link that dies within a message is not noticed",
+    ("client", "pop", "reset"): "an element that crosses a reset is lost",
+    ("client", "blocked-pop", "reset"): "an element that crosses a reset is lost",
+}
+
+Nodes = dict[bool, DrivenNode]  # by whether it demands a login
+
+
+def _name(value: object) -> str | None:
+    return value.name if isinstance(value, Scenario) else None
+
+
+@pytest.fixture(scope="module")
+def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
+    with (
+        driven_node(tmp_path_factory.mktemp("open")) as open_node,
+        driven_node(tmp_path_factory.mktemp("locked"), has_password=True) as locked_node,
+        virtual_system(),
+    ):
+        logging.disable(logging.WARNING)  # thousands of moves
+        yield {False: open_node, True: locked_node}
+        logging.disable(logging.NOTSET)
+
+
+def _cases(side: str, scenarios: Iterable[Scenario], kinds: Iterable[str]) -> list[object]:
+    cases: list[object] = []
+    for scenario, kind in product(scenarios, kinds):
+        reason = _FAULTS.get((side, scenario.name, kind))
+        marks = [pytest.mark.xfail(strict=True, reason=reason)] if reason else []
+        cases.append(pytest.param(scenario, kind, id=f"{scenario.name}-{kind}", marks=marks))
+    return cases
+
+
+@contextmanager
+def _naming(*circumstances: object) -> Iterator[None]:
+    try:
+        yield
+    except Exception as error:
+        error.add_note(f"with {circumstances}")
+        raise
+
+
+def _cuts(uncut: Outcome, kind: str, step: int) -> list[Cut]:
+    """A cut at both ends of each send, and at one in ``step`` of all positions."""
+    offset = random.Random(f"{run_seed()}/{kind}").randrange(step)
+    ends = [position for send in uncut.sends for position in (send[0], send[-1])]
+    return [Cut(position, kind) for position in sorted({*ends, *uncut.positions[offset::step]})]
+
+
+def _check_unnoticed(scenario: Scenario, outcome: Outcome, wait_s_max: float) -> None:
+    elements = "y" if _POP in scenario.calls else scenario.elements
+    assert outcome.received == scenario.replies
+    assert outcome.is_open
+    assert outcome.state == State("".join(call.effect for call in scenario.calls), elements)
+    assert outcome.wait_s <= wait_s_max
+
+
+def _uncut(node: DrivenNode, scenario: Scenario) -> Outcome:
+    outcome = run(node, scenario)
+    _check_unnoticed(scenario, outcome, 0.1)
+    return outcome
+
+
+# ---- The link to a node ----
+
+
+@pytest.mark.parametrize(("scenario", "kind"), _cases("node", SCENARIOS, WAIT_S_MAX))
+@pytest.mark.parametrize("step", STEPS)
+def test_node_link_when_cut_at_any_byte_then_the_client_notices_nothing(
+    nodes: Nodes, scenario: Scenario, kind: str, step: int
+) -> None:
+    """It gets the same bytes in time, stays connected, and each write or pop takes effect once."""
+    node = nodes[scenario is LOGIN]
+    for cut in _cuts(_uncut(node, scenario), kind, step):
+        with _naming(cut):
+            outcome = run(node, scenario, node_cuts=[cut])
+
+            assert not outcome.missed_cuts
+            _check_unnoticed(scenario, outcome, WAIT_S_MAX[kind])
+
+
+@pytest.mark.parametrize("scenario", SCENARIOS, ids=_name)
+def test_request_when_it_reaches_the_old_node_at_any_step_of_the_move_then_takes_effect_once(
+    nodes: Nodes, scenario: Scenario
+) -> None:
+    """Before the fence it is executed and its reply replayed. After the fence it is refused."""
+    node = nodes[scenario is LOGIN]
+    for request in _uncut(node, scenario).requests:
+        cut = Cut(request[len(request) // 2], "crash")
+        for late_after in range(len(run(node, scenario, node_cuts=[cut]).sends)):
+            with _naming(cut, late_after):
+                outcome = run(node, scenario, node_cuts=[cut], late_after=late_after)
+
+                _check_unnoticed(scenario, outcome, WAIT_S_MAX[cut.kind])
+
+
+@pytest.mark.parametrize("scenario", SCENARIOS, ids=_name)
+@pytest.mark.parametrize("step", STEPS)
+def test_node_link_when_cut_again_during_the_move_then_the_client_notices_nothing(
+    nodes: Nodes, scenario: Scenario, step: int
+) -> None:
+    """The second cut may strike a probe, a handshake, the restored state or ONCE RESUME.
+
+    The seed is fixed: the pairs are too many to know that each one passes.
+    """
+    node, rng = nodes[scenario is LOGIN], random.Random(scenario.name)
+    positions = _uncut(node, scenario).positions
+    kinds = [kind for kind in WAIT_S_MAX if ("node", scenario.name, kind) not in _FAULTS]
+    for _ in range(60 // step):
+        first = Cut(rng.choice(positions), rng.choice(kinds))
+        further = run(node, scenario, node_cuts=[first]).positions
+        for position in rng.sample(further, min(len(further), 4)):
+            cuts = [first, Cut(position, rng.choice(kinds))]
+            with _naming(*cuts):
+                outcome = run(node, scenario, node_cuts=cuts)
+
+                _check_unnoticed(scenario, outcome, sum(WAIT_S_MAX[cut.kind] for cut in cuts))
+
+
+@pytest.mark.parametrize(("scenario", "kind"), _cases("node", [SUBSCRIBER], WAIT_S_MAX))
+@pytest.mark.parametrize("step", STEPS)
+def test_subscriber_when_its_node_link_is_cut_then_is_closed_after_whole_frames(
+    nodes: Nodes, scenario: Scenario, kind: str, step: int
+) -> None:
+    """Only a SUBSCRIBE that was not confirmed yet is sent again."""
+    node = nodes[False]
+    uncut = _uncut(node, scenario)
+    _, confirmation, message = uncut.sends
+    for cut in _cuts(uncut, kind, step):
+        with _naming(cut):
+            outcome = run(node, scenario, node_cuts=[cut])
+
+            if cut.position < confirmation[-1]:
+                _check_unnoticed(scenario, outcome, WAIT_S_MAX[kind])
+            else:
+                has_message = cut.position == message[-1]
+                assert outcome.received == resp(_CONFIRMATION) + resp(_MESSAGE) * has_message
+                assert outcome.is_closed
+                assert outcome.wait_s <= WAIT_S_MAX[kind]
+
+
+# ---- The application's link ----
+
+
+def _check_client_cut(scenario: Scenario, outcome: Outcome, kind: str) -> None:
+    calls = scenario.calls
+    request_ends = accumulate(len(call.request) for call in calls)
+    reply_ends = accumulate(len(resp(call.reply)) for call in calls)
+    arrived = sum(end <= outcome.arrived_bytes for end in request_ends)
+    answered = sum(end <= len(outcome.received) for end in reply_ends)
+    logs = ["", *accumulate(call.effect for call in calls)]
+
+    assert not outcome.missed_cuts
+    assert scenario.replies.startswith(outcome.received)
+    assert outcome.state.log in logs[answered : arrived + 1]
+    if _POP in calls:
+        # An element that crosses a FIN is requeued, although a half-closed client still gets it.
+        has_crossed = kind == "half-close" and outcome.state.elements == "x y"
+        assert outcome.state.elements == ("y" if answered and not has_crossed else "x y")
+    elif kind == "half-close":
+        assert answered == arrived
+
+
+@pytest.mark.parametrize(("scenario", "kind"), _cases("client", SCENARIOS, CLIENT_KINDS))
+@pytest.mark.parametrize("step", STEPS)
+def test_client_link_when_cut_at_any_byte_then_only_whole_requests_take_effect(
+    nodes: Nodes, scenario: Scenario, kind: str, step: int
+) -> None:
+    """Each at most once. An element is back in its list unless it has reached the client's host."""
+    node = nodes[scenario is LOGIN]
+    for cut in _cuts(run(node, scenario, client_cuts=[]), kind, step):
+        with _naming(cut):
+            _check_client_cut(scenario, run(node, scenario, client_cuts=[cut]), kind)
+
+
+def test_client_when_silent_in_mid_request_then_is_dropped_without_the_kernel(nodes: Nodes) -> None:
+    """A process that hangs on the same host causes no timeout of TCP."""
+    cuts = [Cut(len(_APPEND.request) - 1, "silence")]
+
+    outcome = run(nodes[False], WRITE, client_cuts=cuts, kernel_timeout_s=STALL_S + 5)
+
+    assert outcome.state.log == ""
+    assert STALL_S <= outcome.held_s < STALL_S + 1
