@@ -168,14 +168,14 @@ class Link:
     def _begin_silence(self) -> Silence:
         """The current silence, or else a new one."""
         if self._silence is None:
-            grace_s = _GRACE_FACTOR * self._options.silence_s * self._patience_factor()
+            grace_s = _GRACE_FACTOR * self._options.silence_s * self._wait_factor()
             awaits_reply = self._session.is_reply_due or not self._is_ready
             silence = Silence(self._heard_s, awaits_reply=awaits_reply, grace_s=grace_s)
             self._silence = silence
             return silence
         return self._silence
 
-    def _patience_factor(self) -> int:
+    def _wait_factor(self) -> int:
         """Doubles with each dead connection, in case the network is merely slow."""
         return 1 << (self._outage.dead_connections if self._outage else 0)
 
@@ -188,7 +188,7 @@ class Link:
         if not (self._is_ready or self._session.token):  # it has yet to answer HELLO
             limit_s = self._options.silence_s
         may_block = self._is_ready and self._session.is_blocked
-        return waited_s >= limit_s * self._patience_factor() and not may_block
+        return waited_s >= limit_s * self._wait_factor() and not may_block
 
     def _ask_next_probe(self, silence: Silence) -> None:
         """Have the node's next probe, by whichever connection, report on this one."""

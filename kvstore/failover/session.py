@@ -191,7 +191,11 @@ class Session:
             return self.take_queued()
         if self.in_flight:
             return b""
-        pieces, may_write = _take_batch(self.queued, self.in_flight)
+        if len(self.queued) == 1:  # as most often
+            self.in_flight.append(request := self.queued.pop())
+            pieces, may_write = [request[1]], request[0] not in REPEATABLE
+        else:
+            pieces, may_write = _take_batch(self.queued, self.in_flight)
         self._batch_size, self._attempt = len(pieces), 0
         self._has_header = may_write and self.is_logged_in
         if pieces and self.in_flight[-1][0] in BLOCKING:

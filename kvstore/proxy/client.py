@@ -28,7 +28,7 @@ from kvstore.failover.session import BATCH_BYTES_MAX, Pop
 from kvstore.proxy.node_socket import limit_reads
 from kvstore.proxy.pops import Deliveries, requeue, unacknowledged_bytes
 from kvstore.proxy.reply_scanner import encode_error
-from kvstore.proxy.request_scanner import RequestScanner
+from kvstore.proxy.request_scanner import RequestScanner, name_of_single_request
 from kvstore.proxy.shared import Shared
 from kvstore.proxy.special_requests import SPECIAL, SpecialRequests
 from kvstore.proxy.upstream import Upstream
@@ -56,6 +56,8 @@ class Client(asyncio.Protocol):
         self._backlog: deque[Request] = deque()
         self._queued_bytes = 0  # parsed since the session last had nothing queued
         self._deliveries = Deliveries()
+        # A request may take the fast path, and a reply leaves nothing else to do.
+        self._is_ordinary = False
         self._is_output_full = False  # the socket does not take all that was written
         self._is_input_ended = False  # by the application, a missed message, or SIGTERM
         self._is_at_eof = False
@@ -76,30 +78,27 @@ class Client(asyncio.Protocol):
     # ---- Requests ----
 
     def data_received(self, data: bytes) -> None:
-        if self._is_input_ended:
-            return
         self._received_bytes += len(data)
-        if self._deliveries:
-            self._deliveries.settle(self._undelivered_bytes())
-        session = self.upstream.session
-        if self._input or self._backlog or session.in_flight or session.queued or self._must_wait():
+        upstream = self.upstream
+        if self._is_ordinary and not upstream.session.in_flight and not upstream.session.queued:
+            name = name_of_single_request(data)
+            if name is not None and name not in SPECIAL:
+                self._shared.counters.requests += 1
+                upstream.send([(name, data)])
+                return
+        if not self._is_input_ended:
+            self._settle_pops()
             self._input.append(data)
             self._count_input(len(data) + _CHUNK_BYTES)
-        else:
-            requests = self._scanner.feed(data)
-            is_ordinary = len(requests) == 1 and requests[0][0] not in SPECIAL
-            if is_ordinary and requests[0][1] == data and not self._must_send_alone():
-                self._shared.counters.requests += 1  # the fast path
-                self.upstream.send(requests)
-                return
-            self._backlog += requests
-            self._queued_bytes = len(data)
-        self._advance()
+            self._advance()
 
     def _advance(self) -> None:
         """Send the requests that may go now, and close if none can follow."""
         while not (self._is_finished or self._is_output_full) and self._step():
             pass
+        self._is_ordinary = not (
+            self._input or self._backlog or self._scanner.has_rest or self._must_send_alone()
+        ) and not (self._is_input_ended or self._is_output_full or self._deliveries)
         if self._is_finished:
             return
         session = self.upstream.session
@@ -139,33 +138,30 @@ class Client(asyncio.Protocol):
     def _parse(self) -> bool:
         if not self.upstream.session.queued:
             self._queued_bytes = 0
-        if self._must_wait():
-            if self._scanner.error is None:
-                self.upstream.connect()  # to learn the limit
+        if self._scanner.error is not None:
             return False
-        if not self._input or self._queued_bytes >= BATCH_BYTES_MAX:
+        if self._scanner.announced_bytes > self._request_limit_bytes():
+            self.upstream.connect()  # to learn the limit
+            return False
+        if not self._input or (
+            self._queued_bytes >= BATCH_BYTES_MAX and self.upstream.session.queued
+        ):
             return False
         data = self._input.popleft()
         self._count_input(-len(data) - _CHUNK_BYTES)
         requests = self._scanner.feed(data)
-        self._queued_bytes += sum([len(each) + _CHUNK_BYTES for _, each in requests])
+        self._queued_bytes += len(data) + _CHUNK_BYTES * len(requests)
         self._backlog += requests
         return True
 
-    def _must_wait(self) -> bool:
-        """Whether no more input may be parsed now."""
-        scanner = self._scanner
-        is_too_large = scanner.announced_bytes > self._request_bytes_max()
-        return is_too_large or scanner.error is not None or self._is_output_full
-
-    def _request_bytes_max(self) -> int:
+    def _request_limit_bytes(self) -> int:
         limit_bytes = self._shared.request_bytes_max
         is_logged_in = self.upstream.session.is_logged_in
         return limit_bytes if is_logged_in else min(limit_bytes, UNAUTHENTICATED_BYTES_MAX)
 
     def _protocol_error(self) -> str | None:
         """The error that ends the connection once all earlier requests are answered (rule 3)."""
-        limit_bytes = self._request_bytes_max()
+        limit_bytes = self._request_limit_bytes()
         if self._scanner.announced_bytes > limit_bytes and self.upstream.is_ready:
             is_logged_in = self.upstream.session.is_logged_in
             advice = "send it in parts, and a value with APPEND" if is_logged_in else "log in first"
@@ -189,14 +185,18 @@ class Client(asyncio.Protocol):
     # ---- Replies ----
 
     def on_pop(self, pop: Pop, end_bytes: int) -> None:
-        if self._deliveries:
-            self._deliveries.settle(self._undelivered_bytes())
+        self._settle_pops()
         self._deliveries.add(pop, end_bytes)
+        self._is_ordinary = False
 
     def on_replies(self, data: bytes) -> None:
         self._write(data)
-        if self._backlog or self._input or self._is_input_ended or self._scanner.has_rest:
+        if not (data and self._is_ordinary):
             self._advance()
+
+    def _settle_pops(self, error: BaseException | None = None) -> None:
+        if self._deliveries:
+            self._deliveries.settle(self._undelivered_bytes(error))
 
     def _write(self, data: bytes) -> None:
         transport = self._transport
@@ -206,7 +206,7 @@ class Client(asyncio.Protocol):
                 self._deliveries.written_bytes += len(data)
 
     def pause_writing(self) -> None:
-        self._is_output_full = True
+        self._is_output_full, self._is_ordinary = True, False
         self.upstream.set_reading(False)
         if not self._is_finished:
             self._regulate_reading()
@@ -239,7 +239,7 @@ class Client(asyncio.Protocol):
 
     def eof_received(self) -> bool:
         self._is_at_eof = True
-        self._deliveries.settle(self._undelivered_bytes())  # its FIN acknowledges all that it has
+        self._settle_pops()  # its FIN acknowledges all that it has
         upstream = self.upstream
         upstream.may_resume = False
         has_waited = bool(upstream.session.in_flight) or upstream.silent_s(now_s()) >= _PROMPT_S
@@ -266,7 +266,7 @@ class Client(asyncio.Protocol):
         if self._is_finished:
             return
         self._is_finished = self._is_input_ended = True
-        self._progress = None
+        self._progress, self._is_ordinary = None, False
         self._write(last_replies)
         self._shared.upstreams.discard(self.upstream)
         self._special.close()
@@ -292,8 +292,7 @@ class Client(asyncio.Protocol):
         self._transport.abort()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        if self._deliveries:
-            self._deliveries.settle(self._undelivered_bytes(exc))
+        self._settle_pops(exc)
         self._finish()
         requeue(self._shared, self._deliveries.take())
         self._on_closed(self)

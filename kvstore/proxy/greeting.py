@@ -1,4 +1,4 @@
-"""ONCE PROXY: the first request on each connection to a node, and its reply. No I/O.
+"""ONCE PROXY: the first request on each connection to a node, and its reply.
 
 It comes before any login, so another cluster gets no password. ``kvstore/handlers/once_commands.py``
 has the node's side.
@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 from kvstore.failover.commands import pack
 from kvstore.failover.errors import LinkError, ReplyError
+from kvstore.proxy.node_socket import NodeSocket
 
 
 class Greeting(NamedTuple):
@@ -41,6 +42,15 @@ def parse_greeting(reply: Any, *, is_remote: bool = False) -> Greeting | None:
         case ReplyError():
             return None
     raise LinkError("the server is not a KV Store node")
+
+
+async def greet(socket: NodeSocket, timeout_s: float) -> Greeting | None:
+    """Like ``parse_greeting``, on a connection for the proxy's own requests."""
+    try:
+        reply = await socket.ask(greeting_request(), timeout_s)
+    except ReplyError as error:
+        reply = error
+    return parse_greeting(reply)
 
 
 def is_login_error(error: LinkError | None) -> bool:

@@ -14,7 +14,7 @@ from kvstore.failover.discovery import NODES, REFRESH_INTERVAL_S, Refresher
 from kvstore.failover.errors import NotServingError, ReplyError
 from kvstore.failover.nodes import Node
 from kvstore.failover.session import HELLO
-from kvstore.proxy.greeting import greeting_request, is_login_error, parse_greeting
+from kvstore.proxy.greeting import greet, is_login_error
 from kvstore.proxy.node_socket import NodeSocket
 from kvstore.proxy.shared import Shared
 
@@ -54,7 +54,7 @@ class Monitor(Refresher):
         return NodeSocket(node, self._shared.connector)
 
     async def _io_ask_nodes(self, connection: NodeSocket) -> Any:
-        greeting = parse_greeting(await self._ask(connection, greeting_request()))
+        greeting = await greet(connection, self._timeout_s)
         if greeting is not None:
             if not greeting.is_serving:
                 raise NotServingError("it does not serve: see kv-cluster status")
@@ -65,22 +65,17 @@ class Monitor(Refresher):
             if greeting is not None and not logins:
                 return None
         for request in requests:
-            if isinstance(reply := await self._ask(connection, request), ReplyError):
-                if request is NODES or is_login_error(reply):  # it is of 0.7.0, or wants another
+            try:
+                reply = await connection.ask(request, self._timeout_s)
+            except ReplyError as error:
+                if request is NODES or is_login_error(error):  # it is of 0.7.0, or wants another
                     return None
-                raise reply
+                raise
         return reply
 
     def _borrowed_login(self) -> list[bytes]:
         logins = (each.session.state.logins for each in self._shared.upstreams if each.is_ready)
         return next(filter(None, logins), [])
-
-    async def _ask(self, connection: NodeSocket, request: bytes) -> Any:
-        """The reply or error reply."""
-        try:
-            return await connection.ask(request, self._timeout_s)
-        except ReplyError as error:
-            return error
 
     def _io_close(self, connection: NodeSocket) -> None:
         connection.close()

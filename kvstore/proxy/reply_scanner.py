@@ -17,6 +17,10 @@ _BULKS: Final = b"$=!"
 # By its first byte, how many values an aggregate has for each that it counts. Nodes send no attributes.
 _AGGREGATES: Final = {ord("*"): 1, ord("~"): 1, PUSH: 1, ord("%"): 2}
 _HEADER_BYTES_MAX: Final = 24
+# By the header of a short bulk string, the size of its frame.
+_BULK_SIZES: Final = {
+    header: len(header) + length + 2 for length in range(1025) for header in [b"$%d\r\n" % length]
+}
 
 
 class ReplyScanner:
@@ -34,6 +38,10 @@ class ReplyScanner:
 
     def feed(self, data: bytes) -> list[bytes]:
         """The frames that ``data`` completes. Raises a LinkError if it is not RESP."""
+        if not (self._missing or self._bulk_left_bytes):  # the fast path: exactly one short frame
+            end = data.find(b"\n") + 1
+            if end and len(data) == (end if data[0] in _LINES else _BULK_SIZES.get(data[:end])):
+                return [data]
         data = self._header + data
         frames: list[bytes] = []
         start, at, size, missing = 0, self._bulk_left_bytes, len(data), self._missing

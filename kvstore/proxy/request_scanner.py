@@ -26,10 +26,25 @@ _NAME_HEADER: Final = re.compile(rb"\*\d+\r\n\$(\d+)\r\n")
 # The usual headers, which then need no validation.
 _COUNTS: Final = {b"*%d" % count: count for count in range(1, 65)}
 _LENGTHS: Final = {b"$%d" % length: length for length in range(1025)}
+_HEADERS: Final = {length: header for header, length in _LENGTHS.items()}
+_SPLIT_BYTES_MAX: Final = 4096
 
 
 class _MalformedError(Exception):
     """No further request can be found. The text is Redis' error."""
+
+
+def name_of_single_request(data: bytes) -> bytes | None:
+    """The fast path: the command's name if ``data`` is exactly one short request in RESP."""
+    if len(data) > _SPLIT_BYTES_MAX:
+        return None
+    parts = data.split(b"\r\n")
+    if len(parts) != 2 * _COUNTS.get(parts[0], -1) + 2 or parts[-1]:
+        return None
+    for at in range(2, len(parts), 2):  # an argument may contain CRLF itself
+        if parts[at - 1] != _HEADERS.get(len(parts[at])):
+            return None
+    return parts[2][:_NAME_BYTES_MAX].upper()
 
 
 class RequestScanner:

@@ -34,7 +34,7 @@ from kvstore.failover.nodes import Node
 from kvstore.failover.outage import Deadline, Outage
 from kvstore.failover.session import Pop, Session
 from kvstore.failover.silence import Silence
-from kvstore.proxy.greeting import greeting_request, is_login_error, parse_greeting
+from kvstore.proxy.greeting import greet, greeting_request, is_login_error, parse_greeting
 from kvstore.proxy.node_socket import NodeSocket
 from kvstore.proxy.relay import Relay
 from kvstore.proxy.reply_scanner import ERROR, ReplyScanner, encode_error
@@ -399,6 +399,10 @@ class Upstream(FailoverConnection):
 
     async def _io_probe(self, probe: NodeSocket, request: bytes, timeout_s: float) -> Any:
         socket = self._socket
+        if probe.is_new:  # the address may lead to another cluster now
+            greeting = await greet(probe, timeout_s)
+            if greeting is not None and self._cluster.id is not None:
+                self._cluster.check_id(probe.node, greeting.cluster_id)
         reply = await probe.ask(request, timeout_s)
         if self._socket is not socket:
             raise _LinkReplacedError

@@ -38,7 +38,7 @@ class ClientSocket:
     def origin(self) -> str:
         """The client's address for the log, with that of the proxy which has named it."""
         is_named = self.address != self._peer_address
-        return f"{self.address} via={self._peer_address}" if is_named else self.address
+        return f"{self.address}/via/{self._peer_address}" if is_named else self.address
 
     def set_remote_client(self, address: str) -> None:
         """Treat the client as one on another host without a certificate, whatever its proxy is."""
