@@ -348,6 +348,28 @@ def test_given_address_of_another_cluster_is_the_last_resort(connect, single, st
 
 
 @pytest.mark.cluster
+@pytest.mark.parametrize("discover", [False, True])
+def test_one_reused_address_of_three_is_never_taken_for_the_cluster(
+    connect, single, stranger, make_proxy, discover
+):
+    links = [make_proxy(single.port) for _ in range(3)]
+    url = "redis://" + ",".join(link.address for link in links)
+    with mock.patch.object(discovery.RefreshedCluster, "start_refresher"):
+        client = connect(url, discover=discover, failover_timeout=0.5)
+        client.ping()
+        cluster_of(client).nodes = cluster_of(client).given
+        links[1].node_port = stranger.port
+        links[0].close()
+        links[2].close()
+
+        with pytest.raises(redis.ConnectionError):
+            client.incr("stray")
+
+    assert links[1].connection_count
+    assert b"stray" not in b"".join(links[1].received)
+
+
+@pytest.mark.cluster
 def test_node_names_itself_first(three):
     for node in three.nodes:
         with redis.from_url(node.url) as r:

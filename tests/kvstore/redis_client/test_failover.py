@@ -415,6 +415,54 @@ def test_subscriber_subscribes_again(connect, url, proxy, direct, fault):
     assert next_message(pubsub) == ("message", b"hello")
 
 
+def test_finalizer_that_unsubscribes_during_a_move_does_not_disturb_it(
+    url, proxy, direct, monkeypatch
+):
+    """The garbage collector runs that of Celery's results at any line."""
+    say_hello = kvstore.redis.Connection._say_hello
+
+    def interrupted(connection, *args):
+        pubsub.unsubscribe("old")
+        return say_hello(connection, *args)
+
+    with Redis.from_url(url, protocol=2, silence_timeout=20) as r, r.pubsub() as pubsub:
+        pubsub.subscribe("news")
+        assert next_message(pubsub) == ("subscribe", 1)
+        monkeypatch.setattr(kvstore.redis.Connection, "_say_hello", interrupted)
+
+        proxy.break_connections()
+
+        assert [next_message(pubsub) for _ in range(2)] == [("unsubscribe", 0), ("subscribe", 1)]
+
+
+# ---- What the client refuses, or can't decode ----
+
+
+@pytest.mark.parametrize("lines", [["client reply off"], ["INCR n", "SUBSCRIBE news"]])
+def test_requests_whose_replies_can_not_be_counted_are_refused(url, lines):
+    with Redis.from_url(url, silence_timeout=20) as r, r.pipeline(transaction=False) as pipeline:
+        for line in lines:
+            pipeline.execute_command(*line.split())
+
+        with pytest.raises(redis.DataError):
+            pipeline.execute()
+
+
+@pytest.mark.parametrize("protocol", [2, 3])
+def test_element_that_can_not_be_decoded_is_one_error(connect, url, direct, protocol):
+    r = connect(url, protocol=protocol, decode_responses=True)
+    direct.rpush("queue", b"caf\xe9", "next", "last")
+    direct.zadd("scores", {"a": 1.5})
+
+    with pytest.raises(UnicodeDecodeError):
+        r.blpop("queue", 0)
+
+    assert [*r.blpop("queue", 0)] == ["queue", "next"]
+    assert r.blmpop(0, 1, "queue", direction="LEFT") == ["queue", ["last"]]
+    assert [*r.bzpopmin("scores", 0)] == ["scores", "a", 1.5]
+    assert not direct.exists("queue")
+
+
 # ---- Threads, processes, greenlets and tasks ----
 
 

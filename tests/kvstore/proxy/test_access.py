@@ -1,0 +1,195 @@
+"""Logins, TLS and trust through ``kv-proxy`` (G10), and the limits of a node."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import sys
+from contextlib import closing
+
+import pytest
+
+from kvstore.testing import Cluster
+from tests.kvstore.proxy.application import CLOSED, Application, packed
+from tests.kvstore.redis_client.proxy import Proxy as FaultyLink
+from tests.raft.support.certificates import make_certificates
+from tests.support.cluster import ANSWER_S, eventually
+from tests.support.cluster import Cluster as ProgramCluster
+from tests.support.older_server import older_program
+from tests.support.program import ROOT
+from tests.support.proxy import ProxyProcess
+
+pytestmark = pytest.mark.cluster
+
+PASSWORD = "a-long-password"
+
+
+@pytest.fixture(scope="module")
+def files(tmp_path_factory):
+    return make_certificates(tmp_path_factory.mktemp("tls"))
+
+
+def tls_flags(files):
+    return (
+        f"--tls-ca={files.authority}",
+        f"--tls-cert={files.certificate}",
+        f"--tls-key={files.key}",
+    )
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory, files):
+    """Two nodes and a witness, which demand a certificate and a password."""
+    password_file = tmp_path_factory.mktemp("login") / "password"
+    password_file.touch(0o600)
+    password_file.write_text(PASSWORD)
+    args = [f"--password-file={password_file}", "--tls-auth-clients=yes", *tls_flags(files)]
+    with Cluster(3, args=args, node_args={"node3": ["--witness"]}) as running:
+        yield running
+
+
+@pytest.fixture
+def link(cluster, make_link):
+    return make_link(cluster.nodes[0])
+
+
+@pytest.fixture
+def proxy(cluster, link, files, start_proxy):
+    """The witness comes first."""
+    return start_proxy([cluster.nodes[2], link], *tls_flags(files))
+
+
+@pytest.mark.parametrize("login", [f"AUTH {PASSWORD}", f"HELLO 3 AUTH default {PASSWORD}"])
+def test_write_behind_a_login_is_in_a_session_and_only_that_login_is_replayed(
+    proxy, link, connect, login
+):
+    app = connect(proxy)
+    refused, wrong, *_ = app.ask_all("DEL n", "AUTH wrong", login, "DEL n", "AUTH other")
+    assert (refused.split()[0], wrong.split()[0]) == ("NOAUTH", "WRONGPASS")
+
+    link.break_connections()
+
+    assert app.ask_all("INCR n", "GET n") == [1, b"1"]
+
+
+def test_connection_whose_password_was_revoked_ends_at_its_next_move(proxy, link, connect):
+    operator, app = connect(proxy), connect(proxy)
+    operator.ask_all(f"AUTH {PASSWORD}", "ACL SETUSER ann on >old ~* +get")
+    assert app.ask("AUTH ann old") == b"OK"
+    operator.ask("ACL SETUSER ann <old >new")
+
+    link.break_connections()
+    app.send("GET a")
+
+    assert [reply.split()[0] for reply in app.read_to_end()] in ([], ["WRONGPASS"])
+
+
+def test_long_request_is_buffered_only_behind_a_login(proxy, connect):
+    request = packed(f"SET long {'x' * 3_000_000}")
+    anonymous, app = connect(proxy), connect(proxy)
+
+    anonymous.sock.sendall(request)
+    app.sock.sendall(packed(f"AUTH {PASSWORD}") + request)
+
+    assert anonymous.read_to_end() == ["ERR the request is larger than 16384 bytes: log in first"]
+    assert [app.read(), app.read()] == [b"OK", b"OK"]
+
+
+def test_wrong_authority_is_an_error_at_once_and_a_renewed_one_is_used(
+    cluster, files, start_proxy, connect, tmp_path
+):
+    authority = make_certificates(tmp_path).authority
+    proxy = start_proxy(cluster.nodes, *tls_flags(files), f"--tls-ca={authority}")
+
+    (error,) = connect(proxy).ask_all("PING")
+    assert error.startswith("ERR kv-proxy") and "certificate verify failed" in error
+
+    shutil.copyfile(files.authority, authority)
+    eventually(lambda: proxy.get("/readyz")[0] == 200, "it has read the file again")
+    assert connect(proxy).ask(f"AUTH {PASSWORD}") == b"OK"
+
+
+# ---- Nodes without a password ----
+
+# In a network of its own, the proxy's host has a second address, from which a client is remote.
+OTHER_HOST = """
+import socket
+from kvstore.testing import Cluster
+from tests.kvstore.proxy.application import Application, address_of, packed
+from tests.support.proxy import ProxyProcess
+
+with Cluster(1) as cluster, ProxyProcess(map(address_of, cluster.nodes), "--host=0.0.0.0") as proxy:
+    with Application(proxy.port) as local:
+        assert local.ask("ACL SETUSER ann on >secret ~* +@all") == b"OK"
+        local.sock = socket.create_connection(proxy.address, 60, ("192.0.2.1", 0))
+        for reply in local.ask_all("SET a 1", "AUTH default x", "RESET", "ONCE PROXY", "GET a"):
+            print(reply if isinstance(reply, bytes) else reply.split()[0])
+        print(local.ask_all("AUTH ann secret", "CLIENT INFO")[1].split()[1].split(b":")[0])
+"""
+
+
+def test_client_on_another_host_is_not_trusted_and_is_shown_by_its_own_address():
+    shell = ["unshare", "--net", "sh", "-c"]
+    setup = "ip link set lo up && ip address add 192.0.2.1/32 dev lo"
+    if (
+        not shutil.which("unshare")
+        or subprocess.run([*shell, setup], capture_output=True).returncode
+    ):
+        pytest.skip("needs ip, and the right to make a network namespace")
+    command = [*shell, f'{setup} && exec "$0" -c "$1"', sys.executable, OTHER_HOST]
+
+    output = subprocess.check_output(command, cwd=ROOT, text=True, timeout=2 * ANSWER_S)
+
+    assert output.split() == [
+        "DENIED",
+        "WRONGPASS",
+        "b'RESET'",
+        "ERR",
+        "DENIED",
+        "b'addr=192.0.2.1'",
+    ]
+
+
+@pytest.fixture(scope="module")
+def node():
+    with Cluster(1, args=["--max-clients=8"]) as running:
+        yield running.nodes[0]
+
+
+def test_address_that_a_client_claims_only_takes_trust_away_and_is_logged_as_a_claim(node, connect):
+    client = connect(node)
+
+    assert client.ask("ONCE PROXY 127.0.0.1:1\x1b").startswith("ERR give the client's address")
+    assert client.ask("ONCE PROXY 127.0.0.1:1")[2] == 0
+    assert client.ask("ONCE PROXY")[2] == 0
+    assert client.ask("AUTH default guess").startswith("WRONGPASS")
+    eventually(lambda: "from=127.0.0.1:1/via/127.0.0.1:" in node.log, "it is logged")
+
+
+def test_idle_timeout_closes_the_application_too(node, start_proxy, connect):
+    app = connect(start_proxy([node]))
+    try:
+        assert app.ask("CONFIG SET timeout 1") == b"OK"
+
+        assert app.read() == CLOSED
+    finally:
+        connect(node).ask("CONFIG SET timeout 0")
+
+
+def test_client_that_a_full_node_refuses_is_refused_too(node, start_proxy, connect):
+    proxy = start_proxy([node])
+    while (reply := (app := connect(proxy)).ask("PING")) == b"PONG":
+        pass
+
+    assert (reply, app.read()) == ("ERR max number of clients reached", CLOSED)
+
+
+@pytest.mark.proof
+def test_node_of_0_8_0_serves_exactly_once(tmp_path):
+    with ProgramCluster(server_script=older_program(tmp_path, "0.8.0"), nodes=1) as older:
+        link = FaultyLink(older.address("node1").port)
+        with closing(link), ProxyProcess([link.address]) as proxy, Application(proxy.port) as app:
+            link.lose_reply(b"INCR")
+
+            assert app.ask_all("INCR n", "INCR n") == [1, 2]
+            eventually(lambda: proxy.get("/readyz")[0] == 200, "it is ready")

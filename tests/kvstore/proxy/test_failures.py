@@ -1,0 +1,207 @@
+"""``kv-proxy`` while real nodes and links fail. ``test_cuts.py`` cuts at every byte, without I/O."""
+
+from __future__ import annotations
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from kvstore.testing import Cluster
+from tests.kvstore.proxy.application import CLOSED, address_of
+from tests.support.cluster import ANSWER_S, eventually
+
+pytestmark = pytest.mark.cluster
+
+
+@pytest.fixture
+def app(proxy, direct, connect):
+    return connect(proxy)
+
+
+@pytest.fixture
+def link(cluster, make_link):
+    return make_link(cluster.nodes[1])
+
+
+@pytest.fixture
+def proxy(link, start_proxy):
+    return start_proxy([link])
+
+
+# ---- One link ----
+
+
+def test_connection_keeps_its_state(app, link, direct):
+    direct.ask("ACL SETUSER ann on >secret ~* +@all")
+    app.ask_all("HELLO 3 AUTH ann secret SETNAME worker", "SELECT 2", "WATCH n", "MULTI", "INCR n")
+
+    link.break_connections()
+
+    assert app.ask_all("EXEC", "ACL WHOAMI", "CLIENT GETNAME") == [[1], b"ann", b"worker"]
+    assert b" db=2 " in (info := app.ask("CLIENT INFO")) and b" resp=3" in info
+
+
+def test_watch_fails_if_its_key_changed_while_the_connection_had_no_node(app, link, direct):
+    app.ask("WATCH n")
+    link.break_connections()
+    direct.ask("SET n 5")
+
+    assert app.ask_all("MULTI", "INCR n", "EXEC")[2] is None
+
+
+def test_client_id_still_names_the_connection_after_a_move(app, link, direct, proxy, connect):
+    own_id = app.ask("CLIENT ID")
+    link.lose_reply(b"INCR")
+    assert app.ask("INCR n") == 1
+    app.send("BLPOP queue 0")
+    direct.await_blocked()
+
+    assert connect(proxy).ask(f"CLIENT UNBLOCK {own_id}") == 1
+    assert app.read() is None
+
+
+@pytest.mark.parametrize("line", ["SUBSCRIBE news", "MONITOR", "FOLLOW *", "CLIENT TRACKING ON"])
+def test_feed_ends_with_a_closed_connection(app, link, line):
+    app.ask(line)
+
+    link.break_connections()
+
+    assert all(isinstance(each, bytes | list) for each in app.read_to_end())
+
+
+@pytest.mark.parametrize("line", ["SUBSCRIBE news", "CLIENT TRACKING ON"])
+def test_feed_in_resp3_ends_after_the_replies_that_are_due(app, link, direct, line):
+    app.send("HELLO 3", line, "PING")
+    while app.read() != b"PONG":  # the flush before this test may cause an invalidation
+        pass
+    link.lose_reply(b"INCR")
+
+    app.send("INCR n", "INCR n", "GET n")
+
+    assert [each for each in app.read_to_end() if type(each) is not list] == [1, 2, b"2"]
+
+
+def test_reply_that_was_not_kept_becomes_unknown(app, link, direct):
+    direct.ask("SETRANGE long 3000000 x")
+    app.ask("PING")
+    link.lose_reply(b"GETDEL")
+
+    assert app.ask("GETDEL long").startswith("UNKNOWN the request was executed once")
+    assert app.ask("EXISTS long") == 0
+
+
+def test_reply_that_is_passed_on_in_parts_is_not_sent_twice(app, link, direct):
+    direct.ask("SETRANGE long 30000000 x")
+    app.send("GET long")
+    first = app.sock.recv(100)
+
+    link.break_connections()
+
+    rest = b"".join(iter(lambda: app.sock.recv(1 << 20), b""))
+    assert (first + rest).count(b"$") == 1
+
+
+def test_outage_ends_with_errors_that_say_what_may_have_happened(make_link, start_proxy, connect):
+    with Cluster(1) as alone:
+        link = make_link(alone.nodes[0])
+        proxy = start_proxy([link], "--failover-timeout=0.5")
+        app = connect(proxy)
+        app.ask("PING")
+        link.lose_reply(b"INCR", meanwhile=lambda: (alone.kill("node1"), link.close()))
+
+        app.send("GET a", "INCR n", "CLIENT SETNAME late", "INCR n")
+
+        codes = [reply.split()[0] for reply in app.read_to_end()]
+    assert codes == ["LOADING", "UNKNOWN", "LOADING", "LOADING"]
+    assert proxy.metric("unknown_requests_total") == 1
+    eventually(lambda: proxy.get("/readyz")[0] == 503, "it is not ready")
+    assert proxy.get("/livez")[0] == 200
+
+
+def test_other_cluster_gets_neither_a_login_nor_a_request(make_link, start_proxy, connect, stack):
+    own, other = (stack.enter_context(Cluster(1)) for _ in range(2))
+    link = make_link(own.nodes[0])
+    app = connect(start_proxy([link], "--failover-timeout=0.5"))
+    assert app.ask_all("ACL SETUSER ann on >secret ~* +@all", "AUTH ann secret") == [b"OK"] * 2
+    own.kill("node1")
+    link.node_port = other.nodes[0].port
+    link.received.clear()
+
+    assert app.ask("GET stray").startswith("LOADING")
+
+    assert link.received
+    assert all(b"PROXY" in data for data in link.received)
+
+
+def test_request_waits_for_a_cluster_that_starts_later(start_proxy, connect):
+    with Cluster(1) as late:
+        late.kill("node1")
+        proxy = start_proxy(late.nodes)
+        app = connect(proxy)
+        app.send("INCR n")
+        assert proxy.get("/readyz")[0] == 503
+
+        late.restart("node1")
+
+        assert app.read() == 1
+        eventually(lambda: proxy.get("/readyz")[0] == 200, "it is ready")
+
+
+# ---- Real faults ----
+
+
+@pytest.mark.parametrize("fault", ["kill", "freeze", "partition", "restart"])
+def test_connections_outlive_the_only_node_that_the_proxy_was_given(
+    cluster, direct, start_proxy, connect, fault
+):
+    own = cluster.primary()
+    proxy = start_proxy([own], "--silence-timeout=1")
+    idle, consumer, *writers = (connect(proxy) for _ in range(4))
+    idle.ask("SELECT 1")
+    consumer.send("BLPOP queue 0")
+    direct.await_blocked()
+    has_failed = threading.Event()
+
+    def count(writer, key):
+        value = 0
+        while not has_failed.is_set():
+            assert writer.ask(f"INCR {key}") == (value := value + 1)
+        assert writer.ask(f"INCR {key}") == value + 1
+
+    with ThreadPoolExecutor() as threads:
+        counters = [threads.submit(count, *each) for each in zip(writers, "ab", strict=True)]
+        try:
+            getattr(cluster, fault)(own)
+            has_failed.set()
+            assert [counter.result(ANSWER_S) for counter in counters] == [None, None]
+
+            assert idle.ask_all("SET a 1", "SELECT 0", "RPUSH queue job") == [b"OK", b"OK", 1]
+            assert consumer.read() == [b"queue", b"job"]
+            assert f"moved from={address_of(own)} " in proxy.log()
+        finally:
+            has_failed.set()
+            cluster.heal()
+
+
+# ---- SIGTERM ----
+
+
+def test_sigterm_lets_requests_in_flight_finish_and_ends_the_waiting(
+    cluster, direct, start_proxy, connect
+):
+    proxy = start_proxy(cluster.nodes)
+    idle, consumer, writer = (connect(proxy) for _ in range(3))
+    assert [each.ask("PING") for each in (idle, consumer, writer)] == [b"PONG"] * 3
+    consumer.send("BLPOP queue 0")
+    direct.await_blocked()
+    direct.ask("CLIENT PAUSE 600000 WRITE")
+    writer.send("INCR n", "INCR n")
+    direct.await_blocked(2)
+
+    proxy.terminate()
+
+    assert [idle.read(), consumer.read()] == [CLOSED, CLOSED]
+    direct.ask("CLIENT UNPAUSE")
+    assert writer.read_to_end() == [1, 2]
+    assert proxy.process.wait(ANSWER_S) == 0

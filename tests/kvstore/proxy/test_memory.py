@@ -1,0 +1,100 @@
+"""The proxy's memory stays bounded, whatever its clients do (G8)."""
+
+from __future__ import annotations
+
+import re
+import resource
+import select
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from kvstore.testing import Cluster
+from tests.kvstore.proxy.application import packed
+from tests.support.cluster import eventually
+
+pytestmark = [
+    pytest.mark.cluster,
+    pytest.mark.proof,
+    pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc"),
+]
+
+MIB = 1024 * 1024
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with Cluster(1, args=["--fsync=no"]) as running:
+        yield running
+
+
+@pytest.fixture
+def proxy(cluster, start_proxy, connect, direct):
+    """A new process, which has served one request."""
+    started = start_proxy(cluster.nodes)
+    assert connect(started).ask("PING") == b"PONG"
+    return started
+
+
+def peak_mib(proxy) -> float:
+    status = Path(f"/proc/{proxy.process.pid}/status").read_text()
+    return int(re.search(r"VmHWM:\s*(\d+)", status)[1]) / 1024
+
+
+def test_idle_proxy_is_small(proxy):
+    assert peak_mib(proxy) <= 30
+
+
+def test_client_that_never_reads_is_held_at_its_share_and_others_are_served(proxy, direct, connect):
+    direct.ask("SETRANGE long 100000 x")
+    idle_mib, flooder, data = peak_mib(proxy), connect(proxy), packed("GET long") * 50_000
+    flooder.sock.setblocking(False)
+    sent_bytes = 0
+
+    def flood_until_blocked():
+        nonlocal sent_bytes
+        with suppress(BlockingIOError):
+            while sent_bytes < 400 * MIB:
+                sent_bytes += flooder.sock.send(data[sent_bytes % len(data) :])
+        return sent_bytes > 64 * MIB and not select.select([], [flooder.sock], [], 0.2)[1]
+
+    eventually(flood_until_blocked, "the proxy has read ahead, and stops reading")
+
+    assert connect(proxy).ask("INCR n") == 1
+    assert peak_mib(proxy) < idle_mib + 64 + 24
+
+
+def test_pipeline_that_is_sent_before_any_reply_is_read_does_not_deadlock(proxy, connect):
+    app, value = connect(proxy), "x" * 10_000
+
+    assert app.ask_all(*[f"ECHO {value}"] * 4000) == [value.encode()] * 4000
+
+
+def test_longest_value_takes_no_memory_to_read_and_a_few_copies_to_write(proxy, direct, connect):
+    idle_mib, app, value = peak_mib(proxy), connect(proxy), "x" * (64 * MIB - 100)
+    direct.ask(f"SETRANGE long {len(value)} x")
+
+    assert len(app.ask("GET long")) == len(value) + 1
+    assert peak_mib(proxy) < idle_mib + 8
+
+    assert app.ask(f"SET long {value}") == b"OK"
+    assert peak_mib(proxy) < idle_mib + 3.5 * 64
+
+
+@pytest.mark.parametrize("count", [1000, pytest.param(5000, marks=pytest.mark.exhaustive)])
+def test_idle_connections_take_little(proxy, connect, count):
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if hard < 11_000:
+        pytest.skip("too few open files")
+    resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, 11_000), hard))
+    idle_mib = peak_mib(proxy)
+
+    for _ in range(count // 100):
+        apps = [connect(proxy) for _ in range(100)]
+        for app in apps:
+            app.send("PING")
+        assert {app.read() for app in apps} == {b"PONG"}
+
+    assert peak_mib(proxy) < idle_mib + count * 16 / 1024
