@@ -33,7 +33,7 @@ _PURPOSES: Final = {
     "docs/adr/": "Design decisions, each with its costs and what was rejected",
     "docs/monitoring/": "Earlier paths of the monitoring files in `deploy/`",
     "packaging/": "Further distributions for pip",
-    "packaging/client/": "The distribution that has only `kvstore.redis`",
+    "packaging/client/": "The distribution that has only `kvstore.redis` and `kv-proxy`",
     "tests/": "All tests: the [testing guide](TESTING_GUIDE.md) explains each kind",
     ".gitignore": "What git ignores",
     "CHANGELOG.md": "What changed in each release, and how to upgrade",
