@@ -84,6 +84,10 @@ class Link:
         """Whether a move would lose messages, so that only this connection's own failure causes one."""
         return self._session.is_streaming
 
+    def _has_partial_frame(self) -> bool:
+        """Whether a message has begun to arrive, so that its rest is due like a reply."""
+        return False
+
     # ---- Requests and replies ----
 
     def _on_heard(self) -> None:
@@ -169,7 +173,8 @@ class Link:
         """The current silence, or else a new one."""
         if self._silence is None:
             grace_s = _GRACE_FACTOR * self._options.silence_s * self._wait_factor()
-            awaits_reply = self._session.is_reply_due or not self._is_ready
+            is_due = self._session.is_reply_due or self._has_partial_frame()
+            awaits_reply = is_due or not self._is_ready
             silence = Silence(self._heard_s, awaits_reply=awaits_reply, grace_s=grace_s)
             self._silence = silence
             return silence
@@ -185,9 +190,10 @@ class Link:
         # Without a report, a slow request looks the same. To resume it is safe, but costs time.
         waited_s = now_s() - silence.started_s
         limit_s = self._options.failover_s
-        if not (self._is_ready or self._session.token):  # it has yet to answer HELLO
+        is_executing = self._is_ready and self._session.is_logged_in
+        if not (is_executing or self._session.token):  # it has yet to answer a login or HELLO
             limit_s = self._options.silence_s
-        may_block = self._is_ready and self._session.is_blocked
+        may_block = is_executing and self._session.is_blocked
         return waited_s >= limit_s * self._wait_factor() and not may_block
 
     def _ask_next_probe(self, silence: Silence) -> None:

@@ -243,6 +243,17 @@ class Session:
             return self._on_pop_reply(request, reply)
         return self.state.record(request, reply)
 
+    def end_ordinary_batch(self, count: int) -> bool:
+        """The fast path of ``on_reply``: take so many replies if they end the batch, and change no state."""
+        in_flight = self.in_flight
+        if count != len(in_flight) or self.state.transaction:
+            return False
+        for name, _ in in_flight:
+            if name in _RECORDED:
+                return False
+        in_flight.clear()
+        return True
+
     def _on_pop_reply(self, request: Request, reply: Any) -> Any:
         if isinstance(reply, Exception) and is_lost_reply(str(reply)):
             self.queued.appendleft(request)  # without an ACK, the cluster requeues the element

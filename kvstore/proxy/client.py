@@ -20,6 +20,7 @@ import struct
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
+from operator import itemgetter
 from typing import Final
 
 from kvstore.failover.clock import now_s
@@ -28,7 +29,7 @@ from kvstore.failover.session import BATCH_BYTES_MAX, Pop
 from kvstore.proxy.node_socket import limit_reads
 from kvstore.proxy.pops import Deliveries, requeue, unacknowledged_bytes
 from kvstore.proxy.reply_scanner import encode_error
-from kvstore.proxy.request_scanner import RequestScanner, name_of_single_request
+from kvstore.proxy.request_scanner import RequestScanner, short_requests
 from kvstore.proxy.shared import Shared
 from kvstore.proxy.special_requests import SPECIAL, SpecialRequests
 from kvstore.proxy.upstream import Upstream
@@ -41,6 +42,7 @@ LINGER_S: Final = 2.0  # for the last replies to be read, or the last requests t
 _PROMPT_S: Final = 0.1  # a client that closes its side sooner has not timed out
 _CHUNK_BYTES: Final = 64  # what a chunk of input, or a request, takes beside its data
 _KEEPALIVE_S: Final = 20
+_NAME: Final = itemgetter(0)  # of a request
 
 
 class Client(asyncio.Protocol):
@@ -81,10 +83,10 @@ class Client(asyncio.Protocol):
         self._received_bytes += len(data)
         upstream = self.upstream
         if self._is_ordinary and not upstream.session.in_flight and not upstream.session.queued:
-            name = name_of_single_request(data)
-            if name is not None and name not in SPECIAL:
-                self._shared.counters.requests += 1
-                upstream.send([(name, data)])
+            requests = short_requests(data)
+            if requests and SPECIAL.isdisjoint(map(_NAME, requests)):
+                self._shared.counters.requests += len(requests)
+                upstream.send(requests)
                 return
         if not self._is_input_ended:
             self._settle_pops()

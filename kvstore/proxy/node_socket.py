@@ -53,6 +53,10 @@ class NodeSocket(asyncio.Protocol):
     def is_new(self) -> bool:
         return self._transport is None
 
+    @property
+    def has_partial_frame(self) -> bool:
+        return self._scanner.has_rest
+
     async def connect(self, timeout_s: float) -> None:
         """Raises a LinkError."""
         try:

@@ -17,6 +17,7 @@ from kvstore.proxy.subscriptions import Subscriptions
 
 FRAME_BYTES_MAX: Final = 1024 * 1024
 _HEAD_BYTES: Final = 64  # they tell what kind of frame it is
+_ERROR_OR_PUSH: Final = (ERROR, PUSH)
 _DECODED: Final = BLOCKING_POPS | {ACK, b"WATCH", b"EXEC"}
 _EXECUTED: Final = encode_error("UNKNOWN the request was executed once, but its reply was lost")
 _UNKNOWN: Final = encode_error("UNKNOWN the request took effect once or not at all")
@@ -51,6 +52,15 @@ class Relay:
             self.subscriptions = self.subscriptions or Subscriptions()
             self.subscriptions.expect(request)
             self._edit_reply = bytes  # a confirmation is a push, which is never dropped
+
+    def takes_unchanged(self, frames: list[bytes]) -> bool:
+        """The fast path of ``take``, for the replies to a whole batch. If False, none was taken."""
+        if self.subscriptions or self.drops_replies or self._edit_reply or self.long_frame_head:
+            return False
+        for frame in frames:
+            if frame[0] in _ERROR_OR_PUSH:
+                return False
+        return self._session.end_ordinary_batch(len(frames))
 
     def take(self, frame: bytes) -> bytes:
         """What the application gets of a frame. Raises what ``Session.on_reply`` raises."""

@@ -20,7 +20,7 @@ _HEADER_BYTES_MAX: Final = 24
 # By the header of a short bulk string, the size of its frame.
 _BULK_SIZES: Final = {
     header: len(header) + length + 2 for length in range(1025) for header in [b"$%d\r\n" % length]
-}
+} | {null: len(null) for null in NULLS}
 
 
 class ReplyScanner:
@@ -36,14 +36,31 @@ class ReplyScanner:
         self._bulk_left_bytes = 0
         self._is_in_line = False  # of a simple value, which may be long
 
+    @property
+    def has_rest(self) -> bool:
+        """Whether a frame is incomplete, even if the caller has emptied ``begun``."""
+        return bool(self._missing or self._bulk_left_bytes)
+
     def feed(self, data: bytes) -> list[bytes]:
         """The frames that ``data`` completes. Raises a LinkError if it is not RESP."""
-        if not (self._missing or self._bulk_left_bytes):  # the fast path: exactly one short frame
-            end = data.find(b"\n") + 1
-            if end and len(data) == (end if data[0] in _LINES else _BULK_SIZES.get(data[:end])):
-                return [data]
-        data = self._header + data
         frames: list[bytes] = []
+        if not (
+            self._missing or self._bulk_left_bytes
+        ):  # the fast path: short frames without items
+            at, size = 0, len(data)
+            while end := data.find(b"\n", at) + 1:
+                if data[at] not in _LINES:
+                    end = at + _BULK_SIZES.get(data[at:end], size + 1)
+                    if end > size:
+                        break
+                frames.append(data[at:end])
+                if (at := end) == size:
+                    return frames
+            data = data[at:]
+        self._scan(self._header + data, frames)
+        return frames
+
+    def _scan(self, data: bytes, frames: list[bytes]) -> None:
         start, at, size, missing = 0, self._bulk_left_bytes, len(data), self._missing
         is_in_line = self._is_in_line
         while at <= size:
@@ -72,7 +89,6 @@ class ReplyScanner:
             self.begun += data[start:at]
         self._header, self._bulk_left_bytes = data[at:], max(at - size, 0)
         self._missing, self._is_in_line = missing, is_in_line
-        return frames
 
     def _complete(self, rest: bytes) -> bytes:
         self.begun += rest

@@ -2,7 +2,7 @@
 
 Rule 1: it accepts what a node accepts, and finds the same boundaries. Otherwise a batch would have
 another number of requests than its header says.
-Rule 2: memory follows the bytes that came, and time is linear in them.
+Rule 2: memory follows the bytes that came. So does time, but for an incomplete line of 64 KiB at most.
 """
 
 from __future__ import annotations
@@ -27,24 +27,26 @@ _NAME_HEADER: Final = re.compile(rb"\*\d+\r\n\$(\d+)\r\n")
 _COUNTS: Final = {b"*%d" % count: count for count in range(1, 65)}
 _LENGTHS: Final = {b"$%d" % length: length for length in range(1025)}
 _HEADERS: Final = {length: header for header, length in _LENGTHS.items()}
-_SPLIT_BYTES_MAX: Final = 4096
 
 
 class _MalformedError(Exception):
     """No further request can be found. The text is Redis' error."""
 
 
-def name_of_single_request(data: bytes) -> bytes | None:
-    """The fast path: the command's name if ``data`` is exactly one short request in RESP."""
-    if len(data) > _SPLIT_BYTES_MAX:
-        return None
+def short_requests(data: bytes) -> list[Request] | None:
+    """The fast path: the requests in ``data`` if all are complete, short and in RESP."""
     parts = data.split(b"\r\n")
-    if len(parts) != 2 * _COUNTS.get(parts[0], -1) + 2 or parts[-1]:
-        return None
-    for at in range(2, len(parts), 2):  # an argument may contain CRLF itself
-        if parts[at - 1] != _HEADERS.get(len(parts[at])):
+    # An argument may contain CRLF itself, so each must have the length that its header says.
+    headers = [*map(_HEADERS.get, map(len, parts))]
+    requests, start, last = [], 0, len(parts) - 1
+    while count := _COUNTS.get(parts[start]):
+        end = start + 1 + 2 * count
+        if end > last or parts[start + 1 : end : 2] != headers[start + 2 : end : 2]:
             return None
-    return parts[2][:_NAME_BYTES_MAX].upper()
+        request = data if end - start == last else b"\r\n".join(parts[start:end]) + b"\r\n"
+        requests.append((parts[start + 2][:_NAME_BYTES_MAX].upper(), request))
+        start = end
+    return requests if start == last and not parts[last] else None
 
 
 class RequestScanner:
@@ -72,7 +74,9 @@ class RequestScanner:
 
     def feed(self, data: bytes) -> list[Request]:
         """The requests that ``data`` completes, up to an ``error``."""
-        requests: list[Request] = []
+        if not self.has_rest and (requests := short_requests(data)) is not None:
+            return requests
+        requests = []
         try:
             self._scan(self._line + data, requests)
         except _MalformedError as error:

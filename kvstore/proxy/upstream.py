@@ -104,6 +104,9 @@ class Upstream(FailoverConnection):
     def _is_listening(self) -> bool:
         return self.relay.is_listening
 
+    def _has_partial_frame(self) -> bool:
+        return self._socket is not None and self._socket.has_partial_frame
+
     def close(self) -> list[Pop]:
         """Drop the connection and its requests. Returns the element that the caller has yet to get."""
         if self._task is not None:
@@ -143,6 +146,12 @@ class Upstream(FailoverConnection):
         assert caller is not None
         assert socket is not None
         self._heard_s, self._silence = now_s(), None
+        if frames and session.is_logged_in and not scanner.begun and relay.takes_unchanged(frames):
+            self._outage = None
+            if session.queued:
+                self._send_batch()
+            caller.on_replies(b"".join(frames))
+            return
         output: list[bytes] = []
         try:
             for frame in frames:
