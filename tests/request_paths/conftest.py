@@ -1,7 +1,8 @@
-"""Runs each test that takes ``request_path`` once for each entry of ``REQUEST_PATHS``."""
+"""Runs each test that takes ``request_path`` once for each of ``REQUEST_PATHS`` and ``PROXY_PATHS``."""
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 
@@ -12,10 +13,22 @@ from tests.request_paths.paths import (
     LIBRARY,
     NOT_APPLICABLE,
     PRIMARY,
+    PROXY_PATHS,
     REQUEST_PATHS,
     BasicPath,
     OpenPath,
 )
+from tests.support.sampling import run_seed, sample
+
+
+def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
+    if "open_path" in metafunc.fixturenames:
+        # The name counts too, so that one seed spreads the rules over the proxy's paths.
+        offset = run_seed() + zlib.crc32(metafunc.function.__name__.encode())
+        paths = [*REQUEST_PATHS, *sample(PROXY_PATHS, len(PROXY_PATHS), offset)]
+        metafunc.parametrize(
+            "open_path", paths, indirect=True, ids=lambda row: f"{row[0].__name__}-{row[1]}"
+        )
 
 
 @pytest.fixture(scope="module")
@@ -25,7 +38,7 @@ def nodes() -> Iterator[Nodes]:
         yield nodes
 
 
-@pytest.fixture(params=REQUEST_PATHS, ids=lambda row: f"{row[0].__name__}-{row[1]}")
+@pytest.fixture
 def open_path(request: pytest.FixtureRequest, nodes: Nodes) -> Iterator[OpenPath]:
     """Opens the request path, with a ``user`` or a ``database`` if the test gives one."""
     kind, role = request.param

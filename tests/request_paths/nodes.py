@@ -20,6 +20,7 @@ from kvstore.manager.manager import SERVER_SCRIPT
 from kvstore.manager.ports import find_free_ports
 from kvstore.protocol.replies import Reply
 from tests.support.cluster import ANSWER_S, ENDLESS_TIMERS, Cluster, RespConnection, eventually
+from tests.support.proxy import ProxyProcess
 
 PASSWORD: Final = "a-long-password"
 REQUEST_BYTES_MAX: Final = 1024 * 1024
@@ -55,16 +56,26 @@ class Nodes:
         self.primary = self.cluster.primary()
         self.secondary, self._bystander = self.cluster.others(self.primary)
         self._operators = {node_id: self.cluster.resp(node_id) for node_id in self.cluster.node_ids}
+        self._proxies: dict[str, ProxyProcess] = {}
+        self._closing = ExitStack()
+        self._closing.callback(self.cluster.close)
         return self
 
     def __exit__(self, *error: object) -> None:
         for operator in self._operators.values():
             operator.close()
-        self.cluster.close()
+        self._closing.close()
 
     @property
     def node_ids(self) -> tuple[str, ...]:
         return self.cluster.node_ids
+
+    def proxy(self, node_id: str) -> ProxyProcess:
+        """The kv-proxy that uses this node. It starts at the first call."""
+        if node_id not in self._proxies:
+            proxy = ProxyProcess([self.cluster.address(node_id)])
+            self._proxies[node_id] = self._closing.enter_context(proxy)
+        return self._proxies[node_id]
 
     # ---- What operators do ----
 

@@ -1,7 +1,7 @@
-"""The paths on which a request reaches the data: a class for each, and ``REQUEST_PATHS``.
+"""The paths on which a request reaches the data: a class for each, in ``REQUEST_PATHS`` or ``PROXY_PATHS``.
 
 A class says how a write, a read and any other request is sent on its path. Each rule of the modules
-beside this one is tested on each path of the table. Where a rule does not apply, ``NOT_APPLICABLE``
+beside this one is tested on each path of the tables. Where a rule does not apply, ``NOT_APPLICABLE``
 says why. A new rule is a test that takes the fixture ``request_path``.
 """
 
@@ -26,7 +26,7 @@ from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import encode_request
 from kvstore.service.batch_session import REQUESTS_MAX as BATCH_REQUESTS_MAX
 from tests.request_paths.nodes import PASSWORD, Nodes
-from tests.support.cluster import ANSWER_S, LineConnection, eventually
+from tests.support.cluster import ANSWER_S, LineConnection, RespConnection, eventually
 
 Args = Sequence[str]
 
@@ -362,6 +362,38 @@ class OnceBlocking(Once, Blocking):
         return reply
 
 
+class Proxy(BasicPath):
+    """Through kv-proxy, which sends writes in batches of its own session."""
+
+    def connect(self, user: str) -> None:
+        proxy = self.nodes.proxy(self.node_id)
+        assert "moved from=" not in proxy.log(), "the proxy no longer leads to this node"
+        self.connection = self._closing.enter_context(RespConnection(proxy.address))
+        self._replies = self.connection.replies()
+        assert self.ask("PING") == "PONG"  # it connects to the node at the first request
+        self.log_in(user)
+
+
+class ProxyMixed(Proxy, Mixed):
+    """A pipeline, which the proxy queues and cuts into batches."""
+
+
+class ProxyTransaction(Proxy, Transaction):
+    """A transaction in one batch of the proxy."""
+
+
+class ProxyQueued(Proxy, Queued):
+    """A transaction that the proxy records over several batches."""
+
+
+class ProxyScript(Proxy, Script):
+    """A script through the proxy."""
+
+
+class ProxyBlocking(Proxy, Blocking):
+    """A blocking request, whose element the proxy holds back until its ONCE ACK is answered."""
+
+
 class PlainText(BasicPath):
     """Text, as with ``nc``. The answer is JSON."""
 
@@ -490,6 +522,19 @@ REQUEST_PATHS: Final[Sequence[tuple[type[BasicPath], str]]] = (
     (Http, PRIMARY),
     (Http, SECONDARY),
     (Library, PRIMARY),
+)
+# CI tests each rule on one of these, and ``make exhaustive`` on the others.
+PROXY_PATHS: Final[Sequence[tuple[type[Proxy], str]]] = (
+    (Proxy, PRIMARY),
+    (Proxy, SECONDARY),
+    (ProxyMixed, PRIMARY),
+    (ProxyMixed, SECONDARY),
+    (ProxyTransaction, PRIMARY),
+    (ProxyQueued, SECONDARY),
+    (ProxyScript, PRIMARY),
+    (ProxyScript, SECONDARY),
+    (ProxyBlocking, PRIMARY),
+    (ProxyBlocking, SECONDARY),
 )
 
 # Where a rule means nothing, and why: by the name of the test. It must fail there, or this row is wrong.
