@@ -11,7 +11,7 @@ from kvstore.errors import KVError
 from kvstore.protocol.replies import Reply
 from tests.limits.rows import Row, command_name, decoded
 from tests.limits.servers import Request
-from tests.request_paths.paths import BasicPath, Http, Once
+from tests.request_paths.paths import BasicPath, Http, Once, Proxy
 from tests.support.local_cluster import Client
 
 
@@ -30,7 +30,7 @@ class Alone(BasicPath):
             resp=lambda _: Client(server.nodes[node].address if node else server.address),
             node=lambda _: SimpleNamespace(http_port=server.http_ports[node]),
         )
-        super().__init__(SimpleNamespace(cluster=cluster), "")
+        super().__init__(SimpleNamespace(cluster=cluster, proxy=lambda _: server.proxy(node)), "")
 
     @staticmethod
     def takes(row: Row) -> bool:
@@ -108,6 +108,15 @@ class InBatch(Alone, Once):
         self.ask("ONCE", "ACK", str(self._session), str(self._batch))
 
 
+class ThroughProxy(Alone, Proxy):
+    """Through kv-proxy, which sends writes in a batch session."""
+
+    changes_hash = True
+
+    def confirm_pop(self) -> None:
+        """The proxy has sent ONCE ACK before it passes the element on."""
+
+
 class OverHttp(Alone, Http):
     """Over HTTP, which has neither transactions nor blocking commands."""
 
@@ -130,4 +139,6 @@ OTHER_PATHS: Final[Mapping[str, tuple[type[Alone], int]]] = {
     "http": (OverHttp, 0),
     "secondary": (Alone, 1),
     "secondary-batch": (InBatch, 1),
+    "proxy": (ThroughProxy, 0),
+    "secondary-proxy": (ThroughProxy, 1),
 }

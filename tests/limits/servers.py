@@ -24,6 +24,7 @@ from tests.differential.servers import Address, redis_server
 from tests.raft.support.ports import find_free_ports
 from tests.support.cluster import eventually
 from tests.support.local_cluster import Client, LocalCluster, Node, local_cluster
+from tests.support.proxy import ProxyProcess
 
 Request = Sequence[str | bytes]
 
@@ -149,7 +150,16 @@ class Store(Server):
         super().__init__(self.nodes[0].address, self.nodes[0].connect())
         self.operators += [node.connect() for node in self.nodes[1:]]
         self._disks = [node.raft.disk for node in self.nodes[1:] or self.nodes]
+        self._closing = cluster.closing
+        self._proxies: dict[int, ProxyProcess] = {}
         self.set_free_disk_bytes(_DISK_BYTES)
+
+    def proxy(self, node: int) -> ProxyProcess:
+        """The kv-proxy that uses this node, counted from the primary. It starts at the first call."""
+        if node not in self._proxies:
+            proxy = ProxyProcess(["{}:{}".format(*self.nodes[node].address)])
+            self._proxies[node] = self._closing.enter_context(proxy)
+        return self._proxies[node]
 
     def reset(self, *setup: Request) -> None:
         """Also waits for all pending work, so that only new requests change the state hash."""

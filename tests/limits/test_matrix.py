@@ -20,11 +20,11 @@ from kvstore.commands.registry import COMMANDS
 from tests.limits.cells import Cell, Runner
 from tests.limits.columns import LIMITS, MAX_CLIENTS, NOEVICTION, PAUSE_WRITE, REDIS_COLUMNS
 from tests.limits.differences import as_in_redis, expected, expected_at_secondary, patterns
-from tests.limits.paths import OTHER_PATHS, OverHttp
+from tests.limits.paths import OTHER_PATHS, OverHttp, ThroughProxy
 from tests.limits.redis_verdicts import ask_redis, recorded
 from tests.limits.rows import ATOMIC_ROWS, BLOCKING_ROWS, COMMAND_ROWS, JOB_ROWS, ROWS, Row
 from tests.limits.servers import Store, running_redis, running_store
-from tests.support.sampling import seeded_sample
+from tests.support.sampling import run_seed, seeded_sample
 
 # They are answered by a file, and a node delays each further full sync by up to a minute.
 WITHOUT_ROW = {"BACKUP", "PSYNC", "SYNC"}
@@ -165,19 +165,22 @@ def runners(store: Store, pair: Store) -> Mapping[str, Runner]:
     }
 
 
+def paths_and_columns() -> Iterator[object]:
+    """CI runs a third of the columns through the proxy."""
+    for number, (name, (path, _)) in enumerate(OTHER_PATHS.items()):
+        for at, column in enumerate(LIMITS, run_seed() + number):
+            is_left_out = path is ThroughProxy and at % 3
+            if (path, column) != (OverHttp, MAX_CLIENTS):  # each request is a new client there
+                yield pytest.param(
+                    name, column, marks=pytest.mark.exhaustive if is_left_out else ()
+                )
+
+
 @pytest.mark.proof
 @pytest.mark.parametrize(
     "is_sample", [True, pytest.param(False, marks=pytest.mark.exhaustive)], ids=["sample", "rest"]
 )
-@pytest.mark.parametrize(
-    ("path", "column"),
-    [
-        (name, column)
-        for name, (path, _) in OTHER_PATHS.items()
-        for column in LIMITS
-        if (path, column) != (OverHttp, MAX_CLIENTS)  # each request is a new client there
-    ],
-)
+@pytest.mark.parametrize(("path", "column"), [*paths_and_columns()])
 def test_request_on_another_path_is_treated_as_alone(
     runners: Mapping[str, Runner], path: str, column: str, is_sample: bool
 ) -> None:
