@@ -238,6 +238,14 @@ def _ask(address: Address, *requests: Args) -> list[bytes]:
         return connection.ask(encoded(requests), len(requests))
 
 
+def compare(seed: int, one_by_one: Address, together: Address) -> str:
+    """The difference between a seed's requests one by one at one server, and pipelined at another."""
+    begin(one_by_one)
+    wanted = play(one_by_one, seed, together=False)
+    begin(together)
+    return difference(seed, 0, wanted, play(together, seed, together=True))
+
+
 def difference(seed: int, client: int, wanted: PipelineResult, found: PipelineResult) -> str:
     """The first request with another answer, and those before it; "" if there is none."""
     if wanted == found:

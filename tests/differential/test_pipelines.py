@@ -12,7 +12,7 @@ import pytest
 
 from kvstore.server import batch, pipeline
 from kvstore.testing import Cluster
-from tests.differential.pipelines import begin, difference, play
+from tests.differential.pipelines import begin, compare, difference, play
 from tests.differential.servers import Address, our_server, redis_server
 from tests.support.cluster import ENDLESS_TIMERS
 
@@ -21,13 +21,6 @@ from tests.support.cluster import ENDLESS_TIMERS
 def ours(tmp_path: Path) -> Iterator[Address]:
     with our_server(tmp_path) as address:
         yield address
-
-
-def compare(seed: int, one_by_one: Address, together: Address) -> str:
-    begin(one_by_one)
-    wanted = play(one_by_one, seed, together=False)
-    begin(together)
-    return difference(seed, 0, wanted, play(together, seed, together=True))
 
 
 @pytest.mark.slow

@@ -1,0 +1,84 @@
+"""Through kv-proxy, the replies are still those of Redis, byte for byte, in RESP2 and RESP3."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from tests.differential import newer, pipelines
+from tests.differential.comparison import first_difference
+from tests.differential.histories import History
+from tests.differential.runner import recorded
+from tests.differential.servers import Address, our_server, play, redis_server
+from tests.support.proxy import ProxyProcess
+from tests.support.sampling import seeded_sample
+
+pytestmark = [pytest.mark.cluster, pytest.mark.proof]
+
+PARTS: Final = 8  # of each sweep; CI runs one
+PIPELINE_SEEDS: Final = range(400, 480)
+
+each_part = pytest.mark.parametrize("part", seeded_sample(range(PARTS), every=PARTS))
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Address]:
+    with our_server(tmp_path_factory.mktemp("node")) as address:
+        yield address
+
+
+@pytest.fixture(scope="module")
+def proxy(node: Address) -> Iterator[Address]:
+    with ProxyProcess(["{}:{}".format(*node)]) as process:
+        yield process.address
+
+
+@pytest.fixture(scope="module")
+def recording() -> Sequence[tuple[History, Sequence[bytes]]]:
+    return [*recorded()]
+
+
+@each_part
+def test_replies_are_those_that_redis_gave(
+    proxy: Address, recording: Sequence[tuple[History, Sequence[bytes]]], part: int
+) -> None:
+    histories = recording[part::PARTS]
+
+    found = [first_difference(each, play(each, proxy), theirs) for each, theirs in histories]
+
+    assert not any(found), "\n\n".join([str(each) for each in found if each][:5])
+    assert {protocol for history, _ in histories for protocol in history.protocols} == {2, 3}
+
+
+@each_part
+def test_replies_to_newer_commands_are_those_of_redis_8_8(proxy: Address, part: int) -> None:
+    replies = dict(zip(newer.RECORDED_SEEDS, newer.recorded(), strict=True))
+    for seed in seeds_of(part, newer.RECORDED_SEEDS):
+        assert not (found := newer.difference(seed, newer.replies(seed, proxy), replies[seed])), (
+            found
+        )
+
+
+def seeds_of(part: int, seeds: Sequence[int]) -> Sequence[int]:
+    """Consecutive seeds, because the even ones use RESP2 and the odd ones RESP3."""
+    return seeds[part * len(seeds) // PARTS : (part + 1) * len(seeds) // PARTS]
+
+
+@each_part
+def test_pipelines_are_answered_as_their_requests_one_by_one_at_the_node(
+    node: Address, proxy: Address, part: int
+) -> None:
+    for seed in seeds_of(part, PIPELINE_SEEDS):
+        assert not (found := pipelines.compare(seed, node, proxy)), found
+
+
+@pytest.mark.skipif(not shutil.which("redis-server"), reason="redis-server is not installed")
+@each_part
+def test_pipelines_are_answered_as_by_redis(proxy: Address, tmp_path: Path, part: int) -> None:
+    with redis_server(tmp_path) as redis:
+        for seed in seeds_of(part, range(100, 148)):
+            assert not (found := pipelines.compare(seed, redis, proxy)), found
