@@ -2,13 +2,15 @@
 
 A row talks to the nodes as a client does. ``check`` passes if what it has begun still holds, or if
 its client has seen an error. A closed connection is an error; silence is none.
+
+kv-proxy must hide most of these errors: see ``Row.is_allowed_error``. A feed may still end with one.
 """
 
 from __future__ import annotations
 
 import json
 import select
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import Any, ClassVar, Final
 from unittest.mock import patch
@@ -17,6 +19,7 @@ from kvstore.errors import KVError
 from kvstore.server import retrying_runner
 from raft.core.messages import HashReport
 from tests.support.local_cluster import Client, LocalCluster, Node
+from tests.support.proxy import ProxyProcess
 
 PASSWORD: Final = "a-long-password"
 
@@ -41,9 +44,12 @@ class Row:
     places: ClassVar[tuple[str, ...]] = ("primary", "secondary")
     stops_writes: ClassVar = False
 
-    def __init__(self, cluster: LocalCluster, node: Node) -> None:
-        self.cluster, self.node = cluster, node
-        self.client = node.connect()
+    def __init__(
+        self, cluster: LocalCluster, node: Node, proxy: ProxyProcess | None = None
+    ) -> None:
+        """With a ``proxy``, the client connects to that, and the proxy begins at the node."""
+        self.cluster, self.node, self.proxy = cluster, node, proxy
+        self.client = self.connect()
         self.name = f"{type(self).__name__}_{node.name}"  # for its own keys, users and channels
 
     def begin(self) -> None:
@@ -55,6 +61,16 @@ class Row:
     def check(self) -> None:
         """Assert that it holds after the disturbance, or has ended with an error."""
         raise NotImplementedError
+
+    def connect(self) -> Client:
+        """A connection on the row's request path."""
+        if self.proxy is None:
+            return self.node.connect()
+        return self.cluster.closing.enter_context(Client(self.proxy.address))
+
+    def is_allowed_error(self, reply: object) -> bool:
+        """Whether the reply is an error that a disturbance may cause. The proxy must hide those."""
+        return isinstance(reply, KVError) and self.proxy is None
 
     def at_each_node(self, *argv: str) -> list[Any]:
         return [node.ask(*argv) for node in self.cluster.nodes]
@@ -80,7 +96,7 @@ class UsersAndPermissions(Row):
     def begin(self) -> None:
         self.client.call("ACL", "SETUSER", self.name, "on", f">{PASSWORD}", "~own:*", "+@all")
         self.client.call("ACL", "SETUSER", f"{self.name}_gone", "on", f">{PASSWORD}")
-        self.deleted = self.node.connect()
+        self.deleted = self.connect()
         self.deleted.call("AUTH", f"{self.name}_gone", PASSWORD)
 
     def meanwhile(self, other: Client) -> None:
@@ -207,6 +223,7 @@ class LoginAndDatabase(Row):
 
     def check(self) -> None:
         replies = self.client.ask_all(("ACL", "WHOAMI"), ("GET", self.name))
+        # A proxy that is late may close the connection: see ``test_late_proxy.py``.
         assert replies == [self.name.encode(), b"in 3"] or isinstance(replies[-1], KVError)
 
 
@@ -222,8 +239,25 @@ class Watch(Row):
 
     def check(self) -> None:
         reply = self.client.ask_all(("MULTI",), ("SET", self.name, "2"), ("EXEC",))[-1]
-        assert reply is None or isinstance(reply, KVError)
+        assert reply is None or self.is_allowed_error(reply)
         self.assert_everywhere(None, "GET", self.name)
+
+
+class WatchOfExistingKey(Row):
+    """The key has its old value again, so only its version tells."""
+
+    def begin(self) -> None:
+        self.client.call("SET", self.name, "0")
+        self.client.call("WATCH", self.name)
+
+    def meanwhile(self, other: Client) -> None:
+        other.call("SET", self.name, "1")
+        other.call("SET", self.name, "0")
+
+    def check(self) -> None:
+        reply = self.client.ask_all(("MULTI",), ("SET", self.name, "2"), ("EXEC",))[-1]
+        assert reply is None or self.is_allowed_error(reply)
+        self.assert_everywhere(b"0", "GET", self.name)
 
 
 class OpenMulti(Row):
@@ -232,7 +266,7 @@ class OpenMulti(Row):
 
     def check(self) -> None:
         reply = self.client.ask_all(("INCR", self.name), ("EXEC",))[-1]
-        assert reply == [1, 2] or isinstance(reply, KVError)
+        assert reply == [1, 2] or self.is_allowed_error(reply)
         self.assert_everywhere(b"2" if reply == [1, 2] else None, "GET", self.name)
 
 
@@ -250,7 +284,7 @@ class BlockedPop(Row):
     def check(self) -> None:
         self.cluster.nodes[-1].call("RPUSH", self.name, "job")
         reply = self.client.read()
-        assert reply == [self.name.encode(), b"job"] or isinstance(reply, KVError)
+        assert reply == [self.name.encode(), b"job"] or self.is_allowed_error(reply)
         self.assert_everywhere(int(isinstance(reply, KVError)), "LLEN", self.name)
 
 
@@ -258,7 +292,8 @@ class BlockedStreamRead(BlockedPop):
     """The entry is added while its node may be away."""
 
     def begin(self) -> None:
-        self.block("XREAD", "BLOCK", "0", "STREAMS", self.name, "$")
+        # What "$" does through the proxy depends on when that moves: see ``test_late_proxy.py``.
+        self.block("XREAD", "BLOCK", "0", "STREAMS", self.name, "0" if self.proxy else "$")
 
     def meanwhile(self, other: Client) -> None:
         other.call("XADD", self.name, "1-1", "field", "value")
@@ -266,7 +301,7 @@ class BlockedStreamRead(BlockedPop):
     def check(self) -> None:
         reply = self.client.read()
         entries = [[self.name.encode(), [[b"1-1", [b"field", b"value"]]]]]
-        assert reply == entries or isinstance(reply, KVError)
+        assert reply == entries or self.is_allowed_error(reply)
 
 
 # ---- Feeds ----
@@ -384,6 +419,8 @@ class RedirectedCaching(Feed):
         self.client.call("MGET", *self.keys())
 
     def read(self) -> object:
+        if self.proxy:  # it answers a request that has arrived before it closes the connection
+            self.client.ask("PING")
         reply = self.client.ask("PING")
         return reply if isinstance(reply, KVError) else self.target.read()
 
@@ -409,7 +446,7 @@ class Follow(Feed):
         self.write(writer, self.keys()[1])
         _, self.last_revision = writer.call("GETS", self.keys()[1])
         if not self.assert_hears_of(self.keys(), self.read):
-            self.client = self.node.connect()
+            self.client = self.connect()
             self.client.send("FOLLOW", f"{self.name}:*", "SINCE", str(self.revision))
             self.assert_hears_of(self.keys(), self.read)
 
@@ -538,3 +575,17 @@ class HashCheckHalt(Row):
         assert reply == b"right" or isinstance(reply, KVError)
         for node in self.cluster.serving:
             assert node.call("GET", self.name) == b"right"
+
+
+# The rows that mean nothing through kv-proxy, and why.
+_NO_HANDOVER: Final = "the proxy refuses HANDOVER: kv-cluster move connects to the nodes"
+NOT_THROUGH_PROXY: Final[Mapping[type[Row], str]] = {
+    BatchSession: "the proxy refuses ONCE, which it sends itself",
+    Watch: "documented: a missing key that is created and deleted before a move goes unnoticed",
+    RedisReplica: "the proxy refuses PSYNC: a replica connects to a node",
+    MigrationCopy: _NO_HANDOVER,
+    ClientPauseMeanwhile: "its own client sends nothing",
+    MigrationStop: _NO_HANDOVER,
+    FinishedMigration: _NO_HANDOVER,
+    HashCheckHalt: "it is the state of one node, and the proxy's client can't choose the node",
+}

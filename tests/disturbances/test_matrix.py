@@ -1,7 +1,8 @@
 """The disturbance matrix: each row of ``rows.py`` under each column of ``disturbances.py``.
 
 The rows of a class share a cluster for each column, and go through the disturbance together. A new
-row is a class there, named in a group here. A new column is a function.
+row is a class there, named in a group here. A new column is a function. Each group runs a second time
+with its clients behind kv-proxy, except for the rows in ``NOT_THROUGH_PROXY``.
 
     python -m pytest -n 0 -m "" tests/disturbances -k "Follow and snapshot"
 
@@ -18,13 +19,15 @@ import pytest
 
 from tests.disturbances import rows
 from tests.disturbances.disturbances import DISTURBANCES, Scene, create_keys
-from tests.disturbances.rows import Row
+from tests.disturbances.rows import NOT_THROUGH_PROXY, Row
 from tests.support.local_cluster import local_cluster
+from tests.support.proxy import ProxyProcess
+from tests.support.sampling import seeded_sample
 
 pytestmark = pytest.mark.proof
 
 
-@pytest.fixture(scope="class", params=DISTURBANCES)
+@pytest.fixture(scope="class")
 def disturbed(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Mapping[str, Row]]:
@@ -33,7 +36,14 @@ def disturbed(
         primary, secondary, bystander = cluster.nodes
         create_keys(primary)
         by_role = {"primary": primary, "secondary": secondary}
-        begun = {name: row(cluster, by_role[at]) for name, (row, at) in request.cls.cells().items()}
+        cells = request.cls.cells()
+        proxies = {
+            at: cluster.closing.enter_context(ProxyProcess(["{}:{}".format(*by_role[at].address)]))
+            for at in {at for _, at in cells.values() if request.cls.is_through_proxy}
+        }
+        begun = {
+            name: row(cluster, by_role[at], proxies.get(at)) for name, (row, at) in cells.items()
+        }
         for row in begun.values():
             row.begin()
         cluster.settle()
@@ -50,16 +60,27 @@ def disturbed(
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
+    if metafunc.cls is None:
+        return
     metafunc.parametrize("row", metafunc.cls.cells())
+    columns = seeded_sample(DISTURBANCES, metafunc.cls.sample_every)
+    metafunc.parametrize("disturbed", columns, indirect=True, scope="class")
 
 
 class Group:
     members: ClassVar[tuple[type[Row], ...]]
+    is_through_proxy: ClassVar = False
+    sample_every: ClassVar = 1  # CI runs one column in so many
 
     @classmethod
     def cells(cls) -> dict[str, tuple[type[Row], str]]:
         """Each row at each of its places, by name."""
-        return {f"{row.__name__}-{at}": (row, at) for row in cls.members for at in row.places}
+        return {
+            f"{row.__name__}-{at}": (row, at)
+            for row in cls.members
+            if not (cls.is_through_proxy and row in NOT_THROUGH_PROXY)
+            for at in row.places
+        }
 
     def test_it_holds_or_the_client_sees_an_error(
         self, disturbed: Mapping[str, Row], row: str
@@ -101,3 +122,30 @@ class TestHalt(Group):
     """MONITOR is here because it would take the requests of other rows off the fast paths."""
 
     members = (rows.Monitor, rows.HashCheckHalt)
+
+
+# ---- Through kv-proxy ----
+
+
+class TestSideBySideThroughProxy(TestSideBySide):
+    members = (*TestSideBySide.members, rows.WatchOfExistingKey)
+    is_through_proxy = True
+    sample_every = 5
+
+
+@pytest.mark.exhaustive
+class TestPauseThroughProxy(TestPause):
+    is_through_proxy = True
+
+
+@pytest.mark.exhaustive
+class TestMonitorThroughProxy(TestHalt):
+    is_through_proxy = True
+
+
+def test_each_row_runs_through_the_proxy_or_has_a_reason_not_to() -> None:
+    direct = Group.__subclasses__()
+    proxied = [each for group in direct for each in group.__subclasses__() if each.is_through_proxy]
+    covered = {row for group in proxied for row, _ in group.cells().values()}
+
+    assert {row for group in direct for row in group.members} - covered == {*NOT_THROUGH_PROXY}
