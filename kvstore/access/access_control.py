@@ -386,7 +386,7 @@ class AccessControl:
             return None
         user = client.user
         if user is None:
-            if spec.name == "ONCE" and argv[1].upper() == b"PROXY":
+            if spec.name == "ONCE" and argv[1].upper() in (b"PROBE", b"PROXY"):
                 return None
             denial = SENTINEL_CLIENT_USER.denial(spec, argv)
             may_ask = denial is None or denial.object == REDIS_PY_PROBE_COMMAND

@@ -26,6 +26,7 @@ from kvstore.failover.errors import (
     is_interrupted_batch,
 )
 from kvstore.failover.link import Link
+from kvstore.failover.nodes import cluster_id_of
 from kvstore.failover.outage import Deadline, Outage
 from kvstore.failover.session import FAILWATCH, HELLO
 
@@ -165,22 +166,21 @@ class FailoverConnection(Link):
         if isinstance(hello, ReplyError):
             return hello
         if not isinstance(token, ReplyError):  # a node before 0.8.0 has none
-            token = token.encode() if isinstance(token, str) else token
-            self._check_cluster(token.partition(b":")[0].decode(), outage)
-            session.token = token
+            self._take_token(token.encode() if isinstance(token, str) else token, outage)
         session.on_hello(int(hello))
         if isinstance(cluster, DiscoveringCluster):
             cluster.on_connect(self._node, replies[-1])
         return None
 
-    def _check_cluster(self, cluster_id: str, outage: Outage) -> None:
-        """Raise a LinkError if the node belongs to another cluster than the first one that was reached."""
-        cluster = self._cluster
+    def _take_token(self, token: bytes, outage: Outage) -> None:
+        """Keep the connection's token. Raises a LinkError if it is that of another cluster."""
+        cluster, cluster_id = self._cluster, cluster_id_of(token)
         outage.cluster_ids[self._node] = cluster_id
         may_change = self._options.accepts_rebuilt_cluster and outage.has_tried_all
         if may_change and cluster.is_replaced_by(cluster_id, outage.cluster_ids):
             cluster.id = None
         cluster.check_id(self._node, cluster_id)
+        self._session.token = token
 
     async def _restore_watches(self, deadline: Deadline) -> None:
         """Watch the keys again, and end in the connection's database."""

@@ -52,7 +52,7 @@ class ConnectionState:
         return reply
 
     def _record_in_transaction(self, request: Request, reply: Any) -> None:
-        if request[0] in (b"EXEC", b"DISCARD"):
+        if request[0] == b"EXEC" or (request[0] == b"DISCARD" and not isinstance(reply, Exception)):
             queued, self.transaction = self.transaction[1:], []
             self._unwatch()
             if isinstance(reply, list):

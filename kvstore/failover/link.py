@@ -27,7 +27,7 @@ from kvstore.failover.errors import (
 from kvstore.failover.nodes import Cluster
 from kvstore.failover.outage import LATE_FACTOR, Deadline, Outage
 from kvstore.failover.session import HELLO, Session
-from kvstore.failover.silence import Silence
+from kvstore.failover.silence import TOKENS_MAX, Silence
 
 # Waits for the given seconds at most, or raises an error that stands for a SilenceError.
 Reader = Callable[[float], Awaitable[Any]]
@@ -190,10 +190,9 @@ class Link:
         # Without a report, a slow request looks the same. To resume it is safe, but costs time.
         waited_s = now_s() - silence.started_s
         limit_s = self._options.failover_s
-        is_executing = self._is_ready and self._session.is_logged_in
-        if not (is_executing or self._session.token):  # it has yet to answer a login or HELLO
+        if not (self._is_ready or self._session.token):  # it has yet to answer HELLO
             limit_s = self._options.silence_s
-        may_block = is_executing and self._session.is_blocked
+        may_block = self._is_ready and self._session.is_blocked
         return waited_s >= limit_s * self._wait_factor() and not may_block
 
     def _ask_next_probe(self, silence: Silence) -> None:
@@ -201,8 +200,12 @@ class Link:
         if token := self._session.token:
             self._node.probes.ask_about(token, silence)
 
+    def _is_outdated(self) -> bool:
+        """Whether another connection has found the node unavailable, so that this one must move too."""
+        return self._epoch is not self._node.epoch and not self._is_listening()
+
     def _check_epoch(self) -> None:
-        if self._epoch is not self._node.epoch and not self._is_listening():
+        if self._is_outdated():
             raise LinkError("another connection has found the node unavailable")
 
     async def _probe_if_due(self, silence: Silence, deadline: Deadline) -> None:
@@ -216,25 +219,36 @@ class Link:
         if age_s >= _PROBE_REUSE_FACTOR * self._options.silence_s:
             await self._probe_node(deadline, needs_majority=needs_majority)
 
-    async def _probe_node(self, deadline: Deadline, *, needs_majority: bool) -> LinkError | None:
-        """Raise unless the node can serve. Returns its refusal of the probe, which shows that too."""
+    async def _probe_node(self, deadline: Deadline, *, needs_majority: bool) -> None:
+        """Raise unless the node can serve, and get its reports on all silent connections."""
+        while await self._probe_once(deadline, needs_majority=needs_majority):
+            needs_majority = False
+
+    async def _probe_once(self, deadline: Deadline, *, needs_majority: bool) -> bool:
+        """Returns whether more connections may wait for a report. A refusal shows a live node, too."""
         probes = self._node.probes
-        request, asked = READ if needs_majority else HELLO, list[Silence]()
+        request, asked = READ if needs_majority else HELLO, dict[bytes, Silence]()
         if self._session.token:
             request, asked = probes.begin(needs_majority=needs_majority)
-        reply, refusal, asked_s = None, None, now_s()
+        asked_s = now_s()
         try:
             reply = await self._with_timeout(partial(self._send_probe, request), deadline)
         except Exception as error:
-            if (refusal := self._failure_of(error)) is None:
+            if (failure := self._failure_of(error)) is None:
                 raise
-            if isinstance(refusal, SilenceError):
+            if isinstance(failure, SilenceError):
                 deadline.check()
                 raise SilenceError("the node is silent") from None
-            if not (isinstance(refusal, RefusedError) or TOO_MANY_CLIENTS in str(refusal)):
-                raise NodeUnavailableError(str(refusal)) from None
+            if not (isinstance(failure, RefusedError) or TOO_MANY_CLIENTS in str(failure)):
+                raise NodeUnavailableError(str(failure)) from None
+            probes.on_refusal(asked)
+            return False
         probes.on_reply(asked, asked_s, reply, needs_majority=needs_majority)
-        return refusal
+        return len(asked) == TOKENS_MAX
+
+    def _probe_logins(self) -> list[bytes]:
+        """What a new probe connection sends first. Nodes before 0.9.0 need a login."""
+        return self._session.state.logins
 
     async def _send_probe(self, request: bytes, timeout_s: float) -> Any:
         """Send a request on the probe connection, which is opened if need be, and return the reply."""
@@ -248,7 +262,7 @@ class Link:
                 except Exception as error:  # the node may have closed it
                     if type(self._failure_of(error)) is not LinkError:
                         raise
-        requests = [*self._session.state.logins, request]
+        requests = [*self._probe_logins(), request]
         return await self._use_probe(self._io_new_probe(), requests, timeout_s)
 
     def _is_probe_outdated(self) -> bool:

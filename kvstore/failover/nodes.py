@@ -91,6 +91,11 @@ class Cluster:
         return 2 * count >= len(self.given) and set(answers.values()) == {cluster_id}
 
 
+def cluster_id_of(token: bytes) -> str:
+    """The cluster whose node has given a connection this token."""
+    return token.partition(b":")[0].decode(errors="replace")
+
+
 _nodes: Final[dict[Address, Node]] = {}
 _clusters: Final[dict[tuple[Address, ...], Cluster]] = {}
 

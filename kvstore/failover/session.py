@@ -238,7 +238,7 @@ class Session:
         if name not in _RECORDED:
             return reply
         if name == ACK:
-            return self._on_ack_reply(reply)
+            return self._on_ack_reply(request, reply)
         if name in BLOCKING_POPS:
             return self._on_pop_reply(request, reply)
         return self.state.record(request, reply)
@@ -267,9 +267,10 @@ class Session:
             self.queued.appendleft((ACK, pack(b"ONCE", b"ACK", *numbers)))
         return PENDING
 
-    def _on_ack_reply(self, is_ours: Any) -> Any:
+    def _on_ack_reply(self, ack: Request, is_ours: Any) -> Any:
         assert self._popped is not None
         if isinstance(is_ours, Exception):
+            self.in_flight.appendleft(ack)  # it stands for the reply that is still due
             raise UnresumableError(f"an element was popped, but not acknowledged: {is_ours}")
         (request, reply, _), self._popped = self._popped, None
         if is_ours:
@@ -321,7 +322,7 @@ class Session:
     def unanswered(self) -> Iterator[bool]:
         """For each reply that is due, whether its request may have taken effect."""
         for request in self.in_flight:
-            yield self._has_header and not _can_restart(request)
+            yield request[0] == b"CLIENT" or (self._has_header and not _can_restart(request))
         for name, _ in self.queued:
             yield name == ACK
 

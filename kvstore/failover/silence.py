@@ -11,12 +11,13 @@ Rule 2: every byte that arrives ends the silence.
 from __future__ import annotations
 
 import math
+from contextlib import suppress
 from typing import Any, Final
 
 from kvstore.failover.clock import now_s
 from kvstore.failover.commands import pack
 
-TOKENS_MAX: Final = 10_000  # in one probe
+TOKENS_MAX: Final = 128  # in one probe, which without a login may have 16 KiB
 
 
 class Silence:
@@ -73,24 +74,30 @@ class Probes:
 
     def ask_about(self, token: bytes, silence: Silence) -> None:
         """Have the next probe, by whichever connection, report on this one."""
+        self._silent.pop(token, None)  # so that it is the latest
         self._silent[token] = silence
 
     def age_s(self, *, needs_majority: bool) -> float:
         """The time since the node last answered such a probe."""
         return now_s() - self._answered_s[needs_majority]
 
-    def begin(self, *, needs_majority: bool) -> tuple[bytes, list[Silence]]:
-        """The request of a probe, and the connections that it asks about."""
-        silent, self._silent = self._silent, {}
-        asked = list(silent.copy().items())[-TOKENS_MAX:]
-        mode = b"READ" if needs_majority else b"LOCAL"
-        request = pack(b"ONCE", b"PROBE", mode, *(token for token, _ in asked))
-        return request, [silence for _, silence in asked]
+    def begin(self, *, needs_majority: bool) -> tuple[bytes, dict[bytes, Silence]]:
+        """The request of a probe, and the connections that it asks about: the latest first."""
+        asked: dict[bytes, Silence] = {}
+        with suppress(KeyError):  # another thread may take the last one
+            while len(asked) < TOKENS_MAX:
+                token, silence = self._silent.popitem()
+                asked[token] = silence
+        return pack(b"ONCE", b"PROBE", b"READ" if needs_majority else b"LOCAL", *asked), asked
+
+    def on_refusal(self, asked: dict[bytes, Silence]) -> None:
+        """Leave these connections to the next probe, whose login may be another."""
+        self._silent.update(asked)
 
     def on_reply(
-        self, asked: list[Silence], asked_s: float, reply: Any, *, needs_majority: bool
+        self, asked: dict[bytes, Silence], asked_s: float, reply: Any, *, needs_majority: bool
     ) -> None:
         self._answered_s[needs_majority] = now_s()
         if isinstance(reply, list):
-            for silence, report in zip(asked, reply, strict=False):
+            for silence, report in zip(asked.values(), reply, strict=False):
                 silence.add(report, asked_s)

@@ -12,8 +12,10 @@ the last push or -1]``; ``[]`` if the connection has ended; nil if it is another
 waits or fails like a read. NODES has each ``host:port``, this node's first. After a restore, the
 batches of FROM count as lost. A token begins with the cluster's id and a colon.
 
-PROXY needs no login, and returns ``[cluster id, --max-request-bytes, is logged in, is serving]``.
-From then on the node looks like a standalone master, and PROBE says CLOSED once the node has closed
+PROBE and PROXY need no login, so that neither a revoked password nor the throttle for wrong ones
+makes a node look failed. Nobody can guess a token.
+
+PROXY returns ``[token, --max-request-bytes, is logged in, is serving]``. From then on the node looks like a standalone master, and PROBE says CLOSED once the node has closed
 the connection on purpose. An address takes away the trust that the proxy's own host or certificate
 gave. It is shown in place of the proxy's, but nothing is decided by it: anybody can claim one.
 
@@ -150,10 +152,9 @@ def _proxy(client: Client, argv: Argv) -> Reply:
         client.socket.set_remote_client(argv[2].decode())
         service.access.log_in_as_default(client)
     client.is_proxied = True
-    node = service.node
-    is_logged_in, is_serving = client.user is not None, node.status().is_serving
+    is_logged_in, is_serving = client.user is not None, service.node.status().is_serving
     limit_bytes = service.settings.request_bytes_max
-    return [node.identity.cluster_id.encode(), limit_bytes, int(is_logged_in), int(is_serving)]
+    return [_id(client, argv), limit_bytes, int(is_logged_in), int(is_serving)]
 
 
 def _nodes(client: Client, argv: Argv) -> Reply:

@@ -24,7 +24,7 @@ from operator import itemgetter
 from typing import Final
 
 from kvstore.failover.clock import now_s
-from kvstore.failover.commands import Request
+from kvstore.failover.commands import Request, may_block
 from kvstore.failover.session import BATCH_BYTES_MAX, Pop
 from kvstore.proxy.node_socket import limit_reads
 from kvstore.proxy.pops import Deliveries, requeue, unacknowledged_bytes
@@ -103,8 +103,7 @@ class Client(asyncio.Protocol):
         ) and not (self._is_input_ended or self._is_output_full or self._deliveries)
         if self._is_finished:
             return
-        session = self.upstream.session
-        is_done = not (session.awaits_reply or self._backlog or self._is_output_full)
+        is_done = self._is_between_replies() and not (self._backlog or self._is_output_full)
         if is_done and (error := self._protocol_error()) is not None:
             self._finish(encode_error(f"ERR {error}") if error else b"")
         elif self._is_input_ended and ((is_done and not self._input) or self._is_only_waiting()):
@@ -114,7 +113,7 @@ class Client(asyncio.Protocol):
 
     def _step(self) -> bool:
         """Send or parse something. Returns False if all has to wait."""
-        backlog, session = self._backlog, self.upstream.session
+        backlog = self._backlog
         if not backlog:
             return self._parse()
         if backlog[0][0] not in SPECIAL and not self._must_send_alone():
@@ -123,7 +122,7 @@ class Client(asyncio.Protocol):
                 requests.append(backlog.popleft())
             self._shared.counters.requests += len(requests)
             self.upstream.send(requests)
-        elif not session.awaits_reply:
+        elif self._is_between_replies():
             request = backlog.popleft()
             self._shared.counters.requests += 1
             reply = self._special.execute(request)
@@ -131,6 +130,10 @@ class Client(asyncio.Protocol):
         else:
             return False
         return True
+
+    def _is_between_replies(self) -> bool:
+        """Whether the proxy may write a reply of its own now."""
+        return not (self.upstream.session.awaits_reply or self.upstream.relay.long_frame_head)
 
     def _must_send_alone(self) -> bool:
         """Whether even an ordinary request must wait for the reply to the previous one."""
@@ -221,7 +224,8 @@ class Client(asyncio.Protocol):
 
     def _undelivered_bytes(self, error: BaseException | None = None) -> int:
         """How much of the output has certainly not reached the application's host."""
-        buffered_bytes = max(self._transport.get_write_buffer_size(), self._is_output_full)
+        # asyncio empties its buffer before ``connection_lost``. One that was full had a byte at least.
+        buffered_bytes = self._transport.get_write_buffer_size() or int(self._is_output_full)
         return buffered_bytes + unacknowledged_bytes(self._socket, error)
 
     # ---- The end ----
@@ -305,7 +309,7 @@ class Client(asyncio.Protocol):
         """Close the connection if it has waited too long for the application (rule 4, and stalls)."""
         upstream = self.upstream
         if self._is_input_ended and not self._is_finished and not self._is_output_full:
-            is_waiting = upstream.session.is_blocked if upstream.is_ready else self._is_at_eof
+            is_waiting = self._is_blocked() if upstream.is_ready else self._is_at_eof
             limit_s = self._shared.options.silence_s if upstream.is_ready else LINGER_S
             if is_waiting and upstream.silent_s(time_s) >= limit_s:
                 self._finish()
@@ -316,6 +320,14 @@ class Client(asyncio.Protocol):
             self.abort()
         elif self._is_finished and self._stalled_s(time_s) >= LINGER_S:
             self.stop()
+
+    def _is_blocked(self) -> bool:
+        """Whether it waits for another client's write. WAIT waits only for the nodes."""
+        session = self.upstream.session
+        if not session.in_flight or session.state.transaction:
+            return False
+        request = session.in_flight[0]
+        return may_block(request) and (self._is_at_eof or not request[0].startswith(b"WAIT"))
 
     def _stalled_s(self, time_s: float) -> float:
         """For how long no byte has passed, although it is the application's turn."""

@@ -1,4 +1,4 @@
-"""ONCE PROXY: the first request on each connection to a node, and its reply.
+"""ONCE PROXY: the first request on each connection to a node, and its reply. No I/O.
 
 It comes before any login, so another cluster gets no password. ``kvstore/handlers/once_commands.py``
 has the node's side.
@@ -10,13 +10,12 @@ from typing import Any, NamedTuple
 
 from kvstore.failover.commands import pack
 from kvstore.failover.errors import LinkError, ReplyError
-from kvstore.proxy.node_socket import NodeSocket
 
 
 class Greeting(NamedTuple):
     """What a node says about itself and the connection."""
 
-    cluster_id: str
+    token: bytes
     request_bytes_max: int
     is_logged_in: bool
     is_serving: bool
@@ -30,9 +29,8 @@ def greeting_request(remote_address: str = "") -> bytes:
 def parse_greeting(reply: Any, *, is_remote: bool = False) -> Greeting | None:
     """The decoded reply; None from a node before 0.9.0. Raises a LinkError."""
     match reply:
-        case [bytes(cluster_id), int(size_bytes), int(is_logged_in), int(is_serving), *_]:
-            name = cluster_id.decode(errors="replace")
-            return Greeting(name, size_bytes, bool(is_logged_in), bool(is_serving))
+        case [bytes(token), int(size_bytes), int(is_logged_in), int(is_serving), *_]:
+            return Greeting(token, size_bytes, bool(is_logged_in), bool(is_serving))
         case ReplyError() if str(reply).startswith("ERR unknown command"):
             raise ReplyError("ERR kv-proxy: an endpoint is not a KV Store node of 0.7.0 or newer")
         case ReplyError() if not str(reply).startswith("ERR unknown subcommand"):
@@ -44,16 +42,7 @@ def parse_greeting(reply: Any, *, is_remote: bool = False) -> Greeting | None:
     raise LinkError("the server is not a KV Store node")
 
 
-async def greet(socket: NodeSocket, timeout_s: float) -> Greeting | None:
-    """Like ``parse_greeting``, on a connection for the proxy's own requests."""
-    try:
-        reply = await socket.ask(greeting_request(), timeout_s)
-    except ReplyError as error:
-        reply = error
-    return parse_greeting(reply)
-
-
-def is_login_error(error: LinkError | None) -> bool:
+def is_login_error(error: LinkError) -> bool:
     """Whether a node has answered that the client must log in, or can't."""
     return isinstance(error, ReplyError) and str(error).startswith(
         ("NOAUTH", "WRONGPASS", "DENIED")

@@ -83,7 +83,7 @@ class HealthServer:
         proxy = self._proxy
         if proxy.is_stopping:
             return "it is stopping"
-        return "" if proxy.monitor.is_ready else f"no node serves ({proxy.monitor.last_error})"
+        return "" if proxy.shared.is_ready else f"no node serves ({proxy.monitor.last_error})"
 
     def _metrics(self) -> str:
         proxy, shared = self._proxy, self._proxy.shared

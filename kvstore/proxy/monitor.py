@@ -12,9 +12,9 @@ from typing import Any, Final
 
 from kvstore.failover.discovery import NODES, REFRESH_INTERVAL_S, Refresher
 from kvstore.failover.errors import NotServingError, ReplyError
-from kvstore.failover.nodes import Node
+from kvstore.failover.nodes import Node, cluster_id_of
 from kvstore.failover.session import HELLO
-from kvstore.proxy.greeting import greet, is_login_error
+from kvstore.proxy.greeting import greeting_request, is_login_error, parse_greeting
 from kvstore.proxy.node_socket import NodeSocket
 from kvstore.proxy.shared import Shared
 
@@ -30,7 +30,6 @@ class Monitor(Refresher):
         super().__init__(shared.cluster)
         self._shared = shared
         self._timeout_s = max(shared.options.silence_s, REFRESH_INTERVAL_S)
-        self.is_ready: bool | None = None  # whether a node serves; None before the first round
         self.last_error = "no node was asked yet"
 
     async def run(self) -> None:
@@ -39,26 +38,31 @@ class Monitor(Refresher):
             while True:
                 self._shared.connector.reload_files()
                 self._set_ready(await self.refresh())
-                await asyncio.sleep(REFRESH_INTERVAL_S if self.is_ready else _UNREADY_INTERVAL_S)
+                await asyncio.sleep(
+                    REFRESH_INTERVAL_S if self._shared.is_ready else _UNREADY_INTERVAL_S
+                )
         finally:
             self.close()
 
     def _set_ready(self, is_ready: bool) -> None:
-        if is_ready and not self.is_ready:
+        if is_ready and not self._shared.is_ready:
             log.info("ready nodes=%s", ",".join(map(str, self._cluster.nodes)))
-        elif not is_ready and self.is_ready is not False:
+        elif not is_ready and self._shared.is_ready is not False:
             log.warning("no node serves, so requests wait for one last_error=%r", self.last_error)
-        self.is_ready = is_ready
+        self._shared.is_ready = is_ready
 
     def _io_new_connection(self, node: Node) -> NodeSocket:
         return NodeSocket(node, self._shared.connector)
 
     async def _io_ask_nodes(self, connection: NodeSocket) -> Any:
-        greeting = await greet(connection, self._timeout_s)
-        if greeting is not None:
+        try:
+            reply = await connection.ask(greeting_request(), self._timeout_s)
+        except ReplyError as error:
+            reply = error
+        if (greeting := parse_greeting(reply)) is not None:
             if not greeting.is_serving:
                 raise NotServingError("it does not serve: see kv-cluster status")
-            self._cluster.check_id(connection.node, greeting.cluster_id)
+            self._cluster.check_id(connection.node, cluster_id_of(greeting.token))
         requests = [HELLO, NODES]
         if greeting is None or not greeting.is_logged_in:
             requests[:0] = logins = self._borrowed_login()

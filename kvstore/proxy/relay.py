@@ -51,7 +51,11 @@ class Relay:
         if request[0] in STREAMING:
             self.subscriptions = self.subscriptions or Subscriptions()
             self.subscriptions.expect(request)
-            self._edit_reply = bytes  # a confirmation is a push, which is never dropped
+            self._edit_reply = self._keep_confirmation
+
+    def _keep_confirmation(self, reply: bytes) -> bytes:
+        """A confirmation is a push, so CLIENT REPLY OFF drops only an error."""
+        return b"" if self.drops_replies and reply[0] == ERROR else reply
 
     def takes_unchanged(self, frames: list[bytes]) -> bool:
         """The fast path of ``take``, for the replies to a whole batch. If False, none was taken."""
@@ -68,10 +72,10 @@ class Relay:
             self.long_frame_head = b""
             return frame if self.take(head) else b""
         session, subscriptions = self._session, self.subscriptions
-        if frame[0] == PUSH if subscriptions is None else not subscriptions.ends_reply(frame):
+        ends_reply = subscriptions.ends_reply(frame) if subscriptions else frame[0] != PUSH
+        # An error that answers nothing ends a feed, or precedes the node's close.
+        if not (ends_reply and session.in_flight):
             return frame
-        if not session.in_flight:
-            return frame  # an error that ends a feed, or precedes the node's close
         if frame[0] != ERROR and session.in_flight[0][0] not in _DECODED:
             session.on_reply(frame)
         elif not (frame := self._take_decoded(frame)):
@@ -111,7 +115,7 @@ class Relay:
             return b""
         session, subscriptions = self._session, self.subscriptions
         head = self.long_frame_head or bytes(scanner.begun[:_HEAD_BYTES])
-        is_message = head[0] == PUSH if subscriptions is None else subscriptions.is_message(head)
+        is_message = subscriptions.is_message(head) if subscriptions else head[0] == PUSH
         if session.in_flight and not is_message:
             is_held = head[0] == ERROR or session.is_popping or self._edit_reply is not None
             if is_held or self._needs_value():

@@ -44,6 +44,7 @@ class Shared:
     options: FailoverOptions
     connector: Connector
     counters: Counters = field(default_factory=Counters)
+    is_ready: bool | None = None  # whether a node serves, once the ``Monitor`` has asked
     node: Node | None = None  # the last one that took a connection
     last_failure: LinkError | None = None  # of that node
     request_bytes_max: int = REQUEST_BYTES_MAX  # as that node has said

@@ -1,7 +1,7 @@
 """``Upstream``: drives ``kvstore.failover`` for one application's connection.
 
-Requests and replies pass in the event loop's callbacks. A task runs only while it connects, and it
-connects only when there is a request: idle connections don't compete with busy ones in a failover.
+Requests and replies pass in the event loop's callbacks. A task runs only while it connects. After a
+failure, connections with a request move at once, and the watchdog moves the idle ones a few at a time.
 
 Rule 1: when a node closes the connection, it is asked why before anything is resumed.
 Rule 2: a connection that may have missed a message ends, after the replies that are due.
@@ -34,7 +34,7 @@ from kvstore.failover.nodes import Node
 from kvstore.failover.outage import Deadline, Outage
 from kvstore.failover.session import Pop, Session
 from kvstore.failover.silence import Silence
-from kvstore.proxy.greeting import greet, greeting_request, is_login_error, parse_greeting
+from kvstore.proxy.greeting import Greeting, greeting_request, is_login_error, parse_greeting
 from kvstore.proxy.node_socket import NodeSocket
 from kvstore.proxy.relay import Relay
 from kvstore.proxy.reply_scanner import ERROR, ReplyScanner, encode_error
@@ -43,6 +43,9 @@ from kvstore.proxy.shared import Shared
 log = logging.getLogger(__name__)
 
 _NO_DEADLINE: Final = Deadline(math.inf)
+_MAY_LACK_USER: Final = (
+    "a node that did not serve has refused the login: it may not know the user yet"
+)
 
 
 class Caller(Protocol):
@@ -90,7 +93,7 @@ class Upstream(FailoverConnection):
         self._is_closed_by_node = False  # until the node was asked why
         self._is_reading = True
         self._has_connected = False
-        self._needs_login = False  # as the node's greeting says
+        self._greeting: Greeting | None = None  # of the current node, unless that is older
 
     @property
     def is_ready(self) -> bool:
@@ -125,7 +128,7 @@ class Upstream(FailoverConnection):
             self._send_batch()
 
     def _send_batch(self) -> None:
-        if self._is_ready and self._epoch is not self._node.epoch and not self._is_listening():
+        if self._is_ready and self._is_outdated():
             self._disconnect()
         if self._is_ready and self._socket is not None:
             self._socket.write(self.session.next_batch())
@@ -170,7 +173,7 @@ class Upstream(FailoverConnection):
         if scanner.begun:
             output.append(relay.take_part(scanner))
         if not session.is_logged_in and session.state.logins:
-            self._is_ready, self._needs_login = False, False
+            self._is_ready = False
             socket.take_back()
             self._task = self._shared.start(self._connect(has_logged_in=True))
         elif session.queued and not session.in_flight:
@@ -182,12 +185,18 @@ class Upstream(FailoverConnection):
         self._check_batch_goes_on(error_reply)
         if not self.session.is_logged_in and error_reply.startswith("LOADING "):
             raise NotServingError(error_reply)
+        if self._may_lack_user and error_reply.startswith("WRONGPASS "):
+            raise LinkError(_MAY_LACK_USER)
+
+    @property
+    def _may_lack_user(self) -> bool:
+        return self._greeting is not None and not self._greeting.is_serving
 
     # ---- Failures ----
 
     def on_link_lost(self, failure: LinkError) -> None:
         """Have the watchdog ask the node why it has closed the connection (rule 1)."""
-        if self.session.awaits_reply and not self.session.token:  # the node can't tell
+        if self._greeting is None:  # the node can't tell
             self._on_failure(failure)
             return
         self._is_ready, self._is_closed_by_node, self._silence = False, True, None
@@ -222,7 +231,10 @@ class Upstream(FailoverConnection):
 
     def _give_up(self, error: Exception) -> None:
         """Answer all requests with errors, and end the connection (rule 3)."""
-        if self._caller is None:
+        is_idle = self._has_connected and not self.session.awaits_reply
+        if self._caller is None or (is_idle and isinstance(error, GaveUpError)):
+            self._outage = None  # its next request begins anew
+            self._disconnect()
             return
         code = "ERR" if isinstance(error, RefusedError) else "LOADING"
         text = f"{code} kv-proxy did not execute the request: {error}"
@@ -255,11 +267,17 @@ class Upstream(FailoverConnection):
         if not (self._is_ready and self._is_reading):
             return None
         if self.session.in_flight:
-            is_outdated = self._epoch is not self._node.epoch and not self._is_listening()
-            is_due = is_outdated or self.silent_s(time_s) >= self._probe_interval_s
+            is_due = self._is_outdated() or self.silent_s(time_s) >= self._probe_interval_s
         else:
             is_due = self._is_listening() and self.silent_s(time_s) >= self._probe_interval_s
         return ProbeGroup(self._node, False, self.session.is_blocked) if is_due else None
+
+    def catch_up(self) -> None:
+        """Move an idle connection whose node has failed, so that CLIENT LIST and KILL find it again."""
+        if self._has_connected and not (self.session.awaits_reply or self._is_closed_by_node):
+            if self._is_ready and self._is_outdated():
+                self._disconnect()
+            self.connect()
 
     def prepare_check(self) -> None:
         """Have the node's next probe report on this connection."""
@@ -296,9 +314,7 @@ class Upstream(FailoverConnection):
         """Raise the failure of a connection that the node has closed."""
         if not silence.has_report:
             self._ask_next_probe(silence)
-            refusal = await self._probe_node(_NO_DEADLINE, needs_majority=True)
-            # A node that refuses the login now would not take the connection back either.
-            silence.is_closed_on_purpose |= is_login_error(refusal)
+            await self._probe_node(_NO_DEADLINE, needs_majority=True)
         raise DeadConnectionError("the connection was closed, although its node works")
 
     # ---- Connecting ----
@@ -334,20 +350,20 @@ class Upstream(FailoverConnection):
     async def _handshake(self, outage: Outage, deadline: Deadline) -> None:
         await self._with_timeout(self._open_socket, deadline)
         (reply,) = await self._ask(greeting_request(self._remote_address), deadline)
-        greeting = parse_greeting(reply, is_remote=bool(self._remote_address))
-        self._needs_login = greeting is not None and not greeting.is_logged_in
+        greeting = self._greeting = parse_greeting(reply, is_remote=bool(self._remote_address))
         if greeting is not None:
             if self._cluster.id is None and not greeting.is_serving:  # it may have no cluster yet
                 raise NotServingError(f"{self._node} does not serve yet")
-            self._check_cluster(greeting.cluster_id, outage)
+            self._take_token(greeting.token, outage)
             self._shared.request_bytes_max = greeting.request_bytes_max
 
     async def _open_socket(self, timeout_s: float) -> None:
-        self._socket = NodeSocket(self._node, self._shared.connector)
+        self._socket, self._greeting = NodeSocket(self._node, self._shared.connector), None
         await self._socket.connect(timeout_s)
 
     async def _say_hello(self, outage: Outage, deadline: Deadline) -> ReplyError | None:
-        if self._needs_login and not self.session.state.logins:  # it would count as an error there
+        needs_login = self._greeting is not None and not self._greeting.is_logged_in
+        if needs_login and not self.session.state.logins:  # it would count as an error there
             return ReplyError("NOAUTH Authentication required.")
         refusal = await super()._say_hello(outage, deadline)
         self.session.is_logged_in |= refusal is None
@@ -389,6 +405,8 @@ class Upstream(FailoverConnection):
     def _failure_of(self, error: BaseException) -> LinkError | None:
         if not isinstance(error, LinkError):
             return None
+        if self._may_lack_user and is_login_error(error):
+            return LinkError(_MAY_LACK_USER)
         # Only a new client is turned away when all nodes are full.
         is_final = TOO_MANY_CLIENTS in str(error) and not self._has_connected
         return ReplyError(f"ERR {TOO_MANY_CLIENTS}") if is_final else error
@@ -403,15 +421,14 @@ class Upstream(FailoverConnection):
         assert self._socket is not None
         return await self._socket.read(timeout_s)
 
+    def _probe_logins(self) -> list[bytes]:
+        return super()._probe_logins() if self._greeting is None else []
+
     def _io_new_probe(self) -> NodeSocket:
         return NodeSocket(self._node, self._shared.connector)
 
     async def _io_probe(self, probe: NodeSocket, request: bytes, timeout_s: float) -> Any:
         socket = self._socket
-        if probe.is_new:  # the address may lead to another cluster now
-            greeting = await greet(probe, timeout_s)
-            if greeting is not None and self._cluster.id is not None:
-                self._cluster.check_id(probe.node, greeting.cluster_id)
         reply = await probe.ask(request, timeout_s)
         if self._socket is not socket:
             raise _LinkReplacedError

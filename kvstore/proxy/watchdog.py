@@ -18,6 +18,7 @@ from kvstore.proxy.shared import Shared
 from kvstore.proxy.upstream import ProbeGroup, Upstream
 
 TICK_S_MAX: Final = 0.1
+IDLE_MOVES_MAX: Final = 16  # at a time, and none while so many busy connections move
 _TICKS_PER_SILENCE: Final = 5
 
 
@@ -40,11 +41,13 @@ class Watchdog:
             self.tick()
 
     def tick(self) -> None:
-        time_s = now_s()
+        shared, time_s = self._shared, now_s()
         for client in [*self._clients]:
             client.check(time_s)
         groups: dict[ProbeGroup, list[Upstream]] = {}
-        for upstream in self._shared.upstreams:
+        for upstream in shared.upstreams:
+            if shared.is_ready and len(shared.tasks) < IDLE_MOVES_MAX:
+                upstream.catch_up()
             group = upstream.due_check(time_s)
             if group is not None and group not in self._checking:
                 upstream.prepare_check()

@@ -3,7 +3,7 @@
 PostgreSQL keeps such connections for superusers. Here applications and operators often share one
 user, so the commands decide.
 
-Rule 1: a reserved connection may send a client library's handshake, and administration commands
+Rule 1: a reserved connection may send a client library's handshake and probe, and administration commands
 that its user may run. At any other command it gets Redis' error for too many clients, and is
 closed. So it is if it sends nothing for SILENCE_S.
 Rule 2: it never waits for a CLIENT PAUSE. A command that a pause would hold is refused as in rule 1.
@@ -71,7 +71,8 @@ def _is_handshake(argv: Argv) -> bool:
     name = argv[0].upper()
     if name == b"CLIENT" and len(argv) > 1:
         return argv[1].upper() in _HANDSHAKE_CLIENT_SUBCOMMANDS
-    return name in _HANDSHAKE_COMMANDS
+    # A probe concerns connections that the node has accepted.
+    return name in _HANDSHAKE_COMMANDS or [*argv[:2]] == [b"ONCE", b"PROBE"]
 
 
 class ReservedSlot(ConnectionSlot):

@@ -223,8 +223,7 @@ class LoginAndDatabase(Row):
 
     def check(self) -> None:
         replies = self.client.ask_all(("ACL", "WHOAMI"), ("GET", self.name))
-        # A proxy that is late may close the connection: see ``test_late_proxy.py``.
-        assert replies == [self.name.encode(), b"in 3"] or isinstance(replies[-1], KVError)
+        assert replies == [self.name.encode(), b"in 3"] or self.is_allowed_error(replies[-1])
 
 
 class Watch(Row):

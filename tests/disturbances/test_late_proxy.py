@@ -43,11 +43,6 @@ def suspended(proxy: ProxyProcess) -> Iterator[None]:
     proxy.process.send_signal(signal.SIGCONT)
 
 
-@pytest.mark.xfail(
-    reason="the proxy takes WRONGPASS from a node that has not caught up for a close on purpose",
-    raises=AssertionError,
-    strict=True,
-)
 def test_login_when_the_restarted_node_does_not_know_the_user_yet_then_it_holds(
     cluster: LocalCluster, proxy: ProxyProcess, client: Client
 ) -> None:
@@ -65,7 +60,7 @@ def test_login_when_the_restarted_node_does_not_know_the_user_yet_then_it_holds(
 
 
 @pytest.mark.xfail(
-    reason='the proxy sends "$" again, which then stands for a later entry',
+    reason='documented: "$" is sent again, and then stands for a later entry',
     raises=AssertionError,
     strict=True,
 )

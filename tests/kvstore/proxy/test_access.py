@@ -176,6 +176,31 @@ def test_idle_timeout_closes_the_application_too(node, start_proxy, connect):
         connect(node).ask("CONFIG SET timeout 0")
 
 
+def test_kill_at_a_node_that_stays_full_is_not_undone(node, start_proxy, connect):
+    proxy = start_proxy([node])
+    operator, victim = connect(proxy), connect(proxy)
+    victim_id = victim.ask("CLIENT ID")
+    try:
+        assert operator.ask_all("CONFIG SET maxclients 1", f"CLIENT KILL ID {victim_id}") == [
+            b"OK",
+            1,
+        ]
+
+        assert victim.read() == CLOSED
+    finally:
+        operator.ask("CONFIG SET maxclients 8")
+
+
+def test_probe_needs_no_login_and_learns_nothing_without_the_token(node, connect):
+    token, anonymous = connect(node).ask("ONCE PROXY")[0].decode(), connect(node)
+    anonymous.ask("ONCE PROXY 192.0.2.1:1")
+
+    known, guessed = anonymous.ask(f"ONCE PROBE READ {token} {token[:-1]}x")
+
+    assert (len(known), guessed) == (4, [])
+    assert anonymous.ask("ONCE NODES").startswith("DENIED")
+
+
 def test_client_that_a_full_node_refuses_is_refused_too(node, start_proxy, connect):
     proxy = start_proxy([node])
     while (reply := (app := connect(proxy)).ask("PING")) == b"PONG":

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
@@ -59,6 +60,22 @@ def test_client_id_still_names_the_connection_after_a_move(app, link, direct, pr
 
     assert connect(proxy).ask(f"CLIENT UNBLOCK {own_id}") == 1
     assert app.read() is None
+
+
+def test_idle_connection_comes_back_by_itself_so_that_an_operator_can_close_it(app, link, direct):
+    first_id = app.ask_all("CLIENT SETNAME idle", "CLIENT ID")[1]
+    link.break_connections()
+
+    def moved_id():
+        found = re.search(rb"id=(\d+) .* name=idle .* cmd=once", direct.ask("CLIENT LIST"))
+        return found and int(found[1]) != first_id and int(found[1])
+
+    def is_killed():
+        return (own_id := moved_id()) and direct.ask(f"CLIENT KILL ID {own_id}")
+
+    eventually(is_killed, "it is listed again")
+
+    assert app.read() == CLOSED
 
 
 @pytest.mark.parametrize("line", ["SUBSCRIBE news", "MONITOR", "FOLLOW *", "CLIENT TRACKING ON"])
@@ -124,14 +141,13 @@ def test_other_cluster_gets_neither_a_login_nor_a_request(make_link, start_proxy
     link = make_link(own.nodes[0])
     app = connect(start_proxy([link], "--failover-timeout=0.5"))
     assert app.ask_all("ACL SETUSER ann on >secret ~* +@all", "AUTH ann secret") == [b"OK"] * 2
-    own.kill("node1")
     link.node_port = other.nodes[0].port
-    link.received.clear()
+    own.kill("node1")
 
     assert app.ask("GET stray").startswith("LOADING")
 
-    assert link.received
-    assert all(b"PROXY" in data for data in link.received)
+    assert b"stray" not in b"".join(link.received)
+    assert "wrong password" not in other.logs()
 
 
 def test_request_waits_for_a_cluster_that_starts_later(start_proxy, connect):

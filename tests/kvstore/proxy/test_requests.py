@@ -10,6 +10,7 @@ from shutil import which
 
 import pytest
 
+from kvstore.failover.silence import TOKENS_MAX
 from kvstore.redis import NotExactlyOnceWarning, Redis
 from tests.kvstore.proxy.application import CLOSED, packed
 from tests.kvstore.redis_client.proxy import Proxy as FaultyLink
@@ -95,6 +96,8 @@ def test_kvstore_redis_takes_it_for_plain_redis(proxy, direct):
         + packed(
             "SSUBSCRIBE s", "PUNSUBSCRIBE", "SUNSUBSCRIBE", "RPUSH l message a b", "LRANGE l 0 9"
         ),
+        packed("MULTI", "DISCARD x", "BLPOP q 1", "EXEC", "MULTI", "EXEC x", "BLPOP q", "PING"),
+        packed("CLIENT REPLY OFF", "SUBSCRIBE", "CLIENT REPLY ON"),
         packed("SUBSCRIBE a", "RESET", "INCR n", "UNSUBSCRIBE x y", "INCR n"),
         packed("EVAL return{err='REPLYLOST\\32x'} 0", "EVAL return{err='RESUME\\32x'} 0", "INCR n"),
     ],
@@ -123,6 +126,17 @@ def test_subscriber_in_resp3_writes_and_pops_between_its_messages(app, direct):
     direct.ask("RPUSH queue job")
 
     assert [app.read(), app.read()] == [[b"queue", b"job"], 2]
+
+
+def test_reply_of_the_proxy_waits_for_the_end_of_a_long_message(app, direct):
+    message = "x" * 16_000_000
+    app.ask("SUBSCRIBE news")
+    direct.ask(f"PUBLISH news {message}")
+    app.sock.recv(1, socket.MSG_PEEK)
+
+    app.send("QUIT")
+
+    assert app.read_to_end() == [[b"message", b"news", message.encode()], b"OK"]
 
 
 @pytest.mark.skipif(not which("redis-cli"), reason="apt-get install redis-tools")
@@ -174,6 +188,16 @@ def test_connection_that_an_operator_closes_stays_closed(app, direct, how, doing
     CLOSERS[how](direct)
 
     assert app.read() == CLOSED
+
+
+def test_kill_of_more_connections_than_one_probe_names_closes_all(proxy, direct, connect):
+    direct.ask("ACL SETUSER many on >secret +ping")
+    apps = [connect(proxy) for _ in range(TOKENS_MAX + 20)]
+    assert all(app.ask_all("AUTH many secret", "PING")[1] == b"PONG" for app in apps)
+
+    assert direct.ask("CLIENT KILL USER many") == len(apps)
+
+    assert {app.read() for app in apps} == {CLOSED}
 
 
 def test_client_that_kills_itself_gets_no_further_request_executed(app, direct):

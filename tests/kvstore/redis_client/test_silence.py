@@ -79,8 +79,19 @@ def test_one_probe_asks_about_all_silent_connections(clock):
     _, asked = probes.begin(needs_majority=False)
     probes.on_reply(asked, 0, [BUSY, IDLE], needs_majority=False)
 
-    assert (first.is_suspect, second.is_suspect) == (False, True)
-    assert probes.begin(needs_majority=False)[1] == []
+    assert [each.is_suspect for each in asked.values()] == [False, True]
+    assert {*asked.values()} == {first, second}
+    assert not probes.begin(needs_majority=False)[1]
+
+
+def test_probe_whose_login_is_refused_leaves_the_others_to_the_next(clock):
+    probes, other = Probes(), Silence(0, awaits_reply=True, grace_s=1)
+    probes.ask_about(b"other", other)
+
+    probes.on_refusal(probes.begin(needs_majority=False)[1])
+
+    assert probes.age_s(needs_majority=False) > 1
+    assert probes.begin(needs_majority=False)[1] == {b"other": other}
 
 
 def test_outage_does_not_count_the_time_in_which_the_process_was_stopped(clock):
