@@ -33,18 +33,20 @@ class DiscoveringCluster(Cluster):
         self.learned: list[Node] = []
         # Whether a learned node has ever answered. Absent until the refresher has tried it.
         self.is_reachable: dict[Node, bool] = {}
+        self._last_learned: tuple[Node, Any] | None = None  # most connections get the same reply
 
     def is_known(self, node: Node) -> bool:
         return node in self.given or self.is_reachable.get(node, False)
 
     def on_connect(self, node: Node, reply: Any) -> None:
         """Take a new connection's reply to ``NODES``. A node before 0.8.0 gives an error reply."""
-        if not isinstance(reply, Exception):
+        if not isinstance(reply, Exception) and (node, reply) != self._last_learned:
             self.learn(node, reply)
 
     def learn(self, source: Node, reply: Any) -> None:
         """Replace the learned nodes by those in a reply to ``NODES``."""
         named = self.parse(source, reply)
+        self._last_learned = source, reply
         # The source names itself first. If it was given under another name, that address is the
         # least likely to help when it fails. Otherwise the order stays.
         if source in self.given:

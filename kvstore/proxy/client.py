@@ -204,10 +204,9 @@ class Client(asyncio.Protocol):
             self._deliveries.settle(self._undelivered_bytes(error))
 
     def _write(self, data: bytes) -> None:
-        transport = self._transport
-        if data and not transport.is_closing():
-            transport.write(data)
-            if not transport.is_closing():  # else none of it was sent
+        if data:
+            self._transport.write(data)
+            if self._is_ordinary or not self._transport.is_closing():  # else no pop in it was sent
                 self._deliveries.written_bytes += len(data)
 
     def pause_writing(self) -> None:

@@ -70,8 +70,9 @@ class NodeSocket(asyncio.Protocol):
 
     def write(self, data: bytes | memoryview) -> None:
         """Send all of ``data``. After a failure, the next read fails."""
-        if self._transport is not None and not self._transport.is_closing():
-            self._transport.write(memoryview(data))  # asyncio slices it
+        if self._transport is not None and self._failure is None:
+            # asyncio slices what the socket does not take.
+            self._transport.write(data if len(data) <= READ_BYTES else memoryview(data))
 
     async def read(self, timeout_s: float) -> Any:
         """The next reply, decoded. Raises a LinkError for an error reply, too."""

@@ -37,13 +37,18 @@ def short_requests(data: bytes) -> list[Request] | None:
     """The fast path: the requests in ``data`` if all are complete, short and in RESP."""
     parts = data.split(b"\r\n")
     # An argument may contain CRLF itself, so each must have the length that its header says.
+    if len(parts) == 2 * _COUNTS.get(parts[0], -1) + 2 and not parts[-1]:  # one, as most often
+        for at in range(2, len(parts), 2):
+            if parts[at - 1] != _HEADERS.get(len(parts[at])):
+                return None
+        return [(parts[2][:_NAME_BYTES_MAX].upper(), data)]
     headers = [*map(_HEADERS.get, map(len, parts))]
     requests, start, last = [], 0, len(parts) - 1
     while count := _COUNTS.get(parts[start]):
         end = start + 1 + 2 * count
         if end > last or parts[start + 1 : end : 2] != headers[start + 2 : end : 2]:
             return None
-        request = data if end - start == last else b"\r\n".join(parts[start:end]) + b"\r\n"
+        request = b"\r\n".join(parts[start:end]) + b"\r\n"
         requests.append((parts[start + 2][:_NAME_BYTES_MAX].upper(), request))
         start = end
     return requests if start == last and not parts[last] else None
