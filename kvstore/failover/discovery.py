@@ -121,7 +121,7 @@ class Refresher:
                     cluster.learn(node, reply)
             except Exception as error:  # noqa: BLE001 - a credential provider may raise anything
                 log.debug("no list of nodes from %s: %s", node, error)
-                self.last_error = f"{node}: {error}"
+                self.last_error = str(error)
                 self.close()
             else:
                 if node in cluster.learned:

@@ -200,4 +200,6 @@ def parse_reply(line: bytes) -> Mapping[str, object]:
         raise LoginError(str(answer.get("message")))
     if isinstance(answer, dict) and "code" in answer:
         raise RefusedError(str(answer["code"]), str(answer.get("message")))
+    if line.startswith((b"$", b"-NOAUTH")):  # a node would answer in plain text
+        raise ValueError("it may be kv-proxy or Redis: give the address of a node")
     raise ValueError(f"another program answers there: {line[:80]!r}")

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 from kvstore.failover.commands import pack
 from kvstore.failover.errors import LinkError, ReplyError
+from kvstore.failover.nodes import Node
 
 
 class Greeting(NamedTuple):
@@ -26,13 +27,17 @@ def greeting_request(remote_address: str = "") -> bytes:
     return pack(b"ONCE", b"PROXY", *[remote_address.encode()] * bool(remote_address))
 
 
-def parse_greeting(reply: Any, *, is_remote: bool = False) -> Greeting | None:
+def parse_greeting(reply: Any, node: Node, *, is_remote: bool = False) -> Greeting | None:
     """The decoded reply; None from a node before 0.9.0. Raises a LinkError."""
     match reply:
         case [bytes(token), int(size_bytes), int(is_logged_in), int(is_serving), *_]:
             return Greeting(token, size_bytes, bool(is_logged_in), bool(is_serving))
         case ReplyError() if str(reply).startswith("ERR unknown command"):
-            raise ReplyError("ERR kv-proxy: an endpoint is not a KV Store node of 0.7.0 or newer")
+            raise ReplyError(
+                f"ERR kv-proxy: {node} is not a KV Store node, but Redis, a proxy, or older than 0.7.0"
+            )
+        case ReplyError() if "speaks TLS" in str(reply):
+            raise ReplyError(f"ERR kv-proxy: {node} speaks TLS: start kv-proxy with --tls-ca")
         case ReplyError() if not str(reply).startswith("ERR unknown subcommand"):
             raise reply
         case ReplyError() if is_remote:  # the node would trust it as it trusts this host (G10)

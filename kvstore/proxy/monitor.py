@@ -31,6 +31,7 @@ class Monitor(Refresher):
         self._shared = shared
         self._timeout_s = max(shared.options.silence_s, REFRESH_INTERVAL_S)
         self.last_error = "no node was asked yet"
+        self._logged = ""
 
     async def run(self) -> None:
         """Runs until it is cancelled."""
@@ -45,11 +46,14 @@ class Monitor(Refresher):
             self.close()
 
     def _set_ready(self, is_ready: bool) -> None:
-        if is_ready and not self._shared.is_ready:
-            log.info("ready nodes=%s", ",".join(map(str, self._cluster.nodes)))
-        elif not is_ready and self._shared.is_ready is not False:
-            log.warning("no node serves, so requests wait for one last_error=%r", self.last_error)
+        """Log each change, also of the nodes or of the reason."""
         self._shared.is_ready = is_ready
+        detail = ",".join(map(str, self._cluster.nodes)) if is_ready else self.last_error
+        if detail != self._logged and is_ready:
+            log.info("ready nodes=%s", detail)
+        elif detail != self._logged:
+            log.warning("no node serves, so requests wait for one last_error=%r", detail)
+        self._logged = detail
 
     def _io_new_connection(self, node: Node) -> NodeSocket:
         return NodeSocket(node, self._shared.connector)
@@ -59,9 +63,9 @@ class Monitor(Refresher):
             reply = await connection.ask(greeting_request(), self._timeout_s)
         except ReplyError as error:
             reply = error
-        if (greeting := parse_greeting(reply)) is not None:
+        if (greeting := parse_greeting(reply, connection.node)) is not None:
             if not greeting.is_serving:
-                raise NotServingError("it does not serve: see kv-cluster status")
+                raise NotServingError(f"{connection.node} does not serve: see kv-cluster status")
             self._cluster.check_id(connection.node, cluster_id_of(greeting.token))
         requests = [HELLO, NODES]
         if greeting is None or not greeting.is_logged_in:

@@ -66,7 +66,8 @@ class NodeSocket(asyncio.Protocol):
             raise self._failure_of(error) from None
 
     def _failure_of(self, error: BaseException) -> LinkError:
-        return failure_of_os_error(error)(f"{self.node}: {str(error) or 'no answer'}")
+        text = "connection refused" if isinstance(error, ConnectionRefusedError) else str(error)
+        return failure_of_os_error(error)(f"{self.node}: {text or 'no answer'}")
 
     def write(self, data: bytes | memoryview) -> None:
         """Send all of ``data``. After a failure, the next read fails."""

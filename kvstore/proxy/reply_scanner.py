@@ -44,9 +44,8 @@ class ReplyScanner:
     def feed(self, data: bytes) -> list[bytes]:
         """The frames that ``data`` completes. Raises a LinkError if it is not RESP."""
         frames: list[bytes] = []
-        if not (
-            self._missing or self._bulk_left_bytes
-        ):  # the fast path: short frames without items
+        # The fast path: short frames without items.
+        if not (self._missing or self._bulk_left_bytes):
             at, size = 0, len(data)
             while end := data.find(b"\n", at) + 1:
                 if data[at] not in _LINES:

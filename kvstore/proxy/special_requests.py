@@ -31,18 +31,23 @@ SPECIAL: Final = STREAMING | {b"CLIENT", b"RESET", b"QUIT", *_REFUSALS}
 _REPLY_MODES: Final = {b"ON": 0, b"SKIP": 1, b"OFF": math.inf}
 _REPLY_ON: Final[Request] = b"CLIENT", pack(b"CLIENT", b"REPLY", b"ON")
 # The argument after which these subcommands of CLIENT have a client's id.
-_BEFORE_ID: Final = {b"UNBLOCK": b"UNBLOCK", b"KILL": b"ID", b"TRACKING": b"REDIRECT"}
+_BEFORE_ID: Final = {
+    b"UNBLOCK": b"UNBLOCK",
+    b"KILL": b"ID",
+    b"LIST": b"ID",
+    b"TRACKING": b"REDIRECT",
+}
 
 
 class SpecialRequests:
     """The special requests of one application's connection."""
 
-    __slots__ = ("_known_id", "_replies_to_drop", "_shared", "_upstream", "is_exclusive")
+    __slots__ = ("_known_ids", "_replies_to_drop", "_shared", "_upstream", "is_exclusive")
 
     def __init__(self, shared: Shared, upstream: Upstream) -> None:
         self._shared, self._upstream = shared, upstream
         self._replies_to_drop: float = 0
-        self._known_id = b""  # the last reply to its CLIENT ID
+        self._known_ids: list[bytes] = []  # the replies to its CLIENT ID
         # Whether the next request must go through ``execute``, even if it is an ordinary one.
         self.is_exclusive = False
 
@@ -69,7 +74,8 @@ class SpecialRequests:
         return b""
 
     def close(self) -> None:
-        self._shared.client_ids.pop(self._known_id, None)
+        for known_id in self._known_ids:
+            self._shared.client_ids.pop(known_id, None)
 
     def _send(self, request: Request, edit_reply: ReplyEditor | None = None) -> None:
         self._upstream.relay.expect(request, edit_reply)
@@ -108,10 +114,10 @@ class SpecialRequests:
 
     def _on_id(self, reply: bytes) -> bytes:
         """Let the id go on naming this connection, although a move gives it another."""
-        if reply.startswith(b":"):
-            self.close()
-            self._known_id, upstream = reply[1:-2], self._upstream
-            self._shared.client_ids[self._known_id] = lambda: upstream.client_id
+        known_id, upstream = reply[1:-2], self._upstream
+        if reply.startswith(b":") and known_id not in self._known_ids:
+            self._known_ids.append(known_id)
+            self._shared.client_ids[known_id] = lambda: upstream.client_id
         return self._unless_dropped(reply)
 
     def _with_current_ids(self, arguments: list[bytes], before_id: bytes) -> bytes:

@@ -43,9 +43,7 @@ from kvstore.proxy.shared import Shared
 log = logging.getLogger(__name__)
 
 _NO_DEADLINE: Final = Deadline(math.inf)
-_MAY_LACK_USER: Final = (
-    "a node that did not serve has refused the login: it may not know the user yet"
-)
+_MAY_LACK_USER: Final = "the login was refused by a node that may not know the user yet"
 
 
 class Caller(Protocol):
@@ -272,7 +270,7 @@ class Upstream(FailoverConnection):
             is_due = self._is_listening() and self.silent_s(time_s) >= self._probe_interval_s
         return ProbeGroup(self._node, False, self.session.is_blocked) if is_due else None
 
-    def catch_up(self) -> None:
+    def move_if_idle(self) -> None:
         """Move an idle connection whose node has failed, so that CLIENT LIST and KILL find it again."""
         if self._has_connected and not (self.session.awaits_reply or self._is_closed_by_node):
             if self._is_ready and self._is_outdated():
@@ -350,7 +348,9 @@ class Upstream(FailoverConnection):
     async def _handshake(self, outage: Outage, deadline: Deadline) -> None:
         await self._with_timeout(self._open_socket, deadline)
         (reply,) = await self._ask(greeting_request(self._remote_address), deadline)
-        greeting = self._greeting = parse_greeting(reply, is_remote=bool(self._remote_address))
+        greeting = self._greeting = parse_greeting(
+            reply, self._node, is_remote=bool(self._remote_address)
+        )
         if greeting is not None:
             if self._cluster.id is None and not greeting.is_serving:  # it may have no cluster yet
                 raise NotServingError(f"{self._node} does not serve yet")
@@ -377,13 +377,8 @@ class Upstream(FailoverConnection):
         if not is_login_error(refusal):  # its members may not have agreed on their level yet
             raise LinkError(f"{self._node} can't begin a session: {refusal}")
         has_pipelined = len(session.in_flight) + len(session.queued) > 1
-        if (
-            session.is_in_write
-            or has_pipelined
-            or state.logins
-            or state.transaction
-            or state.database
-        ):
+        has_state = bool(state.logins or state.transaction or state.database)
+        if session.is_in_write or has_pipelined or has_state:
             raise refusal  # a password was set since it connected
         session.requeue()
         session.is_logged_in, self._is_ready = False, True

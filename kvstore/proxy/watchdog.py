@@ -47,7 +47,7 @@ class Watchdog:
         groups: dict[ProbeGroup, list[Upstream]] = {}
         for upstream in shared.upstreams:
             if shared.is_ready and len(shared.tasks) < IDLE_MOVES_MAX:
-                upstream.catch_up()
+                upstream.move_if_idle()
             group = upstream.due_check(time_s)
             if group is not None and group not in self._checking:
                 upstream.prepare_check()

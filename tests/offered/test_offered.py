@@ -32,6 +32,7 @@ from cluster_manager import ClusterManager
 from kvstore.client.login import Login
 from kvstore.commands.registry import COMMANDS
 from kvstore.manager.ports import find_free_ports
+from kvstore.proxy import command_line as proxy_command_line
 from kvstore.settings.address import Address
 from kvstore.settings.config import ConfigError
 from kvstore.settings.parsing import parse_settings
@@ -123,6 +124,8 @@ def is_understood(command_line: str) -> bool:
                 cluster_manager._parse_args(arguments)
             case "example_client.py":
                 example_client._parse_args(arguments)
+            case "kv-proxy":
+                proxy_command_line._parser().parse_args(arguments)
     except (SystemExit, ConfigError):
         return False
     return True

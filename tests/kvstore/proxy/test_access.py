@@ -95,6 +95,10 @@ def test_long_request_is_buffered_only_behind_a_login(proxy, connect):
     assert [app.read(), app.read()] == [b"OK", b"OK"]
 
 
+def test_missing_authority_is_named(cluster, start_proxy, connect):
+    assert connect(start_proxy(cluster.nodes)).ask("PING").endswith("start kv-proxy with --tls-ca")
+
+
 def test_wrong_authority_is_an_error_at_once_and_a_renewed_one_is_used(
     cluster, files, start_proxy, connect, tmp_path
 ):

@@ -55,6 +55,7 @@ def test_client_id_still_names_the_connection_after_a_move(app, link, direct, pr
     own_id = app.ask("CLIENT ID")
     link.lose_reply(b"INCR")
     assert app.ask("INCR n") == 1
+    assert app.ask(f"CLIENT LIST ID {own_id}").startswith(b"id=%d " % app.ask("CLIENT ID"))
     app.send("BLPOP queue 0")
     direct.await_blocked()
 

@@ -11,6 +11,7 @@ from shutil import which
 import pytest
 
 from kvstore.failover.silence import TOKENS_MAX
+from kvstore.manager.node_client import parse_reply
 from kvstore.redis import NotExactlyOnceWarning, Redis
 from tests.kvstore.proxy.application import CLOSED, packed
 from tests.kvstore.redis_client.proxy import Proxy as FaultyLink
@@ -56,6 +57,13 @@ def test_command_that_is_not_passed_on_is_refused_in_order_and_aborts_a_transact
     assert (first, last, app.ask("GET n")) == (1, 2, b"2")
     assert "kv-proxy" in refusal
     assert (queued, aborted.split()[0]) == (refusal, "EXECABORT")
+
+
+def test_manager_that_is_given_the_proxy_asks_for_a_node(app):
+    app.sock.sendall(b"STATUS\n")
+
+    with pytest.raises(ValueError, match="kv-proxy or Redis: give the address of a node"):
+        parse_reply(app.sock.recv(100))
 
 
 def test_kvstore_redis_takes_it_for_plain_redis(proxy, direct):
