@@ -31,7 +31,7 @@ from kvstore.proxy.pops import Deliveries, requeue, unacknowledged_bytes
 from kvstore.proxy.reply_scanner import encode_error
 from kvstore.proxy.request_scanner import RequestScanner, short_requests
 from kvstore.proxy.shared import Shared
-from kvstore.proxy.special_requests import SPECIAL, SpecialRequests
+from kvstore.proxy.special_requests import MAY_BE_SPECIAL, SpecialRequests, is_special
 from kvstore.proxy.upstream import Upstream
 
 INPUT_BYTES_MAX: Final = 128 * 1024  # that wait unparsed, unless it reads ahead
@@ -84,7 +84,7 @@ class Client(asyncio.Protocol):
         upstream = self.upstream
         if self._is_ordinary and not upstream.session.in_flight and not upstream.session.queued:
             requests = short_requests(data)
-            if requests and SPECIAL.isdisjoint(map(_NAME, requests)):
+            if requests and MAY_BE_SPECIAL.isdisjoint(map(_NAME, requests)):
                 self._shared.counters.requests += len(requests)
                 upstream.send(requests)
                 return
@@ -116,9 +116,9 @@ class Client(asyncio.Protocol):
         backlog = self._backlog
         if not backlog:
             return self._parse()
-        if backlog[0][0] not in SPECIAL and not self._must_send_alone():
+        if not is_special(backlog[0]) and not self._must_send_alone():
             requests = []
-            while backlog and backlog[0][0] not in SPECIAL:
+            while backlog and not is_special(backlog[0]):
                 requests.append(backlog.popleft())
             self._shared.counters.requests += len(requests)
             self.upstream.send(requests)

@@ -14,6 +14,7 @@ from kvstore.failover.connection_state import ABORTS_TRANSACTION
 from kvstore.proxy.relay import ReplyEditor
 from kvstore.proxy.reply_scanner import ERROR, encode_error
 from kvstore.proxy.shared import Shared
+from kvstore.proxy.stream_reads import new_entry_streams, send_from_last_ids
 from kvstore.proxy.upstream import Upstream
 
 OK: Final = b"+OK\r\n"
@@ -26,7 +27,7 @@ _REFUSALS: Final = {
         for name in ("SYNC", "PSYNC", "REPLCONF", "BACKUP", "HANDOVER")
     },
 }
-SPECIAL: Final = STREAMING | {b"CLIENT", b"RESET", b"QUIT", *_REFUSALS}
+MAY_BE_SPECIAL: Final = STREAMING | {b"CLIENT", b"RESET", b"QUIT", b"XREAD", *_REFUSALS}
 # How many further replies each mode of CLIENT REPLY drops.
 _REPLY_MODES: Final = {b"ON": 0, b"SKIP": 1, b"OFF": math.inf}
 _REPLY_ON: Final[Request] = b"CLIENT", pack(b"CLIENT", b"REPLY", b"ON")
@@ -37,6 +38,11 @@ _BEFORE_ID: Final = {
     b"LIST": b"ID",
     b"TRACKING": b"REDIRECT",
 }
+
+
+def is_special(request: Request) -> bool:
+    name = request[0]
+    return name in MAY_BE_SPECIAL and (name != b"XREAD" or bool(new_entry_streams(request)))
 
 
 class SpecialRequests:
@@ -57,7 +63,9 @@ class SpecialRequests:
         relay.drops_replies = bool(self._replies_to_drop)
         self._replies_to_drop = max(self._replies_to_drop - 1, 0)
         # It follows a special one, which may change what is dropped, or a skipped reply.
-        self.is_exclusive = name in SPECIAL or (relay.drops_replies and not self._replies_to_drop)
+        self.is_exclusive = is_special(request) or (
+            relay.drops_replies and not self._replies_to_drop
+        )
         is_queued = bool(self._upstream.session.state.transaction)
         if name in _REFUSALS and is_queued:  # EXEC must fail, too
             self._send(ABORTS_TRANSACTION, lambda _: self._unless_dropped(_REFUSALS[name]))
@@ -69,6 +77,8 @@ class SpecialRequests:
             self._send(request, self._on_reset)
         elif name == b"CLIENT" and not is_queued:
             self._execute_client(request)
+        elif name == b"XREAD" and not is_queued:
+            send_from_last_ids(request, self._send)
         else:
             self._send(request)
         return b""

@@ -291,8 +291,7 @@ class BlockedStreamRead(BlockedPop):
     """The entry is added while its node may be away."""
 
     def begin(self) -> None:
-        # What "$" does through the proxy depends on when that moves: see ``test_late_proxy.py``.
-        self.block("XREAD", "BLOCK", "0", "STREAMS", self.name, "0" if self.proxy else "$")
+        self.block("XREAD", "BLOCK", "0", "STREAMS", self.name, "$")
 
     def meanwhile(self, other: Client) -> None:
         other.call("XADD", self.name, "1-1", "field", "value")

@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.errors import KVError
 from tests.disturbances.rows import PASSWORD, has_input
 from tests.support.local_cluster import Client, LocalCluster, local_cluster
 from tests.support.proxy import ProxyProcess
@@ -59,12 +58,7 @@ def test_login_when_the_restarted_node_does_not_know_the_user_yet_then_it_holds(
     assert reply == b"app"
 
 
-@pytest.mark.xfail(
-    reason='documented: "$" is sent again, and then stands for a later entry',
-    raises=AssertionError,
-    strict=True,
-)
-def test_read_of_new_entries_when_one_is_added_before_the_move_then_it_is_not_skipped_in_silence(
+def test_read_of_new_entries_when_one_is_added_before_the_move_then_it_is_not_skipped(
     cluster: LocalCluster, proxy: ProxyProcess, client: Client
 ) -> None:
     def is_blocked() -> bool:
@@ -80,5 +74,4 @@ def test_read_of_new_entries_when_one_is_added_before_the_move_then_it_is_not_sk
     cluster.eventually(lambda: has_input(client) or is_blocked(), "the proxy moves")
     primary.call("XADD", "stream", "2-1", "field", "afterwards")
 
-    reply = client.read()
-    assert "meanwhile" in str(reply) or isinstance(reply, KVError)
+    assert "meanwhile" in str(client.read())

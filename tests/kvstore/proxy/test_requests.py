@@ -136,6 +136,22 @@ def test_subscriber_in_resp3_writes_and_pops_between_its_messages(app, direct):
     assert [app.read(), app.read()] == [[b"queue", b"job"], 2]
 
 
+@pytest.mark.parametrize("protocol", [2, 3])
+def test_read_of_new_entries_gets_only_those(app, direct, protocol):
+    direct.ask_all("XADD old 5-1 f old", "XADD $ 1-1 f old", "SET text x")
+    app.ask(f"HELLO {protocol}")
+    assert app.ask("XREAD BLOCK 0 STREAMS old text $ $").startswith("WRONGTYPE")
+    assert app.ask("XREAD BLOCK 0 STREAMS old $ $").startswith("ERR Unbalanced")
+    assert app.ask_all("MULTI", "XREAD BLOCK 0 STREAMS old $", "EXEC")[2] == [None]
+    app.send("INCR n", "XREAD BLOCK 0 STREAMS old new $ $ $ $", "INCR n")
+    direct.await_blocked()
+
+    direct.ask("XADD new 1-1 f fresh")
+
+    first, entries, last = (app.read() for _ in range(3))
+    assert (first, "fresh" in str(entries), "old" in str(entries), last) == (1, True, False, 2)
+
+
 def test_reply_of_the_proxy_waits_for_the_end_of_a_long_message(app, direct):
     message = "x" * 16_000_000
     app.ask("SUBSCRIBE news")
