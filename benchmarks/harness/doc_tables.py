@@ -399,16 +399,14 @@ def _format_duration(time_s: float) -> str:
     return f"{time_s:.1f} s" if time_s >= 0.1 else f"{time_s * 1000:.0f} ms"
 
 
-THROUGH_PROXY: Final = {"KV Store, `kv-proxy`": {"system": "KV Store", "kind": "kv-proxy"}}
 # The clients that the README compares, and the others.
 COMPARED: Final = {
-    **THROUGH_PROXY,
+    "KV Store, `kv-proxy`": {"system": "KV Store", "kind": "kv-proxy"},
     "Redis with Sentinel": {"system": "Redis with Sentinel", "kind": "sentinel"},
     "KV Store, the same clients": {"system": "KV Store", "kind": "sentinel"},
     "KV Store, `kvstore.redis`": {"system": "KV Store", "kind": "kvstore.redis"},
 }
 OTHER_CLIENTS: Final = {
-    **THROUGH_PROXY,
     "a learner's address": {"system": "KV Store", "kind": "learner"},
     "another node's address": {"system": "KV Store", "kind": "plain", "node": "lives"},
     "only that node's address": {"system": "KV Store", "kind": "plain", "node": "fails"},
