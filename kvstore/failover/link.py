@@ -27,7 +27,7 @@ from kvstore.failover.errors import (
 from kvstore.failover.nodes import Cluster
 from kvstore.failover.outage import LATE_FACTOR, Deadline, Outage
 from kvstore.failover.session import HELLO, Session
-from kvstore.failover.silence import TOKENS_MAX, Silence
+from kvstore.failover.silence import Silence
 
 # Waits for the given seconds at most, or raises an error that stands for a SilenceError.
 Reader = Callable[[float], Awaitable[Any]]
@@ -221,11 +221,13 @@ class Link:
 
     async def _probe_node(self, deadline: Deadline, *, needs_majority: bool) -> None:
         """Raise unless the node can serve, and get its reports on all silent connections."""
-        while await self._probe_once(deadline, needs_majority=needs_majority):
+        for _ in range(self._node.probes.rounds_needed):
+            if not await self._probe_once(deadline, needs_majority=needs_majority):
+                return
             needs_majority = False
 
     async def _probe_once(self, deadline: Deadline, *, needs_majority: bool) -> bool:
-        """Returns whether more connections may wait for a report. A refusal shows a live node, too."""
+        """Returns False if the node has refused the probe, which shows that it is alive, too."""
         probes = self._node.probes
         request, asked = READ if needs_majority else HELLO, dict[bytes, Silence]()
         if self._session.token:
@@ -244,7 +246,7 @@ class Link:
             probes.on_refusal(asked)
             return False
         probes.on_reply(asked, asked_s, reply, needs_majority=needs_majority)
-        return len(asked) == TOKENS_MAX
+        return True
 
     def _probe_logins(self) -> list[bytes]:
         """What a new probe connection sends first. Nodes before 0.9.0 need a login."""

@@ -81,6 +81,11 @@ class Probes:
         """The time since the node last answered such a probe."""
         return now_s() - self._answered_s[needs_majority]
 
+    @property
+    def rounds_needed(self) -> int:
+        """How many probes it takes to ask about all silent connections; one at least."""
+        return math.ceil(len(self._silent) / TOKENS_MAX) or 1
+
     def begin(self, *, needs_majority: bool) -> tuple[bytes, dict[bytes, Silence]]:
         """The request of a probe, and the connections that it asks about: the latest first."""
         asked: dict[bytes, Silence] = {}

@@ -85,7 +85,7 @@ class RedisPyConnection(FailoverConnection):
     # From redis-py's class.
     host: Any
     port: Any
-    encoder: Any
+    db: Any
     socket_timeout: Any
     socket_connect_timeout: Any
     pack_command: Callable[..., Any]
@@ -258,7 +258,7 @@ class RedisPyConnection(FailoverConnection):
     def _decoded(self, reply: Any) -> Any:
         if isinstance(reply, list):
             return [self._decoded(each) for each in reply]
-        return self.encoder.decode(reply)
+        return self.encoder.decode(reply)  # type: ignore[attr-defined]
 
     async def _read(
         self,

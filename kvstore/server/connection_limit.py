@@ -81,6 +81,8 @@ class ConnectionSlot:
     def disconnect(self) -> None:
         """Shut the connection down. Any thread."""
         self._is_disconnected = True
+        if self.client is not None:
+            self.client.socket.is_closed_on_purpose = True
         shutdown_socket(self._sock)
 
     def close(self) -> None:

@@ -180,6 +180,18 @@ def test_idle_timeout_closes_the_application_too(node, start_proxy, connect):
         connect(node).ask("CONFIG SET timeout 0")
 
 
+def test_client_without_a_login_that_a_full_node_evicts_stays_closed(start_proxy, connect):
+    with Cluster(1, args=["--max-clients=4"]) as full:
+        assert connect(full.nodes[0]).ask("ACL SETUSER default >secret") == b"OK"
+        anonymous = connect(start_proxy(full.nodes))
+        assert anonymous.ask("GET a").startswith("NOAUTH")
+
+        for _ in range(4):
+            connect(full.nodes[0]).ask("AUTH secret")
+
+        assert anonymous.read() == CLOSED
+
+
 def test_kill_at_a_node_that_stays_full_is_not_undone(node, start_proxy, connect):
     proxy = start_proxy([node])
     operator, victim = connect(proxy), connect(proxy)
