@@ -57,6 +57,34 @@ LONGEST = (
     "tests/test_packaging.py",
 )
 
+# With all their proofs, CI would pass its 30 minutes on a slow machine. So the seed chooses a third of these
+# modules, and ``make exhaustive`` runs the others. The longest come first, which balances the thirds.
+ROTATING = (
+    "tests/request_paths/test_limits.py",
+    "tests/manager/test_manager.py",
+    "tests/libraries/queues/test_queues.py",
+    "tests/manager/test_members.py",
+    "tests/crash_points/test_disk_faults.py",
+    "tests/kvstore/cluster/test_large_values.py",
+    "tests/kvstore/state/test_state_db_damage.py",
+    "tests/kvstore/scripts/test_scheduler.py",
+    "tests/kvstore/server/test_server.py",
+    "tests/kvstore/cluster/test_snapshots.py",
+    "tests/manager/test_backup.py",
+    "tests/kvstore/node/test_host_checks.py",
+    "tests/chaos/test_upgrades.py",
+    "tests/kvstore/cluster/test_joining.py",
+    "tests/kvstore/health/test_matrix.py",
+    "tests/manager/test_operations.py",
+    "tests/kvstore/cluster/test_witness.py",
+    "tests/kvstore/state/test_memory_budget.py",
+    "tests/request_paths/test_reference_cycles.py",
+    "tests/differential/test_effects.py",
+    "tests/chaos/test_busy_primary.py",
+    "tests/manager/test_point_in_time.py",
+    "tests/manager/test_export_import.py",
+)
+
 
 def _processes(marker: str) -> set[psutil.Process]:
     """Our running children but the fork servers, and all processes with ``marker`` on their command lines.
@@ -128,7 +156,12 @@ def pytest_report_header() -> str:
     return f"seed of samples and random tests: {SEED_VARIABLE}={run_seed()}"
 
 
+@pytest.hookimpl(tryfirst=True)  # before -m selects
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    left_out = {*ROTATING} - {*ROTATING[run_seed() % 3 :: 3]}
+    for item in items:
+        if item.nodeid.partition("::")[0] in left_out:
+            item.add_marker(pytest.mark.exhaustive)  # a fast test runs all the same
     ranks = {file: rank for rank, file in enumerate(LONGEST)}
     items.sort(key=lambda item: ranks.get(item.nodeid.partition("::")[0], len(ranks)))
 
