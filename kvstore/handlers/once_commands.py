@@ -15,9 +15,10 @@ batches of FROM count as lost. A token begins with the cluster's id and a colon.
 PROBE and PROXY need no login, so that neither a revoked password nor the throttle for wrong ones
 makes a node look failed. Nobody can guess a token.
 
-PROXY returns ``[token, --max-request-bytes, is logged in, is serving]``. From then on the node looks like a standalone master, and PROBE says CLOSED once the node has closed
-the connection on purpose. An address takes away the trust that the proxy's own host or certificate
-gave. It is shown in place of the proxy's, but nothing is decided by it: anybody can claim one.
+PROXY returns ``[token, --max-request-bytes, is logged in, is serving]``. From then on the node looks
+like a standalone master, and PROBE says CLOSED once the node has closed the connection on purpose.
+An address takes away the trust that the proxy's own host or certificate gave. It is shown in place
+of the proxy's, but nothing is decided by it: anybody can claim one.
 
 They run on the client's thread, and never take the store lock: a busy node must answer too.
 """

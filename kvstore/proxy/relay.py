@@ -33,9 +33,8 @@ class Relay:
         self._session = session
         self.subscriptions: Subscriptions | None = None  # from the first subscribing request
         self.drops_replies = False  # after CLIENT REPLY OFF or SKIP
-        self.pop: Pop | None = (
-            None  # whose element ``take`` has returned, until the caller clears it
-        )
+        # The pop whose element ``take`` has returned, until the caller clears it.
+        self.pop: Pop | None = None
         self.long_frame_head = b""  # of the frame that is being passed on in parts
         self._edit_reply: ReplyEditor | None = None
 
