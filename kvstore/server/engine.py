@@ -16,7 +16,7 @@ from typing import Final
 
 from kvstore.commands import registry
 from kvstore.errors import ForbiddenError, KVError, StaleAdmissionError
-from kvstore.feeds.blocking.blocked_clients import BlockedClient
+from kvstore.feeds.blocking.blocked_client import BlockedClient
 from kvstore.protocol.batch_tag import BatchTag
 from kvstore.protocol.fast_path import FastPathGets, FastPathSets
 from kvstore.protocol.replies import OK, Argv, without_traceback

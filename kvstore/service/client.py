@@ -10,7 +10,7 @@ from typing import cast
 from kvstore.access.users import User
 from kvstore.commands.request_parser import ClientProtocol
 from kvstore.data.engine.local_key_state import WatchedKeys
-from kvstore.feeds.blocking.blocked_clients import BlockedClient
+from kvstore.feeds.blocking.blocked_client import BlockedClient
 from kvstore.feeds.blocking.pop_acks import Delivery
 from kvstore.feeds.change_feed import Watcher
 from kvstore.feeds.output_buffers import BufferLimit, DuplexSocket, OutputBuffer

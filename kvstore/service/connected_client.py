@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Protocol
 
 from kvstore.access.access_control import AclClient
-from kvstore.feeds.blocking.blocked_clients import BlockedClient
+from kvstore.feeds.blocking.blocked_client import BlockedClient
 from kvstore.feeds.output_buffers import OutputBuffer
 from kvstore.feeds.tracking.redirects import RedirectTarget
 

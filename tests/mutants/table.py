@@ -1839,9 +1839,9 @@ MUTANTS: Final = (
     Mutant(
         "wait-begun-too-early",
         "a client waits although its node does not have all that was written before",
-        "kvstore/feeds/blocking/blocked_clients.py",
-        "        self.is_caught_up = False  # the node has everything written before the command arrived\n",
-        "        self.is_caught_up = True\n",
+        "kvstore/feeds/blocking/blocked_states.py",
+        '    "enqueue": {NEW: UNCONFIRMED, CAUGHT_UP: WAITING},\n',
+        '    "enqueue": {NEW: WAITING, CAUGHT_UP: WAITING},\n',
         "tests/kvstore/feeds/blocking/test_blocked_clients.py::"
         "test_node_that_lags_behind_then_a_client_waits_only_for_what_is_new",
     ),
@@ -1857,8 +1857,8 @@ MUTANTS: Final = (
     Mutant(
         "element-seen-on-its-way",
         "a client sees an element that another one has waited for, and is about to get",
-        "kvstore/feeds/blocking/blocked_clients.py",
-        "                if in_flight.conflicts_with(reads):\n",
+        "kvstore/feeds/blocking/in_flight_pops.py",
+        "                if batch.conflicts_with(reads):\n",
         "                if False:\n",
         "tests/kvstore/feeds/blocking/test_blocked_clients.py::test_element_on_its_way_to_a_client_then_others_do_not_see_it",
     ),

@@ -16,7 +16,7 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from kvstore.feeds.blocking.blocked_clients import BlockedClient
+from kvstore.feeds.blocking.blocked_client import BlockedClient
 from kvstore.handlers import replicated_config
 from kvstore.protocol.resp import encode_request
 from kvstore.server.listener import TCPServer

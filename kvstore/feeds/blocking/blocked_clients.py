@@ -21,7 +21,7 @@ touch such a key. An early pop is a guess. If it finds nothing or fails, the
 client keeps its position, and rule 2 serves it.
 
 All of this runs on the event loop (``raft-loop``). Other threads only queue callbacks in
-``_inbox``.
+``_inbox``. ``blocked_states.py`` has a client's states.
 """
 
 from __future__ import annotations
@@ -29,28 +29,34 @@ from __future__ import annotations
 import heapq
 import itertools
 import math
-import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from functools import cached_property, partial
+from functools import partial
 from typing import Final, Protocol
 from weakref import ref
 
-from kvstore.commands.blocking_conditions import (
-    WaitTargets,
-    ms_until_claimable,
-    wait_targets,
-    would_block,
-)
-from kvstore.commands.registry import keys_of, lookup, wait_ms
+from kvstore.commands.blocking_conditions import ms_until_claimable, wait_targets, would_block
+from kvstore.commands.registry import keys_of, lookup
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.engine.local_key_state import LocalKeyState
 from kvstore.errors import KVError, StaleAdmissionError, from_raft
-from kvstore.feeds.blocking.pop_acks import Delivery, OnOutcome, PopAcks
+from kvstore.feeds.blocking.blocked_client import BlockedClient
+from kvstore.feeds.blocking.blocked_states import (
+    AFTER_BARRIER,
+    AT_REST,
+    BEFORE_BARRIER,
+    CANCELLED,
+    CANCELLED_NEW,
+    CAUGHT_UP,
+    DONE,
+    NEW,
+    UNCONFIRMED,
+    WAITING,
+)
+from kvstore.feeds.blocking.in_flight_pops import InFlightPops, PopBatch
+from kvstore.feeds.blocking.pop_acks import OnOutcome, PopAcks
 from kvstore.feeds.blocking.wait_queues import PipelineSplitter, WaitQueues, clients_to_serve
 from kvstore.feeds.tracking.tracker import Tracker
-from kvstore.feeds.tracking.tracking_table import ClientCache
-from kvstore.protocol.batch_tag import IS_BLOCKING, BatchTag
 from kvstore.protocol.replies import NULL_ARRAY, Argv, LazyReply
 from kvstore.state.entry_payload import IN_DATABASE, Write, with_batch_tag
 from kvstore.state.local.apply_observers import AppliedChanges, ApplyObserver
@@ -93,78 +99,6 @@ class PauseState(Protocol):
 
     @property
     def pauses_all(self) -> bool: ...
-
-
-class BlockedClient:
-    """A blocking command in progress. Its fields belong to ``raft-loop``."""
-
-    def __init__(
-        self,
-        argv: Argv,
-        database: int,
-        check: Callable[[], KVError | None],
-        on_read: Callable[[], None],
-        on_done: Callable[[Result | None, int], None],
-        cache: ClientCache | None,
-        batch_tag: BatchTag | None = None,
-        *,
-        user: bytes = b"",
-        began_s: float,
-    ) -> None:
-        """``check`` returns an error if the client may no longer run the command.
-
-        ``on_read`` is called before a reader (XREAD) gets its data. ``on_done`` is called once,
-        with the result (None if the client is gone) and the log index that produced it. ``cache``
-        is the client's tracking state, if any.
-        """
-        self.argv = argv
-        self.database = database
-        self.batch_tag = batch_tag and batch_tag._replace(flags=batch_tag.flags | IS_BLOCKING)
-        self.user = user
-        self.check = check
-        self.stale_pops_count = 0  # refused because its user had changed, or a pause had begun
-        self.on_read = on_read
-        self.on_done = on_done
-        # Set only for NOLOOP, when it must not get invalidations for its own writes.
-        self.cache = cache if cache is not None and cache.mode.no_loop else None
-        duration_ms = wait_ms(argv)
-        self.deadline_s = began_s + duration_ms / 1000 if duration_ms else None
-        self.is_reading = "read" in lookup(argv).flags
-        self.is_caught_up = False  # the node has everything written before the command arrived
-        self.wait_entries: WaitTargets = {}  # its entries in the wait queues
-        self.has_request_in_flight = False  # a pop or a read barrier
-        self.is_pop_early = False  # of the pop in flight: see rule 4
-        self.delivery: Delivery | None = None  # of the element that it may get
-        self.is_cancelled = False  # it finishes with ``last_result`` once nothing is in flight
-        self.last_result: Result | None = None
-        self.has_ended = False
-
-
-class InFlightPops:
-    """Pops proposed for blocked clients that are not applied yet."""
-
-    def __init__(self, pops: Iterable[tuple[BlockedClient, Argv]]) -> None:
-        self._pops = [(client.database, request) for client, request in pops]
-        # Callbacks that start the reads waiting for these pops.
-        self.deferred_reads: list[Callable[[], None]] = []
-
-    @cached_property
-    def _keys(self) -> set[tuple[int, bytes]]:
-        return {(number, key) for number, argv in self._pops for key in keys_of(lookup(argv), argv)}
-
-    def conflicts_with(self, reads: Iterable[tuple[int, Argv]]) -> bool:
-        """Whether any of these (database, argv) reads could see the effect of the pops."""
-        for database, argv in reads:
-            try:
-                spec = lookup(argv)
-                keys = keys_of(spec, argv)
-            except KVError:  # a transaction
-                return True
-            if "script" in spec.flags:
-                return True  # it may use keys that it does not declare
-            if not keys or any((database, key) in self._keys for key in keys):
-                return True  # a keyless command such as DBSIZE sees all keys
-        return False
 
 
 _EMPTY_QUEUES: Final = WaitQueues[BlockedClient]({})
@@ -231,11 +165,7 @@ class BlockedClients(ApplyObserver):
         # references are weak: the heap must not keep their results alive.
         self._deadlines: list[tuple[float, int, ref[BlockedClient]]] = []
         self._numbers = itertools.count()
-        # In log order. Read without the lock, so reads cost nothing while no pop is in flight.
-        self._in_flight: list[InFlightPops] = []
-        self._done: list[InFlightPops] = []  # those of ``_in_flight`` whose outcome is known
-        # Guards ``_in_flight`` and each item's deferred reads.
-        self._in_flight_lock = threading.Lock()
+        self._in_flight = InFlightPops()
         machine.add_observer(self)
 
     # ---- Any thread ----
@@ -262,30 +192,17 @@ class BlockedClients(ApplyObserver):
     @property
     def has_pops_in_flight(self) -> bool:
         """Whether any pop for a blocked client is in flight. Usually none is."""
-        return bool(self._in_flight)
+        return bool(self._in_flight.batches)
 
     def call_after_pops(self, reads: Iterable[tuple[int, Argv]], begin: Callable[[], None]) -> None:
         """Call ``begin`` once the in-flight pops that these (database, argv) reads could see are applied.
 
         Without such pops it is called immediately, otherwise on ``raft-loop``.
         """
-        if self._in_flight:
-            reads = [*reads]
-            # Wait twice, as one client may leave an element for the next. More rounds could starve
-            # the read.
-            self._defer_behind_pops(reads, partial(self._defer_behind_pops, reads, begin))
+        if self._in_flight.batches:
+            self._in_flight.call_after([*reads], begin)
         else:
             begin()
-
-    def _defer_behind_pops(
-        self, reads: Sequence[tuple[int, Argv]], begin: Callable[[], None]
-    ) -> None:
-        with self._in_flight_lock:
-            for in_flight in reversed(self._in_flight):
-                if in_flight.conflicts_with(reads):
-                    in_flight.deferred_reads.append(begin)
-                    return
-        begin()
 
     def _call_on_loop(self, callback: Callable[[], None]) -> None:
         self._inbox.append(callback)
@@ -303,7 +220,7 @@ class BlockedClients(ApplyObserver):
             self._inbox.popleft()()
         next_s = self._process_clients()
         self._answer_finished()
-        self._release_deferred_reads()
+        self._in_flight.release_reads()
         return next_s
 
     def start_early_pops(self, requests: Iterable[Sequence[tuple[int, Argv]]]) -> None:
@@ -313,16 +230,14 @@ class BlockedClients(ApplyObserver):
         """
         if not self.count or self._ready_keys:  # elements that are there already come first
             return
-        found: list[tuple[BlockedClient, Argv]] = []
+        found: dict[BlockedClient, Argv] = {}
         for *earlier, (database, argv) in filter(None, requests):
             queues = self._queues.get(database, _EMPTY_QUEUES)
             is_awaited = len(argv) > 1 and argv[1] in queues.by_key
             if is_awaited and not any(itertools.starmap(self._may_feed_clients, earlier)):
-                found += queues.reserve_pushed(argv)
-        for client, _ in found:
-            client.is_pop_early = True
+                found.update(queues.reserve_pushed(argv))
         if found:
-            self._serve(found, {})
+            self._serve(found, {}, is_early=True)
             self._answer_finished()
 
     def _may_feed_clients(self, database: int, argv: Argv) -> bool:
@@ -391,26 +306,25 @@ class BlockedClients(ApplyObserver):
     def _expire_timeouts(self, now_s: float) -> None:
         while self._deadlines and self._deadlines[0][0] <= now_s:
             client = heapq.heappop(self._deadlines)[2]()
-            if client is not None and not client.is_cancelled:
+            if client is not None and client.state not in CANCELLED:
                 self._cancel(client, (NULL_ARRAY, 0))
 
     def _cancel(self, client: BlockedClient, result: Result | None) -> None:
-        client.is_cancelled, client.last_result = True, result
+        client.transition("cancel")
+        client.last_result = result
         is_known = client.wait_entries or result is None  # otherwise its keys must be checked first
-        if is_known and not client.has_request_in_flight:
+        if is_known and client.state in AT_REST:
             self._finish_cancelled(client)
 
     def _finish_cancelled(self, client: BlockedClient) -> None:
-        """Finish a client without an element. If it is to be told so, it must be confirmed first."""
-        if client.last_result is not None and client in self._unconfirmed:
+        """Finish a client without an element. If it is to be told so, it must be caught up first."""
+        if client.state is CANCELLED_NEW and not client.is_gone:
             self._start_barrier([client])
         else:
             self._finish(client, client.last_result)
 
     def _finish(self, client: BlockedClient, result: Result | None, index: int = 0) -> None:
-        if client.has_ended:
-            return
-        client.has_ended = True
+        client.transition("finish")
         self._unconfirmed.pop(client, None)
         self._queues[client.database].remove(client, client.wait_entries)
         self._mark_keys_ready(client)  # an element meant for this client goes to the next
@@ -433,18 +347,17 @@ class BlockedClients(ApplyObserver):
             return False
         try:
             databases = machine.store.databases
-            clients = [each for each in self._unchecked[:CHECK_BATCH_MAX] if not each.has_ended]
+            clients = [each for each in self._unchecked[:CHECK_BATCH_MAX] if each.state is not DONE]
             del self._unchecked[:CHECK_BATCH_MAX]
             ready_keys = [*self._ready_keys]
             self._ready_keys.clear()
             with machine.store.viewed_at(self._node.cluster_clock.now_ms()):
-                found: list[tuple[BlockedClient, Argv | KVError | None]] = [
-                    *clients_to_serve(self._queues, databases, ready_keys).items()
-                ]
-                found += [
-                    (each, self._check_or_enqueue(each, databases[each.database]))
-                    for each in clients
-                ]
+                found: dict[BlockedClient, Argv | KVError | None] = {
+                    **clients_to_serve(self._queues, databases, ready_keys)
+                }
+                for client in clients:
+                    if client not in found:  # a cancelled client may be in the queues too
+                        found[client] = self._check_or_enqueue(client, databases[client.database])
                 newly_blocked = (
                     (each.database, key) for each in clients for key in each.wait_entries
                 )
@@ -453,8 +366,8 @@ class BlockedClients(ApplyObserver):
             shared: _SharedReads = {}
             read = {
                 client: self._execute_read(client, request, shared)
-                for client, request in found
-                if client.is_reading and client.is_caught_up and isinstance(request, list)
+                for client, request in found.items()
+                if client.is_reading and client.state in AFTER_BARRIER and isinstance(request, list)
             }
         finally:
             machine.lock.release()
@@ -466,8 +379,10 @@ class BlockedClients(ApplyObserver):
         if not would_block(keys, client.argv):
             return client.argv
         # A primary has every write if it still leads, which ``_start_barrier`` confirms.
-        has_all = client.is_caught_up or (self._node.is_leader and self._node.has_caught_up)
-        if has_all and not (client.is_cancelled or client.wait_entries):
+        if client.state is CAUGHT_UP or (
+            client.state is NEW and self._node.is_leader and self._node.has_caught_up
+        ):
+            client.transition("enqueue")
             client.wait_entries = wait_targets(keys, client.argv)
             self._queues[client.database].enqueue(client, client.wait_entries)
         return None
@@ -490,42 +405,46 @@ class BlockedClients(ApplyObserver):
 
     def _serve(
         self,
-        found: Iterable[tuple[BlockedClient, Argv | KVError | None]],
+        found: Mapping[BlockedClient, Argv | KVError | None],
         read: Mapping[BlockedClient, Result],
+        *,
+        is_early: bool = False,
     ) -> None:
+        """Take the next step for each client. None in ``found`` means that its keys have nothing."""
         acl_revision = self._machine.store.acl_revision  # before the clients are checked
         may_write = not self._pause.pauses_writes
         pops: list[tuple[BlockedClient, Argv]] = []
         not_caught_up: list[BlockedClient] = []
-        for client, request in found:
-            if client.has_ended or client.has_request_in_flight:
+        for client, request in found.items():
+            if client.state not in AT_REST:
                 continue
             if not (may_write or client.is_reading or request is None):
                 self._wait_for_end_of_pause(client)
                 continue
-            if request is None and self._delay_barrier(client):
+            if request is None and client.state is UNCONFIRMED and not client.is_reading:
+                self._delay_barrier(client)
                 continue
             request = request if isinstance(request, KVError) else client.check() or request
             if isinstance(request, KVError):
                 self._finish(client, (request, 0))
-            elif not client.is_caught_up and (request is None or client.is_reading):
+            elif client.state in BEFORE_BARRIER and (request is None or client.is_reading):
                 not_caught_up.append(client)
             elif request is None:
-                if client.is_cancelled:
+                if client.state in CANCELLED:
                     self._finish(client, client.last_result)
             elif client.is_reading:
                 self._finish(client, read[client])
             else:
-                client.has_request_in_flight = True
+                client.transition("start_pop")
                 pops.append((client, request))
         if not_caught_up:
             self._start_barrier(not_caught_up)
         # A NOLOOP client needs entries that hold only its own writes. An entry names one user.
         for _, together in itertools.groupby(pops, lambda each: (each[0].cache, each[0].user)):
-            self._start_pops([*together], acl_revision)
+            self._start_pops([*together], acl_revision, is_early=is_early)
 
     def _wait_for_end_of_pause(self, client: BlockedClient) -> None:
-        self._clear_in_flight(client)
+        self._queues[client.database].release_reservation(client)
         if client.wait_entries:
             self._keep_waiting(client)
         else:  # it has an element, even if it times out before the pause ends
@@ -533,29 +452,21 @@ class BlockedClients(ApplyObserver):
 
     # ---- Requests in flight ----
 
-    def _delay_barrier(self, client: BlockedClient) -> bool:
-        """Put off the read barrier of a client that a primary has queued for a pop. False: any other."""
-        if (
-            not client.wait_entries
-            or client.is_caught_up
-            or client.is_reading
-            or client.is_cancelled
-        ):
-            return False
+    def _delay_barrier(self, client: BlockedClient) -> None:
+        """Put off the read barrier of a client that a primary has queued for a pop."""
         self._unconfirmed[client] = None
         self._confirm_at_s = min(self._confirm_at_s, self._clock.now_s() + CONFIRM_DELAY_S)
-        return True
 
     def _start_delayed_barrier(self, now_s: float) -> None:
         """Start one read barrier for the unconfirmed clients that have no pop in flight."""
-        if clients := [each for each in self._unconfirmed if not each.has_request_in_flight]:
+        if clients := [each for each in self._unconfirmed if each.state is UNCONFIRMED]:
             self._start_barrier(clients)
         self._confirm_at_s = now_s + CONFIRM_DELAY_S if self._unconfirmed else math.inf
 
     def _start_barrier(self, clients: Sequence[BlockedClient]) -> None:
         """Catch up with a read barrier, then recheck the clients. Continues in ``_on_barrier``."""
         for client in clients:
-            client.has_request_in_flight = True
+            client.transition("start_barrier")
             self._unconfirmed.pop(client, None)
         # Even if secondaries refuse clients, READONLY readers may block there.
         forward_to_leader = self._forward_to_leader() or all(
@@ -571,23 +482,23 @@ class BlockedClients(ApplyObserver):
 
     def _on_barrier(self, clients: Sequence[BlockedClient], error: RaftError | None) -> None:
         for client in clients:
-            self._clear_in_flight(client)
-            client.is_caught_up = True
+            self._end_request(client, "end_barrier")
             if error is not None:
                 self._finish(client, (from_raft(error), 0))
             else:
                 self._schedule_recheck(client)
 
-    def _start_pops(self, pops: Sequence[tuple[BlockedClient, Argv]], acl_revision: int) -> None:
-        in_flight = InFlightPops(pops)
-        with self._in_flight_lock:
-            self._in_flight.append(in_flight)
+    def _start_pops(
+        self, pops: Sequence[tuple[BlockedClient, Argv]], acl_revision: int, *, is_early: bool
+    ) -> None:
+        batch = PopBatch(pops, is_early=is_early)
+        self._in_flight.add(batch)
         writes = [self._build_pop_command(*each) for each in pops]
-        clients, on_acks = [each for each, _ in pops], None
+        on_acks = None
         if acks := self._pop_acks.take_acks():  # they need no entry of their own
             write, on_acks = acks
             writes.append(write)
-        propose = partial(self._propose_pops, clients, writes, in_flight, acl_revision, on_acks)
+        propose = partial(self._propose_pops, batch, writes, acl_revision, on_acks)
         if not self._defer_if_closed(propose):
             propose()
 
@@ -603,9 +514,8 @@ class BlockedClients(ApplyObserver):
 
     def _propose_pops(
         self,
-        clients: Sequence[BlockedClient],
+        batch: PopBatch,
         writes: Sequence[Write],
-        in_flight: InFlightPops,
         acl_revision: int,
         on_acks: OnOutcome | None,
     ) -> None:
@@ -616,48 +526,38 @@ class BlockedClients(ApplyObserver):
             if on_acks is not None:
                 is_refused = needs_new_admission(write_results(end, len(writes))[-1:])
                 on_acks(end.error or (OutdatedError() if is_refused else None))
-            self._call_on_loop(partial(self._on_pops_done, clients, proposed_s, end))
-            self._call_on_loop(partial(self._done.append, in_flight))
+            self._call_on_loop(partial(self._on_pops_done, batch, proposed_s, end))
+            self._call_on_loop(partial(self._in_flight.end, batch))
 
         try:
-            self._propose(writes, on_done, acl_revision, clients[0].user)
+            self._propose(writes, on_done, acl_revision, batch.clients[0].user)
         except RaftError as error:
             if on_acks is not None:
                 on_acks(error)
-            self._call_on_loop(partial(self._on_pops_failed, clients, error))
-            self._call_on_loop(partial(self._done.append, in_flight))
+            self._call_on_loop(partial(self._on_pops_failed, batch.clients, error))
+            self._call_on_loop(partial(self._in_flight.end, batch))
 
-    def _release_deferred_reads(self) -> None:
-        while self._done:
-            in_flight = self._done.pop()
-            with self._in_flight_lock:
-                self._in_flight.remove(in_flight)
-            for begin in in_flight.deferred_reads:
-                begin()
-
-    def _on_pops_done(
-        self, clients: Sequence[BlockedClient], proposed_s: float, end: PendingRequest
-    ) -> None:
+    def _on_pops_done(self, batch: PopBatch, proposed_s: float, end: PendingRequest) -> None:
         """Handle the outcome of proposed pops."""
         if end.error is not None:
-            self._on_pops_failed(clients, end.error)
+            self._on_pops_failed(batch.clients, end.error)
         elif self._pop_acks.may_be_requeued(proposed_s):
             self._pop_acks.catch_up(
-                lambda: self._call_on_loop(partial(self._deliver_results, clients, end))
+                lambda: self._call_on_loop(partial(self._deliver_results, batch, end))
             )
         else:
-            self._deliver_results(clients, end)
+            self._deliver_results(batch, end)
 
-    def _deliver_results(self, clients: Sequence[BlockedClient], end: PendingRequest) -> None:
-        for client, result in zip(clients, write_results(end, len(clients)), strict=True):
-            was_early = client.is_pop_early
-            self._clear_in_flight(client)
+    def _deliver_results(self, batch: PopBatch, end: PendingRequest) -> None:
+        results = write_results(end, len(batch.clients))
+        for client, result in zip(batch.clients, results, strict=True):
+            self._end_request(client, "pop_applied")
             is_error = isinstance(result[0], KVError)
             if isinstance(result[0], StaleAdmissionError):
                 client.stale_pops_count += 1
                 is_final = client.stale_pops_count >= STALE_ATTEMPTS_MAX
             elif is_error:
-                is_final = not was_early
+                is_final = not batch.is_early
             else:
                 is_final = client.delivery is None or self._pop_acks.is_pending(client.delivery)
             if result[0] is not None and result[0] is not NULL_ARRAY and is_final:
@@ -671,7 +571,11 @@ class BlockedClients(ApplyObserver):
                 self._finish(client, result, end.last_index)
                 continue
             self._disown_pop_delivery(client)
-            self._keep_waiting(client)  # another client was faster
+            if client in self._unconfirmed:  # it is caught up now, as after its barrier
+                del self._unconfirmed[client]
+                self._schedule_recheck(client)
+            else:
+                self._keep_waiting(client)  # another client was faster
 
     def _on_pops_failed(self, clients: Sequence[BlockedClient], error: RaftError) -> None:
         """Retry or fail pops that failed or have an unknown outcome. Anything they took is requeued."""
@@ -679,7 +583,7 @@ class BlockedClients(ApplyObserver):
         if not isinstance(error, AskAgainError):
             self._retry_at_s = self._clock.now_s() + RETRY_S
         for client in clients:
-            self._clear_in_flight(client)
+            self._end_request(client, "pop_failed")
             is_unknown = isinstance(error, OutcomeUnknownError) and client.delivery is None
             self._disown_pop_delivery(client)
             # Only a client that is already queued waits for a primary, until its timeout.
@@ -687,13 +591,11 @@ class BlockedClients(ApplyObserver):
             is_final = not (may_wait or isinstance(error, TRANSIENT_ERRORS))
             if leads_elsewhere or is_unknown or is_final:
                 self._finish(client, (from_raft(error), 0))
-            elif client.is_cancelled and client.last_result is None:
-                self._finish(client, None)
             else:
                 self._schedule_recheck(client)
 
-    def _clear_in_flight(self, client: BlockedClient) -> None:
-        client.has_request_in_flight = client.is_pop_early = False
+    def _end_request(self, client: BlockedClient, event: str) -> None:
+        client.transition(event)
         self._queues[client.database].release_reservation(client)
 
     def _disown_pop_delivery(self, client: BlockedClient) -> None:
@@ -703,7 +605,7 @@ class BlockedClients(ApplyObserver):
 
     def _keep_waiting(self, client: BlockedClient) -> None:
         """Requeue or finish a client that got nothing this time."""
-        if client.is_cancelled:
+        if client.state in CANCELLED:
             self._finish_cancelled(client)
         else:
             self._schedule_recheck(client)
@@ -711,7 +613,9 @@ class BlockedClients(ApplyObserver):
     def _schedule_recheck(self, client: BlockedClient) -> None:
         if client.cache is not None:  # it gets others' invalidations meanwhile
             self._tracking.stop_holding_invalidations(client.cache)
-        if client.wait_entries and not client.is_cancelled:
+        if client.is_gone:
+            self._finish(client, None)
+        elif client.state in (UNCONFIRMED, WAITING):
             self._mark_keys_ready(client)  # it is queued, and others may be ahead of it
         else:
             self._unchecked.append(client)

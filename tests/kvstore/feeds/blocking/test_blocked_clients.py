@@ -16,7 +16,8 @@ import pytest
 from kvstore.client import KVStoreClient
 from kvstore.data.engine.dirty_rows import DirtyTracker, Table
 from kvstore.feeds.blocking import blocked_clients
-from kvstore.feeds.blocking.blocked_clients import CONFIRM_DELAY_S, BlockedClient
+from kvstore.feeds.blocking.blocked_client import BlockedClient
+from kvstore.feeds.blocking.blocked_clients import CONFIRM_DELAY_S
 from kvstore.feeds.blocking.pop_acks import Delivery
 from kvstore.server.listener import TCPServer
 from kvstore.state.entry_payload import encode_payload

@@ -1,0 +1,68 @@
+"""``BlockedClient``: one blocking command, from its arrival to its result."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from kvstore.commands.blocking_conditions import WaitTargets
+from kvstore.commands.registry import lookup, wait_ms
+from kvstore.errors import KVError
+from kvstore.feeds.blocking.blocked_states import CANCELLED, NEW, TRANSITIONS
+from kvstore.feeds.blocking.pop_acks import Delivery
+from kvstore.feeds.tracking.tracking_table import ClientCache
+from kvstore.protocol.batch_tag import IS_BLOCKING, BatchTag
+from kvstore.protocol.replies import Argv
+from kvstore.state.store import Result
+
+
+class BlockedClient:
+    """A blocking command in progress. Its fields belong to ``raft-loop``."""
+
+    def __init__(
+        self,
+        argv: Argv,
+        database: int,
+        check: Callable[[], KVError | None],
+        on_read: Callable[[], None],
+        on_done: Callable[[Result | None, int], None],
+        cache: ClientCache | None,
+        batch_tag: BatchTag | None = None,
+        *,
+        user: bytes = b"",
+        began_s: float,
+    ) -> None:
+        """``check`` returns an error if the client may no longer run the command.
+
+        ``on_read`` is called before a reader (XREAD) gets its data. ``on_done`` is called once,
+        with the result (None if the client is gone) and the log index that produced it. ``cache``
+        is the client's tracking state, if any.
+        """
+        self.argv = argv
+        self.database = database
+        self.batch_tag = batch_tag and batch_tag._replace(flags=batch_tag.flags | IS_BLOCKING)
+        self.user = user
+        self.check = check
+        self.stale_pops_count = 0  # refused because its user had changed, or a pause had begun
+        self.on_read = on_read
+        self.on_done = on_done
+        # Set only for NOLOOP, when it must not get invalidations for its own writes.
+        self.cache = cache if cache is not None and cache.mode.no_loop else None
+        duration_ms = wait_ms(argv)
+        self.deadline_s = began_s + duration_ms / 1000 if duration_ms else None
+        self.is_reading = "read" in lookup(argv).flags
+        self.state = NEW
+        self.wait_entries: WaitTargets = {}  # its entries in the wait queues, once it is queued
+        self.delivery: Delivery | None = None  # of the pop in flight, or the one that served it
+        # Once cancelled: its reply if it gets no element, or None if it has disconnected.
+        self.last_result: Result | None = None
+
+    def transition(self, event: str) -> None:
+        """Change the state as TRANSITIONS says."""
+        following = TRANSITIONS[event].get(self.state)
+        assert following is not None, f"{event} in state {self.state.name}"
+        self.state = following
+
+    @property
+    def is_gone(self) -> bool:
+        """Whether it was cancelled by a disconnect."""
+        return self.state in CANCELLED and self.last_result is None

@@ -1,0 +1,107 @@
+"""The states of a client in a blocking command, and all their transitions.
+
+A client is *caught up* once this node has everything written before its command arrived. A read
+barrier shows that, and so does a pop that was applied. It is *cancelled* by its timeout, by CLIENT
+UNBLOCK or by a disconnect. At most one request is in flight for it, a barrier or a pop, and it
+never finishes before that has ended.
+
+``kvstore/feeds/blocking/blocked_clients.py`` has the rules, and causes the events.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from enum import IntEnum, auto
+from typing import Final
+
+
+class BlockedState(IntEnum):
+    """What a blocked client waits for."""
+
+    # Not in the wait queues yet.
+    NEW = auto()  # its keys are to be checked
+    CATCHING_UP = auto()  # a barrier is in flight
+    CAUGHT_UP = auto()  # its keys are to be checked again
+    TRYING = auto()  # a pop is in flight, for an element that was there already
+    # Queued by a primary that has yet to confirm that it still leads.
+    UNCONFIRMED = auto()  # its barrier is put off
+    CONFIRMING = auto()  # its barrier is in flight
+    POPPING_UNCONFIRMED = auto()
+    # Queued and caught up.
+    WAITING = auto()
+    POPPING = auto()
+    # Cancelled, queued or not. It still gets an element that was there in time.
+    CANCELLED_NEW = auto()
+    CANCELLED_CATCHING_UP = auto()
+    CANCELLED_CAUGHT_UP = auto()
+    CANCELLED_POPPING = auto()
+    DONE = auto()
+
+
+# Enum attribute access is five times slower in Python 3.11.
+(
+    NEW,
+    CATCHING_UP,
+    CAUGHT_UP,
+    TRYING,
+    UNCONFIRMED,
+    CONFIRMING,
+    POPPING_UNCONFIRMED,
+    WAITING,
+    POPPING,
+    CANCELLED_NEW,
+    CANCELLED_CATCHING_UP,
+    CANCELLED_CAUGHT_UP,
+    CANCELLED_POPPING,
+    DONE,
+) = BlockedState
+
+CANCELLED: Final = frozenset(
+    (CANCELLED_NEW, CANCELLED_CATCHING_UP, CANCELLED_CAUGHT_UP, CANCELLED_POPPING)
+)
+# The states with no request in flight, in which a client can be served.
+BEFORE_BARRIER: Final = frozenset((NEW, UNCONFIRMED, CANCELLED_NEW))
+AFTER_BARRIER: Final = frozenset((CAUGHT_UP, WAITING, CANCELLED_CAUGHT_UP))
+AT_REST: Final = BEFORE_BARRIER | AFTER_BARRIER
+
+# For each event, the next state. Any other combination is a bug.
+TRANSITIONS: Final[Mapping[str, Mapping[BlockedState, BlockedState]]] = {
+    "enqueue": {NEW: UNCONFIRMED, CAUGHT_UP: WAITING},
+    "start_barrier": {
+        NEW: CATCHING_UP,
+        UNCONFIRMED: CONFIRMING,
+        CANCELLED_NEW: CANCELLED_CATCHING_UP,
+    },
+    "end_barrier": {
+        CATCHING_UP: CAUGHT_UP,
+        CONFIRMING: WAITING,
+        CANCELLED_CATCHING_UP: CANCELLED_CAUGHT_UP,
+    },
+    "start_pop": {
+        NEW: TRYING,
+        CAUGHT_UP: TRYING,
+        UNCONFIRMED: POPPING_UNCONFIRMED,
+        WAITING: POPPING,
+        CANCELLED_NEW: CANCELLED_POPPING,
+        CANCELLED_CAUGHT_UP: CANCELLED_POPPING,
+    },
+    "pop_applied": {  # with or without an element
+        TRYING: CAUGHT_UP,
+        POPPING_UNCONFIRMED: WAITING,
+        POPPING: WAITING,
+        CANCELLED_POPPING: CANCELLED_CAUGHT_UP,
+    },
+    "pop_failed": {  # or its outcome is unknown
+        TRYING: NEW,
+        POPPING_UNCONFIRMED: UNCONFIRMED,
+        POPPING: WAITING,
+        CANCELLED_POPPING: CANCELLED_NEW,
+    },
+    # It comes from a timer or another thread, so every state allows it.
+    "cancel": dict.fromkeys((NEW, UNCONFIRMED), CANCELLED_NEW)
+    | dict.fromkeys((CATCHING_UP, CONFIRMING), CANCELLED_CATCHING_UP)
+    | dict.fromkeys((CAUGHT_UP, WAITING), CANCELLED_CAUGHT_UP)
+    | dict.fromkeys((TRYING, POPPING_UNCONFIRMED, POPPING), CANCELLED_POPPING)
+    | {state: state for state in (*CANCELLED, DONE)},
+    "finish": dict.fromkeys(AT_REST, DONE),
+}
