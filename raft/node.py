@@ -27,6 +27,7 @@ from raft.core.config import TICK_S, NodeConfig
 from raft.core.entries import DATA_BYTES_MAX, Entry
 from raft.core.errors import BusyError, NoLeaderError, TooLargeError
 from raft.core.membership import Identity, Member, MemberId, Membership
+from raft.core.messages import CommitSubscription
 from raft.core.ready import Role
 from raft.core.state_machine import StateMachine
 from raft.driver.cron import Cron
@@ -332,9 +333,14 @@ class RaftNode:
 
     def replicate_promptly(self) -> None:
         """For a while, hold no entries back from any follower: a caller waits for more than a majority."""
-        driver = self.driver
+        driver, core = self.driver, self._core
         with driver.core_lock:
-            driver.replicator.serve_promptly(driver.links, self.clock.now_s())
+            ids = core.member_id, core.leader_id or "", core.term
+            subscription = CommitSubscription(*ids, is_for_all=True)
+            if core.role is Role.LEADER:
+                core.leadership.subscribe(subscription)
+            else:
+                driver.links.put([subscription])
 
     def wait_until_applied(self) -> int:
         """Block until everything proposed before this call is applied. Returns the term.

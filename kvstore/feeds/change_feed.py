@@ -193,6 +193,12 @@ class ChangeFeed(ApplyObserver):
         watcher.push(encode_changes(watcher.form, revision, ()))
         self._queue_index_update(watcher)
 
+    @property
+    def has_watchers(self) -> bool:
+        """Whether any watcher is here. One that has just left may still count."""
+        with self._lock:
+            return bool(self._index_updates or self._watchers)
+
     def remove_watcher(self, watcher: Watcher) -> None:
         watcher.close()
         self._queue_index_update(watcher)

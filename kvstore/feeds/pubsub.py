@@ -26,6 +26,7 @@ from kvstore.errors import TooLargeError
 from kvstore.feeds.tracking.redirects import Disconnectable
 from kvstore.feeds.watcher_index import literal_prefix
 from kvstore.protocol.glob_patterns import Matcher, compile_glob, glob_match
+from kvstore.protocol.keyspace_events import CHANNEL_PREFIX
 from kvstore.protocol.replies import Argv
 from kvstore.protocol.resp import encode_push
 
@@ -59,6 +60,13 @@ Listeners = dict[Subscriber, None]  # a set in the order of subscriptions
 _NO_LISTENERS: Final[Listeners] = {}
 
 
+def _may_match(kind: SubscriptionKind, name: bytes, prefix: bytes) -> bool:
+    """Whether this subscription may get a PUBLISH to a channel with this prefix."""
+    if kind is SubscriptionKind.PATTERN:
+        return prefix.startswith(literal_prefix(name)[: len(prefix)])
+    return kind is SubscriptionKind.CHANNEL and name.startswith(prefix)
+
+
 class PubSub:
     """All subscriptions on a node."""
 
@@ -72,6 +80,8 @@ class PubSub:
         self._names: dict[Subscriber, Mapping[SubscriptionKind, dict[bytes, None]]] = {}
         self._names_bytes: Counter[Subscriber] = Counter()
         self._patterns: dict[bytes, Matcher] = {}
+        # The channels and patterns with subscribers that may match a keyspace event.
+        self.event_names: set[tuple[SubscriptionKind, bytes]] = set()
         # The deferred messages in order, grouped by their receivers. They are flushed before any
         # subscription changes.
         self._deferred: list[tuple[Listeners, list[Sequence[bytes]]]] = []
@@ -100,6 +110,8 @@ class PubSub:
                     own[kind][name] = None
                     self._names_bytes[subscriber] += len(name) + NAME_OVERHEAD_BYTES
                 self._listeners[kind].setdefault(name, {})[subscriber] = None
+                if _may_match(kind, name, CHANNEL_PREFIX):
+                    self.event_names.add((kind, name))
                 self._confirm_subscription(subscriber, kind, b"subscribe", name)
 
     def unsubscribe(
@@ -136,6 +148,7 @@ class PubSub:
         del listeners[subscriber]
         if not listeners:
             del self._listeners[kind][name]
+            self.event_names.discard((kind, name))
             if kind is SubscriptionKind.PATTERN:
                 del self._patterns[name]
 
@@ -237,13 +250,13 @@ class PubSub:
             listener.push(push)
 
     def disconnect_subscribers(self, prefix: bytes) -> None:
-        """Disconnect those who may have missed a message on a channel with this prefix."""
+        """Disconnect those who may have missed a keyspace event on a channel with this prefix."""
         with self._lock:
-            channels = self._listeners[SubscriptionKind.CHANNEL]
-            found = [each for name, each in channels.items() if name.startswith(prefix)]
-            for pattern, listeners in self._listeners[SubscriptionKind.PATTERN].items():
-                if prefix.startswith(literal_prefix(pattern)[: len(prefix)]):
-                    found.append(listeners)
+            found = [
+                self._listeners[kind][name]
+                for kind, name in self.event_names
+                if _may_match(kind, name, prefix)
+            ]
             for subscriber in chain.from_iterable(found):
                 subscriber.socket.disconnect()
 

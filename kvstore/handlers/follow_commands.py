@@ -67,6 +67,7 @@ def start_watching(client: Client, watcher: Watcher, since: int) -> None:
         ):
             watcher.output_buffer.send(message)
     changes.add_watcher(watcher, since)
+    client.service.commit_waiters.renew()
     client.watcher = watcher
 
 

@@ -32,6 +32,7 @@ class Caller(Protocol):
 
 def _subscribe(kind: SubscriptionKind, client: Client, argv: Argv) -> Reply:
     client.service.feeds.pubsub.subscribe(client, kind, argv[1:])
+    client.service.commit_waiters.renew()
     return None
 
 

@@ -36,6 +36,7 @@ def client_tracking(client: Client, argv: Argv) -> Reply:
         mode = mode._replace(prefixes=tuple(sorted({*old, *(mode.prefixes or (b"",))})))
     client.open_output_buffer()
     client.service.feeds.tracking.start(client, mode)
+    client.service.commit_waiters.renew()
     if (target := local_clients(client.service).get(mode.redirect)) is not None:
         target.wake_for_pushes()
     return OK

@@ -14,6 +14,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from types import MappingProxyType
 from typing import Final
 
+CHANNEL_PREFIX: Final = b"__key"  # of both kinds of channels
 _ALL: Final = "g$lshzxetd"  # which A stands for
 _LETTERS: Final = f"{_ALL}nKE"
 

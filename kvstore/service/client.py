@@ -170,6 +170,7 @@ class Client:
         if self.is_blocked:
             self.service.request_budget.on_idle(self, keeps=self.blocked_by == "PAUSE")
             self.service.blocked[self.id] = self
+            self.service.commit_waiters.renew()
         else:
             self.service.blocked.pop(self.id, None)
 

@@ -110,6 +110,11 @@ class Feeds(ApplyObserver):
         self._event_classes = classes
         self._machine.local.collects_events = bool(classes)
 
+    @property
+    def has_event_subscribers(self) -> bool:
+        """Whether keyspace events are published, and a client may be subscribed to some."""
+        return bool(self.pubsub.event_names and channel_prefixes(self._event_classes))
+
     def disconnect_event_subscribers(self) -> None:
         """Disconnect the subscribers of keyspace events, if any are published: a snapshot has none."""
         for prefix in channel_prefixes(self._event_classes):

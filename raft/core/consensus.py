@@ -7,16 +7,16 @@ pages that they follow.
 Calls and messages go in, values come out:
 
     tick()               time has passed      ready()                     write this, then send that
-    step(message)        a message arrived    leadership.next_append_for_follower(x)    the next append to x
+    step(message)        a message arrived    due_appends(links, now_s)   what to send to followers
     propose(payloads)    clients write        entries_to_apply(first)     what is committed
     read_index()         a client reads       leadership.confirmed_round  which reads may go on
 
 Parts of the core with a subject of their own have their own files: ``raft/core/leadership.py`` (the
-leader's side of replication), ``raft/core/log.py``, ``raft/core/election_timer.py``,
+leader's side of replication), ``raft/core/replication_policy.py``, ``raft/core/log.py``, ``raft/core/election_timer.py``,
 ``raft/core/learners.py``. Skip two subjects at first: witnesses (``raft/apply/witness.py``), and early
 failover (``raft/core/failure_detector.py``).
 
-Rule 1: no socket, disk, thread, lock, clock or global random. Time is a count of ticks, and
+Rule 1: no socket, disk, thread, lock, clock or global random. Time is a count of ticks or an argument, and
 randomness comes from the ``random.Random`` passed in. So the core is deterministic.
 Rule 2: a server keeps its promises after a crash. Whatever a message claims (a term, a vote, an
 entry) must be on disk before the message is sent. ``ready`` returns both together, and ``advance``
@@ -30,7 +30,7 @@ Read on in ``raft/driver/driver.py``, which does what the core decides.
 from __future__ import annotations
 
 import random
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 
 from raft.core.election_timer import ElectionTimer
 from raft.core.entries import Entry, EntryKind, HardState, entry_kind_of
@@ -57,6 +57,7 @@ from raft.core.messages import (
     VoteRequest,
 )
 from raft.core.ready import RaftConfig, Ready, Role
+from raft.core.replication_policy import Due, LinkState, ReplicationPolicy
 from raft.core.transfer_policy import TransferPolicy
 
 
@@ -101,6 +102,7 @@ class RaftCore:
         self.disk_space = DiskSpace.PLENTY
         self._log_events: list[str] = []
         self.leadership = Leadership(member_id, config, log, self._log_events)
+        self._replication_policy = ReplicationPolicy(log)
         self.leaders_commit_index = 0  # as last received by this follower
         self.last_append_commit_index = 0  # 0 while the leader sends it a snapshot
         self.rejected_last_append = False  # its log does not match the leader's yet
@@ -619,6 +621,12 @@ class RaftCore:
                 self._memberships.append(entry.index, Membership.decode(entry.data))
                 self._use_latest_membership()
 
+    def due_appends(
+        self, links: Mapping[MemberId, LinkState], now_s: float
+    ) -> tuple[dict[MemberId, Due], float]:
+        """Call it after each change of a leader: see ``ReplicationPolicy.due_appends``."""
+        return self._replication_policy.due_appends(self.leadership, links, now_s)
+
     def _on_append_reply(self, message: AppendReply) -> None:
         if self.leadership.on_reply(message):
             self._advance_commit()
@@ -641,8 +649,8 @@ class RaftCore:
 
     def _commit_to(self, index: int) -> None:
         if index > self.log.commit_index:
-            self.log.commit_to(index)
             self.leadership.record_committed(index)
+            self.log.commit_to(index)
 
     # ---- Reads (thesis 6.4) --------------------------------------------------------------------
 

@@ -17,8 +17,8 @@ states:
 A witness has no state to send. It leaves such a follower in PROBE, *stranded*, and asks at each
 heartbeat whether the logs meet by now.
 
-After each change the driver calls ``next_append_for_follower``. All entries accumulated by then are batched into
-one message, and into one write to the follower's disk.
+``raft/core/replication_policy.py`` decides when to call ``next_append_for_follower``. All entries
+accumulated by then are batched into one message, and into one write to the follower's disk.
 
 Heartbeats come in *rounds*: a number goes to every follower, and its answer repeats it. If a
 majority has answered round N, this server was still the leader when round N began. Reads rest on
@@ -40,7 +40,13 @@ from operator import attrgetter
 from raft.core.entries import Entry
 from raft.core.log import RaftLog, entry_bytes
 from raft.core.membership import Member, MemberId, Membership
-from raft.core.messages import AppendEntries, AppendReply, DiskSpace, ImpossibleMessageError
+from raft.core.messages import (
+    AppendEntries,
+    AppendReply,
+    CommitSubscription,
+    DiskSpace,
+    ImpossibleMessageError,
+)
 from raft.core.ready import DiskReadNeeded, RaftConfig, SnapshotDue
 
 # Appends with entries that may wait for their answer at one follower. While one waits, entries
@@ -50,6 +56,8 @@ INFLIGHT_MESSAGES_MAX = 1
 # the others have committed from memory, and acknowledges only what its disk has.
 PIPELINED_MESSAGES_MAX = 4096
 PIPELINED_BYTES_MAX = 8 * 1024 * 1024
+# How long a follower's subscription to commits lasts: see raft/requests/commit_subscription.py.
+SUBSCRIPTION_TICKS = 300
 
 
 # ---- One follower ------------------------------------------------------------------------------
@@ -84,10 +92,16 @@ class Progress:
         self.is_stranded = False
         # When this witness last asked it to take over.
         self.asked_ticks = -math.inf
-        # The last commit did not need this follower: see raft/driver/replicator.py.
-        self.is_spare = False
         # The highest commit index that the follower was sent.
         self.sent_commit = 0
+        # Somebody there waits for the commits up to this index; for all, while it is subscribed. The
+        # first commit of a term settles the writes that it forwarded to earlier leaders.
+        self.awaited_index: float = next_index
+        self.subscribed_until_ticks = 0
+        # For raft/core/replication_policy.py: whether the last commit did not need this follower,
+        # when it was last sent entries, and when its next batch begins.
+        self.is_spare = False
+        self.sent_s = self.batch_due_s = -math.inf
         # The newest round when match_index last grew. A follower that rejects a later append which
         # starts no higher than match_index has lost data: an old copy of its directory was
         # restored, or its disk lied.
@@ -232,6 +246,9 @@ class Leadership:
         self._non_members: dict[MemberId, tuple[int, int]] = {}
         self._uncommitted: deque[tuple[int, int]] = deque()  # (last index, bytes) by proposal
         self._uncommitted_bytes = 0
+        # A follower waits for a commit that the replication policy has not seen yet. Any thread may
+        # read it.
+        self.has_awaited_commit = False
         self.transferee: MemberId | None = None  # the server that is to lead instead (thesis 3.10)
         self.transfer_until_ticks = 0
         self.steps_down_after_transfer = False  # even if that fails
@@ -248,11 +265,13 @@ class Leadership:
         self._uncommitted_bytes += size_bytes
 
     def record_committed(self, index: int) -> None:
-        """Stop counting the entries up to ``index`` as uncommitted, and note who lacks them."""
+        """Before the commit index moves to ``index``: note who lacks the entries, and who waits."""
         # Beside a witness, full nodes are no spares: it would have to lead after a failover.
         witness_id = self.membership.witness_id
         for member_id, progress in self.progress.items():
             progress.is_spare = progress.match_index < index and witness_id in (None, member_id)
+            if progress.awaited_index > self.log.commit_index:
+                self.has_awaited_commit = True
         while self._uncommitted and self._uncommitted[0][0] <= index:
             self._uncommitted_bytes -= self._uncommitted.popleft()[1]
 
@@ -260,6 +279,22 @@ class Leadership:
     def is_full(self) -> bool:
         """Whether the uncommitted entries have reached their size limit."""
         return self._uncommitted_bytes >= self.config.uncommitted_bytes_max
+
+    # ---- Followers where somebody waits ----
+
+    def await_commit(self, member_id: MemberId, index: int) -> None:
+        """Record that a read or a write of this follower waits until it has applied ``index``."""
+        if (progress := self.progress.get(member_id)) is not None:
+            progress.awaited_index = max(progress.awaited_index, index)
+            if progress.sent_commit < index <= self.log.commit_index:
+                self.has_awaited_commit = True
+
+    def subscribe(self, subscription: CommitSubscription) -> None:
+        """Record that somebody waits for every commit, until the subscription expires."""
+        for member_id, progress in self.progress.items():
+            if subscription.is_for_all or member_id == subscription.sender:
+                progress.awaited_index = math.inf
+                progress.subscribed_until_ticks = self.now_ticks + SUBSCRIPTION_TICKS
 
     # ---- The set of followers ----
 
@@ -347,6 +382,9 @@ class Leadership:
             self._earlier_commits = self._earlier_commits[1], self.log.commit_index
         if self.now_ticks >= self.transfer_until_ticks:
             self.transferee = None  # the transfer timed out: resume (thesis 3.10)
+        for progress in self.progress.values():
+            if progress.subscribed_until_ticks == self.now_ticks:
+                progress.awaited_index = self.log.last_index  # which covers its own requests
         confirmed_round = self.confirmed_round
         is_stuck = self._confirmed_at_tick == confirmed_round < self._round_at_tick
         self.unconfirmed_ticks = self.unconfirmed_ticks + 1 if is_stuck else 0

@@ -233,6 +233,18 @@ class ProposalReply(NamedTuple):
     reject_reason: RejectReason
 
 
+class CommitSubscription(NamedTuple):
+    """Follower to leader: somebody waits here, so send entries and commits at once for a while.
+
+    Not part of Raft: its term changes nobody's. See ``raft/requests/commit_subscription.py``.
+    """
+
+    sender: MemberId
+    to: MemberId
+    term: int
+    is_for_all: bool = False  # to all followers: somebody waits for more than a majority
+
+
 class DiskSpaceReport(NamedTuple):
     """Leader to follower: the disk space available to writes.
 
@@ -371,6 +383,7 @@ Message = (
     | AppendReference
     | AppMessage
     | Ping
+    | CommitSubscription
 )
 
 # Message types by the protocol that added them. A type that is not here can't be sent.
@@ -385,6 +398,7 @@ MESSAGES_BY_PROTOCOL: Final[Mapping[int, Sequence[type[Message]]]] = {
     ),
     6: (Proposal, ProposalReply, DiskSpaceReport),
     8: (Ping,),
+    9: (CommitSubscription,),
 }
 _SINCE_PROTOCOL: Final = {
     kind: since for since, kinds in MESSAGES_BY_PROTOCOL.items() for kind in kinds

@@ -179,7 +179,7 @@ class Driver:
 
     def run_iteration(self) -> float | None:
         """Run one event loop iteration. Returns the seconds until more is due; None if idle."""
-        if self.tracker.has_commit_waiters:
+        if self.core.leadership.has_awaited_commit:
             self._send_commit_to_waiting_followers()
         end_step = self.loop.end_step
         began_s = lent_s = self.loop.enter_blocking()
@@ -277,8 +277,7 @@ class Driver:
         """Queue the messages due for followers. Returns a timeout like ``run_iteration``."""
         if self.core.role is not Role.LEADER:
             return None
-        awaiting_commit = self.tracker.take_commit_waiters()
-        return self.replicator.queue_due_locked(self.clock.now_s(), awaiting_commit)
+        return self.replicator.queue_due_locked(self.clock.now_s())
 
     def _take_ready_locked(self) -> Ready | None:
         """Take the core's Ready on raft-loop, and count clients afresh if it has entries."""
@@ -350,7 +349,7 @@ class Driver:
         acks_early = self.config.async_replication and core.role is Role.LEADER
         if acks_early and not (self.config.early_failover and core.detector.is_cut_off):
             self.tracker.finish(self.tracker.writes.on_durable(core.log.stable_index))
-        if self.tracker.has_commit_waiters:
+        if core.leadership.has_awaited_commit:
             self._replicate_locked()  # notify waiting followers now, before the loop wakes
         if self.callbacks or core.log.commit_index > self.applier.applied_index:
             self.loop.wake()

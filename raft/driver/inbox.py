@@ -22,6 +22,7 @@ from raft.core.messages import (
     AppendReply,
     AppMessage,
     ClockReport,
+    CommitSubscription,
     DiskSpaceReport,
     HashReport,
     ImpossibleMessageError,
@@ -38,6 +39,7 @@ from raft.core.messages import (
     VoteRequest,
 )
 from raft.core.ready import Role
+from raft.core.version import SUBSCRIPTIONS_PROTOCOL
 from raft.driver.driver import Driver
 from raft.requests.pending import PendingRequest
 from raft.transport.frames import FrameError, Hello
@@ -45,7 +47,7 @@ from raft.transport.frames import FrameError, Hello
 log = logging.getLogger(__name__)
 
 _NOT_FOR_THE_CORE: Final = {
-    *(Proposal, ProposalReply, ReadIndexRequest, ReadIndexReply),
+    *(Proposal, ProposalReply, ReadIndexRequest, ReadIndexReply, CommitSubscription),
     *(AppMessage, HashReport, ClockReport, DiskSpaceReport, Ping),
 }
 
@@ -99,7 +101,7 @@ class Inbox:
             self._core.leadership.on_connected(member_id)
             self._links.put(self._core.detector.on_connected(member_id))
             if member_id == self._core.leader_id:
-                self._driver.tracker.forwarder.resync()
+                self._driver.tracker.on_new_leader_link()
         self._driver.snapshotter.resend(member_id)
 
     def on_peer_dead(self, member_id: MemberId) -> None:
@@ -139,8 +141,10 @@ class Inbox:
     def _dispatch_non_core_locked(self, message: Message) -> None:
         match message:
             case Proposal():
-                self._driver.replicator.serve_promptly([message.sender], self._driver.clock.now_s())
+                self._subscribe_older_follower_locked(message)
                 self._driver.tracker.proposals.append(message)
+            case CommitSubscription():
+                self._core.leadership.subscribe(message)
             case Ping():
                 self._core.on_ping(message, int(self._driver.clock.now_s() * 1000))
             case DiskSpaceReport():
@@ -158,6 +162,11 @@ class Inbox:
                 self._on_hash_report_locked(message)
             case ClockReport():
                 self._driver.cluster_clock.on_report(message)
+
+    def _subscribe_older_follower_locked(self, request: Proposal | ReadIndexRequest) -> None:
+        """Take a request for a subscription, if its sender's version can't send one."""
+        if self._links.version_of(request.sender).protocol < SUBSCRIPTIONS_PROTOCOL:
+            self._core.leadership.subscribe(CommitSubscription(*request[:3]))
 
     def _dispatch_chunk_message_locked(self, message: Message) -> None:
         """Route snapshot and legacy chunk messages, which the core only counts as signs of life."""
@@ -196,7 +205,7 @@ class Inbox:
         """Start a read for a follower. Continues in ``_send_read_index_reply`` on raft-loop."""
         if request.term != self._core.term:
             return
-        self._driver.replicator.serve_promptly([request.sender], self._driver.clock.now_s())
+        self._subscribe_older_follower_locked(request)
         self._driver.has_follower_reads = True
         deadline_s = self._driver.tracker.deadline_s()
         answer = partial(self._send_read_index_reply, request)

@@ -1,4 +1,4 @@
-"""The application's view of the other nodes: liveness, versions and app messages.
+"""The application's view of the other nodes: liveness, versions, app messages and commit notices.
 
 None of this is part of Raft. Any thread may call it.
 """
@@ -24,6 +24,16 @@ class Peers:
         self._me = driver.identity.member_id
         self._boot_id = boot_id
         self._auth = auth
+        self._commit_subscriber, self._loop = driver.tracker.commit_subscriber, driver.loop
+
+    def expect_commits(self) -> None:
+        """Have the leader, whichever it is, send each commit at once: somebody waits for one here.
+
+        Call it when a wait begins, and at least twice a second while it lasts. This node's own reads
+        and writes don't need it. It is cheap and takes no lock, so it may be called with any held.
+        """
+        if self._commit_subscriber.expect_commits():
+            self._loop.wake()  # continues in ``RequestTracker.flush_writes``
 
     def is_alive(self, member_id: MemberId, *, except_boot_id: str = "") -> bool:
         """Whether this member's process is known to run.

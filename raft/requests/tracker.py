@@ -42,6 +42,7 @@ from raft.core.ready import Role
 from raft.core.state_machine import StateMachine
 from raft.core.version import CHUNKS_PROTOCOL
 from raft.requests.chunked_writes import ChunkedWrites
+from raft.requests.commit_subscription import CommitSubscriber
 from raft.requests.follower_reads import ReadIndexClient
 from raft.requests.forwarding import Forwarder, ProposalReceiver
 from raft.requests.pending import PendingRequest, with_error
@@ -114,8 +115,7 @@ class RequestTracker:
         self.forwarded_bytes = 0  # of all commands accepted from followers
         # While this returns true, the application is holding back queued and forwarded writes.
         self.should_hold_writes: Callable[[], bool] = lambda: False
-        # Followers that wait for a commit index: they have clients to answer.
-        self._awaiting_commit: dict[MemberId, int] = {}
+        self.commit_subscriber = CommitSubscriber(core)
         # The disk space available to writes: here, and as the leader reported. Any thread may read
         # these.
         self.disk_space = self.leader_disk_space = DiskSpace.PLENTY
@@ -155,13 +155,13 @@ class RequestTracker:
         elif self._leaderless_since_s is None:
             self._leaderless_since_s = self._clock.now_s()
         self.leader_disk_space = DiskSpace.PLENTY
+        self.commit_subscriber.resync()
         # Other leaders may have appended commands that refuse later ones.
         self._refusing_index = self._core.log.last_index
         if has_stepped_down:
             # Not the present commit index: that may be the next leader's, over other entries.
             lost = OutcomeUnknownError("this node lost the leadership")
             self._finish_failed(self.writes.on_step_down(self._core.led_commit_index, lost))
-            self._awaiting_commit.clear()
         for pending in self._chunked_writes.take_all():
             if pending.forward_to_leader:
                 pending.was_held, pending.deadline_s = True, self.deadline_s()
@@ -172,26 +172,16 @@ class RequestTracker:
         self.read_index_client.clear()
         self._restart_reads(self.reads.take())
 
-    @property
-    def has_commit_waiters(self) -> bool:
-        """Whether ``take_commit_waiters`` is likely to find any. Needs no lock."""
-        awaited = self._awaiting_commit
-        return bool(awaited) and min([*awaited.values()], default=0) <= self._core.log.commit_index
-
-    def take_commit_waiters(self) -> set[MemberId]:
-        """Remove and return the followers whose forwarded writes are now committed."""
-        if not self._awaiting_commit:
-            return set()
-        commit_index = self._core.log.commit_index
-        due = {m for m, index in self._awaiting_commit.items() if index <= commit_index}
-        for member_id in due:
-            del self._awaiting_commit[member_id]
-        return due
+    def on_new_leader_link(self) -> None:
+        """Repeat what may have been lost with the last connection to the leader."""
+        self.forwarder.resync()
+        self.commit_subscriber.resync()
 
     def tick(self, ticks: int, now_s: float) -> None:
         """Time out overdue requests, and retry unanswered ones."""
         self.read_index_client.tick(ticks)
         self.forwarder.tick(ticks)
+        self.commit_subscriber.tick(ticks)
         self.complete_applied_writes()
         self._restart_reads(self.reads.take(lambda reader: reader.read_round == _NOT_BEGUN))
         leads = self._core.role is Role.LEADER
@@ -385,6 +375,8 @@ class RequestTracker:
                 self._finish_failed(self.writes.fail_held_writes_for_retry())
         if self._core.role is not Role.LEADER:
             self.proposals.clear()
+            if (subscription := self.commit_subscriber.next_message()) is not None:
+                self._links.put([subscription])
             # A node that is far behind would answer late. Until it has caught up, its writes wait here.
             # So do those of a node whose log may have stalled, which can then get a definite error.
             is_behind = (
@@ -427,7 +419,7 @@ class RequestTracker:
             raise OutdatedError("the follower will know as soon as it has applied as much")
         self._core.propose(self._with_timestamps(commands), mark=mark)
         self._track_refusing_commands(commands)
-        self._awaiting_commit[proposal.sender] = self._core.log.last_index
+        self._core.leadership.await_commit(proposal.sender, self._core.log.last_index)
         self.forwarded_bytes += sum(map(len, commands))
 
     def on_proposal_reply(self, reply: ProposalReply) -> None:
@@ -473,6 +465,8 @@ class RequestTracker:
         # to see them all the same.
         least = core.log.last_index if self._config.async_replication else core.read_index()
         reader.last_index = max(reader.last_index, least)
+        if asked_by is not None:
+            core.leadership.await_commit(asked_by, reader.last_index)
         # A follower's request may be as good as a round: see raft/requests/follower_reads.py.
         needs_round = not self._lease.is_valid() and (
             asked_by is None or not core.membership.has_quorum((core.member_id, asked_by))

@@ -46,6 +46,7 @@ from raft.core.messages import (
     AppendReply,
     AppMessage,
     ClockReport,
+    CommitSubscription,
     DiskSpace,
     DiskSpaceReport,
     HashReport,
@@ -113,6 +114,7 @@ class FrameType(IntEnum):
     PROPOSAL_REPLY = 21
     DISK_SPACE_REPORT = 22
     PING = 23
+    COMMIT_SUBSCRIPTION = 24
 
 
 @dataclass(frozen=True, slots=True)
@@ -246,6 +248,7 @@ _FIXED_BODIES = tuple(
         ),
         (FrameType.READ_INDEX_REQUEST, ReadIndexRequest, ">QQ?", ReadIndexRequest._make),
         (FrameType.READ_INDEX_REPLY, ReadIndexReply, ">QQQQ", ReadIndexReply._make),
+        (FrameType.COMMIT_SUBSCRIPTION, CommitSubscription, ">Q?", CommitSubscription._make),
         (
             FrameType.DISK_SPACE_REPORT,
             DiskSpaceReport,

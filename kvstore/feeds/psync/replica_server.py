@@ -162,6 +162,7 @@ class ReplicaServer:
         yield b""  # flush all earlier replies first
         with self._attached_lock:
             self.attached = (*self.attached, replica)
+        self._node.peers.expect_commits()  # ``kvstore/service/commit_waiters.py`` renews it
         try:
             yield from self._serve(replica, argv)
         except (RaftError, FullSyncError) as error:

@@ -25,10 +25,10 @@ from raft.core.messages import (
     VoteReply,
     VoteRequest,
 )
+from raft.core.replication_policy import BATCH_S
 from raft.driver.bootstrap import reconcile_log
 from raft.driver.inbox import _NOT_FOR_THE_CORE
 from raft.driver.log_writer import LogWriter
-from raft.driver.replicator import BATCH_S
 from raft.transport.event_loop import EventLoop
 from raft.transport.links import PeerLink
 from tests.raft.support.keys import command

@@ -24,6 +24,7 @@ from raft.core.messages import (
     AppendReply,
     AppMessage,
     ClockReport,
+    CommitSubscription,
     DiskSpace,
     DiskSpaceReport,
     HashReport,
@@ -96,6 +97,7 @@ MESSAGES: list[Message] = [
     Proposal(A, B, 4, 1, 2, 0, ()),
     ProposalReply(A, B, TERM_MAX, HIGH, HIGH - 1, HIGH - 2, RejectReason.NO_SPACE),
     DiskSpaceReport(A, B, 4, DiskSpace.LOW),
+    CommitSubscription(A, B, TERM_MAX, True),
     Ping(A, B, TERM_MAX, HIGH, HIGH - 1, HIGH - 2, 2**16 - 1, *(True, False) * 4, True),
     Ping(A, B, 4, 1, 2, 3, 5, *(False, True, True) * 3, padding=b"\x00padding"),
 ]

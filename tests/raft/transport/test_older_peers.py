@@ -30,7 +30,13 @@ from tests.raft.transport.test_frames import CLUSTER, MESSAGES, A, B
 
 # The frame types that each level has introduced. These versions are released, so nothing can be
 # added to their rows. A new type of frame needs a row of its own, with a new level.
-FRAME_TYPES: Final = {1: range(3, 11), 4: (*range(11, 17), 19), 6: range(20, 23), 8: (23,)}
+FRAME_TYPES: Final = {
+    1: range(3, 11),
+    4: (*range(11, 17), 19),
+    6: range(20, 23),
+    8: (23,),
+    9: (24,),
+}
 
 # Reads a frame in each line; says for each what it has read, or nothing.
 READER: Final = f"""

@@ -2,52 +2,49 @@
 
 from __future__ import annotations
 
+import math
 import random
-from collections.abc import Callable, Iterable
-from contextlib import nullcontext
+from collections.abc import Callable
 from types import SimpleNamespace
 
 import pytest
 
-from raft.core.messages import AppendEntries
-from raft.driver.replicator import BATCH_S, COMMIT_NOTIFY_DELAY_S, LATE_S, PROMPT_S, Replicator
+from raft.core.leadership import SUBSCRIPTION_TICKS
+from raft.core.messages import AppendEntries, CommitSubscription
+from raft.core.replication_policy import BATCH_S, LATE_S
 from tests.raft.support.raft_servers import acknowledge, flush, lead, server
 
 STEP_S = 0.0007  # between two events of a prompt cluster; it divides no timeout
 
 
-class Links(dict):
-    """Links that are up, and keep what is put on them."""
-
-    def __init__(self, names: Iterable[str]) -> None:
-        super().__init__({name: SimpleNamespace(is_up=True, has_backlog=False) for name in names})
-        self.queued: list[AppendEntries] = []
-
-    def put(self, messages: Iterable[AppendEntries]) -> None:
-        self.queued += messages
-
-
 class Leader:
-    """The leader a with its replicator, at a time that the test sets."""
+    """The leader a, at a time that the test sets."""
 
     def __init__(self, voters: str = "abc", witness: str = "") -> None:
         self.core = lead(server("a", voters, witness=witness))
-        self.links, self.now_s = Links(voters[1:]), 100.0
-        self.replicator = Replicator(
-            nullcontext(), self.core, None, self.links, submit_task=None, on_snapshot_due=None
-        )
-        self.timeout_s: float | None = None
+        self.links = {name: SimpleNamespace(is_up=True, has_backlog=False) for name in voters[1:]}
+        self.now_s, self.next_s = 100.0, math.inf
+        self.notified = ""
 
     def iterate(self, after_s: float = 0.0) -> dict[str, AppendEntries]:
         self.now_s += after_s
-        self.timeout_s = self.replicator.queue_due_locked(self.now_s)
-        sent, self.links.queued = {each.to: each for each in self.links.queued}, []
+        sent, self.next_s = self.core.due_appends(self.links, self.now_s)
         return sent
 
     def sleep(self) -> dict[str, AppendEntries]:
-        """Iterate when the replicator has asked for it."""
-        assert self.timeout_s is not None
-        return self.iterate(self.timeout_s + 1e-9)
+        """Iterate when the policy has asked for it."""
+        assert self.now_s < self.next_s < math.inf
+        self.now_s = self.next_s
+        return self.iterate()
+
+    def subscribe(self, name: str, *, is_for_all: bool = False) -> None:
+        self.core.leadership.subscribe(CommitSubscription(name, "a", self.core.term, is_for_all))
+
+    def tick(self, count: int) -> None:
+        """Let ticks pass, and send the heartbeats that they cause."""
+        for _ in range(count):
+            self.core.leadership.tick()
+        self.iterate()
 
     def propose(self, data: bytes = b"x") -> dict[str, AppendEntries]:
         self.core.propose([data])
@@ -56,11 +53,11 @@ class Leader:
         return sent
 
     def write(self, fastest_first: str = "bc", took_s: float = STEP_S) -> str:
-        """Commit an entry, and return who was sent it."""
+        """Commit an entry, and return who was sent it. ``notified`` is who was sent the commit."""
         sent = self.propose()
         acknowledge(self.core, *(name for name in fastest_first if name in sent))
         assert self.core.log.commit_index == self.core.log.last_index
-        assert not self.iterate(took_s)
+        self.notified = "".join(self.iterate(took_s))
         return "".join(sent)
 
 
@@ -68,6 +65,7 @@ def test_follower_that_the_commit_did_not_need_gets_its_entries_in_one_batch() -
     leader = Leader()
 
     assert [leader.write() for _ in range(4)] == ["bc", "b", "b", "b"]
+    assert not leader.notified
     (batch,) = leader.sleep().values()
 
     assert (batch.to, len(batch.entries), batch.commit_index) == ("c", 3, 5)
@@ -123,7 +121,7 @@ def test_spare_gets_the_entries_when_the_commit_is_late() -> None:
     leader.write()
 
     assert [*leader.propose()] == ["b"]
-    assert leader.timeout_s == pytest.approx(LATE_S)
+    assert leader.next_s - leader.now_s == pytest.approx(LATE_S)
     assert [*leader.sleep()] == ["c"]
 
 
@@ -138,10 +136,12 @@ def test_nothing_is_held_back_while_commits_are_slow() -> None:
 @pytest.mark.parametrize(
     "make_wanted",
     [
-        lambda leader: leader.replicator.serve_promptly("c", leader.now_s),
+        lambda leader: leader.subscribe("c"),
+        lambda leader: leader.subscribe("b", is_for_all=True),
+        lambda leader: leader.core.leadership.await_commit("c", leader.core.read_index()),
         lambda leader: leader.core.transfer_leadership_to("c"),
     ],
-    ids=["a client waits", "it is to lead"],
+    ids=["it subscribes", "another waits for all", "it reads", "it is to lead"],
 )
 def test_spare_gets_the_entries_at_once_when(make_wanted: Callable[[Leader], None]) -> None:
     leader = Leader()
@@ -152,13 +152,14 @@ def test_spare_gets_the_entries_at_once_when(make_wanted: Callable[[Leader], Non
     assert len(leader.iterate()["c"].entries) == 1
 
 
-def test_follower_whose_clients_have_left_becomes_a_spare_again() -> None:
+def test_follower_whose_subscription_has_expired_becomes_a_spare_again() -> None:
     leader = Leader()
-    leader.replicator.serve_promptly("c", leader.now_s)
+    leader.subscribe("c")
 
-    assert [leader.write() for _ in range(2)] == ["bc", "bc"]
-    leader.now_s += PROMPT_S
-    assert [leader.write() for _ in range(2)] == ["bc", "b"]
+    leader.tick(SUBSCRIPTION_TICKS - 1)
+    assert [(leader.write(), leader.notified) for _ in range(2)] == [("bc", "c")] * 2
+    leader.tick(1)
+    assert [(leader.write(), leader.notified) for _ in range(2)] == [("b", "")] * 2
 
 
 def test_spare_answers_a_heartbeat_round_without_waiting_for_its_disk() -> None:
@@ -183,17 +184,60 @@ def test_spare_that_is_more_than_one_append_behind_does_not_wait() -> None:
     assert "c" in leader.iterate()
 
 
-def test_commit_index_gets_its_own_message_sooner_where_clients_are() -> None:
+def test_commit_is_sent_at_once_where_it_is_awaited_and_later_elsewhere() -> None:
     leader = Leader()
-    leader.replicator.serve_promptly("c", leader.now_s)
-    leader.write()
-    committed_s = leader.now_s
+    leader.subscribe("c")
+    leader.propose()
 
-    assert [*leader.sleep()] == ["c"]
-    assert leader.now_s - committed_s == pytest.approx(COMMIT_NOTIFY_DELAY_S, abs=1e-6)
+    acknowledge(leader.core, "b", "c")
+
+    assert leader.core.leadership.has_awaited_commit
+    assert {name: each.commit_index for name, each in leader.iterate().items()} == {"c": 2}
+    assert not leader.core.leadership.has_awaited_commit
+    assert leader.next_s - leader.now_s == pytest.approx(BATCH_S)
     assert [*leader.sleep()] == ["b"]
-    assert leader.now_s - committed_s == pytest.approx(BATCH_S, abs=1e-6)
-    assert leader.timeout_s is None
+    assert leader.next_s == math.inf
+
+
+def test_awaited_commit_travels_with_entries_if_there_are_any() -> None:
+    leader = Leader()
+    leader.subscribe("b")
+    leader.propose()
+    leader.core.propose([b"next"])
+
+    acknowledge(leader.core, "b", index=2)
+
+    append = leader.iterate()["b"]
+    assert (append.commit_index, len(append.entries)) == (2, 1)
+    assert not leader.iterate()
+
+
+def test_follower_with_one_write_gets_its_commit_and_then_batches_again() -> None:
+    leader = Leader()
+    assert [leader.write() for _ in range(2)] == ["bc", "b"]
+
+    leader.core.leadership.await_commit("c", leader.core.log.last_index + 1)
+
+    assert [(leader.write(), leader.notified) for _ in range(2)] == [("bc", "c"), ("b", "")]
+
+
+def test_awaited_entries_once_committed_do_not_wait_for_the_followers_disk() -> None:
+    leader = Leader()
+    leader.subscribe("c")
+    assert [leader.write("b") for _ in range(2)] == ["bc", "b"]
+
+    assert leader.notified == "c"
+    assert leader.core.leadership.progress["c"].sent_commit == leader.core.log.last_index
+
+
+def test_nothing_is_pipelined_into_a_link_that_is_full() -> None:
+    leader = Leader()
+    leader.subscribe("c")
+    leader.write("b")
+    leader.links["c"].has_backlog = True
+
+    assert (leader.write("b"), leader.notified) == ("b", "")
+    assert "c" not in leader.iterate(LATE_S)
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -218,14 +262,14 @@ def test_every_follower_learns_of_every_commit_by_the_timeouts_alone(seed: int) 
         if unanswered and rng.random() < 0.7:
             answer_one()
         elif rng.random() < 0.05:
-            leader.replicator.serve_promptly(rng.choice(followers), leader.now_s - PROMPT_S + 0.02)
+            leader.core.leadership.await_commit(rng.choice(followers), leader.core.log.last_index)
         else:
             deliver(leader.propose())
     for _ in range(100):
         if unanswered:
             answer_one()
-        elif leader.timeout_s is not None:
+        elif leader.next_s < math.inf:
             deliver(leader.sleep())
 
-    assert leader.timeout_s is None
+    assert leader.next_s == math.inf
     assert known_commits == dict.fromkeys(followers, leader.core.log.last_index)

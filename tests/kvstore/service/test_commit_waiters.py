@@ -1,0 +1,73 @@
+"""Which clients make their node subscribe to commits: when they begin to wait, and until they leave."""
+
+from __future__ import annotations
+
+from unittest.mock import Mock
+
+import pytest
+
+from kvstore.server.listener import TCPServer
+from kvstore.version import PROGRAM
+from tests.raft.support.clock import SteppedClock
+from tests.support.cluster import eventually
+from tests.support.prompt_node import PromptNode, RawClient, agree_on
+
+
+@pytest.fixture
+def expect_commits(server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch) -> Mock:
+    agree_on(node.store, PROGRAM.level)
+    server.service.feeds.set_keyspace_events("KA")
+    monkeypatch.setattr(node.peers, "expect_commits", mock := Mock())
+    return mock
+
+
+@pytest.mark.parametrize(
+    "request_line",
+    [
+        "BLPOP q 0",
+        "XREAD BLOCK 0 STREAMS s $",
+        "SUBSCRIBE __keyspace@0__:k",
+        "PSUBSCRIBE *",
+        "CLIENT TRACKING ON",
+        "FOLLOW k",
+    ],
+)
+def test_client_that_waits_subscribes_its_node_until_it_leaves(
+    server: TCPServer, clock: SteppedClock, expect_commits: Mock, request_line: str
+) -> None:
+    def is_renewed() -> bool:
+        expect_commits.reset_mock()
+        clock.advance(0.1)
+        return expect_commits.called
+
+    client = RawClient(server)
+    client.send_lines(request_line)
+
+    eventually(lambda: expect_commits.called, "the node subscribes before any cron")
+    assert is_renewed()
+    client.file.close()
+    client.sock.close()
+    eventually(lambda: not is_renewed(), "the renewals end")
+
+
+@pytest.mark.parametrize(
+    ("events", "request_line"),
+    [
+        ("KA", "SUBSCRIBE news"),
+        ("KA", "PSUBSCRIBE news:*"),
+        ("KA", "SSUBSCRIBE __keyspace@0__:k"),
+        ("KA", "MONITOR"),
+        ("", "PSUBSCRIBE *"),
+    ],
+)
+def test_client_that_waits_for_nothing_in_the_log_leaves_its_node_the_batches(
+    server: TCPServer, clock: SteppedClock, expect_commits: Mock, events: str, request_line: str
+) -> None:
+    server.service.feeds.set_keyspace_events(events)
+    client = RawClient(server)
+
+    client.send_lines(request_line)
+    client.file.readline()
+    clock.advance(0.1)
+
+    assert not expect_commits.called

@@ -1,0 +1,79 @@
+"""Real nodes whose clock stands still: whatever completes has waited for no timer."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from raft.core.messages import PeerVersion
+from tests.raft.support.clock import SteppedClock
+from tests.raft.support.trio import ENDLESS, Server, Trio
+from tests.raft.support.waits import eventually
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def trio(tmp_path: Path) -> Iterator[Trio]:
+    trio, clock = Trio(tmp_path, ENDLESS), SteppedClock()
+    trio.clock = clock
+
+    def is_led() -> bool:
+        statuses = [server.status for server in trio.servers]
+        return all(each.has_caught_up and each.leader == statuses[0].leader for each in statuses)
+
+    try:
+        trio.start()
+        clock.advance_until(is_led, "one of them leads")
+        yield trio
+    finally:
+        trio.stop()
+    assert not [error for server in trio.servers for error in server.fatal]
+
+
+def write_and_await(leader: Server, *followers: Server) -> None:
+    """Write twice, because only the first write finds out who is a spare."""
+    for value in "12":
+        leader.trio.await_applied(leader.set("k", value), followers)
+
+
+def test_read_on_any_follower_gets_the_commit_of_another_nodes_write(trio: Trio) -> None:
+    leader = trio.leader()
+
+    for number, follower in enumerate(2 * trio.others(leader)):
+        leader.set("k", str(number))
+        follower.node.read_barrier(forward_to_leader=True)
+
+        assert follower.holds("k") == b"%d" % number
+
+
+def test_follower_that_expects_commits_gets_them_from_this_leader_and_the_next(trio: Trio) -> None:
+    leader = trio.leader()
+    waiting, other = trio.others(leader)
+
+    waiting.node.peers.expect_commits()
+    write_and_await(leader, waiting)
+    write_and_await(trio.elect(other), waiting)
+
+
+def test_follower_that_waits_for_all_has_every_follower_served(trio: Trio) -> None:
+    leader = trio.leader()
+
+    trio.others(leader)[0].node.replicate_promptly()
+
+    write_and_await(leader, *trio.others(leader))
+
+
+def test_request_of_an_older_follower_stands_for_its_subscription(trio: Trio) -> None:
+    leader = trio.leader()
+    older = trio.others(leader)[0]
+    member_id, links = older.member.member_id, leader.driver.links
+    eventually(lambda: member_id in links.connected, "it has dialled the leader")
+    with leader.driver.lock:
+        links.versions[member_id] = PeerVersion(1, "0.8.0", 8)
+
+    older.node.read_barrier(forward_to_leader=True)
+
+    write_and_await(leader, older)

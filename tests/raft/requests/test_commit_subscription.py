@@ -1,0 +1,69 @@
+"""A follower's subscription to commits: sent rarely, renewed in time, repeated to a new leader."""
+
+from __future__ import annotations
+
+import pytest
+
+from raft.core.consensus import RaftCore
+from raft.core.leadership import SUBSCRIPTION_TICKS
+from raft.core.messages import AppendEntries, CommitSubscription, PeerVersion
+from raft.requests.commit_subscription import CommitSubscriber
+from tests.raft.support.raft_servers import lead, server
+
+
+@pytest.fixture
+def follower() -> RaftCore:
+    core = server("a", "abc")
+    core.step(AppendEntries("b", "a", 3, 0, 0, (), 0, 0))
+    return core
+
+
+def test_follower_where_nobody_waits_sends_nothing(follower: RaftCore) -> None:
+    subscriber = CommitSubscriber(follower)
+
+    subscriber.resync()
+
+    assert subscriber.next_message() is None
+
+
+def test_leader_is_told_once_however_many_waits_begin(follower: RaftCore) -> None:
+    subscriber = CommitSubscriber(follower)
+
+    assert subscriber.expect_commits()
+    assert subscriber.next_message() == CommitSubscription("a", "b", 3)
+    assert not subscriber.expect_commits()
+    assert subscriber.next_message() is None
+
+
+def test_subscription_is_renewed_thrice_in_its_period_until_nobody_waits(
+    follower: RaftCore,
+) -> None:
+    subscriber, sent_ticks = CommitSubscriber(follower), []
+
+    for now_ticks in range(0, 3 * SUBSCRIPTION_TICKS, 10):
+        if now_ticks <= SUBSCRIPTION_TICKS:
+            subscriber.expect_commits()
+        if subscriber.next_message():
+            sent_ticks.append(now_ticks)
+        subscriber.tick(10)
+
+    assert sent_ticks == [0, 100, 200, 300]
+
+
+def test_wait_that_begins_without_a_leader_is_told_to_the_first() -> None:
+    core = server("a", "abc")
+    subscriber = CommitSubscriber(core)
+    subscriber.expect_commits()
+    assert subscriber.next_message() is None
+
+    core.step(AppendEntries("c", "a", 4, 0, 0, (), 0, 0))
+
+    assert subscriber.next_message() == CommitSubscription("a", "c", 4)
+
+
+def test_wait_on_the_leader_does_not_wake_its_loop() -> None:
+    assert not CommitSubscriber(lead(server("a", "abc"))).expect_commits()
+
+
+def test_subscription_is_not_sent_to_an_older_version() -> None:
+    assert not PeerVersion(9, "0.8.0", 8).supports(CommitSubscription("a", "b", 3))
