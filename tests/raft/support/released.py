@@ -23,6 +23,11 @@ class Release(NamedTuple):
     commit: str
     level: int
 
+    @property
+    def protocol(self) -> int:
+        """Its protocol, which was its level until 0.8.0 added a level alone."""
+        return min(self.level, 8)
+
 
 RELEASED: Final = {
     "0.1.0": Release("4b0cb43", 1),

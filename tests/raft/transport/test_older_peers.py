@@ -111,7 +111,7 @@ def test_released_version_reads_the_messages_of_its_level(tmp_path: Path, versio
         check=True,
     )
 
-    program = PeerVersion(1, version, protocol=RELEASED[version].level)
+    program = PeerVersion(1, version, protocol=RELEASED[version].protocol)
     lines = with_current_names(read.stdout).splitlines()
     assert lines == [str(m) if program.supports(m) else "" for m in messages]
 
