@@ -182,15 +182,6 @@ class RaftCore:
             rank = sum(self.is_witness or other < self.member_id for other in others)
             self._timer.on_leader_died(rank)
 
-    def on_candidate_seen(self, request: VoteRequest) -> None:
-        """After the leader's death, campaign sooner if this candidate can't win.
-
-        It can't if its log is behind this one, and it needs the votes of all that are left.
-        """
-        needs_all = len(self.membership.voters) - 1 <= self.membership.quorum
-        if needs_all and not self.log.is_up_to_date(request.last_index, request.last_term):
-            self._timer.on_candidate_lost()
-
     # ---- Early failover ------------------------------------------------------------------------
 
     def monitor(self, ticks: int, now_ms: int, local: LocalHealth) -> None:
@@ -420,6 +411,10 @@ class RaftCore:
                 self.voted_for = message.sender
                 self._timer.reset_elapsed()
                 self._timer.on_voted()
+        # A spare may lack the last entries. If the leader has died and all others' votes are needed,
+        # such a candidate can't win, so this server takes its turn.
+        if not up_to_date and len(self.membership.voters) - 1 <= self.membership.quorum:
+            self._timer.on_candidate_lost()
         self._answer_vote(message, granted=granted)
 
     def _answer_vote(self, request: VoteRequest, *, granted: bool) -> None:

@@ -432,11 +432,6 @@ class Leadership:
             return SnapshotDue(progress.next_index)
         return None
 
-    def has_entries_to_pipeline(self, member_id: MemberId) -> bool:
-        """Whether entries wait only because this follower's answer is not late yet."""
-        progress = self.progress.get(member_id)
-        return progress is not None and progress.may_pipeline_entries(self.log.last_index)
-
     def append_from_disk_entries(
         self, member_id: MemberId, entries: Sequence[Entry]
     ) -> AppendEntries | None:

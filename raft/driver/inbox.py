@@ -36,7 +36,6 @@ from raft.core.messages import (
     ReadIndexRequest,
     SnapshotChunk,
     SnapshotReply,
-    VoteRequest,
 )
 from raft.core.ready import Role
 from raft.core.version import SUBSCRIPTIONS_PROTOCOL
@@ -133,9 +132,7 @@ class Inbox:
                     core.step(message)
                 except ImpossibleMessageError as error:
                     raise FrameError(str(error)) from error
-                if isinstance(message, VoteRequest):
-                    core.on_candidate_seen(message)
-                elif not isinstance(message, AppendEntries | AppendReply):
+                if not isinstance(message, AppendEntries | AppendReply):
                     self._dispatch_chunk_message_locked(message)
 
     def _dispatch_non_core_locked(self, message: Message) -> None:

@@ -94,6 +94,8 @@ class BatchClient:
         ticks = cluster.rng.uniform(0, LATE_TICKS_MAX) if cluster.chance(0.2) else cluster.delay()
         cluster.at(ticks, self._clients.serve, attempt)
         timeout_ticks = cluster.rng.choice((2, 10, 2 * cluster.config.election_ticks_max))
+        if self._clients.are_stopped:  # else retries may come faster than a slow cluster commits
+            timeout_ticks = 10 * cluster.config.election_ticks_max
         cluster.at(timeout_ticks, self.resume, attempt)
 
     def resume(self, attempt: Attempt, answered_count: int = 0) -> None:

@@ -16,6 +16,7 @@ Rule 4: in every fourth history one server is a witness. Its store stays empty.
     network.py      links that are cut
     clocks.py       clocks, right and wrong
     faults.py       what goes wrong, and when
+    replication.py  appends, spares, and waiters
     health.py       pings, and what the failure detector is told
     members.py      servers that join, leave, and lose their disks
     clients.py      requests, and what clients saw
@@ -31,6 +32,7 @@ Rule 4: in every fourth history one server is a witness. Its store stays empty.
 from __future__ import annotations
 
 import logging
+import math
 import random
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import nullcontext
@@ -49,8 +51,8 @@ from raft.core.errors import NewerProgramNeededError
 from raft.core.membership import MemberId, Membership, Snapshot
 from raft.core.messages import (
     FIRST_VERSION,
-    AppendEntries,
     ClockReport,
+    CommitSubscription,
     HashReport,
     Message,
     PeerVersion,
@@ -62,7 +64,7 @@ from raft.core.messages import (
     SnapshotOutcome,
     SnapshotReply,
 )
-from raft.core.ready import DiskReadNeeded, RaftConfig, Ready, Role, SnapshotDue
+from raft.core.ready import RaftConfig, Ready, Role
 from raft.requests.read_index import Lease
 from tests.raft.support.raft_servers import Readers, SimDisk, SimState, membership
 from tests.simulation.batch_clients import BatchClients
@@ -76,6 +78,7 @@ from tests.simulation.ledger import Ledger
 from tests.simulation.members import Members
 from tests.simulation.network import Network
 from tests.simulation.pipelines import Pipelines
+from tests.simulation.replication import Replication
 from tests.simulation.request_tracker import NODE_TICKS, SimRequestTracker
 from tests.simulation.service import PendingRequests, Service
 from tests.simulation.torn_writes import is_torn
@@ -107,6 +110,9 @@ LEAVING_TICKS = 30  # at most, from when a server learns that it was removed unt
 def _config(rng: random.Random, *, reads_by_lease: bool) -> RaftConfig:
     # With a long lease there is time to elect another leader before the old one hears of it.
     timeout_ticks = rng.choice(((10, 20), (30, 40))) if reads_by_lease else (10, 20)
+    append_bytes_max = rng.choice((1, 150, 1000))  # 1: each entry is a message of its own
+    # With one entry a round trip, chunks that queue would count as stalled again and again.
+    stalled_ticks = rng.choice((5, 60)) if append_bytes_max > 1 else 60
     return RaftConfig(
         heartbeat_ticks=3,
         election_ticks_min=timeout_ticks[0],
@@ -120,11 +126,11 @@ def _config(rng: random.Random, *, reads_by_lease: bool) -> RaftConfig:
         tick_ms=DETECTOR_TICK_MS,
         own_transfer_ticks=5,
         stalled_log_ticks=rng.choice((6, 40)),
-        append_bytes_max=rng.choice((1, 150, 1000)),  # 1: each entry is a message of its own
+        append_bytes_max=append_bytes_max,
         uncommitted_bytes_max=rng.choice((400, 100_000)),
         chunk_threshold_bytes=rng.choice((45, 80, 80)),  # 45: most commands are long
         chunk_bytes=rng.choice((25, 60)),
-        stalled_ticks_max=NODE_TICKS * rng.choice((5, 60)),
+        stalled_ticks_max=NODE_TICKS * stalled_ticks,
         learner_ticks_max=rng.choice((40, 6000)),
         catch_up_ticks_max=rng.choice((100, 60_000)),
     )
@@ -196,6 +202,8 @@ class SimServer(ObservedServer):
         self.begun: Iterator[Result] | None = None
         # The links: followers for which entries are being read from the disk.
         self.reading: set[MemberId] = set()
+        self.replicates_at = math.inf  # when the replication policy wants to be asked again
+        self.waits_until = 0.0  # a client here waits for commits
         # States that are saved, sent, received, installed.
         self.saving: Flush | None = None
         self.sending: dict[MemberId, Sending] = {}
@@ -292,6 +300,7 @@ class SimCluster(World):
         self.audits = HashChecks(self)
         self.clocks = Clocks(self)
         self.health = Health(self)
+        self.replication = Replication(self)
 
     @property
     def has_level_1(self) -> bool:
@@ -367,7 +376,7 @@ class SimCluster(World):
     def _link_up(server: SimServer, other: MemberId) -> None:
         server.core.leadership.on_connected(other)
         if other == server.core.leader_id:
-            server.callers.node.forwarder.resync()
+            server.callers.node.on_new_leader_link()
 
     def sleeps(self, server: SimServer, action: Callable[..., None], *args: object) -> bool:
         """Whether the server is suspended. If so, ``action`` follows when it wakes up."""
@@ -405,6 +414,7 @@ class SimCluster(World):
             self.service.cron(server)
         self.audits.compare(server)
         server.callers.tick()
+        self.replication.tick(server)
         self.after_step(server)
         self.later(server.tick_length, server, self._tick)
 
@@ -450,7 +460,7 @@ class SimCluster(World):
         self.health.send_immediate(server)
         if not self.chance(self.fault_rates.late):
             self._write(server)
-        self._push(server)
+        self.replication.send_due(server)
         if not self.chance(self.fault_rates.late):
             self._apply(server)
         for index, tokens in server.readers.take():
@@ -488,7 +498,8 @@ class SimCluster(World):
         del self.servers[server.name]
         self.pipelines.on_end(server)
 
-    def _sync_ticks(self) -> float:
+    def sync_ticks(self) -> float:
+        """Draw how long a disk takes."""
         ticks = self.rng.uniform(0.01, self.fault_rates.sync_ticks)
         return ticks * 10 if self.chance(self.fault_rates.stall) else ticks
 
@@ -507,7 +518,7 @@ class SimCluster(World):
             server.writing, server.unsynced = True, ready
             if ready.log_base is None:
                 hangs = max(0, server.disk_hangs_until - self.now)
-                self.later(hangs + self._sync_ticks(), server, self._synced, ready)
+                self.later(hangs + self.sync_ticks(), server, self._synced, ready)
             else:
                 self._next_step(server, self._synced, ready)
 
@@ -526,54 +537,6 @@ class SimCluster(World):
     def _advance(self, server: SimServer, ready: Ready) -> None:
         server.writing, server.writing_ticks = False, 0
         server.core.advance(ready)
-        self.after_step(server)
-
-    def _push(self, server: SimServer) -> None:
-        core = server.core
-        peers = list(core.leadership.progress)
-        if self.chance(self.habits.looks / 10):  # there are links to servers that are no followers
-            peers += [name for name in self.servers if name not in core.leadership.progress]
-        for peer in peers:
-            if self.chance(self.fault_rates.late):
-                continue
-            # A link looks for entries by itself, or the core is asked what is due.
-            reported = self.chance(self.habits.looks) or self.chance(self.habits.commits_told)
-            while peer not in server.reading:
-                is_late = (
-                    core.leadership.has_entries_to_pipeline(peer)
-                    and has_pings(server)
-                    and self.chance(self.habits.pipelines)
-                )
-                append = core.leadership.next_append_for_follower(
-                    peer, send_commit=reported, is_late=is_late
-                )
-                if append is None:
-                    break
-                if isinstance(append, SnapshotDue):
-                    self.add_trace(f"{server.name} has no entry {append.needed_index} for {peer}")
-                    server.core.leadership.snapshot_started(peer)
-                    self.later(self._sync_ticks(), server, self._open_state, peer, core.term)
-                elif isinstance(append, DiskReadNeeded):
-                    self.counts["entries on disk"] += 1
-                    server.reading.add(peer)
-                    self.later(self._sync_ticks(), server, self._read_disk, peer, append)
-                else:
-                    assert isinstance(append, AppendEntries), append
-                    self.counts["appends pipelined"] += is_late and bool(append.entries)
-                    self.send(server, append)
-
-    def _read_disk(self, server: SimServer, peer: MemberId, wanted: DiskReadNeeded) -> None:
-        entries = server.disk.read(wanted.first, wanted.last, self.config.append_bytes_max)
-        ticks = self.rng.uniform(0, 20) if self.chance(self.fault_rates.slow_read) else 0
-        self.later(ticks, server, self._send_read, peer, entries)
-
-    def _send_read(self, server: SimServer, peer: MemberId, entries: list[Entry]) -> None:
-        server.reading.discard(peer)
-        append = server.core.leadership.append_from_disk_entries(peer, entries)
-        if append is None:
-            self.counts["read in vain"] += 1
-        else:
-            self.send(server, append)
         self.after_step(server)
 
     def _apply(self, server: SimServer) -> None:
@@ -692,7 +655,7 @@ class SimCluster(World):
 
     def _next_step(self, server: SimServer, step: Callable[..., None], *args: object) -> None:
         """Take the next step of a save or an installation, unless the server crashes before it."""
-        ticks = self._sync_ticks()
+        ticks = self.sync_ticks()
         if self.chance(self.fault_rates.slow_step):
             ticks += self.rng.uniform(1, self.fault_rates.slow_ticks)  # a big state
         self.later(ticks, server, step, *args)
@@ -772,9 +735,10 @@ class SimCluster(World):
         """Send a state to a follower that does not need it: a state may come at any time."""
         idle = peer in server.core.leadership.progress and peer not in server.sending
         if idle and not server.core.is_witness and server.disk.state.snapshot.index > 0:
-            self._act(server, self._open_state, peer, server.core.term)
+            self._act(server, self.open_state, peer, server.core.term)
 
-    def _open_state(self, server: SimServer, peer: MemberId, term: int) -> None:
+    def open_state(self, server: SimServer, peer: MemberId, term: int) -> None:
+        """Begin to send the saved state, if the server still leads this term."""
         if not self._still_leads(server, term):
             return
         snapshot_id = self.rng.randrange(1, 1 << 64)
@@ -937,12 +901,14 @@ class SimCluster(World):
             self.service.on_read_index_request(server, message)
             self.after_step(server)
             return
-        if isinstance(message, ReadIndexReply | Proposal | ProposalReply):
+        if isinstance(message, ReadIndexReply | Proposal | ProposalReply | CommitSubscription):
             server.callers.on_message(message)
             self.after_step(server)
             return
         self.invariants.before_step(server, message)
+        rank = server.core._timer._rank
         server.core.step(message)
+        self.counts["early campaigns"] += server.core._timer._rank < rank
         if isinstance(message, SnapshotChunk):
             self._on_chunk(server, message)
         elif isinstance(message, SnapshotReply):

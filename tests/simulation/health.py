@@ -15,10 +15,11 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING
 from unittest.mock import patch
 
-from raft.core import failure_detector, transfer_policy
+from raft.core import failure_detector, leadership, replication_policy, transfer_policy
 from raft.core.failure_detector import LocalHealth
 from raft.core.messages import Ping
 from raft.core.version import PINGS_PROTOCOL
+from tests.simulation.request_tracker import NODE_TICKS
 
 if TYPE_CHECKING:
     from tests.simulation.cluster import SimCluster, SimServer
@@ -36,7 +37,7 @@ EVENTS = {
 
 @contextmanager
 def short_times() -> Iterator[None]:
-    """Shorten the times of the detector and the transfer policy that are not in ``RaftConfig``."""
+    """Scale the core's times that are not in ``RaftConfig`` to simulated ticks."""
     with (
         patch.multiple(
             failure_detector,
@@ -59,6 +60,8 @@ def short_times() -> Iterator[None]:
             BUSY_MS=1000,
             PREFERRED_MS=5000,
         ),
+        patch.multiple(replication_policy, LATE_S=1.0, BATCH_S=2.0),
+        patch.multiple(leadership, SUBSCRIPTION_TICKS=leadership.SUBSCRIPTION_TICKS // NODE_TICKS),
     ):
         yield
 

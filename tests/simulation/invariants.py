@@ -41,6 +41,7 @@ from raft.core.membership import MemberId, Membership
 from raft.core.messages import (
     AppendEntries,
     AppendReply,
+    CommitSubscription,
     HashReport,
     Message,
     Proposal,
@@ -390,7 +391,7 @@ class Invariants:
 
     def on_send(self, server: ObservedServer, message: Message) -> None:
         """A message leaves, so what it promises must be on disk at this moment."""
-        if isinstance(message, HashReport | Proposal | ProposalReply):
+        if isinstance(message, HashReport | Proposal | ProposalReply | CommitSubscription):
             return  # it promises nothing
         saved = server.disk.hard_state
         asks = isinstance(message, VoteRequest | VoteReply) and message.pre_vote

@@ -26,6 +26,7 @@ from raft.core.entries import Entry
 from raft.core.membership import MemberId
 from raft.core.messages import (
     FIRST_VERSION,
+    CommitSubscription,
     DiskSpace,
     Message,
     PeerVersion,
@@ -179,7 +180,9 @@ class SimRequestTracker:
         if (question := self.node.read_index_client.next_request()) is not None:
             self._cluster.send(self._server, question)
 
-    def on_message(self, message: ReadIndexReply | Proposal | ProposalReply) -> None:
+    def on_message(
+        self, message: ReadIndexReply | Proposal | ProposalReply | CommitSubscription
+    ) -> None:
         """Another server has something to say about reads or writes."""
         match message:
             case ReadIndexReply():
@@ -188,6 +191,8 @@ class SimRequestTracker:
                 self.node.proposals.append(message)
             case ProposalReply():
                 self.node.on_proposal_reply(message)
+            case CommitSubscription():
+                self._server.core.leadership.subscribe(message)
 
     def answer(self) -> None:
         """Notify the callers whose requests have finished."""

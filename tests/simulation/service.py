@@ -347,6 +347,7 @@ class Service:
     ) -> None:
         ids = question.to, question.sender, question.term, question.number
         now_ms = server.cluster_clock.now_ms()
+        server.core.leadership.await_commit(question.sender, request.read_index)
         self._cluster.send(server, ReadIndexReply(*ids, request.read_index, now_ms))
 
     def leadership_lost(self, server: SimServer) -> None:

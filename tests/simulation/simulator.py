@@ -8,7 +8,7 @@
 and ``tests/simulation/clients.py`` say what is checked. ``--help`` explains the printed lines.
 The exit status is 1 if a history fails, and 2 if clients had too few replies to prove anything.
 
-The failure detector's times are shortened here. ``tests/raft/support/timed_cluster.py`` tests the defaults.
+The times of the failure detector and the replication policy are scaled here. ``tests/raft/support/timed_cluster.py`` tests the defaults.
 """
 
 from __future__ import annotations

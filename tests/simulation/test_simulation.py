@@ -30,7 +30,17 @@ STACK_S = 900
 Histories = Callable[[int], AsyncResult[Counter[str]]]
 
 # How often each thing has to happen in all histories together: what never happens is not tested.
+POLICY_EXPECTED = {
+    "entries held back from a spare": 10_000,
+    "batches sent to a spare": 3000,
+    "appends pipelined": 10_000,
+    "commits sent alone to a subscriber": 10_000,
+    "commits sent alone to others": 5000,
+    "subscriptions expired": 200,
+    "early campaigns": 50,
+}
 EXPECTED = {
+    **POLICY_EXPECTED,
     "elections": 400,
     "lulls": 200,
     "leaders lost in the calm": 100,
@@ -149,7 +159,6 @@ EXPECTED = {
     "automatic transfers: preferred": 10,
     "steps down after a failed transfer": 8,
     "TimeoutNow while writing": 10,
-    "appends pipelined": 10_000,
     "ticks with a stalled log": 1000,
     "pings not sent to an older program": 1000,
     **{f"cut: {shape}": 20 for shape in ("ring", "chain", "split", "swizzle", "bridge", "one way")},
@@ -186,6 +195,20 @@ def test_simulation_of_many_seeds_breaks_no_invariant(histories: Histories, firs
     """Whatever fails, Raft's safety holds (figure 3 of the paper), and clients see one store."""
     for history in [histories(seed) for seed in SEEDS[first : first + SEEDS_PER_TEST]]:
         history.get()
+
+
+@pytest.mark.proof
+def test_simulation_reaches_every_branch_of_the_default_replication_policy(
+    histories: Histories,
+) -> None:
+    """The first few histories do."""
+    missing = set(POLICY_EXPECTED)
+    for seed in SEEDS:
+        missing -= {*+histories(seed).get()}
+        if not missing:
+            break
+
+    assert not missing
 
 
 @pytest.mark.proof

@@ -27,6 +27,7 @@ from kvstore.protocol.command_spec import ONE_KEY, CommandSpec
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.version import PROGRAM
 from raft.core.messages import FIRST_VERSION, PeerVersion
+from raft.core.version import PINGS_PROTOCOL
 from tests.support.program import ROOT
 
 NEXT: Final = PeerVersion(PROGRAM.level + 1, "next")
@@ -61,7 +62,8 @@ def program_of(level: int) -> SimProgram:
     """The program of this level."""
     if level == PROGRAM.level:
         return SimProgram(PROGRAM, *(sys.modules[name] for name in _MODULES[1:]))
-    program = NEXT if level == NEXT.level else FIRST_VERSION._replace(level=level, protocol=level)
+    older = FIRST_VERSION._replace(level=level, protocol=min(level, PINGS_PROTOCOL))
+    program = NEXT if level == NEXT.level else older
     copies = {name: ModuleType(name) for name in _MODULES}
     originals = {name: sys.modules[name] for name in _MODULES}
     sys.modules.update(copies)

@@ -73,10 +73,8 @@ class Tendencies(NamedTuple):
     """The probabilities of choices that may be made in more than one way, each of which is right."""
 
     links_up: float  # a server hears of a new connection to a server that has started or is back
-    # A link looks for entries by itself, without asking the core whether there are any.
-    looks: float
-    commits_told: float  # a link sends also when nothing but the commit index is new
-    pipelines: float  # a link sends entries though earlier ones are unanswered
+    backlogs: float  # a link is full, so that no entries are pipelined
+    waits: float  # in a tick, a client begins to wait for commits on a server
     picks_leader: float  # a fault strikes a leader, not any server
     picks_anyone: float  # a change is asked of any server, not of the leader
     hands_over_at_once: float  # the leadership is handed over soon after a learner was added
@@ -94,9 +92,8 @@ def draw_tendencies(rng: random.Random) -> Tendencies:
     """Draw the tendencies of a seed."""
     return Tendencies(
         links_up=rng.choice((0, 0.5, 0.9)),
-        looks=rng.choice((0, 0.1, 0.5)),
-        commits_told=rng.choice((0, 0.9, 1)),
-        pipelines=rng.choice((0, 0.1, 1)),
+        backlogs=rng.choice((0, 0, 0.9)),
+        waits=rng.choice((0, 0.01, 0.1)),
         picks_leader=rng.choice((0.3, 0.6, 0.9)),
         picks_anyone=rng.choice((0, 0.1, 0.3)),
         hands_over_at_once=rng.choice((0, 1, 1)),

@@ -22,9 +22,9 @@ def test_entries_wait_for_the_last_answer_until_it_is_late() -> None:
     core = lead()
 
     assert sends(core, is_late=False) == [2]
-    assert not core.leadership.has_entries_to_pipeline("b")
+    assert not core.leadership.progress["b"].may_pipeline_entries(core.log.last_index)
     assert sends(core, is_late=False) == []
-    assert core.leadership.has_entries_to_pipeline("b")
+    assert core.leadership.progress["b"].may_pipeline_entries(core.log.last_index)
     assert sends(core) == [3, 4]
     assert sends(core) == [5]
 

@@ -314,9 +314,7 @@ def test_follower_takes_the_turn_of_a_candidate_that_cannot_win_without_its_vote
     replies(core, heartbeat(sender="b", to="c", last=(2, 1)))
     core.on_leader_died("b")
 
-    core.on_candidate_seen(
-        VoteRequest("a", "c", 2, *candidates_last, pre_vote=True, transfer=False)
-    )
+    replies(core, VoteRequest("a", "c", 2, *candidates_last, pre_vote=True))
 
     [pause] = ticks_between_campaigns(core, 1)
     assert 10 * rank + 2 <= pause <= 10 * rank + 5

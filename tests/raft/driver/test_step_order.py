@@ -292,20 +292,6 @@ def test_leader_when_its_disk_hangs_under_the_loop_then_commits_with_the_followe
     eventually(lambda: core.log.stable_index >= index, "the leader has written it")
 
 
-def test_vote_request_is_shown_to_the_election_timer(
-    trio: Trio, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    server, other = trio.servers[:2]
-    server.start()
-    seen: list[VoteRequest] = []
-    monkeypatch.setattr(server.driver.core, "on_candidate_seen", seen.append)
-    request = VoteRequest(other.member.member_id, server.member.member_id, 2, 0, 0, True, False)
-
-    server.inbox.on_messages([request])
-
-    assert seen == [request]
-
-
 # ---- States: what is old, repeated or not saved ------------------------------------------------
 
 
