@@ -37,6 +37,7 @@ from raft.driver.leader_eligibility import LeaderEligibility
 from raft.driver.peers import Peers
 from raft.driver.timer import Ticker
 from raft.requests.pending import PendingRequest, wait_for
+from raft.requests.tracker import WritableLeader
 from raft.status import NodeStatus, collect_status, stall_reason
 from raft.storage.wal import ReplicationLog
 from raft.transport.links import PeerLink, PeerLinks
@@ -277,6 +278,7 @@ class RaftNode:
         needs_timestamp: bool = False,
         admitted_index: int | None = None,
         preserve_order: bool = False,
+        only_in_term: int = 0,
     ) -> None:
         """Replicate commands without blocking. Continues in ``on_done``, normally on raft-loop.
 
@@ -293,6 +295,9 @@ class RaftNode:
         With ``forward_to_leader``, a follower forwards the commands to the leader. If there is
         none, or it loses the leadership, ``on_done`` gets AskAgainError as soon as another leader
         accepts writes, provided that the commands were definitely not executed.
+
+        With ``only_in_term``, this node appends the commands as the leader of that term, or nobody
+        does: ``on_done`` then gets AskAgainError.
 
         ``needs_timestamp`` says that the commands have no timestamp yet: the node that appends them
         has the state machine add it (``StateMachine.stamped``).
@@ -316,7 +321,7 @@ class RaftNode:
             needs_timestamp=needs_timestamp,
             admitted_index=sys.maxsize if admitted_index is None else admitted_index,
         )
-        pending.preserve_order = preserve_order
+        pending.preserve_order, pending.only_in_term = preserve_order, only_in_term
         pending.ack_before_apply = ack_before_apply and self.config.async_replication
         with self._assertion_guard, driver.core_lock:
             driver.tracker.write(pending)
@@ -341,6 +346,11 @@ class RaftNode:
                 core.leadership.subscribe(subscription)
             else:
                 driver.links.put([subscription])
+
+    def _writable_leader(self) -> WritableLeader | None:
+        """See ``RequestTracker.writable_leader``."""
+        with self._lock:
+            return self.driver.tracker.writable_leader()
 
     def wait_until_applied(self) -> int:
         """Block until everything proposed before this call is applied. Returns the term.

@@ -40,9 +40,10 @@ from kvstore.access.users import User
 from kvstore.commands import registry
 from kvstore.data.engine.unique_timestamps import ASK_FOR_TIME, timestamp_digit_for_term
 from kvstore.errors import BadRequestError, BusyError, KVError, TooLargeError
-from kvstore.protocol.replies import Argv, EncodedReply, Reply, without_traceback
+from kvstore.protocol.replies import Argv, without_traceback
 from kvstore.protocol.resp import decode_error, error_text
-from kvstore.scripts.call_observer import CallReport, ScriptObserver, encode_monitored_calls
+from kvstore.scripts.call_observer import CallReport, ScriptObserver
+from kvstore.scripts.forward_encoding import result_commands
 from kvstore.scripts.script_batch import BatchEncoder, Ceilings, ScriptBatch, locate_step
 from kvstore.scripts.script_cache import ScriptCache
 from kvstore.scripts.script_request import GATE_TIMEOUT_S, ScriptRequest
@@ -52,7 +53,6 @@ from kvstore.scripts.worker_process import SCRIPT_S_MAX, ScriptWorker, WorkerDie
 from kvstore.scripts.write_gate import WriteGate
 from kvstore.state.batch_sessions import ResumeError
 from kvstore.state.entry_payload import NO_ENVELOPE, Write, encode_batch
-from kvstore.state.forwarded_script_entries import encode_script_result
 from kvstore.state.state_machine import StoreMachine
 from kvstore.state.transactions import (
     COMMANDS_BYTES_MAX,
@@ -154,6 +154,7 @@ class ScriptScheduler:
     def submit(self, requests: Sequence[ScriptRequest]) -> None:
         """Queue requests. Each ``on_done`` is called once, on any thread, and must not block.
 
+        It is not called for a request that came by message, if its replies were committed.
         Continues in ``_execute_batch`` on script-scheduler.
         """
         with self._changed:
@@ -296,16 +297,22 @@ class ScriptScheduler:
                 GATE_TIMEOUT_S, 2 * (self._node.clock.now_s() - batch.began_s)
             )
         waiting = self._machine.store.forwarded_scripts
-        # Deduplicate, and drop forwarded requests that an earlier primary has completed.
+        # Deduplicate, and drop posted requests that an earlier primary has completed.
         due = {
             request.name or id(request): request
             for request in batch.requests
-            if not request.name or request.name in waiting
+            if not request.is_posted or request.name in waiting
         }
         if due:
             with self._changed:
                 self._reruns.appendleft([*due.values()])
                 self._changed.notify()
+
+    def _drop_other_terms(self, requests: Sequence[ScriptRequest]) -> Sequence[ScriptRequest]:
+        """Fail the requests that were forwarded for an earlier term, and return the others."""
+        terms = 0, self._node.term
+        _fail_requests([each for each in requests if each.term not in terms], NoLeaderError())
+        return [each for each in requests if each.term in terms]
 
     def _drop_fenced(self, requests: Sequence[ScriptRequest]) -> Sequence[ScriptRequest]:
         """Fail the requests that their batch sessions refuse, and return the others."""
@@ -327,7 +334,7 @@ class ScriptScheduler:
         return [request for request in requests if refusals.get(request) is None]
 
     def _execute_batch(self, requests: Sequence[ScriptRequest]) -> None:
-        if not (requests := self._drop_fenced(requests)):
+        if not (requests := self._drop_fenced(self._drop_other_terms(requests))):
             return
         try:
             if refusal := self._machine.store.migrated_error:
@@ -622,23 +629,20 @@ class ScriptScheduler:
         """Propose the entry, or a read barrier if nothing was written. Continues in ``_notify_clients``."""
         keeps: list[list[Write]] = []
         for number, request in enumerate(batch.requests):
-            has_written = bool(batch.writes[number])
-            keeps.append(request.keep_commands(batch.replies[number], has_written=has_written))
+            replies, writes = batch.replies[number], batch.writes[number]
+            keeps.append(request.keep_commands(replies, has_written=bool(writes)))
             if request.name:
-                batch.writes[number] = [
-                    _forwarded_result_command(request, batch.replies[number], batch.writes[number])
-                ]
+                batch.writes[number] = result_commands(
+                    *(request, replies, writes, batch.calls.monitored.get(number, ())),
+                    has_other_effects=bool(keeps[-1] or batch.messages[number]),
+                )
         self._trim_to_entry_size(batch, keeps)
         on_done = partial(self._notify_clients, batch)
         commands: list[Write] = []
-        for number, (request, writes) in enumerate(zip(batch.requests, batch.writes, strict=True)):
-            commands += keeps[number]
-            if request.wants_argv and (monitored := batch.calls.monitored.get(number)):
-                commands.append(
-                    (NO_ENVELOPE, [b"CALLED", request.name, encode_monitored_calls(monitored)])
-                )
+        for request, writes, kept in zip(batch.requests, batch.writes, keeps, strict=False):
+            commands += kept
             if writes:
-                commands.append(writes[0] if request.name else (NO_ENVELOPE, encode_exec(writes)))
+                commands += writes if request.is_posted else [(NO_ENVELOPE, encode_exec(writes))]
         if commands:
             entry_commands = self._with_evictions(
                 [(NO_ENVELOPE, encode_exec(commands, read_version=batch.read_version))]
@@ -646,9 +650,13 @@ class ScriptScheduler:
             level = self._machine.store.cluster_level.level
             payload = encode_batch(batch.read_version.now_ms, entry_commands, level)
             self._machine.store.cache_decoded(payload, batch.read_version.now_ms, entry_commands)
-            # A new primary may commit it too: after a conflict it is a no-op.
+            # A new primary may append it too, as after a conflict it is a no-op. But the nodes that
+            # have forwarded requests send them again in a new term.
             self._node.propose_later(
-                [payload], on_done, forward_to_leader=self._forward_to_leader(), preserve_order=True
+                *([payload], on_done),
+                forward_to_leader=self._forward_to_leader(),
+                preserve_order=True,
+                only_in_term=max((request.term for request in batch.requests), default=0),
             )
         else:
             self._node.read_later(on_done, needs_timestamp=batch.has_met_expired_keys)
@@ -708,16 +716,10 @@ class ScriptScheduler:
                 count = len(batch.replies[number] or ())
                 write_index = pending.last_index if batch.writes[number] else 0
                 self._observer.record_latency(request.began_s, count, write_index)
-            # Continues in the request's callback, such as ``_finish_script`` in ``batch.py``.
+            elif request.term and batch.writes[number]:
+                continue  # and finds its replies in the entry
+            # Continues in the request's callback, such as ``Attempt._on_script_done``.
             request.on_done(batch.replies[number], pending.last_index)
-
-
-def _forwarded_result_command(
-    request: ScriptRequest, replies: Sequence[Reply] | None, writes: Sequence[Write]
-) -> Write:
-    """Return the command that answers a forwarded request, with its replies and its writes."""
-    encoded = [reply.data for reply in replies or () if isinstance(reply, EncodedReply)]
-    return NO_ENVELOPE, encode_script_result(request.name, encoded, writes)
 
 
 def internal_error(error: Exception) -> KVError:

@@ -79,12 +79,21 @@ class ScriptRequest:
         self.address = address  # the client's
         self.client_name = client_name
         self.name = name
+        # Of a request that came by message: the only term in which it may take effect, and the
+        # scripts that it was promised, by SHA-1.
+        self.term = 0
+        self.codes: dict[bytes, bytes] = {}
         self.wants_argv = wants_argv
         self.touches = touches
         self.has_blocked_clients = has_blocked_clients
         self.began_s = began_s
         self.gate_timeout_s = GATE_TIMEOUT_S
         self.is_slow = False  # it has exceeded SHORT_SCRIPT_S
+
+    @property
+    def is_posted(self) -> bool:
+        """Whether it was forwarded through the replicated state (``kvstore/scripts/posted.py``)."""
+        return bool(self.name) and not self.term
 
     def step_commands(self, step: int) -> Sequence[Argv]:
         """A step's commands for reports, as in ``scripts_first``."""

@@ -129,6 +129,8 @@ class StoreMachine(state_machine.StateMachine):
         with self.lock:
             self.store.context.events = local.changes.events if local.collects_events else None
             applied = self._apply_locked(entries)
+        if applied:
+            local.changes.term = entries[len(applied) - 1].term
         self._report(local.take_changes())
         return applied
 

@@ -954,6 +954,13 @@ class KeyValueStore(ReleasedMembers):
 
     # ---- Forwarded script requests (``kvstore/state/forwarded_script_entries.py``) -------------------
 
+    def _apply_script_reply(self, keys: Keyspace, argv: Argv) -> Reply:
+        """REPLY: report a script request's replies to the observers."""
+        _, name, has_written, calls, *replies = argv
+        result = ScriptResult(name, replies, self.applied_index + 1, has_written == b"1", calls)
+        self.local.changes.script_results.append(result)
+        return OK
+
     def _apply_script_request(self, keys: Keyspace, argv: Argv) -> Reply:
         _, name, text = argv
         self._set_script_request(name, text)
@@ -1242,6 +1249,7 @@ _STORE_COMMANDS: Final[Mapping[bytes, Callable[[KeyValueStore, Keyspace, Argv], 
     b"FENCE": KeyValueStore._apply_fence,
     b"KEEP": KeyValueStore._apply_keep,
     b"SYSTEM": KeyValueStore._apply_system,
+    b"REPLY": KeyValueStore._apply_script_reply,
     b"JOB": KeyValueStore._apply_script_request,
     b"CALLED": KeyValueStore._apply_script_calls,
     b"ANSWER": KeyValueStore._apply_script_result,

@@ -39,6 +39,7 @@ class PendingRequest:
             "needs_timestamp",
             "next_index",
             "on_done",
+            "only_in_term",
             "results",
             "term",
             "read_round",
@@ -78,6 +79,7 @@ class PendingRequest:
         self.cluster_ms: int | None = None
         # Of a write: see ``RaftNode.propose_later``.
         self.ack_before_apply = self.preserve_order = False
+        self.only_in_term = 0
         self.was_held = False  # a write had to wait for a leader: its caller may be gone
         self.results: list[Any] = []
         self.error: RaftError | None = None

@@ -238,6 +238,12 @@ class PendingWrites:
         self._remove(outdated)
         return _with_definite_error(outdated, OutdatedError("the state has changed; try again"))
 
+    def reject_for_other_terms(self, led_term: int) -> list[PendingRequest]:
+        """Fail the queued writes whose ``only_in_term`` is not the term that this node leads (0: none)."""
+        others = [pending for pending in self._queued if pending.only_in_term not in (0, led_term)]
+        self._remove(others)
+        return _with_definite_error(others, AskAgainError()) if others else []
+
     def on_step_down(self, committed_index: int, error: RaftError) -> list[PendingRequest]:
         """Fail the uncommitted writes that were only for this node's leadership.
 

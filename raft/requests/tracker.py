@@ -19,7 +19,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from raft.apply.applier import Applier
 from raft.apply.cluster_clock import ClusterClock
@@ -59,6 +59,13 @@ FORWARDING_LAG_TICKS_MAX: Final = 30
 SLOW_BYTES_PER_S: Final = 1024 * 1024
 # The read_round of a read that this leader could not start yet. No round has this number.
 _NOT_BEGUN: Final = sys.maxsize
+
+
+class WritableLeader(NamedTuple):
+    """A leader that takes writes, and its term."""
+
+    member_id: MemberId
+    term: int
 
 
 class RequestTracker:
@@ -278,8 +285,11 @@ class RequestTracker:
 
     def _write_unchunked(self, pending: PendingRequest) -> None:
         """Like ``write``, with each command as one entry."""
-        if self._core.role is Role.LEADER and not (
-            pending.forward_to_leader and self.writes.has_queued
+        is_next = not (pending.forward_to_leader and self.writes.has_queued)
+        if (
+            self._core.role is Role.LEADER
+            and is_next
+            and pending.only_in_term in (0, self._core.term)
         ):
             try:
                 self._propose(pending)
@@ -304,6 +314,30 @@ class RequestTracker:
             return core.serving_id is not None and self.forwarder.is_open
         is_ready = self._cluster_clock.is_synchronized and not self._lease.must_wait()
         return is_ready and core.leadership.transferee is None and not core.leadership.is_full
+
+    @property
+    def _may_forward(self) -> bool:
+        """Whether this follower's writes may leave for the leader now."""
+        core = self._core
+        # A node that is far behind would answer late. Until it has caught up, its writes wait here.
+        # So do those of a node whose log may have stalled, which can then get a definite error.
+        is_behind = core.leaders_commit_index - self._applier.applied_index > APPLY_LAG_MAX
+        is_lagging = core.lagging_ticks > FORWARDING_LAG_TICKS_MAX
+        return core.is_term_durable and not (is_behind or is_lagging)
+
+    def writable_leader(self) -> WritableLeader | None:
+        """The leader that a write would go to now, perhaps this node; None if it would have to wait.
+
+        This is for requests that the application sends there itself. They count as pending, so
+        call it periodically while they wait. Raises NotLeaderError or NoLeaderError if a write
+        would be refused.
+        """
+        core, self._has_had_requests = self._core, True
+        self._check_can_serve()
+        is_open = self._has_writable_leader if core.role is Role.LEADER else self._may_forward
+        if core.serving_id is None or not is_open:
+            return None
+        return WritableLeader(core.serving_id, core.term)
 
     def _propose(self, pending: PendingRequest) -> None:
         self._check_writable(pending.commands)
@@ -371,19 +405,15 @@ class RequestTracker:
             self._finish_failed(self._chunked_writes.advance())
         if self.writes.has_queued:
             self._finish_failed(self.writes.reject_admitted_before(self.min_admitted_index))
+            led_term = self._core.term if self._core.role is Role.LEADER else 0
+            self._finish_failed(self.writes.reject_for_other_terms(led_term))
             if self._has_writable_leader:
                 self._finish_failed(self.writes.fail_held_writes_for_retry())
         if self._core.role is not Role.LEADER:
             self.proposals.clear()
             if (subscription := self.commit_subscriber.next_message()) is not None:
                 self._links.put([subscription])
-            # A node that is far behind would answer late. Until it has caught up, its writes wait here.
-            # So do those of a node whose log may have stalled, which can then get a definite error.
-            is_behind = (
-                self._core.leaders_commit_index - self._applier.applied_index > APPLY_LAG_MAX
-            )
-            is_lagging = self._core.lagging_ticks > FORWARDING_LAG_TICKS_MAX
-            if self._core.is_term_durable and not (is_behind or is_lagging):
+            if self._may_forward:
                 self._links.put(self.forwarder.next_messages())
             return
         if not (self.writes.has_queued or self.proposals) or self.should_hold_writes():

@@ -52,6 +52,31 @@ MUTANTS: Final = (
         "                if False:\n",
         "tests/kvstore/service/test_consumer_reserve.py::test_script_that_pushes_is_refused_whole_and_another_is_not",
     ),
+    # ---- Forwarded scripts ----
+    Mutant(
+        "forwarded-script-runs-twice",
+        "the primary starts a script request again when its message is repeated",
+        "kvstore/scripts/forward_receiver.py",
+        "s >= sender.floor and s not in sender.started",
+        "s >= sender.floor",
+        "tests/kvstore/scripts/test_forwarded.py::test_repeated_message_starts_nothing_before_or_after_the_floor_has_passed_it",
+    ),
+    Mutant(
+        "settled-script-runs-again",
+        "the primary starts a script request whose message comes after it was forgotten",
+        "kvstore/scripts/forward_receiver.py",
+        "s >= sender.floor and s not in sender.started",
+        "s not in sender.started",
+        "tests/kvstore/scripts/test_forwarded.py::test_repeated_message_starts_nothing_before_or_after_the_floor_has_passed_it",
+    ),
+    Mutant(
+        "script-settled-by-a-heartbeat",
+        "a secondary takes a script for not executed as soon as it hears of a new term",
+        "kvstore/scripts/forwarded.py",
+        "each.term < changes.term",
+        "each.term < self._node.term",
+        "tests/kvstore/scripts/test_forwarded.py::test_request_is_settled_by_an_entry_of_a_later_term_and_by_nothing_less",
+    ),
     # ---- The proxy ----
     Mutant(
         "resent-without-resume",
@@ -963,8 +988,8 @@ MUTANTS: Final = (
         "stalled-follower-forwards",
         "a follower whose log lags forwards writes that it can't answer",
         "raft/requests/tracker.py",
-        "            if self._core.is_term_durable and not (is_behind or is_lagging):\n",
-        "            if self._core.is_term_durable and not is_behind:\n",
+        "        return core.is_term_durable and not (is_behind or is_lagging)\n",
+        "        return core.is_term_durable and not is_behind\n",
         "tests/raft/driver/test_sick_nodes.py::test_follower_when_its_log_stalls_then_refuses_writes_before_forwarding_them",
     ),
     # ---- The log on disk ----

@@ -12,6 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import pytest
 import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
@@ -35,6 +36,7 @@ from raft.core.membership import Identity, Member, Membership, Snapshot
 from raft.core.ready import Role
 from raft.node import RaftNode
 from raft.requests.pending import PendingRequest
+from raft.requests.tracker import WritableLeader
 from raft.status import NodeStatus
 from raft.storage.wal import ReplicationLog
 from raft.transport.listener import PeerListener
@@ -198,6 +200,9 @@ class PromptNode(RaftNode):
         """There is none, or this node would have answered."""
         return None
 
+    def _writable_leader(self) -> WritableLeader | None:
+        return WritableLeader(self.identity.member_id, self.term)
+
     def check_leading(self) -> None:
         """It leads."""
 
@@ -247,6 +252,15 @@ def serving(
 
 def agree_on(store: KeyValueStore, level: int) -> None:
     write(store, b"LEVEL", b"%d" % level, PROGRAM.version.encode(), stamp_ms=0)
+
+
+def forward_scripts_to_itself(server: TCPServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let scripts take the path of a secondary's, with this node as their primary too."""
+    service = server.service
+    itself = Member(service.node.identity.member_id, "node1", "127.0.0.1", 1, 2, voter=True)
+    monkeypatch.setattr(PromptNode, "membership", Membership((itself,)))
+    monkeypatch.setattr(service.node._core, "term", 1)  # that of its entries
+    monkeypatch.setattr(service, "_route_scripts", service.forwarded_scripts.forward)
 
 
 def connect(server: TCPServer) -> socket.socket:

@@ -29,7 +29,7 @@ class ScriptResult(NamedTuple):
 
     name: bytes
     replies: Sequence[bytes]
-    entry_index: int  # of its ANSWER in the log
+    entry_index: int  # of its REPLY or ANSWER in the log
     has_written: bool = False
     calls: bytes = b""  # as ``kvstore/scripts/call_observer.py`` encodes them
 
@@ -43,10 +43,12 @@ class AppliedChanges:
         "is_snapshot",
         "script_results",
         "system_keys",
+        "term",
     )
 
     def __init__(self, *, is_snapshot: bool = False) -> None:
         self.is_snapshot = is_snapshot  # then anything may have changed
+        self.term = 0  # of the last applied entry: no entry of an earlier term follows
         self.system_keys: list[bytes] = []  # the names of those that were set or deleted
         self.events: list[KeyspaceEvent] = []  # if the node collects them
         self.has_script_requests = False  # other nodes have forwarded new ones

@@ -25,8 +25,8 @@ SLOW_ARG_BYTES_MAX: Final = 128
 UNCLAIMED_MAX: Final = 32
 UNCLAIMED_ENTRIES_MAX: Final = 100
 
-# These are recorded elsewhere: transactions by their commands, and the third one as WATCH.
-_RECORDED_ELSEWHERE: Final = frozenset((b"EXEC", b"ANSWER", b"VERSION"))
+# These are recorded elsewhere: transactions and scripts by their commands, and VERSION as WATCH.
+_RECORDED_ELSEWHERE: Final = frozenset((b"EXEC", b"ANSWER", b"REPLY", b"VERSION"))
 # How many args may be shown. The rest are password hashes, or data that only nodes can read.
 _VISIBLE_ARGS: Final = {
     b"SYSTEM": 3,

@@ -1,313 +1,373 @@
-"""Scripts forwarded to the primary by other nodes. ``test_any_node.py`` uses real nodes."""
+"""Script requests that go by message, between a secondary and a primary without threads or I/O.
+
+``tests/simulation/forwarded_scripts.py`` adds Raft and random faults, ``test_any_node.py`` real nodes.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from queue import SimpleQueue
 from types import SimpleNamespace
-from typing import Any, cast
+from unittest.mock import Mock
 
 import pytest
 
 from kvstore.access.users import default_user
-from kvstore.protocol.replies import Argv, EncodedReply
+from kvstore.errors import KVError, NoSpaceError
+from kvstore.protocol.replies import EncodedReply
+from kvstore.scripts import forwarded
+from kvstore.scripts.forward_encoding import MESSAGE_BYTES_MAX, WAIT_S_MAX, result_commands
 from kvstore.scripts.forwarded import ScriptForwarder
-from kvstore.scripts.scheduler import NotBusyError
-from kvstore.scripts.script_cache import ScriptCache
-from kvstore.scripts.script_request import Outcome, ScriptRequest
-from kvstore.server.listener import TCPServer
-from kvstore.state.entry_payload import NO_ENVELOPE, Write, encode_argvs
-from kvstore.state.forwarded_script_entries import (
-    decode_script_result,
-    encode_script_result,
-)
-from kvstore.state.local.apply_observers import ScriptResult
+from kvstore.scripts.script_cache import ScriptCache, sha_of
+from kvstore.scripts.script_request import ScriptRequest
+from kvstore.state.entry_payload import NO_ENVELOPE, decode_argvs, decode_payload
+from kvstore.state.local.apply_observers import AppliedChanges
 from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import encode_exec
-from kvstore.version import CALLS_LEVEL, PROGRAM
-from raft.core.errors import OutcomeUnknownError
-from raft.requests.pending import PendingRequest
-from tests.raft.support.clock import SteppedClock
-from tests.support.cluster import WAIT_TIMEOUT_S
-from tests.support.prompt_node import PromptNode, agree_on
-from tests.support.states import read_one, write
+from kvstore.version import PROGRAM
+from raft.core import errors
+from raft.requests.tracker import WritableLeader
+from tests.support.prompt_node import agree_on, client_of, forward_scripts_to_itself
+from tests.support.states import write
 
-INCREMENT = [b"EVAL", b"return redis.call('INCR', KEYS[1])", b"1", b"n"]
+CODE = b"return redis.call('INCR', KEYS[1]) -- " + b"x" * 1000
+EVAL = [b"EVAL", CODE, b"1", b"n"]
+EVALSHA = [b"EVALSHA", sha_of(CODE), b"1", b"n"]
+INCR = [(NO_ENVELOPE, [b"INCR", b"n"])]
+ONE = [EncodedReply(b":1\r\n")]
+OUTAGE_S = 16
+
+
+class Side:
+    """A forwarder, whose messages and scripts stay in lists."""
+
+    def __init__(self, name):
+        self.now_s = 0.0
+        self.leader = WritableLeader("primary", 1)
+        self.messages, self.started, self.posted, self.outcomes = [], [], [], []
+        self.store = KeyValueStore()
+        agree_on(self.store, PROGRAM.level)
+        self.node = Mock(boot_id=f"boot-{name}", term=1, is_leader=name == "primary")
+        self.node.identity.member_id = name
+        self.node.clock.now_s = lambda: self.now_s
+        self.node.cluster_clock.now_ms = lambda: round(1000 * self.now_s)
+        self.node.driver.tracker.deadline_s = lambda: self.now_s + OUTAGE_S
+        self.node._writable_leader = lambda: self.leader
+        self.node.call_soon = lambda call: call()
+        self.node.peers.send = lambda _, data, level: self.messages.append(data)
+        machine = SimpleNamespace(store=self.store, local=self.store.local, add_observer=Mock())
+        self.cache = ScriptCache(machine)
+        self.forwarder = ScriptForwarder(
+            *(self.node, machine, self.cache),
+            propose=lambda writes, _: self.posted.extend(writes),
+            submit=self.started.extend,
+            kill=Mock(),
+            script_s_max=lambda: 5.0,
+            find_user=lambda _: default_user(),
+            observer=Mock(wants_argv=False),
+        )
+
+    def forward(self, *argvs):
+        commands = [(NO_ENVELOPE, argv) for argv in argvs]
+        who = default_user(), 2, {}, lambda outcome, _: self.outcomes.append(outcome), "", b""
+        self.forwarder.forward([ScriptRequest(commands, *who, began_s=0.0)])
+
+    def receive(self, message):
+        _, [(kind, *args)] = decode_argvs(message)
+        self.forwarder.message_handlers[kind](*args)
+
+    def apply(self, commands=(), term=1):
+        write(self.store, *encode_exec(commands))
+        changes = self.store.local.take_changes()
+        changes.term = term
+        self.forwarder.on_applied(changes)
+
+    def wait(self, seconds):
+        self.now_s += seconds
+        self.forwarder.cron()
 
 
 @pytest.fixture
-def store() -> KeyValueStore:
-    store = KeyValueStore()
-    agree_on(store, PROGRAM.level)
-    return store
+def primary():
+    return Side("primary")
+
+
+@pytest.fixture
+def secondary():
+    return Side("secondary")
+
+
+@pytest.fixture
+def running(primary, secondary):
+    """A request that the primary has started. The secondary's message is still in its list."""
+    secondary.forward(EVAL)
+    primary.receive(secondary.messages[0])
+    return primary.started[0]
+
+
+def types_of(outcomes):
+    return [type(outcome) for outcome in outcomes]
+
+
+def entry_of(request):
+    return result_commands(request, ONE, INCR, (), has_other_effects=False)
+
+
+def test_request_that_writes_is_answered_by_its_entry_alone(primary, secondary, running):
+    secondary.apply(entry_of(running))
+
+    assert secondary.outcomes == [ONE]
+    assert running.commands == [(NO_ENVELOPE, EVAL)]
+    assert not (secondary.posted or primary.messages)
+
+
+def test_repeated_message_starts_nothing_before_or_after_the_floor_has_passed_it(
+    primary, secondary, running
+):
+    primary.receive(secondary.messages[0])
+    secondary.apply(entry_of(running))
+    secondary.forward(EVAL)
+    for message in reversed(secondary.messages):
+        primary.receive(message)
+
+    assert [each.name for each in primary.started] == [b"boot-secondary 1", b"boot-secondary 2"]
+    assert not primary.messages
+
+
+def test_primary_forgets_the_requests_that_are_settled(primary, secondary):
+    for _ in range(50):
+        secondary.forward(EVAL)
+        primary.receive(secondary.messages.pop())
+        secondary.apply(entry_of(primary.started.pop()))
+
+    receiver = primary.forwarder.message_handlers[b"RUN"].__self__
+    assert [sender.started for sender in receiver._senders.values()] == [{50}]
+
+
+@pytest.mark.parametrize(
+    "change",
+    [{"term": 2}, {"is_leader": False}, {"membership.get": lambda _: None}],
+    ids=["term", "role", "member"],
+)
+def test_only_the_primary_of_its_term_looks_at_a_members_request(primary, secondary, change):
+    secondary.forward(EVAL)
+    primary.node.configure_mock(**change)
+
+    primary.receive(secondary.messages[0])
+
+    assert not (primary.started or primary.messages)
+
+
+def test_lost_request_is_sent_again_ever_more_rarely(secondary):
+    secondary.forward(EVAL)
+
+    for _ in range(80):
+        secondary.wait(0.125)
+
+    assert len({*secondary.messages}) == 1
+    assert len(secondary.messages) == 1 + len((0.25, 0.5, 1, 2, 4, 6, 8, 10))
+
+
+def test_request_without_effect_is_answered_once_the_secondary_has_what_it_saw(
+    primary, secondary, running
+):
+    assert result_commands(running, ONE, [], (), has_other_effects=False) == []
+    primary.apply()
+    running.on_done(ONE, 0)
+    secondary.receive(*primary.messages)
+    assert not secondary.outcomes
+
+    secondary.apply()
+
+    assert secondary.outcomes == [ONE]
+
+
+def test_request_whose_answer_is_lost_is_not_run_again_but_returned(primary, secondary, running):
+    """The lost answer may yet arrive, and a second run may write."""
+    running.on_done(ONE, 0)
+    primary.receive(secondary.messages[0])
+
+    secondary.receive(primary.messages[1])
+    secondary.receive(primary.messages[0])
+
+    assert primary.started == [running]
+    assert types_of(secondary.outcomes) == [errors.AskAgainError]
+
+
+@pytest.mark.parametrize(
+    ("replies", "monitored", "has_other_effects"),
+    [
+        (ONE, (), True),
+        (ONE, [(0, [b"GET", b"n"])], False),
+        ([EncodedReply(b"+" + b"x" * MESSAGE_BYTES_MAX + b"\r\n")], (), False),
+    ],
+    ids=["published", "monitored", "long"],
+)
+def test_request_that_wrote_nothing_may_need_an_entry(
+    secondary, running, replies, monitored, has_other_effects
+):
+    running.wants_argv = True
+
+    secondary.apply(
+        result_commands(running, replies, [], monitored, has_other_effects=has_other_effects)
+    )
+
+    assert secondary.outcomes == [replies]
+
+
+@pytest.mark.parametrize(
+    ("error", "expected"),
+    [
+        (errors.NoLeaderError(), [errors.AskAgainError]),
+        (errors.OutdatedError(), [errors.OutdatedError]),
+        (errors.OutcomeUnknownError("its entry may be committed"), []),
+    ],
+)
+def test_failed_run_is_reported_only_if_it_certainly_had_no_effect(
+    primary, secondary, running, error, expected
+):
+    running.on_done(error, 0)
+    primary.receive(secondary.messages[0])
+
+    for message in primary.messages:
+        secondary.receive(message)
+
+    assert types_of(secondary.outcomes) == expected
+
+
+def test_refusal_keeps_its_code_and_text(primary, secondary, running):
+    running.on_done(errors.NoSpaceError("the disk is full"), 0)
+
+    secondary.receive(*primary.messages)
+
+    (error,) = secondary.outcomes
+    assert isinstance(error, KVError)
+    assert (error.resp_code, str(error)) == (NoSpaceError.resp_code, "the disk is full")
+
+
+def test_request_is_settled_by_an_entry_of_a_later_term_and_by_nothing_less(secondary, running):
+    secondary.leader, secondary.node.term = WritableLeader("other", 2), 2
+    secondary.wait(1)
+    secondary.apply(term=1)
+    assert not secondary.outcomes
+    assert len(secondary.messages) == 1
+
+    secondary.apply(term=2)
+
+    assert types_of(secondary.outcomes) == [errors.AskAgainError]
+
+
+def test_request_whose_entry_comes_together_with_a_later_term_is_answered(secondary, running):
+    secondary.apply(entry_of(running), term=2)
+
+    assert secondary.outcomes == [ONE]
+
+
+def test_snapshot_makes_the_outcome_unknown(secondary, running):
+    secondary.forwarder.on_applied(AppliedChanges(is_snapshot=True))
+
+    assert types_of(secondary.outcomes) == [errors.OutcomeUnknownError]
+
+
+@pytest.mark.parametrize(("has_leader", "wait_s"), [(False, OUTAGE_S), (True, WAIT_S_MAX + 10)])
+def test_unanswered_request_times_out_as_unknown(secondary, running, has_leader, wait_s):
+    secondary.leader = secondary.leader if has_leader else None
+    secondary.wait(wait_s)
+    assert not secondary.outcomes
+
+    secondary.wait(0.1)
+
+    assert types_of(secondary.outcomes) == [errors.OutcomeUnknownError]
+
+
+def test_request_that_arrives_after_its_deadline_does_not_start(primary, secondary):
+    secondary.forward(EVAL)
+    primary.now_s = WAIT_S_MAX + 1
+
+    primary.receive(*secondary.messages)
+    secondary.receive(*primary.messages)
+
+    assert not primary.started
+    assert secondary.outcomes[0].resp_code == "BUSY"
+
+
+@pytest.mark.parametrize(
+    ("leader", "expected"),
+    [(WritableLeader("other", 2), errors.AskAgainError), (None, errors.NoLeaderError)],
+)
+def test_request_without_a_primary_is_held_and_then_returned(secondary, leader, expected):
+    secondary.leader = None
+    secondary.forward(EVAL)
+    secondary.wait(1)
+    assert not secondary.outcomes
+
+    secondary.leader = leader
+    secondary.wait(OUTAGE_S)
+
+    assert types_of(secondary.outcomes) == [expected]
+    assert not secondary.messages
+
+
+@pytest.mark.parametrize("argvs", [[EVAL], [EVALSHA], [EVALSHA, EVAL, EVALSHA]], ids=len)
+def test_code_goes_to_each_primary_once(primary, secondary, argvs):
+    secondary.cache.add_local(CODE)
+
+    for term in (1, 1, 2, 2):
+        secondary.leader, primary.node.term = WritableLeader("primary", term), term
+        secondary.forward(*argvs)
+        primary.receive(secondary.messages[-1])
+
+    assert [message.count(CODE) for message in secondary.messages] == [1, 0, 1, 0]
+    for request in primary.started:
+        assert [argv for _, argv in request.commands] == argvs
+        assert request.codes == {sha_of(CODE): CODE}
+
+
+def test_primary_that_has_evicted_the_code_gets_it_again_before_anything_runs(
+    primary, secondary, running
+):
+    primary.cache.clear()
+    secondary.forward([b"INCR", b"n"], EVALSHA)
+    primary.receive(secondary.messages[-1])
+    secondary.receive(*primary.messages)
+    assert primary.started == [running]
+    assert types_of(secondary.outcomes) == [errors.AskAgainError]
+
+    secondary.forward([b"INCR", b"n"], EVALSHA)
+    primary.receive(secondary.messages[-1])
+
+    assert primary.started[1].codes == {sha_of(CODE): CODE}
+
+
+def test_long_request_is_posted(secondary):
+    secondary.forward([*EVAL, b"x" * MESSAGE_BYTES_MAX])
+
+    assert [argv[0] for _, argv in secondary.posted] == [b"JOB"]
+    assert not secondary.messages
+
+
+def test_many_requests_are_sent_again_in_messages_of_bounded_size(primary, secondary, monkeypatch):
+    monkeypatch.setattr(forwarded, "MESSAGE_BYTES_MAX", 5000)
+    for _ in range(7):
+        secondary.forward([*EVAL, b"x" * 2000])
+    secondary.messages.clear()
+
+    secondary.wait(1)
+    for message in secondary.messages:
+        primary.receive(message)
+
+    assert (len(secondary.messages), len(primary.started)) == (3, 7)
 
 
 @pytest.mark.slow
-def test_request_when_the_last_primary_has_run_it_then_others_of_its_batch_see_nothing_of_it(
-    server: TCPServer, node: PromptNode
-) -> None:
-    """It is run again if the next primary sees it before its answer."""
+def test_forwarded_script_takes_one_entry_without_its_code_and_none_if_it_only_reads(
+    server, node, monkeypatch
+):
     agree_on(node.store, PROGRAM.level)
-    ends: SimpleQueue[Outcome] = SimpleQueue()
+    forward_scripts_to_itself(server, monkeypatch)
 
-    def job(name: bytes) -> ScriptRequest:
-        return ScriptRequest(
-            *(
-                [(NO_ENVELOPE, INCREMENT)],
-                default_user(),
-                2,
-                {},
-                lambda end, _: ends.put(end),
-                "",
-                b"",
-            ),
-            name=name,
-            began_s=0.0,
-        )
+    with client_of(server) as client:
+        assert client.eval(CODE, 1, "n") == 1
+        assert client.pipeline().evalsha(sha_of(CODE), 1, "n").incr("n").execute() == [2, 3]
+        assert client.eval("return redis.call('GET', KEYS[1])", 1, "n") == "3"
 
-    server.service.scripts.submit([job(b"done before"), job(b"")])
-
-    assert ends.get(timeout=WAIT_TIMEOUT_S) == [EncodedReply(b":1\r\n")]
-
-
-def test_answer_when_it_comes_again_then_nothing_is_done(store: KeyValueStore) -> None:
-    """Two primaries may run the same script request."""
-    write(store, b"JOB", b"name", b"text", stamp_ms=0)
-    assert store.forwarded_scripts == {b"name": b"text"}
-    answer = encode_script_result(b"name", [b":1\r\n"], [(NO_ENVELOPE, [b"INCR", b"n"])])
-
-    assert [write(store, *answer, stamp_ms=0) for _ in range(2)] == [1, 0]
-
-    assert read_one(store, [b"GET", b"n"], 0) == b"1"
-    assert not store.forwarded_scripts
-    assert store.take_script_results() == [
-        ScriptResult(b"name", [b":1\r\n"], store.applied_index - 1, True)
-    ]
-
-
-def test_answer_when_it_lists_the_calls_then_they_reach_the_node_that_has_asked(
-    store: KeyValueStore,
-) -> None:
-    write(store, b"JOB", b"name", b"text", stamp_ms=0)
-    answer = encode_script_result(b"name", [b":1\r\n"], [(NO_ENVELOPE, [b"INCR", b"n"])])
-
-    write(store, b"CALLED", b"name", b"the calls", stamp_ms=0)
-    write(store, *answer, stamp_ms=0)
-
-    assert read_one(store, [b"GET", b"n"], 0) == b"1"
-    assert store.take_script_results() == [
-        ScriptResult(b"name", [b":1\r\n"], store.applied_index, True, b"the calls")
-    ]
-
-
-def test_requests_when_the_data_begins_a_new_life_then_are_forgotten(store: KeyValueStore) -> None:
-    """Their clients belong to another cluster."""
-    write(store, b"JOB", b"name", b"text", stamp_ms=0)
-
-    write(store, b"RENEW", b"%d" % (store.revision + 1), stamp_ms=0)
-
-    assert not store.forwarded_scripts
-
-
-def encode_script_request(deadline_ms: int, *request: bytes) -> bytes:
-    run = [(NO_ENVELOPE, request or [b"EVAL", b"return 1", b"0"])]
-    args = [b"%d" % deadline_ms, b"2", b"default", b"", b"", *encode_exec(run, {})]
-    return encode_argvs(0, [args])
-
-
-def at_a_primary(
-    jobs: dict[bytes, bytes],
-    now_ms: Callable[[], int],
-    *,
-    propose: Callable[[Sequence[Write], Callable[[PendingRequest], None]], None] = lambda *_: None,
-    run: Callable[[Sequence[ScriptRequest]], None] = lambda _: None,
-    kill: Callable[[str], None] = lambda _: None,
-    level: int = PROGRAM.level,
-    wants_argv: bool = False,
-) -> ScriptForwarder:
-    """A primary that finds these script requests in the state."""
-    clock, cluster_level = SimpleNamespace(now_ms=now_ms), SimpleNamespace(level=level)
-    machine = cast(
-        Any,
-        SimpleNamespace(
-            store=SimpleNamespace(
-                forwarded_scripts=jobs, cluster_level=cluster_level, system_value=lambda _: None
-            ),
-            add_observer=lambda _: None,
-        ),
-    )
-    return ScriptForwarder(
-        cast(
-            Any, SimpleNamespace(is_leader=True, term=1, clock=SteppedClock(), cluster_clock=clock)
-        ),
-        machine,
-        ScriptCache(machine),
-        propose=propose,
-        submit=run,
-        kill=kill,
-        script_s_max=lambda: 5.0,
-        find_user=cast(Any, lambda _: None),
-        observer=cast(Any, SimpleNamespace(wants_argv=wants_argv)),
-    )
-
-
-def test_requests_when_one_ends_while_the_primary_scans_them_then_it_continues() -> None:
-    """The timer scans them too, concurrently with the thread that applies the answers."""
-    jobs = {b"a": encode_script_request(9), b"b": encode_script_request(9)}
-
-    def now_ms() -> int:
-        jobs.clear()
-        return 0
-
-    begun: list[ScriptRequest] = []
-
-    at_a_primary(jobs, now_ms, run=begun.extend).cron()
-
-    assert [job.name for job in begun] == [b"a", b"b"]
-
-
-def test_request_when_no_primary_has_begun_it_in_time_then_its_client_learns_that() -> None:
-    """And if the answer is lost, it comes again."""
-    answers: list[Argv] = []
-    losses = [OutcomeUnknownError("lost"), None]
-
-    def propose(writes: Sequence[Write], on_done: Callable[[PendingRequest], None]) -> None:
-        answers.extend(argv for _, argv in writes)
-        pending = PendingRequest(1, 0.0, on_done)
-        pending.error = losses.pop(0)
-        pending.finish()
-
-    forwarded = at_a_primary({b"a": encode_script_request(9)}, lambda: 10, propose=propose)
-    for _ in range(3):
-        forwarded.cron()
-
-    (replies, written), again = map(decode_script_result, answers)
-    assert again == (replies, written)
-    assert replies[0] == b""
-    assert replies[1].startswith(b"BUSY ")
-    assert not written
-
-
-def test_request_when_no_primary_can_read_it_then_it_is_refused() -> None:
-    """Otherwise it would crash one primary after the other."""
-    answers: list[Argv] = []
-
-    at_a_primary(
-        {b"a": b"nonsense"},
-        lambda: 0,
-        propose=lambda writes, _: answers.extend(argv for _, argv in writes),
-    ).cron()
-
-    replies, *_ = decode_script_result(answers[0])
-    assert b"Nothing of it was done" in replies[1]
-
-
-def test_kill_from_another_node_when_a_function_runs_then_is_done_at_once() -> None:
-    """It does not wait for the one that it is to end."""
-    answers: list[Argv] = []
-
-    def kill(kind: str) -> None:
-        if kind != "FUNCTION":
-            raise NotBusyError("nothing runs")
-
-    at_a_primary(
-        {
-            b"a": encode_script_request(9, b"script", b"kill"),
-            b"b": encode_script_request(9, b"FUNCTION", b"KILL"),
-        },
-        lambda: 0,
-        propose=lambda writes, _: answers.extend(argv for _, argv in writes),
-        run=lambda jobs: pytest.fail("it waits") if jobs else None,
-        kill=kill,
-    ).cron()
-
-    assert [decode_script_result(each)[0] for each in answers] == [
-        [b"", b"NOTBUSY nothing runs"],
-        [b"+OK\r\n"],
-    ]
-
-
-def test_transaction_from_another_node_when_its_first_key_is_called_kill_then_is_run() -> None:
-    begun: list[ScriptRequest] = []
-
-    at_a_primary(
-        {b"a": encode_script_request(9, b"GET", b"kill")},
-        lambda: 0,
-        run=begun.extend,
-        kill=lambda kind: pytest.fail(f"{kind} is no script"),
-    ).cron()
-
-    assert [job.name for job in begun] == [b"a"]
-
-
-def test_request_when_it_names_a_script_many_times_then_the_script_goes_with_it_once() -> None:
-    """Else a transaction of short requests could be too long for a message."""
-    posted: list[Argv] = []
-    jobs = at_a_primary(
-        {}, lambda: 0, propose=lambda writes, _: posted.extend(argv for _, argv in writes)
-    )
-    sha = jobs._cache.add_local(b"return 1 -- " + b"x" * 1000)
-    run = [(NO_ENVELOPE, [b"EVALSHA", sha, b"0"])] * 100
-
-    jobs.forward([ScriptRequest(run, default_user(), 2, {}, lambda *_: None, "", b"", began_s=0.0)])
-
-    ((_, _, text),) = posted
-    assert text.count(b"xxx" * 300) == 1
-    assert text.count(sha) == 99
-
-
-@pytest.mark.parametrize("level", [CALLS_LEVEL - 1, CALLS_LEVEL])
-def test_request_when_somebody_monitors_its_node_then_the_primary_learns_that(level: int) -> None:
-    """A primary that runs an older version would not understand the script request."""
-    posted: list[Argv] = []
-    begun: list[ScriptRequest] = []
-    at_a_primary(
-        *({}, lambda: 0),
-        propose=lambda writes, _: posted.extend(argv for _, argv in writes),
-        level=level,
-        wants_argv=True,
-    ).forward(
-        [
-            ScriptRequest(
-                [(NO_ENVELOPE, INCREMENT)],
-                default_user(),
-                2,
-                {},
-                lambda *_: None,
-                "",
-                b"",
-                began_s=0.0,
-            )
-        ]
-    )
-    ((_, name, text),) = posted
-
-    at_a_primary({name: text}, lambda: 0, run=begun.extend).cron()
-
-    assert [(job.commands, job.wants_argv) for job in begun] == [
-        ([(NO_ENVELOPE, INCREMENT)], level == CALLS_LEVEL)
-    ]
-
-
-def test_request_when_a_snapshot_hides_its_answer_then_its_client_is_notified_at_once(
-    server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Nobody will ever say what came of it."""
-    agree_on(node.store, PROGRAM.level)
-    jobs = server.service.forwarded_scripts
-    monkeypatch.setattr(jobs, "_submit", lambda _: None)
-    ends: SimpleQueue[Outcome] = SimpleQueue()
-    run = [(NO_ENVELOPE, INCREMENT)]
-    jobs.forward(
-        [
-            ScriptRequest(
-                run, default_user(), 2, {}, lambda end, _: ends.put(end), "", b"", began_s=0.0
-            )
-        ]
-    )
-    assert node.store.forwarded_scripts
-    assert ends.empty()
-
-    node.machine.replace_store(KeyValueStore())
-
-    assert isinstance(ends.get(timeout=WAIT_TIMEOUT_S), OutcomeUnknownError)
+    assert [len(decode_payload(entry)[1]) for entry in node.entries] == [1, 1]
+    assert not any(CODE in entry for entry in node.entries)

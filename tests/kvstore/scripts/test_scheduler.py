@@ -37,7 +37,7 @@ from kvstore.version import NEW_DUMPS_LEVEL, PROGRAM
 from raft.core.errors import NoLeaderError
 from tests.raft.support.clock import SteppedClock
 from tests.support.cluster import WAIT_TIMEOUT_S, LineConnection, eventually
-from tests.support.prompt_node import PromptNode, agree_on, client_of
+from tests.support.prompt_node import PromptNode, agree_on, client_of, forward_scripts_to_itself
 from tests.support.rdb_values import VALUES
 from tests.support.states import write
 
@@ -137,8 +137,7 @@ def test_script_that_reads_an_expired_key_during_a_pause_then_is_answered_and_de
 ) -> None:
     agree_on(node.store, PROGRAM.level)
     if is_forwarded:
-        forward = server.service.forwarded_scripts.forward
-        monkeypatch.setattr(server.service, "_route_scripts", forward)
+        forward_scripts_to_itself(server, monkeypatch)
     with client_of(server) as client:
         client.set("a", 1, px=1000)
         client.hset("h", "f", 1)

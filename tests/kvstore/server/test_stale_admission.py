@@ -29,7 +29,13 @@ from kvstore.version import ACL_REVISION_LEVEL, ENTRY_USER_LEVEL, PROGRAM
 from raft.core.entries import Entry, EntryKind
 from raft.core.errors import OutdatedError
 from tests.raft.support.waits import eventually
-from tests.support.prompt_node import RawClient, agree_on, blocked, client_of
+from tests.support.prompt_node import (
+    RawClient,
+    agree_on,
+    blocked,
+    client_of,
+    forward_scripts_to_itself,
+)
 from tests.support.states import NOW, write
 
 SCRIPT = "redis.call('SET',KEYS[1],'v')"
@@ -258,14 +264,13 @@ def test_write_when_a_pause_has_begun_then_it_waits_and_executes_once(
 def test_forwarded_script_when_a_pause_has_begun_then_it_waits_at_its_own_node(
     ann, server, node, before, monkeypatch
 ):
-    forwarder = server.service.forwarded_scripts
-    monkeypatch.setattr(server.service, "_route_scripts", forwarder.forward)
+    forward_scripts_to_itself(server, monkeypatch)
     before(lambda: pause(node), "propose_later")
     ann.send_lines(f"EVAL {SCRIPT} 1 k")
 
     with client_of(server) as operator:
         eventually(lambda: server.service.blocked, "the client waits")
-        assert not (node.store.forwarded_scripts or operator.exists("k"))
+        assert not operator.exists("k")
         operator.client_unpause()
 
     assert "\n-" not in "\n" + replies_to(ann)

@@ -22,7 +22,7 @@ from raft.core.errors import (
     OutcomeUnknownError,
     OutdatedError,
 )
-from raft.requests.pending import PendingRequest
+from raft.requests.pending import PendingRequest, wait_for
 from raft.storage.disk_health import DISK_FLOOR_BYTES
 from tests.raft.support.keys import command
 from tests.raft.support.trio import ENDLESS, QUICK, Server, Trio
@@ -275,3 +275,21 @@ def test_callers_when_there_has_been_no_leader_for_long_then_the_next_ones_wait_
     assert wait_limit_s() == pytest.approx(0.6 * timeout_s, abs=WAIT_TIMEOUT_S)
     callers._leaderless_since_s = time.monotonic() - 9 * timeout_s
     assert wait_limit_s() == pytest.approx(0.1 * timeout_s, abs=WAIT_TIMEOUT_S)
+
+
+def test_write_for_one_term_is_appended_by_its_leader_or_not_at_all(
+    make_trio: Callable[..., Trio],
+) -> None:
+    trio = make_trio(ENDLESS)
+    leader = trio.leader()
+    follower, term = trio.others(leader)[0], leader.node.term
+
+    def propose(server: Server, only_in_term: int) -> PendingRequest:
+        begin = partial(server.node.propose_later, [command("INCR", "n")])
+        return wait_for(partial(begin, forward_to_leader=True, only_in_term=only_in_term))
+
+    for server, only_in_term in (follower, term), (leader, term + 1):
+        with pytest.raises(AskAgainError):
+            propose(server, only_in_term)
+
+    assert propose(leader, term).results == [1]

@@ -1,0 +1,189 @@
+"""The encoding of a forwarded script request, and of its outcome.
+
+    RUN member boot term floor (serial text)...    an app message to the primary
+    OUTCOME name index reply...                    its answer, if the request had no effect
+
+A request is named by the boot id of its node's process and a serial number. All serials below
+``floor`` are settled. ``index`` is the last entry that the primary had applied. The answers that go
+through the log are in ``kvstore/state/forwarded_script_entries.py``.
+
+An outcome is a list of encoded replies. It is empty if a watched key has changed, and begins with
+an empty string if the whole request was refused.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final, NamedTuple
+
+from kvstore.access.users import User
+from kvstore.errors import BusyError, KVError, StaleAdmissionError
+from kvstore.protocol.replies import Argv, EncodedReply, Reply
+from kvstore.protocol.resp import encode_reply
+from kvstore.scripts.call_observer import Call, encode_monitored_calls
+from kvstore.scripts.script_request import OnDone, Outcome, ScriptRequest, StepFailedError
+from kvstore.state.entry_payload import NO_ENVELOPE, Write, decode_argvs, encode_argvs
+from kvstore.state.forwarded_script_entries import encode_script_reply, encode_script_result
+from kvstore.state.transactions import decode_exec, encode_exec
+from raft.core.errors import OutdatedError
+
+RUN_MESSAGE: Final = b"RUN"
+OUTCOME_MESSAGE: Final = b"OUTCOME"
+# The outcome of a request that had no effect and never will. Its node may forward it anew.
+ASK_AGAIN: Final = [b""]
+# Longer requests and replies go through the log, whose chunks do not hold up heartbeats.
+MESSAGE_BYTES_MAX: Final = 1024 * 1024
+# A request may have to wait in the queue, and through a failover.
+WAIT_S_MAX: Final = 30.0
+# Why a request's outcome is unknown.
+TIMED_OUT: Final = "script outcome unknown: timed out waiting for the primary"
+HIDDEN_BY_SNAPSHOT: Final = "a snapshot replaced the log here; the write may have been applied"
+
+# The commands that name a script by its hash, mapped to those that include its code.
+BY_HASH: Final = {b"EVALSHA": b"EVAL", b"EVALSHA_RO": b"EVAL_RO"}
+WITH_CODE: Final = frozenset(BY_HASH.values())
+
+# Markers before a request's commands: the client's node has a MONITOR client,
+_WANTS_ARGV: Final = b"WORDS"
+# the client has set CLIENT NO-TOUCH,
+_NO_TOUCH: Final = b"NO-TOUCH"
+# the client's node has blocked clients,
+_BLOCKED: Final = b"BLOCKED"
+# or the request has several steps, whose command counts follow.
+_STEPS: Final = b"STEPS "
+# The outcome of a request that would have written during CLIENT PAUSE.
+_REFUSED_FOR_PAUSE: Final = [b"", encode_reply(StaleAdmissionError())[1:-2]]
+
+
+class ForwardedScriptError(KVError):
+    """The primary's error for a whole forwarded request."""
+
+    def __init__(self, line: str) -> None:
+        code, _, text = line.partition(" ")
+        super().__init__(text)
+        self.resp_code = code
+
+
+class Origin(NamedTuple):
+    """What the primary must know about the node that forwards a request."""
+
+    deadline_ms: int  # in cluster time: the request must not start later
+    wants_argv: bool
+    has_blocked_clients: bool
+    may_name_touch: bool  # the cluster level has the marker of CLIENT NO-TOUCH
+
+
+def request_name(boot_id: bytes, serial: int) -> bytes:
+    return b"%b %d" % (boot_id, serial)
+
+
+def encode_request(
+    request: ScriptRequest,
+    origin: Origin,
+    commands: Sequence[Write],
+    codes: Mapping[bytes, bytes | None],
+) -> bytes:
+    """Encode a request with these commands, and scripts by SHA-1. None: the primary has the code."""
+    markers = [_WANTS_ARGV] * origin.wants_argv
+    markers += [_NO_TOUCH] * (origin.may_name_touch and not request.touches)
+    if len(request.steps) > 1:
+        markers += [_BLOCKED] * origin.has_blocked_clients
+        markers.append(_STEPS + b" ".join([b"%d" % count for count in request.steps]))
+    args = [
+        *(b"%d" % origin.deadline_ms, b"%d" % request.protocol),
+        *(text.encode("utf-8", "surrogateescape") for text in (request.user.name, request.address)),
+        *(request.client_name, *markers, *encode_exec(commands, request.watched)),
+    ]
+    scripts = ([sha] if code is None else [sha, code] for sha, code in codes.items())
+    return encode_argvs(0, [args, *scripts])
+
+
+def decode_request(
+    name: bytes,
+    text: bytes,
+    on_done: OnDone,
+    *,
+    find_user: Callable[[str], User | None],
+    now_ms: int,
+    began_s: float,
+) -> tuple[ScriptRequest, Mapping[bytes, bytes | None]]:
+    """The inverse of ``encode_request``. Raises BusyError if the request's deadline has passed."""
+    _, [args, *scripts] = decode_argvs(text)
+    deadline_ms, protocol, user_name, address, client_name, *rest = args
+    if int(deadline_ms) < now_ms:
+        raise BusyError("no primary has begun the script in time; try again")
+    markers = rest[: rest.index(b"EXEC")]
+    transaction = decode_exec(rest[len(markers) :])
+    steps = next((mark for mark in markers if mark.startswith(_STEPS)), _STEPS)
+    request = ScriptRequest(
+        transaction.commands,
+        find_user(user_name.decode("utf-8", "surrogateescape")),
+        int(protocol),
+        {(database, key): version for database, key, version in transaction.watched},
+        on_done,
+        address.decode("utf-8", "surrogateescape"),
+        client_name,
+        steps=[*map(int, steps.removeprefix(_STEPS).split())],
+        name=name,
+        wants_argv=_WANTS_ARGV in markers,
+        touches=_NO_TOUCH not in markers,
+        has_blocked_clients=_BLOCKED in markers,
+        began_s=began_s,
+    )
+    return request, {sha: code[0] if code else None for sha, *code in scripts}
+
+
+def kill_kind(request: ScriptRequest) -> str:
+    """SCRIPT or FUNCTION if the request is that command's KILL, otherwise ""."""
+    argv: Argv = request.commands[0][1] if request.commands else ()
+    is_kill = len(argv) == 2 and argv[1].upper() == b"KILL"
+    return (
+        argv[0].upper().decode() if is_kill and argv[0].upper() in (b"SCRIPT", b"FUNCTION") else ""
+    )
+
+
+def encode_outcome(outcome: Sequence[Reply] | KVError | OutdatedError | None) -> list[bytes]:
+    """Encode a request's replies, or the reason why it had no effect."""
+    if isinstance(outcome, OutdatedError):  # a pause: the client waits at its own node
+        return _REFUSED_FOR_PAUSE
+    if isinstance(outcome, StepFailedError):
+        return [b"", encode_reply(outcome.error)[1:-2], b"%d" % outcome.step]
+    if isinstance(outcome, KVError):
+        return [b"", encode_reply(outcome)[1:-2]]
+    return [reply.data for reply in outcome or () if isinstance(reply, EncodedReply)]
+
+
+def decode_outcome(replies: Sequence[bytes]) -> Outcome:
+    """The inverse of ``encode_outcome``."""
+    if not replies:
+        return None
+    if replies[0]:
+        return [EncodedReply(reply) for reply in replies]
+    if replies == _REFUSED_FOR_PAUSE:
+        return OutdatedError()
+    _, reason, *step = replies
+    error = ForwardedScriptError(reason.decode("utf-8", "surrogateescape"))
+    return StepFailedError(int(step[0]), error) if step else error
+
+
+def result_commands(
+    request: ScriptRequest,
+    replies: Sequence[Reply] | None,
+    writes: Sequence[Write],
+    monitored: Sequence[Call],
+    *,
+    has_other_effects: bool,
+) -> list[Write]:
+    """The log commands with a forwarded request's writes and replies. Empty if a message will do.
+
+    ``has_other_effects``: it has published, or its batch session keeps its replies.
+    """
+    encoded = encode_outcome(replies)
+    calls = encode_monitored_calls(monitored) if request.wants_argv and monitored else b""
+    if request.is_posted:
+        called = [(NO_ENVELOPE, [b"CALLED", request.name, calls])] if calls else []
+        return [*called, (NO_ENVELOPE, encode_script_result(request.name, encoded, writes))]
+    if not (writes or has_other_effects or calls or sum(map(len, encoded)) > MESSAGE_BYTES_MAX):
+        return []
+    reply = encode_script_reply(request.name, encoded, calls, has_written=bool(writes))
+    return [*writes, (NO_ENVELOPE, reply)]

@@ -1,0 +1,214 @@
+"""Posts script requests to the replicated state, where any primary finds them.
+
+This takes two commits, so it is only for what ``kvstore/scripts/forwarded.py`` can't send by
+message: requests in a cluster with members of 0.8.0, and requests so long that the log must chunk
+them. A request's writes and replies come back in one log entry, which also removes it from the
+state. So it executes exactly once across failovers.
+
+Rule 1: an answer to a request that is not in the state is a no-op on every node, so two primaries
+may safely run the same request. Requests in the same batch that saw its writes run again.
+Rule 2: a client gets a definite error only if its request never entered the state.
+Rule 3: no request starts after its deadline, because its client was told that the outcome is
+unknown.
+"""
+
+from __future__ import annotations
+
+import secrets
+import threading
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+
+from kvstore.access.users import User
+from kvstore.errors import KVError
+from kvstore.protocol.replies import OK, without_traceback
+from kvstore.protocol.resp import encode_reply
+from kvstore.scripts.forward_encoding import (
+    BY_HASH,
+    HIDDEN_BY_SNAPSHOT,
+    TIMED_OUT,
+    Origin,
+    decode_request,
+    encode_outcome,
+    encode_request,
+    kill_kind,
+)
+from kvstore.scripts.scheduler import internal_error
+from kvstore.scripts.script_cache import ScriptCache
+from kvstore.scripts.script_request import Outcome, ScriptRequest
+from kvstore.state.entry_payload import NO_ENVELOPE, Write
+from kvstore.state.forwarded_script_entries import encode_script_result
+from kvstore.state.local.apply_observers import AppliedChanges, ScriptResult
+from kvstore.state.state_machine import StoreMachine
+from raft.core.errors import OutcomeUnknownError, OutdatedError, RaftError
+from raft.node import RaftNode
+from raft.requests.pending import PendingRequest
+
+
+@dataclass(eq=False)
+class _PostedRequest:
+    """A local client's script request that awaits its ANSWER."""
+
+    request: ScriptRequest
+    until_s: float  # when the client is told that the outcome is unknown
+    is_in_state: bool = False  # from the post's commit until the answer
+
+
+class PostedScripts:
+    """Posts local script requests, and runs posted ones while this node is the primary."""
+
+    def __init__(
+        self,
+        node: RaftNode,
+        machine: StoreMachine,
+        cache: ScriptCache,
+        *,
+        propose: Callable[[Sequence[Write], Callable[[PendingRequest], None]], None],
+        submit: Callable[[Sequence[ScriptRequest]], None],
+        kill: Callable[[str], None],
+        find_user: Callable[[str], User | None],
+        finish: Callable[[ScriptRequest, ScriptResult], None],
+    ) -> None:
+        """``finish`` gives a local client its result. ``submit`` and ``kill`` are the scheduler's."""
+        self._node = node
+        self._machine = machine
+        self._cache = cache
+        self._propose = propose
+        self._submit = submit
+        self._kill = kill
+        self._find_user = find_user
+        self._finish = finish
+        self._lock = threading.Lock()  # guards the fields below
+        self._posted: dict[bytes, _PostedRequest] = {}
+        self._started: set[bytes] = set()  # posted requests that this primary has started
+
+    @property
+    def has_waiting(self) -> bool:
+        """Whether a local client waits for an ANSWER."""
+        return bool(self._posted)
+
+    # ---- On the client's node ----
+
+    def post(self, requests: Sequence[ScriptRequest], origin: Origin, until_s: float) -> None:
+        """Post requests, which time out at ``until_s``. Continues in ``on_applied``."""
+        posted = {secrets.token_bytes(8): _PostedRequest(each, until_s) for each in requests}
+        writes: list[Write] = []
+        for name, each in posted.items():
+            text = encode_request(each.request, origin, self._with_codes(each.request), {})
+            writes.append((NO_ENVELOPE, [b"JOB", name, text]))
+        with self._lock:
+            self._posted |= posted
+        try:
+            self._propose(writes, partial(self._on_posted, posted))
+        except (RaftError, KVError) as error:
+            self._fail(posted, error)
+
+    def _with_codes(self, request: ScriptRequest) -> list[Write]:
+        """The request's commands, with the first EVALSHA of each script rewritten as EVAL.
+
+        Any primary may run them, and it has only the scripts from SCRIPT LOAD for certain.
+        """
+        commands: list[Write] = []
+        seen: set[bytes] = set()
+        for envelope, argv in request.commands:
+            if (with_code := BY_HASH.get(argv[0].upper())) and (sha := argv[1].lower()) not in seen:
+                seen.add(sha)
+                is_loaded = self._cache.get_replicated(sha) is not None
+                if not is_loaded and (code := self._cache.get_local(sha)) is not None:
+                    argv = [with_code, code, *argv[2:]]
+            commands.append((envelope, argv))
+        return commands
+
+    def _on_posted(self, posted: Mapping[bytes, _PostedRequest], pending: PendingRequest) -> None:
+        if pending.error is not None:
+            self._fail(posted, pending.error)
+        for each in posted.values():
+            each.is_in_state = True
+
+    def _fail(self, names: Iterable[bytes], error: KVError | RaftError) -> None:
+        for name in names:
+            with self._lock:
+                posted = self._posted.pop(name, None)
+            if posted is not None:
+                posted.request.on_done(without_traceback(error), 0)
+
+    def on_applied(self, changes: AppliedChanges) -> None:
+        """Handle the answers applied since the last call, and start any newly posted requests."""
+        has_news = changes.script_results and (self._posted or self._started)
+        if not (has_news or changes.has_script_requests or changes.is_snapshot):
+            return
+        for result in changes.script_results:
+            with self._lock:
+                self._started.discard(result.name)
+                posted = self._posted.pop(result.name, None)
+            if posted is not None:
+                self._finish(posted.request, result)
+        requests = self._machine.store.forwarded_scripts
+        with self._lock:
+            hidden = [
+                n for n, posted in self._posted.items() if posted.is_in_state and n not in requests
+            ]
+        self._fail(hidden, OutcomeUnknownError(HIDDEN_BY_SNAPSHOT))
+        self.cron()
+
+    # ---- On every node, periodically and after entries about posted scripts ----
+
+    def cron(self) -> None:
+        """Time out overdue requests and, on the primary, start the posted ones."""
+        requests, now_s = self._machine.store.forwarded_scripts, self._node.clock.now_s()
+        with self._lock:
+            late = [name for name, posted in self._posted.items() if posted.until_s < now_s]
+        self._fail(late, OutcomeUnknownError(TIMED_OUT))
+        if not self._node.is_leader:
+            with self._lock:
+                self._started.clear()
+        elif requests:
+            with self._lock:
+                # A copy, because the apply thread removes requests concurrently.
+                due = [each for each in requests.copy().items() if each[0] not in self._started]
+                self._started.update(name for name, _ in due)
+            self._submit([request for each in due if (request := self._prepare(*each)) is not None])
+
+    def _prepare(self, name: bytes, text: bytes) -> ScriptRequest | None:
+        """Return a posted request ready to run, or None if it was refused or was a KILL."""
+        try:
+            request, _ = decode_request(
+                *(name, text, partial(self._on_done, name)),
+                find_user=self._find_user,
+                now_ms=self._node.cluster_clock.now_ms(),
+                began_s=self._node.clock.now_s(),
+            )
+            if not (kind := kill_kind(request)):
+                return request
+            self._kill(kind)
+            replies = [encode_reply(OK)]
+        except Exception as error:  # noqa: BLE001  # or it would crash each primary in turn
+            replies = encode_outcome(error if isinstance(error, KVError) else internal_error(error))
+        self._propose_result(name, replies)
+        return None
+
+    def _on_done(self, name: bytes, outcome: Outcome, index: int) -> None:
+        """Handle a failed run on the primary. A successful one was answered by its own entry."""
+        if isinstance(outcome, KVError | OutdatedError):
+            self._propose_result(name, encode_outcome(outcome))
+        elif isinstance(outcome, RaftError):
+            self._release(name)
+
+    def _propose_result(self, name: bytes, replies: Sequence[bytes]) -> None:
+        """Answer a request that wrote nothing."""
+
+        def end(pending: PendingRequest) -> None:
+            if pending.error is not None:
+                self._release(name)
+
+        write = NO_ENVELOPE, encode_script_result(name, replies)
+        try:
+            self._propose([write], end)
+        except (RaftError, KVError):
+            self._release(name)
+
+    def _release(self, name: bytes) -> None:
+        """Mark the request as not running. If it is still posted, the primary starts it again."""
+        with self._lock:
+            self._started.discard(name)

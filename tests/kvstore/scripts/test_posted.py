@@ -1,0 +1,313 @@
+"""Script requests that go through the replicated state. ``test_upgrades.py`` uses real nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from queue import SimpleQueue
+from types import SimpleNamespace
+from typing import Any, cast
+from unittest.mock import Mock
+
+import pytest
+
+from kvstore.access.users import default_user
+from kvstore.protocol.replies import Argv, EncodedReply
+from kvstore.scripts.forwarded import ScriptForwarder
+from kvstore.scripts.scheduler import NotBusyError
+from kvstore.scripts.script_cache import ScriptCache
+from kvstore.scripts.script_request import Outcome, ScriptRequest
+from kvstore.server.listener import TCPServer
+from kvstore.state.entry_payload import NO_ENVELOPE, Write, encode_argvs
+from kvstore.state.forwarded_script_entries import (
+    decode_script_result,
+    encode_script_result,
+)
+from kvstore.state.local.apply_observers import ScriptResult
+from kvstore.state.store import KeyValueStore
+from kvstore.state.transactions import encode_exec
+from kvstore.version import CALLS_LEVEL, PROGRAM, SCRIPT_MESSAGES_LEVEL
+from raft.core.errors import OutcomeUnknownError
+from raft.requests.pending import PendingRequest
+from tests.raft.support.clock import SteppedClock
+from tests.support.cluster import WAIT_TIMEOUT_S
+from tests.support.prompt_node import PromptNode, agree_on
+from tests.support.states import read_one, write
+
+INCREMENT = [b"EVAL", b"return redis.call('INCR', KEYS[1])", b"1", b"n"]
+
+
+@pytest.fixture
+def store() -> KeyValueStore:
+    store = KeyValueStore()
+    agree_on(store, PROGRAM.level)
+    return store
+
+
+@pytest.mark.slow
+def test_request_when_the_last_primary_has_run_it_then_others_of_its_batch_see_nothing_of_it(
+    server: TCPServer, node: PromptNode
+) -> None:
+    """It is run again if the next primary sees it before its answer."""
+    agree_on(node.store, PROGRAM.level)
+    ends: SimpleQueue[Outcome] = SimpleQueue()
+
+    def job(name: bytes) -> ScriptRequest:
+        return ScriptRequest(
+            *(
+                [(NO_ENVELOPE, INCREMENT)],
+                default_user(),
+                2,
+                {},
+                lambda end, _: ends.put(end),
+                "",
+                b"",
+            ),
+            name=name,
+            began_s=0.0,
+        )
+
+    server.service.scripts.submit([job(b"done before"), job(b"")])
+
+    assert ends.get(timeout=WAIT_TIMEOUT_S) == [EncodedReply(b":1\r\n")]
+
+
+def test_answer_when_it_comes_again_then_nothing_is_done(store: KeyValueStore) -> None:
+    """Two primaries may run the same script request."""
+    write(store, b"JOB", b"name", b"text", stamp_ms=0)
+    assert store.forwarded_scripts == {b"name": b"text"}
+    answer = encode_script_result(b"name", [b":1\r\n"], [(NO_ENVELOPE, [b"INCR", b"n"])])
+
+    assert [write(store, *answer, stamp_ms=0) for _ in range(2)] == [1, 0]
+
+    assert read_one(store, [b"GET", b"n"], 0) == b"1"
+    assert not store.forwarded_scripts
+    assert store.take_script_results() == [
+        ScriptResult(b"name", [b":1\r\n"], store.applied_index - 1, True)
+    ]
+
+
+def test_answer_when_it_lists_the_calls_then_they_reach_the_node_that_has_asked(
+    store: KeyValueStore,
+) -> None:
+    write(store, b"JOB", b"name", b"text", stamp_ms=0)
+    answer = encode_script_result(b"name", [b":1\r\n"], [(NO_ENVELOPE, [b"INCR", b"n"])])
+
+    write(store, b"CALLED", b"name", b"the calls", stamp_ms=0)
+    write(store, *answer, stamp_ms=0)
+
+    assert read_one(store, [b"GET", b"n"], 0) == b"1"
+    assert store.take_script_results() == [
+        ScriptResult(b"name", [b":1\r\n"], store.applied_index, True, b"the calls")
+    ]
+
+
+def test_requests_when_the_data_begins_a_new_life_then_are_forgotten(store: KeyValueStore) -> None:
+    """Their clients belong to another cluster."""
+    write(store, b"JOB", b"name", b"text", stamp_ms=0)
+
+    write(store, b"RENEW", b"%d" % (store.revision + 1), stamp_ms=0)
+
+    assert not store.forwarded_scripts
+
+
+def encode_script_request(deadline_ms: int, *request: bytes) -> bytes:
+    run = [(NO_ENVELOPE, request or [b"EVAL", b"return 1", b"0"])]
+    args = [b"%d" % deadline_ms, b"2", b"default", b"", b"", *encode_exec(run, {})]
+    return encode_argvs(0, [args])
+
+
+def at_a_primary(
+    jobs: dict[bytes, bytes],
+    now_ms: Callable[[], int],
+    *,
+    propose: Callable[[Sequence[Write], Callable[[PendingRequest], None]], None] = lambda *_: None,
+    run: Callable[[Sequence[ScriptRequest]], None] = lambda _: None,
+    kill: Callable[[str], None] = lambda _: None,
+    level: int = SCRIPT_MESSAGES_LEVEL - 1,
+    wants_argv: bool = False,
+) -> ScriptForwarder:
+    """A primary that finds these script requests in the state."""
+    clock, cluster_level = SimpleNamespace(now_ms=now_ms), SimpleNamespace(level=level)
+    machine = cast(
+        Any,
+        SimpleNamespace(
+            store=SimpleNamespace(
+                forwarded_scripts=jobs, cluster_level=cluster_level, system_value=lambda _: None
+            ),
+            local=SimpleNamespace(has_blocked_clients=False),
+            add_observer=lambda _: None,
+        ),
+    )
+    return ScriptForwarder(
+        Mock(is_leader=True, term=1, clock=SteppedClock(), cluster_clock=clock),
+        machine,
+        ScriptCache(machine),
+        propose=propose,
+        submit=run,
+        kill=kill,
+        script_s_max=lambda: 5.0,
+        find_user=cast(Any, lambda _: None),
+        observer=cast(Any, SimpleNamespace(wants_argv=wants_argv)),
+    )
+
+
+def test_requests_when_one_ends_while_the_primary_scans_them_then_it_continues() -> None:
+    """The timer scans them too, concurrently with the thread that applies the answers."""
+    jobs = {b"a": encode_script_request(9), b"b": encode_script_request(9)}
+
+    def now_ms() -> int:
+        jobs.clear()
+        return 0
+
+    begun: list[ScriptRequest] = []
+
+    at_a_primary(jobs, now_ms, run=begun.extend).cron()
+
+    assert [job.name for job in begun] == [b"a", b"b"]
+
+
+def test_request_when_no_primary_has_begun_it_in_time_then_its_client_learns_that() -> None:
+    """And if the answer is lost, it comes again."""
+    answers: list[Argv] = []
+    losses = [OutcomeUnknownError("lost"), None]
+
+    def propose(writes: Sequence[Write], on_done: Callable[[PendingRequest], None]) -> None:
+        answers.extend(argv for _, argv in writes)
+        pending = PendingRequest(1, 0.0, on_done)
+        pending.error = losses.pop(0)
+        pending.finish()
+
+    forwarded = at_a_primary({b"a": encode_script_request(9)}, lambda: 10, propose=propose)
+    for _ in range(3):
+        forwarded.cron()
+
+    (replies, written), again = map(decode_script_result, answers)
+    assert again == (replies, written)
+    assert replies[0] == b""
+    assert replies[1].startswith(b"BUSY ")
+    assert not written
+
+
+def test_request_when_no_primary_can_read_it_then_it_is_refused() -> None:
+    """Otherwise it would crash one primary after the other."""
+    answers: list[Argv] = []
+
+    at_a_primary(
+        {b"a": b"nonsense"},
+        lambda: 0,
+        propose=lambda writes, _: answers.extend(argv for _, argv in writes),
+    ).cron()
+
+    replies, *_ = decode_script_result(answers[0])
+    assert b"Nothing of it was done" in replies[1]
+
+
+def test_kill_from_another_node_when_a_function_runs_then_is_done_at_once() -> None:
+    """It does not wait for the one that it is to end."""
+    answers: list[Argv] = []
+
+    def kill(kind: str) -> None:
+        if kind != "FUNCTION":
+            raise NotBusyError("nothing runs")
+
+    at_a_primary(
+        {
+            b"a": encode_script_request(9, b"script", b"kill"),
+            b"b": encode_script_request(9, b"FUNCTION", b"KILL"),
+        },
+        lambda: 0,
+        propose=lambda writes, _: answers.extend(argv for _, argv in writes),
+        run=lambda jobs: pytest.fail("it waits") if jobs else None,
+        kill=kill,
+    ).cron()
+
+    assert [decode_script_result(each)[0] for each in answers] == [
+        [b"", b"NOTBUSY nothing runs"],
+        [b"+OK\r\n"],
+    ]
+
+
+def test_transaction_from_another_node_when_its_first_key_is_called_kill_then_is_run() -> None:
+    begun: list[ScriptRequest] = []
+
+    at_a_primary(
+        {b"a": encode_script_request(9, b"GET", b"kill")},
+        lambda: 0,
+        run=begun.extend,
+        kill=lambda kind: pytest.fail(f"{kind} is no script"),
+    ).cron()
+
+    assert [job.name for job in begun] == [b"a"]
+
+
+def test_request_when_it_names_a_script_many_times_then_the_script_goes_with_it_once() -> None:
+    """Else a transaction of short requests could be too long for a message."""
+    posted: list[Argv] = []
+    jobs = at_a_primary(
+        {}, lambda: 0, propose=lambda writes, _: posted.extend(argv for _, argv in writes)
+    )
+    sha = jobs._cache.add_local(b"return 1 -- " + b"x" * 1000)
+    run = [(NO_ENVELOPE, [b"EVALSHA", sha, b"0"])] * 100
+
+    jobs.forward([ScriptRequest(run, default_user(), 2, {}, lambda *_: None, "", b"", began_s=0.0)])
+
+    ((_, _, text),) = posted
+    assert text.count(b"xxx" * 300) == 1
+    assert text.count(sha) == 99
+
+
+@pytest.mark.parametrize("level", [CALLS_LEVEL - 1, CALLS_LEVEL])
+def test_request_when_somebody_monitors_its_node_then_the_primary_learns_that(level: int) -> None:
+    """A primary that runs an older version would not understand the script request."""
+    posted: list[Argv] = []
+    begun: list[ScriptRequest] = []
+    at_a_primary(
+        *({}, lambda: 0),
+        propose=lambda writes, _: posted.extend(argv for _, argv in writes),
+        level=level,
+        wants_argv=True,
+    ).forward(
+        [
+            ScriptRequest(
+                [(NO_ENVELOPE, INCREMENT)],
+                default_user(),
+                2,
+                {},
+                lambda *_: None,
+                "",
+                b"",
+                began_s=0.0,
+            )
+        ]
+    )
+    ((_, name, text),) = posted
+
+    at_a_primary({name: text}, lambda: 0, run=begun.extend).cron()
+
+    assert [(job.commands, job.wants_argv) for job in begun] == [
+        ([(NO_ENVELOPE, INCREMENT)], level == CALLS_LEVEL)
+    ]
+
+
+def test_request_when_a_snapshot_hides_its_answer_then_its_client_is_notified_at_once(
+    server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Nobody will ever say what came of it."""
+    agree_on(node.store, SCRIPT_MESSAGES_LEVEL - 1)
+    jobs = server.service.forwarded_scripts
+    monkeypatch.setattr(jobs._posted, "_submit", lambda _: None)
+    ends: SimpleQueue[Outcome] = SimpleQueue()
+    run = [(NO_ENVELOPE, INCREMENT)]
+    jobs.forward(
+        [
+            ScriptRequest(
+                run, default_user(), 2, {}, lambda end, _: ends.put(end), "", b"", began_s=0.0
+            )
+        ]
+    )
+    assert node.store.forwarded_scripts
+    assert ends.empty()
+
+    node.machine.replace_store(KeyValueStore())
+
+    assert isinstance(ends.get(timeout=WAIT_TIMEOUT_S), OutcomeUnknownError)
