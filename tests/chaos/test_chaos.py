@@ -18,6 +18,7 @@ from types import SimpleNamespace
 from typing import Any, Final, TypeVar, cast
 
 import pytest
+import redis
 
 from kvstore.client import KVStoreClient
 from kvstore.manager.manager import SERVER_SCRIPT
@@ -138,12 +139,24 @@ def test_store_that_loses_writes_or_shows_old_ones_does_not_pass(
 @pytest.mark.cluster
 @pytest.mark.slow
 def test_run_in_which_a_refusal_has_no_cause_does_not_pass() -> None:
-    """An error that nothing explains fails the run: here no fault takes memory."""
-    fault = FaultClass("nothing", (nothing,), nodes=1)
+    """An error that nothing explains fails the run: no class of faults may take memory."""
 
-    result = assert_run_fails(fault, server_args=("--max-memory", "32KiB"))
+    def fill_memory(stage: Stage) -> None:
+        port = stage.cluster.full_addresses[0].port
+        with redis.Redis(port=port, socket_timeout=WAIT_TIMEOUT_S) as client:
+            client.config_resetstat()
+            client.set("ballast", b"x" * (2 << 20))
+            eventually(
+                lambda: client.info("errorstats").get("errorstat_OOM", {}).get("count", 0) >= 50,
+                "clients of all kinds are refused",
+            )
+            client.delete("ballast")
 
-    assert any("got OUT_OF_MEMORY" in problem for problem in result.problems)
+    fault = FaultClass("full", (fill_memory,), nodes=1)
+
+    result = assert_run_fails(fault, server_args=("--max-memory", "1MiB"))
+
+    assert any("got OUT_OF_MEMORY" in problem for problem in result.problems), result.report
 
 
 class FakePrimary:

@@ -601,13 +601,19 @@ class StaleReads(Workload):
         return [self._writer(), *hunters]
 
     def _writer(self) -> Callable[[], None]:
-        client = self.raw(SHORT_TIMEOUT_S)
+        hasty, patient = self.raw(SHORT_TIMEOUT_S), self.raw()
+        unanswered_count = 0
 
         def write() -> None:
+            nonlocal unanswered_count
+            unanswered_count += 1
+            # On a slow machine no write may fit into the short timeout.
+            client = hasty if unanswered_count % (2 * len(self.addresses)) else patient
             client.move_on()
             with self.notes.recording(Kind.INCREMENT, "hunted"):
                 self._acknowledged = _int(client.call("INCR", "hunted")) or 0
                 self.count_reply("writes")
+                unanswered_count = 0
 
         return write
 

@@ -144,6 +144,7 @@ def test_other_cluster_gets_neither_a_login_nor_a_request(make_link, start_proxy
     assert app.ask_all("ACL SETUSER ann on >secret ~* +@all", "AUTH ann secret") == [b"OK"] * 2
     link.node_port = other.nodes[0].port
     own.kill("node1")
+    link.break_connections()  # or the request could still enter one that led to the dead node
 
     assert app.ask("GET stray").startswith("LOADING")
 
