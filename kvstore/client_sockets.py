@@ -8,18 +8,26 @@ from __future__ import annotations
 import contextlib
 import errno
 import fcntl
+import math
 import select
 import socket
+import struct
 import termios
 import time
 
 from raft.transport.sockets import ESTABLISHED, TCP_INFO, is_closed_by_peer
 from raft.transport.tls import TlsSocket
+from raft.util.clock import RealDeadline
 from raft.util.libc import DONT_WAIT, IS_LINUX, send_nonblocking_macos
 
-# Offsets in TCP_INFO. _RECEIVED changes whenever data has arrived.
-_RECEIVED = slice(152, 156) if IS_LINUX else slice(88, 96)
-_UNSENT = slice(32, 36)  # on macOS: how many bytes the other host does not have yet
+# How long a closing connection waits for a TCP acknowledgment: a round trip, the receiver's delay of
+# up to 0.5 s (RFC 1122), and a retransmission.
+FINAL_ACK_WAIT_S = 2.0
+_FINAL_ACK_POLL_S = 0.01
+_TLS_EXPANSION_MAX = 32  # of the shortest reply, in a record of its own
+_SIOCOUTQNSD = 0x894B  # on Linux: how many bytes were never transmitted
+_UNACKED_OFFSET = 32  # in macOS's TCP_INFO: how many bytes the other host does not have yet
+_CLOSED = 7 if IS_LINUX else 0  # the TCP state after a reset or a timeout
 _CLOSE_WAIT = 5  # a state on macOS: only the other side has closed its direction
 
 # ---- The life of a connection ------------------------------------------------------------------
@@ -48,43 +56,81 @@ def sleep_unless_disconnected(sock: socket.socket, duration_s: float) -> bool:
     return state in (ESTABLISHED, _CLOSE_WAIT)
 
 
-def is_all_delivered(sock: socket.socket) -> bool:
-    """Whether the other host has received all that was sent. The client may not have read it.
+def reset_on_close(sock: socket.socket) -> None:
+    """Make ``close`` discard the output that has not arrived, instead of delivering it later."""
+    with contextlib.suppress(OSError):
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
 
-    On a Unix socket it has read it.
+
+# ---- Whether a reply has arrived. ``later_bytes`` of other output have followed it ---------------
+
+
+def has_arrived(sock: socket.socket, later_bytes: int) -> bool:
+    """Whether the client's host has acknowledged a reply. On a Unix socket: the client has read it.
+
+    Where the later output hides that, the answer is yes.
     """
     try:
-        if IS_LINUX:
-            unsent = fcntl.ioctl(sock, termios.TIOCOUTQ, bytes(4))
-        elif sock.family == socket.AF_UNIX:
-            return not is_closed_by_peer(sock)
-        else:
-            unsent = sock.getsockopt(socket.IPPROTO_TCP, TCP_INFO, _UNSENT.stop)[_UNSENT]
+        if _unacked_bytes(sock) > _later_bytes_in_kernel(sock, later_bytes):
+            return False
     except (OSError, ValueError):  # it is closed
         return False
-    return not any(unsent)
+    # Closing a Unix socket empties its queue too.
+    return sock.family != socket.AF_UNIX or bool(later_bytes) or not is_closed_by_peer(sock)
 
 
-def half_close_and_detect_unread(sock: socket.socket, within_s: float) -> bool:
-    """Shut down our direction; return whether the client then closes without reading everything.
+def await_arrival(sock: socket.socket, later_bytes: int) -> bool:
+    """Wait until a reply has arrived, or never will. Returns whether the client's host sent a reset.
 
-    It has ``within_s`` for that. A later close goes unnoticed.
+    It gives up after FINAL_ACK_WAIT_S without progress. A reset after a FIN does not count: that
+    FIN has acknowledged all that the client had.
     """
-    received = _receive_activity_marker(sock)
-    with contextlib.suppress(OSError):
-        sock.shutdown(socket.SHUT_WR)
-    time.sleep(within_s)
-    if _receive_activity_marker(sock) != received:
-        return False  # it asks for more. As this side reads no more, its own kernel has reset the connection
-    # Other errors come from the network: the client may be alive, and have read it.
-    return sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) in (errno.ECONNRESET, errno.EPIPE)
+    least_bytes, deadline = math.inf, RealDeadline(FINAL_ACK_WAIT_S)
+    try:
+        while sock.family != socket.AF_UNIX and not has_arrived(sock, later_bytes):
+            if (unacked_bytes := _unacked_bytes(sock)) < least_bytes:
+                least_bytes, deadline = unacked_bytes, RealDeadline(FINAL_ACK_WAIT_S)
+            if (
+                sock.getsockopt(socket.IPPROTO_TCP, TCP_INFO, 1)[0] == _CLOSED
+                or not deadline.left_s
+            ):
+                break
+            time.sleep(_FINAL_ACK_POLL_S)
+        return sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) == errno.ECONNRESET
+    except OSError:
+        return False
 
 
-def _receive_activity_marker(sock: socket.socket) -> bytes:
-    """Something that changes whenever the other side has sent data."""
+def is_reply_lost(sock: socket.socket, later_bytes: int, *, was_reset: bool) -> bool:
+    """Whether the client of a connection that has ended has certainly not read a reply."""
+    if sock.family == socket.AF_UNIX:  # here a reset does mean that the last output is unread
+        return was_reset and not later_bytes
+    if not was_reset:
+        return not has_arrived(sock, later_bytes)
+    # A reset acknowledges nothing, and may overtake a delayed acknowledgment. Some libraries close
+    # every connection with one. So only bytes that never left prove anything.
+    return IS_LINUX and _ioctl(sock, _SIOCOUTQNSD) > _later_bytes_in_kernel(sock, later_bytes)
+
+
+def _later_bytes_in_kernel(sock: socket.socket, later_bytes: int) -> float:
+    """The most that the kernel's counters may show for so much output."""
+    if sock.family == socket.AF_UNIX:  # they count whole buffers
+        return math.inf if later_bytes else 0
+    expansion = _TLS_EXPANSION_MAX if isinstance(sock, TlsSocket) else 1
+    return later_bytes * expansion + 1  # a FIN counts as a byte
+
+
+def _unacked_bytes(sock: socket.socket) -> int:
+    if IS_LINUX:
+        return _ioctl(sock, termios.TIOCOUTQ)
     if sock.family == socket.AF_UNIX:
-        return b""  # data that nobody reads resets no such connection
-    return sock.getsockopt(socket.IPPROTO_TCP, TCP_INFO, _RECEIVED.stop)[_RECEIVED]
+        return 0  # macOS does not tell
+    info = sock.getsockopt(socket.IPPROTO_TCP, TCP_INFO, _UNACKED_OFFSET + 4)
+    return int(struct.unpack_from("I", info, _UNACKED_OFFSET)[0])
+
+
+def _ioctl(sock: socket.socket, request: int) -> int:
+    return int(struct.unpack("i", fcntl.ioctl(sock, request, bytes(4)))[0])
 
 
 # ---- Sending and receiving ---------------------------------------------------------------------

@@ -28,7 +28,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, Protocol, TypeVar, TypeVarTuple, cast
 
-from kvstore.client_sockets import half_close_and_detect_unread, receive_some, wait_readable
+from kvstore.client_sockets import receive_some, wait_readable
 from kvstore.commands import registry
 from kvstore.commands.request_parser import RequestParser
 from kvstore.errors import KVError, NoPrimaryError, NotPrimaryError
@@ -86,8 +86,6 @@ TRANSACTION_HOLD_S: Final = 0.05  # how long an open MULTI waits for the rest of
 # respond.
 STALL_S: Final = 60
 LINGER_S: Final = 10.0
-# How long to watch for a reset from a closing client with an unacknowledged pop.
-FINAL_ACK_WAIT_S: Final = 0.2
 # Plain-text replies check values for JSON, at 0.3 s per MiB. The event loop encodes no more than
 # this, because it also reads from peers, and a peer that seems silent is presumed dead.
 TEXT_REPLY_BYTES_MAX: Final = 64 * 1024
@@ -133,7 +131,7 @@ class Connection:
         self._parser = self.client.parser = RequestParser(service.settings.request_bytes_max)
         self.items: list[ParsedRequest] = []  # received, but not yet answered or batched
         self._at_eof = False
-        self._was_reset = False  # the client left data unread
+        self._was_reset = False  # by the client's host, and not after a FIN
         self._watches_disconnect = False  # instead of reading, while it is blocked
         # Set by ``stop_reading``. The last line may then be truncated, so an unterminated line is
         # not executed.
@@ -202,14 +200,15 @@ class Connection:
         return self.client.close_after_reply or self._parser.broken or self._at_eof
 
     def _close(self, error: Exception | None = None) -> None:
-        """Release everything. Blocks only if the client has an output buffer."""
+        """Release everything. Blocks only for an output buffer, or a popped element in transit."""
         client, service = self.client, self._service
         self.transition("close")
         if error is not None:
             log_connection_error(client.socket.address, error)
         try:
-            was_reset = self._was_reset or isinstance(error, ConnectionError)
+            was_reset = self._was_reset or isinstance(error, ConnectionResetError)
             client.end_transaction()
+            engine.requeue_unsent(client)
             engine.finish(client)
             client.unacked_pops.on_disconnect(was_reset=was_reset)
             if client.is_proxied and client.socket.is_closed_on_purpose:
@@ -258,8 +257,6 @@ class Connection:
             if not self._should_close():
                 self._hand_to_loop()
                 return
-            if self._reading_stopped and self.client.unacked_pops:
-                self._was_reset |= half_close_and_detect_unread(self._sock, FINAL_ACK_WAIT_S)
             if self._parser.broken:
                 self.client.socket.is_closed_on_purpose = True
                 lingering_close(self._sock)
@@ -277,9 +274,9 @@ class Connection:
         try:
             for group in coalesce_replies(replies):
                 self._send(group)
-        except OSError:
-            self._was_reset = True
-            self._disconnect()  # the client stalled for STALL_S
+        except OSError as error:
+            self._on_send_failure(error)
+            self._disconnect()  # the client may have stalled for STALL_S
         engine.finish(self.client)
 
     def _execute_items(self, *, is_sending: bool = True) -> None:
@@ -336,6 +333,7 @@ class Connection:
         return data
 
     def _send(self, replies: Encoded) -> None:
+        self.client.unacked_pops.confirm(self.client.delivery)
         chunks = replies if isinstance(replies, ChunkedBytes) else (replies,)
         self._activity.sent_bytes += sum(map(len, chunks))
         sock, output_buffer = self._reply_socket, self.client.output_buffer
@@ -359,6 +357,10 @@ class Connection:
 
     def _disconnect(self) -> None:
         shutdown_socket(self._sock)
+
+    def _on_send_failure(self, error: OSError) -> None:
+        self._was_reset |= isinstance(error, ConnectionResetError)
+        engine.requeue_unsent(self.client)
 
     # ---- Whichever thread is reading ----
 
@@ -405,7 +407,8 @@ class Connection:
         except BlockingIOError:
             return True
         except OSError as error:  # a silent host may only have lost its network
-            data, self._was_reset = b"", isinstance(error, ConnectionError)
+            data = b""
+            self._was_reset |= isinstance(error, ConnectionResetError)
         parser = self._parser
         commands: Sequence[list[bytes]]
         if self.state is not IDLE:
@@ -499,7 +502,7 @@ class Connection:
     def _can_close_on_loop(self) -> bool:
         """Whether the connection has ended, with nothing to wait for."""
         client = self.client
-        must_linger = self._parser.broken or (self._reading_stopped and client.unacked_pops)
+        must_linger = self._parser.broken or client.unacked_pops.has_reply_in_transit
         return self._has_ended and not must_linger and client.output_buffer is None
 
     def _wake_thread(self) -> None:
@@ -593,14 +596,18 @@ class Connection:
         try:
             # Nothing is added to the output buffer before ``stop_holding_invalidations``.
             is_free = output_buffer is None or output_buffer.is_empty
+            if (delivery := self.client.delivery) and self.client.unacked_pops.is_in_doubt(
+                delivery
+            ):
+                is_free = False
             count = send_nonblocking(self._sock, data) if is_free else 0
             self._record_sent(count)
             self._activity.sent_bytes += count
         except BlockingIOError:
             count = 0
-        except OSError:
+        except OSError as error:
             count = len(data)  # the client is gone, which its thread will notice
-            self._was_reset = True
+            self._on_send_failure(error)
         if count < len(data):
             self._defer_replies(iter((data[count:],)))
             return

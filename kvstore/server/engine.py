@@ -230,6 +230,13 @@ class Attempt:
         self._on_done(self._requests, last_index)
 
 
+def requeue_unsent(client: Client) -> None:
+    """Requeue the popped element, if any, of a reply that could not be sent in full."""
+    if client.delivery is not None:
+        client.service.pop_acks.requeue(client.delivery)
+        client.delivery = None
+
+
 def finish(client: Client, *, is_idle: bool = True) -> None:
     """Release what a client's requests hold, once their replies are sent or never can be.
 

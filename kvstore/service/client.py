@@ -102,13 +102,15 @@ class Client:
         self.is_in_exec = False  # its queued commands are being executed
         self.replies_to_skip: float = 0  # CLIENT REPLY SKIP or OFF
         self.last_request = LastRequest(self.began_s)
-        self.activity = Activity()
+        self.activity = activity = Activity()
         self.blocked_by = ""  # "PAUSE" or "WAIT", while blocked on that
         self.unblocked_with = ""  # "TIMEOUT" or "ERROR": CLIENT UNBLOCK ended its WAIT
         self.blocked: BlockedClient | None = None  # set during a blocking command
         self.delivery: Delivery | None = None  # the popped element in the reply that is being sent
         self.watcher: Watcher | None = None  # set by FOLLOW
-        self.unacked_pops = UnackedPops(self.socket, service.pop_acks, service.memory.popped_bytes)
+        self.unacked_pops = UnackedPops(
+            self.socket, lambda: activity.sent_bytes, service.pop_acks, service.memory.popped_bytes
+        )
         self.replication = ReplicationState()
         # Both buffer received requests that have not run yet.
         self.parser: Parser | None = None

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from functools import cached_property
 
 from kvstore.access.access_control import is_loopback
-from kvstore.client_sockets import is_all_delivered, sleep_unless_disconnected
+from kvstore.client_sockets import sleep_unless_disconnected
 from kvstore.settings.address import Address
 from raft.transport.event_loop import EventLoop
 from raft.transport.poll import HANGUP
@@ -97,10 +97,6 @@ class ClientSocket:
     def has_peer_closed(self) -> bool:
         """Whether the client has closed or half-closed the connection."""
         return is_closed_by_peer(self.sock)
-
-    def is_output_tcp_acked(self) -> bool:
-        """Whether the client's host has acknowledged everything sent."""
-        return is_all_delivered(self.sock)
 
     def watch_disconnect(self, call: Callable[[], None]) -> None:
         """Have the event loop call ``call`` once no more input will arrive, until ``unwatch_disconnect``.

@@ -38,7 +38,7 @@ class MemoryLimit:
         self._has_caught_up = has_caught_up
         self._forwarded_bytes = 0  # forwarded write bytes that eviction has already covered
         self._left_bytes = 0  # of the data from before the limit was lowered, until it is evicted
-        # By client: popped elements that are kept until it is known to have read them.
+        # By client of a batch session: the popped element that is kept for an UNACK.
         self.popped_bytes: dict[object, int] = {}
         self.evictor = Evictor("noeviction", Random(), machine.key_access)
 

@@ -1,9 +1,12 @@
-"""Tracks a client's blocking pops until it has read them, and requeues those that it never reads."""
+"""Tracks a client's blocking pops until they have reached it, and requeues those that never do."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
 from typing import Final
 
+from kvstore.client_sockets import await_arrival, has_arrived, is_reply_lost, reset_on_close
 from kvstore.feeds.blocking.pop_acks import Delivery, PopAcks
 from kvstore.protocol.batch_tag import BatchTag
 from kvstore.protocol.replies import reply_size_bytes
@@ -17,13 +20,21 @@ class UnackedPops:
     """One client's unacknowledged pops. See ``kvstore/feeds/blocking/pop_acks.py`` for the rules."""
 
     def __init__(
-        self, client_socket: ClientSocket, pop_acks: PopAcks, held_bytes: dict[object, int]
+        self,
+        client_socket: ClientSocket,
+        sent_bytes: Callable[[], int],
+        pop_acks: PopAcks,
+        held_bytes: dict[object, int],
     ) -> None:
-        """``held_bytes`` gets the size of the elements that this keeps, for ``--max-memory``."""
+        """``sent_bytes`` returns the size of all the client's output so far.
+
+        ``held_bytes`` gets the size of the element that this keeps, for ``--max-memory``.
+        """
+        self._sent_bytes = sent_bytes
         self._held_bytes = held_bytes
         self._socket = client_socket
         self._pop_acks = pop_acks
-        self._unacked: list[Delivery] = []
+        self._unacked: list[tuple[Delivery, int]] = []  # with ``sent_bytes`` after each reply
         # In a batch session: the latest pop, which the client may still acknowledge with ONCE ACK.
         self._awaiting_ack: Delivery | None = None
 
@@ -37,16 +48,38 @@ class UnackedPops:
         self._pop_acks.requeue(delivery)
         return True
 
+    def is_in_doubt(self, delivery: Delivery) -> bool:
+        """Whether this node has hung for so long that ``confirm`` must precede the element's reply."""
+        return not delivery.is_acked_by_client and self._pop_acks.may_be_requeued(
+            delivery.checked_s
+        )
+
+    def confirm(self, delivery: Delivery | None) -> None:
+        """Raise ConnectionAbortedError if the element may have gone to another client. May block."""
+        if delivery and self.is_in_doubt(delivery) and not self._pop_acks.confirm(delivery):
+            raise ConnectionAbortedError("its popped element was requeued while this node hung")
+
     def on_sent(self, delivery: Delivery) -> None:
-        """Record that the element's reply was sent."""
+        """Record that the kernel has taken all of the element's reply."""
         if delivery.is_acked_by_client:
             self._stop_awaiting_ack()
             self._awaiting_ack = delivery
+            if (size_bytes := reply_size_bytes(delivery.reply)) >= COUNTED_BYTES_MIN:
+                self._held_bytes[self] = size_bytes
         else:
-            self._unacked.append(delivery)
-            self._pop_acks.on_sent(delivery, self._socket.is_output_tcp_acked)
-        if (size_bytes := reply_size_bytes(delivery.reply)) >= COUNTED_BYTES_MIN:
-            self._held_bytes[self] = self._held_bytes.get(self, 0) + size_bytes
+            end_bytes = self._sent_bytes()
+            self._unacked.append((delivery, end_bytes))
+            self._pop_acks.on_sent(delivery, partial(self._has_arrived, end_bytes))
+
+    def _has_arrived(self, end_bytes: int) -> bool:
+        return has_arrived(self._socket.sock, self._sent_bytes() - end_bytes)
+
+    @property
+    def has_reply_in_transit(self) -> bool:
+        """Whether the latest element has yet to reach the client, so ``on_disconnect`` may block."""
+        return any(
+            not (each.is_settled or self._has_arrived(end)) for each, end in self._unacked[-1:]
+        )
 
     def _stop_awaiting_ack(self) -> None:
         """Let the element of the latest pop be requeued, unless the client has acknowledged it."""
@@ -70,17 +103,25 @@ class UnackedPops:
     def ack_all(self) -> None:
         """Acknowledge all pops: the client has sent a new request, so it has read the earlier replies."""
         if self._unacked:
-            for delivery in self._unacked:
+            for delivery, _ in self._unacked:
                 self._pop_acks.ack(delivery)
             self._unacked = []
-            self._held_bytes.pop(self, None)
 
     def on_disconnect(self, *, was_reset: bool) -> None:
-        """Acknowledge the pops that reached the client, and requeue the rest."""
-        self._held_bytes.pop(self, None)
+        """Requeue the pops that the client has certainly not read, and acknowledge the rest.
+
+        ``was_reset`` says that a call on the socket has raised ConnectionResetError.
+        """
         self._stop_awaiting_ack()
-        for delivery in self._unacked:
-            if was_reset or not (delivery.is_settled or self._socket.is_output_tcp_acked()):
+        sock, sent_bytes = self._socket.sock, self._sent_bytes()
+        for delivery, end_bytes in self._unacked:
+            if delivery.is_settled:
+                continue
+            was_reset = was_reset or await_arrival(sock, sent_bytes - end_bytes)
+            if is_reply_lost(sock, sent_bytes - end_bytes, was_reset=was_reset):
+                break
+            self._pop_acks.ack(delivery)
+        for delivery, _ in self._unacked:  # the first lost reply, and all behind it
+            if not delivery.is_settled:
+                reset_on_close(sock)
                 self._pop_acks.requeue(delivery)
-            else:
-                self._pop_acks.ack(delivery)

@@ -2,7 +2,7 @@
 
     DELIVER name command...      run a blocking command, and record how to undo it
     DELIVERED name...            the clients have received it: drop the undo record
-    UNREAD name undo...          a client did not read it after all: record it under a new name
+    UNREAD name undo...          only from nodes up to 0.8.0: record an acknowledged pop again
     REQUEUE name                 undo the pop, unless it was already undone or acknowledged
     ONCE ACK session batch       like DELIVERED, from the client of a batch session itself
     ONCE NACK session batch      that client's caller did not get it: undo the pop, even after its ACK

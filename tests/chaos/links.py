@@ -131,6 +131,7 @@ class Network:
         self._connections: set[_Connection] = set()
         self._refused: frozenset[str] = frozenset()  # nodes that no other reaches, nor they others
         self.broken: list[tuple[float, int]] = []  # connections: when, and the node's port
+        self.client_resets_count = 0  # how often ``reset`` has hit the clients of a node
         self.delivered_bytes: Counter[Link | None] = Counter()  # in both directions
         self._thread = threading.Thread(target=self._run, name="network", daemon=True)
         self._thread.start()
@@ -157,7 +158,11 @@ class Network:
 
     def reset(self, wanted: Callable[[Link], bool]) -> None:
         """Break the connections of these links with an RST to both ends."""
+        self.client_resets_count += sum(wanted(link) for link in self._client_links())
         self._run_on_thread(lambda: self._drop_all(lambda c: c.link is not None and wanted(c.link)))
+
+    def _client_links(self) -> set[Link]:
+        return {(CLIENT, node_id) for node_id, _ in tuple(self._ports.values())}
 
     def refuse(self, *node_ids: str) -> None:
         """Break the connections of these nodes with others and refuse new ones, as a firewall does.

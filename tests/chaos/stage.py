@@ -19,6 +19,7 @@ import contextlib
 import ctypes
 import os
 import random
+import re
 import select
 import threading
 import time
@@ -173,6 +174,17 @@ class ChaosCluster(Cluster):
     def was_sick(self, port: int, since_s: float, until_s: float) -> bool:
         """Whether the node with this port was in such a context during the interval."""
         return any(each.overlaps(port, since_s, until_s) for each in self._sicknesses)
+
+    @property
+    def client_resets_count(self) -> int:
+        """How often the test has reset the connections of a node's clients."""
+        return self._network.client_resets_count
+
+    def count_pops_of_silent_nodes(self) -> int:
+        """How many elements the primaries have requeued because their node did not answer."""
+        logs = (path.read_text(errors="replace") for path in self.manager.data_dir.glob("*.log"))
+        found = (re.findall(r"elements of silent nodes: count=(\d+)", text) for text in logs)
+        return sum(int(count) for counts in found for count in counts)
 
     # ---- Disks ----
 

@@ -293,16 +293,18 @@ def test_plain_client_when_a_healthy_node_sends_it_away_then_it_is_noticed(
     assert bool(plain.wrong_errors([call])) is is_wrong
 
 
+@pytest.mark.parametrize("was_silent", [True, False])
 @pytest.mark.parametrize("was_sick", [True, False])
 @pytest.mark.parametrize("was_reachable", [True, False])
 def test_task_when_lost_or_done_twice_then_it_is_noticed(
-    was_reachable: bool, was_sick: bool
+    was_reachable: bool, was_sick: bool, was_silent: bool
 ) -> None:
-    """A second delivery is justified if the first node exited, or fell sick."""
+    """A second delivery is justified if the first node exited, fell sick or was silent."""
     cluster = SimpleNamespace(
         full_addresses=[NOBODY],
         was_reachable=lambda *_: was_reachable,
         was_sick=lambda *_: was_sick,
+        count_pops_of_silent_nodes=lambda: int(was_silent),
     )
     workers = Workers(cast("ChaosCluster", cluster), Observations(), SEED)
     workers.pushed |= {"done", "waits", "lost", "twice"}
@@ -310,7 +312,7 @@ def test_task_when_lost_or_done_twice_then_it_is_noticed(
     final = cast("KVStoreClient", SimpleNamespace(execute=lambda *_: [b"waits"]))
 
     assert workers.lost(final) == {"lost"}
-    assert len(workers.repeated()) == (was_reachable and not was_sick)
+    assert len(workers.repeated()) == (was_reachable and not (was_sick or was_silent))
 
 
 def nothing(stage: Stage) -> None:

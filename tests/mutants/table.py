@@ -1889,11 +1889,21 @@ MUTANTS: Final = (
     ),
     Mutant(
         "unread-element-lost",
-        "an element stays with a client that is gone and has not read it",
+        "an element stays with a client that left before its reply",
         "kvstore/service/unacked_pops.py",
-        "            if was_reset or not (delivery.is_settled or self._socket.is_output_tcp_acked()):\n",
-        "            if not (delivery.is_settled or self._socket.is_output_tcp_acked()):\n",
-        "tests/kvstore/feeds/blocking/test_pop_acks.py::test_reply_that_is_not_read_then_the_element_is_requeued",
+        "            if is_reply_lost(sock, sent_bytes - end_bytes, was_reset=was_reset):\n",
+        "            if False:\n",
+        "tests/kvstore/feeds/blocking/test_pop_acks.py::"
+        "test_client_that_leaves_just_before_its_reply_then_the_element_is_requeued",
+    ),
+    Mutant(
+        "requeued-element-sent",
+        "a node that has hung sends an element that the primary has requeued",
+        "kvstore/service/unacked_pops.py",
+        " and self.is_in_doubt(delivery) and ",
+        " and False and ",
+        "tests/kvstore/feeds/blocking/test_pop_acks.py::"
+        "test_node_that_hangs_just_before_the_reply_then_it_sends_only_what_was_not_requeued",
     ),
     Mutant(
         "unknown-delivery-kept",

@@ -543,28 +543,33 @@ class BlockedClients(ApplyObserver):
             self._on_pops_failed(batch.clients, end.error)
         elif self._pop_acks.may_be_requeued(proposed_s):
             self._pop_acks.catch_up(
-                lambda: self._call_on_loop(partial(self._deliver_results, batch, end))
+                lambda is_sure: self._call_on_loop(
+                    partial(self._deliver_results, batch, end, is_sure=is_sure)
+                )
             )
         else:
             self._deliver_results(batch, end)
 
-    def _deliver_results(self, batch: PopBatch, end: PendingRequest) -> None:
+    def _deliver_results(
+        self, batch: PopBatch, end: PendingRequest, *, is_sure: bool = True
+    ) -> None:
+        """Unless ``is_sure``, the elements may have been requeued without this node's knowledge."""
         results = write_results(end, len(batch.clients))
         for client, result in zip(batch.clients, results, strict=True):
             self._end_request(client, "pop_applied")
-            is_error = isinstance(result[0], KVError)
+            delivery, is_error = client.delivery, isinstance(result[0], KVError)
             if isinstance(result[0], StaleAdmissionError):
                 client.stale_pops_count += 1
                 is_final = client.stale_pops_count >= STALE_ATTEMPTS_MAX
             elif is_error:
                 is_final = not batch.is_early
             else:
-                is_final = client.delivery is None or self._pop_acks.is_pending(client.delivery)
+                is_final = delivery is None or (is_sure and self._pop_acks.is_pending(delivery))
             if result[0] is not None and result[0] is not NULL_ARRAY and is_final:
                 if is_error:
                     self._disown_pop_delivery(client)
-                elif client.delivery is not None:
-                    client.delivery.reply = result[0]
+                elif delivery is not None:
+                    self._pop_acks.on_popped(delivery, result[0])
                 if client.cache is not None:
                     own = range(end.last_index - len(end.commands) + 1, end.last_index + 1)
                     self._tracking.skip_own_writes(client.cache, own)

@@ -3,18 +3,19 @@
 Between a pop and its reply lie a commit and the network. If the client is gone by then, the element
 goes back to where it was.
 
-Rule 1: a popped element stays in the state until the client has most likely read the reply
-(``DELIVER`` and ``DELIVERED``, see ``kvstore/state/unacked_pops.py``). So some node can always
-requeue it: this node if it has no record of the delivery, or the primary if this node is gone. That
-is certain only once another process has replaced it; otherwise the primary waits for a timeout.
-Rule 2: a client has read a reply if it has sent anything since, or closed its connection cleanly (a
-close with unread data causes a reset). A silent client is assumed to have read it after
-``ASSUME_READ_S``, as it may spend an hour on a task. From then on only this node knows of the
-element.
+Rule 1: a popped element stays in the state until its reply has reached the client (``DELIVER`` and
+``DELIVERED``, see ``kvstore/state/unacked_pops.py``). So some node can always requeue it: this node
+if it has no record of the delivery, or the primary if this node is gone. That is certain only once
+another process has replaced it. Otherwise the delivery must be overdue, and this node silent.
+Rule 2: a reply has reached a client that has sent anything since, or whose host has acknowledged it.
+The latter counts after ``ASSUME_READ_S``, as node and client may be killed together.
+Rule 3: when a connection ends, an element goes back only if it was certainly not read. A TCP reset
+does not prove that (``kvstore/client_sockets.py``).
+Rule 4: a node that has hung or was cut off sends no element before the log has confirmed that it
+was not requeued. It checks when the pop is applied, and again just before the reply.
 
-So an element may be delivered twice, if a node is killed between the reply and ``DELIVERED``. It is
-lost if a client leaves the reply unread beyond ``ASSUME_READ_S`` and its node dies with it, or if
-the client's machine loses power, which sends no reset.
+So an element may be delivered twice, if a node fails between the reply and ``DELIVERED``. As with
+Redis, it is lost if its client dies with the reply unread, or if the reply crosses a reset.
 
 Neither happens in a batch session, where nothing is assumed. Its client commits ``ONCE ACK`` through
 any node before it uses the element, and the log decides between that and a requeue. If the client
@@ -32,6 +33,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
+from queue import SimpleQueue
 from typing import Final, TypeVar
 
 from kvstore.commands.undo_blocking_pop import undo_pop_command
@@ -40,7 +42,7 @@ from kvstore.protocol.replies import Argv, Reply
 from kvstore.state.entry_payload import IN_DATABASE, NO_ENVELOPE, Write
 from kvstore.state.state_machine import StoreMachine
 from kvstore.state.unacked_pops import DeliveryOwner, batch_suffix, delivery_name, delivery_owner
-from raft.core.errors import RaftError
+from raft.core.errors import AskAgainError, RaftError
 from raft.node import RaftNode
 from raft.requests.pending import PendingRequest
 from raft.util.clock import RealDeadline
@@ -67,7 +69,8 @@ class Delivery:
         self.is_acked_by_client = is_acked_by_client  # with ONCE ACK
         self.database = database
         self.request = request  # the pop command
-        self.reply: Reply = None
+        self.reply: Reply = None  # kept only for UNACK
+        self.checked_s = 0.0  # when it was last known not to be requeued
         self.sent_s = 0.0
         self.unack_args: Argv = ()  # set if it is to be requeued by UNACK
         self.is_settled = False  # acknowledged, or lost
@@ -87,7 +90,8 @@ class PopAcks:
     ) -> None:
         """``defer_if_closed`` is the ``WriteGate``'s.
 
-        An unreachable node counts as dead after ``owner_timeout_s``.
+        The primary requeues a delivery after ``owner_timeout_s``, if it has not heard from its node
+        for as long.
         """
         self._clock = node.clock
         self._node = node
@@ -98,15 +102,15 @@ class PopAcks:
         self._owner = DeliveryOwner(node.identity.member_id, node.boot_id)
         self._numbers = itertools.count()
         self._known: set[bytes] = set()  # the names of our deliveries that may be in the state
-        # Queued by any thread for ``raft-loop``: sent, acknowledged and lost deliveries.
+        # Queued by any thread for ``raft-loop``: deliveries that are sent, acknowledged, or to UNACK.
         self._sent: deque[tuple[Delivery, Callable[[], bool]]] = deque()
         self._acked: deque[Delivery] = deque()
         self._lost: deque[Delivery] = deque()
         self._next_poll_s = 0.0  # when to check again which sent replies have arrived
         self._acks_due_s = math.inf  # when the queued acknowledgments get a commit of their own
         self._is_draining = False
-        # Owned by the thread that calls ``cron``.
-        self._silent_since_s: dict[DeliveryOwner, float] = {}
+        # When ``cron`` first saw each delivery in the state. Owned by its thread.
+        self._seen_s: dict[bytes, float] = {}
 
     # ---- Any thread ----
 
@@ -114,44 +118,54 @@ class PopAcks:
         self, database: int, request: Argv, tag: BatchTag | None = None
     ) -> tuple[Delivery, Argv]:
         """Return a new delivery, and the DELIVER command that wraps the pop."""
-        name = self._new_delivery_name(batch_suffix(tag.session, tag.batch) if tag else b"")
+        name = delivery_name(self._owner, next(self._numbers))
+        name += batch_suffix(tag.session, tag.batch) if tag else b""
+        self._known.add(name)
         delivery = Delivery(name, database, request, is_acked_by_client=tag is not None)
         return delivery, [b"DELIVER", name, *request]
-
-    def _new_delivery_name(self, suffix: bytes = b"") -> bytes:
-        name = delivery_name(self._owner, next(self._numbers)) + suffix
-        self._known.add(name)
-        return name
 
     def disown(self, delivery: Delivery) -> None:
         """Drop a delivery that has no known reply. If it is in the state anyway, it is requeued."""
         self._known.discard(delivery.name)
 
-    def may_be_requeued(self, proposed_s: float) -> bool:
-        """Whether a pop proposed at that time may have been requeued before its result arrived.
+    def may_be_requeued(self, since_s: float) -> bool:
+        """Whether the primary may have given up on this node, and requeued a pop, since that time.
 
-        This node may have been partitioned meanwhile, so that the primary presumed it dead.
+        Each of the two checks of rule 4 gets half of the timeout.
         """
-        return self._clock.now_s() - proposed_s > self._owner_timeout_s / 2
+        return self._clock.now_s() - since_s > self._owner_timeout_s / 2
 
-    def catch_up(self, on_done: Callable[[], None]) -> None:
-        """Call ``on_done`` once ``is_pending`` reflects all requeues so far, or that has failed."""
+    def catch_up(self, on_done: Callable[[bool], None]) -> None:
+        """Call ``on_done`` with True once ``is_pending`` reflects all requeues so far, or with False."""
         # A no-op, as there is no such delivery. But it shows the primary that this node is alive,
         # and any earlier requeue precedes it in the log.
         write = NO_ENVELOPE, [b"DELIVERED", delivery_name(self._owner, next(self._numbers))]
 
-        def propose() -> None:
-            try:
-                self._propose([write], lambda _: on_done())
-            except RaftError:
-                on_done()
+        def on_outcome(error: RaftError | None) -> None:
+            if isinstance(error, AskAgainError):
+                self.catch_up(on_done)
+            else:
+                on_done(error is None)
 
-        if not self._defer_if_closed(propose):
-            propose()
+        self._propose_write(write, on_outcome)
+
+    def confirm(self, delivery: Delivery) -> bool:
+        """Wait for ``catch_up``, and return whether the delivery is still pending. Not on raft-loop."""
+        done: SimpleQueue[bool] = SimpleQueue()
+        self.catch_up(done.put)
+        has_caught_up = done.get()
+        delivery.checked_s = self._clock.now_s()
+        return has_caught_up and self.is_pending(delivery)
 
     def is_pending(self, delivery: Delivery) -> bool:
         """Whether the delivery is still in the locally applied state."""
         return delivery.name in self._machine.store.deliveries
+
+    def on_popped(self, delivery: Delivery, reply: Reply) -> None:
+        """Record the result of a pop that is pending."""
+        delivery.checked_s = self._clock.now_s()
+        if delivery.is_acked_by_client:
+            delivery.reply = reply
 
     def on_sent(self, delivery: Delivery, has_arrived: Callable[[], bool]) -> None:
         """Record that the reply was sent. ``has_arrived`` reports whether the client's host has it."""
@@ -168,21 +182,24 @@ class PopAcks:
 
     def requeue(self, delivery: Delivery) -> None:
         """Requeue an element whose reply the client will never read."""
-        if delivery.is_settled:
-            # The state may have dropped it by now. A new name makes the requeue safe to retry.
-            redelivery = Delivery(self._new_delivery_name(), delivery.database, delivery.request)
-            redelivery.reply = delivery.reply
-            self._lost.append(redelivery)
-            self._node.loop.schedule_iteration()
-        else:
-            delivery.is_settled = True
-            self.disown(delivery)
+        delivery.is_settled = True
+        self.disown(delivery)
 
     def unack(self, delivery: Delivery, ack: BatchTag, pop_batch: int) -> None:
         """Requeue an element whose client will never read the reply to its ONCE ACK."""
         delivery.unack_args = [b"%d" % number for number in (*ack[:3], pop_batch)]
         self._lost.append(delivery)
         self._node.loop.schedule_iteration()
+
+    def _propose_write(self, write: Write, on_outcome: OnOutcome) -> None:
+        def propose() -> None:
+            try:
+                self._propose([write], lambda end: on_outcome(end.error))
+            except RaftError as error:
+                on_outcome(error)
+
+        if not self._defer_if_closed(propose):
+            propose()
 
     # ---- Thread raft-loop ----
 
@@ -208,13 +225,11 @@ class PopAcks:
             self._acks_due_s = now_s + ACK_DELAY_S
         is_due = can_share_commit or self._is_draining or now_s >= self._acks_due_s
         if is_due and (acks := self.take_acks()):
-            self._propose_or_retry(*acks)
+            self._propose_write(*acks)
         for delivery in _drain_queue(self._lost):
             undo = undo_pop_command(delivery.request, delivery.reply)
-            args = delivery.unack_args
-            head = [b"UNACK", *args] if args else [b"UNREAD", delivery.name]
-            write = IN_DATABASE[delivery.database], [*head, *undo]
-            self._propose_or_retry(write, partial(self._on_proposed, [delivery], self._lost))
+            write = IN_DATABASE[delivery.database], [b"UNACK", *delivery.unack_args, *undo]
+            self._propose_write(write, partial(self._on_proposed, [delivery], self._lost))
         return min(POLL_S, self._acks_due_s - now_s)
 
     def take_acks(self) -> tuple[Write, OnOutcome] | None:
@@ -234,44 +249,44 @@ class PopAcks:
         else:
             self._known.difference_update(delivery.name for delivery in deliveries)
 
-    def _propose_or_retry(self, write: Write, on_outcome: OnOutcome) -> None:
-        def propose() -> None:
-            try:
-                self._propose([write], lambda end: on_outcome(end.error))
-            except RaftError as error:
-                on_outcome(error)
-
-        if not self._defer_if_closed(propose):
-            propose()
-
     # ---- Called periodically, by one thread ----
 
     def cron(self) -> None:
         """Requeue the elements of orphaned deliveries."""
         # A copy, because the apply thread changes it.
         names = self._machine.store.deliveries.copy()
-        # A node with no deliveries may have come back meanwhile.
-        for owner in self._silent_since_s.keys() - set(map(delivery_owner, names)):
-            del self._silent_since_s[owner]
+        now_s = self._clock.now_s()
+        self._seen_s = seen_s = {name: self._seen_s.get(name, now_s) for name in names}
+        overdue = [name for name in names if now_s - seen_s[name] > self._owner_timeout_s]
         lost = [name for name in names if self._is_orphaned(name)]
         if lost:
             log.info("requeuing elements that clients may not have received: count=%d", len(lost))
+        if overdue and self._node.is_leader:
+            lost += self._of_silent_nodes(overdue)
+        if lost:
             with suppress(RaftError):  # the next call finds them again
                 self._propose([(NO_ENVELOPE, [b"REQUEUE", name]) for name in lost], lambda _: None)
 
     def _is_orphaned(self, name: bytes) -> bool:
+        """Whether no process knows the delivery any more."""
         owner = delivery_owner(name)
         if owner == self._owner:
             return name not in self._known
-        if not self._node.is_leader:
-            self._silent_since_s.pop(owner, None)  # other nodes may hear from it meanwhile
-            return False
-        runs = self._node.peers.is_process_running(*owner)
-        if runs is None:
-            since_s = self._silent_since_s.setdefault(owner, self._clock.now_s())
-            return self._clock.now_s() - since_s > self._owner_timeout_s
-        self._silent_since_s.pop(owner, None)
-        return not runs
+        return self._node.is_leader and self._node.peers.is_process_running(*owner) is False
+
+    def _of_silent_nodes(self, names: Sequence[bytes]) -> list[bytes]:
+        """Those deliveries whose nodes do not answer this primary. An open connection proves nothing."""
+        members = self._node.status().members
+        heard = {
+            each.member.member_id
+            for each in members
+            if (each.silent_s or 0) < self._owner_timeout_s
+        }
+        heard.add(self._owner.member_id)
+        found = [name for name in names if delivery_owner(name).member_id not in heard]
+        if found:
+            log.info("requeuing the elements of silent nodes: count=%d", len(found))
+        return found
 
     # ---- The thread that stops the node ----
 

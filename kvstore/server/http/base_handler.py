@@ -232,21 +232,16 @@ class BaseHttpHandler(BaseHTTPRequestHandler):
         """Shut down the sending side, and wait up to ``within_s`` for the client to close.
 
         Closing with unread input would reset the connection and lose the response. Raises
-        ConnectionError if the client disconnects without reading everything.
+        ConnectionError on a reset.
         """
         with suppress(OSError):  # already reset, which the next line detects
             self.connection.shutdown(socket.SHUT_WR)
-        self.wait_for_close(within_s)
-
-    def wait_for_close(self, within_s: float) -> bool:
-        """Return whether the client closes within ``within_s``. Raises ConnectionError on a reset."""
         deadline = RealDeadline(within_s)
         with suppress(TimeoutError):
             while left_s := deadline.left_s:
                 self.connection.settimeout(left_s)
                 if not self.connection.recv(RECEIVE_BYTES):
-                    return True
-        return False
+                    return
 
     def log_message(self, format: str, *args: object) -> None:  # noqa: A002
         """Log each request at debug level."""

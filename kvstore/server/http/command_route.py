@@ -9,9 +9,8 @@ Rule 2: a command's result has status 200, even if it is an error: see
 ``kvstore/protocol/resp_to_json.py``. Any other status means that nothing was executed.
 Rule 3: an executed command always gets its response, which may have any length and is encoded while
 it is sent.
-Rule 4: the element of a blocking pop is requeued if the client disconnects without reading the
-response (``kvstore/feeds/blocking/pop_acks.py``). It has STALL_S to read it and close the
-connection.
+Rule 4: the element of a blocking pop is requeued if the response does not reach the client's host
+within STALL_S (``kvstore/feeds/blocking/pop_acks.py``).
 
 Arguments can hold any byte: one that is not valid UTF-8 is a lone surrogate (PEP 383).
 """
@@ -32,6 +31,7 @@ from kvstore.protocol.replies import ChunkedBytes, Encoded, Reply, join_encoded
 from kvstore.protocol.resp import ReplyParser
 from kvstore.protocol.resp_to_json import RespToJsonConverter
 from kvstore.server.connection import STALL_S
+from kvstore.server.engine import requeue_unsent
 from kvstore.server.executor import Executor
 from kvstore.server.http.base_handler import READ_S, BaseHttpHandler, HttpError
 from kvstore.server.request_stats import record_arrival
@@ -126,14 +126,12 @@ def _execute(request: BaseHttpHandler, client: Client, argv: list[bytes]) -> Non
         for reply in Executor(client).execute([argv]):
             if reply:
                 _send_reply(request, client, reply)
-        # Close this side late: until the client's host acknowledges the FIN, the pop would count as
-        # unacknowledged.
-        if not (client.unacked_pops and request.wait_for_close(READ_S)):
-            request.linger(STALL_S if client.unacked_pops else READ_S)
+        request.linger(STALL_S if client.unacked_pops else READ_S)
     except OSError as error:
-        was_reset = isinstance(error, ConnectionError)
+        was_reset = isinstance(error, ConnectionResetError)
         raise
     finally:
+        requeue_unsent(client)
         client.unacked_pops.on_disconnect(was_reset=was_reset)
 
 
@@ -152,6 +150,7 @@ def _send_reply(request: BaseHttpHandler, client: Client, reply: Encoded) -> Non
     replies, measured = request.service.replies, RespToJsonConverter()
     pieces = reply if isinstance(reply, ChunkedBytes) else (reply,)
     size_bytes = sum(len(measured.feed(part)) for part in rechunk(pieces))
+    client.unacked_pops.confirm(client.delivery)
     request.send_head(HTTPStatus.OK, size_bytes, "application/json")
     sock = DuplexSocket(request.connection, replies, STALL_S, lambda: False)
     replies.send(_RespToJsonSocket(sock), reply, client.socket.disconnect)

@@ -1,44 +1,103 @@
-"""What a node can learn from a client's socket about which replies were read."""
+"""What a node can learn from a client's TCP socket about which replies have arrived."""
 
 from __future__ import annotations
 
 import socket
-from collections.abc import Callable
-from unittest.mock import Mock
+from collections.abc import Iterator
+from contextlib import suppress
 
 import pytest
 
 from kvstore import client_sockets
-from kvstore.client_sockets import half_close_and_detect_unread
+from kvstore.client_sockets import await_arrival, has_arrived, is_reply_lost, reset_on_close
 from raft.transport.sockets import listen
+from raft.util.libc import IS_LINUX
+from tests.raft.support.waits import WAIT_TIMEOUT_S
+
+pytestmark = pytest.mark.skipif(not IS_LINUX, reason="only Linux keeps its counts after a reset")
+
+Pair = tuple[socket.socket, socket.socket]
 
 
-@pytest.mark.parametrize(
-    ("reads", "ends", "is_unread"),
-    [
-        (True, lambda other: other.sendall(b"more"), False),
-        (True, socket.socket.close, False),
-        (False, socket.socket.close, True),
-    ],
-    ids=["asks for more", "has read it", "has not"],
-)
-def test_client_that_is_disconnected_has_read_all_if_it_asks_for_more(
-    monkeypatch: pytest.MonkeyPatch,
-    ends: Callable[[socket.socket], None],
-    *,
-    reads: bool,
-    is_unread: bool,
-) -> None:
-    """Its next request gets a reset, as this side reads no more. That says nothing of the last reply."""
+@pytest.fixture
+def pair(monkeypatch: pytest.MonkeyPatch) -> Iterator[Pair]:
+    """The node's socket and the client's, which delays its acknowledgments."""
+    monkeypatch.setattr(client_sockets, "FINAL_ACK_WAIT_S", WAIT_TIMEOUT_S)
     with (
         listen("127.0.0.1", 0) as port,
-        socket.create_connection(port.getsockname()) as other,
+        socket.create_connection(port.getsockname()) as client,
         port.accept()[0] as sock,
     ):
-        sock.sendall(b"reply")
-        if reads:
-            assert other.recv(10) == b"reply"
-        sock.shutdown(socket.SHUT_RD)
-        monkeypatch.setattr(client_sockets, "time", Mock(sleep=lambda _: ends(other)))
+        client.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 0)
+        yield sock, client
 
-        assert half_close_and_detect_unread(sock, 1.0) == is_unread
+
+def is_lost(sock: socket.socket, later_bytes: int = 0) -> bool:
+    return is_reply_lost(sock, later_bytes, was_reset=await_arrival(sock, later_bytes))
+
+
+def fill(sock: socket.socket) -> int:
+    """Send more than the client's host takes. Returns the size."""
+    size_bytes = 0
+    with suppress(BlockingIOError):
+        while True:
+            size_bytes += sock.send(bytes(65536), socket.MSG_DONTWAIT)
+    return size_bytes
+
+
+@pytest.mark.parametrize("ending", ["close", "reset", "half-close", "the node's shutdown"])
+def test_reply_that_was_read_is_not_lost_although_its_acknowledgment_is_late(
+    pair: Pair, ending: str
+) -> None:
+    sock, client = pair
+    if ending == "half-close":
+        client.shutdown(socket.SHUT_WR)
+    sock.sendall(b"reply")
+    assert client.recv(5) == b"reply"
+
+    if ending == "reset":
+        reset_on_close(client)
+    if ending in ("close", "reset"):
+        client.close()
+    elif ending == "the node's shutdown":
+        sock.shutdown(socket.SHUT_RDWR)
+
+    assert not is_lost(sock)
+
+
+@pytest.mark.parametrize("closes", [False, True])
+def test_reply_that_was_read_is_not_lost_with_the_later_ones(pair: Pair, *, closes: bool) -> None:
+    sock, client = pair
+    sock.sendall(b"reply")
+    later_bytes = fill(sock)
+    assert client.recv(5) == b"reply"
+    if closes:
+        client.close()
+
+    assert not is_lost(sock, later_bytes)
+
+
+def test_reply_to_a_client_that_has_closed_is_lost(pair: Pair) -> None:
+    sock, client = pair
+    client.close()
+    assert sock.recv(1) == b""
+
+    sock.sendall(b"reply")
+
+    assert is_lost(sock)
+
+
+@pytest.mark.parametrize("closes", [False, True])
+def test_reply_whose_end_has_not_left_is_lost(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch, *, closes: bool
+) -> None:
+    """After a reset, or when the client's host takes no more."""
+    sock, client = pair
+    fill(sock)
+    if closes:
+        client.close()
+    else:
+        monkeypatch.setattr(client_sockets, "FINAL_ACK_WAIT_S", 0.0)
+
+    assert not has_arrived(sock, 0)
+    assert is_lost(sock)

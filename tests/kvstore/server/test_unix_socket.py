@@ -17,7 +17,7 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from kvstore.client_sockets import half_close_and_detect_unread
+from kvstore.client_sockets import await_arrival, is_reply_lost
 from kvstore.manager.local_node_registry import LocalNodes
 from kvstore.protocol.resp import encode_request
 from kvstore.server.listener import TCPServer
@@ -240,19 +240,30 @@ def test_has_closed_then_only_what_the_other_side_does_counts() -> None:
     assert is_closed_by_peer(here)
 
 
-@pytest.mark.parametrize("reads", [False, True])
-def test_leaves_unread_then_a_client_that_ends_has_missed_what_it_did_not_read(
-    *, reads: bool
+@pytest.mark.skipif(not IS_LINUX, reason="only Linux tells what was not read")
+@pytest.mark.parametrize(
+    ("read_bytes", "later", "ends", "is_lost"),
+    [
+        (0, b"", True, True),
+        (7, b"", True, False),
+        (7, b"more", True, False),
+        (0, b"", False, False),
+    ],
+    ids=["unread", "read", "a later reply is unread", "it may still read"],
+)
+def test_reply_is_lost_only_if_its_client_has_closed_without_reading_it(
+    read_bytes: int, later: bytes, *, ends: bool, is_lost: bool
 ) -> None:
     here, there = socket.socketpair()
-    with here:
-        here.shutdown(socket.SHUT_RD)  # as a node does that stops
-        here.sendall(b"element")
-        if reads:
-            assert there.recv(100) == b"element"
-        there.close()
+    with here, there:
+        here.sendall(b"element" + later)
+        assert there.recv(read_bytes) == b"element"[:read_bytes]
+        if ends:
+            there.close()
 
-        assert half_close_and_detect_unread(here, within_s=0) is not reads
+        was_reset = await_arrival(here, len(later))
+
+        assert is_reply_lost(here, len(later), was_reset=was_reset) == is_lost
 
 
 # ---- A node --------------------------------------------------------------------------------------

@@ -1,31 +1,43 @@
-"""A popped element that a connection keeps, in case its client dies, counts against the limit."""
+"""A popped element that a batch session keeps, in case its client dies, counts against the limit."""
 
 from __future__ import annotations
-
-import pytest
 
 from kvstore.server.listener import TCPServer
 from kvstore.version import PROGRAM
 from tests.raft.support.clock import SteppedClock
 from tests.raft.support.waits import eventually
-from tests.support.prompt_node import PromptNode, agree_on, client_of
+from tests.support.prompt_node import PromptNode, RawClient, agree_on, client_of
 
 ELEMENT_BYTES = 200_000
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("ending", ["ping", "close"])
-def test_popped_element_counts_until_its_client_goes_on(
-    clock: SteppedClock, node: PromptNode, server: TCPServer, ending: str
+def test_popped_element_of_a_plain_client_is_not_kept(
+    clock: SteppedClock, node: PromptNode, server: TCPServer
 ) -> None:
     agree_on(node.store, PROGRAM.level)
-    memory = server.service.memory
     with client_of(server) as client:
         client.rpush("tasks", "x" * ELEMENT_BYTES)
         client.blpop(["tasks"])
+
         clock.advance_until(lambda: not node.store.deliveries, "the element has left the state")
-        eventually(lambda: ELEMENT_BYTES < memory.used_bytes < 2 * ELEMENT_BYTES, "it counts")
 
-        getattr(client, ending)()
+        assert server.service.memory.used_bytes < ELEMENT_BYTES
 
-        eventually(lambda: memory.used_bytes < ELEMENT_BYTES, "it no longer counts")
+
+def test_popped_element_of_a_batch_session_counts_until_its_client_leaves(
+    node: PromptNode, server: TCPServer
+) -> None:
+    agree_on(node.store, PROGRAM.level)
+    held = server.service.memory.popped_bytes
+    client_of(server).rpush("tasks", "x" * ELEMENT_BYTES)
+    client = RawClient(server)
+    client.send_lines("ONCE HELLO")
+    batch = int(client.file.readline()[1:])
+
+    client.send_lines(f"ONCE BATCH 1 {batch} 1", "BLPOP tasks 0")
+    client.expect(f"*2 $5 tasks ${ELEMENT_BYTES} {'x' * ELEMENT_BYTES}")
+    eventually(lambda: sum(held.values()) > ELEMENT_BYTES, "it counts")
+
+    client.file.close()
+    client.sock.close()
+    eventually(lambda: not held, "it no longer counts")

@@ -55,6 +55,9 @@ class Node:
     def call_soon(self, call: Callable[[], object]) -> None:
         """The test runs the iterations."""
 
+    def status(self) -> SimpleNamespace:
+        return SimpleNamespace(members=())
+
     def propose(self, writes: Sequence[Write], on_done: OnDone, *admission: object) -> None:
         if not self.has_leader:
             raise NoLeaderError
@@ -87,7 +90,7 @@ class Run:
         self.node = node = Node(machine, self.rng)
         self.pause = SimpleNamespace(pauses_writes=False, pauses_all=False)
         parts = {"propose": node.propose, "defer_if_closed": lambda _: False}
-        self.acks = PopAcks(node, machine, owner_timeout_s=8.0, **parts)
+        self.acks = PopAcks(node, machine, owner_timeout_s=5.0, **parts)
         self.clients = BlockedClients(
             *(node, machine),
             pop_acks=self.acks,

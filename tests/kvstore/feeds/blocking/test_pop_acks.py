@@ -1,19 +1,19 @@
-"""Unacknowledged pops: an element is requeued only if its client has not read it."""
+"""Unacknowledged pops: an element is requeued only if its client has certainly not read it."""
 
 from __future__ import annotations
 
 import socket
 from collections.abc import Callable, Sequence
+from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
 
 import pytest
 
-from kvstore import client_sockets
+from kvstore.client_sockets import reset_on_close
 from kvstore.feeds.blocking.pop_acks import ACK_DELAY_S, ASSUME_READ_S, Delivery
 from kvstore.protocol.resp import encode_request
 from kvstore.server.listener import TCPServer
-from kvstore.service.client import Client
 from kvstore.service.unacked_pops import UnackedPops
 from kvstore.version import PROGRAM
 from raft.core.errors import OutcomeUnknownError
@@ -58,21 +58,54 @@ def close(client: RawClient) -> None:
     client.sock.close()
 
 
-def test_reply_that_is_not_read_then_the_element_is_requeued(
+@pytest.mark.parametrize("is_settled", [False, True])
+@pytest.mark.parametrize("ending", ["reset", "unread", "kill", "stop"])
+def test_reply_that_has_arrived_then_the_element_stays_taken_however_the_connection_ends(
     clock: SteppedClock,
     server: TCPServer,
     node: PromptNode,
     waiter: RawClient,
     push: Callable[[], None],
+    ending: str,
+    *,
+    is_settled: bool,
 ) -> None:
+    """A close with unread bytes sends the same reset as Jedis does after it has read them."""
     push()
-    clock.advance_until(lambda: has_settled(node), "the client's host has the reply")
+    waiter.sock.recv(1, socket.MSG_PEEK)
+    if ending != "unread":
+        waiter.expect("*2 $1 q $7 element")
+    if is_settled:
+        clock.advance_until(lambda: has_settled(node), "the client's host has the reply")
 
-    close(waiter)
+    if ending == "kill":
+        client_of(server).client_kill_filter(_type="normal")
+    elif ending == "stop":
+        server.close_clients()
+    else:
+        reset_on_close(waiter.sock)
+        close(waiter)
+
     eventually(lambda: len(server.service.clients) == 0, "the connection has ended")
+    clock.advance_until(lambda: has_settled(node), "the state has forgotten it")
+    assert node.store.databases[0].get(b"q") is None
 
-    clock.advance_until(lambda: client_of(server).exists("q"), "the element is back")
-    assert client_of(server).lrange("q", 0, -1) == ["element"]
+
+def test_reply_that_is_read_then_later_replies_that_are_not_do_not_bring_it_back(
+    clock: SteppedClock, server: TCPServer, node: PromptNode
+) -> None:
+    agree_on(node.store, PROGRAM.level)
+    write(node.store, b"RPUSH", b"q", b"element")
+    write(node.store, b"SET", b"long", bytes(1_000_000))
+    client = RawClient(server)
+    client.send_lines("BLPOP q 0", *["GET long"] * 20)
+    client.expect("*2 $1 q $7 element $1000000")
+
+    close(client)
+
+    eventually(lambda: len(server.service.clients) == 0, "the connection has ended")
+    clock.advance_until(lambda: has_settled(node), "the state has forgotten it")
+    assert client_of(server).exists("q") == 0
 
 
 @pytest.mark.parametrize("says_more", [False, True])
@@ -99,15 +132,8 @@ def test_reply_that_is_read_then_the_element_stays_with_its_client(
     assert client_of(server).exists("q") == 0
 
 
-@pytest.mark.parametrize("is_read", [False, True])
-def test_reply_that_has_just_arrived_then_the_state_has_it_until_its_client_shows_what_it_has_read(
-    server: TCPServer,
-    node: PromptNode,
-    waiter: RawClient,
-    push: Callable[[], None],
-    clock: SteppedClock,
-    *,
-    is_read: bool,
+def test_reply_that_has_just_arrived_then_the_state_has_it_until_its_client_goes_on(
+    node: PromptNode, waiter: RawClient, push: Callable[[], None], clock: SteppedClock
 ) -> None:
     """So if its node is killed just then, the others know of it."""
     push()
@@ -115,22 +141,19 @@ def test_reply_that_has_just_arrived_then_the_state_has_it_until_its_client_show
     clock.advance(0.8 * ASSUME_READ_S)
     assert not has_settled(node)
 
-    if is_read:
-        waiter.expect("*2 $1 q $7 element")
-        waiter.send_lines("PING")
-        waiter.expect("+PONG")
-        step_loop(node.loop)
-        clock.advance(1.1 * ACK_DELAY_S)
-    else:
-        close(waiter)
+    waiter.expect("*2 $1 q $7 element")
+    waiter.send_lines("PING")
+    waiter.expect("+PONG")
+    step_loop(node.loop)
+    clock.advance(1.1 * ACK_DELAY_S)
 
     clock.advance_until(lambda: has_settled(node), "it is known", step_s=0)
-    assert client_of(server).exists("q") == (not is_read)
+    assert not len(node.store)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("size_bytes", [1, 20_000_000])
-def test_client_that_leaves_while_its_reply_is_in_flight_then_the_element_is_requeued(
+def test_client_that_leaves_just_before_its_reply_then_the_element_is_requeued(
     clock: SteppedClock,
     server: TCPServer,
     waiter: RawClient,
@@ -139,8 +162,9 @@ def test_client_that_leaves_while_its_reply_is_in_flight_then_the_element_is_req
 ) -> None:
     """The connection closes after the last check, and before the reply."""
 
-    def misses(client: Client, delivery: Delivery) -> bool:
+    def misses(pops: UnackedPops, delivery: Delivery) -> bool:
         close(waiter)
+        eventually(pops._socket.is_read_closed, "its FIN has arrived")
         return False
 
     monkeypatch.setattr(UnackedPops, "requeue_if_disconnected", misses)
@@ -169,35 +193,6 @@ def test_silent_host_then_the_element_that_it_has_stays_with_its_client(
 
     eventually(lambda: not server.service.pop_acks.before_sleep(), "all is in the log")
     assert client_of(server).exists("q") == 0
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("dies_first", [True, False])
-def test_node_that_stops_then_the_log_has_its_unacknowledged_pops(
-    clock: SteppedClock,
-    server: TCPServer,
-    node: PromptNode,
-    waiter: RawClient,
-    push: Callable[[], None],
-    monkeypatch: pytest.MonkeyPatch,
-    *,
-    dies_first: bool,
-) -> None:
-    """Even if the client dies just after being disconnected. Nobody else checks any more."""
-    push()
-    clock.advance_until(lambda: has_settled(node), "the client's host has the reply")
-
-    if dies_first:
-        close(waiter)
-        server.close_clients()
-    else:
-        monkeypatch.setattr(client_sockets, "time", Mock(sleep=lambda _: close(waiter)))
-        server.close_clients()
-    server.await_clients()
-    server.service.pop_acks.drain()
-
-    assert node.store.databases[0].get(b"q") is not None
-    assert has_settled(node)
 
 
 @pytest.mark.slow
@@ -264,22 +259,78 @@ def test_acknowledgment_waits_for_the_commit_of_the_next_write(
     eventually(lambda: b"DELIVERED" in node.entries[-1], "it follows the write")
 
 
-def test_node_that_is_silent_again_then_it_has_as_much_time_as_the_first_time(
-    clock: SteppedClock, server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(("silent_s", "is_requeued"), [(4.9, False), (5.0, True), (None, True)])
+def test_delivery_of_another_node_is_requeued_when_it_is_overdue_and_that_node_silent(
+    clock: SteppedClock,
+    server: TCPServer,
+    node: PromptNode,
+    monkeypatch: pytest.MonkeyPatch,
+    silent_s: float | None,
+    *,
+    is_requeued: bool,
 ) -> None:
-    """There may have been no delivery in between to show that the node was back."""
+    """Its connection stays open. None stands for a node that is no longer a member."""
     agree_on(node.store, PROGRAM.level)
-    monkeypatch.setattr(node.peers, "is_process_running", lambda *_: None)
-    deliveries = server.service.pop_acks
+    other = SimpleNamespace(member=SimpleNamespace(member_id="other"), silent_s=silent_s)
+    monkeypatch.setattr(node, "status", lambda: Mock(members=[other] if silent_s else []))
+    monkeypatch.setattr(node.peers, "is_process_running", lambda *_: True)
+    write(node.store, b"RPUSH", b"q", b"a", b"b")
 
-    for number in (b"1", b"2"):
-        write(node.store, b"RPUSH", b"q", b"element")
+    for number, wait_s in ((b"1", 4.9), (b"2", 0.2)):
         write(node.store, b"DELIVER", b"other boot " + number, b"BLPOP", b"q", b"0")
-        deliveries.cron()
-        assert len(node.store.deliveries) == 1
-        write(node.store, b"DELIVERED", b"other boot " + number)
-        deliveries.cron()
+        server.service.pop_acks.cron()
+        assert len(node.store.deliveries) == int(number)
+        clock.skip(wait_s)
+    server.service.pop_acks.cron()
+
+    assert (b"other boot 1" not in node.store.deliveries) == is_requeued
+    assert b"other boot 2" in node.store.deliveries
+
+
+@pytest.mark.parametrize("meanwhile", ["nothing", "requeued", "cut off"])
+def test_node_that_hangs_just_before_the_reply_then_it_sends_only_what_was_not_requeued(
+    clock: SteppedClock,
+    server: TCPServer,
+    node: PromptNode,
+    waiter: RawClient,
+    monkeypatch: pytest.MonkeyPatch,
+    meanwhile: str,
+) -> None:
+    def hangs(pops: UnackedPops, delivery: Delivery) -> bool:
         clock.skip(3600)
+        node.refusals = int(meanwhile == "cut off")
+        if meanwhile == "requeued":
+            with node.machine.lock:
+                write(node.store, b"REQUEUE", delivery.name)
+        return False
+
+    monkeypatch.setattr(UnackedPops, "requeue_if_disconnected", hangs)
+
+    client_of(server).rpush("q", "element")
+
+    assert waiter.file.readline() == (b"*2\r\n" if meanwhile == "nothing" else b"")
+
+
+def test_late_result_that_the_log_does_not_confirm_then_the_client_waits_on(
+    clock: SteppedClock,
+    server: TCPServer,
+    node: PromptNode,
+    waiter: RawClient,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """This node is still cut off, so its own state can't show a requeue."""
+    doubts = [True]
+    monkeypatch.setattr(
+        server.service.pop_acks, "may_be_requeued", lambda _: bool(doubts and doubts.pop())
+    )
+    unsure = lose_outcome(node, b"DELIVERED", monkeypatch)
+
+    client_of(server).rpush("q", "element")
+
+    clock.advance_until(waiter.has_reply, "it is popped again")
+    waiter.expect("*2 $1 q $7 element")
+    assert not unsure
+    assert any(b"REQUEUE" in data for data in node.entries)
 
 
 def test_node_that_was_cut_off_meanwhile_then_only_one_client_gets_the_element(
@@ -311,28 +362,6 @@ def test_node_that_was_cut_off_meanwhile_then_only_one_client_gets_the_element(
     client_of(server).rpush("q", "element")
 
     waiter.expect("*2 $1 q $4 next")
-
-
-def test_unknown_outcome_of_a_requeue_then_the_element_is_there_once(
-    clock: SteppedClock,
-    server: TCPServer,
-    node: PromptNode,
-    waiter: RawClient,
-    push: Callable[[], None],
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    unsure = lose_outcome(node, b"LPUSH", monkeypatch)
-    push()
-    clock.advance_until(lambda: has_settled(node), "the client's host has the reply")
-
-    close(waiter)
-
-    eventually(lambda: not unsure, "it was tried")
-    eventually(lambda: server.service.pop_acks.before_sleep() is None, "all is in the log")
-    clock.advance_until(
-        lambda: client_of(server).exists("q") and has_settled(node), "the element is back"
-    )
-    assert client_of(server).lrange("q", 0, -1) == ["element"]
 
 
 def lose_outcome(
@@ -369,3 +398,14 @@ def test_unknown_outcome_then_the_client_waits_on_and_gets_the_element(
     clock.advance_until(lambda: not server.service.blocked, "it is tried again")
     waiter.expect("*2 $1 q $7 element")
     assert not unsure
+
+
+def test_unread_entry_of_an_older_node_then_its_element_can_be_requeued(
+    server: TCPServer, node: PromptNode
+) -> None:
+    agree_on(node.store, PROGRAM.level)
+    write(node.store, b"UNREAD", b"m former 1", b"LPUSH", b"q", b"element")
+
+    server.service.pop_acks.cron()
+
+    assert client_of(server).lrange("q", 0, -1) == ["element"]

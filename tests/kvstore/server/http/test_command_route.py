@@ -8,12 +8,14 @@ from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from dataclasses import replace
 from http.client import HTTPResponse
+from unittest.mock import Mock
 
 import pytest
 
 from kvstore.access.users import new_user, with_rules
-from kvstore.client_sockets import sleep_unless_disconnected
+from kvstore.client_sockets import reset_on_close
 from kvstore.server.connection_limit import SLOTS_MAX
+from kvstore.server.http import command_route
 from kvstore.server.http.server import HttpServer
 from kvstore.service.service import Service
 from kvstore.state.store import USER
@@ -98,19 +100,17 @@ def test_long_value_when_its_client_does_not_read_then_others_go_on_and_none_of_
     assert value(sock) == text
 
 
-def test_element_when_its_client_ends_before_it_has_read_it_then_the_next_one_gets_it(
-    port: HttpServer,
+def test_element_when_its_response_can_not_be_sent_then_the_next_client_gets_it(
+    port: HttpServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    sock = wait(port, "BLPOP", "jobs1", "0")
     assert do(port, "RPUSH", "jobs1", "1") == 1
-    sock.recv(1, socket.MSG_PEEK)
-    store = service_of(port).store
-    clock_of(port).advance_until(lambda: not store.deliveries, "the client's host has the answer")
-
-    sock.close()
+    with monkeypatch.context() as patch:
+        patch.setattr(command_route, "_send_reply", Mock(side_effect=BrokenPipeError))
+        with closing(begin(port, "BLPOP", "jobs1", "0")) as sock:
+            assert not sock.recv(1)
 
     clock_of(port).advance_until(lambda: do(port, "EXISTS", "jobs1"), "the element is back")
-    assert do(port, "BLPOP", "jobs1", "20") == ["jobs1", "1"]
+    assert do(port, "LPOP", "jobs1") == "1"
 
 
 def test_element_when_its_client_has_ended_while_it_waited_then_it_stays(port: HttpServer) -> None:
@@ -120,16 +120,13 @@ def test_element_when_its_client_has_ended_while_it_waited_then_it_stays(port: H
     assert do(port, "LLEN", "jobs2") == 1
 
 
+@pytest.mark.parametrize("resets", [False, True])
 def test_element_when_it_was_read_then_it_does_not_come_back(
-    port: HttpServer, monkeypatch: pytest.MonkeyPatch
+    port: HttpServer, *, resets: bool
 ) -> None:
-    """Not even over a slow link, where the client closes before this side's close is confirmed."""
-
-    def has_arrived(sock: socket.socket) -> bool:
-        return sock.fileno() >= 0 and sleep_unless_disconnected(sock, 0.0)
-
-    monkeypatch.setattr("kvstore.service.client_socket.is_all_delivered", has_arrived)
     sock = wait(port, "BLPOP", "jobs3", "0")
+    if resets:
+        reset_on_close(sock)
     assert do(port, "RPUSH", "jobs3", "1") == 1
     assert value(sock) == ["jobs3", "1"]
     service = service_of(port)
