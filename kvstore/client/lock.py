@@ -31,8 +31,10 @@ from raft.util.clock import steady_ms
 
 # One renewal may fail, and the next still comes in time.
 RENEWALS_PER_TTL: Final = 3
-# How often a waiting client polls the lock.
+# A waiting client polls the lock: soon at first, because most are held briefly, and then less often.
+POLL_INTERVAL_S_MIN: Final = 0.001
 POLL_INTERVAL_S: Final = 0.1
+POLL_GROWTH: Final = 1.5
 
 Execute = Callable[..., Reply]  # KVStoreClient.execute
 
@@ -139,10 +141,12 @@ def hold_lock(execute: Execute, name: str, ttl_ms: int, wait_s: float) -> Iterat
 
 def _acquire(execute: Execute, name: str, ttl_ms: int, wait_s: float) -> Lock:
     give_up_ms = steady_ms() + wait_s * 1000
+    pause_s = POLL_INTERVAL_S_MIN
     while not (lock := Lock(execute, name, ttl_ms))._try_acquire():
         # A read costs less than an attempt, which goes through the log.
         while steady_ms() < give_up_ms and execute("EXISTS", name):
-            time.sleep(POLL_INTERVAL_S)
+            time.sleep(pause_s)
+            pause_s = min(POLL_GROWTH * pause_s, POLL_INTERVAL_S)
         if steady_ms() >= give_up_ms:
             raise LockTimeoutError(f"others held the lock {name!r} for {wait_s:g} s")
     return lock

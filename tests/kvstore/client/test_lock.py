@@ -8,6 +8,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -45,6 +46,24 @@ def test_lock_when_others_have_it_then_is_waited_for_in_vain(client: KVStoreClie
     assert not lock.is_held()
     assert not client.exists("report")
     assert not renewing()
+
+
+def test_lock_when_waited_for_then_is_polled_soon_and_then_less_often(
+    client: KVStoreClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pauses_s: list[float] = []
+
+    def sleep(pause_s: float) -> None:
+        pauses_s.append(pause_s)
+        if len(pauses_s) == 20:
+            client.delete("report")
+
+    monkeypatch.setattr(lock_module, "time", SimpleNamespace(sleep=sleep))
+    client.set("report", "another holder's")
+
+    with client.lock("report"):
+        assert (pauses_s[0], pauses_s[-1]) == (0.001, 0.1)
+        assert pauses_s == sorted(pauses_s)
 
 
 @pytest.mark.slow
