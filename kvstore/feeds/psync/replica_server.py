@@ -184,6 +184,7 @@ class ReplicaServer:
             log.info("partial sync replica=%s:%d offset=%d", replica.host, replica.port, offset)
             self.partial_count += 1
             yield b"+CONTINUE %b\r\n" % stream.id
+            yield b""  # flush: the next write may be far away
         else:
             self.partial_error_count += bool(stream_id)
             stream_id, offset = yield from self._send_full_sync(replica, with_id=len(argv) > 1)
