@@ -34,6 +34,7 @@ from raft.driver import snapshots
 from raft.node import RaftNode
 from raft.transport import links
 from raft.transport.listener import PeerHandler, PeerListener
+from raft.util.clock import REAL_CLOCK, Clock
 from tests.raft.support.ports import find_free_ports
 from tests.support.cluster import ANSWER_S, RespConnection, eventually
 
@@ -120,7 +121,7 @@ class _Server(kv_store_server.Server):
 
     def __init__(self, node: Node) -> None:
         self._owner = node
-        super().__init__(parse_settings(node.flags, {}))
+        super().__init__(parse_settings(node.flags, {}), node.cluster.clock)
 
     def _open_peer_port(self) -> PeerListener:
         peers = super()._open_peer_port()
@@ -274,8 +275,11 @@ class Node:
 class LocalCluster:
     """The nodes of a test, and their network. ``local_cluster`` starts one."""
 
-    def __init__(self, directory: Path, flags: Sequence[str], closing: ExitStack) -> None:
+    def __init__(
+        self, directory: Path, flags: Sequence[str], closing: ExitStack, clock: Clock
+    ) -> None:
         self.directory = directory
+        self.clock = clock  # of all nodes
         self.closing = closing
         self.ports = find_free_ports(2 * NODES_MAX)
         self.secret_file = directory / "secret"
@@ -287,9 +291,9 @@ class LocalCluster:
         self.cut_off = ""  # the id of the member that hears nobody, and that nobody hears
         self.lost_messages: tuple[type, ...] = ()  # the kinds that never arrive
 
-    def add_node(self) -> Node:
-        """Start one more node, and wait until it votes."""
-        node = Node(self, len(self.nodes), self._flags)
+    def add_node(self, *flags: str) -> Node:
+        """Start one more node, and wait until it is ready. It votes, unless it has ``--learner``."""
+        node = Node(self, len(self.nodes), [*self._flags, *flags])
         node.start()
         self.nodes.append(node)
         self.settle()
@@ -328,9 +332,10 @@ class LocalCluster:
 
     def _follows(self, node: Node, leader: Node) -> bool:
         status = node.status()
+        voters_count = sum("--learner" not in each.flags for each in self.nodes)
         return bool(
             status.get("ready")
-            and (status["term"], status["voters"]) == (leader.raft.term, len(self.nodes))
+            and (status["term"], status["voters"]) == (leader.raft.term, voters_count)
             and status["level"] == status["program_level"]
             and status["applied_index"] >= leader.raft.disk.last_index
         )
@@ -370,7 +375,9 @@ class LocalCluster:
 
 
 @contextmanager
-def local_cluster(directory: Path, *flags: str, nodes: int = 3) -> Iterator[LocalCluster]:
+def local_cluster(
+    directory: Path, *flags: str, nodes: int = 3, clock: Clock = REAL_CLOCK
+) -> Iterator[LocalCluster]:
     """A cluster whose first node is the primary. Fails in the end if a thread of a node has died."""
     signals = SimpleNamespace(sigwait=_sigwait, sigpending=set)
     with ExitStack() as stack:
@@ -380,7 +387,7 @@ def local_cluster(directory: Path, *flags: str, nodes: int = 3) -> Iterator[Loca
         stack.enter_context(patch.object(listener, "POLL_INTERVAL_S", 0.02))
         stack.enter_context(patch.object(links, "BACKOFF_S_MAX", links.BACKOFF_S_MIN))
         stack.enter_context(patch.object(snapshots, "RETRY_S", 0.0))
-        cluster = LocalCluster(directory, flags, ExitStack())
+        cluster = LocalCluster(directory, flags, ExitStack(), clock)
         stack.callback(cluster.crash_all)
         stack.enter_context(cluster.closing)
         for _ in range(nodes):

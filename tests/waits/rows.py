@@ -1,0 +1,361 @@
+"""The rows of the matrix: what a client asks for, or waits for. A class for each.
+
+``begin`` prepares, and is not counted. ``finish`` returns once the client has what it wanted.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from contextlib import ExitStack, closing
+from http.client import HTTPConnection
+from itertools import count
+from typing import Any, ClassVar, Final
+
+from kvstore.errors import KVError
+from tests.support.cluster import ANSWER_S
+from tests.support.local_cluster import Client, Node
+from tests.waits.stepped_cluster import Cost, SteppedCluster
+
+NO_COMMIT: Final = Cost(entries=0, commits=0)
+ONE_COMMIT: Final = Cost(entries=1, commits=1)
+TWO_COMMITS: Final = Cost(entries=2, commits=2)
+
+_numbers = count(1)
+
+
+class Row:
+    """One client, with a new connection to its node, and a key of its own."""
+
+    cost: ClassVar = ONE_COMMIT  # at the primary
+    may_poll: ClassVar = False
+
+    def __init__(self, cluster: SteppedCluster, closing: ExitStack, node: Node) -> None:
+        self.cluster, self.node, self.closing = cluster, node, closing
+        self.number = next(_numbers)
+        self.key = f"key:{self.number}:"
+        self.client = self.connect(node)
+
+    def connect(self, node: Node) -> Client:
+        return self.closing.enter_context(Client(node.address))
+
+    def begin(self) -> None:
+        """Prepare the keys and the connection."""
+
+    def finish(self) -> None:
+        """Do what is counted, and check the replies."""
+        raise NotImplementedError
+
+    def end(self) -> None:
+        """Send something, which acknowledges a popped element."""
+        self.client.call("PING")
+
+    def call_all(self, *requests: tuple[str | bytes, ...]) -> Any:
+        """Send a pipeline, and return its last reply. Fails if any is an error."""
+        replies = self.client.ask_all(*requests)
+        assert not any(isinstance(reply, KVError) for reply in replies), replies
+        return replies[-1]
+
+
+# ---- Requests ----
+
+
+class Get(Row):
+    cost = NO_COMMIT
+
+    def finish(self) -> None:
+        assert self.client.call("GET", "unrelated") == b"1"
+
+
+class Set(Row):
+    def finish(self) -> None:
+        self.client.call("SET", self.key, "1")
+
+
+class Pipeline(Row):
+    def finish(self) -> None:
+        assert self.call_all(*[("INCR", self.key)] * 3, ("GET", self.key)) == b"3"
+
+
+class Transaction(Row):
+    def finish(self) -> None:
+        assert self.call_all(("MULTI",), ("INCR", self.key), ("EXEC",)) == [1]
+
+
+class WatchedTransaction(Transaction):
+    def finish(self) -> None:
+        self.client.call("WATCH", self.key)
+        assert self.client.call("GET", self.key) is None
+        super().finish()
+
+
+class WritingScript(Row):
+    """Each row has a script that no node has run yet."""
+
+    command = "INCR"
+
+    def begin(self) -> None:
+        text = f"return redis.call('{self.command}', KEYS[1]) -- {self.number}"
+        self.request = ("EVALSHA", self.client.call("SCRIPT", "LOAD", text), "1", self.key)
+
+    def finish(self) -> None:
+        assert self.client.call(*self.request) == 1
+
+
+class RepeatedScript(WritingScript):
+    def begin(self) -> None:
+        super().begin()
+        self.call_all(self.request, ("DEL", self.key))
+
+
+class ReadingScript(WritingScript):
+    command, cost = "EXISTS", NO_COMMIT
+
+    def finish(self) -> None:
+        assert self.client.call(*self.request) == 0
+
+
+class ScriptThatWroteBefore(Row):
+    """It only reads this time, like a worker's script that finds no job."""
+
+    cost = NO_COMMIT
+
+    def begin(self) -> None:
+        text = "return redis.call('EXISTS', KEYS[1]) == 0 and redis.call('INCR', KEYS[1]) or 0"
+        self.request = ("EVAL", text, "1", self.key)
+        assert self.client.call(*self.request) == 1
+
+    def finish(self) -> None:
+        assert self.client.call(*self.request) == 0
+
+
+class ScriptInTransaction(WritingScript):
+    def finish(self) -> None:
+        assert self.call_all(("MULTI",), self.request, ("INCR", self.key), ("EXEC",)) == [1, 2]
+
+
+class Function(WritingScript):
+    def begin(self) -> None:
+        register = (
+            "redis.register_function('incr', function(k) return redis.call('INCR', k[1]) end)"
+        )
+        self.client.call("FUNCTION", "LOAD", "REPLACE", f"#!lua name=library\n{register}")
+        self.request = ("FCALL", "incr", "1", self.key)
+
+
+class Lock(Row):
+    """As redis-py acquires and releases one."""
+
+    cost = TWO_COMMITS
+
+    def begin(self) -> None:
+        text = "return redis.call('GET', KEYS[1]) == ARGV[1] and redis.call('DEL', KEYS[1])"
+        self.sha = self.client.call("SCRIPT", "LOAD", text)
+
+    def finish(self) -> None:
+        assert self.client.call("SET", self.key, "token", "NX", "PX", "5000") == "OK"
+        assert self.client.call("EVALSHA", self.sha, "1", self.key, "token") == 1
+
+
+class PopThatFindsAnElement(Row):
+    def begin(self) -> None:
+        self.client.call("RPUSH", self.key, "job")
+
+    def finish(self) -> None:
+        assert self.client.call("BLPOP", self.key, "0") == [self.key.encode(), b"job"]
+
+
+class WaitForMajority(Set):
+    replicas_count = 1
+
+    def finish(self) -> None:
+        super().finish()
+        assert self.client.call("WAIT", str(self.replicas_count), "0") >= self.replicas_count
+
+
+class WaitForAll(WaitForMajority):
+    """Its thread polls for the copies beyond a majority, at first each millisecond."""
+
+    replicas_count, may_poll = 2, True
+
+
+class Publish(Row):
+    cost = NO_COMMIT
+
+    def finish(self) -> None:
+        assert self.client.call("PUBLISH", self.key, "message") == 0
+
+
+class HttpWrite(Row):
+    def finish(self) -> None:
+        port = self.node.server._settings.http_port
+        with closing(HTTPConnection("127.0.0.1", port, timeout=ANSWER_S)) as connection:
+            body = json.dumps(["INCR", self.key])
+            connection.request("POST", "/command", body, {"Content-Type": "application/json"})
+            assert b"1" in connection.getresponse().read()
+
+
+class BatchWrite(Row):
+    """As ``kvstore.redis`` and ``kv-proxy`` send it."""
+
+    def in_batch(self, *argv: str) -> Any:
+        self.batch += 1
+        self.client.send_all(("ONCE", "BATCH", str(self.number), str(self.batch), "1"), argv)
+        return self.client.read()
+
+    def greet(self) -> None:
+        self.batch = self.client.call("ONCE", "HELLO")
+
+    def begin(self) -> None:
+        self.greet()
+
+    def finish(self) -> None:
+        assert self.in_batch("INCR", self.key) == 1
+
+
+class BatchScript(BatchWrite):
+    def finish(self) -> None:
+        assert self.in_batch("EVAL", "return redis.call('INCR', KEYS[1])", "1", self.key) == 1
+
+
+class BatchPop(BatchWrite):
+    """The second commit is the exact acknowledgment."""
+
+    cost = TWO_COMMITS
+
+    def begin(self) -> None:
+        self.client.call("RPUSH", self.key, "job")
+        super().begin()
+
+    def finish(self) -> None:
+        assert self.in_batch("BLPOP", self.key, "0") == [self.key.encode(), b"job"]
+        assert self.in_batch("ONCE", "ACK", str(self.number), str(self.batch)) == 1
+
+
+REQUESTS: Final = (
+    *(Get, Set, Pipeline, Transaction, WatchedTransaction),
+    *(WritingScript, RepeatedScript, ReadingScript, ScriptThatWroteBefore, ScriptInTransaction),
+    *(Function, Lock, PopThatFindsAnElement, WaitForMajority, WaitForAll, Publish, HttpWrite),
+    *(BatchWrite, BatchScript, BatchPop),
+)
+
+
+# ---- Wake-ups ----
+
+
+class WakeUp(Row):
+    """The client waits until another one writes. KEY in a request stands for the row's key."""
+
+    waits: ClassVar[str]
+    write: ClassVar = "SET KEY 1"
+
+    def __init__(
+        self, cluster: SteppedCluster, closing: ExitStack, node: Node, writer_node: Node
+    ) -> None:
+        super().__init__(cluster, closing, node)
+        self.writer = self.connect(writer_node)
+
+    def argv(self, request: str) -> list[str]:
+        return re.sub(r"KEY\b", self.key, request).split()
+
+    def begin(self) -> None:
+        self.client.call(*self.argv(self.waits))
+
+    def finish(self) -> None:
+        self.writer.call(*self.argv(self.write))
+        self.read_news()
+
+    def read_news(self) -> None:
+        """Read until the key is named."""
+        heard = b""
+        while self.key.encode() not in heard:
+            data = self.client.sock.recv(65536)
+            assert data, heard
+            heard += data
+
+    def end(self) -> None:
+        """It has popped nothing."""
+
+
+class Subscriber(WakeUp):
+    waits, write, cost = "SUBSCRIBE KEY", "PUBLISH KEY message", NO_COMMIT
+
+
+class KeyspaceEvent(WakeUp):
+    waits = "SUBSCRIBE __keyspace@0__:KEY"
+
+
+class Invalidation(WakeUp):
+    waits = "GET KEY"
+
+    def begin(self) -> None:
+        self.call_all(("HELLO", "3"), ("CLIENT", "TRACKING", "ON"))
+        super().begin()
+
+
+class BroadcastInvalidation(WakeUp):
+    waits = "CLIENT TRACKING ON BCAST PREFIX KEY"
+
+    def begin(self) -> None:
+        self.client.call("HELLO", "3")
+        super().begin()
+
+
+class ChangeFeed(WakeUp):
+    waits = "FOLLOW KEY"
+
+
+class RedisReplica(WakeUp):
+    def begin(self) -> None:
+        stream = self.node.server._service.redis_replicas._ensure_stream()  # without a full sync
+        self.client.send("PSYNC", stream.id, str(stream._end.offset + 1))
+        assert self.client.sock.recv(len("+CONTINUE")) == b"+CONTINUE"
+
+
+class BlockedStreamRead(WakeUp):
+    waits, write = "XREAD BLOCK 0 STREAMS KEY $", "XADD KEY * field job"
+
+    def begin(self) -> None:
+        self.client.send(*self.argv(self.waits))
+        self.cluster.await_blocked(self.node)
+
+    def read_news(self) -> None:
+        assert "job" in str(self.client.read())
+
+    def end(self) -> None:
+        Row.end(self)
+
+
+class BlockedPop(BlockedStreamRead):
+    """The pop shares the commit of a push at its own node. After another node's, it takes a second."""
+
+    waits, write, cost = "BLPOP KEY 0", "RPUSH KEY job", Cost(entries=2, commits=1)
+
+
+class BlockedMove(BlockedPop):
+    waits = "BLMOVE KEY KEY:taken LEFT RIGHT 0"
+
+
+class BlockedSortedSetPop(BlockedPop):
+    waits, write = "BZPOPMIN KEY 0", "ZADD KEY 1 job"
+
+
+class BlockedGroupRead(BlockedPop):
+    waits, write = "XREADGROUP GROUP group me BLOCK 0 STREAMS KEY >", "XADD KEY * field job"
+
+    def begin(self) -> None:
+        self.client.call("XGROUP", "CREATE", self.key, "group", "$", "MKSTREAM")
+        super().begin()
+
+
+class PopAfterScript(BlockedPop):
+    """As a BullMQ worker wakes. No node can know beforehand that the script will push."""
+
+    write, cost = "EVAL redis.call('RPUSH',KEYS[1],'job') 1 KEY", TWO_COMMITS
+
+
+WAKE_UPS: Final = (
+    *(Subscriber, KeyspaceEvent, Invalidation, BroadcastInvalidation, ChangeFeed),
+    *(BlockedStreamRead, BlockedPop, BlockedMove, BlockedSortedSetPop, BlockedGroupRead),
+    *(PopAfterScript, RedisReplica),
+)
