@@ -120,7 +120,8 @@ def test_restart_when_the_password_changes_then_each_node_is_asked_with_its_own(
         flags = [f"--password-file={tmp_path / 'new'}"]
         manager = type(cluster.manager)(None, None, cluster.manager.data_dir, flags)
         manager.restart(lambda _: None)
-        assert manager.status().failures_tolerated == 1
+        # With these timers, a slow machine may have an election at any moment.
+        cluster.eventually(lambda: manager.status().failures_tolerated == 1, "all three are back")
 
 
 @pytest.mark.parametrize("has_crashed", [False, True], ids=["serving", "after a crash"])
