@@ -435,7 +435,8 @@ def test_page_says_why_it_is_slow_in_text_and_fits_every_width(
             for name in ("keys", "clients", "by-count", "nodes")
         }
         assert (key in shown["keys"], "<b>name</b>" in shown["clients"]) == (True, True)
-        assert "STRLEN100" in shown["by-count"]
+        # The first row. Its rate depends on how soon the page has asked.
+        assert re.match(r"CommandCalls/sms/sSTRLEN[1-9]", shown["by-count"])
         assert all(node_id in shown["nodes"] for node_id in trio.node_ids)
         assert browser.run("document.querySelectorAll('main img, #top-clients b').length") == 0
         for width in (1200, 390, 320):
