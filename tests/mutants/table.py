@@ -77,6 +77,14 @@ MUTANTS: Final = (
         "each.term < self._node.term",
         "tests/kvstore/scripts/test_forwarded.py::test_request_is_settled_by_an_entry_of_a_later_term_and_by_nothing_less",
     ),
+    Mutant(
+        "script-outlasts-its-term",
+        "a primary that leads again commits a script that its secondary has given up",
+        "kvstore/scripts/scheduler.py",
+        "only_in_term=max((request.term for request in batch.requests), default=0)",
+        "only_in_term=0",
+        "tests/kvstore/scripts/test_forwarded.py::test_entry_of_a_forwarded_script_is_only_for_its_term",
+    ),
     # ---- The proxy ----
     Mutant(
         "resent-without-resume",

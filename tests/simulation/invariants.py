@@ -338,7 +338,9 @@ class Invariants:
             return
         # It may have ended its leadership by this very commit (thesis 4.2.2).
         led = server.role is Role.LEADER and server.term == core.term
-        if led or core.role is Role.LEADER:
+        # A server may win an election while it installs a state, which ``on_save`` has checked.
+        is_restored = core.log.commit_index == server.disk.state.snapshot.index
+        if (led or core.role is Role.LEADER) and not is_restored:
             last = server.log[core.log.commit_index - 1]
             self.require(last.term == core.term, "paper 5.4.2: committed an old term by counting")
             holders = [v for v in voters_of(core.membership) if self._has_synced(v, last)]

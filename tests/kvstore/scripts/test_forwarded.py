@@ -371,3 +371,16 @@ def test_forwarded_script_takes_one_entry_without_its_code_and_none_if_it_only_r
 
     assert [len(decode_payload(entry)[1]) for entry in node.entries] == [1, 1]
     assert not any(CODE in entry for entry in node.entries)
+
+
+@pytest.mark.slow
+def test_entry_of_a_forwarded_script_is_only_for_its_term(server, node, monkeypatch):
+    agree_on(node.store, PROGRAM.level)
+    monkeypatch.setattr(node, "propose_later", propose := Mock(wraps=node.propose_later))
+
+    with client_of(server) as client:
+        client.eval(CODE, 1, "n")
+        forward_scripts_to_itself(server, monkeypatch)
+        client.eval(CODE, 1, "n")
+
+    assert [call.kwargs["only_in_term"] for call in propose.call_args_list] == [0, 1]
