@@ -33,6 +33,7 @@ OUTCOME_MESSAGE: Final = b"OUTCOME"
 ASK_AGAIN: Final = [b""]
 # Longer requests and replies go through the log, whose chunks do not hold up heartbeats.
 MESSAGE_BYTES_MAX: Final = 1024 * 1024
+OUTCOME_BYTES_MAX: Final = MESSAGE_BYTES_MAX // 16  # a batch may have hundreds
 # A request may have to wait in the queue, and through a failover.
 WAIT_S_MAX: Final = 30.0
 # Why a request's outcome is unknown.
@@ -183,7 +184,7 @@ def result_commands(
     if request.is_posted:
         called = [(NO_ENVELOPE, [b"CALLED", request.name, calls])] if calls else []
         return [*called, (NO_ENVELOPE, encode_script_result(request.name, encoded, writes))]
-    if not (writes or has_other_effects or calls or sum(map(len, encoded)) > MESSAGE_BYTES_MAX):
+    if not (writes or has_other_effects or calls or sum(map(len, encoded)) > OUTCOME_BYTES_MAX):
         return []
     reply = encode_script_reply(request.name, encoded, calls, has_written=bool(writes))
     return [*writes, (NO_ENVELOPE, reply)]

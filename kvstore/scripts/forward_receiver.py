@@ -36,6 +36,7 @@ from kvstore.scripts.script_cache import ScriptCache
 from kvstore.scripts.script_request import Outcome, ScriptRequest
 from kvstore.state.state_machine import StoreMachine
 from raft.core.errors import (
+    AskAgainError,
     NoLeaderError,
     NotLeaderError,
     OutcomeUnknownError,
@@ -173,17 +174,24 @@ class ScriptReceiver:
         """Answer a request that has ended without an effect: see rule 3."""
         if isinstance(outcome, OutcomeUnknownError):
             return  # the log will tell
-        if isinstance(outcome, NoLeaderError | NotLeaderError):
+        if isinstance(outcome, AskAgainError):
             replies = ASK_AGAIN
+        elif isinstance(outcome, NoLeaderError | NotLeaderError):
+            # It would fail again now. So wait until it is repeated, or a later term settles it.
+            self._record_no_effect(sender, serial)
+            return
         elif isinstance(outcome, RaftError) and not isinstance(outcome, OutdatedError):
             replies = encode_outcome(from_raft(outcome))
         else:
             replies = encode_outcome(outcome)
         self._answer(sender, serial, replies)
 
-    def _answer(self, sender: _Sender, serial: int, replies: Sequence[bytes]) -> None:
+    def _record_no_effect(self, sender: _Sender, serial: int) -> None:
         with self._lock:
             if serial >= sender.floor:
                 sender.without_effect.add(serial)
+
+    def _answer(self, sender: _Sender, serial: int, replies: Sequence[bytes]) -> None:
+        self._record_no_effect(sender, serial)
         name, index = request_name(sender.boot_id, serial), self._machine.store.applied_index
         self._send(sender.member_id, [OUTCOME_MESSAGE, name, b"%d" % index, *replies])

@@ -110,6 +110,11 @@ class Peers:
         link.post_app_message(AppMessage(self._me, member_id, self._core.term, data))
         return True
 
+    def has_backlog(self, member_id: MemberId) -> bool:
+        """Whether many app messages wait for this node. More could crowd out the broadcasts."""
+        link = self._links.get(member_id)
+        return link is not None and link.has_app_backlog
+
     def unauthenticated_members(self) -> list[str]:
         """The other members that have not authenticated with our secret on a live link."""
         with self._lock:

@@ -227,6 +227,11 @@ class PeerLink:
         if self._connection is not None and self.peer_version.supports(message):
             self._queue.append(message)
 
+    @property
+    def has_app_backlog(self) -> bool:
+        """Whether a quarter of the queue for app messages is taken."""
+        return self._app_messages_bytes > APP_MESSAGES_BYTES_MAX // 4
+
     def post_app_message(self, app_message: AppMessage) -> None:
         """Queue an app message and send it."""
         self.put_app_message(app_message)

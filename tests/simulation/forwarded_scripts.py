@@ -129,6 +129,9 @@ class SimNode:
     def expect_commits(self) -> None:
         """Nothing here depends on how soon a commit is announced."""
 
+    def has_backlog(self, member_id: MemberId) -> bool:
+        return False
+
     def send(self, member_id: MemberId, data: bytes, *, level: int) -> bool:
         self._history.send_app_message(self._server.name, member_id, data)
         return True

@@ -51,6 +51,7 @@ class Side:
         self.node.cluster_clock.now_ms = lambda: round(1000 * self.now_s)
         self.node.driver.tracker.deadline_s = lambda: self.now_s + OUTAGE_S
         self.node._writable_leader = lambda: self.leader
+        self.node.peers.has_backlog.return_value = False
         self.node.call_soon = lambda call: call()
         self.node.peers.send = lambda _, data, level: self.messages.append(data)
         machine = SimpleNamespace(store=self.store, local=self.store.local, add_observer=Mock())
@@ -337,11 +338,58 @@ def test_primary_that_has_evicted_the_code_gets_it_again_before_anything_runs(
     assert primary.started[1].codes == {sha_of(CODE): CODE}
 
 
-def test_long_request_is_posted(secondary):
-    secondary.forward([*EVAL, b"x" * MESSAGE_BYTES_MAX])
+@pytest.mark.parametrize("long_part", ["argument", "code"])
+def test_long_request_is_posted(secondary, long_part):
+    long = b"x" * MESSAGE_BYTES_MAX
+    by_sha = [b"EVALSHA", secondary.cache.add_local(long), b"0"]
+
+    secondary.forward([*EVAL, long] if long_part == "argument" else by_sha)
 
     assert [argv[0] for _, argv in secondary.posted] == [b"JOB"]
     assert not secondary.messages
+
+
+def test_requests_are_posted_while_too_many_bytes_are_in_flight(secondary):
+    """Their messages would fill the queue that they share with PUBLISH."""
+    argv = [*EVAL, b"x" * (MESSAGE_BYTES_MAX - 10_000)]
+    for _ in range(5):
+        secondary.forward(argv)
+    assert (len(secondary.messages), len(secondary.posted)) == (3, 2)
+
+    secondary.leader = WritableLeader("other", 2)
+    secondary.apply(term=2)
+    secondary.forward(argv)
+
+    assert (len(secondary.messages), len(secondary.posted)) == (4, 2)
+
+
+def test_request_is_not_sent_again_into_a_backlog(secondary, running):
+    secondary.node.peers.has_backlog.return_value = True
+
+    secondary.wait(1)
+
+    assert len(secondary.messages) == 1
+
+
+def test_primary_that_can_not_serve_yet_is_not_asked_again_at_once(primary, running):
+    running.on_done(errors.NoLeaderError("the last leader's lease has not run out"), 0)
+
+    assert not primary.messages
+
+
+def test_long_run_survives_a_short_outage_and_keeps_its_outcome(primary, secondary, running):
+    """Else a script that an operator has killed would start again."""
+    leader = secondary.leader
+    for secondary.leader, seconds in (leader, OUTAGE_S + 1), (None, 1), (leader, OUTAGE_S + 1):
+        secondary.wait(seconds)
+    secondary.now_s += OUTAGE_S + 1
+    primary.apply()
+    running.on_done(KVError("Script killed"), 0)
+
+    secondary.receive(*primary.messages)
+    secondary.apply()
+
+    assert [str(each) for each in secondary.outcomes] == ["Script killed"]
 
 
 def test_many_requests_are_sent_again_in_messages_of_bounded_size(primary, secondary, monkeypatch):
