@@ -68,7 +68,7 @@ bench:  ## compare this cluster with etcd and Redis: SET and GET, then what appl
 	$(PYTHON) -m benchmarks.compare --record
 	$(PYTHON) -m benchmarks.traffic --record
 
-costs:  ## count the instructions, system calls, sleeps and commits of each operation, here and in 0.7.0
+costs:  ## count the instructions, system calls, commits and timer waits of each operation, here and in 0.8.0
 	$(PYTHON) -m benchmarks.costs --record
 
 growth:  ## measure how the cost of a request grows with connections, values and nodes

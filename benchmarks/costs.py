@@ -1,6 +1,7 @@
-"""Counts what each operation costs in two checkouts: by default release 0.7.0, and this tree.
+"""Counts what each operation costs in two checkouts: by default release 0.8.0, and this tree.
 
     python -m benchmarks.costs --record
+    python -m benchmarks.costs --record --only write read script jobs    # keeps the other rows
     python -m benchmarks.costs --before HEAD --only HSET XADD redis.call
 
 Timings vary too much to show a gain of 3 %, and counts do not.
@@ -9,11 +10,15 @@ In one process, valgrind's callgrind counts the instructions of applying a comma
 redis.call without its command; strace counts their system calls. These counts repeat within 1 %,
 also on a busy machine. --record counts them twice, and fails if they do not.
 
-On three real nodes, a client sends one write or read at a time, or replays recorded jobs of a queue
-library. The table has the bytecodes, system calls, sleeps (voluntary context switches), commits and
+On three real nodes, a client sends one write, read or script at a time, or replays recorded jobs of a
+queue library. The table has the bytecodes, system calls, sleeps (voluntary context switches), commits and
 processor time for each, from interleaved rounds. They include the nodes' timers, so they
 need a quiet machine. Bytecodes leave out what C and Lua do. A commit is one synced write of the
 primary's log, and the row of a secondary is the mean of both.
+
+For "places", the same client talks to the primary, a secondary and a learner in turn, while the
+nodes' clock stands still. That gives commits, log bytes and timer waits, also on a busy machine:
+see benchmarks/harness/stopped_clock.py.
 
 Commands are applied in entries of 10. Collections begin with 1,000 elements, and HSET and HINCRBY go
 to small hashes. The script makes two reads and three writes in a loop. A lone request is one of 200,
@@ -25,6 +30,7 @@ Both checkouts run on the Python that runs this program. Take an optimized build
 from __future__ import annotations
 
 import argparse
+import hashlib
 import platform
 import statistics
 import sys
@@ -40,19 +46,22 @@ from typing import Final
 import psutil
 
 from benchmarks.harness import in_process_work
+from benchmarks.harness.doc_tables import load_results
 from benchmarks.harness.instruction_counts import Counts, count_instructions
 from benchmarks.harness.node_counts import METERS, MeteredCluster
 from benchmarks.harness.recordings import Recording, Step, load_recording
 from benchmarks.harness.report import add_record_option, machine_facts, print_progress, report
+from benchmarks.harness.stopped_clock import StoppedCluster
 from benchmarks.harness.systems import ROOT, checkout, missing_program, scratch_directory
 from benchmarks.harness.workload import LoadError
 from cluster_manager import ManagerError
 
-RELEASE: Final = "71388c47"  # 0.7.0
+RELEASE: Final = "b0c9e748"  # 0.8.0
 SPREAD_MAX: Final = 0.01  # between two counts of instructions
 BUSY_PERCENT: Final = 25  # of all cores, while no node runs
 LONE_REQUESTS: Final = 200
 LONE_WARM_UP: Final = 20
+PLACES: Final = "places"
 
 # The counts in each checkout ("before" and "after"), by the title of the table's row.
 Rows = dict[str, dict[str, Counts]]
@@ -117,13 +126,22 @@ def lone_reads() -> Recording:
     return Recording("lone GET", LONE_REQUESTS, warm_up, [read] * LONE_REQUESTS)
 
 
+def lone_scripts() -> Recording:
+    text = b"return redis.call('INCR', KEYS[1])"
+    load = Step(0, [[b"SCRIPT", b"LOAD", text]], [(0, "$")])
+    request = [b"EVALSHA", hashlib.sha1(text).hexdigest().encode(), b"1", b"counter"]
+    steps = [Step(0, [request], [(0, f":{n + 1}")]) for n in range(LONE_WARM_UP + LONE_REQUESTS)]
+    warm_up = [load, *steps[:LONE_WARM_UP]]
+    return Recording("lone script", LONE_REQUESTS, warm_up, steps[LONE_WARM_UP:])
+
+
 def _jobs(library: str) -> Recording:
     recording = load_recording(library)
     return recording._replace(title=f"job of {recording.title}")
 
 
 LIBRARIES: Final = ("BullMQ", "Celery", "Sidekiq")
-REPLAYS: Final = {"write": lone_writes, "read": lone_reads} | {
+REPLAYS: Final = {"write": lone_writes, "read": lone_reads, "script": lone_scripts} | {
     library: partial(_jobs, library) for library in LIBRARIES
 }
 
@@ -152,6 +170,31 @@ def measure_nodes(trees: Mapping[str, Path], recordings: Sequence[Recording], to
     return rows
 
 
+def measure_places(trees: Mapping[str, Path], recordings: Sequence[Recording], top: Path) -> Rows:
+    """Replay each recording at each kind of node, while the clock stands still."""
+    print_progress("counting commits, log bytes and timer waits at each kind of node")
+    rows: Rows = defaultdict(dict)
+    for side, tree in trees.items():
+        cluster = StoppedCluster(tree, top / f"{side}-stopped")
+        try:
+            cluster.start()
+            for recording in map(_shortened, recordings):
+                for place, port in cluster.ports.items():
+                    rows[f"{recording.title}: at the {place}"][side] = cluster.count(
+                        recording, port
+                    )
+        finally:
+            cluster.stop()
+    return rows
+
+
+def _shortened(recording: Recording) -> Recording:
+    """Fewer lone requests: without timers, each is like the last."""
+    if recording.operations != LONE_REQUESTS:
+        return recording
+    return recording._replace(operations=LONE_WARM_UP, counted=recording.counted[:LONE_WARM_UP])
+
+
 # ---- The program ---------------------------------------------------------------------------------
 
 
@@ -176,8 +219,8 @@ def _require_tools(*tools: str) -> None:
 def measure(args: argparse.Namespace) -> None:
     operations = [name for name in in_process_work.OPERATIONS if name in args.only]
     recordings = [load() for name, load in REPLAYS.items() if name in args.only]
-    _require_tools(*(("valgrind", "strace") if operations else ("strace",)))
-    before = "0.7.0" if args.before == RELEASE else args.before
+    _require_tools(*["valgrind"] * bool(operations), *["strace"] * bool(operations or recordings))
+    before = "0.8.0" if args.before == RELEASE else args.before
     note = f"Counted on {describe_python()}."
     rows: Rows = {}
     with scratch_directory() as directory:
@@ -187,13 +230,16 @@ def measure(args: argparse.Namespace) -> None:
         }
         if operations:
             rows |= measure_in_process(trees, operations)
-        if args.record:
-            note += " " + check_repeats(rows, measure_in_process(trees, operations))
+        if operations and args.record:
+            print_progress(check_repeats(rows, measure_in_process(trees, operations)))
         if recordings:
             if psutil.cpu_percent(interval=1) > BUSY_PERCENT:
                 note += " Other programs were busy, so the counts of real nodes are unreliable."
             rows |= measure_nodes(trees, recordings, directory)
-    figures = {"before": before, "rows": _rounded(rows)}
+        if PLACES in args.only:
+            rows |= measure_places(trees, [load() for load in REPLAYS.values()], directory)
+    kept = load_results("costs")["rows"] if args.record else {}
+    figures = {"before": before, "rows": kept | _rounded(rows)}
     report("costs", machine, figures, is_recorded=args.record, note=note)
     print(f"\nRatios are to {before}. {note}")
 
@@ -206,14 +252,14 @@ def _rounded(rows: Rows) -> Rows:
 
 
 def _parse_args() -> argparse.Namespace:
-    names = [*in_process_work.OPERATIONS, *REPLAYS]
+    names = [*in_process_work.OPERATIONS, *REPLAYS, PLACES]
     groups = {"apply": [*in_process_work.COMMANDS], "jobs": LIBRARIES}
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks.costs",
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("--before", default=RELEASE, help="a folder or a revision (default: 0.7.0)")
+    parser.add_argument("--before", default=RELEASE, help="a folder or a revision (default: 0.8.0)")
     parser.add_argument("--after", default=str(ROOT), help="likewise (default: this tree)")
     parser.add_argument(
         "--only",
@@ -226,8 +272,8 @@ def _parse_args() -> argparse.Namespace:
     add_record_option(parser)
     args = parser.parse_args()
     args.only = {name for each in args.only for name in groups.get(each, [each])}
-    if args.record and (args.only, args.before, args.after) != ({*names}, RELEASE, str(ROOT)):
-        parser.error("the manual shows all operations, in this tree and 0.7.0: use --record alone")
+    if args.record and (args.before, args.after) != (RELEASE, str(ROOT)):
+        parser.error("the manual shows this tree and 0.8.0: --record takes no other")
     return args
 
 

@@ -84,11 +84,11 @@ def results_table(figures: Figures) -> str:
 
 
 def ratios_table(figures: Figures) -> str:
-    """Format the rate of each other way to use KV Store, or to wait for Redis, relative to KV Store."""
+    """Format the rate of each other way to use KV Store, relative to its primary."""
     medians = _medians(figures)
     systems = [
         system
-        for system in ("kv-secondary", "kv-learner", "kv-lease", "redis-waitaof")
+        for system in ("kv-secondary", "kv-learner", "kv-lease")
         if any(measured == system for _, measured in medians)
     ]
     rows = []
@@ -101,6 +101,19 @@ def ratios_table(figures: Figures) -> str:
             )
     heads = ["rate, relative to KV Store's primary", *(SYSTEMS[system] for system in systems)]
     return markdown_table(heads, rows)
+
+
+def waitaof_summary(figures: Figures) -> str:
+    """Say how fast Redis writes with WAITAOF, relative to KV Store."""
+    medians = _medians(figures)
+    parts = [
+        f"{run['rps'] / medians[workload.name, 'kv']['rps']:.2f} ({workload.title.removeprefix('SET, ')})"
+        for workload in WORKLOADS
+        if (run := medians.get((workload.name, "redis-waitaof")))
+    ]
+    return textwrap.fill(
+        f"Redis' `SET` rate, relative to KV Store's: {'; '.join(parts)}.", PAGE_COLUMNS
+    )
 
 
 def _systems_table(
@@ -491,25 +504,39 @@ def queue_commands_table(figures: Figures) -> str:
     return markdown_table(heads, rows)
 
 
-def exactly_once_ratios_table(figures: Figures) -> str:
-    """Format one client's latency with ``kvstore.redis``, relative to redis-py."""
-    rows = [
-        [title, f"{run['ratio_quartiles'][1]:.2f}"]
+def exactly_once_summary(figures: Figures) -> str:
+    """Say what one client's latency is with ``kvstore.redis``, relative to redis-py."""
+    ratios = {
+        title: run["ratio_quartiles"][1]
         for title, run in figures["operations"].items()
         if not title.startswith("processor time")
-    ]
-    return markdown_table(["latency, relative to redis-py", "`kvstore.redis`"], rows)
+    }
+    pop = ratios.pop("RPUSH, then BLPOP")
+    text = (
+        f"With `kvstore.redis`, commands, transactions, scripts and pipelines take "
+        f"{min(ratios.values()):.2f} to {max(ratios.values()):.2f} times as long as with redis-py. "
+        f"`RPUSH` and then `BLPOP` take {pop:.2f} times."
+    )
+    return textwrap.fill(text, PAGE_COLUMNS)
 
 
 def secondary_table(figures: Figures) -> str:
-    """Format one connection's throughput at the primary and at a secondary."""
-    rows = []
-    for title, run in figures["workloads"].items():
-        low, median, high = (f"{ratio:.2f}" for ratio in run["ratio_quartiles"])
-        speeds = format_number(run["primary_rps"]), format_number(run["secondary_rps"])
-        rows.append([title, *speeds, median, f"{low} to {high}"])
-    heads = ["requests/s", "at the primary", "at a secondary", "ratio", "25th to 75th percentile"]
-    return markdown_table(heads, rows)
+    """Format the latency of lone requests and wake-ups at the primary, and relative to that."""
+    rows = [
+        [title, *(f"{figure:.2f}" for figure in (row["primary_ms"], *row["ratios"].values()))]
+        for title, row in figures["rows"].items()
+    ]
+    return markdown_table(["latency", "primary, ms", "secondary ÷ that", "learner ÷ that"], rows)
+
+
+def secondary_summary(figures: Figures) -> str:
+    """Give the ratios of the kinds that the manual's table of rates lacks."""
+    parts = [
+        "{} {secondary:.1f} ({learner:.1f})".format(title, **figures["rows"][title]["ratios"])
+        for title in ("script", "keyspace event", "XREAD wake-up", "BRPOP wake-up")
+    ]
+    text = f"Latency at a secondary (a learner), relative to the primary: {', '.join(parts)}."
+    return textwrap.fill(text, PAGE_COLUMNS)
 
 
 def exactly_once_table(figures: Figures) -> str:
@@ -676,6 +703,8 @@ COST_COLUMNS: Final = {
     "system_calls": "system calls",
     "sleeps": "sleeps",
     "commits": "commits",
+    "log_bytes": "log bytes",
+    "timer_waits": "timer waits",
     "processor_us": "processor, µs",
 }
 
@@ -700,14 +729,25 @@ def costs_table(figures: Figures) -> str:
 
 
 def cost_totals_table(figures: Figures) -> str:
-    """Format what each request or job costs this version on three nodes together."""
-    names = ("system_calls", "commits", "processor_us")
-    rows = [
-        [title.removesuffix(": three nodes"), *(format_number(sides["after"][n]) for n in names)]
-        for title, sides in figures["rows"].items()
-        if title.endswith(": three nodes")
-    ]
-    return markdown_table(["for each", *(COST_COLUMNS[name] for name in names)], rows)
+    """Format what each request or job costs this version: in all, and at each kind of node."""
+    counts = {title: sides["after"] for title, sides in figures["rows"].items()}
+    totals, by_place = ("system_calls", "processor_us"), ("commits", "log_bytes", "timer_waits")
+
+    def cell(operation: str, name: str) -> str:
+        primary, *others = (
+            counts[f"{operation}: at the {place}"][name]
+            for place in ("primary", "secondary", "learner")
+        )
+        first, second = format_number(primary), format_number(max(others))
+        return first if first == second else f"{first} ({second})"
+
+    rows = []
+    for title, total in counts.items():
+        operation, _, nodes = title.rpartition(": ")
+        if nodes == "three nodes":
+            sums = (format_number(total[name]) for name in totals)
+            rows.append([operation, *sums, *(cell(operation, name) for name in by_place)])
+    return markdown_table(["for each", *(COST_COLUMNS[name] for name in totals + by_place)], rows)
 
 
 # ---- Charts --------------------------------------------------------------------------------------
@@ -795,10 +835,11 @@ def load_results(name: str) -> Figures:
 # What BENCHMARKS shows, by its marker: the results, and their format.
 PAGE_TABLES: Final[Mapping[str, tuple[str, Callable[[Figures], str]]]] = {
     "compare": ("compare", results_table),
-    "waitaof": ("waitaof", ratios_table),
+    "waitaof": ("waitaof", waitaof_summary),
+    "secondary": ("secondary", secondary_summary),
     "traffic": ("traffic", traffic_ratios_table),
     "applications": ("applications", application_ratios_table),
-    "exactly_once": ("exactly_once", exactly_once_ratios_table),
+    "exactly_once": ("exactly_once", exactly_once_summary),
     "growth": ("growth", growth_ratios_table),
     "collection_costs": ("collection_costs", collection_costs_tables),
     "costs": ("costs", cost_totals_table),

@@ -12,7 +12,7 @@ from __future__ import annotations
 import json
 import socket
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple, Self
 
@@ -26,6 +26,9 @@ RECORDINGS: Final = Path(__file__).parents[1] / "recordings"
 RECEIVE_BYTES: Final = 64 * 1024
 REPLY_S_MAX: Final = 30.0
 ANY_REPLY: Final = "?"
+
+# Called before each read of a socket.
+AwaitInput = Callable[[socket.socket], None]
 
 
 class Step(NamedTuple):
@@ -99,19 +102,28 @@ class ReplyAndPushParser(ReplyParser):
         super()._begin_aggregate(ord("*") if kind == ord(">") else kind, length, replies)
 
 
-class _Connection:
+class Connection:
     """A connection to the server, with the replies that were not asked for yet."""
 
-    def __init__(self, port: int) -> None:
+    def __init__(self, port: int, await_input: AwaitInput | None = None) -> None:
+        self._await_input = await_input
         self.socket = socket.create_connection((HOST, port), REPLY_S_MAX)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._parser = ReplyAndPushParser()
         self._replies: deque[Reply] = deque()
 
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.socket.close()
+
     def receive(self) -> Reply:
         while not self._replies:
+            if self._await_input is not None:
+                self._await_input(self.socket)
             if not (data := self.socket.recv(RECEIVE_BYTES)):
-                raise LoadError("the server closed a connection during the replay")
+                raise LoadError("the server closed a connection")
             self._parser.feed(data)
             self._replies += self._parser.take()
         return self._replies.popleft()
@@ -120,9 +132,9 @@ class _Connection:
 class Player:
     """Sends steps to a server. It keeps their connections until the end of its ``with`` block."""
 
-    def __init__(self, port: int) -> None:
-        self._port = port
-        self._connections: dict[int, _Connection] = {}
+    def __init__(self, port: int, await_input: AwaitInput | None = None) -> None:
+        self._port, self._await_input = port, await_input
+        self._connections: dict[int, Connection] = {}
 
     def __enter__(self) -> Self:
         return self
@@ -135,7 +147,7 @@ class Player:
         """Raises LoadError if a reply differs from the recorded one, or OSError."""
         for sender, requests, replies in steps:
             if sender not in self._connections:
-                self._connections[sender] = _Connection(self._port)
+                self._connections[sender] = Connection(self._port, self._await_input)
             self._connections[sender].socket.sendall(b"".join(map(encode_request, requests)))
             for receiver, shape in replies:
                 reply = self._connections[receiver].receive()

@@ -517,6 +517,12 @@ class KVLearner(KVCluster):
         super().start(directory)
         self.manager.add("learner", learner=True, report=discard_report)
 
+    def ports(self) -> dict[str, int]:
+        """The ports of the primary, a secondary and the learner, by these words."""
+        primary, learner = self.port, self.manager.node("learner").port
+        secondary = next(n.port for n in self.manager.nodes if n.port not in (primary, learner))
+        return {"primary": primary, "secondary": secondary, "learner": learner}
+
     def measure(self, workload: Workload, keys: int, seconds: float) -> Sample:
         return self._load.run(self.manager.node("learner").port, workload, keys, seconds)[0]
 
