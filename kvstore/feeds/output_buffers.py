@@ -22,9 +22,10 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
+from itertools import islice
 from typing import Final, NamedTuple, Protocol
 
-from kvstore.client_sockets import send_nonblocking_without_gil
+from kvstore.client_sockets import send_nonblocking_without_gil, sleep_unless_disconnected
 from kvstore.protocol.replies import REPLIES_BYTES_MAX, ChunkedBytes, Encoded, reply_size_bytes
 from raft.transport.sockets import SocketReader, send_nonblocking, shutdown_socket
 from raft.util.clock import Clock
@@ -349,8 +350,9 @@ class OutputBuffer:
         self._waiting: deque[Encoded] = deque()
         self._waiting_bytes = 0
         self._added_count = self._sent_count = 0  # items queued, and sent from the queue
+        self._awaited_count = 0  # ``_added_count`` after the latest replies
         self._over_soft_limit_since_s: float | None = None
-        self._is_closed = False
+        self._is_closed = self._was_reset = False
         # Called by ``output-drain`` when the buffer has drained. It must not block.
         self.on_empty: Callable[[], None] = lambda: None
 
@@ -389,16 +391,25 @@ class OutputBuffer:
     def send(self, replies: Encoded, while_waiting: Callable[[], None] = lambda: None) -> None:
         """Send replies after everything queued, and wait until they are sent. Raises OSError.
 
+        The failure of a later push raises nothing: the client may have read these replies.
         ``while_waiting`` is called periodically during a slow send. It must not block.
         """
         with self._lock:
             self._add_locked(replies)
-            mine = self._added_count
+            is_refused = self._is_closed
+            mine = self._awaited_count = self._added_count
             while self._waiting and self._sent_count < mine:
                 if not self._progress.wait(READ_AHEAD_POLL_S):
                     while_waiting()
-            if self._is_closed:
+            if is_refused or self._sent_count < mine:
                 raise ConnectionError("the client is cut off")
+
+    def was_reset(self) -> bool:
+        """Whether a send has raised ConnectionResetError. The socket reports that only once."""
+        with self._lock:
+            while self._waiting and not sleep_unless_disconnected(self._sock, 0):
+                self._progress.wait()  # ``output-drain`` is about to fail
+            return self._was_reset
 
     def close(self) -> None:
         """Send nothing more. When this returns, no thread uses the socket."""
@@ -421,6 +432,10 @@ class OutputBuffer:
         self._is_closed = True
         shutdown_socket(self._sock)
 
+    def _fail_locked(self, error: OSError) -> None:
+        self._was_reset |= isinstance(error, ConnectionResetError)
+        self._close_locked()
+
     def _add_locked(self, data: Encoded) -> None:
         if self._is_closed:
             return
@@ -433,8 +448,9 @@ class OutputBuffer:
                     data = data[sent_bytes:]
             except BlockingIOError:
                 pass
-            except OSError:
-                return  # the client is gone, which its thread will notice
+            except OSError as error:
+                self._fail_locked(error)
+                return
             if not data:
                 return
             try:
@@ -453,13 +469,15 @@ class OutputBuffer:
     def _send_backlog(self) -> None:
         while True:
             with self._lock:
-                waiting = tuple(self._waiting)
+                # Up to the awaited replies, so that their outcome is not that of later pushes.
+                count = self._awaited_count - self._sent_count
+                waiting = tuple(islice(self._waiting, count if count > 0 else None))
             try:
                 for group in coalesce_replies(waiting):
                     self._replies.send(self._sock, group, partial(shutdown_socket, self._sock))
-            except OSError:  # the client is gone, was disconnected, or stalled
+            except OSError as error:  # the client is gone, was disconnected, or stalled
                 with self._lock:
-                    self._close_locked()
+                    self._fail_locked(error)
                     self._waiting.clear()
                     self._progress.notify_all()
                 return

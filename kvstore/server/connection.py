@@ -210,7 +210,9 @@ class Connection:
             client.end_transaction()
             engine.requeue_unsent(client)
             engine.finish(client)
-            client.unacked_pops.on_disconnect(was_reset=was_reset)
+            client.unacked_pops.on_disconnect(
+                was_reset=was_reset, output_buffer=client.output_buffer
+            )
             if client.is_proxied and client.socket.is_closed_on_purpose:
                 service.closed_tokens.add(self._activity.token)
             del service.clients[client.id]

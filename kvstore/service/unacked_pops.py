@@ -8,6 +8,7 @@ from typing import Final
 
 from kvstore.client_sockets import await_arrival, has_arrived, is_reply_lost, reset_on_close
 from kvstore.feeds.blocking.pop_acks import Delivery, PopAcks
+from kvstore.feeds.output_buffers import OutputBuffer
 from kvstore.protocol.batch_tag import BatchTag
 from kvstore.protocol.replies import reply_size_bytes
 from kvstore.service.client_socket import ClientSocket
@@ -107,10 +108,11 @@ class UnackedPops:
                 self._pop_acks.ack(delivery)
             self._unacked = []
 
-    def on_disconnect(self, *, was_reset: bool) -> None:
+    def on_disconnect(self, *, was_reset: bool, output_buffer: OutputBuffer | None = None) -> None:
         """Requeue the pops that the client has certainly not read, and acknowledge the rest.
 
         ``was_reset`` says that a call on the socket has raised ConnectionResetError.
+        A push in ``output_buffer`` may get that error instead, even while this waits.
         """
         self._stop_awaiting_ack()
         sock, sent_bytes = self._socket.sock, self._sent_bytes()
@@ -118,6 +120,7 @@ class UnackedPops:
             if delivery.is_settled:
                 continue
             was_reset = was_reset or await_arrival(sock, sent_bytes - end_bytes)
+            was_reset = was_reset or (output_buffer is not None and output_buffer.was_reset())
             if is_reply_lost(sock, sent_bytes - end_bytes, was_reset=was_reset):
                 break
             self._pop_acks.ack(delivery)

@@ -144,6 +144,35 @@ def test_push_that_comes_while_a_long_reply_is_sent_then_after_it() -> None:
     assert received == b"".join(reply) + b"push"
 
 
+def test_queued_reply_that_is_sent_then_the_failure_of_a_later_push_is_not_its_own(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Its popped element would be requeued, although the client may have read it."""
+    is_queued = threading.Event()
+
+    def send(_sock: object, data: bytes, _disconnect: object) -> None:
+        is_queued.wait()
+        if b"later" in data:
+            raise ConnectionResetError
+
+    def push_later() -> None:
+        if not is_queued.is_set():
+            buffer._add_locked(b"later")
+            is_queued.set()
+
+    sender = ReplySender(REAL_CLOCK)
+    monkeypatch.setattr(sender, "send", send)
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        buffer = OutputBuffer(ours, sender)
+        buffer.push(bytes(CHUNK_BYTES + 1))
+
+        buffer.send(b"reply", push_later)
+
+        buffer.close()
+        assert buffer.was_reset()
+
+
 def test_client_that_reads_no_push_is_cut_off_once(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

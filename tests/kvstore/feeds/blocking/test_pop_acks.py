@@ -10,7 +10,9 @@ from unittest.mock import Mock
 
 import pytest
 
+from kvstore import client_sockets
 from kvstore.client_sockets import reset_on_close
+from kvstore.feeds import output_buffers
 from kvstore.feeds.blocking.pop_acks import ACK_DELAY_S, ASSUME_READ_S, Delivery
 from kvstore.protocol.resp import encode_request
 from kvstore.server.listener import TCPServer
@@ -172,6 +174,54 @@ def test_client_that_leaves_just_before_its_reply_then_the_element_is_requeued(
     client_of(server).rpush("q", b"x" * size_bytes)
 
     clock.advance_until(lambda: client_of(server).exists("q"), "the element is back")
+
+
+@pytest.fixture
+def subscriber(server: TCPServer, node: PromptNode) -> RawClient:
+    """A client with an output buffer, and an element for it."""
+    agree_on(node.store, PROGRAM.level)
+    write(node.store, b"RPUSH", b"q", b"element")
+    client = RawClient(server, protocol=3)
+    client.send_lines("SUBSCRIBE news")
+    client.expect(">3 $9 subscribe $4 news :1")
+    return client
+
+
+def test_reply_that_fails_in_the_output_buffer_then_the_element_is_requeued(
+    clock: SteppedClock, server: TCPServer, subscriber: RawClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(output_buffers, "send_nonblocking", Mock(side_effect=BrokenPipeError))
+
+    subscriber.send_lines("BLPOP q 0")
+
+    assert subscriber.file.read() == b""
+    clock.advance_until(lambda: client_of(server).exists("q"), "the element is back")
+
+
+@pytest.mark.parametrize("at_once", [ConnectionResetError, BlockingIOError])
+def test_reset_that_only_a_push_sees_then_the_element_that_was_read_stays_taken(
+    clock: SteppedClock,
+    server: TCPServer,
+    node: PromptNode,
+    subscriber: RawClient,
+    monkeypatch: pytest.MonkeyPatch,
+    at_once: type[OSError],
+) -> None:
+    """The reset has overtaken the TCP acknowledgment of the reply."""
+    monkeypatch.setattr(client_sockets, "_unacked_bytes", lambda _: 1000)
+    monkeypatch.setattr(client_sockets, "FINAL_ACK_WAIT_S", 0.0)
+    subscriber.send_lines("BLPOP q 0")
+    subscriber.expect("*2 $1 q $7 element")
+    (client,) = server.service.clients.values()
+
+    with monkeypatch.context() as patch:
+        patch.setattr(output_buffers, "send_nonblocking", Mock(side_effect=at_once))
+        patch.setattr(server.service.replies, "send", Mock(side_effect=ConnectionResetError))
+        client.push(b"message")
+        eventually(lambda: len(server.service.clients) == 0, "the connection has ended")
+
+    clock.advance_until(lambda: has_settled(node), "the state has forgotten it")
+    assert client_of(server).exists("q") == 0
 
 
 def test_silent_host_then_the_element_that_it_has_stays_with_its_client(
