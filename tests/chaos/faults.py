@@ -43,9 +43,10 @@ def pause(stage: Stage) -> None:
     primary = stage.cluster.primary()
     timeouts = stage.rng.choice([0.5, 0.5, 2.0, 2.0, 10.0])
     stage.record_event(f"suspend {primary} for {timeouts} election timeouts")
-    stage.cluster.suspend(primary)
-    stage.hold(timeouts * ELECTION_TIMEOUT_S, timeouts * ELECTION_TIMEOUT_S)
-    stage.cluster.resume(primary)
+    with stage.cluster.recording_sickness(primary):
+        stage.cluster.suspend(primary)
+        stage.hold(timeouts * ELECTION_TIMEOUT_S, timeouts * ELECTION_TIMEOUT_S)
+        stage.cluster.resume(primary)
     stage.hold(0.5, 1.0)
 
 
@@ -60,8 +61,9 @@ def partition(stage: Stage) -> None:
         [[primary], [primary], [stage.pick(nodes)], stage.rng.sample(nodes, len(nodes) // 2)]
     )
     rest = [node for node in nodes if node not in side]
-    stage.set_conditions("cut", stage.both_ways(side, rest), CUT)
-    stage.hold(1.0, 4.0)
+    with stage.cluster.recording_sickness(*side):
+        stage.set_conditions("cut", stage.both_ways(side, rest), CUT)
+        stage.hold(1.0, 4.0)
 
 
 def refuse(stage: Stage) -> None:
@@ -88,8 +90,9 @@ def one_way(stage: Stage) -> None:
             [(primary, others[0]), (others[1], primary)],
         ]
     )
-    stage.set_conditions("cut one way", links, CUT)
-    stage.hold(1.0, 4.0)
+    with cluster.recording_sickness(*{node_id for link in links for node_id in link}):
+        stage.set_conditions("cut one way", links, CUT)
+        stage.hold(1.0, 4.0)
 
 
 def delay(stage: Stage) -> None:

@@ -131,7 +131,7 @@ class Network:
         self._connections: set[_Connection] = set()
         self._refused: frozenset[str] = frozenset()  # nodes that no other reaches, nor they others
         self.broken: list[tuple[float, int]] = []  # connections: when, and the node's port
-        self.client_resets_count = 0  # how often ``reset`` has hit the clients of a node
+        self.client_resets: list[tuple[float, int]] = []  # by ``reset``: when, and the node's port
         self.delivered_bytes: Counter[Link | None] = Counter()  # in both directions
         self._thread = threading.Thread(target=self._run, name="network", daemon=True)
         self._thread.start()
@@ -158,11 +158,7 @@ class Network:
 
     def reset(self, wanted: Callable[[Link], bool]) -> None:
         """Break the connections of these links with an RST to both ends."""
-        self.client_resets_count += sum(wanted(link) for link in self._client_links())
-        self._run_on_thread(lambda: self._drop_all(lambda c: c.link is not None and wanted(c.link)))
-
-    def _client_links(self) -> set[Link]:
-        return {(CLIENT, node_id) for node_id, _ in tuple(self._ports.values())}
+        self._run_on_thread(lambda: self._reset(wanted))
 
     def refuse(self, *node_ids: str) -> None:
         """Break the connections of these nodes with others and refuse new ones, as a firewall does.
@@ -271,6 +267,14 @@ class Network:
     def _is_refused(self, port: int) -> bool:
         node_id, caller = self._ports[port]
         return caller != CLIENT and node_id in self._refused
+
+    def _reset(self, wanted: Callable[[Link], bool]) -> None:
+        self.client_resets += [
+            (time.monotonic(), port)
+            for port, (node_id, caller) in self._ports.items()
+            if caller == CLIENT and wanted((CLIENT, node_id))
+        ]
+        self._drop_all(lambda c: c.link is not None and wanted(c.link))
 
     def _refuse(self, node_ids: frozenset[str]) -> None:
         self._refused = node_ids

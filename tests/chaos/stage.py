@@ -19,7 +19,6 @@ import contextlib
 import ctypes
 import os
 import random
-import re
 import select
 import threading
 import time
@@ -159,32 +158,26 @@ class ChaosCluster(Cluster):
         ) and not self._network.has_broken(port, since_s - NOTICED_WITHIN_S, until_s)
 
     @contextlib.contextmanager
-    def _recording(self, intervals: list[Interval], node_id: str) -> Iterator[None]:
-        interval = Interval(self.node(node_id).port, time.monotonic())
-        intervals.append(interval)
+    def _recording(self, intervals: list[Interval], *node_ids: str) -> Iterator[None]:
+        begun = [Interval(self.node(node_id).port, time.monotonic()) for node_id in node_ids]
+        intervals += begun
         try:
             yield
         finally:
-            interval.ended_s = time.monotonic()
+            for interval in begun:
+                interval.ended_s = time.monotonic()
 
-    def recording_sickness(self, node_id: str) -> contextlib.AbstractContextManager[None]:
-        """A context in which this node may be unable to reach the primary."""
-        return self._recording(self._sicknesses, node_id)
+    def recording_sickness(self, *node_ids: str) -> contextlib.AbstractContextManager[None]:
+        """A context in which these nodes hang, are cut off, or may otherwise miss the primary."""
+        return self._recording(self._sicknesses, *node_ids)
 
     def was_sick(self, port: int, since_s: float, until_s: float) -> bool:
         """Whether the node with this port was in such a context during the interval."""
         return any(each.overlaps(port, since_s, until_s) for each in self._sicknesses)
 
-    @property
-    def client_resets_count(self) -> int:
-        """How often the test has reset the connections of a node's clients."""
-        return self._network.client_resets_count
-
-    def count_pops_of_silent_nodes(self) -> int:
-        """How many elements the primaries have requeued because their node did not answer."""
-        logs = (path.read_text(errors="replace") for path in self.manager.data_dir.glob("*.log"))
-        found = (re.findall(r"elements of silent nodes: count=(\d+)", text) for text in logs)
-        return sum(int(count) for counts in found for count in counts)
+    def client_resets_s(self, port: int) -> list[float]:
+        """When the test has reset the connections of the clients at this port."""
+        return [at_s for at_s, one in self._network.client_resets if one == port]
 
     # ---- Disks ----
 

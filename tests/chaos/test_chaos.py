@@ -293,26 +293,62 @@ def test_plain_client_when_a_healthy_node_sends_it_away_then_it_is_noticed(
     assert bool(plain.wrong_errors([call])) is is_wrong
 
 
-@pytest.mark.parametrize("was_silent", [True, False])
-@pytest.mark.parametrize("was_sick", [True, False])
-@pytest.mark.parametrize("was_reachable", [True, False])
-def test_task_when_lost_or_done_twice_then_it_is_noticed(
-    was_reachable: bool, was_sick: bool, was_silent: bool
+@pytest.mark.parametrize(
+    ("fault", "first", "is_wrong"),
+    [
+        ("none", (1, 2.0, 2.1), True),
+        ("exit", (1, 2.0, 2.1), False),
+        ("sickness", (1, 2.0, 2.1), False),
+        ("sickness", (1, 2.0, 9.0), False),  # it hung while it sent the reply
+        ("sickness", (1, 6.0, 6.1), True),  # of the node that brought it again
+        ("pause", (1, 2.0, 2.1), False),
+        ("earlier pause", (1, 2.0, 2.1), True),
+    ],
+)
+def test_task_when_done_twice_then_only_a_failure_of_its_first_node_explains_it(
+    fault: str, first: tuple[int, float, float], *, is_wrong: bool
 ) -> None:
-    """A second delivery is justified if the first node exited, fell sick or was silent."""
     cluster = SimpleNamespace(
         full_addresses=[NOBODY],
-        was_reachable=lambda *_: was_reachable,
-        was_sick=lambda *_: was_sick,
-        count_pops_of_silent_nodes=lambda: int(was_silent),
+        was_reachable=lambda port, *_: (fault, port) != ("exit", 1),
+        was_sick=lambda port, *_: (fault, port) == ("sickness", 1),
     )
     workers = Workers(cast("ChaosCluster", cluster), Observations(), SEED)
-    workers.pushed |= {"done", "waits", "lost", "twice"}
-    workers.got |= {"done": [(1, 0.0)], "twice": [(1, 0.0), (2, 5.0)]}
+    pause = {"pause": range(22, 32), "earlier pause": range(5, 15)}.get(fault, ())
+    workers._calls += [
+        Call(f"127.0.0.1:{port}", "push", "task", 0.0, 0.0, tenths / 10)
+        for port in (1, 2)
+        for tenths in range(100)
+        if port == 2 or tenths not in pause
+    ]
+    workers.got |= {"once": [(2, 1.0, 1.1)], "twice": [first, (2, 5.0, 5.1)]}
+
+    assert len(workers.repeated()) == is_wrong
+
+
+@pytest.mark.parametrize(
+    ("resets_s", "error", "lost_count"),
+    [
+        ([], "reset", 2),
+        ([3.0], "", 2),
+        ([5.0], "reset", 2),  # after the pop
+        ([1.5], "reset", 2),  # before the push
+        ([3.0], "reset", 1),
+        ([3.0, 3.5], "reset", 1),
+    ],
+)
+def test_tasks_when_lost_then_a_pop_that_failed_at_a_reset_explains_one(
+    resets_s: list[float], error: str, lost_count: int
+) -> None:
+    cluster = SimpleNamespace(full_addresses=[NOBODY], client_resets_s=lambda _: resets_s)
+    workers = Workers(cast("ChaosCluster", cluster), Observations(), SEED)
+    workers.pushed |= {"done", "waits", "lost", "lost too"}
+    workers._calls += [Call(str(NOBODY), "push", task, 0.0, 2.0, 2.1) for task in workers.pushed]
+    workers._calls.append(Call(str(NOBODY), "pop", "", 0.0, 1.0, 4.0, error))
+    workers.got["done"] = [(1, 2.0, 2.1)]
     final = cast("KVStoreClient", SimpleNamespace(execute=lambda *_: [b"waits"]))
 
-    assert workers.lost(final) == {"lost"}
-    assert len(workers.repeated()) == (was_reachable and not (was_sick or was_silent))
+    assert len(workers.lost(final)) == lost_count
 
 
 def nothing(stage: Stage) -> None:
