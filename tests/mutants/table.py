@@ -185,7 +185,7 @@ MUTANTS: Final = (
         "kvstore/state/batch_sessions.py",
         "            self._discard_replies(oldest)\n",
         "            self._drop(oldest)\n",
-        seed=11,
+        seed=3,
     ),
     Mutant(
         "floor-not-saved",
@@ -194,7 +194,7 @@ MUTANTS: Final = (
         "            self._dirty.touch(FLOOR_ROW)\n",
         "",
         "tests/kvstore/state/test_batch_sessions.py::test_sessions_and_floor_survive_a_restart",
-        seed=11,
+        seed=9,
     ),
     Mutant(
         "fenced-sets-applied",
@@ -253,7 +253,7 @@ MUTANTS: Final = (
         "            elif self.may_campaign:\n",
         "            elif self.may_campaign and not self.is_witness:\n",
         "tests/raft/core/test_witness.py::test_witness_hands_over_as_soon_as_one_has_its_log",
-        seed=15,
+        seed=11,
     ),
     Mutant(
         "witness-leads-on",
@@ -261,7 +261,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "            if (successor := self.leadership.pick_witness_successor()) is not None:\n",
         "            if (successor := None) is not None:\n",
-        seed=3,
+        seed=7,
     ),
     Mutant(
         "witness-takes-writes",
@@ -295,7 +295,7 @@ MUTANTS: Final = (
         "        if self._is_witness:\n",
         "        if False:\n",
         "tests/raft/core/test_witness.py::test_witness_sends_no_state_and_says_which_node_to_start",
-        seed=67,
+        seed=7,
     ),
     Mutant(
         "witness-is-an-heir",
@@ -304,7 +304,7 @@ MUTANTS: Final = (
         "        voters = self.membership.full.voters\n",
         "        voters = self.membership.voters\n",
         "tests/raft/core/test_witness.py::test_nobody_hands_over_to_a_witness",
-        seed=7,
+        seed=11,
     ),
     Mutant(
         "two-witnesses",
@@ -408,7 +408,7 @@ MUTANTS: Final = (
         "        unheard = [v for v in self.membership.voters if v not in self._votes]\n"
         "        self._votes[unheard[0] if voter in self._votes and unheard else voter] = granted\n",
         "tests/raft/core/test_paper_rules.py::test_votes_are_counted_by_voter_not_by_message",
-        seed=13,
+        seed=2,
     ),
     Mutant(
         "pre-vote-without-log-check",
@@ -433,7 +433,7 @@ MUTANTS: Final = (
         "raft/core/election_timer.py",
         "self._rng.randint(low, high)",
         "low",
-        seed=1,
+        seed=6,
     ),
     Mutant(
         "timer-runs-on-after-a-vote",
@@ -441,7 +441,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "                self._timer.reset_elapsed()\n",
         "",
-        seed=5,
+        seed=6,
     ),
     Mutant(
         "majority-enough-after-a-start",
@@ -483,7 +483,7 @@ MUTANTS: Final = (
         "        if not self.membership.has_quorum(self.leadership.active_members):\n",
         "        if not self.membership:\n",
         "tests/raft/core/test_thesis_rules.py::test_leader_that_no_majority_answers_steps_down_within_the_minimum_timeout",
-        seed=20,
+        seed=18,
     ),
     # ---- Replication ----
     Mutant(
@@ -519,7 +519,7 @@ MUTANTS: Final = (
         "self._commit_to(min(message.commit_index, last_verified))",
         "self._commit_to(min(message.commit_index, self.log.last_index))",
         "tests/raft/core/test_paper_rules.py::test_follower_commits_no_further_than_the_message_verified",
-        seed=0,
+        seed=5,
     ),
     Mutant(
         "match-goes-back",
@@ -537,7 +537,7 @@ MUTANTS: Final = (
         "        elif message.term < self.term:\n",
         "        elif message.term < self.term and not isinstance(message, AppendReply):\n",
         "tests/raft/core/test_paper_rules.py::test_replies_of_an_older_term_are_ignored",
-        seed=5,
+        seed=22,
     ),
     Mutant(
         "old-round-answered",
@@ -545,7 +545,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "self.term, False, 0, 0)",
         'self.term, False, 0, getattr(message, "round", 0))',
-        seed=5,
+        seed=4,
     ),
     Mutant(
         "loss-not-noticed",
@@ -589,7 +589,7 @@ MUTANTS: Final = (
         "raft/core/leadership.py",
         "        return self._majority([each.acked_round for each in self._voters], self.round)\n",
         "        return self.round\n",
-        seed=6,
+        seed=3,
     ),
     Mutant(
         "read-though-deposed",
@@ -607,7 +607,7 @@ MUTANTS: Final = (
         "        return self.is_enabled and self._clock() < self._wait_until_s\n",
         "        return False\n",
         "tests/raft/test_node.py::test_lease_when_a_new_leader_is_elected_then_it_waits_until_the_old_lease_has_run_out",
-        seed=3,
+        seed=16,
     ),
     Mutant(
         "lease-too-long",
@@ -658,7 +658,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "        may_change = self.committed_in_own_term and self.membership_is_settled\n",
         "        may_change = self.committed_in_own_term\n",
-        seed=1,
+        seed=4,
     ),
     Mutant(
         "members-not-rolled-back",
@@ -667,7 +667,7 @@ MUTANTS: Final = (
         "        self._memberships.truncate_from(index)\n        self._use_latest_membership()\n",
         "",
         "tests/raft/core/test_membership_changes.py::test_membership_is_rolled_back_when_its_entry_is_truncated",
-        seed=0,
+        seed=10,
     ),
     Mutant(
         "members-removed-too-early",
@@ -676,7 +676,7 @@ MUTANTS: Final = (
         "self._memberships.is_removed(self.log.commit_index)\n",
         "self._memberships.is_removed(self.log.last_index)\n",
         "tests/raft/core/test_membership_changes.py::test_leader_that_removes_itself_steps_down_when_that_is_committed",
-        seed=6,
+        seed=0,
     ),
     Mutant(
         "members-without-majority",
@@ -692,7 +692,7 @@ MUTANTS: Final = (
         "raft/core/leadership.py",
         "        if self._has_vote:\n            reached.append(own)\n",
         "        reached.append(own)\n",
-        seed=7,
+        seed=0,
     ),
     Mutant(
         "removed-leader-stays",
@@ -700,7 +700,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "            if not self._has_vote and self.membership_is_settled:\n",
         "            if not self.membership.members:\n",
-        seed=15,
+        seed=0,
     ),
     Mutant(
         "removed-server-not-told",
@@ -708,7 +708,7 @@ MUTANTS: Final = (
         "raft/core/leadership.py",
         "        if self.term and self.membership.get(member_id) is None:\n",
         "        if not self.membership.members:\n",
-        seed=1,
+        seed=4,
     ),
     Mutant(
         "learner-votes",
@@ -733,7 +733,7 @@ MUTANTS: Final = (
         "raft/core/learners.py",
         "            return membership.without_member(member.member_id)\n",
         "            return None\n",
-        seed=8,
+        seed=11,
     ),
     Mutant(
         "member-sought-at-its-old-address",
@@ -1116,7 +1116,7 @@ MUTANTS: Final = (
         "        if self._own[0] == index and self._own[1] != state_hash:\n",
         "        if self._own[0] == index and not state_hash:\n",
         "tests/raft/test_node.py::test_hash_check_when_a_secondarys_state_differs_then_it_stops_serving_and_says_so",
-        seed=1,
+        seed=2,
     ),
     Mutant(
         "audit-mixes-questions",
@@ -1125,7 +1125,7 @@ MUTANTS: Final = (
         "        if report.applied_index != index:\n"
         "            return []  # a reply to an older request\n",
         "",
-        seed=21,
+        seed=14,
     ),
     Mutant(
         "audit-without-a-majority",
@@ -1133,7 +1133,7 @@ MUTANTS: Final = (
         "raft/apply/hash_check.py",
         "        if all(voter in self._answers for voter in membership.voters):\n",
         "        if self._answers:\n",
-        seed=1,
+        seed=2,
     ),
     Mutant(
         "audit-stops-the-leader-too",
@@ -1141,7 +1141,7 @@ MUTANTS: Final = (
         "raft/apply/hash_check.py",
         "                self._check_against_majority(index, value)\n",
         '                self._stop_serving("mistrust", "")\n',
-        seed=1,
+        seed=2,
     ),
     Mutant(
         "audit-verdict-at-any-index",
@@ -1149,7 +1149,7 @@ MUTANTS: Final = (
         "raft/apply/hash_check.py",
         "        if self._own[0] == index and self._own[1] != state_hash:\n",
         "        if self._own[1] != state_hash:\n",
-        seed=14,
+        seed=7,
     ),
     Mutant(
         "audit-counts-an-old-hash",
@@ -1371,7 +1371,7 @@ MUTANTS: Final = (
         "            )\n"
         "        if serial in",
         "tests/kvstore/state/test_sessions.py::test_session_when_closed_or_never_opened_then_is_an_explicit_error",
-        seed=1,
+        seed=5,
     ),
     Mutant(
         "session-forgotten-serial",
@@ -1413,7 +1413,7 @@ MUTANTS: Final = (
         "        self.context.revision = max(self.context.revision, int(argv[1]))\n",
         "",
         "tests/kvstore/state/test_levels.py::test_cas_with_a_version_of_another_life_of_the_data_is_refused",
-        seed=0,
+        seed=3,
     ),
     Mutant(
         "hash-without-deadline",
@@ -1556,7 +1556,7 @@ MUTANTS: Final = (
         '                    raise locals()["reply"]\n'
         "                if is_stale:",
         "tests/kvstore/state/test_store_model.py::test_commands_when_they_share_an_entry_then_they_do_what_each_would_do_alone",
-        seed=0,
+        seed=2,
     ),
     Mutant(
         "readers-clock-in-an-entry",
@@ -1750,7 +1750,7 @@ MUTANTS: Final = (
         "        return self._number + 1\n",
         "        return self._number + (self._request is None)\n",
         "tests/raft/requests/test_follower_reads.py::test_request_is_for_all_reads_that_came_before_it_and_no_later_one",
-        seed=55,
+        seed=12,
     ),
     # ---- Writes through any node ----
     Mutant(
@@ -1761,7 +1761,7 @@ MUTANTS: Final = (
         "            self._term, self._number, self._stream = core.term, 0, 0\n"
         "            writes._requeue_lost(core.term)\n",
         "tests/raft/requests/test_forwarding.py::test_batch_of_an_earlier_term_stays_in_doubt_though_the_next_leader_is_heard",
-        seed=2,
+        seed=3,
     ),
     Mutant(
         "number-taken-twice",
@@ -1779,7 +1779,7 @@ MUTANTS: Final = (
         "        if self._core.role is not Role.LEADER or proposal.term != self._core.term:\n",
         "        if self._core.role is not Role.LEADER or proposal.term > self._core.term:\n",
         "tests/raft/requests/test_forwarding.py::test_leader_takes_only_what_is_for_its_own_term",
-        seed=78,
+        seed=28,
     ),
     Mutant(
         "stream-not-renewed",
@@ -1788,7 +1788,7 @@ MUTANTS: Final = (
         "            self._stream += 1\n",
         "            pass\n",
         "tests/raft/requests/test_forwarding.py::test_batch_when_its_link_breaks_then_it_is_taken_once",
-        seed=4,
+        seed=1,
     ),
     Mutant(
         "mark-of-another-taken",
@@ -1797,7 +1797,7 @@ MUTANTS: Final = (
         "                if entry.data.startswith(boot):\n",
         "                if entry.data:\n",
         "tests/raft/requests/test_pending_writes.py::test_batch_when_another_mark_is_applied_then_it_is_still_in_flight",
-        seed=1,
+        seed=3,
     ),
     Mutant(
         "simulated-life-not-forgotten",
@@ -1805,7 +1805,7 @@ MUTANTS: Final = (
         "tests/simulation/request_tracker.py",
         "        self.boot = cluster.rng.getrandbits(64)\n",
         "        self.boot = sum(server.name.encode())\n",
-        seed=73,
+        seed=28,
     ),
     Mutant(
         "half-done-again",
@@ -1814,7 +1814,7 @@ MUTANTS: Final = (
         "            lost[-1].commands = lost[-1].commands[-count:]\n",
         "",
         "tests/raft/requests/test_pending_writes.py::test_write_when_only_its_first_entries_came_then_the_next_leader_gets_the_others",
-        seed=14,
+        seed=5,
     ),
     Mutant(
         "half-done-refused",
@@ -1833,7 +1833,7 @@ MUTANTS: Final = (
         "            )\n",
         "            pending.error = RaftError()\n",
         "tests/raft/requests/test_pending_writes.py::test_write_when_a_state_takes_the_place_of_its_entries_then_its_outcome_is_unknown",
-        seed=3,
+        seed=2,
     ),
     Mutant(
         "found-behind-newer",
@@ -1842,7 +1842,7 @@ MUTANTS: Final = (
         "        while position and self._appended[position - 1].term > term:\n",
         "        while position and self._appended[position - 1].term > term + 99:\n",
         "tests/raft/requests/test_pending_writes.py::test_write_when_its_mark_is_applied_after_this_node_has_led_then_both_are_answered",
-        seed=13,
+        seed=3,
     ),
     Mutant(
         "time-of-the-first-try",
@@ -1858,7 +1858,7 @@ MUTANTS: Final = (
         "raft/requests/tracker.py",
         "        self.read_index_client.clear()\n        self._restart_reads(self.reads.take())\n",
         "",
-        seed=0,
+        seed=7,
     ),
     Mutant(
         "result-of-anothers-entry",
@@ -1958,7 +1958,7 @@ MUTANTS: Final = (
         "            raise ExpiredKeysError\n",
         "            return True\n",
         "tests/kvstore/state/test_store.py::test_read_when_a_key_is_due_needs_a_timestamp",
-        seed=7,
+        seed=0,
     ),
     Mutant(
         "expired-too-early",
@@ -2015,7 +2015,7 @@ MUTANTS: Final = (
         "        return int(self._steady() + self._ahead_ms)\n",
         "        return max(self._wall(), self._last_stamp_ms)\n",
         "tests/raft/apply/test_cluster_clock.py::test_time_when_the_wall_clock_is_ahead_for_a_moment_then_goes_on_as_before",
-        seed=5,
+        seed=2,
     ),
     Mutant(
         "clock-believes-itself",
@@ -2040,7 +2040,7 @@ MUTANTS: Final = (
         "kvstore/commands/registry.py",
         "    return spec.level\n",
         "    return 1\n",
-        seed=19,
+        seed=7,
     ),
     Mutant(
         "level-of-a-state-not-checked",
@@ -2122,7 +2122,7 @@ MUTANTS: Final = (
         "tests/simulation/cluster.py",
         "        if server.begun:  # no state is saved halfway through an entry\n",
         "        if server.begun and not server.results:\n",
-        seed=6,
+        seed=7,
     ),
     Mutant(
         "simulated-log-cut-too-early",
@@ -2140,7 +2140,7 @@ MUTANTS: Final = (
         '            server.installing = "a state received"\n',
         '            server.installing = "a state received"\n'
         "            server.core.reply_to_snapshot_chunk(chunk, 0, SnapshotOutcome.INSTALLED)\n",
-        seed=1,
+        seed=0,
     ),
     Mutant(
         "simulated-state-acknowledged-for-another",
@@ -2148,7 +2148,7 @@ MUTANTS: Final = (
         "tests/simulation/cluster.py",
         "            if server.last_chunk.snapshot_id == chunk.snapshot_id:\n",
         "            server.last_chunk = chunk\n            if chunk:\n",
-        seed=25,
+        seed=0,
     ),
     Mutant(
         "simulated-log-emptied-too-early",
@@ -2159,7 +2159,7 @@ MUTANTS: Final = (
         "            server.core.restore(result.snapshot)\n"
         "            self.invariants.on_restore(server, result)\n"
         "            self.after_step(server)\n",
-        seed=1,
+        seed=2,
     ),
     Mutant(
         "acl-revision-not-compared",
