@@ -11,6 +11,7 @@ Rule 3: a waiting node reports its status. It answers in both protocols on its c
 Rule 4: a node neither bootstraps a cluster nor lets another one do so while a stopped node's data
 lies beside or inside its own directory (``kvstore/node/unused_data_dirs.py``). It exits once nothing
 else is in the way.
+Rule 5: if a waiting node has a backup to restore, only such a node bootstraps the cluster.
 
 Thread ``main`` joins; meanwhile ``unjoined-listener`` answers. Used by ``kv_store_server.py``.
 """
@@ -19,6 +20,7 @@ from __future__ import annotations
 
 import json
 import logging
+import math
 import secrets
 import selectors
 import socket
@@ -63,6 +65,7 @@ from raft.util.json_input import parse_json
 log = logging.getLogger(__name__)
 
 JOIN_TIMEOUT_S: Final = 5.0
+RESTORE_WAIT_S: Final = 45.0  # in Kubernetes, a new name may be unknown for 30 s
 REPLY_BYTES_MAX: Final = 64 * 1024
 # Limits for connections to a waiting node. A further connection evicts the oldest.
 CONNECTIONS_MAX: Final = 64
@@ -188,6 +191,7 @@ class UnjoinedNode:
     may_found: bool  # it was started with --primary or --bootstrap-expect
     known: tuple[Address, ...] = ()  # the addresses of others like it
     heard: tuple[str, ...] = ()  # the boot ids of all that answered when it last asked
+    restores: bool = False  # it was started with --restore-from
 
     @classmethod
     def from_reply(cls, answer: Mapping[str, object]) -> UnjoinedNode | None:
@@ -199,9 +203,12 @@ class UnjoinedNode:
                 "may_found": bool(may_found),
                 "known": list(known),
                 "heard": list(heard),
+                **fields,
             }:
                 addresses = tuple(Address(str(host), int(port)) for host, port in known)
-                return cls(node_id, boot_id, may_found, addresses, tuple(map(str, heard)))
+                boot_ids = tuple(map(str, heard))
+                restores = fields.get("restores") is True
+                return cls(node_id, boot_id, may_found, addresses, boot_ids, restores)
         return None
 
 
@@ -227,8 +234,9 @@ def reason_not_to_bootstrap(
         return (
             f"waiting for {candidates_min} nodes with --bootstrap-expect: so far there is {there}"
         )
-    if candidates[0] != me.node_id:
-        return f"waiting for {candidates[0]} to create the cluster"
+    restorers = sorted(node.node_id for node in (me, *others.values()) if node.restores)
+    if (founder := (restorers or candidates)[0]) != me.node_id:
+        return f"waiting for {founder} to create the cluster"
     if unaware := [other.node_id for other in others.values() if me.boot_id not in other.heard]:
         return f"waiting until {', '.join(unaware)} can reach this node (see --host and --advertise-host)"
     return ""
@@ -243,7 +251,7 @@ class UnjoinedNodeListener:
     def __init__(
         self, me: Member, admin_client: AdminClient, settings: Settings, clock: Clock
     ) -> None:
-        self._clock = clock
+        self.clock = clock
         self.me = me
         self.admin_client = admin_client
         self._address = (me.host, me.port)
@@ -301,7 +309,9 @@ class UnjoinedNodeListener:
         unused = unused_data_dirs.unused_data_beside(self.settings)
         with self._lock:
             # No node bootstraps before all others have heard from it.
-            self._heard = () if unused else tuple(node.boot_id for node in nodes)
+            # That also keeps a node of 0.8.0, which knows no rule 5, from an empty cluster.
+            restores = self.settings.restore_from is not None
+            self._heard = tuple(n.boot_id for n in nodes if not unused and n.restores >= restores)
             for node in nodes:
                 self._known.update(node.known)
             me = self._describe_self_locked()
@@ -323,7 +333,8 @@ class UnjoinedNodeListener:
         may_found = settings.primary or (settings.bootstrap_expect > 0 and not settings.learner)
         known = tuple(self._known)
         return UnjoinedNode(
-            self.me.node_id, self.admin_client.boot_id, may_found, known, self._heard
+            *(self.me.node_id, self.admin_client.boot_id, may_found, known, self._heard),
+            restores=settings.restore_from is not None,
         )
 
     # ---- Thread unjoined-listener ----
@@ -374,7 +385,7 @@ class UnjoinedNodeListener:
         if args in ([b"STATUS"], [b"CLUSTER"]):
             identity = Identity("", self.me.member_id, self.me.node_id)
             fields = admin_commands.unjoined_fields(
-                identity, self.waits_for, self.settings, self._clock.now_s() - self._began_s
+                identity, self.waits_for, self.settings, self.clock.now_s() - self._began_s
             )
             if protocol == "lines":
                 return encode_line(fields)
@@ -516,7 +527,14 @@ def enter_cluster(
     of a bootstrap, which are written all at once.
     """
     me, restore_from, cluster_id = listener.me, listener.settings.restore_from, ""
-    if restore_from is not None:
+    is_empty = disk.last_index == 0 and state.saved_index() == 0
+    if restore_from is not None and is_empty and (wait_s := restore_wait_s(listener.settings)):
+        cluster_id = join_cluster(listener, pause, within_s=wait_s)
+    if cluster_id:
+        log.info(
+            "--restore-from has no effect here: this node copies the cluster that it has joined"
+        )
+    elif restore_from is not None:
         check_no_running_cluster(listener.settings)
         header = restore_backup(restore_from, state)
         reset_log_after(disk, header.applied_index, header.applied_term)
@@ -543,6 +561,17 @@ def enter_cluster(
     identity = Identity(cluster_id or new_id(), me.member_id, me.node_id)
     disk.save_identity(identity)
     return identity
+
+
+def restore_wait_s(settings: Settings) -> float:
+    """How long a node with --restore-from waits for the others, which may have that flag too.
+
+    With --primary they may be gone for good. If all have the same flags then, the first in --join
+    restores at once, and the others give it time to answer.
+    """
+    if not settings.primary:
+        return math.inf
+    return RESTORE_WAIT_S if settings.bootstrap_expect and settings.follows_in_join else 0.0
 
 
 def _first_payloads(databases: int, users: Sequence[User]) -> list[bytes]:
@@ -572,13 +601,16 @@ def _restored_revision_base_ns(revision: int) -> int:
     return (revision + secrets.randbelow(REVISION_JITTER_US)) * 1000
 
 
-def join_cluster(listener: UnjoinedNodeListener, pause: Callable[[], None]) -> str:
+def join_cluster(
+    listener: UnjoinedNodeListener, pause: Callable[[], None], *, within_s: float = math.inf
+) -> str:
     """Join a cluster and return its id; "" if there is none and this node should bootstrap one.
 
-    Asks until one of the two holds, with a ``pause`` after each round. Raises JoinError if the
-    cluster refuses this node permanently.
+    Asks until one of the two holds, with a ``pause`` after each round. Nodes that are still silent
+    after ``within_s`` count as gone. Raises JoinError if the cluster refuses this node permanently.
     """
     settings = listener.settings
+    until_s = listener.clock.now_s() + within_s
     while True:
         refusal = ""
         answers: dict[Address, UnjoinedNode | None] = {}
@@ -598,6 +630,11 @@ def join_cluster(listener: UnjoinedNodeListener, pause: Callable[[], None]) -> s
             answers[address] = UnjoinedNode.from_reply(answer)
             if answers[address] is None:  # a member of a cluster
                 refusal = f"waiting to join: {address} says: {answer.get('message')}"
+        if not refusal and listener.clock.now_s() > until_s:
+            present = (each for each in answers.values() if each and each.restores)
+            if all(listener.me.node_id <= each.node_id for each in present):
+                log.warning("not all nodes in --join have answered, so this one restores alone")
+                return ""
         refusal = refusal or listener.bootstrap_blocker_from_peers(answers)
         if not refusal:
             return ""

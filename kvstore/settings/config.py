@@ -127,6 +127,7 @@ class Settings:
     # Where each setting was read that is not left at its default, by its name: --max-memory, KV_MAX_MEMORY, or a
     # line of the file.
     origins: Mapping[str, str] = field(default_factory=dict, compare=False)
+    follows_in_join: bool = False  # --join names this node, but another one first
 
     @property
     def tls(self) -> TlsFiles | None:
@@ -270,8 +271,10 @@ GROUPS: Final[Mapping[str, tuple[Setting, ...]]] = {
         Setting(
             "restore-from",
             "FILE",
-            "Create a new cluster from this backup. Needs --primary and an empty data directory, and is "
-            "refused if a node in --join belongs to a running cluster.",
+            "Create a new cluster from this backup, if the data directory is empty. With "
+            "--bootstrap-expect every node may have this flag: one restores, and the others join it. "
+            "With --primary, this node also restores if the others are down, unless one in --join "
+            "belongs to a running cluster.",
         ),
     ),
     "Durability and consistency": (

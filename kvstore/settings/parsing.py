@@ -332,6 +332,7 @@ def _build_settings(raw: Mapping[str, _RawValue]) -> Settings:
     join = (
         values.join if values.join_is_given else [Address(here.host, port) for port in LOCAL_PORTS]
     )
+    values.follows_in_join = values.join_is_given and here in join and here != join[0]
     values.join = tuple(address for address in join if address != here)
     home = MEMORY_DIR / f"kv-store-{values.port}" if values.in_memory else Path("data")
     values.may_be_renamed = finds_address and values.node_id is None

@@ -82,8 +82,9 @@ def check_setting_conflicts(settings: Settings) -> None:
     _check_tls(settings)
     if settings.in_memory and settings.data_dir.parent.parent != MEMORY_DIR:
         raise ConfigError("--in-memory keeps nothing on disk: use either it or --data-dir")
-    if settings.restore_from is not None and not settings.primary:
-        raise ConfigError("--restore-from creates a cluster: add --primary")
+    may_bootstrap = settings.primary or (settings.bootstrap_expect and not settings.learner)
+    if settings.restore_from is not None and not may_bootstrap:
+        raise ConfigError("--restore-from creates a cluster: add --primary or --bootstrap-expect")
     if settings.backup_command and not settings.backup_every_s:
         raise ConfigError("--backup-command runs after each scheduled backup: add --backup-every")
     _check_witness(settings)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import json
+import math
 import random
 import socket
 import threading
@@ -38,6 +39,7 @@ from raft.transport.frames import Refused, encode_handshake
 from raft.transport.handshake import receive_handshake
 from raft.transport.peer_auth import PeerAuth
 from raft.util.clock import REAL_CLOCK
+from tests.raft.support.clock import SteppedClock
 
 HERE, THERE, ELSEWHERE = (Address(f"10.0.0.{number}", 6379) for number in (1, 2, 3))
 ME = UnjoinedNode("node1", "b1", may_found=True)
@@ -102,10 +104,11 @@ def test_members_when_a_learner_gets_the_address_of_another_then_each_has_a_name
         ({THERE: replace(OTHER, node_id="node1")}, 2, "2 nodes are called node1"),
         ({THERE: replace(OTHER, heard=())}, 2, "until node2 can reach this node"),
         ({HERE: ME, THERE: OTHER}, 2, ""),
+        ({THERE: replace(OTHER, restores=True)}, 2, "waiting for node2 to create"),
     ],
     ids=[
         *("alone", "all are there", "one is silent", "too few", "no founder"),
-        *("not the first", "first, but joins only", "namesakes", "one-way", "itself"),
+        *("not the first", "first, but joins only", "namesakes", "one-way", "itself", "backup"),
     ],
 )
 def test_bootstrap_when_another_might_do_it_too_then_waits_and_says_for_whom(
@@ -269,6 +272,46 @@ def test_restore_when_no_cluster_answers_then_it_may_bootstrap_one(
     monkeypatch.setattr(joining, "_request_as_client", lambda address, line: answer)
 
     check_no_running_cluster(restoring())
+
+
+@pytest.mark.parametrize(
+    ("flags", "expected"),
+    [
+        ("--primary --join=10.0.0.2:6379,10.0.0.1:6379", 0),
+        ("--primary --bootstrap-expect=2 --join=10.0.0.1:6379,10.0.0.2:6379", 0),
+        ("--primary --bootstrap-expect=2 --join=10.0.0.2:6379", 0),
+        ("--primary --bootstrap-expect=2 --join=10.0.0.2:6379,10.0.0.1:6379", 45),
+        ("--bootstrap-expect=2 --join=10.0.0.1:6379,10.0.0.2:6379", math.inf),
+    ],
+)
+def test_restore_waits_if_the_flags_may_be_those_of_all_nodes(flags, expected):
+    settings = parse_settings(["--host=10.0.0.1", "--restore-from=b.kv", *flags.split()], {})
+
+    assert joining.restore_wait_s(settings) == expected
+
+
+def test_survivor_with_primary_restores_alone_once_it_has_waited():
+    """The other machines may be lost."""
+    settings = _settings("10.0.0.2", {"10.0.0.1"}, "--primary", "--restore-from=b.kv")
+    me, clock = Member("m", "node2", *THERE, 1, voter=False), SteppedClock()
+    silent = Mock(request_join=lambda *_: None, auth=PeerAuth())
+    listener, began_s = UnjoinedNodeListener(me, silent, settings, clock), clock.now_s()
+
+    assert join_cluster(listener, lambda: clock.skip(10), within_s=45) == ""
+    assert round(clock.now_s() - began_s) == 50
+
+
+def test_node_with_a_backup_lets_no_node_without_one_bootstrap():
+    """Not even one of 0.8.0, which only asks whether all others have heard it."""
+    settings = _settings("10.0.0.2", {"10.0.0.1"}, "--bootstrap-expect=2", "--restore-from=b.kv")
+    me = Member("m", "node2", *THERE, 1, voter=False)
+    listener = UnjoinedNodeListener(me, Mock(boot_id="b2"), settings, REAL_CLOCK)
+
+    assert listener.bootstrap_blocker_from_peers({HERE: replace(ME, heard=("b2",))}) == ""
+
+    answer = json.loads(listener.handle_admin_request(join_request(me, "b1")))
+    as_0_8_0_reads_it = replace(UnjoinedNode.from_reply(answer), restores=False)
+    assert reason_not_to_bootstrap(ME, {THERE: as_0_8_0_reads_it}, 2)
 
 
 # ---- Any order of events -------------------------------------------------------------------------
