@@ -6,7 +6,7 @@ PYTHON ?= $(if $(wildcard .venv/bin/python),.venv/bin/python,python3)
 endif
 
 .DEFAULT_GOAL := help
-.PHONY: help check check-format check-lint check-types tables test proofs exhaustive races sim bench costs growth failover clients proxy queues operations soak mutants fuzz chaos chaos-smoke crash-points power-loss
+.PHONY: help check check-format check-lint check-types tables manifest test proofs exhaustive races sim bench costs growth failover clients proxy queues operations soak mutants fuzz chaos chaos-smoke crash-points power-loss
 
 help:  ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1\t\2/p' $(firstword $(MAKEFILE_LIST)) | expand -t 20
@@ -25,6 +25,9 @@ check-types:
 tables:  ## write the tables and charts of the docs, from the code and from what was measured
 	$(PYTHON) -m docs.tables
 	$(PYTHON) -m benchmarks.harness.doc_tables
+
+manifest:  ## write deploy/kubernetes.yaml from the Helm chart; needs helm
+	deploy/helm/manifest.sh > deploy/kubernetes.yaml
 
 test:  ## the fast tests, without server processes
 	$(PYTHON) -m pytest -m "not (slow or proof or cluster)"

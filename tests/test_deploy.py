@@ -191,6 +191,7 @@ def test_image_has_all_that_pip_needs():
 def flags_here(file: str, host: str, addresses: Mapping[str, str], directory: Path) -> list[str]:
     """The flags of a container's node, with the addresses and paths of this machine."""
     text = (DEPLOY / file).read_text().replace("$(POD)", host.partition(".")[0])
+    text = text.replace(".$(NAMESPACE).svc", "")
     for name, address in addresses.items():
         text = text.replace(f"{name}:6379", address)
     text = text.replace(f"--advertise-host={host}", "--advertise-host=127.0.0.1")
@@ -237,7 +238,7 @@ def test_containers_when_their_nodes_run_here_then_all_are_ready(
     ("file", "pattern"),
     [
         ("compose.yaml", r'(?:--http-port=|HTTPConnection\("127.0.0.1", |:\d+:)(8\d+)'),
-        ("kubernetes.yaml", r"(?:--http-port=|path: /\w+, port: |name: http, port: )(\d+)"),
+        ("kubernetes.yaml", r"(?:--http-port=|path: /\w+, port: |name: http, \w*[pP]ort: )(\d+)"),
         ("prometheus.yml", r'"10\.0\.0\.\d:(\d+)"'),
         ("haproxy.cfg", r"check port (\d+)"),
         ("keepalived.conf", r"http://127.0.0.1:(\d+)/"),

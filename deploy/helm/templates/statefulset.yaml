@@ -1,0 +1,123 @@
+{{- $name := .Release.Name }}
+{{- $users := include "kv.usersSecret" . }}
+{{- $scheme := ternary "HTTP" "HTTPS" (empty .Values.tls.existingSecret) -}}
+apiVersion: apps/v1
+kind: StatefulSet
+metadata: {name: {{ $name }}}
+spec:
+  serviceName: {{ $name }}
+  replicas: {{ .Values.size }}
+  podManagementPolicy: Parallel  # no node is ready without a majority
+  minReadySeconds: 10  # an update goes on once a node has stayed ready for this long
+  selector: {matchLabels: {app: {{ $name }}}}
+  template:
+    metadata: {labels: {app: {{ $name }}}}
+    spec:
+      {{- include "kv.podSecurity" . | nindent 6 }}
+      # Two nodes in one zone would fail together.
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: topology.kubernetes.io/zone
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector: {matchLabels: {app: {{ $name }}}}
+      # So would two on one machine. A second constraint would ignore machines without a zone label.
+      affinity:
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: kubernetes.io/hostname
+                labelSelector: {matchLabels: {app: {{ $name }}}}
+      # For so long, preStop may keep a node that the majority needs.
+      terminationGracePeriodSeconds: 1800
+      initContainers:
+        # Lets a node that was scaled away join anew, and no node beyond the size.
+        - name: before-start
+          command: [python, -m, kvstore.cli.kubernetes_hooks, before-start, --size={{ .Values.size }}]
+          {{- include "kv.container" . | nindent 10 }}
+          resources: {requests: {cpu: 100m, memory: 128Mi}, limits: {memory: 128Mi}}
+          volumeMounts:
+            - {name: data, mountPath: /data}
+            {{- include "kv.accessMounts" . | nindent 12 }}
+      containers:
+        - name: kv
+          args:
+            - --node-id=$(POD)
+            - --advertise-host=$(POD).{{ $name }}.$(NAMESPACE).svc
+            - --bootstrap-expect={{ .Values.size }}
+            - --join={{ include "kv.endpoints" (list . "$(NAMESPACE)") }}
+            - --http-port=8379
+            - --cluster-secret-file=/etc/kv-store/cluster-secret
+            - --max-memory={{ div (mul (include "kv.memoryMi" .) 3) 4 }}MiB
+            - --max-memory-policy={{ .Values.maxMemoryPolicy }}
+            {{- if not .Values.auth.existingSecret }}
+            - --password-file=/etc/kv-store/accepted-passwords
+            {{- end }}
+            {{- if $users }}
+            - --acl-file=/etc/kv-users/users.acl
+            {{- end }}
+            {{- if .Values.backups.every }}
+            - --backup-every={{ .Values.backups.every }}
+            - --backup-keep={{ .Values.backups.keep }}
+            {{- end }}
+            {{- if .Values.backups.volume }}
+            - --backup-to=/backups
+            {{- end }}
+            {{- with .Values.restore.file }}
+            - {{ print "--restore-from=/restore/" . | quote }}
+            {{- end }}
+            {{- range .Values.extraArgs }}
+            - {{ quote . }}
+            {{- end }}
+          {{- include "kv.container" . | nindent 10 }}
+          ports:
+            - {name: clients, containerPort: 6379}
+            - {name: nodes, containerPort: 16379}
+            - {name: http, containerPort: 8379}
+          # An update asks no disruption budget, and stops a node although another is down.
+          lifecycle: {preStop: {exec: {command: [python, -m, kvstore.cli.kubernetes_hooks, before-stop]}}}
+          # A node answers /livez while it loads its data, too.
+          livenessProbe:
+            httpGet: {path: /livez, port: 8379, scheme: {{ $scheme }}}
+            periodSeconds: 10
+            timeoutSeconds: 5
+            failureThreshold: 6
+            terminationGracePeriodSeconds: 30
+          readinessProbe:
+            httpGet: {path: /readyz, port: 8379, scheme: {{ $scheme }}}
+            periodSeconds: 5
+            timeoutSeconds: 4
+          resources:
+            requests: {cpu: {{ quote .Values.cpu }}, memory: {{ .Values.memory }}}
+            limits: {memory: {{ .Values.memory }}}
+          volumeMounts:
+            - {name: data, mountPath: /data}
+            {{- include "kv.accessMounts" . | nindent 12 }}
+            {{- if $users }}
+            - {name: users, mountPath: /etc/kv-users, readOnly: true}
+            {{- end }}
+            {{- if .Values.backups.volume }}
+            - {name: backups, mountPath: /backups}
+            {{- end }}
+            {{- if .Values.restore.volume }}
+            - {name: restore, mountPath: /restore, readOnly: true}
+            {{- end }}
+      volumes:
+        {{- include "kv.accessVolumes" . | nindent 8 }}
+        {{- with $users }}
+        - {name: users, secret: {secretName: {{ . }}}}
+        {{- end }}
+        {{- with .Values.backups.volume }}
+        - {{ merge (dict "name" "backups") . | toJson }}
+        {{- end }}
+        {{- with .Values.restore.volume }}
+        - {{ merge (dict "name" "restore") . | toJson }}
+        {{- end }}
+  volumeClaimTemplates:
+    - metadata: {name: data}
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources: {requests: {storage: {{ .Values.storage.size }}}}
+        {{- with .Values.storage.className }}
+        storageClassName: {{ . }}
+        {{- end }}

@@ -1,0 +1,191 @@
+"""The chart's hooks, and a restore with the same flags everywhere. ``make kubernetes`` has them in pods."""
+
+from __future__ import annotations
+
+import itertools
+from contextlib import ExitStack, suppress
+from dataclasses import replace
+
+import pytest
+
+from kvstore.cli import kubernetes_hooks as hooks
+from kvstore.health.cluster_checks import ClusterStatus
+from kvstore.health.reports import MemberReport, NodeReport
+from kvstore.manager.ports import find_free_ports
+from kvstore.manager.remote_cluster import ClusterOperator
+from kvstore.progress_reports import ManagerError, silent
+from kvstore.settings.address import Address
+from kvstore.settings.config import EXIT_REMOVED
+from tests.support.cluster import WAIT_TIMEOUT_S, Process, ask, eventually
+
+
+def status_of(size, down=(), *, has_primary=True):
+    members = tuple(MemberReport(f"kv-{n}", f"m{n}", "h", n, True) for n in range(size))
+    up = {"alive": True, "role": "SECONDARY", "cluster_id": "c", "voters": size}
+    nodes = tuple(
+        NodeReport(f"kv-{n}", n, **({} if n in down else {**up, "follows": has_primary}))
+        for n in range(size)
+    )
+    primary = "kv-1" if has_primary else None
+    return ClusterStatus(has_primary, primary, 0, "c", nodes, members if has_primary else ())
+
+
+@pytest.mark.parametrize(
+    ("status", "must_wait"),
+    [
+        pytest.param(status_of(3), False, id="all up"),
+        pytest.param(status_of(3, [0]), True, id="another is down"),
+        pytest.param(status_of(3, [2]), False, id="itself is down"),
+        pytest.param(status_of(5, [0]), False, id="one of five is down"),
+        pytest.param(status_of(5, [3, 4]), True, id="two of five are down"),
+        pytest.param(status_of(3, [0], has_primary=False), True, id="an election"),
+        pytest.param(status_of(3, [0, 1], has_primary=False), False, id="no majority"),
+        pytest.param(status_of(2, [0]), False, id="no member"),
+    ],
+)
+def test_node_keeps_running_only_while_the_majority_needs_it(status, must_wait):
+    assert bool(hooks.stop_risk(status, "kv-2")) == must_wait
+
+
+def wait_through(statuses):
+    """The seconds that kv-2 waits, one for each status, and what it says."""
+    now, said = [0.0], []
+
+    def sleep(seconds):
+        now[0] += seconds
+
+    hooks.before_stop(
+        iter(statuses).__next__, "kv-2", said.append, clock=lambda: now[0], sleep=sleep
+    )
+    return now[0], said
+
+
+def test_stop_waits_until_the_other_node_is_back_and_says_why_once():
+    seconds, said = wait_through([*[status_of(3, [0])] * 1000, status_of(3)])
+
+    assert seconds == 1000
+    assert said == ["kv-2 keeps running for now: it takes 2 of 3 voters, and 1 would be left."]
+
+
+def test_stop_does_not_wait_long_for_a_cluster_that_is_not_seen_to_serve():
+    seconds, _ = wait_through(itertools.repeat(status_of(3, has_primary=False)))
+
+    assert seconds == hooks.OUTAGE_S_MAX + hooks.POLL_S
+
+
+@pytest.mark.parametrize(
+    ("node_id", "expected"),
+    [("kv-2", False), ("kv-3", True), ("kv-10", True), ("10.0.0.1-6379", False), ("kv-a-4", False)],
+)
+def test_only_pods_of_the_stateful_set_are_beyond_its_size(node_id, expected):
+    assert hooks.is_beyond(node_id, "kv", 3) == expected
+
+
+def test_new_pod_beyond_the_size_does_not_join(tmp_path):
+    hooks.before_start(ClusterOperator(), "kv-2", 3, tmp_path, silent)
+
+    with pytest.raises(ManagerError, match="kv-3 does not join, because the size is 3"):
+        hooks.before_start(ClusterOperator(), "kv-3", 3, tmp_path, silent)
+
+
+class Pods:
+    """Nodes with the flags of the chart, as processes."""
+
+    def __init__(self, stack, directory):
+        self._stack, self.directory = stack, directory
+        self.addresses = [Address("127.0.0.1", port) for port in find_free_ports(4)]
+        self.cluster = ClusterOperator(self.addresses[:3], timeout_s=WAIT_TIMEOUT_S)
+
+    def start(self, number, *flags, size=3):
+        process = Process(
+            self.directory,
+            *(f"--node-id=kv-{number}", f"--port={self.addresses[number].port}"),
+            *(f"--data-dir=kv-{number}", f"--bootstrap-expect={size}", *flags),
+            "--join=" + ",".join(map(str, self.addresses[:size])),
+        )
+        self._stack.enter_context(process.popen)
+        self._stack.callback(process.popen.kill)
+        return process
+
+    def await_members(self, count):
+        def have_joined():
+            return self.cluster.status().voters == count
+
+        eventually(have_joined, f"{count} nodes vote")
+        return self.cluster.await_ready()
+
+    def ask_primary(self, line):
+        def answer():
+            with suppress(OSError, StopIteration):
+                status = self.cluster.status()
+                found = ask(status.node(status.primary).address, line)
+                return found["status"] != "ERROR" and found
+            return None
+
+        return eventually(answer, line)
+
+
+@pytest.fixture
+def pods(tmp_path):
+    with ExitStack() as stack:
+        yield Pods(stack, tmp_path)
+
+
+@pytest.mark.cluster
+@pytest.mark.slow
+@pytest.mark.parametrize("flags", [(), ("--primary",)], ids=["alone", "with primary"])
+def test_nodes_with_the_same_restore_flags_form_one_cluster(pods, flags):
+    old = pods.start(0, "--data-dir=old", size=1)
+    pods.ask_primary("SET old data")
+    pods.cluster.backup(pods.directory / "monday.kv", silent)
+    old.popen.kill()
+    old.exit_status()
+
+    for number in (2, 1):
+        pods.start(number, "--restore-from=monday.kv", *flags).await_output("waiting for")
+    pods.start(0, "--restore-from=monday.kv", *flags)
+
+    status = pods.await_members(3)
+    assert len({node.cluster_id for node in status.nodes}) == 1
+    assert pods.ask_primary("GET old")["value"] == "data"
+
+
+@pytest.mark.cluster
+@pytest.mark.slow
+def test_node_that_was_scaled_away_joins_anew_only_in_a_new_pod_within_the_size(pods):
+    *_, last = [pods.start(number) for number in range(4)]
+    old_id = pods.await_members(4).member("kv-3").member_id
+    data = pods.directory / "kv-3"
+    hooks.before_start(pods.cluster, "kv-3", 3, data, silent)  # a member may always start
+
+    hooks.shrink(pods.cluster, "kv", 3, silent, needs_all=True)
+
+    assert last.exit_status() == EXIT_REMOVED
+    pods.await_members(3)
+
+    def is_refused():
+        try:
+            hooks.before_start(pods.cluster, "kv-3", 3, data, silent)
+        except ManagerError:
+            return True
+        return False
+
+    eventually(is_refused, "it is beyond the size")
+    assert [each.name for each in data.iterdir()] == ["removed"]
+    hooks.before_start(pods.cluster, "kv-3", 5, data, silent)
+    pods.start(3)
+    assert pods.await_members(4).member("kv-3").member_id != old_id
+
+
+@pytest.mark.parametrize(("needs_all", "size"), [(True, 5), (False, 3)], ids=["upgrade", "shrink"])
+def test_change_is_refused_while_a_node_that_stays_is_down(monkeypatch, needs_all, size):
+    status = status_of(5, [0])
+    down = replace(status.nodes[0], problem="does not answer")
+    cluster = ClusterOperator(timeout_s=-1)
+    monkeypatch.setattr(cluster, "status", lambda: replace(status, nodes=(down,)))
+
+    hooks.shrink(cluster, "kv", 5, silent, needs_all=False)  # a rollback may be the cure
+    with pytest.raises(
+        ManagerError, match=r"nothing was changed.*kv-0 does not answer.*--no-hooks"
+    ):
+        hooks.shrink(cluster, "kv", size, silent, needs_all=needs_all)
