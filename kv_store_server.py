@@ -89,7 +89,7 @@ from kvstore.state.local.apply_observers import SystemKeyObserver
 from kvstore.state.memory_budget import cache_bytes, use_one_malloc_arena
 from kvstore.state.state_db import StateDb
 from kvstore.state.state_machine import StoreMachine
-from kvstore.state.state_schema import StateDbError
+from kvstore.state.state_schema import StateDbError, keep_temporary_files_in
 from kvstore.state.store import PEER_AUTH_REQUIRED, KeyValueStore
 from kvstore.version import PROGRAM
 from raft.apply.witness import WitnessMachine
@@ -240,6 +240,7 @@ class Server:
         )
         # The data directory.
         self._disk = wait_for_host(self._open_directory)
+        keep_temporary_files_in(settings.data_dir)
         self._state = StateDb(
             settings.data_dir,
             fsync=settings.fsync == "always",

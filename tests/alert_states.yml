@@ -41,6 +41,21 @@ tests:
               summary: "a does not answer"
               description: "Its process has ended, or its machine is off or can't be reached."
 
+  - name: a pod was deleted, and another job has a target that is down
+    interval: 1m
+    input_series:
+      - {series: 'up{job="kv", instance="a"}', values: "1x30"}
+      - {series: 'up{job="other", instance="c"}', values: "0x30"}
+      - {series: 'kv_problem{job="kv", instance="a", code="NODE_DOWN", member="kv-2"}', values: "1x30"}
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: NodeIsDown
+        exp_alerts:
+          - exp_labels: {severity: warning, job: kv, instance: kv-2, member: kv-2}
+            exp_annotations:
+              summary: "kv-2 does not answer"
+              description: "Its process has ended, or its machine is off or can't be reached."
+
   - name: the last of three nodes runs
     interval: 1m
     input_series:

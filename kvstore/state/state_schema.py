@@ -17,7 +17,7 @@ import sqlite3
 import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from functools import cache, partial
 from hashlib import blake2b
 from itertools import chain, compress, islice
@@ -387,6 +387,17 @@ def connect(path: Path, mode: str) -> sqlite3.Connection:
     # A database from elsewhere may define functions, which must not run here.
     connection.execute("PRAGMA trusted_schema = OFF")
     return connection
+
+
+def keep_temporary_files_in(directory: Path) -> None:
+    """Have sqlite create this process's temporary files there: /tmp may be small, or read-only.
+
+    Call it before another thread uses sqlite. The files have no name, so none is left behind.
+    """
+    quoted = str(directory.absolute()).replace("'", "''")
+    # SQL can't name a path that is not UTF-8. Then sqlite's own choice has to do.
+    with closing(sqlite3.connect(":memory:")) as connection, suppress(UnicodeError, sqlite3.Error):
+        connection.execute(f"PRAGMA temp_store_directory = '{quoted}'")
 
 
 def has_state_db_magic(beginning: bytes) -> bool:

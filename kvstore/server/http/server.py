@@ -17,7 +17,7 @@
 | ``/keys`` | key names with type, size and expiry, for the status page |
 | ``/memory`` | what fills the memory: ``kvstore/server/http/memory_route.py`` |
 
-The first three need no login. The reason why a node is not ready names nodes, so it is shown only
+The first three need neither a login nor TLS. The reason why a node is not ready names nodes, so it is shown only
 to users who may run STATUS. ``kvstore/server/http/base_handler.py`` authorizes the rest.
 
 Runs on the thread ``http``, plus one thread per connection.
@@ -120,6 +120,8 @@ class HttpServer(LimitedTCPServer):
             encrypted = slot.start_tls(context)
             encrypted.handshake(IDLE_S)
             _Router(slot, encrypted, client_address, self)
+        else:
+            _PlainHealthRouter(slot, request, client_address, self)
 
 
 class _Router(BaseHttpHandler):
@@ -239,3 +241,17 @@ class _Router(BaseHttpHandler):
     def _serve_page(self) -> None:
         self.authorize(b"CLUSTER")
         self.send(HTTPStatus.OK, render_page(), "text/html; charset=utf-8")
+
+
+class _PlainHealthRouter(_Router):
+    """Answers only health checks, on a connection without TLS to a node with it.
+
+    Probes and load balancers keep working when a node gets a certificate.
+    """
+
+    def _run_handler(self, function: Callable[[], None]) -> None:
+        if self.command != "POST" and self.path.partition("?")[0] in ("/livez", "/readyz"):
+            super()._run_handler(function)
+
+    def _may_see_status(self) -> bool:
+        return False

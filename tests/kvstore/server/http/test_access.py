@@ -216,6 +216,10 @@ def test_certificate_when_clients_have_to_show_one_then_all_but_health_needs_it(
     with http_port(tmp_path, *flags) as port:
         assert ask(port, "/livez", tls=plain) == 200
         assert ask(port, "/readyz", tls=plain) == 200
+        assert ask(port, "/livez") == ask(port, "/readyz?primary") == 200
+        for path, body in (("/status.json", None), ("/command", '["GET", "k"]'), ("/livez", "[]")):
+            with pytest.raises(ConnectionError):  # without TLS
+                ask(port, path, body, password)
         for path, body in (("/", None), ("/backup", None), ("/command", '["GET", "k"]')):
             assert ask(port, path, body, password, plain) == 403
         assert ask(port, "/", None, password, shown) == 200
