@@ -29,6 +29,8 @@ _PURPOSES: Final = {
     "benchmarks/recordings/": "What queue libraries send for their jobs, which `make costs` replays",
     "benchmarks/results/": "Measured figures, from which the manual's tables are made",
     "deploy/": "Examples for systemd, Docker, Kubernetes, monitoring and load balancers",
+    "deploy/helm/": "The Helm chart",
+    "deploy/helm/templates/": "Its Kubernetes objects",
     "docs/": "The manual, and the program that writes its tables",
     "docs/adr/": "Design decisions, each with its costs and what was rejected",
     "docs/monitoring/": "Earlier paths of the monitoring files in `deploy/`",
