@@ -75,6 +75,7 @@ from kvstore.server.http.server import HttpServer
 from kvstore.server.listener import TCPServer
 from kvstore.server.unix_socket import SocketTakenError
 from kvstore.service.service import Service
+from kvstore.settings.address import Address
 from kvstore.settings.config import (
     EXIT_CONFIG,
     EXIT_REMOVED,
@@ -380,9 +381,8 @@ class Server:
         gc.freeze()
         self._service.machine.add_observer(SystemKeyObserver(gc.freeze))
         log.info(
-            "serving clients=%s:%d peers=%d node=%s member=%s",
-            self._settings.host,
-            self._settings.port,
+            "serving clients=%s peers=%d node=%s member=%s",
+            Address(self._settings.host, self._settings.port),
             self._settings.peer_port,
             self._node.identity.node_id,
             self._node.identity.member_id,

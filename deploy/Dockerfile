@@ -1,14 +1,27 @@
 # One node in a container. deploy/README.md ("Docker") builds and starts it.
 # With `--entrypoint kv-proxy`, the same image runs the proxy.
 FROM python:3.13-slim
+LABEL org.opencontainers.image.title="KV Store" \
+      org.opencontainers.image.description="A replicated key-value store with Redis' protocol" \
+      org.opencontainers.image.licenses="MIT"
+# tini reaps orphans and forwards signals, and redis-tools has redis-cli.
+# The group 0 is what a user without a name gets, so older volumes and secrets may rely on it.
+# A new volume takes its owner from the directory that it covers.
+RUN apt-get update && apt-get install --yes --no-install-recommends redis-tools tini && \
+    rm -rf /var/lib/apt/lists/* && \
+    useradd --uid 1000 --gid 0 --home-dir / --no-create-home kv-store && \
+    install -d -o 1000 -m 700 /data /etc/kv-store
 # Only what pip needs: a clone may hold data and passwords as well.
 COPY *.py pyproject.toml requirements.txt README.md CHANGELOG.md LICENSE /src/
 COPY kvstore /src/kvstore
 COPY raft /src/raft
 COPY docs/*.md /src/docs/
 COPY deploy/README.md /src/deploy/
-# A new volume takes its owner from the directory that it covers.
-RUN pip install --no-cache-dir /src && rm -r /src && install -d -o 1000 -m 700 /data /etc/kv-store
+RUN pip install --no-cache-dir /src && rm -r /src
+# A number, so that Kubernetes can check runAsNonRoot.
 USER 1000
+# For the tools, if the root is read-only. A WORKDIR would change the meaning of relative paths.
+ENV SQLITE_TMPDIR=/data
 VOLUME /data
-ENTRYPOINT ["kv-store-server", "--data-dir=/data", "--host=0.0.0.0"]
+EXPOSE 6379
+ENTRYPOINT ["tini", "-s", "--", "kv-store-server", "--data-dir=/data", "--host=*"]

@@ -22,7 +22,7 @@ from kvstore.errors import ProtocolError
 from kvstore.node.thread_limit import TaskLimit
 from kvstore.service.client import Client
 from kvstore.settings.fd_limit import is_reserved_fd
-from raft.transport.sockets import LISTEN_BACKLOG, bind, shutdown_socket
+from raft.transport.sockets import LISTEN_BACKLOG, bind, plain_host, shutdown_socket
 from raft.transport.tls import TlsSocket
 from raft.util.clock import Clock
 from raft.util.libc import IS_LINUX
@@ -49,7 +49,9 @@ def accept_client(listening: socket.socket) -> tuple[socket.socket, object]:
     sock, address = listening.accept()
     if not IS_LINUX:
         sock.setblocking(True)  # elsewhere it inherits the listening socket's mode
-    return sock, address if isinstance(address, tuple) else (listening.getsockname(), 0)
+    if not isinstance(address, tuple):
+        return sock, (listening.getsockname(), 0)
+    return sock, (plain_host(address[0]), address[1])
 
 
 class ConnectionSlot:

@@ -11,7 +11,7 @@ from kvstore.client_sockets import sleep_unless_disconnected
 from kvstore.settings.address import Address
 from raft.transport.event_loop import EventLoop
 from raft.transport.poll import HANGUP
-from raft.transport.sockets import has_hung_up, is_closed_by_peer, shutdown_socket
+from raft.transport.sockets import has_hung_up, is_closed_by_peer, plain_host, shutdown_socket
 from raft.transport.tls import TlsSocket
 
 
@@ -61,7 +61,7 @@ class ClientSocket:
             return self.address
         try:
             host, port = self.sock.getsockname()[:2]
-            return str(Address(host, port))
+            return str(Address(plain_host(host), port))
         except (OSError, ValueError):  # disconnected, or not a network client
             return ""
 

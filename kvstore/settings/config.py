@@ -171,8 +171,9 @@ GROUPS: Final[Mapping[str, tuple[Setting, ...]]] = {
         ),
         Setting(
             "host",
-            "HOST",
-            "Address to listen on. 0.0.0.0 means every network interface.",
+            "HOST|*",
+            "Address to listen on. 0.0.0.0 means every network interface. * adds IPv6, if the machine "
+            "has it.",
             derived="127.0.0.1; every interface for a learner whose --join names other machines",
         ),
         Setting(

@@ -433,6 +433,12 @@ def parse_size(text: str) -> int:
     return int(match[1]) << (10 * power)
 
 
+def _parse_bind_host(text: str) -> str:
+    if text != "*":
+        return parse_host(text)
+    return "::" if socket.has_dualstack_ipv6() else "0.0.0.0"
+
+
 def _parse_addresses(text: str) -> tuple[Address, ...]:
     # In the order given, and each only once.
     parts = [part for part in text.split(",") if part.strip()]
@@ -525,6 +531,7 @@ _VALUE_TYPES: Final = {
     "yes|no": _ValueType(_parse_boolean, (str, bool)),
     "NAME": _ValueType(parse_node_id),
     "HOST": _ValueType(parse_host),
+    "HOST|*": _ValueType(_parse_bind_host),
     "PORT": _ValueType(parse_port, (int,)),
     "HOST:PORT,...": _ValueType(_parse_addresses, (str, list)),
     "FILE": _ValueType(_parse_path),

@@ -159,8 +159,9 @@ def is_local_address(host: str) -> bool:
     A successful bind proves nothing under ``ip_nonlocal_bind=1``, which users of keepalived set. But
     IPv4 routes only from an address of its own, and IPv6 reaches one of its own from that address.
     """
-    is_ipv6 = ":" in host
     try:
+        found = socket.getaddrinfo(host, DISCARD_PORT, type=socket.SOCK_DGRAM)
+        is_ipv6 = all(family == socket.AF_INET6 for family, *_ in found)
         with socket.socket(
             socket.AF_INET6 if is_ipv6 else socket.AF_INET, socket.SOCK_DGRAM
         ) as probe:

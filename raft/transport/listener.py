@@ -40,6 +40,7 @@ from raft.transport.sockets import (
     configure_socket,
     describe_error,
     is_at_eof,
+    plain_host,
     shutdown_socket,
 )
 from raft.transport.tls import TlsSocket
@@ -218,7 +219,7 @@ class PeerListener:
         except OSError as error:  # no file descriptors left, most likely
             self._pause_accepting(error)
             return
-        inbound = _InboundConnection(sock, host)
+        inbound = _InboundConnection(sock, plain_host(host))
         inbound.handshake_thread = threading.Thread(
             target=self._run_handshake, args=(inbound,), name="peer-handshake", daemon=True
         )

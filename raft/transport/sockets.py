@@ -104,6 +104,11 @@ def listen(host: str, port: int) -> socket.socket:
     return sock
 
 
+def plain_host(host: str) -> str:
+    """An IPv4 address as such: a socket that listens on "::" reports it as ``::ffff:10.0.0.1``."""
+    return host.removeprefix("::ffff:") if "." in host else host
+
+
 def _address_error(host: str, port: int, error: OSError) -> AddressError:
     text = f"can't listen on {host}:{port}: "
     if error.errno == errno.EADDRINUSE:

@@ -1,0 +1,41 @@
+"""``--host *`` listens on IPv4 and IPv6, and IPv4 clients keep their addresses."""
+
+from __future__ import annotations
+
+import socket
+
+import pytest
+
+from kvstore.server.connection_limit import accept_client
+from kvstore.service.client_socket import ClientSocket
+from kvstore.settings.parsing import parse_settings
+from raft.transport.sockets import listen
+
+
+@pytest.mark.parametrize(("has_ipv6", "host"), [(True, "::"), (False, "0.0.0.0")])
+def test_star_is_every_address_that_the_machine_can_have(monkeypatch, has_ipv6, host):
+    monkeypatch.setattr(socket, "has_dualstack_ipv6", lambda: has_ipv6)
+
+    settings = parse_settings(["--host=*", "--join=127.0.0.1:6379,127.0.0.1:6380"], {})
+
+    assert (settings.host, settings.advertise_host) == (host, "127.0.0.1")
+
+
+def test_ipv4_wildcard_when_it_follows_the_flag_of_the_image_then_it_wins():
+    flags = ["--host=*", "--host=0.0.0.0", "--advertise-host=kv"]
+
+    assert parse_settings(flags, {}).host == "0.0.0.0"
+
+
+@pytest.mark.skipif(not socket.has_dualstack_ipv6(), reason="this machine has no IPv6")
+def test_ipv4_client_when_an_ipv6_socket_accepts_it_then_both_addresses_are_plain():
+    with listen("::ffff:127.0.0.1", 0) as listening:
+        port = listening.getsockname()[1]
+        with socket.create_connection(("127.0.0.1", port)) as client:
+            sock, address = accept_client(listening)
+            with sock:
+                seen = ClientSocket(sock, "", None)
+
+                assert address == client.getsockname()
+                assert seen.local_address == f"127.0.0.1:{port}"
+                assert not seen.is_untrusted_remote
