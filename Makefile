@@ -6,7 +6,7 @@ PYTHON ?= $(if $(wildcard .venv/bin/python),.venv/bin/python,python3)
 endif
 
 .DEFAULT_GOAL := help
-.PHONY: help check check-format check-lint check-types tables manifest test proofs exhaustive races sim bench costs growth failover clients proxy queues operations soak mutants fuzz chaos chaos-smoke crash-points power-loss
+.PHONY: help check check-format check-lint check-types tables manifest test proofs exhaustive races sim bench costs growth failover clients proxy queues operations soak mutants fuzz chaos chaos-smoke crash-points power-loss kubernetes
 
 help:  ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1\t\2/p' $(firstword $(MAKEFILE_LIST)) | expand -t 20
@@ -63,6 +63,9 @@ crash-points:  ## a node dies, or loses power, between any two changes of its di
 ROUNDS ?= 100
 power-loss:  ## real nodes lose everything that was not synced, ROUNDS=100 times
 	KV_TEST_ROUNDS=$(ROUNDS) $(PYTHON) -m pytest tests/crash_points/test_power_loss.py -v --timeout 0
+
+kubernetes:  ## the Helm chart's life cycle under a real control plane, as root; ONLY=drain for one scenario
+	$(PYTHON) -m tests.kubernetes -k "$(ONLY)"
 
 sim:  ## 1,000 simulated clusters on all cores, and which branches of the core they reached
 	$(PYTHON) -m tests.simulation.batch

@@ -68,8 +68,9 @@ def before_start(cluster: ClusterOperator, pod: str, size: int, data: Path, repo
             report(f"{pod} was removed, and joins anew. Its old data is in {data / REMOVED_NAME}.")
     if not is_member and is_beyond(pod, pod.rpartition("-")[0], size):
         raise ManagerError(
-            f"{pod} does not join, because the size is {size}. Scale back, and change the size with "
-            "Helm: it also removes the members when the cluster shrinks"
+            f"{pod} does not join, because the size is {size}. Change it with helm upgrade --set "
+            "size=N (Helm 4 now needs --force-conflicts): that also removes members when the "
+            "cluster shrinks"
         )
 
 
