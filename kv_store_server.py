@@ -83,6 +83,7 @@ from kvstore.settings.config import (
     OwnAddressUnknownError,
     Settings,
 )
+from kvstore.settings.container import exec_other_program
 from kvstore.settings.parsing import kubernetes_service_variables, parse_settings
 from kvstore.settings.passwords import PasswordFileError
 from kvstore.settings.validation import check_file, check_files
@@ -145,8 +146,10 @@ def main(argv: Sequence[str] | None = None, environ: Mapping[str, str] | None = 
     """Run a node until it is stopped; returns the exit status."""
     open_standard_streams()
     environ = os.environ if environ is None else environ
+    argv = sys.argv[1:] if argv is None else argv
+    exec_other_program(argv)
     try:
-        settings = parse_settings(sys.argv[1:] if argv is None else argv, environ)
+        settings = parse_settings(argv, environ)
     except ConfigError as error:
         sys.stderr.write(f"kv_store_server.py: {error}\n")
         return EXIT_FAULT if isinstance(error, OwnAddressUnknownError) else EXIT_USAGE
@@ -162,6 +165,8 @@ def main(argv: Sequence[str] | None = None, environ: Mapping[str, str] | None = 
     log_output.configure_logging(settings)
     log.info("starting version=%s python=%s", PROGRAM.version, sys.version.split()[0])
     _warn_of_unsafe_settings(settings)
+    if settings.redis.unneeded:
+        log.info("these directives of Redis are not needed: %s", " ".join(settings.redis.unneeded))
     for name in kubernetes_service_variables(environ):
         log.info("ignored %s=%s: Kubernetes sets it for a service", name, environ[name])
     exit_status = _run(settings)
@@ -174,6 +179,10 @@ def main(argv: Sequence[str] | None = None, environ: Mapping[str, str] | None = 
 
 
 def _warn_of_unsafe_settings(settings: Settings) -> None:
+    for text in settings.redis.warnings:
+        log.warning("%s", text)
+    if not (settings.redis.is_protected or settings.redis.password or settings.password_file):
+        log.warning("protected mode is off: a user without a password is open to every host")
     if settings.fsync == "no":
         log.warning("--fsync no: a power failure can lose writes that were answered OK")
     if settings.replication == "async":
@@ -403,7 +412,7 @@ class Server:
         now would stay logged in.
         """
         settings = self._settings
-        if settings.acl_file is None or settings.witness or self._had_saved_users:
+        if not settings.has_first_users or settings.witness or self._had_saved_users:
             return True
         me = joining_member(self._node.identity, settings)
         listener = UnjoinedNodeListener(me, self._admin_client, settings, self._clock)
@@ -419,14 +428,15 @@ class Server:
                     return False
         finally:
             listener.close()
-        if missing := [
-            u.name for u in self._first_users if not self._service.access.find_user(u.name)
-        ]:
+        find_user = self._service.access.find_user
+        if missing := [user.name for user in self._first_users if not find_user(user.name)]:
             log.warning(
                 "--acl-file has no effect on a cluster that exists, and this one lacks users=%s. "
                 "To add them: %s",
                 ",".join(missing),
-                manual_links.cluster_command("import", str(settings.acl_file), "--from"),
+                manual_links.cluster_command(
+                    "import", str(settings.acl_file or "users.acl"), "--from"
+                ),
             )
         return True
 
@@ -499,9 +509,11 @@ def _check_restore(settings: Settings, identity: Identity) -> None:
 
 def _first_users(settings: Settings, identity: Identity) -> list[User]:
     """The users of --acl-file, if this node may still bootstrap an empty cluster. Raises ConfigError."""
-    if settings.acl_file is None or settings.witness:
+    if not settings.has_first_users or settings.witness:
         return []
-    if identity.cluster_id:
+    if identity.cluster_id and settings.acl_file is None:
+        log.warning("`user` directives count only at the first start: ACL SETUSER changes users")
+    elif identity.cluster_id:
         log.info("--acl-file is not read: the cluster exists, and has its users")
     elif settings.restore_from is not None:
         log.warning("--acl-file has no effect: the cluster gets the users of the backup")

@@ -1,5 +1,5 @@
 # One node in a container. deploy/README.md ("Docker") builds and starts it.
-# With `--entrypoint kv-proxy`, the same image runs the proxy.
+# Its command is a node's flags, a command line of redis-server, or another program, such as kv-proxy.
 FROM python:3.13-slim
 LABEL org.opencontainers.image.title="KV Store" \
       org.opencontainers.image.description="A replicated key-value store with Redis' protocol" \
@@ -7,10 +7,12 @@ LABEL org.opencontainers.image.title="KV Store" \
 # tini reaps orphans and forwards signals, and redis-tools has redis-cli.
 # The group 0 is what a user without a name gets, so older volumes and secrets may rely on it.
 # A new volume takes its owner from the directory that it covers.
+# Debian's redis.conf has its data in /var/lib/redis.
 RUN apt-get update && apt-get install --yes --no-install-recommends redis-tools tini && \
     rm -rf /var/lib/apt/lists/* && \
     useradd --uid 1000 --gid 0 --home-dir / --no-create-home kv-store && \
-    install -d -o 1000 -m 700 /data /etc/kv-store
+    install -d -o 1000 -m 700 /data /etc/kv-store && \
+    rm -rf /var/lib/redis && ln -s /data /var/lib/redis
 # Only what pip needs: a clone may hold data and passwords as well.
 COPY *.py pyproject.toml requirements.txt README.md CHANGELOG.md LICENSE /src/
 COPY kvstore /src/kvstore
@@ -18,10 +20,15 @@ COPY raft /src/raft
 COPY docs/*.md /src/docs/
 COPY deploy/README.md /src/deploy/
 RUN pip install --no-cache-dir /src && rm -r /src
+# For shells, and for `command` in Kubernetes, which replaces the entry point.
+RUN printf '#!/bin/sh\nexec tini -s -- kv-store-server --data-dir=/data "--host=*" --container redis-server "$@"\n' \
+    > /usr/local/bin/redis-server && chmod 755 /usr/local/bin/redis-server
 # A number, so that Kubernetes can check runAsNonRoot.
 USER 1000
 # For the tools, if the root is read-only. A WORKDIR would change the meaning of relative paths.
 ENV SQLITE_TMPDIR=/data
 VOLUME /data
 EXPOSE 6379
-ENTRYPOINT ["tini", "-s", "--", "kv-store-server", "--data-dir=/data", "--host=*"]
+HEALTHCHECK --interval=10s --timeout=10s --start-period=5m CMD ["python", "-m", "kvstore.cli.container_health"]
+# kvstore/settings/container.py reads what follows --container.
+ENTRYPOINT ["tini", "-s", "--", "kv-store-server", "--data-dir=/data", "--host=*", "--container"]

@@ -45,6 +45,15 @@ services:
         done
     volumes: [access:/etc/kv-store]
 
+  # One port for applications, whose connections survive the death of any node.
+  kv-proxy:
+    image: kv-store
+    pull_policy: never
+    restart: unless-stopped
+    depends_on: [kv1, kv2, kv3]
+    command: [kv-proxy, --host=0.0.0.0, "--endpoints=kv1:6379,kv2:6379,kv3:6379"]
+    ports: ["127.0.0.1:7379:6379"]
+
   kv1:
     <<: *node
     ports: ["127.0.0.1:6379:6379", "127.0.0.1:8379:8379"]

@@ -17,6 +17,7 @@ from kvstore.cli.manual_files import is_redirect
 from kvstore.commands.registry import COMMANDS
 from kvstore.health.codes import Code, Severity
 from kvstore.manual_links import MESSAGES_SECTION
+from kvstore.settings import redis_directives
 from kvstore.settings.config import GROUPS
 
 DOCS: Final = Path(__file__).resolve().parent
@@ -82,6 +83,7 @@ def render_tables() -> dict[str, str]:
     """All tables by their name."""
     return {
         "settings": _settings_table(),
+        "redis.conf": _redis_conf_table(),
         "commands": _commands_tables(),
         "problems": _problems_table(),
         "decisions": _decisions_table(),
@@ -100,6 +102,15 @@ def _settings_table() -> str:
 
 def _default(text: str | None) -> str:
     return f" ({text})" if text and text != "false" else ""
+
+
+def _redis_conf_table() -> str:
+    """List the most common directives of each kind."""
+    rows = (
+        (", ".join(f"`{name}`" for name in row.shown) + ", ..." * bool(row.others), row.meaning)
+        for row in redis_directives.TABLE
+    )
+    return _table(("`redis.conf`", "KV Store"), rows)
 
 
 def _commands_tables() -> str:

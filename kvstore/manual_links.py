@@ -67,6 +67,8 @@ NEW_ADDRESSES: Final = _link("CLUSTERING", "New addresses and names")
 OFF_SITE: Final = _link("BACKUPS", "Off-site backups in an S3 bucket")
 SECURITY: Final = _link("SECURITY")
 MISSING: Final = _link("FROM_REDIS", "What is missing")
+IMPORT: Final = _link("FROM_REDIS", "Import your data")
+REDIS_CONF: Final = _link("FROM_REDIS", "redis.conf: the same settings here")
 BACK_TO_REDIS: Final = _link("FROM_REDIS", "Go back to Redis")
 
 # The last lines of each ``--help``.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Final
 
 _TIME_UNITS: Final = (("d", 86400), ("h", 3600), ("min", 60))
@@ -25,3 +26,12 @@ def format_bytes(count: float) -> str:
     """A size: ``312 B``, ``1.5 MiB``."""
     unit, size = next(((unit, size) for unit, size in _SIZE_UNITS if count >= size), ("B", 1))
     return f"{round(count / size, 1):g} {unit}"
+
+
+def parse_size(text: str) -> int:
+    """A size in bytes, written as ``67108864``, ``64MiB``, ``64mb`` or ``64m``. Every unit is binary."""
+    match = re.fullmatch(r"([0-9]{1,18}) ?(?:([kmgt])(?:i?b)?|b)?", text.strip(), re.IGNORECASE)
+    if match is None:
+        raise ValueError("expected a size such as 67108864, 64MiB or 1gb")
+    power = " kmgt".index((match[2] or " ").lower())
+    return int(match[1]) << (10 * power)

@@ -4,6 +4,7 @@ Rule 1: a client that has not authenticated is the user ``default``, if that use
 and the client is on the node's host or has shown a certificate. Otherwise it is unauthenticated. So
 a node without passwords serves no remote clients. While passwords are being introduced,
 ``--access-optional`` admits everybody, and the log names the hosts that they come from.
+Redis' ``protected-mode no`` lets users without a password come from any host.
 Rule 2: users are part of the replicated state (``kvstore/access/users.py``). ``--password-file``
 adds passwords for the user ``default`` on this node alone. The file is read again when it changes.
 Its first line is the password that this host's tools use; the others are accepted too, while
@@ -17,6 +18,7 @@ that too.
 from __future__ import annotations
 
 import logging
+import os
 import threading
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Sequence
@@ -218,7 +220,10 @@ class AccessControl:
         self._sentinel_needs_auth = settings.sentinel_auth
         self._hosts: set[tuple[str, str]] = set()  # from which clients came, and how they got in
         self._peer_port = settings.advertise_peer_port
-        self._file_hashes: tuple[str, ...] = ()
+        self._is_protected = settings.redis.is_protected
+        password = os.fsencode(settings.redis.password)
+        self._requirepass_hashes = (hash_password(password),) if password else ()
+        self._file_hashes: tuple[str, ...] = self._requirepass_hashes  # with those of the file
         self.denials: deque[DenialRecord] = deque(maxlen=DENIALS_MAX)  # the newest last
         # Held while clients are assigned their users, so that none misses a change.
         self._lock = threading.Lock()
@@ -237,6 +242,7 @@ class AccessControl:
         lines = read_passwords(self._password_file)
         passwords = dict.fromkeys(text for line in lines for text in (line, line.rstrip()))
         hashes = tuple(hash_password(each.encode()) for each in passwords)
+        hashes += self._requirepass_hashes
         if hashes == self._file_hashes:
             return False
         self._file_hashes = hashes
@@ -275,11 +281,16 @@ class AccessControl:
         with self._lock:
             user = self.find_user(DEFAULT_USER)
             assert user is not None
-            is_known = not user.needs_password and not client.socket.is_untrusted_remote
+            is_known = self._needs_no_login(client, user)
             client.user = user if user.is_on and (is_known or self._is_optional) else None
             self._log_new_host(
                 client, "" if is_known or not self._is_optional else ", without a login"
             )
+
+    def _needs_no_login(self, client: AclClient, user: User) -> bool:
+        if user.needs_password:
+            return False
+        return not (self._is_protected and client.socket.is_untrusted_remote)
 
     def _log_new_host(self, client: AclClient, how: str) -> None:
         """Log each client host once, and once more if it gets in without a login."""
@@ -309,7 +320,7 @@ class AccessControl:
             if not has_waited and (pause_s := self._throttle.reserve_attempt(source, attempt_hash)):
                 return pause_s
             if user is not None and user.is_on:
-                is_free = not user.needs_password and not client.socket.is_untrusted_remote
+                is_free = self._needs_no_login(client, user)
                 if is_free or user.has_password(password):
                     client.user = user
                     self._throttle.reset(source)

@@ -9,6 +9,7 @@ Used by ``--acl-file`` and by ``kv-cluster import``.
 
 from __future__ import annotations
 
+import os
 import re
 import unicodedata
 from bisect import bisect_left
@@ -78,23 +79,46 @@ def read_acl_file(path: Path) -> list[AclLine]:
 
 
 def read_first_users(settings: Settings) -> list[AclLine]:
-    """The users that ``--acl-file`` gives to a new cluster. Raises AclFileError."""
-    if settings.acl_file is None:
+    """The users that ``--acl-file`` or a redis.conf gives to a new cluster. Raises AclFileError."""
+    if settings.acl_file is not None:
+        lines = read_acl_file(settings.acl_file)
+        origins = [f"{settings.acl_file}: line {line.number}" for line in lines]
+    elif settings.redis.users:
+        lines = _parse_directives(settings.redis.users)
+        origins = [origin for origin, _ in settings.redis.users]
+    else:
         return []
-    lines = read_acl_file(settings.acl_file)
+    has_password = settings.password_file or settings.redis.password
     users = {DEFAULT_USER: default_user()} | {line.user.name: line.user for line in lines}
-    for line in lines:
-        if line.user.name == DEFAULT_USER and not line.user.is_on and settings.password_file:
-            raise AclFileError(
-                f"{settings.acl_file}: line {line.number}: the user default is off, so "
-                "--password-file would admit nobody. Turn it on, or leave that flag out"
+    for origin, line in zip(origins, lines, strict=True):
+        if line.user.name == DEFAULT_USER and not line.user.is_on and has_password:
+            what, kind = (
+                ("--password-file", "flag")
+                if settings.password_file
+                else ("requirepass", "password")
             )
-    default = users[DEFAULT_USER]
-    if settings.password_file and may_change_users(default):
+            raise AclFileError(
+                f"{origin}: the user default is off, so {what} would admit nobody. Turn it on, or "
+                f"leave that {kind} out"
+            )
+    if has_password and may_change_users(users[DEFAULT_USER]):
         return lines
     if not has_administrator(users.values()):
-        raise AclFileError(f"{settings.acl_file}: {NO_ADMINISTRATOR}")
+        raise AclFileError(f"{settings.acl_file or origins[-1]}: {NO_ADMINISTRATOR}")
     return lines
+
+
+def _parse_directives(users: Sequence[tuple[str, Sequence[str]]]) -> list[AclLine]:
+    """Parse the ``user`` directives of a redis.conf, whose words may be quoted. Raises AclFileError."""
+    found: dict[str, AclLine] = {}
+    for number, (origin, words) in enumerate(users, 1):
+        try:
+            line = _parse_arguments(number, [b"user", *map(os.fsencode, words)])
+        except ValueError as error:
+            raise AclFileError(f"{origin}: {error}") from None
+        if found.setdefault(line.user.name, line) is not line:
+            raise AclFileError(f"{origin}: an earlier line has this user: join the two")
+    return [*found.values()]
 
 
 def may_change_users(user: User) -> bool:
@@ -142,7 +166,12 @@ def _parse_line(number: int, text: bytes) -> AclLine:
             "it has a placeholder such as ${NAME}, which nothing replaces here. Fill it in. If a "
             "password really looks like that, give its SHA-256 as #HASH"
         )
-    keyword, *args = text.split()
+    return _parse_arguments(number, text.split())
+
+
+def _parse_arguments(number: int, words: Sequence[bytes]) -> AclLine:
+    """Raises ValueError."""
+    keyword, *args = words
     if keyword.lower() != b"user" or not args:
         raise ValueError("expected `user NAME RULE...`, all on one line and without quotes")
     name, *rules = args

@@ -22,7 +22,8 @@ from tempfile import TemporaryFile
 from typing import BinaryIO, Final
 
 from kvstore.client import rdb_file_reader
-from kvstore.manual_links import cluster_command
+from kvstore.manual_links import REDIS_CONF, SERVER, cluster_command
+from kvstore.settings.redis_directives import is_redis_conf
 
 _CHUNK_BYTES: Final = 1024**2
 _BEGINNING_BYTES: Final = 16
@@ -67,6 +68,11 @@ def _check_format(path: Path, beginning: bytes) -> None:
     """Raises LoadError for a file that has to be brought in another way."""
     if _APPEND_ONLY_FILE.match(beginning) or path.suffix in (".aof", ".manifest"):
         raise LoadError(f"{path} is a log of Redis: {rdb_file_reader.AOF_IMPORT_ADVICE}.")
+    if is_redis_conf(path):
+        raise LoadError(
+            f"{path} is a configuration file of Redis, and has no keys. Start a node with it: {SERVER} "
+            f"--config {path}. For its settings and users, see {REDIS_CONF}."
+        )
     if beginning == _BACKUP:
         raise LoadError(
             f"{path} is a backup: create a new cluster from it with {cluster_command('restore')}."

@@ -81,6 +81,8 @@ class Login:
         login = cls.from_environment()
         if settings.password_file is not None:
             login = cls(password_file=settings.password_file)
+        elif settings.redis.password:
+            login = cls(password=settings.redis.password)
         return replace(
             login,
             speaks_tls=settings.tls is not None,

@@ -26,8 +26,8 @@ from kvstore.protocol.glob_patterns import glob_match
 from kvstore.protocol.replies import OK, Argv, Reply
 from kvstore.service.client import Client
 from kvstore.service.cluster_query import ClusterQuery
-from kvstore.service.noop_redis_settings import ALIASES
 from kvstore.service.service import Service
+from kvstore.settings.noop_redis_settings import ALIASES
 
 log = logging.getLogger(__name__)
 

@@ -1,6 +1,6 @@
 """The CONFIG parameter table: how each setting is read and changed, under its Redis name.
 
-``kvstore/service/noop_redis_settings.py`` has those without effect here.
+``kvstore/settings/noop_redis_settings.py`` has those without effect here.
 ``kvstore/handlers/replicated_config.py`` replicates new values to all nodes.
 """
 
@@ -19,7 +19,11 @@ from kvstore.protocol.arguments import printable
 from kvstore.protocol.keyspace_events import format_event_classes, parse_event_classes
 from kvstore.scripts.worker_process import SCRIPT_S_MAX
 from kvstore.service.buffer_limits import format_limits, parse_limits
-from kvstore.service.noop_redis_settings import (
+from kvstore.service.rdb_saves import FILE_NAME, parse_save_points
+from kvstore.service.service import Service
+from kvstore.settings.config import MEMORY_POLICIES, SOCKET_MODE
+from kvstore.settings.fd_limit import fit_clients_to_fd_limit
+from kvstore.settings.noop_redis_settings import (
     ALIASES,
     FIXED,
     IMMUTABLE,
@@ -31,10 +35,6 @@ from kvstore.service.noop_redis_settings import (
     parse_bytes,
     parse_number,
 )
-from kvstore.service.rdb_saves import FILE_NAME, parse_save_points
-from kvstore.service.service import Service
-from kvstore.settings.config import MEMORY_POLICIES, SOCKET_MODE
-from kvstore.settings.fd_limit import fit_clients_to_fd_limit
 from kvstore.state.memory_budget import memory_warnings, process_memory_limit_bytes
 
 log = logging.getLogger(__name__)
@@ -174,9 +174,9 @@ def _accept_max_bulk_len(service: Service, text: bytes) -> ApplyChange:
 
 
 def _accept_protected_mode(service: Service, text: bytes) -> ApplyChange:
-    """Accepted without effect: clients of other hosts always have to log in."""
-    YES_OR_NO(text)
-    return _no_change
+    """Accepted without effect: only a node's start lets other hosts in without a login."""
+    is_satisfied = YES_OR_NO(text) == "no" or service.settings.redis.is_protected
+    return _accept_as_noop_if(is_satisfied, "this node was started with protected-mode no")
 
 
 def _accept_query_buffer_limit(service: Service, text: bytes) -> ApplyChange:
@@ -314,7 +314,9 @@ _OWN: Final[dict[str, Parameter]] = {
     "appendfsync": Parameter(lambda s: s.settings.fsync, _accept_appendfsync),
     "databases": Parameter(lambda s: s.store.databases.count),
     "requirepass": Parameter(lambda s: "", _accept_empty_requirepass),
-    "protected-mode": Parameter(lambda s: "yes", _accept_protected_mode),
+    "protected-mode": Parameter(
+        lambda s: _yes_or_no(s.settings.redis.is_protected), _accept_protected_mode
+    ),
     "proto-max-bulk-len": Parameter(lambda s: s.settings.request_bytes_max, _accept_max_bulk_len),
     "client-query-buffer-limit": Parameter(
         lambda s: s.settings.request_bytes_max, _accept_query_buffer_limit

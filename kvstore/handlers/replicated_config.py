@@ -23,6 +23,7 @@ from kvstore.handlers.config_parameters import (
 )
 from kvstore.protocol.arguments import printable
 from kvstore.service.service import Service
+from kvstore.settings.config import ConfigError
 from kvstore.state.entry_payload import decode_argvs, encode_argvs
 from kvstore.state.local.apply_observers import SystemKeyObserver
 from kvstore.state.store import SETTINGS
@@ -51,6 +52,7 @@ def _decode(text: bytes) -> dict[str, bytes]:
 
 def start(service: Service) -> None:
     """Apply the cluster-wide settings, now and on every change. Called before the node starts."""
+    _apply_redis_conf(service)
     names = FOR_ALL_NODES | FOR_THIS_NODE
     service.runtime_config.startup_values = {name: current_value(service, name) for name in names}
     # It comes after the feeds, so the events of the entries before a change follow the old settings.
@@ -62,6 +64,18 @@ def start(service: Service) -> None:
     if cluster_values := service.runtime_config.cluster_values:
         values = " ".join(f"{name}={printable(value)!r}" for name, value in cluster_values.items())
         log.info("CONFIG SET has set for all nodes: %s", values)
+
+
+def _apply_redis_conf(service: Service) -> None:
+    """Apply the directives that have no flag, as startup values. Raises ConfigError."""
+    for origin, name, text in service.settings.redis.parameters:
+        value = text.encode()
+        if name == "client-output-buffer-limit":  # the other classes keep their limits
+            value = current_value(service, name) + b" " + value
+        try:
+            prepare_change(service, name, value)()
+        except ValueError as error:
+            raise ConfigError(f"{origin}: {name}: {error}") from None
 
 
 def apply_changes(service: Service, names: Collection[str] = ()) -> None:

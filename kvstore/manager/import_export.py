@@ -36,6 +36,7 @@ from kvstore.progress_reports import ManagerError, Report, pluralize
 from kvstore.protocol.json_values import read_json
 from kvstore.settings.address import Address
 from kvstore.settings.passwords import DEFAULT_USER
+from kvstore.settings.redis_directives import is_redis_conf
 from kvstore.state.snapshots import load_state_from_db_file
 from raft.storage.disk import create_owner_only_file, sync, sync_directory
 
@@ -131,7 +132,7 @@ def import_data(
         return
     addresses = [str(node) for node in nodes]
     try:
-        if is_acl_file(path):
+        if is_acl_file(path) and not (path.suffix == ".conf" and is_redis_conf(path)):
             with KVStoreClient(addresses, login=login) as client:
                 acl_users.import_users(path, client, login.user or DEFAULT_USER, report)
             return

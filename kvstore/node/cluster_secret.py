@@ -183,8 +183,8 @@ def _default_secret_file(data_dir: Path) -> Path:
         _create_secret_file(path)
     except OSError as error:
         raise SecretFileError(
-            f"the cluster secret can't be stored anywhere: {error}. Name a file with "
-            "--cluster-secret-file"
+            f"the cluster secret can't be stored anywhere: {error}. Let user {os.getuid()} write to "
+            f"{data_dir}, or name a file with --cluster-secret-file"
         ) from error
     return path
 

@@ -11,7 +11,7 @@ from typing import Final
 
 from kvstore.feeds.output_buffers import PUSHES_WAITING_BYTES_MAX, BufferLimit
 from kvstore.protocol.arguments import printable
-from kvstore.service.noop_redis_settings import INT32_MAX, parse_bytes, parse_number
+from kvstore.settings.noop_redis_settings import INT32_MAX, parse_bytes, parse_number
 from kvstore.state.replica_stream import PENDING_BYTES_MAX
 
 BufferLimits = Mapping[str, BufferLimit]  # by class

@@ -9,7 +9,7 @@ from typing import Final
 
 from kvstore.protocol.arguments import printable
 from kvstore.service.buffer_limits import DEFAULT_LIMITS, BufferLimits
-from kvstore.service.noop_redis_settings import SETTABLE
+from kvstore.settings.noop_redis_settings import SETTABLE
 from raft.util.clock import Clock
 
 SILENCE_S_MAX: Final = 12 * 3600

@@ -66,6 +66,27 @@ class OwnAddressUnknownError(ConfigError):
 
 
 @dataclass(frozen=True, slots=True)
+class RawValue:
+    """The text of a setting, and where it was read, as errors name it."""
+
+    text: str
+    origin: str
+
+
+@dataclass(frozen=True, slots=True)
+class RedisOptions:
+    """What a redis.conf, or the variables of Redis' images, set beyond our own flags."""
+
+    password: str = field(default="", repr=False)  # of the user ``default``
+    is_protected: bool = True  # False: users without a password may come from any host
+    users: tuple[tuple[str, tuple[str, ...]], ...] = field(default=(), repr=False)  # origin, words
+    parameters: tuple[tuple[str, str, str], ...] = ()  # origin, name and value, as for CONFIG SET
+    data_files: tuple[Path, ...] = ()  # where that Redis would have its data
+    unneeded: tuple[str, ...] = ()  # the directives without effect
+    warnings: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
 class Settings:
     """All settings of a server. They have been checked, also against each other."""
 
@@ -128,6 +149,12 @@ class Settings:
     # line of the file.
     origins: Mapping[str, str] = field(default_factory=dict, compare=False)
     follows_in_join: bool = False  # --join names this node, but another one first
+    redis: RedisOptions = RedisOptions()
+
+    @property
+    def has_first_users(self) -> bool:
+        """Whether --acl-file or a redis.conf has users for a new cluster."""
+        return self.acl_file is not None or bool(self.redis.users)
 
     @property
     def tls(self) -> TlsFiles | None:
@@ -476,7 +503,8 @@ GROUPS: Final[Mapping[str, tuple[Setting, ...]]] = {
         Setting(
             "config",
             "FILE",
-            'TOML file with any of the settings above, such as max-memory = "2gb".',
+            'TOML file with any of the settings above, such as max-memory = "2gb". Or a redis.conf, '
+            "which starts a single node unless --join is given.",
         ),
     ),
 }

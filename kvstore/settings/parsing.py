@@ -1,9 +1,10 @@
-"""Parses the settings from flags, environment variables and the TOML file.
+"""Parses the settings from flags, environment variables, and a TOML file or a redis.conf.
 
-Rule 1: later sources win: defaults, then the TOML file (``--config``), then the environment
+Rule 1: later sources win: defaults, then the file (``--config``), then the environment
 (``KV_<NAME>``), then the flags.
 Rule 2: an error names the source, the wrong value and what would be right. It comes before the
 server touches any socket or data. The program prints the ``ConfigError`` and exits with 2.
+Rule 3: Redis' directives make a single node, unless other settings name a cluster.
 
 Called once, on thread ``main``. ``kv_store_server.py`` starts a node from the ``Settings``.
 """
@@ -14,13 +15,15 @@ import argparse
 import difflib
 import json
 import math
+import os
 import re
 import shlex
 import socket
 import sys
 import tomllib
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, fields, replace
+from contextlib import suppress
+from dataclasses import fields, replace
 from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
@@ -29,6 +32,7 @@ from typing import Any, Final, NamedTuple, NoReturn
 
 from kvstore.manual_links import MANUAL, HelpFormatter
 from kvstore.protocol.keyspace_events import parse_event_classes
+from kvstore.settings import container, redis_conf
 from kvstore.settings.address import Address, parse_host, parse_port
 from kvstore.settings.config import (
     EVERY_INTERFACE,
@@ -42,11 +46,15 @@ from kvstore.settings.config import (
     WITNESS_LOG_BYTES,
     ConfigError,
     OwnAddressUnknownError,
+    RawValue,
     Setting,
     Settings,
 )
+from kvstore.settings.redis_conf import Directive
+from kvstore.settings.redis_directives import is_directive, is_redis_conf, translate
 from kvstore.settings.toml_errors import explain_syntax_error
 from kvstore.settings.validation import check_setting_conflicts, is_local_address
+from kvstore.units import parse_size
 from kvstore.version import VERSION
 from raft.util.text_file import read_text
 
@@ -60,6 +68,9 @@ Three nodes on this machine, all started by the manager:
 A cluster of one node on port 6379, and a second node that joins it:
   kv-store-server --primary
   kv-store-server --node-id node2 --port 6380
+
+A single node with the settings of a Redis:
+  kv-store-server redis.conf --maxmemory 1gb
 """
 
 _EPILOG = f"""\
@@ -93,14 +104,40 @@ def parse_settings(argv: Sequence[str], environ: Mapping[str, str]) -> Settings:
 
     Raises ConfigError; ``--help`` prints and raises SystemExit(0).
     """
-    flags = _from_command_line(argv)
+    image_flags, argv = container.split_command(argv)
+    image = _from_command_line(image_flags) if image_flags else {}
     variables = _from_environment(environ)
+    directory = Path(image["data-dir"].text if "data-dir" in image else "").absolute()
+    if is_redis := _is_redis_command(argv, is_image=bool(image)):
+        directives, flags = _from_redis_command(argv, directory)
+    else:
+        directives, flags = [], _from_command_line(argv)
     given = variables | flags
-    file = _from_file(Path(given["config"].text)) if "config" in given else {}
-    defaults = {setting.name: _RawValue(setting.default, setting.flag) for setting in SETTINGS}
-    settings = _build_settings(defaults | file | given)
+    path = Path(given["config"].text) if "config" in given else None
+    if path is not None:
+        is_redis = is_redis or (path.suffix != ".toml" and is_redis_conf(path))
+    elif image and "host" not in flags and not {"advertise-host", *_OF_A_CLUSTER} & {*given}:
+        is_redis = True  # the image's --host would leave this node without an address
+    more = container.variable_directives(environ) if image else []
+    if is_redis:
+        directives = [*(redis_conf.read_file(path) if path else ()), *directives, *more]
+        settings = _from_redis(directives, directory, image, variables, flags)
+    elif more:
+        raise more[0].error("this is for redis-server, not for a node with flags of its own")
+    else:
+        settings = _checked((_from_file(path) if path else {}) | variables | image | flags)
+    if image:
+        settings = container.apply_variables(settings, environ)
+        if is_redis and not _OF_A_CLUSTER & {*given}:
+            settings = container.check_reachable(settings)
+    return settings
+
+
+def _checked(given: Mapping[str, RawValue]) -> Settings:
+    defaults = {setting.name: RawValue(setting.default, setting.flag) for setting in SETTINGS}
+    settings = _build_settings({**defaults, **given})
     check_setting_conflicts(settings)
-    return replace(settings, origins={name: raw.origin for name, raw in (file | given).items()})
+    return replace(settings, origins={name: raw.origin for name, raw in given.items()})
 
 
 def merged_flags(held: Sequence[str], given: Sequence[str]) -> tuple[str, ...]:
@@ -128,15 +165,77 @@ def _setting_to_cli_flag(setting: Setting, text: str) -> str:
     return f"{setting.flag}={Path(text).absolute() if setting.metavar in ('FILE', 'DIR', 'PATH') else text}"
 
 
+# ---- Redis' command line and file ----------------------------------------------------------------
+
+_OF_A_CLUSTER: Final = {"join", "bootstrap-expect", "learner", "witness"}
+_OWN_NAMES: Final = {"help", "version", *(setting.name for setting in SETTINGS)}
+
+
+def _is_redis_command(argv: Sequence[str], *, is_image: bool) -> bool:
+    """Whether the arguments are those of ``redis-server``. Only the image needs no file for that."""
+    if argv and not argv[0].startswith("-"):
+        return is_image or argv[0].endswith(".conf") or is_redis_conf(Path(argv[0]))
+    names = {re.split("[ =]", arg[2:])[0].lower() for arg in argv if arg.startswith("--")}
+    return is_image and any(map(is_directive, names - _OWN_NAMES))
+
+
+def _from_redis_command(
+    argv: Sequence[str], directory: Path
+) -> tuple[list[Directive], dict[str, RawValue]]:
+    """The directives in ``[redis-server] [FILE] [FLAG VALUE...]...``, and our own flags among them."""
+    args = [*argv[1:]] if argv[0] in container.REDIS_SERVERS else [*argv]
+    if args in (["-v"], ["-h"]):
+        args = ["--version" if args == ["-v"] else "--help"]
+    own = []
+    if args and not args[0].startswith("-"):
+        path = Path(args.pop(0))
+        own.append(f"--config={path if os.path.exists(path) else directory / path}")
+    directives = []
+    for each in redis_conf.read_arguments(args):
+        if is_directive(each.name) or each.name not in _OWN_NAMES:
+            directives.append(each)
+        elif len(each.values) > 1:
+            raise each.error(f"expected one value, not {len(each.values)}")
+        else:
+            own.append("=".join((each.origin, *each.values)))
+    return directives, _from_command_line(own)
+
+
+def _from_redis(
+    directives: Sequence[Directive],
+    directory: Path,
+    image: Mapping[str, RawValue],
+    variables: Mapping[str, RawValue],
+    flags: Mapping[str, RawValue],
+) -> Settings:
+    """The settings for Redis' directives. Their relative paths begin in ``directory``."""
+    translation = translate(redis_conf.resolve(directives, directory), directory)
+    typed = {name: raw for name, raw in translation.settings.items() if raw.origin.startswith("--")}
+    given = {"host": RawValue("*", "bind"), **image, **translation.settings}
+    given |= {**variables, **typed, **flags}
+    if not _OF_A_CLUSTER & {*given}:
+        # Without --join it would look for a cluster at the neighbouring ports.
+        given = {"primary": RawValue("true", "redis.conf"), **given}
+        given["join"] = RawValue(",", "redis.conf")
+        if given["host"].text in ("*", *EVERY_INTERFACE):
+            given.setdefault("advertise-host", RawValue(_address_of_hostname(), "the host's name"))
+    if "tls-cert" not in given and "tls-auth-clients" in translation.settings:
+        del given["tls-auth-clients"]  # Redis accepts it without TLS
+        translation.unneeded.append("tls-auth-clients")
+    settings = _checked(given)
+    options = translation.options(settings.data_dir if "data-dir" in given else directory)
+    return replace(settings, redis=options)
+
+
+def _address_of_hostname() -> str:
+    """Where a single node sends Sentinel and Cluster clients: in a container, to its own address."""
+    with suppress(OSError, UnicodeError):
+        if is_local_address(address := socket.gethostbyname(socket.gethostname())):
+            return address
+    return "127.0.0.1"
+
+
 # ---- Sources: each gives the texts that it has, by setting ---------------------------------------
-
-
-@dataclass(frozen=True, slots=True)
-class _RawValue:
-    """The text of a setting, and where it was read, as errors name it."""
-
-    text: str
-    origin: str
 
 
 class _Parser(argparse.ArgumentParser):
@@ -172,7 +271,7 @@ def _parser() -> argparse.ArgumentParser:
     return parser
 
 
-def _from_command_line(argv: Sequence[str]) -> dict[str, _RawValue]:
+def _from_command_line(argv: Sequence[str]) -> dict[str, RawValue]:
     namespace, unknown = _parser().parse_known_args(argv)
     if unknown:
         name = unknown[0].partition("=")[0]
@@ -181,7 +280,7 @@ def _from_command_line(argv: Sequence[str]) -> dict[str, _RawValue]:
         )
     given: dict[str, str] = vars(namespace)
     return {
-        setting.name: _RawValue(given[key], setting.flag)
+        setting.name: RawValue(given[key], setting.flag)
         for setting in SETTINGS
         if (key := setting.name.replace("-", "_")) in given
     }
@@ -198,11 +297,11 @@ def kubernetes_service_variables(environ: Mapping[str, str]) -> list[str]:
     return [name for name in names if _SERVICE_LINK.fullmatch(environ.get(name, ""))]
 
 
-def _from_environment(environ: Mapping[str, str]) -> dict[str, _RawValue]:
+def _from_environment(environ: Mapping[str, str]) -> dict[str, RawValue]:
     links = kubernetes_service_variables(environ)
     # An empty variable does not count: container tools pass on variables that nobody has set.
     return {
-        setting.name: _RawValue(text, setting.variable)
+        setting.name: RawValue(text, setting.variable)
         for setting in SETTINGS
         if (text := environ.get(setting.variable)) and setting.variable not in links
     }
@@ -217,7 +316,7 @@ _TYPE_NAMES: Final[Mapping[type, str]] = {
 }
 
 
-def _from_file(path: Path) -> dict[str, _RawValue]:
+def _from_file(path: Path) -> dict[str, RawValue]:
     try:
         text = read_text(path)
         document: Mapping[str, object] = tomllib.loads(text)
@@ -229,7 +328,7 @@ def _from_file(path: Path) -> dict[str, _RawValue]:
     except (ValueError, RecursionError) as error:  # not UTF-8, or nested without end
         raise ConfigError(f"--config: {path} is not a TOML file: {error}") from error
     known_settings = {setting.name: setting for setting in SETTINGS if setting.name != "config"}
-    found: dict[str, _RawValue] = {}
+    found: dict[str, RawValue] = {}
     for key, value in document.items():
         name = key.replace("_", "-")
         if name not in known_settings:
@@ -238,7 +337,7 @@ def _from_file(path: Path) -> dict[str, _RawValue]:
             )
         if name in found:
             raise ConfigError(f"{path}: {name!r} stands there twice, with a dash and an underscore")
-        found[name] = _RawValue(
+        found[name] = RawValue(
             _toml_text(known_settings[name], value, f"{path}: {key}"), f"{path}: {key}"
         )
     return found
@@ -304,7 +403,7 @@ FIELDS: Final = {
 }
 
 
-def _value(setting: Setting, raw: _RawValue) -> Any:
+def _value(setting: Setting, raw: RawValue) -> Any:
     """Parse a setting's text; None if the value is derived from other settings."""
     if not raw.text and not setting.default:
         return None
@@ -315,7 +414,7 @@ def _value(setting: Setting, raw: _RawValue) -> Any:
         raise ConfigError(f"{raw.origin}: {error}{shown}") from error
 
 
-def _build_settings(raw: Mapping[str, _RawValue]) -> Settings:
+def _build_settings(raw: Mapping[str, RawValue]) -> Settings:
     names = {
         setting.name: FIELDS.get(setting.name, setting.name.replace("-", "_"))
         for setting in SETTINGS
@@ -360,7 +459,9 @@ def _build_settings(raw: Mapping[str, _RawValue]) -> Settings:
     if values.in_memory or not values.backup_every_s:
         values.backup_log_s = values.backup_log_s or 0.0
     values.notify_keyspace_events = values.notify_keyspace_events or ""
-    names_made = (field.name for field in fields(Settings) if field.name != "origins")
+    names_made = (
+        field.name for field in fields(Settings) if field.name not in ("origins", "redis")
+    )
     return Settings(**{name: getattr(values, name) for name in names_made})
 
 
@@ -422,15 +523,6 @@ def _own_host(addresses: Iterable[Address], port: int) -> str:
 def node_name_from_address(address: Address) -> str:
     """The name of a node that is named after its address."""
     return f"{address.host.replace(':', '-').strip('-')[:58]}-{address.port}"
-
-
-def parse_size(text: str) -> int:
-    """A size in bytes, written as ``67108864``, ``64MiB``, ``64mb`` or ``64m``. Every unit is binary."""
-    match = re.fullmatch(r"([0-9]{1,18}) ?(?:([kmgt])(?:i?b)?|b)?", text.strip(), re.IGNORECASE)
-    if match is None:
-        raise ValueError("expected a size such as 67108864, 64MiB or 1gb")
-    power = " kmgt".index((match[2] or " ").lower())
-    return int(match[1]) << (10 * power)
 
 
 def _parse_bind_host(text: str) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 from typing import Final
 
@@ -19,8 +20,22 @@ def read_passwords(path: Path) -> tuple[str, ...]:
     """The lines of a password file that are not blank. Raises PasswordFileError."""
     try:
         found = tuple(filter(str.strip, read_text(path).splitlines()))
+    except PermissionError as error:
+        why = why_unreadable(path, error)
+        raise PasswordFileError(f"can't read the password file {path}: {why}") from None
     except (OSError, ValueError) as error:
         raise PasswordFileError(f"can't read the password file {path}: {error}") from None
     if not found:
         raise PasswordFileError(f"the password file {path} is empty: write a password into it")
     return found
+
+
+def why_unreadable(path: Path, error: OSError) -> str:
+    """Why a secret can't be read. A closed directory is easily overlooked if the file is the user's."""
+    if not isinstance(error, PermissionError):
+        return str(error.strerror)
+    parents = reversed(path.absolute().parents)
+    closed = next((each for each in parents if not os.access(each, os.X_OK)), None)
+    what = f"enter the directory {closed}" if closed else "read the file"
+    user = os.getuid()
+    return f"{error.strerror}. User {user} must be able to {what}, as after chown {user} {closed or path}"

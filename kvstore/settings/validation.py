@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 from typing import Final
 
+from kvstore.manual_links import IMPORT, cluster_command
 from kvstore.protocol.arguments import DATABASES_MAX
 from kvstore.settings.address import PORT_MAX
 from kvstore.settings.config import (
@@ -21,7 +22,7 @@ from kvstore.settings.config import (
     OwnAddressUnknownError,
     Settings,
 )
-from kvstore.settings.passwords import PasswordFileError, read_passwords
+from kvstore.settings.passwords import PasswordFileError, read_passwords, why_unreadable
 from raft.transport.tls import CertificateError, Certificates
 
 SOCKET_PATH_BYTES_MAX: Final = 103 if sys.platform == "darwin" else 107
@@ -185,6 +186,7 @@ def check_files(settings: Settings) -> None:
             and setting.name not in _FIRST_START_FILES
         ):
             check_file(setting.flag, path)
+    _check_no_redis_data(settings)
     try:
         if settings.password_file is not None:
             read_passwords(settings.password_file)
@@ -194,9 +196,20 @@ def check_files(settings: Settings) -> None:
         raise ConfigError(str(error)) from None
 
 
+def _check_no_redis_data(settings: Settings) -> None:
+    """Raises ConfigError if a node would start empty where a Redis has left its data."""
+    found = [path for path in settings.redis.data_files if path.exists()]
+    if found and not (settings.data_dir / "identity.json").exists():
+        raise ConfigError(
+            f"a Redis has left data in {' and '.join(map(str, found))}, which a node does not load. "
+            "Move it to another directory, start the node, and copy the keys with "
+            f"{cluster_command('import')}: see {IMPORT}"
+        )
+
+
 def check_file(flag: str, path: Path) -> None:
     """Raises ConfigError if the file can't be read."""
     try:
         path.open("rb").close()
     except OSError as error:
-        raise ConfigError(f"{flag}: can't read {path}: {error.strerror}") from None
+        raise ConfigError(f"{flag}: can't read {path}: {why_unreadable(path, error)}") from None

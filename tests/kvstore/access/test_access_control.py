@@ -18,7 +18,12 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from kvstore.access.access_control import AUTH_FAILURES_FREE, AuthThrottle, is_loopback
+from kvstore.access.access_control import (
+    AUTH_FAILURES_FREE,
+    AccessControl,
+    AuthThrottle,
+    is_loopback,
+)
 from kvstore.access.users import User, parse_stored_user
 from kvstore.commands.registry import crc16_slot
 from kvstore.errors import ForbiddenError, WrongPasswordError
@@ -28,6 +33,7 @@ from kvstore.server.listener import TCPServer
 from kvstore.server.request import Request
 from kvstore.service.client import Client
 from kvstore.service.client_socket import ClientSocket
+from kvstore.settings.config import RedisOptions
 from kvstore.state.entry_payload import encode_payload
 from kvstore.state.store import USER
 from kvstore.version import PROGRAM
@@ -648,6 +654,20 @@ def test_remote_client_when_there_is_no_password_then_is_refused(
     monkeypatch.setattr(ClientSocket, "is_untrusted_remote", True)
     with pytest.raises(redis.ResponseError, match="only clients on its own host"):
         client(server).get("k")
+
+
+def test_remote_client_when_protected_mode_is_off_then_only_a_password_keeps_it_out(
+    server: TCPServer, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(ClientSocket, "is_untrusted_remote", True)
+    service = server.service
+    settings = replace(service.settings, redis=RedisOptions(is_protected=False))
+    monkeypatch.setattr(service, "access", AccessControl(service.machine, settings, lambda: True))
+    assert client(server).get("k") is None
+
+    acl(server, "SETUSER", "default", ">pw")
+
+    assert first_reply(server, "GET k").startswith(b"-NOAUTH")
 
 
 SENTINEL_QUERIES = (

@@ -16,7 +16,7 @@ from kvstore.feeds.recent_changes import RecentChanges
 from kvstore.handlers.config_parameters import FOR_ALL_NODES, PARAMETERS
 from kvstore.protocol.replies import OK
 from kvstore.server.listener import TCPServer
-from kvstore.service.noop_redis_settings import SETTABLE
+from kvstore.settings.noop_redis_settings import SETTABLE
 from kvstore.state.entry_payload import encode_argvs, encode_payload
 from kvstore.state.local.apply_observers import SystemKeyObserver
 from kvstore.state.store import SETTINGS

@@ -1,0 +1,103 @@
+"""The image's HEALTHCHECK: exits with 0 if the container's node or proxy serves, else with 1.
+
+It reads the port and the TLS files from that process's arguments, and needs no password. A container
+that runs neither program counts as healthy.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import socket
+import ssl
+import sys
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import psutil
+
+from kvstore.protocol.resp import encode_request
+from kvstore.settings.config import ConfigError
+from kvstore.settings.parsing import parse_settings
+
+TIMEOUT_S: Final = 4.0
+_LOOPBACK: Final = {"0.0.0.0": "127.0.0.1", "": "127.0.0.1"}
+_PROXY_REPLY_LINES: Final = 6  # of ONCE PROXY. The last says whether the node serves
+
+
+def node_problem(argv: Sequence[str], environ: Mapping[str, str]) -> str:
+    """Why the node with these arguments does not serve; "" if it does. Raises OSError, ConfigError."""
+    settings = parse_settings(argv, environ)
+    # On "::" a node serves IPv4 too, and a container may lack ::1.
+    host = {**_LOOPBACK, "::": "127.0.0.1"}.get(settings.host, settings.host)
+    sock = socket.create_connection((host, settings.port), TIMEOUT_S)
+    if settings.tls_cert is not None:
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        # No secret is sent, and the certificate need not name this address.
+        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        context.load_cert_chain(settings.tls_cert, settings.tls_key)
+        sock = context.wrap_socket(sock)
+    with sock, sock.makefile("rb") as replies:
+        sock.sendall(encode_request([b"ONCE", b"PROXY"]))
+        first = replies.readline()
+        if not first.startswith(b"*"):
+            knows_primary = settings.witness and first.startswith(b"-MOVED")
+            return "" if knows_primary else _shown(first)
+        *_, is_serving = (replies.readline() for _ in range(_PROXY_REPLY_LINES - 1))
+    return "" if is_serving == b":1\r\n" else "the node serves no requests: see kv-cluster status"
+
+
+def proxy_problem(argv: Sequence[str]) -> str:
+    """Why no node answers through the proxy with these arguments; "" if one does. Raises OSError."""
+    parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
+    parser.add_argument("--host", default="127.0.0.1")
+    parser.add_argument("--port", type=int, default=6379)
+    parser.add_argument("--unix-socket")
+    args, _ = parser.parse_known_args(argv)
+    host = {**_LOOPBACK, "::": "::1"}.get(args.host, args.host)
+    address = host, args.port
+    sock = (
+        socket.create_connection(address, TIMEOUT_S) if args.port else socket.socket(socket.AF_UNIX)
+    )
+    with sock, sock.makefile("rb") as replies:
+        if not args.port:
+            sock.settimeout(TIMEOUT_S)
+            sock.connect(args.unix_socket)
+        sock.sendall(encode_request([b"PING"]))
+        reply = replies.readline()
+    return "" if reply.startswith((b"+PONG", b"-NOAUTH", b"-NOPERM")) else _shown(reply)
+
+
+def _shown(reply: bytes) -> str:
+    return reply.decode(errors="replace").strip() or "the connection was closed"
+
+
+def container_problem() -> str:
+    """Check the oldest node or proxy of this container. Raises OSError or ConfigError."""
+    mounts = Path("/proc/self/ns/mnt").readlink()
+    for process in psutil.process_iter():
+        argv, environ, directory = [], {}, ""
+        with suppress(psutil.Error, OSError):
+            if Path(f"/proc/{process.pid}/ns/mnt").readlink() == mounts:  # a pod may share its pids
+                argv, environ, directory = process.cmdline(), process.environ(), process.cwd()
+        program = Path(argv[1]).name if len(argv) > 1 and "python" in argv[0] else ""
+        if program in ("kv-store-server", "kv-proxy"):
+            os.chdir(directory)
+            is_proxy = program == "kv-proxy"
+            return proxy_problem(argv[2:]) if is_proxy else node_problem(argv[2:], environ)
+    return ""
+
+
+def main() -> int:
+    try:
+        problem = container_problem()
+    except (OSError, ConfigError) as error:
+        problem = f"no answer: {error}"
+    sys.stdout.write(f"{problem or 'ok'}\n")
+    return int(bool(problem))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

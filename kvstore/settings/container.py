@@ -1,0 +1,142 @@
+"""What only the image does: other programs as its command, and the variables of Redis' images.
+
+Its entry point is ``kv-store-server DEFAULTS --container``, and the container's command follows.
+
+Rule 1: a variable that protects another image is honored or refused, never ignored.
+Rule 2: a password stays where the user put it: it goes into no argument, file or error.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+import signal
+import sys
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Final
+
+from kvstore.settings.config import ConfigError, Settings
+from kvstore.settings.passwords import PasswordFileError, read_passwords
+from kvstore.settings.redis_conf import Directive, read_arguments
+
+MARKER: Final = "--container"
+SERVER: Final = "kv-store-server"
+REDIS_SERVERS: Final = ("redis-server", "valkey-server")
+EXIT_NOT_FOUND: Final = 127  # as a shell's
+
+_PRODUCTS: Final = ("REDIS", "VALKEY", "KEYDB")
+_PASSWORDS: Final = (
+    *(f"{product}_PASSWORD{suffix}" for product in _PRODUCTS for suffix in ("", "_FILE")),
+    *("REDIS_PASS", "DFLY_requirepass", "DFLY_PASSWORD"),
+)
+_ARGUMENTS: Final = ("REDIS_ARGS", *(f"{product}_EXTRA_FLAGS" for product in _PRODUCTS))
+_USE_JOIN: Final = "for several nodes, give each --bootstrap-expect and --join"
+# Bitnami's, with what to do instead.
+_REFUSED: Final = {
+    f"{product}_{name}": cure
+    for product in _PRODUCTS
+    for name, cure in {
+        "MASTER_PASSWORD": _USE_JOIN,
+        "MASTER_PASSWORD_FILE": _USE_JOIN,
+        "PRIMARY_PASSWORD": _USE_JOIN,
+        "PRIMARY_PASSWORD_FILE": _USE_JOIN,
+        "MASTER_HOST": _USE_JOIN,
+        "PRIMARY_HOST": _USE_JOIN,
+        "ACLFILE": "use --aclfile",
+        "DISABLE_COMMANDS": "forbid commands with --user",
+        "TLS_ENABLED": "use --tls-port",
+    }.items()
+}
+NO_PASSWORD: Final = (
+    "no password is set: set one with -e REDIS_PASSWORD=... or --requirepass, or let anybody who "
+    "can reach the port connect with -e ALLOW_EMPTY_PASSWORD=yes"
+)
+
+
+def split_command(argv: Sequence[str]) -> tuple[Sequence[str] | None, Sequence[str]]:
+    """The image's default flags, and the container's command. Outside the image, None and ``argv``."""
+    if MARKER not in argv:
+        return None, argv
+    at = argv.index(MARKER)
+    command = argv[at + 1 :]
+    return argv[:at], command[1:] if command and command[0] == SERVER else command
+
+
+def exec_other_program(argv: Sequence[str]) -> None:
+    """Become the container's command, if that is no node, but ``kv-proxy`` or ``sh``, for example."""
+    defaults, command = split_command(argv)
+    if defaults is None or not command:
+        return
+    program = command[0]
+    if program.startswith("-") or program.endswith(".conf") or program in REDIS_SERVERS:
+        return
+    for number in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores them, and exec keeps that
+        signal.signal(number, signal.SIG_DFL)
+    with suppress(OSError, ValueError):
+        os.execvp(program, [*command])
+    name, space, _ = program.partition(" ")  # the rest may hold a password
+    hint = ": give each word as an argument of its own" if space else ""
+    sys.stderr.write(f"{SERVER}: this image can't run {name + ' ...' * bool(space)!r}{hint}\n")
+    raise SystemExit(EXIT_NOT_FOUND)
+
+
+def variable_directives(environ: Mapping[str, str]) -> list[Directive]:
+    """The directives in REDIS_ARGS and the like. Raises ConfigError."""
+    found = []
+    for name in _ARGUMENTS:
+        try:
+            words = shlex.split(environ.get(name, ""))
+        except ValueError:
+            raise ConfigError(f"{name}: a quote is not closed") from None
+        found += read_arguments(words, f"{name}: ")
+    return found
+
+
+def apply_variables(settings: Settings, environ: Mapping[str, str]) -> Settings:
+    """Add the password, or its waiver, that the variables of other images give. Raises ConfigError."""
+    for name, cure in _REFUSED.items():
+        if environ.get(name, "").lower() not in ("", "no", "false"):
+            raise ConfigError(f"this image can't honor {name}: unset it, and {cure}")
+    password, source = settings.redis.password, "requirepass"
+    for name in filter(environ.get, _PASSWORDS):
+        given = _read(name, Path(environ[name]))[0] if name.endswith("_FILE") else environ[name]
+        if settings.password_file is not None:
+            if given not in _read("--password-file", settings.password_file):
+                raise ConfigError(f"{name} is not in {settings.password_file}: remove one of them")
+        elif password not in ("", given):
+            raise ConfigError(f"{name} and {source} give different passwords: remove one of them")
+        else:
+            password, source = given, name
+    is_open = environ.get("ALLOW_EMPTY_PASSWORD", "").lower() in ("yes", "true", "1")
+    is_protected = settings.redis.is_protected and not is_open
+    redis = replace(settings.redis, password=password, is_protected=is_protected)
+    return replace(settings, redis=redis)
+
+
+def _read(source: str, path: Path) -> tuple[str, ...]:
+    try:
+        return read_passwords(path)
+    except PasswordFileError as error:
+        raise ConfigError(f"{source}: {error}") from None
+
+
+def check_reachable(settings: Settings) -> Settings:
+    """Return the settings, or raise ConfigError if a single node would refuse all remote clients.
+
+    One that listens on loopback may serve its pod, or the host's network, so it only gets a warning.
+    """
+    redis = settings.redis
+    if settings.host.startswith("127.") or settings.host in ("::1", "localhost"):
+        warning = (
+            f"{settings.origins['host']}: no published port and no other container can reach "
+            f"{settings.host}. If they should, write: bind * -::*"
+        )
+        return replace(settings, redis=replace(redis, warnings=(*redis.warnings, warning)))
+    has_login = redis.password or settings.password_file or settings.has_first_users
+    is_open = settings.access_optional or not redis.is_protected
+    if not (has_login or settings.tls_auth_clients or is_open):
+        raise ConfigError(NO_PASSWORD)
+    return settings

@@ -1,0 +1,161 @@
+"""Reads Redis' directives from a ``redis.conf``, or from the arguments of ``redis-server``.
+
+Rule 1: words, quotes and escapes are read as Redis reads them.
+Rule 2: an error names the line, but never repeats it: it may hold a password.
+
+``kvstore/settings/redis_directives.py`` says what the directives mean here.
+"""
+
+from __future__ import annotations
+
+import glob
+import os
+import re
+from codecs import BOM_UTF8
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+from kvstore.protocol.inline import HangUpError, inline_arguments
+from kvstore.settings.config import SETTINGS, ConfigError
+from kvstore.settings.noop_redis_settings import ALIASES
+from kvstore.settings.passwords import why_unreadable
+from raft.util.text_file import strip_bom
+
+FILE_BYTES_MAX: Final = 16 * 1024**2
+INCLUDE_DEPTH_MAX: Final = 16
+_SNIFFED_BYTES: Final = 256 * 1024  # Redis' own file has 100 KB of comments
+_DIRECTIVE: Final = re.compile(r"([A-Za-z][\w-]*)\s+[^\s=]")
+# After these flags, the next argument may be another flag.
+_WITHOUT_VALUE: Final = {
+    *("--save", "--sentinel", "--help", "--version"),
+    *(setting.flag for setting in SETTINGS if not setting.metavar),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Directive:
+    """A line of the file, or a flag with its values."""
+
+    name: str  # in lower case; the current one, if Redis has two
+    values: tuple[str, ...] = field(repr=False)
+    origin: str  # "redis.conf: line 3", or "--port"
+
+    def error(self, why: object) -> ConfigError:
+        is_named = self.origin.endswith(f"--{self.name}")
+        return ConfigError(f"{self.origin}: {'' if is_named else f'{self.name}: '}{why}")
+
+
+def leading_directives(path: Path) -> Iterator[str]:
+    """The names in a file's first lines, for as long as they look like ``name value``."""
+    try:
+        if not path.is_file():  # a pipe can be read only once
+            return
+        with path.open("rb") as file:
+            start = file.read(_SNIFFED_BYTES).replace(b"\0", b"")  # also UTF-16, for its error
+    except OSError:
+        return
+    for line in map(bytes.strip, start.lstrip(BOM_UTF8 + b"\xfe\xff").splitlines()):
+        if line and not line.startswith(b"#"):
+            if not (match := _DIRECTIVE.match(os.fsdecode(line))):
+                return
+            yield match[1].lower()
+
+
+def read_file(path: Path) -> list[Directive]:
+    """The directives of one file, in its order. Raises ConfigError."""
+    try:
+        with path.open("rb") as file:
+            data = strip_bom(file.read(FILE_BYTES_MAX))
+            if file.read(1):
+                raise ValueError(f"it has more than {FILE_BYTES_MAX >> 20} MiB")
+        if b"\0" in data:
+            raise ValueError("it has zero bytes, as UTF-16 does: save it as UTF-8")
+    except OSError as error:
+        raise ConfigError(f"can't read {path}: {why_unreadable(path, error)}") from None
+    except ValueError as error:
+        raise ConfigError(f"{path}: {error}") from None
+    lines = (line.removeprefix(BOM_UTF8).strip() for line in data.splitlines())
+    return [
+        _parse_line(line, f"{path}: line {number}")
+        for number, line in enumerate(lines, 1)
+        if line and not line.startswith(b"#")
+    ]
+
+
+def _parse_line(line: bytes, origin: str) -> Directive:
+    try:
+        words = inline_arguments(line)
+    except HangUpError:
+        raise ConfigError(f"{origin}: expected a directive and its values") from None
+    if not words:
+        raise ConfigError(f"{origin}: a quote is not closed, or no space follows it")
+    name, *values = map(os.fsdecode, words)
+    return Directive(ALIASES.get(name.lower(), name.lower()), tuple(values), origin)
+
+
+def read_arguments(args: Sequence[str], source: str = "") -> list[Directive]:
+    """The directives in flags such as ``--save 60 1``. Raises ConfigError.
+
+    As in Redis, a flag's first value may begin with dashes, and a flag may be in one argument with
+    its values. ``source`` comes before the flag in errors.
+    """
+    groups: list[list[str]] = []
+    needs_value = False
+    for arg in args:
+        if arg.startswith("--") and not needs_value:
+            flag, equals, value = arg.partition("=")
+            if equals and " " not in flag:
+                groups.append([flag, value])
+            else:
+                line = _parse_line(os.fsencode(arg), f"{source}flag {len(groups) + 1}")
+                groups.append([line.name, *line.values])
+        elif groups:
+            groups[-1].append(arg)
+        else:
+            raise ConfigError(f"{source}expected one file at most, and then flags such as --port")
+        needs_value = len(groups[-1]) == 1 and groups[-1][0] not in _WITHOUT_VALUE
+    names = (group[0][2:].lower() for group in groups)
+    return [
+        Directive(ALIASES.get(name, name), tuple(values), f"{source}--{name}")
+        for name, (_, *values) in zip(names, groups, strict=True)
+    ]
+
+
+def resolve(directives: Sequence[Directive], directory: Path) -> list[Directive]:
+    """Replace each ``include`` by its files, and make each ``dir`` absolute. Raises ConfigError.
+
+    Redis starts in ``directory``, and changes it at each ``dir``.
+    """
+    found = []
+
+    def add(more: Sequence[Directive], depth: int) -> None:
+        nonlocal directory
+        for each in more:
+            if each.name not in ("dir", "include"):
+                found.append(each)
+                continue
+            if len(each.values) != 1 or not each.values[0] or "\0" in each.values[0]:
+                raise each.error("expected one path, in quotes if it has spaces")
+            (path,) = each.values
+            if each.name == "dir":
+                directory /= path
+                found.append(Directive("dir", (str(directory),), each.origin))
+            elif depth == INCLUDE_DEPTH_MAX:
+                raise each.error("these files include each other")
+            else:
+                add(_read_included(each, directory), depth + 1)
+
+    add(directives, 0)
+    return found
+
+
+def _read_included(include: Directive, directory: Path) -> list[Directive]:
+    (pattern,) = include.values
+    is_pattern = re.search(r"[*?[]", pattern)
+    names = sorted(glob.glob(pattern, root_dir=directory)) if is_pattern else [pattern]
+    try:
+        return [each for name in names for each in read_file(directory / name)]
+    except ConfigError as error:
+        raise include.error(error) from None

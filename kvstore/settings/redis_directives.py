@@ -1,0 +1,381 @@
+"""What Redis' directives mean here. ``TABLE`` drives the translation, and the table in FROM_REDIS.
+
+Rule 1: each directive is honored, named as not needed, or refused with its line. None is dropped.
+Rule 2: of repeated directives the last one counts, as in Redis. ``user`` and
+``client-output-buffer-limit`` add up.
+Rule 3: no error shows a password.
+"""
+
+from __future__ import annotations
+
+import difflib
+import os
+import re
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from kvstore.settings.config import REQUEST_BYTES_RANGE, ConfigError, RawValue, RedisOptions
+from kvstore.settings.noop_redis_settings import (
+    ALIASES,
+    FIXED,
+    SETTABLE,
+    YES_OR_NO,
+    enum_parser,
+    parse_bytes,
+    parse_number,
+)
+from kvstore.settings.redis_conf import Directive, leading_directives
+
+_LOG_LEVELS: Final = {
+    "debug": "debug",
+    "verbose": "info",
+    "notice": "info",
+    "warning": "warning",
+    "nothing": "error",
+}
+_LOOPBACK: Final = re.compile(r"127\.[\d.]+|::1|localhost")
+_DATA_FILES: Final = {
+    "dbfilename": "dump.rdb",
+    "appenddirname": "appendonlydir",
+    "appendfilename": "appendonly.aof",
+}
+# All others take one value. So a line that has swallowed the next one is noticed.
+_WITH_MANY_VALUES: Final = {
+    *("bind", "user", "save", "client-output-buffer-limit", "oom-score-adj-values"),
+    *("latency-tracking-info-percentiles", "shutdown-on-sigint", "shutdown-on-sigterm"),
+    *("ignore-warnings", "replicaof", "loadmodule", "rename-command", "sentinel"),
+}
+
+
+@dataclass
+class Translation:
+    """The settings that directives stand for."""
+
+    last: Mapping[str, Directive]  # by name
+    directory: Path  # of relative paths
+    settings: dict[str, RawValue] = field(default_factory=dict)  # by our names
+    password: str = field(default="", repr=False)
+    is_protected: bool = True
+    users: list[tuple[str, tuple[str, ...]]] = field(default_factory=list, repr=False)
+    parameters: list[tuple[str, str, str]] = field(default_factory=list)
+    unneeded: list[str] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
+
+    def value(self, name: str, default: str) -> str:
+        return " ".join(self.last[name].values) if name in self.last else default
+
+    def set(self, setting: str, text: object, directive: Directive) -> None:
+        self.settings[setting] = RawValue(str(text), directive.origin)
+
+    def options(self, data_dir: Path) -> RedisOptions:
+        """What no setting holds. A Redis would have its files in ``data_dir``."""
+        return RedisOptions(
+            password=self.password,
+            is_protected=self.is_protected,
+            users=tuple(self.users),
+            parameters=tuple(self.parameters),
+            data_files=tuple(data_dir / self.value(*each) for each in _DATA_FILES.items()),
+            unneeded=tuple(self.unneeded),
+            warnings=tuple(self.warnings),
+        )
+
+
+# Takes a directive into the translation. Raises ValueError.
+Handler = Callable[[Translation, Directive], None]
+
+
+def translate(directives: Sequence[Directive], directory: Path) -> Translation:
+    """Translate directives whose includes are resolved. Raises ConfigError."""
+    for each in directives:
+        _check_form(each)
+    last = {each.name: each for each in directives}
+    result = Translation(last, Path(last["dir"].values[0]) if "dir" in last else directory)
+    for each in directives:
+        if each is last[each.name] or _HANDLERS[each.name] in (_user, _buffer_limit):
+            try:
+                _HANDLERS[each.name](result, each)
+            except ValueError as error:
+                raise each.error(error) from None
+    return result
+
+
+def is_directive(name: str) -> bool:
+    return name in _HANDLERS or name in ALIASES or name == "include"
+
+
+def is_redis_conf(path: Path) -> bool:
+    """Whether a file begins with Redis' directives, other than those of an ACL file."""
+    return is_directive(next((name for name in leading_directives(path) if name != "user"), ""))
+
+
+def _check_form(directive: Directive) -> None:
+    name, values = directive.name, directive.values
+    if name not in _HANDLERS:
+        # A word that is alone, or has other characters, may be a password.
+        shown = f" {name!r}" if values and re.fullmatch(r"[a-z_-]+", name) else ""
+        first = re.split(r"[=:\s]", name)[0]
+        near = difflib.get_close_matches(first, (*_HANDLERS, "include"), n=1, cutoff=0.8)
+        hint = f"; did you mean {near[0]!r}?" if near else ". Remove it"
+        if is_directive(first):
+            hint = f": type a plain space after {first}"
+        raise ConfigError(f"{directive.origin}: unknown directive{shown}{hint}")
+    if len(values) != 1 and name not in _WITH_MANY_VALUES:
+        raise directive.error(
+            f"expected one value, not {len(values)}. A value with spaces needs plain quotes, and a "
+            "comment a line of its own"
+        )
+
+
+def _bytes(directive: Directive) -> bytes:
+    return os.fsencode(" ".join(directive.values))
+
+
+# ---- Handlers ------------------------------------------------------------------------------------
+
+
+def _setting(name: str, convert: Callable[[bytes], object] = os.fsdecode) -> Handler:
+    return lambda result, each: result.set(name, convert(_bytes(each)), each)
+
+
+def _unless_empty(handler: Handler, empty: str = "") -> Handler:
+    return lambda result, each: None if each.values == (empty,) else handler(result, each)
+
+
+def _path(name: str) -> Handler:
+    return _unless_empty(
+        lambda result, each: result.set(name, result.directory / each.values[0], each)
+    )
+
+
+def _not_needed(result: Translation, directive: Directive) -> None:
+    result.unneeded.append(directive.name)
+
+
+def _refused(why: str, unless: str | None = None) -> Handler:
+    """Refuse a directive, except with a value that matches ``unless``."""
+
+    def handle(result: Translation, directive: Directive) -> None:
+        if unless is None or not re.fullmatch(unless, " ".join(directive.values), re.IGNORECASE):
+            raise ValueError(why)
+        _not_needed(result, directive)
+
+    return handle
+
+
+def _only_with(other: str, handler: Handler) -> Handler:
+    """For a directive that has no effect in Redis either, unless ``other`` is on."""
+
+    def handle(result: Translation, directive: Directive) -> None:
+        (_not_needed if result.value(other, "") in ("", "0") else handler)(result, directive)
+
+    return handle
+
+
+def _bind(result: Translation, directive: Directive) -> None:
+    """A node listens on one address, or on all. Redis may skip an address that follows a dash."""
+    words = " ".join(directive.values).split()
+    hosts = [word.removeprefix("-") for word in words]
+    needed = [word for word in words if not word.startswith("-")] or hosts[:1]
+    if {"::", "::*"} & {*hosts}:
+        host = "*"
+    elif {"*", "0.0.0.0"} & {*hosts}:
+        host = "0.0.0.0"
+    elif len({*needed}) == 1 or (needed and all(map(_LOOPBACK.fullmatch, needed))):
+        host = min(needed, key=lambda each: ":" in each)
+        if any(each != host for each in needed):
+            result.warnings.append(f"{directive.origin}: this node listens only on {host}")
+    else:
+        raise ValueError("a node listens on one address or on all: name one, or *")
+    result.set("host", host, directive)
+
+
+def _port(result: Translation, directive: Directive) -> None:
+    if result.value("tls-port", "0") != "0":
+        return
+    if directive.values == ("0",):
+        raise ValueError("a node needs a port. To keep other machines out, use bind 127.0.0.1")
+    result.set("port", parse_number(_bytes(directive), 1, 65535), directive)
+
+
+def _tls_port(result: Translation, directive: Directive) -> None:
+    if result.value("port", "6379") != "0":
+        raise ValueError("a node has one port for clients, with TLS or without: add port 0")
+    files = ("tls-cert-file", "tls-key-file", "tls-ca-cert-file")
+    if missing := [name for name in files if not result.value(name, "")]:
+        raise ValueError(f"add {' and '.join(missing)}")
+    result.set("port", parse_number(_bytes(directive), 1, 65535), directive)
+    if "tls-auth-clients" not in result.last:
+        result.set("tls-auth-clients", "yes", directive)  # Redis' default
+
+
+def _requires_certificate(text: bytes) -> bool:
+    return enum_parser("no", "yes", "optional")(text) == "yes"
+
+
+def _log_level(text: bytes) -> str:
+    return _LOG_LEVELS[enum_parser(*_LOG_LEVELS)(text)]
+
+
+def _request_bytes(text: bytes) -> int:
+    if (size := parse_bytes(text)) > (limit := REQUEST_BYTES_RANGE[1]):
+        raise ValueError(f"a request has at most {limit >> 20}mb here: lower or remove it")
+    return size
+
+
+def _password(result: Translation, directive: Directive) -> None:
+    (result.password,) = directive.values
+
+
+def _protected_mode(result: Translation, directive: Directive) -> None:
+    result.is_protected = YES_OR_NO(_bytes(directive)) == "yes"
+
+
+def _user(result: Translation, directive: Directive) -> None:
+    if result.value("aclfile", ""):
+        raise ValueError("users are either here or in the aclfile: move this one there")
+    result.users.append((directive.origin, directive.values))
+
+
+def _parameter(result: Translation, directive: Directive) -> None:
+    text = str(parse_number(_bytes(directive), -1))
+    result.parameters.append((directive.origin, directive.name, text))
+
+
+def _buffer_limit(result: Translation, directive: Directive) -> None:
+    text = " ".join(directive.values)
+    if not re.fullmatch(r"((normal|replica|slave|pubsub)( \d+[kmg]?b?){2} \d+ ?)+", text.lower()):
+        raise ValueError("expected a class and three limits, such as pubsub 32mb 8mb 60")
+    result.parameters.append((directive.origin, directive.name, text))
+
+
+# ---- The table -----------------------------------------------------------------------------------
+
+
+class Row(NamedTuple):
+    """A row of the manual's table."""
+
+    meaning: str
+    shown: Mapping[str, Handler]  # by directive
+    others: Mapping[str, Handler] = {}  # which the row only alludes to
+
+
+def _each(names: str | Iterable[str], handler: Handler) -> dict[str, Handler]:
+    return dict.fromkeys(names.split() if isinstance(names, str) else names, handler)
+
+
+# Besides those that CONFIG knows: of older and newer releases, of Valkey, and of replicas.
+_MORE_NOT_NEEDED: Final = """
+appendfsync dbfilename min-replicas-to-write replica-read-only replica-serve-stale-data
+client-query-buffer-limit tls-cluster tls-replication locale-collate hide-user-data-from-log
+list-max-ziplist-entries list-max-ziplist-value gopher-enabled aof-load-corrupt-tail-max-size
+primaryauth primaryuser rdb-version-check stream-idmp-duration stream-idmp-maxsize
+cluster-compatibility-sample-ratio cluster-blacklist-ttl cluster-manual-failover-timeout
+availability-zone log-timestamp-format
+commandlog-request-larger-than commandlog-large-request-max-len commandlog-reply-larger-than
+commandlog-large-reply-max-len commandlog-execution-slower-than commandlog-slow-execution-max-len
+"""
+_NO_TLS_OPTIONS: Final = _refused("a node has no such option for TLS: remove it", unless="")
+_USE_JOIN: Final = "remove it. For several nodes, give each --bootstrap-expect and --join"
+
+# A later row overrides the ``others`` of an earlier one.
+TABLE: Final = (
+    Row(
+        "not needed",
+        {
+            "appendonly": _not_needed,
+            "save": _refused("expected pairs of seconds and changes", unless=r'[\d ]*|""'),
+        },
+        _each((*SETTABLE, *FIXED, *_MORE_NOT_NEEDED.split()), _not_needed),
+    ),
+    Row(
+        "`--host`, `--port`, `--data-dir`, `--max-memory`, ...",
+        {
+            "bind": _bind,
+            "port": _port,
+            "dir": _setting("data-dir"),
+            "maxmemory": _setting("max-memory", parse_bytes),
+        },
+        {
+            "maxmemory-policy": _setting("max-memory-policy"),
+            "maxclients": _setting("max-clients"),
+            "loglevel": _setting("log-level", _log_level),
+            "notify-keyspace-events": _setting("notify-keyspace-events"),
+            "proto-max-bulk-len": _setting("max-request-bytes", _request_bytes),
+            "replica-announce-ip": _unless_empty(_setting("advertise-host")),
+            "replica-announce-port": _unless_empty(_setting("advertise-port"), "0"),
+        },
+    ),
+    Row(
+        "as in Redis",
+        {"requirepass": _password, "protected-mode": _protected_mode, "timeout": _parameter},
+        {
+            **_each("tcp-keepalive slowlog-log-slower-than slowlog-max-len", _parameter),
+            **_each("latency-monitor-threshold tracking-table-max-keys", _parameter),
+            "busy-reply-threshold": _parameter,
+            "client-output-buffer-limit": _buffer_limit,
+        },
+    ),
+    Row(
+        "[`--acl-file`](SECURITY.md#an-acl-file), at the first start",
+        {"aclfile": _path("acl-file"), "user": _user},
+    ),
+    Row(
+        "`--databases`. The cluster never lowers it, even at a restore",
+        {"databases": _setting("databases")},
+    ),
+    Row(
+        "[`--unix-socket`](SECURITY.md#a-socket-file). With `kv-cluster`, `kv.sock` becomes "
+        "`kv-node2.sock` for node2",
+        {"unixsocket": _path("unix-socket")},
+        {
+            "unixsocketperm": _only_with(
+                "unixsocket",
+                _refused("the socket is for its user and group: write 770", "0?(660|770)|0"),
+            ),
+        },
+    ),
+    Row(
+        "`--tls-*`; needs `port 0`",
+        {"tls-port": _unless_empty(_tls_port, "0")},
+        {"tls-auth-clients": _setting("tls-auth-clients", _requires_certificate)}
+        | {
+            name: _only_with("tls-port", handler)
+            for name, handler in {
+                "tls-cert-file": _path("tls-cert"),
+                "tls-key-file": _path("tls-key"),
+                "tls-ca-cert-file": _path("tls-ca"),
+                "tls-protocols": _refused(
+                    'a node accepts "TLSv1.2 TLSv1.3": write that', r"|.*TLSv1\.2.*"
+                ),
+                **_each("tls-ciphers tls-ciphersuites tls-ca-cert-dir", _NO_TLS_OPTIONS),
+                "tls-key-file-pass": _NO_TLS_OPTIONS,
+            }.items()
+        },
+    ),
+    Row(
+        "refused",
+        {
+            "replicaof": _refused(
+                f"a node can't follow a Redis, but kv-cluster import copies one: {_USE_JOIN}",
+                unless="no one",
+            ),
+            "loadmodule": _refused("there are no modules here: remove it"),
+        },
+        {
+            "cluster-enabled": _refused(f"there are no shards here: {_USE_JOIN}", unless="no"),
+            "sentinel": _refused(f"the nodes need no Sentinel: {_USE_JOIN}"),
+            "rename-command": _refused(
+                "commands keep their names here. Forbid one instead, as in: user default on "
+                ">PASSWORD ~* &* +@all -flushall"
+            ),
+            "acl-pubsub-default": _refused(
+                "remove it, and give allchannels to each user", unless="resetchannels"
+            ),
+        },
+    ),
+)
+_HANDLERS: Final = {
+    name: handler for row in TABLE for name, handler in {**row.others, **row.shown}.items()
+}

@@ -1,0 +1,176 @@
+"""The image's entry point: today's flags, the command lines of Redis, and other images' variables."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from kvstore.cli.container_health import node_problem
+from kvstore.client import KVStoreClient
+from kvstore.client.login import Login
+from kvstore.errors import KVError
+from kvstore.manager.ports import find_free_ports
+from kvstore.settings import parsing
+from kvstore.settings.config import ConfigError
+from kvstore.settings.container import NO_PASSWORD
+from kvstore.settings.parsing import parse_settings
+from kvstore.settings.passwords import why_unreadable
+from tests.support.cluster import Process, eventually
+from tests.support.program import ROOT
+
+DOCKERFILE = (ROOT / "deploy/Dockerfile").read_text()
+ENTRYPOINT = json.loads(re.findall(r"^ENTRYPOINT (.+)$", DOCKERFILE, re.MULTILINE)[0])
+IMAGE = ENTRYPOINT[ENTRYPOINT.index("kv-store-server") + 1 :]
+MEMBER = "--join=127.0.0.1:6379,127.0.0.1:6380 --bootstrap-expect=2"
+
+
+@pytest.fixture(autouse=True)
+def in_empty_directory(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(parsing, "_address_of_hostname", lambda: "10.0.0.7")
+    Path("password").write_text("s3cret\n")
+
+
+def run(command, **environ):
+    return parse_settings([*IMAGE, *command.split()], environ)
+
+
+def test_redis_server_of_the_image_is_the_entry_point():
+    assert f"exec {' '.join(ENTRYPOINT)} redis-server $@" in DOCKERFILE.replace('"', "")
+
+
+@pytest.mark.parametrize(
+    ("command", "environ"),
+    [
+        ("redis-server --requirepass s3cret --appendonly yes --maxmemory 1gb", {}),
+        ("--requirepass s3cret", {}),
+        ("redis.conf", {}),
+        ("redis-server redis.conf --port 7000", {}),
+        ("kv-store-server --config redis.conf", {}),
+        ("", {"REDIS_PASSWORD": "s3cret"}),
+        ("--port 7000", {"VALKEY_PASSWORD": "s3cret"}),
+        ("redis-server", {"REDIS_PASSWORD_FILE": "password"}),
+        ("", {"REDIS_ARGS": "--requirepass 's3cret' --save 60 1"}),
+        ("--requirepass s3cret", {"REDIS_PASSWORD": "s3cret", "ALLOW_EMPTY_PASSWORD": "no"}),
+    ],
+)
+def test_command_of_a_redis_user_gives_one_node_on_every_address(command, environ):
+    Path("redis.conf").write_text("requirepass s3cret\ndir ./\n")
+
+    settings = run(command, **environ)
+
+    assert (settings.primary, settings.join, settings.data_dir) == (True, (), Path("/data"))
+    assert settings.host in ("::", "0.0.0.0")
+    assert (settings.redis.password, settings.redis.is_protected) == ("s3cret", True)
+
+
+@pytest.mark.parametrize("command", ["", "redis-server", "--appendonly yes", "--requirepass="])
+def test_no_password_is_refused_with_both_cures(command):
+    with pytest.raises(ConfigError) as caught:
+        run(command, REDIS_PASSWORD="")
+
+    assert str(caught.value) == NO_PASSWORD
+
+
+def test_no_password_when_the_user_says_so_then_anybody_may_connect():
+    assert not run("", ALLOW_EMPTY_PASSWORD="yes").redis.is_protected
+    assert not run("--protected-mode no").redis.is_protected
+
+
+def test_loopback_needs_no_password_but_gets_a_warning():
+    (warning,) = run("--bind 127.0.0.1 -::1").redis.warnings
+
+    assert "no published port" in warning
+
+
+@pytest.mark.parametrize(
+    ("command", "environ"),
+    [
+        (MEMBER, {}),
+        ("--primary --advertise-host=kv", {"KV_DATA_DIR": "elsewhere", "KV_HOST": "kv"}),
+        ("--host=127.0.0.1", {}),
+        ("--config=kv.toml", {}),
+        ("", {"KV_ADVERTISE_HOST": "kv", "KV_PRIMARY": "yes"}),
+    ],
+)
+def test_flags_of_earlier_images_keep_their_meaning(command, environ):
+    Path("kv.toml").write_text('advertise-host = "kv"\ndata-dir = "elsewhere"')
+
+    assert run(command, **environ) == parse_settings([*IMAGE[:-1], *command.split()], environ)
+
+
+def test_password_variable_protects_a_member_too():
+    assert run(MEMBER, REDIS_PASSWORD="s3cret").redis.password == "s3cret"
+
+
+@pytest.mark.parametrize(
+    ("command", "name", "value"),
+    [
+        ("--requirepass s3cret", "REDIS_PASSWORD", "other-s3cret"),
+        (f"{MEMBER} --password-file=password", "REDIS_PASSWORD", "other-s3cret"),
+        (MEMBER, "REDIS_ARGS", "--requirepass s3cret"),
+        ("", "REDIS_ARGS", "--requirepass 's3cret"),
+        ("", "REDIS_ARGS", "s3cret"),
+        ("", "REDIS_PASSWORD_FILE", "missing"),
+        ("--requirepass x", "REDIS_MASTER_PASSWORD", "s3cret"),
+    ],
+)
+def test_variable_when_it_cannot_be_honored_then_is_refused(command, name, value):
+    with pytest.raises(ConfigError, match=name) as caught:
+        run(command, **{name: value})
+
+    assert "s3cret" not in str(caught.value)
+
+
+def test_secret_when_its_directory_is_closed_then_the_error_names_that(monkeypatch):
+    monkeypatch.setattr(os, "access", lambda path, _: not path.is_relative_to("/etc/kv-store"))
+
+    why = why_unreadable(Path("/etc/kv-store/a/password"), PermissionError(13, "Permission denied"))
+
+    assert why.endswith(f"chown {os.getuid()} /etc/kv-store")
+
+
+@pytest.mark.slow
+def test_other_program_is_run_in_place_of_the_server():
+    command = [sys.executable, ROOT / "kv_store_server.py", *IMAGE, "sh", "-c", "exit 7"]
+
+    assert subprocess.run(command, check=False).returncode == 7
+
+
+@pytest.mark.cluster
+def test_node_when_it_is_started_as_redis_then_serves_with_those_settings(tmp_path):
+    (port,) = find_free_ports(1)
+    Path("redis.conf").write_text(
+        f"bind 127.0.0.1\nport {port}\ndir {tmp_path}\nappendonly yes\ntimeout 300\n"
+        "client-output-buffer-limit pubsub 1mb 0 0\nuser reader on >other ~* +@all -set\n"
+    )
+    argv, environ = [*IMAGE, "redis-server", "redis.conf"], {"REDIS_PASSWORD": "s3cret"}
+    node = Process(tmp_path, *argv, **environ)
+
+    def call(login, *args):
+        with KVStoreClient([f"127.0.0.1:{port}"], login=login) as client:
+            return client.execute(*args)
+
+    try:
+        node.await_output("serving clients")
+        eventually(lambda: not node_problem(argv, environ), "it is healthy")
+        default = Login(password="s3cret")
+
+        assert "300" in str(call(default, "CONFIG", "GET", "timeout"))
+        assert "normal 0 0 0" in str(call(default, "CONFIG", "GET", "client-output-buffer-limit"))
+        assert "pubsub 1048576" in str(call(default, "CONFIG", "GET", "client-output*"))
+        with pytest.raises(KVError, match="no permissions"):
+            call(Login(user="reader", password="other"), "SET", "k", "v")
+        with pytest.raises(KVError, match="Authentication required"):
+            call(Login(), "GET", "k")
+        assert "not needed: appendonly\n" in node.output
+        assert "s3cret" not in node.output
+    finally:
+        node.popen.kill()
+        node.popen.wait()

@@ -1,0 +1,204 @@
+"""A redis.conf, and the arguments of redis-server, become the settings of a single node."""
+
+from __future__ import annotations
+
+import codecs
+from pathlib import Path
+
+import pytest
+
+from kvstore.access.acl_file import read_first_users
+from kvstore.client.load_input_decoding import LoadError, open_input
+from kvstore.handlers.config_parameters import PARAMETERS
+from kvstore.settings import parsing
+from kvstore.settings.config import SETTINGS, ConfigError
+from kvstore.settings.parsing import parse_settings
+from kvstore.settings.redis_directives import is_directive
+from kvstore.settings.validation import check_files
+
+DEBIANS = Path("/etc/redis/redis.conf")
+TLS = "port 0\ntls-port 7000\ntls-cert-file c\ntls-key-file k\ntls-ca-cert-file a\n"
+
+
+@pytest.fixture(autouse=True)
+def in_empty_directory(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(parsing, "_address_of_hostname", lambda: "10.0.0.7")
+
+
+def read(text, *flags, **environ):
+    Path("redis.conf").write_bytes(text if isinstance(text, bytes) else text.encode())
+    return parse_settings(["redis.conf", *flags], environ)
+
+
+def refusal(text, *flags):
+    with pytest.raises(ConfigError) as caught:
+        read_first_users(read(text, *flags))
+    return str(caught.value)
+
+
+def test_file_makes_a_single_node_that_looks_for_no_neighbours():
+    settings = read("requirepass x\nappendonly yes\nsave 60 1\nmaxmemory 1gb\n")
+
+    assert (settings.primary, settings.join, settings.advertise_host) == (True, (), "10.0.0.7")
+    assert (settings.redis.password, settings.memory_bytes_max) == ("x", 2**30)
+    assert settings.redis.unneeded == ("appendonly", "save")
+    assert parse_settings(["--config", "redis.conf"], {}) == settings
+
+
+def test_file_when_flags_name_a_cluster_then_the_node_creates_none_alone():
+    settings = read("bind 127.0.0.1", "--join", "127.0.0.1:7000")
+
+    assert (settings.primary, settings.join) == (False, (("127.0.0.1", 7000),))
+
+
+def test_toml_when_its_name_ends_in_conf_then_it_is_still_toml():
+    Path("kv.conf").write_text("# a node\nport = 7000\n")
+
+    settings = parse_settings(["--config=kv.conf"], {})
+
+    assert (settings.port, settings.primary) == (7000, False)
+
+
+def test_debians_file_is_accepted_whole():
+    try:
+        text = DEBIANS.read_bytes()
+    except OSError:
+        pytest.skip("Debian's redis.conf is not here")
+
+    settings = read(text)
+
+    assert (settings.host, settings.data_dir) == ("127.0.0.1", Path("/var/lib/redis"))
+
+
+def test_every_parameter_of_config_get_is_a_directive_or_a_flag():
+    assert {name for name in PARAMETERS if not is_directive(name)} <= {s.name for s in SETTINGS}
+
+
+@pytest.mark.parametrize(
+    ("text", "name", "value"),
+    [
+        ("maxmemory 1g", "memory_bytes_max", 10**9),
+        ("MAXMEMORY\t1GB", "memory_bytes_max", 2**30),
+        ("maxmemory oops\nmaxmemory '2mb'", "memory_bytes_max", 2**21),
+        ("maxmemory-policy AllKeys-LRU", "memory_policy", "allkeys-lru"),
+        ("bind 127.0.0.1 -::1", "host", "127.0.0.1"),
+        ("bind ::1 127.0.0.1", "host", "127.0.0.1"),
+        ("bind 10.0.0.1", "advertise_host", "10.0.0.1"),
+        ("bind 0.0.0.0", "host", "0.0.0.0"),
+        ("slave-announce-ip kv", "advertise_host", "kv"),
+        ('notify-keyspace-events ""', "notify_keyspace_events", ""),
+        ("loglevel notice", "log_level", "info"),
+        ("dir /a\ndir b\naclfile users.acl", "acl_file", Path("/a/b/users.acl")),
+        ("replicaof no one\ncluster-enabled no", "primary", True),
+        ("tls-cert-file c\ntls-auth-clients yes", "tls", None),
+        (TLS, "port", 7000),
+        (TLS, "tls_auth_clients", True),
+        (TLS + "tls-auth-clients no", "tls_auth_clients", False),
+        (codecs.BOM_UTF8 + b"port 7000\r\n# caf\xe9\r\n", "port", 7000),
+    ],
+)
+def test_directive_gives_its_setting(text, name, value):
+    assert getattr(read(text), name) == value
+
+
+@pytest.mark.parametrize(
+    ("written", "password"),
+    [('"a b\\x21\\""', 'a b!"'), ("'a\\n\\''", "a\\n'"), ("a#b", "a#b"), ('""', "")],
+)
+def test_quotes_and_escapes_are_those_of_redis(written, password):
+    assert read(f"requirepass {written}").redis.password == password
+
+
+def test_flags_beat_the_environment_and_that_the_file():
+    environ = {"KV_PORT": "2", "KV_MAX_CLIENTS": "2"}
+
+    settings = read("port 1\nmaxclients 1", "--port", "3", "--http-port=4", **environ)
+
+    assert (settings.port, settings.max_clients, settings.http_port) == (3, 2, 4)
+
+
+def test_flags_are_split_as_by_redis():
+    settings = read("", "--save", "--requirepass", "--x", "--maxmemory 1kb", "--save", "")
+
+    assert (settings.redis.password, settings.memory_bytes_max) == ("--x", 1024)
+
+
+def test_include_is_read_in_its_place():
+    Path("a.inc").write_text("port 1\nmaxclients 1")
+    Path("b.inc").write_text("port 2")
+
+    settings = read("port 9\ninclude *.inc\nmaxclients 3")
+
+    assert (settings.port, settings.max_clients) == (2, 3)
+
+
+def test_user_directives_are_the_first_users():
+    settings = read('user a on ">s3 cret" ~* +@all\nuser b off')
+
+    assert [(each.user.name, each.password) for each in read_first_users(settings)] == [
+        ("a", "s3 cret"),
+        ("b", ""),
+    ]
+    assert "s3 cret" not in repr(settings)
+
+
+@pytest.mark.parametrize(
+    ("line", "why"),
+    [
+        ("replicaof 10.0.0.1 6379", "--join"),
+        ("SLAVEOF 10.0.0.1 6379", "--join"),
+        ("cluster-enabled yes", "no shards"),
+        ("loadmodule json.so", "no modules"),
+        ("rename-command CONFIG s3cret", "keep their names"),
+        ("bind 127.0.0.1 10.0.0.1", "one address or on all"),
+        ("port 0", "needs a port"),
+        ("tls-port 7000", "add port 0"),
+        ("proto-max-bulk-len 512mb", "at most 64mb"),
+        ("unixsocketperm 700\nunixsocket s", "write 770"),
+        ("maxmemory 1,5gb", "memory value"),
+        ("maxmemory 1gb # enough", "a comment a line of its own"),
+        ("maxclients many", "whole number"),
+        ("timeout soon", "integer"),
+        ("save 60 1 requirepass s3cret", "pairs"),
+        ("appendonly yes requirepass s3cret", "one value"),
+        ("requirepass", "one value"),
+        ("requirepass my s3cret", "one value"),
+        ('requirepass "s3cret', "quote is not closed"),
+        ("requirepass=s3cret", "plain space after requirepass"),
+        ("requirepas s3cret", "did you mean 'requirepass'"),
+        ("s3cret", "unknown directive"),
+        ("user a on s3cret", "not an ACL rule"),
+        ("include missing.conf", "can't read"),
+        ("include redis.conf", "include each other"),
+    ],
+)
+def test_directive_when_it_cannot_be_honored_then_is_refused_with_its_line(line, why):
+    message = refusal(f"# first\n{line}\n")
+
+    assert "redis.conf: line 2: " in message
+    assert why in message
+    assert "s3cret" not in message
+
+
+def test_file_when_it_is_utf16_then_says_so():
+    assert "save it as UTF-8" in refusal("port 1".encode("utf-16"))
+
+
+@pytest.mark.parametrize("name", ["dump.rdb", "appendonlydir", "appendonly.aof"])
+def test_data_of_redis_stops_only_the_first_start(name):
+    Path(name).touch()
+    settings = read("dir ./")
+
+    with pytest.raises(ConfigError, match=f"a Redis has left data in .*{name}"):
+        check_files(settings)
+    Path("identity.json").touch()
+    check_files(settings)
+
+
+def test_import_when_it_gets_a_redis_conf_then_names_the_kind_of_file():
+    path = Path("settings")
+    path.write_text("# queue server\nuser a on\nbind 127.0.0.1\n")
+
+    with pytest.raises(LoadError, match="a configuration file of Redis"), open_input(path):
+        pass
