@@ -107,7 +107,7 @@ def parse_settings(argv: Sequence[str], environ: Mapping[str, str]) -> Settings:
     image_flags, argv = container.split_command(argv)
     image = _from_command_line(image_flags) if image_flags else {}
     variables = _from_environment(environ)
-    directory = Path(image["data-dir"].text if "data-dir" in image else "").absolute()
+    directory = Path(image["data-dir"].text if "data-dir" in image else "")
     if is_redis := _is_redis_command(argv, is_image=bool(image)):
         directives, flags = _from_redis_command(argv, directory)
     else:
@@ -121,7 +121,7 @@ def parse_settings(argv: Sequence[str], environ: Mapping[str, str]) -> Settings:
     more = container.variable_directives(environ) if image else []
     if is_redis:
         directives = [*(redis_conf.read_file(path) if path else ()), *directives, *more]
-        settings = _from_redis(directives, directory, image, variables, flags)
+        settings = _from_redis(directives, directory.absolute(), image, variables, flags)
     elif more:
         raise more[0].error("this is for redis-server, not for a node with flags of its own")
     else:
@@ -167,6 +167,7 @@ def _setting_to_cli_flag(setting: Setting, text: str) -> str:
 
 # ---- Redis' command line and file ----------------------------------------------------------------
 
+SINGLE_NODE: Final = "redis.conf"  # the origin of the settings that make it one
 _OF_A_CLUSTER: Final = {"join", "bootstrap-expect", "learner", "witness"}
 _OWN_NAMES: Final = {"help", "version", *(setting.name for setting in SETTINGS)}
 
@@ -215,8 +216,8 @@ def _from_redis(
     given |= {**variables, **typed, **flags}
     if not _OF_A_CLUSTER & {*given}:
         # Without --join it would look for a cluster at the neighbouring ports.
-        given = {"primary": RawValue("true", "redis.conf"), **given}
-        given["join"] = RawValue(",", "redis.conf")
+        given = {"primary": RawValue("true", SINGLE_NODE), **given}
+        given["join"] = RawValue(",", SINGLE_NODE)
         if given["host"].text in ("*", *EVERY_INTERFACE):
             given.setdefault("advertise-host", RawValue(_address_of_hostname(), "the host's name"))
     if "tls-cert" not in given and "tls-auth-clients" in translation.settings:

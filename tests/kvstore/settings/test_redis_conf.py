@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from cluster_manager import ClusterManager
 from kvstore.access.acl_file import read_first_users
 from kvstore.client.load_input_decoding import LoadError, open_input
 from kvstore.handlers.config_parameters import PARAMETERS
@@ -50,6 +51,13 @@ def test_file_when_flags_name_a_cluster_then_the_node_creates_none_alone():
     settings = read("bind 127.0.0.1", "--join", "127.0.0.1:7000")
 
     assert (settings.primary, settings.join) == (False, (("127.0.0.1", 7000),))
+
+
+def test_manager_when_it_gets_a_redis_conf_then_says_that_it_is_for_one_node():
+    read("maxmemory 1gb")
+
+    with pytest.raises(ConfigError, match="describes a single node"):
+        ClusterManager(3, 7000, Path("data"), ["--config=redis.conf"])
 
 
 def test_toml_when_its_name_ends_in_conf_then_it_is_still_toml():
