@@ -581,7 +581,7 @@ MUTANTS: Final = (
         "        return self._wanted_round\n",
         "        return self._wanted_round - 1\n",
         "tests/raft/core/test_thesis_rules.py::test_read_waits_for_a_round_that_started_after_it_arrived",
-        seed=51,
+        seed=10,
     ),
     Mutant(
         "read-round-not-awaited",
