@@ -1057,7 +1057,7 @@ MUTANTS: Final = (
         "            if crc32(payload) != payload_crc:\n",
         "            if len(payload) != length:\n",
         "tests/raft/storage/test_wal_damage.py::test_open_when_a_torn_tail_is_cut_then_nothing_of_it_stays_behind_later_records",
-        seed=18,
+        seed=161,
     ),
     Mutant(
         "log-damage-taken-for-a-tear",
