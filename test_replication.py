@@ -116,7 +116,13 @@ class TestKVStoreReplication(ClusterTestCase):
         self.assertEqual(roles, ["PRIMARY", "SECONDARY", "SECONDARY"])
         self.assertEqual({s["primary"]["node_id"] for s in statuses}, {self.primary})
         self.assertEqual({s["cluster_id"] for s in statuses}, {statuses[0]["cluster_id"]})
-        self.assertEqual({(s["voters"], s["failures_tolerated"]) for s in statuses}, {(3, 1)})
+        self.assertEqual({status["voters"] for status in statuses}, {3})
+
+        def tolerate_one_failure() -> bool:  # a node that has just restarted learns that last
+            asked = (self.cluster.ask(node_id, "STATUS") for node_id in self.cluster.node_ids)
+            return {status["failures_tolerated"] for status in asked} == {1}
+
+        self.cluster.eventually(tolerate_one_failure, "all say that one node may fail")
 
     def test_primary_answers_reads_and_writes(self) -> None:
         written = self.cluster.ask(self.primary, "SET greeting hello world")
