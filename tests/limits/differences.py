@@ -161,9 +161,3 @@ def expected(row: Row, column: str) -> frozenset[Verdict]:
     found = (each for rows, each in patterns(column).items() if re.fullmatch(rows, row.name))
     difference = next(found, None)
     return difference.verdicts if difference else as_in_redis(row, column)
-
-
-def expected_at_secondary(row: Row, column: str) -> frozenset[Verdict]:
-    """Like ``expected``. A secondary forwards scripts through the log, which a full disk refuses."""
-    is_refused = column == DISK_FULL and re.search("EVAL|FCALL", row.name)
-    return REFUSED if is_refused else expected(row, column)

@@ -214,7 +214,7 @@ class Store(Server):
         fail = Mock(side_effect=RecoverableDiskError(errno.ENOSPC, "No space left on device"))
         with ExitStack() as stack:
             for disk in self._disks:
-                stack.enter_context(patch.object(disk, "append", fail))
+                stack.enter_context(patch.object(disk, "_append_record", fail))
             yield fail
 
     # ---- Time ----

@@ -19,7 +19,7 @@ import pytest
 from kvstore.commands.registry import COMMANDS
 from tests.limits.cells import Cell, Runner
 from tests.limits.columns import LIMITS, MAX_CLIENTS, NOEVICTION, PAUSE_WRITE, REDIS_COLUMNS
-from tests.limits.differences import as_in_redis, expected, expected_at_secondary, patterns
+from tests.limits.differences import as_in_redis, expected, patterns
 from tests.limits.paths import OTHER_PATHS, OverHttp, ThroughProxy
 from tests.limits.redis_verdicts import ask_redis, recorded
 from tests.limits.rows import ATOMIC_ROWS, BLOCKING_ROWS, COMMAND_ROWS, JOB_ROWS, ROWS, Row
@@ -44,8 +44,8 @@ def run(runner: Runner, rows: Sequence[Row], column: str) -> Mapping[Row, Cell]:
     return {row: cell for row in rows if (cell := runner.cell(row, column))}
 
 
-def check(cells: Mapping[Row, Cell], column: str, *, at_secondary: bool = False) -> None:
-    right = partial(expected_at_secondary if at_secondary else expected, column=column)
+def check(cells: Mapping[Row, Cell], column: str) -> None:
+    right = partial(expected, column=column)
     wrong = [
         f"{row.name}: {verdict}, not {' or '.join(sorted(right(row)))}: {evidence}"
         for row, (verdict, evidence) in cells.items()
@@ -190,4 +190,4 @@ def test_request_on_another_path_is_treated_as_alone(
         if OTHER_PATHS[path][0].takes(row) and bool(SAMPLE.fullmatch(row.name)) == is_sample
     ]
 
-    check(run(runners[path], rows, column), column, at_secondary=bool(OTHER_PATHS[path][1]))
+    check(run(runners[path], rows, column), column)
