@@ -581,7 +581,7 @@ MUTANTS: Final = (
         "        return self._wanted_round\n",
         "        return self._wanted_round - 1\n",
         "tests/raft/core/test_thesis_rules.py::test_read_waits_for_a_round_that_started_after_it_arrived",
-        seed=51,
+        seed=10,
     ),
     Mutant(
         "read-round-not-awaited",
@@ -1057,7 +1057,7 @@ MUTANTS: Final = (
         "            if crc32(payload) != payload_crc:\n",
         "            if len(payload) != length:\n",
         "tests/raft/storage/test_wal_damage.py::test_open_when_a_torn_tail_is_cut_then_nothing_of_it_stays_behind_later_records",
-        seed=18,
+        seed=161,
     ),
     Mutant(
         "log-damage-taken-for-a-tear",
