@@ -390,7 +390,7 @@ def connect(path: Path, mode: str) -> sqlite3.Connection:
 
 
 def keep_temporary_files_in(directory: Path) -> None:
-    """Have sqlite create this process's temporary files there: /tmp may be small, or read-only.
+    """Have sqlite create this process's temporary files there: the system's may be read-only.
 
     Call it before another thread uses sqlite. The files have no name, so none is left behind.
     """
