@@ -97,8 +97,7 @@ def test_manifest_is_generated_from_the_chart():
         ({"users": {"rules": ["user a on"], "existingSecret": "y"}}, "put the rules into"),
         ({"backups": {"every": "daily"}}, "every"),
         ({"backups": {"volume": CLAIM}}, "set backups.every"),
-        ({"restore": {"file": "monday.kv"}}, "needs both"),
-        ({"restore": {"volume": CLAIM}}, "needs both"),
+        ({"restore": {"file": "monday.kv"}}, "set that to the volume"),
     ],
 )
 def test_values_that_can_not_work_are_refused_with_the_reason(values, reason):
@@ -165,3 +164,17 @@ def test_hooks_are_no_nodes_but_may_reach_them():
         "ports": [{"port": 6379}],
     }
     assert rule in objects["NetworkPolicy", "kv"]["spec"]["ingress"]
+
+
+@pytest.mark.parametrize(
+    ("values", "expected"),
+    [
+        (EVERYTHING, ["backups"]),
+        ({"restore": EVERYTHING["restore"]}, ["restore"]),
+        ({"restore": {"file": "", "volume": CLAIM}}, []),
+    ],
+)
+def test_claim_is_in_one_volume_at_most(values, expected):
+    volumes = render(values)["StatefulSet", "kv"]["spec"]["template"]["spec"]["volumes"]
+
+    assert [each["name"] for each in volumes if "persistentVolumeClaim" in each] == expected

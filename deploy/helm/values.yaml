@@ -22,14 +22,15 @@ storage:
 auth:
   # The password of the user "default". If empty, one is generated, and upgrades keep it.
   password: ""
-  # Whether the password from before the last change still works. Set it to false once all clients
-  # have the new one.
+  # Whether the password from before the last change still works after later upgrades. Set it to
+  # false once all clients have the new one.
   acceptPrevious: true
-  # Instead: a secret of yours, with the keys "password" and "cluster-secret".
+  # Instead: a secret of yours, with the keys "password" and "cluster-secret". Argo CD and
+  # "helm template" need this: they can't look up the generated one, so each run would replace it.
   existingSecret: ""
 
 # More users, as lines of an ACL file, such as "user app on >PASSWORD ~app:* &* +@all -@admin".
-# An upgrade sets them again, and leaves other users alone.
+# An upgrade sets them again, and leaves other users alone. Until the first, a restore has the backup's.
 users:
   rules: []
   existingSecret: ""  # instead: a secret of yours, with the key "users.acl"
@@ -48,8 +49,8 @@ backups:
 
 # A new cluster begins with this backup. Nodes that have data, or find a cluster, ignore it.
 restore:
-  file: ""  # its path in the volume
-  volume: {}  # one that all nodes can read
+  file: ""  # its path in the volume. Empty: no restore
+  volume: {}  # one that all nodes can read at once: ReadWriteMany or ReadOnlyMany
 
 serviceMonitor:
   enabled: false

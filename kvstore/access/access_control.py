@@ -27,6 +27,7 @@ from ipaddress import ip_address
 from typing import Final, Protocol
 
 from kvstore import manual_links
+from kvstore.access.acl_file import read_first_users
 from kvstore.access.users import (
     User,
     default_user,
@@ -221,6 +222,13 @@ class AccessControl:
         self._hosts: set[tuple[str, str]] = set()  # from which clients came, and how they got in
         self._peer_port = settings.advertise_peer_port
         self._is_protected = settings.redis.is_protected
+        # A file's users count only at the first start. One whom it locks later must not stay open.
+        first_users = () if self._is_protected else read_first_users(settings)
+        self._locked_names = {
+            each.user.name
+            for each in first_users
+            if each.user.needs_password or not each.user.is_on
+        }
         password = os.fsencode(settings.redis.password)
         self._requirepass_hashes = (hash_password(password),) if password else ()
         self._file_hashes: tuple[str, ...] = self._requirepass_hashes  # with those of the file
@@ -290,7 +298,8 @@ class AccessControl:
     def _needs_no_login(self, client: AclClient, user: User) -> bool:
         if user.needs_password:
             return False
-        return not (self._is_protected and client.socket.is_untrusted_remote)
+        is_protected = self._is_protected or user.name in self._locked_names
+        return not (is_protected and client.socket.is_untrusted_remote)
 
     def _log_new_host(self, client: AclClient, how: str) -> None:
         """Log each client host once, and once more if it gets in without a login."""

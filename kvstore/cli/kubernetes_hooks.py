@@ -21,6 +21,7 @@ import sys
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
@@ -38,6 +39,8 @@ DATA_DIR: Final = Path("/data")
 REMOVED_NAME: Final = "removed"
 _KEPT_NAMES: Final = (REMOVED_NAME, "backups", "lost+found")
 _IDENTITY_NAME: Final = "identity.json"
+SIZE_MIN: Final = 3
+MEMBERS_WAIT_S: Final = 90.0  # for an election, or until a changed secret has reached the nodes
 POLL_S: Final = 1.0
 # A cluster that is not seen to serve for so long has no service to lose. An election is much
 # shorter, and a changed secret reaches all pods in about a minute.
@@ -60,8 +63,10 @@ def before_start(cluster: ClusterOperator, pod: str, size: int, data: Path, repo
     identity = decode_identity(path, path.read_bytes()) if path.exists() else None
     is_member = identity is not None and bool(identity.cluster_id)
     if identity is not None and is_member:
-        status = cluster.status()
-        is_known = status.healthy and status.members and status.cluster_id == identity.cluster_id
+        # Only these can have been scaled away, and the others must not wait after a restart of all.
+        may_be_removed = is_beyond(pod, pod.rpartition("-")[0], SIZE_MIN)
+        status = _await_members(cluster, MEMBERS_WAIT_S if may_be_removed else 0)
+        is_known = status.members and status.cluster_id == identity.cluster_id
         if is_known and all(each.member_id != identity.member_id for each in status.members):
             _set_aside(data)
             is_member = False
@@ -72,6 +77,13 @@ def before_start(cluster: ClusterOperator, pod: str, size: int, data: Path, repo
             "size=N (Helm 4 now needs --force-conflicts): that also removes members when the "
             "cluster shrinks"
         )
+
+
+def _await_members(cluster: ClusterOperator, within_s: float) -> ClusterStatus:
+    """The status, once a primary names the members or the time is over."""
+    with suppress(ManagerError):
+        return cluster.await_ready((), within_s=within_s)
+    return replace(cluster.status(), members=())
 
 
 def _set_aside(data: Path) -> None:
@@ -121,17 +133,19 @@ def shrink(
     With ``needs_all``, the members that stay must be ready even if none is removed.
     """
     status = cluster.status()
-    voters = [each.node_id for each in status.members if not each.stays_learner]
-    beyond = sorted((name for name in voters if is_beyond(name, stateful_set, size)), reverse=True)
-    if needs_all or beyond:
-        try:
+    # A rollback may be the cure for a cluster without a primary, unless it would drop members.
+    may_shrink = not status.is_known or any((node.voters or 0) > size for node in status.nodes)
+    try:
+        if not status.members and (needs_all or may_shrink):
+            status = cluster.await_ready(())
+        voters = [each.node_id for each in status.members if not each.stays_learner]
+        beyond = sorted((n for n in voters if is_beyond(n, stateful_set, size)), reverse=True)
+        if needs_all or beyond:
             cluster.await_ready([name for name in voters if name not in beyond])
-        except ManagerError as error:
-            raise ManagerError(
-                f"nothing was changed, because {error} If this change is the cure, add --no-hooks"
-            ) from error
-        if not voters:  # there was no primary to name them
-            shrink(cluster, stateful_set, size, report, needs_all=needs_all)
+    except ManagerError as error:
+        raise ManagerError(
+            f"nothing was changed, because {error} If this change is the cure, add --no-hooks"
+        ) from error
     for name in beyond:
         cluster.remove(name, report)
 

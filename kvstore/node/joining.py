@@ -66,6 +66,7 @@ log = logging.getLogger(__name__)
 
 JOIN_TIMEOUT_S: Final = 5.0
 RESTORE_WAIT_S: Final = 45.0  # in Kubernetes, a new name may be unknown for 30 s
+RESTORING: Final = "this node restores a backup"  # other nodes recognize these words
 REPLY_BYTES_MAX: Final = 64 * 1024
 # Limits for connections to a waiting node. A further connection evicts the oldest.
 CONNECTIONS_MAX: Final = 64
@@ -489,6 +490,11 @@ def check_no_running_cluster(settings: Settings) -> None:
         addresses += [Address(here.host, port) for port in recorded_ports(settings.data_dir)]
     for address in dict.fromkeys(addresses):
         answer = None if address == here else _request_as_client(address, "STATUS")
+        if answer and RESTORING in str(answer):
+            raise JoinError(
+                f"--restore-from creates a new cluster, but {address} is restoring one. To join "
+                "that cluster, leave out --primary, or --restore-from"
+            )
         # A node that waits for a cluster has no id to tell, and asks nobody for a password.
         if answer and (answer.get("cluster_id") or answer.get("code") == AccessError.code):
             raise JoinError(
@@ -535,6 +541,7 @@ def enter_cluster(
             "--restore-from has no effect here: this node copies the cluster that it has joined"
         )
     elif restore_from is not None:
+        listener.waits_for = RESTORING  # first, so that of two nodes at least one sees the other
         check_no_running_cluster(listener.settings)
         header = restore_backup(restore_from, state)
         reset_log_after(disk, header.applied_index, header.applied_term)
@@ -571,7 +578,7 @@ def restore_wait_s(settings: Settings) -> float:
     """
     if not settings.primary:
         return math.inf
-    return RESTORE_WAIT_S if settings.bootstrap_expect and settings.follows_in_join else 0.0
+    return RESTORE_WAIT_S if settings.follows_in_join else 0.0
 
 
 def _first_payloads(databases: int, users: Sequence[User]) -> list[bytes]:
@@ -599,6 +606,13 @@ def _restored_revision_base_ns(revision: int) -> int:
         return now_ns
     log.warning("this machine's clock is slow: the backup contains later writes")
     return (revision + secrets.randbelow(REVISION_JITTER_US)) * 1000
+
+
+def _restores_first(
+    listener: UnjoinedNodeListener, answers: Mapping[Address, UnjoinedNode | None]
+) -> bool:
+    """Whether this node's name sorts first among the waiting nodes that have a backup."""
+    return all(listener.me.node_id <= n.node_id for n in answers.values() if n and n.restores)
 
 
 def join_cluster(
@@ -630,11 +644,11 @@ def join_cluster(
             answers[address] = UnjoinedNode.from_reply(answer)
             if answers[address] is None:  # a member of a cluster
                 refusal = f"waiting to join: {address} says: {answer.get('message')}"
-        if not refusal and listener.clock.now_s() > until_s:
-            present = (each for each in answers.values() if each and each.restores)
-            if all(listener.me.node_id <= each.node_id for each in present):
-                log.warning("not all nodes in --join have answered, so this one restores alone")
-                return ""
+            elif RESTORING in str(answer.get("message")):
+                refusal = f"waiting until {address} has restored its backup"
+        if not refusal and listener.clock.now_s() > until_s and _restores_first(listener, answers):
+            log.warning("not all nodes in --join are ready, so this one restores without them")
+            return ""
         refusal = refusal or listener.bootstrap_blocker_from_peers(answers)
         if not refusal:
             return ""

@@ -5,8 +5,8 @@
 {{- if and .Values.users.rules .Values.users.existingSecret }}
 {{- fail "users.rules has no effect beside users.existingSecret: put the rules into that secret" }}
 {{- end }}
-{{- if ne (empty .Values.restore.file) (empty .Values.restore.volume) }}
-{{- fail "a restore needs both restore.volume, which has the backup, and restore.file, its path there" }}
+{{- if and .Values.restore.file (not .Values.restore.volume) }}
+{{- fail "restore.file is a path in restore.volume: set that to the volume with the backup" }}
 {{- end }}
 {{- if and .Values.backups.volume (not .Values.backups.every) }}
 {{- fail "backups.volume would stay empty: set backups.every, such as 6h" }}

@@ -4,7 +4,7 @@
 {{- $oldPassword := get $old "password" | b64dec }}
 {{- $password := .Values.auth.password | default $oldPassword | default (randAlphaNum 32) }}
 {{- $previous := ternary (get $old "previous-password" | b64dec) $oldPassword (eq $password $oldPassword) }}
-{{- $previous = ternary $previous "" .Values.auth.acceptPrevious -}}
+{{- $previous = ternary $previous "" (or .Values.auth.acceptPrevious (ne $password $oldPassword)) -}}
 apiVersion: v1
 kind: Secret
 metadata:

@@ -1,5 +1,7 @@
 {{- $name := .Release.Name }}
 {{- $users := include "kv.usersSecret" . }}
+{{- /* A pod that names one claim in two volumes never starts. */}}
+{{- $restoreVolume := ternary "backups" "restore" (eq (toJson .Values.restore.volume) (toJson .Values.backups.volume)) }}
 {{- $scheme := ternary "HTTP" "HTTPS" (empty .Values.tls.existingSecret) -}}
 apiVersion: apps/v1
 kind: StatefulSet
@@ -99,8 +101,8 @@ spec:
             {{- if .Values.backups.volume }}
             - {name: backups, mountPath: /backups}
             {{- end }}
-            {{- if .Values.restore.volume }}
-            - {name: restore, mountPath: /restore, readOnly: true}
+            {{- if .Values.restore.file }}
+            - {name: {{ $restoreVolume }}, mountPath: /restore, readOnly: true}
             {{- end }}
       volumes:
         {{- include "kv.accessVolumes" . | nindent 8 }}
@@ -110,8 +112,8 @@ spec:
         {{- with .Values.backups.volume }}
         - {{ merge (dict "name" "backups") . | toJson }}
         {{- end }}
-        {{- with .Values.restore.volume }}
-        - {{ merge (dict "name" "restore") . | toJson }}
+        {{- if and .Values.restore.file (eq $restoreVolume "restore") }}
+        - {{ merge (dict "name" "restore") .Values.restore.volume | toJson }}
         {{- end }}
   volumeClaimTemplates:
     - metadata: {name: data}

@@ -670,6 +670,19 @@ def test_remote_client_when_protected_mode_is_off_then_only_a_password_keeps_it_
     assert first_reply(server, "GET k").startswith(b"-NOAUTH")
 
 
+@pytest.mark.parametrize("rules", ["on >pw ~* +@all", "off"])
+def test_remote_client_when_the_file_locks_a_user_only_later_then_protected_mode_holds(
+    server: TCPServer, monkeypatch: pytest.MonkeyPatch, tmp_path, rules: str
+):
+    monkeypatch.setattr(ClientSocket, "is_untrusted_remote", True)
+    (path := tmp_path / "users.acl").write_text(f"user default {rules}\nuser a on >pw ~* +@all\n")
+    service = server.service
+    settings = replace(service.settings, acl_file=path, redis=RedisOptions(is_protected=False))
+    monkeypatch.setattr(service, "access", AccessControl(service.machine, settings, lambda: True))
+
+    assert first_reply(server, "GET k").startswith((b"-DENIED", b"-NOAUTH"))
+
+
 SENTINEL_QUERIES = (
     *("HELLO 3 SETNAME me", "HELLO 2", "CLIENT SETINFO LIB-NAME some", "CLIENT SETNAME me", "PING"),
     "CLIENT MAINT_NOTIFICATIONS ON",

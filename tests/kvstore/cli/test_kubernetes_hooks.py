@@ -189,3 +189,12 @@ def test_change_is_refused_while_a_node_that_stays_is_down(monkeypatch, needs_al
         ManagerError, match=r"nothing was changed.*kv-0 does not answer.*--no-hooks"
     ):
         hooks.shrink(cluster, "kv", size, silent, needs_all=needs_all)
+
+
+def test_rollback_without_a_primary_is_refused_only_if_it_would_drop_members(monkeypatch):
+    cluster = ClusterOperator(timeout_s=-1)
+    monkeypatch.setattr(cluster, "status", lambda: status_of(5, has_primary=False))
+
+    hooks.shrink(cluster, "kv", 5, silent, needs_all=False)
+    with pytest.raises(ManagerError, match="nothing was changed"):
+        hooks.shrink(cluster, "kv", 3, silent, needs_all=False)

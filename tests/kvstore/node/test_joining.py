@@ -277,7 +277,7 @@ def test_restore_when_no_cluster_answers_then_it_may_bootstrap_one(
 @pytest.mark.parametrize(
     ("flags", "expected"),
     [
-        ("--primary --join=10.0.0.2:6379,10.0.0.1:6379", 0),
+        ("--primary --join=10.0.0.2:6379,10.0.0.1:6379", 45),
         ("--primary --bootstrap-expect=2 --join=10.0.0.1:6379,10.0.0.2:6379", 0),
         ("--primary --bootstrap-expect=2 --join=10.0.0.2:6379", 0),
         ("--primary --bootstrap-expect=2 --join=10.0.0.2:6379,10.0.0.1:6379", 45),
@@ -299,6 +299,31 @@ def test_survivor_with_primary_restores_alone_once_it_has_waited():
 
     assert join_cluster(listener, lambda: clock.skip(10), within_s=45) == ""
     assert round(clock.now_s() - began_s) == 50
+
+
+def test_no_node_restores_while_another_does_however_long_that_takes(monkeypatch):
+    def listener_of(host, name, admin_client):
+        flags = "--primary", "--restore-from=b.kv", f"--node-id={name}"
+        me = Member(name, name, host, 6379, 1, voter=False)
+        settings = _settings(host, {"10.0.0.1", "10.0.0.2"}, *flags)
+        return UnjoinedNodeListener(me, admin_client, settings, clock)
+
+    def request_join(address, me):
+        if clock.now_s() > began_s + 1000:
+            return {"status": "OK", "cluster_id": "restored"}
+        return json.loads(first.handle_admin_request(join_request(me, "b2")))
+
+    clock = SteppedClock()
+    first, began_s = listener_of("10.0.0.1", "z", Mock(boot_id="b1")), clock.now_s()
+    first.waits_for = joining.RESTORING
+    admin_client = Mock(boot_id="b2", request_join=request_join, auth=PeerAuth())
+    second = listener_of("10.0.0.2", "a", admin_client)
+    status = json.loads(first.handle_admin_request(b"STATUS"))
+    monkeypatch.setattr(joining, "_request_as_client", lambda *_: status)
+
+    assert join_cluster(second, lambda: clock.skip(10), within_s=45) == "restored"
+    with pytest.raises(JoinError, match="is restoring one"):
+        check_no_running_cluster(second.settings)
 
 
 def test_node_with_a_backup_lets_no_node_without_one_bootstrap():
