@@ -55,14 +55,15 @@ def make_base(cache):
 
 def _add_packages(base):
     """Make a repository of PACKAGES, and of what they need, the only one that apt knows."""
+    inside = "env", "--unset=TMPDIR", "chroot", base
     shutil.copy("/etc/hosts", base / "etc/hosts")
-    run("chroot", base, "apt-get", "clean")
-    run("chroot", base, "apt-get", "update")
-    run("chroot", base, "apt-get", "install", "--yes", "--download-only", *PACKAGES)
+    run(*inside, "apt-get", "clean")
+    run(*inside, "apt-get", "update")
+    run(*inside, "apt-get", "install", "--yes", "--download-only", *PACKAGES)
     (base / "packages").mkdir()
     entries = []
     for number, file in enumerate((base / "var/cache/apt/archives").glob("*.deb")):
-        fields = run("chroot", base, "dpkg-deb", "--field", file.relative_to(base)).decode()
+        fields = run(*inside, "dpkg-deb", "--field", file.relative_to(base)).decode()
         content = file.rename(base / f"packages/{number}.deb").read_bytes()
         digest = hashlib.sha256(content).hexdigest()
         entries.append(f"{fields}Filename: {number}.deb\nSize: {len(content)}\nSHA256: {digest}\n")
@@ -70,7 +71,7 @@ def _add_packages(base):
     (base / "etc/apt/sources.list").write_text("deb [trusted=yes] file:/packages ./\n")
     (base / "etc/hosts").write_text("")
     shutil.rmtree(base / "var/lib/apt/lists")
-    run("chroot", base, "apt-get", "clean")
+    run(*inside, "apt-get", "clean")
 
 
 def _add_wheels(base):

@@ -159,7 +159,7 @@ def test_mistyped_image_stops_at_most_one_node(store, release, application):
     release.assert_voters(3)
 
 
-def test_scale_to_5_to_3_to_5(store, release, application):
+def test_scale_to_5_to_3_to_5_and_roll_back(store, release, application):
     for size in (5, 3, 5):
         release.upgrade(f"--set size={size}")
         release.await_rollout()
@@ -170,8 +170,13 @@ def test_scale_to_5_to_3_to_5(store, release, application):
 
     assert "identity.json" in store.execute("kv-4", "kv", "ls", "/data/removed")
 
+    release.helm("rollback kv")
+    release.await_rollout()
 
-def test_kubectl_scale_makes_no_voter(store, release, application):
+    release.assert_voters(3)
+
+
+def test_kubectl_scale_makes_no_voter_and_allows_no_harmful_drain(store, release, application):
     store.kubectl("scale statefulset kv --replicas=5")
     for pod in ("kv-3", "kv-4"):
         wait_until(lambda pod=pod: "does not join" in store.log(pod, "before-start"), "it refuses")
@@ -183,6 +188,18 @@ def test_kubectl_scale_makes_no_voter(store, release, application):
     release.await_rollout()
 
     release.assert_voters(5)
+
+    store.kubectl("scale statefulset kv --replicas=3")
+    wait_until(lambda: len(release.nodes()) == 3, "two voters are gone")
+    machine = store.pod("kv-0").spec["nodeName"]
+    try:
+        assert "disruption budget" in store.kubectl(f"drain {machine} --timeout=15s", fails=True)
+    finally:
+        store.kubectl(f"uncordon {machine}")
+    release.upgrade("--set size=3 --force-conflicts")
+    release.await_rollout()
+
+    release.assert_voters(3)
 
 
 def test_drain_takes_one_node_at_a_time_and_a_lost_volume_is_refilled(store, release, application):
