@@ -95,6 +95,7 @@ def test_manifest_is_generated_from_the_chart():
         ({"auth": {"password": "x", "existingSecret": "y"}}, "put the password into that secret"),
         ({"users": {"rules": ["app on"]}}, "rules"),
         ({"users": {"rules": ["user a on"], "existingSecret": "y"}}, "put the rules into"),
+        ({"extraArgs": ["--max-memory=4gb"]}, "set memory"),
         ({"backups": {"every": "daily"}}, "every"),
         ({"backups": {"volume": CLAIM}}, "set backups.every"),
         ({"restore": {"file": "monday.kv"}}, "set that to the volume"),

@@ -50,6 +50,7 @@ from kvstore.state.entry_payload import encode_payload
 from kvstore.state.internal_entries import bootstrap_payloads
 from kvstore.state.state_db import StateDb
 from kvstore.state.state_machine import restore_backup
+from kvstore.state.state_schema import StateDbError
 from kvstore.state.store import USER
 from kvstore.version import PROGRAM
 from raft.core.membership import Identity, Member, new_id
@@ -67,6 +68,7 @@ log = logging.getLogger(__name__)
 JOIN_TIMEOUT_S: Final = 5.0
 RESTORE_WAIT_S: Final = 45.0  # in Kubernetes, a new name may be unknown for 30 s
 RESTORING: Final = "this node restores a backup"  # other nodes recognize these words
+_BAD_BACKUP_ADVICE: Final = "Nothing was restored: give --restore-from another backup"
 REPLY_BYTES_MAX: Final = 64 * 1024
 # Limits for connections to a waiting node. A further connection evicts the oldest.
 CONNECTIONS_MAX: Final = 64
@@ -543,7 +545,10 @@ def enter_cluster(
     elif restore_from is not None:
         listener.waits_for = RESTORING  # first, so that of two nodes at least one sees the other
         check_no_running_cluster(listener.settings)
-        header = restore_backup(restore_from, state)
+        try:
+            header = restore_backup(restore_from, state)
+        except StateDbError as error:  # which names the copy in the data directory
+            raise StateDbError(restore_from, error.reason, _BAD_BACKUP_ADVICE) from error
         reset_log_after(disk, header.applied_index, header.applied_term)
         log.info("restored path=%s keys=%d", restore_from, header.keys)
         first = bootstrap_payloads(
@@ -608,6 +613,13 @@ def _restored_revision_base_ns(revision: int) -> int:
     return (revision + secrets.randbelow(REVISION_JITTER_US)) * 1000
 
 
+def _refusal_by_member(settings: Settings, address: Address, message: object) -> str:
+    refusal = f"waiting to join: {address} says: {message}"
+    if settings.restore_from is None:
+        return refusal
+    return f"{refusal}. Nothing is restored while that node has a cluster's data: if that is old, move it away"
+
+
 def _restores_first(
     listener: UnjoinedNodeListener, answers: Mapping[Address, UnjoinedNode | None]
 ) -> bool:
@@ -643,7 +655,7 @@ def join_cluster(
                 raise JoinError(f"{address} refuses this node: {answer['message']}")
             answers[address] = UnjoinedNode.from_reply(answer)
             if answers[address] is None:  # a member of a cluster
-                refusal = f"waiting to join: {address} says: {answer.get('message')}"
+                refusal = _refusal_by_member(settings, address, answer.get("message"))
             elif RESTORING in str(answer.get("message")):
                 refusal = f"waiting until {address} has restored its backup"
         if not refusal and listener.clock.now_s() > until_s and _restores_first(listener, answers):

@@ -128,7 +128,7 @@ def resolve(directives: Sequence[Directive], directory: Path) -> list[Directive]
 
     Redis starts in ``directory``, and changes it at each ``dir``.
     """
-    found = []
+    found, first = [], directory
 
     def add(more: Sequence[Directive], depth: int) -> None:
         nonlocal directory
@@ -141,6 +141,11 @@ def resolve(directives: Sequence[Directive], directory: Path) -> list[Directive]
             (path,) = each.values
             if each.name == "dir":
                 directory /= path
+                # A typo would start an empty store.
+                if directory != first and not os.path.isdir(directory):
+                    raise each.error(
+                        f"there is no directory {directory}: create it, or correct this"
+                    )
                 found.append(Directive("dir", (str(directory),), each.origin))
             elif depth == INCLUDE_DEPTH_MAX:
                 raise each.error("these files include each other")

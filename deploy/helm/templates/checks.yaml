@@ -14,6 +14,11 @@
 {{- if lt (include "kv.memoryMi" . | int) 512 }}
 {{- fail "memory must be at least 512Mi: the script worker and the tools need 128Mi beside the node" }}
 {{- end }}
+{{- range .Values.extraArgs }}
+{{- if regexMatch "^--(port|peer-port|http-port|data-dir|node-id|max-memory)(=|$)" . }}
+{{- fail (printf "extraArgs: the chart depends on its own value for %s. For --max-memory, set memory" .) }}
+{{- end }}
+{{- end }}
 {{- if or (gt (len .Release.Name) 45) (not (regexMatch "^[a-z][a-z0-9-]*$" .Release.Name)) }}
 {{- fail "the release's name becomes that of services: a letter, then at most 44 letters, digits and dashes" }}
 {{- end }}
