@@ -13,10 +13,9 @@ groups:
           description: "All nodes are down, or Prometheus looks in the wrong place, or it is not let in."
       - alert: NodeIsDown
         # The second part is for a deleted pod, which is no target any more.
-        expr: |
-          up == 0 and on (job, instance) last_over_time(kv_up[7d])
+        expr: up == 0 and on (job, instance) last_over_time(kv_up[7d])
           or label_replace(max by (job, member) (kv_problem{code="NODE_DOWN"}), "instance", "$1", "member", "(.*)")
-            unless on (job) up == 0
+          unless on (job) up == 0
         for: 1m
         labels:
           severity: warning
