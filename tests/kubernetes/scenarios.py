@@ -241,6 +241,10 @@ def test_password_rotates_without_a_restart(store, release, application):
     release.upgrade("--set auth.acceptPrevious=false")
     wait_until(lambda: all_nodes(old, accept=False), "the old password is refused")
 
+    release.upgrade("--set auth.password=a-third-password")
+    wait_until(lambda: all_nodes("a-third-password", accept=True), "the third password works")
+
+    assert all_nodes("the-new-password", accept=True)
     assert release.nodes() == before
     replace(release, release.status()["primary"])
     release.assert_voters(3)
@@ -317,7 +321,8 @@ def test_scheduled_backup_is_restored_as_one_cluster(store, shop, release):
     file, original = copied()[-1].removeprefix("/backups/"), release.status()["cluster_id"]
 
     restored = Release(store, "kv2")
-    restored.install({"restore": {"file": file, "volume": volume}})
+    backups = {"every": "1d", "volume": volume}
+    restored.install({"restore": {"file": file, "volume": volume}, "backups": backups})
 
     restored.assert_voters(3)
     assert restored.status()["cluster_id"] != original
