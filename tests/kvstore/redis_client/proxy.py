@@ -61,8 +61,9 @@ class Proxy:
         self._dead.update(self._sockets)
 
     def break_connections(self) -> None:
-        while self._sockets:
-            _close(self._sockets.pop())
+        """Close those that are open now, not one that the client opens in response."""
+        for sock in self._sockets[::-1]:
+            _close(sock)
 
     def close(self) -> None:
         _close(self._listener)
@@ -74,10 +75,11 @@ class Proxy:
                 client = self._listener.accept()[0]
                 node = socket.create_connection((HOST, self.node_port))
                 self.connection_count += 1
+                for sock in client, node:  # before another thread may close them
+                    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 self._sockets += client, node
                 shared = client, node, threading.Event(), threading.Event()
-                for sock, forward in ((node, self._to_node), (client, self._to_client)):
-                    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                for forward in self._to_node, self._to_client:
                     threading.Thread(target=forward, args=shared, daemon=True).start()
 
     def _to_node(
