@@ -181,7 +181,7 @@ def main(argv: Sequence[str] | None = None, environ: Mapping[str, str] | None = 
 def _warn_of_unsafe_settings(settings: Settings) -> None:
     for text in settings.redis.warnings:
         log.warning("%s", text)
-    if not (settings.redis.is_protected or settings.redis.password or settings.password_file):
+    if not (settings.redis.is_protected or settings.has_password):
         log.warning("protected mode is off: a user without a password is open to every host")
     if settings.fsync == "no":
         log.warning("--fsync no: a power failure can lose writes that were answered OK")

@@ -88,10 +88,9 @@ def read_first_users(settings: Settings) -> list[AclLine]:
         origins = [origin for origin, _ in settings.redis.users]
     else:
         return []
-    has_password = settings.password_file or settings.redis.password
     users = {DEFAULT_USER: default_user()} | {line.user.name: line.user for line in lines}
     for origin, line in zip(origins, lines, strict=True):
-        if line.user.name == DEFAULT_USER and not line.user.is_on and has_password:
+        if line.user.name == DEFAULT_USER and not line.user.is_on and settings.has_password:
             what, kind = (
                 ("--password-file", "flag")
                 if settings.password_file
@@ -101,7 +100,7 @@ def read_first_users(settings: Settings) -> list[AclLine]:
                 f"{origin}: the user default is off, so {what} would admit nobody. Turn it on, or "
                 f"leave that {kind} out"
             )
-    if has_password and may_change_users(users[DEFAULT_USER]):
+    if settings.has_password and may_change_users(users[DEFAULT_USER]):
         return lines
     if not has_administrator(users.values()):
         raise AclFileError(f"{settings.acl_file or origins[-1]}: {NO_ADMINISTRATOR}")

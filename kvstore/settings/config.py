@@ -152,6 +152,11 @@ class Settings:
     redis: RedisOptions = RedisOptions()
 
     @property
+    def has_password(self) -> bool:
+        """Whether --password-file or Redis' ``requirepass`` gives the user ``default`` a password."""
+        return self.password_file is not None or bool(self.redis.password)
+
+    @property
     def has_first_users(self) -> bool:
         """Whether --acl-file or a redis.conf has users for a new cluster."""
         return self.acl_file is not None or bool(self.redis.users)

@@ -135,7 +135,7 @@ def check_reachable(settings: Settings) -> Settings:
             f"{settings.host}. If they should, write: bind * -::*"
         )
         return replace(settings, redis=replace(redis, warnings=(*redis.warnings, warning)))
-    has_login = redis.password or settings.password_file or settings.has_first_users
+    has_login = settings.has_password or settings.has_first_users
     is_open = settings.access_optional or not redis.is_protected
     if not (has_login or settings.tls_auth_clients or is_open):
         raise ConfigError(NO_PASSWORD)

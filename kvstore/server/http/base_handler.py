@@ -168,8 +168,7 @@ class BaseHttpHandler(BaseHTTPRequestHandler):
     def _may_see_status(self) -> bool:
         if self.server.service is None:  # the ACL is not loaded yet
             settings = self.server.settings
-            has_password = settings.password_file or settings.redis.password
-            is_open = not has_password and not settings.tls_auth_clients
+            is_open = not settings.has_password and not settings.tls_auth_clients
             return (
                 is_open
                 and is_loopback(self.client_address[0])
