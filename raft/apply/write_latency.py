@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Sequence
@@ -32,10 +33,15 @@ class LatencyTrace:
         # The last index of each batch; then when its write began and ended, or when it was applied.
         self._written: deque[tuple[int, float, float]] = deque(maxlen=TRACED_BATCHES_MAX)
         self._committed: deque[tuple[int, float]] = deque(maxlen=TRACED_BATCHES_MAX)
+        self._writing = -1, math.inf, math.inf  # the write that began last
 
-    def record_written(self, index: int, began_s: float) -> None:
-        """The entries up to this one are on the disk. The write began at ``began_s`` (monotonic)."""
-        self._written.append((index, began_s, self._clock.now_s()))
+    def record_write_began(self, index: int) -> None:
+        """The entries up to this one are about to be written."""
+        self._writing = index, self._clock.now_s(), math.inf
+
+    def record_written(self) -> None:
+        """The write that began last is on the disk."""
+        self._written.append((*self._writing[:2], self._clock.now_s()))
 
     def record_committed(self, index: int) -> None:
         """The entries up to this one are committed, and are about to be applied."""
@@ -43,14 +49,16 @@ class LatencyTrace:
 
     def phases(self, index: int, began_s: float, ended_s: float) -> WritePhases | None:
         """The phases of entry ``index``; None if it is no longer traced, or predates ``began_s``."""
-        write, commit = _batch_of(index, self._written), _batch_of(index, self._committed)
+        writing = self._writing  # read first: meanwhile it may end, and the next may begin
+        write = _batch_of(index, self._written) or _batch_of(index, [writing])
+        commit = _batch_of(index, self._committed)
         first = write or commit
         if first is None or first[1] < began_s:
             return None
-        # Others may have committed it before this disk had it. With asynchronous replication, it
-        # is answered before its commit.
+        # With asynchronous replication, it is answered before its commit.
         committed_s = commit[1] if commit else ended_s
-        write_began_s, written_s = write[1:] if write else (began_s, began_s)
+        # Others may have committed it before this node has begun to write it.
+        write_began_s, written_s = write[1:] if write else (math.inf, math.inf)
         steps = (min(each, ended_s, committed_s) for each in (write_began_s, written_s, ended_s))
         times = accumulate((began_s, *steps, ended_s), max)
         return WritePhases(*(round(b - a, 6) for a, b in pairwise(times)))

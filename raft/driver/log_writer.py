@@ -115,6 +115,8 @@ class LogWriter:
     def _try_write(self, ready: Ready) -> bool:
         """Write ``ready``. False if the disk refused: nothing was changed, so try again."""
         began_s = self._clock.now_s()
+        if ready.entries:
+            self._latency_trace.record_write_began(ready.entries[-1].index)
         try:
             with self._disk_lock:
                 hard_state = ready.hard_state
@@ -135,7 +137,7 @@ class LogWriter:
                 self._stalled_until_s = began_s + took_s + STALL_PENALTY_S
             self._was_last_write_fast = took_s < FAST_WRITE_S and began_s >= self._stalled_until_s
             self._has_recent_writes = True
-            self._latency_trace.record_written(ready.entries[-1].index, began_s)
+            self._latency_trace.record_written()
         return True
 
     # ---- Thread raft-loop ----------------------------------------------------------------------

@@ -49,14 +49,19 @@ def top(cluster, node_id):
         return json.loads(operator.ask("TOP"))
 
 
-def await_cause(cluster, wanted, act):
-    """Act until every node names this cause. The machine's own load may cause another for a while."""
+def await_cause(cluster, wanted, act, phase=None):
+    """Act until every node names this cause, and this longest phase of a write if one is given.
+
+    The machine's own load may cause others for a while.
+    """
     reports = []
 
     def is_named():
         forget(cluster)
         act()
         reports[:] = [top(cluster, node_id) for node_id in cluster.node_ids]
+        if phase and not all(each["writes"] and longest_phase(each) == phase for each in reports):
+            return None
         return all(wanted(report["cause"] or {"text": ""}) for report in reports) or None
 
     eventually(is_named, "the cause is named", explain=lambda: json.dumps(reports))
@@ -100,11 +105,7 @@ def test_top_when_the_links_are_slow_then_writes_wait_for_the_majority(stage, th
     origin = primary if through == "primary" else cluster.others(primary)[0]
     write = sender(cluster, origin, "SET", "k", "v")
 
-    def is_explained():
-        report = await_cause(cluster, starting("A round trip between"), write)
-        return report["writes"] and longest_phase(report) == "majority" and report
-
-    report = cluster.eventually(lambda: is_explained() or None, "the round trip is known")
+    report = await_cause(cluster, starting("A round trip between"), write, "majority")
 
     assert primary in report["cause"]["text"]
     assert report["cause"]["section"] == "A slow network"
@@ -131,12 +132,13 @@ def test_top_when_a_script_is_long_then_it_names_the_script_and_its_client(stage
             client.ask("EVAL", LONG_SCRIPT, "1", "report\x1b[2J")
             client.ask("EXEC")
 
-    report = await_cause(cluster, starting("A script (EVAL on report\x1b[2J) ran for"), run)
+    report = await_cause(
+        cluster, starting("A script (EVAL on report\x1b[2J) ran for"), run, "queue"
+    )
 
     assert report["commands"][0]["name"] == "EVAL"
     assert report["slow_log"][0]["duration_ms"] >= 100
     assert report["slow_log"][0]["client"]
-    assert longest_phase(report) == "queue"
     assert cluster_manager.main(["top", "--endpoints", str(cluster.address(secondary))]) == 0
     shown = capsys.readouterr().out
     assert "report\\u001b[2J" in shown

@@ -2,51 +2,65 @@
 
 from __future__ import annotations
 
+import pytest
+
 from raft.apply.write_latency import TRACED_BATCHES_MAX, LatencyTrace, WritePhases
 from raft.util.clock import Clock
 from tests.raft.support.clock import SteppedClock
 
 
-def test_phases_when_asked_for_then_they_add_up() -> None:
+def traced(*events):
+    """A trace of events such as ``(1.0, "write_began", 7)``: the time, the kind and an index."""
     now_s = 0.0
     trace = LatencyTrace(Clock(lambda: now_s))
-    now_s = 3.0
-    trace.record_written(7, began_s=1.0)
-    now_s = 7.0
-    trace.record_committed(9)
+    for now_s, kind, *index in events:  # noqa: B007  # the clock reads it
+        getattr(trace, f"record_{kind}")(*index)
+    return trace
+
+
+BEGAN, WRITTEN = (1.0, "write_began", 7), (3.0, "written")
+
+
+def test_phases_when_asked_for_then_they_add_up() -> None:
+    trace = traced(BEGAN, WRITTEN, (7.0, "committed", 9))
+
     assert trace.phases(6, began_s=0.5, ended_s=8.0) == WritePhases(0.5, 2.0, 4.0, 1.0)
-    assert trace.phases(8, began_s=0.5, ended_s=8.0) == WritePhases(0.0, 0.0, 6.5, 1.0)  # unwritten
     assert trace.phases(10, began_s=0.5, ended_s=8.0) is None
 
 
 def test_phases_when_answered_before_the_commit_then_they_end_with_the_disk() -> None:
-    trace = LatencyTrace(Clock(lambda: 3.0))
-    trace.record_written(7, began_s=1.0)
+    trace = traced(BEGAN, WRITTEN)
+
     assert trace.phases(7, began_s=0.5, ended_s=3.0) == WritePhases(0.5, 2.0, 0.0, 0.0)
 
 
-def test_phases_when_a_majority_was_faster_than_this_disk_then_none_is_negative() -> None:
-    trace = LatencyTrace(SteppedClock())
-    trace.record_committed(3)
-    trace.record_written(3, began_s=0.0)
-    phases = trace.phases(3, began_s=0.0, ended_s=1e9)
-    assert phases is not None
-    assert min(phases) >= 0
+@pytest.mark.parametrize("later", [[], [WRITTEN]], ids=["still writing", "written"])
+def test_phases_when_others_commit_during_this_nodes_write_then_they_end_with_the_disk(later):
+    trace = traced(BEGAN, (2.0, "committed", 7), *later)
+
+    assert trace.phases(7, began_s=0.5, ended_s=4.0) == WritePhases(0.5, 1.0, 0.0, 2.0)
+
+
+@pytest.mark.parametrize("later", [[], [BEGAN], [BEGAN, WRITTEN]], ids=len)
+def test_phases_when_others_commit_before_this_nodes_write_then_all_was_queueing(later):
+    """A secondary can learn of an entry and of its commit at once, after a long script."""
+    trace = traced((0.75, "committed", 7), *later)
+
+    assert trace.phases(7, began_s=0.25, ended_s=4.0) == WritePhases(0.5, 0.0, 0.0, 3.25)
 
 
 def test_phases_when_the_entry_is_from_before_the_write_then_there_are_none() -> None:
     """A write that was refused has no entry. Its client may have written before, or never (index 0)."""
-    trace = LatencyTrace(SteppedClock())
-    trace.record_written(3, began_s=1.0)
-    trace.record_committed(3)
+    trace = traced(BEGAN, WRITTEN, (3.0, "committed", 7))
 
-    assert trace.phases(3, began_s=2.0, ended_s=9.0) is None
+    assert trace.phases(7, began_s=2.0, ended_s=9.0) is None
     assert trace.phases(0, began_s=2.0, ended_s=9.0) is None
 
 
 def test_phases_when_long_ago_then_they_are_forgotten() -> None:
     trace = LatencyTrace(SteppedClock())
     for index in range(2 * TRACED_BATCHES_MAX):
-        trace.record_written(index, 0.0)
+        trace.record_write_began(index)
+        trace.record_written()
         trace.record_committed(index)
     assert len(trace._written) == TRACED_BATCHES_MAX
