@@ -9,11 +9,9 @@ from __future__ import annotations
 import re
 import subprocess
 from collections.abc import Iterable, Sequence
-from itertools import filterfalse
 from pathlib import Path
 from typing import Final
 
-from kvstore.cli.manual_files import is_redirect
 from kvstore.commands.registry import COMMANDS
 from kvstore.health.codes import Code, Severity
 from kvstore.manual_links import MESSAGES_SECTION
@@ -149,14 +147,13 @@ def _problems_table() -> str:
 
 
 def _decisions_table() -> str:
-    """The ADRs that are in force, each with its title."""
+    """The ADRs, each with its title."""
     rows = []
-    for path in filterfalse(is_redirect, sorted(DOCS.glob("adr/*.md"))):
-        found = re.match(r"# (\d+)\. (.+)\n\nState: (.+)\n", path.read_text(encoding="utf-8"))
+    for path in sorted(DOCS.glob("adr/*.md")):
+        found = re.match(r"# (\d+)\. (.+)\n\nState: .+\n", path.read_text(encoding="utf-8"))
         assert found, f"{path.name} begins with neither its number and title nor its state"
-        number, title, state = found.groups()
-        if not state.startswith(("superseded", "merged")):
-            rows.append(f"- [{int(number)}. {title}](adr/{path.name})")
+        number, title = found.groups()
+        rows.append(f"- [{int(number)}. {title}](adr/{path.name})")
     return "\n".join(rows)
 
 

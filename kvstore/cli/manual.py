@@ -50,6 +50,8 @@ _SYNONYMS: Final = {
     "snapshot": "backup",
     "ttl": "expiry",
 }
+# Released pages name ADRs that were merged or superseded since. Each leads to its successor.
+_ADR_SUCCESSORS: Final = {5: 18, 7: 18, 8: 3, 10: 28, 11: 18, 14: 19, 16: 9}
 SHOWN_SECTIONS_MAX: Final = 3
 OTHER_SECTIONS_MAX: Final = 6
 
@@ -117,12 +119,12 @@ def _best_of_each_meaning(found: Sequence[Section], query: str) -> list[Section]
 def _find_page(typed: str) -> str | None:
     """The page with this path or name, also in the singular. Of an ADR, only the number counts."""
     name = _page_name(typed)
+    if adr := re.match(r"adr/([0-9]{1,4})\b", name):
+        number = int(adr[1])
+        prefix = f"adr/{_ADR_SUCCESSORS.get(number, number):04}-"
+        return next((page for page in pages() if page.startswith(prefix)), None)
     spellings = (name, f"{name}s", name.replace("-", "_"))
-    adr_prefix = f"{name.partition('-')[0]}-"
-    for page in pages():
-        if page in spellings or (name.startswith("adr/") and page.startswith(adr_prefix)):
-            return page
-    return None
+    return next((page for page in pages() if page in spellings), None)
 
 
 def _contents() -> str:

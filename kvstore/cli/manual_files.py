@@ -16,9 +16,4 @@ _PATTERNS: Final = (
 def manual_files(root: Path) -> list[str]:
     """Their paths from ``root``, which is a clone or the installed ``kvstore/manual/``."""
     paths = (path for pattern in _PATTERNS for path in sorted(root.glob(pattern)))
-    return [path.relative_to(root).as_posix() for path in paths if not is_redirect(path)]
-
-
-def is_redirect(path: Path) -> bool:
-    """Whether the file only links to a page's new name. Released pages link to the old one."""
-    return path.read_bytes().startswith(b"Moved to [")
+    return [path.relative_to(root).as_posix() for path in paths]

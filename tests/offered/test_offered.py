@@ -165,6 +165,16 @@ def test_files_that_others_may_name_are_there() -> None:
     assert not gone("page", lambda path: (ROOT / path).exists())
 
 
+def test_manual_shows_every_adr_that_was_offered_or_its_successor(capsys) -> None:
+    """Asking for a file's old name must show an ADR, not what a search for its words finds."""
+
+    def is_shown(path: str) -> bool:
+        status = cluster_manager.main(["manual", path])
+        return bool(re.match(r"# \d+\. ", capsys.readouterr().out)) and status == 0
+
+    assert not gone("adr", is_shown)
+
+
 # ---- On data of earlier versions ---------------------------------------------------------------
 
 

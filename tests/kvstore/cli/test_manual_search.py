@@ -18,8 +18,8 @@ PAGES = {
         "## Disk size\n\nEnough.\n"
     ),
     "docs/LOCKS.md": "# Locks\n\n## Lock size\n\nSmall, with TLS and logging.\n",
-    "docs/adr/0001-former.md": "Moved to [Names](0001-names.md).\n",
     "docs/adr/0001-names.md": "# Names\n",
+    "docs/adr/0018-one-loop.md": "# One loop\n",
     "deploy/alerts.yml": "# not a heading\ngroups:\n",
     "deploy/password": "secret",
 }
@@ -55,6 +55,8 @@ def test_manual_alone_lists_the_pages(show) -> None:
         ("lock", "docs/LOCKS.md"),
         ("adr/0001", "docs/adr/0001-names.md"),
         ("adr/0001-former", "docs/adr/0001-names.md"),
+        ("adr/1", "docs/adr/0001-names.md"),
+        ("docs/adr/0005-inline-work.md", "docs/adr/0018-one-loop.md"),
         ("../deploy/alerts.yml", "deploy/alerts.yml"),
     ],
 )
