@@ -485,25 +485,6 @@ def _proxy_memory(figures: Figures) -> str:
 # ---- Queues --------------------------------------------------------------------------------------
 
 
-def queue_commands_table(figures: Figures) -> str:
-    """Format the throughput and cost of each command that queues send."""
-    heads = ["", "requests/s", "as a multiple of SET", "of Redis", "primary, µs", "secondary, µs"]
-    columns = ("rps", "of_set", "of_redis", "primary_us", "secondary_us")
-    rows = []
-    for name, run in figures["commands"].items():
-        rps, *ratios, primary_us, secondary_us = (run[column] for column in columns)
-        rows.append(
-            [
-                name,
-                format_number(rps),
-                *map(str, ratios),
-                format_number(primary_us),
-                format_number(secondary_us),
-            ]
-        )
-    return markdown_table(heads, rows)
-
-
 def exactly_once_summary(figures: Figures) -> str:
     """Say what one client's latency is with ``kvstore.redis``, relative to redis-py."""
     ratios = {
@@ -816,7 +797,6 @@ TABLES: Final[Mapping[str, Callable[[Figures], str]]] = {
     "redis_clients": partial(failovers_table, clients=COMPARED | OTHER_CLIENTS, faults=FAULTS),
     "proxy": proxy_table,
     "queues": queues_table,
-    "queue_commands": queue_commands_table,
     "secondary": secondary_table,
     "exactly_once": exactly_once_table,
     "pipelines": pipelines_table,
