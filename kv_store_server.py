@@ -40,7 +40,6 @@ from typing import Final, TypeVar
 
 sys.path.append(str(Path(__file__).resolve().parent))  # PYTHONSAFEPATH leaves it out
 
-from kvstore import manual_links
 from kvstore.access.acl_file import read_first_users
 from kvstore.access.users import User
 from kvstore.handlers import replicated_config
@@ -93,6 +92,7 @@ from kvstore.state.state_db import StateDb
 from kvstore.state.state_machine import StoreMachine
 from kvstore.state.state_schema import StateDbError, keep_temporary_files_in
 from kvstore.state.store import PEER_AUTH_REQUIRED, KeyValueStore
+from kvstore.text import manual_links
 from kvstore.version import PROGRAM
 from raft.apply.witness import WitnessMachine
 from raft.core.config import NodeConfig

@@ -14,9 +14,9 @@ from typing import Final
 
 from kvstore.commands.registry import COMMANDS
 from kvstore.health.codes import Code, Severity
-from kvstore.manual_links import MESSAGES_SECTION
 from kvstore.settings import redis_directives
 from kvstore.settings.config import GROUPS
+from kvstore.text.manual_links import MESSAGES_SECTION
 
 DOCS: Final = Path(__file__).resolve().parent
 ROOT: Final = DOCS.parent

@@ -8,8 +8,8 @@ from typing import Final
 
 import pytest
 
-from kvstore import manual_links
 from kvstore.cli.manual import pages, search, show_manual
+from kvstore.text import manual_links
 from tests.support.program import ROOT, sources
 
 # docs/TROUBLESHOOTING.md, or docs/TROUBLESHOOTING.md ("A node is dead")

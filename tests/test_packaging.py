@@ -87,7 +87,7 @@ def test_installed_manual_is_whole_and_opens_at_the_sections_that_messages_name(
     named = re.findall(r"deploy/[\w.-]*\w", "".join((ROOT / name).read_text() for name in MANUAL))
     assert {name for name in named if (ROOT / name).is_file()} <= {*MANUAL}
 
-    ask = "from kvstore.manual_links import REBUILD; print(REBUILD)"
+    ask = "from kvstore.text.manual_links import REBUILD; print(REBUILD)"
     program, *arguments = shlex.split(installed.run(sys.executable, "-c", ask))
 
     assert "## Rebuild a node\n" in installed.run(installed.program(program), *arguments)

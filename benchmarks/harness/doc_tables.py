@@ -482,7 +482,7 @@ def _proxy_memory(figures: Figures) -> str:
     )
 
 
-# ---- Queues --------------------------------------------------------------------------------------
+# ---- Features, and queues ------------------------------------------------------------------------
 
 
 def exactly_once_summary(figures: Figures) -> str:

@@ -26,7 +26,6 @@ from dataclasses import dataclass, field, replace
 from ipaddress import ip_address
 from typing import Final, Protocol
 
-from kvstore import manual_links
 from kvstore.access.acl_file import read_first_users
 from kvstore.access.users import (
     User,
@@ -54,6 +53,7 @@ from kvstore.settings.config import Settings
 from kvstore.settings.passwords import DEFAULT_USER, read_passwords
 from kvstore.state.state_machine import StoreMachine
 from kvstore.state.store import USER
+from kvstore.text import manual_links
 from raft.util.clock import Clock
 
 log = logging.getLogger(__name__)

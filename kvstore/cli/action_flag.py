@@ -20,7 +20,7 @@ from kvstore.cli.parsing import (
 )
 from kvstore.cli.subcommands import COMMON_FLAGS, DATA_DIR_DEFAULT, FLAGS, SUBCOMMANDS
 from kvstore.client.terminal_output import ArgumentParser, print_text
-from kvstore.manual_links import SERVER_NAME
+from kvstore.text.manual_links import SERVER_NAME
 from kvstore.version import VERSION
 
 # The options that go with each action; True if the action needs the option.

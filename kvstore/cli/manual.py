@@ -20,8 +20,8 @@ from typing import Final
 
 from kvstore.cli.manual_files import manual_files
 from kvstore.client.terminal_output import print_text
-from kvstore.manual_links import CLUSTER, MANUAL_ROOT
 from kvstore.progress_reports import ManagerError
+from kvstore.text.manual_links import CLUSTER, MANUAL_ROOT
 
 _ROOT: Final = Path(MANUAL_ROOT)
 # Pages for developers, history and files to copy are found only where a user's page says less.

@@ -23,7 +23,7 @@ from kvstore.client.terminal_output import escaped_line, print_text, safe_consol
 from kvstore.commands.memory_report import Document, Progress, build_report
 from kvstore.manager.data_nodes import DataNodes
 from kvstore.manager.remote_cluster import ClusterOperator
-from kvstore.units import format_bytes
+from kvstore.text.units import format_bytes
 
 _NAME_CHARS_MAX: Final = 200  # of a key in a table; --json has all of it
 _USAGE_TITLES: Final = ("keys", "memory", "share", "no TTL")

@@ -33,7 +33,7 @@ from kvstore.client.terminal_output import (
     without_passwords,
 )
 from kvstore.manager.manager import BY_OTHER_MEANS
-from kvstore.manual_links import CLUSTER, SERVER, HelpFormatter
+from kvstore.text.manual_links import CLUSTER, SERVER, HelpFormatter
 from kvstore.version import VERSION
 
 HELP_WIDTH: Final = 78

@@ -22,16 +22,16 @@ from rich.segment import Segments
 from rich.table import Table
 from rich.text import Text
 
-from kvstore import manual_links
 from kvstore.cli.output import stdout_console
 from kvstore.client.terminal_output import escaped_line, print_text
 from kvstore.health.problems import from_json
+from kvstore.health.top_report import BusyClient, HotKey, Node, TopReport, Writes
 from kvstore.manager.data_nodes import DataNodes
 from kvstore.manager.remote_cluster import ClusterOperator
 from kvstore.manager.status_table import headline_lines, problem_lines
 from kvstore.progress_reports import ManagerError
-from kvstore.top_report import BusyClient, HotKey, Node, TopReport, Writes
-from kvstore.units import format_bytes, format_duration, format_latency
+from kvstore.text import manual_links
+from kvstore.text.units import format_bytes, format_duration, format_latency
 
 REFRESH_S: Final = 1.0
 KEY_WAIT_S: Final = 0.1

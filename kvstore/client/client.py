@@ -74,10 +74,10 @@ from kvstore.errors import (
     OutcomeUnknownError,
     SerialReusedError,
 )
-from kvstore.manual_links import cluster_command
 from kvstore.protocol.json_values import json_or_text, text_or_json_bytes
 from kvstore.protocol.replies import Reply
 from kvstore.settings.address import Address
+from kvstore.text.manual_links import cluster_command
 
 # One argument of a request, as a caller may write it; text becomes UTF-8.
 Argument = str | bytes | int

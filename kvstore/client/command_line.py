@@ -25,8 +25,8 @@ from kvstore.client.login import (
 )
 from kvstore.client.single_command import NEED_PROMPT, SCAN_COUNT_DEFAULT
 from kvstore.client.terminal_output import ArgumentParser, print_error
-from kvstore.manual_links import CLUSTER, MANUAL, HelpFormatter
 from kvstore.settings.address import Address, parse_host, parse_port
+from kvstore.text.manual_links import CLUSTER, MANUAL, HelpFormatter
 from kvstore.version import VERSION
 
 T = TypeVar("T")

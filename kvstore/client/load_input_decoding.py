@@ -22,8 +22,8 @@ from tempfile import TemporaryFile
 from typing import BinaryIO, Final
 
 from kvstore.client import rdb_file_reader
-from kvstore.manual_links import REDIS_CONF, SERVER, cluster_command
 from kvstore.settings.redis_directives import is_redis_conf
+from kvstore.text.manual_links import REDIS_CONF, SERVER, cluster_command
 
 _CHUNK_BYTES: Final = 1024**2
 _BEGINNING_BYTES: Final = 16

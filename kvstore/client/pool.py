@@ -29,8 +29,8 @@ from kvstore.errors import (
 )
 from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import ReplyParser, encode_request
+from kvstore.protocol.slot_map import SLOTS
 from kvstore.settings.address import Address
-from kvstore.slot_map import SLOTS
 from raft.transport.sockets import shutdown_socket
 from raft.util.json_input import parse_json
 

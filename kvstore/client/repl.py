@@ -21,7 +21,6 @@ from pathlib import Path
 from textwrap import fill, indent
 from typing import Final, cast
 
-from kvstore import manual_links
 from kvstore.client import UNSUITABLE_COMMANDS, KVStoreClient
 from kvstore.client.node_commands import execute_at, is_node_command, monitor
 from kvstore.client.prompt_transaction import TRANSACTION_COMMANDS, PromptTransaction
@@ -52,6 +51,7 @@ from kvstore.protocol.replies import (
 )
 from kvstore.protocol.unsupported_commands import MISSING_TOP_LEVEL_COMMANDS, module_hint
 from kvstore.settings.address import Address
+from kvstore.text import manual_links
 from raft.util.text_file import strip_bom
 
 HELP_WIDTH: Final = 100

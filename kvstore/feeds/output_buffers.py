@@ -25,7 +25,7 @@ from functools import partial
 from itertools import islice
 from typing import Final, NamedTuple, Protocol
 
-from kvstore.client_sockets import send_nonblocking_without_gil, sleep_unless_disconnected
+from kvstore.feeds.client_sockets import send_nonblocking_without_gil, sleep_unless_disconnected
 from kvstore.protocol.replies import REPLIES_BYTES_MAX, ChunkedBytes, Encoded, reply_size_bytes
 from raft.transport.sockets import SocketReader, send_nonblocking, shutdown_socket
 from raft.util.clock import Clock

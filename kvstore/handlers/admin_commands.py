@@ -19,7 +19,6 @@ from enum import StrEnum
 from threading import Semaphore
 from typing import Final, TypeVar
 
-from kvstore import manual_links
 from kvstore.errors import (
     BadRequestError,
     BusyError,
@@ -33,6 +32,7 @@ from kvstore.health.codes import Code
 from kvstore.health.node_checks import unready_reason
 from kvstore.health.problems import Problem, to_json
 from kvstore.protocol.replies import Argv, Reply
+from kvstore.protocol.slot_map import Shard
 from kvstore.service.backup_state import BackupState
 from kvstore.service.client import Client
 from kvstore.service.health_report import HealthReport, health_report
@@ -40,11 +40,11 @@ from kvstore.service.service import Service
 from kvstore.settings.address import Address, parse_host, parse_port
 from kvstore.settings.config import Settings
 from kvstore.settings.parsing import parse_node_id
-from kvstore.slot_map import Shard
 from kvstore.state.snapshots import SnapshotReader
 from kvstore.state.state_machine import StoreMachine
 from kvstore.state.state_schema import StateDbError
 from kvstore.state.store import KeyValueStore
+from kvstore.text import manual_links
 from kvstore.version import PROGRAM, WITNESS_LEVEL
 from raft.core.entries import encode_entries
 from raft.core.errors import NotLeaderError, RaftError

@@ -32,11 +32,11 @@ from kvstore.handlers.subcommands import Subcommand, SubcommandTable
 from kvstore.protocol.arguments import parse_int, printable
 from kvstore.protocol.keyless_command_checks import SWITCH_CHANNEL
 from kvstore.protocol.replies import Argv, Reply, SimpleString, Verbatim
+from kvstore.protocol.slot_map import SLOTS, Shard, ShardNode
 from kvstore.service.client import Client
 from kvstore.service.service import Service
 from kvstore.settings.address import Address
 from kvstore.settings.config import PEER_PORT_OFFSET
-from kvstore.slot_map import SLOTS, Shard, ShardNode
 from raft.core.membership import Member, MemberId, Membership
 from raft.core.ready import Role
 from raft.status import MemberStatus, NodeStatus

@@ -20,9 +20,9 @@ from kvstore.errors import BadRequestError, BusyError, MismatchError, NotYetKnow
 from kvstore.handlers.subcommands import Subcommand, SubcommandTable
 from kvstore.protocol.arguments import parse_int
 from kvstore.protocol.replies import OK, Argv, Reply
+from kvstore.protocol.slot_map import parse_shards
 from kvstore.service.client import Client
 from kvstore.service.service import Service
-from kvstore.slot_map import parse_shards
 from kvstore.state.migration import MIGRATION_KEY, MigrationState
 from kvstore.version import MIGRATION_LEVEL
 

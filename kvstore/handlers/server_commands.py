@@ -29,7 +29,6 @@ from kvstore.handlers.discovery_commands import (
 )
 from kvstore.handlers.info import info
 from kvstore.handlers.subcommands import Subcommand, SubcommandTable
-from kvstore.manual_links import cluster_command
 from kvstore.protocol.arguments import parse_canonical_int, parse_int, printable, syntax_error
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.glob_patterns import glob_match
@@ -37,6 +36,7 @@ from kvstore.protocol.replies import OK, Argv, Reply, SetReply, SimpleString
 from kvstore.service.client import Client
 from kvstore.service.rdb_saves import FILE_NAME
 from kvstore.state.rdb_writer import Dialect
+from kvstore.text.manual_links import cluster_command
 from raft.core.errors import AskAgainError, NoLeaderError, RaftError
 
 # ---- The server ----------------------------------------------------------------------------------

@@ -11,7 +11,6 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
-from kvstore import manual_links
 from kvstore.aliases import STATUS_MEMBERS
 from kvstore.health.codes import Code
 from kvstore.health.problems import (
@@ -23,6 +22,7 @@ from kvstore.health.problems import (
     version_problems,
 )
 from kvstore.health.reports import MemberReport, NodeReport, observed_problems
+from kvstore.text import manual_links
 from raft.util.aliases import alias_members
 
 _NO_PRIMARY: Final = "no primary is elected"

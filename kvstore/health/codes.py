@@ -9,7 +9,7 @@ from __future__ import annotations
 from enum import StrEnum
 from typing import Final
 
-from kvstore import manual_links as links
+from kvstore.text import manual_links as links
 
 
 class Severity(StrEnum):

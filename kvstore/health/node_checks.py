@@ -6,10 +6,10 @@ from collections.abc import Iterable, Iterator, Mapping
 from datetime import UTC, datetime
 from typing import Final, NamedTuple
 
-from kvstore import manual_links
 from kvstore.health.codes import Code
 from kvstore.health.problems import Problem, version_problems
-from kvstore.units import format_bytes, format_duration
+from kvstore.text import manual_links
+from kvstore.text.units import format_bytes, format_duration
 from raft.status import AlarmKind, MemberStatus, NodeStatus
 
 ROUND_TRIP_MS_MAX: Final = 1000  # to the primary. Above it, requests take many seconds

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
-from kvstore import manual_links
 from kvstore.aliases import NODE_REPORT_MEMBERS
 from kvstore.health.codes import Code
 from kvstore.health.problems import Problem, from_json
 from kvstore.settings.address import Address
+from kvstore.text import manual_links
 from raft.util.aliases import alias_members
 
 

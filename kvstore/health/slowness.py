@@ -12,11 +12,11 @@ from collections.abc import Iterator, Sequence
 from operator import itemgetter
 from typing import Final, NamedTuple
 
-from kvstore import manual_links
 from kvstore.health.codes import OUTAGES, Code
 from kvstore.health.problems import Problem
-from kvstore.top_report import Cause, Node
-from kvstore.units import format_bytes, format_duration, format_latency
+from kvstore.health.top_report import Cause, Node
+from kvstore.text import manual_links
+from kvstore.text.units import format_bytes, format_duration, format_latency
 
 SLOW_SYNC_MS: Final = 20  # a spinning disk takes about 10
 SLOW_ROUND_TRIP_MS: Final = 20

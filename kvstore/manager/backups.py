@@ -13,12 +13,12 @@ from pathlib import Path
 from typing import BinaryIO, Final
 
 from kvstore.manager.node_client import REPLY_BYTES_MAX, connect_node, parse_reply
-from kvstore.manual_links import cluster_command
 from kvstore.progress_reports import ManagerError, Report, pluralize
 from kvstore.settings.address import Address
 from kvstore.state.log_replay import apply_log
 from kvstore.state.snapshots import verify_backup
 from kvstore.state.state_schema import StateDbError
+from kvstore.text.manual_links import cluster_command
 from raft.core.errors import NewerProgramNeededError
 from raft.storage.disk import create_owner_only_file, sync, sync_directory
 

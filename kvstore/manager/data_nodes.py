@@ -11,9 +11,9 @@ from kvstore.errors import ForbiddenError, KVError
 from kvstore.health.reports import NodeReport
 from kvstore.manager.node_client import current_login
 from kvstore.manager.remote_cluster import COMMAND_TIMEOUT_S, ClusterOperator
-from kvstore.manual_links import cluster_command
 from kvstore.progress_reports import ManagerError
 from kvstore.protocol.replies import Argv
+from kvstore.text.manual_links import cluster_command
 from kvstore.version import VERSION
 from raft.util.json_input import parse_json
 

@@ -24,13 +24,13 @@ from kvstore.client.login import LOGIN_VARIABLES, Login
 from kvstore.manager.acl_users import check_login_to_new_cluster, login_for
 from kvstore.manager.node_client import use_login
 from kvstore.manager.ports import find_free_ports, is_port_free
-from kvstore.manual_links import SERVER, cluster_command
 from kvstore.node.host_checks import RECORD_NAME
 from kvstore.progress_reports import ClusterBusyError, ManagerError, pluralize
 from kvstore.settings.address import PORT_MAX, Address
 from kvstore.settings.config import PEER_PORT_OFFSET, ConfigError
 from kvstore.settings.parsing import SINGLE_NODE, merged_flags, parse_settings
 from kvstore.settings.validation import check_files, check_socket_path
+from kvstore.text.manual_links import SERVER, cluster_command
 from raft.core.membership import VOTERS_MAX
 from raft.storage.disk import sync, sync_directory
 from raft.util.aliases import alias_members

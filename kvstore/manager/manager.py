@@ -46,7 +46,6 @@ from kvstore.manager.remote_cluster import (
     quorum_risk,
 )
 from kvstore.manager.status import collect_status
-from kvstore.manual_links import SERVER_NAME, cluster_command
 from kvstore.node.host_checks import (
     RECORD_NAME,
     data_dir_of_port_owner,
@@ -58,6 +57,7 @@ from kvstore.node.unused_data_dirs import unused_data_in
 from kvstore.progress_reports import ClusterBusyError, ManagerError, Report, pluralize, silent
 from kvstore.settings.address import Address
 from kvstore.settings.config import EXIT_CONFIG, EXIT_REMOVED, PEER_PORT_OFFSET
+from kvstore.text.manual_links import SERVER_NAME, cluster_command
 from raft.util.aliases import alias_members
 
 BASE_PORT_DEFAULT: Final = 6379

@@ -11,10 +11,10 @@ from typing import Final
 
 from kvstore.client.login import Login
 from kvstore.errors import AccessError, NoPrimaryError
-from kvstore.manual_links import cluster_command
 from kvstore.progress_reports import ManagerError
 from kvstore.protocol.parser import quoted
 from kvstore.settings.address import Address
+from kvstore.text.manual_links import cluster_command
 from raft.transport.sockets import dial
 from raft.util.json_input import parse_json
 

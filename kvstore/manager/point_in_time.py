@@ -14,7 +14,6 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
-from kvstore import manual_links
 from kvstore.client import KVStoreClient
 from kvstore.client.loader import LARGE_VALUE_TIMEOUT_S
 from kvstore.client.login import Login
@@ -47,6 +46,7 @@ from kvstore.state.point_in_time import (
 )
 from kvstore.state.state_schema import StateDbError
 from kvstore.state.store import KeyValueStore
+from kvstore.text import manual_links
 from raft.core.errors import NewerProgramNeededError
 from raft.storage.disk import sync_directory
 from raft.storage.wal_format import CorruptLogError, DataDirError

@@ -13,7 +13,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
-from kvstore import manual_links
 from kvstore.aliases import OPERATOR_KEYWORDS, OPERATOR_MEMBERS
 from kvstore.health.cluster_checks import ClusterStatus, able_voters, outage
 from kvstore.health.codes import Code
@@ -28,6 +27,7 @@ from kvstore.manager.status_table import health_summary
 from kvstore.progress_reports import ManagerError, Report, pluralize, silent
 from kvstore.settings.address import Address
 from kvstore.settings.config import ConfigError
+from kvstore.text import manual_links
 from raft.util.aliases import alias_members, old_keywords
 
 START_TIMEOUT_S: Final = 60.0

@@ -11,13 +11,13 @@ from rich.console import Group
 from rich.table import Table
 from rich.text import Text
 
-from kvstore import manual_links
 from kvstore.client.terminal_output import escaped, escaped_line
 from kvstore.health.cluster_checks import ClusterStatus, cluster_headline, outage
 from kvstore.health.codes import Severity
 from kvstore.health.problems import Problem
 from kvstore.health.reports import NodeReport
 from kvstore.manager.timestamps import local_datetime
+from kvstore.text import manual_links
 
 _GOOD: Final = "green"
 _DOUBTFUL: Final = "yellow"

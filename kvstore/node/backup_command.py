@@ -20,9 +20,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from kvstore import manual_links
 from kvstore.node.child_process import run_supervised
 from kvstore.service.service import Service
+from kvstore.text import manual_links
 
 log = logging.getLogger(__name__)
 

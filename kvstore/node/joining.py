@@ -38,7 +38,6 @@ from kvstore.commands.request_parser import RequestParser
 from kvstore.commands.text_protocol import encode_line
 from kvstore.errors import AccessError, BusyError, KVError, NoPrimaryError
 from kvstore.handlers import admin_commands
-from kvstore.manual_links import cluster_command
 from kvstore.node import unused_data_dirs
 from kvstore.node.host_checks import is_being_restored, recorded_ports
 from kvstore.protocol.arguments import encode_arg
@@ -52,6 +51,7 @@ from kvstore.state.state_db import StateDb
 from kvstore.state.state_machine import restore_backup
 from kvstore.state.state_schema import StateDbError
 from kvstore.state.store import USER
+from kvstore.text.manual_links import cluster_command
 from kvstore.version import PROGRAM
 from raft.core.membership import Identity, Member, new_id
 from raft.driver.bootstrap import bootstrap_cluster, reset_log_after

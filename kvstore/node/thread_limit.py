@@ -17,7 +17,7 @@ import threading
 from pathlib import Path
 from typing import Final
 
-from kvstore import cgroups
+from kvstore.settings import cgroups
 from raft.util.clock import REAL_CLOCK, Clock
 
 RESERVE_MAX: Final = 128

@@ -21,11 +21,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from kvstore import manual_links
 from kvstore.node.host_checks import RECORD_NAME
 from kvstore.settings.config import Settings
 from kvstore.settings.parsing import node_name_from_address
 from kvstore.settings.validation import is_local_address
+from kvstore.text import manual_links
 from raft.storage.wal_format import DataDirError, decode_identity, is_witness_identity
 
 

@@ -22,7 +22,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
-from kvstore import manual_links
 from kvstore.errors import KVError, NoPrimaryError, NotPrimaryError
 from kvstore.handlers import admin_commands
 from kvstore.handlers.admin_commands import NodeRole
@@ -36,6 +35,7 @@ from kvstore.settings.config import EXIT_CONFIG, EXIT_REMOVED
 from kvstore.settings.passwords import PasswordFileError
 from kvstore.state.state_db import StateDb
 from kvstore.state.store import PEER_AUTH_REQUIRED
+from kvstore.text import manual_links
 from kvstore.version import DATABASES_LEVEL
 from raft.core.errors import RaftError
 from raft.core.membership import Member

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from kvstore import manual_links
+from kvstore.text import manual_links
 
 
 def _categories_by_name(table: Mapping[str, str]) -> dict[str, frozenset[str]]:

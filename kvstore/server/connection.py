@@ -28,10 +28,10 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, Protocol, TypeVar, TypeVarTuple, cast
 
-from kvstore.client_sockets import receive_some, wait_readable
 from kvstore.commands import registry
 from kvstore.commands.request_parser import RequestParser
 from kvstore.errors import KVError, NoPrimaryError, NotPrimaryError
+from kvstore.feeds.client_sockets import receive_some, wait_readable
 from kvstore.feeds.output_buffers import DuplexSocket, coalesce_replies
 from kvstore.node.client_pacers import ClientPacers
 from kvstore.protocol import resp

@@ -18,9 +18,9 @@ from pathlib import Path
 from typing import Final
 
 from kvstore.aliases import SERVER_KEYWORDS, SERVER_MEMBERS
-from kvstore.client_sockets import wait_readable
 from kvstore.commands import text_protocol
 from kvstore.errors import AccessError
+from kvstore.feeds.client_sockets import wait_readable
 from kvstore.handlers.script_commands import ScriptCaller
 from kvstore.protocol import resp
 from kvstore.server import reserved_connections

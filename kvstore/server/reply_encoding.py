@@ -16,7 +16,6 @@ from kvstore.errors import (
     NotPrimaryError,
     StaleAdmissionError,
 )
-from kvstore.manual_links import cluster_command
 from kvstore.protocol import resp
 from kvstore.protocol.replies import (
     REPLIES_BYTES_MAX,
@@ -34,6 +33,7 @@ from kvstore.state.batch_sessions import BatchExpiredError, ResumeError
 from kvstore.state.local.slow_log import truncated_args
 from kvstore.state.migration import WritesPausedError
 from kvstore.state.store import Result
+from kvstore.text.manual_links import cluster_command
 
 # Reply types that are never large. They are the most common, so they are checked first.
 _SMALL: Final = frozenset({SimpleString, int, type(None)})

@@ -22,9 +22,9 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import Final
 
-from kvstore.client_sockets import wait_readable
 from kvstore.commands import registry
 from kvstore.errors import KVError
+from kvstore.feeds.client_sockets import wait_readable
 from kvstore.protocol.parser import ParsedRequest
 from kvstore.protocol.replies import Argv
 from kvstore.server import admission

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from kvstore.slot_map import Shard
+from kvstore.protocol.slot_map import Shard
 from kvstore.state.entry_payload import encode_payload
 from kvstore.state.internal_entries import ADVERTISED_MASTER
 from kvstore.state.migration import MIGRATION_KEY, MigrationState

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from functools import cached_property
 
 from kvstore.access.access_control import is_loopback
-from kvstore.client_sockets import sleep_unless_disconnected
+from kvstore.feeds.client_sockets import sleep_unless_disconnected
 from kvstore.settings.address import Address
 from raft.transport.event_loop import EventLoop
 from raft.transport.poll import HANGUP

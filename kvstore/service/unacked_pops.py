@@ -6,8 +6,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from kvstore.client_sockets import await_arrival, has_arrived, is_reply_lost, reset_on_close
 from kvstore.feeds.blocking.pop_acks import Delivery, PopAcks
+from kvstore.feeds.client_sockets import await_arrival, has_arrived, is_reply_lost, reset_on_close
 from kvstore.feeds.output_buffers import OutputBuffer
 from kvstore.protocol.batch_tag import BatchTag
 from kvstore.protocol.replies import reply_size_bytes

@@ -13,7 +13,7 @@ from typing import Final
 
 from kvstore.errors import BadRequestError
 from kvstore.protocol.arguments import INT64_MAX, parse_int, printable
-from kvstore.units import parse_size
+from kvstore.text.units import parse_size
 
 # Parses a value and returns it as CONFIG GET shows it. Raises ValueError with Redis' error text.
 ValueParser = Callable[[bytes], str]

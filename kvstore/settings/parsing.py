@@ -30,7 +30,6 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Final, NamedTuple, NoReturn
 
-from kvstore.manual_links import MANUAL, HelpFormatter
 from kvstore.protocol.keyspace_events import parse_event_classes
 from kvstore.settings import container, redis_conf
 from kvstore.settings.address import Address, parse_host, parse_port
@@ -54,7 +53,8 @@ from kvstore.settings.redis_conf import Directive
 from kvstore.settings.redis_directives import is_directive, is_redis_conf, translate
 from kvstore.settings.toml_errors import explain_syntax_error
 from kvstore.settings.validation import check_setting_conflicts, is_local_address
-from kvstore.units import parse_size
+from kvstore.text.manual_links import MANUAL, HelpFormatter
+from kvstore.text.units import parse_size
 from kvstore.version import VERSION
 from raft.util.text_file import read_text
 

@@ -8,7 +8,6 @@ import sys
 from pathlib import Path
 from typing import Final
 
-from kvstore.manual_links import IMPORT, cluster_command
 from kvstore.protocol.arguments import DATABASES_MAX
 from kvstore.settings.address import PORT_MAX
 from kvstore.settings.config import (
@@ -23,6 +22,7 @@ from kvstore.settings.config import (
     Settings,
 )
 from kvstore.settings.passwords import PasswordFileError, read_passwords, why_unreadable
+from kvstore.text.manual_links import IMPORT, cluster_command
 from raft.transport.tls import CertificateError, Certificates
 
 SOCKET_PATH_BYTES_MAX: Final = 103 if sys.platform == "darwin" else 107

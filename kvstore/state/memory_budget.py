@@ -19,7 +19,7 @@ from functools import cache
 from pathlib import Path
 from typing import Final
 
-from kvstore import cgroups
+from kvstore.settings import cgroups
 from kvstore.settings.validation import tiny_memory_warning
 from raft.core.log import WINDOW_BYTES_MAX
 

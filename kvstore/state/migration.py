@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from kvstore.errors import KVError, MovedAwayError, StaleAdmissionError
-from kvstore.slot_map import Shard, parse_shards
+from kvstore.protocol.slot_map import Shard, parse_shards
 
 MIGRATION_KEY: Final = b"handover"  # the name of the system key
 

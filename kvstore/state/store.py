@@ -66,8 +66,8 @@ from kvstore.protocol.replies import (
     without_traceback,
 )
 from kvstore.protocol.resp import OK_LINE
+from kvstore.protocol.slot_map import Shard
 from kvstore.settings.passwords import DEFAULT_USER
-from kvstore.slot_map import Shard
 from kvstore.state.batch_sessions import KeptReply, encode_kept
 from kvstore.state.dry_run import check_transaction, is_write_on_keys, only_first_may_not_fit
 from kvstore.state.entry_payload import (

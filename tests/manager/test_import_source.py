@@ -16,8 +16,8 @@ from kvstore.manager.migration.redis_connection import read_dump, value_digest
 from kvstore.manager.migration.redis_import import SkippedKeys
 from kvstore.progress_reports import ManagerError
 from kvstore.protocol.replies import Reply
+from kvstore.protocol.slot_map import SLOTS
 from kvstore.settings.address import Address
-from kvstore.slot_map import SLOTS
 
 HALF = SLOTS // 2
 REPLICA = {

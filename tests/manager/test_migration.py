@@ -29,7 +29,7 @@ from kvstore.manager.migration.preflight import PreflightReport, unreachable_tar
 from kvstore.manager.migration.target_store import TargetStore
 from kvstore.manager.ports import find_free_ports
 from kvstore.progress_reports import ManagerError
-from kvstore.slot_map import SLOTS
+from kvstore.protocol.slot_map import SLOTS
 from tests.support.cluster import SHORT_TIMERS, Cluster, eventually
 from tests.support.rdb_values import VALUES
 

@@ -11,13 +11,13 @@ import pytest
 from rich.console import Console
 
 from cluster_manager import main
-from kvstore import manual_links
 from kvstore.health.cluster_checks import ClusterStatus, find_primary, summarize
 from kvstore.health.codes import Code
 from kvstore.health.problems import Problem, from_json, to_json
 from kvstore.health.reports import MemberReport, NodeReport
 from kvstore.manager.remote_cluster import ClusterOperator, quorum_risk
 from kvstore.manager.status_table import health_summary, render_status
+from kvstore.text import manual_links
 
 COLUMNS = 80
 

@@ -1,1 +1,1 @@
-"""TOP: why the cluster is slow. ``kvstore/top_report.py`` describes its reply."""
+"""TOP: why the cluster is slow. ``kvstore/health/top_report.py`` describes its reply."""

@@ -23,13 +23,7 @@ from kvstore.handlers.top.node_activity import (
 from kvstore.handlers.top.visibility import Visibility
 from kvstore.health.problems import to_json
 from kvstore.health.slowness import Evidence, Incident, likely_cause
-from kvstore.protocol.arguments import decode_arg
-from kvstore.protocol.replies import Argv, Reply
-from kvstore.service.activity.recent import TOOL_COMMANDS, WINDOW_S
-from kvstore.service.client import Client
-from kvstore.service.health_report import health_report
-from kvstore.state.local.slow_log import SlowLogEntry, merge_slow_logs, truncated_arg
-from kvstore.top_report import (
+from kvstore.health.top_report import (
     BlockedClients,
     BusyClient,
     Command,
@@ -40,6 +34,12 @@ from kvstore.top_report import (
     TopReport,
     Writes,
 )
+from kvstore.protocol.arguments import decode_arg
+from kvstore.protocol.replies import Argv, Reply
+from kvstore.service.activity.recent import TOOL_COMMANDS, WINDOW_S
+from kvstore.service.client import Client
+from kvstore.service.health_report import health_report
+from kvstore.state.local.slow_log import SlowLogEntry, merge_slow_logs, truncated_arg
 
 ROWS_SHOWN_MAX: Final = 10  # of clients, keys and blocked clients
 _TOOL_READS: Final = ("SCAN", "TYPE", "PTTL", "MEMORY")

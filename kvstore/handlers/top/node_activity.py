@@ -15,6 +15,7 @@ from operator import attrgetter, itemgetter
 from typing import Final, NamedTuple, NotRequired, TypedDict, TypeVar, cast
 
 from kvstore.commands import registry
+from kvstore.health.top_report import Node, Writes
 from kvstore.protocol.arguments import decode_arg
 from kvstore.protocol.replies import Argv
 from kvstore.service.activity.recent import TOOL_COMMANDS, WINDOW_S, Interval, RequestSample
@@ -23,7 +24,6 @@ from kvstore.service.cluster_query import ClusterQuery
 from kvstore.service.service import Service
 from kvstore.state.entry_payload import decode_argvs, encode_argvs
 from kvstore.state.local.slow_log import SlowLogEntry, truncated_arg, truncated_args
-from kvstore.top_report import Node, Writes
 from raft.util.json_input import parse_json
 
 ROWS_MAX: Final = 100  # of each list; more than are shown, because nodes add up and the ACL hides

@@ -16,8 +16,8 @@ from kvstore.manager.migration.shard_router import ShardRouter, is_transient
 from kvstore.progress_reports import ManagerError, Report, pluralize
 from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import encode_request
+from kvstore.protocol.slot_map import Shard
 from kvstore.settings.address import Address
-from kvstore.slot_map import Shard
 
 SCAN_PASSES_MAX: Final = 10
 # A server with at least this many keys whose SCAN shows less than half of them hides the others, as

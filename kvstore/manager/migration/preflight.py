@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any, Final, NamedTuple, cast
 
-from kvstore import manual_links
 from kvstore.client.pool import parse_json_reply
 from kvstore.errors import KVError
 from kvstore.manager.migration.source_cluster import SourceCluster
 from kvstore.manager.migration.target_store import TargetStore
 from kvstore.progress_reports import pluralize
+from kvstore.text import manual_links
 
 OLDEST_VERSION: Final = (7, 0)  # whose dumps are like ours
 

@@ -18,8 +18,8 @@ from kvstore.errors import BadRequestError, BusyError, KVError, NoPrimaryError, 
 from kvstore.manager.migration.redis_connection import RedisConnection
 from kvstore.progress_reports import ManagerError
 from kvstore.protocol.replies import Reply
+from kvstore.protocol.slot_map import SLOTS, Shard, ShardNode, parse_shards
 from kvstore.settings.address import Address
-from kvstore.slot_map import SLOTS, Shard, ShardNode, parse_shards
 
 RETRY_TIMEOUT_S: Final = 60.0  # for a failover, or migrating slots
 RETRY_DELAY_S: Final = 0.1

@@ -7,8 +7,8 @@ from http import HTTPStatus
 from pathlib import Path
 from urllib.parse import parse_qsl
 
-from kvstore.manual_links import MANUAL_ROOT
 from kvstore.server.http.base_handler import BaseHttpHandler, HttpError
+from kvstore.text.manual_links import MANUAL_ROOT
 
 
 def handle(request: BaseHttpHandler, query: str) -> None:

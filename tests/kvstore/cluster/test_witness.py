@@ -14,7 +14,6 @@ import pytest
 import redis
 
 from cluster_manager import ClusterManager, ManagerError
-from kvstore import manual_links
 from kvstore.client import KVStoreClient
 from kvstore.errors import BadRequestError, NotPrimaryError
 from kvstore.manager.ports import find_free_ports
@@ -23,6 +22,7 @@ from kvstore.node.backup_schedule import is_backup_node
 from kvstore.progress_reports import silent
 from kvstore.settings.config import EXIT_CONFIG, ConfigError
 from kvstore.settings.parsing import parse_settings
+from kvstore.text import manual_links
 from raft.core.membership import Identity, Member
 from raft.status import MemberStatus, NodeStatus
 from tests.support.cluster import SHORT_TIMERS, Cluster, Process

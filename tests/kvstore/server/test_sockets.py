@@ -8,8 +8,8 @@ from contextlib import suppress
 
 import pytest
 
-from kvstore import client_sockets
-from kvstore.client_sockets import await_arrival, has_arrived, is_reply_lost, reset_on_close
+from kvstore.feeds import client_sockets
+from kvstore.feeds.client_sockets import await_arrival, has_arrived, is_reply_lost, reset_on_close
 from raft.transport.sockets import listen
 from raft.util.libc import IS_LINUX
 from tests.raft.support.waits import WAIT_TIMEOUT_S

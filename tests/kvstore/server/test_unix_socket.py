@@ -17,7 +17,7 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from kvstore.client_sockets import await_arrival, is_reply_lost
+from kvstore.feeds.client_sockets import await_arrival, is_reply_lost
 from kvstore.manager.local_node_registry import LocalNodes
 from kvstore.protocol.resp import encode_request
 from kvstore.server.listener import TCPServer

@@ -15,8 +15,8 @@ from kvstore.data.engine.dirty_rows import Table
 from kvstore.errors import MovedAwayError
 from kvstore.feeds import migration_changes
 from kvstore.protocol.replies import Reply
+from kvstore.protocol.slot_map import SLOTS, Shard, ShardNode, parse_shards
 from kvstore.server.listener import TCPServer
-from kvstore.slot_map import SLOTS, Shard, ShardNode, parse_shards
 from kvstore.state.entry_payload import NO_ENVELOPE, encode_payload
 from kvstore.state.migration import MIGRATION_KEY, MigrationState, WritesPausedError
 from kvstore.state.state_machine import StoreMachine

@@ -1,4 +1,4 @@
-// The status page's section "Why is it slow?", from /top.json: see kvstore/top_report.py.
+// The status page's section "Why is it slow?", from /top.json: see kvstore/health/top_report.py.
 "use strict";
 
 const PHASES = {

@@ -15,11 +15,11 @@ import pytest
 
 from kvstore.access.users import new_user, with_rules
 from kvstore.manager.ports import find_free_ports
+from kvstore.protocol.slot_map import SLOTS, Shard, ShardNode
 from kvstore.server.connection_limit import SLOTS_MAX, ConnectionSlot
 from kvstore.server.http.server import HttpServer
 from kvstore.service.client import Client
 from kvstore.settings.parsing import parse_settings
-from kvstore.slot_map import SLOTS, Shard, ShardNode
 from kvstore.state.migration import MIGRATION_KEY, MigrationState
 from kvstore.state.store import USER
 from kvstore.version import PROGRAM

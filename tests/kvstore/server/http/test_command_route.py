@@ -13,7 +13,7 @@ from unittest.mock import Mock
 import pytest
 
 from kvstore.access.users import new_user, with_rules
-from kvstore.client_sockets import reset_on_close
+from kvstore.feeds.client_sockets import reset_on_close
 from kvstore.server.connection_limit import SLOTS_MAX
 from kvstore.server.http import command_route
 from kvstore.server.http.server import HttpServer

@@ -14,12 +14,12 @@ from pathlib import Path
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from kvstore import manual_links
 from kvstore.manager.backups import verify
 from kvstore.manager.ports import find_free_ports
 from kvstore.service.backup_state import BackupState
 from kvstore.service.stats import Sample, merge_histories
-from kvstore.units import format_bytes, format_latency
+from kvstore.text import manual_links
+from kvstore.text.units import format_bytes, format_latency
 from tests.kvstore.server.test_server import exchange
 from tests.support.browser import CHROMIUM, Browser
 from tests.support.cluster import SHORT_TIMERS, Cluster

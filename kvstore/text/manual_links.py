@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
-_ROOT: Final = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
+_ROOT: Final = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 _INSTALLED_MANUAL: Final = os.path.join(_ROOT, "kvstore", "manual")
 # The directory with README.md and docs/.
 MANUAL_ROOT: Final = _INSTALLED_MANUAL if os.path.isdir(_INSTALLED_MANUAL) else _ROOT

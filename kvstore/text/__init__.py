@@ -1,0 +1,1 @@
+"""Parts of messages: manual links, durations and sizes."""
