@@ -482,7 +482,7 @@ def _proxy_memory(figures: Figures) -> str:
     )
 
 
-# ---- Features, and queues ------------------------------------------------------------------------
+# ---- Single features -----------------------------------------------------------------------------
 
 
 def exactly_once_summary(figures: Figures) -> str:
@@ -576,6 +576,9 @@ QUEUE_COLUMNS: Final[Mapping[str, Callable[[Figures], str]]] = {
     "worker exits": lambda run: f"{run['ended']:,}",
     "longest pause": lambda run: f"{run['pause_s']:.1f} s",
 }
+
+
+# ---- Queues --------------------------------------------------------------------------------------
 
 
 def queues_table(figures: Figures) -> str:
