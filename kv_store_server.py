@@ -91,7 +91,8 @@ from kvstore.state.memory_budget import cache_bytes, use_one_malloc_arena
 from kvstore.state.state_db import StateDb
 from kvstore.state.state_machine import StoreMachine
 from kvstore.state.state_schema import StateDbError, keep_temporary_files_in
-from kvstore.state.store import PEER_AUTH_REQUIRED, KeyValueStore
+from kvstore.state.store import KeyValueStore
+from kvstore.state.system_keys import PEER_AUTH_REQUIRED
 from kvstore.text import manual_links
 from kvstore.version import PROGRAM
 from raft.apply.witness import WitnessMachine

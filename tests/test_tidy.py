@@ -84,6 +84,8 @@ PURE: Final = (
     *("kvstore.commands", "kvstore.data", "kvstore.protocol", "kvstore.errors", "kvstore.health"),
     *("kvstore.feeds.pubsub", "kvstore.scripts.prefetch"),
     *("kvstore.state.eviction", "kvstore.state.sessions", "kvstore.state.entry_payload"),
+    *("kvstore.state.system_keys", "kvstore.state.unacked_pops"),
+    "kvstore.state.forwarded_script_entries",
     *(
         "kvstore.state.store",
         "raft.apply.hash_check",

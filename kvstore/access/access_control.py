@@ -52,7 +52,7 @@ from kvstore.protocol.would_block import WouldBlockError
 from kvstore.settings.config import Settings
 from kvstore.settings.passwords import DEFAULT_USER, read_passwords
 from kvstore.state.state_machine import StoreMachine
-from kvstore.state.store import USER
+from kvstore.state.system_keys import USER
 from kvstore.text import manual_links
 from raft.util.clock import Clock
 

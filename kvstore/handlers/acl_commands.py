@@ -27,7 +27,7 @@ from kvstore.service.cluster_query import ClusterQuery
 from kvstore.service.service import Service
 from kvstore.settings.passwords import DEFAULT_USER
 from kvstore.state.entry_payload import decode_argvs, encode_argvs
-from kvstore.state.store import USER
+from kvstore.state.system_keys import USER
 from kvstore.version import USERS_LEVEL
 
 log = logging.getLogger(__name__)

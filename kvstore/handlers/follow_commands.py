@@ -11,7 +11,7 @@ from kvstore.feeds.change_feed import Watcher
 from kvstore.protocol.arguments import parse_canonical_int
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.service.client import Client
-from kvstore.state.store import CHANGES_KEPT
+from kvstore.state.system_keys import CHANGES_KEPT
 from kvstore.version import USERS_LEVEL
 
 _SINCE: Final = b"SINCE"

@@ -25,7 +25,7 @@ from kvstore.service.cluster_query import ClusterQuery
 from kvstore.service.service import Service
 from kvstore.state import function_libraries
 from kvstore.state.function_libraries import Library
-from kvstore.state.store import LIBRARIES
+from kvstore.state.system_keys import LIBRARIES
 from kvstore.version import FUNCTIONS_LEVEL
 
 

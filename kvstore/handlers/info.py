@@ -48,7 +48,7 @@ from kvstore.service.service import REDIS_VERSION, Service
 from kvstore.service.stats import quantile_us
 from kvstore.state.function_libraries import decode_libraries
 from kvstore.state.memory_budget import physical_memory_bytes
-from kvstore.state.store import LIBRARIES
+from kvstore.state.system_keys import LIBRARIES
 from kvstore.version import PROGRAM
 from raft.core.membership import Member
 from raft.status import MemberStatus, NodeStatus

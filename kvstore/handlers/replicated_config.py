@@ -26,7 +26,7 @@ from kvstore.service.service import Service
 from kvstore.settings.config import ConfigError
 from kvstore.state.entry_payload import decode_argvs, encode_argvs
 from kvstore.state.local.apply_observers import SystemKeyObserver
-from kvstore.state.store import SETTINGS
+from kvstore.state.system_keys import SETTINGS
 from kvstore.version import SETTINGS_LEVEL
 from raft.core.errors import AskAgainError, NoLeaderError
 

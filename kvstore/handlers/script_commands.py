@@ -24,7 +24,8 @@ from kvstore.service.cluster_query import ClusterQuery
 from kvstore.service.service import Service
 from kvstore.state.entry_payload import NO_ENVELOPE
 from kvstore.state.state_machine import write_results
-from kvstore.state.store import SCRIPT, SCRIPTS_FLUSHED, KeyValueStore
+from kvstore.state.store import KeyValueStore
+from kvstore.state.system_keys import SCRIPT, SCRIPTS_FLUSHED
 from kvstore.version import KILL_LEVEL, LOADED_SCRIPTS_LEVEL
 
 SCRIPTS_NEED_RESP: Final = "scripts need Redis' protocol: use redis-cli"

@@ -50,7 +50,7 @@ from kvstore.state.internal_entries import bootstrap_payloads
 from kvstore.state.state_db import StateDb
 from kvstore.state.state_machine import restore_backup
 from kvstore.state.state_schema import StateDbError
-from kvstore.state.store import USER
+from kvstore.state.system_keys import USER
 from kvstore.text.manual_links import cluster_command
 from kvstore.version import PROGRAM
 from raft.core.membership import Identity, Member, new_id

@@ -34,7 +34,7 @@ from kvstore.settings.address import Address
 from kvstore.settings.config import EXIT_CONFIG, EXIT_REMOVED
 from kvstore.settings.passwords import PasswordFileError
 from kvstore.state.state_db import StateDb
-from kvstore.state.store import PEER_AUTH_REQUIRED
+from kvstore.state.system_keys import PEER_AUTH_REQUIRED
 from kvstore.text import manual_links
 from kvstore.version import DATABASES_LEVEL
 from raft.core.errors import RaftError

@@ -13,7 +13,7 @@ from collections import OrderedDict
 from typing import Final
 
 from kvstore.state.state_machine import StoreMachine
-from kvstore.state.store import SCRIPT, SCRIPTS_FLUSHED
+from kvstore.state.system_keys import SCRIPT, SCRIPTS_FLUSHED
 
 # Limits for loaded and for EVAL scripts, separately. The oldest are evicted.
 SCRIPTS_MAX: Final = 10_000

@@ -34,7 +34,8 @@ from kvstore.protocol.arguments import DATABASES_MAX
 from kvstore.protocol.replies import Argv
 from kvstore.scripts.script_cache import SCRIPTS_BYTES_MAX, SCRIPTS_MAX, ScriptCache
 from kvstore.state.state_machine import StoreMachine
-from kvstore.state.store import LIBRARIES, KeyValueStore
+from kvstore.state.store import KeyValueStore
+from kvstore.state.system_keys import LIBRARIES
 from kvstore.state.transactions import ReadVersion
 
 KeysByDatabase = Mapping[int, Sequence[bytes]]  # a key may come more than once

@@ -24,7 +24,7 @@ from kvstore.service.batch_session import precedes_write
 from kvstore.service.client import Client
 from kvstore.service.service import Service
 from kvstore.state.function_libraries import find_function, split_shebang
-from kvstore.state.store import LIBRARIES
+from kvstore.state.system_keys import LIBRARIES
 from kvstore.version import PROGRAM, USERS_LEVEL
 
 _COMMANDS_WITH_DATABASE_ARG: Final = frozenset({"COPY", "MOVE", "SWAPDB", "SESSION"})

@@ -29,7 +29,7 @@ from kvstore.state.entry_payload import (
 )
 from kvstore.state.internal_entries import PURGE_KEYS_MAX, due_payloads
 from kvstore.state.state_machine import StoreMachine, write_results
-from kvstore.state.store import DATABASE_COUNT
+from kvstore.state.system_keys import DATABASE_COUNT
 from kvstore.version import ACL_REVISION_LEVEL, DATABASES_LEVEL, ENTRY_USER_LEVEL
 from raft.core.errors import OutdatedError, RaftError
 from raft.core.membership import MemberId

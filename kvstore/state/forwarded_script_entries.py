@@ -9,15 +9,23 @@ A *posted* request (``kvstore/scripts/posted.py``) goes through the state instea
     CALLED name text                             the calls that its scripts made, if that node asked
     ANSWER name count reply* (EXEC's args)       the primary has run it: its replies, and its writes
 
-CALLED precedes ANSWER in the same transaction. ``kvstore/state/store.py`` executes them all.
+CALLED precedes ANSWER in the same transaction. ``ForwardedScriptTable`` applies them, under the
+store lock.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Protocol
+from weakref import proxy
 
-from kvstore.protocol.replies import Argv
+from kvstore.data.engine.command_declaration import CommandFunction
+from kvstore.data.engine.keyspace import Keyspace
+from kvstore.protocol.replies import OK, Argv, Reply
 from kvstore.state.entry_payload import Write
+from kvstore.state.local.apply_observers import ScriptResult
+from kvstore.state.local.local_state import LocalState
+from kvstore.state.system_keys import SCRIPT_REQUEST, SystemKeyspace
 from kvstore.state.transactions import encode_exec
 
 
@@ -40,3 +48,74 @@ def decode_script_result(argv: Argv) -> tuple[Sequence[bytes], Argv]:
     """The replies, and the EXEC with what was written, if anything was."""
     end = 3 + int(argv[2])
     return argv[3:end], argv[end:]
+
+
+class _Store(Protocol):
+    """What ``ForwardedScriptTable`` reads of its store."""
+
+    applied_index: int
+    local: LocalState
+
+
+class ForwardedScriptTable:
+    """Reports the results of forwarded scripts, and holds the requests that wait in the state."""
+
+    def __init__(self, store: _Store, system: SystemKeyspace) -> None:
+        self._store: _Store = proxy(store)  # a cycle would keep a replaced store in memory
+        self._system = system
+        self.requests: dict[bytes, bytes] = {}  # that wait for the primary, by name; never replaced
+        self._calls: dict[bytes, bytes] = {}  # of requests whose ANSWER comes next
+
+    def commands(self) -> dict[bytes, CommandFunction]:
+        """The log commands that the table applies alone. For ANSWER, the store calls ``complete``."""
+        return {b"REPLY": self._apply_reply, b"JOB": self._apply_job, b"CALLED": self._apply_called}
+
+    def load(self) -> None:
+        """Index the requests in the system keys, once those are loaded."""
+        for name in self._system.suffixes(SCRIPT_REQUEST):
+            if text := self._system.text_of(SCRIPT_REQUEST + name):
+                self.requests[name] = text
+
+    def drop_all(self) -> None:
+        """Delete all requests, without an answer."""
+        for name in [*self.requests]:
+            self._set_request(name, b"")
+
+    def complete(self, answer: Argv) -> Argv:
+        """End a waiting request by its ANSWER. Returns the EXEC with its writes, if it has any."""
+        name, store = answer[1], self._store
+        replies, written = decode_script_result(answer)
+        calls = self._calls.pop(name, b"")
+        self._set_request(name, b"")
+        result = ScriptResult(name, replies, store.applied_index + 1, bool(written), calls)
+        store.local.changes.script_results.append(result)
+        return written
+
+    def _apply_reply(self, keys: Keyspace, argv: Argv) -> Reply:
+        """REPLY: report a script request's replies to the observers."""
+        _, name, has_written, calls, *replies = argv
+        store = self._store
+        result = ScriptResult(name, replies, store.applied_index + 1, has_written == b"1", calls)
+        store.local.changes.script_results.append(result)
+        return OK
+
+    def _apply_job(self, keys: Keyspace, argv: Argv) -> Reply:
+        """JOB: store a script request until a primary answers it."""
+        _, name, text = argv
+        self._set_request(name, text)
+        return OK
+
+    def _apply_called(self, keys: Keyspace, argv: Argv) -> Reply:
+        """CALLED: record the calls of a script request whose ANSWER comes next."""
+        if argv[1] in self.requests:
+            self._calls[argv[1]] = argv[2]
+        return OK
+
+    def _set_request(self, name: bytes, text: bytes) -> None:
+        """Store a script request, or delete it if ``text`` is empty."""
+        self._system.set_keeping_revision(SCRIPT_REQUEST + name, text)
+        if text:
+            self.requests[name] = text
+            self._store.local.changes.has_script_requests = True
+        else:
+            del self.requests[name]

@@ -1,6 +1,6 @@
 """Function libraries for FCALL: their storage, metadata and dump format.
 
-All libraries are stored in one system key (``kvstore.state.store.LIBRARIES``). So a change to one
+All libraries are stored in one system key (``system_keys.LIBRARIES``). So a change to one
 sees all others, and no two can have a function of the same name, ignoring case. Each library is
 stored with the list of its functions, made when it was loaded. So a node can list them without
 running Lua.

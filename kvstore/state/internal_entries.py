@@ -20,7 +20,8 @@ from kvstore.state.entry_payload import (
     inline_envelope,
 )
 from kvstore.state.node_numbers import assign_node_numbers, decode_node_numbers, encode_node_numbers
-from kvstore.state.store import DATABASE_COUNT, NODE_NUMBERS, PEER_AUTH_REQUIRED, KeyValueStore
+from kvstore.state.store import KeyValueStore
+from kvstore.state.system_keys import DATABASE_COUNT, NODE_NUMBERS, PEER_AUTH_REQUIRED
 from kvstore.version import NODE_NUMBERS_LEVEL, PROGRAM
 from raft.apply.cluster_clock import ClusterClock
 from raft.core.membership import MemberId, Membership

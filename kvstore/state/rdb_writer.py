@@ -53,7 +53,7 @@ from kvstore.state import state_schema
 from kvstore.state.background_process import in_background, start_module
 from kvstore.state.function_libraries import decode_libraries, libraries_to_rdb_records
 from kvstore.state.snapshots import SnapshotReader
-from kvstore.state.store import LIBRARIES
+from kvstore.state.system_keys import LIBRARIES
 from raft.storage.disk import create_owner_only_file
 from raft.storage.large_files import await_freed, freed_in_steps
 

@@ -178,3 +178,13 @@ class ReplicaStream:
             rest = b"".join(self._open)
             parts.append(rest[offset + size_bytes - self._open_start :])
         return b"".join(parts)[:bytes_max]
+
+
+def updated_stream(stream: ReplicaStream | None, text: bytes) -> ReplicaStream | None:
+    """The stream after its system key was set to ``text``: begun, ended, or with a heartbeat."""
+    stream_id, *mark = text.split() or [b""]
+    if mark and stream is not None:
+        stream.append_heartbeat(StreamOffsetChecksum(*map(int, mark)))
+    elif not mark:  # a heartbeat begins none: this node does not know the offset
+        return ReplicaStream(stream_id) if stream_id else None
+    return stream

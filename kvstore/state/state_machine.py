@@ -35,7 +35,8 @@ from kvstore.state.pause import PAUSE_KEY
 from kvstore.state.snapshots import SnapshotReader, SnapshotWriter
 from kvstore.state.state_db import StateDb
 from kvstore.state.state_schema import LoadProgress, StateHeader
-from kvstore.state.store import SETTINGS, USER, Flush, KeyValueStore, Result
+from kvstore.state.store import Flush, KeyValueStore, Result
+from kvstore.state.system_keys import SETTINGS, USER
 from kvstore.state.transactions import watched_key_size_bound
 from kvstore.version import CHUNKS_LEVEL
 from raft.core import state_machine

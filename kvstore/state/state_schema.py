@@ -28,7 +28,8 @@ from typing import Any, Final, NamedTuple
 from kvstore.data.engine.databases import SYSTEM_TABLE, database_of
 from kvstore.data.engine.dirty_rows import KeyRow, RowBatch, SessionRow, Table
 from kvstore.state.replica_stream import SavedStream, StreamOffsetChecksum
-from kvstore.state.store import DATABASE_COUNT, LEVEL_1, ClusterLevel, Flush, KeyValueStore
+from kvstore.state.store import LEVEL_1, ClusterLevel, Flush, KeyValueStore
+from kvstore.state.system_keys import DATABASE_COUNT
 from kvstore.text import manual_links
 from kvstore.version import BATCH_SESSIONS_LEVEL, BLOCKS_LEVEL, CHUNKS_LEVEL, PROGRAM
 from raft.core.chunks import CHUNK_KEY_BYTES

@@ -3,7 +3,8 @@
 ``apply`` executes the commands of an entry, and ``read_commands`` serves clients from the result.
 The keys are in ``kvstore/data/engine/keyspace.py``, and the commands on them in ``kvstore/data/``.
 This module has what concerns the whole state: the databases, transactions, the cluster level, the
-hash by which members compare their states, and saving and loading.
+hash by which members compare their states, and saving and loading. Its other parts are beside it:
+``system_keys.py``, ``sessions.py``, ``unacked_pops.py`` and ``forwarded_script_entries.py``.
 
 Rule 1: ``apply`` is deterministic. It depends only on the state and the entry: no clock,
 randomness, float or set order. So equal logs make equal states on every node.
@@ -37,13 +38,12 @@ from kvstore.commands.dispatch import (
     validate,
 )
 from kvstore.commands.registry import keys_of, lookup
-from kvstore.commands.undo_blocking_pop import requeue, undo_pop_command
 from kvstore.data.engine.blocks import NO_LIMIT, Blocks, LongReadError
 from kvstore.data.engine.command_declaration import CommandFunction
 from kvstore.data.engine.databases import BLOCK_TABLE, SYSTEM_TABLE, Databases, database_of
 from kvstore.data.engine.dirty_rows import KeyRow, RowBatch, SessionRow, TableFlush
 from kvstore.data.engine.execution_context import ExecutionContext, ExpiryTime
-from kvstore.data.engine.keyspace import Keyspace, SystemKeyspace
+from kvstore.data.engine.keyspace import Keyspace
 from kvstore.errors import (
     BadRequestError,
     BusyError,
@@ -83,25 +83,31 @@ from kvstore.state.entry_payload import (
     payload_memory_limit,
     payload_user,
 )
-from kvstore.state.forwarded_script_entries import decode_script_result
-from kvstore.state.local.apply_observers import ScriptResult, notify_observers
+from kvstore.state.forwarded_script_entries import ForwardedScriptTable
+from kvstore.state.local.apply_observers import notify_observers
 from kvstore.state.local.local_state import LocalState
 from kvstore.state.local.released_members import ReleasedMembers
-from kvstore.state.memory_budget import kept_replies_bytes_max
 from kvstore.state.migration import MIGRATION_KEY, MigrationState
 from kvstore.state.pause import PAUSE_KEY, Pause
 from kvstore.state.replica_stream import (
     REPLICA_STREAM,
     ReplicaStream,
     SavedStream,
-    StreamOffsetChecksum,
+    updated_stream,
 )
 from kvstore.state.sessions import ClientSessions
+from kvstore.state.system_keys import (
+    ACL_REVISION,
+    CHANGES_KEPT,
+    DATABASE_COUNT,
+    LIBRARIES,
+    SETTINGS,
+    USER,
+    SystemKeyspace,
+)
 from kvstore.state.transactions import decode_exec
 from kvstore.state.unacked_pops import (
-    batch_of_delivery,
-    decode_pop_undo_record,
-    encode_pop_undo_record,
+    UnackedPopTable,
 )
 from kvstore.version import (
     ACL_REVISION_LEVEL,
@@ -109,7 +115,6 @@ from kvstore.version import (
     BLOCKS_LEVEL,
     COMPACT_KEYS_LEVEL,
     DRAWS_LEVEL,
-    NACK_LEVEL,
     PROGRAM,
     SESSION_ORDER_LEVEL,
 )
@@ -144,31 +149,6 @@ _END_WRITE: Final = methodcaller("on_write_end")
 EXPIRED_KEYS_COUNTED: Final = 500
 # A command's log position is the index of its entry, with its number in the entry in these bits.
 _POSITION_BITS: Final = 20
-
-# The names of the system keys. The prefix of a user's ACL rules (``kvstore/access/users.py``).
-USER: Final = b"user "
-# Its version is the ACL revision, from ACL_REVISION_LEVEL on.
-ACL_REVISION: Final = b"acl revision"
-# Set once members must authenticate with the secret (``raft/transport/peer_auth.py``).
-PEER_AUTH_REQUIRED: Final = b"proofs needed"
-# All function libraries (``kvstore/state/function_libraries.py``).
-LIBRARIES: Final = b"libraries"
-# The prefix of a loaded script, followed by its SHA-1 (``kvstore/scripts/script_cache.py``).
-SCRIPT: Final = b"script "
-# Changes with each SCRIPT FLUSH.
-SCRIPTS_FLUSHED: Final = b"scripts flushed"
-# Set once clients have watched keys: from then on all nodes keep the recent changes.
-CHANGES_KEPT: Final = b"changes kept"
-# The number of databases, if more than DATABASES. It never decreases.
-DATABASE_COUNT: Final = b"databases"
-# The node number of each member, for client ids (``kvstore/state/node_numbers.py``).
-NODE_NUMBERS: Final = b"client places"
-# What CONFIG SET has set for all nodes (``kvstore/handlers/replicated_config.py``).
-SETTINGS: Final = b"settings"
-# The prefix of a script request that another node has forwarded to the primary.
-SCRIPT_REQUEST: Final = b"job "
-# The prefix of an unacknowledged pop (``kvstore/state/unacked_pops.py``).
-DELIVERY: Final = b"delivery "
 
 # A command's result: the reply, and the revision of the state after it.
 Result = tuple[Reply, int]
@@ -248,12 +228,7 @@ class KeyValueStore(ReleasedMembers):
         # one must be admitted again, unless it is known that its own user has not changed.
         self.acl_revision = 0
         self.pause = Pause()
-        self.scripts: dict[bytes, int] = {}  # the size of each loaded script, the oldest first
-        # Forwarded script requests that wait for the primary, by name.
-        self.forwarded_scripts: dict[bytes, bytes] = {}
-        self._script_calls: dict[bytes, bytes] = {}  # of requests whose ANSWER comes next
-        self.deliveries: dict[bytes, None] = {}  # the names of the unacknowledged pops
-        self._batch_deliveries: dict[tuple[int, int], list[bytes]] = {}  # by session and batch
+        self.scripts = self._system.script_sizes
         self.migration: MigrationState | None = None  # None: this cluster serves its keys
         self.sessions = ClientSessions()
         self.parts = ChunkAssembler()  # chunks of incomplete long commands: Raft updates them
@@ -265,6 +240,11 @@ class KeyValueStore(ReleasedMembers):
         self._history_first = 0  # the first index whose hash is known
         self._flush: Flush | None = None
         self.stream: ReplicaStream | None = None  # for Redis replicas
+        self._script_table = ForwardedScriptTable(self, self._system)
+        self.forwarded_scripts = self._script_table.requests
+        self._pop_table = UnackedPopTable(self, self._system, self._blocks.memory_guard)
+        self.deliveries = self._pop_table.names
+        self._table_commands = self._script_table.commands() | self._pop_table.commands()
 
     def _new_database(self, number: int) -> Keyspace:
         keys = Keyspace(self.context, number, self.databases, self._blocks)
@@ -431,7 +411,7 @@ class KeyValueStore(ReleasedMembers):
                 reply = without_traceback(error)
             if local.write_observers:
                 if local.touched:
-                    self._notify_command(envelope.database, argv, reply)
+                    local.notify_command(index, envelope.database, argv, reply)
                 notify_observers(local.write_observers, _END_WRITE)
             local.applied_command = argv[2:] if argv[0] == b"DELIVER" else argv
             yield reply, context.revision
@@ -458,14 +438,6 @@ class KeyValueStore(ReleasedMembers):
         notify_observers(self.local.observers, lambda each: each.on_state_replaced())
         self.update_observers()
 
-    def _notify_command(self, database: int, argv: Argv, reply: Reply) -> None:
-        index, touched = self.applied_index + 1, self.local.touched
-        notify_observers(
-            self.local.write_observers,
-            lambda each: each.on_command(index, database, argv, reply, touched),
-        )
-        touched.clear()
-
     def _advance_time(self, timestamp_ms: int) -> int:
         """Advance to an entry's timestamp, expire sessions and a write pause, and return the time."""
         now_ms = self.last_stamp_ms = max(self.last_stamp_ms, timestamp_ms)
@@ -474,7 +446,7 @@ class KeyValueStore(ReleasedMembers):
         if now_ms >= self.sessions.batches.expires_ms:
             self.sessions.batches.expire(now_ms)
         if self.migration is not None and self.migration.is_pause_over(now_ms):
-            self._set_system_keeping_revision(MIGRATION_KEY, b"")
+            self._system.set_keeping_revision(MIGRATION_KEY, b"")
             self.migration = None
         return now_ms
 
@@ -484,7 +456,8 @@ class KeyValueStore(ReleasedMembers):
         """Execute a command that has an envelope, or is nested in another. Raises KVError."""
         keys = self.databases[envelope.database]
         if function is None:
-            function = partial(_STORE_COMMANDS[argv[0].upper()], self)
+            name = argv[0].upper()
+            function = self._table_commands.get(name) or partial(_STORE_COMMANDS[name], self)
         if envelope.session_tag is not None:
             function = partial(self._execute_in_session, envelope.session_tag, function)
         if envelope.batch_tag is not None:
@@ -527,6 +500,14 @@ class KeyValueStore(ReleasedMembers):
         finally:
             guard.bytes_max = bytes_max
 
+    def _apply_script_result(self, keys: Keyspace, argv: Argv) -> Reply:
+        """ANSWER: complete a script request and execute its writes. A duplicate does nothing."""
+        if argv[1] not in self.forwarded_scripts:
+            return 0
+        if written := self._script_table.complete(argv):
+            self._execute_transaction(keys, written)
+        return 1
+
     def _unanswered(self, commands: Sequence[Write]) -> Iterator[Write]:
         """Yield the queued commands that their sessions will let execute, each after the previous."""
         used: set[tuple[int, int]] = set()  # sessions with serials
@@ -566,7 +547,9 @@ class KeyValueStore(ReleasedMembers):
                 replies.append(self._error_as_reply(command, error))
             times_s.append(clock())
             if local.write_observers and local.touched:
-                self._notify_command(envelope.database, command, replies[-1])
+                local.notify_command(
+                    self.applied_index + 1, envelope.database, command, replies[-1]
+                )
         is_in_log = self.context.if_expired == "delete"
         index = self.applied_index + 1 if is_in_log else 0
         local.slow_log.record_transaction(commands, times_s, index)
@@ -852,24 +835,14 @@ class KeyValueStore(ReleasedMembers):
         store._system.load(keys.get(SYSTEM_TABLE, ()))
         store._blocks.load(keys.get(BLOCK_TABLE, ()))
         store._load_database_count()
-        for sha in sorted(
-            store._system_key_suffixes(SCRIPT), key=lambda sha: store.system_version(SCRIPT + sha)
-        ):
-            store._index_script(sha, store.system_value(SCRIPT + sha) or b"")
         for number, rows in keys.items():
             if (database := database_of(number)) is not None:
                 if not 0 <= database < store.databases.count:
                     raise ValueError(f"there is no database {database}")
                 store.databases[database].load(rows)
-        store.forwarded_scripts = {
-            name.removeprefix(SCRIPT_REQUEST): text
-            for name in store._system
-            if name.startswith(SCRIPT_REQUEST) and (text := store.system_value(name))
-        }
+        store._script_table.load()
+        store._pop_table.load()
         store.migration = MigrationState.decode(store.system_value(MIGRATION_KEY))
-        for name in store._system:
-            if name.startswith(DELIVERY):
-                store._add_delivery(name.removeprefix(DELIVERY))
         store.context.revision = revision
         # At lower levels it is not saved, so any write may have changed a user.
         store.acl_revision = store.system_version(ACL_REVISION) or revision
@@ -881,52 +854,37 @@ class KeyValueStore(ReleasedMembers):
         store._history[applied_index % HISTORY_ENTRIES] = store.state_hash
         return store
 
-    # ---- System keys -----------------------------------------------------------------------------
+    # ---- System keys (``kvstore/state/system_keys.py``) ------------------------------------------
 
     def user_names(self) -> list[bytes]:
         """The names of all ACL users that were set and not deleted."""
-        return self._system_key_suffixes(USER)
-
-    def _system_key_suffixes(self, prefix: bytes) -> list[bytes]:
-        """The rest of the name of each system key that starts with ``prefix``."""
-        return [name.removeprefix(prefix) for name in self._system if name.startswith(prefix)]
+        return self._system.suffixes(USER)
 
     def system_value(self, name: bytes) -> bytes | None:
-        """The value of a system key; None if it is not set. See USER and the names after it.
-
-        Any thread may call it, without the store lock.
-        """
-        _, text = self._system.find(name)
-        assert not isinstance(text, str), "none is so long that it has blocks"
-        return text
+        """The value of a system key; None if it is not set. Needs no store lock."""
+        return self._system.text_of(name)
 
     def system_version(self, name: bytes) -> int:
         """The revision that set a system key; 0 if it is not set. Needs no store lock."""
-        return self._system.find(name)[0]
+        return self._system.version_of(name)
 
     def _apply_system(self, keys: Keyspace, argv: Argv) -> Reply:
-        """SYSTEM: compare-and-set a system key by its version. An empty value deletes it."""
+        """SYSTEM: compare-and-set a system key, and update the field that is derived from it."""
         name, version, text = argv[1], int(argv[2]), argv[3]
-        if self.system_version(name) != version:
+        if not self._system.compare_and_set(name, version, text):
             return 0
-        if text:
-            self._system.put(name, text)
-        elif version:
-            self._system.delete(name)
         if name == MIGRATION_KEY:
             self.migration = MigrationState.decode(text)
         if name == PAUSE_KEY:
             self.pause = Pause.decode(text)
         if name.startswith(USER):
             self._advance_acl_revision()
-        if name.startswith(SCRIPT):
-            self._index_script(name.removeprefix(SCRIPT), text)
         if name == DATABASE_COUNT:
             self._load_database_count()
         if name == REPLICA_STREAM:
-            self._update_replica_stream(text)
+            self.stream = updated_stream(self.stream, text)
         if name == LIBRARIES:  # replicas have them too
-            self._notify_command(keys.number, argv, 1)
+            self.local.notify_command(self.applied_index + 1, keys.number, argv, 1)
         self.local.changes.system_keys.append(name)
         self.update_observers()
         return 1
@@ -936,191 +894,8 @@ class KeyValueStore(ReleasedMembers):
             self._system.put(ACL_REVISION, b"yes")
         self.acl_revision = self.context.revision
 
-    def _index_script(self, sha: bytes, text: bytes) -> None:
-        self.scripts.pop(sha, None)
-        if text:
-            self.scripts[sha] = len(text)
-
     def _load_database_count(self) -> None:
         self.databases.count = int(self.system_value(DATABASE_COUNT) or DATABASES)
-
-    def _update_replica_stream(self, text: bytes) -> None:
-        """Start, end or add a heartbeat to the replica stream, after its system key has changed."""
-        stream_id, *mark = text.split() or [b""]
-        if mark and self.stream is not None:
-            self.stream.append_heartbeat(StreamOffsetChecksum(*map(int, mark)))
-        elif not mark:  # a heartbeat begins none: this node does not know the offset
-            self.stream = ReplicaStream(stream_id) if stream_id else None
-
-    # ---- Forwarded script requests (``kvstore/state/forwarded_script_entries.py``) -------------------
-
-    def _apply_script_reply(self, keys: Keyspace, argv: Argv) -> Reply:
-        """REPLY: report a script request's replies to the observers."""
-        _, name, has_written, calls, *replies = argv
-        result = ScriptResult(name, replies, self.applied_index + 1, has_written == b"1", calls)
-        self.local.changes.script_results.append(result)
-        return OK
-
-    def _apply_script_request(self, keys: Keyspace, argv: Argv) -> Reply:
-        _, name, text = argv
-        self._set_script_request(name, text)
-        return OK
-
-    def _set_script_request(self, name: bytes, text: bytes) -> None:
-        """Store a forwarded script request, or delete it if ``text`` is empty."""
-        self._set_system_keeping_revision(SCRIPT_REQUEST + name, text)
-        if text:
-            self.forwarded_scripts[name] = text
-            self.local.changes.has_script_requests = True
-        else:
-            del self.forwarded_scripts[name]
-
-    def _set_system_keeping_revision(self, name: bytes, text: bytes) -> None:
-        """Set a system key, or delete it if ``text`` is empty, without advancing the revision.
-
-        A script that runs meanwhile has seen all keys as they still are, so it must not conflict.
-        """
-        revision = self.context.revision
-        if text:
-            self._system.put(name, text)
-        else:
-            self._system.delete(name)
-        self.context.revision = revision
-
-    def _apply_script_calls(self, keys: Keyspace, argv: Argv) -> Reply:
-        """CALLED: record the calls of a script request whose ANSWER comes next."""
-        if argv[1] in self.forwarded_scripts:
-            self._script_calls[argv[1]] = argv[2]
-        return OK
-
-    def _apply_script_result(self, keys: Keyspace, argv: Argv) -> Reply:
-        """ANSWER: complete a script request and execute its writes. A duplicate does nothing."""
-        name = argv[1]
-        if name not in self.forwarded_scripts:
-            return 0
-        replies, written = decode_script_result(argv)
-        calls = self._script_calls.pop(name, b"")
-        self._set_script_request(name, b"")
-        answer = ScriptResult(name, replies, self.applied_index + 1, bool(written), calls)
-        self.local.changes.script_results.append(answer)
-        if written:
-            self._execute_transaction(keys, written)
-        return 1
-
-    # ---- Unacknowledged pops (``kvstore/state/unacked_pops.py``) ---------------------------------
-
-    def _apply_tracked_pop(self, keys: Keyspace, argv: Argv) -> Reply:
-        name, request = argv[1], argv[2:]
-        function = find_handler(request)
-        assert function is not None
-        reply = function(keys, request)
-        if reply is not None and (undo := undo_pop_command(request, reply)):
-            self._record_unacked_pop(keys, [b"UNREAD", name, *undo])
-        return reply
-
-    def _record_unacked_pop(self, keys: Keyspace, argv: Argv) -> Reply:
-        name, undo = argv[1], argv[2:]
-        self._set_system_keeping_revision(
-            DELIVERY + name, encode_pop_undo_record(keys.number, undo)
-        )
-        self._add_delivery(name)
-        return OK
-
-    def _add_delivery(self, name: bytes) -> None:
-        if name not in self.deliveries and (batch := batch_of_delivery(name)):
-            self._batch_deliveries.setdefault(batch, []).append(name)
-        self.deliveries[name] = None
-
-    def _apply_pop_ack(self, keys: Keyspace, argv: Argv) -> Reply:
-        for name in argv[1:]:
-            if name in self.deliveries:
-                del self.deliveries[name]
-                if batch := batch_of_delivery(name):
-                    self._batch_deliveries[batch].remove(name)
-                    if not self._batch_deliveries[batch]:
-                        del self._batch_deliveries[batch]
-                self._set_system_keeping_revision(DELIVERY + name, b"")
-        return OK
-
-    def _apply_client_ack(self, keys: Keyspace, argv: Argv) -> Reply:
-        """ONCE ACK, which returns 0 if the pop of that batch has been requeued; or ONCE NACK."""
-        validate(argv)
-        if argv[1].upper() == b"ACK":
-            return self._settle_pop(keys, int(argv[2]), int(argv[3]))
-        if argv[1].upper() == b"NACK":
-            return self._nack_pop(keys, int(argv[2]), int(argv[3]))
-        raise BadRequestError("only ONCE ACK and ONCE NACK are writes")
-
-    def _deliveries_of(self, session: int, batch: int) -> list[bytes]:
-        return [*self._batch_deliveries.get((session, batch), ())]
-
-    def _settle_pop(self, keys: Keyspace, session: int, batch: int) -> int:
-        """End the delivery of a batch's pop. Returns whether the pop stays in effect."""
-        batches, names = self.sessions.batches, self._deliveries_of(session, batch)
-        if not names:
-            return int(self.sessions.batches.is_pop_settled(session, batch))
-        record = self.system_value(DELIVERY + names[-1])
-        self._apply_pop_ack(keys, [b"DELIVERED", *names])
-        batches.set_settled_pop(session, batch)
-        if record and self.cluster_level.level >= NACK_LEVEL:
-            limit = self._blocks.memory_guard.bytes_max  # that of the entry, not of this node
-            bytes_max = kept_replies_bytes_max(limit) if limit else None
-            batches.keep_undo_record(session, record, self.context.now_ms, bytes_max=bytes_max)
-        return 1
-
-    def _nack_pop(self, keys: Keyspace, session: int, batch: int) -> int:
-        """Requeue the element of a batch's pop, acknowledged or not. Returns whether that was done."""
-        if names := self._deliveries_of(session, batch):
-            return int(self._requeue_delivery(keys, names[-1]))
-        record = self.sessions.batches.undo_record(session, batch)
-        return int(
-            bool(record) and self._undo_settled_pop(session, batch, *decode_pop_undo_record(record))
-        )
-
-    def _undo_settled_pop(self, session: int, batch: int, database: int, undo: Argv) -> bool:
-        """Like ``_undo_pop``, for an acknowledged one. Afterwards ONCE NACK does nothing."""
-        is_undone = self._undo_pop(database, undo)
-        self.sessions.batches.set_settled_pop(session, 0 if is_undone else batch)
-        return is_undone
-
-    def _apply_unack(self, keys: Keyspace, argv: Argv) -> Reply:
-        """UNACK: undo a pop, whether or not its ACK was applied, and make 0 the ACK's kept reply."""
-        session, batch, attempt, pop_batch = map(int, argv[1:5])
-        batches, now_ms = self.sessions.batches, self.context.now_ms
-        # It takes the position after the ACK. So it runs once, and not after a fence.
-        if batches.refusal(BatchTag(session, batch, attempt, 1, 0), now_ms):
-            return 0
-        # Not left to a later REQUEUE: a client that gets 0 pops again, and would pass this element.
-        if self._settle_pop(keys, session, pop_batch):
-            self._undo_settled_pop(session, pop_batch, keys.number, argv[5:])
-        reply = b":%d\r\n" % batches.is_pop_settled(session, pop_batch)
-        self._keep_reply(BatchTag(session, batch, attempt, 0, 0), (reply,), count=2)
-        return 1
-
-    def _apply_requeue(self, keys: Keyspace, argv: Argv) -> Reply:
-        if argv[1] not in self.deliveries:
-            return 0
-        self._requeue_delivery(keys, argv[1])
-        return 1
-
-    def _requeue_delivery(self, keys: Keyspace, name: bytes) -> bool:
-        """End a delivery, and undo its pop. Returns whether that was possible."""
-        text = self.system_value(DELIVERY + name)
-        assert text is not None
-        self._apply_pop_ack(keys, [b"DELIVERED", name])
-        is_undone = self._undo_pop(*decode_pop_undo_record(text))
-        if not is_undone and (batch := batch_of_delivery(name)):
-            self.sessions.batches.set_settled_pop(*batch)  # its client must not pop again
-        return is_undone
-
-    def _undo_pop(self, database: int, undo: Argv) -> bool:
-        """Put an element back. False if that is no longer possible, as when it was moved on."""
-        is_undone = False
-        for command, reply in requeue(self.databases[database], undo):
-            is_undone = True
-            if self.local.touched:
-                self._notify_command(database, command, reply)
-        return is_undone
 
     # ---- Cluster level and clock -----------------------------------------------------------------
 
@@ -1174,17 +949,16 @@ class KeyValueStore(ReleasedMembers):
     def _apply_client_state_reset(self, keys: Keyspace, argv: Argv) -> Reply:
         """RENEW: reset sessions, script requests, pauses and streams, as an earlier cluster's clients may live."""
         self._close_sessions()
-        for name in [*self.forwarded_scripts]:
-            self._set_script_request(name, b"")
+        self._script_table.drop_all()
         if self.migration is not None:  # these keys are here, wherever others have gone
-            self._set_system_keeping_revision(MIGRATION_KEY, b"")
+            self._system.set_keeping_revision(MIGRATION_KEY, b"")
             self.migration = None
         if self.system_version(PAUSE_KEY):
-            self._set_system_keeping_revision(PAUSE_KEY, b"")
+            self._system.set_keeping_revision(PAUSE_KEY, b"")
             self.pause = Pause()
         if self.system_version(REPLICA_STREAM):
             self._system.delete(REPLICA_STREAM)
-            self._update_replica_stream(b"")
+            self.stream = None
         self.context.revision = max(self.context.revision, int(argv[1]))
         self.local.changes.system_keys += MIGRATION_KEY, PAUSE_KEY
         self.restart_observers()
@@ -1240,23 +1014,15 @@ def _reply_during_migration(argv: Argv, migration: MigrationState) -> Reply:
     return None if of_scripts else migration.error
 
 
-# The commands that concern more than the keys of one database.
+# The commands that concern more than the keys of one database. Those of forwarded scripts and of
+# unacknowledged pops are in ``_table_commands``.
 _STORE_COMMANDS: Final[Mapping[bytes, Callable[[KeyValueStore, Keyspace, Argv], Reply]]] = {
     b"EXEC": KeyValueStore._execute_transaction,
+    b"ANSWER": KeyValueStore._apply_script_result,
     b"SESSION": KeyValueStore._apply_session,
-    b"ONCE": KeyValueStore._apply_client_ack,
-    b"UNACK": KeyValueStore._apply_unack,
     b"FENCE": KeyValueStore._apply_fence,
     b"KEEP": KeyValueStore._apply_keep,
     b"SYSTEM": KeyValueStore._apply_system,
-    b"REPLY": KeyValueStore._apply_script_reply,
-    b"JOB": KeyValueStore._apply_script_request,
-    b"CALLED": KeyValueStore._apply_script_calls,
-    b"ANSWER": KeyValueStore._apply_script_result,
-    b"DELIVER": KeyValueStore._apply_tracked_pop,
-    b"DELIVERED": KeyValueStore._apply_pop_ack,
-    b"UNREAD": KeyValueStore._record_unacked_pop,
-    b"REQUEUE": KeyValueStore._apply_requeue,
     b"CLOCK": KeyValueStore._apply_clock,
     b"LEVEL": KeyValueStore._apply_level,
     b"RENEW": KeyValueStore._apply_client_state_reset,

@@ -11,15 +11,31 @@
                                  all, unless the client has resumed elsewhere
 
 A name starts with the member and process to which the client is connected. If they are gone, the
-primary requeues their deliveries. ``kvstore/feeds/blocking/pop_acks.py`` proposes these commands.
+primary requeues their deliveries. ``kvstore/feeds/blocking/pop_acks.py`` proposes these commands,
+and ``UnackedPopTable`` applies them, under the store lock.
 """
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
+from weakref import proxy
 
-from kvstore.protocol.replies import Argv
+from kvstore.commands.dispatch import find_handler, validate
+from kvstore.commands.undo_blocking_pop import requeue, undo_pop_command
+from kvstore.data.engine.command_declaration import CommandFunction
+from kvstore.data.engine.databases import Databases
+from kvstore.data.engine.execution_context import ExecutionContext
+from kvstore.data.engine.keyspace import Keyspace
+from kvstore.data.engine.memory_guard import MemoryGuard
+from kvstore.errors import BadRequestError
+from kvstore.protocol.batch_tag import BatchTag
+from kvstore.protocol.replies import OK, Argv, Reply
 from kvstore.state.entry_payload import decode_argvs, encode_argvs
+from kvstore.state.local.local_state import LocalState
+from kvstore.state.memory_budget import kept_replies_bytes_max
+from kvstore.state.sessions import ClientSessions
+from kvstore.state.system_keys import DELIVERY, SystemKeyspace
+from kvstore.version import NACK_LEVEL
 
 
 class DeliveryOwner(NamedTuple):
@@ -58,3 +74,165 @@ def decode_pop_undo_record(text: bytes) -> tuple[int, Argv]:
     """The inverse of ``encode_pop_undo_record``."""
     _, [(database, *undo)] = decode_argvs(text)
     return int(database), undo
+
+
+class _Store(Protocol):
+    """What ``UnackedPopTable`` uses of its store."""
+
+    applied_index: int
+    context: ExecutionContext
+    databases: Databases[Keyspace]
+    local: LocalState
+    sessions: ClientSessions
+
+
+class UnackedPopTable:
+    """The unacknowledged pops of a store. Each is a system key that holds its undo record."""
+
+    def __init__(self, store: _Store, system: SystemKeyspace, memory_guard: MemoryGuard) -> None:
+        self._store: _Store = proxy(store)  # a cycle would keep a replaced store in memory
+        self._context = store.context
+        self._batches = store.sessions.batches
+        self._system = system
+        self._memory_guard = memory_guard
+        self.names: dict[bytes, None] = {}  # of the deliveries; never replaced
+        self._by_batch: dict[tuple[int, int], list[bytes]] = {}  # the names, by session and batch
+
+    def commands(self) -> dict[bytes, CommandFunction]:
+        """The log commands that the table applies."""
+        return {
+            b"DELIVER": self._apply_deliver,
+            b"DELIVERED": self._apply_delivered,
+            b"UNREAD": self._apply_unread,
+            b"REQUEUE": self._apply_requeue,
+            b"ONCE": self._apply_once,
+            b"UNACK": self._apply_unack,
+        }
+
+    def load(self) -> None:
+        """Index the deliveries in the system keys, once those are loaded."""
+        for name in self._system.suffixes(DELIVERY):
+            self._add_delivery(name)
+
+    # ---- Log commands ----------------------------------------------------------------------------
+
+    def _apply_deliver(self, keys: Keyspace, argv: Argv) -> Reply:
+        """DELIVER: run a blocking command, and record how to undo its pop."""
+        name, request = argv[1], argv[2:]
+        function = find_handler(request)
+        assert function is not None
+        reply = function(keys, request)
+        if reply is not None and (undo := undo_pop_command(request, reply)):
+            self._apply_unread(keys, [b"UNREAD", name, *undo])
+        return reply
+
+    def _apply_unread(self, keys: Keyspace, argv: Argv) -> Reply:
+        """UNREAD: record a pop as unacknowledged."""
+        name, undo = argv[1], argv[2:]
+        self._system.set_keeping_revision(
+            DELIVERY + name, encode_pop_undo_record(keys.number, undo)
+        )
+        self._add_delivery(name)
+        return OK
+
+    def _apply_delivered(self, keys: Keyspace, argv: Argv) -> Reply:
+        """DELIVERED: drop the undo records of these deliveries."""
+        for name in argv[1:]:
+            if name in self.names:
+                del self.names[name]
+                if batch := batch_of_delivery(name):
+                    self._by_batch[batch].remove(name)
+                    if not self._by_batch[batch]:
+                        del self._by_batch[batch]
+                self._system.set_keeping_revision(DELIVERY + name, b"")
+        return OK
+
+    def _apply_once(self, keys: Keyspace, argv: Argv) -> Reply:
+        """ONCE ACK, which returns 0 if the pop of that batch has been requeued; or ONCE NACK."""
+        validate(argv)
+        if argv[1].upper() == b"ACK":
+            return self._settle_pop(keys, int(argv[2]), int(argv[3]))
+        if argv[1].upper() == b"NACK":
+            return self._nack_pop(keys, int(argv[2]), int(argv[3]))
+        raise BadRequestError("only ONCE ACK and ONCE NACK are writes")
+
+    def _apply_unack(self, keys: Keyspace, argv: Argv) -> Reply:
+        """UNACK: undo a pop, whether or not its ACK was applied, and make 0 the ACK's kept reply."""
+        session, batch, attempt, pop_batch = map(int, argv[1:5])
+        batches, now_ms = self._batches, self._context.now_ms
+        # It takes the position after the ACK. So it runs once, and not after a fence.
+        if batches.refusal(BatchTag(session, batch, attempt, 1, 0), now_ms):
+            return 0
+        # Not left to a later REQUEUE: a client that gets 0 pops again, and would pass this element.
+        if self._settle_pop(keys, session, pop_batch):
+            self._undo_settled_pop(session, pop_batch, keys.number, argv[5:])
+        reply = b":%d\r\n" % batches.is_pop_settled(session, pop_batch)
+        tag = BatchTag(session, batch, attempt, 0, 0)
+        bytes_max = self._store.local.kept_replies_bytes_max
+        batches.keep(tag, (reply,), now_ms, count=2, bytes_max=bytes_max)
+        return 1
+
+    def _apply_requeue(self, keys: Keyspace, argv: Argv) -> Reply:
+        """REQUEUE: undo a pop. Returns 0 if it was already undone or acknowledged."""
+        if argv[1] not in self.names:
+            return 0
+        self._requeue_delivery(keys, argv[1])
+        return 1
+
+    # ---- Deliveries ------------------------------------------------------------------------------
+
+    def _add_delivery(self, name: bytes) -> None:
+        if name not in self.names and (batch := batch_of_delivery(name)):
+            self._by_batch.setdefault(batch, []).append(name)
+        self.names[name] = None
+
+    def _deliveries_of(self, session: int, batch: int) -> list[bytes]:
+        return [*self._by_batch.get((session, batch), ())]
+
+    def _settle_pop(self, keys: Keyspace, session: int, batch: int) -> int:
+        """End the delivery of a batch's pop. Returns whether the pop stays in effect."""
+        batches, names = self._batches, self._deliveries_of(session, batch)
+        if not names:
+            return int(batches.is_pop_settled(session, batch))
+        record = self._system.text_of(DELIVERY + names[-1])
+        self._apply_delivered(keys, [b"DELIVERED", *names])
+        batches.set_settled_pop(session, batch)
+        if record and self._context.level >= NACK_LEVEL:
+            limit = self._memory_guard.bytes_max  # that of the entry, not of this node
+            bytes_max = kept_replies_bytes_max(limit) if limit else None
+            batches.keep_undo_record(session, record, self._context.now_ms, bytes_max=bytes_max)
+        return 1
+
+    def _nack_pop(self, keys: Keyspace, session: int, batch: int) -> int:
+        """Requeue the element of a batch's pop, acknowledged or not. Returns whether that was done."""
+        if names := self._deliveries_of(session, batch):
+            return int(self._requeue_delivery(keys, names[-1]))
+        record = self._batches.undo_record(session, batch)
+        return int(
+            bool(record) and self._undo_settled_pop(session, batch, *decode_pop_undo_record(record))
+        )
+
+    def _undo_settled_pop(self, session: int, batch: int, database: int, undo: Argv) -> bool:
+        """Like ``_undo_pop``, for an acknowledged one. Afterwards ONCE NACK does nothing."""
+        is_undone = self._undo_pop(database, undo)
+        self._batches.set_settled_pop(session, 0 if is_undone else batch)
+        return is_undone
+
+    def _requeue_delivery(self, keys: Keyspace, name: bytes) -> bool:
+        """End a delivery, and undo its pop. Returns whether that was possible."""
+        text = self._system.text_of(DELIVERY + name)
+        assert text is not None
+        self._apply_delivered(keys, [b"DELIVERED", name])
+        is_undone = self._undo_pop(*decode_pop_undo_record(text))
+        if not is_undone and (batch := batch_of_delivery(name)):
+            self._batches.set_settled_pop(*batch)  # its client must not pop again
+        return is_undone
+
+    def _undo_pop(self, database: int, undo: Argv) -> bool:
+        """Put an element back. False if that is no longer possible, as when it was moved on."""
+        store, is_undone = self._store, False
+        for command, reply in requeue(store.databases[database], undo):
+            is_undone = True
+            if store.local.touched:
+                store.local.notify_command(store.applied_index + 1, database, command, reply)
+        return is_undone

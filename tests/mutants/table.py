@@ -223,16 +223,16 @@ MUTANTS: Final = (
     Mutant(
         "requeued-pop-acknowledged",
         "ONCE ACK grants an element that has been requeued",
-        "kvstore/state/store.py",
-        "            return int(self.sessions.batches.is_pop_settled(session, batch))\n",
+        "kvstore/state/unacked_pops.py",
+        "            return int(batches.is_pop_settled(session, batch))\n",
         "            return 1\n",
         "tests/kvstore/server/test_resume.py::test_pop_without_ack_is_requeued_and_a_late_ack_says_so",
     ),
     Mutant(
         "nack-requeues-twice",
         "the undo record of an acknowledged pop outlasts its ONCE NACK",
-        "kvstore/state/store.py",
-        "        self.sessions.batches.set_settled_pop(session, 0 if is_undone else batch)\n",
+        "kvstore/state/unacked_pops.py",
+        "        self._batches.set_settled_pop(session, 0 if is_undone else batch)\n",
         "",
         "tests/kvstore/state/test_batch_sessions.py::test_nack_and_unack_together_requeue_once",
     ),
@@ -2071,9 +2071,9 @@ MUTANTS: Final = (
     Mutant(
         "replica-offset-guessed",
         "a node that does not know the offset of the stream for replicas begins at 0",
-        "kvstore/state/store.py",
-        "        elif not mark:  # a heartbeat begins none: this node does not know the offset\n",
-        "        else:\n",
+        "kvstore/state/replica_stream.py",
+        "    elif not mark:  # a heartbeat begins none: this node does not know the offset\n",
+        "    else:\n",
         "tests/kvstore/feeds/psync/test_stream_writer.py::test_node_that_lacks_the_offset_does_not_guess_it",
     ),
     Mutant(

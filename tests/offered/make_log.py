@@ -27,6 +27,8 @@ from typing import Any, Final
 # each of ``proposer``.
 RECORD: Final = struct.Struct(">IQ")
 HASHED: Final = 50
+# The prefix of a user's system key. The releases define it in different modules.
+USER: Final = b"user "
 
 _ENTRIES: Final = 2000  # of random commands
 _BEGIN_MS: Final = 1_700_000_000_000
@@ -176,7 +178,6 @@ def record_stale_admissions(store: Any, propose: Propose) -> None:
     """Writes that were admitted before a user changed, or that meet a CLIENT PAUSE."""
     from kvstore.state.entry_payload import BatchTag, Envelope
     from kvstore.state.pause import PAUSE_KEY, Pause
-    from kvstore.state.store import USER
 
     (session,) = propose([b"SESSION", b"OPEN", b"2"])
     serials = itertools.count(1)
@@ -273,7 +274,7 @@ def main(program: str, commit: str) -> None:
         Envelope,
         encode_batch,
     )
-    from kvstore.state.store import USER, KeyValueStore
+    from kvstore.state.store import KeyValueStore
     from kvstore.state.transactions import encode_exec
     from kvstore.version import PROGRAM
 

@@ -14,6 +14,7 @@ Used by ``tests/simulation/cluster.py`` and ``tests/simulation/clients.py``.
 from __future__ import annotations
 
 import sys
+from collections.abc import Mapping
 from functools import cache
 from types import ModuleType
 from typing import Any, Final
@@ -34,26 +35,20 @@ NEXT: Final = PeerVersion(PROGRAM.level + 1, "next")
 # The modules that are copied, in the order in which they import each other.
 _MODULES: Final = (
     *("kvstore.version", "kvstore.commands.registry", "kvstore.commands.dispatch"),
-    *("kvstore.state.store", "kvstore.state.internal_entries"),
+    *("kvstore.state.unacked_pops", "kvstore.state.store", "kvstore.state.internal_entries"),
 )
 
 
 class SimProgram:
     """The parts of a program that depend on its level."""
 
-    def __init__(
-        self,
-        program: PeerVersion,
-        commands: ModuleType,
-        functions: ModuleType,
-        store: ModuleType,
-        cron: ModuleType,
-    ) -> None:
+    def __init__(self, program: PeerVersion, modules: Mapping[str, ModuleType]) -> None:
         self.program = program
         self.level = program.level
-        self.commands: Any = commands
-        self.functions: Any = functions
-        self.cron: Any = cron
+        self.commands: Any = modules["kvstore.commands.registry"]
+        self.functions: Any = modules["kvstore.commands.dispatch"]
+        self.cron: Any = modules["kvstore.state.internal_entries"]
+        store = modules["kvstore.state.store"]
         self.store: type[kvstore.state.store.KeyValueStore] = store.KeyValueStore
 
 
@@ -61,7 +56,7 @@ class SimProgram:
 def program_of(level: int) -> SimProgram:
     """The program of this level."""
     if level == PROGRAM.level:
-        return SimProgram(PROGRAM, *(sys.modules[name] for name in _MODULES[1:]))
+        return SimProgram(PROGRAM, sys.modules)
     older = FIRST_VERSION._replace(level=level, protocol=min(level, PINGS_PROTOCOL))
     program = NEXT if level == NEXT.level else older
     copies = {name: ModuleType(name) for name in _MODULES}
@@ -77,7 +72,7 @@ def program_of(level: int) -> SimProgram:
         sys.modules.update(originals)
     if level == NEXT.level:
         _add_prepend_command(*(copies[name] for name in _MODULES[1:3]))
-    return SimProgram(program, *(copies[name] for name in _MODULES[1:]))
+    return SimProgram(program, copies)
 
 
 def _add_prepend_command(commands: Any, functions: Any) -> None:

@@ -41,7 +41,7 @@ from zlib import crc32
 
 from kvstore.data.engine.block_constants import STRING_BYTES_MAX
 from kvstore.data.engine.blocks import ELEMENT_MARK, Blocks, is_pointer
-from kvstore.data.engine.databases import SYSTEM_TABLE, Databases, table_number
+from kvstore.data.engine.databases import Databases, table_number
 from kvstore.data.engine.dirty_rows import DirtyTracker, KeyRow, ModifiedKeys, Table, TableFlush
 from kvstore.data.engine.execution_context import ExecutionContext, ExpiryTime, KeyspaceEvent
 from kvstore.data.engine.expiring_fields import ExpiringFields, next_field_expiries
@@ -911,50 +911,6 @@ class Keyspace:
             self._record_hash(key, value, version, expiry)
             for key, version, expiry, value in self._table.rows()
         )
-
-
-class SystemKeyspace(Keyspace):
-    """The system keys, which clients can't name. It emits no keyspace events.
-
-    They have neither blocks nor expiries. Any thread may call ``find``, without the store lock.
-    """
-
-    def __init__(
-        self, context: ExecutionContext, databases: Databases[Keyspace], blocks: Blocks
-    ) -> None:
-        super().__init__(context, SYSTEM_TABLE, databases, blocks)
-        self.dirty.table_number = SYSTEM_TABLE
-        # Each key's version and value. The table takes two lookups for a long value, and a write
-        # could come between them.
-        self._current: dict[bytes, tuple[int, Value | None]] = {}
-
-    def find(self, key: bytes) -> tuple[int, Value | None]:
-        """A key's version and value, in one atomic step; (0, None) if it is not set."""
-        return self._current.get(key, (0, None))
-
-    def put(
-        self,
-        key: bytes,
-        value: Value,
-        expires_at: ExpiryTime | None = None,
-        event: str = "set",
-        keeps_blocks: bool = False,
-        keeps_version: bool = False,
-    ) -> None:
-        assert expires_at is None and not keeps_version
-        super().put(key, value)
-        self._current[key] = self.context.next_revision, value
-
-    def delete(self, key: bytes, event: str = "del", *, keeps_blocks: bool = False) -> None:
-        super().delete(key)
-        del self._current[key]
-
-    def load(self, rows: Iterable[KeyRow]) -> None:
-        super().load(rows)
-        self._current = {key: (version, value) for key, version, _, value in self._table.rows()}
-
-    def notify(self, event: str, key: bytes) -> None:
-        """Do nothing."""
 
 
 def _has_blocks(value: str) -> bool:

@@ -35,7 +35,7 @@ from kvstore.state.entry_payload import NO_ENVELOPE, Write
 from kvstore.state.rdb_writer import Dialect
 from kvstore.state.replica_stream import REPLICA_STREAM, ReplicaStream, StreamOffsetChecksum
 from kvstore.state.state_machine import StoreMachine
-from kvstore.state.store import LIBRARIES
+from kvstore.state.system_keys import LIBRARIES
 from kvstore.version import REPLICAS_LEVEL
 from raft.core.errors import RaftError
 from raft.node import RaftNode

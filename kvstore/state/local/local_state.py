@@ -14,8 +14,8 @@ from typing import Any
 from kvstore.data.engine.dirty_rows import ModifiedKeys
 from kvstore.data.engine.local_key_state import LocalKeyState
 from kvstore.protocol.fast_path import FastPathSets
-from kvstore.protocol.replies import Argv
-from kvstore.state.local.apply_observers import AppliedChanges, ApplyObserver
+from kvstore.protocol.replies import Argv, Reply
+from kvstore.state.local.apply_observers import AppliedChanges, ApplyObserver, notify_observers
 from kvstore.state.local.slow_log import SlowLog
 
 
@@ -42,6 +42,15 @@ class LocalState(LocalKeyState):
     def modified_keys(self) -> ModifiedKeys | None:
         """Where the databases record the keys that they modify; None if no observer needs that."""
         return self.touched if self.write_observers else None
+
+    def notify_command(self, index: int, database: int, argv: Argv, reply: Reply) -> None:
+        """Tell the observers of a command in entry ``index``, and of the keys that it has touched."""
+        touched = self.touched
+        notify_observers(
+            self.write_observers,
+            lambda each: each.on_command(index, database, argv, reply, touched),
+        )
+        touched.clear()
 
     def take_changes(self) -> AppliedChanges:
         """Return the record of changes, and begin a new one."""

@@ -35,7 +35,7 @@ from kvstore.service.client import Client
 from kvstore.service.client_socket import ClientSocket
 from kvstore.settings.config import RedisOptions
 from kvstore.state.entry_payload import encode_payload
-from kvstore.state.store import USER
+from kvstore.state.system_keys import USER
 from kvstore.version import PROGRAM
 from raft.requests.pending import PendingRequest
 from raft.transport.tls import Certificates

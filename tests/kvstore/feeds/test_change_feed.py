@@ -23,7 +23,7 @@ from kvstore.settings.address import Address
 from kvstore.state.memory_budget import RECENT_BYTES_MAX
 from kvstore.state.state_db import StateDb
 from kvstore.state.state_machine import StoreMachine
-from kvstore.state.store import CHANGES_KEPT
+from kvstore.state.system_keys import CHANGES_KEPT
 from kvstore.version import PROGRAM
 from tests.raft.support.waits import eventually
 from tests.support.cluster import WAIT_TIMEOUT_S, LineConnection, RespConnection

@@ -12,7 +12,7 @@ from kvstore.feeds.output_buffers import ByteCounter
 from kvstore.server.listener import TCPServer
 from kvstore.service.stats import OverLimitTimer
 from kvstore.state.function_libraries import Function, Library, encode_libraries
-from kvstore.state.store import LIBRARIES
+from kvstore.state.system_keys import LIBRARIES
 from kvstore.version import PROGRAM
 from raft.util.clock import Clock
 from tests.raft.support.waits import WAIT_TIMEOUT_S, in_thread

@@ -19,7 +19,7 @@ from kvstore.server.listener import TCPServer
 from kvstore.settings.noop_redis_settings import SETTABLE
 from kvstore.state.entry_payload import encode_argvs, encode_payload
 from kvstore.state.local.apply_observers import SystemKeyObserver
-from kvstore.state.store import SETTINGS
+from kvstore.state.system_keys import SETTINGS
 from kvstore.version import PROGRAM, SETTINGS_LEVEL
 from raft.core.entries import Entry, EntryKind
 from tests.support.cluster import SHORT_TIMERS, Cluster, ask

@@ -11,7 +11,7 @@ import redis
 
 from kvstore.server.listener import TCPServer
 from kvstore.state import function_libraries
-from kvstore.state.store import LIBRARIES
+from kvstore.state.system_keys import LIBRARIES
 from kvstore.version import FUNCTIONS_LEVEL, PROGRAM
 from tests.support.cluster import eventually
 from tests.support.prompt_node import PromptNode, agree_on, client_of

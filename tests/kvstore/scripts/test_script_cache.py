@@ -11,7 +11,8 @@ from kvstore.errors import KVError
 from kvstore.manager.manager import SERVER_SCRIPT
 from kvstore.scripts.script_cache import sha_of
 from kvstore.server.listener import TCPServer
-from kvstore.state.store import SCRIPT, KeyValueStore
+from kvstore.state.store import KeyValueStore
+from kvstore.state.system_keys import SCRIPT
 from kvstore.version import PROGRAM
 from tests.support.cluster import SHORT_TIMERS, Cluster
 from tests.support.older_server import older_program

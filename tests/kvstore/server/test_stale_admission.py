@@ -24,7 +24,8 @@ from kvstore.state.entry_payload import (
     with_timestamp,
 )
 from kvstore.state.pause import PAUSE_KEY, Pause
-from kvstore.state.store import USER, KeyValueStore
+from kvstore.state.store import KeyValueStore
+from kvstore.state.system_keys import USER
 from kvstore.version import ACL_REVISION_LEVEL, ENTRY_USER_LEVEL, PROGRAM
 from raft.core.entries import Entry, EntryKind
 from raft.core.errors import OutdatedError

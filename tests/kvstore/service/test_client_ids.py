@@ -10,7 +10,7 @@ from kvstore.server.listener import TCPServer
 from kvstore.service.client_ids import FALLBACK_START_RANGE, ClientIdGenerator
 from kvstore.state.internal_entries import due_node_numbers_entry
 from kvstore.state.node_numbers import NODE_NUMBERS_MAX, assign_node_numbers, decode_node_numbers
-from kvstore.state.store import NODE_NUMBERS
+from kvstore.state.system_keys import NODE_NUMBERS
 from kvstore.version import NODE_NUMBERS_LEVEL
 from raft.apply.cluster_clock import ClusterClock
 from raft.core.membership import Member, Membership

@@ -20,7 +20,8 @@ from kvstore.state.entry_payload import (
 from kvstore.state.local.apply_observers import AppliedChanges, ApplyObserver, SystemKeyObserver
 from kvstore.state.state_db import StateDb
 from kvstore.state.state_machine import StoreMachine
-from kvstore.state.store import USER, KeyValueStore
+from kvstore.state.store import KeyValueStore
+from kvstore.state.system_keys import USER
 from kvstore.state.transactions import encode_exec
 from kvstore.state.unacked_pops import DeliveryOwner, delivery_name
 from kvstore.version import PROGRAM

@@ -20,7 +20,8 @@ from kvstore.server.listener import TCPServer
 from kvstore.state.entry_payload import NO_ENVELOPE, encode_payload
 from kvstore.state.migration import MIGRATION_KEY, MigrationState, WritesPausedError
 from kvstore.state.state_machine import StoreMachine
-from kvstore.state.store import LIBRARIES, KeyValueStore
+from kvstore.state.store import KeyValueStore
+from kvstore.state.system_keys import LIBRARIES
 from kvstore.state.transactions import ReadVersion, encode_exec
 from kvstore.version import MIGRATION_LEVEL, PROGRAM
 from raft.core.errors import NoLeaderError

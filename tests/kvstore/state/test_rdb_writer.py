@@ -28,7 +28,8 @@ from kvstore.state import rdb_writer
 from kvstore.state.function_libraries import Library, encode_libraries
 from kvstore.state.rdb_writer import Dialect
 from kvstore.state.state_db import StateDb
-from kvstore.state.store import DATABASE_COUNT, LIBRARIES, KeyValueStore
+from kvstore.state.store import KeyValueStore
+from kvstore.state.system_keys import DATABASE_COUNT, LIBRARIES
 from tests.support.cluster import eventually
 from tests.support.program import ROOT
 from tests.support.states import NOW, flush, open_db, small_blocks, snapshot, write, write_lines

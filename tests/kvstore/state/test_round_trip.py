@@ -27,10 +27,12 @@ NOT_SAVED = {
         KeyValueStore.local ExecutionContext.local ExecutionContext.events Blocks.lazy_free""",
     "set anew for each command": """
         ExecutionContext.now_ms ExecutionContext.next_revision ExecutionContext.log_timestamp_ms
-        ExecutionContext.draws KeyValueStore._log_position KeyValueStore._script_calls""",
+        ExecutionContext.draws KeyValueStore._log_position ForwardedScriptTable._calls""",
+    "wiring, not state": """
+        KeyValueStore._table_commands ForwardedScriptTable._store UnackedPopTable._store""",
     "what the next save must write": "KeyValueStore._flush",
     "caches: see test_open_keys.py": "Blocks.open_keys Blocks._recent_hashes",
-    "the limit of one entry, and hints for eviction": "Blocks.memory_guard",
+    "the limit of one entry, and hints for eviction": "Blocks.memory_guard UnackedPopTable._memory_guard",
     "the hashes of earlier entries": "KeyValueStore._history KeyValueStore._history_first",
 }
 SKIPPED = {name for names in NOT_SAVED.values() for name in names.split()}

@@ -17,7 +17,8 @@ from kvstore.server.listener import TCPServer
 from kvstore.settings.config import ConfigError
 from kvstore.settings.parsing import parse_settings
 from kvstore.state.internal_entries import bootstrap_payloads
-from kvstore.state.store import DATABASE_COUNT, KeyValueStore
+from kvstore.state.store import KeyValueStore
+from kvstore.state.system_keys import DATABASE_COUNT
 from kvstore.version import DATABASES_LEVEL, PROGRAM
 from tests.support.prompt_node import PromptNode, agree_on, client_of, serving
 from tests.support.states import NOW, flush, load, open_db, write

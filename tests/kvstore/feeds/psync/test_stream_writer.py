@@ -24,7 +24,7 @@ from kvstore.state.function_libraries import Library, encode_libraries, library_
 from kvstore.state.replica_stream import PING, REPLICA_STREAM
 from kvstore.state.state_db import StateDb
 from kvstore.state.state_machine import StoreMachine, restore_backup
-from kvstore.state.store import LIBRARIES
+from kvstore.state.system_keys import LIBRARIES
 from kvstore.state.transactions import encode_exec
 from kvstore.version import PROGRAM
 from raft.core.entries import Entry, EntryKind

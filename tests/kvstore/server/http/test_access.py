@@ -21,7 +21,7 @@ from kvstore.server.http.server import HttpServer
 from kvstore.service.client import Client
 from kvstore.settings.parsing import parse_settings
 from kvstore.state.migration import MIGRATION_KEY, MigrationState
-from kvstore.state.store import USER
+from kvstore.state.system_keys import USER
 from kvstore.version import PROGRAM
 from raft.core.membership import Identity
 from raft.status import NodeStatus

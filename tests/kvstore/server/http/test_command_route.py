@@ -18,7 +18,7 @@ from kvstore.server.connection_limit import SLOTS_MAX
 from kvstore.server.http import command_route
 from kvstore.server.http.server import HttpServer
 from kvstore.service.service import Service
-from kvstore.state.store import USER
+from kvstore.state.system_keys import USER
 from kvstore.version import PROGRAM
 from tests.kvstore.server.http.test_access import answer, ask, http_port, login
 from tests.raft.support.clock import SteppedClock

@@ -13,7 +13,7 @@ from kvstore.access.users import new_user, with_rules
 from kvstore.commands import memory_report
 from kvstore.handlers import memory_commands
 from kvstore.server.http.server import HttpServer
-from kvstore.state.store import USER
+from kvstore.state.system_keys import USER
 from kvstore.version import PROGRAM
 from tests.kvstore.server.http.test_access import answer, http_port, login
 from tests.kvstore.server.http.test_command_route import service_of

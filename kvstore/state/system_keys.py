@@ -1,0 +1,131 @@
+"""System keys: the cluster's own metadata, in a keyspace that clients can't select.
+
+    SYSTEM name version text     compare-and-set a system key by its version; "" deletes it
+
+They are replicated, hashed and saved like any key. A key whose value has a module of its own is
+named there, as in ``kvstore/state/pause.py``. The caller holds the store lock, except where noted.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from kvstore.data.engine.blocks import Blocks
+from kvstore.data.engine.databases import SYSTEM_TABLE, Databases
+from kvstore.data.engine.dirty_rows import KeyRow
+from kvstore.data.engine.execution_context import ExecutionContext, ExpiryTime
+from kvstore.data.engine.keyspace import Keyspace
+from kvstore.data.engine.value_types import Value
+
+# The prefix of a user's ACL rules (``kvstore/access/users.py``).
+USER: Final = b"user "
+# Its version is the ACL revision, from ACL_REVISION_LEVEL on.
+ACL_REVISION: Final = b"acl revision"
+# Set once members must authenticate with the secret (``raft/transport/peer_auth.py``).
+PEER_AUTH_REQUIRED: Final = b"proofs needed"
+# All function libraries (``kvstore/state/function_libraries.py``).
+LIBRARIES: Final = b"libraries"
+# The prefix of a loaded script, followed by its SHA-1 (``kvstore/scripts/script_cache.py``).
+SCRIPT: Final = b"script "
+# Changes with each SCRIPT FLUSH.
+SCRIPTS_FLUSHED: Final = b"scripts flushed"
+# Set once clients have watched keys: from then on all nodes keep the recent changes.
+CHANGES_KEPT: Final = b"changes kept"
+# The number of databases, if more than DATABASES. It never decreases.
+DATABASE_COUNT: Final = b"databases"
+# The node number of each member, for client ids (``kvstore/state/node_numbers.py``).
+NODE_NUMBERS: Final = b"client places"
+# What CONFIG SET has set for all nodes (``kvstore/handlers/replicated_config.py``).
+SETTINGS: Final = b"settings"
+# The prefix of a script request that waits for the primary (``forwarded_script_entries.py``).
+SCRIPT_REQUEST: Final = b"job "
+# The prefix of an unacknowledged pop (``kvstore/state/unacked_pops.py``).
+DELIVERY: Final = b"delivery "
+
+
+class SystemKeyspace(Keyspace):
+    """The system keys. They have neither blocks nor expiries, and emit no keyspace events."""
+
+    def __init__(
+        self, context: ExecutionContext, databases: Databases[Keyspace], blocks: Blocks
+    ) -> None:
+        super().__init__(context, SYSTEM_TABLE, databases, blocks)
+        self.dirty.table_number = SYSTEM_TABLE
+        # Each key's version and value, for readers without the store lock. The table takes two
+        # lookups for a long value, and a write could come between them.
+        self._current: dict[bytes, tuple[int, Value | None]] = {}
+        self.script_sizes: dict[bytes, int] = {}  # of each loaded script by SHA-1, the oldest first
+
+    # ---- Any thread, without the store lock ------------------------------------------------------
+
+    def text_of(self, name: bytes) -> bytes | None:
+        """A key's value; None if it is not set."""
+        _, text = self._current.get(name, (0, None))
+        assert not isinstance(text, str), "none is so long that it has blocks"
+        return text
+
+    def version_of(self, name: bytes) -> int:
+        """The revision that set a key; 0 if it is not set."""
+        return self._current.get(name, (0, None))[0]
+
+    # ---- Caller holds the store lock -------------------------------------------------------------
+
+    def suffixes(self, prefix: bytes) -> list[bytes]:
+        """The rest of the name of each key that starts with ``prefix``."""
+        return [name.removeprefix(prefix) for name in self if name.startswith(prefix)]
+
+    def compare_and_set(self, name: bytes, version: int, text: bytes) -> bool:
+        """Set a key, or delete it if ``text`` is empty. False if it has another version."""
+        if self.version_of(name) != version:
+            return False
+        if text:
+            self.put(name, text)
+        elif version:
+            self.delete(name)
+        if name.startswith(SCRIPT):
+            self._index_script(name.removeprefix(SCRIPT), text)
+        return True
+
+    def set_keeping_revision(self, name: bytes, text: bytes) -> None:
+        """Set a key, or delete it if ``text`` is empty, without advancing the revision.
+
+        A script that runs meanwhile has seen all keys as they still are, so it must not conflict.
+        """
+        revision = self.context.revision
+        if text:
+            self.put(name, text)
+        else:
+            self.delete(name)
+        self.context.revision = revision
+
+    def _index_script(self, sha: bytes, text: bytes) -> None:
+        self.script_sizes.pop(sha, None)
+        if text:
+            self.script_sizes[sha] = len(text)
+
+    def put(
+        self,
+        key: bytes,
+        value: Value,
+        expires_at: ExpiryTime | None = None,
+        event: str = "set",
+        keeps_blocks: bool = False,
+        keeps_version: bool = False,
+    ) -> None:
+        assert expires_at is None and not keeps_version
+        super().put(key, value)
+        self._current[key] = self.context.next_revision, value
+
+    def delete(self, key: bytes, event: str = "del", *, keeps_blocks: bool = False) -> None:
+        super().delete(key)
+        del self._current[key]
+
+    def load(self, rows: Iterable[KeyRow]) -> None:
+        super().load(rows)
+        self._current = {key: (version, value) for key, version, _, value in self._table.rows()}
+        for sha in sorted(self.suffixes(SCRIPT), key=lambda sha: self.version_of(SCRIPT + sha)):
+            self._index_script(sha, self.text_of(SCRIPT + sha) or b"")
+
+    def notify(self, event: str, key: bytes) -> None:
+        """Do nothing."""
