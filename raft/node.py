@@ -22,10 +22,10 @@ from functools import partial
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
-from raft.apply.applier import APPLY_BYTES_MAX
 from raft.core.config import TICK_S, NodeConfig
 from raft.core.entries import DATA_BYTES_MAX, Entry
 from raft.core.errors import BusyError, NoLeaderError, TooLargeError
+from raft.core.limits import APPEND_BYTES_MAX
 from raft.core.membership import Identity, Member, MemberId, Membership
 from raft.core.messages import CommitSubscription
 from raft.core.ready import Role
@@ -605,7 +605,7 @@ class RaftNode:
         """
         last_index = self.disk.last_index
         while index < last_index:
-            entries = self.disk.read(index + 1, last_index, APPLY_BYTES_MAX)
+            entries = self.disk.read(index + 1, last_index, APPEND_BYTES_MAX)
             yield entries
             index = entries[-1].index
 

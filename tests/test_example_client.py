@@ -987,7 +987,7 @@ def test_load_when_stopped_in_a_database_that_is_missing_here_then_still_knows_i
     cluster: FakeCluster, tmp_path: Path, monkeypatch
 ) -> None:
     """Its other keys must not get into database 0."""
-    monkeypatch.setattr("kvstore.client.loader.BATCH_LINES_MAX", 1)
+    monkeypatch.setattr("kvstore.client.loader.LOAD_BATCH_LINES_MAX", 1)
     dump = tmp_path / "dump.rdb"
     dump.write_bytes(
         b"REDIS0011\xfe\x14" + b"\x00\x05first\x01x" + b"\x00\x06second\x01x" + b"\xff" + bytes(8)

@@ -27,7 +27,7 @@ from kvstore.settings.config import ConfigError, Settings
 from kvstore.settings.passwords import DEFAULT_USER
 from raft.util.text_file import strip_bom
 
-FILE_BYTES_MAX: Final = 16 * 1024**2
+ACL_FILE_BYTES_MAX: Final = 16 * 1024**2
 ERRORS_SHOWN_MAX: Final = 10
 NO_ADMINISTRATOR: Final = (
     "no user would be left who can log in and change users. Add one, such as "
@@ -71,7 +71,7 @@ def read_acl_file(path: Path) -> list[AclLine]:
     """The users of the file, in its order. Raises AclFileError."""
     try:
         with path.open("rb") as file:
-            return _parse(file.read(FILE_BYTES_MAX + 1))
+            return _parse(file.read(ACL_FILE_BYTES_MAX + 1))
     except OSError as error:
         raise AclFileError(f"can't read {path}: {error.strerror}") from None
     except ValueError as error:
@@ -131,8 +131,8 @@ def has_administrator(users: Iterable[User]) -> bool:
 
 def _parse(data: bytes) -> list[AclLine]:
     """Raises ValueError."""
-    if len(data) > FILE_BYTES_MAX:
-        raise ValueError(f"an ACL file may have {FILE_BYTES_MAX >> 20} MiB at most")
+    if len(data) > ACL_FILE_BYTES_MAX:
+        raise ValueError(f"an ACL file may have {ACL_FILE_BYTES_MAX >> 20} MiB at most")
     data = strip_bom(data)
     if b"\0" in data:
         raise ValueError("it has zero bytes, as UTF-16 does: save it as UTF-8")

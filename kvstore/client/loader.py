@@ -32,8 +32,8 @@ from kvstore.data.rdb.serialization import RdbError
 from kvstore.errors import BadRequestError, KVError
 from kvstore.protocol.arguments import DATABASES, printable
 
-BATCH_LINES_MAX: Final = 500
-BATCH_BYTES_MAX: Final = 1024 * 1024
+LOAD_BATCH_LINES_MAX: Final = 500
+LOAD_BATCH_BYTES_MAX: Final = 1024 * 1024
 REPORT_EVERY_S: Final = 2.0
 ERRORS_SHOWN_MAX: Final = 5
 NOTES_SHOWN_MAX: Final = 20
@@ -124,7 +124,7 @@ def load(client: KVStoreClient, path: Path, key_field: str | None, report: Print
         for batch in _batches(_reject_if_database_missing(line, databases) for line in lines):
             there = batch[0].database or (client.database if is_dump else 0)
             number = there if there < databases else 0  # nothing is stored of the others
-            is_long = len(batch[0].raw) > BATCH_BYTES_MAX
+            is_long = len(batch[0].raw) > LOAD_BATCH_BYTES_MAX
             which = number, is_long
             if which not in clients:
                 timeout_s = LARGE_VALUE_TIMEOUT_S if is_long else None
@@ -177,7 +177,7 @@ def _seek_to_checkpoint(
     Returns the position, and the digest of what is before it.
     """
     digest = blake2b(digest_size=16)
-    while data := file.read(min(BATCH_BYTES_MAX, saved.offset - file.tell())):
+    while data := file.read(min(LOAD_BATCH_BYTES_MAX, saved.offset - file.tell())):
         digest.update(data)
     if not saved.offset or digest.hexdigest() == saved.digest:
         if saved.lines:
@@ -270,7 +270,9 @@ def _batches(lines: Iterable[_LoadItem]) -> Iterator[list[_LoadItem]]:
     damage: RdbError | None = None
     try:
         for line in lines:
-            is_full = len(batch) >= BATCH_LINES_MAX or size + len(line.raw) > BATCH_BYTES_MAX
+            is_full = (
+                len(batch) >= LOAD_BATCH_LINES_MAX or size + len(line.raw) > LOAD_BATCH_BYTES_MAX
+            )
             if batch and (is_full or line.key in keys or line.database != batch[-1].database):
                 yield batch
                 batch, keys, size = [], set(), 0

@@ -16,10 +16,10 @@ from kvstore.data.engine.block_map import BlockMap
 from kvstore.data.engine.blocks import NO_LIMIT
 from kvstore.data.engine.bulk_load import (
     ExternalSort,
-    batches,
     is_large,
     pair_bytes,
     require_to_load,
+    slices,
 )
 from kvstore.data.engine.command_declaration import CommandGroup
 from kvstore.data.engine.keyspace import Keyspace
@@ -170,8 +170,8 @@ def _store_large(keys: Keyspace, key: bytes, destination: bytes, options: SortOp
     found: Iterable[bytes]
     if options.is_sorting or options.is_descending:
         pairs = _with_sort_keys(keys, _iter_elements(source, 0, len(source)), options)
-        for batch in batches(pairs, pair_bytes):
-            ordered.add(batch)
+        for part in slices(pairs, pair_bytes):
+            ordered.add(part)
             require_to_load(keys, 0, ordered.packed_bytes)
         found = (element for _, element in islice(ordered.take(), start, stop))
     else:
@@ -180,11 +180,11 @@ def _store_large(keys: Keyspace, key: bytes, destination: bytes, options: SortOp
         readers = [_pattern_lookup(keys, pattern) for pattern in options.gets]
         found = (read(each) or b"" for each in found for read in readers)
     waiting = ExternalSort()
-    for values in batches(found, len):
+    for values in slices(found, len):
         waiting.add_values(values)
         require_to_load(keys, waiting.stored_bytes, ordered.packed_bytes)
     result = BlockList(keys.blocks)
-    for values in batches((value for _, value in waiting.take()), len):
+    for values in slices((value for _, value in waiting.take()), len):
         result.push(values, left=False)
     keys.replace(destination, LIST, (result.part,), "sortstore")
     return len(result)

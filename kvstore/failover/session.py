@@ -33,11 +33,12 @@ from kvstore.failover.commands import (
 from kvstore.failover.connection_state import ConnectionState
 from kvstore.failover.errors import UnresumableError, is_lost_reply
 from kvstore.failover.nodes import Cluster, IdleSession
+from kvstore.protocol.batch_limits import (
+    SESSION_BATCH_ATTEMPTS_MAX,
+    SESSION_BATCH_FULL_BYTES,
+    SESSION_BATCH_REQUESTS_MAX,
+)
 
-# The server's limits.
-BATCH_REQUESTS_MAX: Final = 1000
-BATCH_BYTES_MAX: Final = 1024 * 1024  # the request that reaches it is the last
-ATTEMPTS_MAX: Final = 999
 ID_LIMIT: Final = 2**62
 
 _TIMEOUT_PRECISION_S: Final = 0.01  # after a shorter wait, a blocking request is sent as it is
@@ -167,7 +168,7 @@ class Session:
 
     @property
     def can_resume(self) -> bool:
-        return self._attempt < ATTEMPTS_MAX
+        return self._attempt < SESSION_BATCH_ATTEMPTS_MAX
 
     # ---- Requests ----
 
@@ -336,7 +337,11 @@ def _take_batch(source: deque[Request], batch: deque[Request]) -> tuple[list[byt
     """Move one batch out of ``source``. Returns its packed requests, and whether one may write."""
     pieces: list[bytes] = []
     size_bytes, may_write = 0, False
-    while source and size_bytes < BATCH_BYTES_MAX and len(pieces) < BATCH_REQUESTS_MAX:
+    while (
+        source
+        and size_bytes < SESSION_BATCH_FULL_BYTES
+        and len(pieces) < SESSION_BATCH_REQUESTS_MAX
+    ):
         name, data = request = source.popleft()
         batch.append(request)
         pieces.append(data)

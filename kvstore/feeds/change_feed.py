@@ -48,15 +48,15 @@ log = logging.getLogger(__name__)
 
 CHANGE_OVERHEAD_BYTES: Final = 200
 # A longer value is omitted: the watcher can read it.
-VALUE_BYTES_MAX: Final = 1024 * 1024
+WATCHED_VALUE_BYTES_MAX: Final = 1024 * 1024
 # If a database with more keys is flushed, watchers must reload everything.
 EMPTIED_MAX: Final = 10_000
 PROGRESS_INTERVAL_S: Final = 5.0  # between progress notifications
 FINAL_PROGRESS_WAIT_S: Final = 1.0  # how long a stopping node waits for the last ones
 LAG_CHECK_S: Final = 1.0  # how often to check whether a lagging watcher has missed changes
-# The size of one catch-up batch.
-BATCH_ITEMS: Final = 500
-BATCH_BYTES: Final = 64 * 1024
+# The size of one catch-up page.
+PAGE_ITEMS: Final = 500
+PAGE_BYTES: Final = 64 * 1024
 
 
 class Watcher:
@@ -170,12 +170,12 @@ class ChangeFeed(ApplyObserver):
             with machine.lock:
                 names = [*machine.store.databases[number]]
         names = [*filter(watcher.watches, names)]
-        for at in range(0, len(names), BATCH_ITEMS):
+        for at in range(0, len(names), PAGE_ITEMS):
             with machine.lock, machine.store.viewed_at(now_ms):
                 keys = machine.store.databases[number]
                 found: list[Change] = [
                     (number, name, keys.version(name), *_type_and_value(keys, keys.peek(name)))
-                    for name in names[at : at + BATCH_ITEMS]
+                    for name in names[at : at + PAGE_ITEMS]
                     if keys.is_alive(name) and keys.version(name) <= revision
                 ]
             if found:
@@ -393,23 +393,23 @@ class ChangeFeed(ApplyObserver):
                 watcher.push(messages[which])
 
     def _catch_up(self, watcher: Watcher) -> bool:
-        """Send a lagging watcher its next batch. Returns whether more can be sent immediately."""
+        """Send a lagging watcher its next page. Returns whether more can be sent immediately."""
         if not watcher.output_buffer.is_empty and watcher.revision >= self._recent.begin:
             return False
         with self._lock:
             is_gone = watcher.revision < self._recent.begin
-            items = [] if is_gone else self._recent.after(watcher.revision, BATCH_ITEMS)
+            items = [] if is_gone else self._recent.after(watcher.revision, PAGE_ITEMS)
         if is_gone:
             self._disconnect_watcher(watcher, ChangesGoneError())
             return False
         messages: list[bytes] = []
         size_bytes = 0
-        has_all = len(items) < BATCH_ITEMS
+        has_all = len(items) < PAGE_ITEMS
         for last, item in items:
             if last > self._end:  # it will arrive through ``_pending``
                 has_all = True
                 break
-            if size_bytes > BATCH_BYTES:
+            if size_bytes > PAGE_BYTES:
                 has_all = False
                 break
             for revision, changes in (
@@ -455,8 +455,8 @@ class ChangeFeed(ApplyObserver):
 def _type_and_value(keys: Keyspace, value: Value) -> tuple[bytes, bytes | None]:
     """Return a value's TYPE name, and the value itself if it is a short enough string."""
     if isinstance(value, bytes):
-        return b"string", value if len(value) <= VALUE_BYTES_MAX else None
+        return b"string", value if len(value) <= WATCHED_VALUE_BYTES_MAX else None
     kind = type_of(value)
-    if kind is LONG_STRING and string_length(*unpack(value)) <= VALUE_BYTES_MAX:
+    if kind is LONG_STRING and string_length(*unpack(value)) <= WATCHED_VALUE_BYTES_MAX:
         return b"string", keys.string_bytes(value)
     return kind.name.encode(), None

@@ -31,7 +31,7 @@ from kvstore.settings.noop_redis_settings import ALIASES
 
 log = logging.getLogger(__name__)
 
-VALUE_BYTES_MAX: Final = 1024  # every node stores every value
+SETTING_BYTES_MAX: Final = 1024  # every node stores every value
 
 
 def _config_get(client: Client, argv: Argv) -> Reply:
@@ -112,8 +112,10 @@ def _parse_new_values(service: Service, argv: Argv) -> dict[str, bytes]:
             raise _set_failed_error(printable(arg), PARAMETERS[name].immutable_reason)
         if name in new:
             raise _set_failed_error(printable(arg), "duplicate parameter")
-        if len(value) > VALUE_BYTES_MAX:
-            raise _set_failed_error(printable(arg), f"a value has {VALUE_BYTES_MAX} bytes at most")
+        if len(value) > SETTING_BYTES_MAX:
+            raise _set_failed_error(
+                printable(arg), f"a value has {SETTING_BYTES_MAX} bytes at most"
+            )
         new[name] = value
     return new
 

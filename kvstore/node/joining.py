@@ -69,10 +69,10 @@ JOIN_TIMEOUT_S: Final = 5.0
 RESTORE_WAIT_S: Final = 45.0  # in Kubernetes, a new name may be unknown for 30 s
 RESTORING: Final = "this node restores a backup"  # other nodes recognize these words
 _BAD_BACKUP_ADVICE: Final = "Nothing was restored: give --restore-from another backup"
-REPLY_BYTES_MAX: Final = 64 * 1024
+JOIN_REPLY_BYTES_MAX: Final = 64 * 1024
 # Limits for connections to a waiting node. A further connection evicts the oldest.
 CONNECTIONS_MAX: Final = 64
-REQUEST_BYTES_MAX: Final = 4096
+UNJOINED_REQUEST_BYTES_MAX: Final = 4096
 RECEIVE_BYTES: Final = 4096
 POLL_INTERVAL_S: Final = 0.05
 REVISION_JITTER_US: Final = 10**12  # eleven days
@@ -164,7 +164,7 @@ def _request_as_client(address: Address, line: str) -> dict[str, object] | None:
         with socket.create_connection(address, timeout=JOIN_TIMEOUT_S) as sock:
             sock.sendall(line.encode() + b"\n")
             with sock.makefile("rb") as lines:
-                answer = parse_json(lines.readline(REPLY_BYTES_MAX))
+                answer = parse_json(lines.readline(JOIN_REPLY_BYTES_MAX))
     except (OSError, ValueError) as error:
         log.debug("no answer from=%s:%d error=%s", *address, error)
         return None
@@ -357,7 +357,7 @@ class UnjoinedNodeListener:
                             caller, _ = sock.accept()
                             caller.setblocking(False)
                             selector.register(caller, selectors.EVENT_READ)
-                            connections[caller] = RequestParser(REQUEST_BYTES_MAX)
+                            connections[caller] = RequestParser(UNJOINED_REQUEST_BYTES_MAX)
                     elif sock in connections and not self._serve(sock, connections[sock]):
                         _close_connection(sock, connections, selector)
                     if len(connections) > CONNECTIONS_MAX:

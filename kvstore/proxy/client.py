@@ -25,7 +25,8 @@ from typing import Final
 
 from kvstore.failover.clock import now_s
 from kvstore.failover.commands import Request, may_block
-from kvstore.failover.session import BATCH_BYTES_MAX, Pop
+from kvstore.failover.session import Pop
+from kvstore.protocol.batch_limits import SESSION_BATCH_FULL_BYTES
 from kvstore.proxy.node_socket import limit_reads
 from kvstore.proxy.pops import Deliveries, requeue, unacknowledged_bytes
 from kvstore.proxy.reply_scanner import encode_error
@@ -149,7 +150,7 @@ class Client(asyncio.Protocol):
             self.upstream.connect()  # to learn the limit
             return False
         if not self._input or (
-            self._queued_bytes >= BATCH_BYTES_MAX and self.upstream.session.queued
+            self._queued_bytes >= SESSION_BATCH_FULL_BYTES and self.upstream.session.queued
         ):
             return False
         data = self._input.popleft()

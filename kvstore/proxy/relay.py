@@ -1,7 +1,7 @@
 """``Relay``: matches a node's frames to a session's requests, and says what the application gets. No I/O.
 
 A frame is passed on whole, so that another node can send it again. Only one of more than
-FRAME_BYTES_MAX is passed on in parts, which bounds the memory that it takes.
+WHOLE_FRAME_BYTES_MAX is passed on in parts, which bounds the memory that it takes.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from kvstore.failover.session import ACK, PENDING, Pop, Session
 from kvstore.proxy.reply_scanner import ERROR, NULLS, PUSH, ReplyScanner, decode, encode_error
 from kvstore.proxy.subscriptions import Subscriptions
 
-FRAME_BYTES_MAX: Final = 1024 * 1024
+WHOLE_FRAME_BYTES_MAX: Final = 1024 * 1024
 _HEAD_BYTES: Final = 64  # they tell what kind of frame it is
 _ERROR_OR_PUSH: Final = (ERROR, PUSH)
 _DECODED: Final = BLOCKING_POPS | {ACK, b"WATCH", b"EXEC"}
@@ -110,7 +110,7 @@ class Relay:
 
     def take_part(self, scanner: ReplyScanner) -> bytes:
         """What has arrived of an incomplete frame, if it is to be passed on in parts."""
-        if not self.long_frame_head and len(scanner.begun) < FRAME_BYTES_MAX:
+        if not self.long_frame_head and len(scanner.begun) < WHOLE_FRAME_BYTES_MAX:
             return b""
         session, subscriptions = self._session, self.subscriptions
         head = self.long_frame_head or bytes(scanner.begun[:_HEAD_BYTES])

@@ -26,7 +26,7 @@ from kvstore.protocol.replies import Argv
 from kvstore.protocol.resp import error_text
 from kvstore.state.entry_payload import decode_argvs, encode_argvs
 
-KEYS_BYTES_MAX: Final = 1024 * 1024  # per batch, including each key's overhead
+OBSERVED_KEYS_BYTES_MAX: Final = 1024 * 1024  # per batch, including each key's overhead
 ARGV_BYTES_MAX: Final = 1024 * 1024  # per batch, of the calls for MONITOR
 _OVERHEAD_BYTES: Final = 50
 COUNT_MAX: Final = 10**12  # /metrics could not show larger counts
@@ -92,7 +92,7 @@ class CallRecorder:
         """Clear the previous batch's records."""
         for noted in (self.counts, self._errors, self._propagated, self._keys, self._monitored):
             noted.clear()
-        self._keys_bytes_left = KEYS_BYTES_MAX
+        self._keys_bytes_left = OBSERVED_KEYS_BYTES_MAX
         self._monitored_bytes_left = ARGV_BYTES_MAX if wants_argv else 0
 
     def record_error(self, name: str, error: KVError, *, was_refused: bool) -> None:

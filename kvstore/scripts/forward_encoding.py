@@ -26,13 +26,14 @@ from kvstore.state.entry_payload import NO_ENVELOPE, Write, decode_argvs, encode
 from kvstore.state.forwarded_script_entries import encode_script_reply, encode_script_result
 from kvstore.state.transactions import decode_exec, encode_exec
 from raft.core.errors import OutdatedError
+from raft.core.limits import APPEND_BYTES_MAX
 
 RUN_MESSAGE: Final = b"RUN"
 OUTCOME_MESSAGE: Final = b"OUTCOME"
 # The outcome of a request that had no effect and never will. Its node may forward it anew.
 ASK_AGAIN: Final = [b""]
 # Longer requests and replies go through the log, whose chunks do not hold up heartbeats.
-MESSAGE_BYTES_MAX: Final = 1024 * 1024
+MESSAGE_BYTES_MAX: Final = APPEND_BYTES_MAX
 OUTCOME_BYTES_MAX: Final = MESSAGE_BYTES_MAX // 16  # a batch may have hundreds
 # A request may have to wait in the queue, and through a failover.
 WAIT_S_MAX: Final = 30.0

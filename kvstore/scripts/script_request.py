@@ -20,7 +20,7 @@ from raft.core.errors import RaftError
 # rerun gets twice the time that this run took.
 GATE_TIMEOUT_S: Final = 0.05
 # A batch that has run this long ends after the current step, so the gate seldom times out.
-BATCH_S: Final = 0.05
+SCRIPT_BATCH_S: Final = GATE_TIMEOUT_S
 
 # A request's outcome is a reply per executed command, None if a watched key changed, or an error.
 # The callback also gets the log index of its entry (0: none).

@@ -39,7 +39,7 @@ _PROGRESS_BYTES: Final = 64 * 1024  # the capacity of a pipe
 _STEP: Final = struct.Struct(">I")
 _POLL_S: Final = 0.1  # how often the server checks on a long-running script
 # The limit per message, and so on what a script batch reads or writes.
-MESSAGE_BYTES_MAX: Final = 512 * 1024 * 1024
+WORKER_MESSAGE_BYTES_MAX: Final = 512 * 1024 * 1024
 # Python, Lua's 128 MiB, and copies of what a script reads and writes.
 _ADDRESS_SPACE_BYTES: Final = 4 * 1024 * 1024 * 1024
 _ROOT: Final = Path(__file__).resolve().parents[2]
@@ -68,7 +68,7 @@ class ScriptWorker:
         """Start the worker. Raises BadRequestError if ``lupa`` is missing or unusable, or OSError."""
         _check_lupa()
         ours, theirs = socket.socketpair()
-        self._pipe = WorkerPipe(ours, MESSAGE_BYTES_MAX)
+        self._pipe = WorkerPipe(ours, WORKER_MESSAGE_BYTES_MAX)
         # The worker writes the number of each step that it starts to this pipe, counting from 1. If
         # it dies, the last step reported is to blame.
         progress, progress_fd = os.pipe()
@@ -224,7 +224,7 @@ def main() -> None:
     if sys.argv[4:] != [VERSION]:
         sys.exit(f"no scripts run until this node is restarted: {VERSION} has replaced its files")
     sock_fd, progress_fd = int(sys.argv[1]), int(sys.argv[2])
-    pipe = WorkerPipe(socket.socket(fileno=sock_fd), MESSAGE_BYTES_MAX)
+    pipe = WorkerPipe(socket.socket(fileno=sock_fd), WORKER_MESSAGE_BYTES_MAX)
 
     def ask(query: Sequence[Argv]) -> Sequence[Argv]:
         pipe.send(0, query)

@@ -22,7 +22,7 @@ from kvstore.protocol.parser import ParsedRequest
 from kvstore.protocol.replies import Argv
 from kvstore.server import request_stats
 from kvstore.server.admission import admit
-from kvstore.server.connection import LOOP_REQUEST_BYTES_MAX, RECEIVE_BYTES, Connection
+from kvstore.server.connection import RECEIVE_BYTES, Connection
 from kvstore.server.engine import Attempt, clock_entry_for, track_reads
 from kvstore.server.pipeline import REQUEST_COMMANDS_MAX, next_request
 from kvstore.server.request import Request
@@ -32,9 +32,10 @@ from kvstore.service.service import Service
 from kvstore.state.transactions import queued_command_size_bound
 from raft.core.entries import DATA_BYTES_MAX
 from raft.core.errors import AskAgainError
+from raft.core.limits import STEP_ITEM_BYTES_MAX
 
 # A whole batch must fit in one message to the primary. A request on the fast path came from one recv.
-_ALWAYS_FITTING_COUNT: Final = DATA_BYTES_MAX // LOOP_REQUEST_BYTES_MAX
+_ALWAYS_FITTING_COUNT: Final = DATA_BYTES_MAX // STEP_ITEM_BYTES_MAX
 # A batch waits this long for the one in flight, so that a request's deadline counts from about its
 # arrival. If the network alone takes longer than the second time, it waits only that.
 LATE_S: Final = 0.1
@@ -130,7 +131,7 @@ class Batch:
             return False
         if client.queue is None:
             request, end = next_request(client, items, 0, spec)
-        elif client.queue.size_bytes <= LOOP_REQUEST_BYTES_MAX:
+        elif client.queue.size_bytes <= STEP_ITEM_BYTES_MAX:
             request, end = connection.executor.exec_request(first), 1
         else:
             return False
@@ -283,7 +284,7 @@ def _can_run_on_loop(request: Request) -> bool:
         request.size_bytes = sum(map(queued_command_size_bound, request.argvs))
         if request.watched:
             request.size_bytes += client.watched.size_bytes
-        if request.size_bytes > LOOP_REQUEST_BYTES_MAX:
+        if request.size_bytes > STEP_ITEM_BYTES_MAX:
             return False
     match request.kind:
         case "wait":  # a tracking client may get invalidations while it is blocked

@@ -66,6 +66,7 @@ from kvstore.service.client import Client
 from kvstore.service.runtime_config import PendingConfigSet
 from kvstore.service.service import Service
 from kvstore.state.store import Result
+from raft.core.limits import STEP_BYTES_MAX, STEP_ITEM_BYTES_MAX
 from raft.transport.sockets import SocketReader, configure_socket, send_nonblocking, shutdown_socket
 from raft.transport.tls import TlsSocket
 from raft.util.clock import RealDeadline
@@ -75,12 +76,10 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
-RECEIVE_BYTES: Final = 64 * 1024
+RECEIVE_BYTES: Final = STEP_BYTES_MAX
 # The read size while a request is incomplete. Larger pipelines cost less per command.
 PIPELINE_BYTES: Final = 1024 * 1024
 BUDGETED_READ_BYTES: Final = 256 * 1024  # instead, under --max-memory
-# The event loop reads and proposes requests up to this size. It copies them in a millisecond.
-LOOP_REQUEST_BYTES_MAX: Final = 512 * 1024
 TRANSACTION_HOLD_S: Final = 0.05  # how long an open MULTI waits for the rest of a partial request
 # The timeout for a partial request to continue, a reply to be read, or the client's host to
 # respond.
@@ -445,7 +444,7 @@ class Connection:
         """Whether all that has arrived is part of a request that the event loop may read to its end."""
         if self.items or self.state is not IDLE or self._should_close() or self.client.user is None:
             return False
-        return self._parser.has_partial_within(LOOP_REQUEST_BYTES_MAX, REQUEST_COMMANDS_MAX)
+        return self._parser.has_partial_within(STEP_ITEM_BYTES_MAX, REQUEST_COMMANDS_MAX)
 
     def _try_reserve(self, size_bytes: int) -> bool:
         """Count part of a request against ``--max-memory``. False: its thread must wait for that."""

@@ -36,7 +36,7 @@ from kvstore.version import STEPS_LEVEL
 # A longer pipeline is split into several proposals.
 REQUEST_COMMANDS_MAX: Final = 1024
 _ITEMS_MAX: Final = 3 * REQUEST_COMMANDS_MAX  # each command may be wrapped in MULTI and EXEC
-REQUEST_BYTES_MAX: Final = 4 * 1024 * 1024
+PIPELINE_REQUEST_BYTES_MAX: Final = 4 * 1024 * 1024
 # The most consecutive reads and short local commands that are grouped with writes. More run
 # separately.
 READS_BETWEEN_WRITES_MAX: Final = 10
@@ -87,7 +87,7 @@ def unfinished_multi_length(items: Sequence[ParsedRequest]) -> int:
         if isinstance(item, KVError) or item[0].upper() in (b"EXEC", b"DISCARD"):
             return 0
         size_bytes += sum(map(len, item))
-        if size_bytes > REQUEST_BYTES_MAX:
+        if size_bytes > PIPELINE_REQUEST_BYTES_MAX:
             return 0
         if item[0].upper() == b"MULTI":
             return count
@@ -201,7 +201,7 @@ class _RequestBuilder:
 
         If a blocked client may be served between two commands, the request ends before the second.
         """
-        is_full = self._commands_left <= 0 or self._size_bytes >= REQUEST_BYTES_MAX
+        is_full = self._commands_left <= 0 or self._size_bytes >= PIPELINE_REQUEST_BYTES_MAX
         if is_full or self._count == len(self._items):
             return False
         item, spec = self._items[self._count], self._next_spec

@@ -12,11 +12,9 @@ from kvstore.protocol.fast_path import FastPathGets
 from kvstore.protocol.replies import Argv
 from kvstore.server.request import Request, Watch
 from kvstore.state.store import KeyValueStore, Result
+from raft.core.limits import STEP_S_MAX
 from raft.requests.pending import PendingRequest
 
-# Batched reads hold the store lock for about this long before yielding it.
-READS_S_MAX: Final = 0.05
-STORE_WAIT_S: Final = 0.05  # the longest that the event loop waits for the store lock
 FAST_GET_S_MAX: Final = 0.001  # an upper bound for a fast-path GET, which therefore needs no timing
 LOOKUP_KEYS_MAX: Final = 4096  # keys per bulk lookup: about 2 ms
 _acl_revision_of: Final = attrgetter("acl_revision")
@@ -29,7 +27,7 @@ class ReadAgainError(NoPrimaryError):
 def execute_reads(
     requests: Sequence[Request], barrier: PendingRequest | None, *, is_on_loop: bool
 ) -> KVError | None:
-    """Execute as many of the reads as fit in READS_S_MAX, or return why none can be.
+    """Execute as many of the reads as fit in STEP_S_MAX, or return why none can be.
 
     ``barrier`` is the completed read barrier, or None for a stale read of the local state.
     """
@@ -38,7 +36,7 @@ def execute_reads(
     now_ms = (barrier and barrier.cluster_ms) or service.node.cluster_clock.now_ms()
     if requests[0].has_expired_key:
         now_ms = 0  # only keys that the log has expired count as gone, which is permanent
-    if not (machine.try_lock(STORE_WAIT_S) if is_on_loop else machine.lock.acquire()):
+    if not (machine.try_lock(STEP_S_MAX) if is_on_loop else machine.lock.acquire()):
         return ReadAgainError("the store is busy")
     try:
         if barrier is not None and service.node.is_outdated(barrier):
@@ -49,7 +47,7 @@ def execute_reads(
             and any(store._has_user_changed(r.client.user_name, r.acl_revision) for r in requests)
         ):
             return StaleAdmissionError()
-        until_s = clock.now_s() + READS_S_MAX
+        until_s = clock.now_s() + STEP_S_MAX
         remaining = (
             _read_fast_path_gets(store, requests, now_ms, lambda: clock.now_s() > until_s)
             if slow_s >= FAST_GET_S_MAX

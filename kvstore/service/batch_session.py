@@ -4,7 +4,8 @@
         Begins session mode. Returns the lowest batch number: cluster time in ns. From now on every
         write must be in a batch, and WATCH answers ``OK token``.
     ONCE BATCH session batch count
-        Has no reply; ``count`` ordinary requests follow, within REQUESTS_MAX and BATCH_BYTES_MAX.
+        Has no reply; ``count`` ordinary requests follow, within the limits of
+        ``kvstore/protocol/batch_limits.py``.
         The session is a random number below 2^62. Batch numbers grow with the clock. The client
         reads all replies before its next batch.
     ONCE RESUME session batch attempt position count
@@ -43,6 +44,11 @@ from typing import Final, NamedTuple, Protocol
 
 from kvstore.commands import registry
 from kvstore.errors import BadRequestError, KVError, ProtocolError
+from kvstore.protocol.batch_limits import (
+    SESSION_BATCH_ATTEMPTS_MAX,
+    SESSION_BATCH_BYTES_MAX,
+    SESSION_BATCH_REQUESTS_MAX,
+)
 from kvstore.protocol.batch_tag import IS_RESP3, PRECEDES_WRITE, BatchTag, TaggedArgv, tagged
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.fast_path import FastPathGets, FastPathSets
@@ -51,9 +57,6 @@ from kvstore.protocol.replies import Argv
 from kvstore.state.batch_sessions import SESSION_ID_MAX
 from kvstore.state.transactions import CommandQueue, queued_command_size_bound
 
-REQUESTS_MAX: Final = 1000  # in a batch
-BATCH_BYTES_MAX: Final = 2 * 1024 * 1024  # without the last request
-ATTEMPTS_MAX: Final = 999
 BATCH_NUMBER_MAX: Final = 2**63 - 1
 
 _NUMBER: Final = rb"\$\d\d?\r\n(\d{1,19})\r\n"
@@ -115,8 +118,8 @@ class BatchHeader(NamedTuple):
         return (
             0 < session <= SESSION_ID_MAX
             and 0 < batch <= BATCH_NUMBER_MAX
-            and attempt <= ATTEMPTS_MAX
-            and 0 < count <= REQUESTS_MAX - position
+            and attempt <= SESSION_BATCH_ATTEMPTS_MAX
+            and 0 < count <= SESSION_BATCH_REQUESTS_MAX - position
         )
 
 
@@ -222,9 +225,11 @@ class BatchSessionMode:
         if len(self._held) == header.requests_count:
             return self.release_held(client)
         self._held_bytes += 0 if isinstance(item, KVError) else queued_command_size_bound(item)
-        if self._held_bytes <= BATCH_BYTES_MAX:
+        if self._held_bytes <= SESSION_BATCH_BYTES_MAX:
             return []
-        return [self._break(f"a batch may have {BATCH_BYTES_MAX} bytes before its last request")]
+        return [
+            self._break(f"a batch may have {SESSION_BATCH_BYTES_MAX} bytes before its last request")
+        ]
 
     def _break(self, reason: str) -> KVError:
         self.is_broken = True

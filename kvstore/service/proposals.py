@@ -21,10 +21,10 @@ from kvstore.state.entry_payload import (
     IN_DATABASE,
     NO_ENVELOPE,
     Write,
-    batch_fast_path_sets,
     batch_tagged_sets,
-    encode_batches,
     encode_set_commands,
+    merge_fast_path_sets,
+    pack_into_entries,
     split_envelope,
 )
 from kvstore.state.internal_entries import PURGE_KEYS_MAX, due_payloads
@@ -228,7 +228,7 @@ class Proposer:
         if level < ENTRY_USER_LEVEL:
             user = b""
         payloads, sets_bytes = [], 0
-        for group in batch_fast_path_sets(sets):
+        for group in merge_fast_path_sets(sets):
             payloads.append(encode_set_commands(now_ms, group, (), acl_revision, user))
             sets_bytes += len(group.data)
             store.cache_decoded_sets(group)
@@ -238,10 +238,10 @@ class Proposer:
             store.cache_decoded_sets(group)
         if writes := self._memory.with_evictions(writes, sets_bytes):
             memory_limit = self._memory.command_bytes_max(level)
-            batches = encode_batches(now_ms, writes, level, acl_revision, memory_limit, user)
-            for payload, batch in batches:
+            entries = pack_into_entries(now_ms, writes, level, acl_revision, memory_limit, user)
+            for payload, its_writes in entries:
                 if now_ms:
-                    store.cache_decoded(payload, now_ms, batch)
+                    store.cache_decoded(payload, now_ms, its_writes)
                 payloads.append(payload)
         return payloads
 

@@ -23,7 +23,7 @@ from kvstore.settings.noop_redis_settings import ALIASES
 from kvstore.settings.passwords import why_unreadable
 from raft.util.text_file import strip_bom
 
-FILE_BYTES_MAX: Final = 16 * 1024**2
+CONF_FILE_BYTES_MAX: Final = 16 * 1024**2
 INCLUDE_DEPTH_MAX: Final = 16
 _SNIFFED_BYTES: Final = 256 * 1024  # Redis' own file has 100 KB of comments
 _DIRECTIVE: Final = re.compile(r"([A-Za-z][\w-]*)\s+[^\s=]")
@@ -67,9 +67,9 @@ def read_file(path: Path) -> list[Directive]:
     """The directives of one file, in its order. Raises ConfigError."""
     try:
         with path.open("rb") as file:
-            data = strip_bom(file.read(FILE_BYTES_MAX))
+            data = strip_bom(file.read(CONF_FILE_BYTES_MAX))
             if file.read(1):
-                raise ValueError(f"it has more than {FILE_BYTES_MAX >> 20} MiB")
+                raise ValueError(f"it has more than {CONF_FILE_BYTES_MAX >> 20} MiB")
         if b"\0" in data:
             raise ValueError("it has zero bytes, as UTF-16 does: save it as UTF-8")
     except OSError as error:

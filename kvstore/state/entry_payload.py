@@ -34,6 +34,7 @@ from kvstore.protocol.fast_path import CRLF, SET_ARGC, FastPathSets, parse_fast_
 from kvstore.protocol.keyless_command_checks import SESSION_PREFIX_ARGS
 from kvstore.protocol.replies import Argv
 from kvstore.version import ENVELOPES_LEVEL
+from raft.core.limits import SHARED_ENTRY_BYTES_MAX
 
 # The session, the serial of a command in it, and the first serial whose answer the client has not
 # seen yet.
@@ -58,20 +59,17 @@ Write = tuple[Envelope, Argv]
 IN_DATABASE: Final = tuple(map(Envelope, range(DATABASES_MAX)))
 NO_ENVELOPE: Final = IN_DATABASE[0]
 
-# Commands are gathered into one entry up to this size. The event loop applies an entry in one go
-# (``raft/apply/applier.py``), and serves nobody meanwhile.
-BATCH_BYTES_MAX: Final = 48 * 1024
 
 _FORMAT_SINGLE: Final = 1
 _HEADER = struct.Struct(">BQI")  # format, now_ms, argc; the length of each arg; the args
 _TIMESTAMP = struct.Struct(">Q")  # follows the format in all but the next one
 _FORMAT_SINGLE_IN_SESSION: Final = 2
 _SESSION_HEADER = struct.Struct(">BQQQBQI")  # format and a SessionTag; then a payload of format 1
-_FORMAT_BATCH: Final = 3
+_FORMAT_COMMANDS: Final = 3
 _FORMAT_ENVELOPES: Final = 4
 # Format, now_ms, the number of commands, the total number of args. Then each command's argc, the
 # length of each arg, and the args.
-_BATCH_HEADER = struct.Struct(">BQII")
+_COMMANDS_HEADER = struct.Struct(">BQII")
 # In format 4 a byte follows that says which columns are there, and then these.
 _DATABASES, _SESSIONS = 1, 2  # a byte for each command; a SessionTag for each, 0 0 0 for none
 _BATCH_TAGS: Final = 8  # from level 8 on: a BatchTag for each, all 0 for none
@@ -88,7 +86,7 @@ _USER_LENGTH_BYTES: Final = 4
 # From level 9 on, beside columns or none: a memory limit precedes them.
 _HAS_MEMORY_LIMIT: Final = 128
 _MEMORY_LIMIT_BYTES: Final = 8
-_WHICH_AT: Final = _BATCH_HEADER.size  # the index of the byte that says which columns are there
+_WHICH_AT: Final = _COMMANDS_HEADER.size  # the index of the byte that says which columns are there
 _USER_AT: Final = _WHICH_AT + _WITH_ACL_REVISION.size
 _SESSION_TAG = struct.Struct(">QQQ")
 _NO_SESSION_TAG: Final = (0, 0, 0)
@@ -157,7 +155,7 @@ def encode_payload(now_ms: int, argv: Argv) -> bytes:
 
 def encode_argvs(now_ms: int, commands: Sequence[Argv]) -> bytes:
     """Encode argument lists and their timestamp, in format 3."""
-    return _encode(_FORMAT_BATCH, now_ms, commands)
+    return _encode(_FORMAT_COMMANDS, now_ms, commands)
 
 
 def _encode(
@@ -165,7 +163,7 @@ def _encode(
 ) -> bytes:
     args = [*chain.from_iterable(commands)]
     sizes = [*map(len, commands), *map(len, args)]
-    header = _BATCH_HEADER.pack(payload_format, now_ms, len(commands), len(args))
+    header = _COMMANDS_HEADER.pack(payload_format, now_ms, len(commands), len(args))
     return b"".join((header, columns, struct.pack(f">{len(sizes)}I", *sizes), *args))
 
 
@@ -220,7 +218,7 @@ def _encode_columns(envelopes: Sequence[Envelope]) -> tuple[int, bytes]:
     return which, b"".join(columns)
 
 
-def encode_batches(
+def pack_into_entries(
     now_ms: int,
     writes: Sequence[Write],
     level: int,
@@ -230,21 +228,21 @@ def encode_batches(
 ) -> Iterator[tuple[bytes, Sequence[Write]]]:
     """Encode ``writes`` as few entries, and yield each payload with its commands.
 
-    The commands of an entry take BATCH_BYTES_MAX at most, unless it has a single one. At level 1
+    The commands of an entry take SHARED_ENTRY_BYTES_MAX at most, unless it has a single one. At level 1
     each command is an entry.
     """
     if level == 1:
         yield from ((encode_payload(now_ms, inline_envelope(write)), [write]) for write in writes)
         return
     payload = encode_batch(now_ms, writes, level, acl_revision, memory_limit, user)
-    if len(payload) <= BATCH_BYTES_MAX or len(writes) == 1:  # the common case
+    if len(payload) <= SHARED_ENTRY_BYTES_MAX or len(writes) == 1:  # the common case
         yield payload, writes
         return
     begin = size_bytes = 0
     for end, (_, argv) in enumerate(writes):
         command_bytes = 4 + 4 * len(argv) + sum(map(len, argv))
         size_bytes += command_bytes
-        if size_bytes > BATCH_BYTES_MAX and end > begin:
+        if size_bytes > SHARED_ENTRY_BYTES_MAX and end > begin:
             yield (
                 encode_batch(now_ms, writes[begin:end], level, acl_revision, memory_limit, user),
                 writes[begin:end],
@@ -254,15 +252,15 @@ def encode_batches(
     yield encode_batch(now_ms, rest, level, acl_revision, memory_limit, user), rest
 
 
-def batch_fast_path_sets(groups: Sequence[FastPathSets]) -> Iterator[FastPathSets]:
+def merge_fast_path_sets(groups: Sequence[FastPathSets]) -> Iterator[FastPathSets]:
     """Merge fast-path SETs that are proposed together into one group per entry.
 
-    Needs ENVELOPES_LEVEL. An entry has BATCH_BYTES_MAX at most, unless it is a single input group.
+    Needs ENVELOPES_LEVEL. An entry has SHARED_ENTRY_BYTES_MAX at most, unless it is a single input group.
     """
     begin = size_bytes = 0
     for end, group in enumerate(groups):
         size_bytes += len(group.data)
-        if size_bytes > BATCH_BYTES_MAX and end > begin:
+        if size_bytes > SHARED_ENTRY_BYTES_MAX and end > begin:
             yield FastPathSets.concat(groups[begin:end])
             begin, size_bytes = end, len(group.data)
     if groups:
@@ -272,9 +270,9 @@ def batch_fast_path_sets(groups: Sequence[FastPathSets]) -> Iterator[FastPathSet
 def batch_tagged_sets(
     groups: Sequence[tuple[BatchTag, FastPathSets]],
 ) -> Iterator[tuple[FastPathSets, TaggedRuns]]:
-    """Like ``batch_fast_path_sets``, for the batches of sessions, each with its first tag."""
+    """Like ``merge_fast_path_sets``, for the batches of sessions, each with its first tag."""
     rest = iter(groups)
-    for merged in batch_fast_path_sets([sets for _, sets in groups]):
+    for merged in merge_fast_path_sets([sets for _, sets in groups]):
         runs, left_count = [], len(merged)
         while left_count:
             tag, sets = next(rest)
@@ -292,7 +290,7 @@ def encode_set_commands(
 ) -> bytes:
     """Encode a group of fast-path SETs as ``Entry.data``. ``runs`` cover all of them, or none."""
     count = len(sets.keys)
-    header = _BATCH_HEADER.pack(_FORMAT_ENVELOPES, now_ms, count, SET_ARGC * count)
+    header = _COMMANDS_HEADER.pack(_FORMAT_ENVELOPES, now_ms, count, SET_ARGC * count)
     header += _encode_which(_TAGGED_SETS if runs else _SETS, acl_revision, user)
     if not runs:
         return header + sets.data
@@ -362,7 +360,7 @@ def decode_set_commands(
     kind, at = _decode_which(data)
     if kind != _SETS and kind != _TAGGED_SETS:
         return None
-    now_ms, count, args_count = _batch_header(data)
+    now_ms, count, args_count = _commands_header(data)
     runs: TaggedRuns = ()
     if kind == _TAGGED_SETS:
         runs, at = _decode_runs(data, at)
@@ -408,8 +406,8 @@ def decode_payload(data: bytes) -> tuple[int, Sequence[Write]]:
 def decode_argvs(data: bytes) -> tuple[int, Sequence[Argv]]:
     """Decode a payload of formats 1 to 3 into timestamp and argument lists. Raises ValueError."""
     if data[:1] == b"\x03":
-        now_ms, count, args_count = _batch_header(data)
-        return now_ms, _decode_commands(data, _BATCH_HEADER.size, count, args_count)
+        now_ms, count, args_count = _commands_header(data)
+        return now_ms, _decode_commands(data, _COMMANDS_HEADER.size, count, args_count)
     session: list[bytes] = []
     start = _HEADER.size
     if len(data) < start:
@@ -428,15 +426,15 @@ def decode_argvs(data: bytes) -> tuple[int, Sequence[Argv]]:
     return now_ms, [session + _decode_args(data, start, argc)]
 
 
-def _batch_header(data: bytes) -> tuple[int, int, int]:
-    if len(data) <= _BATCH_HEADER.size:
+def _commands_header(data: bytes) -> tuple[int, int, int]:
+    if len(data) <= _COMMANDS_HEADER.size:
         raise ValueError("a payload's header is cut short")
-    _, now_ms, count, args_count = _BATCH_HEADER.unpack_from(data)
+    _, now_ms, count, args_count = _COMMANDS_HEADER.unpack_from(data)
     return now_ms, count, args_count
 
 
 def _decode_envelopes(data: bytes) -> tuple[int, list[Write]]:
-    _, now_ms, count, args_count = _BATCH_HEADER.unpack_from(data)
+    _, now_ms, count, args_count = _COMMANDS_HEADER.unpack_from(data)
     which, at = _decode_which(data)
     if which & _HAS_MEMORY_LIMIT:
         which, at = which ^ _HAS_MEMORY_LIMIT, at + _MEMORY_LIMIT_BYTES

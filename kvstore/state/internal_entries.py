@@ -15,9 +15,9 @@ from kvstore.protocol.arguments import DATABASES
 from kvstore.state.entry_payload import (
     IN_DATABASE,
     Write,
-    encode_batches,
     encode_payload,
     inline_envelope,
+    pack_into_entries,
 )
 from kvstore.state.node_numbers import assign_node_numbers, decode_node_numbers, encode_node_numbers
 from kvstore.state.store import KeyValueStore
@@ -82,16 +82,16 @@ def due_payloads(
     payloads += (
         encode_payload(now_ms, inline_envelope((IN_DATABASE[keys.number], purge_request(some))))
         for keys in expiring
-        for some in _purge_batches(store.expired_keys(now_ms, share, keys.number))
+        for some in _split_for_purges(store.expired_keys(now_ms, share, keys.number))
     )
     if evictions:
-        batches = encode_batches(now_ms, evictions, store.cluster_level.level)
-        payloads += (payload for payload, _ in batches)
+        entries = pack_into_entries(now_ms, evictions, store.cluster_level.level)
+        payloads += (payload for payload, _ in entries)
     return payloads
 
 
-def _purge_batches(pairs: Sequence[tuple[bytes, int]]) -> Iterable[Sequence[tuple[bytes, int]]]:
-    """Split the expired keys into batches, one for each PURGE."""
+def _split_for_purges(pairs: Sequence[tuple[bytes, int]]) -> Iterable[Sequence[tuple[bytes, int]]]:
+    """Split the expired keys into the keys of each PURGE."""
     return (pairs[at : at + PURGE_KEYS_MAX] for at in range(0, len(pairs), PURGE_KEYS_MAX))
 
 

@@ -21,7 +21,7 @@ from typing import Final
 
 from kvstore.settings import cgroups
 from kvstore.settings.validation import tiny_memory_warning
-from raft.core.log import WINDOW_BYTES_MAX
+from raft.core.limits import WINDOW_BYTES_MAX
 
 # Python, the server's code, and some tens of connections: measured with 3.11 to 3.13.
 PROCESS_BYTES: Final = 40 << 20

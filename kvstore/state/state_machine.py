@@ -39,11 +39,12 @@ from kvstore.state.store import Flush, KeyValueStore, Result
 from kvstore.state.system_keys import SETTINGS, USER
 from kvstore.state.transactions import watched_key_size_bound
 from kvstore.version import CHUNKS_LEVEL
-from raft.core import state_machine
 from raft.core.chunks import ChunkAssembler
 from raft.core.entries import Entry, EntryKind
 from raft.core.errors import NewerProgramNeededError, StateError
+from raft.core.limits import STEP_S_MAX
 from raft.core.membership import Membership, Snapshot
+from raft.core.state_machine import StateMachine
 from raft.requests.pending import PendingRequest
 from raft.util.clock import REAL_CLOCK, Clock
 
@@ -100,7 +101,7 @@ class _EntryInProgress:
         return True
 
 
-class StoreMachine(state_machine.StateMachine):
+class StoreMachine(StateMachine):
     """Raft's state machine for this node: the store, its lock and its state file."""
 
     def __init__(
@@ -145,7 +146,7 @@ class StoreMachine(state_machine.StateMachine):
 
     def _apply_locked(self, entries: Sequence[Entry]) -> list[Sequence[Result]]:
         applied: list[Sequence[Result]] = []
-        until_s = self.clock.now_s() + state_machine.APPLY_S_MAX
+        until_s = self.clock.now_s() + STEP_S_MAX
         for index, _, kind, data in entries:
             if kind is not EntryKind.COMMAND:
                 self.store.skip(index)

@@ -71,7 +71,6 @@ from kvstore.settings.passwords import DEFAULT_USER
 from kvstore.state.batch_sessions import KeptReply, encode_kept
 from kvstore.state.dry_run import check_transaction, is_write_on_keys, only_first_may_not_fit
 from kvstore.state.entry_payload import (
-    BATCH_BYTES_MAX,
     NO_ENVELOPE,
     Envelope,
     SessionTag,
@@ -120,6 +119,7 @@ from kvstore.version import (
 )
 from raft.core.chunks import ChunkAssembler
 from raft.core.errors import NewerProgramNeededError
+from raft.core.limits import SHARED_ENTRY_BYTES_MAX
 from raft.core.messages import FIRST_VERSION
 from raft.util.aliases import alias_fields, alias_members, old_keywords
 
@@ -991,7 +991,7 @@ class KeyValueStore(ReleasedMembers):
 def _cache_decoded_payload(cache: dict[bytes, _Decoded], data: bytes, decoded: _Decoded) -> None:
     if len(cache) >= DECODE_CACHE_MAX:
         cache.clear()  # some were never committed, or their bytes have come twice
-    if len(data) <= BATCH_BYTES_MAX:
+    if len(data) <= SHARED_ENTRY_BYTES_MAX:
         cache[data] = decoded
 
 

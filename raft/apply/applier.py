@@ -19,16 +19,10 @@ from raft.apply.write_latency import LatencyTrace
 from raft.core.consensus import RaftCore
 from raft.core.entries import Entry, EntryKind
 from raft.core.errors import NewerProgramNeededError, StateError
-from raft.core.state_machine import APPLY_S_MAX, StateMachine
+from raft.core.limits import APPEND_BYTES_MAX, STEP_BYTES_MAX, STEP_ITEM_BYTES_MAX, STEP_S_MAX
+from raft.core.state_machine import StateMachine
 from raft.storage.wal import ReplicationLog
 from raft.util.clock import Clock
-
-# Batch size limits for raft-applier and for raft-loop.
-APPLY_BYTES_MAX: Final = 1024 * 1024
-QUICK_BYTES_MAX: Final = 64 * 1024
-# The largest entry that raft-loop applies. Most entries of this size are one long value or a chunk,
-# and take less time than waking another thread.
-QUICK_ENTRY_BYTES_MAX: Final = 512 * 1024
 
 _kind: Final = attrgetter("kind")
 
@@ -100,9 +94,9 @@ class Applier:
         """Apply the committed entries, unless another thread is applying: it will pick them up."""
         if self.applied_index == self._core.log.commit_index or self._is_taken:
             return  # the common case
-        until_s = self._clock.now_s() + APPLY_S_MAX
-        is_busy = not may_take_long and self._machine.is_busy(APPLY_S_MAX)
-        bytes_max = APPLY_BYTES_MAX if may_take_long else QUICK_BYTES_MAX
+        until_s = self._clock.now_s() + STEP_S_MAX
+        is_busy = not may_take_long and self._machine.is_busy(STEP_S_MAX)
+        bytes_max = APPEND_BYTES_MAX if may_take_long else STEP_BYTES_MAX
         while True:
             with self._lock:
                 if self._is_taken or self._stopping or self.halt_reason:
@@ -114,7 +108,7 @@ class Applier:
                 entries = self._core.entries_to_apply(first, bytes_max)
                 if not may_take_long and (
                     not entries
-                    or len(entries[0].data) > QUICK_ENTRY_BYTES_MAX
+                    or len(entries[0].data) > STEP_ITEM_BYTES_MAX
                     or is_busy
                     or self._clock.now_s() > until_s
                 ):
@@ -134,7 +128,7 @@ class Applier:
         """Apply ``entries``. The caller has acquired the state machine; this releases it."""
         results: Sequence[object] = ()
         machine, halt = self._machine, ""
-        until_s = self._clock.now_s() + APPLY_S_MAX
+        until_s = self._clock.now_s() + STEP_S_MAX
         try:
             if EntryKind.CHUNK in map(_kind, entries):
                 results = machine.parts.apply(entries, machine.apply, machine.stamped)
@@ -245,7 +239,7 @@ class Applier:
                     if not self._unfinished:
                         self._work_available.wait(max(0.0, self._next_cron_s - self._clock.now_s()))
             if on_disk:
-                entries = self._disk.read(first, last, APPLY_BYTES_MAX)
+                entries = self._disk.read(first, last, APPEND_BYTES_MAX)
                 self._machine.throttle(entries)
                 self._apply(entries)
             self._run_cron_if_due()

@@ -32,8 +32,9 @@ from typing import Final, NamedTuple, Protocol
 from raft.core.chunks import ChunkAssembler
 from raft.core.entries import Entry, EntryKind
 from raft.core.errors import NewerProgramNeededError, StateError
+from raft.core.limits import STEP_S_MAX
 from raft.core.membership import Membership, Snapshot
-from raft.core.state_machine import APPLY_S_MAX, StateMachine
+from raft.core.state_machine import StateMachine
 from raft.core.version import PROTOCOL, VERSION
 from raft.storage.disk import sync_directory, write_new_file
 from raft.util.clock import REAL_CLOCK, Clock
@@ -144,7 +145,7 @@ class StateFile(StateMachine):
 
     def apply(self, entries: Sequence[Entry]) -> list[object]:
         results: list[object] = []
-        until_s = self._clock.now_s() + APPLY_S_MAX
+        until_s = self._clock.now_s() + STEP_S_MAX
         with self.locked():
             for entry in entries:
                 if results and self._clock.now_s() > until_s:

@@ -35,9 +35,9 @@ from raft.core.membership import Snapshot
 
 # What it keeps in memory has to be small, however long its log is: the newest entries; a segment, which is
 # read as a whole at a start; and 24 bytes for each write to the log (``raft/storage/wal_index.py``).
-WINDOW_BYTES_MAX: Final = 1024 * 1024
+WITNESS_WINDOW_BYTES_MAX: Final = 1024 * 1024
 SEGMENT_BYTES_MAX: Final = 16 * 1024 * 1024
-TAIL_ENTRIES_MAX: Final = 1_000_000
+WITNESS_ENTRIES_MAX: Final = 1_000_000
 POSITION_BYTES_MAX: Final = 1024 * 1024  # nearly all of it is the membership
 
 

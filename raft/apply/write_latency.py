@@ -11,9 +11,9 @@ from typing import Final, NamedTuple, TypeVar
 
 from raft.util.clock import Clock
 
-TRACED_BATCHES_MAX: Final = 1024  # batches that are remembered, of each kind
+TRACED_EVENTS_MAX: Final = 1024  # events that are remembered, of each kind
 
-_Batch = TypeVar("_Batch", tuple[int, float, float], tuple[int, float])
+_Event = TypeVar("_Event", tuple[int, float, float], tuple[int, float])
 
 
 class WritePhases(NamedTuple):
@@ -26,13 +26,13 @@ class WritePhases(NamedTuple):
 
 
 class LatencyTrace:
-    """Timestamps of recent batches. Lock-free: an occasional wrong figure does no harm."""
+    """Timestamps of recent log writes and commits. Lock-free: an occasional wrong figure does no harm."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        # The last index of each batch; then when its write began and ended, or when it was applied.
-        self._written: deque[tuple[int, float, float]] = deque(maxlen=TRACED_BATCHES_MAX)
-        self._committed: deque[tuple[int, float]] = deque(maxlen=TRACED_BATCHES_MAX)
+        # The last index of each event; then when its write began and ended, or when it was applied.
+        self._written: deque[tuple[int, float, float]] = deque(maxlen=TRACED_EVENTS_MAX)
+        self._committed: deque[tuple[int, float]] = deque(maxlen=TRACED_EVENTS_MAX)
         self._writing = -1, math.inf, math.inf  # the write that began last
 
     def record_write_began(self, index: int) -> None:
@@ -50,8 +50,8 @@ class LatencyTrace:
     def phases(self, index: int, began_s: float, ended_s: float) -> WritePhases | None:
         """The phases of entry ``index``; None if it is no longer traced, or predates ``began_s``."""
         writing = self._writing  # read first: meanwhile it may end, and the next may begin
-        write = _batch_of(index, self._written) or _batch_of(index, [writing])
-        commit = _batch_of(index, self._committed)
+        write = _event_for(index, self._written) or _event_for(index, [writing])
+        commit = _event_for(index, self._committed)
         first = write or commit
         if first is None or first[1] < began_s:
             return None
@@ -64,8 +64,8 @@ class LatencyTrace:
         return WritePhases(*(round(b - a, 6) for a, b in pairwise(times)))
 
 
-def _batch_of(index: int, batches: Sequence[_Batch]) -> _Batch | None:
-    """The first batch that reaches ``index``. Another thread may append meanwhile."""
-    if not batches or batches[-1][0] < index:
+def _event_for(index: int, events: Sequence[_Event]) -> _Event | None:
+    """The first event that reaches ``index``. Another thread may append meanwhile."""
+    if not events or events[-1][0] < index:
         return None
-    return batches[min(bisect_left(batches, (index,)), len(batches) - 1)]
+    return events[min(bisect_left(events, (index,)), len(events) - 1)]

@@ -38,6 +38,7 @@ from enum import Enum
 from operator import attrgetter
 
 from raft.core.entries import Entry
+from raft.core.limits import PIPELINED_BYTES_MAX
 from raft.core.log import RaftLog, entry_bytes
 from raft.core.membership import Member, MemberId, Membership
 from raft.core.messages import (
@@ -55,7 +56,6 @@ INFLIGHT_MESSAGES_MAX = 1
 # The limits when the answer is late: the follower is far away, or its disk is slow. It applies what
 # the others have committed from memory, and acknowledges only what its disk has.
 PIPELINED_MESSAGES_MAX = 4096
-PIPELINED_BYTES_MAX = 8 * 1024 * 1024
 # How long a follower's subscription to commits lasts: see raft/requests/commit_subscription.py.
 SUBSCRIPTION_TICKS = 300
 
@@ -99,9 +99,9 @@ class Progress:
         self.awaited_index: float = next_index
         self.subscribed_until_ticks = 0
         # For raft/core/replication_policy.py: whether the last commit did not need this follower,
-        # when it was last sent entries, and when its next batch begins.
+        # when it was last sent entries, and when its delay ends.
         self.is_spare = False
-        self.sent_s = self.batch_due_s = -math.inf
+        self.sent_s = self.delay_end_s = -math.inf
         # The newest round when match_index last grew. A follower that rejects a later append which
         # starts no higher than match_index has lost data: an old copy of its directory was
         # restored, or its disk lied.
@@ -401,21 +401,21 @@ class Leadership:
         *,
         send_commit: bool = True,
         is_late: bool = False,
-        is_batching: bool = False,
+        is_delaying: bool = False,
     ) -> AppendEntries | DiskReadNeeded | SnapshotDue | None:
         """The next append for this follower, with all entries accumulated for it.
 
         May instead return what the driver must do first, or None if there is nothing to send.
 
         ``send_commit``: send a new commit index even without entries. ``is_late``: don't wait for
-        the answer to the appends in flight. ``is_batching``: let work accumulate for this follower,
+        the answer to the appends in flight. ``is_delaying``: let work accumulate for this follower,
         so a spare gets no entries, and another follower gets them without a new commit index.
         """
         progress = self.progress.get(member_id)
         if progress is None:
             return None
-        send_entries = not (is_batching and progress.is_spare)
-        commit_index = progress.sent_commit if is_batching else self.log.commit_index
+        send_entries = not (is_delaying and progress.is_spare)
+        commit_index = progress.sent_commit if is_delaying else self.log.commit_index
         if send_entries and progress.may_send_entries(self.log.last_index):
             entries = self.log.entries(progress.next_index, self.config.append_bytes_max)
             if entries is None:

@@ -25,9 +25,8 @@ from bisect import bisect_right
 from collections.abc import Sequence
 
 from raft.core.entries import ENTRY_OVERHEAD_BYTES, Entry
+from raft.core.limits import WINDOW_BYTES_MAX
 
-# How far a healthy follower or a restarted applier may lag before the driver has to read the disk.
-WINDOW_BYTES_MAX = 16 * 1024 * 1024
 # Unapplied entries may take this many times the window: as much as may be uncommitted. More
 # accumulates only if applying is very slow or has halted, and would exhaust memory.
 UNAPPLIED_FACTOR = 8

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from raft.core.entries import Entry, HardState
+from raft.core.limits import APPEND_BYTES_MAX, CHUNK_THRESHOLD_BYTES, LOG_CHUNK_BYTES
 from raft.core.messages import Message
 from raft.util.aliases import CONFIG_FIELDS, alias_fields
 
@@ -35,12 +36,10 @@ class RaftConfig:
     own_transfer_ticks: int = 100
     # A follower refuses requests once its log has not followed the leader's for this long.
     stalled_log_ticks: int = 200
-    # Entries in one message, unless a single one is larger.
-    append_bytes_max: int = 1024 * 1024
-    # A longer command is logged in chunks of the second size (raft/requests/chunked_writes.py). On
-    # a link of 10 Mbit/s, other writes wait 0.2 s for a chunk. A value of 1 MiB is still one entry.
-    chunk_threshold_bytes: int = (1024 + 4) * 1024
-    chunk_bytes: int = 256 * 1024
+    # raft/core/limits.py explains these.
+    append_bytes_max: int = APPEND_BYTES_MAX
+    chunk_threshold_bytes: int = CHUNK_THRESHOLD_BYTES
+    chunk_bytes: int = LOG_CHUNK_BYTES
     # The leader drops the chunks of a write that has made no progress for this long.
     stalled_ticks_max: int = 3000
     # While this much waits for a majority, new proposals are refused. So memory stays bounded.

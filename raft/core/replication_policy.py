@@ -1,13 +1,13 @@
 """The replication policy: when a leader sends each follower its entries and the commit index.
 
-``raft/core/leadership.py`` knows what a follower lacks. This module decides when it gets that. Work
-costs a follower less in batches: one wake-up, one sync, one apply.
+``raft/core/leadership.py`` knows what a follower lacks. This module decides when it gets that. A delay
+lets entries gather, which then cost a follower one wake-up, one sync, one apply.
 
 Rule 1: nothing is held back from a follower where somebody waits for a commit
 (``Progress.awaited_index``), nor during a leadership transfer. No client waits for a timer.
-Rule 2: otherwise, a follower that the last commit did not need is a *spare*. It gets its entries in
-batches, one in BATCH_S. If it answers one first, another follower becomes the spare.
-Rule 3: a commit index that nobody waits for travels with entries, once in BATCH_S. It gets its
+Rule 2: otherwise, a follower that the last commit did not need is a *spare*. It gets its entries
+once in DELAY_S. If it answers first, another follower becomes the spare.
+Rule 3: a commit index that nobody waits for travels with entries, once in DELAY_S. It gets its
 own message if no commit has followed for that long.
 Rule 4: if a commit is late, or the last one was, every follower gets the entries at once, with the
 commit index. If a follower's answer is late, its entries are pipelined.
@@ -30,7 +30,7 @@ from raft.core.ready import DiskReadNeeded, SnapshotDue
 
 # An answer or a commit is late after this long. New entries are then pipelined, and go to spares too.
 LATE_S: Final = 0.003
-BATCH_S: Final = 0.01  # so a follower applies an entry at most twice this after its commit
+DELAY_S: Final = 0.01  # so a follower applies an entry at most twice this after its commit
 
 Due = AppendEntries | DiskReadNeeded | SnapshotDue
 
@@ -69,30 +69,30 @@ class ReplicationPolicy:
             link = links.get(member_id)
             if link is None or not link.is_up:
                 continue
-            commit_due_s = batch_due_s = -math.inf
+            commit_due_s = delay_end_s = -math.inf
             pipeline_due_s = progress.sent_s + LATE_S
             if progress.sent_commit < progress.awaited_index or leadership.transferee:
                 if progress.next_index <= log.commit_index:
                     pipeline_due_s = now_s  # it can apply these without waiting for its disk
             else:
-                commit_due_s = self._committed_s + BATCH_S
+                commit_due_s = self._committed_s + DELAY_S
                 if progress.state is ProgressState.REPLICATE:
-                    batch_due_s = min(commit_late_s, progress.batch_due_s)
+                    delay_end_s = min(commit_late_s, progress.delay_end_s)
             if link.has_backlog:
                 pipeline_due_s = math.inf  # more entries would only delay heartbeats and pings
-            is_batching = now_s < batch_due_s
+            is_delaying = now_s < delay_end_s
             due = leadership.next_append_for_follower(
                 member_id,
                 send_commit=now_s >= commit_due_s,
                 is_late=now_s >= pipeline_due_s,
-                is_batching=is_batching,
+                is_delaying=is_delaying,
             )
             if due is not None:
                 due_by_follower[member_id] = due
-                self._record_sent(progress, due, now_s, is_batching)
+                self._record_sent(progress, due, now_s, is_delaying)
             if progress.next_index <= log.last_index:
-                if is_batching and progress.is_spare:
-                    next_s = min(next_s, batch_due_s)
+                if is_delaying and progress.is_spare:
+                    next_s = min(next_s, delay_end_s)
                 elif now_s < pipeline_due_s and progress.may_pipeline_entries(log.last_index):
                     next_s = min(next_s, pipeline_due_s)
             if progress.sent_commit < log.commit_index and now_s < commit_due_s < next_s:
@@ -110,12 +110,12 @@ class ReplicationPolicy:
             self._commit_late_s = now_s + LATE_S
         return -math.inf if self._was_commit_late else self._commit_late_s
 
-    def _record_sent(self, progress: Progress, due: Due, now_s: float, is_batching: bool) -> None:
+    def _record_sent(self, progress: Progress, due: Due, now_s: float, is_delaying: bool) -> None:
         if not (isinstance(due, AppendEntries) and due.entries):
             return
         progress.sent_s = now_s
         # A follower that catches up does not wait between two appends.
         if due.entries[-1].index < self._log.last_index:
-            progress.batch_due_s = now_s
-        elif not is_batching:
-            progress.batch_due_s = now_s + BATCH_S
+            progress.delay_end_s = now_s
+        elif not is_delaying:
+            progress.delay_end_s = now_s + DELAY_S

@@ -14,7 +14,8 @@ from raft.apply import witness
 from raft.core.config import NodeConfig
 from raft.core.consensus import RaftCore
 from raft.core.entries import Entry, EntryKind, HardState, entry_kind_of
-from raft.core.log import WINDOW_BYTES_MAX, RaftLog
+from raft.core.limits import WINDOW_BYTES_MAX
+from raft.core.log import RaftLog
 from raft.core.membership import Member, MemberId, Membership, Snapshot
 from raft.storage.wal import RecoveredLog, ReplicationLog
 from raft.storage.wal_format import DataDirError
@@ -114,7 +115,7 @@ def recover_core(
             recovered.tail,
             first_index=recovered.first_index,
             base_term=recovered.base_term,
-            window_bytes_max=witness.WINDOW_BYTES_MAX if is_witness else WINDOW_BYTES_MAX,
+            window_bytes_max=witness.WITNESS_WINDOW_BYTES_MAX if is_witness else WINDOW_BYTES_MAX,
         ),
         recovered.hard_state,
         [(snapshot.membership_index, snapshot.membership), *recovered.memberships],

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Final
 
 from raft.core.failure_detector import LocalHealth
+from raft.core.limits import STEP_S_MAX
 from raft.core.version import PINGS_PROTOCOL
 from raft.driver.driver import Driver
 
@@ -20,7 +21,6 @@ LOAD_WINDOW_S: Final = 1.0
 BUSY_SHARE: Final = 0.2
 # A node that sends this much may fill a slow link by itself, and so delay its own answers.
 BUSY_BYTES_PER_S: Final = 64 * 1024
-LONG_APPLY_S: Final = 0.05  # of processor time for one batch of entries
 
 
 class HealthProbe:
@@ -64,4 +64,4 @@ class HealthProbe:
             self._applying = None
         elif self._applying is None or self._applying[0] != applier.applied_index:
             self._applying = applier.applied_index, cpu_s
-        return self._applying is not None and cpu_s - self._applying[1] >= LONG_APPLY_S
+        return self._applying is not None and cpu_s - self._applying[1] >= STEP_S_MAX

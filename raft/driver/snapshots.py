@@ -476,7 +476,7 @@ class Snapshotter:
 
     def _compact_log(self) -> None:
         tail = self._disk.tail_start(self._affordable_log_bytes() // 2)
-        entries_max = witness.TAIL_ENTRIES_MAX if self._disk.is_witness else TAIL_ENTRIES_MAX
+        entries_max = witness.WITNESS_ENTRIES_MAX if self._disk.is_witness else TAIL_ENTRIES_MAX
         tail = max(tail, self._disk.last_index - entries_max + 1)
         keep = min(self._saved_index + 1, tail)
         with self._lock:

@@ -15,12 +15,12 @@ from typing import Final
 
 from raft.core.config import TICK_S
 from raft.core.failure_detector import PING_TICKS
+from raft.core.limits import STEP_S_MAX
 from raft.core.messages import DiskSpace
 from raft.core.ready import Role
 from raft.driver.driver import Driver
 from raft.driver.health_probe import HealthProbe
 from raft.driver.leader_eligibility import LeaderEligibility
-from raft.transport.event_loop import BLOCKED_S_MAX
 
 log = logging.getLogger(__name__)
 
@@ -76,7 +76,7 @@ class Ticker:
             return TICK_S
         # A write needs the timer soon only if the event loop blocks on it.
         return min(
-            self._idle_sleep_s, PING_TICKS * TICK_S if driver.tracker.is_empty else BLOCKED_S_MAX
+            self._idle_sleep_s, PING_TICKS * TICK_S if driver.tracker.is_empty else STEP_S_MAX
         )
 
     def _tick_locked(self, ticks: int, now_s: float) -> None:

@@ -25,14 +25,12 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Sequence
 from itertools import chain
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from raft.core.entries import Entry, EntryKind
 from raft.core.errors import AskAgainError, OutcomeUnknownError, OutdatedError, RaftError
+from raft.core.limits import APPEND_BYTES_MAX
 from raft.requests.pending import PendingRequest, with_error
-
-# The size limit of a forwarded batch, unless a single write is larger.
-BATCH_BYTES_MAX: Final = 1024 * 1024
 
 
 class ForwardedBatch(NamedTuple):
@@ -97,7 +95,7 @@ class PendingWrites:
         """Dequeue as many writes as fit into one forwarded batch."""
         taken = [self.take_first()]
         size_bytes = taken[0].size_bytes
-        while self._queued and size_bytes + self._queued[0].size_bytes <= BATCH_BYTES_MAX:
+        while self._queued and size_bytes + self._queued[0].size_bytes <= APPEND_BYTES_MAX:
             taken.append(self.take_first())
             size_bytes += taken[-1].size_bytes
         return taken

@@ -185,12 +185,12 @@ def _read(path: Path) -> list[Entry]:
                 path, file.fileno(), os.fstat(file.fileno()).st_size
             ):
                 try:
-                    _, batch = decode_payload(kind, payload)
+                    _, appended = decode_payload(kind, payload)
                 except ValueError as error:
                     raise decode_error(path, offset, error) from error
-                if batch and entries:
-                    del entries[batch[0].index - entries[0].index :]
-                entries += batch
+                if appended and entries:
+                    del entries[appended[0].index - entries[0].index :]
+                entries += appended
         except TornRecordError:
             pass  # it is being written, or a crash came between: nobody relies on it
     return entries

@@ -1,6 +1,6 @@
 """The write-ahead log: append-only segment files.
 
-Rule 1: ``append`` returns only when its whole batch is on the disk: one write, one sync.
+Rule 1: ``append`` returns only when all its entries are on the disk: one write, one sync.
 Rule 2: after a failed write or sync nothing is appended any more. The kernel may have marked the
 pages as clean although they never reached the disk, so a second sync would succeed and save
 nothing. Only a restart finds out what is there.
@@ -20,7 +20,7 @@ A data directory, and what is in its files (integers big-endian, numbers in name
     log-....seg.torn                    the last torn tail that was cut from this segment
     log-<sequence>-<first>-<end>.kept   an archived segment: its valid
                                         entries from the first to before the end
-    record                              header (length, kind, two CRC32), payload: one batch;
+    record                              header (length, kind, two CRC32), payload: one append;
                                         the header never crosses a sector's border
     payload                             the hard state, if it changed; ``raft/core/entries.py``
 
@@ -84,9 +84,9 @@ from raft.storage.wal_recovery import Segment, WalRecovery, torn_tail_path
 # would cost more than the data. etcd does the same (wal/wal.go, preallocation). A record of a
 # quarter of this size adds none: writing its bytes twice would cost more than the journal.
 _PREALLOCATE_BYTES = 256 << 10
-# A reader has to take in whole records, however few entries it wants. So a longer batch becomes
+# A reader has to take in whole records, however few entries it wants. So a longer append becomes
 # several.
-_BATCH_BYTES_MAX = 4 << 20
+_RECORD_SPLIT_BYTES = 4 << 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,7 +118,7 @@ class ReplicationLog:
     ) -> None:
         """``fsync=False`` skips all syncs, which is unsafe on power loss.
 
-        A segment exceeds ``segment_bytes_max`` only if a single batch does. Raises DataDirError or
+        A segment exceeds ``segment_bytes_max`` only if a single record does. Raises DataDirError or
         OSError.
         """
         self._directory = directory
@@ -226,17 +226,17 @@ class ReplicationLog:
     def append(self, hard_state: HardState | None, entries: Sequence[Entry]) -> None:
         """Make a new hard state (None: unchanged) and entries durable, with one write and one sync.
 
-        (A very long batch takes several.) The entries' indexes are consecutive, and leave no gap
+        (A very long append takes several.) The entries' indexes are consecutive, and leave no gap
         after the log's last.
 
-        Raises RecoverableDiskError: the same batch may be appended again, and is then rewritten
+        Raises RecoverableDiskError: the same entries may be appended again, and are then rewritten
         from its beginning. Any other OSError is fatal to the node: only a restart finds out what is
         on the disk.
         """
         if hard_state is None and not entries:
             return
         assert self.identity is not None, "a log belongs to a member before it says anything"
-        problem = self._index.validate_batch(hard_state or self._index.hard_state, entries)
+        problem = self._index.validate_record(hard_state or self._index.hard_state, entries)
         assert problem is None, problem
         begin = size_bytes = 0
         try:
@@ -244,7 +244,7 @@ class ReplicationLog:
             for end, entry in enumerate(entries):
                 entry_bytes = ENTRY_OVERHEAD_BYTES + len(entry.data)
                 size_bytes += entry_bytes
-                if size_bytes > _BATCH_BYTES_MAX and end > begin:
+                if size_bytes > _RECORD_SPLIT_BYTES and end > begin:
                     self._append_record(hard_state, entries[begin:end])
                     hard_state, begin, size_bytes = None, end, entry_bytes
             self._append_record(hard_state, entries[begin:])
@@ -270,10 +270,10 @@ class ReplicationLog:
         last.was_refused = self._broken = False
 
     def _append_record(self, hard_state: HardState | None, entries: Sequence[Entry]) -> None:
-        # The whole batch is one record. With several in one write, a crash could leave a later one
+        # All entries are one record. With several in one write, a crash could leave a later one
         # whole and an earlier one not, and damage looks just like that.
         record = encode_record(hard_state, *entry_buffers(entries))
-        assert len(record) <= RECORD_BYTES_MAX, f"a batch of {len(record)} bytes"
+        assert len(record) <= RECORD_BYTES_MAX, f"a record of {len(record)} bytes"
         self._mark_write_in_progress()
         first = entries[0].index if entries else self.last_index + 1
         last = self._last_segment
@@ -386,8 +386,8 @@ class ReplicationLog:
             base = run.offsets[0]
             buffer = os.pread(segment.fd, run.end - base, base)
             for offset, bound in zip(run.offsets, run.bounds, strict=True):
-                batch = _decode_batch(segment.path, buffer, base, offset)
-                entries += batch[: bound - batch[0].index]
+                decoded = _decode_record(segment.path, buffer, base, offset)
+                entries += decoded[: bound - decoded[0].index]
         entries = entries[first - entries[0].index :]
         assert entries[0].index == first
         assert entries[-1].index == first + len(entries) - 1
@@ -525,7 +525,7 @@ class ReplicationLog:
         self._opened_directory.sync(self._disk.fsync)
 
 
-def _decode_batch(path: Path, buffer: bytes, base: int, offset: int) -> list[Entry]:
+def _decode_record(path: Path, buffer: bytes, base: int, offset: int) -> list[Entry]:
     """The entries of the record at ``offset``; ``buffer`` holds the file from ``base`` on."""
     at = offset - base
     try:

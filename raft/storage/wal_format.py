@@ -156,7 +156,7 @@ class SegmentHeader(NamedTuple):
     sequence: int  # the order of the files
     is_reset: bool  # no segment before this one counts, see ReplicationLog.reset
     # The first entry that was written to the segment; it holds none before that. The next segment
-    # may have a lower one, if its first batch replaces entries further back.
+    # may have a lower one, if its first record replaces entries further back.
     first_index: int
     base_term: int  # of the entry before first_index
     hard_state: HardState

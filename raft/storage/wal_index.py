@@ -1,8 +1,8 @@
 """The in-memory index of the write-ahead log: maps entries to file positions.
 
-Each append writes one batch: consecutive entries in one record. A batch may replace the end of the
+Each append writes consecutive entries as one record. A record may replace the end of the
 log, if entries there conflict with a new leader's. The old bytes stay in their file, so the index
-tells which part of which batch still counts.
+tells which part of which record still counts.
 
 No I/O. The thread that writes to the log changes the index; any thread may query it.
 """
@@ -18,20 +18,20 @@ from typing import NamedTuple
 from raft.core.entries import Entry, HardState
 
 
-class ContiguousBatches(NamedTuple):
-    """Batches that lie in one segment, in file order, so that one read gets them all."""
+class ContiguousRecords(NamedTuple):
+    """Records that lie in one segment, in file order, so that one read gets them all."""
 
     sequence: int  # of the segment
     offsets: array[int]
-    bounds: array[int]  # by batch: the index at which the next batch takes over
-    end: int  # offset at which the last batch ends
+    bounds: array[int]  # by record: the index at which the next record takes over
+    end: int  # offset at which the last record ends
 
 
 class WalIndex:
-    """The position of each batch (24 bytes each), and the terms in runs.
+    """The position of each record (24 bytes each), and the terms in runs.
 
     Invariant: rows are in the order of first indexes and of file positions alike. A row counts up
-    to the first index of the next row: whatever its batch holds beyond was replaced.
+    to the first index of the next row: whatever its record holds beyond was replaced.
     """
 
     def __init__(self) -> None:
@@ -47,8 +47,8 @@ class WalIndex:
         self._offsets = array("Q")
         self._sizes = array("I")
 
-    def validate_batch(self, hard_state: HardState, entries: Sequence[Entry]) -> str | None:
-        """Why this can't be the next batch; None if it is valid."""
+    def validate_record(self, hard_state: HardState, entries: Sequence[Entry]) -> str | None:
+        """Why this can't be the next record; None if it is valid."""
         if hard_state is not self.hard_state:
             term, voted_for = self.hard_state
             if hard_state.term < term:
@@ -79,7 +79,7 @@ class WalIndex:
         offset: int,
         size_bytes: int,
     ) -> None:
-        """Index a batch that is on disk. It replaces the log from its first index on."""
+        """Index a record that is on disk. It replaces the log from its first index on."""
         self.hard_state = hard_state
         if not entries:
             return
@@ -149,13 +149,13 @@ class WalIndex:
 
     # ---- Any thread ----
 
-    def locate(self, first: int, last: int, bytes_max: int) -> list[ContiguousBatches]:
-        """Where to read ``first`` to ``last``: the first batch, and bytes_max on disk after it.
+    def locate(self, first: int, last: int, bytes_max: int) -> list[ContiguousRecords]:
+        """Where to read ``first`` to ``last``: the first record, and bytes_max on disk after it.
 
         IndexError if the log does not hold all of them.
         """
         runs = []
-        # Hold the lock throughout: otherwise a new batch could replace entries already located.
+        # Hold the lock throughout: otherwise a new record could replace entries already located.
         with self._lock:
             if not self.first <= first <= last <= self.last:
                 held = f"{self.first} to {self.last}"
@@ -173,14 +173,14 @@ class WalIndex:
                     bounds.append(last + 1)
                 size_bytes = self._offsets[end - 1] + self._sizes[end - 1] - offset
                 runs.append(
-                    ContiguousBatches(sequence, self._offsets[row:end], bounds, offset + size_bytes)
+                    ContiguousRecords(sequence, self._offsets[row:end], bounds, offset + size_bytes)
                 )
                 budget_bytes -= size_bytes
                 row = end
         return runs
 
     def tail_start(self, bytes_max: int) -> int:
-        """The first index of the batch with which the last ``bytes_max`` bytes begin."""
+        """The first index of the record with which the last ``bytes_max`` bytes begin."""
         with self._lock:
             row = len(self._sizes)
             while row > 0 and bytes_max > 0:

@@ -173,7 +173,7 @@ class WalRecovery:
         try:
             hard_state, entries = decode_payload(kind, payload)
             hard_state = hard_state or self.index.hard_state
-            problem = self.index.validate_batch(hard_state, entries)
+            problem = self.index.validate_record(hard_state, entries)
             if problem is not None:
                 raise ValueError(problem)
             if entries:

@@ -28,6 +28,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
+from raft.core.limits import SLOW_STEP_S, STEP_S_MAX
 from raft.transport.poll import READABLE, Poll, open_wakeup_fds
 from raft.util.clock import Clock
 from raft.util.fatal import FatalErrorGuard
@@ -36,8 +37,6 @@ from raft.util.libc import IS_LINUX, write_without_blocking
 log = logging.getLogger(__name__)
 
 EVENTS_MAX: Final = 256  # handled in one iteration, besides the peers' sockets
-BLOCKED_S_MAX: Final = 0.05
-SLOW_STEP_S: Final = 0.1  # etcd logs an apply that takes as long
 _WAKEUP_BYTES: Final = (1).to_bytes(8, sys.byteorder)  # what an eventfd takes
 
 
@@ -141,7 +140,7 @@ class EventLoop:
         with self._blocking_lock:
             if (
                 self._blocking_since_s is None
-                or self.clock.now_s() < self._blocking_since_s + BLOCKED_S_MAX
+                or self.clock.now_s() < self._blocking_since_s + STEP_S_MAX
             ):
                 return
             thread = threading.Thread(target=self._run, name="raft-loop", daemon=True)

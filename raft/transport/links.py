@@ -35,6 +35,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
 from typing import Final
 
+from raft.core.limits import APP_MESSAGES_BYTES_MAX
 from raft.core.membership import Identity, Member, MemberId, Membership
 from raft.core.messages import FIRST_VERSION, AppMessage, Message, PeerVersion
 from raft.transport.event_loop import EventLoop
@@ -57,7 +58,6 @@ REFUSED_PREFIX: Final = "refused by the peer: "
 # How every version of ``PeerListener`` refuses a call that is meant for another member.
 _OTHER_MEMBER: Final = re.compile(r"(?P<name>.+?) is member \S+ of cluster \S+, not member ")
 QUEUE_MESSAGES_MAX: Final = 256
-APP_MESSAGES_BYTES_MAX: Final = 16 << 20  # queued for a slow peer; more are dropped
 JOINED_BYTES_MAX: Final = 16 << 10  # app messages are joined up to this size, to save system calls
 BACKOFF_S_MIN: Final = 0.05
 BACKOFF_S_MAX: Final = 1.0

@@ -21,6 +21,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, Protocol
 
+from raft.core.limits import APPEND_BYTES_MAX
 from raft.core.membership import Identity, MemberId
 from raft.core.messages import DEFAULT_VERSION, Message, PeerVersion
 from raft.transport.event_loop import EventLoop
@@ -57,7 +58,6 @@ from raft.util.fatal import FatalErrorGuard
 
 log = logging.getLogger(__name__)
 
-RECEIVE_BYTES: Final = 1 << 20  # as much as one append holds
 UNIDENTIFIED_MAX: Final = 64  # connections that have not completed the handshake
 # Connections whose callers have introduced themselves: more than any sensible cluster has members.
 SENDERS_MAX: Final = 64
@@ -129,7 +129,7 @@ class PeerListener:
         self._handshake_timeout_s = handshake_timeout_s
         # Reads all peer sockets, and any that the handler registers.
         self.loop = EventLoop(on_fatal, clock)
-        self._receiver = SocketReader(RECEIVE_BYTES)  # used by ``loop`` alone
+        self._receiver = SocketReader(APPEND_BYTES_MAX)  # used by ``loop`` alone
         self._acceptor: threading.Thread | None = None
         self._me = Identity("", "", "")  # these two are set before the acceptor starts
         self._on_invited: Callable[[str], None] | None = None

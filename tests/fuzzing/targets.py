@@ -52,6 +52,7 @@ from kvstore.data.rdb.crc64 import crc64
 from kvstore.errors import KVError
 from kvstore.failover.errors import LinkError
 from kvstore.manager.ports import find_free_ports
+from kvstore.protocol.batch_limits import SESSION_BATCH_REQUESTS_MAX
 from kvstore.protocol.batch_tag import BatchTag
 from kvstore.protocol.fast_path import CRLF, parse_fast_path_sets
 from kvstore.protocol.inline import LINE_BYTES_MAX, HangUpError
@@ -59,7 +60,6 @@ from kvstore.protocol.parser import ParsedRequest
 from kvstore.protocol.replies import OK, Reply
 from kvstore.protocol.resp import RequestScanner, encode_reply, encode_request
 from kvstore.proxy import reply_scanner, request_scanner
-from kvstore.service.batch_session import REQUESTS_MAX
 from kvstore.settings.address import Address
 from kvstore.state import batch_sessions, snapshots
 from kvstore.state.batch_sessions import FLOOR_ROW, BatchSession
@@ -767,7 +767,9 @@ class Payloads(Target):
         except ValueError:
             return
         tags = [envelope.batch_tag for envelope, _ in writes if envelope.batch_tag]
-        if not tags or not all(tag.session and tag.position < REQUESTS_MAX for tag in tags):
+        if not tags or not all(
+            tag.session and tag.position < SESSION_BATCH_REQUESTS_MAX for tag in tags
+        ):
             return  # no node makes such tags
         assert decode_payload(encode_batch(now_ms, writes, PROGRAM.level)) == (now_ms, writes)
         if decode_set_commands(data):

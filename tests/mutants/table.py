@@ -344,7 +344,7 @@ MUTANTS: Final = (
         "witness-keeps-no-log",
         "a witness drops all of its log whenever it saves its position",
         "raft/driver/snapshots.py",
-        "witness.TAIL_ENTRIES_MAX if",
+        "witness.WITNESS_ENTRIES_MAX if",
         "0 if",
         "tests/raft/test_witness_replicas.py::test_witness_keeps_its_newest_log_when_it_saves_its_position",
     ),

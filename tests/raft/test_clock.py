@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 
 from raft.core.errors import OutcomeUnknownError
-from raft.transport.event_loop import BLOCKED_S_MAX, EventLoop
+from raft.core.limits import STEP_S_MAX
+from raft.transport.event_loop import EventLoop
 from raft.util.clock import REAL_CLOCK, Clock, RealDeadline
 from tests.raft.support.clock import SteppedClock
 from tests.raft.support.trio import ENDLESS, Server, Trio
@@ -48,7 +49,7 @@ def test_loop_thread_is_replaced_only_once_the_clock_says_that_it_is_blocked() -
         loop.replace_thread_if_blocked()
         assert loop.thread_id is None
 
-        clock.advance(BLOCKED_S_MAX)
+        clock.advance(STEP_S_MAX)
         loop.replace_thread_if_blocked()
 
         assert not loop.exit_blocking(since_s)

@@ -22,9 +22,9 @@ from typing import Any, ClassVar, Final
 from kvstore.client import KVStoreClient
 from kvstore.client.login import Login
 from kvstore.errors import KVError
+from kvstore.protocol.batch_limits import SESSION_BATCH_REQUESTS_MAX
 from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import encode_request
-from kvstore.service.batch_session import REQUESTS_MAX as BATCH_REQUESTS_MAX
 from tests.request_paths.nodes import PASSWORD, Nodes
 from tests.support.cluster import ANSWER_S, LineConnection, RespConnection, eventually
 
@@ -328,7 +328,7 @@ class Once(BasicPath):
         self._session = next(_batch_sessions)
 
     def execute_all(self, requests: Sequence[Args]) -> list[Reply]:
-        size = BATCH_REQUESTS_MAX // len(self.requests(requests[0]))
+        size = SESSION_BATCH_REQUESTS_MAX // len(self.requests(requests[0]))
         batches = [requests[at : at + size] for at in range(0, len(requests), size)]
         return [reply for batch in batches for reply in BasicPath.execute_all(self, batch)]
 

@@ -21,8 +21,8 @@ from kvstore.errors import BadRequestError
 from kvstore.protocol.replies import Reply
 from kvstore.state.entry_payload import (
     decode_payload,
-    encode_batches,
     encode_payload,
+    pack_into_entries,
     split_envelope,
 )
 from kvstore.state.internal_entries import purge_request
@@ -194,7 +194,7 @@ class Service:
     def _propose(self, server: SimServer, requests: Sequence[Request]) -> None:
         level = server.store.cluster_level.level
         writes = [split_envelope(self._with_id(request.argv, level)) for request in requests]
-        batches = encode_batches(server.cluster_clock.now_ms(), writes, level)
+        batches = pack_into_entries(server.cluster_clock.now_ms(), writes, level)
         payloads = [payload for payload, _ in batches]
         index, rest = server.core.propose(payloads), [*requests]
         for payload in payloads:

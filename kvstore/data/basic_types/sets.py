@@ -207,7 +207,7 @@ def intersection_size(sets: Sequence[BlockMap], limit: int | None) -> int:
         return len(_intersect(sets))
     smallest, *others = sorted(sets, key=len)
     count = 0
-    for names in smallest.name_batches():
+    for names in smallest.name_slices():
         count += len(reduce(_filter_members, others, names))
         if count >= limit:
             return limit
@@ -252,8 +252,8 @@ def _store(keys: Keyspace, key: bytes, event: str, parts: Iterable[Iterable[byte
         members.fill(zip(found, repeat(b"")))
     else:
         waiting = ExternalSort()
-        for batch in found:
-            waiting.add(zip(batch, repeat(b"")))
+        for part in found:
+            waiting.add(zip(part, repeat(b"")))
             require_to_load(keys, waiting.stored_bytes)
         waiting.load_into(members)
     keys.replace(key, SET, (members.part,), event)

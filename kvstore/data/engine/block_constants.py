@@ -34,8 +34,8 @@ MAP_FILL_FACTOR: Final = 0.75  # leaves space for names that are inserted later
 
 # Up to this many are changed one by one, and more block by block, which splits an oversized block
 # differently.
-UNBATCHED_NAMES_MAX: Final = 4
-UNBATCHED_SCORES_MAX: Final = 20
+FEW_NAMES_MAX: Final = 4
+FEW_SCORES_MAX: Final = 20
 
 # ---- Lists: the numbers in the boundaries of their blocks
 

@@ -16,9 +16,9 @@ from typing import Final
 
 from kvstore.data.engine.block_constants import (
     BLOCK_BYTES_MAX,
+    FEW_NAMES_MAX,
     INLINE_BYTES_MAX,
     MAP_FILL_FACTOR,
-    UNBATCHED_NAMES_MAX,
 )
 from kvstore.data.engine.blocks import ELEMENT_MARK, SINGLE_READ_COST, block_number_of
 from kvstore.data.engine.collection import (
@@ -34,8 +34,8 @@ from kvstore.data.engine.collection import (
 )
 
 VALUE_MARK: Final = b"\xfe"
-_BATCH_RANKS_MIN: Final = 100  # more ranks than this are looked up in one pass
-_FIRST_BATCH: Final = 64
+_FEW_RANKS_MAX: Final = 100  # more ranks than this are looked up in one pass
+_FIRST_SLICE_NAMES: Final = 64
 _RANK_COST: Final = 50  # elements that are read in the time that one ``rank`` takes
 _SCANNED_BYTES_MAX: Final = 256 * 1024  # in one step, whatever a client asks for
 Pair = tuple[bytes, bytes]
@@ -131,7 +131,7 @@ class BlockMap(BlockCollection):
 
     def remove_all(self, names: Sequence[bytes]) -> int:
         """Remove the names; returns how many existed."""
-        if len(names) <= UNBATCHED_NAMES_MAX:
+        if len(names) <= FEW_NAMES_MAX:
             count = 0
             for name in names:
                 count += self.pop(name) is not None
@@ -176,7 +176,7 @@ class BlockMap(BlockCollection):
         """The values of the names that exist."""
         names = [*dict.fromkeys(names)]
         self._blocks.charge_read(SINGLE_READ_COST * len(names))
-        if len(names) <= UNBATCHED_NAMES_MAX:
+        if len(names) <= FEW_NAMES_MAX:
             return {name: value for name in names if (value := self.get(name)) is not None}
         encoded = escape_all(names)
         found: dict[bytes, bytes] = {}
@@ -187,14 +187,14 @@ class BlockMap(BlockCollection):
     def pop_all(self, names: Iterable[bytes]) -> dict[bytes, bytes]:
         """Remove the names; returns the values of those that existed."""
         names = [*dict.fromkeys(names)]
-        if len(names) <= UNBATCHED_NAMES_MAX:
+        if len(names) <= FEW_NAMES_MAX:
             return {name: value for name in names if (value := self.pop(name)) is not None}
         encoded = escape_all(names)
         return _unescape_found(self._pop_encoded(encoded), names, encoded)
 
     def remove_existing(self, names: Sequence[bytes]) -> None:
         """Like ``remove_all``, for distinct names that all exist. A block that they fill is not parsed."""
-        if len(names) <= UNBATCHED_NAMES_MAX:
+        if len(names) <= FEW_NAMES_MAX:
             self.remove_all(names)
             return
         written = {}
@@ -219,7 +219,7 @@ class BlockMap(BlockCollection):
         if not self.part:
             self.fill(pairs.items())
             return {}
-        if len(pairs) <= UNBATCHED_NAMES_MAX:
+        if len(pairs) <= FEW_NAMES_MAX:
             return {
                 name: old
                 for name, value in pairs.items()
@@ -340,9 +340,9 @@ class BlockMap(BlockCollection):
             return zip(self._directory.boundaries, self._directory.counts, strict=True)
         return [(_element_name(self.part[1:]), len(self))] if self.part else []
 
-    def name_batches(self) -> Iterator[list[bytes]]:
-        """All names, in batches that double in size. Only the batches that are taken cost anything."""
-        start, size = 0, _FIRST_BATCH
+    def name_slices(self) -> Iterator[list[bytes]]:
+        """All names, in slices that double in size. Only the slices that are taken cost anything."""
+        start, size = 0, _FIRST_SLICE_NAMES
         while start < len(self):
             yield self.names_between(start, start + size)
             start, size = start + size, 2 * size
@@ -391,7 +391,7 @@ class BlockMap(BlockCollection):
         return found
 
     def _locate_ranks(self, ranks: Sequence[int]) -> Iterable[tuple[int, int]]:
-        if self._directory is None or len(ranks) <= _BATCH_RANKS_MIN:
+        if self._directory is None or len(ranks) <= _FEW_RANKS_MAX:
             return map(self._find, ranks)
         return self._directory.locate_ranks(ranks)
 

@@ -1,7 +1,7 @@
 """Bulk loading: builds a large collection in little more memory than it will take.
 
 As Python objects, short elements take ten times as much as in blocks. So a command that stores a
-result handles a *batch* of them at a time. The others wait, packed, in the sorted runs of an
+result handles a *slice* of them at a time. The others wait, packed, in the sorted runs of an
 ``ExternalSort``. Only when all are there, and fit, is the first block written.
 
 Rule: the constants here decide which elements share a block, and which commands are refused. Like
@@ -28,7 +28,7 @@ from kvstore.version import BULK_LOAD_LEVEL
 
 _T = TypeVar("_T")
 
-DECODED_BYTES_MAX: Final = 1 << 20  # of the elements in one batch
+DECODED_BYTES_MAX: Final = 1 << 20  # of the elements in one slice
 _PAGE_PAIRS: Final = 64  # of each run, so many are decoded at a time
 # A sixteenth of the elements takes about as much decoded as half of them in blocks. More partitions
 # would take longer, because each decodes all inline sources.
@@ -42,32 +42,32 @@ def is_large(keys: Keyspace, count: int, size_bytes: int) -> bool:
     return is_known and read_bytes(count, size_bytes) > DECODED_BYTES_MAX
 
 
-def batches(items: Iterable[_T], size_of: Callable[[_T], int]) -> Iterator[list[_T]]:
+def slices(items: Iterable[_T], size_of: Callable[[_T], int]) -> Iterator[list[_T]]:
     """Split items into lists that each take about DECODED_BYTES_MAX."""
-    batch: list[_T] = []
+    part: list[_T] = []
     left_bytes, element_bytes = DECODED_BYTES_MAX, READ_ELEMENT_BYTES
     for item in items:
-        batch.append(item)
+        part.append(item)
         if (left_bytes := left_bytes - size_of(item) - element_bytes) < 0:
-            yield batch
-            batch, left_bytes = [], DECODED_BYTES_MAX
-    if batch:
-        yield batch
+            yield part
+            part, left_bytes = [], DECODED_BYTES_MAX
+    if part:
+        yield part
 
 
 def split_if_large(
     keys: Keyspace, items: Iterable[_T], size_of: Callable[[_T], int]
 ) -> list[_T] | Iterator[list[_T]]:
-    """All items in one list; or their ``batches``, if they need bulk loading."""
+    """All items in one list; or their ``slices``, if they need bulk loading."""
     if keys.context.level < BULK_LOAD_LEVEL:
         return [*items]
-    rest = batches(items, size_of)
+    rest = slices(items, size_of)
     first, second = next(rest, []), next(rest, None)
     return first if second is None else chain((first, second), rest)
 
 
 def require_to_load(keys: Keyspace, kept_bytes: int, temporary_bytes: int = 0) -> None:
-    """``Keyspace.require_memory`` for a bulk load, which also holds a batch and a copy of it."""
+    """``Keyspace.require_memory`` for a bulk load, which also holds a slice and a copy of it."""
     keys.require_memory(kept_bytes, temporary_bytes + 2 * DECODED_BYTES_MAX)
 
 
@@ -113,9 +113,9 @@ class ExternalSort:
         blocks_count = int(self.packed_bytes / (BLOCK_BYTES_MAX * MAP_FILL_FACTOR))
         return self.packed_bytes + BLOCK_OVERHEAD_BYTES * min(self._count, blocks_count)
 
-    def add(self, batch: Iterable[Pair]) -> None:
+    def add(self, part: Iterable[Pair]) -> None:
         """Add at least one pair."""
-        pairs = sorted(batch, key=_FIRST, reverse=self._is_reversed)
+        pairs = sorted(part, key=_FIRST, reverse=self._is_reversed)
         if self._is_reversed or not self._runs or pairs[0][0] < self._last_name:
             self._runs.append(deque())
         self._last_name = pairs[-1][0]
@@ -139,8 +139,8 @@ class ExternalSort:
 
     def load_into(self, target: BlockMap) -> None:
         """Take all pairs, whose names are distinct, and put them into an empty map."""
-        for batch in batches(self.take(), pair_bytes):
-            target.extend(batch)
+        for part in slices(self.take(), pair_bytes):
+            target.extend(part)
 
     def _take_pages(self, run: deque[bytes]) -> Iterator[Iterable[Pair]]:
         while run:

@@ -54,15 +54,15 @@ def escape_all(texts: Sequence[bytes]) -> Sequence[bytes]:
     if joined.isascii():
         return texts
     encoded = escape(joined)
-    return texts if encoded is joined else _split_converted_batch(encoded, texts, escape)
+    return texts if encoded is joined else _split_converted(encoded, texts, escape)
 
 
 def unescape_all(texts: Sequence[bytes]) -> Sequence[bytes]:
     joined = _SEPARATOR.join(texts)
-    return _split_converted_batch(unescape(joined), texts, unescape) if ESCAPE in joined else texts
+    return _split_converted(unescape(joined), texts, unescape) if ESCAPE in joined else texts
 
 
-def _split_converted_batch(
+def _split_converted(
     joined: bytes, texts: Sequence[bytes], convert: Callable[[bytes], bytes]
 ) -> Sequence[bytes]:
     found = joined.split(_SEPARATOR)

@@ -35,7 +35,7 @@ FINGERPRINTS_MIN: Final = 100_000
 # Flushing a key and gossiping it costs a tenth of a pipelined GET, so the rate is limited.
 FLUSHED_KEYS_PER_S: Final = 10_000
 FLUSH_INTERVAL_MS: Final = 500  # the minimum: each flush wakes all nodes
-PENDING_BYTES_MAX: Final = 32 << 20
+UNFLUSHED_BYTES_MAX: Final = 32 << 20
 _OVERHEAD_BYTES: Final = 100  # of a pending key
 _FINGERPRINT_BYTES: Final = 80
 # Of ``bytes_max``, for each of the two generations, each of the two buffers, and the archive.
@@ -158,7 +158,7 @@ class KeyAccessTracker:
             size_bytes += len(keys) * (_OVERHEAD_BYTES + sum(some) // max(1, len(some)))
         passed_ms = now_ms - self._closed_ms
         is_due = passed_ms >= FLUSH_INTERVAL_MS and count * 1000 <= FLUSHED_KEYS_PER_S * passed_ms
-        return is_due or size_bytes > min(PENDING_BYTES_MAX, self.bytes_max // _PENDING_SHARE)
+        return is_due or size_bytes > min(UNFLUSHED_BYTES_MAX, self.bytes_max // _PENDING_SHARE)
 
     def _end_generation(self, now_ms: int, keys_count: int) -> None:
         if self._older:  # what is forgotten now was used before the others

@@ -726,7 +726,7 @@ def write_scored_member(member: bytes, score: float) -> bytes:
     return write_string(member) + _pack_score(score)
 
 
-_JOIN_BATCH: Final = 10_000  # a join holds the GIL
+_JOINED_MAX: Final = 10_000  # a join holds the GIL
 
 
 def _write_strings(count: int, strings: Iterable[bytes]) -> bytes:
@@ -734,7 +734,7 @@ def _write_strings(count: int, strings: Iterable[bytes]) -> bytes:
     while part := [
         # As ``write_string`` does. Most are short, and a call takes longer.
         _SHORT[len(s)] + s if len(s) < _LENGTH_14 else write_string(s)
-        for s in islice(left, _JOIN_BATCH)
+        for s in islice(left, _JOINED_MAX)
     ]:
         parts.append(b"".join(part))
     return b"".join(parts)

@@ -16,7 +16,7 @@ from kvstore.data.stream.ids import ID_MAX
 from kvstore.data.stream.stream_state import Stream
 
 DELETE_POLICIES: Final = frozenset((b"KEEPREF", b"DELREF", b"ACKED"))
-_BATCH_MAX: Final = 1024  # entries that are looked up together
+_LOOKUPS_MAX: Final = 1024  # entries that are looked up together
 
 
 class GroupReferences:
@@ -43,7 +43,7 @@ class GroupReferences:
         while entry_ids := [entry_id for entry_id, _ in islice(entries, size)]:
             referenced = self.referenced_among(entry_ids)
             yield from (entry_id for entry_id in entry_ids if entry_id not in referenced)
-            size = min(2 * size, _BATCH_MAX)
+            size = min(2 * size, _LOOKUPS_MAX)
 
     def remove(self, entry_ids: Iterable[int]) -> int:
         """Acknowledge these ids in all groups. Returns how many pending entries that removed."""

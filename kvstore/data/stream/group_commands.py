@@ -530,7 +530,7 @@ def xclaim(
     """Assigns pending entries to another consumer."""
     entry_ids, options = parsed
     stream, found = open_group(keys, key, group)
-    claim = _ClaimBatch(stream, found, options)
+    claim = _Claim(stream, found, options)
     for number in entry_ids:
         claim.add(number, found.find_pending(number))
     if options.last_id > found.last_id:
@@ -540,7 +540,7 @@ def xclaim(
     return claim.assign_to(consumer)
 
 
-class _ClaimBatch:
+class _Claim:
     """Collects the pending entries that XCLAIM or XAUTOCLAIM moves to another consumer."""
 
     def __init__(self, stream: Stream, group: ConsumerGroup, options: ClaimOptions) -> None:
@@ -630,7 +630,7 @@ def xautoclaim(
     """Assigns entries that have been pending for long to another consumer."""
     start, count, options = parsed
     stream, found = open_group(keys, key, group)
-    claim = _ClaimBatch(stream, found, options)
+    claim = _Claim(stream, found, options)
     pending = found.pending(start)
     for each in islice(pending, count * _AUTOCLAIM_ATTEMPTS_FACTOR):
         claim.add(each.id, each)

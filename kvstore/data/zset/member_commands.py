@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from kvstore.data.engine.block_constants import UNBATCHED_SCORES_MAX
+from kvstore.data.engine.block_constants import FEW_SCORES_MAX
 from kvstore.data.engine.command_declaration import CommandGroup
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.engine.rng import random_ranks_for_read
@@ -192,7 +192,7 @@ def zadd(keys: Keyspace, key: bytes, addition: ZaddArgs) -> Reply:
     score: float | None = None
     if (
         not has_conditions
-        and len(pairs) > UNBATCHED_SCORES_MAX
+        and len(pairs) > FEW_SCORES_MAX
         and len(scores := dict(pairs)) == len(pairs)
     ):
         added, moved = members.put_all(scores)

@@ -15,7 +15,7 @@ from itertools import chain, repeat
 from operator import add
 from typing import Final
 
-from kvstore.data.engine.block_constants import UNBATCHED_NAMES_MAX
+from kvstore.data.engine.block_constants import FEW_NAMES_MAX
 from kvstore.data.engine.block_map import BlockMap
 from kvstore.data.engine.blocks import Blocks
 from kvstore.data.engine.bulk_load import ExternalSort, require_to_load, split_if_large
@@ -128,11 +128,11 @@ class SortedSet:
         self._scores.fill(zip(scores, codes, strict=True))
         self._order.fill(zip(map(add, codes, scores), repeat(b""), strict=False))
 
-    def bulk_load(self, keys: Keyspace, batches: Iterable[Sequence[ScoredMember]]) -> None:
+    def bulk_load(self, keys: Keyspace, slices: Iterable[Sequence[ScoredMember]]) -> None:
         """Like ``fill`` for a new sorted set. Raises OutOfMemoryError before any change."""
         by_member, by_score = ExternalSort(), ExternalSort()
-        for batch in batches:
-            names, codes = [name for name, _ in batch], _encode_scores([s for _, s in batch])
+        for part in slices:
+            names, codes = [name for name, _ in part], _encode_scores([s for _, s in part])
             by_member.add(zip(names, codes, strict=True))
             by_score.add(zip(map(add, codes, names), repeat(b"")))
             require_to_load(keys, by_member.stored_bytes + by_score.stored_bytes)
@@ -167,7 +167,7 @@ class SortedSet:
     def delete(self, start: int, stop: int) -> None:
         """Remove the members with ranks in [start, stop)."""
         # A few are removed one by one, which can take block ids. The state hash covers those.
-        if start <= 0 and stop >= len(self) > UNBATCHED_NAMES_MAX:
+        if start <= 0 and stop >= len(self) > FEW_NAMES_MAX:
             self._scores.clear()
             self._order.clear()
         else:

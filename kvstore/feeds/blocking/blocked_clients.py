@@ -74,11 +74,11 @@ from raft.core.errors import (
     OutdatedError,
     RaftError,
 )
+from raft.core.limits import STEP_S_MAX
 from raft.node import RaftNode
 from raft.requests.pending import PendingRequest
 
-STORE_WAIT_S: Final = 0.05  # the longest that the event loop waits for the store lock
-CHECK_BATCH_MAX: Final = 500  # clients checked per hold of the store lock
+CHECKS_MAX: Final = 500  # clients checked per hold of the store lock
 ANSWERS_MAX: Final = 200  # clients answered in one step
 RETRY_S: Final = 0.05  # the delay before retrying after a failure
 CONFIRM_DELAY_S: Final = 0.05  # the longest that a primary puts off the read barrier of rule 3
@@ -343,12 +343,12 @@ class BlockedClients(ApplyObserver):
     def _check_ready_keys(self) -> bool:
         """Find and serve the clients that can proceed. Returns False if the store is busy."""
         machine = self._machine
-        if not machine.try_lock(STORE_WAIT_S):
+        if not machine.try_lock(STEP_S_MAX):
             return False
         try:
             databases = machine.store.databases
-            clients = [each for each in self._unchecked[:CHECK_BATCH_MAX] if each.state is not DONE]
-            del self._unchecked[:CHECK_BATCH_MAX]
+            clients = [each for each in self._unchecked[:CHECKS_MAX] if each.state is not DONE]
+            del self._unchecked[:CHECKS_MAX]
             ready_keys = [*self._ready_keys]
             self._ready_keys.clear()
             with machine.store.viewed_at(self._node.cluster_clock.now_ms()):

@@ -28,6 +28,7 @@ from kvstore.feeds.tracking.invalidation_messages import (
 )
 from kvstore.state.entry_payload import decode_argvs, encode_argvs, encode_payload
 from kvstore.version import CLUSTER_QUERIES_LEVEL
+from raft.core.limits import APPEND_BYTES_MAX
 from raft.core.membership import MemberId
 from raft.node import RaftNode
 
@@ -35,8 +36,6 @@ log = logging.getLogger(__name__)
 
 HEARTBEAT_S: Final = 0.2  # the minimum interval
 STEP_S_MAX: Final = 1.0  # a longer gap between heartbeats means that this node was suspended
-# The same limit as for Raft's messages. A larger invalidation becomes a full flush.
-MESSAGE_BYTES_MAX: Final = 1 << 20
 
 # The app message types.
 _INVALIDATE: Final = b"DROP"
@@ -249,7 +248,7 @@ class Redirects:
         text = encode_argvs(0, keys) if len(keys) == len(invalidations) else b""
         outgoing.count += 1
         # If the message is lost, the other node soon notices the gap.
-        text = text if len(text) <= MESSAGE_BYTES_MAX else b""
+        text = text if len(text) <= APPEND_BYTES_MAX else b""
         self._send(outgoing.member_id, _INVALIDATE, outgoing.name, b"%d" % outgoing.count, text)
 
     def send_missed_flush(self, target: RedirectTarget) -> None:

@@ -54,7 +54,9 @@ from kvstore.text.manual_links import cluster_command
 from raft.core.entries import DATA_BYTES_MAX
 from raft.storage.disk import create_owner_only_file
 
-BATCH_BYTES_MAX: Final = 1 << 20  # of values that are read and written together, or a single one
+IMPORT_BATCH_BYTES_MAX: Final = (
+    1 << 20
+)  # of values that are read and written together, or a single one
 NAMED_MAX: Final = 5  # on the screen, for each reason
 SHOWN_CHARACTERS: Final = 60
 # Redis reports a TTL, not an expiry time. So the same expiry seems to differ a little.
@@ -384,7 +386,7 @@ class _DatabaseImporter:
             self._import_batch(self._redis.read(batch), rows)
         sizes = self._redis.pipeline([(b"MEMORY", b"USAGE", key) for key in collections])
         # Without permission for MEMORY USAGE, read them one by one.
-        known = [size if isinstance(size, int) else BATCH_BYTES_MAX for size in sizes]
+        known = [size if isinstance(size, int) else IMPORT_BATCH_BYTES_MAX for size in sizes]
         for batch in batch_by_size(zip(collections, known, strict=True)):
             self._import_batch(self._redis.read(batch, b"DUMP"), rows)
 
@@ -524,7 +526,7 @@ def batch_by_size(lengths: Iterable[tuple[bytes, int]]) -> Iterator[list[bytes]]
     batch: list[bytes] = []
     size = 0
     for key, length in lengths:
-        if batch and size + length > BATCH_BYTES_MAX:
+        if batch and size + length > IMPORT_BATCH_BYTES_MAX:
             yield batch
             batch, size = [], 0
         batch.append(key)

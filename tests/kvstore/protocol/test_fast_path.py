@@ -33,14 +33,14 @@ from kvstore.server import reads
 from kvstore.server.request import Request
 from kvstore.service.client import Client
 from kvstore.state.entry_payload import (
-    BATCH_BYTES_MAX,
     NO_ENVELOPE,
-    batch_fast_path_sets,
     decode_payload,
     encode_payload,
     encode_set_commands,
+    merge_fast_path_sets,
 )
 from kvstore.state.store import KeyValueStore, Result
+from raft.core.limits import SHARED_ENTRY_BYTES_MAX
 from tests.support.states import NOW, small_blocks, state
 
 NAMES = st.sampled_from([b"SET", b"set", b"SET", b"SeT", b"GET"])
@@ -93,10 +93,10 @@ def test_sets_when_logged_then_in_entries_of_limited_size() -> None:
     """The commands of a few clients fit into one entry, and no client's commands are split."""
     runs = [sets_of([(b"%d" % n, b"x" * 1000)] * n) for n in (1, 10, 30, 30, 60, 1)]
 
-    payloads = [encode_set_commands(NOW, group) for group in batch_fast_path_sets(runs)]
+    payloads = [encode_set_commands(NOW, group) for group in merge_fast_path_sets(runs)]
 
     assert [len(decode_payload(payload)[1]) for payload in payloads] == [41, 30, 60, 1]
-    assert max(map(len, payloads[:2])) <= BATCH_BYTES_MAX
+    assert max(map(len, payloads[:2])) <= SHARED_ENTRY_BYTES_MAX
     assert [w for data in payloads for w in decode_payload(data)[1]] == [
         (NO_ENVELOPE, argv) for run in runs for argv in run
     ]
@@ -239,7 +239,7 @@ def test_strings_when_they_are_long_then_are_left_to_a_thread_that_may_wait() ->
 
 def test_sets_when_the_node_has_proposed_them_itself_then_its_state_is_that_of_the_others() -> None:
     runs = [sets_of([(b"a", b"1")]), sets_of([(b"b", b"2"), (b"a", b"3")])]
-    (sets,), stores = batch_fast_path_sets(runs), (new_store(), new_store())
+    (sets,), stores = merge_fast_path_sets(runs), (new_store(), new_store())
     data = encode_set_commands(NOW, sets)
 
     stores[0].cache_decoded_sets(sets)

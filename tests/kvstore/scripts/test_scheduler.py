@@ -28,7 +28,7 @@ from kvstore.data.dump import with_trailer
 from kvstore.protocol.replies import EncodedReply
 from kvstore.scripts import scheduler as scripts
 from kvstore.scripts import worker_process as script_process
-from kvstore.scripts.runner import BATCH_BYTES_MAX
+from kvstore.scripts.runner import SCRIPT_BATCH_BYTES_MAX
 from kvstore.scripts.script_request import ScriptRequest
 from kvstore.server.listener import TCPServer
 from kvstore.service import stats as stats_module
@@ -497,7 +497,7 @@ def test_scripts_that_do_much_together_then_run_in_several_batches(
 ) -> None:
     """Other writes wait for one batch only. Large replies take as long as slow scripts."""
     code = b"redis.call('INCR', KEYS[1]) return string.rep('x', ARGV[1])"
-    run = [(IN_DATABASE[0], [b"EVAL", code, b"1", b"n", b"%d" % (BATCH_BYTES_MAX // 4)])]
+    run = [(IN_DATABASE[0], [b"EVAL", code, b"1", b"n", b"%d" % (SCRIPT_BATCH_BYTES_MAX // 4)])]
     ends: SimpleQueue[object] = SimpleQueue()
 
     server.service.scripts.submit(

@@ -16,7 +16,7 @@ import pytest
 from kvstore.access.users import default_user
 from kvstore.protocol.replies import Argv, EncodedReply, Reply
 from kvstore.scripts import speculative_reads
-from kvstore.scripts.runner import BATCH_BYTES_MAX
+from kvstore.scripts.runner import SCRIPT_BATCH_BYTES_MAX
 from kvstore.scripts.script_batch import ScriptBatch, StepReport
 from kvstore.scripts.script_cache import ScriptCache, sha_of
 from kvstore.scripts.script_request import Outcome, ScriptRequest
@@ -383,7 +383,7 @@ def test_scripts_that_wait_at_a_secondary_share_a_batch(
 def test_scripts_at_a_secondary_that_answer_much_together_then_run_in_several_batches(
     server: TCPServer, forwarded: SimpleQueue[ScriptRequest]
 ) -> None:
-    code = b"return string.rep('x', %d)" % (BATCH_BYTES_MAX // 4)
+    code = b"return string.rep('x', %d)" % (SCRIPT_BATCH_BYTES_MAX // 4)
     ends: SimpleQueue[Outcome] = SimpleQueue()
 
     server.service.speculative_runner.submit(

@@ -34,7 +34,6 @@ from kvstore.server.connection_limit import ACCEPT_PAUSE_S
 from kvstore.server.connection_states import ConnectionState
 from kvstore.server.executor import Executor
 from kvstore.server.listener import TCPServer
-from kvstore.server.reads import READS_S_MAX
 from kvstore.server.request import Request
 from kvstore.service.client import Client
 from kvstore.state.entry_payload import encode_payload
@@ -42,6 +41,7 @@ from kvstore.state.state_machine import StoreMachine, write_results
 from kvstore.version import FORWARDING_LEVEL
 from raft.apply.cluster_clock import ClusterClock
 from raft.core.errors import NoLeaderError, NotLeaderError
+from raft.core.limits import STEP_S_MAX
 from raft.core.membership import Member
 from raft.core.messages import ClockReport
 from raft.requests.pending import PendingRequest
@@ -237,7 +237,7 @@ def test_pipeline_of_reads_when_it_takes_long_then_others_are_not_starved(
     monkeypatch.setattr(node.store, "read_commands", read_slowly)
     monkeypatch.setattr(node, "read_later", count)
     with connect(server) as client, client.makefile("rb") as replies:
-        for each_s, expected in ((0, 1), (2 * READS_S_MAX, 10)):
+        for each_s, expected in ((0, 1), (2 * STEP_S_MAX, 10)):
             durations_s.append(each_s)
             barriers.clear()
             client.sendall(b"*2\r\n$4\r\nKEYS\r\n$1\r\n*\r\n" * 10)

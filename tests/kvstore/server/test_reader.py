@@ -15,15 +15,15 @@ from kvstore.node.thread_starter import ThreadStarter
 from kvstore.protocol.resp import ReplyParser, encode_request
 from kvstore.server import connection
 from kvstore.server.client_threads import IDLE_S_MAX, ClientThread, ClientThreadPool
-from kvstore.server.connection import LOOP_REQUEST_BYTES_MAX, Connection
+from kvstore.server.connection import Connection
 from kvstore.server.connection_states import ConnectionState
 from kvstore.server.listener import TCPServer
-from kvstore.server.reads import STORE_WAIT_S
 from kvstore.service.feeds import Feeds
 from kvstore.service.proposals import CATCH_UP_TIMEOUT_S
 from kvstore.state.store import READ_MAX
 from kvstore.version import PROGRAM
 from raft.core.errors import NoLeaderError, NotLeaderError, RaftError
+from raft.core.limits import STEP_ITEM_BYTES_MAX, STEP_S_MAX
 from raft.core.membership import Member
 from raft.requests.pending import PendingRequest
 from raft.transport.pacer import Pacer
@@ -164,7 +164,7 @@ def test_on_loop_flag_then_only_local_commands_have_it() -> None:
         assert spec.blocking_subcommands <= {name.encode() for name in spec.subcommands}
 
 
-@pytest.mark.parametrize(("size", "count"), [(300_000, 0), (LOOP_REQUEST_BYTES_MAX + 1, 1)])
+@pytest.mark.parametrize(("size", "count"), [(300_000, 0), (STEP_ITEM_BYTES_MAX + 1, 1)])
 def test_large_value_then_the_event_loop_reads_it_up_to_a_limit(
     sock: socket.socket, wakeups: list[str], size: int, count: int
 ) -> None:
@@ -209,7 +209,7 @@ def test_read_when_the_store_stays_locked_then_its_thread_takes_over(
     with server.service.machine.lock:
         sock.sendall(encode_request([b"GET", b"k"]))
         # Not ``advance``, which would wait for the event loop.
-        eventually(lambda: wakeups or clock.skip(STORE_WAIT_S), "the event loop gives up")
+        eventually(lambda: wakeups or clock.skip(STEP_S_MAX), "the event loop gives up")
 
     assert sock.recv(100) == b"$-1\r\n"
     assert len(wakeups) == 1

@@ -18,7 +18,7 @@ from redis.retry import Retry
 
 from kvstore.errors import BadRequestError
 from kvstore.scripts import worker_process as script_process
-from kvstore.scripts.runner import BATCH_BYTES_MAX
+from kvstore.scripts.runner import SCRIPT_BATCH_BYTES_MAX
 from kvstore.scripts.script_request import ScriptRequest
 from kvstore.server.listener import TCPServer
 from kvstore.version import PROGRAM
@@ -94,7 +94,7 @@ def test_requests_beside_scripts_when_none_can_run_then_they_are_done(
 
 
 # A script batch ends after this reply, so that others are served.
-LARGE = "EVAL", f"return string.rep('x', {BATCH_BYTES_MAX + 1})", 0
+LARGE = "EVAL", f"return string.rep('x', {SCRIPT_BATCH_BYTES_MAX + 1})", 0
 
 
 def test_requests_behind_a_step_that_ends_their_script_request_are_done_and_counted_once(

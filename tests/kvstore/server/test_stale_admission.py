@@ -456,7 +456,7 @@ def test_old_level_when_an_entry_of_users_is_applied_in_steps_then_earlier_write
     """The users change while ``applied_index`` is still that of the entry before."""
     agree_on(node.store, ACL_REVISION_LEVEL - 1)
     admitted_at = node.store.applied_index
-    monkeypatch.setattr("raft.core.state_machine.APPLY_S_MAX", -1.0)
+    monkeypatch.setattr("kvstore.state.state_machine.STEP_S_MAX", -1.0)
 
     with client_of(server) as client:
         client.acl_setuser("ann", enabled=True)

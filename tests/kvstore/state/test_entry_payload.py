@@ -11,18 +11,18 @@ from hypothesis import strategies as st
 
 from kvstore.protocol.arguments import INT64_MAX
 from kvstore.state.entry_payload import (
-    BATCH_BYTES_MAX,
     IN_DATABASE,
     NO_ENVELOPE,
     Envelope,
     Write,
     decode_payload,
     encode_batch,
-    encode_batches,
     encode_payload,
     inline_envelope,
+    pack_into_entries,
 )
 from kvstore.version import ENVELOPES_LEVEL, USERS_LEVEL
+from raft.core.limits import SHARED_ENTRY_BYTES_MAX
 
 NOW_MS = 1_800_000_000_000
 TIMESTAMPS = st.integers(0, 2**64 - 1)
@@ -50,20 +50,20 @@ def test_write_in_argv_form_when_decoded_then_as_encoded(now_ms: int, write: Wri
 
 
 @pytest.mark.slow
-@given(st.lists(st.integers(0, BATCH_BYTES_MAX + 2), min_size=1, max_size=12))
+@given(st.lists(st.integers(0, SHARED_ENTRY_BYTES_MAX + 2), min_size=1, max_size=12))
 def test_commands_when_they_are_long_then_in_entries_of_limited_size(sizes: list[int]) -> None:
     """A large entry would be applied by another thread. A single command can't be divided."""
     writes = [(NO_ENVELOPE, [b"%d" % number, bytes(size)]) for number, size in enumerate(sizes)]
 
     entries = []
-    for payload, batch in encode_batches(NOW_MS, writes, ENVELOPES_LEVEL):
+    for payload, batch in pack_into_entries(NOW_MS, writes, ENVELOPES_LEVEL):
         assert decode_payload(payload) == (NOW_MS, batch)
         entries.append([4 + 4 * len(argv) + sum(map(len, argv)) for _, argv in batch])
 
     assert sum(map(len, entries)) == len(writes)
-    assert all(sum(entry) <= BATCH_BYTES_MAX or len(entry) == 1 for entry in entries)
+    assert all(sum(entry) <= SHARED_ENTRY_BYTES_MAX or len(entry) == 1 for entry in entries)
     for entry, following in pairwise(entries):
-        assert sum(entry) + following[0] > BATCH_BYTES_MAX
+        assert sum(entry) + following[0] > SHARED_ENTRY_BYTES_MAX
 
 
 @pytest.mark.slow
@@ -74,7 +74,7 @@ def test_payload_when_cut_or_extended_then_refused(
     writes: list[Write], level: int, more: bytes
 ) -> None:
     """A payload says its own length: nothing shorter or longer passes for a command."""
-    (payload, _), *_ = encode_batches(NOW_MS, writes, level)
+    (payload, _), *_ = pack_into_entries(NOW_MS, writes, level)
 
     for length in range(len(payload)):
         with pytest.raises(ValueError, match="payload"):

@@ -25,9 +25,9 @@ from raft.core.errors import (
     NotLeaderError,
     OutcomeUnknownError,
 )
+from raft.core.limits import STEP_S_MAX
 from raft.core.membership import Member, new_id
 from raft.core.messages import FIRST_VERSION
-from raft.core.state_machine import APPLY_S_MAX
 from raft.driver.peers import Peers
 from tests.raft.support.trio import ENDLESS, QUICK, making
 from tests.raft.support.waits import WAIT_TIMEOUT_S, eventually, in_thread
@@ -101,7 +101,7 @@ def test_entry_when_it_takes_longer_than_an_election_then_its_leader_stays_and_r
 
     def slow(index: int, data: bytes) -> Iterator[Result]:
         for result in begin(index, data):
-            time.sleep(APPLY_S_MAX)
+            time.sleep(STEP_S_MAX)
             yield result
 
     def length() -> Reply:

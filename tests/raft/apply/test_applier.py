@@ -11,9 +11,10 @@ from typing import cast
 
 import pytest
 
-from raft.apply.applier import QUICK_ENTRY_BYTES_MAX, Applier
+from raft.apply.applier import Applier
 from raft.apply.cluster_clock import ClusterClock
 from raft.core.entries import Entry
+from raft.core.limits import STEP_ITEM_BYTES_MAX
 from raft.core.membership import Membership, Snapshot
 from raft.core.state_machine import SnapshotReader, SnapshotWriter, StateMachine
 from raft.driver.cron import INTERVAL_S
@@ -119,7 +120,7 @@ def test_loop_when_an_entry_holds_a_value_of_256_kib_then_it_applies_it_itself()
 
 def test_loop_when_it_leaves_an_entry_to_the_applier_thread_then_it_has_no_work() -> None:
     """Otherwise it would spin until that thread wakes."""
-    applying = ApplierHarness(1, data=bytes(QUICK_ENTRY_BYTES_MAX + 1))
+    applying = ApplierHarness(1, data=bytes(STEP_ITEM_BYTES_MAX + 1))
 
     applying.applier.apply_committed()
 
@@ -196,7 +197,7 @@ def test_applier_when_it_has_a_backlog_then_cron_and_throttle_run_between_batche
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Cron evicts and expires keys, which is most urgent under load."""
-    monkeypatch.setattr("raft.apply.applier.APPLY_BYTES_MAX", 1)
+    monkeypatch.setattr("raft.apply.applier.APPEND_BYTES_MAX", 1)
     applying, calls = ApplierHarness(1, 1, 1), list[str]()
     applying.machine.on_apply = lambda: calls.append("apply")
     monkeypatch.setattr(applying.machine, "throttle", lambda _: calls.append("throttle"))

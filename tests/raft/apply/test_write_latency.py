@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raft.apply.write_latency import TRACED_BATCHES_MAX, LatencyTrace, WritePhases
+from raft.apply.write_latency import TRACED_EVENTS_MAX, LatencyTrace, WritePhases
 from raft.util.clock import Clock
 from tests.raft.support.clock import SteppedClock
 
@@ -59,8 +59,8 @@ def test_phases_when_the_entry_is_from_before_the_write_then_there_are_none() ->
 
 def test_phases_when_long_ago_then_they_are_forgotten() -> None:
     trace = LatencyTrace(SteppedClock())
-    for index in range(2 * TRACED_BATCHES_MAX):
+    for index in range(2 * TRACED_EVENTS_MAX):
         trace.record_write_began(index)
         trace.record_written()
         trace.record_committed(index)
-    assert len(trace._written) == TRACED_BATCHES_MAX
+    assert len(trace._written) == TRACED_EVENTS_MAX

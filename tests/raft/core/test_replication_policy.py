@@ -11,7 +11,7 @@ import pytest
 
 from raft.core.leadership import SUBSCRIPTION_TICKS
 from raft.core.messages import AppendEntries, CommitSubscription
-from raft.core.replication_policy import BATCH_S, LATE_S
+from raft.core.replication_policy import DELAY_S, LATE_S
 from tests.raft.support.raft_servers import acknowledge, flush, lead, server
 
 STEP_S = 0.0007  # between two events of a prompt cluster; it divides no timeout
@@ -69,7 +69,7 @@ def test_follower_that_the_commit_did_not_need_gets_its_entries_in_one_batch() -
     (batch,) = leader.sleep().values()
 
     assert (batch.to, len(batch.entries), batch.commit_index) == ("c", 3, 5)
-    assert leader.now_s == pytest.approx(100 + STEP_S + BATCH_S)
+    assert leader.now_s == pytest.approx(100 + STEP_S + DELAY_S)
 
 
 def test_follower_that_commits_need_gets_the_commit_index_once_in_a_batch() -> None:
@@ -111,7 +111,7 @@ def test_witness_may_be_a_spare_but_not_the_full_node_beside_it(
 def test_spare_that_answers_first_changes_places_with_the_other() -> None:
     leader = Leader()
     leader.write("bc")
-    leader.now_s += BATCH_S
+    leader.now_s += DELAY_S
 
     assert [leader.write("cb") for _ in range(2)] == ["bc", "c"]
 
@@ -177,7 +177,7 @@ def test_spare_that_is_more_than_one_append_behind_does_not_wait() -> None:
     leader.write()
     for _ in range(3):
         leader.core.propose([bytes(leader.core.config.append_bytes_max)])
-    assert "c" in leader.iterate(BATCH_S)
+    assert "c" in leader.iterate(DELAY_S)
 
     acknowledge(leader.core, "c", index=3)
 
@@ -194,7 +194,7 @@ def test_commit_is_sent_at_once_where_it_is_awaited_and_later_elsewhere() -> Non
     assert leader.core.leadership.has_awaited_commit
     assert {name: each.commit_index for name, each in leader.iterate().items()} == {"c": 2}
     assert not leader.core.leadership.has_awaited_commit
-    assert leader.next_s - leader.now_s == pytest.approx(BATCH_S)
+    assert leader.next_s - leader.now_s == pytest.approx(DELAY_S)
     assert [*leader.sleep()] == ["b"]
     assert leader.next_s == math.inf
 

@@ -10,14 +10,13 @@ from collections.abc import Callable, Sequence
 import pytest
 
 import raft.apply.applier
-from raft.apply.applier import QUICK_ENTRY_BYTES_MAX
 from raft.core.entries import Entry, HardState
 from raft.core.errors import NoSpaceError, NotLeaderError, OutcomeUnknownError
+from raft.core.limits import STEP_ITEM_BYTES_MAX, STEP_S_MAX
 from raft.core.log import RaftLog
 from raft.core.membership import Snapshot
 from raft.core.messages import AppendEntries, DiskSpace
 from raft.core.ready import Ready, Role
-from raft.core.state_machine import APPLY_S_MAX
 from raft.driver import bootstrap
 from raft.storage.disk import RecoverableDiskError
 from raft.storage.disk_health import DISK_FLOOR_BYTES
@@ -270,7 +269,7 @@ def test_follower_when_it_applies_from_disk_then_only_what_its_disk_holds(
     monkeypatch.setattr(
         bootstrap, "RaftLog", lambda last, runs, _, **base: RaftLog(last, runs, (), **base)
     )
-    monkeypatch.setattr(raft.apply.applier, "APPLY_BYTES_MAX", 1)  # one entry at a time
+    monkeypatch.setattr(raft.apply.applier, "APPEND_BYTES_MAX", 1)  # one entry at a time
     has_read = threading.Event()
     append, read = ReplicationLog.append, ReplicationLog.read
     beyond: list[int] = []
@@ -320,7 +319,7 @@ def test_applying_when_it_takes_long_then_the_threads_that_hear_peers_leave_it(
         (key,) = [key for key in by if key.encode() in data] or ["quick"]
         by[key].append(threading.current_thread().name)
         if key == "slow":
-            time.sleep(2 * APPLY_S_MAX)
+            time.sleep(2 * STEP_S_MAX)
         return apply(data)
 
     monkeypatch.setattr(leader.machine.keys, "apply", slow)
@@ -328,7 +327,7 @@ def test_applying_when_it_takes_long_then_the_threads_that_hear_peers_leave_it(
         leader.node.propose([command("SET", "quick", "1")])
     in_thread(lambda: leader.node.propose([command("SET", "slow", "1")] * 20))  # may be given up
     eventually(lambda: len(by["slow"]) == 20, "all of them are applied")
-    leader.node.propose([command("SET", "large", "1" * QUICK_ENTRY_BYTES_MAX)])
+    leader.node.propose([command("SET", "large", "1" * STEP_ITEM_BYTES_MAX)])
 
     assert set(by["slow"][1:]) == set(by["large"]) == {"raft-applier"}
     assert set(by["quick"]) != {"raft-applier"}  # which is what makes them quick

@@ -8,13 +8,13 @@ from unittest.mock import Mock
 import pytest
 
 from raft.core.failure_detector import LocalHealth
+from raft.core.limits import STEP_S_MAX
 from raft.core.messages import PeerVersion
 from raft.core.version import PINGS_PROTOCOL
 from raft.driver.health_probe import (
     BUSY_BYTES_PER_S,
     BUSY_SHARE,
     LOAD_WINDOW_S,
-    LONG_APPLY_S,
     HealthProbe,
 )
 from raft.util.clock import Clock
@@ -65,8 +65,8 @@ def test_applying_is_long_work_by_the_processor_time_of_one_batch(node: Node) ->
     applier.is_applying = True
 
     assert not node.after(0, 1).is_in_long_work
-    assert not node.after(10, LONG_APPLY_S / 2).is_in_long_work, "it is starved"
-    assert node.after(0, LONG_APPLY_S).is_in_long_work
+    assert not node.after(10, STEP_S_MAX / 2).is_in_long_work, "it is starved"
+    assert node.after(0, STEP_S_MAX).is_in_long_work
     applier.applied_index += 1
     assert not node.after(0, 1).is_in_long_work, "the next batch"
     applier.is_applying = False

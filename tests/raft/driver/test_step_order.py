@@ -25,7 +25,7 @@ from raft.core.messages import (
     VoteReply,
     VoteRequest,
 )
-from raft.core.replication_policy import BATCH_S
+from raft.core.replication_policy import DELAY_S
 from raft.driver.bootstrap import reconcile_log
 from raft.driver.inbox import _NOT_FOR_THE_CORE
 from raft.driver.log_writer import LogWriter
@@ -111,10 +111,10 @@ def test_appends_when_the_thread_with_the_later_one_sends_first_then_they_leave_
 
     with driver.lock:
         index = driver.core.propose([command("SET", "k", "2")])
-        driver.replicator.queue_due_locked(driver.clock.now_s() + BATCH_S)
+        driver.replicator.queue_due_locked(driver.clock.now_s() + DELAY_S)
         with_entry = driver.links.take_links_with_messages()
         driver.core.leadership.start_round()
-        driver.replicator.queue_due_locked(driver.clock.now_s() + BATCH_S)
+        driver.replicator.queue_due_locked(driver.clock.now_s() + DELAY_S)
         heartbeats = driver.links.take_links_with_messages()
     for link in (*heartbeats, *with_entry):
         link.send()
@@ -132,7 +132,7 @@ def test_callback_when_it_runs_after_the_hook_then_the_loop_does_not_sleep(
 ) -> None:
     """It may leave work for the hook: a message to flush, or writes that waited for its batch."""
     # A slow iteration would be left to a new thread.
-    monkeypatch.setattr("raft.transport.event_loop.BLOCKED_S_MAX", math.inf)
+    monkeypatch.setattr("raft.transport.event_loop.STEP_S_MAX", math.inf)
     node = trio.servers[0].start()
     timeouts_s: SimpleQueue[float | None] = SimpleQueue()
 

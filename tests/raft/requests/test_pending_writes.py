@@ -14,9 +14,10 @@ from raft.core.errors import (
     OutdatedError,
     RaftError,
 )
+from raft.core.limits import APPEND_BYTES_MAX
 from raft.requests.forwarding import encode_origin_entry
 from raft.requests.pending import PendingRequest
-from raft.requests.pending_writes import BATCH_BYTES_MAX, ForwardedBatch, PendingWrites
+from raft.requests.pending_writes import ForwardedBatch, PendingWrites
 
 UNKNOWN, NO_PRIMARY = OutcomeUnknownError("late"), NoLeaderError("late")
 FULL = NoSpaceError("full")
@@ -282,11 +283,11 @@ def test_batches_when_the_leader_will_not_take_them_then_they_wait_in_their_orde
 
 
 def test_batch_has_as_many_writes_as_fit_and_one_at_least() -> None:
-    large, small, last = write(bytes(BATCH_BYTES_MAX + 1)), write(), write(bytes(BATCH_BYTES_MAX))
+    large, small, last = write(bytes(APPEND_BYTES_MAX + 1)), write(), write(bytes(APPEND_BYTES_MAX))
     writes = PendingWrites()
     for pending in (large, small, last):
         writes.add(pending)
-    assert writes.queued_bytes == 2 * BATCH_BYTES_MAX + 2
+    assert writes.queued_bytes == 2 * APPEND_BYTES_MAX + 2
 
     assert [writes.take_batch() for _ in range(3)] == [[large], [small], [last]]
     assert writes.queued_bytes == 0

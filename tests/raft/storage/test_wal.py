@@ -487,7 +487,7 @@ def test_append_when_any_of_its_writes_finds_no_space_then_the_log_is_whole_afte
     segment_bytes_max: int,
 ) -> None:
     """The disk may have taken a part of the refused record, and the next attempt begins earlier."""
-    monkeypatch.setattr(wal, "_BATCH_BYTES_MAX", 2500)
+    monkeypatch.setattr(wal, "_RECORD_SPLIT_BYTES", 2500)
     batch = [entry(index, 5, bytes([index]) * 1000) for index in range(2, 8)]
     calls = -100
 

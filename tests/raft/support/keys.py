@@ -13,7 +13,7 @@ from pathlib import Path
 from raft.apply.file_state import StateFile
 from raft.core.entries import Entry, EntryKind
 from raft.core.errors import NewerProgramNeededError
-from raft.core.state_machine import APPLY_S_MAX
+from raft.core.limits import STEP_S_MAX
 
 TIME_KEY = "time"  # holds the latest timestamp
 
@@ -62,7 +62,7 @@ class KeysMachine(StateFile):
         if self.failure is not None:
             raise self.failure
         results: list[object] = []
-        until_s = time.monotonic() + APPLY_S_MAX
+        until_s = time.monotonic() + STEP_S_MAX
         for entry in entries:
             if self.is_wrong:
                 entry = entry._replace(data=command("SET", "k", "wrong"))

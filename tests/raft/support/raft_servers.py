@@ -15,7 +15,8 @@ from typing import NamedTuple, cast
 
 from raft.core.consensus import RaftCore
 from raft.core.entries import Entry, EntryChunk, EntryKind, HardState
-from raft.core.log import WINDOW_BYTES_MAX, RaftLog, entry_bytes
+from raft.core.limits import WINDOW_BYTES_MAX
+from raft.core.log import RaftLog, entry_bytes
 from raft.core.membership import Member, MemberId, Membership, Snapshot
 from raft.core.messages import (
     AppendEntries,

@@ -82,7 +82,7 @@ def contents(store):
 @pytest.mark.parametrize("line", [*STORES, *MORE_STORES])
 @pytest.mark.parametrize("has_small_blocks", [False, True])
 def test_result_in_batches_is_that_of_one_step(line, has_small_blocks):
-    """Names with the bytes that blocks escape, in batches of about ten."""
+    """Names with the bytes that blocks escape, in slices of about ten."""
     rng = random.Random(line)
     names = [*{bytes(rng.choices(b"\0ab\xfd\xfe\xff", k=rng.randrange(6))): 0 for _ in range(200)}]
 

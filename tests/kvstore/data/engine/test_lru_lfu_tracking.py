@@ -28,7 +28,7 @@ DAY_MS = 86_400_000
 @pytest.fixture(autouse=True)
 def _is_quick(monkeypatch: pytest.MonkeyPatch) -> None:
     """What is new never waits."""
-    monkeypatch.setattr(lru_lfu_tracking, "PENDING_BYTES_MAX", 0)
+    monkeypatch.setattr(lru_lfu_tracking, "UNFLUSHED_BYTES_MAX", 0)
 
 
 class Node:
@@ -134,7 +134,7 @@ def test_uses_of_very_many_keys_wait_until_most_were_used_again(
 ) -> None:
     """That is what they cost. At this node nobody sees it."""
     monkeypatch.setattr(lru_lfu_tracking, "FLUSHED_KEYS_PER_S", 100)
-    monkeypatch.setattr(lru_lfu_tracking, "PENDING_BYTES_MAX", 10**6)
+    monkeypatch.setattr(lru_lfu_tracking, "UNFLUSHED_BYTES_MAX", 10**6)
     node, reported = Node(), list[int]()
     for _ in range(100):
         node.now_ms += 100
@@ -151,7 +151,7 @@ def test_uses_when_long_keys_are_read_then_they_are_not_kept(
 ) -> None:
     """A client may ask for keys that are not there, with names of many KiB."""
     monkeypatch.setattr(lru_lfu_tracking, "FLUSHED_KEYS_PER_S", 0)
-    monkeypatch.setattr(lru_lfu_tracking, "PENDING_BYTES_MAX", 500_000)
+    monkeypatch.setattr(lru_lfu_tracking, "UNFLUSHED_BYTES_MAX", 500_000)
     node = Node()
     tracemalloc.start()
     try:

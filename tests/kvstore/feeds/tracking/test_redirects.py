@@ -9,9 +9,10 @@ from typing import Any
 import pytest
 
 from kvstore.feeds.tracking.invalidation_messages import CHANNEL
-from kvstore.feeds.tracking.redirects import MESSAGE_BYTES_MAX, Redirects
+from kvstore.feeds.tracking.redirects import Redirects
 from kvstore.protocol.resp import encode_push
 from kvstore.state.entry_payload import decode_argvs
+from raft.core.limits import APPEND_BYTES_MAX
 from raft.util.clock import Clock
 
 TIMEOUT_S = 10.0  # two election timeouts
@@ -117,7 +118,7 @@ def test_change_then_the_target_gets_it_in_its_own_protocol(wire: Wire) -> None:
 
 
 def test_more_keys_than_an_app_message_may_hold_then_everything_is_dropped(wire: Wire) -> None:
-    wire.one.send_invalidations(TARGET, [[b"x" * MESSAGE_BYTES_MAX]])
+    wire.one.send_invalidations(TARGET, [[b"x" * APPEND_BYTES_MAX]])
     wire.deliver()
 
     assert wire.listener.heard == [encode_push([b"invalidate", None], 3)]

@@ -1,0 +1,15 @@
+"""The limits of ``ONCE BATCH``, which a node enforces and ``kvstore/failover/`` keeps to.
+
+They are part of the protocol: clients and nodes of different releases rely on them.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+SESSION_BATCH_REQUESTS_MAX: Final = 1000
+SESSION_BATCH_ATTEMPTS_MAX: Final = 999
+# A client ends a batch with the request that reaches this size.
+SESSION_BATCH_FULL_BYTES: Final = 1024 * 1024
+# What a node holds before a batch's last request. It counts more bytes for a request than were sent.
+SESSION_BATCH_BYTES_MAX: Final = 2 * SESSION_BATCH_FULL_BYTES
