@@ -50,6 +50,7 @@ from kvstore.scripts.script_request import GATE_TIMEOUT_S, ScriptRequest
 from kvstore.scripts.speculative_reads import SpeculativeRun
 from kvstore.scripts.worker_cache_sync import KeysByDatabase, WorkerCacheSync
 from kvstore.scripts.worker_process import SCRIPT_S_MAX, ScriptWorker, WorkerDiedError
+from kvstore.scripts.worker_protocol import ScriptBatchHeader
 from kvstore.scripts.write_gate import WriteGate
 from kvstore.state.batch_sessions import ResumeError
 from kvstore.state.entry_payload import NO_ENVELOPE, Write, encode_batch
@@ -498,25 +499,24 @@ class ScriptScheduler:
         for code in encoder.eval_scripts:
             self.cache.add_local(code)
         cluster_level, ceilings = self._machine.store.cluster_level, self._ceilings()
-        head = [
-            *(b"TURN", b"%d" % batch.read_version.revision, b"%d" % cluster_level.clock_offset_ms),
-            *(
-                b"%d" % cluster_level.level,
-                error_text(batch.rejection).encode() if batch.rejection else b"",
-                b"%d" % forgets,
-                forgets_rows,
-                b"%d" % len(codes),
-                b"%d" % len(rows),
-                b"%d" % self._node.cluster_clock.unix_us(),
-                b"%d" % digit,
-                b"%d" % wants_argv,
-                b"%d" % self._reserve_bytes() if batch.rejection else b"0",
-                b"%d" % ceilings.consumer_memory_bytes,
-            ),
-        ]
+        header = ScriptBatchHeader(
+            revision=batch.read_version.revision,
+            clock_offset_ms=cluster_level.clock_offset_ms,
+            level=cluster_level.level,
+            rejection=error_text(batch.rejection) if batch.rejection else "",
+            forgets_scripts=forgets,
+            forgets_rows=forgets_rows,
+            scripts_count=len(codes),
+            rows_count=len(rows),
+            unix_us=self._node.cluster_clock.unix_us(),
+            time_digit=digit,
+            wants_argv=wants_argv,
+            reserve_bytes=self._reserve_bytes() if batch.rejection else 0,
+            growth_bytes_max=ceilings.consumer_memory_bytes,
+        )
         worker.run_batch(
             batch.read_version.now_ms,
-            [head, *codes.items(), *rows, *commands],
+            [header.encode(), *codes.items(), *rows, *commands],
             partial(self._answer_query, batch),
             partial(self._on_results, worker, batch),
             partial(self._on_long_batch, worker, batch) if speculation is None else lambda _: None,

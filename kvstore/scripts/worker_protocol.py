@@ -4,15 +4,7 @@ The two sides alternate: one sends a message and waits for the reply. A message 
 commands in the log's format (``kvstore/state/entry_payload.py``), whose decoder checks all lengths
 and runs no code. The server starts a script batch with
 
-    TURN revision clock-offset level rejection forget-scripts rows-before scripts rows time digit args reserve growth
-                                            the state that the scripts see, whether to
-                                            drop all cached scripts, and which cached rows
-                                            to drop: ALL, or those that scripts CHANGED;
-                                            for TIME see
-                                            kvstore/data/engine/unique_timestamps.py; and what
-                                            to report about the scripts' calls; the bytes
-                                            left in the consumer reserve, with a rejection; and
-                                            how many the batch may create, or 0 for any number
+    TURN field*                             a ``ScriptBatchHeader``
       sha code                              each script that the worker lacks
       row                                   each row that has changed or is a declared key
       protocol steps permissions touches blocked [database key version]*
@@ -60,7 +52,7 @@ import select
 import socket
 import struct
 from collections.abc import Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from kvstore.protocol.replies import Argv
 from kvstore.state.entry_payload import decode_argvs, encode_argvs
@@ -69,6 +61,61 @@ from raft.util.clock import RealDeadline
 
 _LENGTH: Final = struct.Struct(">Q")
 _RECEIVE_BYTES: Final = 256 * 1024
+
+
+class ScriptBatchHeader(NamedTuple):
+    """The first command of a script batch: the state that its scripts see, and their limits."""
+
+    revision: int
+    clock_offset_ms: int
+    level: int  # the cluster level
+    rejection: str  # the node's error for writes that add data; "" if it takes them
+    forgets_scripts: bool  # whether the worker drops all cached scripts
+    forgets_rows: bytes  # the cached rows that it drops: ALL, or those that scripts CHANGED
+    scripts_count: int  # that follow the header
+    rows_count: int  # that follow the scripts
+    unix_us: int  # for TIME, with the digit: see kvstore/data/engine/unique_timestamps.py
+    time_digit: int
+    wants_argv: bool  # whether the report of the scripts' calls has their arguments
+    reserve_bytes: int  # left in the consumer reserve, if there is a rejection
+    growth_bytes_max: int  # that the batch may create; 0: any amount
+
+    def encode(self) -> Argv:
+        return [
+            b"TURN",
+            b"%d" % self.revision,
+            b"%d" % self.clock_offset_ms,
+            b"%d" % self.level,
+            self.rejection.encode(),
+            b"%d" % self.forgets_scripts,
+            self.forgets_rows,
+            b"%d" % self.scripts_count,
+            b"%d" % self.rows_count,
+            b"%d" % self.unix_us,
+            b"%d" % self.time_digit,
+            b"%d" % self.wants_argv,
+            b"%d" % self.reserve_bytes,
+            b"%d" % self.growth_bytes_max,
+        ]
+
+    @classmethod
+    def decode(cls, argv: Argv) -> ScriptBatchHeader:
+        """The inverse of ``encode``."""
+        return cls(
+            revision=int(argv[1]),
+            clock_offset_ms=int(argv[2]),
+            level=int(argv[3]),
+            rejection=argv[4].decode(),
+            forgets_scripts=argv[5] != b"0",
+            forgets_rows=argv[6],
+            scripts_count=int(argv[7]),
+            rows_count=int(argv[8]),
+            unix_us=int(argv[9]),
+            time_digit=int(argv[10]),
+            wants_argv=argv[11] != b"0",
+            reserve_bytes=int(argv[12]),
+            growth_bytes_max=int(argv[13]),
+        )
 
 
 class PipeError(Exception):

@@ -16,6 +16,7 @@ from kvstore.scripts import runner
 from kvstore.scripts.preadmitted_commands import READS_AND_WRITES
 from kvstore.scripts.runner import ScriptRunner
 from kvstore.scripts.worker_cache_sync import SentRows
+from kvstore.scripts.worker_protocol import ScriptBatchHeader
 from kvstore.state.store import KeyValueStore
 from kvstore.version import PROGRAM
 from tests.support.states import NOW, write
@@ -50,14 +51,27 @@ def run_calls(calls: Sequence[Argv], conditions: Conditions) -> list[Argv]:
         write(store, *command.encode().split())
     sent = SentRows(store)
     rows = [*sent.changed_rows(), *sent.unsent_rows({0: ARGS})]
-    head = [b"TURN", b"%d" % store.revision, b"0", b"%d" % conditions.level, conditions.rejection]
-    head += [b"0", b"ALL", b"1", b"%d" % len(rows), b"0", b"0", b"1", b"0", b"0"]
+    header = ScriptBatchHeader(
+        revision=store.revision,
+        clock_offset_ms=0,
+        level=conditions.level,
+        rejection=conditions.rejection.decode(),
+        forgets_scripts=False,
+        forgets_rows=b"ALL",
+        scripts_count=1,
+        rows_count=len(rows),
+        unix_us=0,
+        time_digit=0,
+        wants_argv=True,
+        reserve_bytes=0,
+        growth_bytes_max=0,
+    )
     request = [b"2", b"1 " * len(calls), conditions.permissions, conditions.touches, b"0"]
     scripts = [[conditions.command, b"sha", b"0", *argv] for argv in calls]
     worker = ScriptRunner(lambda query: sent.answer_query(query[0]), lambda _: None, "7.0.0")
     code = [b"sha", conditions.shebang + SCRIPT]
     with patch.object(runner, "BATCH_S", math.inf):
-        return worker.run_batch(NOW, [head, code, *rows, request, *scripts])[1:]
+        return worker.run_batch(NOW, [header.encode(), code, *rows, request, *scripts])[1:]
 
 
 def some_calls(rng: random.Random) -> list[Argv]:
