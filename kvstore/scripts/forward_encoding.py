@@ -182,7 +182,7 @@ def result_commands(
     """
     encoded = encode_outcome(replies)
     calls = encode_monitored_calls(monitored) if request.wants_argv and monitored else b""
-    if request.is_posted:
+    if request.is_logged:
         called = [(NO_ENVELOPE, [b"CALLED", request.name, calls])] if calls else []
         return [*called, (NO_ENVELOPE, encode_script_result(request.name, encoded, writes))]
     if not (writes or has_other_effects or calls or sum(map(len, encoded)) > OUTCOME_BYTES_MAX):

@@ -298,11 +298,11 @@ class ScriptScheduler:
                 GATE_TIMEOUT_S, 2 * (self._node.clock.now_s() - batch.began_s)
             )
         waiting = self._machine.store.forwarded_scripts
-        # Deduplicate, and drop posted requests that an earlier primary has completed.
+        # Deduplicate, and drop logged requests that an earlier primary has completed.
         due = {
             request.name or id(request): request
             for request in batch.requests
-            if not request.is_posted or request.name in waiting
+            if not request.is_logged or request.name in waiting
         }
         if due:
             with self._changed:
@@ -642,7 +642,7 @@ class ScriptScheduler:
         for request, writes, kept in zip(batch.requests, batch.writes, keeps, strict=False):
             commands += kept
             if writes:
-                commands += writes if request.is_posted else [(NO_ENVELOPE, encode_exec(writes))]
+                commands += writes if request.is_logged else [(NO_ENVELOPE, encode_exec(writes))]
         if commands:
             entry_commands = self._with_evictions(
                 [(NO_ENVELOPE, encode_exec(commands, read_version=batch.read_version))]

@@ -273,16 +273,16 @@ class BatchEncoder:
 def _may_run_scripts(user: User, request: ScriptRequest) -> bool:
     """Whether a user may still run the request's scripts. The worker checks all other commands."""
     return user.is_unrestricted or all(
-        _may_run_script(user, argv, is_posted=request.is_posted) for _, argv in request.commands
+        _may_run_script(user, argv, is_logged=request.is_logged) for _, argv in request.commands
     )
 
 
-def _may_run_script(user: User, argv: Argv, *, is_posted: bool = False) -> bool:
+def _may_run_script(user: User, argv: Argv, *, is_logged: bool = False) -> bool:
     spec = registry.lookup(argv)
     if "script" not in spec.flags or user.denial(spec, argv) is None:
         return True
-    # A node posts EVALSHA as EVAL, because the primary may lack the script.
-    was_by_sha = is_posted and spec.name in ("EVAL", "EVAL_RO")
+    # A node logs EVALSHA as EVAL, because the primary may lack the script.
+    was_by_sha = is_logged and spec.name in ("EVAL", "EVAL_RO")
     return was_by_sha and _may_run_script(user, _rewrite_to_script_sha(spec.name, argv)[0])
 
 

@@ -91,8 +91,8 @@ class ScriptRequest:
         self.is_slow = False  # it has exceeded SHORT_SCRIPT_S
 
     @property
-    def is_posted(self) -> bool:
-        """Whether it was forwarded through the replicated state (``kvstore/scripts/posted.py``)."""
+    def is_logged(self) -> bool:
+        """Whether it was forwarded through the log (``kvstore/scripts/forward_by_log.py``)."""
         return bool(self.name) and not self.term
 
     def step_commands(self, step: int) -> Sequence[Argv]:

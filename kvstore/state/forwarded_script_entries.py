@@ -3,7 +3,7 @@
     REPLY name has-written calls reply*          a request's replies, in the entry with its writes
 
 It changes no state, so the primary must log it once at most (``kvstore/scripts/forward_receiver.py``).
-A *posted* request (``kvstore/scripts/posted.py``) goes through the state instead:
+A *logged* request (``kvstore/scripts/forward_by_log.py``) goes through the state instead:
 
     JOB name text                                a script request from a client of another node
     CALLED name text                             the calls that its scripts made, if that node asked

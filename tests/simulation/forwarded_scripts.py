@@ -5,7 +5,7 @@
 The forwarder, the receiver, the scheduler's decisions, the request tracker and the store are the
 node's own. A stand-in takes the place of the script worker: its one script appends a token to a
 list, or by chance only reads the list's length. Half of the clusters begin at the level of 0.8.0,
-where requests are posted, and are upgraded one server at a time.
+where requests go through the log, and are upgraded one server at a time.
 
 Rule 1: a token is in the list once if its client got a position, never after a definite error or a
 read, and at most once if the outcome is unknown.
@@ -29,7 +29,7 @@ from unittest.mock import patch
 from kvstore.access.users import default_user
 from kvstore.errors import KVError
 from kvstore.protocol.replies import Argv, EncodedReply
-from kvstore.scripts import posted, scheduler
+from kvstore.scripts import forward_by_log, scheduler
 from kvstore.scripts.forward_encoding import WAIT_S_MAX
 from kvstore.scripts.forwarded import ScriptForwarder
 from kvstore.scripts.scheduler import ScriptScheduler
@@ -201,7 +201,7 @@ class SimScheduler(ScriptScheduler):
             self.cache.clear()
             history.counts["scripts evicted"] += 1
         if BatchEncoder(requests).scripts != {sha_of(CODE): CODE}:
-            history.invariants.require(all(each.is_posted for each in requests), "no code")
+            history.invariants.require(all(each.is_logged for each in requests), "no code")
         length = cast(int, read_one(store, [b"LLEN", LIST], now_ms))
         for request in requests:
             ((_, argv),) = request.commands
@@ -406,7 +406,7 @@ class ScriptHistory(History):
             *(default_user(), 2, {}, partial(self._on_done, call), "", b""),
             began_s=0.0,
         )
-        self.counts["posted" if level < SCRIPT_MESSAGES_LEVEL else "sent by message"] += 1
+        self.counts["logged" if level < SCRIPT_MESSAGES_LEVEL else "sent by message"] += 1
         scripts.forwarder.forward([request])
         self.after_step(server)
 
@@ -467,7 +467,7 @@ def run(seed: int, trace: Callable[[str], None] | None = None) -> Counter[str]:
     try:
         with (
             short_times(),
-            patch.object(posted, "secrets", names),
+            patch.object(forward_by_log, "secrets", names),
             patch.object(scheduler.log, "error", _raise_logged),  # it would only log its bugs
         ):
             return history.run()

@@ -17,7 +17,7 @@ EXPECTED = {
     "scripts: written": 3000,
     "scripts: read": 1000,
     "scripts: unknown": 100,
-    "posted": 1000,
+    "logged": 1000,
     "sent by message": 4000,
     "asked again": 1000,
     "app messages lost": 500,

@@ -42,7 +42,7 @@ class Side:
     def __init__(self, name):
         self.now_s = 0.0
         self.leader = WritableLeader("primary", 1)
-        self.messages, self.started, self.posted, self.outcomes = [], [], [], []
+        self.messages, self.started, self.logged, self.outcomes = [], [], [], []
         self.store = KeyValueStore()
         agree_on(self.store, PROGRAM.level)
         self.node = Mock(boot_id=f"boot-{name}", term=1, is_leader=name == "primary")
@@ -58,7 +58,7 @@ class Side:
         self.cache = ScriptCache(machine)
         self.forwarder = ScriptForwarder(
             *(self.node, machine, self.cache),
-            propose=lambda writes, _: self.posted.extend(writes),
+            propose=lambda writes, _: self.logged.extend(writes),
             submit=self.started.extend,
             kill=Mock(),
             script_s_max=lambda: 5.0,
@@ -117,7 +117,7 @@ def test_request_that_writes_is_answered_by_its_entry_alone(primary, secondary, 
 
     assert secondary.outcomes == [ONE]
     assert running.commands == [(NO_ENVELOPE, EVAL)]
-    assert not (secondary.posted or primary.messages)
+    assert not (secondary.logged or primary.messages)
 
 
 def test_repeated_message_starts_nothing_before_or_after_the_floor_has_passed_it(
@@ -339,28 +339,28 @@ def test_primary_that_has_evicted_the_code_gets_it_again_before_anything_runs(
 
 
 @pytest.mark.parametrize("long_part", ["argument", "code"])
-def test_long_request_is_posted(secondary, long_part):
+def test_long_request_is_logged(secondary, long_part):
     long = b"x" * MESSAGE_BYTES_MAX
     by_sha = [b"EVALSHA", secondary.cache.add_local(long), b"0"]
 
     secondary.forward([*EVAL, long] if long_part == "argument" else by_sha)
 
-    assert [argv[0] for _, argv in secondary.posted] == [b"JOB"]
+    assert [argv[0] for _, argv in secondary.logged] == [b"JOB"]
     assert not secondary.messages
 
 
-def test_requests_are_posted_while_too_many_bytes_are_in_flight(secondary):
+def test_requests_are_logged_while_too_many_bytes_are_in_flight(secondary):
     """Their messages would fill the queue that they share with PUBLISH."""
     argv = [*EVAL, b"x" * (MESSAGE_BYTES_MAX - 10_000)]
     for _ in range(5):
         secondary.forward(argv)
-    assert (len(secondary.messages), len(secondary.posted)) == (3, 2)
+    assert (len(secondary.messages), len(secondary.logged)) == (3, 2)
 
     secondary.leader = WritableLeader("other", 2)
     secondary.apply(term=2)
     secondary.forward(argv)
 
-    assert (len(secondary.messages), len(secondary.posted)) == (4, 2)
+    assert (len(secondary.messages), len(secondary.logged)) == (4, 2)
 
 
 def test_request_is_not_sent_again_into_a_backlog(secondary, running):

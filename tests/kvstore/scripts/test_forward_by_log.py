@@ -242,16 +242,16 @@ def test_transaction_from_another_node_when_its_first_key_is_called_kill_then_is
 
 def test_request_when_it_names_a_script_many_times_then_the_script_goes_with_it_once() -> None:
     """Else a transaction of short requests could be too long for a message."""
-    posted: list[Argv] = []
+    logged: list[Argv] = []
     jobs = at_a_primary(
-        {}, lambda: 0, propose=lambda writes, _: posted.extend(argv for _, argv in writes)
+        {}, lambda: 0, propose=lambda writes, _: logged.extend(argv for _, argv in writes)
     )
     sha = jobs._cache.add_local(b"return 1 -- " + b"x" * 1000)
     run = [(NO_ENVELOPE, [b"EVALSHA", sha, b"0"])] * 100
 
     jobs.forward([ScriptRequest(run, default_user(), 2, {}, lambda *_: None, "", b"", began_s=0.0)])
 
-    ((_, _, text),) = posted
+    ((_, _, text),) = logged
     assert text.count(b"xxx" * 300) == 1
     assert text.count(sha) == 99
 
@@ -259,11 +259,11 @@ def test_request_when_it_names_a_script_many_times_then_the_script_goes_with_it_
 @pytest.mark.parametrize("level", [CALLS_LEVEL - 1, CALLS_LEVEL])
 def test_request_when_somebody_monitors_its_node_then_the_primary_learns_that(level: int) -> None:
     """A primary that runs an older version would not understand the script request."""
-    posted: list[Argv] = []
+    logged: list[Argv] = []
     begun: list[ScriptRequest] = []
     at_a_primary(
         *({}, lambda: 0),
-        propose=lambda writes, _: posted.extend(argv for _, argv in writes),
+        propose=lambda writes, _: logged.extend(argv for _, argv in writes),
         level=level,
         wants_argv=True,
     ).forward(
@@ -280,7 +280,7 @@ def test_request_when_somebody_monitors_its_node_then_the_primary_learns_that(le
             )
         ]
     )
-    ((_, name, text),) = posted
+    ((_, name, text),) = logged
 
     at_a_primary({name: text}, lambda: 0, run=begun.extend).cron()
 
@@ -295,7 +295,7 @@ def test_request_when_a_snapshot_hides_its_answer_then_its_client_is_notified_at
     """Nobody will ever say what came of it."""
     agree_on(node.store, SCRIPT_MESSAGES_LEVEL - 1)
     jobs = server.service.forwarded_scripts
-    monkeypatch.setattr(jobs._posted, "_submit", lambda _: None)
+    monkeypatch.setattr(jobs._by_log, "_submit", lambda _: None)
     ends: SimpleQueue[Outcome] = SimpleQueue()
     run = [(NO_ENVELOPE, INCREMENT)]
     jobs.forward(

@@ -1,4 +1,4 @@
-"""Posts script requests to the replicated state, where any primary finds them.
+"""Forwards script requests through the log: they wait in the state, where any primary finds them.
 
 This takes two commits, so it is only for what ``kvstore/scripts/forwarded.py`` can't send by
 message: requests in a cluster with members of 0.8.0, and requests so long that the log must chunk
@@ -47,16 +47,16 @@ from raft.requests.pending import PendingRequest
 
 
 @dataclass(eq=False)
-class _PostedRequest:
+class _LoggedRequest:
     """A local client's script request that awaits its ANSWER."""
 
     request: ScriptRequest
     until_s: float  # when the client is told that the outcome is unknown
-    is_in_state: bool = False  # from the post's commit until the answer
+    is_in_state: bool = False  # from the commit of its JOB until the answer
 
 
-class PostedScripts:
-    """Posts local script requests, and runs posted ones while this node is the primary."""
+class LogForwarder:
+    """Logs local script requests, and runs logged ones while this node is the primary."""
 
     def __init__(
         self,
@@ -80,29 +80,29 @@ class PostedScripts:
         self._find_user = find_user
         self._finish = finish
         self._lock = threading.Lock()  # guards the fields below
-        self._posted: dict[bytes, _PostedRequest] = {}
-        self._started: set[bytes] = set()  # posted requests that this primary has started
+        self._logged: dict[bytes, _LoggedRequest] = {}
+        self._started: set[bytes] = set()  # logged requests that this primary has started
 
     @property
     def has_waiting(self) -> bool:
         """Whether a local client waits for an ANSWER."""
-        return bool(self._posted)
+        return bool(self._logged)
 
     # ---- On the client's node ----
 
-    def post(self, requests: Sequence[ScriptRequest], origin: Origin, until_s: float) -> None:
-        """Post requests, which time out at ``until_s``. Continues in ``on_applied``."""
-        posted = {secrets.token_bytes(8): _PostedRequest(each, until_s) for each in requests}
+    def forward(self, requests: Sequence[ScriptRequest], origin: Origin, until_s: float) -> None:
+        """Propose requests, which time out at ``until_s``. Continues in ``on_applied``."""
+        logged = {secrets.token_bytes(8): _LoggedRequest(each, until_s) for each in requests}
         writes: list[Write] = []
-        for name, each in posted.items():
+        for name, each in logged.items():
             text = encode_request(each.request, origin, self._with_codes(each.request), {})
             writes.append((NO_ENVELOPE, [b"JOB", name, text]))
         with self._lock:
-            self._posted |= posted
+            self._logged |= logged
         try:
-            self._propose(writes, partial(self._on_posted, posted))
+            self._propose(writes, partial(self._on_logged, logged))
         except (RaftError, KVError) as error:
-            self._fail(posted, error)
+            self._fail(logged, error)
 
     def _with_codes(self, request: ScriptRequest) -> list[Write]:
         """The request's commands, with the first EVALSHA of each script rewritten as EVAL.
@@ -120,45 +120,45 @@ class PostedScripts:
             commands.append((envelope, argv))
         return commands
 
-    def _on_posted(self, posted: Mapping[bytes, _PostedRequest], pending: PendingRequest) -> None:
+    def _on_logged(self, logged: Mapping[bytes, _LoggedRequest], pending: PendingRequest) -> None:
         if pending.error is not None:
-            self._fail(posted, pending.error)
-        for each in posted.values():
+            self._fail(logged, pending.error)
+        for each in logged.values():
             each.is_in_state = True
 
     def _fail(self, names: Iterable[bytes], error: KVError | RaftError) -> None:
         for name in names:
             with self._lock:
-                posted = self._posted.pop(name, None)
-            if posted is not None:
-                posted.request.on_done(without_traceback(error), 0)
+                logged = self._logged.pop(name, None)
+            if logged is not None:
+                logged.request.on_done(without_traceback(error), 0)
 
     def on_applied(self, changes: AppliedChanges) -> None:
-        """Handle the answers applied since the last call, and start any newly posted requests."""
-        has_news = changes.script_results and (self._posted or self._started)
+        """Handle the answers applied since the last call, and start any newly logged requests."""
+        has_news = changes.script_results and (self._logged or self._started)
         if not (has_news or changes.has_script_requests or changes.is_snapshot):
             return
         for result in changes.script_results:
             with self._lock:
                 self._started.discard(result.name)
-                posted = self._posted.pop(result.name, None)
-            if posted is not None:
-                self._finish(posted.request, result)
+                logged = self._logged.pop(result.name, None)
+            if logged is not None:
+                self._finish(logged.request, result)
         requests = self._machine.store.forwarded_scripts
         with self._lock:
             hidden = [
-                n for n, posted in self._posted.items() if posted.is_in_state and n not in requests
+                n for n, logged in self._logged.items() if logged.is_in_state and n not in requests
             ]
         self._fail(hidden, OutcomeUnknownError(HIDDEN_BY_SNAPSHOT))
         self.cron()
 
-    # ---- On every node, periodically and after entries about posted scripts ----
+    # ---- On every node, periodically and after entries about logged scripts ----
 
     def cron(self) -> None:
-        """Time out overdue requests and, on the primary, start the posted ones."""
+        """Time out overdue requests and, on the primary, start the logged ones."""
         requests, now_s = self._machine.store.forwarded_scripts, self._node.clock.now_s()
         with self._lock:
-            late = [name for name, posted in self._posted.items() if posted.until_s < now_s]
+            late = [name for name, logged in self._logged.items() if logged.until_s < now_s]
         self._fail(late, OutcomeUnknownError(TIMED_OUT))
         if not self._node.is_leader:
             with self._lock:
@@ -171,7 +171,7 @@ class PostedScripts:
             self._submit([request for each in due if (request := self._prepare(*each)) is not None])
 
     def _prepare(self, name: bytes, text: bytes) -> ScriptRequest | None:
-        """Return a posted request ready to run, or None if it was refused or was a KILL."""
+        """Return a logged request ready to run, or None if it was refused or was a KILL."""
         try:
             request, _ = decode_request(
                 *(name, text, partial(self._on_done, name)),
@@ -209,6 +209,6 @@ class PostedScripts:
             self._release(name)
 
     def _release(self, name: bytes) -> None:
-        """Mark the request as not running. If it is still posted, the primary starts it again."""
+        """Mark the request as not running. If it is still in the state, the primary starts it again."""
         with self._lock:
             self._started.discard(name)
