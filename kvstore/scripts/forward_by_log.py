@@ -20,21 +20,17 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 
-from kvstore.access.users import User
 from kvstore.errors import KVError
-from kvstore.protocol.replies import OK, without_traceback
-from kvstore.protocol.resp import encode_reply
+from kvstore.protocol.replies import without_traceback
 from kvstore.scripts.forward_encoding import (
     BY_HASH,
     HIDDEN_BY_SNAPSHOT,
     TIMED_OUT,
     Origin,
-    decode_request,
     encode_outcome,
     encode_request,
-    kill_kind,
 )
-from kvstore.scripts.scheduler import internal_error
+from kvstore.scripts.forward_preparer import RequestPreparer
 from kvstore.scripts.script_cache import ScriptCache
 from kvstore.scripts.script_request import Outcome, ScriptRequest
 from kvstore.state.entry_payload import NO_ENVELOPE, Write
@@ -63,21 +59,19 @@ class LogForwarder:
         node: RaftNode,
         machine: StoreMachine,
         cache: ScriptCache,
+        preparer: RequestPreparer,
         *,
         propose: Callable[[Sequence[Write], Callable[[PendingRequest], None]], None],
         submit: Callable[[Sequence[ScriptRequest]], None],
-        kill: Callable[[str], None],
-        find_user: Callable[[str], User | None],
         finish: Callable[[ScriptRequest, ScriptResult], None],
     ) -> None:
-        """``finish`` gives a local client its result. ``submit`` and ``kill`` are the scheduler's."""
+        """``finish`` gives a local client its result. ``submit`` is the scheduler's."""
         self._node = node
         self._machine = machine
         self._cache = cache
+        self._preparer = preparer
         self._propose = propose
         self._submit = submit
-        self._kill = kill
-        self._find_user = find_user
         self._finish = finish
         self._lock = threading.Lock()  # guards the fields below
         self._logged: dict[bytes, _LoggedRequest] = {}
@@ -168,25 +162,18 @@ class LogForwarder:
                 # A copy, because the apply thread removes requests concurrently.
                 due = [each for each in requests.copy().items() if each[0] not in self._started]
                 self._started.update(name for name, _ in due)
-            self._submit([request for each in due if (request := self._prepare(*each)) is not None])
+            self._start(due)
 
-    def _prepare(self, name: bytes, text: bytes) -> ScriptRequest | None:
-        """Return a logged request ready to run, or None if it was refused or was a KILL."""
-        try:
-            request, _ = decode_request(
-                *(name, text, partial(self._on_done, name)),
-                find_user=self._find_user,
-                now_ms=self._node.cluster_clock.now_ms(),
-                began_s=self._node.clock.now_s(),
-            )
-            if not (kind := kill_kind(request)):
-                return request
-            self._kill(kind)
-            replies = [encode_reply(OK)]
-        except Exception as error:  # noqa: BLE001  # or it would crash each primary in turn
-            replies = encode_outcome(error if isinstance(error, KVError) else internal_error(error))
-        self._propose_result(name, replies)
-        return None
+    def _start(self, texts: Iterable[tuple[bytes, bytes]]) -> None:
+        """Submit these logged requests, each a name and a text, or answer them at once."""
+        requests: list[ScriptRequest] = []
+        for name, text in texts:
+            prepared = self._preparer.prepare(name, text, partial(self._on_done, name))
+            if isinstance(prepared, ScriptRequest):
+                requests.append(prepared)
+            else:
+                self._propose_result(name, prepared)
+        self._submit(requests)
 
     def _on_done(self, name: bytes, outcome: Outcome, index: int) -> None:
         """Handle a failed run on the primary. A successful one was answered by its own entry."""

@@ -18,20 +18,16 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
-from kvstore.access.users import User
-from kvstore.errors import KVError, from_raft
-from kvstore.protocol.replies import OK, Argv
-from kvstore.protocol.resp import encode_reply
+from kvstore.errors import from_raft
+from kvstore.protocol.replies import Argv
 from kvstore.scripts.forward_encoding import (
     ASK_AGAIN,
     OUTCOME_MESSAGE,
     WITH_CODE,
-    decode_request,
     encode_outcome,
-    kill_kind,
     request_name,
 )
-from kvstore.scripts.scheduler import internal_error
+from kvstore.scripts.forward_preparer import RequestPreparer
 from kvstore.scripts.script_cache import ScriptCache
 from kvstore.scripts.script_request import Outcome, ScriptRequest
 from kvstore.state.state_machine import StoreMachine
@@ -77,20 +73,18 @@ class ScriptReceiver:
         node: RaftNode,
         machine: StoreMachine,
         cache: ScriptCache,
+        preparer: RequestPreparer,
         *,
         send: Callable[[MemberId, Argv], None],
         submit: Callable[[Sequence[ScriptRequest]], None],
-        kill: Callable[[str], None],
-        find_user: Callable[[str], User | None],
     ) -> None:
-        """``send`` sends an app message. ``submit`` and ``kill`` are the script scheduler's."""
+        """``send`` sends an app message. ``submit`` is the script scheduler's."""
         self._node = node
         self._machine = machine
         self._cache = cache
+        self._preparer = preparer
         self._send = send
         self._submit = submit
-        self._kill = kill
-        self._find_user = find_user
         self._lock = threading.Lock()  # guards the fields below, and those of each sender
         self._term = 0
         self._senders: dict[bytes, _Sender] = {}  # in ``_term``, by boot id
@@ -110,8 +104,16 @@ class ScriptReceiver:
             sender.started.update(new)
         for serial in unheard:
             self._answer(sender, serial, ASK_AGAIN)
-        prepared = (self._prepare(sender, serial, texts[serial], int(term)) for serial in new)
-        if due := [request for request in prepared if request is not None]:
+        due: list[ScriptRequest] = []
+        for serial in new:
+            name, on_done = request_name(boot_id, serial), partial(self._on_done, sender, serial)
+            prepared = self._preparer.prepare(name, texts[serial], on_done, self._restore_codes)
+            if isinstance(prepared, ScriptRequest):
+                prepared.term = int(term)
+                due.append(prepared)
+            else:
+                self._answer(sender, serial, prepared)
+        if due:
             self._submit(due)
 
     def _find_sender(self, member_id: MemberId, boot_id: bytes, term: int) -> _Sender | None:
@@ -124,35 +126,6 @@ class ScriptReceiver:
         if boot_id not in self._senders:
             self._senders[boot_id] = _Sender(member_id, boot_id)
         return self._senders[boot_id]
-
-    def _prepare(
-        self, sender: _Sender, serial: int, text: bytes, term: int
-    ) -> ScriptRequest | None:
-        """Return a request that is ready to run, or None if it has been answered."""
-        try:
-            request, codes = decode_request(
-                *(
-                    request_name(sender.boot_id, serial),
-                    text,
-                    partial(self._on_done, sender, serial),
-                ),
-                find_user=self._find_user,
-                now_ms=self._node.cluster_clock.now_ms(),
-                began_s=self._node.clock.now_s(),
-            )
-            if kind := kill_kind(request):
-                self._kill(kind)
-                self._answer(sender, serial, [encode_reply(OK)])
-                return None
-            if not self._restore_codes(request, codes):
-                self._answer(sender, serial, ASK_AGAIN)
-                return None
-        except Exception as error:  # noqa: BLE001  # its client gets an error, and the others go on
-            refusal = error if isinstance(error, KVError) else internal_error(error)
-            self._answer(sender, serial, encode_outcome(refusal))
-            return None
-        request.term = term
-        return request
 
     def _restore_codes(self, request: ScriptRequest, codes: Mapping[bytes, bytes | None]) -> bool:
         """Give the request its scripts, so that none is evicted before it runs. False if one is missing."""

@@ -1,0 +1,57 @@
+"""The primary's first step for a forwarded script request, whether it came by message or by the log."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+from kvstore.access.users import User
+from kvstore.errors import KVError
+from kvstore.protocol.replies import OK
+from kvstore.protocol.resp import encode_reply
+from kvstore.scripts.forward_encoding import ASK_AGAIN, decode_request, encode_outcome, kill_kind
+from kvstore.scripts.scheduler import internal_error
+from kvstore.scripts.script_request import OnDone, ScriptRequest
+from raft.node import RaftNode
+
+
+class RequestPreparer:
+    """Decodes forwarded requests, and answers those that need no script to run. Any thread."""
+
+    def __init__(
+        self,
+        node: RaftNode,
+        *,
+        kill: Callable[[str], None],
+        find_user: Callable[[str], User | None],
+    ) -> None:
+        """``kill`` is the script scheduler's."""
+        self._node = node
+        self._kill = kill
+        self._find_user = find_user
+
+    def prepare(
+        self,
+        name: bytes,
+        text: bytes,
+        on_done: OnDone,
+        restore_codes: Callable[[ScriptRequest, Mapping[bytes, bytes | None]], bool] | None = None,
+    ) -> ScriptRequest | list[bytes]:
+        """Return the request, ready to run; or its encoded outcome, if it is refused or is a KILL.
+
+        ``restore_codes`` gives the request the scripts that it names, and says whether all are known.
+        """
+        try:
+            request, codes = decode_request(
+                *(name, text, on_done),
+                find_user=self._find_user,
+                now_ms=self._node.cluster_clock.now_ms(),
+                began_s=self._node.clock.now_s(),
+            )
+            if kind := kill_kind(request):
+                self._kill(kind)
+                return [encode_reply(OK)]
+            if restore_codes is not None and not restore_codes(request, codes):
+                return ASK_AGAIN
+        except Exception as error:  # noqa: BLE001  # a logged one would crash each primary in turn
+            return encode_outcome(error if isinstance(error, KVError) else internal_error(error))
+        return request
