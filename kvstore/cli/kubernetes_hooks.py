@@ -32,13 +32,12 @@ from kvstore.manager.node_client import use_login
 from kvstore.manager.remote_cluster import ClusterOperator, quorum_risk
 from kvstore.progress_reports import ManagerError, Report
 from kvstore.settings.address import Address
-from raft.storage.wal_format import DataDirError, decode_identity
+from raft.storage.wal_format import IDENTITY_NAME, DataDirError, decode_identity
 
 DATA_DIR: Final = Path("/data")
 # What a removed member's directory keeps. The first holds its data until the next removal.
 REMOVED_NAME: Final = "removed"
 _KEPT_NAMES: Final = (REMOVED_NAME, "backups", "lost+found")
-_IDENTITY_NAME: Final = "identity.json"
 SIZE_MIN: Final = 3
 MEMBERS_WAIT_S: Final = 90.0  # for an election, or until a changed secret has reached the nodes
 POLL_S: Final = 1.0
@@ -59,7 +58,7 @@ def before_start(cluster: ClusterOperator, pod: str, size: int, data: Path, repo
     Only a new pod does that. A removed node's container restarts before its pod is deleted, and
     must not join again then.
     """
-    path = data / _IDENTITY_NAME
+    path = data / IDENTITY_NAME
     identity = decode_identity(path, path.read_bytes()) if path.exists() else None
     is_member = identity is not None and bool(identity.cluster_id)
     if identity is not None and is_member:
@@ -89,11 +88,11 @@ def _await_members(cluster: ClusterOperator, within_s: float) -> ClusterStatus:
 def _set_aside(data: Path) -> None:
     """Move a node's files into a subdirectory. After an interruption, the next call finishes it."""
     removed = data / REMOVED_NAME
-    if (removed / _IDENTITY_NAME).exists():
+    if (removed / IDENTITY_NAME).exists():
         shutil.rmtree(removed)
     removed.mkdir(exist_ok=True)
     files = [each for each in data.iterdir() if each.name not in _KEPT_NAMES]
-    for each in sorted(files, key=lambda each: each.name == _IDENTITY_NAME):
+    for each in sorted(files, key=lambda each: each.name == IDENTITY_NAME):
         each.rename(removed / each.name)
 
 

@@ -33,6 +33,7 @@ from kvstore.settings.validation import check_files, check_socket_path
 from kvstore.text.manual_links import SERVER, cluster_command
 from raft.core.membership import VOTERS_MAX
 from raft.storage.disk import sync, sync_directory
+from raft.storage.wal_format import IDENTITY_NAME
 from raft.util.aliases import alias_members
 
 NODES_DEFAULT: Final = 3
@@ -97,7 +98,7 @@ class LocalNode:
         if self.in_memory:
             return {}  # the directory of an earlier process means nothing
         try:
-            identity = json.loads((self.directory / "identity.json").read_bytes())
+            identity = json.loads((self.directory / IDENTITY_NAME).read_bytes())
         except FileNotFoundError:
             return {}
         return {name: str(identity[name]) for name in ("cluster_id", "member_id")}
@@ -115,7 +116,7 @@ class LocalNode:
 
     def would_ignore_disk_data(self) -> bool:
         """Whether it is to run in memory although it has data on disk, which it would not read."""
-        return self.in_memory and (self.home / self.node_id / "identity.json").exists()
+        return self.in_memory and (self.home / self.node_id / IDENTITY_NAME).exists()
 
     def clean_up(self) -> None:
         """Remove what an exited process leaves behind, but not its data on disk."""

@@ -26,7 +26,12 @@ from kvstore.settings.config import Settings
 from kvstore.settings.parsing import node_name_from_address
 from kvstore.settings.validation import is_local_address
 from kvstore.text import manual_links
-from raft.storage.wal_format import DataDirError, decode_identity, is_witness_identity
+from raft.storage.wal_format import (
+    IDENTITY_NAME,
+    DataDirError,
+    decode_identity,
+    is_witness_identity,
+)
 
 
 class UnusedDataDir(NamedTuple):
@@ -40,7 +45,10 @@ def unused_data_in(parent: Path) -> list[UnusedDataDir]:
     """Those of ``parent`` and its subdirectories that hold a cluster's data and are not locked."""
     found = (
         UnusedDataDir(directory, node_id)
-        for directory in (parent, *sorted(path.parent for path in parent.glob("*/identity.json")))
+        for directory in (
+            parent,
+            *sorted(path.parent for path in parent.glob(f"*/{IDENTITY_NAME}")),
+        )
         if (node_id := _member_name(directory))
     )
     return [each for each in found if not _is_locked(each.directory)]
@@ -135,7 +143,7 @@ def _is_data_dir_explicit(settings: Settings) -> bool:
 
 def _member_name(directory: Path) -> str:
     """The node whose data is in this directory; "" for a witness, or if it is in no cluster."""
-    path = directory / "identity.json"
+    path = directory / IDENTITY_NAME
     try:
         content = path.read_bytes()
         identity = decode_identity(path, content)

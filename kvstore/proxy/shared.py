@@ -7,13 +7,14 @@ import logging
 import math
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Any, Final, NamedTuple, Protocol
 
 from kvstore.failover.clock import now_s
 from kvstore.failover.discovery import DiscoveringCluster
 from kvstore.failover.errors import LinkError
 from kvstore.failover.link import FailoverOptions
 from kvstore.failover.nodes import Node
+from kvstore.failover.session import Session
 from kvstore.proxy.node_socket import Connector
 
 log = logging.getLogger(__name__)
@@ -36,6 +37,31 @@ class Counters:
     requeued_pops: int = 0
 
 
+class ProbeGroup(NamedTuple):
+    """Connections that can share a probe. Groups don't wait for each other's."""
+
+    node: Node
+    is_closed: bool
+    is_blocked: bool
+
+
+class WatchedUpstream(Protocol):
+    """What the watchdog and the monitor use of an ``Upstream``, whose module imports this one."""
+
+    session: Session
+
+    @property
+    def is_ready(self) -> bool: ...
+
+    def move_if_idle(self) -> None: ...
+
+    def due_check(self, time_s: float) -> ProbeGroup | None: ...
+
+    def prepare_check(self) -> None: ...
+
+    async def check(self, node_failure: LinkError | None) -> LinkError | None: ...
+
+
 @dataclass(eq=False)
 class Shared:
     """The state of the proxy beyond one connection. Only the event loop's thread uses it."""
@@ -49,7 +75,7 @@ class Shared:
     last_failure: LinkError | None = None  # of that node
     request_bytes_max: int = REQUEST_BYTES_MAX  # as that node has said
     input_bytes: int = 0  # that wait unparsed, of all clients
-    upstreams: set[Any] = field(default_factory=set)  # each open ``Upstream``
+    upstreams: set[WatchedUpstream] = field(default_factory=set)  # the open ones
     # The connections that have sent CLIENT ID, by the reply: see ``special_requests.py``.
     client_ids: dict[bytes, Callable[[], bytes]] = field(default_factory=dict)
     watchdog_is_due: asyncio.Event = field(default_factory=asyncio.Event)

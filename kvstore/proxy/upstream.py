@@ -15,7 +15,7 @@ import asyncio
 import logging
 import math
 from functools import partial
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, Protocol
 
 from kvstore.failover.clock import now_s
 from kvstore.failover.commands import Request
@@ -30,7 +30,6 @@ from kvstore.failover.errors import (
     ReplyError,
     UnresumableError,
 )
-from kvstore.failover.nodes import Node
 from kvstore.failover.outage import Deadline, Outage
 from kvstore.failover.session import Pop, Session
 from kvstore.failover.silence import Silence
@@ -38,7 +37,7 @@ from kvstore.proxy.greeting import Greeting, greeting_request, is_login_error, p
 from kvstore.proxy.node_socket import NodeSocket
 from kvstore.proxy.relay import Relay
 from kvstore.proxy.reply_scanner import ERROR, ReplyScanner, encode_error
-from kvstore.proxy.shared import Shared
+from kvstore.proxy.shared import ProbeGroup, Shared
 
 log = logging.getLogger(__name__)
 
@@ -60,14 +59,6 @@ class Caller(Protocol):
 
     def on_end(self, errors: bytes = b"", refusal: bytes = b"") -> None:
         """Close after ``errors``, and a ``refusal`` for each request that was not sent."""
-
-
-class ProbeGroup(NamedTuple):
-    """Connections that can share a probe. Groups don't wait for each other's."""
-
-    node: Node
-    is_closed: bool
-    is_blocked: bool
 
 
 class _LinkReplacedError(Exception):

@@ -14,8 +14,7 @@ from typing import Final
 from kvstore.failover.clock import now_s
 from kvstore.failover.errors import LinkError, NodeUnavailableError
 from kvstore.proxy.client import Client
-from kvstore.proxy.shared import Shared
-from kvstore.proxy.upstream import ProbeGroup, Upstream
+from kvstore.proxy.shared import ProbeGroup, Shared, WatchedUpstream
 
 TICK_S_MAX: Final = 0.1
 IDLE_MOVES_MAX: Final = 16  # at a time, and none while so many busy connections move
@@ -44,7 +43,7 @@ class Watchdog:
         shared, time_s = self._shared, now_s()
         for client in [*self._clients]:
             client.check(time_s)
-        groups: dict[ProbeGroup, list[Upstream]] = {}
+        groups: dict[ProbeGroup, list[WatchedUpstream]] = {}
         for upstream in shared.upstreams:
             if shared.is_ready and len(shared.tasks) < IDLE_MOVES_MAX:
                 upstream.move_if_idle()
@@ -56,7 +55,7 @@ class Watchdog:
             self._checking.add(group)
             self._shared.start(self._check(group, upstreams))
 
-    async def _check(self, group: ProbeGroup, upstreams: list[Upstream]) -> None:
+    async def _check(self, group: ProbeGroup, upstreams: list[WatchedUpstream]) -> None:
         node_failure: LinkError | None = None
         try:
             for upstream in upstreams:

@@ -24,7 +24,6 @@ from kvstore.errors import KVError
 from kvstore.protocol.replies import without_traceback
 from kvstore.scripts.forward_encoding import (
     BY_HASH,
-    HIDDEN_BY_SNAPSHOT,
     TIMED_OUT,
     Origin,
     encode_outcome,
@@ -40,6 +39,7 @@ from kvstore.state.state_machine import StoreMachine
 from raft.core.errors import OutcomeUnknownError, OutdatedError, RaftError
 from raft.node import RaftNode
 from raft.requests.pending import PendingRequest
+from raft.requests.pending_writes import HIDDEN_BY_SNAPSHOT
 
 
 @dataclass(eq=False)

@@ -39,7 +39,6 @@ OUTCOME_BYTES_MAX: Final = MESSAGE_BYTES_MAX // 16  # a batch may have hundreds
 WAIT_S_MAX: Final = 30.0
 # Why a request's outcome is unknown.
 TIMED_OUT: Final = "script outcome unknown: timed out waiting for the primary"
-HIDDEN_BY_SNAPSHOT: Final = "a snapshot replaced the log here; the write may have been applied"
 
 # The commands that name a script by its hash, mapped to those that include its code.
 BY_HASH: Final = {b"EVALSHA": b"EVAL", b"EVALSHA_RO": b"EVAL_RO"}

@@ -23,6 +23,7 @@ from kvstore.settings.config import (
 )
 from kvstore.settings.passwords import PasswordFileError, read_passwords, why_unreadable
 from kvstore.text.manual_links import IMPORT, cluster_command
+from raft.storage.wal_format import IDENTITY_NAME
 from raft.transport.tls import CertificateError, Certificates
 
 SOCKET_PATH_BYTES_MAX: Final = 103 if sys.platform == "darwin" else 107
@@ -199,7 +200,7 @@ def check_files(settings: Settings) -> None:
 def _check_no_redis_data(settings: Settings) -> None:
     """Raises ConfigError if a node would start empty where a Redis has left its data."""
     found = [path for path in settings.redis.data_files if path.exists()]
-    if found and not (settings.data_dir / "identity.json").exists():
+    if found and not (settings.data_dir / IDENTITY_NAME).exists():
         raise ConfigError(
             f"a Redis has left data in {' and '.join(map(str, found))}, which a node does not load. "
             "Move it to another directory, start the node, and copy the keys with "

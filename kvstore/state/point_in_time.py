@@ -35,7 +35,7 @@ from raft.storage.log_archive import (
     scan_member_log,
     term_at,
 )
-from raft.storage.wal_format import DataDirError, decode_identity
+from raft.storage.wal_format import IDENTITY_NAME, DataDirError, decode_identity
 
 # A deletion is reported if it removed at least this share of all keys, and this many; or if
 # it was a flush that left no key.
@@ -263,7 +263,7 @@ def find_histories(
     members: defaultdict[str, dict[MemberId, MemberLog]] = defaultdict(dict)
     written_ms: defaultdict[str, int] = defaultdict(int)
     saved: dict[MemberId, StateHeader] = {}
-    for path in _find_files_named(directories, "identity.json"):
+    for path in _find_files_named(directories, IDENTITY_NAME):
         try:
             identity = decode_identity(path, path.read_bytes())
             log = scan_member_log(path.parent)
@@ -361,7 +361,7 @@ class ManualBackups(NamedTuple):
 
 def find_manual_backups(directories: Sequence[Path]) -> ManualBackups:
     """Find the manual backups in these directories, and up to two levels below."""
-    of_nodes = {path.parent for path in _find_files_named(directories, "identity.json")}
+    of_nodes = {path.parent for path in _find_files_named(directories, IDENTITY_NAME)}
     headers: dict[Path, StateHeader] = {}
     damaged: list[Path] = []
     for path in _find_files_named(directories, "*"):

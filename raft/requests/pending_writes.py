@@ -25,12 +25,15 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Sequence
 from itertools import chain
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from raft.core.entries import Entry, EntryKind
 from raft.core.errors import AskAgainError, OutcomeUnknownError, OutdatedError, RaftError
 from raft.core.limits import APPEND_BYTES_MAX
 from raft.requests.pending import PendingRequest, with_error
+
+# Why the outcome of a write is unknown (rule 3).
+HIDDEN_BY_SNAPSHOT: Final = "a snapshot replaced the log here; the write may have been applied"
 
 
 class ForwardedBatch(NamedTuple):
@@ -176,9 +179,7 @@ class PendingWrites:
         while self._forwarded and self._forwarded[0].term <= term:
             done += self._forwarded.popleft().writes
         for pending in done:
-            pending.error = OutcomeUnknownError(
-                "a snapshot replaced the log here; the write may have been applied"
-            )
+            pending.error = OutcomeUnknownError(HIDDEN_BY_SNAPSHOT)
         self._requeue_lost(term)
         return done
 

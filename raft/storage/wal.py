@@ -59,6 +59,7 @@ from raft.storage.disk import (
     write_all,
 )
 from raft.storage.wal_format import (
+    IDENTITY_NAME,
     RECORD_BYTES_MAX,
     RECORD_HEADER_BYTES,
     SEGMENT_HEADER_BYTES,
@@ -188,7 +189,7 @@ class ReplicationLog:
         return fd
 
     def _load_identity(self) -> Identity | None:
-        path = self._directory / "identity.json"
+        path = self._directory / IDENTITY_NAME
         try:
             data = path.read_bytes()
         except FileNotFoundError:
@@ -345,7 +346,7 @@ class ReplicationLog:
         """Make the identity durable. A crash leaves the old one or the new one."""
         known = self.identity
         assert known is None or known.member_id == identity.member_id, "a directory has one member"
-        path = self._directory / "identity.json"
+        path = self._directory / IDENTITY_NAME
         temporary = path.with_suffix(".json.tmp")
         data = encode_identity(identity_fields(identity, is_witness=self.is_witness))
 
@@ -440,7 +441,7 @@ class ReplicationLog:
             return self._directory
         if self._lock_fd >= 0 and is_gone(self._directory / "lock", os.fstat(self._lock_fd)):
             return self._directory / "lock"
-        identity = self._directory / "identity.json"
+        identity = self._directory / IDENTITY_NAME
         if self.identity is not None and not identity.exists():
             return identity
         for sequence, segment in list(self._segments.items()):

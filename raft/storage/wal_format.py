@@ -33,6 +33,7 @@ from zlib import crc32
 from raft.core.entries import Entry, HardState, UnknownKindError, decode_entries
 from raft.core.membership import Identity
 
+IDENTITY_NAME = "identity.json"  # marks a directory as the data directory of a node
 FORMAT_VERSION = 2  # of identity.json and of segments; 1 was never released
 # Of a witness's identity.json. An older version must not mistake it for a node with an empty state.
 WITNESS_FORMAT_VERSION = 3

@@ -19,6 +19,7 @@ from raft.core.entries import EntryKind
 from raft.core.membership import Identity, Membership
 from raft.storage.disk import DiskOps, sync_directory, write_all
 from raft.storage.wal_format import (
+    IDENTITY_NAME,
     RECORD_HEADER_BYTES,
     SECTOR_BYTES,
     SEGMENT_HEADER_BYTES,
@@ -143,7 +144,7 @@ class WalRecovery:
             raise CorruptLogError(path, 0, reason)
 
     def _missing_identity_error(self) -> CorruptLogError:
-        return CorruptLogError(self._directory / "identity.json", 0, "the identity is missing")
+        return CorruptLogError(self._directory / IDENTITY_NAME, 0, "the identity is missing")
 
     def _replay(self, *, is_last: bool) -> None:
         """Index the current segment's records, cut off a torn tail, and sync the file."""

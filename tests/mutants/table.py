@@ -1828,9 +1828,7 @@ MUTANTS: Final = (
         "received-state-says-not-done",
         "a node whose state was replaced says of its writes that they were not done",
         "raft/requests/pending_writes.py",
-        "            pending.error = OutcomeUnknownError(\n"
-        '                "a snapshot replaced the log here; the write may have been applied"\n'
-        "            )\n",
+        "            pending.error = OutcomeUnknownError(HIDDEN_BY_SNAPSHOT)\n",
         "            pending.error = RaftError()\n",
         "tests/raft/requests/test_pending_writes.py::test_write_when_a_state_takes_the_place_of_its_entries_then_its_outcome_is_unknown",
         seed=2,
