@@ -70,7 +70,7 @@ def run_calls(calls: Sequence[Argv], conditions: Conditions) -> list[Argv]:
     scripts = [[conditions.command, b"sha", b"0", *argv] for argv in calls]
     worker = ScriptRunner(lambda query: sent.answer_query(query[0]), lambda _: None, "7.0.0")
     code = [b"sha", conditions.shebang + SCRIPT]
-    with patch.object(runner, "BATCH_S", math.inf):
+    with patch.object(runner, "SCRIPT_BATCH_S", math.inf):
         return worker.run_batch(NOW, [header.encode(), code, *rows, request, *scripts])[1:]
 
 
