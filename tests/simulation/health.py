@@ -60,7 +60,7 @@ def short_times() -> Iterator[None]:
             BUSY_MS=1000,
             PREFERRED_MS=5000,
         ),
-        patch.multiple(replication_policy, LATE_S=1.0, BATCH_S=2.0),
+        patch.multiple(replication_policy, LATE_S=1.0, DELAY_S=2.0),
         patch.multiple(leadership, SUBSCRIPTION_TICKS=leadership.SUBSCRIPTION_TICKS // NODE_TICKS),
     ):
         yield

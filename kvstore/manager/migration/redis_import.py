@@ -54,9 +54,8 @@ from kvstore.text.manual_links import cluster_command
 from raft.core.entries import DATA_BYTES_MAX
 from raft.storage.disk import create_owner_only_file
 
-IMPORT_BATCH_BYTES_MAX: Final = (
-    1 << 20
-)  # of values that are read and written together, or a single one
+# Of values that are read and written together, or a single one.
+IMPORT_BATCH_BYTES_MAX: Final = 1 << 20
 NAMED_MAX: Final = 5  # on the screen, for each reason
 SHOWN_CHARACTERS: Final = 60
 # Redis reports a TTL, not an expiry time. So the same expiry seems to differ a little.
