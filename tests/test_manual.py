@@ -115,6 +115,41 @@ def test_search_for_a_common_question_shows_its_answer_first(question: str, answ
     assert answer in search(question, list(pages()))[0].with_subsections
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("question", "answer"),
+    [
+        ("data file is corrupt", "move its data directory away"),
+        ("connection leak", "leaked ones"),
+        ("too many open connections, who is it?", "leaked ones"),
+        ("all requests hang", "CLIENT UNPAUSE"),
+        ("the leader keeps changing", "Frequent elections"),
+        ("I forgot the admin password", "resetpass"),
+        ("locked out after ACL change", "resetpass"),
+        ("which redis version does it report", "`INFO` and scripts say"),
+        ("does RedisInsight work", "Redis Commander"),
+        ("is sidekiq 7 supported", "Sidekiq 6.4 and 7.3"),
+        ("delete a huge key without blocking", "redis-cli UNLINK"),
+        ("remove all keys matching a prefix", "redis-cli UNLINK"),
+        ("copy production to staging", "--endpoints STAGING"),
+        ("can someone change data from the dashboard", "Visitors have the permissions"),
+        ("someone ran FLUSHALL by accident", "restore --at 10:32"),
+        ("no space left on device", "Enlarge the volume"),
+        ("container was OOMKilled", "1.25 times"),
+        ("node won't start after a crash", "it stops again at once"),
+        ("two servers are down", "Start the missing nodes"),
+        ("certificate expired", "Renew certificates"),
+        ("latency spikes", "kv-cluster top"),
+        ("cpu at 100%", "A node uses about one core"),
+        ("jobs are running twice", "delivered twice"),
+        ("replica is lagging behind", "`lag` in"),
+        ("keys are disappearing", "evicted_keys"),
+    ],
+)
+def test_search_in_the_words_of_an_incident_shows_its_answer_first(question: str, answer: str):
+    assert answer in search(question, list(pages()))[0].with_subsections
+
+
 def test_search_for_sessions_shows_both_kinds(capsys):
     show_manual(["sessions"])
 

@@ -10,6 +10,7 @@ from different runs can't be compared, so the manual has them in one table, and 
 from __future__ import annotations
 
 import json
+import re
 import statistics
 import textwrap
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -201,22 +202,6 @@ def traffic_ratios_table(figures: Figures) -> str:
     )
 
 
-def speed_summary(compare: Figures, applications: Figures) -> str:
-    """Say for the README how much slower than Redis KV Store is: bare commands, and job queues."""
-    medians = _medians(compare)
-
-    names = (workload.name for workload in WORKLOADS)
-    ratios = [medians[name, "redis-everysec"]["rps"] / medians[name, "kv"]["rps"] for name in names]
-    text = (
-        "A Redis that waits for no disk and no replica does plain `SET` and "
-        f"`GET` {min(ratios):.0f} to {max(ratios):.0f} times as fast, the most on a single connection; "
-        "[scripts](docs/BENCHMARKS.md#application-traffic) can fall further behind. Beside a "
-        f"Redis that waits for its own disk, {_application_slowdowns(applications)}, depending on "
-        "[the job and the node](docs/BENCHMARKS.md#applications)."
-    )
-    return textwrap.fill(text, PAGE_COLUMNS)
-
-
 # ---- Growth --------------------------------------------------------------------------------------
 
 
@@ -318,6 +303,14 @@ def operation_waits_table(figures: Figures) -> str:
 
     def cell(operation: str, keys: int, figure: str) -> str:
         ours, theirs = (found.get((operation, system, keys)) for system in ("kv", "redis"))
+        # A longer run meets longer waits, so steady loads of unequal length can't be compared.
+        if (
+            operation == "steady"
+            and ours
+            and theirs
+            and round(ours["took_s"] / theirs["took_s"], 1) != 1
+        ):
+            theirs = None
         return (
             f"{ours[figure]:,.0f}" + (f" ({theirs[figure]:,.0f})" if theirs else "") if ours else ""
         )
@@ -666,17 +659,42 @@ def application_ratios_table(figures: Figures) -> str:
     return markdown_table(["time, relative to Redis", "at the primary", "at a secondary"], rows)
 
 
-def _application_slowdowns(figures: Figures) -> str:
-    """Say how many times as long each application's jobs take as with Redis."""
-    ratios: dict[str, list[float]] = {}
-    for run in figures["runs"]:
-        at_nodes = (_ratio(run["seconds"], node) for node in ("primary", "secondary"))
-        ratios.setdefault(run["application"], []).extend(filter(None, at_nodes))
-    parts = []
-    for name, found in ratios.items():
-        ends = dict.fromkeys(f"{ratio:.0f}" for ratio in (min(found), max(found)))
-        parts.append(f"{' to '.join(ends)} times as long with {name}")
-    return f"jobs take {', '.join(parts)}"
+# The README's rows, by application and job. The first number in a job's name counts its jobs.
+README_JOBS: Final = {
+    ("BullMQ", "a worker does 200 jobs, 1 at once"): "BullMQ (Node), one at a time",
+    ("BullMQ", "a worker does 1,100 jobs, 50 at once"): "BullMQ, 50 at once",
+    ("Sidekiq", "a worker does 1,100 jobs, 10 at once"): "Sidekiq (Ruby), 10 at once",
+    ("Celery", "a chord of 200 tasks"): "Celery (Python), a chord",
+}
+
+
+def job_rates_table(figures: Figures) -> str:
+    """Format the README's jobs a second, each from the median time of its runs."""
+    seconds = {
+        (run["application"], run["job"].partition(": ")[2]): run["seconds"]
+        for run in figures["runs"]
+    }
+    rows = []
+    for (application, job), title in README_JOBS.items():
+        count = int(re.findall(r"\d+", job.replace(",", ""))[0])
+        times_s = (
+            seconds[application, job][system] for system in ("redis", "primary", "secondary")
+        )
+        rows.append([title, *(f"{count / statistics.median(each):,.0f}" for each in times_s)])
+    return markdown_table(["jobs a second", "Redis", "KV Store", "at a secondary"], rows)
+
+
+def plain_commands_summary(compare: Figures) -> str:
+    """Say for the README how much faster Redis does SET and GET when it waits for nothing."""
+    medians = _medians(compare)
+    names = (workload.name for workload in WORKLOADS)
+    ratios = [medians[name, "redis-everysec"]["rps"] / medians[name, "kv"]["rps"] for name in names]
+    text = (
+        "This Redis waits for its disk, but for no replica. Without that wait, it does "
+        f"[`SET` and `GET`](docs/BENCHMARKS.md#results) {min(ratios):.0f} to {max(ratios):.0f} times as fast as KV Store; "
+        "[scripts](docs/BENCHMARKS.md#application-traffic) can fall further behind."
+    )
+    return textwrap.fill(text, PAGE_COLUMNS, break_on_hyphens=False)
 
 
 # ---- Costs ---------------------------------------------------------------------------------------
@@ -846,7 +864,7 @@ def render_tables() -> dict[str, str]:
     compare, clients = load_results("compare"), load_results("redis_clients")
     machine = compare["machine"]
     found = {
-        "speed": speed_summary(compare, load_results("applications")),
+        "speed": f"{job_rates_table(load_results('applications'))}\n\n{plain_commands_summary(compare)}",
         "failovers": failovers_table(clients, COMPARED, [*FAULTS][:3]),
         "other_clients": failovers_table(clients, OTHER_CLIENTS, [*FAULTS][:2])
         + f"\n\nMeasured {_dates(clients)}. {clients['note']}",

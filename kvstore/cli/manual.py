@@ -11,6 +11,7 @@ import pydoc
 import re
 import shutil
 import sys
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cache
@@ -19,6 +20,7 @@ from textwrap import fill
 from typing import Final
 
 from kvstore.cli.manual_files import manual_files
+from kvstore.cli.manual_words import query_terms, stems, tokens
 from kvstore.client.terminal_output import print_text
 from kvstore.progress_reports import ManagerError
 from kvstore.text.manual_links import CLUSTER, MANUAL_ROOT
@@ -30,26 +32,9 @@ _SECONDARY: Final = re.compile(
 )
 _FOR_USERS: Final = "Test your application"  # a section of such a page
 _SECONDARY_WEIGHT: Final = 0.3
-_HEADING_WEIGHT: Final = 3.0
-_STOPWORDS: Final = frozenset(
-    "a an and are can do does how i in is it my of the to use what when which with".split()  # noqa: SIM905
-)
-# What people type, and what the manual calls it.
-_SYNONYMS: Final = {
-    **dict.fromkeys(("auth", "authentication", "credentials", "login"), "password"),
-    **dict.fromkeys(("config", "configuration", "flags"), "settings"),
-    **dict.fromkeys(("encryption", "https", "ssl"), "tls"),
-    **dict.fromkeys(("acl", "permissions"), "users"),
-    **dict.fromkeys(("election", "leader"), "failover"),
-    **dict.fromkeys(("persistence", "replication"), "durability"),
-    "k8s": "kubernetes",
-    "nodejs": "ioredis",
-    "oom": "memory",
-    "pubsub": "pub",
-    "scaling": "sizing",
-    "snapshot": "backup",
-    "ttl": "expiry",
-}
+_TROUBLESHOOTING_WEIGHT: Final = 1.3  # most searches come during an incident
+_HEADING_WEIGHT: Final = 1.5
+_SYNONYM_WEIGHT: Final = 0.9
 # Released pages name ADRs that were merged or superseded since. Each leads to its successor.
 _ADR_SUCCESSORS: Final = {5: 18, 7: 18, 8: 3, 10: 28, 11: 18, 14: 19, 16: 9}
 SHOWN_SECTIONS_MAX: Final = 3
@@ -111,7 +96,7 @@ def _best_of_each_meaning(found: Sequence[Section], query: str) -> list[Section]
     """
     by_page = {found[0].page: found[0]}
     for section in found:
-        if not _is_secondary(section) and _query_stems(query) <= {*_stems(section.heading)}:
+        if not _is_secondary(section) and query_terms(query).keys() <= {*stems(section.heading)}:
             by_page.setdefault(section.page, section)
     return [*by_page.values()][:SHOWN_SECTIONS_MAX]
 
@@ -144,7 +129,7 @@ def _contents() -> str:
 
 
 def _command_for(section: Section) -> str:
-    return f"{CLUSTER} manual {section.page} {' '.join(_tokens(section.heading))}".rstrip()
+    return f"{CLUSTER} manual {section.page} {' '.join(tokens(section.heading))}".rstrip()
 
 
 def _page_through(text: str) -> None:
@@ -173,57 +158,48 @@ def sections(page: str) -> Iterator[Section]:
 
 
 def search(query: str, page_names: Sequence[str]) -> list[Section]:
-    """The sections that have words of the query, the best first.
+    """The sections that have words of the query or their synonyms, the best first.
 
-    A heading that is the query comes first. The others are ranked by BM25, with more weight for a word
-    in the heading and for sections that have all words. A word brings in its synonym.
+    A heading that is the query comes first, and ADRs come last. The others are ranked by BM25, with
+    more weight for a word in the heading and for sections that have all words.
     """
-    tokens = _tokens(query)
-    stems = _query_stems(query)
-    stems |= {_stem(synonym) for typed, synonym in _SYNONYMS.items() if _stem(typed) in stems}
+    query_tokens, terms = tokens(query), query_terms(query)
     candidates = [section for page in page_names for section in sections(page)]
-    texts = {section: _stems(section.text) for section in candidates}
-    mean_length = sum(map(len, texts.values())) / len(texts)
+    # A link's address repeats the heading of another section, which is the better answer.
+    texts = {each: Counter(stems(re.sub(r"\]\(\S+?\)", "", each.text))) for each in candidates}
+    mean_length = sum(text.total() for text in texts.values()) / len(texts)
     rarity = {
         stem: math.log(1 + len(texts) / (1 + sum(stem in text for text in texts.values())))
-        for stem in stems
+        for stem in set(terms).union(*terms.values())
     }
 
-    def rank(section: Section) -> tuple[bool, float]:
-        text, heading = texts[section], _tokens(section.heading)
-        saturation = 0.6 + 0.6 * len(text) / mean_length
-        counts = {stem: text.count(stem) for stem in stems if stem in text}
-        score = len(counts) * sum(
-            rarity[stem] * (n / (n + saturation) + _HEADING_WEIGHT * (stem in map(_stem, heading)))
-            for stem, n in counts.items()
-        )
-        if _is_secondary(section):
-            return heading == tokens and len(page_names) == 1, score * _SECONDARY_WEIGHT
-        return heading == tokens, score
+    def score(section: Section, stem: str) -> float:
+        count = texts[section][stem]
+        saturation = 0.6 + 0.6 * texts[section].total() / mean_length
+        in_heading = _HEADING_WEIGHT * (stem in stems(section.heading))
+        return rarity[stem] * (count / (count + saturation) + in_heading)
 
-    matching = (section for section in candidates if not stems.isdisjoint(texts[section]))
+    def rank(section: Section) -> tuple[bool, bool, float]:
+        scores = [
+            max([score(section, typed), *(_SYNONYM_WEIGHT * score(section, s) for s in synonyms)])
+            for typed, synonyms in terms.items()
+        ]
+        is_named = tokens(section.heading) == query_tokens
+        return (
+            is_named and (len(page_names) == 1 or not _is_secondary(section)),
+            not section.page.startswith("adr/"),
+            sum(scores) * sum(map(bool, scores)) * _page_weight(section),
+        )
+
+    matching = (section for section in candidates if rarity.keys() & texts[section].keys())
     return sorted(matching, key=rank, reverse=True)
+
+
+def _page_weight(section: Section) -> float:
+    if section.page == "troubleshooting":
+        return _TROUBLESHOOTING_WEIGHT
+    return _SECONDARY_WEIGHT if _is_secondary(section) else 1.0
 
 
 def _is_secondary(section: Section) -> bool:
     return bool(_SECONDARY.match(section.page)) and section.heading != _FOR_USERS
-
-
-def _query_stems(query: str) -> set[str]:
-    tokens = _tokens(query)
-    return {_stem(token) for token in set(tokens) - _STOPWORDS or tokens}
-
-
-def _stems(text: str) -> list[str]:
-    return [*map(_stem, _tokens(text))]
-
-
-def _tokens(text: str) -> list[str]:
-    return re.findall(r"[a-z0-9]+", text.lower())
-
-
-@cache
-def _stem(token: str) -> str:
-    """A word without its ending: "sizing" finds "size", "logs" "logging", "migrate" "migration"."""
-    stem = re.sub(r"(?<=...)((at)?(ing|ed|es|e|ions?)|ies|y|(?<!s)s)$", "", token)
-    return re.sub(r"(?<=..)([a-z])\1$", r"\1", stem)

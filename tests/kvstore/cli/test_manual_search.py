@@ -19,7 +19,7 @@ PAGES = {
     ),
     "docs/LOCKS.md": "# Locks\n\n## Lock size\n\nSmall, with TLS and logging.\n",
     "docs/adr/0001-names.md": "# Names\n",
-    "docs/adr/0018-one-loop.md": "# One loop\n",
+    "docs/adr/0018-one-loop.md": "# One loop\n\n## Far zones\n\nZones, zones and a spare.\n",
     "deploy/alerts.yml": "# not a heading\ngroups:\n",
     "deploy/password": "secret",
 }
@@ -73,6 +73,9 @@ def test_page_is_printed_as_it_is(show, typed: str, page: str) -> None:
         ("ssl", "## Lock size"),
         ("logs", "## Lock size"),
         ("zone", "# KV Store"),
+        ("far zones", "# KV Store"),  # an ADR comes last, even with that heading
+        ("spare", "## Far zones"),
+        ("a volume of what size?", "## Disk size"),
         ("changelog reboot", "## Reboot"),
         ("FROM_REDIS.md#disk-size", "## Disk size"),
     ],

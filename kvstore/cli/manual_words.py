@@ -1,0 +1,90 @@
+"""The vocabulary of the manual's search: stems, stopwords, and synonyms for people's words."""
+
+from __future__ import annotations
+
+import re
+from functools import cache
+from typing import Final
+
+_STOPWORDS: Final = frozenset(
+    """a after all am an and any are as at be been by can could did do does for from get getting got
+    has have how i if in into is it its many me much my of on or our s should so some somebody
+    someone still t that the there this to too use very was we were what when which who will with
+    won would you""".split()  # noqa: SIM905
+)
+# What the manual calls it, and what people type. Commas separate words and phrases.
+_SYNONYMS: Final = {
+    "backup": "snapshot",
+    "big": "biggest, huge, large, largest",
+    "certificate": "cert",
+    "change": "edit, modify, rotate",
+    "clients": "connections",
+    "copy": "clone, duplicate",
+    "corrupt": "broken, checksum, damaged, malformed",
+    "dead": "crash, die, died, down, offline, unreachable",
+    "delete": "clear, drop, purge, remove, wipe",
+    "disk": "ssd, storage, volume",
+    "durability": "persistence, replication",
+    "elections": "flapping, keeps changing, keeps switching, unstable",
+    "expiry": "ttl",
+    "failover": "election, leader",
+    "full": "exhausted, no space, oom, out of",
+    "gui": "desktop, ui, viewer",
+    "hang": "freeze, frozen, hung, not responding, stall, stuck, timeout, unresponsive",
+    "ioredis": "nodejs",
+    "kubernetes": "k8s",
+    "lag": "behind, out of sync",
+    "leak": "max number of clients, open connections, too many connections",
+    "lost": "forget, forgot, forgotten, reset",
+    "memory": "oom, oomkilled, ram",
+    "missing": "disappear, gone, vanish",
+    "node": "instance, server",
+    "overloaded": "cpu, high load",
+    "password": "auth, authentication, credentials, login",
+    "pattern": "matching, prefix, wildcard",
+    "primary": "leader, master",
+    "pub": "pubsub",
+    "quorum": "majority, most nodes, two nodes, two servers",
+    "secondary": "follower, replica, slave",
+    "settings": "config, configuration, flags",
+    "sizing": "scaling",
+    "slow": "latency, sluggish",
+    "status page": "dashboard, web page",
+    "task": "job",
+    "tls": "encryption, https, ssl",
+    "twice": "double, duplicate",
+    "undo": "accident, accidentally, mistake, oops",
+    "users": "acl, permissions",
+    "why": "cause, spike",
+}
+
+
+def query_terms(query: str) -> dict[str, set[str]]:
+    """The stem of each word that counts, with the stems of its synonyms.
+
+    Each word of a phrase gets the phrase's synonyms. Stopwords count only if there is nothing else.
+    """
+    words = tokens(query)
+    terms: dict[str, set[str]] = {_stem(word): set() for word in set(words) - _STOPWORDS or words}
+    padded_query = f" {' '.join(stems(query))} "
+    for synonym, phrases in _SYNONYMS.items():
+        for phrase in map(stems, phrases.split(",")):
+            if f" {' '.join(phrase)} " in padded_query:
+                for stem in terms.keys() & phrase:
+                    terms[stem].update(stems(synonym))
+    return terms
+
+
+def stems(text: str) -> list[str]:
+    return [*map(_stem, tokens(text))]
+
+
+def tokens(text: str) -> list[str]:
+    return re.findall(r"[a-z0-9]+", text.lower())
+
+
+@cache
+def _stem(token: str) -> str:
+    """A word without its ending: "sizing" finds "size", "logs" "logging", "migrate" "migration"."""
+    stem = re.sub(r"(?<=...)((at)?(ing|ed|es|e|ions?)|ies|y|(?<!s)s)$", "", token)
+    return re.sub(r"(?<=..)([a-z])\1$", r"\1", stem)
