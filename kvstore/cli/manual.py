@@ -20,7 +20,7 @@ from textwrap import fill
 from typing import Final
 
 from kvstore.cli.manual_files import manual_files
-from kvstore.cli.manual_words import query_terms, stems, tokens
+from kvstore.cli.manual_vocabulary import query_terms, stems, tokens
 from kvstore.client.terminal_output import print_text
 from kvstore.progress_reports import ManagerError
 from kvstore.text.manual_links import CLUSTER, MANUAL_ROOT
