@@ -136,8 +136,13 @@ def quickstart(port: int) -> str:
         else:
             script.append(commands)
     text = "\n".join(script)
+    # How far it has counted by then depends on the machine. ``kill -0`` fails if it has died.
+    stop_counter = (
+        "until [ $(wc -l < counted) -gt 10 ]; do kill -0 $counter; sleep 0.1; done\n"
+        "pkill -P $counter; wait $counter || true\n{}"
+    )
     for shown, typed in (
-        ("kill -9 $(cat data/node?/lock)", "pkill -P $counter; wait $counter || true\n{}"),
+        ("kill -9 $(cat data/node?/lock)", stop_counter),
         ("kv-client GET counter", "echo GET counter: $({})"),
         ("restore today.kv", f"{{}} --base-port {port}"),
         ("KVStoreClient()", f'KVStoreClient("127.0.0.1:{port}")'),
