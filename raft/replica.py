@@ -69,9 +69,9 @@ class Replica:
     method can be called from any thread, but not from a method of the ``State``.
 
     Every node accepts calls. One of them, the *leader*, orders them. If it dies, another one leads
-    within a second. If it hangs or is partitioned, that takes the election timeout of
-    ``NodeConfig``. Calls wait meanwhile, for at most twice the longest election timeout. Long
-    commands also wait for each other.
+    within a second. If it hangs or is partitioned, that takes one or two seconds while calls wait,
+    and otherwise the election timeout of ``NodeConfig``. Calls wait meanwhile, for at most twice the
+    longest election timeout. Long commands also wait for each other.
     """
 
     def __init__(

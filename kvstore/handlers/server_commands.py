@@ -1,8 +1,8 @@
 """Server commands, such as COMMAND, SAVE and ROLE.
 
 A handler takes the client and ``argv``, and returns the reply or raises a KVError. It runs on the
-client's own thread, so it may block. If it raises Raft's NoLeaderError, it is called again once
-there is a primary (``kvstore/server/retrying_runner.py``).
+client's own thread, so it may block, unless its command has the flag ``on_loop``. If it raises Raft's
+NoLeaderError, it is called again once there is a primary (``kvstore/server/retrying_runner.py``).
 
 FUNCTIONS, at the end, maps command names to handlers. Their syntax is in
 ``kvstore/commands/server_command_specs.py``.

@@ -1,4 +1,7 @@
-"""Admission control: the only place that rejects or pauses a request. Any thread.
+"""Admission control: rejects or pauses a request. Any thread.
+
+The fast path and the calls of scripts have checks of their own, which must agree with these: see
+docs/adr/0026.
 
 Nothing is recorded here, so a request can be checked repeatedly: on arrival, just before execution
 (permissions and free memory may have changed), and at EXEC. The exception is

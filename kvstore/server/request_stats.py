@@ -4,7 +4,7 @@ Rule 1: each request is recorded here exactly once, whichever request path it to
 all of the counters, MONITOR and the key access data, or in none.
 Rule 2: requests that finish together are recorded together. A fast-path pipeline costs as much as
 one command.
-Rule 3: reads are answered before they are recorded, so no client waits for the accounting.
+Rule 3: the event loop answers reads before it records them, so their clients don't wait for that.
 
 ``record_arrival`` records what must be visible as soon as a request arrives, however long it then
 takes.

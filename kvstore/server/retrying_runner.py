@@ -42,7 +42,7 @@ STALE_ADMISSION_RETRY_S: Final = 0.02
 USER_CHANGES_MAX: Final = 16
 PAUSE_POLL_S: Final = 5.0  # how often to check that a paused client is still connected
 # The most arguments of a blocking command. The event loop handles each of its keys and must not
-# stall: with a million keys, a primary was presumed dead.
+# stall: with a million keys, a primary would be presumed dead.
 BLOCKING_ARGS_MAX: Final = 10_000
 
 

@@ -35,7 +35,7 @@ T = TypeVar("T")
 
 # Below 32,768: from there on Linux gives ports to outgoing connections.
 PORTS: Final = range(10_000, 32_768)
-# A busy machine may miss four heartbeats without an election. A killed node loses nothing without
+# A node may miss four heartbeats without an election. A killed node loses nothing without
 # fsync: only a power failure would.
 DEFAULT_ARGS: Final = ("--heartbeat-interval=0.2", "--election-timeout=1.0-1.6", "--fsync=no")
 # The cluster chooses names, addresses and directories.

@@ -2,11 +2,11 @@
 
 Python's own ``ssl.SSLSocket`` can't be read and written by two threads at a time, and here they
 are. So the TLS engine works in memory, under a lock that no one holds while the network is slow,
-and the bytes go through the socket as always.
+and the bytes go through the plain socket.
 
 Rule 1: a receiver gets all that has been decrypted. No poll reports bytes that are buffered here.
-Rule 2: ``send`` returns how many bytes have left, as always. The engine can't give back what it has
-encrypted. If a part of that does not leave at once, the last byte counts as not sent. The caller
+Rule 2: ``send`` returns how many bytes have left, like a socket's. The engine can't give back what it
+has encrypted. If a part of that does not leave at once, the last byte counts as not sent. The caller
 sends it again with the rest, and it is dropped.
 """
 

@@ -1,7 +1,7 @@
 """Serves PSYNC to Redis and Valkey replicas, and to tools that act like one.
 
 A replica resumes the stream from its offset, on any node, or starts with a full sync. Its
-connection's thread then sends new data, at most some hundred times a second. Replication is
+connection's thread then sends new data, at most 50 times a second. Replication is
 asynchronous: nothing waits for the replica.
 
 A system key records whether the stream exists (``kvstore/state/replica_stream.py``). The first
