@@ -9,7 +9,7 @@ imagePullPolicy: IfNotPresent
 imagePullSecrets: []
 
 # Of each node. --max-memory is three quarters of the memory: the rest is for the script worker,
-# the check of backups and the tools.
+# scheduled backups and the tools.
 cpu: "1"
 memory: 1Gi
 maxMemoryPolicy: noeviction

@@ -1,8 +1,9 @@
 """Scheduled backups: ``--backup-every``.
 
 All nodes have the same settings, and one of them makes the backup: a secondary, so that the primary
-is left to its clients. Each file is checked from its first byte to its last before it gets its
-name. The name has the cluster's id, so that several clusters can share a folder.
+is left to its clients. A child process (``kvstore/node/backup_process.py``) writes each file, and
+checks it from its first byte to its last before it gets its name. The name has the cluster's id, so
+that several clusters can share a folder.
 
 Rule: a clock that was wrong earlier must not stop backups, or get the newest ones deleted. So dates in the
 future are ignored, and backups are ordered by their log index, which only grows.
@@ -20,14 +21,14 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from contextlib import closing, suppress
+from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
 from kvstore.health.codes import Code
-from kvstore.node.backup_check import verify_in_child
 from kvstore.node.backup_command import BackupCommand
+from kvstore.node.backup_process import back_up_in_child
 from kvstore.node.log_retention import remove_expired_segments
 from kvstore.service.backup_state import BackupState
 from kvstore.service.service import Service
@@ -37,7 +38,7 @@ from kvstore.state.state_schema import StateDbError
 from raft.core.errors import StateError
 from raft.core.membership import Member
 from raft.status import NodeStatus
-from raft.storage.disk import sync_directory, write_new_file
+from raft.storage.disk import sync_directory
 from raft.storage.large_files import freed_in_steps
 from raft.storage.log_archive import first_contiguous_index
 
@@ -200,9 +201,7 @@ class BackupSchedule:
         draft = directory / f"kv-{member_id}.partial"
         self._service.node.save_state()
         try:
-            with closing(self._service.machine.open_snapshot()) as reader:
-                write_new_file(draft, reader.chunks())
-            verify_in_child(draft)
+            back_up_in_child(draft, self._service.machine.pause_saves())
             draft.replace(path)
             sync_directory(directory)
         finally:

@@ -21,7 +21,12 @@ _ROOT: Final = Path(__file__).resolve().parents[2]
 
 
 def start_module(
-    module: str, args: Sequence[str], *, stdin: int = subprocess.DEVNULL, stderr: int | None = None
+    module: str,
+    args: Sequence[str],
+    *,
+    stdin: int = subprocess.DEVNULL,
+    stdout: int = subprocess.DEVNULL,
+    stderr: int | None = None,
 ) -> subprocess.Popen[bytes]:
     """Start ``python -m module args``. Paths in ``args`` must be absolute. Raises OSError."""
     return subprocess.Popen(
@@ -29,7 +34,7 @@ def start_module(
         cwd=_ROOT,
         env={**os.environ, "PYTHONSAFEPATH": ""},  # else it would not look there
         stdin=stdin,
-        stdout=subprocess.DEVNULL,
+        stdout=stdout,
         stderr=stderr,
     )
 

@@ -16,17 +16,24 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from hashlib import blake2b
 from pathlib import Path
-from typing import BinaryIO, Final
+from typing import BinaryIO, Final, NamedTuple
 
 from kvstore.state import state_schema
 from kvstore.state.state_schema import StateDbError, StateHeader, UnknownStateVersionError
 from kvstore.state.store import KeyValueStore
-from raft.storage.large_files import close_in_steps, freed_in_steps
+from raft.storage.large_files import (
+    WRITE_STEP_BYTES,
+    close_in_steps,
+    freed_in_steps,
+    written_back_in_steps,
+)
+from raft.util.libc import write_back
 
 _COPY_BYTES: Final = 1 << 20
 # A snapshot is synced in chunks of this size. Clients wait for the log, whose syncs come in
 # between: with chunks of 256 KiB they take twice as long, with 1 MiB four times.
 SYNC_BYTES: Final = 64 << 10
+_SIGNAL_CHECK_STEPS: Final = 100_000  # of sqlite's virtual machine
 
 
 def failpoint(name: str) -> None:
@@ -110,6 +117,31 @@ def verify_backup(path: Path) -> StateHeader:
         _check_trailer(file.fileno(), path)
     with _open_read_only(path) as connection:
         return state_schema.verify(connection, path, state_schema.DAMAGED_COPY_ADVICE)
+
+
+class StateCopy(NamedTuple):
+    """A copy of a node's state for another process to make: see ``StateDb.pause_saves``."""
+
+    source: Path
+    target: Path  # the node removes this name
+    cache_bytes: int
+
+    def write(self) -> tuple[StateHeader, int]:
+        """Write the compacted copy, and return its header and the open file.
+
+        Raises OSError or StateDbError.
+        """
+        with (
+            state_schema.translate_sqlite_errors(self.source),
+            closing(state_schema.connect(self.source, "mode=ro&immutable=1")) as connection,
+            written_back_in_steps(self.target),
+        ):
+            # Signal handlers run only in Python code, and one statement may take a minute.
+            connection.set_progress_handler(lambda: 0, _SIGNAL_CHECK_STEPS)
+            state_schema.write_compacted_copy(connection, self.target, self.cache_bytes)
+        header, fd = read_header(self.target), os.open(self.target, os.O_RDWR)
+        write_back(fd, WRITE_STEP_BYTES)
+        return header, fd
 
 
 class SnapshotReader:

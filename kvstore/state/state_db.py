@@ -36,7 +36,7 @@ from typing import Final
 from kvstore.data.engine.dirty_rows import RowBatch
 from kvstore.state import snapshots, state_schema
 from kvstore.state.memory_budget import CACHE_BYTES_MAX, release_freed_memory_to_os
-from kvstore.state.snapshots import SnapshotReader, SnapshotWriter
+from kvstore.state.snapshots import SnapshotReader, SnapshotWriter, StateCopy
 from kvstore.state.state_schema import LoadProgress, StateDbError, StateHeader
 from kvstore.state.store import KeyValueStore
 from raft.storage.disk import DirectorySyncHandle, file_size_rlimit, is_gone, sync
@@ -194,6 +194,20 @@ class StateDb:
             os.close(fd)
             raise
 
+    @contextmanager
+    def pause_saves(self) -> Iterator[StateCopy]:
+        """Leave ``state.db`` as it is during the block, in which another process copies it.
+
+        Raises OSError or StateDbError.
+        """
+        path = self._directory / "outgoing.db"
+        with self._locked():
+            self._checkpoint()  # a save that failed may have left a part of its commit in the -wal
+            try:
+                yield StateCopy(self._path, path, self._snapshot_cache_bytes())
+            finally:
+                _remove(path)
+
     def receive_snapshot(self) -> SnapshotWriter:
         """Start receiving a snapshot, one at a time. Raises OSError."""
         return SnapshotWriter(self._directory / "incoming.db", self._sync, self._install)
@@ -244,12 +258,15 @@ class StateDb:
 
     def _open_copy(self, path: Path) -> int:
         """A copy of the state as an open file, which has no name any more."""
-        share_bytes = max(self.used_bytes // _SNAPSHOT_CACHE_SHARE, _SMALL_CACHE_BYTES)
         try:
-            self._write_copy(path, min(self.cache_bytes, share_bytes))
+            self._write_copy(path, self._snapshot_cache_bytes())
             return os.open(path, os.O_RDWR)
         finally:
             _remove(path)
+
+    def _snapshot_cache_bytes(self) -> int:
+        share_bytes = max(self.used_bytes // _SNAPSHOT_CACHE_SHARE, _SMALL_CACHE_BYTES)
+        return min(self.cache_bytes, share_bytes)
 
     def _saves_in_place(self) -> bool:
         """Whether changed rows are updated in place, which writes a page for each.

@@ -15,6 +15,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager
 from functools import partial
 from operator import attrgetter, methodcaller
 from pathlib import Path
@@ -32,7 +33,7 @@ from kvstore.state.local.apply_observers import AppliedChanges, ApplyObserver, n
 from kvstore.state.local.local_state import LocalState
 from kvstore.state.migration import MIGRATION_KEY
 from kvstore.state.pause import PAUSE_KEY
-from kvstore.state.snapshots import SnapshotReader, SnapshotWriter
+from kvstore.state.snapshots import SnapshotReader, SnapshotWriter, StateCopy
 from kvstore.state.state_db import StateDb
 from kvstore.state.state_schema import LoadProgress, StateHeader
 from kvstore.state.store import Flush, KeyValueStore, Result
@@ -383,6 +384,10 @@ class StoreMachine(StateMachine):
 
     def open_snapshot(self) -> SnapshotReader:
         return self._file.open_snapshot()
+
+    def pause_saves(self) -> AbstractContextManager[StateCopy]:
+        """See ``StateDb.pause_saves``."""
+        return self._file.pause_saves()
 
     def receive_snapshot(self) -> _IncomingSnapshot:
         return _IncomingSnapshot(self, self._file.receive_snapshot())

@@ -153,7 +153,7 @@ def test_command_while_it_runs_then_backups_go_on_and_its_file_stays(
     run.side_effect = hang
     node.schedule.copy_if_due()
     with open_db(tmp_path) as db:
-        node.service.machine.open_snapshot = db.open_snapshot
+        node.service.machine.pause_saves = db.pause_saves
         made = node.schedule.make_backup()
     node.set_primary("b")
     node.schedule.copy_if_due()

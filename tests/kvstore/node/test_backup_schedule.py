@@ -88,7 +88,7 @@ def test_schedule_when_a_clock_was_a_year_ahead_then_backups_go_on_and_the_newes
         write_numbered(store, 1)
         flush(store, db)
         node = Mock(identity=Identity("c", "a", "a"))
-        machine = Mock(open_snapshot=db.open_snapshot)
+        machine = Mock(pause_saves=db.pause_saves)
         schedule = BackupSchedule(
             Mock(clock=REAL_CLOCK, settings=settings, node=node, machine=machine)
         )
@@ -119,13 +119,13 @@ def test_schedule_when_its_folder_fails_then_says_so_until_all_is_well(tmp_path:
 def test_backup_when_the_node_dies_at_it_then_the_next_one_takes_the_place_of_the_rest(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    write_new = Mock(side_effect=OSError)
-    monkeypatch.setattr(backup_schedule, "write_new_file", write_new)
+    back_up = Mock(side_effect=OSError)
+    monkeypatch.setattr(backup_schedule, "back_up_in_child", back_up)
     service = Mock(clock=REAL_CLOCK, settings=Mock(backup_to=tmp_path))
     service.node.identity = Identity("c", "a", "node1")
     with pytest.raises(OSError):
         BackupSchedule(service).make_backup()
-    assert write_new.call_args.args[0] == tmp_path / "kv-a.partial"
+    assert back_up.call_args.args[0] == tmp_path / "kv-a.partial"
 
 
 def test_schedules_when_two_clusters_share_a_folder_then_each_counts_and_removes_its_own(
@@ -143,7 +143,7 @@ def test_schedules_when_two_clusters_share_a_folder_then_each_counts_and_removes
         former.write_bytes(snapshot(db))
         unknown = folder / "kv-20250101T000000Z.backup"
         unknown.write_bytes(b"of another user")
-        machine = Mock(open_snapshot=db.open_snapshot)
+        machine = Mock(pause_saves=db.pause_saves)
 
         def schedule(cluster_id: str, member_id: str) -> BackupSchedule:
             node = Mock(identity=Identity(cluster_id, member_id, "node1"))

@@ -1,19 +1,21 @@
-"""A backup is verified in batches of keys, and a node leaves that to a child process."""
+"""A backup is verified in batches of keys, and a node leaves a scheduled one to a child process."""
 
 from __future__ import annotations
 
+import os
 import sqlite3
-from collections.abc import Iterable, Mapping
-from contextlib import closing
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock, patch
 
 import pytest
 
 from kvstore.data.engine.dirty_rows import KeyRow
-from kvstore.node.backup_check import verify_in_child
+from kvstore.node.backup_process import back_up_in_child
 from kvstore.state import state_schema
-from kvstore.state.snapshots import verify_backup
+from kvstore.state.snapshots import StateCopy, verify_backup
 from kvstore.state.state_schema import StateDbError
 from kvstore.state.store import KeyValueStore
 from kvstore.version import PROGRAM
@@ -82,13 +84,50 @@ def test_verify_when_a_row_is_wrong_then_refuses_as_a_restore_does(
 
 
 @pytest.mark.slow
-def test_child_when_the_backup_is_damaged_or_unreadable_then_the_node_gets_the_reason(
+def test_child_makes_the_same_backup_and_the_nodes_work_does_not_grow_with_the_keys(
+    tmp_path: Path,
+) -> None:
+    store, path, steps = KeyValueStore(), tmp_path / "backup", list[int]()
+    with open_db(tmp_path) as db:
+        agree_on(store, PROGRAM.level)
+        for count in (1, 1000):
+            write_lines(store, *(f"SET k{n} v" for n in range(count)))
+            flush(store, db)
+            on_step = Mock(return_value=0)
+            db._connection.set_progress_handler(on_step, 10)
+            with patch.object(os, "pread", wraps=os.pread) as read:
+                back_up_in_child(path, db.pause_saves())
+            db._connection.set_progress_handler(None, 0)
+            steps.append(on_step.call_count)
+
+            assert not read.called
+            assert path.read_bytes() == snapshot(db)
+    assert max(steps) < 100  # a copy takes several steps for each key
+
+
+@pytest.mark.slow
+def test_child_when_saves_resume_then_it_no_longer_needs_the_state(
     store: KeyValueStore, tmp_path: Path
 ) -> None:
-    path = tmp_path / "backup"
-    verify_in_child(path)
-    path.write_bytes(b"x" + path.read_bytes()[1:])
-    with pytest.raises(StateError, match="its checksum is wrong"):
-        verify_in_child(path)
-    with pytest.raises(StateError, match="No such file or directory"):
-        verify_in_child(tmp_path / "missing")
+    @contextmanager
+    def pause_saves() -> Iterator[StateCopy]:
+        with open_db(tmp_path) as db, db.pause_saves() as copy:
+            yield copy
+        copy.source.write_bytes(b"")
+
+    back_up_in_child(tmp_path / "made", pause_saves())
+
+    assert verify_backup(tmp_path / "made") == header_of(store)
+    assert {path.name for path in tmp_path.iterdir()} == {"state.db", "backup", "made"}
+
+
+@pytest.mark.slow
+def test_child_when_the_folder_is_missing_or_a_row_is_wrong_then_the_node_gets_the_reason(
+    store: KeyValueStore, tmp_path: Path
+) -> None:
+    with open_db(tmp_path) as db:
+        with pytest.raises(StateError, match="No such file or directory"):
+            back_up_in_child(tmp_path / "missing" / "made", db.pause_saves())
+        db._connection.execute("UPDATE key SET version = version + 1 WHERE database = 3")
+        with pytest.raises(StateError, match=r"its check failed: .*hash"):
+            back_up_in_child(tmp_path / "made", db.pause_saves())
