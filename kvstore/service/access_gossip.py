@@ -15,8 +15,8 @@ started.
 from __future__ import annotations
 
 import struct
-from collections.abc import Mapping, Sequence
-from itertools import chain
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import chain, islice
 from typing import Final
 
 from kvstore.data.engine.lru_lfu_tracking import KeyAccessTracker
@@ -39,7 +39,7 @@ class KeyAccessGossip:
         self._node = node
         self._machine = machine
         self._gaps: Mapping[MemberId, int] = {}  # the node's counts of possible message losses
-        self._to_resend: Sequence[int] | None = None  # fingerprints; None: nothing to resend
+        self._to_resend: Iterator[int] | None = None  # fingerprints; None: nothing to resend
 
     def cron(self) -> None:
         """Broadcast new key accesses. Called several times a second, by one thread."""
@@ -68,12 +68,8 @@ class KeyAccessGossip:
         if self._to_resend is not None:
             self._resend_chunk(key_access, self._to_resend)
 
-    def _resend_chunk(self, key_access: KeyAccessTracker, to_resend: Sequence[int]) -> None:
-        chunk, self._to_resend = (
-            to_resend[:_KEYS_PER_MESSAGE_MAX],
-            to_resend[_KEYS_PER_MESSAGE_MAX:],
-        )
-        if chunk:
+    def _resend_chunk(self, key_access: KeyAccessTracker, to_resend: Iterator[int]) -> None:
+        if chunk := [*islice(to_resend, _KEYS_PER_MESSAGE_MAX)]:
             self._broadcast(
                 key_access,
                 _KNOWN,

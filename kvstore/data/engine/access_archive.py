@@ -7,13 +7,19 @@ of two keys that share a slot, the one that is less worth keeping is forgotten.
 
 from __future__ import annotations
 
-from array import array
+import mmap
 from collections.abc import Mapping
 from typing import Final
 
 _COUNT_MAX: Final = 255
 _HALVED: Final = bytes(count // 2 for count in range(_COUNT_MAX + 1))
 _TAG_SHIFT: Final = 24  # a fingerprint's highest byte tells whose slot it is
+_HALVED_BYTES_MAX: Final = 1 << 20  # at a time, so that other threads run in between
+
+
+def _zeros(size_bytes: int) -> memoryview:
+    """Zeroed memory, which the kernel provides page by page. A bytearray is filled in one step."""
+    return memoryview(mmap.mmap(-1, size_bytes, mmap.MAP_PRIVATE))
 
 
 class AccessArchive:
@@ -21,8 +27,8 @@ class AccessArchive:
 
     def __init__(self, slots_count: int, *, is_lfu: bool) -> None:
         self.slots_count = slots_count
-        self._tags = bytearray(slots_count)
-        self._values = bytearray(slots_count) if is_lfu else array("I", [0]) * slots_count
+        self._tags = _zeros(slots_count)
+        self._values = _zeros(slots_count) if is_lfu else _zeros(4 * slots_count).cast("I")
 
     @staticmethod
     def slot_bytes(*, is_lfu: bool) -> int:
@@ -53,5 +59,6 @@ class AccessArchive:
 
     def halve_counts(self) -> None:
         """Age all counts, so that keys which are no longer popular can go."""
-        assert isinstance(self._values, bytearray)
-        self._values = self._values.translate(_HALVED)
+        for start in range(0, self.slots_count, _HALVED_BYTES_MAX):
+            counts = self._values[start : start + _HALVED_BYTES_MAX]
+            counts[:] = counts.tobytes().translate(_HALVED)

@@ -16,18 +16,21 @@ keys in use are known, unless many others come and go.
 Rule 4: under ``--max-memory`` a generation also ends at its share of ``bytes_max``. If the policy
 evicts by access, the generation that is dropped goes into an archive, which only eviction reads
 (``kvstore/data/engine/access_archive.py``).
+Rule 5: no step grows with a generation. One that is dropped is archived and freed over many calls
+of ``flush``. Until an entry's turn has come, eviction does not see it.
 """
 
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from itertools import islice, repeat
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from itertools import chain, islice, repeat
 from math import isqrt
 from typing import Final
 from zlib import crc32
 
 from kvstore.data.engine.access_archive import AccessArchive
+from kvstore.data.engine.access_generation import AccessGeneration
 from kvstore.data.engine.revision_times import JUST_NOW, RevisionTimes
 from kvstore.errors import BadRequestError
 
@@ -36,6 +39,8 @@ FINGERPRINTS_MIN: Final = 100_000
 FLUSHED_KEYS_PER_S: Final = 10_000
 FLUSH_INTERVAL_MS: Final = 500  # the minimum: each flush wakes all nodes
 UNFLUSHED_BYTES_MAX: Final = 32 << 20
+# Of a dropped generation. Archiving so many takes some 10 ms, and is faster than accesses come.
+RETIRED_PER_FLUSH_MAX: Final = 20_000
 _OVERHEAD_BYTES: Final = 100  # of a pending key
 _FINGERPRINT_BYTES: Final = 80
 # Of ``bytes_max``, for each of the two generations, each of the two buffers, and the archive.
@@ -78,9 +83,8 @@ class KeyAccessTracker:
         self.since_ms = JUST_NOW
         self._began_ms = JUST_NOW  # the younger generation
         self._left = FINGERPRINTS_MIN  # under LFU, accesses until the next generation
-        # By fingerprint: the time of the last access in ms, or the number of accesses.
-        self._recent: dict[int, int] = {}
-        self._older: dict[int, int] = {}
+        self._recent, self._older = AccessGeneration(), AccessGeneration()
+        self._dropped: AccessGeneration | None = None  # what is left of the one before those
         self._new_key_set: Callable[[], _Keys] = Counter if is_lfu else set
         # Local accesses that are not flushed yet, double-buffered: another thread may still be
         # adding to the buffer that was just closed.
@@ -104,8 +108,8 @@ class KeyAccessTracker:
         Otherwise a key that a scan misses in each round would rank as high as one that it hits.
         """
         fingerprint = crc32(key, database)
-        self._recent.pop(fingerprint, None)
-        self._older.pop(fingerprint, None)
+        self._recent.forget(fingerprint)
+        self._older.forget(fingerprint)
         if (archive := self._archive) is not None:
             archive.forget(fingerprint)
         for keys in (self._pending.get(database), self._closed.get(database)):
@@ -114,7 +118,8 @@ class KeyAccessTracker:
 
     def forget_all_counts(self) -> None:
         """``forget_count`` for every key."""
-        self._recent, self._older, self._archive = {}, {}, None
+        self._recent, self._older = AccessGeneration(), AccessGeneration()
+        self._dropped = self._archive = None
         self._pending, self._closed = defaultdict(self._new_key_set), defaultdict(self._new_key_set)
 
     def flush(self, now_ms: int, revision: int, keys_count: int) -> Mapping[int, int]:
@@ -144,6 +149,8 @@ class KeyAccessTracker:
         )
         if len(self._recent) >= size or (self.is_lfu and self._left <= 0):
             self._end_generation(now_ms, keys_count)
+        if (dropped := self._dropped) is not None:
+            self._retire_step(dropped, keys_count)
         return used
 
     def _should_merge_pending(self, now_ms: int) -> bool:
@@ -161,14 +168,34 @@ class KeyAccessTracker:
         return is_due or size_bytes > min(UNFLUSHED_BYTES_MAX, self.bytes_max // _PENDING_SHARE)
 
     def _end_generation(self, now_ms: int, keys_count: int) -> None:
+        while (dropped := self._dropped) is not None:  # only if accesses have outrun the steps
+            self._retire_step(dropped, keys_count)
         if self._older:  # what is forgotten now was used before the others
             self.since_ms = max(self.since_ms, self._began_ms)
+            self._dropped = self._older
         self._began_ms, self._left = now_ms, max(FINGERPRINTS_MIN, keys_count)
-        if self.has_archive and self._older:
-            self._archive_older(keys_count)
-        self._recent, self._older = {}, self._recent
+        self._recent, self._older = AccessGeneration(), self._recent
+        is_aging_due = self._unaged_count >= max(1, _AGING_ACCESSES_PER_KEY * keys_count)
+        if is_aging_due and (archive := self._archive) is not None:
+            self._unaged_count = 0
+            archive.halve_counts()
 
-    def _archive_older(self, keys_count: int) -> None:
+    def _retire_step(self, dropped: AccessGeneration, keys_count: int) -> None:
+        """Free a part of the dropped generation, and archive it if there is an archive."""
+        part = dropped.take(RETIRED_PER_FLUSH_MAX)
+        if not dropped:
+            self._dropped = None
+        if not self.has_archive:
+            return
+        archive = self._sized_archive(keys_count)
+        if self.is_lfu:
+            archive.add_counts(part)
+            self._unaged_count += sum(part.values())
+        else:
+            archive.add_times(part)
+
+    def _sized_archive(self, keys_count: int) -> AccessArchive:
+        """The archive; a new one if its size no longer suits the keys or the limit."""
         slots_max = self.bytes_max // (
             _ARCHIVE_SHARE * AccessArchive.slot_bytes(is_lfu=self.is_lfu)
         )
@@ -176,31 +203,21 @@ class KeyAccessTracker:
         archive = self._archive
         if archive is None or not slots_count // 2 < archive.slots_count <= slots_max:
             archive = self._archive = AccessArchive(slots_count, is_lfu=self.is_lfu)
-        older = self._older.copy()  # other threads may change it
-        if not self.is_lfu:
-            archive.add_times(older)
-            return
-        if self._unaged_count >= _AGING_ACCESSES_PER_KEY * keys_count:
-            self._unaged_count = 0
-            archive.halve_counts()
-        archive.add_counts(older)
-        self._unaged_count += sum(older.values())
+        return archive
 
     def merge_recent(self, used: Mapping[int, int]) -> None:
         """Merge fresh accesses from any node: a time or a count by fingerprint."""
-        recent = self._recent
-        if not self.is_lfu:
-            recent.update(used)
-            return
-        for fingerprint, count in used.items():
-            recent[fingerprint] = recent.get(fingerprint, 0) + count
-            self._left -= count
+        if self.is_lfu:
+            self._recent.add_counts(used)
+            self._left -= sum(used.values())
+        else:
+            self._recent.update(used)
 
     # ---- Catching up a peer ----
 
-    def all_fingerprints(self) -> Sequence[int]:
+    def all_fingerprints(self) -> Iterator[int]:
         """All known fingerprints, some of them twice."""
-        return [*self._older, *self._recent]
+        return chain(self._older, self._recent)
 
     def export_history(self, fingerprints: Iterable[int]) -> Sequence[int]:
         """The time or count of each fingerprint, for a peer's ``merge_history``."""
@@ -214,11 +231,13 @@ class KeyAccessTracker:
     def merge_history(self, fingerprints: Iterable[int], known: Iterable[int]) -> None:
         """Merge the history of a peer that has the same policy (LRU or LFU)."""
         older = self._older  # which nobody else changes
+        newer: dict[int, int] = {}
         for fingerprint, value in zip(fingerprints, known, strict=True):
             if self.is_lfu:
-                value -= 2 * self._recent.get(fingerprint, 0)
-            if value > older.get(fingerprint, 0):
-                older[fingerprint] = value
+                value -= 2 * self._recent.get(fingerprint)
+            if value > older.get(fingerprint):
+                newer[fingerprint] = value
+        older.update(newer)
 
     def extend_history_to(self, since_ms: int) -> None:
         """Record that a peer has sent all accesses since ``since_ms``."""
@@ -227,11 +246,11 @@ class KeyAccessTracker:
     # ---- What is known of a key ----
 
     def _flushed_last_access_ms(self, fingerprint: int) -> int:
-        return max(self._recent.get(fingerprint, 0), self._older.get(fingerprint, 0))
+        return max(self._recent.get(fingerprint), self._older.get(fingerprint))
 
     def _weighted_access_count(self, fingerprint: int) -> int:
         """Twice the number of accesses. Those of the older generation count half."""
-        return 2 * self._recent.get(fingerprint, 0) + self._older.get(fingerprint, 0)
+        return 2 * self._recent.get(fingerprint) + self._older.get(fingerprint)
 
     def _unflushed_access_count(self, database: int, key: bytes) -> int:
         """The number of unflushed accesses under LFU; under LRU, above 0 if there were any."""
@@ -251,7 +270,7 @@ class KeyAccessTracker:
         fingerprint = crc32(key, database)
         archived = 0 if self._archive is None else self._archive.get(fingerprint)
         if self.is_lfu:
-            count = self._recent.get(fingerprint, 0) + self._older.get(fingerprint, 0)
+            count = self._recent.get(fingerprint) + self._older.get(fingerprint)
             return archived + count + self._unflushed_access_count(database, key)
         # By the second, like Redis' LRU clock. Within one, keys that were only written go first.
         read_s = max(min(self._last_read_ms(database, key), now_ms) // 1000, archived)

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import tracemalloc
 from collections.abc import Iterator, Sequence
+from itertools import chain
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import patch
 from zlib import crc32
 
 import pytest
@@ -13,7 +15,9 @@ import redis
 
 from kvstore.commands.key_stats import record_key_access
 from kvstore.data.engine import lru_lfu_tracking
-from kvstore.data.engine.lru_lfu_tracking import KeyAccessTracker
+from kvstore.data.engine.access_archive import AccessArchive
+from kvstore.data.engine.access_generation import SHARDS, AccessGeneration
+from kvstore.data.engine.lru_lfu_tracking import RETIRED_PER_FLUSH_MAX, KeyAccessTracker
 from kvstore.server.listener import TCPServer
 from kvstore.service.access_gossip import KeyAccessGossip
 from kvstore.state.entry_payload import decode_argvs
@@ -111,7 +115,7 @@ def test_key_whose_use_is_forgotten_does_not_look_idle_for_longer(
     assert node.idle_s(b"99") == 0
     assert node.idle_s(b"90") == 9 * DAY_MS // 1000, "the last ones are known"
     assert 10 * DAY_MS <= 1000 * node.idle_s(b"0") < node.now_ms - began_ms
-    assert len(node.uses.all_fingerprints()) <= 20
+    assert len([*node.uses.all_fingerprints()]) <= 20
 
 
 def test_uses_when_there_are_more_keys_then_more_are_known(
@@ -313,12 +317,12 @@ def test_node_that_has_missed_something_is_sent_everything(counts: bool) -> None
         other_policy.receive(here.reported)
 
     assert max(map(len, here.reported)) < 64 * 1024, "heartbeats pass between them"
-    marks = here.uses.all_fingerprints()
+    marks = [*here.uses.all_fingerprints()]
     assert {*there.uses.all_fingerprints()} == {*marks}
     assert there.uses.export_history(marks) == here.uses.export_history(marks)
     assert there.uses.since_ms == here.uses.since_ms < here.now_ms
     assert there.uses.revision_times.points() == here.uses.revision_times.points()
-    assert not other_policy.uses.all_fingerprints(), "its policy asks for something else"
+    assert not [*other_policy.uses.all_fingerprints()], "its policy asks for something else"
     assert other_policy.uses.since_ms == here.now_ms
 
 
@@ -363,7 +367,9 @@ def test_accesses_when_the_policy_evicts_by_them_then_far_more_fit(counts: bool)
         tracemalloc.stop()
 
     unused = node.uses.eviction_rank(0, b"unused", 0, node.now_ms)
-    assert peak_bytes < 480_000
+    archive = node.uses._archive  # which is mapped, and so not traced
+    assert archive is not None
+    assert peak_bytes + archive.slots_count * archive.slot_bytes(is_lfu=counts) < 480_000
     assert sum(node.uses.eviction_rank(0, key, 0, node.now_ms) > unused for key in keys) > 4800
 
 
@@ -375,3 +381,33 @@ def test_archived_count_when_there_were_many_accesses_since_then_fades() -> None
         node.use(*(b"%d" % number for number in range(start, start + 100)))
 
     assert node.uses.eviction_rank(0, b"once popular", 0, node.now_ms) == 0
+
+
+# ---- No step grows with the accesses --------------------------------------------------------------
+
+
+@pytest.mark.parametrize("counts", [False, True])
+def test_eviction_when_it_begins_after_many_accesses_then_archives_them_in_steps(
+    counts: bool,
+) -> None:
+    node, count = Node(counts=counts), 5 * RETIRED_PER_FLUSH_MAX // 2
+    node.keys_count = 10**6
+    node.uses.merge_history(range(count), [1000] * count)
+    node.uses.merge_recent(dict.fromkeys(range(count, 2 * count), 1))
+    node.uses.bytes_max, node.uses.has_archive = 2 << 20, True
+
+    with patch.object(AccessArchive, "add_counts" if counts else "add_times") as add:
+        for flushes in range(1, 5):
+            node.uses.flush(node.now_ms, node.revision, node.keys_count)
+            assert add.call_count == min(flushes, 3)
+
+    parts = [call.args[0] for call in add.mock_calls]
+    assert max(map(len, parts)) == RETIRED_PER_FLUSH_MAX
+    assert sorted(chain(*parts)) == [*range(count)]
+
+
+def test_generation_when_it_grows_then_a_dict_copies_only_its_share() -> None:
+    generation = AccessGeneration()
+    generation.update({crc32(b"session:%d" % number): 1 for number in range(100 * SHARDS)})
+
+    assert max(map(len, generation._shards)) < 200
