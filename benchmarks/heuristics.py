@@ -48,12 +48,6 @@ _BLOCKED_CLIENTS: Final = "kvstore/feeds/blocking/blocked_clients.py"
 HEURISTICS: Final = (
     Heuristic("nothing", _DRIVER, {}, [loads.sets(1), loads.jobs(1)]),
     Heuristic(
-        "inline log write",
-        _DRIVER,
-        {"if tracker.reads.waiting:": "if True:"},
-        [loads.sets(1), loads.sets(4), loads.jobs(1)],
-    ),
-    Heuristic(
         "delayed commit notice",
         _POLICY,
         {"commit_due_s = self._committed_s + DELAY_S": "pass"},
@@ -84,15 +78,15 @@ HEURISTICS: Final = (
         [loads.jobs(1)],
     ),
     Heuristic(
-        "early commit notice",
+        "flush before applying",
         _DRIVER,
-        {"            self._send_commit_to_waiting_followers()": "            pass"},
-        [loads.sets(1)],
+        {"            self._flush_core()": "            pass"},
+        [loads.SLOW_WRITE],
     ),
     Heuristic(
         "second poll",
         _DRIVER,
-        {"self.loop.poll_now()": "pass"},
+        {"loop.poll_now()": "pass"},
         [loads.sets(4), loads.sets(50)],
     ),
     Heuristic(

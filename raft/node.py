@@ -213,7 +213,7 @@ class RaftNode:
 
         It returns the most seconds until it must be called again, or None.
         """
-        self.driver.on_propose = call
+        self.driver.before_sleep = call
 
     def call_soon(self, call: Callable[[], object]) -> None:
         """Run ``call`` on raft-loop, before the callbacks of any writes now being applied."""

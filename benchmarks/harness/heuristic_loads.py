@@ -19,6 +19,7 @@ from benchmarks.harness.workload import KEY_PREFIX, LoadError, percentile
 
 PRIMARY, SECONDARY = 0, 1  # positions in ``ports_of``
 SHORT_ROUNDS: Final = 21
+SET_MEMBERS: Final = 5000
 BURST_CLIENTS: Final = 3000
 MIX_KEYS: Final = 200_000
 MIX_RATE: Final = 2000
@@ -48,6 +49,12 @@ def sets(connections: int) -> Load:
         return 1 / run_redis_benchmark(ports[node], args, connections, requests, KEYS).rps
 
     return Load(f"`SET`, {connections} connection{'s' * (connections > 1)}", measure)
+
+
+def _slow_write(ports: Sequence[int], node: int) -> float:
+    send_pipelined(ports[node], [("SADD", "members", *range(SET_MEMBERS))])
+    args = ["SUNIONSTORE", "copy", "members", "other"]
+    return 1 / run_redis_benchmark(ports[node], args, 1, 50, KEYS).rps
 
 
 def jobs(pairs: int) -> Load:
@@ -108,6 +115,7 @@ def _steady(ports: Sequence[int], node: int) -> float:
     return _wait_during(lambda _: time.sleep(STEADY_S), 0.99, ports, node)
 
 
+SLOW_WRITE: Final = Load("`SUNIONSTORE` of 5,000 members, 1 connection", _slow_write)
 BURST_OF_CLIENTS: Final = Load(
     "longest wait while 3,000 clients come and go", partial(_wait_during, _burst, 1.0), rounds=3
 )

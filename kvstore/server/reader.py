@@ -46,7 +46,7 @@ class ClientReader:
         self._new_logins: list[Connection] = []
         # The logins of earlier iterations, with their deadlines, oldest first.
         self._waiting_logins: deque[tuple[float, list[Connection]]] = deque()
-        service.node.call_each_iteration(self._on_iteration)
+        service.node.call_each_iteration(self._before_sleep)
 
     # ---- Any thread ----
 
@@ -64,17 +64,27 @@ class ClientReader:
 
     # ---- Thread raft-loop ----
 
-    def _on_iteration(self) -> float | None:
-        next_s = self._blocked_clients.before_sleep()  # first: blocked clients precede new requests
+    def _before_sleep(self) -> float | None:
+        """The store's part of an iteration: step 4 of ``Driver.run_iteration``."""
+        # Serve blocked clients. Precedes the batch: they have waited longer for an element.
+        next_s = self._blocked_clients.before_sleep()
+
+        # Go on with pipelines and logins. Precedes the batch, which their requests join. Calls that
+        # are deferred meanwhile wait for the next iteration, so that no pipeline starves others.
         if self._deferred:
-            # Later ones wait, so that no pipeline starves others.
             for _ in range(len(self._deferred)):
                 self._deferred.popleft()()
         if self._new_logins or self._waiting_logins:
             next_s = earliest_timeout(next_s, self._advance_logins())
+
+        # Send what was published so far, and answer the publishers.
         flush_s = self._feeds.before_sleep()
+
+        # Start the batch. Precedes the pops' acknowledgments, which can share its commit.
         batch_s = self._batch.start()
         acks_s = self._pop_acks.before_sleep(can_share_commit=self._batch.has_proposed)
+
+        # Wake the clients' threads. Comes last, because they compete with this one for the GIL.
         return earliest_timeout(next_s, flush_s, batch_s, acks_s, self.pacers.before_sleep())
 
     def _on_readable(self, connection: Connection) -> None:

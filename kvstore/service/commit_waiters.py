@@ -1,8 +1,8 @@
 """The kinds of clients that wait for other clients' writes, so that their node must hear of each commit.
 
-A secondary where nobody waits gets its commits in batches (``raft/core/replication_policy.py``). A
-read or a write needs nothing here: the primary knows what it waits for. Nor do ``PUBLISH`` and
-``MONITOR``, which do not go through the log.
+A secondary where nobody waits hears of commits late (``raft/core/replication_policy.py``). A read or
+a write needs nothing here: the primary knows what it waits for. Nor do ``PUBLISH`` and ``MONITOR``,
+which do not go through the log. ``ScriptForwarder.forward`` subscribes for its scripts.
 """
 
 from __future__ import annotations

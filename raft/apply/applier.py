@@ -45,7 +45,7 @@ class Applier:
     ) -> None:
         """The callbacks run with the lock held.
 
-        ``on_applied(entries, results)`` follows each batch, ``on_restored(index)`` a snapshot that
+        ``on_applied(entries, results)`` follows each apply, ``on_restored(index)`` a snapshot that
         replaced entries, and ``on_halt(why)`` means that this node can apply nothing more.
         """
         self._clock = clock

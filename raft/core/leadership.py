@@ -18,7 +18,7 @@ A witness has no state to send. It leaves such a follower in PROBE, *stranded*, 
 heartbeat whether the logs meet by now.
 
 ``raft/core/replication_policy.py`` decides when to call ``next_append_for_follower``. All entries
-accumulated by then are batched into one message, and into one write to the follower's disk.
+accumulated by then share one message, and one write to the follower's disk.
 
 Heartbeats come in *rounds*: a number goes to every follower, and its answer repeats it. If a
 majority has answered round N, this server was still the leader when round N began. Reads rest on

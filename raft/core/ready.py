@@ -77,6 +77,11 @@ class Ready:
     messages: tuple[Message, ...]
     log_base: tuple[int, int] | None = None
 
+    @property
+    def needs_disk(self) -> bool:
+        """Whether there is anything to write. Otherwise the messages may be sent at once."""
+        return bool(self.entries) or self.hard_state is not None or self.log_base is not None
+
 
 @dataclass(frozen=True, slots=True)
 class DiskReadNeeded:

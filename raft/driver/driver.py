@@ -2,9 +2,8 @@
 
 The core (``raft/core/consensus.py``) only decides. Every change to it, by a proposal, a message or
 a tick, happens inside ``with driver.core_lock:``. That takes the lock, handles any change of role
-afterwards, and wakes the event loop. ``run_iteration`` applies committed entries, replies to
-clients, and sends to the peers. Then it writes the log, or under load has another thread do that,
-and sends the messages that had to wait for the disk.
+afterwards, and wakes the event loop. ``run_iteration`` has the order of the loop's steps. The thread
+``raft-log-writer`` writes the log, and sends the messages that had to wait for the disk.
 
 Rule 1: hold the lock only for work in memory, and to wake others. Work that is slower, or takes
 another lock, goes into ``callbacks``, which the loop runs without it.
@@ -24,7 +23,6 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import Final
 
 from raft.apply.applier import Applier
 from raft.apply.cluster_clock import ClusterClock
@@ -50,10 +48,6 @@ from raft.transport.event_loop import EventLoop, earliest_timeout
 from raft.transport.links import PeerLink, PeerLinks
 
 log = logging.getLogger(__name__)
-
-# A leader's event loop writes the log itself while it serves no more clients than this: the
-# connections of a producer and a worker that take turns.
-INLINE_CLIENTS_MAX: Final = 4
 
 
 def cluster_commit_index(core: RaftCore) -> int:
@@ -108,9 +102,8 @@ class Driver:
         self._on_step_down = on_step_down
         self.loop = loop
         self.clock = clock = loop.clock
-        # Called in each iteration after clients got their replies: the application proposes its
-        # accumulated writes. Returns the most seconds until the next iteration, or None.
-        self.on_propose: Callable[[], float | None] = lambda: None
+        # Step 4 of ``run_iteration``. Returns the most seconds until the next iteration, or None.
+        self.before_sleep: Callable[[], float | None] = lambda: None
         # Callbacks that raft-loop runs in order, without a lock. Any thread may append.
         self.callbacks: deque[Callable[[], object]] = deque()
         self.lock = threading.Lock()  # guards all that follows
@@ -126,7 +119,6 @@ class Driver:
         self.leader_changes = 0  # that this node has seen
         # Notified when another node leads, and when this one may begin to serve.
         self.leader_changed = threading.Condition(self.lock)
-        self.has_follower_reads = False  # since the last entries went to the disk
         # The others go on while this machine sleeps, so the lease needs a clock that does, too.
         self.lease = Lease(
             config.lease_reads, config.election_timeout_min_s, lambda: clock.steady_ms() / 1000
@@ -178,82 +170,62 @@ class Driver:
     # ---- Thread raft-loop ----------------------------------------------------------------------
 
     def run_iteration(self) -> float | None:
-        """Run one event loop iteration. Returns the seconds until more is due; None if idle."""
-        if self.core.leadership.has_awaited_commit:
-            self._send_commit_to_waiting_followers()
-        end_step = self.loop.end_step
-        began_s = lent_s = self.loop.enter_blocking()
-        # The leader waits for this follower's disk, and not for its applying.
-        if self.core.role is not Role.LEADER and self._may_write_log_inline:
-            with self.lock:
-                ready = self._take_ready_locked()
-            if ready is not None:
-                self.writer.write_inline(ready)
-            began_s = end_step("write-log", began_s)
+        """Do what the ready sockets have made due. Returns the seconds until more is; None if idle."""
+        core, loop = self.core, self.loop
+
+        # 1. Let waiting peers go on: the leader waits for a follower's disk, a follower for the
+        # commit index. Precedes step 2, so that they work while this node applies.
+        if core.leadership.has_awaited_commit if core.role is Role.LEADER else core.has_ready:
+            self._flush_core()
+
+        # 2. Apply the committed entries. Precedes step 3, which sends their results. An entry's
+        # time can't be known in advance, so another thread may take over the loop meanwhile.
+        began_s = loop.enter_blocking()
         self.applier.apply_committed()
-        end_step("apply", began_s)
-        if not self.loop.exit_blocking(lent_s):
+        loop.end_step("apply", began_s)
+        if not loop.exit_blocking(began_s):
             return None
-        if self._run_callbacks():  # which answer clients
-            # Their next requests may be here by now, and can go with the others.
-            self.loop.poll_now()
-        # What follows serves every ``wake`` so far, or returns 0 for it.
-        self.loop.cancel_scheduled_iteration()
-        began_s = self.clock.now_s()
-        # Continues in the callback that the application gave to ``RaftNode.call_each_iteration``.
-        application_s = self.on_propose()
-        began_s = end_step("start-requests", began_s)
+
+        # 3. Answer the clients, and read their next requests if those are here already. Precedes
+        # step 4, which starts a batch only when the last one is answered.
         if self._run_callbacks():
-            # They may have left work for ``on_propose``, and ``wake`` does nothing on this thread.
-            application_s, began_s = 0, self.clock.now_s()
+            loop.poll_now()
+
+        # 4. Let the application start its requests. Precedes step 5, so that they share one append
+        # and one sync. From here on, the iteration serves every ``wake`` so far.
+        loop.cancel_scheduled_iteration()
+        began_s = self.clock.now_s()
+        application_s = self.before_sleep()  # see ``RaftNode.call_each_iteration``
+        loop.end_step("start-requests", began_s)
+        if self._run_callbacks():
+            application_s = 0  # they may have left work for it, and ``wake`` does nothing here
+
+        # 5. Append or forward the queued writes, send the new entries, and start their write. Comes
+        # last: nothing that the core has decided may wait while the loop sleeps.
+        began_s = self.clock.now_s()
         with self.lock:
             self.tracker.flush_writes()
-            next_s = self._replicate_locked()
-            is_inline = self._may_write_log_inline
-            ready = self._take_ready_locked()
-            links = self.links.take_links_with_messages()
-        for link in links:
-            link.send()
-        end_step("replicate", began_s)
-        # The disk comes last: the followers' disks work meanwhile.
-        if ready is not None and is_inline:
-            lent_s = self.loop.enter_blocking()
-            self.writer.write_inline(ready)
-            end_step("write-log", lent_s)
-            if not self.loop.exit_blocking(lent_s):
-                return None
-        elif ready is not None:
-            self.writer.submit(ready)
-        # Polling the sockets, or writing, may have completed requests.
+        next_s = self._flush_core()
+        loop.end_step("replicate", began_s)
+
         if self.callbacks or self.applier.has_work:
             return 0
         return earliest_timeout(next_s, application_s)
 
-    @property
-    def _may_write_log_inline(self) -> bool:
-        """Whether there is a Ready that the loop may write itself, which saves waking a thread.
-
-        It may if the disk is fast, and those who would have to wait for it are waiting anyway.
-        """
-        core, tracker = self.core, self.tracker
-        if not (core.has_ready and self.writer.is_disk_fast):
-            return False
-        if not core.log.has_unwritten:
-            return True  # mostly the answer to a heartbeat
-        if tracker.reads.waiting:
-            return False
-        clients_count = self.loop.active_clients_count
-        if core.role is Role.LEADER:
-            return clients_count <= INLINE_CLIENTS_MAX and not self.has_follower_reads
-        return not clients_count or bool(tracker.writes.forwarded_count)
-
-    def _send_commit_to_waiting_followers(self) -> None:
-        """Send the commit index to waiting followers first, so they apply in parallel with us."""
+    def _flush_core(self) -> float | None:
+        """Send what is due, and hand the Ready to the log writer. Returns as ``run_iteration``."""
         with self.lock:
-            self._replicate_locked()
-            links = self.links.take_links_with_messages()
-        for link in links:
+            next_s = self._replicate_locked()
+            ready = self.core.ready()
+            if ready is not None and not ready.needs_disk:  # mostly the answer to a heartbeat
+                links, ready = self._on_durable(ready), None
+            else:
+                links = self.links.take_links_with_messages()
+        for link in links:  # first, so that the followers' disks work beside this one
             link.send()
+        if ready is not None:
+            self.writer.submit(ready)
+        return next_s
 
     def run_iteration_after_failure(self) -> None:
         """Replaces ``run_iteration`` once the core can't be trusted: only runs the callbacks."""
@@ -278,14 +250,6 @@ class Driver:
         if self.core.role is not Role.LEADER:
             return None
         return self.replicator.queue_due_locked(self.clock.now_s())
-
-    def _take_ready_locked(self) -> Ready | None:
-        """Take the core's Ready on raft-loop, and count clients afresh if it has entries."""
-        ready = self.core.ready()
-        if ready is not None and ready.entries:
-            self.loop.reset_active_clients()
-            self.has_follower_reads = False
-        return ready
 
     def after_change_locked(self) -> None:
         """React to a change of the core, before unlocking: lease, members, role and ready reads."""

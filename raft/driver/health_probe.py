@@ -31,7 +31,7 @@ class HealthProbe:
         self._cpu_clock = cpu_clock
         self._window_start = driver.clock.now_s(), cpu_clock(), 0
         self._is_busy = False
-        # The applied index and the processor time when the present batch was first seen.
+        # The applied index and the processor time when the present entries were first seen.
         self._applying: tuple[int, float] | None = None
 
     def measure_locked(self, now_s: float) -> LocalHealth:
@@ -58,7 +58,7 @@ class HealthProbe:
         )
 
     def _is_applying_long(self, cpu_s: float) -> bool:
-        """Whether one batch of entries is taking long. A single call in it may then hold the GIL."""
+        """Whether one call of ``apply`` is taking long. A single call in it may then hold the GIL."""
         applier = self._driver.applier
         if not applier.is_applying:
             self._applying = None

@@ -203,7 +203,6 @@ class Inbox:
         if request.term != self._core.term:
             return
         self._subscribe_older_follower_locked(request)
-        self._driver.has_follower_reads = True
         deadline_s = self._driver.tracker.deadline_s()
         answer = partial(self._send_read_index_reply, request)
         reader = PendingRequest(

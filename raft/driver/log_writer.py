@@ -2,8 +2,7 @@
 
 The core hands out one Ready at a time (``RaftCore.ready``): entries, term and vote to write, and
 messages that may be sent only afterwards. Whatever accumulates meanwhile forms the next Ready, so
-one sync serves many clients. With a fast disk and few clients, the event loop writes inline instead
-(``Driver.run_iteration``).
+one sync serves many clients.
 """
 
 from __future__ import annotations
@@ -28,10 +27,6 @@ from raft.util.histogram import LatencyHistogram
 # How often free disk space is checked: during writes, and when idle.
 SPACE_CHECK_INTERVAL_S: Final = 0.1
 IDLE_SPACE_CHECK_INTERVAL_S: Final = 1.0
-FAST_WRITE_S: Final = 0.001
-# After a write that took STALL_S, the disk does not count as fast for a while: it may stall again.
-STALL_S: Final = 0.05
-STALL_PENALTY_S: Final = 5.0
 RETRY_S: Final = 0.2  # after the disk has refused a write
 DROP_PAUSE_S: Final = 0.002  # between two segments: a lock does not go to the thread that waits
 
@@ -61,8 +56,6 @@ class LogWriter:
         self._disk_health = disk_health
         self._on_durable = on_durable
         self._stopping = False
-        self._was_last_write_fast = True
-        self._stalled_until_s = 0.0
         self._has_recent_writes = False  # since the last disk space check
         self.write_durations = LatencyHistogram()  # including the syncs
         self._latency_trace = latency_trace
@@ -95,15 +88,11 @@ class LogWriter:
                 self._disk_health.check_disk_space()
 
     def _write(self, ready: Ready) -> Ready | None:
-        """Write ``ready``, retrying while the disk refuses. Returns the next Ready, if any."""
+        """Write ``ready`` until the disk takes it, and send its messages. Returns the next Ready."""
         while not self._try_write(ready):
             if self._stopping:
                 return None
             time.sleep(RETRY_S)
-        return self._finish_ready(ready)
-
-    def _finish_ready(self, ready: Ready) -> Ready | None:
-        """Advance the core and send the messages of a durable Ready. Returns the next, if any."""
         with self._lock:
             # Continues in ``Driver._on_durable``.
             links = self._on_durable(ready)
@@ -133,25 +122,11 @@ class LogWriter:
         self._disk_health.on_write_succeeded(took_s, ready.entries)
         self.write_durations.record(took_s)
         if ready.entries:
-            if took_s >= STALL_S:
-                self._stalled_until_s = began_s + took_s + STALL_PENALTY_S
-            self._was_last_write_fast = took_s < FAST_WRITE_S and began_s >= self._stalled_until_s
             self._has_recent_writes = True
             self._latency_trace.record_written()
         return True
 
     # ---- Thread raft-loop ----------------------------------------------------------------------
-
-    @property
-    def is_disk_fast(self) -> bool:
-        """Whether the disk is idle, and its last write was fast."""
-        return self._was_last_write_fast and not self._disk_lock.locked()
-
-    def write_inline(self, ready: Ready) -> None:
-        """Write ``ready`` on this thread. Retries, and any next Ready, go to raft-log-writer."""
-        left = self._finish_ready(ready) if self._try_write(ready) else ready
-        if left is not None:
-            self._queue.put(left)
 
     def submit(self, ready: Ready) -> None:
         """Queue ``ready`` for raft-log-writer. The core issues no other until it is written."""

@@ -1,7 +1,7 @@
 """Tells the leader that somebody on this follower waits for commits, whoever proposes them.
 
-A leader knows what a follower's own reads and writes wait for. Other commits reach the follower in
-batches (``raft/core/replication_policy.py``), unless it *subscribes* to them.
+A leader knows what a follower's own reads and writes wait for. Other commits reach the follower after a
+delay (``raft/core/replication_policy.py``), unless it *subscribes* to them.
 
 Rule 1: a subscription expires after SUBSCRIPTION_TICKS, so nobody has to end it. It is
 renewed three times in that period, which also makes up for a lost message.

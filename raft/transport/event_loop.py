@@ -7,8 +7,8 @@ there is none. Each iteration has two phases:
 2. ``on_iteration`` does the work that this made due (``Driver.run_iteration`` in
 ``raft/driver/driver.py``).
 
-Handing work between threads costs more than the work. So other threads only change the core, under
-its lock, and call ``wake``.
+Handing work between threads costs more than most work. So the loop does all that is quick. Another
+thread that changes the core, under its lock, calls ``wake``.
 
 Rule: nothing here blocks on a disk, a peer or a client. Slow work gets another thread. Sometimes
 that can't be known in advance: a short log entry may take seconds to apply. So the thread marks
@@ -58,7 +58,6 @@ class EventLoop:
         self._dispatch_lock = threading.RLock()
         self._callbacks: dict[int, Callable[[], None]] = {}
         self._peers: set[int] = set()
-        self._active_fds: set[int] = set()  # that were ready since ``reset_active_clients``
         # ``wake`` writes _is_due, then reads _is_sleeping; the loop writes _is_sleeping, then reads
         # _is_due. So at least one of the two sees what the other did, without a lock.
         self._is_due = True
@@ -191,15 +190,6 @@ class EventLoop:
         """Within an iteration: declare that its rest does all that was requested until now."""
         self._is_due = False
 
-    @property
-    def active_clients_count(self) -> int:
-        """How many sockets, besides the peers', were ready since ``reset_active_clients``."""
-        return len(self._active_fds - self._peers)
-
-    def reset_active_clients(self) -> None:
-        """Begin ``active_clients_count`` at 0 again."""
-        self._active_fds.clear()
-
     def enter_blocking(self) -> float:
         """Mark the start of work that may block the loop. Pass the result to ``exit_blocking``."""
         with self._blocking_lock:
@@ -237,7 +227,6 @@ class EventLoop:
                 if fd == self._wakeup_read_fd:
                     os.read(fd, len(_WAKEUP_BYTES))
                 elif (callback := self._callbacks.get(fd)) is not None:
-                    self._active_fds.add(fd)
                     callback()
                     began_s = self.end_step(callback, began_s)
 

@@ -39,7 +39,7 @@ from contextlib import nullcontext
 from functools import partial
 from itertools import chain, islice
 
-from kvstore.data.engine.dirty_rows import RowBatch
+from kvstore.data.engine.dirty_rows import RowSlice
 from kvstore.state.entry_payload import decode_payload, with_timestamp
 from kvstore.state.store import Flush, Result
 from kvstore.version import PROGRAM, USERS_LEVEL, WITNESS_LEVEL
@@ -686,7 +686,7 @@ class SimCluster(World):
             self._next_step(server, self._saved, state, flush, chain(taken, slices))
 
     def _saved(
-        self, server: SimServer, state: SimState, flush: Flush, slices: Iterable[RowBatch]
+        self, server: SimServer, state: SimState, flush: Flush, slices: Iterable[RowSlice]
     ) -> None:
         if server.saving is not flush or self._fails_to_sync(server):
             return

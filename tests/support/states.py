@@ -10,7 +10,7 @@ from typing import Any, Final
 from unittest.mock import patch
 
 from kvstore.data.engine import block_list, block_map, block_strings, blocks, collection, keyspace
-from kvstore.data.engine.dirty_rows import KeyRow, RowBatch, SessionRow, Table
+from kvstore.data.engine.dirty_rows import KeyRow, RowSlice, SessionRow, Table
 from kvstore.data.stream import entries
 from kvstore.protocol.replies import LazyReply, Reply
 from kvstore.state.entry_payload import encode_payload
@@ -164,7 +164,7 @@ def snapshot(db: StateDb) -> bytes:
         return read_all(reader)
 
 
-def write_slice(part: RowBatch, table: dict[Any, Any]) -> None:
+def write_slice(part: RowSlice, table: dict[Any, Any]) -> None:
     """Write a slice to its table: keys by database and name, or sessions by id."""
 
     def place(key: object) -> object:
@@ -193,7 +193,7 @@ class Rows:
         self.keys: dict[tuple[int, bytes], KeyRow] = {}
         self.sessions: dict[int, SessionRow] = {}
 
-    def write(self, part: RowBatch) -> None:
+    def write(self, part: RowSlice) -> None:
         is_key = part.table == Table.KEY
         for row in part.rows:
             assert len(row) == (4 if is_key else 2)

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from types import MappingProxyType
 from typing import NamedTuple
 
-from kvstore.data.engine.dirty_rows import KeyRow, RowBatch, SessionRow, Table
+from kvstore.data.engine.dirty_rows import KeyRow, RowSlice, SessionRow, Table
 from kvstore.state.store import LEVEL_1, ClusterLevel, Flush, KeyValueStore
 from tests.raft.support.raft_servers import SimState
 from tests.support.states import by_database, write_slice
@@ -24,7 +24,7 @@ class StoredRows(NamedTuple):
     revision: int = 0
     parts: Sequence[bytes] = ()
 
-    def with_slices(self, flush: Flush, slices: Iterable[RowBatch]) -> StoredRows:
+    def with_slices(self, flush: Flush, slices: Iterable[RowSlice]) -> StoredRows:
         """These rows after this flush."""
         keys, sessions = dict(self.keys), dict(self.sessions)
         for part in slices:

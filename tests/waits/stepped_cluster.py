@@ -83,7 +83,7 @@ class SteppedCluster:
     def idle(self) -> None:
         """Let a long time pass. What timers propose is committed, and then is long ago too."""
         self._step(IDLE_S)
-        # Until a step has sent no entry, which would begin a batch.
+        # Until a step has sent no entry, which would begin a delay.
         copied_index = 0
         while copied_index != self._log.last_index:
             followers = self.nodes["primary"].raft.driver.core.leadership.progress.values()
@@ -107,8 +107,8 @@ class SteppedCluster:
 
         self._await(node, has_ticked, "the timer sees the step")
 
-    def begin_batch(self) -> None:
-        """Commit a write without the spare and the learner. Their next batch is now far away."""
+    def begin_delay(self) -> None:
+        """Commit a write without the spare and the learner. Their next append is now far away."""
         may_go_on = threading.Event()
         with ExitStack() as stack:
             stack.callback(may_go_on.set)

@@ -68,7 +68,7 @@ def test_client_is_served_while_the_clock_stands_still(cluster: SteppedCluster, 
         if cell.moment == "long_after":
             row.begin()
         cluster.idle()
-        cluster.begin_batch()
+        cluster.begin_delay()
         if cell.moment == "at_once":
             row.begin()
 

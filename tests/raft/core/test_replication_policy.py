@@ -61,18 +61,18 @@ class Leader:
         return "".join(sent)
 
 
-def test_follower_that_the_commit_did_not_need_gets_its_entries_in_one_batch() -> None:
+def test_follower_that_the_commit_did_not_need_gets_its_entries_in_one_append() -> None:
     leader = Leader()
 
     assert [leader.write() for _ in range(4)] == ["bc", "b", "b", "b"]
     assert not leader.notified
-    (batch,) = leader.sleep().values()
+    (append,) = leader.sleep().values()
 
-    assert (batch.to, len(batch.entries), batch.commit_index) == ("c", 3, 5)
+    assert (append.to, len(append.entries), append.commit_index) == ("c", 3, 5)
     assert leader.now_s == pytest.approx(100 + STEP_S + DELAY_S)
 
 
-def test_follower_that_commits_need_gets_the_commit_index_once_in_a_batch() -> None:
+def test_follower_that_commits_need_gets_the_commit_index_once_in_a_delay() -> None:
     leader, commit_indexes = Leader(), []
 
     for _ in range(10):
@@ -212,7 +212,7 @@ def test_awaited_commit_travels_with_entries_if_there_are_any() -> None:
     assert not leader.iterate()
 
 
-def test_follower_with_one_write_gets_its_commit_and_then_batches_again() -> None:
+def test_follower_with_one_write_gets_its_commit_and_then_is_delayed_again() -> None:
     leader = Leader()
     assert [leader.write() for _ in range(2)] == ["bc", "b"]
 

@@ -1,4 +1,4 @@
-"""The log writer judges whether the disk is fast, and compacts the log in steps."""
+"""The log writer compacts the log in steps."""
 
 from __future__ import annotations
 
@@ -6,10 +6,8 @@ import threading
 from pathlib import Path
 from unittest import mock
 
-from raft.core.ready import Ready
 from raft.driver import log_writer
 from raft.driver.log_writer import LogWriter
-from tests.raft.support.clock import SteppedClock
 from tests.raft.support.log_files import entries, open_log, segments, write_log
 
 
@@ -29,20 +27,3 @@ def test_compaction_removes_one_segment_for_each_hold_of_the_disk(tmp_path: Path
 
     assert counts == [1, 2]
     assert core.compacted_to.call_args_list == [mock.call(start) for start in starts[1:4]]
-
-
-def test_disk_counts_as_fast_after_a_fast_write_unless_it_has_stalled_lately() -> None:
-    clock, disk, core = SteppedClock(), mock.Mock(), mock.Mock(**{"ready.return_value": None})
-    writer = LogWriter(
-        threading.Lock(), core, disk, mock.Mock(), mock.Mock(), clock, on_durable=lambda _: ()
-    )
-
-    def is_fast_after(took_s: float) -> bool:
-        disk.append.side_effect = lambda *_: clock.skip(took_s)
-        writer.write_inline(Ready(None, tuple(entries(1, 1)), ()))
-        return writer.is_disk_fast
-
-    assert [*map(is_fast_after, (0.0005, 0.002, 0.0005))] == [True, False, True]
-    assert [*map(is_fast_after, (0.06, 0.0005))] == [False, False]
-    clock.skip(log_writer.STALL_PENALTY_S)
-    assert is_fast_after(0.0005)

@@ -25,11 +25,10 @@ from raft.core.messages import (
     VoteReply,
     VoteRequest,
 )
+from raft.core.ready import Ready
 from raft.core.replication_policy import DELAY_S
 from raft.driver.bootstrap import reconcile_log
 from raft.driver.inbox import _NOT_FOR_THE_CORE
-from raft.driver.log_writer import LogWriter
-from raft.transport.event_loop import EventLoop
 from raft.transport.links import PeerLink
 from tests.raft.support.keys import command
 from tests.raft.support.log_files import entry, open_log
@@ -195,80 +194,48 @@ def test_write_of_a_follower_when_it_is_committed_then_it_hears_that_before_the_
     assert "applied" in steps
 
 
-@pytest.mark.slow
-def test_log_of_a_follower_with_active_clients_is_written_by_the_loop_only_for_their_own_writes(
-    trio: Trio, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Otherwise their reads would wait for the disk whenever somebody writes at the leader."""
-    monkeypatch.setattr(LogWriter, "is_disk_fast", True)
+def test_log_is_written_only_by_its_thread(trio: Trio, monkeypatch: pytest.MonkeyPatch) -> None:
+    """So no client waits for a disk that its request does not need."""
     leader = trio.start().leader()
-    follower = trio.others(leader)[0]
     threads: set[str] = set()
-    append = follower.disk.append
 
-    def recording(state: HardState | None, entries: Sequence[Entry]) -> None:
-        if entries:
-            threads.add(threading.current_thread().name)
-        append(state, entries)
+    def recording(append: Callable[..., None], *args: object) -> None:
+        threads.add(threading.current_thread().name)
+        append(*args)
 
-    monkeypatch.setattr(EventLoop, "active_clients_count", 1)
-    trio.await_applied(leader.set("k", "1"))
-    monkeypatch.setattr(follower.disk, "append", recording)
+    for server in trio.servers:
+        monkeypatch.setattr(server.disk, "append", partial(recording, server.disk.append))
+    for server in (leader, *trio.others(leader)):
+        server.node.propose([command("SET", "k", "1")], forward_to_leader=True)
+        server.node.read_barrier(forward_to_leader=True)
 
-    for _ in range(20):
-        trio.await_applied(leader.set("k", "2"))
-    eventually(lambda: threads, "the follower has written some")
     assert threads == {"raft-log-writer"}
 
-    for _ in range(20):
-        follower.node.propose([command("SET", "k", "3")], forward_to_leader=True)
-    assert "raft-loop" in threads
 
-
-@pytest.mark.parametrize(
-    ("clients_count", "has_follower_reads", "is_disk_fast", "thread"),
-    [
-        (4, False, True, "raft-loop"),
-        (5, False, True, "raft-log-writer"),
-        (0, True, True, "raft-log-writer"),
-        (0, False, False, "raft-log-writer"),
-    ],
-)
-def test_log_of_a_leader_is_written_by_the_loop_only_if_nobody_else_would_wait(
-    trio: Trio,
-    monkeypatch: pytest.MonkeyPatch,
-    clients_count: int,
-    has_follower_reads: bool,
-    is_disk_fast: bool,
-    thread: str,
-) -> None:
-    monkeypatch.setattr(LogWriter, "is_disk_fast", is_disk_fast)
-    monkeypatch.setattr(EventLoop, "active_clients_count", clients_count)
-    leader = trio.start().leader()
-    core = leader.driver.core
-    eventually(lambda: not (core.is_writing or core.has_ready), "the log writer is idle")
-    threads: SimpleQueue[str] = SimpleQueue()
-    append = leader.disk.append
-
-    def recording(state: HardState | None, entries: Sequence[Entry]) -> None:
-        if entries:
-            threads.put(threading.current_thread().name)
-        append(state, entries)
-
-    monkeypatch.setattr(leader.disk, "append", recording)
-    if has_follower_reads:
-        trio.others(leader)[0].node.read_barrier(forward_to_leader=True)
-
-    leader.set("k", "1")
-
-    assert threads.get() == thread
-
-
-def test_leader_when_its_disk_hangs_under_the_loop_then_commits_with_the_followers(
+def test_read_when_nothing_is_to_be_written_then_the_followers_loop_answers_its_round(
     trio: Trio, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raft.driver.log_writer.FAST_WRITE_S", math.inf)
-    monkeypatch.setattr("raft.driver.log_writer.STALL_S", math.inf)
+    """Waking the log writer would cost every read a thread switch."""
+    leader = trio.start().leader()
+    submitted: list[Ready] = []
+
+    def recording(submit: Callable[[Ready], None], ready: Ready) -> None:
+        submitted.append(ready)
+        submit(ready)
+
+    for writer in (server.driver.writer for server in trio.servers):
+        monkeypatch.setattr(writer, "submit", partial(recording, writer.submit))
+    leader.set("k", "1")
+    for _ in range(5):
+        leader.node.read_barrier()
+
+    assert submitted
+    assert all(ready.entries or ready.hard_state for ready in submitted)
+
+
+def test_leader_when_its_disk_hangs_then_commits_with_the_followers(
+    trio: Trio, monkeypatch: pytest.MonkeyPatch
+) -> None:
     leader = trio.start().leader()
     core = leader.driver.core
     eventually(lambda: not (core.is_writing or core.has_ready), "the log writer is idle")
@@ -285,7 +252,7 @@ def test_leader_when_its_disk_hangs_under_the_loop_then_commits_with_the_followe
     try:
         index = leader.node.propose([command("SET", "k", "1")], forward_to_leader=True).last_index
 
-        assert hung_threads.get() == "raft-loop"
+        assert hung_threads.get() == "raft-log-writer"
         assert core.log.stable_index < index
     finally:
         is_repaired.set()

@@ -1,0 +1,26 @@
+"""The edits that switch the timing heuristics off still fit the source."""
+
+from __future__ import annotations
+
+import ast
+
+import pytest
+
+from benchmarks.harness.workload import LoadError
+from benchmarks.heuristics import HEURISTICS, ROOT, source_without
+
+
+@pytest.mark.parametrize("heuristic", HEURISTICS, ids=lambda each: each.name)
+def test_edit_gives_other_valid_code(heuristic):
+    original = ast.dump(ast.parse((ROOT / heuristic.path).read_text()))
+
+    edited = ast.dump(ast.parse(source_without(heuristic)))
+
+    assert (edited != original) == bool(heuristic.replacements)
+
+
+def test_edit_when_its_text_is_gone_then_nothing_is_measured():
+    outdated = HEURISTICS[0]._replace(replacements={"no such line": ""})
+
+    with pytest.raises(LoadError, match="update HEURISTICS"):
+        source_without(outdated)
