@@ -9,6 +9,7 @@ from __future__ import annotations
 import ast
 import re
 import sys
+from collections import Counter
 from collections.abc import Sequence
 from functools import cache
 from graphlib import TopologicalSorter
@@ -430,6 +431,19 @@ def test_no_name_has_a_retired_term() -> None:
         for term in re.sub(r"(?<=[a-z])(?=[A-Z])", "_", name).lower().split("_")
         if term in RETIRED
     ]
+
+
+@pytest.mark.slow
+def test_no_two_modules_define_a_size_limit_of_one_name() -> None:
+    """Limits that depend on each other are derived from one, as in ``raft/core/limits.py``."""
+    names = Counter(
+        name
+        for path in SOURCES
+        for name in re.findall(r"^([A-Z]\w*_BYTES_MAX)\b.* = ", path.read_text(), re.MULTILINE)
+    )
+
+    assert names
+    assert not [name for name, count in names.items() if count > 1]
 
 
 def test_tests_name_no_variable_in_the_retired_dialect() -> None:

@@ -26,13 +26,12 @@ from kvstore.commands import registry
 from kvstore.commands.text_protocol import LineScanner, split_line
 from kvstore.errors import BadRequestError, KVError
 from kvstore.protocol.inline import LINE_BYTES_MAX, HangUpError
+from kvstore.protocol.limits import UNAUTHENTICATED_BYTES_MAX
 from kvstore.protocol.parser import ParsedRequest, Parser
 from kvstore.protocol.replies import without_traceback
 from kvstore.protocol.resp import RequestScanner, scan_complete_requests
 
 ClientProtocol = Literal["resp", "lines"]
-
-UNAUTHENTICATED_BYTES_MAX: Final = 16 * 1024
 
 
 class RequestParser(Parser):

@@ -33,7 +33,7 @@ from kvstore.failover.commands import (
 from kvstore.failover.connection_state import ConnectionState
 from kvstore.failover.errors import UnresumableError, is_lost_reply
 from kvstore.failover.nodes import Cluster, IdleSession
-from kvstore.protocol.batch_limits import (
+from kvstore.protocol.limits import (
     SESSION_BATCH_ATTEMPTS_MAX,
     SESSION_BATCH_FULL_BYTES,
     SESSION_BATCH_REQUESTS_MAX,

@@ -26,7 +26,7 @@ from typing import Final
 from kvstore.failover.clock import now_s
 from kvstore.failover.commands import Request, may_block
 from kvstore.failover.session import Pop
-from kvstore.protocol.batch_limits import SESSION_BATCH_FULL_BYTES
+from kvstore.protocol.limits import SESSION_BATCH_FULL_BYTES, UNAUTHENTICATED_BYTES_MAX
 from kvstore.proxy.node_socket import limit_reads
 from kvstore.proxy.pops import Deliveries, requeue, unacknowledged_bytes
 from kvstore.proxy.reply_scanner import encode_error
@@ -37,7 +37,6 @@ from kvstore.proxy.upstream import Upstream
 
 INPUT_BYTES_MAX: Final = 128 * 1024  # that wait unparsed, unless it reads ahead
 READ_AHEAD_BYTES_MAX: Final = 128 * 1024 * 1024  # one client may take as much as it leaves free
-UNAUTHENTICATED_BYTES_MAX: Final = 16 * 1024  # of a request, as at a node
 STALL_S: Final = 60.0  # in mid-request or with a reply unread, as at a node
 LINGER_S: Final = 2.0  # for the last replies to be read, or the last requests to find a node
 _PROMPT_S: Final = 0.1  # a client that closes its side sooner has not timed out

@@ -5,7 +5,7 @@
         write must be in a batch, and WATCH answers ``OK token``.
     ONCE BATCH session batch count
         Has no reply; ``count`` ordinary requests follow, within the limits of
-        ``kvstore/protocol/batch_limits.py``.
+        ``kvstore/protocol/limits.py``.
         The session is a random number below 2^62. Batch numbers grow with the clock. The client
         reads all replies before its next batch.
     ONCE RESUME session batch attempt position count
@@ -44,14 +44,14 @@ from typing import Final, NamedTuple, Protocol
 
 from kvstore.commands import registry
 from kvstore.errors import BadRequestError, KVError, ProtocolError
-from kvstore.protocol.batch_limits import (
+from kvstore.protocol.batch_tag import IS_RESP3, PRECEDES_WRITE, BatchTag, TaggedArgv, tagged
+from kvstore.protocol.command_spec import CommandSpec
+from kvstore.protocol.fast_path import FastPathGets, FastPathSets
+from kvstore.protocol.limits import (
     SESSION_BATCH_ATTEMPTS_MAX,
     SESSION_BATCH_BYTES_MAX,
     SESSION_BATCH_REQUESTS_MAX,
 )
-from kvstore.protocol.batch_tag import IS_RESP3, PRECEDES_WRITE, BatchTag, TaggedArgv, tagged
-from kvstore.protocol.command_spec import CommandSpec
-from kvstore.protocol.fast_path import FastPathGets, FastPathSets
 from kvstore.protocol.parser import ParsedRequest
 from kvstore.protocol.replies import Argv
 from kvstore.state.batch_sessions import SESSION_ID_MAX

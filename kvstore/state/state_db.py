@@ -33,7 +33,7 @@ from contextlib import closing, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Final
 
-from kvstore.data.engine.dirty_rows import RowBatch
+from kvstore.data.engine.dirty_rows import RowSlice
 from kvstore.state import snapshots, state_schema
 from kvstore.state.memory_budget import CACHE_BYTES_MAX, release_freed_memory_to_os
 from kvstore.state.snapshots import SnapshotReader, SnapshotWriter, StateCopy
@@ -124,7 +124,7 @@ class StateDb:
             ).applied_index
 
     def save(
-        self, header: StateHeader, slices: Iterable[RowBatch], chunks: Iterable[bytes] = ()
+        self, header: StateHeader, slices: Iterable[RowSlice], chunks: Iterable[bytes] = ()
     ) -> None:
         """Save these rows, and all ``chunks`` of long commands, in one transaction.
 

@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Final
 from weakref import finalize
 
-from kvstore.data.engine.dirty_rows import RowBatch
+from kvstore.data.engine.dirty_rows import RowSlice
 from kvstore.data.engine.local_key_state import WatchedKeys
 from kvstore.data.engine.lru_lfu_tracking import KeyAccessTracker
 from kvstore.errors import StaleAdmissionError, from_raft
@@ -59,7 +59,7 @@ DIRTY_ROW_BYTES: Final = 100  # its place among the dirty rows, and its name if 
 # Entries are applied at this rate while a save holds too many old values. They never stop: writes
 # would time out.
 THROTTLED_BYTES_PER_S: Final = 2 << 20
-THROTTLE_S_MAX: Final = 0.5  # for one batch of entries
+THROTTLE_S_MAX: Final = 0.5  # for one call of ``apply``
 # A save yields to clients: after each step it pauses for this many times as long as that took. Steps
 # are measured in processor time, so they take longer when clients need the processor too.
 SAVE_STEP_S: Final = 0.002
@@ -122,7 +122,7 @@ class StoreMachine(StateMachine):
         self._unwatched: deque[WatchedKeys] = deque()  # until the lock is free
         self.save_bytes_max = sys.maxsize  # see ``memory_budget.save_bytes_max``
         self._flush: Flush | None = None  # of the save in progress
-        self._batch_saved = threading.Condition()  # notified when that save has freed old values
+        self._slice_saved = threading.Condition()  # notified when that save has freed old values
 
     # ---- By one thread at a time ----
 
@@ -191,22 +191,22 @@ class StoreMachine(StateMachine):
     def _save(self, store: KeyValueStore, header: StateHeader, flush: Flush) -> None:
         saved = False
         try:
-            self._file.save(header, self._batches(flush), flush.chunks)
+            self._file.save(header, self._paced_slices(flush), flush.chunks)
             saved = True
         finally:
             with self.lock:
                 store.end_flush(saved=saved)
                 self._flush = None
 
-    def _batches(self, flush: Flush) -> Iterator[RowBatch]:
+    def _paced_slices(self, flush: Flush) -> Iterator[RowSlice]:
         """Yield the rows of a save, with pauses while entries are being applied."""
         saved_count, index = 0, flush.applied_index
         began_s, cpu_s = self.clock.now_s(), self.clock.thread_cpu_s()
-        for batch in flush.slices(self.lock):
-            yield batch
-            with self._batch_saved:
-                self._batch_saved.notify()
-            saved_count += len(batch.rows) + len(batch.deleted)
+        for row_slice in flush.slices(self.lock):
+            yield row_slice
+            with self._slice_saved:
+                self._slice_saved.notify()
+            saved_count += len(row_slice.rows) + len(row_slice.deleted)
             if self.clock.thread_cpu_s() - cpu_s >= SAVE_STEP_S:
                 if self.store.applied_index > index and self._may_pause_save(saved_count):
                     index = self.store.applied_index
@@ -228,8 +228,8 @@ class StoreMachine(StateMachine):
     def throttle(self, entries: Sequence[Entry]) -> None:
         if self._is_save_behind:
             wait_s = sum(len(entry.data) for entry in entries) / THROTTLED_BYTES_PER_S
-            with self._batch_saved:
-                self._batch_saved.wait_for(
+            with self._slice_saved:
+                self._slice_saved.wait_for(
                     lambda: not self._is_save_behind, min(wait_s, THROTTLE_S_MAX)
                 )
 

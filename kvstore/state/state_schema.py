@@ -26,7 +26,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from kvstore.data.engine.databases import SYSTEM_TABLE, database_of
-from kvstore.data.engine.dirty_rows import KeyRow, RowBatch, SessionRow, Table
+from kvstore.data.engine.dirty_rows import KeyRow, RowSlice, SessionRow, Table
 from kvstore.state.replica_stream import SavedStream, StreamOffsetChecksum
 from kvstore.state.store import LEVEL_1, ClusterLevel, Flush, KeyValueStore
 from kvstore.state.system_keys import DATABASE_COUNT
@@ -534,7 +534,7 @@ def _with_progress(
     """Wrap the rows of each database, so that reading them calls ``progress``."""
     loaded = 0
 
-    def batches(rows: Iterator[KeyRow]) -> Iterator[Iterable[KeyRow]]:
+    def slices(rows: Iterator[KeyRow]) -> Iterator[Iterable[KeyRow]]:
         nonlocal loaded
         # No list of rows: their values may be long. ``compress`` counts them without Python code.
         for first in rows:
@@ -544,7 +544,7 @@ def _with_progress(
             progress(loaded, total)
 
     return {
-        number: rows if database_of(number) is None else chain.from_iterable(batches(iter(rows)))
+        number: rows if database_of(number) is None else chain.from_iterable(slices(iter(rows)))
         for number, rows in tables.items()
     }
 
@@ -597,10 +597,10 @@ def rows_between(
 
 
 def verify(connection: sqlite3.Connection, path: Path, advice: str) -> StateHeader:
-    """Raise StateDbError if ``load`` would, but hold only one batch of keys at a time.
+    """Raise StateDbError if ``load`` would, but hold only one slice of keys at a time.
 
-    Each batch is loaded into a store of its own. The state's hash is a sum over its rows, so the
-    batches' shares add up to it.
+    Each slice is loaded into a store of its own. The state's hash is a sum over its rows, so the
+    slices' shares add up to it.
     """
     check_format(connection, path, advice)
     header = read_header(connection, path, advice)
@@ -618,8 +618,8 @@ def verify(connection: sqlite3.Connection, path: Path, advice: str) -> StateHead
         base = {SYSTEM_TABLE: [row for row in system if row[0] == DATABASE_COUNT]}
         base_hash, key_count = load_store(base).state_hash, 0
         for number, rows in tables.items():
-            for batch in _verify_batches(rows):
-                store = load_store({**base, number: batch})
+            for part in _slices_to_verify(rows):
+                store = load_store({**base, number: part})
                 state_hash += store.state_hash - base_hash
                 key_count += len(store)
                 store.databases.clear()  # frees the keys now, not at the next garbage collection
@@ -627,22 +627,22 @@ def verify(connection: sqlite3.Connection, path: Path, advice: str) -> StateHead
     return header
 
 
-def _verify_batches(rows: Iterable[KeyRow]) -> Iterator[list[KeyRow]]:
-    batch: list[KeyRow] = []
+def _slices_to_verify(rows: Iterable[KeyRow]) -> Iterator[list[KeyRow]]:
+    part: list[KeyRow] = []
     size_bytes = 0
     for row in rows:
-        batch.append(row)
+        part.append(row)
         size_bytes += len(row[0]) + len(row[-1])
-        if len(batch) >= _VERIFY_ROWS_MAX or size_bytes >= _VERIFY_BYTES_MAX:
-            yield batch
-            batch, size_bytes = [], 0
-    yield batch
+        if len(part) >= _VERIFY_ROWS_MAX or size_bytes >= _VERIFY_BYTES_MAX:
+            yield part
+            part, size_bytes = [], 0
+    yield part
 
 
 # ---- Rows into the database --------------------------------------------------------------------
 
 
-def coalesce_slices(slices: Iterable[RowBatch]) -> Iterator[RowBatch]:
+def coalesce_slices(slices: Iterable[RowSlice]) -> Iterator[RowSlice]:
     """Merge ``slices`` into fewer and larger ones."""
     table, database, size_bytes = Table.KEY, 0, 0
     rows: list[KeyRow | SessionRow] = []
@@ -654,7 +654,7 @@ def coalesce_slices(slices: Iterable[RowBatch]) -> Iterator[RowBatch]:
             or len(rows) + len(gone) >= _SORT_ROWS
             or size_bytes >= _SORT_BYTES
         ):
-            yield RowBatch(table, rows, gone, database=database)
+            yield RowSlice(table, rows, gone, database=database)
             table, database, rows, gone = row_slice.table, row_slice.database, [], []
             size_bytes = 0
         if row_slice.clear:
@@ -663,7 +663,7 @@ def coalesce_slices(slices: Iterable[RowBatch]) -> Iterator[RowBatch]:
             rows += row_slice.rows
             gone += row_slice.deleted
             size_bytes += sum(map(len, map(itemgetter(-1), row_slice.rows)))
-    yield RowBatch(table, rows, gone, database=database)
+    yield RowSlice(table, rows, gone, database=database)
 
 
 class RowWriter:
@@ -675,13 +675,13 @@ class RowWriter:
         # So these updates at most double the work.
         self._credit_bytes = 0
 
-    def write(self, row_slice: RowBatch) -> None:
+    def write(self, row_slice: RowSlice) -> None:
         if row_slice.table == Table.KEY and has_change_table(self._connection):
             self._write_key_rows(row_slice)
         else:
             _write_without_change_table(self._connection, row_slice)
 
-    def _write_key_rows(self, row_slice: RowBatch) -> None:
+    def _write_key_rows(self, row_slice: RowSlice) -> None:
         connection = self._connection
         _, rows, deleted, clear, database = row_slice
         if clear:
@@ -703,10 +703,10 @@ class RowWriter:
         _append_changes(connection, database, rows, deleted)
 
 
-def _write_without_change_table(connection: sqlite3.Connection, row_slice: RowBatch) -> None:
+def _write_without_change_table(connection: sqlite3.Connection, row_slice: RowSlice) -> None:
     if row_slice.clear:
         connection.execute(f"DELETE FROM {row_slice.table}")
-    for rows in _statement_batches(sorted(row_slice.rows, key=itemgetter(0))):
+    for rows in _rows_by_statement(sorted(row_slice.rows, key=itemgetter(0))):
         connection.execute(_upsert(row_slice.table, len(rows)), list(chain.from_iterable(rows)))
     for start in range(0, len(row_slice.deleted), _STATEMENT_ROWS_MAX):
         gone = row_slice.deleted[start : start + _STATEMENT_ROWS_MAX]
@@ -720,7 +720,7 @@ def _append_changes(
     deleted: Sequence[bytes | int],
 ) -> None:
     removals: list[Any] = [(key, _TOMBSTONE, 0, b"") for key in deleted]
-    for changes in _statement_batches([*rows, *removals]):
+    for changes in _rows_by_statement([*rows, *removals]):
         values = [value for change in changes for value in (database, *change)]
         connection.execute(_insert_changes(len(changes)), values)
 
@@ -733,9 +733,9 @@ def _update_in_place(
 ) -> None:
     if change_count(connection):  # an older change would override the row
         _delete_keys(connection, "change", database, [*deleted, *(row[0] for row in rows)])
-    for batch in _statement_batches(sorted(rows, key=itemgetter(0))):
-        values = [value for row in batch for value in (database, *row)]
-        connection.execute(_upsert_keys(len(batch)), values)
+    for part in _rows_by_statement(sorted(rows, key=itemgetter(0))):
+        values = [value for row in part for value in (database, *row)]
+        connection.execute(_upsert_keys(len(part)), values)
     # Last, because sqlite reads a page before it reuses it in the transaction that freed it.
     _delete_keys(connection, "key", database, deleted)
 
@@ -745,14 +745,14 @@ def _delete_keys(
 ) -> None:
     """Delete with as few statements as possible: ``change`` has no index, so each reads all of it."""
     keys_max = connection.getlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER) - 1
-    for batch in _statement_batches([*zip(keys)], keys_max):
+    for part in _rows_by_statement([*zip(keys)], keys_max):
         connection.execute(
-            f"DELETE FROM {table} WHERE database = ? AND key IN ({', '.join('?' * len(batch))})",
-            (database, *chain.from_iterable(batch)),
+            f"DELETE FROM {table} WHERE database = ? AND key IN ({', '.join('?' * len(part))})",
+            (database, *chain.from_iterable(part)),
         )
 
 
-def _statement_batches(
+def _rows_by_statement(
     rows: Sequence[tuple[Any, ...]], rows_max: int = _STATEMENT_ROWS_MAX
 ) -> Iterator[Sequence[tuple[Any, ...]]]:
     """The rows in groups, one for each statement."""

@@ -41,7 +41,7 @@ from kvstore.commands.registry import keys_of, lookup
 from kvstore.data.engine.blocks import NO_LIMIT, Blocks, LongReadError
 from kvstore.data.engine.command_declaration import CommandFunction
 from kvstore.data.engine.databases import BLOCK_TABLE, SYSTEM_TABLE, Databases, database_of
-from kvstore.data.engine.dirty_rows import KeyRow, RowBatch, SessionRow, TableFlush
+from kvstore.data.engine.dirty_rows import KeyRow, RowSlice, SessionRow, TableFlush
 from kvstore.data.engine.execution_context import ExecutionContext, ExpiryTime
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.errors import (
@@ -194,11 +194,11 @@ class Flush:
 
     def slices(
         self, lock: AbstractContextManager[object], rows_max: int = FLUSH_ROWS_MAX
-    ) -> Iterator[RowBatch]:
+    ) -> Iterator[RowSlice]:
         """All rows, one table after the other. Takes each slice under ``lock``, the store lock."""
         for database in self.keys:
-            yield from database.batches(lock, rows_max)
-        yield from self.sessions.batches(lock, min(rows_max, FLUSH_SESSIONS_MAX))
+            yield from database.slices(lock, rows_max)
+        yield from self.sessions.slices(lock, min(rows_max, FLUSH_SESSIONS_MAX))
 
 
 class KeyValueStore(ReleasedMembers):

@@ -52,10 +52,10 @@ from kvstore.data.rdb.crc64 import crc64
 from kvstore.errors import KVError
 from kvstore.failover.errors import LinkError
 from kvstore.manager.ports import find_free_ports
-from kvstore.protocol.batch_limits import SESSION_BATCH_REQUESTS_MAX
 from kvstore.protocol.batch_tag import BatchTag
 from kvstore.protocol.fast_path import CRLF, parse_fast_path_sets
 from kvstore.protocol.inline import LINE_BYTES_MAX, HangUpError
+from kvstore.protocol.limits import SESSION_BATCH_REQUESTS_MAX
 from kvstore.protocol.parser import ParsedRequest
 from kvstore.protocol.replies import OK, Reply
 from kvstore.protocol.resp import RequestScanner, encode_reply, encode_request

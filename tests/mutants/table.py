@@ -1319,7 +1319,7 @@ MUTANTS: Final = (
         "sessions-not-saved",
         "the saved state lacks the clients' sessions",
         "kvstore/state/store.py",
-        "        yield from self.sessions.batches(lock, min(rows_max, FLUSH_SESSIONS_MAX))\n",
+        "        yield from self.sessions.slices(lock, min(rows_max, FLUSH_SESSIONS_MAX))\n",
         "",
         "tests/kvstore/state/test_state_db.py::test_load_when_states_were_saved_then_the_last_one_is_back",
         seed=2,

@@ -22,7 +22,7 @@ from typing import Any, ClassVar, Final
 from kvstore.client import KVStoreClient
 from kvstore.client.login import Login
 from kvstore.errors import KVError
-from kvstore.protocol.batch_limits import SESSION_BATCH_REQUESTS_MAX
+from kvstore.protocol.limits import SESSION_BATCH_REQUESTS_MAX
 from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import encode_request
 from tests.request_paths.nodes import PASSWORD, Nodes

@@ -35,8 +35,8 @@ class Table(StrEnum):
     SESSION = "session"
 
 
-class RowBatch(NamedTuple):
-    """A batch of a flush: rows to insert or replace, and keys to delete."""
+class RowSlice(NamedTuple):
+    """A slice of a flush: rows to insert or replace, and keys to delete."""
 
     table: Table
     rows: Sequence[KeyRow | SessionRow]
@@ -50,8 +50,8 @@ _K = TypeVar("_K", bound=bytes | int)
 
 # If more rows have changed since they were copied, it is cheaper to copy those in use again.
 COPIED_CHANGES_MAX: Final = 5000
-# A batch of a flush ends at this size: it keeps its values in memory, even if they are overwritten.
-BATCH_BYTES_MAX: Final = 1 << 20
+# A slice of a flush ends at this size: it keeps its values in memory, even if they are overwritten.
+SLICE_BYTES_MAX: Final = 1 << 20
 # A dropped value with more rows is kept for a flush without checking whether that needs any.
 _CHECKED_ROWS_MAX: Final = 256
 _COPY_OVERHEAD_BYTES: Final = 200  # of a copied row
@@ -320,13 +320,13 @@ class TableFlush(Generic[_K]):
             self._lost[number] = rows
             self.copied_bytes += size_bytes
 
-    def batches(self, lock: AbstractContextManager[object], rows_max: int) -> Iterator[RowBatch]:
-        """Yield all changes in batches. Each batch is read under ``lock``."""
+    def slices(self, lock: AbstractContextManager[object], rows_max: int) -> Iterator[RowSlice]:
+        """Yield all changes in slices. Each slice is read under ``lock``."""
         if self.clear:
-            yield RowBatch(self._table, (), (), clear=True, database=self._table_number)
+            yield RowSlice(self._table, (), (), clear=True, database=self._table_number)
         while True:
             with lock:
-                part = self._next_batch(rows_max)
+                part = self._next_slice(rows_max)
             if part is None:
                 # Without the lock, as this may free much memory.
                 self._lost.clear()
@@ -334,7 +334,7 @@ class TableFlush(Generic[_K]):
                 return
             yield part
 
-    def _next_batch(self, count: int) -> RowBatch | None:
+    def _next_slice(self, count: int) -> RowSlice | None:
         kept, read = self._preserved, self._row
         keys, handed_out = self.keys, self._handed_out
         rows, gone, size_bytes = [], [], 0
@@ -350,12 +350,12 @@ class TableFlush(Generic[_K]):
                 gone.append(key)
                 continue
             rows.append(row)
-            if (size_bytes := size_bytes + len(row[-1])) >= BATCH_BYTES_MAX:
+            if (size_bytes := size_bytes + len(row[-1])) >= SLICE_BYTES_MAX:
                 break
         if not rows and not gone:
             self._is_taken = True
             return None
-        return RowBatch(self._table, rows, gone, database=self._table_number)
+        return RowSlice(self._table, rows, gone, database=self._table_number)
 
 
 class _WholeTableFlush(TableFlush[bytes]):
@@ -376,13 +376,13 @@ class _WholeTableFlush(TableFlush[bytes]):
             self._copy_row(key)
             self._unlisted[number].append(key)
 
-    def _next_batch(self, count: int) -> RowBatch | None:
+    def _next_slice(self, count: int) -> RowSlice | None:
         shards = self.source.shards
-        while (batch := super()._next_batch(count)) is None and self._listed_count < len(shards):
+        while (part := super()._next_slice(count)) is None and self._listed_count < len(shards):
             number = self._listed_count
             self.keys = dict.fromkeys(chain(shards[number], self._unlisted.pop(number, ())))
             self._left, self._listed_count, self._is_taken = iter(self.keys), number + 1, False
-        return batch
+        return part
 
 
 def _copy_bytes(row: KeyRow | SessionRow | None) -> int:

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from benchmarks.blocks import new_store
 from kvstore.commands.request_parser import RequestParser
-from kvstore.data.engine.dirty_rows import RowBatch, ScriptWorkerRowTracker
+from kvstore.data.engine.dirty_rows import RowSlice, ScriptWorkerRowTracker
 from kvstore.data.engine.execution_context import ExpiredKeysError
 from kvstore.data.engine.local_key_state import WatchedKeys
 from kvstore.errors import KVError
@@ -138,8 +138,8 @@ class Node:
             ScriptWorkerRowTracker() if is_copied else None
         )
         self.watch = WatchedKeys()
-        self.saved: list[RowBatch] = []
-        self.flush: Iterator[RowBatch] = iter(())
+        self.saved: list[RowSlice] = []
+        self.flush: Iterator[RowSlice] = iter(())
 
     def apply(self, data: bytes, *, together: bool) -> list[Reply]:
         index = self.store.applied_index + 1

@@ -9,8 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.commands.request_parser import UNAUTHENTICATED_BYTES_MAX, RequestParser
+from kvstore.commands.request_parser import RequestParser
 from kvstore.errors import TooLargeError
+from kvstore.protocol.limits import UNAUTHENTICATED_BYTES_MAX
 from kvstore.protocol.resp import encode_request
 from kvstore.server.listener import TCPServer
 from tests.support.cluster import WAIT_TIMEOUT_S

@@ -9,7 +9,7 @@ from unittest import mock
 
 import pytest
 
-from kvstore.data.engine.dirty_rows import BATCH_BYTES_MAX
+from kvstore.data.engine.dirty_rows import SLICE_BYTES_MAX
 from kvstore.state import state_machine, state_schema
 from kvstore.state.entry_payload import encode_payload
 from kvstore.state.state_db import StateDb
@@ -96,7 +96,7 @@ def test_batches_of_a_save_when_values_are_large_have_few_rows(machine: StoreMac
 
     batches = coalesce_slices(machine.store.begin_flush().slices(LOCK))
 
-    assert max(len(batch.rows) for batch in batches) * 50_000 < 4 * BATCH_BYTES_MAX
+    assert max(len(batch.rows) for batch in batches) * 50_000 < 4 * SLICE_BYTES_MAX
 
 
 def test_applying_when_a_save_holds_too_many_old_values_is_throttled(
@@ -107,7 +107,7 @@ def test_applying_when_a_save_holds_too_many_old_values_is_throttled(
     save = machine.begin_save(Snapshot(machine.store.applied_index, 1, Membership(), 0))
     entries = [Entry(1, 1, EntryKind.COMMAND, bytes(state_machine.THROTTLED_BYTES_PER_S // 8))]
     wait = mock.Mock()
-    monkeypatch.setattr(machine._batch_saved, "wait_for", wait)
+    monkeypatch.setattr(machine._slice_saved, "wait_for", wait)
     assert not machine.is_busy(0)
 
     set_all(machine.store, 3, b"new")
@@ -149,7 +149,7 @@ def test_save_pauses_for_twice_as_long_as_it_works_while_it_is_ahead_of_the_writ
     machine.clock = Clock(lambda: step_s * len(steps), thread_cpu_s=lambda: 0.01 * len(steps))
 
     with mock.patch.object(state_machine, "time") as time:
-        for batch in machine._batches(store.begin_flush()):
+        for batch in machine._paced_slices(store.begin_flush()):
             if len(batch.rows) == FLUSH_ROWS_MAX:
                 steps.append(batch)
                 for number in range(writes_count):

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.data.engine.dirty_rows import RowBatch
+from kvstore.data.engine.dirty_rows import RowSlice
 from kvstore.state.state_db import StateDb
 from kvstore.state.state_machine import StoreMachine, restore_backup
 from kvstore.state.state_schema import StateHeader
@@ -138,7 +138,7 @@ def test_save_when_the_state_can_not_be_saved_then_the_log_stays_whole(
 ) -> None:
     """Entries are dropped from the log only when the saved state has them."""
 
-    def fail(header: StateHeader, slices: Iterator[RowBatch], parts: object) -> None:
+    def fail(header: StateHeader, slices: Iterator[RowSlice], parts: object) -> None:
         host.did.append("tried")
         raise OSError("no space")
 

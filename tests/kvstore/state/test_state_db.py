@@ -25,7 +25,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvstore.data.engine import dirty_rows, keyspace
-from kvstore.data.engine.dirty_rows import RowBatch, Table
+from kvstore.data.engine.dirty_rows import RowSlice, Table
 from kvstore.state import snapshots, state_db, state_schema
 from kvstore.state.snapshots import verify_backup
 from kvstore.state.state_db import StateDb
@@ -213,7 +213,7 @@ def test_save_when_given_any_history_keeps_the_state_at_the_begin_of_the_flush(
     def do(argv: list[bytes], stamp_ms: int) -> None:
         write(store, *_possible(argv, store.cluster_level.level), stamp_ms=stamp_ms)
 
-    def slices(is_to_fail: bool) -> Iterator[RowBatch]:
+    def slices(is_to_fail: bool) -> Iterator[RowSlice]:
         for part in store.begin_flush().slices(UNLOCKED, rows_max=1):
             yield part
             if is_to_fail and rng.random() < 0.3:
@@ -732,9 +732,9 @@ def test_save_when_the_rows_end_in_an_error_then_the_old_state_stays(
 ) -> None:
     """Half a flush is none."""
 
-    def broken_off() -> Iterator[RowBatch]:
+    def broken_off() -> Iterator[RowSlice]:
         for key in (b"half", b"more", b"most"):
-            yield RowBatch(Table.KEY, [(key, 9, 0, b"")], [b"a"])
+            yield RowSlice(Table.KEY, [(key, 9, 0, b"")], [b"a"])
         raise _BrokenOffError
 
     with open_db(tmp_path) as db:
@@ -763,14 +763,14 @@ def test_open_when_another_process_has_the_state_then_it_says_so(
 SAVING_PROGRAM = """
 import pathlib, random, sys
 import psutil
-from kvstore.data.engine.dirty_rows import RowBatch, Table
+from kvstore.data.engine.dirty_rows import RowSlice, Table
 from kvstore.state.state_db import StateDb
 from kvstore.state.state_schema import StateHeader
 
 file, process = StateDb(pathlib.Path(sys.argv[1]), fsync=False), psutil.Process()
 rows = [(b"%d" % n, 1, 0, bytes(200)) for n in random.Random(1).sample(range(100_000), 100_000)]
 before = process.memory_info().rss
-file.save(StateHeader(), [RowBatch(Table.KEY, rows, ())])
+file.save(StateHeader(), [RowSlice(Table.KEY, rows, ())])
 print(process.memory_info().rss - before)
 """
 
@@ -791,7 +791,7 @@ def test_save_gives_the_memory_that_it_took_back_to_the_system(tmp_path: Path) -
 
 LARGE_VALUES_PROGRAM = """
 import pathlib, sys
-from kvstore.data.engine.dirty_rows import RowBatch, Table
+from kvstore.data.engine.dirty_rows import RowSlice, Table
 from kvstore.state.state_db import StateDb
 from kvstore.state.state_schema import StateHeader
 from kvstore.state.store import ClusterLevel
@@ -804,8 +804,8 @@ header = StateHeader(cluster_level=ClusterLevel(4, "0.4.0", 0))
 for count in range(20, 60):  # each needs another statement
     value = bytes(1_000_000 // count)
     rows = [(b"%d %d" % (count, n), 1, 0, value) for n in range(count)]
-    file.save(header, [RowBatch(Table.KEY, rows, ())])
-file.save(header, [RowBatch(Table.KEY, [(b"%d" % n, 1, 0, value) for n in range(2000)], ())])
+    file.save(header, [RowSlice(Table.KEY, rows, ())])
+file.save(header, [RowSlice(Table.KEY, [(b"%d" % n, 1, 0, value) for n in range(2000)], ())])
 print(peak_kib() - before_kib)
 """
 

@@ -8,7 +8,7 @@ from contextlib import nullcontext
 
 import pytest
 
-from kvstore.data.engine.dirty_rows import KeyRow, RowBatch, Table
+from kvstore.data.engine.dirty_rows import KeyRow, RowSlice, Table
 from kvstore.state import sessions
 from kvstore.state.store import FLUSH_ROWS_MAX, HISTORY_ENTRIES, KeyValueStore
 from tests.support.states import NOW, state, write, write_lines
@@ -37,7 +37,7 @@ def store() -> KeyValueStore:
     return KeyValueStore()
 
 
-def flushed(store: KeyValueStore) -> list[RowBatch]:
+def flushed(store: KeyValueStore) -> list[RowSlice]:
     """All that a flush of its own hands out now."""
     slices = [*store.begin_flush().slices(UNLOCKED)]
     store.end_flush(saved=True)
@@ -64,11 +64,11 @@ def test_flush_hands_out_what_changed_since_the_last_one(store: KeyValueStore) -
     """A row that changed twice comes once, as it is now; one that went is named."""
     write_lines(store, "SET a 1", "SET b 2", "SET c 3")
     assert flushed(store) == [
-        RowBatch(Table.KEY, [(b"a", 1, 0, b"1"), (b"b", 2, 0, b"2"), (b"c", 3, 0, b"3")], [])
+        RowSlice(Table.KEY, [(b"a", 1, 0, b"1"), (b"b", 2, 0, b"2"), (b"c", 3, 0, b"3")], [])
     ]
     write_lines(store, "SET a 4", "PEXPIRE a 5000", "DEL b", "SET d 6", "DEL d")
 
-    assert flushed(store) == [RowBatch(Table.KEY, [(b"a", 5, NOW + 5000, b"4")], [b"b", b"d"])]
+    assert flushed(store) == [RowSlice(Table.KEY, [(b"a", 5, NOW + 5000, b"4")], [b"b", b"d"])]
     assert flushed(store) == []
 
 
@@ -102,8 +102,8 @@ def test_flush_when_rows_change_meanwhile_hands_out_the_old_ones(store: KeyValue
     write_lines(store, "SET a 5", "SET b 6", "SET b 7", "DEL b", "SET b 8", "SET c 9", "SET d 10")
 
     assert [*slices] == [
-        RowBatch(Table.KEY, [(b"b", 2, 0, b"2")], []),
-        RowBatch(Table.KEY, [], [b"c"]),
+        RowSlice(Table.KEY, [(b"b", 2, 0, b"2")], []),
+        RowSlice(Table.KEY, [], [b"c"]),
     ]
     store.end_flush(saved=True)
     (part,) = flushed(store)
@@ -128,7 +128,7 @@ def test_flush_when_it_was_not_saved_is_part_of_the_next(
     store.end_flush(saved=False)
 
     clear, part = flushed(store)
-    assert clear == RowBatch(Table.KEY, (), (), clear=True)
+    assert clear == RowSlice(Table.KEY, (), (), clear=True)
     assert sorted(part.rows) == [(b"a", 3, 0, b"3"), (b"b", 5, 0, b"5"), (b"c", 6, 0, b"6")]
 
 
@@ -138,12 +138,12 @@ def test_flush_hands_out_sessions_by_the_same_rules(store: KeyValueStore) -> Non
     rows = sorted(state(store)[4].values())
     slices = store.begin_flush().slices(UNLOCKED, rows_max=1)
     write_lines(store, "SESSION DO 2 1 1 DEL a", "SESSION CLOSE 1", "SET a 1", "FLUSHALL")
-    assert [*slices] == [RowBatch(Table.SESSION, [row], []) for row in rows]
+    assert [*slices] == [RowSlice(Table.SESSION, [row], []) for row in rows]
     store.end_flush(saved=False)
 
     clear, part = flushed(store)
-    assert clear == RowBatch(Table.KEY, (), (), clear=True)
-    assert part == RowBatch(Table.SESSION, list(state(store)[4].values()), [1])
+    assert clear == RowSlice(Table.KEY, (), (), clear=True)
+    assert part == RowSlice(Table.SESSION, list(state(store)[4].values()), [1])
     assert [row[0] for row in part.rows] == [2]
     assert part.rows != rows[1:]
     assert flushed(store) == []
@@ -160,7 +160,7 @@ def test_flush_when_all_is_handed_out_then_keeps_no_old_values(store: KeyValueSt
 
     assert flush.keys[1]._preserved == {}
     store.end_flush(saved=False)
-    assert flushed(store) == [RowBatch(Table.KEY, [(b"a", 3, 0, b"3"), (b"b", 4, 0, b"4")], [])]
+    assert flushed(store) == [RowSlice(Table.KEY, [(b"a", 3, 0, b"3"), (b"b", 4, 0, b"4")], [])]
 
 
 def test_flush_when_over_keeps_nothing(store: KeyValueStore) -> None:

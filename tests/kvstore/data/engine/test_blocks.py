@@ -254,7 +254,7 @@ def test_flush_has_the_blocks_as_of_its_start(seed: int) -> None:
         expected = {key: blocks.get(key) for key in blocks}
         found = dict(disk)
         flush = blocks.begin_flush()
-        for part in flush.batches(nullcontext(), rows_max=3):
+        for part in flush.slices(nullcontext(), rows_max=3):
             found.update((row[0], row) for row in part.rows)  # type: ignore[misc]
             for key in part.deleted:
                 found.pop(key, None)  # type: ignore[arg-type]

@@ -1,4 +1,4 @@
-"""The limits of ``ONCE BATCH``, which a node enforces and ``kvstore/failover/`` keeps to.
+"""The limits that a node enforces, and that ``kvstore.redis`` and ``kv-proxy`` keep to.
 
 They are part of the protocol: clients and nodes of different releases rely on them.
 """
@@ -7,6 +7,9 @@ from __future__ import annotations
 
 from typing import Final
 
+UNAUTHENTICATED_BYTES_MAX: Final = 16 * 1024  # of a request before the login
+
+# ``ONCE BATCH``: see kvstore/service/batch_session.py.
 SESSION_BATCH_REQUESTS_MAX: Final = 1000
 SESSION_BATCH_ATTEMPTS_MAX: Final = 999
 # A client ends a batch with the request that reaches this size.
