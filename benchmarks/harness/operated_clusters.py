@@ -31,6 +31,7 @@ from benchmarks.harness.workload import LoadError
 from cluster_manager import ClusterManager
 from kvstore.manager.node_client import query_node
 from kvstore.manager.ports import find_free_ports
+from raft.storage.large_files import freed_in_steps
 
 OPERATION_S_MAX: Final = 900.0
 POLL_S: Final = 0.2
@@ -178,7 +179,8 @@ class OperatedKV(OperatedCluster):
         """A node that finds no backup makes one, unless it has made one since its start."""
         folder = self.directory / "backups"
         for path in folder.glob("*.backup"):
-            path.unlink()
+            with freed_in_steps(path):  # as a node does: in one step, it holds up the log's syncs
+                path.unlink()
         await_true(lambda: [*folder.glob("*.backup")], "a scheduled backup")
 
     def wipe_secondary(self) -> None:
