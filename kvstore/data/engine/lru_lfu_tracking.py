@@ -39,7 +39,7 @@ FINGERPRINTS_MIN: Final = 100_000
 FLUSHED_KEYS_PER_S: Final = 10_000
 FLUSH_INTERVAL_MS: Final = 500  # the minimum: each flush wakes all nodes
 UNFLUSHED_BYTES_MAX: Final = 32 << 20
-# Of a dropped generation. Archiving so many takes some 10 ms, and is faster than accesses come.
+# Of a dropped generation. Archiving so many takes 25 ms or so, and is faster than accesses come.
 RETIRED_PER_FLUSH_MAX: Final = 20_000
 _OVERHEAD_BYTES: Final = 100  # of a pending key
 _FINGERPRINT_BYTES: Final = 80
