@@ -181,6 +181,7 @@ class RaftNode:
         """After a fatal error: stop replying, and save nothing. Does not block; call ``stop`` next."""
         with self._lock:
             self.driver.applier.abort_locked()
+            self.driver.writer.abort()
             self.loop.on_iteration = self.driver.run_iteration_after_failure
         for link in self._stop_work("the node has failed"):
             link.stop()
@@ -190,7 +191,6 @@ class RaftNode:
         with self._lock:
             driver.stopping = True
             driver.tracker.close(why)
-            driver.writer.stop_locked()
             driver.applier.stop_locked()
             driver.leader_changed.notify_all()
             return list(driver.links.values())
@@ -199,6 +199,7 @@ class RaftNode:
         """Save the state and stop all threads. Pending writes fail with OutcomeUnknownError."""
         links = self._stop_work("the node is stopping")
         self._listener.close()  # and with it the loop, after one more iteration
+        self.driver.writer.stop()  # after the loop has submitted its last Ready
         for link in links:
             link.close()
         self.driver.snapshotter.stop()

@@ -55,11 +55,11 @@ class LogWriter:
         self._disk = disk
         self._disk_health = disk_health
         self._on_durable = on_durable
-        self._stopping = False
+        self._is_stopping = self._is_aborted = False
         self._has_recent_writes = False  # since the last disk space check
         self.write_durations = LatencyHistogram()  # including the syncs
         self._latency_trace = latency_trace
-        # None only wakes the thread, to check whether to stop.
+        # None ends the thread.
         self._queue: SimpleQueue[Ready | None] = SimpleQueue()
         # Held by the thread that changes the log on disk. It takes and waits for nothing else
         # meanwhile.
@@ -71,7 +71,7 @@ class LogWriter:
         """Write queued Readys and check the free disk space, until stopped."""
         next_check_s = 0.0
         ready: Ready | None = None
-        while not self._stopping:
+        while not self._is_aborted:
             if ready is None:
                 timeout_s = (
                     SPACE_CHECK_INTERVAL_S
@@ -79,7 +79,8 @@ class LogWriter:
                     else IDLE_SPACE_CHECK_INTERVAL_S
                 )
                 with suppress(Empty):
-                    ready = self._queue.get(timeout=timeout_s)
+                    if (ready := self._queue.get(timeout=timeout_s)) is None:
+                        return
             if ready is not None:
                 ready = self._write(ready)
             if self._clock.now_s() >= next_check_s:
@@ -90,7 +91,7 @@ class LogWriter:
     def _write(self, ready: Ready) -> Ready | None:
         """Write ``ready`` until the disk takes it, and send its messages. Returns the next Ready."""
         while not self._try_write(ready):
-            if self._stopping:
+            if self._is_stopping:
                 return None
             time.sleep(RETRY_S)
         with self._lock:
@@ -156,7 +157,16 @@ class LogWriter:
         with self._lock:
             self._core.compacted_to(first_index)
 
-    def stop_locked(self) -> None:
-        """Make ``run`` return."""
-        self._stopping = True
+    def stop(self) -> None:
+        """Make ``run`` return once the submitted Ready and those that follow it are written.
+
+        The node may have applied their entries. A log that ends before the saved state would be
+        reset at the next start, and its entries would miss the archive.
+        """
+        self._is_stopping = True
         self._queue.put(None)
+
+    def abort(self) -> None:
+        """Make ``run`` return after the write in progress."""
+        self._is_aborted = True
+        self.stop()

@@ -75,6 +75,7 @@ def test_wait_when_a_node_is_dead_then_it_is_not_counted_for_a_client_without_wr
     for node_id in trio.others(dead):
         with trio.resp(node_id) as client:
             trio.eventually(lambda: client.ask("WAIT", "2", "10") == 1, "one replica is left")
+            assert client.ask("WAITAOF", "1", "1", "0") == [1, 1]
             assert client.ask("WAITAOF", "1", "2", "10") == [1, 1]
 
 
@@ -91,8 +92,10 @@ def test_waitaof_when_a_node_comes_back_without_fsync_then_it_is_not_counted_any
         trio.heal()
         client.ask("SET", "k", "v")
         assert client.ask("WAIT", "2", "0") == 2
+        assert client.ask("WAITAOF", "1", "1", "0") == [1, 1]
         assert client.ask("WAITAOF", "1", "2", "10") == [1, 1]
     with trio.resp(changed) as client:
+        assert client.ask("WAITAOF", "0", "2", "0") == [0, 2]
         assert client.ask("WAITAOF", "1", "2", "10") == [0, 2]
     trio.kill(changed)
 

@@ -259,6 +259,34 @@ def test_leader_when_its_disk_hangs_then_commits_with_the_followers(
     eventually(lambda: core.log.stable_index >= index, "the leader has written it")
 
 
+def test_stop_when_entries_are_applied_but_unwritten_then_the_log_gets_them(
+    trio: Trio, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise the next start would reset the log, whose entries would miss the archive."""
+    leader = trio.start().leader()
+    follower = trio.others(leader)[0]
+    trio.await_applied(leader.set("k", "0"))
+    is_stopping = threading.Event()
+    append, stop = follower.disk.append, follower.driver.writer.stop
+
+    def held(*args: object) -> None:
+        is_stopping.wait()
+        append(*args)
+
+    monkeypatch.setattr(follower.disk, "append", held)
+    monkeypatch.setattr(follower.driver.writer, "stop", lambda: (stop(), is_stopping.set()))
+    try:
+        for value in "12":  # the second waits behind the first
+            trio.await_applied(index := leader.set("k", value))
+        assert follower.disk.last_index < index
+
+        follower.stop()
+    finally:
+        is_stopping.set()
+
+    assert follower.disk.last_index >= index
+
+
 # ---- States: what is old, repeated or not saved ------------------------------------------------
 
 

@@ -21,6 +21,7 @@ from raft.core.errors import RaftError
 from raft.core.membership import Identity, Member, MemberId, Membership, new_id
 from raft.core.messages import Message
 from raft.core.state_machine import StateMachine
+from raft.driver.bootstrap import reconcile_log
 from raft.driver.driver import Driver
 from raft.driver.inbox import Inbox
 from raft.node import RaftNode
@@ -113,11 +114,15 @@ class BaseServer(ABC):
         identity = Identity(self.trio.cluster_id, self.member.member_id, self.member.node_id)
         if self.disk.identity is None:
             self.disk.save_identity(identity)
+        machine = self.load_machine(directory)
+        if reconcile_log(self.disk, machine.position):
+            self.disk.close()
+            self.disk = ReplicationLog(directory)
         self.node = RaftNode(
             self.config,
             identity,
             self.disk,
-            self.load_machine(directory),
+            machine,
             FilteringListener(self),
             address=(self.member.host, self.member.peer_port),
             boot_id=self.boot_id,
