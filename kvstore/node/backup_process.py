@@ -3,8 +3,8 @@
 Copying, hashing and verifying take about ten seconds of processor for a million keys. At the node's
 own priority, that would take the processor from clients wherever it is short.
 
-Rule: the node saves nothing while the child reads ``state.db``. The child closes its stdout when it
-has a copy, so that saves need not wait for the rest.
+Rule: the node saves nothing while the child reads ``state.db``. The child says when it has a
+copy, so that saves need not wait for the rest. A node that stops kills it.
 
 Thread ``backups`` starts the child, and waits for it.
 """
@@ -12,10 +12,14 @@ Thread ``backups`` starts the child, and waits for it.
 from __future__ import annotations
 
 import os
+import selectors
 import subprocess
 import sys
+import threading
+from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, closing
 from pathlib import Path
+from typing import Final
 
 from kvstore.state.background_process import in_background, start_module
 from kvstore.state.snapshots import SnapshotReader, StateCopy, verify_backup
@@ -24,9 +28,14 @@ from raft.core.errors import StateError
 from raft.storage.disk import write_new_file
 from raft.storage.large_files import await_freed
 
+_POLL_S: Final = 0.1
+_HAS_COPY: Final = b"\0"  # in the child's output
 
-def back_up_in_child(path: Path, pause_saves: AbstractContextManager[StateCopy]) -> None:
-    """Write the saved state to ``path``, sync it, and verify it.
+
+def back_up_in_child(
+    path: Path, pause_saves: AbstractContextManager[StateCopy], stopping: threading.Event
+) -> None:
+    """Write the saved state to ``path``, sync it, and verify it. Gives up once ``stopping`` is set.
 
     Raises StateError with the child's reason, or OSError if it can't be started.
     """
@@ -34,16 +43,33 @@ def back_up_in_child(path: Path, pause_saves: AbstractContextManager[StateCopy])
         with pause_saves as copy:
             paths = (str(each.absolute()) for each in (path, copy.source, copy.target))
             args = *paths, str(copy.cache_bytes), str(os.getpid())
-            child = start_module(__name__, args, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
-            stack.enter_context(child)
-            assert child.stdout is not None
-            child.stdout.read()
-        _, output = child.communicate()
+            child = start_module(__name__, args, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
+            pieces = _read_output(stack.enter_context(child), stopping)
+            output = b""
+            while _HAS_COPY not in output and (piece := next(pieces, b"")):
+                output += piece
+        output += b"".join(pieces)
     if child.returncode < 0:
         raise StateError(f"the process that writes {path} was killed by signal {-child.returncode}")
     if child.returncode:
         # The last line is the message of ``main``, or the exception of a traceback.
-        raise StateError(output.decode(errors="replace").strip().rpartition("\n")[2])
+        text = output.replace(_HAS_COPY, b"").decode(errors="replace")
+        raise StateError(text.strip().rpartition("\n")[2])
+
+
+def _read_output(child: subprocess.Popen[bytes], stopping: threading.Event) -> Iterator[bytes]:
+    """Yield the child's output until it has exited, and kill it once ``stopping`` is set."""
+    assert child.stdout is not None
+    with selectors.DefaultSelector() as selector:
+        selector.register(child.stdout, selectors.EVENT_READ)
+        while not stopping.is_set():
+            if not selector.select(_POLL_S):
+                continue
+            if not (piece := os.read(child.stdout.fileno(), 4096)):
+                return
+            yield piece
+    child.kill()
+    child.wait()
 
 
 # ---- The child process ----
@@ -52,7 +78,7 @@ def back_up_in_child(path: Path, pause_saves: AbstractContextManager[StateCopy])
 def _back_up(path: Path, copy: StateCopy) -> None:
     keep_temporary_files_in(copy.source.parent)
     header, fd = copy.write()
-    os.dup2(sys.stderr.fileno(), sys.stdout.fileno())  # closes the pipe
+    os.write(sys.stdout.fileno(), _HAS_COPY)
     with closing(SnapshotReader(header, fd)) as reader:
         write_new_file(path, reader.chunks())
     try:

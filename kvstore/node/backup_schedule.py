@@ -201,7 +201,7 @@ class BackupSchedule:
         draft = directory / f"kv-{member_id}.partial"
         self._service.node.save_state()
         try:
-            back_up_in_child(draft, self._service.machine.pause_saves())
+            back_up_in_child(draft, self._service.machine.pause_saves(), self._stopping)
             draft.replace(path)
             sync_directory(directory)
         finally:

@@ -47,6 +47,7 @@ def in_background(node_pid: int) -> Iterator[None]:
         if os.getppid() != node_pid:
             sys.exit("the node has exited")
 
+    check_parent()  # before it creates files in the directory of a node that may have restarted
     os.nice(_NICENESS)
     signal.signal(signal.SIGALRM, check_parent)
     signal.setitimer(signal.ITIMER_REAL, _PARENT_CHECK_S, _PARENT_CHECK_S)

@@ -110,6 +110,8 @@ class KeyAccessTracker:
         fingerprint = crc32(key, database)
         self._recent.forget(fingerprint)
         self._older.forget(fingerprint)
+        if (dropped := self._dropped) is not None:
+            dropped.forget(fingerprint)
         if (archive := self._archive) is not None:
             archive.forget(fingerprint)
         for keys in (self._pending.get(database), self._closed.get(database)):

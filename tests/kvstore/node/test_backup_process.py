@@ -1,9 +1,12 @@
-"""A backup is verified in batches of keys, and a node leaves a scheduled one to a child process."""
+"""A backup is verified in slices of keys, and a node leaves a scheduled one to a child process."""
 
 from __future__ import annotations
 
 import os
+import signal
 import sqlite3
+import subprocess
+import threading
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -15,6 +18,7 @@ import pytest
 from kvstore.data.engine.dirty_rows import KeyRow
 from kvstore.node.backup_process import back_up_in_child
 from kvstore.state import state_schema
+from kvstore.state.background_process import start_module
 from kvstore.state.snapshots import StateCopy, verify_backup
 from kvstore.state.state_schema import StateDbError
 from kvstore.state.store import KeyValueStore
@@ -39,7 +43,7 @@ def store(tmp_path: Path) -> KeyValueStore:
     return store
 
 
-def test_verify_loads_one_batch_of_rows_at_a_time(
+def test_verify_loads_one_slice_of_rows_at_a_time(
     store: KeyValueStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     counts, load = [], KeyValueStore.load
@@ -96,7 +100,7 @@ def test_child_makes_the_same_backup_and_the_nodes_work_does_not_grow_with_the_k
             on_step = Mock(return_value=0)
             db._connection.set_progress_handler(on_step, 10)
             with patch.object(os, "pread", wraps=os.pread) as read:
-                back_up_in_child(path, db.pause_saves())
+                back_up_in_child(path, db.pause_saves(), threading.Event())
             db._connection.set_progress_handler(None, 0)
             steps.append(on_step.call_count)
 
@@ -115,7 +119,7 @@ def test_child_when_saves_resume_then_it_no_longer_needs_the_state(
             yield copy
         copy.source.write_bytes(b"")
 
-    back_up_in_child(tmp_path / "made", pause_saves())
+    back_up_in_child(tmp_path / "made", pause_saves(), threading.Event())
 
     assert verify_backup(tmp_path / "made") == header_of(store)
     assert {path.name for path in tmp_path.iterdir()} == {"state.db", "backup", "made"}
@@ -127,7 +131,28 @@ def test_child_when_the_folder_is_missing_or_a_row_is_wrong_then_the_node_gets_t
 ) -> None:
     with open_db(tmp_path) as db:
         with pytest.raises(StateError, match="No such file or directory"):
-            back_up_in_child(tmp_path / "missing" / "made", db.pause_saves())
+            back_up_in_child(tmp_path / "missing" / "made", db.pause_saves(), threading.Event())
         db._connection.execute("UPDATE key SET version = version + 1 WHERE database = 3")
         with pytest.raises(StateError, match=r"its check failed: .*hash"):
-            back_up_in_child(tmp_path / "made", db.pause_saves())
+            back_up_in_child(tmp_path / "made", db.pause_saves(), threading.Event())
+
+
+def test_child_when_the_node_stops_then_it_is_killed_and_saves_resume(
+    store: KeyValueStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The last save must not wait for a child that gets no processor."""
+    stopping = threading.Event()
+
+    def start_frozen(*args: Any, **named: Any) -> subprocess.Popen[bytes]:
+        child = start_module(*args, **named)
+        child.send_signal(signal.SIGSTOP)
+        stopping.set()
+        return child
+
+    monkeypatch.setattr("kvstore.node.backup_process.start_module", start_frozen)
+    with open_db(tmp_path) as db:
+        with pytest.raises(StateError, match="killed by signal 9"):
+            back_up_in_child(tmp_path / "made", db.pause_saves(), stopping)
+        flush(store, db)
+
+    assert {path.name for path in tmp_path.iterdir()} == {"state.db", "backup"}

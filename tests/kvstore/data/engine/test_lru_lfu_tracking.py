@@ -406,6 +406,18 @@ def test_eviction_when_it_begins_after_many_accesses_then_archives_them_in_steps
     assert sorted(chain(*parts)) == [*range(count)]
 
 
+def test_count_of_a_deleted_key_when_its_generation_awaits_the_archive_then_is_forgotten() -> None:
+    node = Node(counts=True)
+    node.uses.has_archive, node.uses._dropped = True, AccessGeneration()
+    node.uses._dropped.update({crc32(b"deleted", 0): 9, crc32(b"kept", 0): 9})
+
+    node.uses.forget_count(0, b"deleted")
+    node.uses.flush(node.now_ms, node.revision, 100)
+
+    ranks = [node.uses.eviction_rank(0, key, 0, node.now_ms) for key in (b"deleted", b"kept")]
+    assert ranks == [0, 9]
+
+
 def test_generation_when_it_grows_then_a_dict_copies_only_its_share() -> None:
     generation = AccessGeneration()
     generation.update({crc32(b"session:%d" % number): 1 for number in range(100 * SHARDS)})
