@@ -107,7 +107,8 @@ def test_import_loads_no_server_code():
 
     ours = {name for name in modules if name.startswith(("kvstore", "raft"))}
     client = ("kvstore.redis", "kvstore.failover")
-    assert {name for name in ours if not name.startswith(client)} == {"kvstore", "kvstore.startup"}
+    shared = {"kvstore", "kvstore.startup", "kvstore.protocol", "kvstore.protocol.limits"}
+    assert {name for name in ours if not name.startswith(client)} == shared
 
 
 @pytest.mark.slow

@@ -50,7 +50,7 @@ def test_error_that_a_script_passes_on_then_the_server_learns_that() -> None:
 
 def test_calls_when_they_are_long_then_are_left_out(monkeypatch: pytest.MonkeyPatch) -> None:
     """MONITOR and the eviction of keys may not make a script fail, or fill the memory."""
-    for limit in ("KEYS_BYTES_MAX", "ARGV_BYTES_MAX"):
+    for limit in ("OBSERVED_KEYS_BYTES_MAX", "ARGV_BYTES_MAX"):
         monkeypatch.setattr(call_observer, limit, 300)
     notes = CallRecorder()
     notes.begin_batch(wants_argv=True)
