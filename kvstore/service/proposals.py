@@ -21,9 +21,9 @@ from kvstore.state.entry_payload import (
     IN_DATABASE,
     NO_ENVELOPE,
     Write,
-    batch_tagged_sets,
     encode_set_commands,
     merge_fast_path_sets,
+    merge_tagged_sets,
     pack_into_entries,
     split_envelope,
 )
@@ -232,7 +232,7 @@ class Proposer:
             payloads.append(encode_set_commands(now_ms, group, (), acl_revision, user))
             sets_bytes += len(group.data)
             store.cache_decoded_sets(group)
-        for group, runs in batch_tagged_sets(tagged_sets) if tagged_sets else ():
+        for group, runs in merge_tagged_sets(tagged_sets) if tagged_sets else ():
             payloads.append(encode_set_commands(now_ms, group, runs, acl_revision, user))
             sets_bytes += len(group.data)
             store.cache_decoded_sets(group)

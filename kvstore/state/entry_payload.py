@@ -267,7 +267,7 @@ def merge_fast_path_sets(groups: Sequence[FastPathSets]) -> Iterator[FastPathSet
         yield FastPathSets.concat(groups[begin:])
 
 
-def batch_tagged_sets(
+def merge_tagged_sets(
     groups: Sequence[tuple[BatchTag, FastPathSets]],
 ) -> Iterator[tuple[FastPathSets, TaggedRuns]]:
     """Like ``merge_fast_path_sets``, for the batches of sessions, each with its first tag."""

@@ -105,9 +105,7 @@ from kvstore.state.system_keys import (
     SystemKeyspace,
 )
 from kvstore.state.transactions import decode_exec
-from kvstore.state.unacked_pops import (
-    UnackedPopTable,
-)
+from kvstore.state.unacked_pops import UnackedPopTable
 from kvstore.version import (
     ACL_REVISION_LEVEL,
     ATOMIC_REFUSALS_LEVEL,

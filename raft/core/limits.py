@@ -9,8 +9,8 @@ from typing import Final
 
 # ---- One step of the event loop, during which it serves nobody else ------------------------------
 
-# A step yields after this long, and waits no longer for the state machine's lock. If one that can't
-# yield lasts longer, another thread takes over the loop.
+# A step yields after this long, and waits no longer for the state machine's lock. If applying an
+# entry lasts longer, another thread takes over the loop.
 STEP_S_MAX: Final = 0.05
 SLOW_STEP_S: Final = 2 * STEP_S_MAX  # is logged, as etcd logs an apply that takes as long
 

@@ -231,7 +231,7 @@ class ReplicationLog:
         after the log's last.
 
         Raises RecoverableDiskError: the same entries may be appended again, and are then rewritten
-        from its beginning. Any other OSError is fatal to the node: only a restart finds out what is
+        from the first. Any other OSError is fatal to the node: only a restart finds out what is
         on the disk.
         """
         if hard_state is None and not entries:

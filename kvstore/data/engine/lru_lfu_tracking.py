@@ -16,8 +16,8 @@ keys in use are known, unless many others come and go.
 Rule 4: under ``--max-memory`` a generation also ends at its share of ``bytes_max``. If the policy
 evicts by access, the generation that is dropped goes into an archive, which only eviction reads
 (``kvstore/data/engine/access_archive.py``).
-Rule 5: no step grows with a generation. One that is dropped is archived and freed over many calls
-of ``flush``. Until an entry's turn has come, eviction does not see it.
+Rule 5: a dropped generation is archived and freed over many calls of ``flush``. Until an entry's
+turn has come, eviction does not see it. If the next generation ends first, one call does the rest.
 """
 
 from __future__ import annotations

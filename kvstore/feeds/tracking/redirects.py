@@ -35,7 +35,7 @@ from raft.node import RaftNode
 log = logging.getLogger(__name__)
 
 HEARTBEAT_S: Final = 0.2  # the minimum interval
-STEP_S_MAX: Final = 1.0  # a longer gap between heartbeats means that this node was suspended
+HEARTBEAT_GAP_S_MAX: Final = 1.0  # a longer one means that this node was suspended
 
 # The app message types.
 _INVALIDATE: Final = b"DROP"
@@ -161,7 +161,7 @@ class Redirects:
         if passed_s < HEARTBEAT_S:
             return
         self._last_cron_s += passed_s
-        self._now_s += min(passed_s, STEP_S_MAX)
+        self._now_s += min(passed_s, HEARTBEAT_GAP_S_MAX)
         # As long as a node may take to notice that it has no primary (docs/adr/0025).
         since_s = self._now_s - 2 * self._node.config.election_timeout_max_s
         me, ended = self._node.identity.member_id.encode(), list[bytes]()
@@ -247,8 +247,8 @@ class Redirects:
         keys = [each for each in invalidations if each is not None]
         text = encode_argvs(0, keys) if len(keys) == len(invalidations) else b""
         outgoing.count += 1
+        text = text if len(text) <= APPEND_BYTES_MAX else b""  # a larger one becomes a full flush
         # If the message is lost, the other node soon notices the gap.
-        text = text if len(text) <= APPEND_BYTES_MAX else b""
         self._send(outgoing.member_id, _INVALIDATE, outgoing.name, b"%d" % outgoing.count, text)
 
     def send_missed_flush(self, target: RedirectTarget) -> None:
