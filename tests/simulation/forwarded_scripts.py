@@ -11,6 +11,7 @@ Rule 1: a token is in the list once if its client got a position, never after a 
 read, and at most once if the outcome is unknown.
 Rule 2: each request ends once, unless its server crashes.
 Rule 3: app messages are lost, repeated and late like all others, and some come again much later.
+Rule 4: once the faults have ended, scripts write again.
 """
 
 from __future__ import annotations
@@ -304,9 +305,10 @@ class ScriptHistory(History):
         for _ in range(LEADER_CHANGES):
             self.run_until(self.now + self.rng.uniform(5, 25))
             self.faults.change_leader()
-        self._are_stopped = True
         self._calm_down()
         self._await_leader(max(0, self.last_arrival - self.now))
+        self._await_write()
+        self._are_stopped = True
         self._await_calls()
         self.run_until(self.now + REPLAY_TICKS_MAX)
         self._settle()
@@ -335,6 +337,14 @@ class ScriptHistory(History):
         self.run_until(self._stalls_until + timeout_ticks)
         self._await_calls()
         self._settle()
+
+    def _await_write(self) -> None:
+        before = self.counts["scripts: written"]
+
+        def has_written() -> bool:
+            return self.counts["scripts: written"] > before
+
+        self._wait(REST_TIMEOUTS, has_written, "no script writes", 2 * WAIT_S_MAX / TICK_S)
 
     def _await_calls(self) -> None:
         def have_ended() -> bool:
