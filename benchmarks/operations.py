@@ -21,6 +21,7 @@ import resource
 import selectors
 import shutil
 import socket
+import statistics
 import sys
 import threading
 import time
@@ -134,8 +135,16 @@ def _memory_growth(servers: Sequence[psutil.Process], figures: dict[str, float])
 
 
 def steady(run: Run) -> None:
-    with run.measured("steady", grows=False):
-        time.sleep(run.steady_s)
+    """The data keeps its size, so memory must level off: the row has its median in each quarter."""
+    with run.measured("steady", grows=False) as figures:
+        servers = run.cluster.servers()
+        for quarter in range(1, 5):
+            sizes, end_s = [], time.monotonic() + run.steady_s / 4
+            while time.monotonic() < end_s:
+                time.sleep(MEMORY_POLL_S)
+                sizes.append(max(map(memory_bytes, servers)))
+            figures[f"quarter_{quarter}_mib"] = size_mib = statistics.median(sizes) / 2**20
+            print_progress(f"quarter {quarter} of the steady load: {size_mib:.0f} MiB")
 
 
 def backup(run: Run) -> None:
