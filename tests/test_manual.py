@@ -8,7 +8,7 @@ from typing import Final
 
 import pytest
 
-from kvstore.cli.manual import pages, search, show_manual
+from kvstore.cli.manual import pages, search, sections, show_manual
 from kvstore.text import manual_links
 from tests.support.program import ROOT, sources
 
@@ -144,10 +144,30 @@ def test_search_for_a_common_question_shows_its_answer_first(question: str, answ
         ("jobs are running twice", "delivered twice"),
         ("replica is lagging behind", "`lag` in"),
         ("keys are disappearing", "evicted_keys"),
+        ("cluster is slow", "They name a likely cause"),
+        ("node is gone for good", "kv-cluster remove"),
+        ("upgrade from 0.8.0", "deploy HEAD"),
+        ("two of three nodes down", "Start the missing nodes"),
+        ("someone ran flushall", "restore --at 10:32"),
     ],
 )
 def test_search_in_the_words_of_an_incident_shows_its_answer_first(question: str, answer: str):
     assert answer in search(question, list(pages()))[0].with_subsections
+
+
+def test_heading_that_each_release_repeats_shows_the_newest_and_is_not_suggested_again(capsys):
+    show_manual(["changelog", "upgrading"])
+
+    shown = capsys.readouterr().out
+    assert next(s for s in sections("changelog") if s.heading == "Upgrading").text[:200] in shown
+    assert "manual changelog upgrading\n" not in shown
+
+
+def test_anchors_of_former_headings_are_not_shown(capsys):
+    show_manual(["troubleshooting"])
+
+    assert "<a id=" in pages()["troubleshooting"].read_text()
+    assert "<a id=" not in capsys.readouterr().out
 
 
 def test_search_for_sessions_shows_both_kinds(capsys):

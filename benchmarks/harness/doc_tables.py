@@ -409,7 +409,7 @@ def _format_duration(time_s: float) -> str:
 COMPARED: Final = {
     "KV Store, `kv-proxy`": {"system": "KV Store", "kind": "kv-proxy"},
     "Redis with Sentinel": {"system": "Redis with Sentinel", "kind": "sentinel"},
-    "KV Store, the same clients": {"system": "KV Store", "kind": "sentinel"},
+    "KV Store, by Sentinel": {"system": "KV Store", "kind": "sentinel"},
     "KV Store, `kvstore.redis`": {"system": "KV Store", "kind": "kvstore.redis"},
 }
 OTHER_CLIENTS: Final = {

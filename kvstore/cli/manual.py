@@ -30,6 +30,7 @@ _ROOT: Final = Path(MANUAL_ROOT)
 _SECONDARY: Final = re.compile(
     r"changelog|adr/|deploy/(?!readme)|file_m|impl|archit|testing_g|raft_t|bench"
 )
+_ANCHOR: Final = re.compile(r'<a id="[\w-]+"></a>\n*')  # for links to a former heading
 _FOR_USERS: Final = "Test your application"  # a section of such a page
 _SECONDARY_WEIGHT: Final = 0.3
 _TROUBLESHOOTING_WEIGHT: Final = 1.3  # most searches come during an incident
@@ -82,10 +83,11 @@ def show_manual(arguments: Sequence[str]) -> None:
             f"pages: {CLUSTER} manual"
         )
     shown = _best_of_each_meaning(found, query)
-    others = [section for section in found if section not in shown][:OTHER_SECTIONS_MAX]
+    commands = dict.fromkeys(map(_command_for, found))  # releases repeat their headings
+    others = [each for each in commands if each not in map(_command_for, shown)]
     lines = ["\n\n".join(f"From the page {s.page}:\n\n{s.with_subsections}" for s in shown)]
     if others:
-        lines += ["", "See also:", *(f"  {_command_for(section)}" for section in others)]
+        lines += ["", "See also:", *(f"  {each}" for each in others[:OTHER_SECTIONS_MAX])]
     _page_through("\n".join(lines))
 
 
@@ -134,6 +136,7 @@ def _command_for(section: Section) -> str:
 
 def _page_through(text: str) -> None:
     """Show the text in the pager if it is longer than the terminal, else print it."""
+    text = _ANCHOR.sub("", text)
     if sys.stdout.isatty() and text.count("\n") >= shutil.get_terminal_size().lines:
         pydoc.pager(text)
     else:
@@ -161,12 +164,13 @@ def search(query: str, page_names: Sequence[str]) -> list[Section]:
     """The sections that have words of the query or their synonyms, the best first.
 
     A heading that is the query comes first, and ADRs come last. The others are ranked by BM25, with
-    more weight for a word in the heading and for sections that have all words.
+    more weight for a word in the heading, above all a short one, and for sections that have all words.
     """
     query_tokens, terms = tokens(query), query_terms(query)
     candidates = [section for page in page_names for section in sections(page)]
     # A link's address repeats the heading of another section, which is the better answer.
     texts = {each: Counter(stems(re.sub(r"\]\(\S+?\)", "", each.text))) for each in candidates}
+    headings = {each: query_terms(each.heading).keys() for each in candidates}
     mean_length = sum(text.total() for text in texts.values()) / len(texts)
     rarity = {
         stem: math.log(1 + len(texts) / (1 + sum(stem in text for text in texts.values())))
@@ -176,7 +180,8 @@ def search(query: str, page_names: Sequence[str]) -> list[Section]:
     def score(section: Section, stem: str) -> float:
         count = texts[section][stem]
         saturation = 0.6 + 0.6 * texts[section].total() / mean_length
-        in_heading = _HEADING_WEIGHT * (stem in stems(section.heading))
+        heading = headings[section]
+        in_heading = _HEADING_WEIGHT * (stem in heading) / (0.85 + 0.05 * len(heading))
         return rarity[stem] * (count / (count + saturation) + in_heading)
 
     def rank(section: Section) -> tuple[bool, bool, float]:
@@ -185,11 +190,11 @@ def search(query: str, page_names: Sequence[str]) -> list[Section]:
             for typed, synonyms in terms.items()
         ]
         is_named = tokens(section.heading) == query_tokens
-        return (
-            is_named and (len(page_names) == 1 or not _is_secondary(section)),
-            not section.page.startswith("adr/"),
-            sum(scores) * sum(map(bool, scores)) * _page_weight(section),
-        )
+        is_named &= len(page_names) == 1 or not _is_secondary(section)
+        points = sum(scores) * sum(map(bool, scores)) * _page_weight(section)
+        # Of a page's equal headings the first stays first: in the CHANGELOG, the newest release's.
+        is_tied = is_named and len(page_names) == 1
+        return is_named, not section.page.startswith("adr/"), 0 if is_tied else points
 
     matching = (section for section in candidates if rarity.keys() & texts[section].keys())
     return sorted(matching, key=rank, reverse=True)

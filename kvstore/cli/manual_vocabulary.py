@@ -8,10 +8,11 @@ from typing import Final
 
 _STOPWORDS: Final = frozenset(
     """a after all am an and any are as at be been by can could did do does for from get getting got
-    has have how i if in into is it its many me much my of on or our s should so some somebody
-    someone still t that the there this to too use very was we were what when which who will with
-    won would you""".split()  # noqa: SIM905
+    has have how i if in into is it its many me much my of on or our ran s should so some somebody
+    someone still t that the there this to too use very was we were what when which who why will
+    with won would you""".split()  # noqa: SIM905
 )
+_VERSION: Final = re.compile(r"(?<![\d.])\d+\.\d+\.\d+(?!\.?\d)")
 # What the manual calls it, and what people type. Commas separate words and phrases.
 _SYNONYMS: Final = {
     "backup": "snapshot",
@@ -21,7 +22,7 @@ _SYNONYMS: Final = {
     "clients": "connections",
     "copy": "clone, duplicate",
     "corrupt": "broken, checksum, damaged, malformed",
-    "dead": "crash, die, died, down, offline, unreachable",
+    "dead": "crash, die, died, down, for good, offline, unreachable",
     "delete": "clear, drop, purge, remove, wipe",
     "disk": "ssd, storage, volume",
     "durability": "persistence, replication",
@@ -42,29 +43,29 @@ _SYNONYMS: Final = {
     "overloaded": "cpu, high load",
     "password": "auth, authentication, credentials, login",
     "pattern": "matching, prefix, wildcard",
+    "point-in-time": "accident, accidentally, flushall, mistake, oops, undo",
     "primary": "leader, master",
     "pub": "pubsub",
-    "quorum": "majority, most nodes, two nodes, two servers",
+    "quorum": "majority, most nodes, two nodes, two of three nodes, two servers",
     "secondary": "follower, replica, slave",
     "settings": "config, configuration, flags",
     "sizing": "scaling",
-    "slow": "latency, sluggish",
+    "slow": "latency, sluggish, spike",
     "status page": "dashboard, web page",
     "task": "job",
     "tls": "encryption, https, ssl",
     "twice": "double, duplicate",
-    "undo": "accident, accidentally, mistake, oops",
     "users": "acl, permissions",
-    "why": "cause, spike",
 }
 
 
 def query_terms(query: str) -> dict[str, set[str]]:
     """The stem of each word that counts, with the stems of its synonyms.
 
-    Each word of a phrase gets the phrase's synonyms. Stopwords count only if there is nothing else.
+    Each word of a phrase gets the phrase's synonyms. Stopwords and a release's number count only if
+    there is nothing else.
     """
-    words = tokens(query)
+    words = tokens(_VERSION.sub("", query)) or tokens(query)
     terms: dict[str, set[str]] = {_stem(word): set() for word in set(words) - _STOPWORDS or words}
     padded_query = f" {' '.join(stems(query))} "
     for synonym, phrases in _SYNONYMS.items():
