@@ -603,15 +603,12 @@ class Leadership:
 
     @property
     def failures_tolerated(self) -> int:
-        """How many voters may fail, with a majority left that can take part in a commit now."""
+        """How many voters may fail, with a majority left that can take part in a commit now.
+
+        A witness is no majority alone, so one full voter that keeps up is always among those left.
+        """
         serving = filter(self._can_acknowledge, self.active_members)
-        tolerated = sum(map(self.membership.is_voter, serving)) - self.membership.quorum
-        if self.membership.witness_id is not None:
-            # One full voter must remain that has everything, or can get it from the witness's log.
-            # The leader does not know how far back that reaches.
-            whole = [each for each in self.full_voters if self.is_keeping_up(each)]
-            tolerated = min(tolerated, len(whole))
-        return max(0, tolerated)
+        return max(0, sum(map(self.membership.is_voter, serving)) - self.membership.quorum)
 
     def _can_acknowledge(self, member_id: MemberId) -> bool:
         if member_id == self._member_id:

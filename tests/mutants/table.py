@@ -360,8 +360,8 @@ MUTANTS: Final = (
         "failure-tolerated-without-data",
         "a full voter that needs a state counts as a reserve",
         "raft/core/leadership.py",
-        "            tolerated = min(tolerated, len(whole))\n",
-        "",
+        "        return self.is_keeping_up(member_id) and not (",
+        "        return not (",
         "tests/raft/core/test_witness.py::test_no_failure_is_tolerated_while_the_other_full_voter_needs_a_state",
     ),
     Mutant(
