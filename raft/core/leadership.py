@@ -116,10 +116,11 @@ class Progress:
         # When it last answered, in ticks of this server.
         self.heard_ticks = now_ticks
         # For learners, see raft/core/learners.py: where the present round of catching up ends, when it
-        # began, and since when this follower gets the log.
+        # began, and since when this follower gets the log: after its first snapshot, if it needs one.
         self.catch_up_index = next_index - 1
         self.catch_up_since_ticks = now_ticks
         self.followed_since_ticks = now_ticks
+        self.has_installed_snapshot = False
         self._inflight: deque[tuple[int, int]] = deque()  # last index and bytes of each append
         self._inflight_bytes = 0
 
@@ -521,6 +522,9 @@ class Leadership:
         if index is not None:
             assert index <= self.log.commit_index
             progress.record_match(index, self.round)
+            if not progress.has_installed_snapshot:
+                progress.has_installed_snapshot = True
+                progress.followed_since_ticks = self.now_ticks
         if progress.state is ProgressState.SNAPSHOT:
             last = self.log.last_index if index is None else progress.match_index
             self._probe_from(progress, last + 1)

@@ -7,7 +7,8 @@ entries that the log held when the round began; meanwhile the log grows, and the
 with what was added. A round that takes less than an election timeout shows that the learner is
 close enough, and it becomes a voter.
 
-A learner that is unreachable for too long, or never catches up, is dropped from the membership.
+A learner that is unreachable for too long, or never catches up, is dropped from the membership. Its
+first snapshot may take any time, as that depends on the size of the state. Further ones count.
 
 The leader asks ``next_learner_change`` at every tick at which the membership may change. No I/O.
 """

@@ -123,7 +123,9 @@ class _OutgoingTransfer:
     snapshot_id: int
     began_s: float
     sent_s: float
-    heard_s: float  # when the follower last answered
+    # Since the follower last answered. Its silence is counted in these, not by the clock: a follower
+    # that installs speaks only when asked, and nobody asks while state-flusher copies or saves.
+    resends_count: int = 0
     offset: int = 0  # the follower has everything before this
 
 
@@ -164,7 +166,7 @@ class Snapshotter:
         self._lock = threading.Lock()
         self._due = threading.Condition(self._lock)
         self._term = 0  # of this node's leadership; 0: it does not lead
-        self._wanted: set[MemberId] = set()  # followers that need a snapshot
+        self._wanted: set[MemberId] = set()  # followers whose transfer has not begun
         self._begun_s: dict[MemberId, float] = {}  # when they were last sent one
         self._outgoing: dict[MemberId, _OutgoingTransfer] = {}
         self._finished: list[_OutgoingTransfer] = []  # whose files are to be closed
@@ -269,7 +271,7 @@ class Snapshotter:
             outgoing = self._outgoing.get(reply.sender)
             if outgoing is None or outgoing.snapshot_id != reply.snapshot_id:
                 return
-            outgoing.heard_s = self._clock.now_s()
+            outgoing.resends_count = 0
             index = None
             if reply.outcome is SnapshotOutcome.INSTALLED:
                 # Record it before the transfer ends, so that _compact_log keeps the following
@@ -389,7 +391,6 @@ class Snapshotter:
                     self._due.wait(POLL_S)
                 over, self._finished = self._finished, []
                 wanted = self._startable_transfers_locked()
-                self._wanted.difference_update(wanted)
             for outgoing in over:
                 outgoing.reader.close()
             self._install_received()
@@ -501,8 +502,9 @@ class Snapshotter:
     def _begin_sending(self, member_id: MemberId) -> None:
         with self._lock:
             term = self._term
-        if not term:
-            return
+            if not term:
+                self._wanted.discard(member_id)
+                return
         now_s = self._clock.now_s()
         try:
             position = self._host.position_for(member_id, self._saved_index)
@@ -515,11 +517,11 @@ class Snapshotter:
             log.error("a snapshot can't be sent to=%s: %s", member_id, error)
             with self._lock:
                 self._begun_s[member_id] = now_s
-                if self._term == term:
-                    self._wanted.add(member_id)
             return
-        outgoing = _OutgoingTransfer(member_id, reader, secrets.randbits(63), now_s, now_s, now_s)
+        outgoing = _OutgoingTransfer(member_id, reader, secrets.randbits(63), now_s, now_s)
         with self._lock:
+            if self._term == term:
+                self._wanted.discard(member_id)
             if self._term != term or member_id in self._outgoing:
                 self._finished.append(outgoing)
                 return
@@ -533,15 +535,17 @@ class Snapshotter:
     def _check_transfer_timeouts(self) -> None:
         now_s = self._clock.now_s()
         with self._lock:
-            outgoing = list(self._outgoing.values())
-            silent = [o.member_id for o in outgoing if o.heard_s < now_s - TRANSFER_TIMEOUT_S]
-            late = [o.member_id for o in outgoing if o.sent_s < now_s - RESEND_S]
+            late = [o for o in self._outgoing.values() if o.sent_s < now_s - RESEND_S]
+            for outgoing in late:
+                outgoing.sent_s = now_s
+                outgoing.resends_count += 1
+            silent = [o.member_id for o in late if o.resends_count * RESEND_S > TRANSFER_TIMEOUT_S]
             self._finished += [self._outgoing.pop(member_id) for member_id in silent]
         for member_id in silent:
             log.warning("snapshot transfer timed out: no reply from member=%s", member_id)
             self._host.snapshot_ended(member_id, None)
-        for member_id in late:
-            self.resend(member_id)
+        for outgoing in late:
+            self.resend(outgoing.member_id)
 
     def _install_received(self) -> None:
         with self._lock:

@@ -239,6 +239,46 @@ def test_learner_that_is_heard_of_but_does_not_catch_up_is_dropped_in_the_end() 
     assert "learner d is dropped: it can't catch up" in notice
 
 
+CATCH_UP_TICKS = 200
+
+
+def send_long_snapshot(core: RaftCore) -> None:
+    """The learner d installs a snapshot, which takes longer than it has to catch up."""
+    core.leadership.progress["d"].become_snapshot()
+    core.leadership.snapshot_started("d")
+    for _ in range(CATCH_UP_TICKS + 1):
+        core.step(SnapshotReply("d", "a", core.term, 1, 9, SnapshotOutcome.MORE))
+        tick_heard(core, 1, "b", "c")
+    core.leadership.snapshot_ended("d", 1)
+    tick_heard(core, 1, "b", "c")
+
+
+def leader_after_long_snapshot() -> RaftCore:
+    core = lead(server(config=replace(CONFIG, catch_up_ticks_max=CATCH_UP_TICKS)))
+    put_member(core, member("d", voter=False))
+    flush(core)
+    acknowledge(core, "b", "c")
+    send_long_snapshot(core)
+    return core
+
+
+def test_learner_whose_first_snapshot_takes_long_is_promoted() -> None:
+    core = leader_after_long_snapshot()
+
+    tick_heard(core, 3, "b", "c", "d")
+
+    assert core.membership.is_voter("d")
+
+
+def test_learner_that_needs_one_long_snapshot_after_the_other_is_dropped() -> None:
+    core = leader_after_long_snapshot()
+    assert core.membership.get("d") is not None
+
+    send_long_snapshot(core)
+
+    assert core.membership.get("d") is None
+
+
 def test_learner_is_not_dropped_while_another_change_is_in_progress() -> None:
     """One change at a time (thesis 4.1)."""
     core = leader_with_silent_learner(member("d", voter=False))

@@ -53,6 +53,27 @@ def test_sending_when_the_disk_has_no_space_for_the_copy_then_it_is_tried_again(
     thread.join()
 
 
+def test_follower_has_progress_while_its_copy_is_made(
+    kept: SnapshotterHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """That takes minutes for a large state. Without progress, the status calls it down."""
+    seen, open_snapshot = [], kept.machine.open_snapshot
+
+    def open_and_stop() -> SnapshotReader:
+        seen.append(kept.snapshotter.progress())
+        kept.snapshotter.stop()
+        return open_snapshot()
+
+    monkeypatch.setattr(kept.machine, "open_snapshot", open_and_stop)
+    kept.snapshotter.set_leader_term(1)
+    kept.snapshotter.request_snapshot("follower", 0)
+
+    kept.snapshotter.run()
+
+    assert seen == [{"follower": 0.0}]
+    assert kept.host.posted and not kept.snapshotter._wanted
+
+
 def test_sending_when_the_follower_is_silent_for_long_then_it_is_given_up(
     kept: SnapshotterHarness,
 ) -> None:
@@ -61,13 +82,36 @@ def test_sending_when_the_follower_is_silent_for_long_then_it_is_given_up(
     kept.snapshotter._begin_sending("follower")
     assert kept.snapshotter.progress()
 
-    kept.snapshotter._check_transfer_timeouts()
-    assert kept.host.ended == []
-    kept.clock.advance(snapshots.TRANSFER_TIMEOUT_S + 1)
-    kept.snapshotter._check_transfer_timeouts()
+    for _ in range(round(snapshots.TRANSFER_TIMEOUT_S / snapshots.RESEND_S) + 1):
+        assert kept.host.ended == []
+        kept.clock.advance(snapshots.RESEND_S + 0.01)
+        kept.snapshotter._check_transfer_timeouts()
 
     assert kept.host.ended == [("follower", None)]
     assert not kept.snapshotter.progress()
+
+
+@pytest.mark.parametrize("copied_for", ["follower", "another"])
+def test_sending_when_a_copy_takes_longer_than_the_timeout_then_it_goes_on(
+    kept: SnapshotterHarness, monkeypatch: pytest.MonkeyPatch, copied_for: str
+) -> None:
+    """Otherwise no full sync of so large a state could ever succeed."""
+    open_snapshot = kept.machine.open_snapshot
+
+    def open_slowly() -> SnapshotReader:
+        kept.clock.advance(2 * snapshots.TRANSFER_TIMEOUT_S)
+        return open_snapshot()
+
+    kept.snapshotter.set_leader_term(1)
+    if copied_for != "follower":
+        kept.snapshotter._begin_sending("follower")
+    monkeypatch.setattr(kept.machine, "open_snapshot", open_slowly)
+
+    kept.snapshotter._begin_sending(copied_for)
+    kept.snapshotter._check_transfer_timeouts()
+
+    assert kept.host.ended == []
+    assert "follower" in kept.snapshotter.progress()
 
 
 def test_sending_when_the_leadership_ends_then_it_is_over(kept: SnapshotterHarness) -> None:
