@@ -7,12 +7,20 @@ form.
 
 from __future__ import annotations
 
+import socket
 import ssl
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO, Final
 
-from kvstore.manager.node_client import REPLY_BYTES_MAX, connect_node, parse_reply
+from kvstore.manager.node_client import (
+    REPLY_BYTES_MAX,
+    RefusedError,
+    connect_node,
+    parse_reply,
+    query_node,
+)
 from kvstore.progress_reports import ManagerError, Report, pluralize
 from kvstore.settings.address import Address
 from kvstore.state.log_replay import apply_log
@@ -22,8 +30,10 @@ from kvstore.text.manual_links import cluster_command
 from raft.core.errors import NewerProgramNeededError
 from raft.storage.disk import create_owner_only_file, sync, sync_directory
 
-# A node copies its state before it sends the first byte, which takes a second for a million keys.
 IDLE_TIMEOUT_S: Final = 60.0
+# A node copies its state before it sends the first byte, which takes seconds for each million keys.
+# While it answers other requests, it gets this many idle timeouts for that.
+COPY_TIMEOUTS_MAX: Final = 30
 COPY_BYTES: Final = 1024**2
 
 
@@ -86,7 +96,8 @@ def _download(source: Address, state: Path, log: Path | None, progress: Report) 
         connection.makefile("rb") as stream,
     ):
         connection.sendall(b"BACKUP WHOLE\n" if log else b"BACKUP\n")
-        size = parse_reply(stream.readline(REPLY_BYTES_MAX)).get("bytes")
+        first_byte = _await_first_byte(connection, source, progress)
+        size = parse_reply(first_byte + stream.readline(REPLY_BYTES_MAX)).get("bytes")
         while length := _read_length(stream):
             while length:
                 length -= file.write(_read_exactly(stream, min(length, COPY_BYTES)))
@@ -98,6 +109,17 @@ def _download(source: Address, state: Path, log: Path | None, progress: Report) 
                 for chunk in _read_chunks(stream):
                     log_file.write(len(chunk).to_bytes(4, "big") + chunk)
                 log_file.write(bytes(4))
+
+
+def _await_first_byte(connection: socket.socket, source: Address, progress: Report) -> bytes:
+    """Wait until the node has copied its state. Raises OSError if it hangs, or takes too long."""
+    for _ in range(COPY_TIMEOUTS_MAX):
+        with suppress(TimeoutError):
+            return connection.recv(1)
+        with suppress(RefusedError):  # that is an answer too
+            query_node(source, "STATUS")
+        progress(f"{source} is still copying its state")
+    raise TimeoutError(f"{source} has not finished the copy of its state. Check its disk")
 
 
 def _read_chunks(stream: BinaryIO) -> Iterator[bytes]:

@@ -1,0 +1,70 @@
+"""``kv-cluster backup`` waits while a node copies a large state, but not for one that hangs."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Iterator
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from kvstore.manager import backups
+from kvstore.manager.backups import receive_backup
+from kvstore.progress_reports import ManagerError
+from kvstore.settings.address import Address
+from tests.support.states import open_db, snapshot
+
+SOURCE = Address("127.0.0.1", 1)  # never connected to
+
+
+@pytest.fixture
+def node(monkeypatch: pytest.MonkeyPatch) -> Iterator[socket.socket]:
+    """The node's end of the connection. Each wait for it times out at once."""
+    ours, theirs = socket.socketpair()
+    ours.settimeout(0.001)
+    monkeypatch.setattr(backups, "connect_node", lambda *_: ours)
+    with ours, theirs:
+        yield theirs
+
+
+def test_node_that_copies_for_several_timeouts_is_waited_for(
+    node: socket.socket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with open_db(tmp_path) as db:
+        state = snapshot(db)
+    lines: list[str] = []
+
+    def answer_status(*_: object) -> None:
+        if len(lines) == 3:
+            node.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4 * len(state))
+            node.sendall(b'{"status": "OK"}\n' + len(state).to_bytes(4, "big") + state + bytes(4))
+
+    monkeypatch.setattr(backups, "query_node", answer_status)
+
+    receive_backup(SOURCE, tmp_path / "backup", lines.append, whole=False)
+
+    assert (tmp_path / "backup").read_bytes() == state
+    assert lines.count(f"{SOURCE} is still copying its state") == 4
+
+
+@pytest.mark.parametrize(
+    ("status", "queries_count", "why"),
+    [(TimeoutError("timed out"), 1, "timed out"), (None, backups.COPY_TIMEOUTS_MAX, "its disk")],
+    ids=["the node hangs", "its disk hangs"],
+)
+def test_node_that_never_sends_is_given_up(
+    node: socket.socket,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    status: Exception | None,
+    queries_count: int,
+    why: str,
+) -> None:
+    monkeypatch.setattr(backups, "query_node", query := Mock(side_effect=status))
+
+    with pytest.raises(ManagerError, match=f"no backup was made: .*{why}"):
+        receive_backup(SOURCE, tmp_path / "backup", print, whole=False)
+
+    assert query.call_count == queries_count
+    assert not [*tmp_path.iterdir()]
