@@ -3,21 +3,35 @@
 from __future__ import annotations
 
 import secrets
+import socket
+from collections import deque
+from contextlib import ExitStack, suppress
+from typing import Final
 
 from raft.transport.sockets import PortTakenError, listen
 
+# Below 32,768: from there on Linux gives ports to outgoing connections.
+_BLOCKS: Final = range(10_000, 19_900, 10)
+_RESERVATIONS_MAX: Final = 16
+_reservations: Final[deque[ExitStack]] = deque()
+
 
 def find_free_ports(count: int) -> list[int]:
-    """``count`` consecutive ports of this host that are free now."""
+    """``count`` consecutive ports of this host that are free now, and that no other test takes.
+
+    A port looks free until its node listens. So its block is reserved by the UDP port of the same
+    number, as KV Store's clusters do, whose tests run at the same time.
+    """
     for _ in range(1000):
-        # Below 32,768: from there on Linux gives ports to outgoing connections, and one of those
-        # could take a port before its node listens.
-        first = 10_000 + secrets.randbelow(20_000)
+        first = secrets.choice(_BLOCKS)
         ports = list(range(first, first + count))
-        try:
+        with suppress(OSError, PortTakenError), ExitStack() as stack:
+            for port in ports[:: _BLOCKS.step]:
+                stack.enter_context(socket.socket(type=socket.SOCK_DGRAM)).bind(("127.0.0.1", port))
             for port in ports:
                 listen("127.0.0.1", port).close()
-        except PortTakenError:
-            continue
-        return ports
+            _reservations.append(stack.pop_all())
+            if len(_reservations) > _RESERVATIONS_MAX:
+                _reservations.popleft().close()
+            return ports
     raise AssertionError(f"no {count} free ports in a row were found")
