@@ -11,12 +11,13 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
 _NICENESS: Final = 10
 _PARENT_CHECK_S: Final = 1.0  # how often a child checks whether its node still runs
+_AUTOGROUP: Final = Path("/proc/self/autogroup")
 _ROOT: Final = Path(__file__).resolve().parents[2]
 
 
@@ -48,7 +49,7 @@ def in_background(node_pid: int) -> Iterator[None]:
             sys.exit("the node has exited")
 
     check_parent()  # before it creates files in the directory of a node that may have restarted
-    os.nice(_NICENESS)
+    _lower_priority()
     signal.signal(signal.SIGALRM, check_parent)
     signal.setitimer(signal.ITIMER_REAL, _PARENT_CHECK_S, _PARENT_CHECK_S)
     try:
@@ -56,3 +57,16 @@ def in_background(node_pid: int) -> Iterator[None]:
     finally:
         # During interpreter shutdown, the signal would kill the process.
         signal.setitimer(signal.ITIMER_REAL, 0)
+
+
+def _lower_priority() -> None:
+    """Lower this process' priority against all others, also those of other sessions.
+
+    With autogroups (sched(7)), Linux gives each session an equal share, and a nice value counts only
+    within one. Each node of ``kv-cluster`` has its own session, so this process needs one too.
+    """
+    os.nice(_NICENESS)
+    if os.access(_AUTOGROUP, os.W_OK):
+        with suppress(OSError):  # it takes one write in 0.1 s from unprivileged processes
+            os.setsid()  # first, or the node's autogroup would be lowered
+            _AUTOGROUP.write_text(str(_NICENESS), encoding="ascii")

@@ -1,0 +1,31 @@
+"""A background child yields the processor to every node of its machine."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+AUTOGROUP = Path("/proc/self/autogroup")
+CHILD = f"""
+import os
+from kvstore.state.background_process import in_background
+with in_background(os.getppid()):
+    print(open("{AUTOGROUP}").read(), os.nice(0))
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not os.access(AUTOGROUP, os.W_OK), reason="needs Linux with autogroups")
+def test_child_lowers_an_autogroup_of_its_own_and_not_that_of_its_node() -> None:
+    before = AUTOGROUP.read_text()
+
+    output = subprocess.check_output([sys.executable, "-c", CHILD], text=True)
+
+    group, _, group_niceness, niceness = output.split()
+    assert group != before.split()[0]
+    assert int(group_niceness) == 10 and int(niceness) >= 10
+    assert AUTOGROUP.read_text() == before
