@@ -8,7 +8,7 @@ second, so the requests are paced. All policies run at once, for four minutes.
 
 In the Zipf load with scans, a third of the requests go to keys that never come again. The repeated scan
 reads 1,500 keys in turn. It favours uneven sampling, so Redis' random policies, which pick some keys
-less often than others, gain up to three points there.
+less often than others, gain about three points there.
 """
 
 from __future__ import annotations
