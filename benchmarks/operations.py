@@ -79,6 +79,7 @@ class Run:
         self.keys = keys
         self.steady_s: float = args.steady
         self.rows: list[dict[str, Any]] = []
+        self.memory_samples: list[int] = []  # bytes of the largest server, during all operations
         self._rate: int = args.rate
 
     def add_row(self, operation: str, figures: Mapping[str, float]) -> None:
@@ -97,7 +98,7 @@ class Run:
         with open_loop(cluster.routes, self._rate, next_request) as seen:
             time.sleep(WARM_UP_S)
             term = cluster.term()
-            with _memory_growth(cluster.servers(), figures):
+            with _memory_growth(cluster.servers(), figures, self.memory_samples):
                 began_s = time.monotonic()
                 yield figures
                 figures["took_s"] = time.monotonic() - began_s
@@ -112,14 +113,22 @@ class Run:
 
 
 @contextmanager
-def _memory_growth(servers: Sequence[psutil.Process], figures: dict[str, float]) -> Iterator[None]:
-    """Add the most that any of these servers has grown during the block, in percent."""
+def _memory_growth(
+    servers: Sequence[psutil.Process], figures: dict[str, float], samples: list[int]
+) -> Iterator[None]:
+    """Add the most that any of these servers has grown during the block, in percent.
+
+    ``samples`` gets the size of the largest one at each poll.
+    """
     before = [*map(memory_bytes, servers)]
+    samples.append(max(before))
     peaks, done = before.copy(), threading.Event()
 
     def watch() -> None:
         while not done.wait(MEMORY_POLL_S):
-            peaks[:] = map(max, peaks, map(memory_bytes, servers))
+            sizes = [*map(memory_bytes, servers)]
+            samples.append(max(sizes))
+            peaks[:] = map(max, peaks, sizes)
 
     with ThreadPoolExecutor(1) as pool:
         pool.submit(watch)
@@ -137,12 +146,10 @@ def _memory_growth(servers: Sequence[psutil.Process], figures: dict[str, float])
 def steady(run: Run) -> None:
     """The data keeps its size, so memory must level off: the row has its median in each quarter."""
     with run.measured("steady", grows=False) as figures:
-        servers = run.cluster.servers()
         for quarter in range(1, 5):
-            sizes, end_s = [], time.monotonic() + run.steady_s / 4
-            while time.monotonic() < end_s:
-                time.sleep(MEMORY_POLL_S)
-                sizes.append(max(map(memory_bytes, servers)))
+            first = len(run.memory_samples)
+            time.sleep(run.steady_s / 4)
+            sizes = run.memory_samples[first:] or run.memory_samples[-1:]
             figures[f"quarter_{quarter}_mib"] = size_mib = statistics.median(sizes) / 2**20
             print_progress(f"quarter {quarter} of the steady load: {size_mib:.0f} MiB")
 
