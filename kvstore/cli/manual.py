@@ -20,7 +20,7 @@ from textwrap import fill
 from typing import Final
 
 from kvstore.cli.manual_files import manual_files
-from kvstore.cli.manual_vocabulary import query_terms, stems, tokens
+from kvstore.cli.manual_vocabulary import query_terms, significant_stems, stems, tokens
 from kvstore.client.terminal_output import print_text
 from kvstore.progress_reports import ManagerError
 from kvstore.text.manual_links import CLUSTER, MANUAL_ROOT
@@ -98,7 +98,7 @@ def _best_of_each_meaning(found: Sequence[Section], query: str) -> list[Section]
     """
     by_page = {found[0].page: found[0]}
     for section in found:
-        if not _is_secondary(section) and query_terms(query).keys() <= {*stems(section.heading)}:
+        if not _is_secondary(section) and significant_stems(query) <= {*stems(section.heading)}:
             by_page.setdefault(section.page, section)
     return [*by_page.values()][:SHOWN_SECTIONS_MAX]
 
@@ -170,7 +170,7 @@ def search(query: str, page_names: Sequence[str]) -> list[Section]:
     candidates = [section for page in page_names for section in sections(page)]
     # A link's address repeats the heading of another section, which is the better answer.
     texts = {each: Counter(stems(re.sub(r"\]\(\S+?\)", "", each.text))) for each in candidates}
-    headings = {each: query_terms(each.heading).keys() for each in candidates}
+    headings = {each: significant_stems(each.heading) for each in candidates}
     mean_length = sum(text.total() for text in texts.values()) / len(texts)
     rarity = {
         stem: math.log(1 + len(texts) / (1 + sum(stem in text for text in texts.values())))

@@ -59,14 +59,18 @@ _SYNONYMS: Final = {
 }
 
 
-def query_terms(query: str) -> dict[str, set[str]]:
-    """The stem of each word that counts, with the stems of its synonyms.
+def significant_stems(text: str) -> set[str]:
+    """The stems of a text, without stopwords and release numbers unless it has nothing else."""
+    words = tokens(_VERSION.sub("", text)) or tokens(text)
+    return {*map(_stem, set(words) - _STOPWORDS or words)}
 
-    Each word of a phrase gets the phrase's synonyms. Stopwords and a release's number count only if
-    there is nothing else.
+
+def query_terms(query: str) -> dict[str, set[str]]:
+    """Each significant stem of a query, with the stems of its synonyms.
+
+    Each word of a phrase gets the phrase's synonyms.
     """
-    words = tokens(_VERSION.sub("", query)) or tokens(query)
-    terms: dict[str, set[str]] = {_stem(word): set() for word in set(words) - _STOPWORDS or words}
+    terms: dict[str, set[str]] = {stem: set() for stem in significant_stems(query)}
     padded_query = f" {' '.join(stems(query))} "
     for synonym, phrases in _SYNONYMS.items():
         for phrase in map(stems, phrases.split(",")):
