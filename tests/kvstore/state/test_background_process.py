@@ -20,12 +20,13 @@ with in_background(os.getppid()):
 
 @pytest.mark.slow
 @pytest.mark.skipif(not os.access(AUTOGROUP, os.W_OK), reason="needs Linux with autogroups")
+@pytest.mark.skipif(os.geteuid() != 0, reason="other users share one write in 0.1 s")
 def test_child_lowers_an_autogroup_of_its_own_and_not_that_of_its_node() -> None:
-    before = AUTOGROUP.read_text()
+    before = AUTOGROUP.read_text()  # empty in the session of init, which has no autogroup
 
     output = subprocess.check_output([sys.executable, "-c", CHILD], text=True)
 
     group, _, group_niceness, niceness = output.split()
-    assert group != before.split()[0]
+    assert group not in before.split()
     assert int(group_niceness) == 10 and int(niceness) >= 10
     assert AUTOGROUP.read_text() == before
