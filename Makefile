@@ -84,13 +84,13 @@ failover:  ## measure how long writes stop when the primary is killed, 20 times
 	$(PYTHON) -m benchmarks.failover --record
 
 clients:  ## count what Redis' client libraries notice of failovers, here and with Redis Sentinel
-	$(PYTHON) -m benchmarks.redis_clients --only kv-proxy,learner,sentinel,kvstore.redis --rounds 3 --record
+	$(PYTHON) -m benchmarks.redis_clients --rounds 3 --record
 
 proxy:  ## measure the rate through kv-proxy beside a direct connection, and the proxy's memory
 	$(PYTHON) -m benchmarks.proxy --record
 
 queues:  ## count the tasks that queues lose while the primary is killed, here and with Redis
-	$(PYTHON) -m benchmarks.queues --record
+	$(PYTHON) -m benchmarks.queues --system kv kv-sentinel kvstore.redis kv-proxy redis --record
 
 operations:  ## measure how long clients wait during routine operations with two million keys, beside Redis
 	$(PYTHON) -m benchmarks.operations --record
