@@ -113,7 +113,7 @@ def due_level_entry(node: Node, store: KeyValueStore) -> list[bytes]:
     """A LEVEL entry, if all members support a higher level than the cluster level."""
     if store.cluster_level.level == PROGRAM.level:
         return []
-    lowest = min((PROGRAM, *node.peers.versions()))
+    lowest = min((PROGRAM, *node.peers.versions()), key=lambda each: each.level)
     if lowest.level <= store.cluster_level.level:
         return []
     argv = [b"LEVEL", b"%d" % lowest.level, lowest.version.encode()]

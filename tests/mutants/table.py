@@ -2028,7 +2028,7 @@ MUTANTS: Final = (
         "level-of-the-primary",
         "the cluster's level rises to what the primary knows, whatever the others know",
         "kvstore/state/internal_entries.py",
-        "    lowest = min((PROGRAM, *node.peers.versions()))\n",
+        "    lowest = min((PROGRAM, *node.peers.versions()), key=lambda each: each.level)\n",
         "    lowest = PROGRAM\n",
         seed=4,
     ),
