@@ -13,11 +13,15 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Sequence
-from typing import Protocol
+from typing import Final, Protocol
 
 from raft.core.chunks import ChunkAssembler
 from raft.core.entries import Entry
+from raft.core.limits import STEP_S_MAX
 from raft.core.membership import Snapshot
+
+# Time budget for one call of ``apply``: the calling thread may be the event loop.
+APPLY_S_MAX: Final = STEP_S_MAX
 
 
 class StateMachine(Protocol):
@@ -29,7 +33,7 @@ class StateMachine(Protocol):
     def apply(self, entries: Sequence[Entry]) -> Sequence[object]:
         """Apply the next log entries in order, and return a result for each one's proposer.
 
-        Entries whose kind is not COMMAND change nothing. After STEP_S_MAX, return the results so
+        Entries whose kind is not COMMAND change nothing. After APPLY_S_MAX, return the results so
         far; the remaining entries are passed again. The first of them may be partly applied: the
         next call is another ``apply`` that starts with it.
 

@@ -78,6 +78,10 @@ LEVEL_9: Final = """
 CLIENT PAUSE 1 WRITE
 ACL SETUSER ops on nopass +top +memory|overview
 """
+# Before 87558be4 the rule is refused.
+LEVEL_10: Final = """
+ACL SETUSER sidecar on nopass +once|proxy
+"""
 BATCH_SESSION: Final = b"68"
 SCRIPT: Final = b"return 'loaded'"
 # In Redis' protocol, as it has more than one line.
@@ -105,7 +109,9 @@ def main(program: str, commit: str) -> None:
 
         manage("--action=start", "--nodes=1", f"--base-port={PORT}")
         try:
-            session = send_lines(FIRST + NEWER + COLLECTIONS + LEVEL_7 + LEVEL_8 + LEVEL_9)
+            session = send_lines(
+                FIRST + NEWER + COLLECTIONS + LEVEL_7 + LEVEL_8 + LEVEL_9 + LEVEL_10
+            )
             send(b"FUNCTION", b"LOAD", LIBRARY)
             send(b"SCRIPT", b"LOAD", SCRIPT)
             send_batch()

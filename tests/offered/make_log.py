@@ -6,8 +6,8 @@
 Nodes compare these hashes, also while a cluster is upgraded. So every later program has to come to the
 same ones, down to which elements of a collection share a block.
 
-This script imports the modules of 0.8.0 and later. For 0.7.0, use its version in commit b0c9e748, and for
-older releases that in 0b26ef2a.
+This script imports the modules of 0.9.0 and later. For 0.8.0, use its version in commit 87558be4, for 0.7.0
+that in b0c9e748, and for older releases that in 0b26ef2a.
 """
 
 from __future__ import annotations
@@ -48,6 +48,12 @@ GUARDED: Final = (
     *("ZRANGESTORE d zset 0 -1", "GEOSEARCHSTORE d zset FROMLONLAT 0 0 BYRADIUS 900 km"),
     *("GEORADIUS zset 0 0 900 km STOREDIST d", "SORT list ALPHA STORE d"),
     "SORT few BY nosort GET bit* STORE d",
+)
+# Each has a result that needs bulk loading.
+BULK_LOADED: Final = (
+    *("SUNIONSTORE d many few", "SINTERSTORE d many many", "SDIFFSTORE d many few"),
+    *("ZUNIONSTORE d 2 ranks many", "ZINTERSTORE d 2 ranks many", "ZDIFFSTORE d 2 ranks few"),
+    *("ZRANGESTORE d ranks 0 -1", "SORT many ALPHA STORE d", "RESTORE d 0 ranks"),
 )
 
 
@@ -98,7 +104,7 @@ def growing(rng: random.Random) -> Iterator[Args]:
 
 
 def fill(propose: Propose) -> None:
-    """Write the keys that ``GUARDED`` reads."""
+    """Write the keys that ``GUARDED`` and ``BULK_LOADED`` read."""
     names = [b"%d" % number for number in range(4000)]
     points = ((b"0.%d" % (n % 7), b"0.%d" % (n % 9), name) for n, name in enumerate(names))
     propose(
@@ -113,11 +119,13 @@ def fill(propose: Propose) -> None:
         [b"PFADD", b"hll", *names],
         [b"PFADD", b"hll2", *names],
     )
+    many = [b"%d" % number for number in range(7500)]
+    propose([b"SADD", b"many", *many], [b"ZADD", b"ranks", *(n for n in many for _ in range(2))])
 
 
 def record_exact_limits(store: Any, propose: Propose) -> None:
     """Each guarded command with a byte less than each of its checks asks for, and with just enough."""
-    for line in GUARDED:
+    for line in (*GUARDED, *BULK_LOADED):
         argv = line.encode().split()
         if argv[0] == b"RESTORE":
             (argv[-1],) = propose([b"DUMP", argv[-1]], in_exec=True)[0]
@@ -139,7 +147,7 @@ def record_exact_limits(store: Any, propose: Propose) -> None:
 def record_refusals_among_other_writes(store: Any, propose: Propose) -> None:
     """OOM beside other commands of an entry or a transaction, in a session and in a batch session."""
     from kvstore.state.entry_payload import NO_ENVELOPE, BatchTag, Envelope
-    from kvstore.state.forwarded_script_entries import encode_script_result
+    from kvstore.state.forwarded_script_entries import encode_script_reply, encode_script_result
     from kvstore.state.transactions import encode_exec
 
     (session,) = propose([b"SESSION", b"OPEN", b"1"])
@@ -158,6 +166,10 @@ def record_refusals_among_other_writes(store: Any, propose: Propose) -> None:
         propose(encode_exec([(NO_ENVELOPE, transaction), *writes]), memory_limit=limit)
         propose([b"JOB", b"name", b"text"])
         propose(encode_script_result(b"name", [b":1"], writes), memory_limit=limit)
+        reply = encode_script_reply(b"name", [b":1"], b"", has_written=True)
+        for room in (0, 1 << 30):
+            propose(encode_exec([*writes, (NO_ENVELOPE, reply)]), memory_limit=limit + room)
+        propose([b"DEL", b"d"])
         for argv in (guarded, transaction):
             serial = next(serials)
             tag = BatchTag(99, store.last_stamp_ms * 10**6 + serial, 0, 0, 0)
@@ -172,6 +184,7 @@ def record_refusals_among_other_writes(store: Any, propose: Propose) -> None:
         taking = [b"COPY", b"bitt", b"large"], guarded, [b"DEL", b"large", b"d"]
         limit = store.keys.data_bytes + store.keys.memory_usage(b"bitt")
         propose(*taking, in_exec=True, memory_limit=limit)
+        propose([b"DEL", b"large", b"d"])  # the transactions may have been refused
 
 
 def record_stale_admissions(store: Any, propose: Propose) -> None:
@@ -191,6 +204,9 @@ def record_stale_admissions(store: Any, propose: Propose) -> None:
         propose(increment, acl_revision=revision)
         propose(increment, increment, in_exec=True, acl_revision=revision, memory_limit=1 << 30)
         propose([b"SET", b"fast", b"%d" % serial], as_sent=True, acl_revision=revision)
+        for user in (b"bob", b"default"):  # only a change of the entry's own user refuses it
+            propose(increment, acl_revision=revision, user=user)
+            propose([b"SET", b"fast", user], as_sent=True, acl_revision=revision, user=user)
         for envelope in Envelope(session_tag=(session, serial, serial)), Envelope(batch_tag=tag):
             propose(increment, envelope=envelope, acl_revision=revision)
 
@@ -204,7 +220,7 @@ def record_stale_admissions(store: Any, propose: Propose) -> None:
         set_system(PAUSE_KEY, Pause(store.last_stamp_ms + 8, only_writes).encode())
         for _ in range(3):
             write(store.acl_revision)
-    set_system(PAUSE_KEY, Pause(store.last_stamp_ms + 60_000).encode())
+    set_system(PAUSE_KEY, Pause(store.last_stamp_ms + 60_000, origin="an operator").encode())
     write(store.acl_revision)
     propose([b"INCR", b"n"])  # a server's own write has no ACL revision
     set_system(PAUSE_KEY, b"")
@@ -216,6 +232,7 @@ def record_refusals(store: Any, propose: Propose) -> int:
     fill(propose)
     record_refusals_among_other_writes(store, propose)
     record_exact_limits(store, propose)
+    propose([b"DEL", b"many", b"ranks"])
     record_stale_admissions(store, propose)
     return int(store.last_stamp_ms)
 
@@ -233,7 +250,7 @@ def proposer(store: Any, apply: Callable[..., list[Any]]) -> Propose:
         envelope: Any = NO_ENVELOPE,
         in_exec: bool = False,
         as_sent: bool = False,
-        **header: int,
+        **header: Any,
     ) -> list[Any]:
         now_ms, writes = store.last_stamp_ms + 1, [(envelope, argv) for argv in commands]
         if in_exec:

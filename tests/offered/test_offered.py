@@ -31,6 +31,7 @@ import example_client
 from cluster_manager import ClusterManager
 from kvstore.client.login import Login
 from kvstore.commands.registry import COMMANDS
+from kvstore.health.codes import Code
 from kvstore.manager.ports import find_free_ports
 from kvstore.proxy import command_line as proxy_command_line
 from kvstore.settings.address import Address
@@ -43,7 +44,7 @@ from tests.support.cluster import SHORT_TIMERS, Cluster, LineConnection, RespCon
 from tests.support.program import ROOT
 
 HERE: Final = Path(__file__).parent
-COMMITS: Final = ("4b0cb43", "e7266ee", "de6a4be", "db8d712", "71388c47", "b0c9e748")
+COMMITS: Final = ("4b0cb43", "e7266ee", "de6a4be", "db8d712", "71388c47", "b0c9e748", "87558be4")
 
 
 class Offer(NamedTuple):
@@ -159,6 +160,10 @@ def test_command_lines_that_were_offered_are_understood() -> None:
 
 def test_commands_that_were_offered_are_there() -> None:
     assert not gone("command", is_known)
+
+
+def test_problem_codes_that_were_offered_are_there() -> None:
+    assert not gone("problems", lambda codes: {*codes.split()} <= {*map(str, Code)})
 
 
 def test_files_that_others_may_name_are_there() -> None:
@@ -320,6 +325,17 @@ def test_rules_of_an_earlier_version_are_there_and_its_pause_has_ended(
         assert connection.ask("SET", "after", "the pause") == "OK"
         assert connection.ask("ACL", "DRYRUN", "ops", "MEMORY", "OVERVIEW") == "OK"
         assert connection.ask("ACL", "DRYRUN", "ops", "MEMORY", "STATS") != "OK"
+
+
+@pytest.mark.cluster
+def test_rule_for_the_proxy_of_an_earlier_version_is_there(earlier: tuple[str, Address]) -> None:
+    commit, address = earlier
+    if commit in COMMITS[:6]:
+        pytest.skip("it had none")
+    with RespConnection(address) as connection:
+        assert b"-@all +once|proxy" in cast(
+            list[bytes], connection.ask("ACL", "GETUSER", "sidecar")
+        )
 
 
 @pytest.mark.cluster

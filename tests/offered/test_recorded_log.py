@@ -13,9 +13,10 @@ from typing import Final
 
 import pytest
 
-from kvstore.data.engine import block_constants, memory_constants
+from kvstore.data.engine import block_constants, bulk_load, memory_constants
 from kvstore.data.stream import entries
 from kvstore.errors import OutOfMemoryError, StaleAdmissionError
+from kvstore.state import store as store_module
 from kvstore.state.entry_payload import decode_payload
 from kvstore.state.store import KeyValueStore
 from tests.offered.make_log import GUARDED, recorded
@@ -60,6 +61,17 @@ def test_log_of_level_9_has_each_kind_of_refusal() -> None:
     assert {(name, OutOfMemoryError) for name in alone} <= found
     for name in (b"EXEC", "session", "batch"):
         assert (name, int, OutOfMemoryError, int, int) in found
+
+
+@pytest.mark.proof
+@pytest.mark.parametrize("name", ["DECODED_BYTES_MAX", "ATOMIC_REFUSALS_LEVEL"])
+def test_log_of_level_10_shows_a_change_of_what_that_level_added(
+    name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    module = next(each for each in (bulk_load, store_module) if hasattr(each, name))
+    monkeypatch.setattr(module, name, getattr(module, name) * 2)
+
+    assert next(differing_entries(HERE / "87558be4.log.xz"), None) is not None
 
 
 @pytest.mark.proof

@@ -220,7 +220,7 @@ def test_cluster_of_an_older_version_is_upgraded_one_node_after_the_other(
             )
 
 
-@pytest.mark.parametrize("version", sampled(["0.5.0", "0.6.0", "0.7.0", "0.8.0"]))
+@pytest.mark.parametrize("version", sampled(["0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0"]))
 def test_pipeline_of_scripts_and_transactions_is_done_in_clusters_of_two_versions(
     tmp_path: Path, version: str
 ) -> None:

@@ -26,7 +26,7 @@ class Release(NamedTuple):
     @property
     def protocol(self) -> int:
         """Its protocol, which was its level until 0.8.0 added a level alone."""
-        return min(self.level, 8)
+        return self.level if self.level <= 8 else self.level - 1
 
 
 RELEASED: Final = {
@@ -36,9 +36,10 @@ RELEASED: Final = {
     "0.6.0": Release("db8d712", 7),
     "0.7.0": Release("71388c47", 8),
     "0.8.0": Release("b0c9e748", 9),
+    "0.9.0": Release("87558be4", 10),
 }
 # CI has no time for every release. These are closest to their successors.
-_EXHAUSTIVE: Final = ("0.6.0", "0.7.0")
+_EXHAUSTIVE: Final = ("0.6.0", "0.7.0", "0.8.0")
 # Compiling a release takes five times as long as starting its server.
 _CACHE: Final = ROOT / ".pytest_cache" / "releases"
 
