@@ -118,7 +118,7 @@ class PointInTimeRestore:
             partial.replace(path)
             sync_directory(path.parent)
         except _ERRORS as error:
-            raise self._to_manager_error(error, replay.certain_ms) from error
+            raise self._to_manager_error(error, replay) from error
         finally:
             partial.unlink(missing_ok=True)
         if self._base.path and replay.last_large_deletion is None:
@@ -135,7 +135,7 @@ class PointInTimeRestore:
             header, store = self._base.load()
             replay(header, store)
         except _ERRORS as error:
-            raise self._to_manager_error(error, replay.certain_ms) from error
+            raise self._to_manager_error(error, replay) from error
         _report_nearby_writes(replay, report)
         return store
 
@@ -145,12 +145,12 @@ class PointInTimeRestore:
 
         return Replay(self._replayed, self._base, self.unix_ms, on_progress)
 
-    def _to_manager_error(self, error: Exception, certain_ms: int = 0) -> ManagerError:
-        if isinstance(error, CommitUnconfirmedError):
+    def _to_manager_error(self, error: Exception, replay: Replay | None = None) -> ManagerError:
+        if isinstance(error, CommitUnconfirmedError) and replay is not None:
             latest = "These files alone confirm no write since the last backup before that moment"
             with suppress(OSError):
-                if self._replayed.base_backup_for_time(certain_ms):
-                    latest = f"The latest moment that these files alone can restore: --at '{format_time(certain_ms)}'"
+                if self._replayed.base_backup_for_time(replay.certain_ms):
+                    latest = _describe_certain_time(replay)
             return ManagerError(
                 f"{error}.\n{self._unconfirmed}.\nOr name the data directories of more nodes too: "
                 f"--from DIR,DIR\n{latest}.\nIf the other nodes are permanently gone, save all that this "
@@ -167,6 +167,16 @@ _ERRORS: Final = (
     *(LogGapError, StateDbError, DataDirError, NewerProgramNeededError),
     *(OSError, ValueError),
 )
+
+
+def _describe_certain_time(replay: Replay) -> str:
+    text = f"The latest moment that these files alone can restore: --at '{format_time(replay.certain_ms)}'"
+    if write := replay.first_uncertain_write:
+        text += (
+            f".\nThat leaves out writes that may have been acknowledged. The first is {write.commands} "
+            f"at {format_time(write.unix_ms)}"
+        )
+    return text
 
 
 def _find_history(

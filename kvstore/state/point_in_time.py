@@ -158,6 +158,7 @@ class Replay:
         self.last_large_deletion: WriteSummary | None = None  # that the restored state includes
         self.first_excluded_write: WriteSummary | None = None
         self.certain_ms = 0  # the latest time seen that needs no confirmation; 0: none
+        self.first_uncertain_write: WriteSummary | None = None  # that this time leaves out
 
     def __call__(self, header: StateHeader, store: KeyValueStore) -> StateHeader:
         """Apply the log to the base. Raises LogGapError, ValueError, NewerProgramNeededError, OSError."""
@@ -167,11 +168,13 @@ class Replay:
                 joined = store.parts.reassemble(entry, with_timestamp)
                 entry_ms = _entry_unix_ms(joined, store)
                 if store.applied_index <= self._history.committed_index:
-                    self.certain_ms = entry_ms - 1
-                if entry_ms > self._unix_ms:
+                    self.certain_ms = max(_last_unix_ms(store), entry_ms - 1)
+                if entry_ms > self._unix_ms or self._ends_at_last_committed(header, store):
                     self._check_committed(header, store.applied_index)
                     self._record_first_excluded(entries[at:], store)
                     return header
+                if store.applied_index >= self._history.committed_index:
+                    self._record_first_uncertain(joined, entry_ms)
                 keys_before = len(store)
                 header = apply_entry(header, store, entry)
                 gone = keys_before - len(store)
@@ -180,12 +183,28 @@ class Replay:
             self._progress(entry_ms)
         if store.applied_index < self._history.logs[0].last[1]:
             raise LogGapError("a part of the log before that moment is missing")
-        if not (self._history.is_confirmed or self._has_quorum(header)):
+        if store.applied_index <= self._history.committed_index:
+            self.certain_ms = _last_unix_ms(store)
+        is_complete = self._history.is_confirmed or self._has_quorum(header)
+        if not (is_complete or self._ends_at_last_committed(header, store)):
             raise CommitUnconfirmedError(
                 "other nodes may have later writes from before that moment"
             )
         self._check_committed(header, store.applied_index)
         return header
+
+    def _ends_at_last_committed(self, header: StateHeader, store: KeyValueStore) -> bool:
+        """Whether a minority's logs confirm no more than ``store`` has, and that has the target time.
+
+        Later writes of the same millisecond may be missing then. No time can name a point between
+        them, and to refuse this one would cost a committed write.
+        """
+        is_last = store.applied_index == self._history.committed_index
+        return is_last and _last_unix_ms(store) == self._unix_ms and not self._has_quorum(header)
+
+    def _record_first_uncertain(self, entry: Entry, entry_ms: int) -> None:
+        if self.first_uncertain_write is None and (commands := _client_command_names(entry)):
+            self.first_uncertain_write = WriteSummary(entry_ms, commands)
 
     def _has_quorum(self, header: StateHeader) -> bool:
         """Whether nothing was committed that is not in one of the logs."""
@@ -214,6 +233,11 @@ class Replay:
         commands = _client_command_names(entry) if gone >= _LARGE_SHARE * keys_before else ""
         if commands and (gone >= _LARGE_KEYS or "FLUSH" in commands):
             self.last_large_deletion = WriteSummary(entry_ms, commands, gone, keys_before)
+
+
+def _last_unix_ms(store: KeyValueStore) -> int:
+    """The Unix time of the last entry that ``store`` has applied."""
+    return store.last_stamp_ms + store.cluster_level.clock_offset_ms
 
 
 def _entry_unix_ms(entry: Entry, store: KeyValueStore) -> int:

@@ -115,8 +115,8 @@ MUTANTS: Final = (
         "restore-stops-too-early",
         "a restore leaves out the writes of the very moment",
         "kvstore/state/point_in_time.py",
-        "                if entry_ms > self._unix_ms:\n",
-        "                if entry_ms >= self._unix_ms:\n",
+        "                if entry_ms > self._unix_ms or ",
+        "                if entry_ms >= self._unix_ms or ",
         "tests/kvstore/state/test_point_in_time.py::test_state_when_a_log_is_whole_then_has_the_writes_up_to_the_target_time",
     ),
     Mutant(

@@ -9,6 +9,7 @@ from typing import Final
 
 import pytest
 
+from kvstore.state.entry_payload import payload_timestamp, with_timestamp
 from kvstore.state.log_replay import transform_backup
 from kvstore.state.point_in_time import (
     BaseBackup,
@@ -189,6 +190,30 @@ def test_replay_when_most_members_are_elsewhere_then_only_what_is_sure_counts(
     header, store = past.bases[0].load()
     replay(header, store)
     assert store.keys.get(b"k") == b"20"
+
+
+@pytest.mark.parametrize("later", ["nothing", "a write", "a write of the same millisecond"])
+def test_replay_when_most_members_are_elsewhere_then_the_offered_time_has_every_committed_write(
+    tmp_path: Path, later: str
+) -> None:
+    log = entries(1, 25 if later == "nothing" else 26)
+    if "same" in later:
+        log[-1] = log[-1]._replace(
+            data=with_timestamp(log[-1].data, payload_timestamp(log[-2].data))
+        )
+    write_member(tmp_path, "a", log)
+    write_backup(tmp_path / "elsewhere", 25)
+    (tmp_path / "elsewhere/backups/kv-25-c.backup").rename(tmp_path / "a/state.db")
+    [past] = find_histories([tmp_path / "a"], LATER_MS, pytest.fail)
+    refused = Replay(past, past.bases[0], second(31), lambda _: None)
+    with pytest.raises(LogGapError):
+        refused(*past.bases[0].load())
+
+    header, store = past.bases[0].load()
+    Replay(past, past.bases[0], refused.certain_ms, lambda _: None)(header, store)
+
+    assert store.keys.get(b"k") == b"25"
+    assert (refused.first_uncertain_write is None) == (later == "nothing")
 
 
 def test_pasts_when_a_cluster_took_the_place_of_another_then_each_has_its_time(
