@@ -40,7 +40,7 @@ from typing import Final, TypeVar
 
 sys.path.append(str(Path(__file__).resolve().parent))  # PYTHONSAFEPATH leaves it out
 
-from kvstore.access.acl_file import read_first_users
+from kvstore.access.acl_file import AclFileError, read_first_users, read_user_lines
 from kvstore.access.users import User
 from kvstore.handlers import replicated_config
 from kvstore.handlers.admin_commands import NodeRole
@@ -68,6 +68,7 @@ from kvstore.node.joining import (
     wrong_role_error,
 )
 from kvstore.node.load_progress import report_load_progress
+from kvstore.node.user_files import UserFiles
 from kvstore.node.watchdog import HealthChecks
 from kvstore.server.executor import answer_admin_request
 from kvstore.server.http.server import HttpServer
@@ -92,7 +93,6 @@ from kvstore.state.state_db import StateDb
 from kvstore.state.state_machine import StoreMachine
 from kvstore.state.state_schema import StateDbError, keep_temporary_files_in
 from kvstore.state.store import KeyValueStore
-from kvstore.state.system_keys import PEER_AUTH_REQUIRED
 from kvstore.text import manual_links
 from kvstore.version import PROGRAM
 from raft.apply.witness import WitnessMachine
@@ -131,6 +131,7 @@ STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
 OTHER_SIGNALS: Final = (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 PAUSE_S: Final = 0.5
 CATCH_UP_POLL_S: Final = 0.02
+SINGLE_NODE_GRACE_S: Final = 2.0
 IN_USE_TIMEOUT_S: Final = 10.0  # how long to wait for a process that is about to exit
 
 # The GIL switch interval. Python's default of 5 ms is as long as ten writes take: next to a client
@@ -261,7 +262,7 @@ class Server:
             self._disk, settings.node_id, may_be_renamed=settings.may_be_renamed
         )
         _check_restore(settings, identity)
-        self._first_users = _first_users(settings, identity)
+        self._file_users = _file_users(settings, identity)
         self._admin_client = AdminClient(identity, self._boot_id, self._auth)
         # A witness never learns from the log that peer authentication is required.
         if (settings.witness or not identity.cluster_id) and not settings.access_optional:
@@ -281,7 +282,6 @@ class Server:
             self._reopen_log()
         with report_load_progress(settings.data_dir, clock) as progress:
             machine = StoreMachine(self._state, clock, progress)  # that of a witness stays empty
-        self._had_saved_users = bool(machine.store.system_value(PEER_AUTH_REQUIRED))
         replicated = WitnessMachine(settings.data_dir) if settings.witness else machine
         if reconcile_log(self._disk, replicated.position):
             self._reopen_log()
@@ -305,12 +305,14 @@ class Server:
         self._announcer = MasterAdvertiser(self._service)
         self._peers.on_admin_request = partial(answer_admin_request, self._service)
         self._backups = BackupSchedule(self._service)
+        self._user_files = UserFiles(self._service, self._file_users)
         self._health_checks = HealthChecks(
             self._service,
             self._state,
             self._admin_client,
             self._auth_policy,
             self._secret,
+            self._user_files,
             self._request_exit,
         )
 
@@ -364,7 +366,7 @@ class Server:
         bootstrap_listener.open(*self._clients.sockets)
         try:
             return enter_cluster(
-                self._disk, self._state, bootstrap_listener, _pause, self._first_users
+                self._disk, self._state, bootstrap_listener, _pause, self._file_users
             )
         except BaseException:  # also SystemExit, if this node is stopped while it waits
             self._clients.remove_unix_socket()
@@ -407,38 +409,28 @@ class Server:
         return self._exit_status
 
     def _await_users(self) -> bool:
-        """With --acl-file, admit no client while the state is empty. False if stopped meanwhile.
-
-        An empty state has only the user ``default``, who needs no password. A client that connected
-        now would stay logged in.
-        """
+        """Admit no client until the users are ready: see ``UserFiles``. False if stopped meanwhile."""
         settings = self._settings
-        if not settings.has_first_users or settings.witness or self._had_saved_users:
+        # A single node needs a moment only, for which its first clients can wait.
+        grace = RealDeadline(SINGLE_NODE_GRACE_S if settings.redis.is_single_node else 0.0)
+        while (reason := self._user_files.prepare()) and grace.left_s:
+            time.sleep(CATCH_UP_POLL_S)
+        if not reason:
             return True
         me = joining_member(self._node.identity, settings)
         listener = UnjoinedNodeListener(me, self._admin_client, settings, self._clock)
-        listener.waits_for = "this node is waiting for the cluster's log, which has the users"
+        listener.waits_for = reason
         if self._http is not None:
             self._http.startup_status = lambda: listener.waits_for
         listener.open(*self._clients.sockets)
         try:
-            while not self._service.has_caught_up:
+            while reason := self._user_files.prepare():
                 time.sleep(CATCH_UP_POLL_S)
-                listener.set_waiting_reason(listener.waits_for)
+                listener.set_waiting_reason(reason)
                 if signal.sigpending() & set(STOP_SIGNALS):
                     return False
         finally:
             listener.close()
-        find_user = self._service.access.find_user
-        if missing := [user.name for user in self._first_users if not find_user(user.name)]:
-            log.warning(
-                "--acl-file has no effect on a cluster that exists, and this one lacks users=%s. "
-                "To add them: %s",
-                ",".join(missing),
-                manual_links.cluster_command(
-                    "import", str(settings.acl_file or "users.acl"), "--from"
-                ),
-            )
         return True
 
     def _run_health_checks(self) -> None:
@@ -508,18 +500,15 @@ def _check_restore(settings: Settings, identity: Identity) -> None:
             check_file("--restore-from", settings.restore_from)
 
 
-def _first_users(settings: Settings, identity: Identity) -> list[User]:
-    """The users of --acl-file, if this node may still bootstrap an empty cluster. Raises ConfigError."""
-    if not settings.has_first_users or settings.witness:
+def _file_users(settings: Settings, identity: Identity) -> list[User]:
+    """The users of --acl-file or of a redis.conf. Raises ConfigError if this start would apply bad ones."""
+    if settings.witness:
         return []
-    if identity.cluster_id and settings.acl_file is None:
-        log.warning("`user` directives count only at the first start: ACL SETUSER changes users")
-    elif identity.cluster_id:
-        log.info("--acl-file is not read: the cluster exists, and has its users")
-    elif settings.restore_from is not None:
-        log.warning("--acl-file has no effect: the cluster gets the users of the backup")
-    else:
+    may_found = not identity.cluster_id and settings.restore_from is None
+    if may_found or settings.redis.is_single_node:
         return [line.user for line in read_first_users(settings)]
+    with suppress(AclFileError):  # the watchdog reports it
+        return [line.user for line in read_user_lines(settings)]
     return []
 
 

@@ -58,6 +58,7 @@ SHARED: Final = (
         "kvstore.progress_reports",
         "kvstore.startup",
         "kvstore.version",
+        "kvstore.node.cluster_secret",
         "kvstore.node.host_checks",
         "kvstore.node.load_progress",
         "kvstore.node.unused_data_dirs",

@@ -6,7 +6,8 @@ a node without passwords serves no remote clients. While passwords are being int
 ``--access-optional`` admits everybody, and the log names the hosts that they come from.
 Redis' ``protected-mode no`` lets users without a password come from any host.
 Rule 2: users are part of the replicated state (``kvstore/access/users.py``). ``--password-file``
-adds passwords for the user ``default`` on this node alone. The file is read again when it changes.
+and ``requirepass`` add passwords for the user ``default`` on this node alone, and are never stored
+with that user. The file is read again when it changes.
 Its first line is the password that this host's tools use; the others are accepted too, while
 clients change over.
 Rule 3: password guessing is throttled: see ``AuthThrottle``.
@@ -26,13 +27,11 @@ from dataclasses import dataclass, field, replace
 from ipaddress import ip_address
 from typing import Final, Protocol
 
-from kvstore.access.acl_file import read_first_users
 from kvstore.access.users import (
     User,
-    default_user,
     hash_password,
     new_user,
-    parse_stored_user,
+    replicated_user,
     with_rules,
 )
 from kvstore.commands.registry import lookup
@@ -90,6 +89,13 @@ def is_loopback(host: str) -> bool:
     """Whether an IP address is this host's own, however it is written."""
     address = ip_address(host.partition("%")[0])
     return (getattr(address, "ipv4_mapped", None) or address).is_loopback
+
+
+def _admits_fewer(new: User, old: User) -> bool:
+    """Whether a user refuses a login that it has accepted before a change."""
+    if not new.is_on:
+        return old.is_on
+    return new.needs_password and not (old.needs_password and {*old.passwords} <= {*new.passwords})
 
 
 class AclSocket(Protocol):
@@ -222,21 +228,17 @@ class AccessControl:
         self._hosts: set[tuple[str, str]] = set()  # from which clients came, and how they got in
         self._peer_port = settings.advertise_peer_port
         self._is_protected = settings.redis.is_protected
-        # A file's users count only at the first start. One whom it locks later must not stay open.
-        first_users = () if self._is_protected else read_first_users(settings)
-        self._locked_names = {
-            each.user.name
-            for each in first_users
-            if each.user.needs_password or not each.user.is_on
-        }
+        # Users that need a password here, whatever the state says: see ``kvstore/node/user_files.py``.
+        self.locked_names: frozenset[str] = frozenset()
         password = os.fsencode(settings.redis.password)
         self._requirepass_hashes = (hash_password(password),) if password else ()
-        self._file_hashes: tuple[str, ...] = self._requirepass_hashes  # with those of the file
+        # Of this node's own passwords for ``default``: that one, and those of the file.
+        self.node_hashes: tuple[str, ...] = self._requirepass_hashes
         self.denials: deque[DenialRecord] = deque(maxlen=DENIALS_MAX)  # the newest last
         # Held while clients are assigned their users, so that none misses a change.
         self._lock = threading.Lock()
-        # Parsed users by name, each with its source: the stored text, and the file's hashes.
-        self._users: dict[str, tuple[tuple[bytes | None, tuple[str, ...]], User]] = {}
+        # Parsed users by name, each with its source: the stored text, and what this node adds.
+        self._users: dict[str, tuple[object, User]] = {}
         self._throttle = AuthThrottle(machine.clock)
         self.reload_password_file()
 
@@ -251,30 +253,25 @@ class AccessControl:
         passwords = dict.fromkeys(text for line in lines for text in (line, line.rstrip()))
         hashes = tuple(hash_password(each.encode()) for each in passwords)
         hashes += self._requirepass_hashes
-        if hashes == self._file_hashes:
+        if hashes == self.node_hashes:
             return False
-        self._file_hashes = hashes
+        self.node_hashes = hashes
         return True
 
     def find_user(self, name: str) -> User | None:
-        """Return the current user of this name, if any. A single lookup needs no store lock."""
+        """Return the user of this name as this node admits it. A single lookup needs no store lock."""
         text = self._machine.store.system_value(USER + name.encode("utf-8", "surrogateescape"))
-        hashes = self._file_hashes
-        origin = text, hashes
+        hashes = self.node_hashes if name == DEFAULT_USER else ()
+        is_locked = name in self.locked_names
+        origin = text, hashes, is_locked
         known = self._users.get(name)
         if known is not None and known[0] == origin:
             return known[1]
-        user = (
-            None
-            if text is None
-            else parse_stored_user(name, text.decode("utf-8", "surrogateescape"))
-        )
-        if name == DEFAULT_USER:
-            user = user or default_user()
-            if hashes:
+        user = replicated_user(name, text)
+        if user is not None:  # else somebody could fill the memory with names
+            if hashes or is_locked:
                 passwords = tuple(dict.fromkeys((*user.passwords, *hashes)))
                 user = replace(user, needs_password=True, passwords=passwords)
-        if user is not None:  # else somebody could fill the memory with names
             self._users[name] = origin, user
         return user
 
@@ -298,8 +295,7 @@ class AccessControl:
     def _needs_no_login(self, client: AclClient, user: User) -> bool:
         if user.needs_password:
             return False
-        is_protected = self._is_protected or user.name in self._locked_names
-        return not (is_protected and client.socket.is_untrusted_remote)
+        return not (self._is_protected and client.socket.is_untrusted_remote)
 
     def _log_new_host(self, client: AclClient, how: str) -> None:
         """Log each client host once, and once more if it gets in without a login."""
@@ -348,8 +344,8 @@ class AccessControl:
         """Refresh the clients' users after an ACL change.
 
         A client is disconnected if its user is gone, or may no longer use the client's
-        subscriptions. So is one that got in without a password only because this node had not caught
-        up yet: the change is older than its connection.
+        subscriptions. So is one that may have got in only because this node had not caught up yet:
+        the change is older than its connection.
         """
         self._preload_users({user.name for client in clients if (user := client.user) is not None})
         is_replay = not (self._is_optional or self._has_caught_up())
@@ -358,9 +354,8 @@ class AccessControl:
                 if client.user is None:
                     continue
                 user = self.find_user(client.user.name)
-                is_locked = user is not None and (user.needs_password or not user.is_on)
-                was_free = not client.user.needs_password
-                client.user = None if is_replay and was_free and is_locked else user
+                is_revoked = is_replay and user is not None and _admits_fewer(user, client.user)
+                client.user = None if is_revoked else user
                 # A client that deletes its own user still gets the reply.
                 if client.user is None and not client.close_after_reply:
                     client.socket.disconnect()

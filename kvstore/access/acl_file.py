@@ -67,27 +67,33 @@ def is_acl_file(path: Path) -> bool:
     return bool(_FIRST_USER.match(start.lstrip(BOM_UTF8 + b"\xfe\xff")))
 
 
-def read_acl_file(path: Path) -> list[AclLine]:
+def read_acl_file(path: Path, *, may_be_empty: bool = False) -> list[AclLine]:
     """The users of the file, in its order. Raises AclFileError."""
     try:
         with path.open("rb") as file:
-            return _parse(file.read(ACL_FILE_BYTES_MAX + 1))
+            lines = _parse(file.read(ACL_FILE_BYTES_MAX + 1))
     except OSError as error:
         raise AclFileError(f"can't read {path}: {error.strerror}") from None
     except ValueError as error:
         raise AclFileError(f"{path}: {error}") from None
+    if not (lines or may_be_empty):
+        raise AclFileError(f"{path}: it has no users: write a line `user NAME RULE...` for each")
+    return lines
+
+
+def read_user_lines(settings: Settings, *, may_be_empty: bool = True) -> list[AclLine]:
+    """The users of ``--acl-file`` or of a redis.conf. Raises AclFileError."""
+    if settings.acl_file is not None:
+        return read_acl_file(settings.acl_file, may_be_empty=may_be_empty)
+    return _parse_directives(settings.redis.users)
 
 
 def read_first_users(settings: Settings) -> list[AclLine]:
-    """The users that ``--acl-file`` or a redis.conf gives to a new cluster. Raises AclFileError."""
+    """``read_user_lines`` for a node that will apply them: they must admit an administrator."""
+    lines = read_user_lines(settings, may_be_empty=settings.redis.is_single_node)
+    origins = [origin for origin, _ in settings.redis.users]
     if settings.acl_file is not None:
-        lines = read_acl_file(settings.acl_file)
         origins = [f"{settings.acl_file}: line {line.number}" for line in lines]
-    elif settings.redis.users:
-        lines = _parse_directives(settings.redis.users)
-        origins = [origin for origin, _ in settings.redis.users]
-    else:
-        return []
     users = {DEFAULT_USER: default_user()} | {line.user.name: line.user for line in lines}
     for origin, line in zip(origins, lines, strict=True):
         if line.user.name == DEFAULT_USER and not line.user.is_on and settings.has_password:
@@ -152,8 +158,6 @@ def _parse(data: bytes) -> list[AclLine]:
         errors[ERRORS_SHOWN_MAX:] = [f"and {len(errors) - ERRORS_SHOWN_MAX} more"]
     if errors:
         raise ValueError("\n  ".join(errors))
-    if not found:
-        raise ValueError("it has no users: write a line `user NAME RULE...` for each")
     return [*found.values()]
 
 

@@ -41,7 +41,7 @@ from kvstore.commands import registry
 from kvstore.data.basic_types.strings import set_needs_read_permission
 from kvstore.data.sort import iter_sort_options
 from kvstore.errors import BadRequestError
-from kvstore.protocol.arguments import encode_arg, printable
+from kvstore.protocol.arguments import decode_arg, encode_arg, printable
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.glob_patterns import Matcher, compile_glob, split_at_stars
 from kvstore.protocol.keyless_command_checks import KEY_BYTES_MAX
@@ -358,6 +358,13 @@ def parse_stored_user(name: str, text: str) -> User:
             if rule[:1] not in (b"+", b"-", b"("):
                 return User(name)
     return builder.build()
+
+
+def replicated_user(name: str, text: bytes | None) -> User | None:
+    """The user whose system key has this value. Without one, only ``default`` exists."""
+    if text:
+        return parse_stored_user(name, decode_arg(text))
+    return default_user() if name == DEFAULT_USER else None
 
 
 def hash_password(password: bytes) -> str:

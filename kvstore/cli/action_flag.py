@@ -84,6 +84,8 @@ def _check_options_fit_action(parser: argparse.ArgumentParser, options: argparse
                         ". Elsewhere --action remove takes a lost node out, and a new one joins by "
                         f"itself: {SERVER_NAME} --join HOST:PORT"
                     )
+            elif name == "--cluster-secret-file" and SUBCOMMANDS[options.action].starts_nodes:
+                hint = " (flags for the servers go after --)"
             elif name == "FILE" and "--node-id" in fitting:
                 hint = f". To name a node: --action {options.action} --node-id {options.file}"
             parser.error(f"{name} goes with --action {actions} only{hint}")

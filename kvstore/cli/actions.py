@@ -11,6 +11,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from kvstore.access.acl_file import is_acl_file
 from kvstore.cli.completion import completion_script
 from kvstore.cli.manual import show_manual
 from kvstore.cli.memory import show_memory
@@ -29,8 +30,10 @@ from kvstore.client.terminal_output import print_error
 from kvstore.manager.backups import verify
 from kvstore.manager.local_node_registry import ClusterRecord
 from kvstore.manager.manager import BASE_PORT_DEFAULT, ClusterManager
+from kvstore.manager.node_client import use_cluster_secret
 from kvstore.manager.point_in_time import PointInTimeRestore
 from kvstore.manager.remote_cluster import ClusterOperator
+from kvstore.manager.secret_login import ClusterSecret
 from kvstore.node.host_checks import RECORD_NAME
 from kvstore.progress_reports import ManagerError
 from kvstore.settings.config import ConfigError
@@ -41,6 +44,8 @@ from kvstore.startup import explain_import_error
 
 def run(options: argparse.Namespace, server_args: Sequence[str] | None, server_script: Path) -> int:
     """Run the subcommand; returns the exit status."""
+    secret_file = options.cluster_secret_file
+    use_cluster_secret(ClusterSecret(secret_file) if secret_file else None)
     if options.action == "manual":
         with suppress(BrokenPipeError):  # as after `| head`
             show_manual(options.operands)
@@ -228,11 +233,20 @@ def _run_remote_action(operator: ClusterOperator, options: argparse.Namespace) -
         _save_to_file(operator, options)
     elif options.action == "move":
         _migrate(operator, options)
+    elif options.action == "import" and options.cluster_secret_file:
+        operator.repair_users(_acl_file(getattr(options, "from")), report)
     elif options.action == "import":
         operator.import_from_redis(getattr(options, "from"), report, force=options.force)
     elif options.action == "restore":
         _restore_online(operator, options)
     return 0
+
+
+def _acl_file(source: str) -> Path:
+    """Raises ConfigError if the source of an import has keys instead of users."""
+    if "://" in source or (Path(source).is_file() and not is_acl_file(Path(source))):
+        raise ConfigError("--cluster-secret-file imports only an ACL file. Keys need a login")
+    return Path(source)
 
 
 def _show_status(operator: ClusterOperator, options: argparse.Namespace) -> int:

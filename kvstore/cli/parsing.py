@@ -178,7 +178,9 @@ def _explain_unknown_flag(name: str, flag: str) -> str:
     if flag == "--endpoints" and "--data-dir" in row.flags:
         why = f"{name} has no --endpoints: it needs the nodes' own machine, so run it there"
         return f"{why}. {BY_OTHER_MEANS}" if name in ("stop", "restart") else why
-    if owners := [other for other, its in SUBCOMMANDS.items() if flag in its.flags]:
+    is_for_servers = flag == "--cluster-secret-file" and row.starts_nodes
+    owners = [other for other, its in SUBCOMMANDS.items() if flag in its.flags]
+    if owners and not is_for_servers:
         return f"{name} has no {flag}: it goes with {', '.join(owners)}"
     otherwise = (
         " Flags for the servers go after --" if row.starts_nodes else " --help lists its flags."

@@ -73,6 +73,7 @@ FLAGS: Final[Mapping[str, Flag]] = {
     "--base-port": Flag("PORT", int),
     "--data-dir": Flag("DIR", Path),
     "--endpoints": Flag("HOST[:PORT],...", adopt_endpoints),
+    "--cluster-secret-file": Flag("FILE", Path),
     "--node-id": Flag("NAME"),
     "--to": Flag("FILE"),
     "--from": Flag("DIR"),
@@ -114,6 +115,10 @@ _LOCAL_OR_REMOTE: Final = {
     f"(default: ${ENDPOINTS_VARIABLE}, unless --data-dir is given) For a password and TLS, set KV_PASSWORD_FILE and KV_TLS_CA.",
     **_LOCAL,
 }
+_WITH_SECRET: Final = (
+    "with the nodes' secret, at their peer ports, instead of a login. With TLS, also set KV_TLS_CERT "
+    "and KV_TLS_KEY."
+)
 _LAYOUT: Final = {
     "--nodes": f"Number of nodes. (default: as before, or {NODES_DEFAULT} for a new cluster)",
     "--base-port": "Client port of node1. node2 has the next port, and so on. The ports between nodes "
@@ -144,6 +149,7 @@ SUBCOMMANDS: Final[Mapping[str, Subcommand]] = {
             "--wait": "Wait until every node is up, has caught up and votes. Learners on other "
             "machines may be down.",
             "--watch": "Show the status live until Ctrl-C.",
+            "--cluster-secret-file": f"Ask {_WITH_SECRET}",
             **_LOCAL_OR_REMOTE,
         },
     ),
@@ -303,6 +309,7 @@ SUBCOMMANDS: Final[Mapping[str, Subcommand]] = {
         {
             "--force": "From a running Redis: copy even if some keys exist here. These keep their "
             "values. From a dump.rdb: read it although Redis has written to the log next to it since.",
+            "--cluster-secret-file": f"If you are locked out: set the users of an ACL file {_WITH_SECRET}",
             **_LOCAL_OR_REMOTE,
         },
         "FILE|URL",

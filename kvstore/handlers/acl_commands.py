@@ -9,15 +9,19 @@ from __future__ import annotations
 
 import logging
 import secrets
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
 from itertools import chain
 from operator import itemgetter
 from typing import Final
 
 from kvstore.access.command_rules import CATEGORIES, categories_of
-from kvstore.access.users import User, new_user, with_rules
+from kvstore.access.copied_passwords import suspects, without_hashes
+from kvstore.access.file_users import first_text
+from kvstore.access.users import User, hash_password, new_user, replicated_user, with_rules
 from kvstore.commands import registry
-from kvstore.errors import BadRequestError, NotYetKnownError
+from kvstore.errors import BadRequestError, NoPrimaryError, NotYetKnownError
 from kvstore.handlers.subcommands import Subcommand, SubcommandTable, check_max_args
 from kvstore.protocol.arguments import decode_arg, encode_arg, parse_int, printable, syntax_error
 from kvstore.protocol.command_spec import CommandSpec
@@ -27,7 +31,7 @@ from kvstore.service.cluster_query import ClusterQuery
 from kvstore.service.service import Service
 from kvstore.settings.passwords import DEFAULT_USER
 from kvstore.state.entry_payload import decode_argvs, encode_argvs
-from kvstore.state.system_keys import USER
+from kvstore.state.system_keys import FILE_USER, OLD_DEFAULT_USER, USER
 from kvstore.version import USERS_LEVEL
 
 log = logging.getLogger(__name__)
@@ -63,16 +67,16 @@ def _all_users(client: Client) -> list[User]:
     return [user for name in sorted(names) if (user := service.access.find_user(name)) is not None]
 
 
-def _update_user(client: Client, name: bytes, change: Callable[[User | None], User | None]) -> bool:
-    """Replace a user with ``change(user)``; None deletes it. Returns False if there was nothing to do."""
-    service = client.service
-    new: User | None = None
+def _update_user(
+    service: Service, name: bytes, change: Callable[[User | None], User | None]
+) -> bool:
+    """Replace a user with ``change(user)``; None deletes it. Returns False if there was nothing to do.
+
+    ``change`` gets the replicated user, without this node's own passwords.
+    """
 
     def change_text(old: bytes) -> bytes | None:
-        nonlocal new
-        new = change(
-            service.access.find_user(decode_arg(name)) if old or name == b"default" else None
-        )
+        new = change(replicated_user(decode_arg(name), old))
         if new is None:
             return b"" if old else None
         level = service.store.cluster_level.level
@@ -81,27 +85,80 @@ def _update_user(client: Client, name: bytes, change: Callable[[User | None], Us
         text = encode_arg(new.stored_text)
         return None if text == old else text
 
-    if not service.proposer.update_system_key(USER + name, USERS_LEVEL, change_text):
-        return False
-    what = "deleted" if new is None else "set"
+    update = service.proposer.update_system_key
+    if line := first_text(service.store, name):  # it is about to lose its record
+        update(FILE_USER + name, USERS_LEVEL, lambda old: None if old else line)
+    return update(USER + name, USERS_LEVEL, change_text)
+
+
+def _apply_rules(service: Service, name: bytes, rules: Sequence[bytes]) -> bool:
+    """Apply the rules of ACL SETUSER; returns whether the user has changed. Raises KVError or a RaftError."""
+    if name != DEFAULT_USER.encode():
+        return _update_user(
+            service, name, lambda old: with_rules(old or new_user(decode_arg(name)), rules)
+        )
+    own = service.access.node_hashes
+    is_changed = _update_user(service, name, partial(_changed_default_user, rules, own))
+    if given := suspects(service.store) & _hashes_of(rules, b">"):  # so these are no copies
+        forget = partial(without_hashes, hashes=given)
+        service.proposer.update_system_key(OLD_DEFAULT_USER, USERS_LEVEL, forget)
+    return is_changed
+
+
+def _changed_default_user(rules: Sequence[bytes], own: Collection[str], old: User | None) -> User:
+    """The replicated ``default`` after these rules, at a node whose own passwords have these hashes."""
+    assert old is not None
+    removed = _hashes_of(rules, b"<") | _hashes_of(rules, b"!")
+    if removed & {*own} - {*old.passwords}:
+        raise BadRequestError(
+            "The password you are trying to remove comes from --password-file, requirepass or a "
+            "variable: remove it there"
+        )
+    new = with_rules(old, rules)
+    # ACL LIST shows the hashes of the node's own passwords, and tools send its lines back.
+    echoed = {*own} - {*old.passwords} - _hashes_of(rules, b">")
+    return replace(new, passwords=tuple(each for each in new.passwords if each not in echoed))
+
+
+def _hashes_of(rules: Sequence[bytes], sign: bytes) -> set[str]:
+    """The hashes of the passwords in the rules that begin with ``sign``."""
+    rests = (rule[1:] for rule in rules if rule[:1] == sign)
+    return {*map(decode_arg if sign == b"!" else hash_password, rests)}
+
+
+def _finish_change(client: Client, what: str, name: bytes) -> None:
     by = client.user.name if client.user else ""
     log.info("user %s user=%s by=%s from=%s", what, printable(name), by, client.socket.origin)
     # Once the primary has applied this, it accepts nothing under the old permissions.
-    service.proposer.catch_up()
-    return True
+    client.service.proposer.catch_up()
 
 
 def _set_user(client: Client, argv: Argv) -> Reply:
-    name = argv[2]
-    _update_user(client, name, lambda old: with_rules(old or new_user(decode_arg(name)), argv[3:]))
+    if _apply_rules(client.service, argv[2], argv[3:]):
+        _finish_change(client, "set", argv[2])
     return OK
+
+
+def repair_user(service: Service, argv: Argv, host: str) -> None:
+    """ACL SETUSER for a tool on ``host`` that has the cluster secret. Raises KVError or a RaftError."""
+    if service.settings.witness:
+        raise NoPrimaryError("a witness has no users: ask another node")
+    # First, because the change may be committed although this node fails to say so.
+    log.warning("user repair by the cluster secret user=%s from=%s", printable(argv[2]), host)
+    _apply_rules(service, argv[2], argv[3:])
+    service.proposer.catch_up()
 
 
 def _delete_users(client: Client, argv: Argv) -> Reply:
     if DEFAULT_USER.encode() in argv[2:]:
         raise BadRequestError("The 'default' user cannot be removed")
     client.close_after_reply |= client.user is not None and encode_arg(client.user.name) in argv[2:]
-    return sum(_update_user(client, name, lambda _: None) for name in argv[2:])
+    count = 0
+    for name in argv[2:]:
+        if _update_user(client.service, name, lambda _: None):
+            _finish_change(client, "deleted", name)
+            count += 1
+    return count
 
 
 def _find_user(client: Client, name: bytes) -> User | None:

@@ -111,6 +111,12 @@ class Code(StrEnum):
         "Run `kv-cluster certs DIR`.")
     PASSWORD_FILE = ("PASSWORD_FILE", _WARNING, "{nodes} can't use the password file",
         "Repair it; old passwords still apply.")
+    PASSWORDS_DIFFER = ("PASSWORDS_DIFFER", _WARNING, "the passwords of {nodes} differ from other nodes'",
+        "Give every node the same password file.")
+    PASSWORD_COPIED = ("PASSWORD_COPIED", _WARNING, "an old password may still be valid",
+        "Send `ACL SETUSER default resetpass`; the file's passwords stay.", links.OLD_PASSWORD_SECTION)
+    ACL_FILE = ("ACL_FILE", _WARNING, "a change in the ACL file of {nodes} is not applied",
+        "Run `kv-cluster import FILE`; delete users with `ACL DELUSER`.", links.ACL_FILE_SECTION)
     CLOCK_SKEW = ("CLOCK_SKEW", _WARNING, "the clock of {nodes} is wrong",
         "Set it, and run NTP.")
     PREFERRED_PRIMARY = ("PREFERRED_PRIMARY", _WARNING, "the preferred primary can't lead",

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import cast
+from typing import Final, cast
 
 from kvstore.access.acl_file import (
     NO_ADMINISTRATOR,
@@ -23,10 +23,14 @@ from kvstore.client import KVStoreClient
 from kvstore.client.login import Login
 from kvstore.commands.registry import lookup
 from kvstore.errors import KVError, NotYetKnownError
+from kvstore.health.cluster_checks import ClusterStatus
+from kvstore.manager.node_client import query_node
 from kvstore.progress_reports import ManagerError, Report, pluralize
 from kvstore.protocol.arguments import decode_arg, encode_arg
 from kvstore.settings.config import Settings
 from kvstore.settings.passwords import DEFAULT_USER
+
+REPAIR_TIMEOUT_S: Final = 20.0  # for one user; a node may wait for an election
 
 # ---- The manager's own login ---------------------------------------------------------------------
 
@@ -93,26 +97,15 @@ def import_users(path: Path, client: KVStoreClient, own_name: str, report: Repor
     Nothing changes unless the whole file is acceptable. Then each user is one write. The user
     ``own_name`` comes last, so an import that was interrupted can be repeated with the same login.
     """
-    try:
-        lines = read_acl_file(path)
-    except AclFileError as error:
-        raise ManagerError(f"{error}\nNo user was changed.") from None
+    lines = _read_for_import(path, cast(int, client.status().get("level", 1)))
     before = _users_of(client)
-    level = cast(int, client.status().get("level", 1))
-    if late := next((line for line in lines if line.user.level > level), None):
-        why = NotYetKnownError.at(level, late.user.level)
-        raise ManagerError(f"{path}: line {late.number}: {why}\nNo user was changed.")
     if not has_administrator((before | {line.user.name: line.user for line in lines}).values()):
         raise ManagerError(f"{path}: {NO_ADMINISTRATOR}\nNo user was changed.")
     for done, line in enumerate(sorted(lines, key=lambda line: line.user.name == own_name)):
-        rules = encode_arg(line.user.text).split()  # with hashes in place of passwords
         try:
-            client.execute("ACL", "SETUSER", line.user.name, "reset", *rules)
+            client.execute("ACL", "SETUSER", line.user.name, "reset", *_rules(line))
         except KVError as error:
-            raise ManagerError(
-                f"{path}: line {line.number}: {str(error).rstrip('.')}. {done} of {len(lines)} "
-                "users are set. To continue, run the same command"
-            ) from error
+            raise _interrupted(path, line, error, done, len(lines)) from error
     replaced = sum(line.user.name in before for line in lines)
     report(
         f"{pluralize(len(lines), 'user')} imported: {len(lines) - replaced} new, {replaced} replaced."
@@ -120,6 +113,56 @@ def import_users(path: Path, client: KVStoreClient, own_name: str, report: Repor
     for line in lines:
         if line.user.name == own_name and (note := _login_note(before[own_name], line.user)):
             report(note)
+
+
+def repair_users(path: Path, status: ClusterStatus, report: Report) -> None:
+    """``import_users`` after ``use_cluster_secret``, for a cluster that serves. Raises ManagerError."""
+    assert status.primary is not None
+    lines = _read_for_import(path, status.node(status.primary).level or 1)
+    nodes = [each for each in status.live_data_nodes if each.serving and not each.problem]
+    nodes.sort(key=lambda node: node.node_id != status.primary)
+    for done, line in enumerate(lines):
+        command = f"ACL SETUSER {line.user.name} reset {b' '.join(_rules(line)).decode()}"
+        try:
+            # Older versions answer with their help. During an upgrade a secondary may be newer.
+            while "commands" in query_node(nodes[0].address, command, REPAIR_TIMEOUT_S):
+                if not (nodes := nodes[1:]):
+                    raise ManagerError("a repair needs version 0.10.0 or later: upgrade one node")
+        except (OSError, ValueError) as error:
+            raise _interrupted(path, line, error, done, len(lines)) from error
+    report(
+        f"{pluralize(len(lines), 'user')} set with the cluster secret; {nodes[0].node_id} has logged it."
+    )
+
+
+def _read_for_import(path: Path, level: int) -> list[AclLine]:
+    """The file's users, if a cluster at this level understands them all. Raises ManagerError."""
+    try:
+        lines = read_acl_file(path)
+    except AclFileError as error:
+        raise ManagerError(f"{error}\nNo user was changed.") from None
+    if late := next((line for line in lines if line.user.level > level), None):
+        why = NotYetKnownError.at(level, late.user.level)
+        raise ManagerError(f"{path}: line {late.number}: {why}\nNo user was changed.")
+    return lines
+
+
+def _rules(line: AclLine) -> list[bytes]:
+    """The rules that build a line's user, with hashes in place of passwords.
+
+    ``default`` gets its password too: a node takes the bare hash of one of its own for an echo of ACL LIST.
+    """
+    is_given = line.password and line.user.name == DEFAULT_USER
+    return encode_arg(f"{line.user.text} >{line.password}" if is_given else line.user.text).split()
+
+
+def _interrupted(
+    path: Path, line: AclLine, error: Exception, done: int, count: int
+) -> ManagerError:
+    return ManagerError(
+        f"{path}: line {line.number}: {str(error).rstrip('.')}. {done} of {count} users are set. "
+        "To continue, run the same command"
+    )
 
 
 def _users_of(client: KVStoreClient) -> dict[str, User]:

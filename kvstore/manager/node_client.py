@@ -1,4 +1,7 @@
-"""Sends single commands to a node's client port, in the plain-text protocol."""
+"""Sends single commands to a node's client port, in the plain-text protocol.
+
+After ``use_cluster_secret`` they go to its peer port instead, where no user is needed.
+"""
 
 from __future__ import annotations
 
@@ -11,10 +14,13 @@ from typing import Final
 
 from kvstore.client.login import Login
 from kvstore.errors import AccessError, NoPrimaryError
+from kvstore.manager.secret_login import ClusterSecret
 from kvstore.progress_reports import ManagerError
 from kvstore.protocol.parser import quoted
-from kvstore.settings.address import Address
+from kvstore.settings.address import PORT_MAX, Address
 from kvstore.text.manual_links import cluster_command
+from raft.transport.frames import FrameError
+from raft.transport.peer_auth import PeerAuthError
 from raft.transport.sockets import dial
 from raft.util.json_input import parse_json
 
@@ -24,6 +30,7 @@ REPLY_BYTES_MAX: Final = 1024**2
 _TOO_MANY_CLIENTS: Final = (b"-ERR max number of clients", b"-ERR the server has no thread left")
 # OpenSSL's numbers: the certificate is for another name, or address.
 _HOSTNAME_MISMATCH_CODES: Final = (62, 64)
+_NEEDS_CERTIFICATE: Final = " (set KV_TLS_CA, KV_TLS_CERT and KV_TLS_KEY; a node's files will do)"
 
 
 class RefusedError(ManagerError, ValueError):
@@ -77,6 +84,8 @@ def query_node(
     ValueError if whatever answers is not a node.
     """
     try:
+        if _secret is not None:
+            return _request_with_secret(_secret, address, command, timeout_s)
         return _request(connect_node(address, timeout_s), command, timeout_s)
     except ssl.SSLCertVerificationError as error:
         hint = None
@@ -107,6 +116,10 @@ def _status_of_waiting_node(address: Address, timeout_s: float) -> Mapping[str, 
 
 def _request(connection: socket.socket, command: str, timeout_s: float) -> Mapping[str, object]:
     """Send the command, close the connection, and return the answer."""
+    return parse_reply(_exchange(connection, command, timeout_s))
+
+
+def _exchange(connection: socket.socket, command: str, timeout_s: float) -> bytes:
     line, deadline = b"", time.monotonic() + timeout_s
     with connection, _awaiting_reply():
         connection.sendall(command.encode() + b"\n")
@@ -118,9 +131,37 @@ def _request(connection: socket.socket, command: str, timeout_s: float) -> Mappi
             line += received
             if len(line) > REPLY_BYTES_MAX:
                 raise ValueError("its answer is too long")
-    return parse_reply(line)
+    return line
 
 
+def _request_with_secret(
+    secret: ClusterSecret, address: Address, command: str, timeout_s: float
+) -> Mapping[str, object]:
+    """Send the command to the peer port of the node with this client address."""
+    # A node names that port even when it refuses a client for lack of a password or TLS.
+    greeting = _exchange(dial(address, timeout_s), "STATUS", timeout_s)
+    fields = None
+    with suppress(ValueError):
+        fields = parse_json(greeting)
+    port = fields.get("peer_port") if isinstance(fields, dict) else None
+    if not (isinstance(port, int) and 0 < port <= PORT_MAX):
+        parse_reply(greeting)
+        raise ValueError("it does not name its peer port")
+    login = _logins.get(address, _login)
+    if b"this port speaks TLS" in greeting and login.certificate is None:
+        raise LoginError("its peer port needs a certificate", hint=_NEEDS_CERTIFICATE)
+    try:
+        with _awaiting_reply():
+            return parse_reply(
+                secret.request(Address(address.host, port), command, login, timeout_s)
+            )
+    except PeerAuthError as error:
+        raise LoginError(str(error), hint="") from None
+    except FrameError as error:
+        raise ValueError(f"its peer port {port} does not answer as a node's: {error}") from None
+
+
+_secret: ClusterSecret | None = None
 _login = Login.from_environment()
 _logins: dict[Address, Login] = {}  # for single nodes
 
@@ -136,6 +177,15 @@ def use_login(login: Login, address: Address | None = None) -> None:
     else:
         _login = login
         _logins.clear()
+
+
+def use_cluster_secret(secret: ClusterSecret | None) -> None:
+    """Let ``query_node`` prove this secret in place of a login; None goes back to the login.
+
+    Nodes then answer STATUS, CLUSTER, MEMBER and ACL SETUSER. The login still gives the TLS files.
+    """
+    global _secret
+    _secret = secret
 
 
 def current_login() -> Login:

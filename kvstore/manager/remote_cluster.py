@@ -16,7 +16,7 @@ from typing import Final
 from kvstore.aliases import OPERATOR_KEYWORDS, OPERATOR_MEMBERS
 from kvstore.health.cluster_checks import ClusterStatus, able_voters, outage
 from kvstore.health.codes import Code
-from kvstore.manager import backups, import_export, point_in_time
+from kvstore.manager import acl_users, backups, import_export, point_in_time
 from kvstore.manager.local_node_registry import LocalNode
 from kvstore.manager.migration import migrate
 from kvstore.manager.migration.source_cluster import SourceCluster
@@ -402,6 +402,10 @@ class ClusterOperator:
         """Import from a running Redis, which the URL ``source`` names, or from a file."""
         nodes = [row.address for row in self._require_primary().live_data_nodes]
         import_export.import_data(source, nodes, current_login(), report, force=force)
+
+    def repair_users(self, path: Path, report: Report = print) -> None:
+        """Set the users of an ACL file without a login. Needs ``use_cluster_secret``."""
+        acl_users.repair_users(path, self._require_primary(), report)
 
     @old_keywords(OPERATOR_KEYWORDS)
     def move(self, target: str, report: Report = print, *, dry_run: bool = False) -> None:

@@ -75,7 +75,7 @@ class SecretFile:
         try:
             content = self.path.read_bytes()
             if content != self._content:
-                known = _parse_secrets(content)
+                known = parse_secrets(content)
                 if self._known:
                     log.info("the cluster secret has changed")
                 self._known, self._content = known, content
@@ -109,7 +109,7 @@ class SecretFile:
             log.warning("can't record where the cluster secret is: %s", error)
 
 
-def _parse_secrets(content: bytes) -> tuple[bytes, ...]:
+def parse_secrets(content: bytes) -> tuple[bytes, ...]:
     """The secrets in a file, our own first. Raises ValueError."""
     found = tuple(filter(None, map(bytes.strip, strip_bom(content).splitlines())))
     if not found or min(map(len, found)) < SECRET_CHARS_MIN:

@@ -9,6 +9,7 @@
 7. --databases asks for more databases than there are: the increase is proposed.
 8. The archived log takes too much disk space: its oldest part is removed.
 9. A ``dump.rdb`` is due under CONFIG SET save: a thread writes it.
+10. The nodes' passwords differ, or the users are not as the ACL file says: this is reported.
 
 It queries other nodes through ``kvstore/node/joining.py``.
 """
@@ -29,6 +30,8 @@ from kvstore.health.codes import Code
 from kvstore.node.cluster_secret import PeerAuthPolicy, SecretFile
 from kvstore.node.joining import AdminClient, joining_member
 from kvstore.node.log_retention import LogRetention
+from kvstore.node.password_checks import PasswordChecks
+from kvstore.node.user_files import UserFiles
 from kvstore.service.service import Service
 from kvstore.settings.address import Address
 from kvstore.settings.config import EXIT_CONFIG, EXIT_REMOVED
@@ -59,6 +62,7 @@ class HealthChecks:
         admin_client: AdminClient,
         auth_policy: PeerAuthPolicy,
         secret: SecretFile,
+        user_files: UserFiles,
         request_exit: Callable[[int], None],
     ) -> None:
         """``request_exit`` makes the process exit with the given status."""
@@ -69,6 +73,8 @@ class HealthChecks:
         self._admin_client = admin_client
         self._auth_policy = auth_policy
         self._secret = secret
+        self._user_files = user_files
+        self._password_checks = PasswordChecks(service, secret.secrets)
         self._request_exit = request_exit
         self._stopping = threading.Event()
         self._log_retention = LogRetention(service)
@@ -92,6 +98,8 @@ class HealthChecks:
                 raise DataFilesDeletedError(path)
             self._check_databases()
             self._reload_passwords()
+            self._password_checks.check()
+            self._user_files.check()
             self._check_certificate()
             self._log_retention.cron()
             self._service.rdb_saver.cron()

@@ -77,6 +77,8 @@ class RawValue:
 class RedisOptions:
     """What a redis.conf, or the variables of Redis' images, set beyond our own flags."""
 
+    is_given: bool = False  # the node was started as a Redis is
+    is_single_node: bool = False  # and no setting names a cluster
     password: str = field(default="", repr=False)  # of the user ``default``
     is_protected: bool = True  # False: users without a password may come from any host
     users: tuple[tuple[str, tuple[str, ...]], ...] = field(default=(), repr=False)  # origin, words
@@ -158,7 +160,7 @@ class Settings:
 
     @property
     def has_first_users(self) -> bool:
-        """Whether --acl-file or a redis.conf has users for a new cluster."""
+        """Whether --acl-file or a redis.conf has users."""
         return self.acl_file is not None or bool(self.redis.users)
 
     @property
@@ -391,7 +393,7 @@ GROUPS: Final[Mapping[str, tuple[Setting, ...]]] = {
             "acl-file",
             "FILE",
             "Redis ACL file, such as users.acl, with the first users of a new cluster. Once the cluster "
-            "exists it has no effect: use ACL SETUSER or kv-cluster import. The same on every node.",
+            "exists, apply changes with kv-cluster import: until then they are a problem. The same on every node.",
         ),
         Setting(
             "cluster-secret-file",

@@ -128,7 +128,7 @@ def parse_settings(argv: Sequence[str], environ: Mapping[str, str]) -> Settings:
         settings = _checked((_from_file(path) if path else {}) | variables | image | flags)
     if image:
         settings = container.apply_variables(settings, environ)
-        if is_redis and not _OF_A_CLUSTER & {*given}:
+        if settings.redis.is_single_node:
             settings = container.check_reachable(settings)
     return settings
 
@@ -214,7 +214,7 @@ def _from_redis(
     typed = {name: raw for name, raw in translation.settings.items() if raw.origin.startswith("--")}
     given = {"host": RawValue("*", "bind"), **image, **translation.settings}
     given |= {**variables, **typed, **flags}
-    if not _OF_A_CLUSTER & {*given}:
+    if is_single_node := not _OF_A_CLUSTER & {*given}:
         # Without --join it would look for a cluster at the neighbouring ports.
         given = {"primary": RawValue("true", SINGLE_NODE), **given}
         given["join"] = RawValue(",", SINGLE_NODE)
@@ -225,7 +225,7 @@ def _from_redis(
         translation.unneeded.append("tls-auth-clients")
     settings = _checked(given)
     options = translation.options(settings.data_dir if "data-dir" in given else directory)
-    return replace(settings, redis=options)
+    return replace(settings, redis=replace(options, is_given=True, is_single_node=is_single_node))
 
 
 def _address_of_hostname() -> str:

@@ -318,7 +318,7 @@ TABLE: Final = (
         },
     ),
     Row(
-        "[`--acl-file`](SECURITY.md#an-acl-file), at the first start",
+        "[a restart applies what has changed](SECURITY.md#users-in-a-redisconf)",
         {"aclfile": _path("acl-file"), "user": _user},
     ),
     Row(

@@ -20,6 +20,11 @@ from kvstore.data.engine.value_types import Value
 
 # The prefix of a user's ACL rules (``kvstore/access/users.py``).
 USER: Final = b"user "
+# The prefix of a user's line in a file, as it was last applied (``kvstore/access/file_users.py``).
+FILE_USER: Final = b"file user "
+# Set if commands changed users before PASSWORD_SOURCES_LEVEL, to the ``default`` that they left
+# (``kvstore/access/copied_passwords.py``).
+OLD_DEFAULT_USER: Final = b"old default user"
 # Its version is the ACL revision, from ACL_REVISION_LEVEL on.
 ACL_REVISION: Final = b"acl revision"
 # Set once members must authenticate with the secret (``raft/transport/peer_auth.py``).

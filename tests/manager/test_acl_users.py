@@ -93,7 +93,7 @@ def test_file_seeds_a_new_cluster_and_never_overwrites_later_changes(
         cluster.kill("node2")
         shutil.rmtree(cluster.node("node2").directory)
         cluster.heal()
-        assert "this one lacks users=app" in cluster.node("node2").log.read_text()
+        assert ask_as(cluster, "node2", "app hunter3", "PING") == "WRONGPASS"
         cluster.kill(*cluster.node_ids)
         path.unlink()
         monkeypatch.setenv("KV_USER", "admin")

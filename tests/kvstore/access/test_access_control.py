@@ -24,7 +24,7 @@ from kvstore.access.access_control import (
     AuthThrottle,
     is_loopback,
 )
-from kvstore.access.users import User, parse_stored_user
+from kvstore.access.users import User, hash_password, replicated_user
 from kvstore.commands.registry import crc16_slot
 from kvstore.errors import ForbiddenError, WrongPasswordError
 from kvstore.protocol.resp import encode_request
@@ -104,6 +104,29 @@ def test_client_that_got_in_before_its_node_knew_the_password_is_disconnected(
             sock.sendall(whoami)
             reply = sock.recv(100)
         assert (b"default" in reply) == has_caught_up
+
+
+@pytest.mark.parametrize(
+    ("rules", "stays"), [("resetpass >new", False), ("off", False), (">new", True)]
+)
+def test_client_that_got_in_before_its_node_knew_of_a_revocation_is_disconnected(
+    tmp_path: Path, rules: str, stays: bool
+) -> None:
+    """After a crash, the saved state may have a password that the log removes."""
+    node = PromptNode()
+    node.has_caught_up = False
+    with serving(node, tmp_path) as server:
+        agree_on(server.service.store, PROGRAM.level)
+        acl(server, "SETUSER", "ann", "on", ">pw", "+@all")
+        ann = ann_on(server)
+
+        acl(server, "SETUSER", "ann", *rules.split())
+
+        reply = b""
+        with suppress(ConnectionError):
+            ann.sock.sendall(encode_request([b"ACL", b"WHOAMI"]))
+            reply = ann.sock.recv(100)
+        assert (b"ann" in reply) == stays
 
 
 @pytest.mark.parametrize("request_line", ["AUTH ann pw", "HELLO 2 AUTH ann pw"])
@@ -260,11 +283,12 @@ def test_user_when_it_logs_in_then_its_rules_are_not_parsed_under_the_lock_of_al
 ) -> None:
     locked: list[bool] = []
 
-    def parse(name: str, text: str) -> User:
-        locked.append(server.service.access._lock.locked())
-        return parse_stored_user(name, text)
+    def parse(name: str, text: bytes | None) -> User | None:
+        if text:
+            locked.append(server.service.access._lock.locked())
+        return replicated_user(name, text)
 
-    monkeypatch.setattr("kvstore.access.access_control.parse_stored_user", parse)
+    monkeypatch.setattr("kvstore.access.access_control.replicated_user", parse)
     acl(server, "SETUSER", "ann", "on", ">pw")
     client = ann_on(server)
     acl(server, "SETUSER", "ann", "+ping")
@@ -491,6 +515,41 @@ def test_password_file_when_given_then_clients_need_a_password_of_it(tmp_path: P
         assert client(server, password="newer").get("k") == "v"
 
 
+@pytest.mark.parametrize("rules", ["-flushall", "on", "reset {listed}"])
+def test_password_file_when_default_is_changed_then_its_passwords_are_not_stored(
+    guarded: TCPServer, tmp_path: Path, rules: str
+) -> None:
+    with client(guarded, password="pw") as admin:
+        agree_on(guarded.service.store, PROGRAM.level)
+        listed = admin.acl_list()[0].removeprefix("user default ")
+        admin.execute_command("ACL", "SETUSER", "default", *rules.format(listed=listed).split())
+
+    (tmp_path / "passwords").write_text("new\n")
+    assert guarded.service.access.reload_password_file()
+
+    assert client(guarded, password="new").set("k", "v")
+    for password in ("pw", None):
+        with pytest.raises(redis.AuthenticationError):
+            client(guarded, password=password).get("k")
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        ["ACL", "SETUSER", "default", ">new", "<pw"],
+        ["ACL", "SETUSER", "default", f"!{hash_password(b'pw')}"],
+    ],
+    ids=["password", "hash"],
+)
+def test_password_file_when_a_command_would_remove_its_password_then_is_refused(
+    guarded: TCPServer, line: list[str]
+) -> None:
+    """OK would say that the password has ended."""
+    agree_on(guarded.service.store, PROGRAM.level)
+    with pytest.raises(redis.ResponseError, match="remove it there"):
+        client(guarded, password="pw").execute_command(*line)
+
+
 def test_password_file_when_it_changes_while_a_user_is_looked_up_then_the_old_one_is_void(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -668,19 +727,6 @@ def test_remote_client_when_protected_mode_is_off_then_only_a_password_keeps_it_
     acl(server, "SETUSER", "default", ">pw")
 
     assert first_reply(server, "GET k").startswith(b"-NOAUTH")
-
-
-@pytest.mark.parametrize("rules", ["on >pw ~* +@all", "off"])
-def test_remote_client_when_the_file_locks_a_user_only_later_then_protected_mode_holds(
-    server: TCPServer, monkeypatch: pytest.MonkeyPatch, tmp_path, rules: str
-):
-    monkeypatch.setattr(ClientSocket, "is_untrusted_remote", True)
-    (path := tmp_path / "users.acl").write_text(f"user default {rules}\nuser a on >pw ~* +@all\n")
-    service = server.service
-    settings = replace(service.settings, acl_file=path, redis=RedisOptions(is_protected=False))
-    monkeypatch.setattr(service, "access", AccessControl(service.machine, settings, lambda: True))
-
-    assert first_reply(server, "GET k").startswith((b"-DENIED", b"-NOAUTH"))
 
 
 SENTINEL_QUERIES = (

@@ -21,6 +21,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from io import StringIO
 from pathlib import Path
+from types import SimpleNamespace
 from unittest.mock import Mock, PropertyMock, patch
 
 import pytest
@@ -328,6 +329,29 @@ def password_file_unreadable(stage):
     access = stage.third.server._service.access
     with patch.object(access, "reload_password_file", side_effect=PasswordFileError("it is gone")):
         yield
+
+
+@incident(Code.PASSWORDS_DIFFER, "it has no password, unlike node1 and node2")
+def password_missing_at_one_node(stage):
+    with ExitStack() as stack:
+        for node in (stage.primary, stage.watched):
+            service = node.server._service
+            # The tools of this test have no password, so only the comparison sees one.
+            access = Mock(node_hashes=("0" * 64,))
+            seen = SimpleNamespace(**vars(service) | {"access": access}, has_caught_up=False)
+            checks = node.server._health_checks._password_checks
+            stack.enter_context(patch.object(checks, "_service", seen))
+        yield
+
+
+@incident(Code.ACL_FILE, r"says: app \(its line is not applied")
+def acl_file_edited(stage):
+    path = stage.cluster.directory / "users.acl"
+    path.write_text("user app on >new ~* +get")
+    files = stage.third.server._user_files
+    files._settings = replace(files._settings, acl_file=path)
+    yield
+    stage.admin.call("ACL", "SETUSER", "app", "on", ">new", "~*", "+get")
 
 
 @incident(Code.CLOCK_SKEW, "60 s ahead")

@@ -559,7 +559,9 @@ def test_removed_node_when_the_primary_joined_after_it_left_then_a_secondary_nam
     caller = Mock(request=lambda address, line: nodes.get(address[1]))
     known = Membership((Member("00000000000000bb", "b", "127.0.0.1", 2, 12, voter=True),))
     node = Mock(membership=known, identity=Identity("x", "00000000000000aa", "a"))
-    watch = HealthChecks(Mock(node=node, clock=REAL_CLOCK), Mock(), caller, Mock(), Mock(), Mock())
+    watch = HealthChecks(
+        Mock(node=node, clock=REAL_CLOCK), Mock(), caller, Mock(), Mock(), Mock(), Mock()
+    )
 
     assert watch._primary_reports_removal()
     members.append({"member_id": "00000000000000aa"})
@@ -581,7 +583,9 @@ def test_moved_node_says_why_its_address_is_not_known_yet(
     known = Membership((Member("00000000000000bb", "b", "127.0.0.1", 2, 12, voter=True),))
     node = Mock(membership=known, is_leader=False, identity=Identity("x", "aa", "a"))
     caller = Mock(request=lambda *_: {"cluster_id": "x"}, request_join=lambda *_: answer)
-    watch = HealthChecks(Mock(node=node, clock=REAL_CLOCK), Mock(), caller, Mock(), Mock(), Mock())
+    watch = HealthChecks(
+        Mock(node=node, clock=REAL_CLOCK), Mock(), caller, Mock(), Mock(), Mock(), Mock()
+    )
     watch._settings = Mock(join=())
 
     assert watch._report_address(Mock()).endswith(message)
@@ -593,7 +597,7 @@ def test_new_node_when_it_has_not_heard_from_the_primary_then_complains_only_aft
     """Every node is briefly in this state. A newly bootstrapped cluster is not degraded."""
     node = Mock(membership=Membership(), has_leader=False, identity=Identity("x", "aa", "a"))
     service = Mock(node=node, clock=SteppedClock())
-    watch = HealthChecks(service, Mock(), Mock(), Mock(), Mock(), Mock())
+    watch = HealthChecks(service, Mock(), Mock(), Mock(), Mock(), Mock(), Mock())
     monkeypatch.setattr(watch, "_report_address", lambda _: "")  # the others know it
 
     watch._check_address(None)

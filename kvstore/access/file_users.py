@@ -1,0 +1,123 @@
+"""Compares the users of an ACL file, or of a redis.conf, with the replicated users.
+
+A user may differ from its line because the line was edited, or because ``ACL SETUSER`` has changed
+the user. To tell which, the state has a *record* of the line that was last applied.
+
+Rule 1: a line has changed only if it differs from its record. So a line that nobody has touched never
+brings back a password that a command has removed.
+Rule 2: a user that the cluster was founded with is its own record, until its first change.
+Rule 3: a user without a line and without a record is none of the file's business.
+
+Pure. ``kvstore/node/user_files.py`` acts on the changes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from dataclasses import replace
+from typing import Final, NamedTuple
+
+from kvstore.access.users import User, parse_stored_user, replicated_user
+from kvstore.protocol.arguments import decode_arg, encode_arg
+from kvstore.settings.passwords import DEFAULT_USER
+from kvstore.state.store import KeyValueStore
+from kvstore.state.system_keys import FILE_USER, USER
+
+# Before the record of a line that was seen, but not applied: see ``LineChange.may_undo_a_command``.
+HELD: Final = b"? "
+
+
+class LineChange(NamedTuple):
+    """A line that was added, edited or removed since it was last applied."""
+
+    name: str
+    line: User | None  # None: it was removed
+    record: User | None  # None: it was added
+    stored: User | None  # the replicated user
+    is_held: bool  # this very line has been held back
+
+    @property
+    def _current(self) -> User | None:
+        return self.stored or replicated_user(self.name, None)
+
+    def has_effect(self, node_hashes: Collection[str]) -> bool:
+        """Whether the user is as the file says. ``default`` may have passwords from ``node_hashes``."""
+        wanted, current = self.line or replicated_user(self.name, None), self._current
+        if wanted is None or current is None:
+            return wanted is current
+        given = {*wanted.passwords} & {*node_hashes} if self.name == DEFAULT_USER else set()
+        return _is_same(wanted, replace(current, passwords=(*current.passwords, *given)))
+
+    @property
+    def is_harmless(self) -> bool:
+        """Whether the line was removed, and its user is off."""
+        return self.line is None and self.stored is not None and not self.stored.is_on
+
+    @property
+    def locks(self) -> bool:
+        """Whether the line admits nobody without a password."""
+        return self.line is not None and _is_locked(self.line)
+
+    @property
+    def may_undo_a_command(self) -> bool:
+        """Whether the line could bring back what a command has removed, if that left no record.
+
+        Versions before 0.10.0 left none.
+        """
+        is_open = self._current is not None and not _is_locked(self._current)
+        return self.line is not None and self.record is None and not is_open
+
+    @property
+    def result(self) -> User | None:
+        """The user to store, so that the change is applied; None to store none."""
+        if self.line is not None or self.name != DEFAULT_USER:
+            return self.line
+        if self.stored is None or self.record is None or _is_same(self.stored, self.record):
+            return None
+        # A command has changed ``default`` too. To reset it would open the node.
+        kept = (each for each in self.stored.passwords if each not in self.record.passwords)
+        return replace(self.stored, passwords=tuple(kept))
+
+
+def line_changes(
+    store: KeyValueStore, lines: Iterable[User], named: Iterable[str]
+) -> list[LineChange]:
+    """The changes of a file with these ``lines``. ``named`` is the result of ``recorded_names``."""
+    by_name: dict[str, User | None] = dict.fromkeys(named)
+    # As they would be stored, so that two spellings of the same rules are equal.
+    by_name |= {each.name: parse_stored_user(each.name, each.stored_text) for each in lines}
+    changes = []
+    for name, line in by_name.items():
+        key = encode_arg(name)
+        text = store.system_value(FILE_USER + key) or first_text(store, key)
+        record = _parse(name, text.removeprefix(HELD))
+        is_same = line is not None and record is not None and _is_same(line, record)
+        if not is_same or text.startswith(HELD):
+            stored = _parse(name, store.system_value(USER + key))
+            changes.append(LineChange(name, line, record, stored, is_held=is_same))
+    return changes
+
+
+def recorded_names(store: KeyValueStore) -> list[str]:
+    """The names of the users that have a record. The caller holds the store lock."""
+    first = filter(store.is_first_user, store.user_names())
+    return sorted(map(decode_arg, {*first, *store.file_user_names()}))
+
+
+def first_text(store: KeyValueStore, name: bytes) -> bytes:
+    """The stored text of a user that is as the cluster was founded with it; else empty."""
+    text = store.system_value(USER + name)  # first: another thread may be applying
+    return text if text and store.is_first_user(name) else b""
+
+
+def _parse(name: str, text: bytes | None) -> User | None:
+    return parse_stored_user(name, decode_arg(text)) if text else None
+
+
+def _is_locked(user: User) -> bool:
+    return user.needs_password or not user.is_on
+
+
+def _is_same(one: User, other: User) -> bool:
+    has_same_passwords = {*one.passwords} == {*other.passwords}
+    return has_same_passwords and replace(one, passwords=()) == replace(other, passwords=())

@@ -1,0 +1,173 @@
+"""Applies or reports the changes in a node's ACL file, or in the ``user`` lines of its redis.conf.
+
+Rule 1: a single node with a redis.conf applies them at its start, before it admits a client.
+Rule 2: a cluster's nodes never do, because a node with an old file would undo a revocation. They report
+each change as a problem, until the user is as its line says.
+Rule 3: a user whose line has got a password never stays open: from the node's next start, it
+admits nobody without one.
+
+``kvstore/access/file_users.py`` finds the changes. ``check`` runs on the thread ``watchdog``, the rest on
+``main``.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final
+
+from kvstore.access.acl_file import ACL_FILE_BYTES_MAX, AclFileError, read_user_lines
+from kvstore.access.file_users import HELD, LineChange, line_changes, recorded_names
+from kvstore.access.users import User
+from kvstore.errors import KVError
+from kvstore.health.codes import Code
+from kvstore.protocol.arguments import encode_arg, printable
+from kvstore.service.service import Service
+from kvstore.state.system_keys import FILE_USER, OLD_DEFAULT_USER, PEER_AUTH_REQUIRED, USER
+from kvstore.version import PASSWORD_SOURCES_LEVEL, USERS_LEVEL
+from raft.core.errors import RaftError
+
+log = logging.getLogger(__name__)
+
+NAMES_SHOWN_MAX: Final = 5
+_AWAITS_LOG: Final = "this node is waiting for the cluster's log, which has the users"
+
+
+class UserFiles:
+    """Keeps the replicated users in step with this node's files, or says that they are not."""
+
+    def __init__(self, service: Service, lines: Sequence[User]) -> None:
+        """``lines`` are the users of the files at this start. The node has not started yet."""
+        self._service = service
+        settings, store = service.settings, service.store
+        self._settings = settings
+        self._lines = lines
+        self._applies = settings.redis.is_single_node
+        self._is_upgrade = store.cluster_level.level < PASSWORD_SOURCES_LEVEL
+        # An empty state has only the user ``default``, who needs no password. A client that connected
+        # before the node knew better would stay logged in.
+        is_empty = not store.system_value(PEER_AUTH_REQUIRED)
+        if self._applies:
+            self._must_wait = is_empty or self._is_upgrade or bool(lines or self._recorded_names())
+        else:
+            self._must_wait = is_empty and settings.has_first_users and not settings.witness
+        self._has_started = False
+        self._checked: object = None  # the inputs of the last complete check
+
+    # ---- Thread main ----
+
+    def prepare(self) -> str:
+        """Make the users ready for clients. Returns what that still waits for; "" when it is done."""
+        service = self._service
+        if self._must_wait and not service.has_caught_up:
+            return _AWAITS_LOG
+        if self._must_wait and self._applies:
+            is_alone = len(service.node.membership.members) == 1
+            if is_alone and service.store.cluster_level.level < PASSWORD_SOURCES_LEVEL:
+                return _AWAITS_LOG
+            try:
+                self._apply_changes()
+            except (KVError, RaftError) as error:
+                return f"this node can't apply the users of its files yet: {error}"
+        locked = (each.name for each in self._changes(self._lines) if each.locks)
+        service.access.locked_names = frozenset(locked)
+        self._has_started = True
+        return ""
+
+    def _apply_changes(self) -> None:
+        """Raises KVError or a RaftError. It can be repeated after any step."""
+        service = self._service
+        has_lost_records = self._is_upgrade and bool(service.store.system_value(OLD_DEFAULT_USER))
+        for each in self._changes(self._lines):
+            is_doubtful = each.is_held or (has_lost_records and each.may_undo_a_command)
+            if is_doubtful and not each.has_effect(()):
+                self._write(FILE_USER, each.name, HELD + _text(each.line))
+                continue
+            level = each.result.level if each.result else USERS_LEVEL
+            if self._write(USER, each.name, _text(each.result), level):
+                what = "its line was removed" if each.line is None else "its line has changed"
+                log.warning("user changed user=%s: %s", _shown(each), what)
+            self._write(FILE_USER, each.name, _text(each.line))
+        # The next start decides by the saved state whether it has anything to do.
+        with suppress(OSError):  # which is a problem of its own, SAVE_FAILS
+            service.node.save_state()
+
+    # ---- Thread watchdog ----
+
+    def check(self) -> None:
+        """Record the changes that an import or a command has applied, and report the others."""
+        service, settings = self._service, self._settings
+        has_files = settings.has_first_users or settings.redis.is_given
+        if settings.witness or not (has_files and self._has_started and service.has_caught_up):
+            return
+        store, hashes = service.store, service.access.node_hashes
+        inputs = self._file_content(), store.acl_revision, hashes, self._recorded_names()
+        if inputs == self._checked:
+            return
+        with suppress(KVError, RaftError):  # the next check tries again
+            service.health.set_alarm(Code.ACL_FILE, self._compare())
+            self._checked = inputs
+
+    def _compare(self) -> str:
+        """The text of the alarm. Raises KVError or a RaftError."""
+        access, path = self._service.access, self._settings.acl_file
+        if path is not None and not self._applies and not os.path.exists(path):
+            return ""  # a cluster that exists does not need its file
+        try:
+            lines = [each.user for each in read_user_lines(self._settings)]
+        except AclFileError as error:
+            return " ".join(str(error).split())
+        unapplied = []
+        for each in self._changes(lines):
+            if each.has_effect(access.node_hashes):
+                self._write(FILE_USER, each.name, _text(each.line))
+            elif not each.is_harmless:
+                unapplied.append(each)
+        access.locked_names &= {each.name for each in unapplied if each.locks}
+        if not unapplied:
+            return ""
+        shown = [f"{_shown(each)} ({_difference(each)})" for each in unapplied[:NAMES_SHOWN_MAX]]
+        if more := len(unapplied) - len(shown):
+            shown.append(f"and {more} more")
+        return f"these users are not as {path or 'redis.conf'} says: {', '.join(shown)}"
+
+    def _file_content(self) -> bytes | int | None:
+        """The bytes of the ACL file, or the number of the error. A file's time can't be trusted."""
+        if self._settings.acl_file is None:
+            return None
+        try:
+            with self._settings.acl_file.open("rb") as file:
+                return file.read(ACL_FILE_BYTES_MAX + 1)
+        except OSError as error:
+            return error.errno
+
+    # ---- Both ----
+
+    def _recorded_names(self) -> list[str]:
+        with self._service.machine.lock:
+            return recorded_names(self._service.store)
+
+    def _changes(self, lines: Sequence[User]) -> list[LineChange]:
+        return line_changes(self._service.store, lines, self._recorded_names())
+
+    def _write(self, prefix: bytes, name: str, text: bytes, level: int = USERS_LEVEL) -> bool:
+        """Set a user or its record; returns whether that has changed it."""
+        return self._service.proposer.update_system_key(
+            *(prefix + encode_arg(name), level),
+            lambda old: None if old == text else text,
+            forward_to_leader=True,
+        )
+
+
+def _text(user: User | None) -> bytes:
+    return b"" if user is None else encode_arg(user.stored_text)
+
+
+def _shown(change: LineChange) -> str:
+    return printable(encode_arg(change.name))
+
+
+def _difference(change: LineChange) -> str:
+    return "its line was removed" if change.line is None else "its line is not applied"

@@ -1,0 +1,122 @@
+"""Credentials in a cluster: passwords that differ, an edited ``--acl-file``, and copies in an upgrade."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from kvstore.access.users import hash_password
+from kvstore.errors import KVError
+from kvstore.manager.manager import SERVER_SCRIPT
+from kvstore.progress_reports import silent
+from kvstore.protocol.replies import OK
+from tests.support.cluster import SHORT_TIMERS, Cluster, Process, eventually
+from tests.support.older_server import older_program
+
+pytestmark = [pytest.mark.cluster, pytest.mark.proof]
+
+ADMIN = "user admin on >a ~* &* +@all\n"
+
+
+def ask(cluster: Cluster, node_id: str, login: str, line: str) -> Any:
+    with cluster.resp(node_id) as client:
+        reply = client.ask("AUTH", *login.split()) if login else OK
+        return reply if isinstance(reply, KVError) else client.ask(*line.split())
+
+
+def await_problems(cluster: Cluster, login: str, code: str, words: str | None) -> None:
+    """Wait until node1 names a problem with this code and these words; with None, no such problem."""
+
+    def texts() -> list[str]:
+        status = ask(cluster, "node1", login, "STATUS")
+        problems = [] if isinstance(status, KVError) else json.loads(status)["problems"]
+        return [each["text"] for each in problems if each["code"] == code]
+
+    def is_right() -> bool:
+        return not texts() if words is None else any(words in text for text in texts())
+
+    eventually(is_right, f"{code} says {words}", explain=lambda: str(texts()))
+
+
+def test_password_when_one_node_still_takes_it_then_that_node_is_named(tmp_path: Path) -> None:
+    shared, own = tmp_path / "shared", tmp_path / "own"
+    shared.write_text("new\nold\n")
+    own.write_text("new\nold\n")
+    with Cluster(*SHORT_TIMERS, f"--password-file={shared}") as cluster:
+        cluster.kill("node3")
+        flags = *cluster.node("node3").flags, *SHORT_TIMERS, f"--password-file={own}"
+        process = Process(tmp_path, *flags)
+        try:
+            shared.write_text("new\n")
+
+            await_problems(
+                cluster, "new", "PASSWORDS_DIFFER", "node3 reports: its passwords differ"
+            )
+            shown = b"".join(
+                ask(cluster, "node1", "new", line) for line in ("STATUS", "INFO", "TOP")
+            )
+            assert not [each for each in (b"old", b"new") if hash_password(each).encode() in shown]
+
+            own.write_text("new\n")
+            await_problems(cluster, "new", "PASSWORDS_DIFFER", None)
+        finally:
+            process.popen.kill()
+            process.popen.wait()
+
+
+def test_acl_file_when_it_is_edited_then_is_a_problem_until_the_users_follow(
+    tmp_path: Path,
+) -> None:
+    path = tmp_path / "users.acl"
+    lines = "user {} on >a ~* +get\n".format
+    path.write_text(ADMIN + lines("changed") + lines("edited") + lines("removed"))
+    with Cluster(*SHORT_TIMERS, f"--acl-file={path}", nodes=2) as cluster:
+        for name in ("changed", "removed", "own"):
+            assert ask(cluster, "node2", "", f"ACL SETUSER {name} on resetpass >b") == OK
+
+        path.write_text(ADMIN + lines("changed") + lines("edited").replace(">a", ">c"))
+        both = "says: edited (its line is not applied), removed (its line was removed)"
+        await_problems(
+            cluster, "", "ACL_FILE", f"node1, node2 report: these users are not as {path} {both}"
+        )
+        assert ask(cluster, "node2", "edited a", "GET k") is None
+
+        cluster.manager.import_from_redis(str(path), silent)
+        await_problems(cluster, "", "ACL_FILE", "says: removed (")
+        assert ask(cluster, "node1", "", "ACL DELUSER removed") == 1
+        await_problems(cluster, "", "ACL_FILE", None)
+
+        path.write_text("user edited on hunter2\n")
+        await_problems(cluster, "", "ACL_FILE", "line 1: word 4: not an ACL rule")
+        path.unlink()
+        await_problems(cluster, "", "ACL_FILE", None)
+
+
+@pytest.mark.exhaustive
+def test_copy_when_old_nodes_still_run_then_is_named_and_can_be_removed(tmp_path: Path) -> None:
+    path = tmp_path / "password"
+    path.write_text("kept\nleaked\n")
+    released = older_program(tmp_path, "0.9.0")
+    with Cluster(*SHORT_TIMERS, f"--password-file={path}", server_script=released) as cluster:
+        assert ask(cluster, "node2", "kept", "ACL SETUSER default -flushall") == OK
+        cluster.run_program(SERVER_SCRIPT)
+        cluster.manager.restart_one("node1", silent)
+        path.write_text("kept\n")
+        await_problems(cluster, "kept", "PASSWORD_COPIED", "2 stored passwords")
+
+        def is_refused(password: str) -> bool:
+            replies = [ask(cluster, node, password, "GET k") for node in cluster.node_ids]
+            return all("WRONGPASS" in getattr(each, "resp_code", "") for each in replies)
+
+        assert ask(cluster, "node1", "kept", "ACL SETUSER default resetpass") == OK
+        eventually(lambda: is_refused("leaked"), "no node takes the copy")
+        assert ask(cluster, "node2", "kept", "ACL SETUSER default -keys") == OK  # copies again
+        await_problems(cluster, "kept", "PASSWORD_COPIED", "stored password")
+
+        cluster.manager.restart(silent)
+        await_problems(cluster, "kept", "PASSWORD_COPIED", None)
+        path.write_text("new\n")
+        eventually(lambda: is_refused("kept"), "the file's password ends with its line")

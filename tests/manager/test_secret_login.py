@@ -1,0 +1,132 @@
+"""``kv-cluster --cluster-secret-file``: the status and the repair of users, without a login."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from cluster_manager import main
+from kvstore.client import KVStoreClient
+from kvstore.client.login import LOGIN_VARIABLES, Login
+from kvstore.manager.manager import SERVER_SCRIPT
+from kvstore.manager.node_client import current_login, use_cluster_secret, use_login
+from kvstore.progress_reports import silent
+from tests.raft.support.certificates import make_certificates
+from tests.support.cluster import CLIENT_S, SHORT_TIMERS, Cluster
+from tests.support.older_server import older_program
+
+SECRET, REPAIR = "--cluster-secret-file=secret", "repair.acl"
+
+
+@pytest.fixture
+def flags(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[str, ...]]:
+    """For nodes whose only user is admin. The current directory has the tool's files."""
+    monkeypatch.chdir(tmp_path)
+    for name in LOGIN_VARIABLES:
+        monkeypatch.delenv(name, raising=False)
+    Path("users.acl").write_text("user default off\nuser admin on >lost ~* &* +@all\n")
+    Path(REPAIR).write_text('user admin on >found ~* &* +@all (%R~"a* +get)\n')
+    Path("secret").write_text("the secret of the nodes of this test\n")
+    login = current_login()
+    yield *SHORT_TIMERS, f"--acl-file={tmp_path}/users.acl", SECRET
+    use_login(login)
+    use_cluster_secret(None)
+
+
+def run(cluster: Cluster, *args: str, tls: Login | None = None) -> int:
+    """Run the tool as on another machine: it knows one address, and no password."""
+    use_login(tls or Login())
+    return main([*args, f"--endpoints={cluster.address('node2')}"])
+
+
+def client_of(cluster: Cluster, login: Login) -> KVStoreClient:
+    return KVStoreClient(map(str, cluster.manager.addresses), timeout_s=CLIENT_S, login=login)
+
+
+@pytest.mark.cluster
+@pytest.mark.proof
+def test_locked_out_operator_sees_the_status_and_repairs_a_user_even_in_a_pause(
+    flags: tuple[str, ...], capsys: pytest.CaptureFixture[str]
+) -> None:
+    with Cluster(*flags, witness=True) as cluster:
+        with client_of(cluster, Login("admin", "lost")) as client:
+            client.set("orders", 5)
+            client.execute("CLIENT", "PAUSE", "600000", "ALL")
+        Path("wrong").write_text("the secret of some other cluster\n")
+        assert run(cluster, "status") == run(cluster, "import", REPAIR) == 1
+        assert run(cluster, "import", REPAIR, "--cluster-secret-file=wrong") == 1
+        assert "has another cluster secret than wrong" in capsys.readouterr().err
+
+        assert run(cluster, "status", "--json", SECRET) == 0
+        assert len(json.loads(capsys.readouterr().out)["nodes"]) == 3
+        assert run(cluster, "import", REPAIR, SECRET) == 0
+
+        with cluster.resp("node2") as client:
+            assert client.ask("AUTH", "admin", "lost").resp_code == "WRONGPASS"
+            client.ask("AUTH", "admin", "found")
+            client.ask("CLIENT", "UNPAUSE")
+            assert client.ask("GET", "orders") == b"5"
+        logs = "".join(cluster.node(each).log.read_text() for each in cluster.node_ids)
+        assert logs.count("user repair by the cluster secret user=admin from=127.0.0.1") == 1
+
+
+@pytest.mark.cluster
+@pytest.mark.proof
+def test_repair_with_tls_needs_a_certificate_and_says_so(
+    flags: tuple[str, ...], tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    files = make_certificates(tmp_path)
+    tls = f"--tls-cert={files.certificate}", f"--tls-key={files.key}", f"--tls-ca={files.authority}"
+    with Cluster(*flags, *tls, nodes=2) as cluster:
+        assert run(cluster, "import", REPAIR, SECRET) == 1
+        assert "KV_TLS_CERT" in capsys.readouterr().err
+
+        login = Login("admin", "found", None, True, files.authority, files.certificate, files.key)
+        assert run(cluster, "import", REPAIR, SECRET, tls=login) == 0
+
+        with client_of(cluster, login) as client:
+            assert client.incr("orders") == 1
+
+
+@pytest.mark.cluster
+@pytest.mark.proof
+@pytest.mark.exhaustive
+def test_repair_needs_one_upgraded_node(
+    flags: tuple[str, ...], tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with Cluster(*flags, server_script=older_program(tmp_path, "0.9.0")) as cluster:
+        cluster.run_program(SERVER_SCRIPT)
+        manager_login = current_login()
+        assert run(cluster, "status", SECRET) == 0
+        assert run(cluster, "import", REPAIR, SECRET) == 1
+        assert "upgrade one node" in capsys.readouterr().err
+        use_cluster_secret(None)
+        use_login(manager_login)
+        cluster.manager.restart_one("node3", silent)
+
+        assert run(cluster, "import", REPAIR, SECRET) == 0
+
+        with client_of(cluster, Login("admin", "found")) as client:
+            assert client.incr("orders") == 1
+
+
+@pytest.mark.parametrize(
+    ("args", "status", "words"),
+    [
+        ("status --cluster-secret-file=missing", 1, "can't read the cluster secret file missing"),
+        ("status --cluster-secret-file=short", 1, "at least 16 characters"),
+        (f"import short {SECRET}", 2, "imports only an ACL file"),
+    ],
+)
+@pytest.mark.usefixtures("flags")
+def test_wrong_file_is_refused_before_any_node_is_asked(
+    capsys: pytest.CaptureFixture[str], args: str, status: int, words: str
+) -> None:
+    Path("short").write_text("{}\n")
+
+    assert main(args.split()) == status
+
+    assert words in capsys.readouterr().err
