@@ -35,11 +35,14 @@ from typing import Final
 
 from kvstore.data.engine.dirty_rows import RowSlice
 from kvstore.state import snapshots, state_schema
+from kvstore.state.in_place_compaction import InPlaceCompaction
 from kvstore.state.memory_budget import CACHE_BYTES_MAX, release_freed_memory_to_os
 from kvstore.state.snapshots import SnapshotReader, SnapshotWriter, StateCopy
 from kvstore.state.state_schema import LoadProgress, StateDbError, StateHeader
 from kvstore.state.store import KeyValueStore
-from raft.storage.disk import DirectorySyncHandle, file_size_rlimit, is_gone, sync
+from kvstore.version import RANGE_TOMBSTONES_LEVEL
+from raft.storage.disk import DirectorySyncHandle, bytes_total, file_size_rlimit, is_gone, sync
+from raft.storage.disk_health import RECOVERY_FACTOR, warning_bytes
 from raft.storage.large_files import WRITE_STEP_BYTES, freed_in_steps, written_back_in_steps
 from raft.util.libc import write_back
 
@@ -101,8 +104,18 @@ class StateDb:
             return state_schema.load(connection, self._path, progress=progress)
 
     def bytes_free(self) -> int:
-        """How much the state's file may still grow by the system's limit (``ulimit -f``)."""
-        return max(0, file_size_rlimit() - self.used_bytes)
+        """How much the state's file may still grow, on its disk and under ``ulimit -f``.
+
+        What a save in progress has in the -wal counts as free.
+        """
+        allowed_bytes = max(0, file_size_rlimit() - self.used_bytes)
+        return min(allowed_bytes, shutil.disk_usage(self._directory).free + self._wal_bytes())
+
+    def _wal_bytes(self) -> int:
+        try:
+            return _wal_of(self._path).stat().st_size
+        except FileNotFoundError:
+            return 0
 
     def missing_file(self) -> Path | None:
         """``state.db`` if it was deleted, or replaced by another file, while this process uses it.
@@ -138,28 +151,17 @@ class StateDb:
                 connection, self._path, state_schema.DAMAGED_STATE_ADVICE
             ).applied_index
             assert header.applied_index >= saved, (header.applied_index, saved)
-            in_place = self._saves_in_place()
-            self._limit_cache(connection, self.cache_bytes if in_place else _SMALL_CACHE_BYTES)
+            has_changes = state_schema.has_change_table(connection)
+            in_place = not has_changes or self._is_short_of_space()
+            self._limit_cache(connection, _SMALL_CACHE_BYTES if has_changes else self.cache_bytes)
             # A statement keeps a copy of the pages that it overwrites: by default in a temporary
-            # file. Only a compaction in place is too long to keep that in memory.
-            connection.execute(f"PRAGMA temp_store = {'DEFAULT' if in_place else 'MEMORY'}")
+            # file. Only an upgrade of the first format is too long to keep that in memory.
+            connection.execute(f"PRAGMA temp_store = {'MEMORY' if has_changes else 'DEFAULT'}")
             snapshots.failpoint("save-begun")
-            connection.execute("BEGIN IMMEDIATE")
             try:
-                state_schema.upgrade_format(connection, state_schema.common_format_version(header))
-                writer = state_schema.RowWriter(connection)
-                for row_slice in state_schema.coalesce_slices(slices):
-                    writer.write(row_slice)
-                    snapshots.failpoint("save-rows-written")
-                if in_place:
-                    state_schema.compact(connection, "main")
-                state_schema.write_chunks(connection, chunks)
-                state_schema.write_header(connection, header)
-                snapshots.failpoint("save-header-written")
-                connection.execute("COMMIT")
+                with state_schema.transaction(connection):
+                    self._write(header, slices, chunks, in_place=in_place)
             except BaseException:
-                if connection.in_transaction:
-                    connection.execute("ROLLBACK")
                 # The -wal would keep all the space that it took. The log needs that on a full disk.
                 with suppress(sqlite3.Error, OSError):
                     self._checkpoint()
@@ -167,6 +169,10 @@ class StateDb:
             snapshots.failpoint("save-committed")
             self._checkpoint()
             snapshots.failpoint("save-synced")
+            if in_place and state_schema.has_change_table(connection):
+                self._compact_in_place()
+                self._compacted_bytes = self.used_bytes
+                return
             has_shrunk = self.used_bytes < self._compacted_bytes  # as after a FLUSHALL
             if has_shrunk or not state_schema.change_count(connection):
                 self._compacted_bytes = self.used_bytes
@@ -268,17 +274,56 @@ class StateDb:
         share_bytes = max(self.used_bytes // _SNAPSHOT_CACHE_SHARE, _SMALL_CACHE_BYTES)
         return min(self.cache_bytes, share_bytes)
 
-    def _saves_in_place(self) -> bool:
-        """Whether changed rows are updated in place, which writes a page for each.
+    def _write(
+        self,
+        header: StateHeader,
+        slices: Iterable[RowSlice],
+        chunks: Iterable[bytes],
+        *,
+        in_place: bool,
+    ) -> None:
+        connection = self._connection
+        state_schema.upgrade_format(connection, state_schema.common_format_version(header))
+        is_known = header.cluster_level.level >= RANGE_TOMBSTONES_LEVEL
+        writer = state_schema.RowWriter(connection, defers_clears=in_place and is_known)
+        for row_slice in state_schema.coalesce_slices(slices):
+            writer.write(row_slice)
+            snapshots.failpoint("save-rows-written")
+        state_schema.write_chunks(connection, chunks)
+        state_schema.write_header(connection, header)
+        snapshots.failpoint("save-header-written")
 
-        That is so while members run a version that knows no other way, and on a disk without space
-        for a copy of the state.
-        """
-        free_bytes = min(self.bytes_free(), shutil.disk_usage(self._directory).free)
-        return (
-            not state_schema.has_change_table(self._connection)
-            or free_bytes < _FREE_COPIES_MIN * self.used_bytes
-        )
+    def _is_short_of_space(self) -> bool:
+        """Whether the disk is filling up, or has no space for a copy of the state."""
+        return self.bytes_free() < max(_FREE_COPIES_MIN * self.used_bytes, self._wanted_bytes())
+
+    def _wanted_bytes(self) -> int:
+        """With less free space than this, the file gives up all that it does not need."""
+        return int(RECOVERY_FACTOR * warning_bytes(bytes_total(self._directory)))
+
+    def _compact_in_place(self) -> None:
+        """Merge the changes. If the disk is filling up, shrink the file too."""
+
+        def checkpoint() -> int:
+            wal_bytes = self._wal_bytes()
+            self._checkpoint()
+            snapshots.failpoint("compaction-step")
+            return wal_bytes
+
+        connection = self._connection
+        self._limit_cache(connection, self.cache_bytes)
+        connection.execute("PRAGMA temp_store = DEFAULT")
+        wanted_bytes = self._wanted_bytes()
+        compaction = InPlaceCompaction(connection, self.bytes_free, wanted_bytes, checkpoint)
+        try:
+            compaction.run()
+        except BaseException:
+            with suppress(sqlite3.Error, OSError):  # as in ``save``
+                self._checkpoint()
+            raise
+        copy_fits = _FREE_COPIES_MIN * self.used_bytes < self.bytes_free() < wanted_bytes
+        if copy_fits and not compaction.can_shrink:
+            self._install_compacted()  # the copy can
 
     def _install_compacted(self) -> None:
         """Replace the state file by a compacted copy."""

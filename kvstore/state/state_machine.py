@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Final
 from weakref import finalize
 
+from kvstore.data.engine.block_constants import BLOCK_BYTES_MAX
 from kvstore.data.engine.dirty_rows import RowSlice
 from kvstore.data.engine.local_key_state import WatchedKeys
 from kvstore.data.engine.lru_lfu_tracking import KeyAccessTracker
@@ -47,6 +48,7 @@ from raft.core.limits import STEP_S_MAX
 from raft.core.membership import Membership, Snapshot
 from raft.core.state_machine import StateMachine
 from raft.requests.pending import PendingRequest
+from raft.storage.disk_health import DISK_WARNING_BYTES
 from raft.util.clock import REAL_CLOCK, Clock
 
 log = logging.getLogger(__name__)
@@ -67,6 +69,10 @@ SAVE_PAUSE_FACTOR: Final = 2
 SAVE_PAUSE_S_MAX: Final = 0.05
 # It does so only while it has saved this many rows for each that has changed since it began.
 SAVE_LEAD_FACTOR: Final = 2
+SAVE_COPIES: Final = 2  # a save has its rows in sqlite's -wal and in the state file at once
+# On a disk that is filling up, a save is due when it would take this share of the free space. At
+# twice as much, entries wait for it: even deletions change blocks, which have to be written.
+SAVE_FREE_SHARE_MAX: Final = 1 / 8
 
 
 def commands_in(data: bytes) -> Sequence[Argv]:
@@ -122,6 +128,9 @@ class StoreMachine(StateMachine):
         self._unwatched: deque[WatchedKeys] = deque()  # until the lock is free
         self.save_bytes_max = sys.maxsize  # see ``memory_budget.save_bytes_max``
         self._flush: Flush | None = None  # of the save in progress
+        self._saved_bytes = self.store.memory_bytes  # of the data at the last save that succeeded
+        self._free_bytes = sys.maxsize  # on the disk, when ``bytes_free`` was last called
+        self._has_save_failed = False
         self._slice_saved = threading.Condition()  # notified when that save has freed old values
 
     # ---- By one thread at a time ----
@@ -184,19 +193,24 @@ class StoreMachine(StateMachine):
         assert self._in_progress is None, "half of an entry must not be saved"
         with self.lock:
             flush = self._flush = self.store.begin_flush()
+            size_bytes = self.store.memory_bytes
         membership = position.membership.encode()
         header = StateHeader.of(flush, position.term, membership, position.membership_index)
-        return partial(self._save, self.store, header, flush)
+        return partial(self._save, self.store, header, flush, size_bytes)
 
-    def _save(self, store: KeyValueStore, header: StateHeader, flush: Flush) -> None:
+    def _save(
+        self, store: KeyValueStore, header: StateHeader, flush: Flush, size_bytes: int
+    ) -> None:
         saved = False
         try:
             self._file.save(header, self._paced_slices(flush), flush.chunks)
-            saved = True
+            saved, self._saved_bytes = True, size_bytes
         finally:
             with self.lock:
                 store.end_flush(saved=saved)
-                self._flush = None
+                self._flush, self._has_save_failed = None, not saved
+            with self._slice_saved:
+                self._slice_saved.notify()
 
     def _paced_slices(self, flush: Flush) -> Iterator[RowSlice]:
         """Yield the rows of a save, with pauses while entries are being applied."""
@@ -225,7 +239,23 @@ class StoreMachine(StateMachine):
         flush = self._flush
         return flush is not None and sum(t.copied_bytes for t in flush.keys) > self.save_bytes_max
 
+    @property
+    def _free_share_to_save(self) -> float:
+        """The share of the free disk space that the next save needs; 0 if the disk has plenty."""
+        if self._free_bytes >= DISK_WARNING_BYTES:
+            return 0.0
+        blocks_bytes = SAVE_COPIES * self.store.keys.blocks.dirty.count * BLOCK_BYTES_MAX
+        return max(self._next_save_bytes, blocks_bytes) / max(1, self._free_bytes)
+
+    @property
+    def _is_save_overdue(self) -> bool:
+        """Whether the next save might not fit on the disk if more were applied first."""
+        return self._free_share_to_save > 2 * SAVE_FREE_SHARE_MAX and not self._has_save_failed
+
     def throttle(self, entries: Sequence[Entry]) -> None:
+        if self._is_save_overdue:
+            with self._slice_saved:
+                self._slice_saved.wait_for(lambda: not self._is_save_overdue, THROTTLE_S_MAX)
         if self._is_save_behind:
             wait_s = sum(len(entry.data) for entry in entries) / THROTTLED_BYTES_PER_S
             with self._slice_saved:
@@ -244,7 +274,7 @@ class StoreMachine(StateMachine):
             for keys in self.store.databases:
                 keys.free_lazily()
             store.attach(self.local)
-            self.store = store
+            self.store, self._saved_bytes = store, store.memory_bytes
             self.local.touch_all_watches()
             store.restart_observers()
         self._report(AppliedChanges(is_snapshot=True))
@@ -289,7 +319,7 @@ class StoreMachine(StateMachine):
         return self.store.parts
 
     def is_busy(self, wait_s: float) -> bool:
-        if self._is_save_behind:
+        if self._is_save_behind or self._is_save_overdue:
             return True
         is_free = self.try_lock(wait_s)
         if is_free:
@@ -298,7 +328,9 @@ class StoreMachine(StateMachine):
 
     @property
     def wants_save(self) -> bool:
-        return self.store.dirty_count * DIRTY_ROW_BYTES > self.save_bytes_max
+        if self.store.dirty_count * DIRTY_ROW_BYTES > self.save_bytes_max:
+            return True
+        return self._free_share_to_save > SAVE_FREE_SHARE_MAX
 
     def hash_at(self, index: int) -> int | None:
         with self.lock:
@@ -372,7 +404,13 @@ class StoreMachine(StateMachine):
         )
 
     def bytes_free(self) -> int:
-        return self._file.bytes_free()
+        """The free space, less what it takes to save the data that was added since the last save."""
+        self._free_bytes = self._file.bytes_free()
+        return max(0, self._free_bytes - self._next_save_bytes)
+
+    @property
+    def _next_save_bytes(self) -> int:
+        return SAVE_COPIES * max(0, self.store.memory_bytes - self._saved_bytes)
 
     def set_cache_bytes(self, cache_bytes: int) -> None:
         """Keep at most so much of the saved state in memory, from the next save on."""

@@ -73,7 +73,7 @@ class StateMachine(Protocol):
 
     @property
     def wants_save(self) -> bool:
-        """Whether unsaved changes take so much memory that the state should be saved early."""
+        """Whether unsaved changes take so much memory or disk that a save should come early."""
         return False
 
     def hash_at(self, index: int) -> int | None:
@@ -159,7 +159,10 @@ class StateMachine(Protocol):
         return False
 
     def bytes_free(self) -> int:
-        """How much the saved state may grow before it reaches a limit other than the disk's."""
+        """How much the state may still grow, if that is less than the disk's free space.
+
+        Its file may have a limit of its own, and what is applied needs space when it is saved.
+        """
         return sys.maxsize
 
 

@@ -36,6 +36,11 @@ class LeaderEligibility:
         self._disk_health = driver.disk_health
         self._next_transfer_s = 0.0  # when another voter may be asked to lead again
 
+    def on_disk_space_change(self) -> None:
+        """Act on it before the next tick. Called by ``raft-log-writer``, without the lock."""
+        with self._driver.core_lock:
+            self.tick_locked(0)
+
     def tick_locked(self, ticks: int) -> None:
         """Re-evaluate eligibility after ``ticks`` have passed."""
         core, disk_health, applier = self._core, self._disk_health, self._driver.applier

@@ -43,6 +43,8 @@ CHUNK_BYTES: Final = 256 * 1024
 # After this long the state is saved even if the log is short, so that a restart has little to
 # apply.
 SAVE_INTERVAL_S: Final = 60.0
+# On an almost full disk it is saved this often: only a save frees the space of what was deleted.
+FULL_DISK_SAVE_INTERVAL_S: Final = 1.0
 # Jitter: each save comes after a random fraction, at least this, of that interval or of the log
 # size that triggers it. Otherwise nodes would save simultaneously, and no majority would be free to
 # serve clients.
@@ -79,6 +81,10 @@ class SnapshotHost(Protocol):
     @property
     def is_state_corrupt(self) -> bool:
         """Whether this node's state differs from the others': then it must not be saved."""
+
+    @property
+    def is_disk_almost_full(self) -> bool:
+        """Whether this node's disk has less free space than its reserve."""
 
     @property
     def applied_index(self) -> int:
@@ -432,7 +438,10 @@ class Snapshotter:
         log_bytes += sum(self._machine.parts.progress().values())
         if self._disk.size_bytes - self._saved_log_bytes > log_bytes:
             return True
-        return self._clock.now_s() - self._saved_s > self._save_share * SAVE_INTERVAL_S
+        interval_s = self._save_share * SAVE_INTERVAL_S
+        if self._host.is_disk_almost_full:
+            interval_s = RETRY_S if self.alarm else FULL_DISK_SAVE_INTERVAL_S
+        return self._clock.now_s() - self._saved_s > interval_s
 
     def _affordable_log_bytes(self) -> int:
         """The size that the log may have now: less than usual if the disk is running out of space.

@@ -20,14 +20,15 @@ from raft.util.clock import Clock
 log = logging.getLogger(__name__)
 
 # Below the reserve, the application may reject writes that need space. Below the floor, nothing is
-# written, so that everything already accepted still fits. A warning comes long before. On a small
-# disk each limit is a share of the total: in a container, /dev/shm has 64 MiB.
+# written, so that everything already accepted still fits. The floor is low, because deletions are
+# written too. A warning comes long before. On a small disk each limit is a share of the total: in a
+# container, /dev/shm has 64 MiB.
 DISK_WARNING_BYTES: Final = 256 * 1024 * 1024
 DISK_RESERVE_BYTES: Final = 64 * 1024 * 1024
-DISK_FLOOR_BYTES: Final = 32 * 1024 * 1024
+DISK_FLOOR_BYTES: Final = 8 * 1024 * 1024
 DISK_WARNING_SHARE: Final = 1 / 2
 DISK_RESERVE_SHARE: Final = 1 / 4
-DISK_FLOOR_SHARE: Final = 1 / 8
+DISK_FLOOR_SHARE: Final = 1 / 32
 # Hysteresis: a low disk recovers only at this many times the reserve. Otherwise two nodes at the
 # limit would pass the leadership back and forth.
 RECOVERY_FACTOR: Final = 1.25
@@ -37,6 +38,11 @@ SLOW_WRITES_MIN: Final = 3
 SLOW_WRITE_S: Final = 0.25
 SMALL_WRITE_BYTES: Final = 1024 * 1024
 SLOW_FOR_S: Final = 30.0
+
+
+def warning_bytes(total_bytes: int) -> int:
+    """The free space below which a disk of this size counts as filling up."""
+    return min(DISK_WARNING_BYTES, int(total_bytes * DISK_WARNING_SHARE))
 
 
 class DiskHealth:
@@ -111,13 +117,14 @@ class DiskHealth:
         """Measure the free space, update ``disk_space``, and log any change."""
         before = self._severity
         total_bytes = self._disk.bytes_total()
-        self._warning_bytes = min(DISK_WARNING_BYTES, int(total_bytes * DISK_WARNING_SHARE))
-        self._free_bytes = free_bytes = min(self._disk.bytes_free(), self._machine.bytes_free())
+        self._warning_bytes = warning_bytes(total_bytes)
+        log_free_bytes = self._disk.bytes_free()
+        self._free_bytes = free_bytes = min(log_free_bytes, self._machine.bytes_free())
         factor = 1 if self.disk_space is DiskSpace.PLENTY else RECOVERY_FACTOR
         if free_bytes >= factor * min(DISK_RESERVE_BYTES, total_bytes * DISK_RESERVE_SHARE):
             self.disk_space = DiskSpace.PLENTY
-        elif free_bytes >= min(DISK_FLOOR_BYTES, total_bytes * DISK_FLOOR_SHARE):
-            self.disk_space = DiskSpace.LOW
+        elif log_free_bytes >= min(DISK_FLOOR_BYTES, total_bytes * DISK_FLOOR_SHARE):
+            self.disk_space = DiskSpace.LOW  # even if the state can't grow: deletions shrink it
         else:
             self.disk_space = DiskSpace.NONE
         if before != self._severity:

@@ -123,7 +123,8 @@ def test_applying_when_a_save_holds_too_many_old_values_is_throttled(
 def test_save_when_many_rows_are_dirty_is_due_early(machine: StoreMachine) -> None:
     machine.save_bytes_max = (machine.store.dirty_count + 10) * state_machine.DIRTY_ROW_BYTES
     disk = mock.Mock(size_bytes=0, bytes_free=lambda: 1 << 40)
-    snapshotter = Snapshotter("a", disk, machine, mock.Mock(), 1 << 20, REAL_CLOCK)
+    host = mock.Mock(is_disk_almost_full=False)
+    snapshotter = Snapshotter("a", disk, machine, host, 1 << 20, REAL_CLOCK)
 
     set_all(machine.store, 10, b"")
     assert not snapshotter._is_save_due()

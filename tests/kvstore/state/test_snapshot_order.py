@@ -78,7 +78,7 @@ class FakeHost:
 
     def __init__(self, disk: ReplicationLog, machine: StoreMachine) -> None:
         self.machine = machine
-        self.is_state_corrupt = False
+        self.is_state_corrupt = self.is_disk_almost_full = False
         self.did: list[str] = []
         self.answers: list[tuple[int, int, SnapshotOutcome]] = []  # transfer, received bytes, how
         self._disk = disk

@@ -31,10 +31,12 @@ from tests.raft.support.clock import SteppedClock
     [
         (64, 60, DiskSpace.PLENTY),  # /dev/shm of a container
         (64, 15, DiskSpace.LOW),
-        (64, 7, DiskSpace.NONE),
+        (64, 3, DiskSpace.LOW),
+        (64, 1, DiskSpace.NONE),
         (100_000, 65, DiskSpace.PLENTY),
         (100_000, 63, DiskSpace.LOW),
-        (100_000, 31, DiskSpace.NONE),
+        (100_000, 9, DiskSpace.LOW),
+        (100_000, 7, DiskSpace.NONE),
     ],
 )
 def test_disk_when_it_is_small_then_its_reserve_is_a_share_of_it(

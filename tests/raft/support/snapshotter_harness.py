@@ -23,7 +23,7 @@ def no_space(*_: object) -> NoReturn:
 class FakeHost:
     """A node that records what it is to send."""
 
-    is_state_corrupt = False
+    is_state_corrupt = is_disk_almost_full = False
 
     def __init__(self) -> None:
         self.posted: list[Message] = []

@@ -1,0 +1,155 @@
+"""Deleting data cures a disk that the data has filled, however it was written and is deleted.
+
+The nodes have small disks of their own, which needs root: see ``test_disk_faults.py``.
+"""
+
+from __future__ import annotations
+
+import itertools
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from typing import Final, NamedTuple
+
+import pytest
+
+from kvstore.errors import KVError, NoSpaceError
+from raft.driver.snapshots import FULL_DISK_SAVE_INTERVAL_S
+from raft.util.clock import RealDeadline
+from tests.crash_points.test_disk_faults import MIB, alarm, small_disk
+from tests.support.cluster import SHORT_TIMERS, Cluster, RespConnection
+
+pytestmark = [pytest.mark.cluster, pytest.mark.proof]
+
+DISK_BYTES: Final = 16 * MIB
+LARGE: Final = "x" * 50_000
+SMALL: Final = "x" * 200
+GROUP: Final = 250  # small values in a request
+
+Request = Sequence[str]
+
+
+def names(number: int) -> list[str]:
+    """The keys of one request with small values. Their order in an index is as good as random."""
+    return [f"{n * 2654435761 % 2**32:x}" for n in range(number * GROUP, (number + 1) * GROUP)]
+
+
+def large_string(number: int) -> Request:
+    return "SET", f"k{number}", LARGE
+
+
+def small_strings(number: int) -> Request:
+    return "MSET", *(arg for name in names(number) for arg in (name, SMALL))
+
+
+def list_elements(_: int) -> Request:
+    return "RPUSH", "list", *[SMALL] * GROUP
+
+
+class Case(NamedTuple):
+    """How the disk is filled, by the request's number, and emptied, by the count of those."""
+
+    fill: Callable[[int], Request]
+    delete: Callable[[int], Sequence[Request]]
+
+
+CASES: Final = {
+    "flushall-large": Case(large_string, lambda _: [("FLUSHALL",)]),
+    "flushall-small": Case(small_strings, lambda _: [("FLUSHALL",)]),
+    "flushdb-small": Case(small_strings, lambda _: [("FLUSHDB",)]),
+    "del-large": Case(large_string, lambda count: [("DEL", f"k{n}") for n in range(count)]),
+    "del-older-half": Case(
+        large_string, lambda count: [("DEL", f"k{n}") for n in range(count // 2)]
+    ),
+    "unlink-small": Case(
+        small_strings, lambda count: [("UNLINK", *names(n)) for n in range(count)]
+    ),
+    "unlink-every-second": Case(
+        small_strings, lambda count: [("UNLINK", *names(n)[::2]) for n in range(count)]
+    ),
+    "expiry": Case(
+        lambda number: (*large_string(number), "EX", "1000"),
+        lambda count: [("PEXPIRE", f"k{n}", "100") for n in range(count)],
+    ),
+    "del-list": Case(list_elements, lambda _: [("DEL", "list")]),
+    "pop": Case(list_elements, lambda count: [("LPOP", "list", str(GROUP))] * count),
+    "ltrim": Case(list_elements, lambda _: [("LTRIM", "list", "0", "9")]),
+    "xtrim": Case(
+        lambda _: ("XADD", "stream", "*", "f", LARGE),
+        lambda _: [("XTRIM", "stream", "MAXLEN", "1")],
+    ),
+    "hdel": Case(
+        lambda number: ("HSET", "hash", *small_strings(number)[1:]),
+        lambda count: [("HDEL", "hash", *names(n)) for n in range(count)],
+    ),
+    "hdel-every-second": Case(
+        lambda number: ("HSET", "hash", *small_strings(number)[1:]),
+        lambda count: [("HDEL", "hash", *names(n)[::2]) for n in range(count)],
+    ),
+    "script": Case(large_string, lambda _: [("EVAL", "return redis.call('FLUSHDB')", "0")]),
+}
+IN_CI: Final = {("flushall-small", 1), ("del-older-half", 3)}
+
+
+@contextmanager
+def cluster_on_small_disks(nodes: int) -> Iterator[Cluster]:
+    with Cluster(*SHORT_TIMERS, nodes=nodes) as cluster, ExitStack() as stack:
+        for node_id in cluster.node_ids:
+            cluster.kill(node_id)
+            stack.enter_context(small_disk(cluster.node(node_id).directory, DISK_BYTES))
+            stack.callback(cluster.kill_if_running, node_id)
+            cluster.start(node_id)
+        cluster.await_in_sync()
+        try:
+            yield cluster
+        except ConnectionError as error:
+            raise AssertionError(cluster.describe()) from error
+
+
+def fill_until_refused(connection: RespConnection, request: Callable[[int], Request]) -> int:
+    """Write as fast as the node answers, and return how many requests it has taken.
+
+    A refusal counts only if it outlasts a save, which frees the space that was kept for it.
+    """
+    count, deadline = 0, RealDeadline(2 * FULL_DISK_SAVE_INTERVAL_S)
+    while deadline.left_s:
+        if isinstance(reply := connection.ask(*request(count)), KVError):
+            assert isinstance(reply, NoSpaceError), reply
+            time.sleep(0.05)
+        else:
+            count, deadline = count + 1, RealDeadline(2 * FULL_DISK_SAVE_INTERVAL_S)
+    return count
+
+
+@pytest.mark.parametrize(
+    ("name", "nodes"),
+    [
+        pytest.param(*cell, marks=() if cell in IN_CI else pytest.mark.exhaustive)
+        for cell in itertools.product(CASES, (1, 3))
+    ],
+)
+def test_disk_when_data_has_filled_it_then_deleting_the_data_frees_it(
+    name: str, nodes: int
+) -> None:
+    """No deletion is refused, a good part of the disk can be filled again, and all that is saved."""
+    case = CASES[name]
+    with cluster_on_small_disks(nodes) as cluster, cluster.resp(cluster.node_ids[-1]) as connection:
+        count = fill_until_refused(connection, case.fill)
+
+        for request in case.delete(count):
+            assert not isinstance(reply := connection.ask(*request), KVError), reply
+
+        for number in range(DISK_BYTES // 10 // len(LARGE)):
+            cluster.eventually(
+                lambda key=f"new{number}": connection.ask("SET", key, LARGE) == "OK",
+                f"write {number} is accepted",
+            )
+        cluster.eventually(
+            lambda: not any("full" in alarm(cluster, each) for each in cluster.node_ids),
+            "no disk is full",
+        )
+        state_hash = cluster.await_in_sync()["state_hash"]
+        cluster.kill(*cluster.node_ids)
+        cluster.start(*cluster.node_ids)
+        cluster.primary()
+        assert cluster.await_in_sync()["state_hash"] == state_hash

@@ -1,0 +1,155 @@
+"""A state file on a disk without space for a copy: it shrinks in steps, and any step may be the last."""
+
+from __future__ import annotations
+
+import errno
+import shutil
+import sqlite3
+from collections.abc import Callable
+from contextlib import closing
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from kvstore.state import snapshots, state_db
+from kvstore.state.snapshots import load_state_from_db_file
+from kvstore.state.state_machine import SAVE_COPIES, StoreMachine
+from kvstore.state.store import KeyValueStore
+from kvstore.version import PROGRAM
+from tests.support.states import (
+    copy_directory,
+    flush,
+    load,
+    open_db,
+    snapshot,
+    state,
+    write,
+    write_lines,
+)
+
+pytestmark = pytest.mark.slow
+
+KEYS = [b"%d" % (number * 7919 % 1000) for number in range(1000)]
+FREE_BYTES = 400_000
+
+DELETIONS: dict[str, Callable[[KeyValueStore], object]] = {
+    "FLUSHALL": lambda store: write(store, b"FLUSHALL"),
+    "FLUSHDB": lambda store: write(store, b"FLUSHDB"),
+    "all": lambda store: write(store, b"DEL", *KEYS),
+    "every second": lambda store: write(store, b"DEL", *KEYS[::2]),
+}
+
+
+def saved_store(directory: Path) -> KeyValueStore:
+    store = KeyValueStore()
+    write_lines(store, f"LEVEL {PROGRAM.level} {PROGRAM.version}", "IN 1 SET other 1")
+    write(store, b"MSET", b"", b"", *(arg for key in KEYS for arg in (key, bytes(400))))
+    directory.mkdir()
+    with open_db(directory) as db:
+        flush(store, db)
+        db._install_compacted()
+    return store
+
+
+def size_of(directory: Path) -> int:
+    return (directory / "state.db").stat().st_size
+
+
+def report_free(monkeypatch: pytest.MonkeyPatch, free_bytes: int) -> None:
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=free_bytes))
+
+
+@pytest.mark.parametrize("name", DELETIONS)
+def test_save_when_keys_were_deleted_then_the_file_shrinks_and_each_step_has_the_state(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    """No step needs more than the free space. Keys that came after the deletion stay."""
+    directory = tmp_path / "node"
+    store = saved_store(directory)
+    before_bytes, wal_sizes, killed = size_of(directory), list[int](), list[Path]()
+    DELETIONS[name](store)
+    write(store, b"MSET", KEYS[0], b"small", KEYS[2], bytes(3000))
+    report_free(monkeypatch, FREE_BYTES)
+    checkpoint = state_db.StateDb._checkpoint
+
+    def measure_and_checkpoint(db: state_db.StateDb) -> None:
+        wal_sizes.append(db._wal_bytes())
+        killed.append(copy_directory(directory, tmp_path / str(len(killed))))
+        checkpoint(db)
+
+    with open_db(directory) as db, monkeypatch.context() as patch:
+        patch.setattr(state_db.StateDb, "_checkpoint", measure_and_checkpoint)
+        flush(store, db)
+
+    assert size_of(directory) < 0.6 * before_bytes
+    assert len(wal_sizes) > 3 and max(wal_sizes) < FREE_BYTES / 2
+    expected = state(store)
+    for each in (*killed, directory):
+        assert state(load(each)) == expected
+
+
+@pytest.mark.parametrize("free_bytes", [FREE_BYTES, 1 << 40])
+def test_flushed_database_when_its_rows_are_left_then_no_save_or_snapshot_brings_them_back(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, free_bytes: int
+) -> None:
+    """Nor does its range tombstone hide new rows, whether the disk has space by then or not."""
+    directory = tmp_path / "node"
+    store = saved_store(directory)
+    write(store, b"FLUSHDB")
+    report_free(monkeypatch, FREE_BYTES)
+
+    def fail(name: str) -> None:
+        if name == "compaction-step":
+            raise OSError(errno.ENOSPC, "no room")
+
+    with open_db(directory) as db, monkeypatch.context() as patch:
+        patch.setattr(snapshots, "failpoint", fail)
+        with pytest.raises(OSError, match="no room"):
+            flush(store, db)
+    store = load(directory)
+    report_free(monkeypatch, free_bytes)
+
+    write(store, b"MSET", KEYS[0], b"small", KEYS[-1], bytes(30_000))
+    with open_db(directory) as db:
+        flush(store, db)
+        (tmp_path / "snapshot").write_bytes(snapshot(db))
+
+    assert len(store) == 3
+    assert state(load(directory)) == state(store)
+    assert state(load_state_from_db_file(tmp_path / "snapshot")[1]) == state(store)
+
+
+def test_file_of_an_earlier_version_when_it_is_emptied_then_a_copy_replaces_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Such a file can't give up pages."""
+    directory = tmp_path / "node"
+    store = saved_store(directory)
+    with closing(sqlite3.connect(directory / "state.db", isolation_level=None)) as connection:
+        connection.executescript("PRAGMA auto_vacuum = NONE; VACUUM")
+        assert connection.execute("PRAGMA auto_vacuum").fetchone() == (0,)
+    write(store, b"FLUSHDB")
+    report_free(monkeypatch, FREE_BYTES)
+
+    with open_db(directory) as db:
+        flush(store, db)
+
+    assert size_of(directory) < 100_000
+    assert state(load(directory)) == state(store)
+
+
+def test_free_space_when_data_is_not_saved_yet_then_its_space_is_spoken_for(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise a fast client could add more than the disk can save."""
+    report_free(monkeypatch, FREE_BYTES)
+    with open_db(tmp_path) as db:
+        machine = StoreMachine(db)
+        assert not machine.wants_save
+
+        write(machine.store, b"SET", b"k", bytes(60_000))
+
+        assert machine.bytes_free() <= FREE_BYTES - SAVE_COPIES * 60_000
+        assert machine.wants_save
+        assert machine.is_busy(0), "entries wait for the save"
