@@ -31,6 +31,7 @@ auth:
 
 # More users, as lines of an ACL file, such as "user app on >PASSWORD ~app:* &* +@all -@admin".
 # An upgrade sets them again, and leaves other users alone. Until the first, a restore has the backup's.
+# A user whose line you remove stays, and is the problem ACL_FILE until you send ACL DELUSER.
 users:
   rules: []
   existingSecret: ""  # instead: a secret of yours, with the key "users.acl"
