@@ -46,6 +46,7 @@ from kvstore.handlers import replicated_config
 from kvstore.handlers.admin_commands import NodeRole
 from kvstore.handlers.advertised_master import MasterAdvertiser
 from kvstore.node import log_output
+from kvstore.node.admin_client import AdminClient
 from kvstore.node.backup_schedule import BackupSchedule
 from kvstore.node.cluster_secret import PeerAuthPolicy, SecretFile, SecretFileError
 from kvstore.node.host_checks import (
@@ -57,17 +58,16 @@ from kvstore.node.host_checks import (
     root_warning,
 )
 from kvstore.node.joining import (
-    AdminClient,
     JoinError,
-    UnjoinedNodeListener,
     check_address_unchanged,
-    check_no_restore_in_progress,
+    check_restore,
     enter_cluster,
     joining_member,
     load_or_create_identity,
     wrong_role_error,
 )
 from kvstore.node.load_progress import report_load_progress
+from kvstore.node.unjoined_listener import UnjoinedNodeListener
 from kvstore.node.user_files import UserFiles
 from kvstore.node.watchdog import HealthChecks
 from kvstore.server.executor import answer_admin_request
@@ -86,7 +86,7 @@ from kvstore.settings.config import (
 from kvstore.settings.container import exec_other_program
 from kvstore.settings.parsing import kubernetes_service_variables, parse_settings
 from kvstore.settings.passwords import PasswordFileError
-from kvstore.settings.validation import check_file, check_files
+from kvstore.settings.validation import check_files
 from kvstore.state.local.apply_observers import SystemKeyObserver
 from kvstore.state.memory_budget import cache_bytes, use_one_malloc_arena
 from kvstore.state.state_db import StateDb
@@ -261,7 +261,7 @@ class Server:
         identity = load_or_create_identity(
             self._disk, settings.node_id, may_be_renamed=settings.may_be_renamed
         )
-        _check_restore(settings, identity)
+        check_restore(settings, identity)
         self._file_users = _file_users(settings, identity)
         self._admin_client = AdminClient(identity, self._boot_id, self._auth)
         # A witness never learns from the log that peer authentication is required.
@@ -353,12 +353,8 @@ class Server:
 
     def _enter_cluster(self, identity: Identity) -> Identity:
         """Join or bootstrap a cluster. Meanwhile both ports report what this node waits for."""
-        bootstrap_listener = UnjoinedNodeListener(
-            joining_member(identity, self._settings),
-            self._admin_client,
-            self._settings,
-            self._clock,
-        )
+        me = joining_member(identity, self._settings)
+        bootstrap_listener = UnjoinedNodeListener(me, self._settings, self._clock)
         self._peers.on_admin_request = bootstrap_listener.handle_admin_request
         if self._http is not None:
             self._http.startup_status = lambda: bootstrap_listener.waits_for
@@ -366,7 +362,12 @@ class Server:
         bootstrap_listener.open(*self._clients.sockets)
         try:
             return enter_cluster(
-                self._disk, self._state, bootstrap_listener, _pause, self._file_users
+                self._disk,
+                self._state,
+                bootstrap_listener,
+                self._admin_client,
+                _pause,
+                self._file_users,
             )
         except BaseException:  # also SystemExit, if this node is stopped while it waits
             self._clients.remove_unix_socket()
@@ -418,7 +419,7 @@ class Server:
         if not reason:
             return True
         me = joining_member(self._node.identity, settings)
-        listener = UnjoinedNodeListener(me, self._admin_client, settings, self._clock)
+        listener = UnjoinedNodeListener(me, settings, self._clock)
         listener.waits_for = reason
         if self._http is not None:
             self._http.startup_status = lambda: listener.waits_for
@@ -483,21 +484,6 @@ class Server:
             log.critical("the process exits: a thread died of %r", error, exc_info=error)
         logging.shutdown()
         os._exit(EXIT_FAULT)
-
-
-def _check_restore(settings: Settings, identity: Identity) -> None:
-    """Raises JoinError during another restore, and ConfigError if the backup can't be read."""
-    if identity.cluster_id or settings.restore_from is None:
-        check_no_restore_in_progress(settings.data_dir)
-    if settings.restore_from is not None:
-        if identity.cluster_id:
-            log.warning(
-                "--restore-from has no effect: %s already has the data of cluster %s",
-                settings.data_dir,
-                identity.cluster_id,
-            )
-        else:
-            check_file("--restore-from", settings.restore_from)
 
 
 def _file_users(settings: Settings, identity: Identity) -> list[User]:

@@ -85,6 +85,7 @@ SHARED: Final = (
 PURE: Final = (
     *("kvstore.commands", "kvstore.data", "kvstore.protocol", "kvstore.errors", "kvstore.health"),
     *("kvstore.feeds.pubsub", "kvstore.scripts.prefetch"),
+    *("kvstore.node.bootstrap", "kvstore.node.bootstrap_answers"),
     *("kvstore.state.eviction", "kvstore.state.sessions", "kvstore.state.entry_payload"),
     *("kvstore.state.system_keys", "kvstore.state.unacked_pops"),
     "kvstore.state.forwarded_script_entries",

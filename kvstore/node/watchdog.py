@@ -11,7 +11,7 @@
 9. A ``dump.rdb`` is due under CONFIG SET save: a thread writes it.
 10. The nodes' passwords differ, or the users are not as the ACL file says: this is reported.
 
-It queries other nodes through ``kvstore/node/joining.py``.
+It queries other nodes through ``kvstore/node/admin_client.py``.
 """
 
 from __future__ import annotations
@@ -27,8 +27,9 @@ from kvstore.errors import KVError, NoPrimaryError, NotPrimaryError
 from kvstore.handlers import admin_commands
 from kvstore.handlers.admin_commands import NodeRole
 from kvstore.health.codes import Code
+from kvstore.node.admin_client import AdminClient
 from kvstore.node.cluster_secret import PeerAuthPolicy, SecretFile
-from kvstore.node.joining import AdminClient, joining_member
+from kvstore.node.joining import joining_member
 from kvstore.node.log_retention import LogRetention
 from kvstore.node.password_checks import PasswordChecks
 from kvstore.node.user_files import UserFiles

@@ -13,9 +13,10 @@ from typing import Any
 import pytest
 
 from kvstore.manager.ports import find_free_ports
+from kvstore.settings.config import EXIT_CONFIG
 from raft.core.membership import Identity, new_id
 from raft.storage.wal import ReplicationLog
-from tests.support.cluster import SHORT_TIMERS, Process, ask, eventually
+from tests.support.cluster import SHORT_TIMERS, Cluster, Process, ask, eventually
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 
@@ -28,10 +29,12 @@ class Nodes:
         self.ports = find_free_ports(count)
         self.processes: dict[int, Process] = {}
 
-    def start(self, number: int, *flags: str, join: Sequence[int] | None = None) -> Process:
+    def start(
+        self, number: int, *flags: str, join: Sequence[int] | None = None, host: str = "127.0.0.1"
+    ) -> Process:
         """Start node 1, 2, ...; ``join`` has the numbers of the nodes that --join names."""
         named = range(1, len(self.ports) + 1) if join is None else join
-        addresses = ",".join(f"127.0.0.1:{self.ports[other - 1]}" for other in named)
+        addresses = ",".join(f"{host}:{self.ports[other - 1]}" for other in named)
         self.processes[number] = Process(
             self.directory,
             *("--node-id", f"node{number}", "--port", str(self.ports[number - 1])),
@@ -196,6 +199,82 @@ def test_cluster_when_it_is_empty_and_join_leads_to_another_then_takes_no_writes
     shutil.rmtree(nodes.directory / "node2")
     nodes.start(2)
     nodes.await_one_cluster(voters=2)
+
+
+# ---- Restore -------------------------------------------------------------------------------------
+
+EXPECT = "--bootstrap-expect=3"
+
+
+@pytest.fixture(scope="module")
+def backups(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
+    """The flag for each of two backups, by the value of their key ``day``."""
+    directory, flags = tmp_path_factory.mktemp("backups"), {}
+    with Cluster(*SHORT_TIMERS, nodes=1) as cluster:
+        for day in ("monday", "tuesday"):
+            cluster.ask("node1", f"SET day {day}")
+            cluster.manager.backup(directory / day, report=lambda _: None)
+            flags[day] = f"--restore-from={directory / day}"
+    return flags
+
+
+def day_in(nodes: Nodes) -> object:
+    def read() -> list[object]:
+        answers = (nodes.ask(number, "GET day") for number in nodes.processes)
+        return [each.get("value") for each in answers if each.get("status") in ("OK", "NOT_FOUND")]
+
+    return eventually(read, "a primary answers")[0]
+
+
+def test_restore_when_one_node_has_the_file_and_join_has_names_then_all_get_its_data(
+    nodes: Nodes, backups: dict[str, str]
+) -> None:
+    """Later that node loses its disk, and joins again with the same flags."""
+    for number in (1, 2, 3):
+        flag = backups["monday"] if number == 2 else "--restore-from=missing"
+        nodes.start(number, EXPECT, flag, host="localhost")
+    cluster_id = nodes.await_one_cluster()
+    assert day_in(nodes) == "monday"
+
+    nodes.kill(2)
+    shutil.rmtree(nodes.directory / "node2")
+    nodes.start(2, EXPECT, backups["monday"], host="localhost")
+
+    assert nodes.await_one_cluster() == cluster_id
+
+
+def test_restore_when_the_backups_differ_then_a_node_says_so_and_none_restores(
+    nodes: Nodes, backups: dict[str, str]
+) -> None:
+    started = [
+        nodes.start(n, "--bootstrap-expect=2", flag, join=[1, 2])
+        for n, flag in enumerate(backups.values(), 1)
+    ]
+
+    (first, *_) = eventually(lambda: [p for p in started if p.popen.poll()], "one refuses")
+
+    assert first.exit_status() == EXIT_CONFIG
+    assert "has a different backup" in first.output
+    assert not any("restored path" in each.output for each in started)
+
+
+def test_restore_when_the_old_cluster_still_serves_then_it_waits_until_that_is_gone(
+    nodes: Nodes, backups: dict[str, str]
+) -> None:
+    """The operator goes from machine to machine. The first node must not take the old data again."""
+    for number in (1, 2, 3):
+        nodes.start(number, EXPECT)
+    old_id = nodes.await_one_cluster()
+
+    for number in (1, 2, 3):
+        nodes.kill(number)
+        shutil.rmtree(nodes.directory / f"node{number}")
+        process = nodes.start(number, EXPECT, backups["monday"])
+        if number < 3:
+            process.await_output("Nothing is restored while that node has a cluster's data")
+
+    assert nodes.await_one_cluster() != old_id
+    assert day_in(nodes) == "monday"
 
 
 # ---- Addresses -----------------------------------------------------------------------------------

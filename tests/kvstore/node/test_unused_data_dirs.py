@@ -15,26 +15,22 @@ import pytest
 
 from cluster_manager import ClusterManager, ManagerError
 from kvstore.manager.ports import find_free_ports
+from kvstore.node.bootstrap import Bootstrap, Disk, Found, Refuse
+from kvstore.node.bootstrap_answers import UnjoinedNode
 from kvstore.node.host_checks import RECORD_NAME
-from kvstore.node.joining import (
-    AdminClient,
-    JoinError,
-    UnjoinedNode,
-    UnjoinedNodeListener,
-    check_address_unchanged,
-)
+from kvstore.node.joining import JoinError, _FileReader, check_address_unchanged
 from kvstore.node.unused_data_dirs import data_dir_naming_warning
 from kvstore.settings.address import Address
 from kvstore.settings.config import EXIT_CONFIG
 from kvstore.settings.parsing import parse_settings
-from raft.core.membership import Identity, Member, new_id
+from raft.core.membership import Identity, new_id
 from raft.storage.wal import ReplicationLog
-from raft.transport.peer_auth import PeerAuth
-from raft.util.clock import REAL_CLOCK
 from tests.support.cluster import SHORT_TIMERS, Process, ask, eventually
+from tests.support.first_starts import decide
 from tests.support.program import ROOT
 
 OTHER = Address("127.0.0.1", 2)
+PEER = UnjoinedNode("127.0.0.1-2", "m2", "b", may_found=True, heard=("boot",))
 BY_ADDRESS = "--port=1", "--bootstrap-expect=2", "--join=127.0.0.1:1,127.0.0.1:2"
 
 
@@ -49,15 +45,15 @@ def open_member(name: str, *, cluster_id: str = "c" * 16, directory: str = "") -
     return disk
 
 
-def listener_of(*flags: str) -> UnjoinedNodeListener:
+def node_with(*flags: str) -> Bootstrap:
     settings = parse_settings(flags, {})
-    me = Member("m", settings.node_id, "127.0.0.1", 1, 1, voter=False)
-    return UnjoinedNodeListener(
-        me,
-        AdminClient(Identity("", "m", settings.node_id), "boot", PeerAuth()),
-        settings,
-        REAL_CLOCK,
-    )
+    return Bootstrap(settings, "m", "boot", _FileReader(settings, Disk.EMPTY).read())
+
+
+def refusal(node: Bootstrap, answers: dict[Address, UnjoinedNode]) -> str:
+    action = decide(node, answers)
+    assert isinstance(action, Refuse)
+    return action.reason
 
 
 def test_node_with_a_new_address_stops_and_names_the_flag() -> None:
@@ -72,11 +68,7 @@ def test_stopped_peer_on_the_same_machine_is_waited_for() -> None:
 
     check_address_unchanged(parse_settings(BY_ADDRESS, {}))
 
-    assert (
-        listener_of(*BY_ADDRESS)
-        .bootstrap_blocker_from_peers({OTHER: None})
-        .startswith("waiting for 127.0.0.1:2")
-    )
+    assert decide(node_with(*BY_ADDRESS), {}).reason.startswith("waiting for 127.0.0.1:2")
 
 
 def test_node_whose_data_was_moved_aside_may_join_but_creates_no_cluster() -> None:
@@ -84,10 +76,7 @@ def test_node_whose_data_was_moved_aside_may_join_but_creates_no_cluster() -> No
 
     check_address_unchanged(parse_settings(BY_ADDRESS, {}))
 
-    with pytest.raises(JoinError, match=r"\.broken"):
-        listener_of(*BY_ADDRESS).bootstrap_blocker_from_peers(
-            {OTHER: UnjoinedNode("127.0.0.1-2", "b", True, (), ("boot",))}
-        )
+    assert ".broken" in refusal(node_with(*BY_ADDRESS), {OTHER: PEER})
 
 
 def test_manager_creates_no_cluster_beside_the_data_of_other_nodes() -> None:
@@ -100,55 +89,42 @@ def test_manager_creates_no_cluster_beside_the_data_of_other_nodes() -> None:
 def test_nodes_that_have_swapped_addresses_create_no_cluster() -> None:
     open_member("127.0.0.1-2").close()
 
-    with pytest.raises(JoinError, match=re.escape("data/127.0.0.1-2")):
-        listener_of(*BY_ADDRESS).bootstrap_blocker_from_peers(
-            {OTHER: UnjoinedNode("127.0.0.1-2", "b", True, (), ("boot",))}
-        )
+    assert "data/127.0.0.1-2" in refusal(node_with(*BY_ADDRESS), {OTHER: PEER})
 
 
 def test_renamed_primary_stops_and_names_the_directory() -> None:
     open_member("old", directory="moved here").close()
 
-    with pytest.raises(JoinError, match="--node-id old --data-dir 'data/moved here'"):
-        listener_of("--primary", "--node-id=new").bootstrap_blocker_from_peers({})
+    found = refusal(node_with("--primary", "--node-id=new"), {})
+
+    assert "--node-id old --data-dir 'data/moved here'" in found
 
 
 def test_node_beside_data_lets_no_other_node_create_a_cluster() -> None:
     open_member("old").close()
-    listener = listener_of("--node-id=new")
-    founder = UnjoinedNode("first", "b", may_found=True)
+    waits = node_with("--node-id=new", "--join=127.0.0.1:2,127.0.0.1:3")
 
-    listener.bootstrap_blocker_from_peers({OTHER: founder, Address("127.0.0.1", 3): None})
-    assert not listener._describe_self_locked().heard  # which the bootstrap node waits for
-    with pytest.raises(JoinError, match="data/old"):
-        listener.bootstrap_blocker_from_peers({OTHER: founder})
+    assert decide(waits, {OTHER: PEER}).reason.startswith("waiting for")
+    assert not waits.on_request("m2", OTHER).heard  # which the bootstrap node waits for
+    assert "data/old" in refusal(node_with("--node-id=new", f"--join={OTHER}"), {OTHER: PEER})
 
 
 def test_node_that_only_joins_waits_for_the_stopped_cluster() -> None:
     open_member("node1").close()
 
-    assert (
-        listener_of("--node-id=node2")
-        .bootstrap_blocker_from_peers({})
-        .startswith("waiting for a cluster")
-    )
+    assert decide(node_with("--node-id=node2"), {}).reason.startswith("waiting for a cluster")
 
 
 def test_running_nodes_and_directories_without_a_cluster_are_no_obstacle() -> None:
     open_member("never-joined", cluster_id="").close()
     with closing(open_member("running")):
-        assert listener_of("--primary", "--node-id=new").bootstrap_blocker_from_peers({}) == ""
+        assert decide(node_with("--primary", "--node-id=new"), {}) == Found()
 
 
 def test_explicit_data_directory_creates_a_second_cluster() -> None:
     open_member("old").close()
 
-    assert (
-        listener_of(
-            "--primary", "--node-id=new", "--data-dir=data/new"
-        ).bootstrap_blocker_from_peers({})
-        == ""
-    )
+    assert decide(node_with("--primary", "--node-id=new", "--data-dir=data/new"), {}) == Found()
 
 
 @pytest.mark.parametrize(
@@ -163,12 +139,12 @@ def test_primary_stops_if_its_data_is_one_level_above_or_below(
 ) -> None:
     open_member("old", directory=directory).close()
 
-    with pytest.raises(JoinError, match=rf"start it with {way_back}\. ") as stopped:
-        listener_of("--primary", "--node-id=old", *flags).bootstrap_blocker_from_peers({})
+    found = refusal(node_with("--primary", "--node-id=old", *flags), {})
 
-    assert "rebuild" not in str(stopped.value)
-    assert listener_of("--primary", *way_back.split()).bootstrap_blocker_from_peers({}) == ""
-    assert listener_of("--primary", "--node-id=old", way_out).bootstrap_blocker_from_peers({}) == ""
+    assert f"start it with {way_back}. " in found
+    assert "rebuild" not in found
+    assert decide(node_with("--primary", *way_back.split()), {}) == Found()
+    assert decide(node_with("--primary", "--node-id=old", way_out), {}) == Found()
 
 
 def test_advice_for_data_that_was_moved_aside_offers_the_rebuild() -> None:
