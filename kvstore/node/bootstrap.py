@@ -39,6 +39,8 @@ from kvstore.settings.config import Settings
 from kvstore.text.manual_links import cluster_command
 
 RESTORE_WAIT_S: Final = 45.0  # in Kubernetes, a new name may be unknown for 30 s
+# If a file that nodes share is replaced, they notice that one after the other.
+BACKUPS_DIFFER_S: Final = 5.0
 CALLERS_MAX: Final = 64
 _NONCE_DIGITS: Final = 8  # half of a cluster id
 
@@ -158,6 +160,7 @@ class Bootstrap:
             restores_alone=restores and settings.primary,
         )
         self._elapsed_s = 0.0  # from the start of the first round to that of this one
+        self._differs_since_s: float | None = None  # another node's backup, in every round
         self._answers: dict[Address, Answer] = {}  # of this round
         # The following outlast a round. Their keys are member ids.
         self._callers: dict[str, Address] = {}  # that have asked this node; with their own address
@@ -350,21 +353,31 @@ class Bootstrap:
             "start this node without --restore-from"
         )
 
-    def _if_backups_differ(self) -> Refuse | None:
-        for node in self._others() if self._me.restores else ():
-            if node.restores and node.backup is None:
-                return Refuse(
-                    f"{node.node_id} restores too, but its version does not say which backup. Upgrade "
-                    "it, or give --restore-from to only one of the two nodes"
-                )
-            if self._me.backup and node.backup and node.backup != self._me.backup:
-                return Refuse(
-                    f"{node.node_id} has a different backup: the SHA-256 of its file begins with "
-                    f"{node.backup[:12]}, and that of {self._settings.restore_from} here with "
-                    f"{self._me.backup[:12]}. Give all nodes the same file, or only one node any "
-                    "file, and start them again"
-                )
-        return None
+    def _if_backups_differ(self) -> Decision | None:
+        reason = next(filter(None, map(self._backup_conflict, self._others())), "")
+        if not reason:
+            self._differs_since_s = None
+            return None
+        if self._differs_since_s is None:
+            self._differs_since_s = self._elapsed_s
+        is_lasting = self._elapsed_s - self._differs_since_s >= BACKUPS_DIFFER_S
+        return Refuse(reason) if is_lasting else Wait(reason)
+
+    def _backup_conflict(self, node: UnjoinedNode) -> str:
+        """Why this node can't take part in one restore with another; "" if it can."""
+        if self._me.restores and node.restores and node.backup is None:
+            return (
+                f"{node.node_id} restores too, but its version does not say which backup. Upgrade "
+                "it, or give --restore-from to only one of the two nodes"
+            )
+        if self._me.backup and node.backup and node.backup != self._me.backup:
+            return (
+                f"{node.node_id} has a different backup: the SHA-256 of its file begins with "
+                f"{node.backup[:12]}, and that of {self._settings.restore_from} here with "
+                f"{self._me.backup[:12]}. Give all nodes the same file, or only one node any "
+                "file, and start them again"
+            )
+        return ""
 
     def _if_data_is_unused(self) -> Refuse | None:
         """Rule 5. The node exits only once nothing else is in the way: the cluster may be down."""

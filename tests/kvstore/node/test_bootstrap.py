@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from kvstore.node.bootstrap import (
+    BACKUPS_DIFFER_S,
     RESTORE_WAIT_S,
     Bootstrap,
     Disk,
@@ -235,10 +236,20 @@ def test_no_node_restores_beside_a_process_that_accepts_connections_and_says_not
 
 @pytest.mark.parametrize(("backup", "text"), [("tuesday", "a different backup"), (None, "version")])
 def test_restore_when_another_node_may_have_another_backup_then_it_is_refused(backup, text):
-    action = decide(node(EXPECT, files=MONDAY), {THERE: replace(RESTORER, backup=backup)})
+    bootstrap, answers = node(EXPECT, files=MONDAY), {THERE: replace(RESTORER, backup=backup)}
+    assert isinstance(decide(bootstrap, answers), Wait)
+
+    action = next_round(bootstrap, answers, elapsed_s=BACKUPS_DIFFER_S)
 
     assert isinstance(action, Refuse)
     assert text in action.reason
+
+
+def test_shared_backup_that_one_node_has_yet_to_hash_again_is_no_reason_to_refuse():
+    bootstrap = node(EXPECT, files=MONDAY)
+    decide(bootstrap, {THERE: replace(RESTORER, backup="sunday")})
+
+    assert next_round(bootstrap, {THERE: RESTORER}) == Restore("monday")
 
 
 def test_node_without_the_file_joins_the_restore_that_it_has_heard_of_and_no_other():
