@@ -560,7 +560,13 @@ def test_removed_node_when_the_primary_joined_after_it_left_then_a_secondary_nam
     known = Membership((Member("00000000000000bb", "b", "127.0.0.1", 2, 12, voter=True),))
     node = Mock(membership=known, identity=Identity("x", "00000000000000aa", "a"))
     watch = HealthChecks(
-        Mock(node=node, clock=REAL_CLOCK), Mock(), caller, Mock(), Mock(), Mock(), Mock()
+        Mock(node=node, clock=REAL_CLOCK, message_handlers={}),
+        Mock(),
+        caller,
+        Mock(),
+        Mock(),
+        Mock(),
+        Mock(),
     )
 
     assert watch._primary_reports_removal()
@@ -584,7 +590,13 @@ def test_moved_node_says_why_its_address_is_not_known_yet(
     node = Mock(membership=known, is_leader=False, identity=Identity("x", "aa", "a"))
     caller = Mock(request=lambda *_: {"cluster_id": "x"}, request_join=lambda *_: answer)
     watch = HealthChecks(
-        Mock(node=node, clock=REAL_CLOCK), Mock(), caller, Mock(), Mock(), Mock(), Mock()
+        Mock(node=node, clock=REAL_CLOCK, message_handlers={}),
+        Mock(),
+        caller,
+        Mock(),
+        Mock(),
+        Mock(),
+        Mock(),
     )
     watch._settings = Mock(join=())
 
@@ -596,7 +608,7 @@ def test_new_node_when_it_has_not_heard_from_the_primary_then_complains_only_aft
 ) -> None:
     """Every node is briefly in this state. A newly bootstrapped cluster is not degraded."""
     node = Mock(membership=Membership(), has_leader=False, identity=Identity("x", "aa", "a"))
-    service = Mock(node=node, clock=SteppedClock())
+    service = Mock(node=node, clock=SteppedClock(), message_handlers={})
     watch = HealthChecks(service, Mock(), Mock(), Mock(), Mock(), Mock(), Mock())
     monkeypatch.setattr(watch, "_report_address", lambda _: "")  # the others know it
 
