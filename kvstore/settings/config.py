@@ -307,9 +307,10 @@ GROUPS: Final[Mapping[str, tuple[Setting, ...]]] = {
             "restore-from",
             "FILE",
             "Create a new cluster from this backup, if the data directory is empty. With "
-            "--bootstrap-expect every node may have this flag: one restores, and the others join it. "
-            "With --primary, this node also restores if the others are down, unless one in --join "
-            "belongs to a running cluster.",
+            "--bootstrap-expect every node may have this flag: one that has the file restores, and the "
+            "others join it. With --primary, this node also restores if the others are down, unless one "
+            "in --join belongs to a running cluster. With this flag, a node joins no cluster that has "
+            "other data.",
         ),
     ),
     "Durability and consistency": (
