@@ -106,7 +106,7 @@ def cluster_fields(service: Service) -> dict[str, object]:
 
 def _service_status_fields(service: Service, status: NodeStatus) -> dict[str, object]:
     health = health_report(service, status)
-    with service.machine.lock:
+    with service.machine.metadata_lock():
         return _status_fields(
             health,
             service.store,

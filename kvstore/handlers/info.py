@@ -355,6 +355,8 @@ def _clients_section(service: Service) -> Section:
 def _is_loading(service: Service) -> bool:
     """Whether reads get LOADING here. Some clients send nothing until that is over."""
     settings, node = service.settings, service.node
+    if service.machine.is_loading:
+        return True
     if settings.witness or (settings.replica_reads == "stale" and not node.halt_reason):
         return False  # its clients have nothing to wait for
     return not (node.status().is_serving and service.has_caught_up)
@@ -479,7 +481,7 @@ def _main_thread_cpu(thread_id: int | None) -> Section:
 
 def _raft_section(service: Service) -> Section:
     status = service.node.status()
-    with service.machine.lock:
+    with service.machine.metadata_lock():
         applied_index, state_hash = applied_index_and_hash(service.store)
     return {
         "raft_role": NodeRole.of(status),

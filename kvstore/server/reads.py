@@ -17,6 +17,7 @@ from raft.requests.pending import PendingRequest
 
 FAST_GET_S_MAX: Final = 0.001  # an upper bound for a fast-path GET, which therefore needs no timing
 LOOKUP_KEYS_MAX: Final = 4096  # keys per bulk lookup: about 2 ms
+_LOADING: Final = "this node is loading a snapshot: use another node, or try again"
 _acl_revision_of: Final = attrgetter("acl_revision")
 
 
@@ -36,8 +37,11 @@ def execute_reads(
     now_ms = (barrier and barrier.cluster_ms) or service.node.cluster_clock.now_ms()
     if requests[0].has_expired_key:
         now_ms = 0  # only keys that the log has expired count as gone, which is permanent
-    if not (machine.try_lock(STEP_S_MAX) if is_on_loop else machine.lock.acquire()):
-        return ReadAgainError("the store is busy")
+    may_wait = not (is_on_loop or machine.is_loading)
+    if not (machine.lock.acquire() if may_wait else machine.try_lock(STEP_S_MAX)):
+        return (
+            NoPrimaryError(_LOADING) if machine.is_loading else ReadAgainError("the store is busy")
+        )
     try:
         if barrier is not None and service.node.is_outdated(barrier):
             return ReadAgainError("another node may have led since the read barrier")

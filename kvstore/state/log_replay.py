@@ -50,7 +50,9 @@ def transform_backup(backup: Path | None, to: Path, change: StateChange) -> None
         TemporaryDirectory(dir=to.parent, prefix=f"{to.name}.") as directory,
         closing(StateDb(Path(directory), fsync=False)) as state,
     ):
-        header, store = state.install_backup(backup) if backup else state.load()
+        if backup:
+            state.install_backup(backup)
+        header, store = state.load()
         header = change(header, store)
         flush = store.begin_flush()
         header = StateHeader.of(

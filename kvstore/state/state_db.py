@@ -218,15 +218,15 @@ class StateDb:
         """Start receiving a snapshot, one at a time. Raises OSError."""
         return SnapshotWriter(self._directory / "incoming.db", self._sync, self._install)
 
-    def install_backup(self, backup: Path) -> tuple[StateHeader, KeyValueStore]:
-        """Make a backup the saved state, and return it. Raises StateDbError or OSError."""
+    def install_backup(self, backup: Path) -> StateHeader:
+        """Make a backup the saved state, and return its header. Raises StateDbError or OSError."""
         writer = self.receive_snapshot()
         try:
             with backup.open("rb") as file:
                 writer.write_file(file)
-            found = writer.finish()
+            header = writer.finish()
             writer.install()
-            return found
+            return header
         finally:
             writer.abort()
 

@@ -3,6 +3,10 @@
 Only this module knows both sides: ``raft/core/state_machine.py``, whose interface it implements,
 and the store with its file. It also owns the store lock. Entries are applied under it, and every
 reader takes it, because one entry may write several keys.
+
+Rule: a node never has two states in memory. To install a snapshot, it drops its keys and then loads
+the new ones. It holds the store lock meanwhile, so nobody sees that the keys are gone. What needs no
+keys, such as the status, takes ``metadata_lock`` instead, and goes on.
 """
 
 from __future__ import annotations
@@ -15,7 +19,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from operator import attrgetter, methodcaller
 from pathlib import Path
@@ -32,6 +36,7 @@ from kvstore.state.entry_payload import decode_payload, encode_payload, with_tim
 from kvstore.state.internal_entries import purge_request
 from kvstore.state.local.apply_observers import AppliedChanges, ApplyObserver, notify_observers
 from kvstore.state.local.local_state import LocalState
+from kvstore.state.memory_budget import release_freed_memory_to_os
 from kvstore.state.migration import MIGRATION_KEY
 from kvstore.state.pause import PAUSE_KEY
 from kvstore.state.snapshots import SnapshotReader, SnapshotWriter, StateCopy
@@ -119,6 +124,9 @@ class StoreMachine(StateMachine):
         self._file = file
         # Guards ``store``: what it holds, and which one it is.
         self.lock = threading.Lock()
+        # Whether a snapshot is being loaded: ``lock`` is held for long, and ``store`` has no keys.
+        self.is_loading = False
+        self._loading_lock = threading.Lock()  # guards ``is_loading``; see ``metadata_lock``
         header, self.store = file.load(progress)  # replaced when a snapshot is installed
         self.position = snapshot_position(header)
         self.local = self.store.local  # outlives the store
@@ -263,23 +271,38 @@ class StoreMachine(StateMachine):
                     lambda: not self._is_save_behind, min(wait_s, THROTTLE_S_MAX)
                 )
 
-    def replace_store(self, store: KeyValueStore) -> None:
-        """Switch to ``store``, whose state the file already has."""
+    def replace_store(self, load: Callable[[], KeyValueStore]) -> None:
+        """Drop the keys, and switch to the store that ``load`` returns. The file has its state.
+
+        If ``load`` raises, the store lock stays held: the node has no state, and must exit.
+        """
         assert self._in_progress is None, "the rest of an entry would be lost"
         # The databases refer to each other, and the garbage collector ignores those that were
         # frozen at startup. So break the cycle when the last reader releases their store.
         finalize(self.store, self.store.databases.clear)
-        finalize(self.store, self.store.keys.blocks.open_keys.clear)
-        with self.lock:
-            for keys in self.store.databases:
-                keys.free_lazily()
+        with self._loading_lock:
+            self.lock.acquire()
+            self.is_loading = True
+            free_keys = self.store._unload()
+        free_keys()
+        release_freed_memory_to_os()
+        store = load()
+        with self._loading_lock:
             store.attach(self.local)
             self.store, self._saved_bytes = store, store.memory_bytes
             self.local.touch_all_watches()
             store.restart_observers()
+            self.is_loading = False
+            self.lock.release()
         self._report(AppliedChanges(is_snapshot=True))
 
     # ---- Any thread ----
+
+    @contextmanager
+    def metadata_lock(self) -> Iterator[None]:
+        """Like ``lock``, for work that reads no keys: it does not wait while a snapshot is loaded."""
+        with self._loading_lock, nullcontext() if self.is_loading else self.lock:
+            yield
 
     @property
     def key_access(self) -> KeyAccessTracker:
@@ -333,18 +356,18 @@ class StoreMachine(StateMachine):
         return self._free_share_to_save > SAVE_FREE_SHARE_MAX
 
     def hash_at(self, index: int) -> int | None:
-        with self.lock:
+        with self.metadata_lock():
             return self.store.hash_at(index)
 
     def add_observer(self, observer: ApplyObserver) -> None:
         """Notify ``observer`` of what is applied from now on, by default after earlier observers."""
-        with self.lock:
+        with self.metadata_lock():
             observers = *self.local.observers, observer
             self.local.observers = sorted(observers, key=attrgetter("answers_writes"))
             self.store.update_observers()
 
     def remove_observer(self, observer: ApplyObserver) -> None:
-        with self.lock:
+        with self.metadata_lock():
             self.local.observers = [each for each in self.local.observers if each is not observer]
             self.store.update_observers()
 
@@ -377,7 +400,7 @@ class StoreMachine(StateMachine):
 
     def set_access_tracking(self, *, is_lfu: bool) -> None:
         """Track key access frequency (LFU) if ``is_lfu``, otherwise recency (LRU)."""
-        with self.lock:
+        with self.metadata_lock():
             if is_lfu != self.key_access.is_lfu:
                 self.local.key_access = KeyAccessTracker(
                     is_lfu=is_lfu, revision_times=self.key_access.revision_times
@@ -385,7 +408,9 @@ class StoreMachine(StateMachine):
 
     def try_lock(self, timeout_s: float) -> bool:
         """Acquire ``lock``. False if another thread holds it for longer than ``timeout_s``."""
-        return self.lock.acquire(False) or self.clock.wait_until(
+        if self.lock.acquire(False):
+            return True
+        return not self.is_loading and self.clock.wait_until(
             self.clock.now_s() + timeout_s, lambda left_s: self.lock.acquire(timeout=left_s)
         )
 
@@ -446,12 +471,11 @@ class _IncomingSnapshot:
         self._file.write(data)
 
     def finish(self) -> Snapshot:
-        header, self._store = self._file.finish()
-        return snapshot_position(header)
+        return snapshot_position(self._file.finish())
 
     def install(self) -> None:
         self._file.install()
-        self._machine.replace_store(self._store)
+        self._machine.replace_store(self._file.load)
 
     def abort(self) -> None:
         self._file.abort()
@@ -484,7 +508,7 @@ def restore_backup(path: Path, file: StateDb) -> StateHeader:
 
     Raises StateDbError or OSError.
     """
-    header, _ = file.install_backup(path)
+    header = file.install_backup(path)
     # Its members are those of the old cluster. A follower that gets this state would dial them. And
     # replicas follow that cluster, which may have gone on.
     header = header._replace(membership=b"", membership_index=0, stream=None)

@@ -4,7 +4,8 @@
   commit without it.
 - Its disk is almost full: it rejects writes that need space. If another voter has free space, it
   transfers leadership to that one.
-- It is far behind in applying, can't apply the log, or has a corrupt state: it does not campaign.
+- It is far behind in applying, installs a snapshot, can't apply the log, or has a corrupt state: it
+  does not campaign.
 
 ``raft/storage/disk_health.py`` monitors the disk. Called by the thread ``raft-timer``, with the
 node's lock held.
@@ -55,6 +56,7 @@ class LeaderEligibility:
         core.may_campaign = not (
             disk_health.is_hung
             or is_behind
+            or self._driver.snapshotter.is_installing
             or applier.halt_reason
             or self._driver.hash_check.halt_reason
         )

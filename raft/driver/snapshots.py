@@ -303,6 +303,12 @@ class Snapshotter:
         """Whether a snapshot is being received."""
         return self._incoming is not None
 
+    @property
+    def is_installing(self) -> bool:
+        """Whether a snapshot has arrived, and is being verified or loaded."""
+        incoming = self._incoming
+        return incoming is not None and incoming.is_complete
+
     def left_behind(self, membership: Membership) -> tuple[str, ...]:
         """The names of members that needed a state again soon after they had installed one.
 
@@ -392,8 +398,7 @@ class Snapshotter:
         while not self._stopping:
             self._check_log_files_exist()
             with self._lock:
-                whole = self._incoming is not None and self._incoming.is_complete
-                if not (self._startable_transfers_locked() or self._finished or whole):
+                if not (self._startable_transfers_locked() or self._finished or self.is_installing):
                     self._due.wait(POLL_S)
                 over, self._finished = self._finished, []
                 wanted = self._startable_transfers_locked()

@@ -15,6 +15,9 @@ A number says how often it comes there: ``append torn 3`` is the third time.
 KV_TEST_DISK names a directory. While it has a file with the process id as its name, the log's
 writes wait. If it has a file ``PID.fails``, the next sync fails with EIO, and the file is removed.
 
+KV_TEST_HOLD names a directory. While it has a file with the name of a failpoint, a thread that comes
+there waits, and says so by a file ``NAME.reached``.
+
 Rule 1: the product knows nothing of this. It is patched before the server starts.
 Rule 2: a step that does not exist is refused at the start, or a test could pass because nothing
 died.
@@ -54,6 +57,7 @@ from raft.transport.links import PeerLink  # noqa: E402
 
 VARIABLE = "KV_TEST_FAILPOINT"
 DISK = "KV_TEST_DISK"
+HOLD = "KV_TEST_HOLD"
 TORN = "append torn"
 # The log's operations in which each call to the disk is a step. ``vote`` is an append with a vote.
 OPERATIONS = ("append", "vote", "drop_before", "reset", "save_identity", "_create_segment")
@@ -226,7 +230,15 @@ def inject_disk_faults(directory: Path) -> None:
     vars(wal)["disk_ops_for"] = lambda _directory: troubled
 
 
+def hold(directory: Path, name: str) -> None:
+    while (directory / name).exists():
+        (directory / f"{name}.reached").touch()
+        time.sleep(0.01)
+
+
 if __name__ == "__main__":
+    if directory := os.environ.get(HOLD):
+        state_snapshots.failpoint = functools.partial(hold, Path(directory))
     if directory := os.environ.get(DISK):
         inject_disk_faults(Path(directory))
     if text := os.environ.get(VARIABLE):

@@ -67,6 +67,7 @@ VOTE = select_points("vote before fdatasync", "vote before pwrite", "after Repli
 INSTALL = select_points(
     *("install-renamed", "_create_segment before fdatasync", "reset before unlink"),
     *("snapshot-received", "snapshot-synced", "install-closed", "install-synced"),
+    *("snapshot-verified", "snapshot-loading", "snapshot-loaded"),
     *("before ReplicationLog.reset", "_create_segment before pwrite"),
     *("before Snapshotter.on_chunk 2", "after Snapshotter.on_chunk 3"),
     *("_create_segment before fsync", "reset before fsync", "after ReplicationLog.reset"),
@@ -86,6 +87,7 @@ LEAD = select_points(
 RESTORE = select_points(
     *("install-renamed", "reset before unlink", "save_identity before rename 2"),
     *("snapshot-received", "snapshot-synced", "install-closed", "install-synced"),
+    "snapshot-verified",
     *("before ReplicationLog.reset", "_create_segment before fsync", "reset before fsync"),
     *("after ReplicationLog.reset", "append before fdatasync", "after ReplicationLog.append"),
 )

@@ -292,7 +292,7 @@ def test_watcher_when_its_node_installs_a_snapshot_then_is_notified_of_the_gap(
         later = StoreMachine(file).store
         for request in ((b"LEVEL", b"6", b"x"), (b"RENEW", b"2000"), (b"SYSTEM", *KEPT)):
             write(later, *request, stamp_ms=0)
-        node.machine.replace_store(later)
+        node.machine.replace_store(lambda: later)
 
         assert (follower.answer() or {})["code"] == "GONE"
         assert follower.answer() is None, "the connection has ended"

@@ -455,7 +455,7 @@ def test_subscriber_when_a_snapshot_is_installed_then_it_stays_unless_it_may_mis
     subscriber.send_lines(f"PSUBSCRIBE {pattern}")
     subscriber.expect(f"*3 $10 psubscribe ${len(pattern)} {pattern} :1")
 
-    node.machine.replace_store(snapshot)
+    node.machine.replace_store(lambda: snapshot)
 
     reply = b""
     with suppress(ConnectionError):

@@ -308,6 +308,6 @@ def test_request_when_a_snapshot_hides_its_answer_then_its_client_is_notified_at
     assert node.store.forwarded_scripts
     assert ends.empty()
 
-    node.machine.replace_store(KeyValueStore())
+    node.machine.replace_store(KeyValueStore)
 
     assert isinstance(ends.get(timeout=WAIT_TIMEOUT_S), OutcomeUnknownError)

@@ -315,7 +315,7 @@ def test_read_when_its_permission_was_revoked_then_it_is_refused(
     write(node.store, b"XADD", b"x", b"1-1", b"f", b"v", stamp_ms=0)
     set_user(node, "ann", "~* +@all")
     node.save_state()
-    node.machine.replace_store(node.machine._file.load()[1])  # as after a restart
+    node.machine.replace_store(lambda: node.machine._file.load()[1])  # as after a restart
     client = RawClient(server)
     client.send_lines("AUTH ann pw")
     client.expect("+OK")
@@ -328,7 +328,7 @@ def test_read_when_its_permission_was_revoked_then_it_is_refused(
         if how == "snapshot":
             node.save_state()
             node.machine.local.observers = observers
-            node.machine.replace_store(node.machine._file.load()[1])
+            node.machine.replace_store(lambda: node.machine._file.load()[1])
 
     before(revoke, "read_later", "read_barrier")
     client.send_lines(*lines.split("|"))

@@ -185,7 +185,7 @@ def test_observers_and_statistics_outlive_a_snapshot_install(followed):
     machine = followed.machine
     machine.store.read_commands([[b"GET", b"a"]], 1, [])
 
-    machine.replace_store(KeyValueStore())
+    machine.replace_store(KeyValueStore)
 
     assert followed.apply(b"SET", b"a", b"1") == [
         *("other state", "applied"),

@@ -52,7 +52,8 @@ def entry(index: int, line: str, term: int = TERM) -> Entry:
 def loaded(backup: Path, tmp_path: Path) -> KeyValueStore:
     (tmp_path / "restored").mkdir()
     with open_db(tmp_path / "restored") as db:
-        header, store = db.install_backup(backup)
+        db.install_backup(backup)
+        header, store = db.load()
     assert header.applied_index == store.applied_index
     return store
 

@@ -121,7 +121,8 @@ def test_every_field_of_the_store_takes_part_in_the_comparison(stores):
         and not any(differences(saved[name], new[name], name, set()))
     ]
 
-    assert unchanged == ["parts"]  # Raft fills it: see test_chunks.py
+    # Raft fills the first: see test_chunks.py. A store that has the second is never saved.
+    assert unchanged == ["parts", "_unloaded_count"]
 
 
 def test_lost_field_is_found(stores):

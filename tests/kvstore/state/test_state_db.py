@@ -567,6 +567,7 @@ def test_install_when_killed_at_any_step_then_the_old_or_the_new_state(
         ("received", False),
         ("snapshot-received", False),
         ("snapshot-synced", False),
+        ("snapshot-verified", False),
         ("install-closed", False),
         ("install-renamed", True),
         ("install-synced", True),
@@ -845,7 +846,7 @@ def test_snapshot_stays_as_it_was_while_saves_go_on(tmp_path: Path, store: KeyVa
         writer = db.receive_snapshot()
         writer.write(data)
         assert writer.received_bytes == len(data)
-        received, found = writer.finish()
+        received, found = writer.finish(), writer.load()
         writer.abort()
     assert (received, state(found)) == (header, begun)
     assert [path.name for path in tmp_path.iterdir()] == ["state.db"]
@@ -886,7 +887,8 @@ def test_receive_when_it_starts_over_then_what_came_before_is_forgotten(
         db.receive_snapshot().write(b"half of something")
         writer = db.receive_snapshot()
         writer.write(snapshot(db))
-        assert state(writer.finish()[1]) == state(store)
+        writer.finish()
+        assert state(writer.load()) == state(store)
         writer.install()
         db.receive_snapshot().write(b"half of something else")
         assert state(db.load()[1]) == state(store)
@@ -904,7 +906,7 @@ def test_state_when_that_of_another_node_takes_its_place_then_its_memory_is_free
         reader, old = machine.store, ref(machine.store.keys)
         gc.disable()
         try:
-            machine.replace_store(KeyValueStore())
+            machine.replace_store(KeyValueStore)
             assert [*reader.databases], "somebody may still read them"
             del reader
             assert old() is None

@@ -303,7 +303,8 @@ def test_receive_when_the_stream_is_damaged_then_the_state_stays(
             assert state(db.load()[1]) == intact
         writer = db.receive_snapshot()
         writer.write(data)
-        assert state(writer.finish()[1]) == intact
+        writer.finish()
+        assert state(writer.load()) == intact
 
 
 def tampered(path: Path, change: str) -> None:

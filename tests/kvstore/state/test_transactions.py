@@ -298,7 +298,7 @@ def test_watch_when_a_snapshot_replaces_the_state_then_exec_is_null(
     """Nobody knows what has happened on the way to that state."""
     one = ask()
     one("WATCH a")
-    node.machine.replace_store(KeyValueStore())
+    node.machine.replace_store(KeyValueStore)
     one("MULTI")
 
     assert one("EXEC") is None

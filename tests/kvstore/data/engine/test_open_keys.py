@@ -148,7 +148,7 @@ def test_store_when_a_snapshot_replaces_it_then_its_open_keys_do_not_keep_it_in_
         old = weakref.ref(machine.store.keys.blocks)
         gc.disable()
         try:
-            machine.replace_store(KeyValueStore())
+            machine.replace_store(KeyValueStore)
 
             assert old() is None
         finally:
