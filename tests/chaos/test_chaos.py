@@ -303,6 +303,7 @@ def test_plain_client_when_a_healthy_node_sends_it_away_then_it_is_noticed(
         ("sickness", (1, 6.0, 6.1), True),  # of the node that brought it again
         ("pause", (1, 2.0, 2.1), False),
         ("earlier pause", (1, 2.0, 2.1), True),
+        ("failover", (1, 2.0, 2.1), True),  # no node acknowledges meanwhile
     ],
 )
 def test_task_when_done_twice_then_only_a_failure_of_its_first_node_explains_it(
@@ -315,11 +316,12 @@ def test_task_when_done_twice_then_only_a_failure_of_its_first_node_explains_it(
     )
     workers = Workers(cast("ChaosCluster", cluster), Observations(), SEED)
     pause = {"pause": range(22, 32), "earlier pause": range(5, 15)}.get(fault, ())
+    outage = range(22, 42) if fault == "failover" else ()
     workers._calls += [
         Call(f"127.0.0.1:{port}", "push", "task", 0.0, 0.0, tenths / 10)
         for port in (1, 2)
         for tenths in range(100)
-        if port == 2 or tenths not in pause
+        if (port == 2 or tenths not in pause) and tenths not in outage
     ]
     workers.got |= {"once": [(2, 1.0, 1.1)], "twice": [first, (2, 5.0, 5.1)]}
 

@@ -3,14 +3,14 @@
 Rule 1: like all ``PlainClients``, they notice only what happens to their own node.
 Rule 2: each task that was pushed reaches a worker. It reaches two only if the first worker's node
 exited, hung, was cut off or fell sick before it could notify the others that the task had arrived.
-A busy machine can silence a node without a fault. Then that node acknowledges no push either.
+A busy machine can silence a node without a fault. Then that node acknowledges no push, while
+another one does. In a failover none does, so that excuses nothing.
 Rule 3: the test's network is a proxy, which acknowledges a reply before the worker has it. So a
 pop that fails at a reset there may lose one task that was pushed before.
 """
 
 from __future__ import annotations
 
-import itertools
 import math
 import time
 from collections import defaultdict
@@ -118,16 +118,21 @@ class Workers(PlainClients):
         )
 
     def _was_silent(self, port: int, since_s: float, until_s: float) -> bool:
-        """Whether the interval overlaps a long pause between the pushes that this node acknowledged."""
-        acks_s = sorted(
-            call.ended_s
+        """Whether the interval overlaps a long run of pushes that only other nodes acknowledged."""
+        acks = sorted(
+            (call.ended_s, _port_of(call))
             for call in self._calls
-            if call.way == "push" and not call.error and _port_of(call) == port
+            if call.way == "push" and not call.error
         )
-        return any(
-            later_s - earlier_s > SILENT_S and earlier_s <= until_s and since_s <= later_s
-            for earlier_s, later_s in itertools.pairwise([-math.inf, *acks_s, math.inf])
-        )
+        began_s = last_s = -math.inf  # of the present run
+        for at_s, its_port in acks:
+            if its_port == port:
+                last_s = -math.inf
+                continue
+            began_s, last_s = began_s if at_s - last_s <= SILENT_S else at_s, at_s
+            if at_s - began_s > SILENT_S and began_s <= until_s and since_s <= at_s:
+                return True
+        return False
 
 
 def _port_of(call: Call) -> int:
