@@ -55,6 +55,7 @@ SHARED: Final = (
         "kvstore.errors",
         "kvstore.health",
         "kvstore.text",
+        "kvstore.keepalive",
         "kvstore.progress_reports",
         "kvstore.startup",
         "kvstore.version",

@@ -15,6 +15,7 @@ import struct
 import termios
 import time
 
+from kvstore.keepalive import unanswered_count
 from raft.transport.sockets import ESTABLISHED, TCP_INFO, is_closed_by_peer
 from raft.transport.tls import TlsSocket
 from raft.util.clock import RealDeadline
@@ -105,7 +106,8 @@ def is_reply_lost(sock: socket.socket, later_bytes: int, *, was_reset: bool) -> 
     """Whether the client of a connection that has ended has certainly not read a reply."""
     if sock.family == socket.AF_UNIX:  # here a reset does mean that the last output is unread
         return was_reset and not later_bytes
-    if not was_reset:
+    # A host that was silent before its reset has delayed no acknowledgment.
+    if not was_reset or unanswered_count(sock):
         return not has_arrived(sock, later_bytes)
     # A reset acknowledges nothing, and may overtake a delayed acknowledgment. Some libraries close
     # every connection with one. So only bytes that never left prove anything.

@@ -26,6 +26,7 @@ from typing import Final
 from kvstore.failover.clock import now_s
 from kvstore.failover.commands import Request, may_block
 from kvstore.failover.session import Pop
+from kvstore.keepalive import probe_often
 from kvstore.protocol.limits import SESSION_BATCH_FULL_BYTES, UNAUTHENTICATED_BYTES_MAX
 from kvstore.proxy.node_socket import limit_reads
 from kvstore.proxy.pops import Deliveries, requeue, unacknowledged_bytes
@@ -63,6 +64,7 @@ class Client(asyncio.Protocol):
         self._is_output_full = False  # the socket does not take all that was written
         self._is_input_ended = False  # by the application, a missed message, or SIGTERM
         self._is_at_eof = False
+        self._is_probed = False  # since it first blocked
         self._is_finished = False  # all that is left is to close the socket
         self._progress: tuple[int, float] | None = None  # a count of bytes, and since when
         self._received_bytes = 0
@@ -307,6 +309,10 @@ class Client(asyncio.Protocol):
     def check(self, time_s: float) -> None:
         """Close the connection if it has waited too long for the application (rule 4, and stalls)."""
         upstream = self.upstream
+        if not self._is_probed and any(map(may_block, upstream.session.in_flight)):
+            self._is_probed = True
+            _detect_dead_host(self._socket)
+            probe_often(self._socket)
         if self._is_input_ended and not self._is_finished and not self._is_output_full:
             is_waiting = self._is_blocked() if upstream.is_ready else self._is_at_eof
             limit_s = self._shared.options.silence_s if upstream.is_ready else LINGER_S

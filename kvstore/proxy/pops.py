@@ -20,6 +20,7 @@ from typing import Any, Final
 
 from kvstore.failover.clock import now_s
 from kvstore.failover.session import Pop
+from kvstore.keepalive import unanswered_count
 from kvstore.proxy.shared import Shared
 from kvstore.proxy.upstream import Upstream
 
@@ -60,7 +61,7 @@ def unacknowledged_bytes(sock: Any, error: BaseException | None = None) -> int:
     """How much of a socket's output has certainly not reached its peer. ``error`` has ended it."""
     if sock.family == socket.AF_UNIX:  # here a reset does mean unread data
         return int(isinstance(error, ConnectionResetError))
-    if isinstance(error, ConnectionResetError):
+    if isinstance(error, ConnectionResetError) and not unanswered_count(sock):
         return 0  # its acknowledgment may only have been delayed
     with suppress(OSError, ValueError):
         if sys.platform == "darwin":

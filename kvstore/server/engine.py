@@ -208,7 +208,9 @@ class Attempt:
             *request.tags,
             user=client.user_name,
             began_s=client.service.clock.now_s(),
+            is_silent=client.socket.is_silent,
         )
+        client.socket.start_probing()
         client.update_blocked_index()
         client.feed_monitors([argv])
         request.was_monitored = True

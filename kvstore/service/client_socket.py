@@ -5,14 +5,18 @@ from __future__ import annotations
 import socket
 from collections.abc import Callable
 from functools import cached_property
+from typing import Final
 
 from kvstore.access.access_control import is_loopback
 from kvstore.feeds.client_sockets import sleep_unless_disconnected
+from kvstore.keepalive import probe_often, unanswered_count
 from kvstore.settings.address import Address
 from raft.transport.event_loop import EventLoop
 from raft.transport.poll import HANGUP
 from raft.transport.sockets import has_hung_up, is_closed_by_peer, plain_host, shutdown_socket
 from raft.transport.tls import TlsSocket
+
+SILENT_PROBES_MIN: Final = 2  # the answer to one may be on its way
 
 
 class ClientSocket:
@@ -26,6 +30,7 @@ class ClientSocket:
         # Whether the client presented a verified certificate, which the TLS settings may require.
         self.has_certificate = isinstance(sock, TlsSocket) and sock.has_certificate
         self._loop = loop
+        self._is_probed = False
 
     # ---- Address ----
 
@@ -97,6 +102,16 @@ class ClientSocket:
     def has_peer_closed(self) -> bool:
         """Whether the client has closed or half-closed the connection."""
         return is_closed_by_peer(self.sock)
+
+    def start_probing(self) -> None:
+        """Notice within seconds if the client's host vanishes. It stays on: a worker blocks again."""
+        if not self._is_probed:
+            self._is_probed = True
+            probe_often(self.sock)
+
+    def is_silent(self) -> bool:
+        """Whether the client's host has stopped answering, for now or for good."""
+        return unanswered_count(self.sock) >= SILENT_PROBES_MIN
 
     def watch_disconnect(self, call: Callable[[], None]) -> None:
         """Have the event loop call ``call`` once no more input will arrive, until ``unwatch_disconnect``.

@@ -88,7 +88,7 @@ CASES: Final = {
     ),
     "script": Case(large_string, lambda _: [("EVAL", "return redis.call('FLUSHDB')", "0")]),
 }
-IN_CI: Final = {("flushall-small", 1), ("del-older-half", 3)}
+IN_CI: Final = {("flushall-large", 1), ("del-older-half", 3)}
 
 
 @contextmanager

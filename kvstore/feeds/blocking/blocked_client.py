@@ -30,18 +30,20 @@ class BlockedClient:
         *,
         user: bytes = b"",
         began_s: float,
+        is_silent: Callable[[], bool] = lambda: False,
     ) -> None:
         """``check`` returns an error if the client may no longer run the command.
 
         ``on_read`` is called before a reader (XREAD) gets its data. ``on_done`` is called once,
         with the result (None if the client is gone) and the log index that produced it. ``cache``
-        is the client's tracking state, if any.
+        is the client's tracking state, if any. ``is_silent`` reports whether its host does not answer.
         """
         self.argv = argv
         self.database = database
         self.batch_tag = batch_tag and batch_tag._replace(flags=batch_tag.flags | IS_BLOCKING)
         self.user = user
         self.check = check
+        self.is_silent = is_silent
         self.stale_pops_count = 0  # refused because its user had changed, or a pause had begun
         self.on_read = on_read
         self.on_done = on_done

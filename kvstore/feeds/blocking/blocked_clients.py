@@ -19,6 +19,8 @@ Rule 4: if this node proposes a push to a key that clients wait on, their pops f
 as *early pops*, and share its commit. The push must end its request, and nothing before it may
 touch such a key. An early pop is a guess. If it finds nothing or fails, the
 client keeps its position, and rule 2 serves it.
+Rule 5: a client whose host does not answer (``kvstore/keepalive.py``) is passed over, and keeps its
+position. It would hold an element until its connection times out.
 
 All of this runs on the event loop (``raft-loop``). Other threads only queue callbacks in
 ``_inbox``. ``blocked_states.py`` has a client's states.
@@ -84,6 +86,7 @@ RETRY_S: Final = 0.05  # the delay before retrying after a failure
 CONFIRM_DELAY_S: Final = 0.05  # the longest that a primary puts off the read barrier of rule 3
 POLL_TIMEOUT_S_MAX: Final = 3600.0  # as epoll can't wait for more than 24 days
 _CROSS_DATABASE: Final = frozenset(("COPY", "MOVE"))  # they may write to another database
+SILENT_RECHECK_S: Final = 0.25  # whether the host of a client that was passed over answers again
 _HEAP_SLACK: Final = 1000
 # Errors after which a retry may succeed immediately.
 TRANSIENT_ERRORS: Final = (AskAgainError, OutcomeUnknownError, OutdatedError)
@@ -107,11 +110,14 @@ _EMPTY_QUEUES: Final = WaitQueues[BlockedClient]({})
 class _QueuesByDatabase(dict[int, WaitQueues[BlockedClient]]):
     """The wait queues of each database, whose keys the store knows as awaited."""
 
-    def __init__(self, local: LocalKeyState) -> None:
+    def __init__(
+        self, local: LocalKeyState, is_passed_over: Callable[[BlockedClient], bool]
+    ) -> None:
         self._local = local
+        self._is_passed_over = is_passed_over
 
     def __missing__(self, number: int) -> WaitQueues[BlockedClient]:
-        queues = self[number] = WaitQueues(self._local.awaited[number])
+        queues = self[number] = WaitQueues(self._local.awaited[number], self._is_passed_over)
         return queues
 
 
@@ -146,7 +152,10 @@ class BlockedClients(ApplyObserver):
         self._tracking = tracking
         self._inbox: deque[Callable[[], None]] = deque()  # for the next iteration, from any thread
         self.count = 0  # unfinished blocking commands
-        self._queues = _QueuesByDatabase(machine.local)
+        self._queues = _QueuesByDatabase(machine.local, self._is_passed_over)
+        # The clients that were passed over, and when to check their keys again: see rule 5.
+        self._silent: set[BlockedClient] = set()
+        self._recheck_silent_at_s = math.inf
         # The (database, key) pairs that have changed since the last check.
         self._ready_keys = machine.local.ready_keys
         # When to recheck a stream, because a pending entry will then be idle long enough for a
@@ -265,6 +274,8 @@ class BlockedClients(ApplyObserver):
             self._start_delayed_barrier(now_s)
         if self._next_claim_s <= now_s:
             self._fire_claim_timers(now_s)
+        if self._recheck_silent_at_s <= now_s:
+            self._recheck_silent()
         has_work = self._ready_keys or self._unchecked
         if has_work and (
             now_s < self._retry_at_s or self._pause.pauses_all or not self._check_ready_keys()
@@ -273,8 +284,21 @@ class BlockedClients(ApplyObserver):
         if self._unchecked or self._ready_keys:
             return RETRY_S if self._pause.pauses_writes else 0.0
         next_s = self._deadlines[0][0] if self._deadlines else math.inf
-        next_s = min(next_s, self._next_claim_s, self._confirm_at_s)
+        next_s = min(next_s, self._next_claim_s, self._confirm_at_s, self._recheck_silent_at_s)
         return None if next_s == math.inf else min(max(0.0, next_s - now_s), POLL_TIMEOUT_S_MAX)
+
+    def _is_passed_over(self, client: BlockedClient) -> bool:
+        """Whether the host of a client whose turn it is does not answer. Schedules a recheck if so."""
+        if client not in self._silent and not client.is_reading and client.is_silent():
+            self._silent.add(client)
+            due_s = self._clock.now_s() + SILENT_RECHECK_S
+            self._recheck_silent_at_s = min(self._recheck_silent_at_s, due_s)
+        return client in self._silent
+
+    def _recheck_silent(self) -> None:
+        silent, self._silent, self._recheck_silent_at_s = self._silent, set(), math.inf
+        for client in silent:
+            self._mark_keys_ready(client)
 
     def _fire_claim_timers(self, now_s: float) -> None:
         for stream in [each for each, due_s in self._claim_timers.items() if due_s <= now_s]:
@@ -326,6 +350,7 @@ class BlockedClients(ApplyObserver):
     def _finish(self, client: BlockedClient, result: Result | None, index: int = 0) -> None:
         client.transition("finish")
         self._unconfirmed.pop(client, None)
+        self._silent.discard(client)
         self._queues[client.database].remove(client, client.wait_entries)
         self._mark_keys_ready(client)  # an element meant for this client goes to the next
         self._answers.append(partial(client.on_done, result, index))

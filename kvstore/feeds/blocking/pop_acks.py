@@ -10,7 +10,7 @@ another process has replaced it. Otherwise the delivery must be overdue, and thi
 Rule 2: a reply has reached a client that has sent anything since, or whose host has acknowledged it.
 The latter counts after ``ASSUME_READ_S``, as node and client may be killed together.
 Rule 3: when a connection ends, an element goes back only if it was certainly not read. A TCP reset
-does not prove that (``kvstore/feeds/client_sockets.py``).
+does not prove that, unless the host was silent before it (``kvstore/feeds/client_sockets.py``).
 Rule 4: a node that has hung or was cut off sends no element before the log has confirmed that it
 was not requeued. It checks when the pop is applied, and again just before the reply.
 

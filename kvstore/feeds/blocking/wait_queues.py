@@ -6,8 +6,8 @@ No locks, clocks or sockets. ``kvstore/feeds/blocking/blocked_clients.py`` drive
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
-from itertools import filterfalse, islice
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from itertools import islice
 from typing import Final, Generic, TypeVar
 
 from kvstore.commands.blocking_conditions import (
@@ -34,8 +34,16 @@ _PUSHED_END: Final = {"LPUSH": b"LEFT", "RPUSH": b"RIGHT"}
 class WaitQueues(Generic[W]):
     """One database's wait queues, longest-waiting client first, with the command to run for each."""
 
-    def __init__(self, by_key: dict[bytes, dict[WaitCondition, dict[W, Argv]]]) -> None:
-        """``by_key`` is an empty dict for the queues, which others may read."""
+    def __init__(
+        self,
+        by_key: dict[bytes, dict[WaitCondition, dict[W, Argv]]],
+        is_passed_over: Callable[[W], bool] = lambda _: False,
+    ) -> None:
+        """``by_key`` is an empty dict for the queues, which others may read.
+
+        A client that ``is_passed_over`` gets no element now, but keeps its position.
+        """
+        self._is_passed_over = is_passed_over
         # Invariant: no queue is empty, and each key has at least one.
         self.by_key = by_key
         # The key reserved for a client, until ``release_reservation``.
@@ -96,6 +104,8 @@ class WaitQueues(Generic[W]):
                 if left <= 0:
                     break
                 if client not in self._reservations:
+                    if self._is_passed_over(client):
+                        continue
                     self._reserve(client, key)
                     yield client, request
                 # An element rotated into the same list is available to the next client.
@@ -109,11 +119,14 @@ class WaitQueues(Generic[W]):
         for queue, waiting in self.by_key[key].items():
             if queue.kind is not kind or (kind is STREAM and queue.group is None):
                 continue  # XREAD takes nothing, so it needs no entry
-            for client in islice(filterfalse(self._reservations.__contains__, waiting), count):
+            for client in islice(filter(self._can_take, waiting), count):
                 if destination_of(waiting[client]) in self.by_key:
                     return  # it feeds other clients: ``clients_to_serve`` serves them together
                 self._reserve(client, key)
                 yield client, waiting[client]
+
+    def _can_take(self, client: W) -> bool:
+        return client not in self._reservations and not self._is_passed_over(client)
 
     def _reserve(self, client: W, key: bytes) -> None:
         self._reservations[client] = key
