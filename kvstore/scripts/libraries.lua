@@ -6,10 +6,10 @@
 -- Replies and errors match Redis 7, with one difference: options that a script sets, such as the
 -- precision of numbers, are reset when it ends.
 --
--- The chunk receives two sandbox functions, the protected tables, and the functions of ``lua_bits``. It
+-- The chunk receives three sandbox functions, the protected tables, and the functions of ``lua_bits``. It
 -- returns the libraries, a function that resets their options, and the replaced standard functions.
 
-local getinfo, only_line, shown, shown_metatable, pack_float, unpack_float, bit_of, struct_pack, struct_unpack, struct_size = ...
+local getinfo, note_limit, only_line, shown, shown_metatable, pack_float, unpack_float, bit_of, struct_pack, struct_unpack, struct_size = ...
 local raise, next, select, tonumber, tostring, type = error, next, select, tonumber, tostring, type
 local byte, char, find, format, gsub, lower, sub = string.byte, string.char, string.find, string.format, string.gsub, string.lower, string.sub
 local concat, floor, ldexp, match, pairs, rawget, unpack = table.concat, math.floor, math.ldexp, string.match, pairs, rawget, unpack
@@ -774,7 +774,7 @@ local function passes_for_table(name, act)
     if values then
       return act(values, select(2, ...))
     end
-    return all(located(pcall(own, ...)))
+    return all(located(note_limit(pcall(own, ...))))
   end
 end
 

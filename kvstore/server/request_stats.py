@@ -1,4 +1,5 @@
-"""Request accounting: statistics, samples for TOP, MONITOR and key access (LRU/LFU). Any thread.
+"""Request accounting: statistics, samples for TOP, MONITOR, key access (LRU/LFU), and claims to the
+consumer reserve. Any thread.
 
 Rule 1: each request is recorded here exactly once, whichever request path it took. So it appears in
 all of the counters, MONITOR and the key access data, or in none.
@@ -80,6 +81,10 @@ def record_completion(
             requests = [*(each for each in requests if each.is_fast_path), *others]
         reads, writes = _record_slow_path_requests(service, others)
         reads_count, writes_count = reads_count + reads, writes_count + writes
+    for request in requests:
+        claim = request.client.reserve_claim
+        if request.kind != "read" and (claim.writes_left or not request.is_fast_path):
+            claim.record(request.argvs, request.results)
     if writes_count and not is_script:
         service.statistics.record_writes(writes_count, requests[0].argvs[0], began_s, last_index)
     if reads_count and not is_script:

@@ -23,6 +23,7 @@ from kvstore.protocol.replies import Argv
 from kvstore.protocol.resp import encode_request
 from kvstore.service.batch_session import BatchSessionMode
 from kvstore.service.client_socket import ClientSocket
+from kvstore.service.consumer_reserve import ReserveClaim
 from kvstore.service.service import Service
 from kvstore.service.unacked_pops import UnackedPops
 from kvstore.state.rdb_writer import Dialect
@@ -111,6 +112,7 @@ class Client:
         self.unacked_pops = UnackedPops(
             self.socket, lambda: activity.sent_bytes, service.pop_acks, service.memory.popped_bytes
         )
+        self.reserve_claim = ReserveClaim()
         self.replication = ReplicationState()
         # Both buffer received requests that have not run yet.
         self.parser: Parser | None = None

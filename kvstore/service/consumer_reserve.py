@@ -1,43 +1,100 @@
-"""The consumer reserve: room that a full node keeps for the workers of a queue.
+"""The consumer reserve: room in which the worker of a full node can put back the job that it took.
 
-A worker must write to drain a queue: it registers, notes the job that it has popped, and stores a
-result. If such a write is refused, Celery loses the job, and RQ exits. So while a list has a backlog,
-a full node refuses pushes at once, and other writes only when the reserve is used up too.
+Rule 1: the reserve is for a connection that has just taken a job, and for no other. Any other write
+could be a producer's. A library that must write before it takes a job is refused and waits, as with
+Redis: admitting that write would let it take jobs whose retries are refused.
+Rule 2: that connection gets WRITES_PER_JOB writes of any kind, pushes too. If it got more, a worker
+whose child process is refused would go on taking jobs, and fail them all.
+Rule 3: a connection that has taken no job may not acknowledge one: see ``is_acknowledgment``.
 
-Each node decides this from its own state, like all admission. Any thread.
+Each node decides this from its own state, like all admission. Any thread. See docs/adr/0051.
 """
 
 from __future__ import annotations
 
 import sys
+from collections.abc import Iterable, Sequence
 from typing import Final
 
+from kvstore.commands import registry
+from kvstore.errors import KVError
+from kvstore.protocol.command_spec import CommandSpec
+from kvstore.protocol.replies import Argv, EncodedReply, LazyReply, NullArray, Reply
 from kvstore.scripts.script_batch import Ceilings
 from kvstore.service.memory_limit import MemoryLimit
 from kvstore.state.state_machine import StoreMachine
+from kvstore.state.store import Result
 from raft.node import RaftNode
 
 # By how much the data may grow on an almost full disk. The log and the state file each get a copy.
 DISK_GROWTH_BYTES: Final = 2 << 20
+WRITES_PER_JOB: Final = 2  # one notes the job or its error, and one pushes it again
+
+_TAKING: Final = frozenset(
+    name.encode() for name, spec in registry.COMMANDS.items() if "takes" in spec.flags
+)
+_MAY_TAKE: Final = _TAKING | {b"SESSION"}
+_ENCODED_WITHOUT_ELEMENT: Final = (b"-", b"_", b"$-1", b"*-1", b"*0")
+
+
+def is_acknowledgment(specs: Iterable[CommandSpec]) -> bool:
+    """Whether a transaction's only writes remove a job from an index and its payload from a hash.
+
+    That is how Celery acknowledges, on another connection than those that pop and retry. Afterwards
+    it would drop a job whose retry was refused, and pop one that it can't note. A full Redis 7.0
+    prevents both by refusing every transaction.
+    """
+    return {spec.name for spec in specs if "write" in spec.flags} == {"ZREM", "HDEL"}
+
+
+class ReserveClaim:
+    """A connection's right to use the reserve."""
+
+    __slots__ = ("has_taken_job", "writes_left")
+
+    def __init__(self) -> None:
+        self.has_taken_job = False
+        self.writes_left = 0
+
+    def record(self, commands: Sequence[Argv], results: Sequence[Result]) -> None:
+        """Record an executed request, also while there is room. It counts as one write at most."""
+        if not self.writes_left and _MAY_TAKE.isdisjoint([argv[0].upper() for argv in commands]):
+            return  # the common case
+        has_added = False
+        for wrapped, (reply, _) in zip(commands, results, strict=False):
+            # A lazy reply is that of a read, or of a command that has yet to run.
+            if isinstance(reply, KVError | LazyReply):
+                continue
+            argv = registry.unwrap_session(wrapped)
+            if argv[0].upper() in _TAKING and _has_element(reply):
+                self.has_taken_job, self.writes_left = True, WRITES_PER_JOB
+                return
+            if self.writes_left and not has_added:
+                has_added = registry.lookup(argv).may_add_data(argv)
+        self.writes_left -= has_added
+
+
+def _has_element(reply: Reply) -> bool:
+    """Whether a pop has found an element."""
+    if isinstance(reply, EncodedReply):
+        return not reply.data.startswith(_ENCODED_WITHOUT_ELEMENT)
+    return not (reply is None or isinstance(reply, NullArray) or reply == [])
 
 
 class ConsumerReserve:
-    """Tracks whether a full node's reserve is open, and how much of it is left."""
+    """Tracks how much of a full node's reserve is left."""
 
     def __init__(self, machine: StoreMachine, memory: MemoryLimit, node: RaftNode) -> None:
         self._machine = machine
         self._memory = memory
         self._node = node
-        # It stays open for as long as the node is full: the last jobs of the backlog need it too.
-        self._is_open = False
-        self._has_searched = False  # for a backlog, since the last ``cron``
         # Where the reserve begins. One admitted request may have gone far beyond the limit.
         self._bytes_at_disk_alarm: int | None = None  # of the data
         self._least_excess_bytes = sys.maxsize  # since the memory has been full
 
-    def left_bytes(self) -> int:
-        """How much writes other than pushes may add, while the node rejects writes."""
-        if not self._has_backlog():
+    def left_bytes(self, claim: ReserveClaim) -> int:
+        """How much a connection's next write may add, while the node rejects writes."""
+        if not claim.writes_left:
             return 0
         left_bytes = sys.maxsize
         if self._memory.is_out_of_memory:
@@ -50,7 +107,7 @@ class ConsumerReserve:
         """What the data may take after a script. Admission alone does not bound that."""
         memory, disk_bytes = self._memory, self._disk_end_bytes()
         producer_bytes = consumer_bytes = memory.command_bytes_max(self._machine.level)
-        if producer_bytes and memory.excess_bytes > 0 and self._has_backlog():
+        if producer_bytes and memory.excess_bytes > 0:
             consumer_bytes += self._memory_end_bytes()
         return Ceilings(
             *(producer_bytes, consumer_bytes),
@@ -58,20 +115,10 @@ class ConsumerReserve:
         )
 
     def cron(self) -> None:
-        """Open the reserve before workers have popped the backlog, and close it once there is room."""
-        self._has_searched = False
-        has_disk_alarm = self._disk_end_bytes() > 0
+        """Note where the reserve begins, and forget that once there is room."""
+        self._disk_end_bytes()
         if self._memory.excess_bytes <= 0:
             self._least_excess_bytes = sys.maxsize
-            self._is_open &= has_disk_alarm
-        if has_disk_alarm or (self._memory.excess_bytes > 0 and not self._memory.may_evict):
-            self.left_bytes()
-
-    def _has_backlog(self) -> bool:
-        if not (self._is_open or self._has_searched):
-            self._is_open = any(keys.has_backlog() for keys in self._machine.store.databases)
-            self._has_searched = True
-        return self._is_open
 
     def _memory_end_bytes(self) -> int:
         """The excess over the memory limit at which the reserve ends."""

@@ -50,12 +50,9 @@ DIFFERENCES: Final = (
     ),
     Difference(
         _NO_SPACE,
-        (
-            f"(MULTI|{_WITHOUT_SHEBANG}): (read|delete|delete, publish){_QUEUED}",
-            "Celery: acknowledge",
-        ),
+        (f"(MULTI|{_WITHOUT_SHEBANG}): (read|delete|delete, publish){_QUEUED}",),
         ALLOWED,
-        "a transaction that adds nothing runs, so workers can acknowledge jobs; Redis 7.0 queues "
+        "a transaction that adds nothing runs, but for Celery's acknowledgment; Redis 7.0 queues "
         "no command at all at full memory",
     ),
     Difference(
@@ -69,12 +66,6 @@ DIFFERENCES: Final = (
         ("(BLMOVE|BRPOPLPUSH): blocks",),
         frozenset({Verdict.HELD}),
         "a move is allowed, so it may wait for an element",
-    ),
-    Difference(
-        (NOEVICTION, DISK_LOW),
-        ("BullMQ: take",),
-        ALLOWED,
-        "its first write is a move; on a full Redis, BullMQ's workers can't start",
     ),
     Difference(
         _NO_SPACE,

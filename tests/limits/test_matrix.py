@@ -17,14 +17,23 @@ from pathlib import Path
 import pytest
 
 from kvstore.commands.registry import COMMANDS
-from tests.limits.cells import Cell, Runner
-from tests.limits.columns import LIMITS, MAX_CLIENTS, NOEVICTION, PAUSE_WRITE, REDIS_COLUMNS
+from tests.limits.cells import Cell, Runner, is_refusal
+from tests.limits.columns import (
+    COLUMNS,
+    DISK_LOW,
+    LIMITS,
+    MAX_CLIENTS,
+    NOEVICTION,
+    PAUSE_WRITE,
+    REDIS_COLUMNS,
+    memory_limit,
+)
 from tests.limits.differences import as_in_redis, expected, patterns
 from tests.limits.paths import OTHER_PATHS, OverHttp, ThroughProxy
 from tests.limits.redis_verdicts import ask_redis, recorded
 from tests.limits.rows import ATOMIC_ROWS, BLOCKING_ROWS, COMMAND_ROWS, JOB_ROWS, ROWS, Row
-from tests.limits.servers import Store, running_redis, running_store
-from tests.support.sampling import run_seed, seeded_sample
+from tests.limits.servers import Store, normalized, running_redis, running_store
+from tests.support.sampling import run_seed, sample, seeded_sample
 
 # They are answered by a file, and a node delays each further full sync by up to a minute.
 WITHOUT_ROW = {"BACKUP", "PSYNC", "SYNC"}
@@ -163,6 +172,28 @@ def runners(store: Store, pair: Store) -> Mapping[str, Runner]:
         name: Runner(pair if node else store, path, node)
         for name, (path, node) in OTHER_PATHS.items()
     }
+
+
+@pytest.mark.proof
+@pytest.mark.parametrize("column", [NOEVICTION, DISK_LOW])
+@pytest.mark.parametrize("name", sample([name for name in OTHER_PATHS if name != "http"], every=7))
+def test_worker_can_put_back_its_job_on_each_path(
+    store: Store, pair: Store, name: str, column: str
+) -> None:
+    """Not over HTTP, where each request is a new client."""
+    path, node = OTHER_PATHS[name]
+    server = pair if node else store
+    server.reset(["SETRANGE", "other", "100000", "x"], ["RPUSH", "jobs", "a", "b"])
+    limit = (
+        memory_limit(server, bytes_max=50_000) if column == NOEVICTION else COLUMNS[column](server)
+    )
+
+    with path(server, node) as worker, limit:
+        requests = ["RPUSH", "jobs", "new"], ["LPOP", "jobs"], *[["RPUSH", "jobs", "a"]] * 3
+        replies = [normalized(worker.exchange([request])[0]) for request in requests]
+
+    assert replies[1:4] == [b"a", 2, 3]
+    assert is_refusal(replies[0]) and is_refusal(replies[4])
 
 
 def paths_and_columns() -> Iterator[object]:

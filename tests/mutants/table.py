@@ -48,9 +48,9 @@ MUTANTS: Final = (
         "refused-script-keeps-its-writes",
         "a script that had a call refused commits its other writes",
         "kvstore/scripts/runner.py",
-        "                if self._was_refused:\n",
+        "                if self._limit_error:\n",
         "                if False:\n",
-        "tests/kvstore/service/test_consumer_reserve.py::test_script_that_pushes_is_refused_whole_and_another_is_not",
+        "tests/kvstore/service/test_consumer_reserve.py::test_script_that_adds_before_it_pops_is_refused_whole",
     ),
     # ---- Forwarded scripts ----
     Mutant(

@@ -137,10 +137,10 @@ def _is_left(name: bytes) -> bool:
     return name[0] in b"lL"
 
 
-@commands.write("LPUSH key element [element ...]", "1.0.0 fast pushes: RW insert")
-@commands.write("RPUSH key element [element ...]", "1.0.0 fast pushes: RW insert")
-@commands.write("LPUSHX key element [element ...]", "2.2.0 fast pushes: RW insert")
-@commands.write("RPUSHX key element [element ...]", "2.2.0 fast pushes: RW insert")
+@commands.write("LPUSH key element [element ...]", "1.0.0 fast: RW insert")
+@commands.write("RPUSH key element [element ...]", "1.0.0 fast: RW insert")
+@commands.write("LPUSHX key element [element ...]", "2.2.0 fast: RW insert")
+@commands.write("RPUSHX key element [element ...]", "2.2.0 fast: RW insert")
 def push(keys: Keyspace, argv: Argv) -> Reply:
     """Adds elements at the head of a list. Returns its new length.
 
@@ -169,7 +169,7 @@ def parse_linsert(argv: Argv) -> int:
         raise syntax_error() from None
 
 
-@commands.write("LINSERT key BEFORE|AFTER pivot element", "2.2.0 pushes: RW insert", parse_linsert)
+@commands.write("LINSERT key BEFORE|AFTER pivot element", "2.2.0: RW insert", parse_linsert)
 def linsert(keys: Keyspace, key: bytes, pivot: bytes, element: bytes, distance: int) -> Reply:
     """Inserts an element before or after another. Returns the new length, or -1 if that one is missing."""
     elements = _open_list(keys, key)
@@ -254,8 +254,12 @@ def parse_pop(argv: Argv) -> int | None:
     return parse_pop_count(argv)
 
 
-@commands.write("LPOP key [count]", "1.0.0 fast allow_oom simple: RW access delete", parse_pop)
-@commands.write("RPOP key [count]", "1.0.0 fast allow_oom simple: RW access delete", parse_pop)
+@commands.write(
+    "LPOP key [count]", "1.0.0 fast allow_oom takes simple: RW access delete", parse_pop
+)
+@commands.write(
+    "RPOP key [count]", "1.0.0 fast allow_oom takes simple: RW access delete", parse_pop
+)
 def pop(keys: Keyspace, key: bytes, argv: Argv, count: int | None) -> Reply:
     """Removes the first element, or several, and returns them.
 
@@ -271,10 +275,14 @@ def pop(keys: Keyspace, key: bytes, argv: Argv, count: int | None) -> Reply:
 
 
 @commands.write(
-    "BLPOP key [key ...] timeout", "2.0.0 allow_oom noscript: RW access delete", check=check_timeout
+    "BLPOP key [key ...] timeout",
+    "2.0.0 allow_oom takes noscript: RW access delete",
+    check=check_timeout,
 )
 @commands.write(
-    "BRPOP key [key ...] timeout", "2.0.0 allow_oom noscript: RW access delete", check=check_timeout
+    "BRPOP key [key ...] timeout",
+    "2.0.0 allow_oom takes noscript: RW access delete",
+    check=check_timeout,
 )
 def bpop(keys: Keyspace, argv: Argv) -> Reply:
     """Like LPOP, from the first list that is not empty. Waits up to timeout seconds for an element; 0: no
@@ -302,12 +310,12 @@ def parse_blmpop(argv: Argv) -> MultiPop:
 
 @commands.write(
     "LMPOP numkeys key [key ...] LEFT|RIGHT [COUNT count]",
-    "7.0.0 allow_oom: RW access delete",
+    "7.0.0 allow_oom takes: RW access delete",
     parse_lmpop,
 )
 @commands.write(
     "BLMPOP timeout numkeys key [key ...] LEFT|RIGHT [COUNT count]",
-    "7.0.0 allow_oom: RW access delete",
+    "7.0.0 allow_oom takes: RW access delete",
     parse_blmpop,
 )
 def lmpop(keys: Keyspace, options: MultiPop) -> Reply:
@@ -341,12 +349,12 @@ def parse_blmove(argv: Argv) -> tuple[bytes, bytes]:
 
 @commands.write(
     "LMOVE source destination LEFT|RIGHT LEFT|RIGHT",
-    "6.2.0 allow_oom numbers: RW access delete, RW insert",
+    "6.2.0 allow_oom takes numbers: RW access delete, RW insert",
     parse_lmove,
 )
 @commands.write(
     "BLMOVE source destination LEFT|RIGHT LEFT|RIGHT timeout",
-    "6.2.0 allow_oom noscript: RW access delete, RW insert",
+    "6.2.0 allow_oom takes noscript: RW access delete, RW insert",
     parse_blmove,
 )
 def lmove(keys: Keyspace, source: bytes, destination: bytes, ends: tuple[bytes, bytes]) -> Reply:
@@ -357,10 +365,12 @@ def lmove(keys: Keyspace, source: bytes, destination: bytes, ends: tuple[bytes, 
     return _move(keys, source, destination, ends[0] == b"LEFT", ends[1] == b"LEFT")
 
 
-@commands.write("RPOPLPUSH source destination", "1.2.0 allow_oom: RW access delete, RW insert")
+@commands.write(
+    "RPOPLPUSH source destination", "1.2.0 allow_oom takes: RW access delete, RW insert"
+)
 @commands.write(
     "BRPOPLPUSH source destination timeout",
-    "2.2.0 allow_oom noscript: RW access delete, RW insert",
+    "2.2.0 allow_oom takes noscript: RW access delete, RW insert",
     check=check_timeout,
 )
 def rpoplpush(keys: Keyspace, source: bytes, destination: bytes) -> Reply:

@@ -64,8 +64,7 @@ class KeyTable:
         # ---- Maintained by the keyspace, which knows what is in a value ----
         self.field_expiries = ExpiryIndex()  # the next ones of each hash
         self.expiring_hashes_count = 0
-        self.keys_with_blocks: dict[bytes, bool] = {}  # whether each is a list
-        self.lists_with_blocks_count = 0
+        self.keys_with_blocks: dict[bytes, None] = {}  # no set: the garbage collector skips this
 
     def __len__(self) -> int:
         return self.count

@@ -253,10 +253,10 @@ def _pop(keys: Keyspace, key: bytes, end: bytes, count: int) -> Pairs:
 
 
 @commands.write(
-    "ZPOPMIN key [count]", "5.0.0 fast allow_oom simple: RW access delete", parse_pop_count
+    "ZPOPMIN key [count]", "5.0.0 fast allow_oom takes simple: RW access delete", parse_pop_count
 )
 @commands.write(
-    "ZPOPMAX key [count]", "5.0.0 fast allow_oom simple: RW access delete", parse_pop_count
+    "ZPOPMAX key [count]", "5.0.0 fast allow_oom takes simple: RW access delete", parse_pop_count
 )
 def zpop(keys: Keyspace, key: bytes, argv: Argv, count: int | None) -> Reply:
     """Removes the member with the lowest score, or several, and returns them.
@@ -294,12 +294,12 @@ def parse_bzmpop(argv: Argv) -> MultiPop:
 
 @commands.write(
     "ZMPOP numkeys key [key ...] MIN|MAX [COUNT count]",
-    "7.0.0 allow_oom: RW access delete",
+    "7.0.0 allow_oom takes: RW access delete",
     parse_zmpop,
 )
 @commands.write(
     "BZMPOP timeout numkeys key [key ...] MIN|MAX [COUNT count]",
-    "7.0.0 allow_oom: RW access delete",
+    "7.0.0 allow_oom takes: RW access delete",
     parse_bzmpop,
 )
 def zmpop(keys: Keyspace, pop: MultiPop) -> Reply:
@@ -313,12 +313,12 @@ def zmpop(keys: Keyspace, pop: MultiPop) -> Reply:
 
 @commands.write(
     "BZPOPMIN key [key ...] timeout",
-    "5.0.0 fast allow_oom noscript: RW access delete",
+    "5.0.0 fast allow_oom takes noscript: RW access delete",
     check=check_timeout,
 )
 @commands.write(
     "BZPOPMAX key [key ...] timeout",
-    "5.0.0 fast allow_oom noscript: RW access delete",
+    "5.0.0 fast allow_oom takes noscript: RW access delete",
     check=check_timeout,
 )
 def bzpop(keys: Keyspace, argv: Argv) -> Reply:

@@ -63,7 +63,6 @@ def run_calls(calls: Sequence[Argv], conditions: Conditions) -> list[Argv]:
         unix_us=0,
         time_digit=0,
         wants_argv=True,
-        reserve_bytes=0,
         growth_bytes_max=0,
     )
     request = [b"2", b"1 " * len(calls), conditions.permissions, conditions.touches, b"0"]

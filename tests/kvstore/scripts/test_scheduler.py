@@ -1061,5 +1061,9 @@ def test_restore_when_a_member_would_not_know_the_dump_then_no_request_path_logs
     assert len(refusals) == 4 and all("not all members know" in refusal for refusal in refusals)
     assert len(node.store) == 0
 
+    with client_of(server) as client, pytest.raises(redis.ResponseError, match="not all members"):
+        client.eval(f"redis.call('SET', 'first', 1) {script}", 1, "key", dump)
+    assert len(node.store) == 0
+
     agree_on(node.store, NEW_DUMPS_LEVEL)
     assert restore_all() == ["OK"] * 4

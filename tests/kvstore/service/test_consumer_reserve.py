@@ -1,4 +1,4 @@
-"""A full node refuses the producers of a queue, and keeps room for its workers."""
+"""A full node refuses the producers of a queue, and lets a worker put back the job that it took."""
 
 from __future__ import annotations
 
@@ -7,15 +7,13 @@ from unittest.mock import patch
 import pytest
 import redis
 
-from kvstore.data.engine.keyspace import BACKLOG_ELEMENTS_MIN
-from kvstore.data.table.key_table import UNSHARDED_KEYS_MAX
 from kvstore.health.codes import Code
 from kvstore.service.consumer_reserve import DISK_GROWTH_BYTES
-from kvstore.state.store import KeyValueStore
 from kvstore.version import PROGRAM
 from raft.core.messages import DiskSpace
 from tests.support.prompt_node import agree_on, client_of
-from tests.support.states import flush, load, open_db, write, write_lines
+from tests.support.sampling import sample
+from tests.support.states import write, write_lines
 
 LIMIT_BYTES = 1 << 20
 RESERVE_BYTES = {"memory": LIMIT_BYTES // 4, "disk": DISK_GROWTH_BYTES}
@@ -56,59 +54,163 @@ def fill(r, node, *command):
         r.execute_command(*command, JOB)
 
 
-def test_producers_are_refused_whole_and_workers_are_not(r, node, set_full):
+def refused():
+    return pytest.raises(redis.ResponseError, match=REFUSED)
+
+
+@pytest.fixture
+def producer(server):
+    with client_of(server) as client:
+        yield client
+
+
+def test_connection_that_has_taken_no_job_is_refused_whole(r, node, set_full):
     fill(r, node, "LPUSH", "queue")
     set_full()
+    assert r.lpop("none") is None
+    assert r.zpopmin("none") == []
+    assert r.delete("none") == 0
     before = node.store.state_hash
 
-    with pytest.raises(redis.ResponseError, match=REFUSED):
+    with refused():
         r.lpush("queue", "job")
-    with pytest.raises(redis.ResponseError, match=REFUSED):
+    with refused():
+        r.sadd("workers", "me")
+    with refused():
         r.pipeline().hset("job:1", "data", 1).rpush("ids", 1).execute()
     assert node.store.state_hash == before
-    assert r.sadd("workers", "me")
-    _, job = r.brpop("queue")
-    assert r.pipeline().zadd("index", {"1": 1}).hset("unacked", "1", job).execute() == [1, 1]
+
+
+@pytest.mark.parametrize(
+    "take",
+    sample(
+        [
+            *("LPOP list", "rPoP list 2", "BRPOP list 1", "BLMPOP 1 1 list LEFT", "SPOP set"),
+            *("RPOPLPUSH list active", "BLMOVE list active LEFT LEFT 1", "ZPOPMIN zset"),
+            *("BZPOPMAX zset 1", "ZMPOP 1 zset MIN"),
+        ],
+        every=5,
+        offset=2,
+    ),
+)
+@pytest.mark.parametrize("is_taken_early", [False, True])
+def test_worker_can_note_its_job_and_put_it_back_and_no_more(
+    r, producer, node, set_full, take, is_taken_early
+):
+    fill(r, node, "LPUSH", "queue")
+    r.pipeline().rpush("list", "", "").sadd("set", 1).zadd("zset", {"1": 1}).execute()
+    r.lpush("queue", JOB)
+    set_full(not is_taken_early)
+    r.execute_command(*take.split())
+    set_full()
+
+    with refused():
+        producer.lpush("queue", "job")
+    assert r.pipeline().zadd("index", {"1": 1}).hset("unacked", "1", JOB).execute() == [1, 1]
+    assert r.llen("queue") and r.delete("none") == 0
+    assert r.lpush("queue", JOB)
+    assert r.pipeline().zrem("index", "1").hdel("unacked", "1").execute() == [1, 1]
+    with refused():
+        r.lpush("queue", JOB)
+
+
+def test_sets_use_up_a_claim_like_other_writes(r, node, set_full):
+    fill(r, node, "LPUSH", "queue")
+    r.rpush("queue", "job")
+    r.rpop("queue")
+    assert r.set("a", 1)
+    set_full()
+
+    assert r.set("b", 1)
+    with refused():
+        r.set("c", 1)
+
+
+def test_job_can_be_acknowledged_only_where_it_could_be_put_back(r, node, set_full):
+    """Other transactions that only delete pass."""
+    fill(r, node, "LPUSH", "queue")
+    r.pipeline().zadd("index", {"1": 1, "2": 2}).hset("unacked", mapping={"1": 1, "2": 2}).execute()
+    set_full()
+
+    with refused():
+        r.pipeline().zrem("index", "1").hdel("unacked", "1").execute()
+    assert r.pipeline().zrem("index", "1").execute() == [1]
+    assert r.pipeline().hdel("unacked", "1").zrem("index", "2").delete("x").execute() == [1, 1, 0]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("shebang", ["", "#!lua\n"])
 @pytest.mark.parametrize("call", ["call", "pcall"])
-def test_script_that_pushes_is_refused_whole_and_another_is_not(r, node, set_full, shebang, call):
+def test_script_that_adds_before_it_pops_is_refused_whole(r, node, set_full, shebang, call):
+    """As Dramatiq's do, which notes a heartbeat first. A move, as BullMQ's first write, is no pop."""
     pytest.importorskip("lupa")
     fill(r, node, "LPUSH", "queue")
+    r.rpush("queue", "job")
     set_full()
+    r.rpop("queue")
+    before = node.store.state_hash
 
-    with pytest.raises(redis.ResponseError, match=REFUSED):
-        r.eval(f"{shebang}redis.{call}('LPUSH', 'queue', redis.call('INCR', 'id'))", 0)
-    assert r.eval(f"{shebang}return redis.{call}('INCR', 'id')", 0) == 1
+    with refused():
+        r.eval(f"{shebang}redis.{call}('INCR', 'beats') redis.call('LPOP', 'queue')", 0)
+    with refused():
+        r.eval(f"{shebang}redis.call('RPOPLPUSH', 'queue', 'active') redis.{call}('INCR', 'n')", 0)
+    assert node.store.state_hash == before
+    assert r.eval("redis.call('LPOP', 'queue') return redis.call('INCR', 'beats')", 0) == 1
 
 
 def test_reserve_is_bounded(r, node, set_full, resource):
+    r.rpush("small", *range(200))
     fill(r, node, "LPUSH", "queue")
     set_full()
+    r.rpop("small")
 
-    with pytest.raises(redis.ResponseError, match=REFUSED):
+    with refused():
         r.set("large", "x" * RESERVE_BYTES[resource])
-    with pytest.raises(redis.ResponseError, match=REFUSED):
-        for number in range(200):
-            r.set(number, JOB)
+    with refused():
+        while r.rpop("small"):
+            r.lpush("queue", JOB)
 
     assert abs(node.store.memory_bytes - LIMIT_BYTES - RESERVE_BYTES[resource]) < 2 * len(JOB)
 
 
 def test_reserve_admits_no_request_that_creates_more(r, node, set_full, resource):
     fill(r, node, "LPUSH", "queue")
+    r.rpush("queue", "job")
     set_full()
+    r.rpop("queue")
     before, half = node.store.state_hash, "x" * (RESERVE_BYTES[resource] // 2)
 
-    with pytest.raises(redis.ResponseError, match=REFUSED):
+    with refused():
         r.setrange("large", 100 << 20, "x")
-    with pytest.raises(redis.ResponseError, match=REFUSED):
+    with refused():
         r.copy("queue", "copy")
-    with pytest.raises(redis.ResponseError, match=REFUSED):
+    with refused():
         r.pipeline().set("a", half).set("b", half).set("c", half).execute()
     assert node.store.state_hash == before
+
+
+@pytest.mark.parametrize("policy", ["volatile-lru", "volatile-ttl"])
+@pytest.mark.parametrize("count", [1, 50, pytest.param(1500, marks=pytest.mark.slow)])
+def test_cache_keys_that_cannot_make_room_let_no_producer_in(r, node, policy, count):
+    """However many keys can be evicted at the moment of each push."""
+    fill(r, node, "LPUSH", "queue")
+    r.config_set("maxmemory", LIMIT_BYTES + 300 * count, "maxmemory-policy", policy)
+    write_lines(node.store, *(f"SET page:{number} x EX 600" for number in range(count)))
+    write(node.store, b"LPUSH", b"queue", b"x" * (300 * count + len(JOB)))
+
+    with refused():
+        r.lpush("queue", "job")
+
+
+@pytest.mark.parametrize("count", [1, pytest.param(1500, marks=pytest.mark.slow)])
+def test_cache_that_can_make_room_takes_writes(r, node, count):
+    """Its limit is lowered, and the keys that expire first are not like the others."""
+    write_lines(node.store, *(f"SET counter:{number} x EX 60" for number in range(count)))
+    for number in range(200):
+        r.set(number, JOB, ex=600)
+    r.config_set("maxmemory", LIMIT_BYTES, "maxmemory-policy", "volatile-lru")
+
+    assert r.lpush("queue", "job")
 
 
 @pytest.mark.slow
@@ -127,12 +229,12 @@ def test_script_that_creates_far_more_than_the_reserve_is_refused_whole(r, node,
     set_full()
     before = node.store.state_hash
 
-    with pytest.raises(redis.ResponseError, match=REFUSED):
+    with refused():
         r.eval(script, 0, JOB)
     assert node.store.state_hash == before
 
 
-WORKER = "redis.call('RPOPLPUSH', 'queue', 'active') return redis.call('SET', 'lock', ARGV[1])"
+WORKER = "return redis.call('SET', 'active', redis.call('RPOP', 'queue') .. ARGV[1])"
 
 
 @pytest.mark.slow
@@ -143,7 +245,7 @@ def test_workers_get_through_after_producers_have_reached_the_ceiling(r, node, s
     set_full()
     producer = "redis.call('DEL', 'none') redis.call('LPUSH', 'queue', ARGV[1])"
     for size_bytes in (1 << 20, 1 << 16, 1 << 12):
-        with pytest.raises(redis.ResponseError, match=REFUSED):
+        with refused():
             for _ in range(40):
                 r.eval(producer, 0, "x" * size_bytes)
 
@@ -157,6 +259,7 @@ def test_workers_get_through_after_one_request_has_gone_beyond_the_ceiling(r, no
     set_full()
 
     assert r.eval(WORKER, 0, JOB)
+    assert r.rpop("queue")
     assert r.pipeline().zadd("index", {"1": 1}).hset("unacked", "1", JOB).execute() == [1, 1]
 
 
@@ -185,42 +288,3 @@ def test_memory_check_when_a_worker_frees_memory_meanwhile_then_finds_room(r, no
 
     with patch.object(machine, "try_lock", pop_and_lock):
         assert not server.service.memory.is_out_of_memory
-
-
-def test_reserve_needs_a_backlog_and_outlasts_it_while_the_node_is_full(r, node, set_full):
-    fill(r, node, "APPEND", "data")
-    r.rpush("queue", *range(BACKLOG_ELEMENTS_MIN))
-    set_full()
-    r.delete("queue")
-    set_full()
-    assert r.set("result", 1)
-
-    set_full(False)
-    r.rpush("queue", *range(BACKLOG_ELEMENTS_MIN - 1))
-    set_full()
-
-    with pytest.raises(redis.ResponseError, match=REFUSED):
-        r.set("result", 2)
-
-
-@pytest.mark.slow
-def test_backlog_among_many_keys_is_found_after_any_change_and_a_restart(tmp_path):
-    store = KeyValueStore()
-    agree_on(store, PROGRAM.level)
-    write(store, b"MSET", *(b"%d" % (number // 2) for number in range(2 * UNSHARDED_KEYS_MAX + 2)))
-    for line, has_backlog in (
-        (f"HSET hash field {JOB}", False),
-        (f"RPUSH queue {JOB}", True),
-        ("RENAME queue other", True),
-        ("COPY other queue", True),
-        ("LPOP other", True),
-        ("RENAME hash queue", False),
-        (f"RPUSH list {JOB}", True),
-        ("EXPIRE list 100", True),
-    ):
-        write_lines(store, line)
-        assert store.keys.has_backlog() == has_backlog, line
-    with open_db(tmp_path) as db:
-        flush(store, db)
-
-    assert load(tmp_path).keys.has_backlog()

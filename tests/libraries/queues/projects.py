@@ -72,6 +72,33 @@ LIBRARIES: Final = {
 
 LATE: Final = _python("celery_late", "celery", "--app=celery_late", "worker", "--concurrency=1")
 
+_CELERY_WORKER: Final = [
+    "celery",
+    "--app=full.celery_jobs",
+    "worker",
+    "--concurrency=1",
+    "--without-mingle",
+]
+# With the jobs of ``programs/full``. Each worker runs one job at a time.
+FOR_FULL_SERVERS: Final = {
+    "BullMQ": Library(
+        ("node", "full/bullmq_jobs.mjs", "work"), ("node", "full/bullmq_jobs.mjs"), needs="npm"
+    ),
+    "Celery": _python("full.celery_jobs", *_CELERY_WORKER),
+    "Celery with acks_late": _python("full.celery_jobs", *_CELERY_WORKER, ACKS_LATE="yes"),
+    "Dramatiq": _python(
+        "full.dramatiq_jobs", "dramatiq", "full.dramatiq_jobs", "--processes=1", "--threads=1"
+    ),
+    "Huey": _python("full.huey_jobs", "huey.bin.huey_consumer", "full.huey_jobs.huey"),
+    # With several queues, RQ pops its jobs. With one it moves them, which can lose none.
+    "RQ": _python("full.rq_jobs", "rq.cli", "worker", "--with-scheduler", "urgent", "default"),
+    "Sidekiq": Library(
+        ("sidekiq", "--require=./full/sidekiq_jobs.rb", "--concurrency=1"),
+        ("ruby", "full/sidekiq_jobs.rb"),
+        needs="sidekiq",
+    ),
+}
+
 
 class Process:
     """A program with its children, until the end of the ``with`` block."""
@@ -139,11 +166,11 @@ class Project:
         self._directory = directory
         self._for_workers = for_workers
         self._for_producers = for_producers
-        self._ledger = directory / "ledger"
-        self._ledger.touch()
+        self.ledger = directory / "ledger"
+        self.ledger.touch()
 
     def _environ(self, node: Address) -> dict[str, str]:
-        own = {"REDIS_URL": f"redis://{node}", "LEDGER": str(self._ledger)}
+        own = {"REDIS_URL": f"redis://{node}", "LEDGER": str(self.ledger)}
         environ = {**os.environ, **own, **self._library.environ}
         environ.pop("DJANGO_SETTINGS_MODULE", None)  # of other tests: Celery would look for it
         return environ
@@ -167,6 +194,10 @@ class Project:
         argv = (*self._library.producer, "send")
         return self._start(argv, self._for_producers, "producer.log")
 
+    def attempts(self) -> set[str]:
+        """The jobs of ``programs/full`` that have begun."""
+        return {path.suffix for path in self._directory.glob("ledger.[0-9]*")}
+
     def done(self) -> Counter[int]:
         """How often each task has been done."""
-        return Counter(map(int, self._ledger.read_text().split()))
+        return Counter(map(int, self.ledger.read_text().split()))

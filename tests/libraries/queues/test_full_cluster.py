@@ -1,83 +1,275 @@
-"""A queue whose workers are down fills a cluster. When they return, every accepted job runs.
+"""A full node loses no job that a full Redis keeps: a table of libraries, jobs and limits.
 
-Celery and RQ need the consumer reserve for that. On a full Redis 7.0 their workers exit at the start.
+Each cell runs real workers on both servers. A job is kept if it was done, or is still stored and
+has not been given up as failed. Redis has no limit for the disk, so there its memory is full.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import AbstractContextManager
+import itertools
+import re
+import shutil
+import sys
+import threading
+import time
+from collections.abc import Collection, Iterator
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import pytest
 
 from kvstore.settings.address import Address
-from tests.libraries.queues.projects import LIBRARIES, Process, Project
+from tests.libraries.queues.projects import FOR_FULL_SERVERS, Process, Project
 from tests.limits.cells import is_refusal
-from tests.limits.columns import COLUMNS, DISK_LOW, NOEVICTION, memory_limit
-from tests.limits.servers import Store, running_store
-from tests.support.cluster import ANSWER_S, eventually
+from tests.limits.columns import COLUMNS, DISK_LOW, NOEVICTION, VOLATILE_LRU, memory_limit
+from tests.limits.servers import Server, running_redis, running_store
+from tests.support.cluster import eventually
+from tests.support.local_cluster import Client
+from tests.support.program import ROOT
 
-pytestmark = [pytest.mark.cluster, pytest.mark.proof]
+KINDS: Final = ("succeeds", "retries", "delayed", "enqueues")
+LIMITS: Final = ("memory", "cache", "disk")
+# Whether the worker starts when the server is full already, or is busy with a job when it fills.
+WORKERS: Final = ("starts", "runs")
 
-DELAYED: Final = "bullmq-delayed"
-QUEUES: Final = {
-    DELAYED: replace(LIBRARIES["bullmq"], environ={"DELAY_MS": "1"}),
-    **{name: LIBRARIES[name] for name in ("bullmq", "celery", "rq")},
-}
-EARLY_JOBS: Final = 20  # before the limit is set: a backlog
-JOBS_MAX: Final = 1000
-OTHER_DATA_BYTES: Final = 1 << 20  # the reserve is a share of the limit
-FREE_BYTES: Final = 5000
+JOBS: Final = frozenset(range(1, 11))
+DELAY_S: Final = 5
+QUIET_S: Final = 3.0  # a worker that has changed nothing for so long is taken to wait for room
+START_S: Final = 120.0
+BYTES_MAX: Final = 2 << 20  # half of the other data, so that no job frees enough
+
+_READS: Final = (("LRANGE", "0", "-1"), ("HVALS",), ("ZRANGE", "0", "-1"))  # one fits a key's type
+
+
+class Cell(NamedTuple):
+    """One cell of the table."""
+
+    library: str
+    kind: str
+    limit: str
+    worker: str
+
+    def __str__(self) -> str:
+        return "-".join(self).replace(" ", "_")
+
+
+CELLS: Final = [*map(Cell._make, itertools.product(FOR_FULL_SERVERS, KINDS, LIMITS, WORKERS))]
+IN_CI: Final = (
+    Cell("Dramatiq", "retries", "cache", "starts"),
+    Cell("Celery", "retries", "disk", "starts"),
+)
+
+
+def marks_of(cell: Cell) -> list[pytest.MarkDecorator]:
+    marks = [] if cell in IN_CI else [pytest.mark.exhaustive]
+    if cell == Cell("BullMQ", "enqueues", "cache", "runs"):
+        reason = "Redis evicts a job's lock at once, which stops the worker before the job fails"
+        marks.append(pytest.mark.xfail(reason=reason, strict=False))
+    return marks
+
+
+def documented_losses() -> dict[tuple[str, str], str]:
+    """The table in docs/QUEUES.md: what is lost, by library and kind of job."""
+    section = (ROOT / "docs/QUEUES.md").read_text().partition("### Which jobs can be lost")[2]
+    rows = re.findall(r"^\| (\w[\w ]+) \|(.*)\|$", section.partition("\n#")[0], re.MULTILINE)
+    return {
+        (library, kind): text.strip()
+        for library, texts in rows
+        for kind, text in zip(KINDS, texts.split("|"), strict=True)
+    }
+
+
+def may_lose(cell: Cell) -> bool:
+    """Whether the manual says that both servers lose jobs in this cell."""
+    text = documented_losses().get((cell.library, cell.kind), "")
+    return text.startswith("both lose") and (cell.worker == "runs" or "running" not in text)
+
+
+@contextmanager
+def caching(server: Server) -> Iterator[None]:
+    """An application that goes on caching small values, whatever the replies."""
+    stopped = threading.Event()
+
+    def cache() -> None:
+        with Client(server.address) as client:
+            while not stopped.wait(0.05):
+                client.ask("SET", f"page:{time.time_ns()}", "x", "EX", "600")
+
+    thread = threading.Thread(target=cache, name="cache")
+    thread.start()
+    try:
+        yield
+    finally:
+        stopped.set()
+        thread.join()
+
+
+@contextmanager
+def full(server: Server, limit: str) -> Iterator[None]:
+    with ExitStack() as stack:
+        if limit == "disk":
+            stack.enter_context(COLUMNS[DISK_LOW](server))
+        else:
+            policy = VOLATILE_LRU if limit == "cache" else NOEVICTION
+            stack.enter_context(memory_limit(server, policy, BYTES_MAX))
+        if limit == "cache":
+            stack.enter_context(caching(server))
+        yield
+
+
+def stored_jobs(server: Server) -> set[int]:
+    """The jobs whose names are in the data. RQ keeps those too that it has given up or dropped."""
+    keys = [key for key in server.operator.call("KEYS", "*") if not key.startswith(b"page:")]
+    reads = [(name, key, *rest) for key in keys for name, *rest in _READS]
+    values: dict[bytes, list[bytes]] = {
+        read[1]: reply
+        for read, reply in zip(reads, server.operator.ask_all(*reads), strict=True)
+        if isinstance(reply, list) and reply
+    }
+    lists = (b"rq:queue:", b"rq:scheduled:", b"rq:wip:")
+    rq_ids = {id_.split(b":")[0] for key in values if key.startswith(lists) for id_ in values[key]}
+    return {
+        int(number)
+        for key, items in values.items()
+        if not key.startswith(b"rq:") or key.removeprefix(b"rq:job:") in rq_ids
+        for number in re.findall(rb"job-(\d+)\.", b" ".join(items))
+    }
+
+
+class Bench:
+    """Runs cells on one server. Cells with the same jobs share a producer, which is slow to start."""
+
+    def __init__(self, server: Server, programs: Path, paths: pytest.TempPathFactory) -> None:
+        self.server, self._programs, self._paths = server, programs, paths
+        self.closing = ExitStack()
+        self._producers: dict[tuple[str, str], Process] = {}
+        self._lost: dict[Cell, set[int]] = {}
+
+    def new_project(self, cell: Cell) -> Project:
+        """An empty queue beside much other data."""
+        library = FOR_FULL_SERVERS[cell.library]
+        if missing := library.missing():
+            pytest.skip(missing)
+        self.server.reset(["SETRANGE", "other", str(2 * BYTES_MAX), "x"])
+        environ = {**library.environ, "KIND": cell.kind, "DELAY_S": str(DELAY_S)}
+        library, address = replace(library, environ=environ), Address(*self.server.address)
+        project = Project(library, self._programs, self._paths.mktemp(str(cell)), address, address)
+        if cell[:2] not in self._producers:
+            self.closing.close()
+            self._producers = {cell[:2]: self.closing.enter_context(project.produce())}
+        return project
+
+    def enqueue(self, numbers: Collection[int]) -> None:
+        (producer,) = self._producers.values()
+
+        def accepted_count() -> int:
+            return sum(line.startswith("accepted ") for line in producer.output_lines())
+
+        count = accepted_count() + len(numbers)
+        producer.send(sorted(numbers))
+        eventually(lambda: accepted_count() == count, "the jobs are accepted", START_S)
+
+    def _await_prefetch(self) -> None:
+        """Wait until Celery's queue stands still. Chance would decide about a job that is on its way."""
+        last = 0
+        while (length := self.server.operator.call("LLEN", "celery")) != last:
+            last = length
+            time.sleep(1)
+
+    def await_standstill(self, project: Project, worker: Process, due_s: float = 0.0) -> None:
+        """Wait until the worker has done all jobs, has exited, or has stopped making progress."""
+
+        def is_over() -> bool:
+            return worker.popen.poll() is not None or project.done().keys() >= JOBS
+
+        def progress() -> object:
+            return project.attempts(), project.done(), stored_jobs(self.server)
+
+        def has_begun() -> bool:
+            """Huey's worker only moves a delayed job, and says so."""
+            log = worker.output_lines()
+            return bool(project.attempts() or is_refusal(log) or "to schedule" in "".join(log))
+
+        eventually(lambda: is_over() or has_begun(), "the worker has begun", START_S)
+        last, changed_s = None, time.monotonic()
+        while not is_over() and time.monotonic() < max(due_s, changed_s) + QUIET_S:
+            if (now := progress()) != last:
+                last, changed_s = now, time.monotonic()
+            time.sleep(0.5)
+
+    def lost_jobs(self, cell: Cell) -> set[int]:
+        if cell not in self._lost:
+            self._lost[cell] = self._run(cell)
+        return self._lost[cell]
+
+    def _run(self, cell: Cell) -> set[int]:
+        project, accepted = self.new_project(cell), {*JOBS}
+        with ExitStack() as stack:
+            if cell.worker == "runs":
+                worker = stack.enter_context(project.work())
+                accepted.add(0)
+                self.enqueue([0])
+                eventually(project.attempts, "the worker is busy", START_S)
+            self.enqueue(JOBS)
+            due_s = time.monotonic() + DELAY_S * (cell.kind == "delayed")
+            if cell.worker == "runs":
+                self._await_prefetch()
+            stack.enter_context(full(self.server, cell.limit))
+            if cell.worker == "starts":
+                assert stored_jobs(self.server) == JOBS
+                worker = stack.enter_context(project.work())
+            project.ledger.with_suffix(".go").touch()
+            self.await_standstill(project, worker, due_s)
+            return accepted - stored_jobs(self.server) - project.done().keys()
 
 
 @pytest.fixture(scope="module")
-def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
-    with running_store(tmp_path_factory.mktemp("cluster"), nodes=3) as store:
-        yield store
+def store(programs: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Bench]:
+    with running_store(tmp_path_factory.mktemp("store")) as server:
+        bench = Bench(server, programs, tmp_path_factory)
+        with bench.closing:
+            yield bench
 
 
-def limit(store: Store, column: str) -> AbstractContextManager[object]:
-    """The disk's alarm, or a memory limit that a few more jobs reach."""
-    if column == DISK_LOW:
-        return COLUMNS[column](store)
-    return memory_limit(store, bytes_max=int(store.info("memory")["used_memory"]) + FREE_BYTES)
+@pytest.fixture(scope="module")
+def redis(programs: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Bench]:
+    if not shutil.which("redis-server"):
+        pytest.skip("redis-server is missing: apt-get install redis-server")
+    with running_redis(tmp_path_factory.mktemp("redis")) as server:
+        bench = Bench(server, programs, tmp_path_factory)
+        with bench.closing:
+            yield bench
 
 
-def accepted(producer: Process) -> set[int]:
-    lines = producer.output_lines()
-    return {int(line.split()[1]) for line in lines if line.startswith("accepted ")}
+@pytest.mark.cluster
+@pytest.mark.proof
+@pytest.mark.parametrize("cell", [pytest.param(c, marks=marks_of(c)) for c in CELLS], ids=str)
+def test_full_node_loses_no_job_that_redis_keeps(store: Bench, redis: Bench, cell: Cell) -> None:
+    """``-s`` shows the numbers of each cell."""
+    lost = store.lost_jobs(cell)
+    lost_by_redis = redis.lost_jobs(cell._replace(limit="memory") if cell.limit == "disk" else cell)
+    sys.stdout.write(f"{cell}: KV Store lost {len(lost)} jobs, and Redis {len(lost_by_redis)}\n")
+
+    assert len(lost) <= len(lost_by_redis)
+    assert may_lose(cell) or not lost
 
 
-def was_refused(program: Process) -> bool:
-    return is_refusal(program.output_lines())
+@pytest.mark.cluster
+@pytest.mark.proof
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("library", FOR_FULL_SERVERS)
+def test_jobs_that_a_full_node_has_kept_run_once_there_is_room(store: Bench, library: str) -> None:
+    """Their worker is started again, as by a supervisor."""
+    project = store.new_project(Cell(library, "succeeds", "memory", "starts"))
+    store.enqueue(JOBS)
+    with full(store.server, "memory"), project.work() as worker:
+        store.await_standstill(project, worker)
+
+    with project.work():
+        eventually(lambda: project.done().keys() == JOBS, "all jobs run", START_S)
 
 
-@pytest.mark.parametrize("column", [NOEVICTION, DISK_LOW])
-@pytest.mark.parametrize(
-    "name",
-    [DELAYED, *(pytest.param(n, marks=pytest.mark.exhaustive) for n in QUEUES if n != DELAYED)],
-)
-def test_queue_when_it_has_filled_the_cluster_then_every_accepted_job_runs(
-    store: Store, programs: Path, tmp_path: Path, name: str, column: str
-) -> None:
-    if missing := QUEUES[name].missing():
-        pytest.skip(missing)
-    store.reset(["SETRANGE", "other", str(OTHER_DATA_BYTES), "x"])
-    secondaries = (Address(*node.address) for node in store.nodes[1:])
-    project = Project(QUEUES[name], programs, tmp_path, *secondaries)
-
-    with project.produce() as producer:
-        producer.send(range(EARLY_JOBS))
-        eventually(lambda: len(accepted(producer)) == EARLY_JOBS, "the first jobs are accepted")
-        with limit(store, column):
-            producer.send(range(EARLY_JOBS, JOBS_MAX))
-            eventually(lambda: was_refused(producer), "the producer is refused")
-            with project.work():
-                eventually(
-                    lambda: set(project.done()) >= accepted(producer), "all jobs run", ANSWER_S
-                )
-
-    assert set(project.done()) == accepted(producer)
+def test_manual_has_every_cell() -> None:
+    assert documented_losses().keys() == {(cell.library, cell.kind) for cell in CELLS}

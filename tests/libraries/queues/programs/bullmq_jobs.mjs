@@ -42,7 +42,7 @@ const roles = {
   async send() {
     const queue = new Queue("notes", { connection });
     for await (const line of createInterface({ input: process.stdin })) {
-      await queue.add("note", Number(line), { delay: Number(process.env.DELAY_MS ?? 0) });
+      await queue.add("note", Number(line));
       console.log("accepted", line);
     }
     await queue.close();

@@ -1,0 +1,197 @@
+"""Every limit of ours that can end a script refuses it whole. Its own errors keep its writes, as in Redis.
+
+Each script pops a job first, and then meets the limit, in each of the ways that Lua has to catch an error.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+import pytest
+
+from kvstore.errors import KVError
+from kvstore.scripts.forward_encoding import OUTCOME_BYTES_MAX
+from tests.limits.columns import COLUMNS, DISK_FULL, DISK_LOW, NO_LIMIT, NOEVICTION
+from tests.limits.paths import Alone, InBatch
+from tests.limits.servers import Store, running_store
+from tests.support.cluster import eventually
+from tests.support.sampling import sample
+
+pytest.importorskip("lupa")
+pytestmark = pytest.mark.slow
+
+
+class Limit(NamedTuple):
+    """Lua code that meets a limit, and a part of the error."""
+
+    code: str
+    error: str
+    column: str = NO_LIMIT
+
+
+_MEMORY: Final = "a script may use 128 MiB"
+_STACK: Final = "stack"
+_FILL: Final = "local s = 'x' while true do s = s .. s end"
+_MIB: Final = "local mib = string.rep(string.rep('x', 1024), 1024)"
+_LARGE: Final = (
+    f"{_MIB} local large = mib:rep(16) local a, b, c = large .. 1, large .. 2, large .. 3"
+)
+
+LIMITS: Final = {
+    "memory": Limit(_FILL, _MEMORY),
+    "memory for a table": Limit("local t = {} for i = 1, 1e9 do t[i] = i end", _MEMORY),
+    "memory for rawset": Limit("local t = {} for i = 1, 1e9 do rawset(t, i, i) end", _MEMORY),
+    "memory for a library": Limit(f"{_LARGE} cjson.encode({{a, b, c, a, b, c}})", _MEMORY),
+    "memory for a call's reply": Limit(
+        "redis.call('SETRANGE', 'long', 130 * 2^20, 'x') redis.pcall('GET', 'long')", _MEMORY
+    ),
+    "depth of calls": Limit("local function f() return 1 + f() end f()", _STACK),
+    "depth of C calls": Limit("local function f() string.gsub('x', 'x', f) end f()", _STACK),
+    "results of cmsgpack": Limit("cmsgpack.unpack(string.rep('x', 7500))", _STACK),
+    "results of struct": Limit("struct.unpack(('b'):rep(7500), ('x'):rep(7500))", _STACK),
+    "length of a key": Limit("redis.call('RPUSH', string.rep('k', 70000), job)", "a key may have"),
+    "length of a pattern": Limit("redis.call('KEYS', ('a'):rep(5000))", "a pattern may have"),
+    "length of a channel": Limit("redis.call('PUBLISH', ('c'):rep(5000), job)", "a channel may"),
+    "random elements": Limit("redis.call('SRANDMEMBER', 'set', -1e6)", "can be drawn"),
+    "time": Limit("while true do end", "took more than"),
+    "size of the writes": Limit(
+        f"{_MIB} for i = 1, 72 do redis.call('SET', 'k', mib) end", "bytes at most"
+    ),
+    "memory ceiling": Limit("redis.call('SETRANGE', 'k', 30 * 2^20, 'x')", "maxmemory", NOEVICTION),
+    "disk": Limit("redis.call('SETRANGE', 'k', 30 * 2^20, 'x')", "almost full", DISK_LOW),
+}
+# These are met after the script has returned, so it can't catch them.
+REPLY_LIMITS: Final = {
+    "memory for the reply": Limit(f"{_LARGE} return {{a, b, c, a, b, c}}", _MEMORY),
+    "depth of the reply": Limit("for _ = 1, 200 do job = {job} end return job", _STACK),
+}
+_TAKE_SECONDS: Final = ("time", "memory for rawset", "memory for a library")
+CATCHERS: Final = {
+    "pcall": "pcall(function() {} end)",
+    "xpcall": "xpcall(function() {} end, function() return 'handled' end)",
+    "resume": "coroutine.resume(coroutine.create(function() {} end))",
+    "wrap": "pcall(coroutine.wrap(function() {} end))",
+}
+OWN_ERRORS: Final = (
+    "error('mine')",
+    "error('not enough memory', 0)",
+    "error('stack overflow')",
+    "error({err = 'ERR not enough memory'})",
+    "assert(false, 'stack overflow')",
+    "return redis.error_reply('not enough memory')",
+    "return job.x.y",
+    "redis.call('INCR', 'set')",
+    "unpack({}, 1, 9000)",
+    "pcall(error, 'the job died of a stack overflow') error('again')",
+    "coroutine.wrap(function() error('mine') end)()",
+)
+_POP: Final = "local job = redis.call('LPOP', 'jobs') "
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
+    with running_store(tmp_path_factory.mktemp("cluster"), nodes=3) as store:
+        yield store
+
+
+def reset(store: Store) -> None:
+    store.reset(["RPUSH", "jobs", "a", "b"], ["SADD", "set", "1"])
+    store.call_all(["CONFIG", "SET", "busy-reply-threshold", "0"])
+
+
+def check_refused_whole(store: Store, limit: Limit, code: str) -> None:
+    reset(store)
+    if limit is LIMITS["time"]:
+        store.call_all(["CONFIG", "SET", "busy-reply-threshold", "5000"])
+    before = store.data()
+
+    with COLUMNS[limit.column](store):
+        reply = store.operator.ask("EVAL", _POP + code, "0")
+
+    assert store.operator.call("LLEN", "jobs") == 2
+    assert store.data() == before
+    assert isinstance(reply, KVError) and limit.error in str(reply)
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param(name, marks=pytest.mark.exhaustive if name in _TAKE_SECONDS else ())
+        for name in LIMITS | REPLY_LIMITS
+    ],
+)
+def test_script_that_meets_a_limit_has_no_effect(store: Store, name: str) -> None:
+    limit = (LIMITS | REPLY_LIMITS)[name]
+
+    check_refused_whole(store, limit, limit.code)
+
+
+@pytest.mark.parametrize(
+    "case", sample([f"{name}: {way}" for name in LIMITS for way in CATCHERS], every=17)
+)
+def test_script_that_catches_the_error_of_a_limit_has_no_effect(store: Store, case: str) -> None:
+    name, way = case.split(": ")
+
+    check_refused_whole(store, LIMITS[name], CATCHERS[way].format(LIMITS[name].code))
+
+
+def test_script_whose_worker_crashes_has_no_effect(store: Store) -> None:
+    reset(store)
+    scheduler = store.nodes[0].server._service.scripts
+
+    with Alone(store) as client:
+        client.send(["EVAL", _POP + "while true do end", "0"])
+        eventually(lambda: scheduler.running_step, "the script runs")
+        scheduler._worker._process.kill()
+
+        assert "Nothing of it was done" in str(client.next_reply())
+    assert store.operator.call("LLEN", "jobs") == 2
+
+
+@pytest.mark.parametrize("code", OWN_ERRORS)
+def test_script_that_fails_by_itself_keeps_its_writes(store: Store, code: str) -> None:
+    reset(store)
+
+    assert isinstance(store.operator.ask("EVAL", _POP + code, "0"), KVError)
+    assert store.operator.call("LLEN", "jobs") == 1
+
+
+def test_script_that_only_reads_can_catch_the_error_of_a_limit(store: Store) -> None:
+    code = "return redis.pcall('KEYS', string.rep('k', 5000)).err"
+
+    assert b"a pattern may have" in store.operator.call("EVAL", code, "0")
+
+
+@pytest.mark.parametrize("node", [0, 1], ids=["primary", "secondary"])
+@pytest.mark.parametrize("path", [Alone, InBatch])
+def test_limit_refuses_a_transaction_or_function_whole_and_spares_the_pipeline(
+    cluster: Store, path: type[Alone], node: int
+) -> None:
+    code = LIMITS["depth of calls"].code
+    library = f"#!lua name=jobs\nredis.register_function('f', function() {_POP} {code} end)"
+    reset(cluster)
+    cluster.call_all(["FUNCTION", "LOAD", library])
+    count = ["EVAL", "return redis.call('INCR', 'count')", "0"]
+
+    with path(cluster, node) as client:
+        *_, aborted = client.exchange([["MULTI"], ["LPOP", "jobs"], ["EVAL", code, "0"], ["EXEC"]])
+        first, refused, second = client.exchange([count, ["FCALL", "f", "0"], count])
+
+    assert isinstance(aborted, KVError) and isinstance(refused, KVError)
+    assert (first, second) == (1, 2)
+    assert cluster.operator.call("LLEN", "jobs") == 2
+
+
+def test_full_disk_lets_a_secondary_answer_a_script_that_only_reads(cluster: Store) -> None:
+    """Its reply is too long for a message from the primary, so it would need the log."""
+    value = b"x" * (2 * OUTCOME_BYTES_MAX)
+    cluster.reset(["SET", "long", value])
+    sha = cluster.operator.call("SCRIPT", "LOAD", "return redis.call('GET', KEYS[1])")
+    request = "EVALSHA", sha, "1", "long"
+    scheduler = cluster.nodes[1].server._service.scripts
+
+    with Alone(cluster, 1) as client:
+        eventually(lambda: client.exchange([request]) and scheduler._worker, "its worker starts")
+        with COLUMNS[DISK_FULL](cluster):
+            eventually(lambda: client.exchange([request]) == [value], "the script is answered")
