@@ -2,13 +2,15 @@
 
     RUN member boot term floor (serial text)...    an app message to the primary
     OUTCOME name index reply...                    its answer, if the request had no effect
+    PUBLISHED index                                to all nodes, behind the messages of that entry's scripts
 
 A request is named by the boot id of its node's process and a serial number. All serials below
 ``floor`` are settled. ``index`` is the last entry that the primary had applied. The answers that go
 through the log are in ``kvstore/state/forwarded_script_entries.py``.
 
 An outcome is a list of encoded replies. It is empty if a watched key has changed, and begins with
-an empty string if the whole request was refused.
+an empty string if the whole request was refused. From level 11 on, it ends with HAS_PUBLISHED if the
+request has published messages.
 """
 
 from __future__ import annotations
@@ -26,15 +28,19 @@ from kvstore.state.entry_payload import NO_ENVELOPE, Write, decode_argvs, encode
 from kvstore.state.forwarded_script_entries import encode_script_reply, encode_script_result
 from kvstore.state.transactions import decode_exec, encode_exec
 from raft.core.errors import OutdatedError
-from raft.core.limits import APPEND_BYTES_MAX
+from raft.core.limits import APP_MESSAGES_BYTES_MAX, APPEND_BYTES_MAX
 
 RUN_MESSAGE: Final = b"RUN"
 OUTCOME_MESSAGE: Final = b"OUTCOME"
+PUBLISHED_MESSAGE: Final = b"PUBLISHED"
+HAS_PUBLISHED: Final = b"published"  # no encoded reply begins with a letter
 # The outcome of a request that had no effect and never will. Its node may forward it anew.
 ASK_AGAIN: Final = [b""]
 # Longer requests and replies go through the log, whose chunks do not hold up heartbeats.
 MESSAGE_BYTES_MAX: Final = APPEND_BYTES_MAX
 OUTCOME_BYTES_MAX: Final = MESSAGE_BYTES_MAX // 16  # a batch may have hundreds
+# With a full disk the log takes no replies, so messages carry what they can.
+FULL_DISK_OUTCOME_BYTES_MAX: Final = APP_MESSAGES_BYTES_MAX // 2
 # A request may have to wait in the queue, and through a failover.
 WAIT_S_MAX: Final = 30.0
 # Why a request's outcome is unknown.
@@ -174,17 +180,25 @@ def result_commands(
     monitored: Sequence[Call],
     *,
     has_other_effects: bool,
+    awaits_messages: bool = False,
+    is_disk_full: bool = False,
 ) -> list[Write]:
     """The log commands with a forwarded request's writes and replies. Empty if a message will do.
 
     ``has_other_effects``: it has published, or its batch session keeps its replies.
+    ``awaits_messages``: its node must wait for PUBLISHED (``kvstore/scripts/forward_publish.py``).
     """
-    encoded = encode_outcome(replies)
+    encoded = encode_outcome(replies) + [HAS_PUBLISHED] * awaits_messages
     calls = encode_monitored_calls(monitored) if request.wants_argv and monitored else b""
     if request.is_logged:
         called = [(NO_ENVELOPE, [b"CALLED", request.name, calls])] if calls else []
         return [*called, (NO_ENVELOPE, encode_script_result(request.name, encoded, writes))]
-    if not (writes or has_other_effects or calls or sum(map(len, encoded)) > OUTCOME_BYTES_MAX):
+    size_bytes = sum(map(len, encoded))
+    if is_disk_full:  # a read must work, even if MONITOR then misses its calls
+        fits_in_message = size_bytes <= FULL_DISK_OUTCOME_BYTES_MAX
+    else:
+        fits_in_message = size_bytes <= OUTCOME_BYTES_MAX and not calls
+    if fits_in_message and not (writes or has_other_effects):
         return []
     reply = encode_script_reply(request.name, encoded, calls, has_written=bool(writes))
     return [*writes, (NO_ENVELOPE, reply)]

@@ -14,11 +14,17 @@ from kvstore.access.users import default_user
 from kvstore.errors import KVError, NoSpaceError
 from kvstore.protocol.replies import EncodedReply
 from kvstore.scripts import forwarded
-from kvstore.scripts.forward_encoding import MESSAGE_BYTES_MAX, WAIT_S_MAX, result_commands
+from kvstore.scripts.forward_encoding import (
+    MESSAGE_BYTES_MAX,
+    PUBLISHED_MESSAGE,
+    WAIT_S_MAX,
+    result_commands,
+)
+from kvstore.scripts.forward_publish import PUBLISHED_WAIT_S
 from kvstore.scripts.forwarded import ScriptForwarder
 from kvstore.scripts.script_cache import ScriptCache, sha_of
 from kvstore.scripts.script_request import ScriptRequest
-from kvstore.state.entry_payload import NO_ENVELOPE, decode_argvs, decode_payload
+from kvstore.state.entry_payload import NO_ENVELOPE, decode_argvs, decode_payload, encode_argvs
 from kvstore.state.local.apply_observers import AppliedChanges
 from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import encode_exec
@@ -118,6 +124,51 @@ def test_request_that_writes_is_answered_by_its_entry_alone(primary, secondary, 
     assert secondary.outcomes == [ONE]
     assert running.commands == [(NO_ENVELOPE, EVAL)]
     assert not (secondary.logged or primary.messages)
+
+
+def publishing_entry_of(request):
+    return result_commands(request, ONE, INCR, (), has_other_effects=True, awaits_messages=True)
+
+
+def published(index):
+    return encode_argvs(0, [[PUBLISHED_MESSAGE, b"%d" % index]])
+
+
+@pytest.mark.parametrize("then", ["published", "new term", "timeout"])
+def test_reply_of_a_script_that_published_waits_for_its_messages(secondary, running, then):
+    secondary.apply()
+    secondary.apply(publishing_entry_of(running))
+    index = secondary.store.applied_index
+    secondary.receive(published(index - 1))
+    secondary.wait(PUBLISHED_WAIT_S / 2)
+    assert secondary.outcomes == []
+
+    if then == "published":
+        secondary.receive(published(index))
+    elif then == "new term":
+        secondary.apply(term=2)
+    else:
+        secondary.wait(PUBLISHED_WAIT_S)
+
+    assert secondary.outcomes == [ONE]
+
+
+def test_reply_does_not_wait_if_the_messages_came_before_the_entry(secondary, running):
+    secondary.apply()
+    secondary.receive(published(secondary.store.applied_index + 1))
+
+    secondary.apply(publishing_entry_of(running))
+
+    assert secondary.outcomes == [ONE]
+
+
+def test_read_with_a_long_reply_or_a_monitor_needs_no_entry_while_the_disk_is_full(running):
+    running.wants_argv = True
+    long = [EncodedReply(b"+" + b"x" * MESSAGE_BYTES_MAX + b"\r\n")]
+    calls = [(0, [b"GET", b"n"])]
+
+    assert not result_commands(running, long, [], calls, has_other_effects=False, is_disk_full=True)
+    assert result_commands(running, long, INCR, (), has_other_effects=False, is_disk_full=True)
 
 
 def test_repeated_message_starts_nothing_before_or_after_the_floor_has_passed_it(

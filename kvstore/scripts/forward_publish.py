@@ -1,0 +1,67 @@
+"""Holds a forwarded script's reply until the messages that it has published have reached this node.
+
+The primary publishes them once it has applied the script's entry, so that those of all scripts are in
+log order. A secondary may apply that entry first. If it answered at once, its client's next PUBLISH
+would overtake the script's messages.
+
+So the primary sends PUBLISHED behind them, on the same link. Like them it may be lost, so the wait
+also ends with a new term, or after PUBLISHED_WAIT_S.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+from kvstore.scripts.forward_encoding import PUBLISHED_MESSAGE
+from kvstore.state.entry_payload import encode_argvs
+from kvstore.version import PUBLISHED_LEVEL
+from raft.node import RaftNode
+from raft.util.clock import Clock
+
+PUBLISHED_WAIT_S: Final = 2.0
+
+
+def announce_published(node: RaftNode, index: int) -> None:
+    """Tell the other nodes that this primary has sent the messages of all scripts up to this entry."""
+    message = encode_argvs(0, [[PUBLISHED_MESSAGE, b"%d" % index]])
+    node.peers.broadcast(message, level=PUBLISHED_LEVEL)
+
+
+class _HeldReply(NamedTuple):
+    """A reply that waits for PUBLISHED."""
+
+    index: int
+    until_s: float
+    send: Callable[[], None]
+
+
+class PublishBarrier:
+    """The replies that wait for their scripts' messages. Any thread."""
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._lock = threading.Lock()  # guards the fields below
+        self._published_index = 0
+        self._held: list[_HeldReply] = []
+
+    def call_after(self, index: int, send: Callable[[], None]) -> None:
+        """Call ``send`` once the messages of this entry have arrived, or can't be expected any more."""
+        with self._lock:
+            self._held.append(_HeldReply(index, self._clock.now_s() + PUBLISHED_WAIT_S, send))
+        self.release()
+
+    def on_message(self, index: bytes) -> None:
+        """Handle PUBLISHED."""
+        self.release(int(index))
+
+    def release(self, through_index: int = 0) -> None:
+        """Send the replies of the entries up to this index, and those that have waited long enough."""
+        with self._lock:
+            self._published_index = published = max(self._published_index, through_index)
+            held, now_s = self._held, self._clock.now_s()
+            self._held = [each for each in held if each.index > published and each.until_s > now_s]
+        for each in held:
+            if each.index <= published or each.until_s <= now_s:
+                each.send()
