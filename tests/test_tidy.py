@@ -519,6 +519,7 @@ def test_json_of_others_is_read_by_the_function_that_counts_its_brackets() -> No
 
 # These ask first, and do without it.
 ASKS_FIRST: Final = {
+    "kvstore/keepalive.py",
     *(
         "raft/storage/disk.py",
         "raft/util/libc.py",

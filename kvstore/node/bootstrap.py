@@ -192,8 +192,8 @@ class Bootstrap:
 
     def on_request(self, member_id: str, address: Address) -> UnjoinedNode:
         """Record that another node has asked to join, and return this node's description."""
-        has_room = member_id in self._callers or len(self._callers) < CALLERS_MAX
-        if has_room and address != self._here:
+        fits = member_id in self._callers or len(self._callers) < CALLERS_MAX
+        if fits and address != self._here:
             self._callers[member_id] = address
         # Rule 5. Versions before 0.9.0 do not know it, but wait until they are heard.
         allows_empty = not (self._me.restores or self._files.unused_data_error)
@@ -382,8 +382,8 @@ class Bootstrap:
     def _if_data_is_unused(self) -> Refuse | None:
         """Rule 5. The node exits only once nothing else is in the way: the cluster may be down."""
         nodes = (self._me, *self._others())
-        is_founding = any(n.may_found for n in nodes) and not any(n.restores for n in nodes)
-        if self._files.unused_data_error and is_founding and not self._missing():
+        would_be_empty = any(n.may_found for n in nodes) and not any(n.restores for n in nodes)
+        if self._files.unused_data_error and would_be_empty and not self._missing():
             return Refuse(self._files.unused_data_error)
         return None
 

@@ -42,7 +42,7 @@ class Node:
         self.member_id, self.boot_id = member_id or world.new_id(), world.new_id()
         self.backup = settings.restore_from and settings.restore_from.name
         self.cluster_id = ""
-        self.said = ""  # why it waits, or has exited
+        self.reason = ""  # why it waits, or has exited
         self.has_exited = False
         self.silence: Silence | None = None  # what others get while it is paused or cut off
         self.wakes_s = self.began_s = world.now_s
@@ -66,12 +66,12 @@ class Node:
                     yield
                     bootstrap.on_answer(address, answer)
                 case Wait(reason):
-                    self.said = reason
+                    self.reason = reason
                     self.sleep()
                     yield
                     bootstrap.begin_round(self.world.now_s - self.began_s, files)
                 case Refuse(reason):
-                    self.said, self.has_exited = reason, True
+                    self.reason, self.has_exited = reason, True
                     return
                 case Join(_, cluster_id):
                     self.cluster_id = cluster_id

@@ -98,7 +98,7 @@ def faults_in(cell: Cell, world: World) -> list[str]:
     ids = {node.cluster_id for node in nodes}
     if must_form_one_cluster(cell, world) and (len(ids) > 1 or "" in ids):
         found.append("no common cluster")
-    if not all(node.cluster_id or node.said for node in nodes):
+    if not all(node.cluster_id or node.reason for node in nodes):
         found.append("a node does not say why")
     return found
 
