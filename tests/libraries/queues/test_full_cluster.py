@@ -148,11 +148,13 @@ class Bench:
         self._lost: dict[Cell, set[int]] = {}
 
     def new_project(self, cell: Cell) -> Project:
-        """An empty queue beside much other data."""
+        """An empty queue beside much other data, and the backlog of another queue."""
         library = FOR_FULL_SERVERS[cell.library]
         if missing := library.missing():
             pytest.skip(missing)
-        self.server.reset(["SETRANGE", "other", str(2 * BYTES_MAX), "x"])
+        self.server.reset(
+            ["SETRANGE", "other", str(2 * BYTES_MAX), "x"], ["RPUSH", "backlog", *["x"] * 100]
+        )
         environ = {**library.environ, "KIND": cell.kind, "DELAY_S": str(DELAY_S)}
         library, address = replace(library, environ=environ), Address(*self.server.address)
         project = Project(library, self._programs, self._paths.mktemp(str(cell)), address, address)
