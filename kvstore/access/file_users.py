@@ -23,7 +23,7 @@ from kvstore.settings.passwords import DEFAULT_USER
 from kvstore.state.store import KeyValueStore
 from kvstore.state.system_keys import FILE_USER, USER
 
-# Before the record of a line that was seen, but not applied: see ``LineChange.may_undo_a_command``.
+# Before the record of a line that was seen, but not applied; alone, for such a removal.
 HELD: Final = b"? "
 
 
@@ -34,7 +34,7 @@ class LineChange(NamedTuple):
     line: User | None  # None: it was removed
     record: User | None  # None: it was added
     stored: User | None  # the replicated user
-    is_held: bool  # this very line has been held back
+    is_held: bool  # this very line, or its removal, has been held back
 
     @property
     def _current(self) -> User | None:
@@ -94,7 +94,8 @@ def line_changes(
         is_same = line is not None and record is not None and _is_same(line, record)
         if not is_same or text.startswith(HELD):
             stored = _parse(name, store.system_value(USER + key))
-            changes.append(LineChange(name, line, record, stored, is_held=is_same))
+            is_held = is_same or (line is None and text == HELD)
+            changes.append(LineChange(name, line, record, stored, is_held))
     return changes
 
 

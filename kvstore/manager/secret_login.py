@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from kvstore.client.login import Login
-from kvstore.node.cluster_secret import parse_secrets
+from kvstore.node.cluster_secret import REPAIR_CALLER_ID, parse_secrets
 from kvstore.progress_reports import ManagerError
 from kvstore.settings.address import Address
 from kvstore.settings.passwords import why_unreadable
@@ -52,7 +52,7 @@ class ClusterSecret:
         auth = PeerAuth(
             lambda: self._secrets, certificates=certificates, hint=f" than {self._path}"
         )
-        me = Identity("", new_id(), _CALLER)
+        me = Identity("", REPAIR_CALLER_ID if line.startswith("ACL ") else new_id(), _CALLER)
         return send_admin_request(
             me, new_id(), PROGRAM, peer_address, line, auth, timeout_s=timeout_s
         )

@@ -96,6 +96,7 @@ class Join:
 
     address: Address
     cluster_id: str
+    is_earlier_restore: bool = False  # of this node's backup: it did not see that restore happen
 
 
 @dataclass(frozen=True, slots=True)
@@ -257,7 +258,7 @@ class Bootstrap:
             if member.admission is Admission.NOT_ASKED:
                 return RequestJoin(address, member)
             if member.admission is Admission.GRANTED:
-                return Join(address, member.cluster_id)
+                return Join(address, member.cluster_id, self._me.restores and not self._backups())
             if member.admission is Admission.DENIED:
                 return Refuse(f"{address} refuses this node: {member.message}")
         return None
@@ -267,7 +268,7 @@ class Bootstrap:
         me = self._me
         if not me.restores:
             return True
-        heard = {node.backup for node in self._heard.values() if node.backup}
+        heard = self._backups()
         # The first node of a restore with --primary expects no cluster. One that exists is from an
         # earlier restore of this backup, and has other data by now.
         if me.restores_alone and me.backup not in heard and not self._follows_in_join():
@@ -276,6 +277,10 @@ class Bootstrap:
             member.cluster_id == restored_cluster_id(member.cluster_id, backup)
             for backup in ({me.backup} if me.backup else heard)
         )
+
+    def _backups(self) -> set[str]:
+        """The digests of the backups that other nodes had while they were unjoined."""
+        return {node.backup for node in self._heard.values() if node.backup}
 
     def _follows_in_join(self) -> bool:
         """Whether --join names this node, but another one first."""
@@ -344,6 +349,13 @@ class Bootstrap:
                 "that cluster, leave out --restore-from. To replace it with the backup, stop all its "
                 f"nodes first (on one machine, {cluster_command('restore')} --force does all of "
                 f"that). To create a second cluster on purpose, name only this node: --join {self._here}"
+            )
+        if self._files.backup_error:
+            return Wait(
+                f"waiting for {address}, which belongs to a cluster: without the backup, this node "
+                "can't tell whether that is the restored one. If it is, start this node again with "
+                "the file, or without --restore-from. If it is old, stop that node and move its "
+                "data away"
             )
         # The operator may be going from machine to machine.
         return Wait(

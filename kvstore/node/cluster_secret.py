@@ -32,6 +32,9 @@ SECRET_CHARS_MIN: Final = 16  # of a secret that somebody has made up
 # In the data directory of a node that has found its secret by itself.
 PATH_FILE: Final = "cluster-secret-path"  # where the file is
 COPY_FILE: Final = "cluster-secret"  # in case that file is lost
+# The caller's id in the handshake of a repair, and of nothing else. Nodes and tools prove the secret to
+# whatever answers at a member's address, and that could pass the proof on with a request of its own.
+REPAIR_CALLER_ID: Final = "f" * 16
 
 
 class SecretFileError(Exception):

@@ -172,9 +172,15 @@ def enter_cluster(
     has_log = disk.last_index > 0
     found = Disk.HALF_RESTORED if is_half_restored else Disk.HALF_FOUNDED if has_log else Disk.EMPTY
     match await_decision(listener, admin_client, found, pause):
-        case Join(address, cluster_id):
+        case Join(address, cluster_id, is_earlier_restore):
             log.info("joined cluster=%s through=%s:%d", cluster_id, *address)
-            if settings.restore_from is not None:
+            if is_earlier_restore:
+                log.warning(
+                    "nothing is restored here: that cluster was restored from this backup earlier, "
+                    "and keeps its later writes. To go back to the backup, stop all nodes and move "
+                    "their data away before you start any"
+                )
+            elif settings.restore_from is not None:
                 log.info("another node has restored the backup, and this node copies its data")
         case Restore(backup, without):
             if without:

@@ -5,6 +5,8 @@ Rule 2: a cluster's nodes never do, because a node with an old file would undo a
 each change as a problem, until the user is as its line says.
 Rule 3: a user whose line has got a password never stays open: from the node's next start, it
 admits nobody without one.
+Rule 4: an upgrade opens no node. Before 0.10.0 lines counted only at the first start, so they may have
+been removed as needless.
 
 ``kvstore/access/file_users.py`` finds the changes. ``check`` runs on the thread ``watchdog``, the rest on
 ``main``.
@@ -25,6 +27,7 @@ from kvstore.errors import KVError
 from kvstore.health.codes import Code
 from kvstore.protocol.arguments import encode_arg, printable
 from kvstore.service.service import Service
+from kvstore.settings.passwords import DEFAULT_USER
 from kvstore.state.system_keys import FILE_USER, OLD_DEFAULT_USER, PEER_AUTH_REQUIRED, USER
 from kvstore.version import PASSWORD_SOURCES_LEVEL, USERS_LEVEL
 from raft.core.errors import RaftError
@@ -63,10 +66,12 @@ class UserFiles:
         service = self._service
         if self._must_wait and not service.has_caught_up:
             return _AWAITS_LOG
-        if self._must_wait and self._applies:
-            is_alone = len(service.node.membership.members) == 1
-            if is_alone and service.store.cluster_level.level < PASSWORD_SOURCES_LEVEL:
-                return _AWAITS_LOG
+        if self._must_wait and len(service.node.membership.members) > 1:
+            self._applies = False  # whatever its flags say: rule 2
+        if self._applies and self._changes(self._lines):
+            if service.store.cluster_level.level < PASSWORD_SOURCES_LEVEL:
+                why = service.write_rejection() or "it is raising its level"
+                return f"this node can't apply the users of its files yet: {why}"
             try:
                 self._apply_changes()
             except (KVError, RaftError) as error:
@@ -79,10 +84,8 @@ class UserFiles:
     def _apply_changes(self) -> None:
         """Raises KVError or a RaftError. It can be repeated after any step."""
         service = self._service
-        has_lost_records = self._is_upgrade and bool(service.store.system_value(OLD_DEFAULT_USER))
         for each in self._changes(self._lines):
-            is_doubtful = each.is_held or (has_lost_records and each.may_undo_a_command)
-            if is_doubtful and not each.has_effect(()):
+            if self._is_doubtful(each) and not each.has_effect(()):
                 self._write(FILE_USER, each.name, HELD + _text(each.line))
                 continue
             level = each.result.level if each.result else USERS_LEVEL
@@ -93,6 +96,17 @@ class UserFiles:
         # The next start decides by the saved state whether it has anything to do.
         with suppress(OSError):  # which is a problem of its own, SAVE_FAILS
             service.node.save_state()
+
+    def _is_doubtful(self, change: LineChange) -> bool:
+        """Whether a change from before the upgrade is only reported, because it may not be meant."""
+        service = self._service
+        if change.line is not None:
+            has_lost_records = self._is_upgrade and service.store.system_value(OLD_DEFAULT_USER)
+            return change.is_held or bool(has_lost_records and change.may_undo_a_command)
+        if change.name == DEFAULT_USER:  # rule 4
+            would_open = change.result is None and not service.access.node_hashes
+            return would_open and (self._is_upgrade or change.is_held)
+        return change.is_held or (self._is_upgrade and not self._lines)
 
     # ---- Thread watchdog ----
 
@@ -146,7 +160,7 @@ class UserFiles:
     # ---- Both ----
 
     def _recorded_names(self) -> list[str]:
-        with self._service.machine.lock:
+        with self._service.machine.metadata_lock():
             return recorded_names(self._service.store)
 
     def _changes(self, lines: Sequence[User]) -> list[LineChange]:

@@ -18,7 +18,6 @@ from typing import Final
 
 from kvstore.commands import registry
 from kvstore.errors import KVError
-from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.replies import Argv, EncodedReply, LazyReply, NullArray, Reply
 from kvstore.scripts.script_batch import Ceilings
 from kvstore.service.memory_limit import MemoryLimit
@@ -37,14 +36,17 @@ _MAY_TAKE: Final = _TAKING | {b"SESSION"}
 _ENCODED_WITHOUT_ELEMENT: Final = (b"-", b"_", b"$-1", b"*-1", b"*0")
 
 
-def is_acknowledgment(specs: Iterable[CommandSpec]) -> bool:
-    """Whether a transaction's only writes remove a job from an index and its payload from a hash.
+def is_acknowledgment(commands: Iterable[Argv]) -> bool:
+    """Whether a transaction is Celery's acknowledgment, going by its writes and the names of their keys.
 
-    That is how Celery acknowledges, on another connection than those that pop and retry. Afterwards
-    it would drop a job whose retry was refused, and pop one that it can't note. A full Redis 7.0
-    prevents both by refusing every transaction.
+    Celery sends that on another connection than those that pop and retry. Afterwards it would drop a
+    job whose retry was refused, and pop one that it can't note. A full Redis 7.0 prevents both by
+    refusing every transaction.
     """
-    return {spec.name for spec in specs if "write" in spec.flags} == {"ZREM", "HDEL"}
+    match [argv for argv in commands if "write" in registry.lookup(argv).flags]:
+        case [[b"ZREM", bytes(index), *_], [b"HDEL", bytes(jobs), *_]]:
+            return index.endswith(b"unacked_index") and jobs.endswith(b"unacked")
+    return False
 
 
 class ReserveClaim:

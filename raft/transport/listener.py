@@ -64,8 +64,9 @@ UNIDENTIFIED_MAX: Final = 64  # connections that have not completed the handshak
 SENDERS_MAX: Final = 64
 ACCEPT_PAUSE_S: Final = 1.0
 NUMBER_PATTERN: Final = re.compile(r"\b[0-9a-f]*[0-9][0-9a-f]*\b")  # or an id
-# The host of the caller, while ``on_admin_request`` runs. Each request has its own thread.
-ADMIN_CALLER: Final = ContextVar("admin_caller", default="")
+# The caller's host, and the id that its proof covers, while ``on_admin_request`` runs. Each request has
+# its own thread.
+ADMIN_CALLER: Final = ContextVar("admin_caller", default=("", ""))
 
 
 class PeerHandler(Protocol):
@@ -289,7 +290,7 @@ class PeerListener:
                     self.auth.server_handshake(sock, hello, answer, timeout_s)
                     and hello.to == NO_CLUSTER
                 ):
-                    ADMIN_CALLER.set(inbound.host)
+                    ADMIN_CALLER.set((inbound.host, hello.sender))
                     self._serve_admin_request(sock, answer)
                 return None
             is_invited = hello.to == me.member_id and self._accept_invitation(inbound, hello)

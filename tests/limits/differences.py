@@ -69,6 +69,12 @@ DIFFERENCES: Final = (
     ),
     Difference(
         _NO_SPACE,
+        ("BullMQ: finish",),
+        REFUSED,
+        "it would take the next job too, which fails if it has to write",
+    ),
+    Difference(
+        _NO_SPACE,
         ("EVAL pcall: add, delete",),
         REFUSED,
         "a script that has caught a refusal is refused whole; in Redis it goes on to delete",

@@ -24,7 +24,7 @@ class RestartedNode:
     def __init__(self, directory: Path) -> None:
         self.program = SERVER_SCRIPT
         self._directory = directory
-        self._port, peer_port, self._http_port = find_free_ports(3)
+        self.port, peer_port, self._http_port = find_free_ports(3)
         self._log = directory / "log"
         self._process: subprocess.Popen[bytes] | None = None
         secret = self.write("secret", "the secret of the node of this test")
@@ -46,12 +46,12 @@ class RestartedNode:
 
     def restart_with_flags(self, *flags: str, **environ: str) -> None:
         """Restart as the only node of a cluster."""
-        own = "--primary", "--data-dir=data", f"--port={self._port}"
-        self._restart([*own, f"--join=127.0.0.1:{self._port}", *flags], environ)
+        own = "--primary", "--data-dir=data", f"--port={self.port}"
+        self._restart([*own, f"--join=127.0.0.1:{self.port}", *flags], environ)
 
     def restart_with_conf(self, *lines: str, flags: Sequence[str] = (), **environ: str) -> None:
         """Restart with these lines in a redis.conf. With variables, it starts as the image does."""
-        conf = self.write("redis.conf", "bind 127.0.0.1", f"port {self._port}", "dir data", *lines)
+        conf = self.write("redis.conf", "bind 127.0.0.1", f"port {self.port}", "dir data", *lines)
         image = ["--log-level=info", "--container"] if environ else []
         self._restart([*image, str(conf), *flags], environ)
 
@@ -86,6 +86,6 @@ class RestartedNode:
 
     def ask(self, login: str, line: str) -> Any:
         """The reply on a new connection, or the first error. ``login`` has AUTH's arguments, if any."""
-        with RespConnection(("127.0.0.1", self._port)) as client:
+        with RespConnection(("127.0.0.1", self.port)) as client:
             reply = client.ask("AUTH", *login.split()) if login else None
             return reply if isinstance(reply, KVError) else client.ask(*line.split())

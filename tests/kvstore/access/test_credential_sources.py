@@ -234,3 +234,35 @@ def test_upgrade_applies_the_lines_and_brings_back_nothing_that_a_command_has_re
 
     restart_with_users(node, source, edited="c", rotated="c", deleted="a", added="c")
     assert logins(node, *tried) == ["edited c", "rotated c", "own b", "added c"]
+
+
+def test_upgrade_when_all_lines_were_removed_as_needless_then_the_node_stays_closed(
+    node: RestartedNode, released: Path
+) -> None:
+    node.program = released
+    restart_with_users(node, "user-line", default="a", app="a")
+    node.program = SERVER_SCRIPT
+    tried = "", "default a", "app a", "new"
+
+    for _ in range(2):
+        node.restart_with_conf()
+        assert logins(node, *tried) == ["default a", "app a"]
+    eventually(lambda: "ACL_FILE" in problem_codes(node, "a"), "the removals are named")
+    assert node.ask("a", "ACL DELUSER app") == 1
+
+    node.restart_with_conf("requirepass new")
+    assert logins(node, *tried) == ["new"]
+    eventually(lambda: not problem_codes(node, "new"), "the problem ends")
+
+
+def test_member_that_restarts_without_join_changes_no_user_of_its_cluster(
+    node: RestartedNode, tmp_path: Path
+) -> None:
+    restart_with_users(node, "user-line", default="a", app="a")
+    (tmp_path / "other").mkdir()
+    with RestartedNode(tmp_path / "other") as other:
+        other.restart_with_conf(flags=["--node-id=other", f"--join=127.0.0.1:{node.port}"])
+
+        other.restart_with_conf(flags=["--node-id=other"])
+
+        assert logins(node, "", "default a", "app a") == ["default a", "app a"]

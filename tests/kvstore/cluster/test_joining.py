@@ -238,7 +238,7 @@ def test_restore_when_one_node_has_the_file_and_join_has_names_then_all_get_its_
 
     nodes.kill(2)
     shutil.rmtree(nodes.directory / "node2")
-    nodes.start(2, EXPECT, backups["monday"], host="localhost")
+    nodes.start(2, EXPECT, backups["monday"], host="localhost").await_output("keeps its later")
 
     assert nodes.await_one_cluster() == cluster_id
 

@@ -132,6 +132,13 @@ def test_pause_when_it_is_for_writes_then_reads_go_on(
         writer.expect(later)
 
 
+def test_admin_request_when_its_handshake_was_not_for_a_repair_then_it_changes_no_user(server):
+    """Whoever has a member's address could relay the handshake of a node."""
+    assert b'"commands"' in answer_admin_request(server.service, b"ACL SETUSER eve on nopass +@all")
+
+    assert server.service.access.find_user("eve") is None
+
+
 def test_pause_when_it_is_for_all_then_the_cluster_goes_on(server: TCPServer) -> None:
     """STATUS is what operators and other nodes ask. And the one who paused can take it back."""
     with client_of(server) as operator:

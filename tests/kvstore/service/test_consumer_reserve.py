@@ -129,13 +129,20 @@ def test_sets_use_up_a_claim_like_other_writes(r, node, set_full):
 def test_job_can_be_acknowledged_only_where_it_could_be_put_back(r, node, set_full):
     """Other transactions that only delete pass."""
     fill(r, node, "LPUSH", "queue")
-    r.pipeline().zadd("index", {"1": 1, "2": 2}).hset("unacked", mapping={"1": 1, "2": 2}).execute()
+    r.pipeline().zadd("unacked_index", {"1": 1, "2": 2}).hset(
+        "unacked", mapping={"1": 1, "2": 2}
+    ).execute()
     set_full()
 
     with refused():
-        r.pipeline().zrem("index", "1").hdel("unacked", "1").execute()
-    assert r.pipeline().zrem("index", "1").execute() == [1]
-    assert r.pipeline().hdel("unacked", "1").zrem("index", "2").delete("x").execute() == [1, 1, 0]
+        r.pipeline().zrem("unacked_index", "1").hdel("unacked", "1").execute()
+    assert r.pipeline().zrem("unacked_index", "1").execute() == [1]
+    assert r.pipeline().hdel("unacked", "1").zrem("unacked_index", "2").delete("x").execute() == [
+        1,
+        1,
+        0,
+    ]
+    assert r.pipeline().zrem("due", "1").hdel("payloads", "1").execute() == [0, 0]
 
 
 @pytest.mark.slow
@@ -154,6 +161,9 @@ def test_script_that_adds_before_it_pops_is_refused_whole(r, node, set_full, she
         r.eval(f"{shebang}redis.{call}('INCR', 'beats') redis.call('LPOP', 'queue')", 0)
     with refused():
         r.eval(f"{shebang}redis.call('RPOPLPUSH', 'queue', 'active') redis.{call}('INCR', 'n')", 0)
+    with refused():  # as BullMQ finishes a job, and takes the next
+        calls = "'LPOP', 'queue'", "'LMOVE', 'queue', 'active', 'LEFT', 'LEFT'", "'INCR', 'n'"
+        r.eval(shebang + " ".join(f"redis.{call}({each})" for each in calls), 0)
     assert node.store.state_hash == before
     assert r.eval("redis.call('LPOP', 'queue') return redis.call('INCR', 'beats')", 0) == 1
 

@@ -63,11 +63,7 @@ IN_CI: Final = (
 
 
 def marks_of(cell: Cell) -> list[pytest.MarkDecorator]:
-    marks = [] if cell in IN_CI else [pytest.mark.exhaustive]
-    if cell == Cell("BullMQ", "enqueues", "cache", "runs"):
-        reason = "Redis evicts a job's lock at once, which stops the worker before the job fails"
-        marks.append(pytest.mark.xfail(reason=reason, strict=False))
-    return marks
+    return [] if cell in IN_CI else [pytest.mark.exhaustive]
 
 
 def documented_losses() -> dict[tuple[str, str], str]:
