@@ -32,7 +32,7 @@ def announce_published(node: RaftNode, index: int) -> None:
 class _HeldReply(NamedTuple):
     """A reply that waits for PUBLISHED."""
 
-    index: int
+    entry_index: int
     until_s: float
     send: Callable[[], None]
 
@@ -61,7 +61,7 @@ class PublishBarrier:
         with self._lock:
             self._published_index = published = max(self._published_index, through_index)
             held, now_s = self._held, self._clock.now_s()
-            self._held = [each for each in held if each.index > published and each.until_s > now_s]
+            self._held = [each for each in held if each.entry_index > published and each.until_s > now_s]
         for each in held:
-            if each.index <= published or each.until_s <= now_s:
+            if each.entry_index <= published or each.until_s <= now_s:
                 each.send()

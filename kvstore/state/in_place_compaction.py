@@ -20,6 +20,7 @@ from kvstore.state import state_schema
 
 # A step may take this fraction of the free space. The log needs some too.
 _FREE_SPACE_DIVISOR: Final = 4
+_STEP_BYTES_MAX: Final = 8 << 20  # a statement keeps the pages that it overwrites in memory
 # The first step assumes the highest cost of a row. Later ones go by the cost of the last.
 _ROW_COST_BYTES_MAX: Final = 32 << 10
 _ROW_COST_BYTES_MIN: Final = 512
@@ -115,7 +116,7 @@ class InPlaceCompaction:
         return first, self._number(f"SELECT ifnull(max(rowid), 0) FROM {table}")
 
     def _step_bytes(self) -> int:
-        return self._free_bytes() // _FREE_SPACE_DIVISOR
+        return min(self._free_bytes() // _FREE_SPACE_DIVISOR, _STEP_BYTES_MAX)
 
     def _number(self, query: str) -> int:
         (number,) = self._connection.execute(query).fetchone()

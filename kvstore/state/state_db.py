@@ -312,7 +312,8 @@ class StateDb:
 
         connection = self._connection
         self._limit_cache(connection, self.cache_bytes)
-        connection.execute("PRAGMA temp_store = DEFAULT")
+        # sqlite would keep a statement's temporary file open, and so its space, until the node stops.
+        connection.execute("PRAGMA temp_store = MEMORY")
         wanted_bytes = self._wanted_bytes()
         compaction = InPlaceCompaction(connection, self.bytes_free, wanted_bytes, checkpoint)
         try:

@@ -43,17 +43,26 @@ def test_node_while_it_loads_a_snapshot_then_it_is_neither_empty_nor_open_nor_si
         before = cluster.await_in_sync()
 
         (tmp_path / STEP).touch()
-        cluster.suspend(victim)
-        writes = Writes()
-        cluster.eventually(
-            lambda: (
-                writes.write(writer)
-                and cluster.ask(primary, "STATUS")["first_index"] > before["applied_index"] + 100
-            ),
-            "the log is cut",
-        )
-        cluster.resume(victim)
-        cluster.eventually((tmp_path / f"{STEP}.reached").exists, "it has dropped its keys")
+        writes, reached = Writes(), tmp_path / f"{STEP}.reached"
+
+        def fall_behind() -> bool:
+            """Whether the node has needed the snapshot: its socket may have held enough of the log."""
+            read_log = cluster.node(primary).log.read_text
+            count = read_log().count("sending a snapshot")
+            cluster.suspend(victim)
+            cluster.eventually(
+                lambda: writes.write(writer) and read_log().count("sending a snapshot") > count,
+                "the primary has cut its log",
+            )
+            index = cluster.ask(primary, "STATUS")["applied_index"]
+            cluster.resume(victim)
+            cluster.eventually(
+                lambda: reached.exists() or cluster.ask(victim, "STATUS")["applied_index"] >= index,
+                "it catches up",
+            )
+            return reached.exists()
+
+        cluster.eventually(fall_behind, "it has dropped its keys")
 
         status = cluster.ask(victim, "STATUS")
         assert not status["ready"] and status["keys"] >= before["keys"]

@@ -91,6 +91,7 @@ class SimNode:
         self.lock = nullcontext()
         self.local = SimpleNamespace(has_blocked_clients=False)
         self.peers = self
+        self.disk_space_alarm = ""
         self.hold_back_when = self.add_observer = lambda _: None
 
     @property
@@ -174,7 +175,7 @@ class SimScheduler(ScriptScheduler):
         unused = cast(Any, None)
         super().__init__(
             *(cast(Any, node), cast(Any, node), unused, lambda writes: writes, unused),
-            *(lambda: True, unused, unused, unused, observer, unused, ""),
+            *(lambda: True, unused, unused, observer, unused, ""),
         )
         self._history, self._sim_node = history, node
         self._is_running = False

@@ -179,9 +179,9 @@ class Transport(asyncio.Transport):
         """What the ``ioctl`` of ``virtual_system`` gets."""
         return self
 
-    def getsockopt(self, *_: int) -> int:
-        """SO_NWRITE of macOS."""
-        return self.unacknowledged_bytes
+    def getsockopt(self, _level: int, _option: int, size_bytes: int = 0) -> int | bytes:
+        """SO_NWRITE of macOS; or with a size, the TCP_INFO of a link without retransmissions."""
+        return bytes(size_bytes) if size_bytes else self.unacknowledged_bytes
 
     def setsockopt(self, *_: object) -> None:
         """No option changes what a cut link delivers."""
