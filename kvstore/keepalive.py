@@ -31,7 +31,7 @@ def unanswered_count(sock: socket.socket) -> int:
 
     It is known also after the connection has ended, but only on Linux: elsewhere it is 0.
     """
-    if sys.platform == "linux":
+    if sys.platform == "linux" and hasattr(socket, "TCP_INFO"):
         with suppress(OSError):
             # See tcp_info in linux/tcp.h.
             _, _, retransmits, probes = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 4)

@@ -61,7 +61,9 @@ class PublishBarrier:
         with self._lock:
             self._published_index = published = max(self._published_index, through_index)
             held, now_s = self._held, self._clock.now_s()
-            self._held = [each for each in held if each.entry_index > published and each.until_s > now_s]
+            self._held = [
+                each for each in held if each.entry_index > published and each.until_s > now_s
+            ]
         for each in held:
             if each.entry_index <= published or each.until_s <= now_s:
                 each.send()
