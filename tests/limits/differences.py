@@ -68,7 +68,7 @@ DIFFERENCES: Final = (
         "a move is allowed, so it may wait for an element",
     ),
     Difference(
-        _NO_SPACE,
+        (NOEVICTION, DISK_LOW),
         ("BullMQ: finish",),
         REFUSED,
         "it would take the next job too, which fails if it has to write",
