@@ -68,10 +68,13 @@ class UserFiles:
             return _AWAITS_LOG
         if self._must_wait and len(service.node.membership.members) > 1:
             self._applies = False  # whatever its flags say: rule 2
-        if self._applies and self._changes(self._lines):
-            if service.store.cluster_level.level < PASSWORD_SOURCES_LEVEL:
-                why = service.write_rejection() or "it is raising its level"
+        is_due = self._must_wait and self._applies
+        if is_due and service.store.cluster_level.level < PASSWORD_SOURCES_LEVEL:
+            # A full disk can keep the level from rising. Without a change, reads need not wait.
+            if not (rejection := service.write_rejection()) or self._changes(self._lines):
+                why = rejection or "it is raising its level"
                 return f"this node can't apply the users of its files yet: {why}"
+        elif is_due:
             try:
                 self._apply_changes()
             except (KVError, RaftError) as error:
