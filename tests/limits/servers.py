@@ -8,6 +8,7 @@ from __future__ import annotations
 import errno
 import json
 import re
+import threading
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -20,6 +21,7 @@ from kvstore.state import batch_sessions, sessions
 from kvstore.state.internal_entries import due_payloads
 from raft.driver.leader_eligibility import LeaderEligibility
 from raft.storage.disk import RecoverableDiskError
+from raft.storage.disk_health import DiskHealth
 from tests.differential.servers import Address, redis_server
 from tests.raft.support.ports import find_free_ports
 from tests.support.cluster import eventually
@@ -142,6 +144,21 @@ def running_redis(directory: Path) -> Iterator[Redis]:
         yield Redis(address, operator, other)
 
 
+def _serialize_checks(health: DiskHealth) -> None:
+    """Let a test call ``check_disk_space``, which in a node only ``raft-log-writer`` calls.
+
+    Otherwise a check of that thread could measure the disk before the test's check, and store its
+    stale result after it.
+    """
+    check, lock = health.check_disk_space, threading.Lock()
+
+    def check_alone() -> None:
+        with lock:
+            check()
+
+    health.check_disk_space = check_alone
+
+
 class Store(Server):
     """A cluster in this process. Disk faults hit all its secondaries, or its only node."""
 
@@ -152,6 +169,8 @@ class Store(Server):
         self._disks = [node.raft.disk for node in self.nodes[1:] or self.nodes]
         self._closing = cluster.closing
         self._proxies: dict[int, ProxyProcess] = {}
+        for node in self.nodes:
+            _serialize_checks(node.raft.driver.disk_health)
         self.set_free_disk_bytes(_DISK_BYTES)
 
     def proxy(self, node: int) -> ProxyProcess:
