@@ -443,6 +443,7 @@ class Server:
 
     def _stop(self) -> None:
         log.info("stopping")
+        self._clients.service.is_stopping = True
         self._clients.service.feeds.changes.send_final_progress()
         if self._http is not None:
             self._http.shutdown()

@@ -44,6 +44,8 @@ def rejection(client: Client, spec: CommandSpec, argv: Argv) -> KVError | None:
         return None
     if spec.name == "PSUBSCRIBE" and [*argv[1:]] == _MATCH_ALL:
         return None
+    if [arg.upper() for arg in argv[:3]] == [b"ONCE", b"PROBE", b"STATE"]:
+        return None
     service = client.service
     follows_redirects = _follows_redirects(client) or spec.name == "ONCE"
     # Plain-text clients need the real primary.

@@ -122,7 +122,7 @@ def check_once(argv: Argv) -> None:
     numbers = argv[2:] if subcommand in (b"ACK", b"NACK") else ()
     if not all(number.isdigit() and len(number) < 20 for number in numbers):
         raise BadRequestError("session and batch are positive integers")
-    if subcommand == b"PROBE" and argv[2].upper() not in (b"READ", b"LOCAL"):
+    if subcommand == b"PROBE" and argv[2].upper() not in (b"READ", b"LOCAL", b"STATE"):
         raise syntax_error()
     if subcommand == b"PROBE" and len(argv) > 3 + PROBE_TOKENS_MAX:
         raise TooLargeError(f"ONCE PROBE takes {PROBE_TOKENS_MAX} tokens at most")

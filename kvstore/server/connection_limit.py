@@ -2,7 +2,8 @@
 
 When all slots are taken, the oldest unauthenticated connection is evicted. So a port never uses
 more files and threads than it has slots, and a flood of unauthenticated clients can't lock users
-out. The same applies near the system's task limit (``kvstore/node/thread_limit.py``).
+out. The same applies near the system's task limit (``kvstore/node/thread_limit.py``). A failure
+detector's connection needs no login, so those are spared, but only with a share of the slots.
 """
 
 from __future__ import annotations
@@ -31,6 +32,7 @@ log = logging.getLogger(__name__)
 
 TOO_MANY_CLIENTS: Final = "max number of clients reached"  # as in Redis
 SLOTS_MAX: Final = 64
+PROBING_SHARE_MAX: Final = 0.25
 EVICTION_WAIT_S: Final = 1.0  # the thread of an evicted connection exits within milliseconds
 ACCEPT_PAUSE_S: Final = 0.1
 WARNING_INTERVAL_S: Final = 10.0
@@ -113,6 +115,7 @@ class LimitedTCPServer(socketserver.ThreadingTCPServer):
         self._slots: dict[object, ConnectionSlot] = {}  # by accepted socket
         # The slots not yet evicted or seen to be authenticated, oldest first.
         self._unauthenticated: dict[object, ConnectionSlot] = {}
+        self._spared: set[object] = set()  # unauthenticated, but seen to probe
 
     @property
     def slots_max(self) -> int:
@@ -205,8 +208,13 @@ class LimitedTCPServer(socketserver.ThreadingTCPServer):
         """Evict the oldest unauthenticated connection. Returns whether its slot was freed."""
         while self._unauthenticated:
             oldest = next(iter(self._unauthenticated))
-            if not self._unauthenticated.pop(oldest).is_authenticated:
+            slot = self._unauthenticated.pop(oldest)
+            if slot.is_authenticated:
+                continue
+            is_probing = slot.client is not None and slot.client.is_probing
+            if not is_probing or len(self._spared) + 1 > PROBING_SHARE_MAX * self.slots_max:
                 break
+            self._spared.add(oldest)
         else:
             return False
         return self._evict(oldest)
@@ -221,6 +229,7 @@ class LimitedTCPServer(socketserver.ThreadingTCPServer):
         super().close_request(request)  # type: ignore[arg-type]
         with self._slot_freed:
             self._unauthenticated.pop(request, None)
+            self._spared.discard(request)
             if (slot := self._slots.pop(request, None)) is not None:
                 slot.close()
                 self._slot_freed.notify_all()

@@ -242,6 +242,8 @@ def record_local_command(client: Client, argv: Argv, reply: Reply, busy_s: float
     name = _stats_name(argv)
     client.service.statistics.record_cpu_time(name, busy_s)
     _count_reply(client, name, reply)
+    if name == "ONCE|PROBE":  # every proxy sends it once a second
+        return
     client.feed_monitors([argv])
     if name in TOOL_COMMANDS:
         return

@@ -82,6 +82,7 @@ class Client:
         self.name = b""
         self.protocol = 2  # the version of RESP
         self.is_cluster_aware = False  # it has sent CLUSTER, as cluster clients do
+        self.is_probing = False  # it has sent ONCE PROBE, which needs no login
         self.is_proxied = False  # ONCE PROXY: it is told of no other node
         self.is_readonly = False  # READONLY: a secondary may answer its reads
         self.is_recorded = True  # in the statistics; False while it lists keys for the status page

@@ -623,6 +623,7 @@ class RaftCore:
         return self._replication_policy.due_appends(self.leadership, links, now_s)
 
     def _on_append_reply(self, message: AppendReply) -> None:
+        self.detector.on_append_reply(message.sender)
         if self.leadership.on_reply(message):
             self._advance_commit()
             self._continue_leader_transfer()

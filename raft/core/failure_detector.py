@@ -2,7 +2,7 @@
 
 While clients are active, every server pings the voters ten times a second, and their event loops
 answer at once. Each ping and answer carries the sender's own view. An idle, healthy cluster sends
-none. Pings claim nothing that must be durable, so they do not wait for the disk.
+none, except for a round when the application asks about its ``contact``. Pings claim nothing that must be durable, so they do not wait for the disk.
 
 Rule 1: nothing here matters for safety. The core only campaigns or transfers earlier than it would
 have, by the usual rules.
@@ -23,6 +23,7 @@ from collections.abc import Collection, Iterator, Mapping
 from itertools import combinations
 from typing import Final, NamedTuple, Protocol
 
+from raft.core.contact import Contact
 from raft.core.log import RaftLog
 from raft.core.membership import MemberId, Membership
 from raft.core.messages import Ping
@@ -33,6 +34,10 @@ PING_TICKS: Final = 10
 TICKS_AT_ONCE_MAX: Final = 12  # more means that this server did not run, which accuses nobody
 ACTIVE_TICKS: Final = 500  # pings go on for this long after a request
 JOINED_TICKS: Final = 100  # and for this long after a ping of a server with requests
+ASKED_TICKS: Final = 50  # the least time between the rounds of an idle server that is asked
+ASKED_DOUBT_TICKS: Final = (
+    20  # it then pings as for a request if the leader is silent for this long
+)
 # Every fifth ping fills a packet, because some broken links lose only large ones.
 PADDED_EVERY: Final = 5
 PADDING: Final = bytes(1500)
@@ -56,6 +61,7 @@ class LocalHealth(NamedTuple):
     down_links: Collection[MemberId] = ()
     old_peers: Collection[MemberId] = ()  # their version has no pings
     unfit_peers: Collection[MemberId] = ()  # they would not campaign
+    is_loop_late: bool = False  # so answers may have arrived that are not read yet
 
 
 class CoreState(Protocol):
@@ -78,6 +84,8 @@ class FailureDetector:
         self._core = core
         self.peers: defaultdict[MemberId, PeerHealth] = defaultdict(PeerHealth)
         self.local = LocalHealth()
+        self.contact = Contact(core.member_id, core.config)
+        self.is_asked = False  # about ``contact``, since the last tick; any thread may set it
         self.now_ms = 0  # at the last call
         self._awake_since_ms = -math.inf  # the end of this server's last stall
         self._active_ticks = self._joined_ticks = 0  # left
@@ -109,7 +117,11 @@ class FailureDetector:
         self._set_time(now_ms)
         self.local = local
         ticks = min(ticks, TICKS_AT_ONCE_MAX)
-        self._active_ticks = ACTIVE_TICKS if local.has_requests else self._active_ticks - ticks
+        is_asked, self.is_asked = self.is_asked, False
+        # Only the other voters' pings can tell whether the leader has failed, or the link to it.
+        is_in_doubt = is_asked and self.contact.leaderless_ticks >= ASKED_DOUBT_TICKS
+        is_needed = local.has_requests or is_in_doubt
+        self._active_ticks = ACTIVE_TICKS if is_needed else self._active_ticks - ticks
         self._joined_ticks -= ticks
         self._ticks_since_ping += ticks
         if local.is_in_long_work:
@@ -117,6 +129,12 @@ class FailureDetector:
         for peer in self.peers.values():
             peer.silent_ticks += ticks * peer.is_awaited
         self._update_suspicion(ticks)
+        self.contact.tick(
+            *(0 if local.is_loop_late else ticks, now_ms, self.peers),
+            *(self._core.membership, self._core.leader_id),
+            down_links=local.down_links,
+            is_busy=local.is_busy,
+        )
         view = (
             self.suspects_leader,
             local.is_in_long_work,
@@ -125,6 +143,8 @@ class FailureDetector:
         )
         if self.is_active:
             interval_ticks: float = PING_TICKS
+        elif is_asked:
+            interval_ticks = ASKED_TICKS
         else:
             interval_ticks = self._core.config.heartbeat_ticks if any(view) else math.inf
         if view == self._sent_view and self._ticks_since_ping < interval_ticks:
@@ -178,9 +198,14 @@ class FailureDetector:
     def on_partial_message(self, member_id: MemberId) -> None:
         """Count part of a long message as an answer: the real one is queued behind it."""
         if member_id in self.peers:
-            self.peers[member_id].silent_ticks = 0
+            self.peers[member_id].silent_ticks = self.peers[member_id].unheard_ticks = 0
         if member_id == self.leader_id:
             self._doubt_ticks = 0
+
+    def on_append_reply(self, member_id: MemberId) -> None:
+        """Count a follower as heard: a ping may be queued behind the entries that it is sent."""
+        if member_id in self.peers:
+            self.peers[member_id].unheard_ticks = 0
 
     @property
     def is_active(self) -> bool:
@@ -210,6 +235,7 @@ class FailureDetector:
                 self.peers[each].is_prompt_for(LINK_EVIDENCE_MS, self.now_ms)
                 for each in self._pinged
             ),
+            hears_leader=self.contact.hears_leader,
         )
 
     def reports(self) -> Iterator[Ping]:

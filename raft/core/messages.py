@@ -279,7 +279,8 @@ class Ping(NamedTuple):
     suspects_leader: bool = False  # of this term, for not answering
     finds_leader_slow: bool = False
     reaches_all: bool = False  # all other voters have answered it promptly for some seconds
-    padding: bytes = b""
+    padding: bytes = b""  # zeros
+    hears_leader: bool = False  # see ``Contact``; never set before version 0.10.0
 
 
 class ClockReport(NamedTuple):

@@ -33,6 +33,7 @@ class PeerHealth:
 
     def __init__(self) -> None:
         self.silent_ticks = 0  # with a ping unanswered, and nothing of a long message arriving
+        self.unheard_ticks = 0  # the same, by the rules of ``raft/core/contact.py``
         self.is_awaited = False  # a ping was sent after the last answer
         self.report: Ping | None = None  # the last ping or answer from it
         self._reported_ms = -math.inf
@@ -59,7 +60,7 @@ class PeerHealth:
         ends_stall = (
             min(took_ms, now_ms - self._answered_ms) > STALL_MS or self.silent_ticks > STALL_TICKS
         )
-        self.silent_ticks, self.is_awaited = 0, False
+        self.silent_ticks, self.unheard_ticks, self.is_awaited = 0, 0, False
         if max(took_ms, now_ms - self._answered_ms) > PROMPT_MS:
             self._prompt_since_ms = now_ms
         if ends_stall:
@@ -87,9 +88,13 @@ class PeerHealth:
         """The peer's last report, unless it is stale."""
         return self.report if now_ms - self._reported_ms <= age_ms_max else None
 
+    def has_answered(self, within_ms: int, now_ms: int) -> bool:
+        """Whether its last answer has arrived within this time."""
+        return now_ms - self._answered_ms <= within_ms
+
     def is_prompt_for(self, duration_ms: int, now_ms: int) -> bool:
         """Whether it has answered every ping promptly for this long."""
-        is_answering = now_ms - self._answered_ms <= PROMPT_MS
+        is_answering = self.has_answered(PROMPT_MS, now_ms)
         return is_answering and self._prompt_since_ms <= now_ms - duration_ms
 
     @property

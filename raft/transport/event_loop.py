@@ -19,6 +19,7 @@ which takes over the loop. A step that holds the loop for SLOW_STEP_S is logged 
 from __future__ import annotations
 
 import logging
+import math
 import os
 import select
 import sys
@@ -62,6 +63,7 @@ class EventLoop:
         # _is_due. So at least one of the two sees what the other did, without a lock.
         self._is_due = True
         self._is_sleeping = False
+        self._polled_s = math.inf  # when the present iteration began; infinite between two
         # Held while the wakeup fd is written or closed: a closed fd's number may be reused.
         self._wakeup_lock = threading.Lock()
         self._is_closing = self._is_closed = False
@@ -134,6 +136,10 @@ class EventLoop:
         """The native id of the loop's thread; None before the start."""
         return self._thread.native_id
 
+    def _is_late(self, now_s: float) -> bool:
+        """Whether the present iteration has taken long, so that sockets may be waiting to be read."""
+        return now_s - self._polled_s > STEP_S_MAX
+
     def replace_thread_if_blocked(self) -> None:
         """Start a new loop thread if the current one has been blocked too long. Called periodically."""
         with self._blocking_lock:
@@ -179,7 +185,9 @@ class EventLoop:
                 is_last = self._is_closing  # one more, for what came just before the end
                 self._is_sleeping = True
                 is_due = self._is_due or is_last
+                self._polled_s = math.inf
                 events = self._epoll.poll(0 if is_due else timeout_s, EVENTS_MAX)
+                self._polled_s = self.clock.now_s()
                 self._is_sleeping = self._is_due = False
                 self._dispatch(events)
                 timeout_s = self.on_iteration()

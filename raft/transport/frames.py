@@ -178,7 +178,10 @@ _APP_MESSAGE = struct.Struct(">Q")  # the term; the data follows
 # Term, boot, stream, number, admitted index, count of commands. Their lengths and the commands
 # follow.
 _PROPOSAL = struct.Struct(">QQQQQI")
-_PING = struct.Struct(">QQQQH9?")  # all but the padding, which follows
+_PING = struct.Struct(">QQQQH9?")  # the fields before the padding
+_HEARS_LEADER: Final = (
+    b"\x01"  # precedes the padding, and older versions take it for a part of that
+)
 _IS_CHUNK: Final = 1 << 31  # added to such a length
 _legacy_chunk_numbers = attrgetter("term", "digest", "size_bytes", "offset")
 
@@ -315,7 +318,8 @@ def encode_message(cluster_id: str, message: Message) -> bytes:
         sizes = struct.pack(f">{len(commands)}I", *lengths)
         return _build_frame(FrameType.PROPOSAL, ids, numbers + sizes, *commands)
     if isinstance(message, Ping):
-        return _build_frame(FrameType.PING, ids, _PING.pack(*message[2:-1]), message.padding)
+        fields = _PING.pack(*message[2:-2]) + _HEARS_LEADER * message.hears_leader
+        return _build_frame(FrameType.PING, ids, fields, message.padding)
     body = _BODY_BY_CLASS[type(message)]
     return _build_frame(body.frame_type, ids, body.layout.pack(*message[2:]))
 
@@ -420,8 +424,7 @@ class FrameDecoder:
                 data = bytes(frame[_HEADER.size + _APP_MESSAGE.size :])
                 return AppMessage(sender, to, term, data)
             if frame_type == FrameType.PING:
-                padding = bytes(frame[_HEADER.size + _PING.size :])
-                return Ping._make((sender, to, *_PING.unpack_from(frame, _HEADER.size), padding))
+                return _decode_ping(frame, sender, to)
             if frame_type == FrameType.PROPOSAL:
                 return _decode_proposal(frame, sender, to)
         except (struct.error, ValueError) as error:
@@ -435,6 +438,12 @@ class FrameDecoder:
         pairs = zip(("cluster", "sender", "receiver"), found, self._ids, strict=True)
         wrong = [f"{what} {is_}, not {should}" for what, is_, should in pairs if is_ != should]
         return f"a frame of {' and '.join(wrong)}"
+
+
+def _decode_ping(frame: memoryview, sender: MemberId, to: MemberId) -> Ping:
+    fields, rest = _PING.unpack_from(frame, _HEADER.size), bytes(frame[_HEADER.size + _PING.size :])
+    padding = rest.removeprefix(_HEARS_LEADER)
+    return Ping._make((sender, to, *fields, padding, len(padding) < len(rest)))
 
 
 def _decode_proposal(frame: memoryview, sender: MemberId, to: MemberId) -> Proposal:

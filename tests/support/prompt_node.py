@@ -37,7 +37,7 @@ from raft.core.ready import Role
 from raft.node import RaftNode
 from raft.requests.pending import PendingRequest
 from raft.requests.tracker import WritableLeader
-from raft.status import NodeStatus
+from raft.status import Availability, NodeStatus
 from raft.storage.wal import ReplicationLog
 from raft.transport.listener import PeerListener
 from raft.util.clock import REAL_CLOCK, Clock
@@ -206,6 +206,9 @@ class PromptNode(RaftNode):
     def check_leading(self) -> None:
         """It leads."""
 
+    def _availability(self) -> Availability:
+        return Availability.SERVING if self.is_leader else Availability.ELECTING
+
     def status(self) -> NodeStatus:
         role = Role.LEADER if self.is_leader else Role.FOLLOWER
         return NodeStatus(
@@ -295,8 +298,9 @@ def queued_clients(server: TCPServer) -> set[BlockedClient]:
 class RawClient:
     """A client that sends lines and compares the bytes that it receives."""
 
-    def __init__(self, server: TCPServer, protocol: int = 2) -> None:
-        self.sock = connect(server)
+    def __init__(self, server: TCPServer, protocol: int = 2, *, pings: bool = True) -> None:
+        address = server.socket.getsockname()
+        self.sock = connect(server) if pings else socket.create_connection(address, WAIT_TIMEOUT_S)
         self.file = self.sock.makefile("rb")
         if protocol == 3:
             self.send_lines("HELLO 3")

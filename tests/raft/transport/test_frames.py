@@ -99,6 +99,8 @@ MESSAGES: list[Message] = [
     DiskSpaceReport(A, B, 4, DiskSpace.LOW),
     CommitSubscription(A, B, TERM_MAX, True),
     Ping(A, B, TERM_MAX, HIGH, HIGH - 1, HIGH - 2, 2**16 - 1, *(True, False) * 4, True),
+    Ping(A, B, 4, 1, hears_leader=True),
+    Ping(A, B, 4, 1, padding=bytes(9), hears_leader=True),
     Ping(A, B, 4, 1, 2, 3, 5, *(False, True, True) * 3, padding=b"\x00padding"),
 ]
 each_message = pytest.mark.parametrize("message", MESSAGES, ids=lambda m: type(m).__name__)
