@@ -58,7 +58,8 @@ LONGEST = (
 )
 
 # With all their proofs, CI would pass its 30 minutes on a slow machine. So the seed chooses a third of these
-# modules, and ``make exhaustive`` runs the others. The longest come first, which balances the thirds.
+# modules and tests, and ``make exhaustive`` runs the others. Neighbours take about equally long, which balances
+# the thirds. A seeded sample within one of them must not be of a multiple of three: CI would miss most of it.
 ROTATING = (
     "tests/request_paths/test_limits.py",
     "tests/manager/test_manager.py",
@@ -83,6 +84,33 @@ ROTATING = (
     "tests/chaos/test_busy_primary.py",
     "tests/manager/test_point_in_time.py",
     "tests/manager/test_export_import.py",
+    "tests/offered/test_examples.py::test_commands_for_operators_succeed",
+    "tests/offered/test_examples.py::test_commands_for_several_machines_create_a_cluster",
+    "tests/offered/test_examples.py::test_recovery_from_one_disk_and_a_restore_on_three_machines",
+    "tests/chaos/test_early_failover.py::test_run_when_early_failover_is_off_then_it_does_not_pass",
+    "tests/chaos/test_early_failover.py::test_primary_when_silent_and_one_voter_is_older_then_the_others_replace_it_early",
+    "tests/kvstore/state/test_store.py::test_memory_when_a_million_keys_are_held_is_bounded_and_well_estimated",
+    "tests/kvstore/state/test_sessions.py",
+    "tests/kvstore/cluster/test_cluster_time.py",
+    "tests/kvstore/testing/test_cluster.py",
+    "tests/kvstore/data/engine/test_bulk_load.py",
+    "tests/kvstore/state/test_state_db.py",
+    "tests/kvstore/node/test_bootstrap_matrix.py",
+    "tests/kvstore/data/engine/test_blocks.py",
+    "tests/kvstore/cluster/test_local_learner.py",
+    "tests/raft/test_upgrades.py",
+    "tests/kvstore/data/engine/test_block_strings.py",
+    "tests/kvstore/state/test_eviction_hit_rates.py",
+    "tests/kvstore/state/test_dry_run.py",
+    "tests/kvstore/state/test_temporary_files.py",
+    "tests/kvstore/node/test_backup_schedule.py",
+    "tests/raft/storage/test_wal_damage.py",
+    "tests/simulation/test_forwarded_scripts.py",
+    "tests/differential/test_pipelines.py",
+    "tests/kvstore/client/test_processes.py",
+    "tests/kvstore/cluster/test_request_groups.py",
+    "tests/kvstore/cluster/test_replica_reads.py",
+    "tests/chaos/test_top.py",
 )
 
 
@@ -160,7 +188,7 @@ def pytest_report_header() -> str:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     left_out = {*ROTATING} - {*ROTATING[run_seed() % 3 :: 3]}
     for item in items:
-        if item.nodeid.partition("::")[0] in left_out:
+        if {item.nodeid.partition("::")[0], item.nodeid.partition("[")[0]} & left_out:
             item.add_marker(pytest.mark.exhaustive)  # a fast test runs all the same
     ranks = {file: rank for rank, file in enumerate(LONGEST)}
     items.sort(key=lambda item: ranks.get(item.nodeid.partition("::")[0], len(ranks)))

@@ -15,6 +15,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.conftest import ROTATING
 from tests.support.program import ROOT
 from tests.support.sampling import SEED_FILE, SEED_VARIABLE, run_seed, seeded_sample
 
@@ -91,6 +92,11 @@ def test_sample_follows_the_committed_seed_unless_a_variable_has_another(
 
     monkeypatch.setenv(SEED_VARIABLE, "7")
     assert [not each.marks for each in seeded_sample("abcde", every=5)] == [0, 0, 1, 0, 0]
+
+
+def test_rotating_modules_and_tests_exist() -> None:
+    for file, _, test in (name.partition("::") for name in ROTATING):
+        assert f"def {test or 'test_'}" in (ROOT / file).read_text(), file
 
 
 def test_property_test_tries_the_same_examples_in_each_run() -> None:

@@ -16,7 +16,7 @@ from tests.support.sampling import run_seed, seeded_sample
 MAC: Final = str(ROOT / "tests/support/mac")
 FAST: Final = "not (slow or proof or cluster)"
 PACKAGES: Final = ("raft", "kvstore", "manager")
-PARTS: Final = 3  # of the modules of their tests; CI runs one
+PARTS: Final = 7  # of the modules of their tests; CI runs one
 # Their subjects touch neither sockets nor disks. Only one is repeated, by turns, for the newest Python's sake.
 PORTABLE: Final = ("raft/core", "kvstore/commands", "kvstore/data", "kvstore/protocol")
 

@@ -50,7 +50,11 @@ from tests.support.program import copy_program
 from tests.support.sampling import seeded_sample
 
 # Each of the last two takes as long as three others.
-SMOKE = ("kill", "pause", "partition", "transfer", *seeded_sample(("snapshot", "witness"), every=2))
+SMOKE = (
+    "kill",
+    *seeded_sample(("pause", "transfer", "partition"), every=3),
+    *seeded_sample(("snapshot", "witness"), every=2),
+)
 SMOKE_S = 10.0
 # On a slow machine, little happens in a short run.
 BROKEN_S = (2.0, 8.0, 32.0)
@@ -107,22 +111,24 @@ def assert_run_fails(fault: FaultClass, verdict: str = "FAILED", **options: Any)
     return result
 
 
+BROKEN_STORES: Final = (
+    # A write that only the primary has is lost when the primary is cut off, if a client writes
+    # there just then.
+    (FaultClass("cut off", (cut_off_primary,) * 6), None, ("--replication", "async")),
+    # A primary that was replaced, and has not heard of it, answers what it has.
+    (FaultClass("unheard", (transfer_unheard,)), READS_WITHOUT_A_LEASE, ()),
+)
+
+
 @pytest.mark.cluster
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("fault", "mutant", "server_args"),
-    [
-        # A write that only the primary has is lost when the primary is cut off, if a client writes
-        # there just then.
-        (FaultClass("cut off", (cut_off_primary,) * 6), None, ("--replication", "async")),
-        # A primary that was replaced, and has not heard of it, answers what it has.
-        (FaultClass("unheard", (transfer_unheard,)), READS_WITHOUT_A_LEASE, ()),
-    ],
-    ids=lambda value: value.name if isinstance(value, FaultClass) else "",
+    "store", seeded_sample(BROKEN_STORES, every=2), ids=lambda store: store[0].name
 )
 def test_store_that_loses_writes_or_shows_old_ones_does_not_pass(
-    tmp_path: Path, fault: FaultClass, mutant: Mutant | None, server_args: Sequence[str]
+    tmp_path: Path, store: tuple[FaultClass, Mutant | None, Sequence[str]]
 ) -> None:
+    fault, mutant, server_args = store
     copy_program(tmp_path)
     if mutant is not None:
         apply(mutant, tmp_path)

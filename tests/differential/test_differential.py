@@ -18,6 +18,8 @@ from tests.differential.servers import Address, our_server, play, redis_server
 from tests.support.program import ROOT
 from tests.support.sampling import seeded_sample
 
+PARTS = 5  # of a recording; CI runs one
+in_parts = pytest.mark.parametrize("part", seeded_sample(range(PARTS), every=PARTS))
 needs_redis = pytest.mark.skipif(
     not shutil.which("redis-server"), reason="redis-server is not installed: see the recording"
 )
@@ -40,24 +42,27 @@ def show(differences: Iterable[object]) -> str:
 
 
 @pytest.mark.proof
-def test_answers_are_those_that_redis_gave_when_it_was_asked(ours: Address) -> None:
+@in_parts
+def test_answers_are_those_that_redis_gave_when_it_was_asked(ours: Address, part: int) -> None:
     """Tens of thousands of requests, on any machine."""
     count = 0
     differences = []
-    for history, theirs in recorded():
+    for history, theirs in [*recorded()][part::PARTS]:
         count += len(theirs)
         if difference := first_difference(history, play(history, ours), theirs):
             differences.append(difference)
 
     assert not differences, show(differences[:5])
-    assert count > 20_000
+    assert count > 20_000 / PARTS
 
 
 @pytest.mark.slow
-def test_replies_to_newer_commands_are_those_of_redis_8_8(ours: Address) -> None:
+@in_parts
+def test_replies_to_newer_commands_are_those_of_redis_8_8(ours: Address, part: int) -> None:
+    recording = [*zip(newer.RECORDED_SEEDS, newer.recorded(), strict=True)]
     differences = [
         newer.difference(seed, newer.replies(seed, ours), theirs)
-        for seed, theirs in zip(newer.RECORDED_SEEDS, newer.recorded(), strict=True)
+        for seed, theirs in recording[part::PARTS]
     ]
 
     assert not any(differences), show(filter(None, differences))
@@ -86,10 +91,10 @@ def test_replies_to_chosen_requests_are_those_of_redis(ours: Address, redis: Add
 
 @needs_redis
 @pytest.mark.proof
-@pytest.mark.parametrize("first", seeded_sample(range(10_000, 10_505, 101), every=5))
+@pytest.mark.parametrize("first", seeded_sample(range(10_000, 10_510, 30), every=17))
 def test_answers_are_those_of_redis(ours: Address, redis: Address, first: int) -> None:
     """These requests follow from the command table as it is now."""
-    assert_same_replies(random_histories(range(first, first + 101)), ours, redis)
+    assert_same_replies(random_histories(range(first, first + 30)), ours, redis)
 
 
 @needs_redis

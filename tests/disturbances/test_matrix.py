@@ -12,6 +12,7 @@ data. Messages that are published during a disturbance are not checked, because 
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Iterator, Mapping
 from typing import ClassVar
 
@@ -22,7 +23,7 @@ from tests.disturbances.disturbances import DISTURBANCES, Scene, create_keys
 from tests.disturbances.rows import NOT_THROUGH_PROXY, Row
 from tests.support.local_cluster import local_cluster
 from tests.support.proxy import ProxyProcess
-from tests.support.sampling import seeded_sample
+from tests.support.sampling import run_seed, sample
 
 pytestmark = pytest.mark.proof
 
@@ -63,14 +64,16 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     if metafunc.cls is None:
         return
     metafunc.parametrize("row", metafunc.cls.cells())
-    columns = seeded_sample(DISTURBANCES, metafunc.cls.sample_every)
+    # The name counts too, so that one seed spreads the groups over the columns.
+    offset = run_seed() + zlib.crc32(metafunc.cls.__name__.encode())
+    columns = sample(DISTURBANCES, metafunc.cls.sample_every, offset)
     metafunc.parametrize("disturbed", columns, indirect=True, scope="class")
 
 
 class Group:
     members: ClassVar[tuple[type[Row], ...]]
     is_through_proxy: ClassVar = False
-    sample_every: ClassVar = 1  # CI runs one column in so many
+    sample_every: ClassVar = 4  # CI runs one column in so many
 
     @classmethod
     def cells(cls) -> dict[str, tuple[type[Row], str]]:
@@ -99,6 +102,7 @@ class TestSideBySide(Group):
         *(rows.ClientSideCaching, rows.BroadcastCaching, rows.RedirectedCaching),
         *(rows.Follow, rows.RedisReplica, rows.MigrationCopy),
     )
+    sample_every = 1
 
 
 class TestPause(Group):

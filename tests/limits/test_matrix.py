@@ -29,7 +29,7 @@ from tests.limits.columns import (
     memory_limit,
 )
 from tests.limits.differences import as_in_redis, expected, patterns
-from tests.limits.paths import OTHER_PATHS, OverHttp, ThroughProxy
+from tests.limits.paths import OTHER_PATHS, OverHttp
 from tests.limits.redis_verdicts import ask_redis, recorded
 from tests.limits.rows import ATOMIC_ROWS, BLOCKING_ROWS, COMMAND_ROWS, JOB_ROWS, ROWS, Row
 from tests.limits.servers import Store, normalized, running_redis, running_store
@@ -197,10 +197,10 @@ def test_worker_can_put_back_its_job_on_each_path(
 
 
 def paths_and_columns() -> Iterator[object]:
-    """CI runs a third of the columns through the proxy."""
+    """CI runs a third of the columns on each path, and so each column on three paths."""
     for number, (name, (path, _)) in enumerate(OTHER_PATHS.items()):
         for at, column in enumerate(LIMITS, run_seed() + number):
-            is_left_out = path is ThroughProxy and at % 3
+            is_left_out = at % 3
             if (path, column) != (OverHttp, MAX_CLIENTS):  # each request is a new client there
                 yield pytest.param(
                     name, column, marks=pytest.mark.exhaustive if is_left_out else ()

@@ -8,13 +8,12 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
-from typing import cast
 
 import pytest
 
 from tests.mutants.runner import ForkRunner, Verdict, apply, copy_tree, judge
 from tests.mutants.table import MUTANTS, Mutant
-from tests.support.sampling import seeded_sample
+from tests.support.sampling import seeded_sample, selected_values
 
 pytestmark = pytest.mark.proof
 
@@ -35,17 +34,13 @@ def verdicts(
     request: pytest.FixtureRequest, unmutated: Path, programs: ForkRunner
 ) -> Iterator[Mapping[str, Future[list[Verdict]]]]:
     """The verdicts on the mutants that this run of pytest asks for; two are judged at a time."""
-    chosen = [
-        cast("Mutant", item.callspec.params["mutant"])
-        for item in cast("list[pytest.Function]", request.session.items)
-        if item.originalname == test_mutant_is_caught_by_each_of_its_tests.__name__
-    ]
+    chosen = [mutant for mutant in selected_values(request, "mutant") if mutant in MUTANTS]
     with ThreadPoolExecutor(2) as pool:
         yield {mutant.name: pool.submit(judge, mutant, unmutated, programs) for mutant in chosen}
         pool.shutdown(cancel_futures=True)
 
 
-@pytest.mark.parametrize("mutant", seeded_sample(MUTANTS, every=10), ids=lambda mutant: mutant.name)
+@pytest.mark.parametrize("mutant", seeded_sample(MUTANTS, every=25), ids=lambda mutant: mutant.name)
 def test_mutant_is_caught_by_each_of_its_tests(
     mutant: Mutant, verdicts: Mapping[str, Future[list[Verdict]]]
 ) -> None:

@@ -72,7 +72,7 @@ GROUPS: Final = {
 START: Final = "python cluster_manager.py --action start"
 STATUS: Final = "python cluster_manager.py --action status --wait"
 # For groups of old releases' shell commands, each of which starts its own cluster. CI runs one part.
-PARTS: Final = 3
+PARTS: Final = 5
 in_parts = pytest.mark.parametrize("part", seeded_sample(range(PARTS), every=PARTS))
 
 
@@ -139,10 +139,15 @@ PRINTS: Final = {
     r'r.get\("greeting"\)': r"hello (59|60)\n",
     r"--demo failover": r"kill -9 of node\d, the primary",
 }
+_OLDEST, *_BETWEEN, _NEWEST = RELEASED
+READMES: Final = (
+    *seeded_sample((_OLDEST, _NEWEST), every=2),
+    *(pytest.param(version, marks=pytest.mark.exhaustive) for version in _BETWEEN),
+)
 
 
 @pytest.mark.cluster
-@pytest.mark.parametrize("version", sample(reversed(RELEASED), every=len(RELEASED) - 1))
+@pytest.mark.parametrize("version", READMES)
 def test_readme_and_quickstart_do_what_they_said(terminal: Terminal, version: str) -> None:
     functions, counted = "", None
     versions: dict[str, str] = {}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable
-from typing import Final
+from typing import Any, Final
 
 import pytest
 
@@ -28,6 +28,19 @@ def seeded_sample(cases: Iterable[object], every: int) -> list[object]:
     Each case has to be deterministic, or known to be stable: any new seed may bring it into CI.
     """
     return sample(cases, every, run_seed())
+
+
+def selected_values(request: pytest.FixtureRequest, parameter: str) -> list[Any]:
+    """The values of a parameter in those tests of the requesting module that this run has selected.
+
+    A fixture that works for all of them at once can then leave out what the sample does.
+    """
+    calls = (
+        getattr(item, "callspec", None)
+        for item in request.session.items
+        if item.path == request.path
+    )
+    return [call.params[parameter] for call in calls if call and parameter in call.params]
 
 
 def run_seed() -> int:

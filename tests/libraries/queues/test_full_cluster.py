@@ -28,6 +28,7 @@ from tests.limits.servers import Server, running_redis, running_store
 from tests.support.cluster import eventually
 from tests.support.local_cluster import Client
 from tests.support.program import ROOT
+from tests.support.sampling import run_seed
 
 KINDS: Final = ("succeeds", "retries", "delayed", "enqueues")
 LIMITS: Final = ("memory", "cache", "disk")
@@ -56,14 +57,14 @@ class Cell(NamedTuple):
 
 
 CELLS: Final = [*map(Cell._make, itertools.product(FOR_FULL_SERVERS, KINDS, LIMITS, WORKERS))]
-IN_CI: Final = (
+IN_CI: Final = (  # by turns
     Cell("Dramatiq", "retries", "cache", "starts"),
     Cell("Celery", "retries", "disk", "starts"),
 )
 
 
 def marks_of(cell: Cell) -> list[pytest.MarkDecorator]:
-    return [] if cell in IN_CI else [pytest.mark.exhaustive]
+    return [] if cell == IN_CI[run_seed() % len(IN_CI)] else [pytest.mark.exhaustive]
 
 
 def documented_losses() -> dict[tuple[str, str], str]:

@@ -15,7 +15,9 @@ from kvstore.progress_reports import silent
 from kvstore.settings.address import Address
 from tests.libraries.queues.projects import LATE, LIBRARIES, Project
 from tests.support.cluster import Cluster, eventually
+from tests.support.sampling import seeded_sample, selected_values
 
+SAMPLE_EVERY = 4  # CI runs one library in so many
 KILLS = 4
 TASKS = 40  # for each library, at each kill
 GIVE_UP_S = 60.0
@@ -41,7 +43,9 @@ def project(
     return Project(request.param, programs, tmp_path, for_workers, for_producers)
 
 
-@pytest.mark.parametrize("project", LIBRARIES.values(), ids=LIBRARIES, indirect=True)
+@pytest.mark.parametrize(
+    "project", seeded_sample(LIBRARIES.values(), SAMPLE_EVERY), ids=LIBRARIES, indirect=True
+)
 def test_library_does_what_its_documentation_shows(project: Project) -> None:
     """The program says what it expects, and ends with an error if that is not so."""
     with project.work():
@@ -105,9 +109,12 @@ class Outcome:
 
 @pytest.fixture(scope="module")
 def outcomes(
-    programs: Path, tmp_path_factory: pytest.TempPathFactory, cluster: Cluster
+    request: pytest.FixtureRequest,
+    programs: Path,
+    tmp_path_factory: pytest.TempPathFactory,
+    cluster: Cluster,
 ) -> dict[str, Outcome]:
-    """All projects work at the same time, at nodes that live, while primaries are killed."""
+    """The selected projects work at the same time, at nodes that live, while primaries are killed."""
     victim = cluster.primary()
     cluster.ask(victim, "FLUSHALL")
     nodes = [cluster.address(node_id) for node_id in cluster.others(victim)]
@@ -116,7 +123,7 @@ def outcomes(
         runs = {
             name: Run(Project(library, programs, tmp_path_factory.mktemp(name), *nodes), until)
             for name, library in LIBRARIES.items()
-            if not library.missing()
+            if name in selected_values(request, "name") and not library.missing()
         }
         in_time = list(runs.values())
 
@@ -147,7 +154,7 @@ def outcomes(
         }
 
 
-@pytest.mark.parametrize("name", LIBRARIES)
+@pytest.mark.parametrize("name", seeded_sample(LIBRARIES, SAMPLE_EVERY))
 def test_no_task_is_lost_or_done_twice_when_primaries_die(
     name: str, outcomes: dict[str, Outcome]
 ) -> None:

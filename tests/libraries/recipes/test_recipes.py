@@ -28,6 +28,7 @@ from tests.libraries.queues.projects import Process
 from tests.libraries.recipes.servers import secure_server
 from tests.offered.examples import released_recipes
 from tests.support.program import run_program
+from tests.support.sampling import run_seed
 
 ROOT = Path(__file__).parents[3]
 PROGRAMS = Path(__file__).with_name("programs")
@@ -89,7 +90,8 @@ RECIPES = {
     "lock": Recipe("accounts.py", "use_lock"),
     "fastapi": Recipe("web.py", "use_fastapi", ["--uds=http.sock"]),
 }
-# Which recipes run together, and whether with TLS and users. The first two runs have each one once.
+# Which recipes run together, and whether with TLS and users. The first two runs have each one once,
+# and CI runs one of them.
 _SECURED = {"secure", "django-sessions", "rq-pool", "celery-5.7", "tools-of-celery"}
 RUNS = {
     "as-written": (RECIPES.keys() - _SECURED, False),
@@ -99,7 +101,7 @@ RUNS = {
     "of-0.7": (RECIPES.keys() - {"secure", "django-sessions", "tools-of-celery"}, False),
 }
 CASES = [
-    pytest.param(run, name, marks=[pytest.mark.exhaustive] if index > 1 else [])
+    pytest.param(run, name, marks=[pytest.mark.exhaustive] if index != run_seed() % 2 else [])
     for index, (run, (names, _)) in enumerate(RUNS.items())
     for name in sorted(names)
 ]
