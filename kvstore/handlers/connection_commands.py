@@ -131,8 +131,8 @@ def hello(client: Client, argv: Argv) -> Reply:
 def _hello_role(client: Client) -> bytes:
     if client.service.settings.witness:
         return b"sentinel"  # as in ROLE: it has no data to be a master or a replica of
-    status = advertised_status(client.service, is_proxied=client.is_proxied)
-    return b"master" if is_serving_primary(status) else b"replica"
+    is_master = client.is_proxied or is_serving_primary(advertised_status(client.service))
+    return b"master" if is_master else b"replica"
 
 
 # ---- CLIENT --------------------------------------------------------------------------------------

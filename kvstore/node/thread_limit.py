@@ -1,8 +1,8 @@
 """The limit on threads and processes that a container, systemd or ``ulimit -u`` sets.
 
 Each connection takes a thread. Clients may not take the last ones, which the node needs for health
-checks, peers, saves and scripts. The count is read for each new connection, because other processes
-can share the limit.
+checks, peers, saves and scripts. Other processes can share the limit, so near it the count is read
+for each new connection.
 
 Used by the threads that accept connections, and by the event loop in their place.
 """
@@ -22,6 +22,7 @@ from raft.util.clock import REAL_CLOCK, Clock
 
 RESERVE_MAX: Final = 128
 RESERVE_SHARE: Final = 1 / 4  # of a small limit
+AMPLE_TASKS: Final = 1024  # with so many left, a count stays valid until the limits are read again
 REFRESH_S: Final = 1.0  # a limit can change while the node runs
 
 
@@ -44,6 +45,7 @@ class TaskLimit:
         # Each limit, with the file that counts against it. None stands for this process's own threads.
         self._limits: list[tuple[int, Path | None]] = []
         self._read_s = -math.inf
+        self._foreign_counts: dict[Path, int] = {}  # by such a file: the tasks of other processes
 
     def lowest(self) -> int | None:
         """The lowest limit; None if there is none."""
@@ -52,9 +54,7 @@ class TaskLimit:
     def allows_thread(self, reserve_share: float = 1.0, count: int = 1) -> bool:
         """Whether ``count`` more threads leave this share of the reserve free."""
         for limit, counter in self._current_limits():
-            used = (
-                threading.active_count() if counter is None else cgroups.read_cgroup_number(counter)
-            )
+            used = self._used_tasks(counter, limit - count)
             if (
                 used is not None
                 and limit - used - count + 1 <= reserved_tasks(limit) * reserve_share
@@ -62,9 +62,21 @@ class TaskLimit:
                 return False
         return True
 
+    def _used_tasks(self, counter: Path | None, limit: int) -> int | None:
+        """The tasks that count against a limit: an estimate, if that is far below ``limit``."""
+        own = threading.active_count()
+        if counter is None:
+            return own
+        foreign = self._foreign_counts.get(counter)
+        if foreign is not None and own + foreign + AMPLE_TASKS <= limit:
+            return own + foreign
+        if (used := cgroups.read_cgroup_number(counter)) is not None:
+            self._foreign_counts[counter] = used - own
+        return used
+
     def _current_limits(self) -> list[tuple[int, Path | None]]:
         if self._clock.now_s() >= self._read_s + REFRESH_S:
-            self._limits = self._read_limits()
+            self._limits, self._foreign_counts = self._read_limits(), {}
             self._read_s = self._clock.now_s()
         return self._limits
 

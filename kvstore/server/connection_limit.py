@@ -61,7 +61,7 @@ class ConnectionSlot:
 
     def __init__(self, sock: socket.socket) -> None:
         self.client: Client | None = None  # None until the client is identified
-        self._sock = sock
+        self.sock = sock  # the accepted one, or from ``start_tls`` on its wrapper
         self._is_disconnected = False
 
     @property
@@ -71,8 +71,8 @@ class ConnectionSlot:
 
     def start_tls(self, context: ssl.SSLContext) -> TlsSocket:
         """Wrap the socket in TLS. The caller then runs the handshake. Raises OSError."""
-        self._sock = encrypted = TlsSocket(self._sock, context)
-        # ``disconnect`` sets the flag and then reads _sock, so one of the two shuts this socket
+        self.sock = encrypted = TlsSocket(self.sock, context)
+        # ``disconnect`` sets the flag and then reads sock, so one of the two shuts this socket
         # down.
         if self._is_disconnected:
             shutdown_socket(encrypted)
@@ -87,11 +87,11 @@ class ConnectionSlot:
         self._is_disconnected = True
         if self.client is not None:
             self.client.socket.is_closed_on_purpose = True
-        shutdown_socket(self._sock)
+        shutdown_socket(self.sock)
 
     def close(self) -> None:
         """Close the current socket, which with TLS is not the one that was accepted."""
-        self._sock.close()
+        self.sock.close()
 
 
 class LimitedTCPServer(socketserver.ThreadingTCPServer):

@@ -32,6 +32,7 @@ IDLE, LISTENING, BATCHED, BACKLOGGED, RETURNED, AWAKE, CLOSED = ConnectionState
 TRANSITIONS: Final[Mapping[str, Mapping[ConnectionState, ConnectionState]]] = {
     "sleep": {AWAKE: IDLE},
     "listen": {AWAKE: LISTENING},
+    "open_with_requests": {AWAKE: BATCHED},  # they came with the end of a TLS handshake
     "begin_batch": {IDLE: BATCHED},
     "end_batch": {BATCHED: IDLE, BACKLOGGED: AWAKE},
     "return": {BATCHED: RETURNED, BACKLOGGED: RETURNED},

@@ -13,6 +13,7 @@ from typing import Final
 from kvstore.handlers.discovery_commands import SwitchMasterNotifier
 from kvstore.server.connection import Connection
 from kvstore.server.connection_states import ConnectionState
+from kvstore.server.tls_handshakes import TlsHandshakes
 from kvstore.service.health_report import check_health
 from kvstore.service.service import Service
 from raft.status import NodeStatus
@@ -31,11 +32,13 @@ class ServerCron:
         connections: Callable[[], Iterable[Connection]],
         close_clients: Callable[[], None],
         stop_idle_threads: Callable[[], None],
+        handshakes: TlsHandshakes,
     ) -> None:
         self._service = service
         self._connections = connections
         self._close_clients = close_clients
         self._stop_idle_threads = stop_idle_threads
+        self._handshakes = handshakes
         self._switch_notifier = SwitchMasterNotifier(service)
         self._was_halted = False  # at the last tick
         self._idle_checked_s = 0.0  # when idle clients were last checked
@@ -81,6 +84,7 @@ class ServerCron:
         if now_s < self._idle_checked_s + IDLE_CHECK_INTERVAL_S:
             return
         self._idle_checked_s = now_s
+        self._handshakes.disconnect_overdue(now_s)
         for connection in self._connections():
             idle_s = now_s - connection.client.last_request.at_s
             connection.disconnect_if_stalled(now_s)

@@ -21,6 +21,7 @@ from kvstore.node.client_pacers import ClientPacers
 from kvstore.protocol.would_block import CatchUpNeededError
 from kvstore.server.batch import Batch
 from kvstore.server.connection import RECEIVE_BYTES, Connection
+from kvstore.server.tls_handshakes import TlsHandshakes
 from kvstore.service.proposals import CATCH_UP_TIMEOUT_S
 from kvstore.service.service import Service
 from raft.core.errors import RaftError
@@ -36,6 +37,7 @@ class ClientReader:
         self._service = service
         self._loop = service.node.loop
         self.pacers = ClientPacers(self._loop)
+        self.handshakes = TlsHandshakes(service)
         self._feeds = service.feeds
         self._receiver = SocketReader(RECEIVE_BYTES)
         self._batch = Batch(service)
@@ -84,8 +86,11 @@ class ClientReader:
         batch_s = self._batch.start()
         acks_s = self._pop_acks.before_sleep(can_share_commit=self._batch.has_proposed)
 
+        # Go on with new connections. Follows the batch: established ones are served first.
+        tls_s = self.handshakes.before_sleep()
+
         # Wake the clients' threads. Comes last, because they compete with this one for the GIL.
-        return earliest_timeout(next_s, flush_s, batch_s, acks_s, self.pacers.before_sleep())
+        return earliest_timeout(next_s, flush_s, batch_s, acks_s, tls_s, self.pacers.before_sleep())
 
     def _on_readable(self, connection: Connection) -> None:
         try:

@@ -103,8 +103,8 @@ class ReservedSlot(ConnectionSlot):
     def await_client(self) -> bool:
         """Wait for the first bytes, or for those after the TLS handshake. Refuses a silent client."""
         self._is_in_handshake = False
-        has_sent = isinstance(self._sock, TlsSocket) and self._sock.has_buffered
-        if not (has_sent or wait_readable(self._sock, SILENCE_S) or self.try_promote()):
+        has_sent = isinstance(self.sock, TlsSocket) and self.sock.has_buffered
+        if not (has_sent or wait_readable(self.sock, SILENCE_S) or self.try_promote()):
             self.refuse()
         return not self.is_refused
 
@@ -128,7 +128,7 @@ class ReservedSlot(ConnectionSlot):
             self._service.statistics.record_refusal()
             if not (self._is_answering or self._is_in_handshake):
                 with suppress(OSError):
-                    send_nonblocking(self._sock, f"-ERR {TOO_MANY_CLIENTS}\r\n".encode())
+                    send_nonblocking(self.sock, f"-ERR {TOO_MANY_CLIENTS}\r\n".encode())
 
 
 def next_to_evict(slots: Mapping[object, ReservedSlot]) -> object:
@@ -158,6 +158,10 @@ class ReservedConnection(Connection):
         super().__init__(sock, address, service, reader, thread, on_closed)
         self._slot = slot
 
+    @property
+    def _may_run_on_loop(self) -> bool:
+        return self._slot.is_promoted
+
     def read(
         self,
         receiver: SocketReader,
@@ -165,7 +169,7 @@ class ReservedConnection(Connection):
         run_local: Callable[[Connection], bool],
     ) -> bool:
         """Like ``Connection.read``, but the event loop leaves all commands to the client thread."""
-        if self._slot.is_promoted:
+        if self._may_run_on_loop:
             return super().read(receiver, add_to_batch, run_local)
 
         def keep(_: Connection, commands: Sequence[list[bytes]]) -> bool:

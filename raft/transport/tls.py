@@ -59,28 +59,46 @@ class TlsSocket(socket.socket):
         """Do the TLS handshake. Raises OSError, including its subclass ssl.SSLError."""
         deadline = RealDeadline(timeout_s)
         before_s = self.gettimeout()
-        while True:
-            try:
-                self._engine.do_handshake()
-                done = True
-            except ssl.SSLWantReadError:
-                done = False
-            except ssl.SSLError:
-                super().sendall(self._outgoing.read())  # which tells the other side why
-                raise
-            super().sendall(self._outgoing.read())
-            if done:
-                break
+        while not self._step_handshake(0):
             self.settimeout(max(0.001, deadline.left_s))
-            data = super().recv(_RECORD_BYTES)
-            if not data:
-                raise ConnectionResetError("the connection was closed in the TLS handshake")
-            self._incoming.write(data)
+            self._receive_handshake(0)
         self.settimeout(before_s)
+
+    def _continue_handshake(self) -> bool:
+        """Do as much of the handshake as is possible without waiting. True if it is complete.
+
+        Raises like ``handshake``, and BlockingIOError if only that can go on.
+        """
+        self._receive_handshake(socket.MSG_DONTWAIT)
+        return self._step_handshake(DONT_WAIT)
+
+    def _receive_handshake(self, flags: int) -> None:
+        data = super().recv(_RECORD_BYTES, flags)
+        if not data:
+            raise ConnectionResetError("the connection was closed in the TLS handshake")
+        self._incoming.write(data)
+
+    def _step_handshake(self, flags: int) -> bool:
+        """Process what was received, and send the answer. True if the handshake is complete."""
+        is_complete = False
+        try:
+            with suppress(ssl.SSLWantReadError):
+                self._engine.do_handshake()
+                is_complete = True
+        except ssl.SSLError:
+            self._rest += self._outgoing.read()  # which tells the other side why
+            with suppress(OSError):
+                self._flush(flags)
+            raise
+        self._rest += self._outgoing.read()
+        self._flush(flags)
+        if not is_complete:
+            return False
         # A resumed session skips the check of the certificate, and yields a ticket for the next one.
         shown = self._engine.getpeercert() if self._engine.session_reused else None
         if shown and _expiry_s(shown) < time.time():
             raise ssl.SSLCertVerificationError("the certificate of a resumed session has expired")
+        return True
 
     @property
     def has_certificate(self) -> bool:
@@ -254,6 +272,10 @@ class Certificates:
         if mode is None:
             return self._context((ssl.PROTOCOL_TLS_SERVER, ssl.CERT_REQUIRED, False))
         return self._context((ssl.PROTOCOL_TLS_SERVER, mode, True))
+
+    def _loaded_server_context(self, mode: ssl.VerifyMode) -> ssl.SSLContext:
+        """Like ``server_context``, but reads no file: it is as new as the last call of ``alarm``."""
+        return self._contexts[ssl.PROTOCOL_TLS_SERVER, mode, True]
 
     def client_context(self) -> ssl.SSLContext:
         """The context for dialling other nodes."""

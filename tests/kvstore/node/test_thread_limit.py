@@ -78,6 +78,20 @@ def test_limit_that_is_raised_later_applies(tmp_path: Path, clock: SteppedClock)
     assert limit.lowest() == 1024
 
 
+@pytest.mark.parametrize(("used", "is_read_again"), [(100, False), (3500, True)])
+def test_count_is_read_for_each_thread_only_near_the_limit(
+    tmp_path: Path, clock: SteppedClock, used: int, is_read_again: bool
+) -> None:
+    limit = limit_in(tmp_path, {"pids.max": 4096, "pids.current": used}, clock=clock)
+    assert limit.allows_thread()
+
+    (tmp_path / "pids.current").write_text("4000")
+
+    assert limit.allows_thread() != is_read_again
+    clock.advance(thread_limit.REFRESH_S)
+    assert not limit.allows_thread()
+
+
 @pytest.mark.skipif(sys.platform != "linux", reason="elsewhere it counts no threads")
 @pytest.mark.parametrize(("uid", "allows"), [(1000, False), (0, True)])
 def test_ulimit_counts_the_threads_of_this_process(

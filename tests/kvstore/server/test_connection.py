@@ -83,6 +83,7 @@ def test_client_when_the_node_stops_during_its_handshake_then_is_sent_away(
         monkeypatch.setattr(server.service, "certificates", Mock())
         monkeypatch.setattr(server, "_negotiate_tls", shake_hands)
         with connect(server) as client:
+            client.sendall(b"\n")  # no TLS, so the client's thread takes over
             assert begun.wait(WAIT_TIMEOUT_S)
             server.shutdown()
             server.close_clients()
