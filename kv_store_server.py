@@ -443,8 +443,10 @@ class Server:
 
     def _stop(self) -> None:
         log.info("stopping")
-        self._clients.service.is_stopping = True
-        self._clients.service.feeds.changes.send_final_progress()
+        service = self._clients.service
+        service.is_stopping = True
+        service.stopping_nodes.announce()
+        service.feeds.changes.send_final_progress()
         if self._http is not None:
             self._http.shutdown()
         self._health_checks.stop()
@@ -452,11 +454,13 @@ class Server:
         with suppress(RaftError):
             # Clients then wait briefly, instead of for an election.
             self._node.transfer_leadership(None)
+        if self._clients.move_clients():
+            service.feeds.changes.send_final_progress()
         self._clients.shutdown()
         self._clients.server_close()
         self._clients.close_clients()
         self._clients.await_clients()
-        self._clients.service.pop_acks.drain()
+        service.pop_acks.drain()
         self._close()
 
     def _close(self) -> None:

@@ -52,12 +52,12 @@ class UnixSocketListener(socketserver.UnixStreamServer):
         self._port.process_request(request, client_address)
 
     def remove_file(self) -> None:
-        """Remove the socket file, unless another process has replaced it. The socket must be open.
+        """Remove the socket file, unless another process has replaced it, or the socket is closed.
 
         A later file can reuse an inode number, but not while the old file is open.
         """
         with suppress(OSError):
-            if os.path.samestat(self._path.lstat(), self._file):
+            if self.socket.fileno() >= 0 and os.path.samestat(self._path.lstat(), self._file):
                 self._path.unlink()
 
     def server_close(self) -> None:

@@ -1,0 +1,43 @@
+"""``StoppingNodes``: which nodes are about to stop, so that none sends its clients to those.
+
+Each says so in an app message. If that is lost, another node only takes longer to stop.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from kvstore.state.entry_payload import encode_payload
+from kvstore.version import STOPPING_LEVEL
+from raft.core.membership import MemberId
+from raft.node import RaftNode
+
+STOPPING_MESSAGE: Final = b"STOPPING"  # the app message's type
+
+
+class StoppingNodes:
+    """The processes that have announced their stop. Any thread."""
+
+    def __init__(self, node: RaftNode) -> None:
+        self._node = node
+        self._boot_ids: dict[MemberId, str] = {}
+
+    def announce(self) -> None:
+        """Tell the other nodes that this one stops."""
+        node = self._node
+        args = STOPPING_MESSAGE, node.identity.member_id.encode(), node.boot_id.encode()
+        node.peers.broadcast(encode_payload(0, args), level=STOPPING_LEVEL)
+
+    def on_message(self, member_id: bytes, boot_id: bytes) -> None:
+        self._boot_ids[member_id.decode()] = boot_id.decode()
+
+    def can_others_serve(self) -> bool:
+        """Whether a majority of the voters goes on running without this node."""
+        node = self._node
+        membership = node.membership
+        return membership.has_quorum(
+            each
+            for each in membership.voters
+            if each != node.identity.member_id
+            and node.peers.is_alive(each, except_boot_id=self._boot_ids.get(each, ""))
+        )
