@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import ExitStack
+from dataclasses import replace
 
 import pytest
 
@@ -99,3 +100,10 @@ def test_secondary_when_its_primary_is_frozen_then_is_electing_and_serves_again(
         cluster.freeze(primary)
         await_state(wire, "ELECTING")
         await_state(wire, "SERVING")
+
+
+def test_witness_is_unavailable_and_does_not_redirect_a_probe(server, monkeypatch):
+    monkeypatch.setattr(server.service, "settings", replace(server.service.settings, witness=True))
+
+    with client_of(server) as client:
+        assert client.execute_command(*PROBE.split()) == ["UNAVAILABLE"]
