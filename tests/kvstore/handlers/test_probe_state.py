@@ -11,7 +11,7 @@ import pytest
 from kvstore.server.client_threads import ClientThread
 from kvstore.testing import Cluster
 from kvstore.version import PROGRAM
-from raft.status import Availability
+from raft.status import Availability, availability
 from tests.kvstore.server.test_resume import Wire
 from tests.raft.support.waits import eventually
 from tests.support.prompt_node import PromptNode, RawClient, agree_on, client_of, serving
@@ -102,8 +102,34 @@ def test_secondary_when_its_primary_is_frozen_then_is_electing_and_serves_again(
         await_state(wire, "SERVING")
 
 
-def test_witness_is_unavailable_and_does_not_redirect_a_probe(server, monkeypatch):
+def test_witness_does_not_redirect_a_probe(server, monkeypatch):
     monkeypatch.setattr(server.service, "settings", replace(server.service.settings, witness=True))
 
     with client_of(server) as client:
         assert client.execute_command(*PROBE.split()) == ["UNAVAILABLE"]
+
+
+@pytest.mark.parametrize(
+    ("part", "name", "value"),
+    [
+        ("core", "is_witness", True),
+        ("applier", "halt_reason", "halted"),
+        ("hash_check", "halt_reason", "halted"),
+        ("disk_health", "is_stuck", True),
+        ("snapshotter", "is_installing", True),
+        ("tracker", "is_refusing", True),
+    ],
+)
+def test_raft_node_when_it_refuses_requests_then_is_unavailable(
+    server, node, monkeypatch, part, name, value
+):
+    driver = node.driver
+    driver.core.leader_id = "another"
+    monkeypatch.setattr(type(driver), "has_caught_up_once", False)
+    assert availability(driver) is Availability.UNAVAILABLE
+    monkeypatch.setattr(type(driver), "has_caught_up_once", True)
+    assert availability(driver) is Availability.SERVING
+
+    monkeypatch.setattr(type(getattr(driver, part)), name, property(lambda _: value), raising=False)
+
+    assert availability(driver) is Availability.UNAVAILABLE
