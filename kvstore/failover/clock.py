@@ -11,6 +11,10 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
+TIMER_ERROR_S: Final = 0.002  # by which a timeout may end early
+_LATE_FACTOR: Final = 1.25
+_OWN_WORK_S: Final = 0.1
+
 now_s: Final[Callable[[], float]] = (
     partial(time.clock_gettime, time.CLOCK_MONOTONIC)
     if hasattr(time, "clock_gettime")  # Windows has none
@@ -20,3 +24,13 @@ now_s: Final[Callable[[], float]] = (
 
 def now_ns() -> int:
     return int(now_s() * 1e9)
+
+
+def longest_wait_s(timeout_s: float) -> float:
+    """How long a wait with this timeout may take in a process that gets to run."""
+    return timeout_s * _LATE_FACTOR + _OWN_WORK_S
+
+
+def ran_late(began_s: float, timeout_s: float) -> bool:
+    """Whether a wait has ended so late that this process can't have run all the time."""
+    return now_s() - began_s > longest_wait_s(timeout_s)

@@ -97,6 +97,9 @@ def pack(*arguments: bytes) -> bytes:
     return b"*%d\r\n%b" % (len(arguments), b"".join(bulks))
 
 
+READ: Final = pack(b"EXISTS", b"")  # any node that can serve answers it
+
+
 def unpack(request: bytes) -> list[bytes]:
     """The arguments of one packed request."""
     return parse_request(request, 0)[0]

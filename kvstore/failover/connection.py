@@ -3,11 +3,12 @@
 Rule 1: only this class sends a write again, and only with ONCE RESUME.
 Rule 2: no request goes to a node before its cluster's id is checked.
 Rule 3: one node's refusal is not final: it may lag, or only its certificate be wrong.
+Rule 4: a connection that breaks says nothing about its node, so it tries the same one again.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
 from kvstore.failover.clock import now_s
@@ -18,23 +19,30 @@ from kvstore.failover.errors import (
     DeadConnectionError,
     GaveUpError,
     LinkError,
-    NodeUnavailableError,
     NotServingError,
     RefusedError,
     ReplyError,
+    SilenceError,
+    VerdictError,
     is_expired_batch,
     is_interrupted_batch,
 )
+from kvstore.failover.handshakes import Turn, Waiter
 from kvstore.failover.link import Link
 from kvstore.failover.nodes import cluster_id_of
 from kvstore.failover.outage import Deadline, Outage
 from kvstore.failover.session import FAILWATCH, HELLO
+from kvstore.failover.silence import Silence
 
 _ID: Final = pack(b"ONCE", b"ID")
+_QUEUE_CHECK_S: Final = 1.0  # how often a connection that waits for its turn may give up
+_ANSWER_POLL_S: Final = 0.005
 
 
 class FailoverConnection(Link):
     """A connection to whichever node of a cluster works."""
+
+    _turn: Turn | None = None  # during the handshake
 
     def _check_batch_goes_on(self, error_reply: str) -> None:
         """Raise a LinkError if the node ends the batch, and the connection, with this error reply."""
@@ -48,20 +56,28 @@ class FailoverConnection(Link):
 
     def _begin_outage(self) -> Outage:
         """The current outage, or else a new one."""
-        outage = self._outage = self._outage or Outage(len(self._cluster.nodes))
+        outage = self._outage = self._outage or Outage(self._cluster)
         return outage
 
     def _add_failure(self, failure: LinkError) -> None:
-        outage = self._begin_outage()
-        # One dead connection says nothing about its node, but two say something about the way there.
-        if outage.dead_connections or not isinstance(failure, DeadConnectionError):
-            self._mark_failed(failure)
-        outage.add(failure)
+        """Count a failure for this connection's search, and tell the detector what was seen."""
+        outage, detector = self._begin_outage(), self._node.detector
+        is_refusal = self._turn is not None and not isinstance(
+            failure, SilenceError | DeadConnectionError | VerdictError
+        )
+        outage.add(self._node, failure, is_refusal=is_refusal)
+        if isinstance(failure, SilenceError):
+            detector.on_timeout(self._io_prober(), self._heard_s)
+        elif is_refusal and not isinstance(failure, ReplyError):  # which is about this connection
+            self._on_refusal(failure)
+        elif isinstance(failure, NotServingError):  # perhaps only its primary has changed
+            outage.question = Silence(
+                now_s(), self._options.silence_s, needs_majority=True, is_urgent=True
+            )
+            detector.ask(self._io_prober(), outage.question)
 
-    def _mark_failed(self, failure: LinkError) -> None:
-        self._node.failed_s = now_s()
-        if isinstance(failure, NodeUnavailableError):
-            self._node.drop_connections()
+    def _on_refusal(self, failure: LinkError) -> None:
+        self._node.detector.on_refusal()
 
     async def _find_node(
         self, deadline: Deadline, check_open: Callable[[], None] = lambda: None
@@ -85,11 +101,45 @@ class FailoverConnection(Link):
             if self._cluster.has_sessions:  # a node may accept connections and fail each request
                 self._check_gives_up(outage)
             await self._io_sleep(self._begin_wait(deadline.limit(outage.pause_s)))
+            for node in self._cluster.nodes:
+                if node.detector.is_silent:  # the search leaves it out until it is heard
+                    node.detector.ask(self._io_prober())
+        try:
+            await self._await_turn(outage, deadline)
+            await self._await_answer(outage, deadline)
+            node = self._node = self._cluster.best_node(outage.rounds)
+            self._epoch = node.epoch
+            outage.cluster_ids.pop(node, None)
+            return await self._try(outage, self._connect_and_restore(outage, deadline))
+        finally:
+            self._end_turn()
+
+    async def _await_turn(self, outage: Outage, deadline: Deadline) -> None:
+        handshakes = self._cluster.handshakes
+        turn = self._turn = Turn()
+        handshakes.join(turn)
+        if turn.began_s is None:
+            waiter = self._io_new_waiter()
+            turn.wake = waiter.wake
+            while turn.began_s is None:
+                await waiter.wait(self._begin_wait(deadline.limit(_QUEUE_CHECK_S)))
+                if turn.began_s is None:
+                    deadline.check()
+                    self._check_gives_up(outage)
+                    handshakes.end_overdue()
         deadline.check()
-        node = self._node = self._cluster.best_node()
-        self._epoch = node.epoch
-        outage.cluster_ids.pop(node, None)
-        return await self._try(outage, self._connect_and_restore(outage, deadline))
+
+    def _end_turn(self) -> None:
+        turn, self._turn = self._turn, None
+        if turn is not None:
+            self._cluster.handshakes.leave(turn)
+
+    async def _await_answer(self, outage: Outage, deadline: Deadline) -> None:
+        """Let the detector say whether the node that has interrupted a batch can serve."""
+        question, outage.question = outage.question, None
+        while question and question.is_pending and now_s() < question.question_due_s:
+            await self._io_sleep(self._begin_wait(_ANSWER_POLL_S))
+            deadline.check()
 
     async def _try(self, outage: Outage, steps: Awaitable[None]) -> bool:
         """Await the steps that make the connection ready. Returns False after a failure."""
@@ -126,16 +176,21 @@ class FailoverConnection(Link):
 
     async def _connect_and_restore(self, outage: Outage, deadline: Deadline) -> None:
         await self._handshake(outage, deadline)
-        for request in self._session.state.settings:
-            await self._require(request, deadline)
-        await self._begin_session(outage, deadline)
+        await self._begin_session(outage, deadline, self._session.state.settings)
 
-    async def _begin_session(self, outage: Outage, deadline: Deadline) -> None:
-        """Enter session mode, restore what needs it, and resume the batch in flight."""
+    async def _begin_session(
+        self, outage: Outage, deadline: Deadline, settings: Sequence[bytes] = ()
+    ) -> None:
+        """Enter session mode, restore what needs it, and resume the batch in flight.
+
+        No request of the caller is sent before the reply to its login is read: if that fails, the
+        request would run as another user.
+        """
         session = self._session
-        if (refusal := await self._say_hello(outage, deadline)) is not None:
+        if (refusal := await self._say_hello(outage, deadline, settings)) is not None:
             await self._go_on_without_session(refusal, outage, deadline)
             return
+        self._end_turn()  # what follows may have to wait for an election
         outage.has_logged_in = self._cluster.has_sessions = True
         await self._restore_watches(deadline)
         for batch, count in session.transaction_batches():
@@ -148,10 +203,15 @@ class FailoverConnection(Link):
                 raise LinkError(str(reply))  # the node closes
         self._is_ready = True
 
-    async def _say_hello(self, outage: Outage, deadline: Deadline) -> ReplyError | None:
-        """Send ONCE HELLO, check the cluster's id, and learn its nodes. Returns HELLO's error reply."""
+    async def _say_hello(
+        self, outage: Outage, deadline: Deadline, settings: Sequence[bytes]
+    ) -> ReplyError | None:
+        """In one round trip: replay the settings, send ONCE HELLO, and learn the cluster's id and nodes.
+
+        Raises a setting's error reply, and returns that of HELLO.
+        """
         session, cluster = self._session, self._cluster
-        requests = [HELLO, _ID]
+        requests = [*settings, HELLO, _ID]
         if session.writer_token:  # so that WAIT knows of the earlier writes
             requests.append(pack(b"ONCE", b"FROM", session.writer_token))
         if isinstance(cluster, DiscoveringCluster):
@@ -162,7 +222,10 @@ class FailoverConnection(Link):
             if isinstance(self._failure_of(error), NotServingError):
                 outage.has_logged_in, outage.cluster_ids[self._node] = True, None
             raise
-        hello, token = replies[:2]
+        for reply in replies[: len(settings)]:
+            if isinstance(reply, ReplyError):
+                raise reply
+        hello, token = replies[len(settings) :][:2]
         if isinstance(hello, ReplyError):
             return hello
         if not isinstance(token, ReplyError):  # a node before 0.8.0 has none
@@ -210,7 +273,10 @@ class FailoverConnection(Link):
         raise NotImplementedError
 
     async def _io_disconnect(self) -> None:
-        """Close the connection and its probe, and call ``_forget_link``."""
+        """Close the connection, and call ``_forget_link``."""
+        raise NotImplementedError
+
+    def _io_new_waiter(self) -> Waiter:
         raise NotImplementedError
 
     async def _io_sleep(self, duration_s: float) -> None:

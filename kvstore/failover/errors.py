@@ -20,6 +20,10 @@ class DeadConnectionError(LinkError):
     """The node works, but this connection carries no data."""
 
 
+class VerdictError(LinkError):
+    """The failure detector has found the connection's node unavailable."""
+
+
 class NodeUnavailableError(LinkError):
     """The node can't serve any connection now."""
 

@@ -1,7 +1,7 @@
 """Node addresses, the choice of a node, and what a process knows about each node.
 
-All connections of a process share one ``Node`` for each address, so one of them finds an outage for
-all. Each update is a single assignment: there is no lock that a fork could leave held.
+All connections of a process share one ``Node`` for each address, and with it one failure detector.
+Each update is a single assignment: there is no lock that a fork could leave held.
 """
 
 from __future__ import annotations
@@ -14,8 +14,9 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 from urllib.parse import unquote, urlsplit
 
+from kvstore.failover.detector import Detector
 from kvstore.failover.errors import LinkError
-from kvstore.failover.silence import Probes
+from kvstore.failover.handshakes import Handshakes
 
 DEFAULT_PORT: Final = 6379
 IDLE_SESSIONS_MAX: Final = 1000
@@ -32,10 +33,13 @@ class Node:
 
     host: str
     port: int
-    failed_s: float = float("-inf")  # when a connection to it last failed
-    probes: Probes = field(default_factory=Probes)
-    # Replaced at each outage. A connection from an earlier epoch reconnects before it sends.
+    failed_s: float = float("-inf")  # when it last refused a connection, or got a verdict
+    # Replaced by a verdict. A connection from an earlier epoch reconnects before it sends.
     epoch: object = field(default_factory=object)
+    detector: Detector = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.detector = Detector(self)
 
     def __str__(self) -> str:
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
@@ -64,10 +68,32 @@ class Cluster:
         self.has_warned = False
         # Reusing sessions keeps short connections from filling the cluster's session table.
         self.idle_sessions: deque[IdleSession] = deque(maxlen=IDLE_SESSIONS_MAX)
+        self.handshakes = Handshakes()
+        self._chosen: tuple[Node, float] | None = None  # with its ``failed_s`` at that time
 
-    def best_node(self) -> Node:
-        """The first node that has never failed, or else the one whose last failure is oldest."""
-        return min(self.nodes, key=lambda node: node.failed_s)
+    @property
+    def node_in_use(self) -> Node:
+        """The node for all connections. It stays the same until it fails.
+
+        The next is one that has just restarted, because a rolling restart is done with it. Otherwise
+        it is the first that has never failed, or the one whose last failure is oldest.
+        """
+        chosen = self._chosen
+        if chosen is None or chosen[0].failed_s != chosen[1] or chosen[0] not in self.nodes:
+            node = min(self.nodes, key=lambda each: (each.detector.is_silent, *_preference(each)))
+            chosen = self._chosen = node, node.failed_s
+        return chosen[0]
+
+    def best_node(self, rounds: Callable[[Node], int] = lambda _: 0) -> Node:
+        """The node in use, unless it is silent, or has had more ``rounds`` of a connection's search."""
+        in_use = self.node_in_use
+        return min(
+            self.nodes,
+            key=lambda each: (
+                *(each.detector.is_silent, rounds(each), each is not in_use),
+                *_preference(each),
+            ),
+        )
 
     def is_known(self, node: Node) -> bool:
         """Whether the address is known to lead to this cluster, so that its refusal counts."""
@@ -89,6 +115,10 @@ class Cluster:
         """
         count = sum(answers.get(node) == cluster_id for node in self.given)
         return 2 * count >= len(self.given) and set(answers.values()) == {cluster_id}
+
+
+def _preference(node: Node) -> tuple[bool, float]:
+    return not node.detector.has_restarted, node.failed_s
 
 
 def cluster_id_of(token: bytes) -> str:
@@ -115,6 +145,7 @@ def _after_fork() -> None:
     """Leave the parent's sockets and sessions to the parent."""
     for node in _nodes.values():
         node.drop_connections()
+        node.detector.after_fork()
     for cluster in _clusters.values():
         cluster.idle_sessions.clear()
 

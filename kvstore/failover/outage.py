@@ -3,23 +3,26 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from dataclasses import dataclass
 from typing import Final
 
-from kvstore.failover.clock import now_s
+from kvstore.failover.clock import longest_wait_s, now_s
 from kvstore.failover.errors import (
     DeadConnectionError,
     DeadlineError,
     LinkError,
     RefusedError,
     SilenceError,
+    VerdictError,
 )
-from kvstore.failover.nodes import Node
+from kvstore.failover.nodes import Cluster, Node
+from kvstore.failover.silence import Silence
 
 PAUSE_S: Final = 0.05  # after each round through all nodes
 PAUSE_MAX_S: Final = 0.2
-LATE_FACTOR: Final = 1.25  # a wait that ends so much later shows that the client did not run
-_BETWEEN_WAITS_S: Final = 0.1  # the client's own work
+_BREAKS_PER_ROUND: Final = 2
+_TIMEOUTS_PER_ROUND: Final = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,8 +30,8 @@ class Deadline:
     """The end of a caller's timeout, on the clock of ``now_s``."""
 
     at_s: float
-    # A poll leaves the connection open when its time is up. It lets a probe or a connection attempt
-    # finish, or short polls would never get through a failover.
+    # A poll leaves the connection open when its time is up. It lets a connection attempt finish,
+    # or short polls would never get through a failover.
     is_poll: bool = False
 
     @classmethod
@@ -44,7 +47,7 @@ class Deadline:
         return max(0.0, min(duration_s, self.at_s - now_s()))
 
     def for_step(self) -> Deadline:
-        """The deadline of a probe or a connection attempt."""
+        """The deadline of a connection attempt."""
         return Deadline(math.inf) if self.is_poll else self
 
     def check(self) -> None:
@@ -55,45 +58,56 @@ class Deadline:
 class Outage:
     """The failures of one connection since it last worked."""
 
-    def __init__(self, node_count: int) -> None:
+    def __init__(self, cluster: Cluster) -> None:
         self.last_failure: LinkError | None = None
         self.refusal: RefusedError | None = None  # the last one
         # By the last attempt at each node that has answered. None: it did not serve.
         self.cluster_ids: dict[Node, str | None] = {}
         self.has_logged_in = False  # at some node with data
         self.dead_connections = 0
-        self._node_count = node_count
-        self._failures = self._timeouts = 0
+        self.timeouts = Counter[Node]()  # of handshakes
+        self.question: Silence | None = (
+            None  # that the detector is to answer before the next attempt
+        )
+        self._cluster = cluster
+        self._failures = Counter[Node]()
+        self._refusals = Counter[Node]()  # and verdicts
         self._elapsed_s = self._wait_s = 0.0
         self._wait_began_s = now_s()
 
     @property
     def elapsed_s(self) -> float:
         """The duration so far, without the time in which the client did not run."""
-        wait_max_s = self._wait_s * LATE_FACTOR + _BETWEEN_WAITS_S
-        return self._elapsed_s + min(now_s() - self._wait_began_s, wait_max_s)
+        return self._elapsed_s + min(now_s() - self._wait_began_s, longest_wait_s(self._wait_s))
 
     def begin_wait(self, timeout_s: float) -> None:
         """Count the time from now on as that of a wait with this timeout."""
         self._elapsed_s, self._wait_s, self._wait_began_s = self.elapsed_s, timeout_s, now_s()
 
-    def add(self, failure: LinkError) -> None:
+    def add(self, node: Node, failure: LinkError, *, is_refusal: bool = False) -> None:
         self.last_failure = failure
         self.dead_connections += isinstance(failure, DeadConnectionError)
-        self._failures += 1
-        self._timeouts += isinstance(failure, SilenceError)
+        self.timeouts[node] += isinstance(failure, SilenceError)
+        self._failures[node] += 1
+        self._refusals[node] += is_refusal or isinstance(failure, VerdictError)
+
+    def rounds(self, node: Node) -> int:
+        """How often this connection's search is through with a node.
+
+        One broken connection says nothing about its node, but two say something about the way there.
+        A handshake that times out at a node which is not silent has probably waited in its queue.
+        """
+        refusals, timeouts = self._refusals[node], self.timeouts[node]
+        breaks = self._failures[node] - refusals - timeouts
+        return refusals + breaks // _BREAKS_PER_ROUND + timeouts // _TIMEOUTS_PER_ROUND
 
     @property
     def has_tried_all(self) -> bool:
-        return self._failures >= self._node_count
+        nodes = self._cluster.nodes
+        return all(node in self._failures or node.detector.is_silent for node in nodes)
 
     @property
     def pause_s(self) -> float:
         """How long to wait before the next attempt."""
-        rounds, rest = divmod(self._failures, self._node_count)
+        rounds, rest = divmod(self._failures.total(), len(self._cluster.nodes))
         return 0.0 if rest else min(rounds * PAUSE_S, PAUSE_MAX_S)
-
-    @property
-    def timeout_factor(self) -> int:
-        """Grows while all nodes time out: they may be slow or far away rather than down."""
-        return 1 + self._timeouts // self._node_count

@@ -20,6 +20,7 @@ from kvstore.failover.errors import (
     failure_of_reply,
 )
 from kvstore.failover.nodes import Node
+from kvstore.failover.tls_sessions import SharedContext
 from kvstore.proxy.reply_scanner import ReplyScanner, decode
 
 log = logging.getLogger(__name__)
@@ -48,6 +49,8 @@ class NodeSocket(asyncio.Protocol):
         self._frames: deque[bytes] | None = deque()
         self._failure: LinkError | None = None
         self._waiter: asyncio.Future[None] | None = None
+        self._connecting: asyncio.Timeout | None = None
+        self._tls: ssl.SSLObject | None = None  # until the first reply
 
     @property
     def is_new(self) -> bool:
@@ -60,10 +63,19 @@ class NodeSocket(asyncio.Protocol):
     async def connect(self, timeout_s: float) -> None:
         """Raises a LinkError."""
         try:
-            async with asyncio.timeout(timeout_s):
+            async with asyncio.timeout(timeout_s) as self._connecting:
                 self._transport = await self._connector.connect(self.node, lambda: self)
+                self._tls = self._transport.get_extra_info("ssl_object")
         except (OSError, UnicodeError) as error:  # IDNA's, for a host name
-            raise self._failure_of(error) from None
+            raise self._failure or self._failure_of(error) from None
+        finally:
+            self._connecting = None
+
+    def interrupt(self, failure: LinkError) -> None:
+        """Make ``connect`` or ``read`` raise this now."""
+        if self._connecting is not None and not self._connecting.expired():
+            self._connecting.reschedule(0)
+        self._fail(failure)
 
     def _failure_of(self, error: BaseException) -> LinkError:
         text = "connection refused" if isinstance(error, ConnectionRefusedError) else str(error)
@@ -89,6 +101,9 @@ class NodeSocket(asyncio.Protocol):
                 timer.cancel()
         if not self._frames:
             raise self._failure or SilenceError(f"{self.node}: no answer")
+        if self._tls is not None:
+            self._connector.keep_session(self.node, self._tls)
+            self._tls = None
         reply = decode(self._frames.popleft())
         if isinstance(reply, ReplyError):
             raise failure_of_reply(str(reply))
@@ -194,7 +209,7 @@ class Connector:
 
     def __init__(self, files: TlsFiles | None = None) -> None:
         self._files = files
-        self._context = None if files is None else files.load()
+        self._context = None if files is None else SharedContext(files.load())
         self._versions = [] if files is None else files.versions()
         sslproto.SSLProtocol.max_size = _TLS_READ_BYTES
 
@@ -203,7 +218,7 @@ class Connector:
         try:
             if self._files is not None and (versions := self._files.versions()) != self._versions:
                 self._versions = versions
-                self._context = self._files.load()
+                self._context = SharedContext(self._files.load())
                 log.info("loaded the changed TLS files")
         except ValueError as error:
             log.warning("keeping the old TLS files: %s", error)
@@ -213,9 +228,15 @@ class Connector:
     async def connect(self, node: Node, make: Callable[[], asyncio.Protocol]) -> asyncio.Transport:
         """Raises OSError."""
         loop = asyncio.get_running_loop()
-        transport, _ = await loop.create_connection(make, node.host, node.port, ssl=self._context)
+        context: Any = self._context and self._context.towards(node.host, node.port)
+        transport, _ = await loop.create_connection(make, node.host, node.port, ssl=context)
         limit_reads(transport)
         return transport
+
+    def keep_session(self, node: Node, connection: ssl.SSLObject) -> None:
+        """Let later connections to the node resume this one's TLS session."""
+        assert self._context is not None
+        self._context.towards(node.host, node.port).keep_session(connection)
 
 
 def limit_reads(transport: asyncio.BaseTransport) -> None:

@@ -7,7 +7,7 @@ import logging
 import math
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, field
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, Protocol
 
 from kvstore.failover.clock import now_s
 from kvstore.failover.discovery import DiscoveringCluster
@@ -15,7 +15,7 @@ from kvstore.failover.errors import LinkError
 from kvstore.failover.link import FailoverOptions
 from kvstore.failover.nodes import Node
 from kvstore.failover.session import Session
-from kvstore.proxy.node_socket import Connector
+from kvstore.proxy.node_socket import Connector, NodeSocket
 
 log = logging.getLogger(__name__)
 
@@ -37,14 +37,6 @@ class Counters:
     requeued_pops: int = 0
 
 
-class ProbeGroup(NamedTuple):
-    """Connections that can share a probe. Groups don't wait for each other's."""
-
-    node: Node
-    is_closed: bool
-    is_blocked: bool
-
-
 class WatchedUpstream(Protocol):
     """What the watchdog and the monitor use of an ``Upstream``, whose module imports this one."""
 
@@ -55,11 +47,7 @@ class WatchedUpstream(Protocol):
 
     def move_if_idle(self) -> None: ...
 
-    def due_check(self, time_s: float) -> ProbeGroup | None: ...
-
-    def prepare_check(self) -> None: ...
-
-    async def check(self, node_failure: LinkError | None) -> LinkError | None: ...
+    def check(self, time_s: float) -> None: ...
 
 
 @dataclass(eq=False)
@@ -82,6 +70,14 @@ class Shared:
     tasks: set[asyncio.Task[None]] = field(default_factory=set)
     requeues: set[asyncio.Task[None]] = field(default_factory=set)  # those that SIGTERM waits for
     _warned_s: dict[str, float] = field(default_factory=dict)  # by the message's format
+
+    def __post_init__(self) -> None:
+        self.prober = TaskProber(self)
+
+    def borrowed_login(self) -> list[bytes]:
+        """The login of some connected client, if there is one. The proxy has none of its own."""
+        logins = (each.session.state.logins for each in self.upstreams if each.is_ready)
+        return next(filter(None, logins), [])
 
     def start(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Run a task, and keep it from the garbage collector."""
@@ -110,9 +106,36 @@ class Shared:
         if self.node is None:
             log.info("using node=%s", node)
         elif node is not self.node:
-            if node is not self.cluster.best_node():
-                return  # it has failed since
+            if node is not self.cluster.node_in_use:
+                return  # it has failed since, or only this connection has gone there
             self.counters.moves += 1
             reason = self.last_failure or "it is no member now"
             log.warning("moved from=%s to=%s reason=%r", self.node, node, str(reason))
         self.node, self.last_failure = node, None
+
+
+class TaskProber:
+    """The failure detector's I/O in the proxy."""
+
+    def __init__(self, shared: Shared) -> None:
+        self._shared = shared
+        self.silence_s = shared.options.silence_s
+
+    def start(self, run: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        self._shared.start(run())
+
+    async def open(self, node: Node, timeout_s: float) -> NodeSocket:
+        connection = NodeSocket(node, self._shared.connector)
+        await connection.connect(timeout_s)
+        return connection
+
+    async def log_in(self, connection: NodeSocket) -> None:
+        for request in self._shared.borrowed_login():
+            await connection.ask(request, self.silence_s)
+
+    async def sleep(self, duration_s: float) -> None:
+        await asyncio.sleep(duration_s)
+
+    def on_verdict(self, node: Node, failure: LinkError) -> None:
+        self._shared.on_failure(node, failure)
+        self._shared.watchdog_is_due.set()

@@ -19,6 +19,7 @@ from kvstore.failover.commands import BLOCKING_POPS, Request
 from kvstore.failover.link import TIMEOUT_MIN_S
 from kvstore.failover.outage import Deadline
 from kvstore.failover.session import PENDING
+from kvstore.failover.waiters import ThreadWaiter
 from kvstore.redis.blocking import complete
 from kvstore.redis.connection import RedisPyConnection
 from kvstore.redis.interruptions import raise_if_swallowed, raise_interruption
@@ -26,6 +27,7 @@ from kvstore.redis.options import ConnectionClasses, with_hostname_check
 from kvstore.redis.pops import CallPops, requeue
 from kvstore.redis.requests import command_name, split_requests
 from kvstore.redis.retry import GuardedRetry
+from kvstore.redis.tls import SharingConnection
 
 
 def _is_readable(sock: socket.socket, timeout_s: float) -> bool:
@@ -42,7 +44,6 @@ class Connection(RedisPyConnection, redis.Connection):
 
     _no_retry: ClassVar[Any] = Retry(NoBackoff(), 0)
     _retry_class: ClassVar[Any] = GuardedRetry
-    _probe_class: ClassVar[Any] = redis.Connection
     _sock: Any
 
     def connect(self) -> None:
@@ -57,9 +58,6 @@ class Connection(RedisPyConnection, redis.Connection):
 
     def disconnect(self, *args: Any, **options: Any) -> None:
         self._on_disconnect()
-        probe, self._probe = self._probe, None
-        if probe is not None:
-            probe.disconnect()
         super().disconnect(*args, **options)
         raise_if_swallowed(sys.exception())
 
@@ -105,6 +103,7 @@ class Connection(RedisPyConnection, redis.Connection):
             reply = super().read_response(disable_decoding, disconnect_on_error=False)
             if closes != self._closes:  # the request has gone with the connection
                 raise self._closed_error()
+            self._node.detector.heard_s = now_s()
             reply = session.on_reply(reply)
             if reply is not PENDING and (session.in_flight or not session.queued):
                 return reply
@@ -185,35 +184,25 @@ class Connection(RedisPyConnection, redis.Connection):
     async def _io_disconnect(self) -> None:
         self.disconnect()
 
-    def _io_address_count(self) -> int:
-        """redis-py gives each of a host's addresses the whole timeout."""
-        try:
-            return len(socket.getaddrinfo(self.host, self.port, type=socket.SOCK_STREAM))
-        except socket.gaierror:
-            return 1
-
-    async def _io_probe(self, probe: Any, request: bytes, timeout_s: float) -> Any:
-        probe.socket_timeout = probe.socket_connect_timeout = timeout_s
-        probe.connect()
-        probe._sock.settimeout(timeout_s)
-        probe.send_packed_command([request])
-        return probe.read_response()
-
-    async def _io_close_probe(self, probe: Any) -> None:
-        probe.disconnect()
+    def _io_new_waiter(self) -> ThreadWaiter:
+        return ThreadWaiter()
 
     async def _io_sleep(self, duration_s: float) -> None:
         time.sleep(duration_s)
 
 
-class SSLConnection(Connection, redis.SSLConnection):
+class SSLConnection(Connection, SharingConnection):
     """A ``Connection`` with TLS. Each node's certificate must have that node's host name."""
 
-    _probe_class: ClassVar[Any] = redis.SSLConnection
+    _probe_class: ClassVar[Any] = SharingConnection
     _blocking_class_name: ClassVar[str] = "SSLConnection"
 
     def __init__(self, **options: Any) -> None:
         super().__init__(**with_hostname_check(options))
+
+    async def _io_connect(self) -> None:
+        await super()._io_connect()
+        self._keep_tls_session()
 
 
 _CLASSES: Final = ConnectionClasses(redis, Connection, SSLConnection)

@@ -22,10 +22,11 @@ from functools import partial
 from importlib import import_module
 from typing import Any, ClassVar, Final
 
+import redis
 from redis import exceptions
 
 from kvstore.failover.clock import now_s
-from kvstore.failover.commands import REPEATABLE, STREAMING, Request, unpack
+from kvstore.failover.commands import READ, REPEATABLE, STREAMING, Request, unpack
 from kvstore.failover.connection import FailoverConnection
 from kvstore.failover.errors import (
     ConnectTimeoutError,
@@ -33,12 +34,11 @@ from kvstore.failover.errors import (
     GaveUpError,
     LinkError,
     ReplyError,
-    SilenceError,
     UnresumableError,
     is_lost_reply,
     was_executed,
 )
-from kvstore.failover.link import READ, Reader
+from kvstore.failover.link import Reader
 from kvstore.failover.nodes import DEFAULT_PORT, shared_cluster
 from kvstore.failover.outage import Deadline, Outage
 from kvstore.failover.session import PENDING, Session
@@ -60,9 +60,9 @@ from kvstore.redis.options import (
     discovers,
     failover_options,
     login_options,
-    probe_options,
 )
 from kvstore.redis.pops import CallerPop, keep_popped, requeue
+from kvstore.redis.prober import ThreadProber
 from kvstore.redis.requests import PackedRequests, command_name
 
 _CONNECT_POLL_S: Final = 0.01
@@ -79,7 +79,7 @@ class RedisPyConnection(FailoverConnection):
     # From the subclass.
     _no_retry: ClassVar[Any]
     _retry_class: ClassVar[Any]
-    _probe_class: ClassVar[Any]
+    _probe_class: ClassVar[Any] = redis.Connection
     _blocking_class_name: ClassVar[str] = "Connection"
 
     # From redis-py's class.
@@ -95,6 +95,7 @@ class RedisPyConnection(FailoverConnection):
         cluster = shared_cluster(host, port, options.get("nodes", ()))
         if discovers(options):
             cluster = refreshed_cluster(cluster, self, options)
+        login = login_options(options)
         own_options = {name: options[name] for name in OWN_OPTIONS if name in options}
         make_connection = partial(
             _blocking_connection,
@@ -102,7 +103,7 @@ class RedisPyConnection(FailoverConnection):
             host=host,
             port=port,
             **own_options,
-            **login_options(options),
+            **login,
         )
         session = Session(cluster, int(options.get("db") or 0), partial(CallerPop, make_connection))
         self._reply_timeout_s: float | None = options.get("socket_timeout")
@@ -113,7 +114,8 @@ class RedisPyConnection(FailoverConnection):
         self._closed_in_write = False  # the last time
         self._callbacks: list[Any] = []
         options = {name: value for name, value in options.items() if name not in OWN_OPTIONS}
-        self._probe_options = probe_options(options)
+        make_probe = partial(self._probe_class, **login, protocol=2)
+        self._prober = ThreadProber(make_probe, session, failover.silence_s)
         super().__init__(cluster, session, failover, host=host, port=port, **options)
         self._plain_timeouts_s = self.socket_timeout, self.socket_connect_timeout
         self._first_wait_s = min(failover.silence_s, self._reply_timeout_s or failover.silence_s)
@@ -172,6 +174,8 @@ class RedisPyConnection(FailoverConnection):
             self._closes += 1
             self._closed_in_write = self._session.is_in_write
             self._outage = None
+            for node in self._cluster.nodes:
+                node.detector.release(self._prober)
             if pops := self._session.close():
                 requeue(pops)
 
@@ -332,9 +336,6 @@ class RedisPyConnection(FailoverConnection):
             if deadline.is_poll:
                 return PENDING
             error: BaseException = self._timeout_error()
-            was_probed = self._silence is not None and self._silence.has_report
-            if self._is_ready and not (self._session.is_blocked or was_probed):
-                self._mark_failed(SilenceError())  # with a short timeout, no probe would find it
         except BaseException as other:  # noqa: BLE001 - raised below
             error = find_interruption(other) or self._for_caller(other)
         self._stop_connecting()
@@ -503,8 +504,8 @@ class RedisPyConnection(FailoverConnection):
     def _failure_of(self, error: BaseException) -> LinkError | None:
         return failure_of(error)
 
-    def _io_new_probe(self) -> Any:
-        return self._probe_class(host=self.host, port=self.port, **self._probe_options)
+    def _io_prober(self) -> ThreadProber:
+        return self._prober
 
     def _io_caller(self) -> object:
         """The identity of the current thread or task."""

@@ -23,7 +23,8 @@ from kvstore.failover.nodes import Cluster, Node
 from kvstore.failover.session import HELLO
 from kvstore.redis.blocking import complete
 from kvstore.redis.failures import failure_of
-from kvstore.redis.options import failover_options, login_options
+from kvstore.redis.options import comparable, failover_options, login_options
+from kvstore.redis.tls import SharingConnection
 
 CLUSTERS_MAX: Final = 100  # beyond it, lists that no connection uses are forgotten
 # A subclass that overrides one of these reaches the nodes in a way that its options don't describe.
@@ -118,7 +119,7 @@ def refreshed_cluster(
     _refuse_own_transport(type(connection))
     has_tls = isinstance(connection, redis.SSLConnection | redis.asyncio.SSLConnection)
     login = login_options(options)
-    key = (cluster, has_tls, frozenset((name, _comparable(options[name])) for name in login))
+    key = (cluster, has_tls, frozenset((name, comparable(options[name])) for name in login))
     if (found := _clusters.get(key)) is None:
         if len(_clusters) >= CLUSTERS_MAX:
             for old_key, old in _clusters.copy().items():
@@ -126,7 +127,7 @@ def refreshed_cluster(
                     _clusters.pop(old_key, None)
         timeout_s = max(failover_options(options).silence_s, REFRESH_INTERVAL_S)
         make_connection = partial(
-            redis.SSLConnection if has_tls else redis.Connection,
+            SharingConnection if has_tls else redis.Connection,
             **login,
             protocol=2,
             socket_timeout=timeout_s,
@@ -135,15 +136,6 @@ def refreshed_cluster(
         found = _clusters.setdefault(key, RefreshedCluster(cluster.given, make_connection))
     found.connections.add(connection)
     return found
-
-
-def _comparable(value: object) -> object:
-    """An option as part of a key. ``make_connection`` keeps an object alive, and so its id unique."""
-    # The option has a provider if its connection was made from ``login_options``.
-    value = getattr(value, "provider", value)
-    if isinstance(value, list | tuple):
-        return tuple(value)
-    return value if isinstance(value, str | bytes | int | os.PathLike | None) else (id, id(value))
 
 
 def _refuse_own_transport(connection_class: type) -> None:

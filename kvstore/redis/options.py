@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import math
+import os
 import ssl
 from dataclasses import dataclass
 from typing import Any, Final
@@ -66,10 +67,13 @@ def with_hostname_check(options: dict[str, Any]) -> dict[str, Any]:
     return {"ssl_check_hostname": verifies, **options}
 
 
-def probe_options(options: dict[str, Any]) -> dict[str, Any]:
-    """The options for a connection that logs in, and does nothing else by itself."""
-    dropped = ("retry", "health_check", "client_name", "db", "maint", "orig_", "oss_")
-    return {name: value for name, value in options.items() if not name.startswith(dropped)}
+def comparable(value: object) -> object:
+    """An option as part of a key. Whoever keeps the key must keep the object too, or its id may recur."""
+    # The option has a provider if its connection was made from ``login_options``.
+    value = getattr(value, "provider", value)
+    if isinstance(value, list | tuple):
+        return tuple(value)
+    return value if isinstance(value, str | bytes | int | os.PathLike | None) else (id, id(value))
 
 
 def login_options(options: dict[str, Any]) -> dict[str, Any]:

@@ -278,6 +278,11 @@ class _Run:
         """Check that the proxy has let go of everything. Then the node gets the last of each link."""
         shared, links = self._shared, self._network.links
         assert not self._watchdog.done(), self._watchdog.exception()
+        for node in shared.cluster.nodes:
+            node.detector.release(shared.prober)
+        if shared.tasks:  # the detector answers a question even if its client has left
+            await asyncio.wait(shared.tasks, timeout=_REPLY_TIMEOUT_S)
+        await asyncio.sleep(_SETTLE_S)
         kept = [*self._clients, *shared.upstreams, *shared.tasks, *shared.requeues]
         assert not kept, kept
         assert shared.input_bytes == 0, shared.input_bytes

@@ -10,7 +10,7 @@ from shutil import which
 
 import pytest
 
-from kvstore.failover.silence import TOKENS_MAX
+from kvstore.failover.detector import TOKENS_MAX
 from kvstore.manager.node_client import parse_reply
 from kvstore.redis import NotExactlyOnceWarning, Redis
 from tests.kvstore.proxy.application import CLOSED, packed

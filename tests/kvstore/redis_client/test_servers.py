@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import subprocess
 import sys
@@ -90,6 +91,26 @@ def test_tls_by_argument(connect, addresses, tls):
     options = {"host": host, "port": int(port), "nodes": others, "password": PASSWORD, **tls}
 
     assert connect.adopt(connect.module.Redis(ssl=True, **options)).incr("n") == 1
+
+
+def test_connections_share_a_context_until_its_files_change_and_resume_sessions(
+    connect, addresses, certificates, tmp_path
+):
+    authority = shutil.copy(certificates.authority, tmp_path)
+    r = connect(f"rediss://:{PASSWORD}@{addresses}", ssl_ca_certs=authority)
+
+    def new_tls_connection():
+        connection = r.connection_pool.get_connection()
+        if connect.is_asyncio:
+            return connection._writer.get_extra_info("ssl_object")
+        return connection._sock
+
+    first, second = new_tls_connection(), new_tls_connection()
+    os.utime(authority, ns=(0, 0))
+    third = new_tls_connection()
+
+    assert first.context is second.context is not third.context
+    assert [each.session_reused for each in (first, second, third)] == [False, True, False]
 
 
 def test_large_request_with_tls(connect, addresses, tls):

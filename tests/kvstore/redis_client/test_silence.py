@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -12,9 +13,10 @@ import pytest
 import redis
 
 import kvstore.redis.asyncio
-from kvstore.failover import nodes, outage, silence
+from kvstore.failover import handshakes, nodes, outage, silence
+from kvstore.failover.handshakes import HANDSHAKES_MAX
 from kvstore.failover.outage import Outage
-from kvstore.failover.silence import Probes, Silence
+from kvstore.failover.silence import Silence
 from kvstore.redis import Redis
 from kvstore.testing import Cluster
 from tests.raft.support.waits import WAIT_TIMEOUT_S, eventually
@@ -62,7 +64,7 @@ def clock(monkeypatch):
     ],
 )
 def test_connection_is_dead_if_its_node_owes_it_nothing(clock, awaits_reply, reports, is_dead):
-    watched = Silence(0, awaits_reply=awaits_reply, grace_s=1)
+    watched = Silence(0, timeout_s=2, awaits_reply=awaits_reply)
     for report in reports:
         clock.time_s += 1
         watched.add(report, clock())
@@ -70,37 +72,27 @@ def test_connection_is_dead_if_its_node_owes_it_nothing(clock, awaits_reply, rep
     assert watched.is_dead is is_dead
 
 
-def test_one_probe_asks_about_all_silent_connections(clock):
-    probes = Probes()
-    first, second = (Silence(0, awaits_reply=True, grace_s=1) for _ in range(2))
-    probes.ask_about(b"first", first)
-    probes.ask_about(b"second", second)
-
-    _, asked = probes.begin(needs_majority=False)
-    probes.on_reply(asked, 0, [BUSY, IDLE], needs_majority=False)
-
-    assert [each.is_suspect for each in asked.values()] == [False, True]
-    assert {*asked.values()} == {first, second}
-    assert not probes.begin(needs_majority=False)[1]
-
-
-def test_probe_whose_login_is_refused_leaves_the_others_to_the_next(clock):
-    probes, other = Probes(), Silence(0, awaits_reply=True, grace_s=1)
-    probes.ask_about(b"other", other)
-
-    probes.on_refusal(probes.begin(needs_majority=False)[1])
-
-    assert probes.age_s(needs_majority=False) > 1
-    assert probes.begin(needs_majority=False)[1] == {b"other": other}
-
-
 def test_outage_does_not_count_the_time_in_which_the_process_was_stopped(clock):
-    outage = Outage(3)
+    outage = Outage(nodes.Cluster([]))
     for took_s in (1, 3600, 1):
         outage.begin_wait(1)
         clock.time_s += took_s
 
     assert 3 <= outage.elapsed_s < 3.5
+
+
+def test_turn_that_was_never_ended_makes_way(clock, monkeypatch):
+    monkeypatch.setattr(handshakes, "now_s", clock)
+    queue, turns = handshakes.Handshakes(), [handshakes.Turn() for _ in range(HANDSHAKES_MAX + 2)]
+    for turn in turns:
+        queue.join(turn)
+
+    queue.leave(turns[3])
+    queue.end_overdue()
+    clock.time_s = handshakes.TURN_S_MAX + 1
+    queue.end_overdue()
+
+    assert [turn.began_s for turn in turns[-2:]] == [0, clock()]
 
 
 # ---- On a real node ----
@@ -137,6 +129,77 @@ def test_dead_connection_is_replaced(connect, proxy, direct, login):
         assert call() == reply
     denied = {entry["object"].split("|")[0] for entry in direct.acl_log()}
     assert not denied & {"once", "exists"}
+
+
+def node_at(proxy):
+    return nodes.shared_node(("127.0.0.1", proxy.port))
+
+
+@pytest.mark.cluster
+def test_verdict_comes_although_its_caller_has_given_up(connect, proxy, port):
+    url = f"redis://{proxy.address},127.0.0.1:{port}"
+    r = connect(url, silence_timeout=0.3, socket_timeout=60)
+    r.ping()
+    connection = r.connection_pool.get_connection()
+    epoch, proxy.is_silent = node_at(proxy).epoch, True
+
+    connection.send_command("GET", "n")
+    getattr(connection, "_target", connection)._reply_timeout_s = 0.01
+    with pytest.raises(redis.TimeoutError):
+        connection.read_response()
+
+    eventually(lambda: node_at(proxy).epoch is not epoch, "the detector gives its verdict")
+
+
+@pytest.mark.cluster
+def test_broken_or_expired_connection_says_nothing_about_its_node(connect, proxy, port):
+    r = connect(f"redis://{proxy.address},127.0.0.1:{port}")
+    expired = b"-EXPIRED the batch is older than a session that has been dropped\r\n"
+
+    proxy.lose_reply(b"INCRBY")
+    assert r.incr("n") == 1
+    proxy.hold_request(b"INCRBY", reply=expired)
+    assert r.incr("n") == 2
+
+    assert (proxy.connection_count, node_at(proxy).failed_s) == (3, -math.inf)
+
+
+@pytest.mark.cluster
+def test_blocked_threads_share_one_probe_connection_which_ends_with_them(proxy, direct):
+    count = 2 * HANDSHAKES_MAX
+    with Redis.from_url(f"redis://{proxy.address}", silence_timeout=1) as r:
+        pool = r.connection_pool
+        for connection in [pool.get_connection() for _ in range(count)]:
+            pool.release(connection)
+        assert not any(b"PROBE" in data for data in proxy.received)
+
+        with ThreadPoolExecutor(count) as threads:
+            pops = [threads.submit(r.blpop, "queue", 0) for _ in range(count)]
+            eventually(lambda: sum(b"PROBE" in each for each in proxy.received) > 2, "it probes")
+            direct.rpush("queue", *range(count))
+
+        assert len({pop.result() for pop in pops}) == count
+        assert proxy.connection_count == count + 1
+    eventually(lambda: direct.info("clients")["connected_clients"] == 1, "all are closed")
+
+
+@pytest.mark.cluster
+def test_handshakes_of_threads_are_bounded(proxy):
+    count, proxy.is_silent = 2 * HANDSHAKES_MAX, True
+    with (
+        Redis.from_url(f"redis://{proxy.address}", silence_timeout=60) as r,
+        ThreadPoolExecutor(count) as threads,
+        mock.patch.object(handshakes, "TURN_S_MAX", math.inf),
+    ):
+        writes = [threads.submit(r.incr, "n") for _ in range(count)]
+        turns = nodes.shared_cluster("127.0.0.1", proxy.port, ()).handshakes._turns
+        eventually(lambda: len(turns) == count, "all want to connect")
+        eventually(lambda: len(proxy.received) >= HANDSHAKES_MAX, "the first ones do")
+
+        assert proxy.connection_count == HANDSHAKES_MAX
+        proxy.is_silent = False
+        proxy.break_connections()
+        assert sorted(write.result() for write in writes) == [*range(1, count + 1)]
 
 
 @pytest.mark.cluster

@@ -1,0 +1,327 @@
+"""``Detector``: the failure detector, which decides for a whole process whether a node has failed.
+
+A connection that waits asks it a question (a ``Silence``). The detector probes the node on one standing
+connection, and answers all questions with that probe. It runs only while there are questions.
+
+Rule 1: a busy node is not a dead one. Any byte from it, on any connection, shows that it lives.
+Rule 2: connections report what they see. Only a verdict of the detector makes them leave a node.
+Rule 3: a question is answered even if its connection has given up.
+Rule 4: time in which this process did not run is no evidence against a node.
+
+Threads share it without a lock, which a fork or a signal handler's exception could leave held.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
+
+from kvstore.failover.clock import TIMER_ERROR_S, now_s, ran_late
+from kvstore.failover.commands import READ, pack
+from kvstore.failover.errors import (
+    TOO_MANY_CLIENTS,
+    LinkError,
+    NotServingError,
+    RefusedError,
+    ReplyError,
+    SilenceError,
+)
+from kvstore.failover.silence import Silence
+
+if TYPE_CHECKING:
+    from kvstore.failover.nodes import Node
+
+T = TypeVar("T")
+
+TOKENS_MAX: Final = 128  # in one probe, which without a login may have 16 KiB
+PROBES_PER_TIMEOUT: Final = 5  # at most, for questions that are not urgent
+IDLE_S_MAX: Final = 10.0  # after this, a NAT may have dropped the standing connection
+SILENT_S_MAX: Final = 10.0  # for so long, a node that was silent is presumed to be so still
+_TIMEOUTS_MAX: Final = 4  # for one probe; and the most that the timeout is multiplied by
+_PROBE_READ: Final = pack(b"ONCE", b"PROBE", b"READ")
+
+
+class ProbeConnection(Protocol):
+    """The standing connection. ``read`` raises a LinkError, and can be repeated after a SilenceError."""
+
+    def write(self, data: bytes) -> None: ...
+    async def read(self, timeout_s: float) -> Any: ...
+    def close(self) -> None: ...
+
+
+class Prober(Protocol):
+    """A driver's I/O for the detector."""
+
+    @property
+    def silence_s(self) -> float: ...
+
+    def start(self, run: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Run this in a thread or a task of its own (rule 3)."""
+
+    async def open(self, node: Node, timeout_s: float) -> ProbeConnection:
+        """Connect, without a login. Raises a LinkError."""
+
+    async def log_in(self, connection: Any) -> None:
+        """Log in, as nodes before 0.9.0 demand of a probe. Raises a LinkError."""
+
+    async def sleep(self, duration_s: float) -> None: ...
+
+    def on_verdict(self, node: Node, failure: LinkError) -> None:
+        """The node has failed, or is stopping."""
+
+
+class _NoAnswerError(Exception):
+    """The standing connection is dead, although the node is heard on others."""
+
+
+class Detector:
+    """What this process knows of one node's health. Times are those of ``now_s``."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self.heard_s = -math.inf  # when a byte last arrived from it; every connection sets this
+        self.verdict: LinkError | None = None  # the last one that made the connections leave
+        self.is_stopping = False
+        self.has_restarted = False  # it serves again after a planned stop
+        self._has_stopped = False
+        self._silent_s = -math.inf  # when a wait for a prompt reply last ran out
+        self._silent_verdicts = 0  # since it last answered in time
+        self._questions: dict[Silence, Prober] = {}
+        self._owner: Prober | None = None  # of the standing connection: the last one to ask
+        self._probed_s = self._start_after_s = -math.inf
+        self._mode = b"STATE"  # of ONCE PROBE; LOCAL once the standing connection has refused that
+        # By process id, because uWSGI forks without telling Python.
+        self._runs: dict[int, object] = {}
+        self._standing: dict[int, ProbeConnection] = {}
+
+    @property
+    def is_silent(self) -> bool:
+        """Whether the node has lately failed to answer in time, and has not been heard since."""
+        return self.heard_s < self._silent_s and now_s() < self._silent_s + SILENT_S_MAX
+
+    # ---- From connections ----
+
+    def ask(self, prober: Prober, silence: Silence | None = None) -> None:
+        """Have the next probe answer this question. Without one, it only finds the node's state."""
+        silence = silence or Silence(now_s(), prober.silence_s)
+        silence.on_asked()
+        self._questions[silence] = self._owner = prober
+        self._start(prober)
+
+    def on_timeout(self, prober: Prober, started_s: float) -> None:
+        """A connection has given up a prompt reply. New ones avoid the node until it is heard."""
+        if self.heard_s <= started_s:
+            self._silent_s = now_s()
+        self.ask(prober, Silence(started_s, prober.silence_s, needs_majority=True, is_urgent=True))
+
+    def on_refusal(self) -> None:
+        """The node takes no new connections. Those that it has may stay."""
+        self._node.failed_s, self.has_restarted = now_s(), False
+
+    def release(self, prober: Prober) -> None:
+        """Close the standing connection, unless another prober has asked since this one."""
+        if self._owner is prober:
+            self._owner = None
+            if os.getpid() not in self._runs:
+                self._close()
+
+    def after_fork(self) -> None:
+        """Leave the questions and the standing connection to the parent."""
+        self._questions, self._runs, self._standing = {}, {}, {}
+        self._start_after_s = -math.inf
+
+    # ---- In a thread or task of its own ----
+
+    def _start(self, prober: Prober) -> None:
+        if os.getpid() not in self._runs and now_s() >= self._start_after_s:
+            self._start_after_s = now_s() + prober.silence_s  # others need not start one meanwhile
+            prober.start(self._run)
+
+    async def _run(self) -> None:
+        pid, run = os.getpid(), object()
+        if self._runs.setdefault(pid, run) is not run:
+            return
+        try:
+            # With gevent this is a greenlet, and so runs on in a forked child.
+            while pid == os.getpid() and (questions := self._questions.copy()):
+                prober = min(questions.values(), key=lambda each: each.silence_s)
+                pause_s = self._probed_s + prober.silence_s / PROBES_PER_TIMEOUT - now_s()
+                if pause_s > TIMER_ERROR_S and not any(each.is_urgent for each in questions):
+                    await prober.sleep(pause_s)
+                else:
+                    await self._answer(prober, [*questions])
+        finally:
+            if self._owner is None:
+                self._close()
+            self._start_after_s = -math.inf
+            self._runs.pop(pid, None)
+        for prober in [*self._questions.copy().values()][:1]:  # it was asked just now
+            self._start(prober)
+
+    async def _answer(self, prober: Prober, questions: list[Silence]) -> None:
+        """Probe the node, give the verdict if there is one, and answer the questions."""
+        failure: LinkError | None = None
+        if now_s() - self._probed_s > IDLE_S_MAX:
+            self._close()
+        try:
+            await self._probe(prober, questions)
+        except _NoAnswerError:
+            self._close()
+        except LinkError as error:
+            self._close()
+            if isinstance(error, RefusedError) or TOO_MANY_CLIENTS in str(error):
+                self.heard_s = now_s()
+            else:
+                failure = error.with_traceback(None)
+                self._on_unreachable(prober, failure)
+                questions = [*self._questions.copy()]
+        finally:
+            self._probed_s = now_s()
+            for silence in questions:
+                self._questions.pop(silence, None)
+                silence.on_answered(failure)
+
+    async def _probe(self, prober: Prober, questions: list[Silence]) -> None:
+        """Get the node's state, and its reports on the silent connections. Raises a LinkError."""
+        named = [silence for silence in questions if silence.token]
+        state = b""
+        for start in range(0, len(named) or 1, TOKENS_MAX):
+            asked, asked_s = named[start : start + TOKENS_MAX], now_s()
+            reply = await self._reports(prober, [each.token for each in asked])
+            if isinstance(reply, list):
+                state = reply[-1] if len(reply) > len(asked) else b""
+                for silence, report in zip(asked, reply, strict=False):
+                    silence.add(report, asked_s)
+        needs_majority = any(silence.needs_majority for silence in questions)
+        if not state and needs_majority:
+            state = await self._state_of_older_node(prober, has_probe=isinstance(reply, list))
+        self._on_state(prober, state, needs_majority=needs_majority)
+
+    async def _reports(self, prober: Prober, tokens: list[bytes]) -> Any:
+        """The reply to ONCE PROBE, in the mode that the node knows."""
+        reply = await self._request(prober, pack(b"ONCE", b"PROBE", self._mode, *tokens))
+        if isinstance(reply, ReplyError) and self._mode == b"STATE":
+            self._mode = b"LOCAL"
+            return await self._reports(prober, tokens)
+        return reply
+
+    async def _state_of_older_node(self, prober: Prober, *, has_probe: bool) -> bytes:
+        """A node before 0.10.0 names no state, so it has to show by a read that it can serve."""
+        connection = await self._connection(prober)
+        connection.write(_PROBE_READ if has_probe else READ)
+        try:
+            with suppress(ReplyError):
+                await connection.read(self._timeout_s(prober))
+        except LinkError:
+            self._close()
+            return b"UNAVAILABLE"
+        return b"SERVING"
+
+    # ---- Verdicts ----
+
+    def _on_state(self, prober: Prober, state: bytes, *, needs_majority: bool) -> None:
+        """Act on what the node says of itself. With ELECTING, no other node would do better."""
+        self.is_stopping = state == b"STOPPING"
+        if self.is_stopping:
+            self._has_stopped = True
+            self._fail(prober, NotServingError(f"{self._node} is stopping"), drops=False)
+        elif state == b"UNAVAILABLE":
+            # Such a node ends blocked requests and subscriptions by itself.
+            failure = NotServingError(f"{self._node} can't serve: see kv-cluster status")
+            self._fail(prober, failure, drops=needs_majority)
+        elif self._has_stopped:
+            self._has_stopped, self.has_restarted = False, True
+
+    def _on_unreachable(self, prober: Prober, failure: LinkError) -> None:
+        self.is_stopping = False
+        if isinstance(failure, SilenceError):
+            is_recent = now_s() < self._silent_s + SILENT_S_MAX
+            self._silent_s, self._silent_verdicts = now_s(), 1 + is_recent * self._silent_verdicts
+        self._fail(prober, failure, drops=True)
+
+    def _fail(self, prober: Prober, failure: LinkError, *, drops: bool) -> None:
+        self.on_refusal()
+        if drops:
+            self.verdict = failure
+            self._node.drop_connections()
+        prober.on_verdict(self._node, failure)
+
+    # ---- The standing connection ----
+
+    async def _request(self, prober: Prober, request: bytes) -> Any:
+        """The reply to a probe; a ReplyError if the node does not know it."""
+        if os.getpid() in self._standing:
+            try:
+                return await self._exchange(prober, request)
+            except LinkError as error:
+                if type(error) is not LinkError:
+                    raise
+                self._close()  # the node has closed it, perhaps long ago
+        return await self._exchange(prober, request)
+
+    async def _exchange(self, prober: Prober, request: bytes, *, may_log_in: bool = True) -> Any:
+        connection = await self._connection(prober)
+        connection.write(request)
+        try:
+            return await self._wait(prober, connection.read)
+        except ReplyError as error:
+            self.heard_s = now_s()
+            if not (may_log_in and str(error).startswith("NOAUTH")):
+                return error
+        await prober.log_in(connection)
+        return await self._exchange(prober, request, may_log_in=False)
+
+    async def _connection(self, prober: Prober) -> ProbeConnection:
+        pid = os.getpid()
+        if (connection := self._standing.get(pid)) is None:
+            connection = await self._wait(prober, partial(prober.open, self._node), can_go_on=False)
+            self._standing[pid] = connection
+        return connection
+
+    def _close(self) -> None:
+        self._mode = b"STATE"
+        if (connection := self._standing.pop(os.getpid(), None)) is not None:
+            connection.close()
+
+    def _timeout_s(self, prober: Prober) -> float:
+        """Grows while a node keeps answering late: it may be far away rather than down."""
+        is_recent = now_s() < self._silent_s + SILENT_S_MAX
+        return prober.silence_s * min(1 + is_recent * self._silent_verdicts, _TIMEOUTS_MAX)
+
+    async def _wait(
+        self, prober: Prober, step: Callable[[float], Awaitable[T]], *, can_go_on: bool = True
+    ) -> T:
+        """Await a step. Raises SilenceError if it times out, and the node is quiet for two timeouts.
+
+        ``can_go_on`` is False for a step that starts anew after a timeout.
+        """
+        started_s, timeout_s = now_s(), self._timeout_s(prober)
+        wait_s = timeout_s if can_go_on else max(timeout_s, self._rest_s(timeout_s))
+        while True:
+            began_s = now_s()
+            try:
+                result = await step(wait_s)
+            except SilenceError:
+                rest_s = self._rest_s(timeout_s)
+                if wait_s < _TIMEOUTS_MAX * timeout_s and ran_late(began_s, wait_s):
+                    wait_s = 2 * max(wait_s, timeout_s)
+                elif rest_s <= TIMER_ERROR_S:
+                    raise SilenceError("the node is silent") from None
+                elif now_s() - started_s >= _TIMEOUTS_MAX * timeout_s:
+                    raise _NoAnswerError from None
+                else:
+                    wait_s = min(rest_s, timeout_s) if can_go_on else max(rest_s, timeout_s)
+            else:
+                if can_go_on:  # a kernel accepts connections for a frozen process too
+                    self.heard_s = now_s()
+                    self._silent_verdicts *= self.heard_s - started_s > prober.silence_s
+                return result
+
+    def _rest_s(self, timeout_s: float) -> float:
+        """The time until a connection has waited, and the node has been quiet, for two timeouts."""
+        waits_s = [silence.started_s for silence in self._questions.copy()]
+        return max(self.heard_s, min(waits_s, default=now_s())) + 2 * timeout_s - now_s()

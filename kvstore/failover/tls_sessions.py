@@ -1,0 +1,44 @@
+"""``SharedContext``: one ``ssl.SSLContext`` for many connections, which resumes their TLS sessions."""
+
+from __future__ import annotations
+
+import socket
+import ssl
+from dataclasses import dataclass
+from typing import Any
+
+
+@dataclass(eq=False)
+class NodeContext:
+    """Stands in for the context towards one node: asyncio can't be given a session."""
+
+    context: ssl.SSLContext
+    session: ssl.SSLSession | None = None
+
+    def wrap_socket(self, sock: socket.socket, server_hostname: str) -> ssl.SSLSocket:
+        return self.context.wrap_socket(sock, server_hostname=server_hostname, session=self.session)
+
+    def wrap_bio(self, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO, **options: Any) -> Any:
+        return self.context.wrap_bio(incoming, outgoing, session=self.session, **options)
+
+    def keep_session(self, connection: ssl.SSLSocket | ssl.SSLObject | None) -> None:
+        """Take the session of a full handshake. Its ticket comes with the first reply."""
+        if (
+            connection is None
+            or connection.session_reused
+            or connection.context is not self.context
+        ):
+            return
+        if (session := connection.session) is not None and session.has_ticket:
+            self.session = session
+
+
+class SharedContext:
+    """A context, and a session for each address. New TLS files need a new one."""
+
+    def __init__(self, context: ssl.SSLContext) -> None:
+        self._context = context
+        self._nodes: dict[tuple[str, int], NodeContext] = {}
+
+    def towards(self, host: str, port: int) -> NodeContext:
+        return self._nodes.setdefault((host, port), NodeContext(self._context))

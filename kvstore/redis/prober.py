@@ -1,0 +1,89 @@
+"""``ThreadProber``: the failure detector's I/O in ``kvstore.redis``, for blocking and asyncio clients alike.
+
+A thread runs only while a question is open. So the verdict needs neither a caller that goes on waiting
+nor a running event loop, and an idle application has no thread and sends nothing.
+"""
+
+from __future__ import annotations
+
+import _thread
+import threading
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager, suppress
+from typing import Any
+
+from kvstore.failover.errors import LinkError, RefusedError
+from kvstore.failover.nodes import Node
+from kvstore.failover.session import Session
+from kvstore.redis.blocking import complete
+from kvstore.redis.failures import failure_of
+
+
+@contextmanager
+def _as_link_errors() -> Iterator[None]:
+    try:
+        yield
+    except Exception as error:  # noqa: BLE001 - a credential provider may raise anything
+        raise failure_of(error) or RefusedError(str(error)) from None
+
+
+class _Probe:
+    """The standing connection: one of redis-py's, without its handshake."""
+
+    def __init__(self, connection: Any) -> None:
+        self._connection = connection
+        self._log_in = connection.redis_connect_func or type(connection).on_connect
+        connection.redis_connect_func = lambda each: each._parser.on_connect(each)
+        connection.connect()
+
+    def log_in(self) -> None:
+        self._log_in(self._connection)
+
+    def write(self, data: bytes) -> None:
+        with suppress(OSError):  # the next read fails too
+            self._connection._sock.sendall(data)
+
+    async def read(self, timeout_s: float) -> Any:
+        with _as_link_errors():
+            self._connection._sock.settimeout(timeout_s)
+            return self._connection.read_response(disconnect_on_error=False)
+
+    def close(self) -> None:
+        self._connection.disconnect()
+
+
+class ThreadProber:
+    """Probes with the TLS options and the login of one connection."""
+
+    def __init__(
+        self, make_connection: Callable[..., Any], session: Session, silence_s: float
+    ) -> None:
+        self._make_connection, self._session = make_connection, session
+        self.silence_s = silence_s
+
+    def start(self, run: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        try:
+            # ``Thread.start`` waits, which would block an event loop.
+            _thread.start_new_thread(lambda: complete(run()), ())
+        except RuntimeError:  # the interpreter is exiting, or the process may have no more threads
+            complete(run())
+
+    async def open(self, node: Node, timeout_s: float) -> _Probe:
+        timeouts = {"socket_timeout": timeout_s, "socket_connect_timeout": timeout_s}
+        with _as_link_errors():
+            return _Probe(self._make_connection(host=node.host, port=node.port, **timeouts))
+
+    async def log_in(self, connection: _Probe) -> None:
+        logins = self._session.state.logins
+        if not logins:
+            with _as_link_errors():
+                connection.log_in()
+        for request in logins:
+            connection.write(request)
+            await connection.read(self.silence_s)
+
+    async def sleep(self, duration_s: float) -> None:
+        threading.Event().wait(duration_s)  # a mock of ``time.sleep`` would make the detector spin
+
+    def on_verdict(self, node: Node, failure: LinkError) -> None:
+        """Connections that wait look for the verdict by themselves."""

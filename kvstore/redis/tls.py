@@ -1,0 +1,119 @@
+"""Connections of redis-py that share their ``SSLContext``, and resume TLS sessions.
+
+A context takes as long to build as dozens of handshakes. redis-py still builds it, so that each of its
+versions applies its own options: but once for all connections with equal options and unchanged files.
+"""
+
+from __future__ import annotations
+
+import copy
+import os
+import socket
+import ssl
+import threading
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import Any, Final
+
+import redis
+import redis.asyncio
+
+from kvstore.failover.tls_sessions import NodeContext, SharedContext
+from kvstore.redis.options import comparable
+
+CONTEXTS_MAX: Final = 100
+_BUILD_S_MAX: Final = 1.0  # to wait for another thread's; a fork may have left its lock held
+_FILES: Final = ("keyfile", "certfile", "ca_certs", "ca_path")
+_SETTINGS: Final = (*_FILES, "cert_reqs", "ca_data", "check_hostname", "certificate_password")
+
+
+class _Entry:
+    """The context for one set of options, once it is built."""
+
+    def __init__(self, settings: Mapping[str, object]) -> None:
+        self.settings = settings  # keeps the ids in its key unique
+        self.lock = threading.Lock()
+        self.shared: SharedContext | None = None
+
+
+_entries: Final[dict[object, _Entry]] = {}
+
+
+def _shared_context(
+    settings: Mapping[str, Any], build: Callable[[], ssl.SSLContext]
+) -> SharedContext:
+    defaults = ssl.get_default_verify_paths()
+    paths = (*map(settings.get, _FILES), defaults.cafile, defaults.capath)
+    key = (*((name, comparable(value)) for name, value in settings.items()), *map(_version, paths))
+    if (entry := _entries.get(key)) is None:
+        if len(_entries) >= CONTEXTS_MAX:
+            _entries.clear()
+        entry = _entries.setdefault(key, _Entry(settings))
+    if (shared := entry.shared) is None:
+        is_locked = entry.lock.acquire(timeout=_BUILD_S_MAX)
+        try:
+            shared = entry.shared = entry.shared or SharedContext(build())
+        finally:
+            if is_locked:
+                entry.lock.release()
+    return shared
+
+
+def _version(path: Any) -> tuple[int, int, int] | None:
+    """A value that changes when the file does."""
+    with suppress(OSError, TypeError):  # redis-py says what is wrong with it
+        status = os.stat(path)
+        return status.st_ino, status.st_mtime_ns, status.st_size
+    return None
+
+
+class SharingConnection(redis.SSLConnection):
+    """The blocking connection."""
+
+    _sock: Any
+    _node_context: NodeContext | None = None
+
+    def _wrap_socket_with_ssl(self, sock: socket.socket) -> Any:
+        if (
+            self.ssl_validate_ocsp or self.ssl_validate_ocsp_stapled
+        ):  # redis-py checks each handshake
+            return self._wrap_as_redis_py(sock)
+        settings = {n: v for n, v in vars(self).items() if n in _SETTINGS or n.startswith("ssl_")}
+        settings["builder"] = getattr(type(self), "_build_ssl_context", None)
+        shared = _shared_context(settings, self._build_context)
+        context = self._node_context = shared.towards(self.host, self.port)
+        sock.settimeout(self.socket_connect_timeout)
+        wrapped = context.wrap_socket(sock, self.host)
+        wrapped.settimeout(self.socket_timeout)
+        return wrapped
+
+    def _wrap_as_redis_py(self, sock: socket.socket) -> Any:
+        return super()._wrap_socket_with_ssl(sock)  # type: ignore[no-untyped-call]
+
+    def _build_context(self) -> ssl.SSLContext:
+        """redis-py's context. A socket that is not connected is wrapped without a handshake."""
+        with socket.socket() as sock, self._wrap_as_redis_py(sock) as wrapped:
+            return wrapped.context  # type: ignore[no-any-return]
+
+    def _keep_tls_session(self) -> None:
+        if self._node_context is not None and isinstance(self._sock, ssl.SSLSocket):
+            self._node_context.keep_session(self._sock)
+
+
+class AsyncSharingConnection(redis.asyncio.SSLConnection):
+    """The connection for asyncio."""
+
+    _node_context: NodeContext | None = None
+
+    def _connection_arguments(self) -> Mapping[str, Any]:
+        options = self.ssl_context
+        if type(options) is not redis.asyncio.connection.RedisSSLContext or options.context:
+            return super()._connection_arguments()  # the application has brought its own
+        settings = {name: getattr(options, name, None) for name in options.__slots__}
+        shared = _shared_context(settings, copy.copy(options).get)
+        context = self._node_context = shared.towards(self.host, self.port)
+        return {**redis.asyncio.Connection._connection_arguments(self), "ssl": context}
+
+    def _keep_tls_session(self) -> None:
+        if self._node_context is not None and self._writer is not None:
+            self._node_context.keep_session(self._writer.get_extra_info("ssl_object"))

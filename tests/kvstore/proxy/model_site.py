@@ -1,0 +1,292 @@
+"""Many proxies and connections against model nodes, on virtual time.
+
+The proxies are real, from ``Upstream`` down. A node is one processor with three queues, which it
+serves in turn: new connections, the commands that its loop answers, and requests. Each has a cost.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import math
+import random
+from collections import deque
+from collections.abc import Callable, Coroutine
+from contextlib import closing
+from typing import Any, Final
+
+from kvstore.failover.commands import pack, unpack
+from kvstore.failover.discovery import DiscoveringCluster
+from kvstore.failover.link import FailoverOptions
+from kvstore.failover.nodes import Node
+from kvstore.proxy.command_line import SILENCE_TIMEOUT_S
+from kvstore.proxy.monitor import Monitor
+from kvstore.proxy.request_scanner import RequestScanner
+from kvstore.proxy.shared import Shared
+from kvstore.proxy.upstream import Upstream
+from kvstore.proxy.watchdog import Watchdog
+from tests.kvstore.proxy.virtual_network import (
+    LATENCY_S,
+    Cutter,
+    Transport,
+    VirtualLoop,
+    link,
+    virtual_system,
+)
+
+HANDSHAKE_S: Final = 0.001  # as with TLS
+COMMAND_S: Final = 0.00005
+REQUEST_S: Final = 0.0002
+ELECTION_S: Final = {"kill": 0.1, "freeze": 1.2, "cut off": 1.2}
+CUT_NOTICED_S: Final = 0.7  # by a node that has lost its majority
+_INCR: Final = (b"INCR", pack(b"INCR", b"n"))
+
+
+def now_s() -> float:
+    return asyncio.get_running_loop().time()
+
+
+class ModelNode:
+    """One node. ``fault`` is empty, or a key of ELECTION_S, or "stop"."""
+
+    def __init__(self, site: Site, name: str) -> None:
+        self.site, self.name = site, name
+        self.fault, self.fault_s = "", math.inf
+        self.connections: dict[bytes, _Connection] = {}
+        self.handshakes = 0  # that it has spent time on
+        self.new, self.commands, self.requests = deque(), deque(), deque()
+        self._is_working = False
+
+    @property
+    def state(self) -> bytes:
+        if self.fault == "stop":
+            return b"STOPPING"
+        if self.fault == "cut off":
+            return b"UNAVAILABLE" if now_s() >= self.fault_s + CUT_NOTICED_S else b"SERVING"
+        return b"SERVING" if self.site.has_primary else b"ELECTING"
+
+    def add(self, queue: deque, job: Callable[[], float]) -> None:
+        """Queue a job, which returns its cost."""
+        queue.append(job)
+        self.wake()
+
+    def wake(self) -> None:
+        if not self._is_working:
+            self._work()
+
+    def _work(self) -> None:
+        queues = [self.new, self.commands]
+        if self.site.has_primary and self.fault != "cut off":
+            queues.append(self.requests)
+        self._is_working = self.fault not in ("kill", "freeze") and any(queues)
+        if self._is_working:
+            cost_s = sum(queue.popleft()() for queue in queues if queue)
+            while self.commands:  # an iteration reads all sockets
+                cost_s += self.commands.popleft()()
+            asyncio.get_running_loop().call_later(cost_s, self._work)
+
+    async def accept(self, make: Callable[[], asyncio.Protocol]) -> Transport:
+        await asyncio.sleep(2 * LATENCY_S)
+        if self.fault in ("kill", "stop"):
+            raise ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused")
+        done = asyncio.get_running_loop().create_future()
+
+        def handshake() -> float:
+            if done.cancelled():
+                return COMMAND_S
+            done.set_result(None)
+            self.handshakes += 1
+            return HANDSHAKE_S
+
+        self.add(self.new, handshake)
+        await done
+        near, far = link(Cutter((), lambda *_: None))
+        _Connection(self, far)
+        near.set_protocol(make())
+        return near
+
+
+class _Connection(asyncio.Protocol):
+    def __init__(self, node: ModelNode, transport: Transport) -> None:
+        self._node, self.transport, self._scanner = node, transport, RequestScanner()
+        node.site.connection_count += 1
+        self._token = b"cluster:%b:%d:nonce" % (node.name.encode(), node.site.connection_count)
+        self._owed = 0
+        node.connections[self._token] = self
+        transport.set_protocol(self)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        del self._node.connections[self._token]
+
+    def data_received(self, data: bytes) -> None:
+        node, requests = self._node, [unpack(each) for _, each in self._scanner.feed(data)]
+        if not requests:
+            return
+        has_write = any(request[0] == b"INCR" for request in requests)
+        needs_majority = has_write or requests[0][1:3] == [b"PROBE", b"READ"]
+
+        def execute() -> float:
+            self._owed -= 1
+            if self.transport.is_closed:
+                return COMMAND_S
+            self.transport.write(b"".join(map(self._reply, requests)))
+            return node.site.request_s if has_write else COMMAND_S * len(requests)
+
+        self._owed += 1
+        node.add(node.requests if needs_majority else node.commands, execute)
+
+    def _reply(self, request: list[bytes]) -> bytes:
+        node = self._node
+        match request:
+            case [b"INCR", _] | [b"ONCE", b"HELLO"]:
+                return b":1\r\n"
+            case [b"ONCE", b"PROXY"]:
+                head = b"*4\r\n$%d\r\n%b\r\n" % (len(self._token), self._token)
+                return head + b":1000000\r\n:1\r\n:%d\r\n" % (node.state == b"SERVING")
+            case [b"ONCE", b"ID"]:
+                return b"$%d\r\n%b\r\n" % (len(self._token), self._token)
+            case [b"ONCE", b"NODES"]:
+                return pack(b"cluster")
+            case [b"ONCE", b"PROBE", b"STATE", *_] if node.site.has_older_nodes:
+                return b"-ERR syntax error\r\n"
+            case [b"ONCE", b"PROBE", mode, *tokens]:
+                items = [
+                    *map(self._report, tokens),
+                    *[b"+%b\r\n" % node.state] * (mode == b"STATE"),
+                ]
+                return b"*%d\r\n%b" % (len(items), b"".join(items))
+        return b"" if request[1] == b"BATCH" else b"+OK\r\n"
+
+    def _report(self, token: bytes) -> bytes:
+        found = self._node.connections.get(token)
+        if found is None:
+            return b"*0\r\n"
+        return b"*4\r\n:%d\r\n:%d\r\n:0\r\n:-1\r\n" % (
+            found._owed > 0,
+            found.transport.received_bytes,
+        )
+
+
+class Application:
+    """One connection, which has one request at a time."""
+
+    def __init__(self, site: Site, shared: Shared) -> None:
+        self._site, self.sent_s = site, None
+        self.upstream = Upstream(shared, self)
+        shared.upstreams.add(self.upstream)
+
+    def send(self) -> None:
+        if self.sent_s is None:
+            self.sent_s = now_s()
+            self.upstream.send([_INCR])
+
+    def on_replies(self, data: bytes) -> None:
+        if data:
+            assert data == b":1\r\n"
+            self._site.waits_s.append(now_s() - self.sent_s)
+            self.sent_s = None
+
+    def on_end(self, errors: bytes = b"", refusal: bytes = b"") -> None:
+        self._site.errors.append(errors)
+
+
+class Site:
+    """Three nodes, and the processes that use them. It is their ``Connector``, too."""
+
+    def __init__(self, processes: int, connections: int, *, has_older_nodes: bool = False) -> None:
+        self.nodes = {name: ModelNode(self, name) for name in "abc"}
+        self.has_older_nodes, self.has_primary, self.request_s = has_older_nodes, True, REQUEST_S
+        self.connection_count = 0
+        self.waits_s: list[float] = []
+        self.errors: list[bytes] = []
+        self.proxies = [
+            Shared(
+                DiscoveringCluster([Node(name, 1) for name in self.nodes]),
+                FailoverOptions(SILENCE_TIMEOUT_S),
+                self,
+            )
+            for _ in range(processes)
+        ]
+        self.applications = [
+            Application(self, shared) for shared in self.proxies for _ in range(connections)
+        ]
+        self._random = random.Random(95)
+        self._tasks: list[asyncio.Task[None]] = []
+
+    async def connect(self, node: Node, make: Callable[[], asyncio.Protocol]) -> Transport:
+        return await self.nodes[node.host].accept(make)
+
+    def reload_files(self) -> None:
+        """There are none."""
+
+    async def start(self) -> None:
+        """Start the proxies, and then connect all applications, slowly enough for any logic."""
+        for shared in self.proxies:
+            runs = Monitor(shared).run(), Watchdog(shared, ()).run()
+            self._tasks += map(asyncio.create_task, runs)
+            await asyncio.sleep(4 * HANDSHAKE_S)
+        for application in self.applications:
+            application.send()
+            await asyncio.sleep(1.5 * HANDSHAKE_S)
+        await self.drain()
+        assert self.moves == {0}
+        self.waits_s.clear()
+        for node in self.nodes.values():
+            node.handshakes = 0
+
+    def fail(self, name: str, fault: str) -> None:
+        """Let a node fail, as if it were the primary."""
+        node = self.nodes[name]
+        node.fault, node.fault_s = fault, now_s()
+        if fault == "kill":
+            for connection in [*node.connections.values()]:
+                connection.transport.abort()
+        if fault in ELECTION_S:
+            self.has_primary = False
+            asyncio.get_running_loop().call_later(ELECTION_S[fault], self._elect)
+
+    def _elect(self) -> None:
+        self.has_primary = True
+        for node in self.nodes.values():
+            node.wake()
+
+    def send_from_all(self) -> None:
+        for application in self.applications:
+            application.send()
+
+    async def load(self, rate: float, duration_s: float) -> None:
+        """Send so many requests a second, each on a random connection unless that is busy."""
+        for _ in range(round(duration_s * 100)):
+            for application in self._random.choices(self.applications, k=round(rate / 100)):
+                application.send()
+            await asyncio.sleep(0.01)
+
+    async def drain(self, timeout_s: float = 10) -> None:
+        """Wait until the backlog has ended."""
+        until_s = now_s() + timeout_s
+        while waiting := sum(each.sent_s is not None for each in self.applications):
+            assert now_s() < until_s, f"{waiting} requests still wait; moves: {self.moves}"
+            await asyncio.sleep(0.05)
+        assert not self.errors
+
+    @property
+    def moves(self) -> set[int]:
+        """The numbers of moves that the proxies have made."""
+        return {shared.counters.moves for shared in self.proxies}
+
+    @property
+    def handshakes(self) -> int:
+        return sum(node.handshakes for node in self.nodes.values())
+
+
+def simulate(story: Callable[[], Coroutine[Any, Any, None]]) -> None:
+    """Run a coroutine on virtual time. No callback may raise."""
+    with virtual_system(), closing(VirtualLoop(lambda _: None)) as loop:
+        try:
+            loop.run_until_complete(story())
+        finally:
+            while tasks := asyncio.all_tasks(loop):
+                for task in tasks:
+                    task.cancel()
+                loop.run_until_complete(asyncio.wait(tasks))
+        assert not loop.errors, loop.errors

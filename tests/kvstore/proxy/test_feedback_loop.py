@@ -1,0 +1,135 @@
+"""A busy node is not a dead one, and recovery adds no load that prolongs the outage (G17).
+
+Times are virtual, so they are results of the logic and not of this machine.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from kvstore.proxy.command_line import SILENCE_TIMEOUT_S
+from tests.kvstore.proxy.model_site import ELECTION_S, HANDSHAKE_S, Site, simulate
+
+CONNECTIONS = 2000
+PROCESSES = (1, 50, 1000)
+VERDICT_S = 2 * SILENCE_TIMEOUT_S + 0.2  # with two ticks of the watchdog
+
+
+def sampled(*values, is_sample):
+    return pytest.param(*values, marks=[] if is_sample else pytest.mark.exhaustive)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("processes", "fault"),
+    [
+        sampled(count, fault, is_sample=(count, fault) in ((1, "kill"), (50, "freeze")))
+        for count in PROCESSES
+        for fault in ELECTION_S
+    ],
+)
+def test_one_fault_causes_one_move_and_one_handshake_for_each_connection(processes, fault):
+    async def story():
+        site = Site(processes, CONNECTIONS // processes)
+        await site.start()
+
+        site.fail("a", fault)
+        site.send_from_all()
+        await site.load(600, 3)
+        await site.drain()
+
+        assert site.moves == {1}
+        assert site.handshakes <= 1.1 * CONNECTIONS + processes  # and one for its monitor
+        noticed_s = 0 if fault == "kill" else VERDICT_S
+        assert max(site.waits_s) < noticed_s + 1.8 * (CONNECTIONS + processes) * HANDSHAKE_S
+
+    simulate(story)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("processes", [sampled(count, is_sample=count == 1) for count in PROCESSES])
+def test_overload_alone_causes_no_move(processes):
+    async def story():
+        site = Site(processes, CONNECTIONS // processes)
+        await site.start()
+
+        site.request_s = 0.002
+        site.send_from_all()
+        await site.load(1000, 2)
+        await site.drain()
+
+        assert max(site.waits_s) > 6 * SILENCE_TIMEOUT_S
+        assert (site.moves, site.handshakes) == ({0}, 0)
+
+    simulate(story)
+
+
+@pytest.mark.parametrize("has_older_nodes", [False, True])
+@pytest.mark.parametrize("fault", ["freeze", "cut off"])
+def test_node_that_can_not_serve_is_left_after_two_timeouts(fault, has_older_nodes):
+    async def story():
+        site = Site(1, 10, has_older_nodes=has_older_nodes)
+        await site.start()
+
+        site.fail("a", fault)
+        await site.load(100, VERDICT_S)
+
+        assert len(site.nodes["b"].connections) > 5
+        await site.drain()
+        assert site.moves == {1}
+
+    simulate(story)
+
+
+def test_secondary_that_waits_for_an_election_is_not_left():
+    async def story():
+        site = Site(1, 10)
+        await site.start()
+
+        site.fail("b", "freeze")
+        await site.load(100, 3)
+        await site.drain()
+
+        assert site.moves == {0}
+        assert max(site.waits_s) < ELECTION_S["freeze"] + 0.05
+
+    simulate(story)
+
+
+def test_node_that_is_known_to_be_silent_is_not_chosen():
+    async def story():
+        site = Site(1, 10)
+        await site.start()
+        site.fail("b", "freeze")
+        await asyncio.sleep(3)
+
+        site.fail("a", "kill")
+        site.send_from_all()
+        await site.drain()
+
+        assert site.proxies[0].node.host == "c"
+        assert max(site.waits_s) < ELECTION_S["kill"] + 0.05
+
+    simulate(story)
+
+
+@pytest.mark.parametrize("order", ["abc", "acb", "bac", "bca", "cab", "cba"])
+def test_rolling_restart_moves_a_proxy_twice_at_most_and_before_its_node_stops(order):
+    async def story():
+        site = Site(1, 50)
+        await site.start()
+
+        for name in order:
+            site.fail(name, "stop")
+            await site.load(100, 2)
+            assert len(site.nodes[name].connections) <= 2  # the detector's and the monitor's
+            site.nodes[name].fault = ""
+            await site.load(100, 1.5)
+        await site.drain()
+
+        assert max(site.moves) <= 2
+        assert max(site.waits_s) < 0.1
+
+    simulate(story)
