@@ -6,7 +6,7 @@ PYTHON ?= $(if $(wildcard .venv/bin/python),.venv/bin/python,python3)
 endif
 
 .DEFAULT_GOAL := help
-.PHONY: help check check-format check-lint check-types tables manifest test proofs exhaustive races sim bench costs growth failover clients proxy queues operations soak mutants fuzz chaos chaos-smoke crash-points power-loss kubernetes
+.PHONY: help check check-format check-lint check-types tables manifest test proofs exhaustive races sim bench costs growth failover site clients proxy queues operations soak mutants fuzz chaos chaos-smoke crash-points power-loss kubernetes
 
 help:  ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1\t\2/p' $(firstword $(MAKEFILE_LIST)) | expand -t 20
@@ -82,6 +82,9 @@ growth:  ## measure how the cost of a request grows with connections, values and
 
 failover:  ## measure how long writes stop when the primary is killed, 20 times
 	$(PYTHON) -m benchmarks.failover --record
+
+site:  ## the README's failovers: 200 connections with TLS and a password, here and with Redis Sentinel
+	$(PYTHON) -m benchmarks.redis_clients --site --record
 
 clients:  ## count what Redis' client libraries notice of failovers, here and with Redis Sentinel
 	$(PYTHON) -m benchmarks.redis_clients --rounds 3 --record

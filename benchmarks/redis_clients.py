@@ -19,39 +19,56 @@ Then the same happens to Redis with Sentinel, as far as it has such clients. Cli
 are left out by ``--only`` or ``--fault`` keep the figures that were recorded before.
 
 The libraries come from PyPI, npm and Debian (``php-redis`` and ``ruby-redis``).
+
+With ``--site`` the clients are those of ``harness/site_load.py``: hundreds of connections of the
+installed redis-py, over TLS and with a password. That gives the README's table.
+
+    python -m benchmarks.redis_clients --site --record
+    python -m benchmarks.redis_clients --site --only kv-proxy --fault kill,restart --threads 250
+    python -m benchmarks.redis_clients --site --only kvstore.redis --tree . --tree ../before
 """
 
 from __future__ import annotations
 
 import argparse
+import itertools
 import json
+import resource
 import shutil
 import signal
 import subprocess
 import sys
-import threading
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from operator import itemgetter
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final
 
 import psutil
-import redis
 
 from benchmarks.harness import doc_tables
-from benchmarks.harness.call_outcomes import Call, FaultRound, ImpactSummary, impact_per_round
+from benchmarks.harness.call_outcomes import FaultRound, ImpactSummary, impact_per_round
 from benchmarks.harness.failing_clusters import (
     ClientsNodeLeads,
     FailingCluster,
     RedisWithSentinel,
+    ThisStore,
     WithLearner,
     WithProxy,
 )
+from benchmarks.harness.incrementers import Incrementer, Library, read_counters
 from benchmarks.harness.report import add_record_option, machine_facts, print_progress, report
-from benchmarks.harness.systems import require_programs, run_tool, scratch_directory, wait_until
+from benchmarks.harness.site_load import Load, Site, create_security
+from benchmarks.harness.systems import (
+    ROOT,
+    require_programs,
+    run_tool,
+    scratch_directory,
+    source_tree,
+    wait_until,
+)
 from kvstore.settings.address import Address
 
 CLIENTS: Final = Path(__file__).with_name("clients")
@@ -60,8 +77,8 @@ CALM_S: Final = 1.0  # before each fault
 FOLLOW_S: Final = 2.0  # for clients to find the new primary, before the old one is back
 # The same for each system: a client without a timeout waits until the hang is over.
 HANG_S: Final = 10.0
+LIBRARY_ROUNDS: Final = 4
 ERRORS_SHOWN: Final = 3  # of each round
-KEYS_READ: Final = 10_000  # with one request
 
 
 # ---- Faults --------------------------------------------------------------------------------------
@@ -129,14 +146,27 @@ FAULTS: Final[Mapping[str, Callable[[FailingCluster], Address | None]]] = {
 COMPARED: Final = ("kill -9", "SIGSTOP", "FAILOVER")  # with Redis, where each takes 20 s
 
 
+def suspend_and_rejoin(cluster: FailingCluster) -> None:
+    """Also wait until the old primary follows the new one: Redis takes writes there until then."""
+    suspend(cluster)
+    cluster.restart_stopped_nodes()
+
+
+SITE_FAULTS: Final[Mapping[str, Callable[[FailingCluster], object]]] = {
+    "kill": kill,
+    "freeze": suspend_and_rejoin,
+    "restart": lambda cluster: cluster.restart_in_turn(),
+}
+# The cluster and the kind of client, by the name of their row.
+SITE_CLIENTS: Final[Mapping[str, tuple[type[FailingCluster], str]]] = {
+    "kv-proxy": (ThisStore, "kv-proxy"),
+    "kvstore.redis": (ThisStore, "kvstore.redis"),
+    "sentinel": (ThisStore, "sentinel"),
+    "redis": (RedisWithSentinel, "sentinel"),
+}
+
+
 # ---- The libraries -------------------------------------------------------------------------------
-
-
-class Library(NamedTuple):
-    """A library, and the command that runs the incrementer with it."""
-
-    name: str
-    command: Sequence[str]
 
 
 OWN_LIBRARIES: Final = [
@@ -173,37 +203,6 @@ def _library(name: str, version: str, *command: str) -> Library:
 
 
 # ---- The clients ---------------------------------------------------------------------------------
-
-
-class Incrementer:
-    """A running incrementer, and what it has reported."""
-
-    def __init__(
-        self, name: str, library: Library, kind: str, addresses: Sequence[Address]
-    ) -> None:
-        self.library = library.name
-        self.kind = kind
-        self.node = addresses[0] if len(addresses) == 1 else None  # the only one that it knows
-        client = "plain" if self.node else kind
-        self.calls: list[Call] = []
-        self._process = subprocess.Popen(
-            [*library.command, client, name, ",".join(map(str, addresses))],
-            stdout=subprocess.PIPE,
-            stderr=subprocess.DEVNULL,  # warnings of the libraries
-            text=True,
-        )
-        self._reader = threading.Thread(target=self._read)
-        self._reader.start()
-
-    def _read(self) -> None:
-        assert self._process.stdout is not None
-        for line in self._process.stdout:
-            self.calls.append(Call.parse(line))
-
-    def stop(self) -> None:
-        self._process.kill()
-        self._process.wait()
-        self._reader.join()
 
 
 def start_incrementers(
@@ -247,9 +246,7 @@ def measure(
                     print_progress(f"    {error}")
         time.sleep(CALM_S)
         end_s = time.monotonic()
-    values = read_counters(
-        cluster.primary(), [call.key for program in programs for call in program.calls]
-    )
+    values = read_counters(cluster, [call.key for program in programs for call in program.calls])
     summaries: defaultdict[tuple[str, ...], ImpactSummary] = defaultdict(ImpactSummary)
     for program in programs:
         found = impact_per_round(program.calls, rounds, values, end_s)
@@ -275,25 +272,6 @@ def errors_at_healthy_nodes(programs: Iterable[Incrementer], last: FaultRound) -
     ][:ERRORS_SHOWN]
 
 
-def read_counters(primary: Address, keys: Sequence[str]) -> dict[str, int]:
-    """What the keys hold, without those that do not exist."""
-    found: dict[str, int] = {}
-    with redis.Redis(*primary) as client:
-        for first in range(0, len(keys), KEYS_READ):
-            asked = keys[first : first + KEYS_READ]
-            values = zip(asked, client.mget(asked), strict=True)
-            found |= {key: int(value) for key, value in values if value is not None}
-    return found
-
-
-def parse_kinds(text: str) -> list[str]:
-    """Parse a comma-separated list of client kinds."""
-    kinds = text.split(",")
-    if unknown := set(kinds) - set(KINDS):
-        raise argparse.ArgumentTypeError(f"no such client: {', '.join(sorted(unknown))}")
-    return kinds
-
-
 def recorded_before(programs: Sequence[Mapping[str, object]]) -> list[Mapping[str, object]]:
     """The figures of all kinds of clients, and of all faults, that were not measured now."""
     subject = itemgetter("system", "kind", "fault")
@@ -302,19 +280,9 @@ def recorded_before(programs: Sequence[Mapping[str, object]]) -> list[Mapping[st
     return [program for program in old if subject(program) not in measured]
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("--rounds", type=int, default=4, help="how often each fault comes")
-    parser.add_argument(
-        "--only",
-        type=parse_kinds,
-        default=KINDS,
-        metavar="KIND,...",
-        help=f"which clients of {','.join(KINDS)}",
-    )
-    parser.add_argument("--fault", choices=FAULTS, help="only this one")
-    add_record_option(parser)
-    args = parser.parse_args()
+def measure_libraries(args: argparse.Namespace) -> None:
+    """Measure a few connections of each library, and report the results."""
+    rounds = args.rounds or LIBRARY_ROUNDS
     programs: list[Mapping[str, object]] = []
     with scratch_directory() as directory:
         machine = machine_facts(directory)
@@ -327,7 +295,7 @@ def main() -> None:
             (RedisWithSentinel(), COMPARED, others),
         ):
             kinds = [kind for kind in cluster.clients if kind in args.only]
-            counts = {fault: args.rounds for fault in faults if args.fault in (None, fault)}
+            counts = {fault: rounds for fault in faults if fault in args.fault}
             if not (kinds and counts):
                 continue
             cluster.start(directory / type(cluster).__name__)
@@ -339,8 +307,113 @@ def main() -> None:
     if args.record:
         programs += recorded_before(programs)
     programs.sort(key=lambda program: [*FAULTS].index(str(program["fault"])))
-    note = f"Each fault came {args.rounds} times."
+    note = f"Each fault came {rounds} times."
     report("redis_clients", machine, {"programs": programs}, is_recorded=args.record, note=note)
+
+
+# ---- A site --------------------------------------------------------------------------------------
+
+
+def measure_site_row(
+    client: str, fault: str, tree: Path, load: Load, rounds: int
+) -> dict[str, Any]:
+    """Return the worst wait and errors of the rounds, and their lost and duplicate writes in all."""
+    system, kind = SITE_CLIENTS[client]
+    summary, moves = ImpactSummary(), []
+    for number in range(rounds):
+        began_s = time.monotonic()
+        with scratch_directory() as directory:
+            cluster = system(create_security(directory / "certs"), tree)
+            impact, own_moves = Site(cluster, kind, load, directory).measure(SITE_FAULTS[fault])
+        summary.add(number, impact)
+        moves += own_moves
+        print_progress(
+            f"{client}, {fault}, {tree.name}: waited {impact.wait_s:.2f} s, {impact.errors} errors, "
+            f"moves {own_moves} (measured in {time.monotonic() - began_s:.0f} s)"
+        )
+    names = {"client": client, "fault": fault, "tree": "" if tree == ROOT else tree.name}
+    return {**names, **vars(summary), "moves": moves}
+
+
+def measure_site(args: argparse.Namespace) -> None:
+    """Measure the chosen rows of the README's table, and report the results."""
+    load, trees = Load(args.processes, args.threads, args.rate), args.tree or [ROOT]
+    if args.record and (load, trees) != (Load(), [ROOT]):
+        sys.exit(
+            "--record is for the README's site: leave out --tree, --processes, --threads and --rate"
+        )
+    if "redis" in args.only:
+        require_programs("redis-server")
+    _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
+    with scratch_directory() as directory:
+        machine = machine_facts(directory)
+    rows = [
+        measure_site_row(client, fault, tree, load, args.rounds or 1) | {"date": machine["date"]}
+        for fault, client, tree in itertools.product(args.fault, args.only, trees)
+        if client != "redis" or tree == trees[0]
+    ]
+    if args.record and (doc_tables.RESULTS / "site.json").exists():
+        old = doc_tables.load_results("site")["runs"]
+        rows += (
+            row for row in old if row["client"] not in args.only or row["fault"] not in args.fault
+        )
+    report("site", machine, {"load": load._asdict(), "runs": rows}, is_recorded=args.record)
+
+
+# ---- The program ---------------------------------------------------------------------------------
+
+
+def parse_arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
+    parser.add_argument(
+        "--rounds",
+        type=int,
+        help=f"how often each fault comes: {LIBRARY_ROUNDS} times, or once at a site",
+    )
+    parser.add_argument(
+        "--only",
+        metavar="KIND,...",
+        help=f"which clients of {','.join(KINDS)}; at a site, of {','.join(SITE_CLIENTS)}",
+    )
+    parser.add_argument(
+        "--fault",
+        metavar="FAULT,...",
+        help=f"which of {','.join(FAULTS)}; at a site, of {','.join(SITE_FAULTS)}",
+    )
+    add_record_option(parser)
+    site, usual = parser.add_argument_group("a site"), Load()
+    site.add_argument("--site", action="store_true", help="measure a site, not each library")
+    site.add_argument("--processes", type=int, default=usual.processes, help="of the application")
+    site.add_argument("--threads", type=int, default=usual.threads, help="of each process")
+    site.add_argument("--rate", type=int, default=usual.rate, help="requests a second, in all")
+    site.add_argument(
+        "--tree",
+        type=source_tree,
+        action="append",
+        help="the checkout of the nodes, the proxy and the library; may be repeated",
+    )
+    args = parser.parse_args()
+    if not args.site and (args.tree or Load(args.processes, args.threads, args.rate) != usual):
+        parser.error("--tree, --processes, --threads and --rate need --site")
+
+    def chosen(text: str | None, names: Iterable[str]) -> list[str]:
+        found = text.split(",") if text else [*names]
+        if unknown := sorted({*found} - {*names}):
+            parser.error(f"{', '.join(unknown)}: expected some of {','.join(names)}")
+        return found
+
+    args.only = chosen(args.only, SITE_CLIENTS if args.site else KINDS)
+    args.fault = chosen(args.fault, SITE_FAULTS if args.site else FAULTS)
+    return args
+
+
+def main() -> None:
+    args = parse_arguments()
+    if args.site:
+        measure_site(args)
+    else:
+        measure_libraries(args)
 
 
 if __name__ == "__main__":

@@ -48,7 +48,7 @@ class Wait(NamedTuple):
     ended_s: float
 
 
-def caller_waits(calls: Iterable[Call], end_s: float) -> Iterator[Wait]:
+def caller_waits(calls: Iterable[Call], end_s: float, pause_s: float) -> Iterator[Wait]:
     """The waits of one caller. One that never got an answer counts until ``end_s``."""
     began_s = None
     last_s = end_s
@@ -60,7 +60,7 @@ def caller_waits(calls: Iterable[Call], end_s: float) -> Iterator[Wait]:
             began_s = None
     if began_s is not None:
         yield Wait(began_s, end_s)
-    elif end_s - last_s > SILENT_S_MAX:  # the last call never ended
+    elif end_s - last_s > pause_s + SILENT_S_MAX:  # the last call never ended
         yield Wait(last_s, end_s)
 
 
@@ -75,9 +75,16 @@ class FaultImpact:
 
 
 def impact_per_round(
-    calls: Iterable[Call], rounds: Sequence[FaultRound], values: Mapping[str, int], end_s: float
+    calls: Iterable[Call],
+    rounds: Sequence[FaultRound],
+    values: Mapping[str, int],
+    end_s: float,
+    pause_s: float = 0.0,
 ) -> list[FaultImpact]:
-    """Compute one client's impact in each round. ``values`` is what its keys hold in the end."""
+    """Compute one client's impact in each round. ``values`` is what its keys hold in the end.
+
+    ``pause_s`` is how long a caller may rest between two calls.
+    """
     found = [FaultImpact() for _ in (None, *rounds)]  # the first is for the time before them
     begins_s = [each.began_s for each in rounds]
 
@@ -92,7 +99,7 @@ def impact_per_round(
         own.lost += not call.error and value == 0
         own.twice += value > 1
     for own_calls in by_caller.values():
-        for wait in caller_waits(own_calls, end_s):
+        for wait in caller_waits(own_calls, end_s, pause_s):
             own = round_of(wait.began_s)
             own.wait_s = max(own.wait_s, wait.ended_s - wait.began_s)
     return found[1:]

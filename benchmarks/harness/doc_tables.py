@@ -405,7 +405,7 @@ def _format_duration(time_s: float) -> str:
     return f"{time_s:.1f} s" if time_s >= 0.1 else f"{time_s * 1000:.0f} ms"
 
 
-# The clients that the README compares, and the others.
+# The clients that are compared with Redis, and the others.
 COMPARED: Final = {
     "KV Store, `kv-proxy`": {"system": "KV Store", "kind": "kv-proxy"},
     "Redis with Sentinel": {"system": "Redis with Sentinel", "kind": "sentinel"},
@@ -425,6 +425,7 @@ FAULTS: Final = {
     "SIGTERM": "is stopped",
     "restart": "restarts with all others",
 }
+FAILOVER_HEADS: Final = ("the primary", "", "longest wait", "errors", "writes lost", "duplicates")
 
 
 def failovers_table(
@@ -439,8 +440,58 @@ def failovers_table(
                 counts = (f"{count:,}" for count in _counts(programs))
                 rows.append([title, client, _format_duration(max(_waits_s(programs))), *counts])
                 title = ""
-    heads = ["the primary", "", "longest wait", "errors", "writes lost", "duplicates"]
+    return markdown_table(FAILOVER_HEADS, rows, text_columns=2)
+
+
+# The rows of the README's table.
+SITE_CLIENTS: Final = {
+    "kv-proxy": "KV Store, `kv-proxy`",
+    "kvstore.redis": "KV Store, `kvstore.redis`",
+    "sentinel": "KV Store, by Sentinel",
+    "redis": "Redis with Sentinel",
+}
+SITE_FAULTS: Final = {
+    "kill": "is killed",
+    "freeze": "hangs for 10 s",
+    "restart": "restarts, as planned",
+}
+
+
+def site_table(figures: Figures, *, has_moves: bool = True) -> str:
+    """Format what a site sees of each fault, and how often each of its proxies moves."""
+    rows = []
+    for fault, title in SITE_FAULTS.items():
+        runs = [run for run in figures["runs"] if run["fault"] == fault]
+        runs.sort(key=lambda run: [*SITE_CLIENTS].index(run["client"]))
+        for run in runs:
+            client = SITE_CLIENTS[run["client"]] + (f" ({run['tree']})" if run["tree"] else "")
+            counts = (f"{count:,}" for count in _counts([run]))
+            cells = [client, _format_duration(max(_waits_s([run]))), *counts]
+            moves = [" ".join(map(str, run["moves"]))] * has_moves
+            rows.append([title if run is runs[0] else "", *cells, *moves])
+    heads = [*FAILOVER_HEADS, *["moves of each proxy"] * has_moves]
     return markdown_table(heads, rows, text_columns=2)
+
+
+def site_summary(figures: Figures) -> str:
+    """Say for the README what the site's load was, and format its table."""
+    processes, threads, rate = (figures["load"][name] for name in ("processes", "threads", "rate"))
+    text = (
+        f"A small site increments counters at the primary, over TLS and with a password: {processes} "
+        f"processes with {threads} threads each, so {processes * threads} connections, and {rate} "
+        f"requests a second in all. It shares {figures['machine']['cores']} cores with the servers."
+    )
+    return f"{textwrap.fill(text, PAGE_COLUMNS)}\n\n{site_table(figures, has_moves=False)}"
+
+
+def site_moves_summary(figures: Figures) -> str:
+    """Say how often a proxy of the site has changed its node."""
+    parts = []
+    for fault, title in SITE_FAULTS.items():
+        if moves := [n for run in figures["runs"] if run["fault"] == fault for n in run["moves"]]:
+            counts = " to ".join(map(str, sorted({min(moves), max(moves)})))
+            parts.append(f"{counts} when the primary {title}")
+    return textwrap.fill(f"The moves of each proxy: {'; '.join(parts)}.", PAGE_COLUMNS)
 
 
 # ---- kv-proxy ------------------------------------------------------------------------------------
@@ -816,6 +867,7 @@ TABLES: Final[Mapping[str, Callable[[Figures], str]]] = {
     "failover": failover_summary,
     "operations": operations_table,
     "redis_clients": partial(failovers_table, clients=COMPARED | OTHER_CLIENTS, faults=FAULTS),
+    "site": site_table,
     "proxy": proxy_table,
     "queues": queues_table,
     "secondary": secondary_table,
@@ -846,6 +898,7 @@ PAGE_TABLES: Final[Mapping[str, tuple[str, Callable[[Figures], str]]]] = {
     "costs": ("costs", cost_totals_table),
     "eviction": ("eviction", eviction_summary),
     "failover": ("failover", failover_summary),
+    "site_moves": ("site", site_moves_summary),
     "proxy": ("proxy", proxy_ratios_table),
     "queues": ("queues", queue_totals_table),
     "operations": ("operations", operation_waits_table),
@@ -865,6 +918,7 @@ def render_tables() -> dict[str, str]:
     machine = compare["machine"]
     found = {
         "speed": f"{job_rates_table(load_results('applications'))}\n\n{plain_commands_summary(compare)}",
+        "site": site_summary(load_results("site")),
         "failovers": failovers_table(clients, COMPARED, [*FAULTS][:3]),
         "other_clients": failovers_table(clients, OTHER_CLIENTS, [*FAULTS][:2])
         + f"\n\nMeasured {_dates(clients)}. {clients['note']}",

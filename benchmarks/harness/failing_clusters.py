@@ -12,7 +12,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import psutil
 import redis
@@ -22,6 +22,7 @@ from redis.retry import Retry
 from benchmarks.harness.systems import (
     HOST,
     NODES,
+    ROOT,
     ProxyProcess,
     discard_report,
     primary_of,
@@ -37,6 +38,32 @@ from kvstore.settings.address import Address
 SERVICE: Final = "mymaster"
 
 
+class Security(NamedTuple):
+    """The folder with a cluster's TLS files, as ``kv-cluster certs`` names them, and its password."""
+
+    directory: Path
+
+    @property
+    def authority(self) -> Path:
+        return self.directory / "ca.pem"
+
+    @property
+    def certificate(self) -> Path:
+        return self.directory / "node.pem"
+
+    @property
+    def key(self) -> Path:
+        return self.directory / "node-key.pem"
+
+    @property
+    def password_file(self) -> Path:
+        return self.directory / "password"
+
+    @property
+    def password(self) -> str:
+        return self.password_file.read_text()
+
+
 class FailingCluster(ABC):
     """The interface through which faults are injected into a cluster."""
 
@@ -44,6 +71,17 @@ class FailingCluster(ABC):
     clients: Sequence[str]  # the kinds that can use it
     nodes: Sequence[Address]  # that may fail
     sentinels: Sequence[Address]  # where clients ask for the primary
+
+    def __init__(self, security: Security | None = None, tree: Path = ROOT) -> None:
+        self.security = security
+        self.tree = tree  # the checkout of KV Store's nodes, proxies and library
+
+    @property
+    def client_options(self) -> dict[str, Any]:
+        """What redis-py needs to log in at a node."""
+        if (files := self.security) is None:
+            return {}
+        return {"ssl": True, "ssl_ca_certs": str(files.authority), "password": files.password}
 
     def addresses_for_client(self, kind: str, number: int) -> Sequence[Address]:
         """Return a client's addresses, rotated by its number. A plain client gets only the first."""
@@ -71,6 +109,10 @@ class FailingCluster(ABC):
         """Start the nodes that have exited, and wait until all take part."""
 
     @abstractmethod
+    def restart_in_turn(self) -> None:
+        """Restart one node after the other. The primary comes last, and first hands over."""
+
+    @abstractmethod
     def stop(self) -> None: ...
 
 
@@ -81,7 +123,11 @@ class ThisStore(FailingCluster):
     clients: Sequence[str] = ("plain", "sentinel", "cluster")
 
     def start(self, directory: Path) -> None:
-        self._manager: ClusterManager = start_kv_cluster(directory)
+        flags = []
+        if files := self.security:
+            flags += f"--tls-cert={files.certificate}", f"--tls-key={files.key}"
+            flags += f"--tls-ca={files.authority}", f"--password-file={files.password_file}"
+        self._manager: ClusterManager = start_kv_cluster(directory, flags=flags, tree=self.tree)
         self.nodes = self.sentinels = self._manager.addresses
 
     def primary(self) -> Address:
@@ -96,6 +142,9 @@ class ThisStore(FailingCluster):
 
     def restart_stopped_nodes(self) -> None:
         self._manager.start(report=discard_report)
+
+    def restart_in_turn(self) -> None:
+        self._manager.restart(report=discard_report)
 
     def stop(self) -> None:
         self._manager.stop(report=discard_report)
@@ -194,6 +243,10 @@ class RedisWithSentinel(FailingCluster):
         self.sentinels = [Address(HOST, port) for port in ports[NODES:]]
         self._directory = directory
         self._processes: dict[Address, psutil.Popen] = {}
+        # They stay connected: TLS handshakes of the benchmark would slow the failover down.
+        self._operators = {
+            server: self._connect(server) for server in (*self.nodes, *self.sentinels)
+        }
         try:
             self._start()
         except BaseException:
@@ -203,10 +256,15 @@ class RedisWithSentinel(FailingCluster):
     def _start(self) -> None:
         master, *replicas = self.nodes
         safety = ("appendonly yes", "min-replicas-to-write 1", "min-replicas-max-lag 10")
-        self._spawn(master, *safety)
+        logins: list[str] = []
+        sentinel_logins: list[str] = []
+        if files := self.security:
+            logins += f"requirepass {files.password}", f"masterauth {files.password}"
+            sentinel_logins.append(f"sentinel auth-pass {SERVICE} {files.password}")
+        self._spawn(master, *safety, *logins)
         for replica in replicas:
-            self._spawn(replica, *safety, f"replicaof {HOST} {master.port}")
-        wait_until(lambda: _count_online_replicas(master) == len(replicas), "Redis")
+            self._spawn(replica, *safety, *logins, f"replicaof {HOST} {master.port}")
+        wait_until(lambda: self._count_online_replicas(master) == len(replicas), "Redis")
         for sentinel in self.sentinels:
             self._spawn(
                 sentinel,
@@ -214,6 +272,7 @@ class RedisWithSentinel(FailingCluster):
                 f"sentinel down-after-milliseconds {SERVICE} 5000",
                 f"sentinel failover-timeout {SERVICE} 60000",
                 f"sentinel parallel-syncs {SERVICE} 1",
+                *sentinel_logins,
             )
         wait_until(self._is_healthy, self.name)
 
@@ -223,30 +282,49 @@ class RedisWithSentinel(FailingCluster):
         file = directory / "redis.conf"  # Redis and the Sentinels change it themselves
         if settings:
             directory.mkdir(parents=True)
-            own = (f"bind {HOST}", f"port {server.port}", f'dir "{directory}"', "logfile log")
+            own = (
+                f"bind {HOST}",
+                *self._port_settings(server),
+                f'dir "{directory}"',
+                "logfile log",
+            )
             file.write_text("\n".join([*own, *settings, ""]))
         mode = ["--sentinel"] if server in self.sentinels else []
-        self._processes[server] = psutil.Popen(["redis-server", str(file), *mode])
+        # In a session of its own, like KV Store's nodes: Linux shares the processors among sessions.
+        # A Sentinel that competes with each client thread stalls, and then pauses for 30 s (TILT).
+        command = ["redis-server", str(file), *mode]
+        self._processes[server] = psutil.Popen(command, start_new_session=True)
+
+    def _port_settings(self, server: Address) -> Sequence[str]:
+        if (files := self.security) is None:
+            return [f"port {server.port}"]
+        return [
+            *("port 0", f"tls-port {server.port}", "tls-replication yes", "tls-auth-clients no"),
+            *(f'tls-cert-file "{files.certificate}"', f'tls-key-file "{files.key}"'),
+            f'tls-ca-cert-file "{files.authority}"',
+        ]
 
     def _is_healthy(self) -> bool:
         """Whether all Sentinels know each other and the same master, and it has all replicas."""
-        masters = [_execute(each, "SENTINEL MASTER", SERVICE) for each in self.sentinels]
+        masters = [self._execute(each, "SENTINEL MASTER", SERVICE) for each in self.sentinels]
         return (
             all(master["num-other-sentinels"] == NODES - 1 for master in masters)
             and not any(master["is_sdown"] for master in masters)
             and len({master["port"] for master in masters}) == 1
-            and _count_online_replicas(self.primary()) == NODES - 1
+            and self._count_online_replicas(self.primary()) == NODES - 1
         )
 
     def primary(self) -> Address:
-        return Address(*_execute(self.sentinels[0], "SENTINEL GET-MASTER-ADDR-BY-NAME", SERVICE))
+        return Address(
+            *self._execute(self.sentinels[0], "SENTINEL GET-MASTER-ADDR-BY-NAME", SERVICE)
+        )
 
     def process(self, node: Address) -> psutil.Process:
         return self._processes[node]
 
     def transfer_leadership(self) -> None:
         old = self.primary()
-        _execute(self.sentinels[0], "SENTINEL FAILOVER", SERVICE)
+        self._execute(self.sentinels[0], "SENTINEL FAILOVER", SERVICE)
         wait_until(lambda: self.primary() != old, self.name)
 
     def restart_stopped_nodes(self) -> None:
@@ -255,21 +333,40 @@ class RedisWithSentinel(FailingCluster):
                 self._spawn(node)
         wait_until(self._is_healthy, self.name)
 
+    def restart_in_turn(self) -> None:
+        primary = self.primary()
+        for node in sorted(self.nodes, key=lambda node: node == primary):
+            if node == primary:
+                wait_until(self._may_fail_over, self.name)
+                self.transfer_leadership()
+            self._processes[node].terminate()
+            self._processes[node].wait()
+            self.restart_stopped_nodes()
+
+    def _may_fail_over(self) -> bool:
+        """Whether the first Sentinel is connected to all replicas again."""
+        replicas = self._execute(self.sentinels[0], "SENTINEL SLAVES", SERVICE)
+        return not any(each["is_disconnected"] for each in replicas)
+
     def stop(self) -> None:
+        for operator in self._operators.values():
+            operator.close()
         for process in self._processes.values():
-            process.kill()
-            process.wait()
+            if process.poll() is None:
+                process.kill()
+                process.wait()
 
+    def _connect(self, server: Address) -> redis.Redis:
+        options = self.client_options | ({"password": None} if server in self.sentinels else {})
+        return redis.Redis(*server, retry=Retry(NoBackoff(), 0), decode_responses=True, **options)
 
-def _execute(server: Address, *args: str) -> Any:
-    """Send a command to Redis and return its reply. Raises LoadError."""
-    try:
-        with redis.Redis(*server, retry=Retry(NoBackoff(), 0), decode_responses=True) as client:
-            return client.execute_command(*args)
-    except redis.RedisError as error:
-        raise LoadError(f"Redis at {server}: {error!r}") from error
+    def _execute(self, server: Address, *args: str) -> Any:
+        """Send a command to Redis and return its reply. Raises LoadError."""
+        try:
+            return self._operators[server].execute_command(*args)
+        except redis.RedisError as error:
+            raise LoadError(f"Redis at {server}: {error!r}") from error
 
-
-def _count_online_replicas(master: Address) -> int:
-    found = _execute(master, "INFO", "replication")
-    return sum(found.get(f"slave{n}", {}).get("state") == "online" for n in range(NODES - 1))
+    def _count_online_replicas(self, master: Address) -> int:
+        found = self._execute(master, "INFO", "replication")
+        return sum(found.get(f"slave{n}", {}).get("state") == "online" for n in range(NODES - 1))

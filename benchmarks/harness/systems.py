@@ -167,9 +167,11 @@ class Processes:
     def __init__(self) -> None:
         self._children: list[subprocess.Popen[bytes]] = []
 
-    def spawn(self, argv: Sequence[str], log: Path) -> None:
+    def spawn(self, argv: Sequence[str], log: Path, cwd: Path | None = None) -> None:
         with log.open("wb") as output:
-            child = subprocess.Popen(argv, stdout=output, stderr=output, stdin=subprocess.DEVNULL)
+            child = subprocess.Popen(
+                argv, stdout=output, stderr=output, stdin=subprocess.DEVNULL, cwd=cwd
+            )
         self._children.append(child)
 
     def running(self) -> list[psutil.Process]:
@@ -403,14 +405,23 @@ def discard_report(_: str) -> None:
 
 
 class ProxyProcess:
-    """A running kv-proxy with its default settings. It uses the first of the nodes."""
+    """A running kv-proxy with the code of ``tree``. It uses the first of the nodes."""
 
-    def __init__(self, nodes: Sequence[Address], log: Path) -> None:
+    def __init__(
+        self,
+        nodes: Sequence[Address],
+        log: Path,
+        *,
+        flags: Sequence[str] = (),
+        password: str | None = None,
+        tree: Path = ROOT,
+    ) -> None:
         """Return when a request through it succeeds. If that fails, nothing is left running."""
         self.address = Address(HOST, *find_free_ports(1))
+        self._password = password
         self._processes = Processes()
-        flags = (f"--port={self.address.port}", f"--endpoints={','.join(map(str, nodes))}")
-        self._processes.spawn([sys.executable, "-m", "kvstore.proxy", *flags], log)
+        flags = (f"--port={self.address.port}", f"--endpoints={','.join(map(str, nodes))}", *flags)
+        self._processes.spawn([sys.executable, "-m", "kvstore.proxy", *flags], log, tree)
         try:
             wait_until(self._serves, "kv-proxy")
         except BaseException:
@@ -418,7 +429,7 @@ class ProxyProcess:
             raise
 
     def _serves(self) -> bool:
-        with _load_errors(), redis.Redis(*self.address) as client:
+        with _load_errors(), redis.Redis(*self.address, password=self._password) as client:
             return client.dbsize() is not None
 
     def memory_mib(self) -> float:

@@ -30,6 +30,15 @@ def test_increment_that_was_acknowledged_and_is_not_there_is_lost() -> None:
     assert (second.errors, second.lost, second.twice) == (1, 1, 0)
 
 
+def test_rest_between_two_calls_is_no_wait() -> None:
+    reported, values = calls("10 10.5 k:0:0 "), {"k:0:0": 1}
+
+    resting, _ = impact_per_round(reported, ROUNDS, values, end_s=14, pause_s=3)
+    hung, _ = impact_per_round(reported, ROUNDS, values, end_s=16, pause_s=3)
+
+    assert (resting.wait_s, hung.wait_s) == (0.5, 5.5)
+
+
 def test_key_that_holds_two_was_incremented_twice() -> None:
     """Whatever the program was told."""
     reported = calls("10 11 k:0:0 Error: gone away", "12 13 k:0:1 ")
