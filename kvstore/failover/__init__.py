@@ -1,11 +1,13 @@
-"""A client's failover, without I/O: sessions, the choice of a node, probes, and restoring a connection.
+"""A client's failover, without I/O: sessions, the failure detector, the choice of a node, and restoring a connection.
 
 It has two drivers, ``kvstore.redis`` and ``kvstore.proxy``, and needs only the standard library.
 
 In reading order: ``session.py`` cuts requests into batches, ``connection_state.py`` records what to
-restore, and ``nodes.py`` chooses a node. ``link.py`` waits for a node's replies, and ``silence.py``
-tells a slow request from a dead connection. ``connection.py`` searches for the next node, until
-``outage.py`` says to give up. ``discovery.py`` keeps the list of nodes current.
+restore, and ``nodes.py`` chooses a node. ``link.py`` waits for a node's replies. It asks
+``detector.py`` whether the node has failed, and ``silence.py`` tells a slow request from a dead connection.
+``connection.py`` searches for the next node, in the order of ``handshakes.py``, until ``outage.py`` says
+to give up. ``discovery.py`` keeps the list of nodes current. ``waiters.py`` and ``tls_sessions.py`` are
+parts that both drivers use.
 
 Whatever waits is a coroutine over a few ``_io_`` methods, which the driver supplies. With blocking
 I/O it never suspends, and needs no event loop.

@@ -18,7 +18,7 @@ import os
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol, TypeVar
 
 from kvstore.failover.clock import TIMER_ERROR_S, now_s, ran_late
 from kvstore.failover.commands import READ, pack
@@ -32,9 +32,6 @@ from kvstore.failover.errors import (
 )
 from kvstore.failover.silence import Silence
 
-if TYPE_CHECKING:
-    from kvstore.failover.nodes import Node
-
 T = TypeVar("T")
 
 TOKENS_MAX: Final = 128  # in one probe, which without a login may have 16 KiB
@@ -43,6 +40,14 @@ IDLE_S_MAX: Final = 10.0  # after this, a NAT may have dropped the standing conn
 SILENT_S_MAX: Final = 10.0  # for so long, a node that was silent is presumed to be so still
 _TIMEOUTS_MAX: Final = 4  # for one probe; and the most that the timeout is multiplied by
 _PROBE_READ: Final = pack(b"ONCE", b"PROBE", b"READ")
+
+
+class ProbedNode(Protocol):
+    """Where a verdict goes: the ``Node``, whose module imports this one."""
+
+    failed_s: float
+
+    def drop_connections(self) -> None: ...
 
 
 class ProbeConnection(Protocol):
@@ -62,7 +67,7 @@ class Prober(Protocol):
     def start(self, run: Callable[[], Coroutine[Any, Any, None]]) -> None:
         """Run this in a thread or a task of its own (rule 3)."""
 
-    async def open(self, node: Node, timeout_s: float) -> ProbeConnection:
+    async def open(self, node: Any, timeout_s: float) -> ProbeConnection:
         """Connect, without a login. Raises a LinkError."""
 
     async def log_in(self, connection: Any) -> None:
@@ -70,7 +75,7 @@ class Prober(Protocol):
 
     async def sleep(self, duration_s: float) -> None: ...
 
-    def on_verdict(self, node: Node, failure: LinkError) -> None:
+    def on_verdict(self, node: Any, failure: LinkError) -> None:
         """The node has failed, or is stopping."""
 
 
@@ -81,7 +86,7 @@ class _NoAnswerError(Exception):
 class Detector:
     """What this process knows of one node's health. Times are those of ``now_s``."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: ProbedNode) -> None:
         self._node = node
         self.heard_s = -math.inf  # when a byte last arrived from it; every connection sets this
         self.verdict: LinkError | None = None  # the last one that made the connections leave
@@ -114,7 +119,7 @@ class Detector:
 
     def on_timeout(self, prober: Prober, started_s: float) -> None:
         """A connection has given up a prompt reply. New ones avoid the node until it is heard."""
-        if self.heard_s <= started_s:
+        if self.heard_s <= started_s < now_s() - TIMER_ERROR_S:
             self._silent_s = now_s()
         self.ask(prober, Silence(started_s, prober.silence_s, needs_majority=True, is_urgent=True))
 

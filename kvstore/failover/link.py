@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any, Final
 
-from kvstore.failover.clock import TIMER_ERROR_S, now_s, ran_late
+from kvstore.failover.clock import TIMER_ERROR_S, now_s
 from kvstore.failover.detector import Prober
 from kvstore.failover.errors import (
     DeadConnectionError,
@@ -173,7 +173,7 @@ class Link:
                 awaits_reply=is_due or not self._is_ready,
                 needs_majority=not (self._is_ready and session.is_blocked),
                 # It doubles with each dead connection, in case the network is merely slow.
-                patience=1 << (self._outage.dead_connections if self._outage else 0),
+                backoff=1 << (self._outage.dead_connections if self._outage else 0),
             )
         return silence
 
@@ -182,10 +182,10 @@ class Link:
         if silence.node_failure is not None or self._is_outdated():
             raise VerdictError(str(silence.node_failure or self._node.detector.verdict or "forked"))
         waited_s = now_s() - silence.started_s + TIMER_ERROR_S
-        if not (self._is_ready or silence.token) and waited_s >= self._handshake_timeout_s():
+        if not (self._is_ready or silence.token) and waited_s >= self._step_timeout_s():
             raise SilenceError(f"{self._node}: no answer")
         # Without a report, a slow request looks like a dead connection. To resume it is safe.
-        is_overdue = waited_s >= self._options.failover_s * silence.patience
+        is_overdue = waited_s >= self._options.failover_s * silence.backoff
         if silence.is_dead if silence.has_report else is_overdue and silence.needs_majority:
             raise DeadConnectionError("the connection is dead, although its node works")
         if silence.is_answered and not (silence.needs_majority or silence.is_suspect):
@@ -197,23 +197,11 @@ class Link:
         """Whether there was a verdict since this connected. A listener goes by its own question."""
         return self._epoch is not self._node.epoch and not self._is_listening()
 
-    def _handshake_timeout_s(self) -> float:
+    def _step_timeout_s(self) -> float:
         """Grows with each handshake that has timed out at this node: it may be busy, or far away."""
         return self._options.silence_s * (
             1 + (self._outage.timeouts[self._node] if self._outage else 0)
         )
-
-    async def _with_timeout(self, step: Reader, deadline: Deadline) -> None:
-        """Call a step of the handshake with its timeout."""
-        timeout_s = max(deadline.limit(self._handshake_timeout_s()), TIMEOUT_MIN_S)
-        self._on_sent()
-        try:
-            await step(self._begin_wait(timeout_s))
-        except Exception as error:
-            is_timeout = isinstance(self._failure_of(error), SilenceError)
-            if is_timeout and ran_late(self._heard_s, timeout_s):
-                self._on_sent()  # that time is no evidence against the node
-            raise
 
     def _begin_wait(self, timeout_s: float) -> float:
         if self._outage is not None:

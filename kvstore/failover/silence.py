@@ -31,7 +31,7 @@ class Silence:
     awaits_reply: bool = False  # a subscriber does not
     needs_majority: bool = False  # a node that can't serve is a reason to leave
     is_urgent: bool = False  # a request can't go on before the answer
-    patience: int = 1  # multiplies the grace for bytes in flight
+    backoff: int = 1  # multiplies the grace for bytes in flight
     on_answer: Callable[[], None] | None = None  # is called by the detector
 
     def __post_init__(self) -> None:
@@ -87,5 +87,5 @@ class Silence:
     def _suspect(self) -> None:
         if self._suspect_since_s is None:
             self._suspect_since_s = now_s()
-        elif now_s() - self._suspect_since_s >= _GRACE_FACTOR * self.timeout_s * self.patience:
+        elif now_s() - self._suspect_since_s >= _GRACE_FACTOR * self.timeout_s * self.backoff:
             self.is_dead = True

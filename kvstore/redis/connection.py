@@ -25,7 +25,7 @@ from typing import Any, ClassVar, Final
 import redis
 from redis import exceptions
 
-from kvstore.failover.clock import now_s
+from kvstore.failover.clock import now_s, ran_late
 from kvstore.failover.commands import READ, REPEATABLE, STREAMING, Request, unpack
 from kvstore.failover.connection import FailoverConnection
 from kvstore.failover.errors import (
@@ -38,7 +38,7 @@ from kvstore.failover.errors import (
     is_lost_reply,
     was_executed,
 )
-from kvstore.failover.link import Reader
+from kvstore.failover.link import TIMEOUT_MIN_S, Reader
 from kvstore.failover.nodes import DEFAULT_PORT, shared_cluster
 from kvstore.failover.outage import Deadline, Outage
 from kvstore.failover.session import PENDING, Session
@@ -425,16 +425,19 @@ class RedisPyConnection(FailoverConnection):
             self._begin_wait(math.inf)
             await self._io_connect()
         else:
-            await self._with_timeout(self._connect_within, deadline)
+            await self._connect_within(max(deadline.limit(self._step_timeout_s()), TIMEOUT_MIN_S))
         self._io_set_timeout(self._first_wait_s)
 
     async def _connect_within(self, timeout_s: float) -> None:
         self.socket_timeout = timeout_s
         self.socket_connect_timeout = min(timeout_s, self._options.connect_timeout_s or timeout_s)
+        self._on_sent()
+        self._begin_wait(timeout_s)
         try:
             await self._io_connect()
         except (exceptions.TimeoutError, TimeoutError):
-            await self._io_disconnect()  # for the next attempt
+            if ran_late(self._heard_s, timeout_s):
+                self._on_sent()  # that time is no evidence against the node
             raise
 
     async def _go_on_without_session(

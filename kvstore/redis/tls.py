@@ -74,9 +74,8 @@ class SharingConnection(redis.SSLConnection):
     _node_context: NodeContext | None = None
 
     def _wrap_socket_with_ssl(self, sock: socket.socket) -> Any:
-        if (
-            self.ssl_validate_ocsp or self.ssl_validate_ocsp_stapled
-        ):  # redis-py checks each handshake
+        # With OCSP, redis-py checks each handshake.
+        if self.ssl_validate_ocsp or self.ssl_validate_ocsp_stapled:
             return self._wrap_as_redis_py(sock)
         settings = {n: v for n, v in vars(self).items() if n in _SETTINGS or n.startswith("ssl_")}
         settings["builder"] = getattr(type(self), "_build_ssl_context", None)

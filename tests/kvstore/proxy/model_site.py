@@ -281,7 +281,7 @@ class Site:
 
 def simulate(story: Callable[[], Coroutine[Any, Any, None]]) -> None:
     """Run a coroutine on virtual time. No callback may raise."""
-    with virtual_system(), closing(VirtualLoop(lambda _: None)) as loop:
+    with closing(VirtualLoop(lambda _: None)) as loop, virtual_system(loop):
         try:
             loop.run_until_complete(story())
         finally:

@@ -41,7 +41,9 @@ def test_one_fault_causes_one_move_and_one_handshake_for_each_connection(process
         await site.drain()
 
         assert site.moves == {1}
-        assert site.handshakes <= 1.1 * CONNECTIONS + processes  # and one for its monitor
+        assert (
+            site.handshakes <= CONNECTIONS + 5 * processes
+        )  # each monitor searches for a node too
         noticed_s = 0 if fault == "kill" else VERDICT_S
         assert max(site.waits_s) < noticed_s + 1.8 * (CONNECTIONS + processes) * HANDSHAKE_S
 

@@ -56,11 +56,11 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 
 
 @contextmanager
-def virtual_system() -> Iterator[None]:
-    """Give the proxy the running loop's time, and let it ask a ``Transport`` for its send queue."""
+def virtual_system(loop: VirtualLoop | None = None) -> Iterator[None]:
+    """Give the proxy the time of this or the running loop, and let it ask a ``Transport`` for its send queue."""
 
     def now_s() -> float:
-        return asyncio.get_running_loop().time()
+        return (loop or asyncio.get_running_loop()).time()
 
     def ioctl(transport: Transport, *_: object) -> bytes:
         return struct.pack("i", transport.unacknowledged_bytes)
