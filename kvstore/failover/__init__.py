@@ -6,8 +6,7 @@ In reading order: ``session.py`` cuts requests into batches, ``connection_state.
 restore, and ``nodes.py`` chooses a node. ``link.py`` waits for a node's replies. It asks
 ``detector.py`` whether the node has failed, and ``silence.py`` tells a slow request from a dead connection.
 ``connection.py`` searches for the next node, in the order of ``handshakes.py``, until ``outage.py`` says
-to give up. ``discovery.py`` keeps the list of nodes current. ``waiters.py`` and ``tls_sessions.py`` are
-parts that both drivers use.
+to give up. ``discovery.py`` keeps the list of nodes current. ``tls_sessions.py`` is for both drivers.
 
 Whatever waits is a coroutine over a few ``_io_`` methods, which the driver supplies. With blocking
 I/O it never suspends, and needs no event loop.

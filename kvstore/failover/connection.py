@@ -9,7 +9,7 @@ Rule 4: a connection that breaks says nothing about its node, so it tries the sa
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Final
+from typing import ClassVar, Final
 
 from kvstore.failover.clock import now_s
 from kvstore.failover.commands import pack
@@ -27,12 +27,13 @@ from kvstore.failover.errors import (
     is_expired_batch,
     is_interrupted_batch,
 )
-from kvstore.failover.handshakes import Turn, Waiter
+from kvstore.failover.handshakes import Turn
 from kvstore.failover.link import Link
 from kvstore.failover.nodes import cluster_id_of
 from kvstore.failover.outage import Deadline, Outage
 from kvstore.failover.session import FAILWATCH, HELLO
 from kvstore.failover.silence import Silence
+from kvstore.failover.waiters import TaskWaiter, ThreadWaiter
 
 _ID: Final = pack(b"ONCE", b"ID")
 _QUEUE_CHECK_S: Final = 1.0  # how often a connection that waits for its turn may give up
@@ -42,6 +43,7 @@ _ANSWER_POLL_S: Final = 0.005
 class FailoverConnection(Link):
     """A connection to whichever node of a cluster works."""
 
+    _is_blocking: ClassVar[bool] = False  # whether the driver's I/O is
     _turn: Turn | None = None  # during the handshake
 
     def _check_batch_goes_on(self, error_reply: str) -> None:
@@ -115,11 +117,11 @@ class FailoverConnection(Link):
             self._end_turn()
 
     async def _await_turn(self, outage: Outage, deadline: Deadline) -> None:
-        handshakes = self._cluster.handshakes
-        turn = self._turn = Turn()
-        handshakes.join(turn)
+        handshakes = self._cluster.handshakes(is_blocking=self._is_blocking)
+        turn = self._turn = Turn(handshakes)
+        handshakes.join(turn, has_request=self._session.awaits_reply, is_blocking=self._is_blocking)
         if turn.began_s is None:
-            waiter = self._io_new_waiter()
+            waiter = ThreadWaiter() if self._is_blocking else TaskWaiter()
             turn.wake = waiter.wake
             while turn.began_s is None:
                 await waiter.wait(self._begin_wait(deadline.limit(_QUEUE_CHECK_S)))
@@ -132,7 +134,7 @@ class FailoverConnection(Link):
     def _end_turn(self) -> None:
         turn, self._turn = self._turn, None
         if turn is not None:
-            self._cluster.handshakes.leave(turn)
+            turn.queue.leave(turn)
 
     async def _await_answer(self, outage: Outage, deadline: Deadline) -> None:
         """Let the detector say whether the node that has interrupted a batch can serve."""
@@ -274,9 +276,6 @@ class FailoverConnection(Link):
 
     async def _io_disconnect(self) -> None:
         """Close the connection, and call ``_forget_link``."""
-        raise NotImplementedError
-
-    def _io_new_waiter(self) -> Waiter:
         raise NotImplementedError
 
     async def _io_sleep(self, duration_s: float) -> None:

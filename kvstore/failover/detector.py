@@ -90,7 +90,6 @@ class Detector:
         self._node = node
         self.heard_s = -math.inf  # when a byte last arrived from it; every connection sets this
         self.verdict: LinkError | None = None  # the last one that made the connections leave
-        self.is_stopping = False
         self.has_restarted = False  # it serves again after a planned stop
         self._has_stopped = False
         self._silent_s = -math.inf  # when a wait for a prompt reply last ran out
@@ -230,8 +229,7 @@ class Detector:
 
     def _on_state(self, prober: Prober, state: bytes, *, needs_majority: bool) -> None:
         """Act on what the node says of itself. With ELECTING, no other node would do better."""
-        self.is_stopping = state == b"STOPPING"
-        if self.is_stopping:
+        if state == b"STOPPING":  # it closes the connections one by one
             self._has_stopped = True
             self._fail(prober, NotServingError(f"{self._node} is stopping"), drops=False)
         elif state == b"UNAVAILABLE":
@@ -242,7 +240,6 @@ class Detector:
             self._has_stopped, self.has_restarted = False, True
 
     def _on_unreachable(self, prober: Prober, failure: LinkError) -> None:
-        self.is_stopping = False
         if isinstance(failure, SilenceError):
             is_recent = now_s() < self._silent_s + SILENT_S_MAX
             self._silent_s, self._silent_verdicts = now_s(), 1 + is_recent * self._silent_verdicts

@@ -1,61 +1,83 @@
-"""``Handshakes``: lets a bounded number of a process' connections connect at a time, in order.
+"""``Handshakes``: lets a bounded number of a process' connections connect at a time.
 
 After a failure all of them need the next node. If they dialled together, each handshake would last as
-long as all of them, and time out. Each change is a single operation on a list, so there is no lock.
+long as all of them, and time out.
+
+Rule 1: few begin, and each that ends lets one more in, as in TCP's slow start. So a busy node gets a
+short queue, a distant one is soon dialled at full speed, and the first TLS session serves the rest.
+Rule 2: connections with a request go first.
+Rule 3: nobody waits for a turn that can't end meanwhile: see ``Cluster.handshakes``, and ``join``.
+
+Each change is a single operation on a list, so there is no lock. A race admits one too many at worst.
 """
 
 from __future__ import annotations
 
+import threading
+from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Final, Protocol
+from typing import Final
 
 from kvstore.failover.clock import now_s
 
+HANDSHAKES_MIN: Final = 4
 HANDSHAKES_MAX: Final = 32
-TURN_S_MAX: Final = 5.0  # a fork or an exception may have kept a turn from ending
-
-
-class Waiter(Protocol):
-    """Lets a thread or a task sleep until any thread wakes it."""
-
-    def wake(self) -> None: ...
-    async def wait(self, timeout_s: float) -> None: ...
+TURN_S_MAX: Final = 5.0  # an exception may have kept a turn from ending
 
 
 class Turn:
     """One connection's place in the queue."""
 
-    def __init__(self) -> None:
+    def __init__(self, queue: Handshakes) -> None:
+        self.queue, self.thread = queue, threading.get_ident()
         self.began_s: float | None = None  # None while it waits
         self.wake: Callable[[], None] = lambda: None
 
 
 class Handshakes:
-    """The queue of one cluster. The first HANDSHAKES_MAX turns have begun."""
+    """A queue of connections to one cluster."""
 
     def __init__(self) -> None:
-        self._turns: list[Turn] = []
+        self._begun: list[Turn] = []
+        self._with_request, self._idle = deque[Turn](), deque[Turn]()
+        self._limit = HANDSHAKES_MIN
 
-    def join(self, turn: Turn) -> None:
-        self._turns.append(turn)
-        self._admit()
+    def join(self, turn: Turn, *, has_request: bool, is_blocking: bool = False) -> None:
+        if is_blocking and any(each.thread == turn.thread for each in self._begun.copy()):
+            turn.began_s = now_s()  # a finalizer, or a greenlet whose wait would block all others
+        else:
+            (self._with_request if has_request else self._idle).append(turn)
+            self._admit()
 
     def leave(self, turn: Turn) -> None:
-        with suppress(ValueError):
-            self._turns.remove(turn)
+        for turns in (self._begun, self._with_request, self._idle):
+            with suppress(ValueError):
+                turns.remove(turn)
+                break
+        self._limit = min(self._limit + (turn.began_s is not None), HANDSHAKES_MAX)
         self._admit()
+        if not self._begun:
+            self._limit = HANDSHAKES_MIN
 
     def end_overdue(self) -> None:
         """End the turns that have lasted too long. Their handshakes may go on."""
         overdue_s = now_s() - TURN_S_MAX
-        for turn in self._turns[:HANDSHAKES_MAX]:
+        for turn in self._begun.copy():
             if turn.began_s is not None and turn.began_s < overdue_s:
                 self.leave(turn)
         self._admit()
 
     def _admit(self) -> None:
-        for turn in self._turns[:HANDSHAKES_MAX]:
-            if turn.began_s is None:
-                turn.began_s = now_s()
-                turn.wake()
+        for waiting in (self._with_request, self._idle):
+            with suppress(
+                IndexError, ValueError
+            ):  # none waits, or another thread is admitting them
+                while len(self._begun) < self._limit:
+                    turn = waiting[0]
+                    turn.began_s = (
+                        now_s()
+                    )  # first, so that an exception can't make it wait for ever
+                    waiting.remove(turn)
+                    self._begun.append(turn)
+                    turn.wake()

@@ -190,7 +190,7 @@ class Link:
             raise DeadConnectionError("the connection is dead, although its node works")
         if silence.is_answered and not (silence.needs_majority or silence.is_suspect):
             self._outage = None  # a blocked request has found a node
-        if not silence.is_pending and now_s() >= silence.question_due_s - TIMER_ERROR_S:
+        if now_s() >= silence.question_due_s - TIMER_ERROR_S:
             self._node.detector.ask(self._io_prober(), silence)
 
     def _is_outdated(self) -> bool:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import re
+import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
@@ -68,8 +69,13 @@ class Cluster:
         self.has_warned = False
         # Reusing sessions keeps short connections from filling the cluster's session table.
         self.idle_sessions: deque[IdleSession] = deque(maxlen=IDLE_SESSIONS_MAX)
-        self.handshakes = Handshakes()
+        self._handshakes: dict[tuple[int, int], Handshakes] = {}
         self._chosen: tuple[Node, float] | None = None  # with its ``failed_s`` at that time
+
+    def handshakes(self, *, is_blocking: bool) -> Handshakes:
+        """The queue of this process' blocking connections, or else that of this thread's event loop."""
+        key = os.getpid(), 0 if is_blocking else threading.get_ident()
+        return self._handshakes.get(key) or self._handshakes.setdefault(key, Handshakes())
 
     @property
     def node_in_use(self) -> Node:

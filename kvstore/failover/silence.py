@@ -41,7 +41,7 @@ class Silence:
         self.has_report = False
         self.is_dead = False
         self.is_closed_on_purpose = False  # the node says that only to a proxy
-        self._answered_s = self.started_s
+        self._changed_s = self.started_s
         self._received_bytes: int | None = None  # by the node
         self._suspect_since_s: float | None = None
 
@@ -51,14 +51,14 @@ class Silence:
 
     @property
     def question_due_s(self) -> float:
-        """When to ask next, unless it ``is_pending``."""
-        return self._answered_s + self.timeout_s / (2 if self.is_suspect else 1)
+        """When to ask next. If it is still pending then, an exception may have lost the question."""
+        return self._changed_s + self.timeout_s / (2 if self.is_suspect else 1)
 
     def on_asked(self) -> None:
-        self.is_pending = True
+        self.is_pending, self._changed_s = True, now_s()
 
     def on_answered(self, node_failure: LinkError | None) -> None:
-        self.node_failure, self.is_answered, self._answered_s = node_failure, True, now_s()
+        self.node_failure, self.is_answered, self._changed_s = node_failure, True, now_s()
         self.is_pending = False
         if self.on_answer is not None:
             self.on_answer()

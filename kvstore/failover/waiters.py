@@ -1,4 +1,4 @@
-"""The two kinds of ``Waiter`` for ``handshakes.py``: one for threads and greenlets, one for tasks."""
+"""The wait for a handshake's turn, for threads and for tasks. Any thread may end it."""
 
 from __future__ import annotations
 

@@ -11,13 +11,11 @@ from contextlib import suppress
 from typing import Final
 
 from kvstore.failover.clock import now_s
-from kvstore.failover.handshakes import HANDSHAKES_MAX
 from kvstore.proxy.client import Client
 from kvstore.proxy.shared import Shared
 
 TICK_S_MAX: Final = 0.1
-# Idle connections move only while fewer are connecting, so they never queue before a request.
-IDLE_MOVES_MAX: Final = HANDSHAKES_MAX // 2
+IDLE_MOVES_MAX: Final = 16  # at a time, and none while so many busy connections move
 _TICKS_PER_SILENCE: Final = 5
 
 

@@ -19,7 +19,6 @@ from kvstore.failover.commands import BLOCKING_POPS, Request
 from kvstore.failover.link import TIMEOUT_MIN_S
 from kvstore.failover.outage import Deadline
 from kvstore.failover.session import PENDING
-from kvstore.failover.waiters import ThreadWaiter
 from kvstore.redis.blocking import complete
 from kvstore.redis.connection import RedisPyConnection
 from kvstore.redis.interruptions import raise_if_swallowed, raise_interruption
@@ -42,6 +41,7 @@ def _is_readable(sock: socket.socket, timeout_s: float) -> bool:
 class Connection(RedisPyConnection, redis.Connection):
     """A ``redis.Connection`` with failover and exactly-once writes."""
 
+    _is_blocking: ClassVar[bool] = True
     _no_retry: ClassVar[Any] = Retry(NoBackoff(), 0)
     _retry_class: ClassVar[Any] = GuardedRetry
     _sock: Any
@@ -183,9 +183,6 @@ class Connection(RedisPyConnection, redis.Connection):
 
     async def _io_disconnect(self) -> None:
         self.disconnect()
-
-    def _io_new_waiter(self) -> ThreadWaiter:
-        return ThreadWaiter()
 
     async def _io_sleep(self, duration_s: float) -> None:
         time.sleep(duration_s)

@@ -42,6 +42,7 @@ from kvstore.failover.link import TIMEOUT_MIN_S, Reader
 from kvstore.failover.nodes import DEFAULT_PORT, shared_cluster
 from kvstore.failover.outage import Deadline, Outage
 from kvstore.failover.session import PENDING, Session
+from kvstore.failover.silence import Silence
 from kvstore.redis.discovery import refreshed_cluster
 from kvstore.redis.errors import (
     NoNodeError,
@@ -62,10 +63,11 @@ from kvstore.redis.options import (
     login_options,
 )
 from kvstore.redis.pops import CallerPop, keep_popped, requeue
-from kvstore.redis.prober import ThreadProber
+from kvstore.redis.prober import ThreadProber, address_count
 from kvstore.redis.requests import PackedRequests, command_name
 
 _CONNECT_POLL_S: Final = 0.01
+_ABANDONED_S_MIN: Final = 0.02  # a healthy node may take that long
 _CHECKED: Final = STREAMING | {b"CLIENT"}
 
 
@@ -293,6 +295,7 @@ class RedisPyConnection(FailoverConnection):
             return self._session.on_reply(received)
 
         if failure is not None and (interruption := find_interruption(failure)) is not None:
+            self._on_abandoned()
             await self._io_disconnect()
             raise interruption
         if reply is PENDING:
@@ -338,6 +341,8 @@ class RedisPyConnection(FailoverConnection):
             error: BaseException = self._timeout_error()
         except BaseException as other:  # noqa: BLE001 - raised below
             error = find_interruption(other) or self._for_caller(other)
+            if not isinstance(error, exceptions.RedisError | GeneratorExit):
+                self._on_abandoned()
         self._stop_connecting()
         if closes or not self._may_read_on(error):
             await self._io_disconnect()
@@ -345,6 +350,13 @@ class RedisPyConnection(FailoverConnection):
             raise error
         finally:
             del error  # the traceback refers to this frame
+
+    def _on_abandoned(self) -> None:
+        """Ask the detector if a cancellation or a signal has ended a wait. It may be a timeout."""
+        detector, silence_s = self._node.detector, self._options.silence_s
+        is_due = not (self._is_ready and self._session.is_blocked)
+        if is_due and detector.heard_s <= self._heard_s < now_s() - _ABANDONED_S_MIN:
+            detector.ask(self._prober, Silence(self._heard_s, silence_s, needs_majority=True))
 
     def _stop_connecting(self) -> None:
         if self._is_connector():
@@ -436,7 +448,8 @@ class RedisPyConnection(FailoverConnection):
         try:
             await self._io_connect()
         except (exceptions.TimeoutError, TimeoutError):
-            if ran_late(self._heard_s, timeout_s):
+            count = address_count(self._node) if self._is_blocking else 1
+            if ran_late(self._heard_s, count * timeout_s):
                 self._on_sent()  # that time is no evidence against the node
             raise
 

@@ -7,6 +7,7 @@ nor a running event loop, and an idle application has no thread and sends nothin
 from __future__ import annotations
 
 import _thread
+import socket
 import threading
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
@@ -17,6 +18,14 @@ from kvstore.failover.nodes import Node
 from kvstore.failover.session import Session
 from kvstore.redis.blocking import complete
 from kvstore.redis.failures import failure_of
+
+
+def address_count(node: Node) -> int:
+    """How many addresses a blocking connection tries, each with the whole timeout."""
+    try:
+        return len(socket.getaddrinfo(node.host, node.port, type=socket.SOCK_STREAM)) or 1
+    except (socket.gaierror, UnicodeError):
+        return 1
 
 
 @contextmanager
@@ -69,7 +78,8 @@ class ThreadProber:
             complete(run())
 
     async def open(self, node: Node, timeout_s: float) -> _Probe:
-        timeouts = {"socket_timeout": timeout_s, "socket_connect_timeout": timeout_s}
+        each_s = timeout_s / address_count(node)
+        timeouts = {"socket_timeout": timeout_s, "socket_connect_timeout": each_s}
         with _as_link_errors():
             return _Probe(self._make_connection(host=node.host, port=node.port, **timeouts))
 

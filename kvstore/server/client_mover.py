@@ -22,9 +22,10 @@ from kvstore.service.service import Service
 from raft.status import Availability
 
 # With the wait for the last replies and the last save, this fits into the 10 s of Docker and kv-cluster.
-MOVE_S_MAX: Final = 3.0
-MOVES_PER_S: Final = 200  # or as many as MOVE_S_MAX demands
-STEP_S: Final = 0.025
+MOVE_S_MAX: Final = 4.0
+# One connection in each step, or as many as MOVE_S_MAX demands. Any faster, and their TLS handshakes
+# would queue at the next node.
+STEP_S: Final = 0.02
 ACTIVE_S: Final = 10.0
 
 
@@ -53,7 +54,7 @@ class ClientMover:
         if service.node._availability() is Availability.UNAVAILABLE:
             return False
         steps_left = max(1, int((self._deadline_s - now_s) / STEP_S))
-        count = max(round(MOVES_PER_S * STEP_S), -(-len(left) // steps_left))
+        count = max(1, round(len(left) / steps_left))
         left.sort(key=_urgency, reverse=True)
         for connection in left[:count]:
             connection.stop_reading()

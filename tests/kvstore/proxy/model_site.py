@@ -25,6 +25,7 @@ from kvstore.proxy.request_scanner import RequestScanner
 from kvstore.proxy.shared import Shared
 from kvstore.proxy.upstream import Upstream
 from kvstore.proxy.watchdog import Watchdog
+from kvstore.server.client_mover import STEP_S
 from tests.kvstore.proxy.virtual_network import (
     LATENCY_S,
     Cutter,
@@ -111,7 +112,7 @@ class _Connection(asyncio.Protocol):
         self._node, self.transport, self._scanner = node, transport, RequestScanner()
         node.site.connection_count += 1
         self._token = b"cluster:%b:%d:nonce" % (node.name.encode(), node.site.connection_count)
-        self._owed = 0
+        self._owed, self.is_session = 0, False
         node.connections[self._token] = self
         transport.set_protocol(self)
 
@@ -123,6 +124,7 @@ class _Connection(asyncio.Protocol):
         if not requests:
             return
         has_write = any(request[0] == b"INCR" for request in requests)
+        self.is_session |= requests[0] == [b"ONCE", b"HELLO"] and len(requests) > 1
         needs_majority = has_write or requests[0][1:3] == [b"PROBE", b"READ"]
 
         def execute() -> float:
@@ -241,6 +243,10 @@ class Site:
         if fault == "kill":
             for connection in [*node.connections.values()]:
                 connection.transport.abort()
+        if fault == "stop":
+            sessions = [each for each in node.connections.values() if each.is_session]
+            for number, connection in enumerate(sessions):
+                asyncio.get_running_loop().call_later(number * STEP_S, connection.transport.close)
         if fault in ELECTION_S:
             self.has_primary = False
             asyncio.get_running_loop().call_later(ELECTION_S[fault], self._elect)

@@ -14,7 +14,7 @@ import redis
 
 import kvstore.redis.asyncio
 from kvstore.failover import handshakes, nodes, outage, silence
-from kvstore.failover.handshakes import HANDSHAKES_MAX
+from kvstore.failover.handshakes import HANDSHAKES_MAX, HANDSHAKES_MIN
 from kvstore.failover.outage import Outage
 from kvstore.failover.silence import Silence
 from kvstore.redis import Redis
@@ -81,18 +81,49 @@ def test_outage_does_not_count_the_time_in_which_the_process_was_stopped(clock):
     assert 3 <= outage.elapsed_s < 3.5
 
 
+def begun(turns):
+    return [number for number, turn in enumerate(turns) if turn.began_s is not None]
+
+
+def test_handshakes_start_slowly_and_those_with_a_request_go_first():
+    queue = handshakes.Handshakes()
+    turns = [handshakes.Turn(queue) for _ in range(200)]
+    for number, turn in enumerate(turns):
+        queue.join(turn, has_request=number >= 10)
+    assert begun(turns) == [0, 1, 2, 3]
+
+    queue.leave(turns[0])
+    assert begun(turns) == [0, 1, 2, 3, 10, 11]
+    for turn in turns[10:100]:
+        queue.leave(turn)
+    assert len(begun(turns)) == 91 + HANDSHAKES_MAX
+
+
+def test_nobody_waits_for_a_turn_that_can_not_end_meanwhile():
+    cluster = nodes.Cluster([])
+    queue = cluster.handshakes(is_blocking=True)
+    turns = [handshakes.Turn(queue) for _ in range(2 * HANDSHAKES_MIN)]
+    for turn in turns:
+        queue.join(turn, has_request=True, is_blocking=True)
+
+    assert len(begun(turns)) == len(turns)  # they are of one thread
+    assert cluster.handshakes(is_blocking=False) is not queue
+    with mock.patch("os.getpid", return_value=-1):
+        assert cluster.handshakes(is_blocking=True) is not queue
+
+
 def test_turn_that_was_never_ended_makes_way(clock, monkeypatch):
     monkeypatch.setattr(handshakes, "now_s", clock)
-    queue, turns = handshakes.Handshakes(), [handshakes.Turn() for _ in range(HANDSHAKES_MAX + 2)]
+    queue = handshakes.Handshakes()
+    turns = [handshakes.Turn(queue) for _ in range(HANDSHAKES_MIN + 1)]
     for turn in turns:
-        queue.join(turn)
+        queue.join(turn, has_request=True)
 
-    queue.leave(turns[3])
     queue.end_overdue()
     clock.time_s = handshakes.TURN_S_MAX + 1
     queue.end_overdue()
 
-    assert [turn.began_s for turn in turns[-2:]] == [0, clock()]
+    assert turns[-1].began_s == clock()
 
 
 # ---- On a real node ----
@@ -152,6 +183,24 @@ def test_verdict_comes_although_its_caller_has_given_up(connect, proxy, port):
 
 
 @pytest.mark.cluster
+@pytest.mark.parametrize("is_connected", [False, True])
+def test_verdict_comes_although_each_call_is_cancelled_early(proxy, is_connected):
+    async def call():
+        url = f"redis://{proxy.address}"
+        async with kvstore.redis.asyncio.Redis.from_url(url, silence_timeout=1) as r:
+            if is_connected:
+                await r.ping()
+            epoch, proxy.is_silent = node_at(proxy).epoch, True
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(r.get("n"), 0.2)
+        return epoch
+
+    epoch = asyncio.run(call())
+
+    eventually(lambda: node_at(proxy).epoch is not epoch, "the detector gives its verdict")
+
+
+@pytest.mark.cluster
 def test_broken_or_expired_connection_says_nothing_about_its_node(connect, proxy, port):
     r = connect(f"redis://{proxy.address},127.0.0.1:{port}")
     expired = b"-EXPIRED the batch is older than a session that has been dropped\r\n"
@@ -192,11 +241,13 @@ def test_handshakes_of_threads_are_bounded(proxy):
         mock.patch.object(handshakes, "TURN_S_MAX", math.inf),
     ):
         writes = [threads.submit(r.incr, "n") for _ in range(count)]
-        turns = nodes.shared_cluster("127.0.0.1", proxy.port, ()).handshakes._turns
-        eventually(lambda: len(turns) == count, "all want to connect")
-        eventually(lambda: len(proxy.received) >= HANDSHAKES_MAX, "the first ones do")
+        waiting = (
+            nodes.shared_cluster("127.0.0.1", proxy.port, ()).handshakes(is_blocking=True)._idle
+        )
+        eventually(lambda: len(waiting) == count - HANDSHAKES_MIN, "all want to connect")
+        eventually(lambda: len(proxy.received) >= HANDSHAKES_MIN, "the first ones do")
 
-        assert proxy.connection_count == HANDSHAKES_MAX
+        assert proxy.connection_count == HANDSHAKES_MIN
         proxy.is_silent = False
         proxy.break_connections()
         assert sorted(write.result() for write in writes) == [*range(1, count + 1)]

@@ -12,7 +12,7 @@ from contextlib import ExitStack, closing
 import pytest
 
 from kvstore.redis import Redis
-from kvstore.server.client_mover import ACTIVE_S, MOVE_S_MAX, MOVES_PER_S, STEP_S, ClientMover
+from kvstore.server.client_mover import ACTIVE_S, MOVE_S_MAX, STEP_S, ClientMover
 from kvstore.server.listener import TCPServer
 from kvstore.service.service import Service
 from kvstore.service.stopping_nodes import StoppingNodes
@@ -25,7 +25,6 @@ from tests.raft.support.waits import eventually, in_thread
 from tests.support.cluster import WAIT_TIMEOUT_S
 from tests.support.prompt_node import PromptNode, agree_on, blocked, connect
 
-PER_STEP = round(MOVES_PER_S * STEP_S)
 Dial = Callable[..., Wire]
 
 
@@ -75,7 +74,8 @@ def test_only_active_and_blocked_session_connections_are_moved(server, dial, clo
     subscriber.ask("SUBSCRIBE news")
 
     with connect(server) as plain:
-        assert not mover_of(server).step()
+        mover = mover_of(server)
+        assert [mover.step(), mover.step()] == [True, False]
 
         assert active.read(1) == []
         assert waiting.read(2) in ([], ["-RESUME"])
@@ -87,27 +87,27 @@ def test_only_active_and_blocked_session_connections_are_moved(server, dial, clo
 
 def test_connections_are_moved_at_a_pace_and_the_latest_first(server, dial, clock):
     wires = []
-    for _ in range(2 * PER_STEP + 1):
+    for _ in range(3):
         clock.skip(0.01)
         wires.append(dial())
     mover = mover_of(server)
 
     assert mover.step()
-    assert all(wire.read(1) == [] for wire in wires[-PER_STEP:])
-    assert all(map(is_open, wires[:-PER_STEP]))
+    assert wires[-1].read(1) == []
+    assert all(map(is_open, wires[:-1]))
     assert mover.step()
     assert not mover.step()
     assert staying_count(server) == 0
 
 
 def test_pace_rises_as_far_as_the_deadline_demands(server, dial, clock):
-    for _ in range(4 * PER_STEP):
+    for _ in range(20):
         dial()
     mover = mover_of(server)
     clock.skip(MOVE_S_MAX - 2.5 * STEP_S)
 
     assert mover.step()
-    assert staying_count(server) == 2 * PER_STEP
+    assert staying_count(server) == 10
     clock.skip(3 * STEP_S)
     assert not mover.step()
 
@@ -174,7 +174,7 @@ def test_primary_when_stopped_then_says_so_and_its_clients_lose_nothing():
     with Cluster(3) as cluster, ExitStack() as stack:
         primary, is_over = cluster.primary(), threading.Event()
         client = stack.enter_context(closing(Redis.from_url(cluster.url)))
-        wires = [Wire(primary.port) for _ in range(2 * MOVES_PER_S)]  # two seconds' worth
+        wires = [Wire(primary.port) for _ in range(round(2 / STEP_S))]  # two seconds' worth
         prober = Wire(primary.port, "ONCE PROBE STATE")
         for wire in (*wires, prober):
             stack.enter_context(wire.sock)
