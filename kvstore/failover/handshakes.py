@@ -50,6 +50,12 @@ class Handshakes:
             (self._with_request if has_request else self._idle).append(turn)
             self._admit()
 
+    def on_request(self, turn: Turn) -> None:
+        """An idle connection has got a request while it waits."""
+        with suppress(ValueError):
+            self._idle.remove(turn)
+            self._with_request.append(turn)
+
     def leave(self, turn: Turn) -> None:
         for turns in (self._begun, self._with_request, self._idle):
             with suppress(ValueError):

@@ -65,13 +65,13 @@ class Outage:
         self.cluster_ids: dict[Node, str | None] = {}
         self.has_logged_in = False  # at some node with data
         self.dead_connections = 0
-        self.timeouts = Counter[Node]()  # of handshakes
+        self.timeouts: Counter[Node] = Counter()  # of handshakes
         self.question: Silence | None = (
             None  # that the detector is to answer before the next attempt
         )
         self._cluster = cluster
-        self._failures = Counter[Node]()
-        self._refusals = Counter[Node]()  # and verdicts
+        self._failures: Counter[Node] = Counter()
+        self._refusals: Counter[Node] = Counter()  # and verdicts
         self._elapsed_s = self._wait_s = 0.0
         self._wait_began_s = now_s()
 

@@ -68,6 +68,7 @@ from kvstore.redis.requests import PackedRequests, command_name
 
 _CONNECT_POLL_S: Final = 0.01
 _ABANDONED_S_MIN: Final = 0.02  # a healthy node may take that long
+_BUSY_FACTOR: Final = 4  # for the timeout of a handshake
 _CHECKED: Final = STREAMING | {b"CLIENT"}
 
 
@@ -437,8 +438,17 @@ class RedisPyConnection(FailoverConnection):
             self._begin_wait(math.inf)
             await self._io_connect()
         else:
-            await self._connect_within(max(deadline.limit(self._step_timeout_s()), TIMEOUT_MIN_S))
+            timeout_s = self._step_timeout_s() * (_BUSY_FACTOR if self._may_queue(outage) else 1)
+            await self._connect_within(max(deadline.limit(timeout_s), TIMEOUT_MIN_S))
         self._io_set_timeout(self._first_wait_s)
+
+    def _may_queue(self, outage: Outage) -> bool:
+        """Whether this is a move to a node that was just heard, and so is busy with others' moves.
+
+        No verdict can interrupt redis-py's handshake, so any other one keeps its short timeout.
+        """
+        is_heard = now_s() - self._node.detector.heard_s < self._options.silence_s
+        return is_heard and outage.last_failure is not None
 
     async def _connect_within(self, timeout_s: float) -> None:
         self.socket_timeout = timeout_s

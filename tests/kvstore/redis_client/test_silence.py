@@ -94,9 +94,13 @@ def test_handshakes_start_slowly_and_those_with_a_request_go_first():
 
     queue.leave(turns[0])
     assert begun(turns) == [0, 1, 2, 3, 10, 11]
+    queue.on_request(turns[7])
     for turn in turns[10:100]:
         queue.leave(turn)
     assert len(begun(turns)) == 91 + HANDSHAKES_MAX
+    for turn in turns[100:172]:
+        queue.leave(turn)
+    assert begun(turns)[:6] == [0, 1, 2, 3, 7, 10]
 
 
 def test_nobody_waits_for_a_turn_that_can_not_end_meanwhile():
