@@ -76,14 +76,12 @@ class Handshakes:
 
     def _admit(self) -> None:
         for waiting in (self._with_request, self._idle):
-            with suppress(
-                IndexError, ValueError
-            ):  # none waits, or another thread is admitting them
+            # Either error means that none waits, or that another thread is admitting them.
+            with suppress(IndexError, ValueError):
                 while len(self._begun) < self._limit:
                     turn = waiting[0]
-                    turn.began_s = (
-                        now_s()
-                    )  # first, so that an exception can't make it wait for ever
+                    # This comes first, so that an exception can't leave it waiting for ever.
+                    turn.began_s = now_s()
                     waiting.remove(turn)
                     self._begun.append(turn)
                     turn.wake()
