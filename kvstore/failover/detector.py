@@ -181,8 +181,8 @@ class Detector:
                 self.heard_s = now_s()
             else:
                 failure = error.with_traceback(None)
-                self._on_unreachable(prober, failure)
                 questions = [*self._questions.copy()]
+                self._on_unreachable(prober, failure, questions)
         finally:
             self._probed_s = now_s()
             for silence in questions:
@@ -239,11 +239,15 @@ class Detector:
         elif self._has_stopped:
             self._has_stopped, self.has_restarted = False, True
 
-    def _on_unreachable(self, prober: Prober, failure: LinkError) -> None:
-        if isinstance(failure, SilenceError):
+    def _on_unreachable(self, prober: Prober, failure: LinkError, questions: list[Silence]) -> None:
+        """While no connection is in trouble, a failure to connect may be one of DNS, or of this host."""
+        if is_silent := isinstance(failure, SilenceError):
             is_recent = now_s() < self._silent_s + SILENT_S_MAX
             self._silent_s, self._silent_verdicts = now_s(), 1 + is_recent * self._silent_verdicts
-        self._fail(prober, failure, drops=True)
+        has_waiters = any(
+            each.token or each.awaits_reply or each.needs_majority for each in questions
+        )
+        self._fail(prober, failure, drops=is_silent or has_waiters)
 
     def _fail(self, prober: Prober, failure: LinkError, *, drops: bool) -> None:
         self.on_refusal()

@@ -54,6 +54,7 @@ class ModelNode:
         self.site, self.name = site, name
         self.fault, self.fault_s = "", math.inf
         self.connections: dict[bytes, _Connection] = {}
+        self.is_listening = True
         self.handshakes = 0  # that it has spent time on
         self.new, self.commands, self.requests = deque(), deque(), deque()
         self._is_working = False
@@ -88,7 +89,7 @@ class ModelNode:
 
     async def accept(self, make: Callable[[], asyncio.Protocol]) -> Transport:
         await asyncio.sleep(2 * LATENCY_S)
-        if self.fault in ("kill", "stop"):
+        if self.fault in ("kill", "stop") or not self.is_listening:
             raise ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused")
         done = asyncio.get_running_loop().create_future()
 

@@ -100,6 +100,24 @@ def test_secondary_that_waits_for_an_election_is_not_left():
     simulate(story)
 
 
+def test_working_connections_stay_if_only_the_detector_can_not_reconnect():
+    async def story():
+        site = Site(1, 10)
+        await site.start()
+        node = site.nodes["a"]
+
+        node.is_listening = False
+        for connection in [*node.connections.values()]:
+            if not connection.is_session:
+                connection.transport.close()
+        await site.load(100, 3)
+        await site.drain()
+
+        assert len(node.connections) == 10
+
+    simulate(story)
+
+
 def test_node_that_is_known_to_be_silent_is_not_chosen():
     async def story():
         site = Site(1, 10)
