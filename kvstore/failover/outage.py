@@ -101,6 +101,10 @@ class Outage:
         breaks = self._failures[node] - refusals - timeouts
         return refusals + breaks // _BREAKS_PER_ROUND + timeouts // _TIMEOUTS_PER_ROUND
 
+    def is_move_to(self, node: Node) -> bool:
+        """Whether the connection has failed elsewhere, and at this node only by a timeout, if at all."""
+        return self._failures.total() > self._failures[node] == self.timeouts[node]
+
     @property
     def has_tried_all(self) -> bool:
         nodes = self._cluster.nodes

@@ -448,7 +448,7 @@ class RedisPyConnection(FailoverConnection):
         No verdict can interrupt redis-py's handshake, so any other one keeps its short timeout.
         """
         is_heard = now_s() - self._node.detector.heard_s < self._options.silence_s
-        return is_heard and outage.last_failure is not None
+        return is_heard and outage.is_move_to(self._node)
 
     async def _connect_within(self, timeout_s: float) -> None:
         self.socket_timeout = timeout_s

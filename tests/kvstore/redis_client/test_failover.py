@@ -400,14 +400,14 @@ def test_health_check_precedes_a_request(connect, url, proxy):
 # ---- Subscribers ----
 
 
-@pytest.mark.parametrize("fault", ["closed", "silent"])
+@pytest.mark.parametrize("fault", ["closed", "silent", "closed, then silent"])
 def test_subscriber_subscribes_again(connect, url, proxy, direct, fault):
-    pubsub = connect(url, silence_timeout=0.3 if fault == "silent" else 20).pubsub()
+    pubsub = connect(url, silence_timeout=0.3 if "silent" in fault else 20).pubsub()
     pubsub.subscribe("news")
     assert next_message(pubsub) == ("subscribe", 1)
 
-    proxy.is_silent = True
-    if fault == "closed":
+    proxy.is_silent = "silent" in fault
+    if "closed" in fault:
         proxy.break_connections()
 
     assert next_message(pubsub) == ("subscribe", 1)

@@ -18,6 +18,7 @@ from raft.core.messages import (
     AppendEntries,
     Message,
     PeerVersion,
+    Ping,
     Proposal,
 )
 from raft.requests.forwarding import ForwardingState
@@ -77,6 +78,14 @@ def with_current_names(text: str) -> str:
     return re.sub(r"\w+(?=[=(.:])", lambda name: RENAMED.get(name[0], name[0]), text)
 
 
+def as_released(message: Message) -> str:
+    """A message as a released version prints it. That takes a ping's last flag for padding."""
+    if not isinstance(message, Ping):
+        return str(message)
+    padded = message._replace(padding=b"\x01" * message.hears_leader + message.padding)
+    return re.sub(r", hears_leader=\w+", "", str(padded))
+
+
 def since(message: Message) -> int:
     """The level of the version that introduced this message."""
     return next(level for level, kinds in MESSAGES_BY_PROTOCOL.items() if type(message) in kinds)
@@ -113,7 +122,7 @@ def test_released_version_reads_the_messages_of_its_level(tmp_path: Path, versio
 
     program = PeerVersion(1, version, protocol=RELEASED[version].protocol)
     lines = with_current_names(read.stdout).splitlines()
-    assert lines == [str(m) if program.supports(m) else "" for m in messages]
+    assert lines == [as_released(m) if program.supports(m) else "" for m in messages]
 
 
 @pytest.mark.slow
