@@ -33,14 +33,18 @@ class Watchdog:
             with suppress(TimeoutError):
                 async with asyncio.timeout(tick_s):
                     await is_due.wait()
+            has_verdict = is_due.is_set()
             is_due.clear()
-            self.tick()
+            self.tick(has_verdict=has_verdict)
 
-    def tick(self) -> None:
+    def tick(self, *, has_verdict: bool = False) -> None:
         shared, time_s = self._shared, now_s()
         for client in [*self._clients]:
             client.check(time_s)
-        for upstream in [*shared.upstreams]:
+        upstreams = [*shared.upstreams]
+        if has_verdict:  # the request that has waited longest gets the first turn
+            upstreams.sort(key=lambda each: each.silent_s(time_s), reverse=True)
+        for upstream in upstreams:
             upstream.check(time_s)
         if shared.is_ready:
             for upstream in [*shared.upstreams]:

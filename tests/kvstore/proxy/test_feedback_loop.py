@@ -6,6 +6,7 @@ Times are virtual, so they are results of the logic and not of this machine.
 from __future__ import annotations
 
 import asyncio
+from itertools import pairwise
 
 import pytest
 
@@ -81,6 +82,23 @@ def test_node_that_can_not_serve_is_left_after_two_timeouts(fault, has_older_nod
         assert len(site.nodes["b"].connections) > 5
         await site.drain()
         assert site.moves == {1}
+
+    simulate(story)
+
+
+def test_requests_move_in_the_order_in_which_they_began_to_wait():
+    async def story():
+        site = Site(1, 200)
+        await site.start()
+
+        site.fail("a", "freeze")
+        for application in site.applications:
+            application.send()
+            await asyncio.sleep(0.004)
+        await site.drain()
+
+        # They began over 0.8 s. Those that connect together may end in any order.
+        assert all(later < earlier + 0.1 for earlier, later in pairwise(site.waits_s))
 
     simulate(story)
 
