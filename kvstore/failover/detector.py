@@ -105,7 +105,16 @@ class Detector:
     @property
     def is_silent(self) -> bool:
         """Whether the node has lately failed to answer in time, and has not been heard since."""
-        return self.heard_s < self._silent_s and now_s() < self._silent_s + SILENT_S_MAX
+        return self.heard_s < self._silent_s and self._was_silent_lately
+
+    @property
+    def _was_silent_lately(self) -> bool:
+        return now_s() < self._silent_s + SILENT_S_MAX
+
+    @property
+    def _timeout_factor(self) -> int:
+        """The multiplier of a probe's timeout: one more for each recent verdict of silence."""
+        return 1 + self._silent_verdicts if self._was_silent_lately else 1
 
     # ---- From connections ----
 
@@ -240,10 +249,12 @@ class Detector:
             self._has_stopped, self.has_restarted = False, True
 
     def _on_unreachable(self, prober: Prober, failure: LinkError, questions: list[Silence]) -> None:
-        """While no connection is in trouble, a failure to connect may be one of DNS, or of this host."""
+        """Give the verdict on a node that a probe has not reached.
+
+        While no connection is in trouble, a failure to connect may be one of DNS, or of this host.
+        """
         if is_silent := isinstance(failure, SilenceError):
-            is_recent = now_s() < self._silent_s + SILENT_S_MAX
-            self._silent_s, self._silent_verdicts = now_s(), 1 + is_recent * self._silent_verdicts
+            self._silent_s, self._silent_verdicts = now_s(), self._timeout_factor
         has_waiters = any(
             each.token or each.awaits_reply or each.needs_majority for each in questions
         )
@@ -295,8 +306,7 @@ class Detector:
 
     def _timeout_s(self, prober: Prober) -> float:
         """Grows while a node keeps answering late: it may be far away rather than down."""
-        is_recent = now_s() < self._silent_s + SILENT_S_MAX
-        return prober.silence_s * min(1 + is_recent * self._silent_verdicts, _TIMEOUTS_MAX)
+        return prober.silence_s * min(self._timeout_factor, _TIMEOUTS_MAX)
 
     async def _wait(
         self, prober: Prober, step: Callable[[float], Awaitable[T]], *, can_go_on: bool = True
