@@ -170,3 +170,27 @@ def test_rolling_restart_moves_a_proxy_twice_at_most(order):
         assert max(site.waits_s) < 0.1
 
     simulate(story)
+
+
+@pytest.mark.parametrize(("outage_s", "is_logged"), [(2, False), (6, True)])
+def test_monitor_dials_each_node_once_in_an_outage_and_logs_only_a_long_one(
+    caplog, outage_s, is_logged
+):
+    async def story():
+        site = Site(1, 1)
+        await site.start()
+        await asyncio.sleep(2)
+        before = site.handshakes, sum(len(node.connections) for node in site.nodes.values())
+
+        site.has_primary = False
+        await asyncio.sleep(outage_s)
+        assert not site.proxies[0].is_ready
+        site.has_primary = True
+        await asyncio.sleep(0.5)
+
+        assert site.proxies[0].is_ready
+        assert site.handshakes - before[0] == 2
+        assert sum(len(node.connections) for node in site.nodes.values()) == before[1]
+        assert caplog.text.count("no node serves") == is_logged
+
+    simulate(story)
