@@ -133,7 +133,7 @@ def test_proxy_unit_when_the_settings_are_those_of_the_page_then_the_proxy_takes
 
     args = proxy_command_line._parser().parse_args(flags)
 
-    assert len(proxy_command_line.parse_endpoints(args.endpoints)[0]) == 3
+    assert len(proxy_command_line._read_cluster(args)[0].given) == 3
     assert args.unix_socket.parent == Path("/run", service["RuntimeDirectory"])
 
 

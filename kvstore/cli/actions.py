@@ -25,7 +25,6 @@ from kvstore.cli.output import (
 )
 from kvstore.cli.parsing import creates_cluster_by_restore, version_text
 from kvstore.cli.top_view import show_top
-from kvstore.client.login import ENDPOINTS_VARIABLE
 from kvstore.client.terminal_output import print_error
 from kvstore.manager.backups import verify
 from kvstore.manager.local_node_registry import ClusterRecord
@@ -37,6 +36,7 @@ from kvstore.manager.secret_login import ClusterSecret
 from kvstore.node.host_checks import RECORD_NAME
 from kvstore.progress_reports import ManagerError
 from kvstore.settings.config import ConfigError
+from kvstore.settings.endpoints import ENDPOINTS_VARIABLE
 from kvstore.settings.parsing import parse_settings
 from kvstore.settings.validation import tiny_memory_warning
 from kvstore.startup import explain_import_error

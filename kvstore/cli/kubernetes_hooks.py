@@ -25,7 +25,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
-from kvstore.client.login import Login
+from kvstore.client.login import Login, parse_endpoints
 from kvstore.client.terminal_output import print_error
 from kvstore.health.cluster_checks import ClusterStatus, able_voters
 from kvstore.manager.node_client import use_login
@@ -169,11 +169,17 @@ def main(argv: Sequence[str] | None = None) -> int:
     ):
         parser.error("the chart runs this, with POD, KV_ENDPOINTS and, but for before-stop, --size")
     pod = os.environ["POD"]
-    endpoints = [*map(Address.parse, os.environ["KV_ENDPOINTS"].split(","))]
+
+    def adopt_environment() -> list[Address]:
+        endpoints, login = parse_endpoints(os.environ["KV_ENDPOINTS"], Login.from_environment())
+        use_login(login)
+        return endpoints
+
+    endpoints = adopt_environment()
     cluster = ClusterOperator(endpoints)
 
     def status_with_current_login() -> ClusterStatus:
-        use_login(Login.from_environment())
+        adopt_environment()
         return cluster.status()
 
     try:

@@ -25,7 +25,6 @@ from kvstore.cli.subcommands import (
     Subcommand,
     adopt_endpoints,
 )
-from kvstore.client.login import ENDPOINTS_VARIABLE
 from kvstore.client.terminal_output import (
     ArgumentParser,
     print_error,
@@ -33,6 +32,7 @@ from kvstore.client.terminal_output import (
     without_passwords,
 )
 from kvstore.manager.manager import BY_OTHER_MEANS
+from kvstore.settings.endpoints import ENDPOINTS_VARIABLE
 from kvstore.text.manual_links import CLUSTER, SERVER, HelpFormatter
 from kvstore.version import VERSION
 

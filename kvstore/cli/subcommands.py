@@ -15,13 +15,14 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import Final
 
-from kvstore.client.login import DEFAULT_PORT, ENDPOINTS_VARIABLE, parse_endpoints
+from kvstore.client.login import parse_endpoints
 from kvstore.manager.local_node_registry import NODES_DEFAULT
 from kvstore.manager.manager import BASE_PORT_DEFAULT
 from kvstore.manager.node_client import current_login, use_login
 from kvstore.manager.remote_cluster import START_TIMEOUT_S
 from kvstore.settings.address import Address
 from kvstore.settings.config import PEER_PORT_OFFSET
+from kvstore.settings.endpoints import DEFAULT_PORT, ENDPOINTS_VARIABLE
 
 DATA_DIR_DEFAULT: Final = Path("data")
 SHELLS: Final = ("bash", "zsh", "fish")

@@ -48,7 +48,7 @@ from typing import Final, NamedTuple, Self, cast
 
 from kvstore.client.call_retries import OPEN_SESSION, Call, SessionHandle, fail_overtaken_reads
 from kvstore.client.lock import Lock, hold_lock
-from kvstore.client.login import Login, parse_addresses
+from kvstore.client.login import Login, parse_endpoints
 from kvstore.client.pool import (
     CONNECT_S_MIN,
     ClusterView,
@@ -185,8 +185,7 @@ class KVStoreClient:
         database: int | None = None,
         login: Login | None = None,
     ) -> None:
-        nodes = nodes.split(",") if isinstance(nodes, str) else nodes
-        seeds, login = parse_addresses(nodes, login or Login.from_environment())
+        seeds, login = parse_endpoints(nodes, login or Login.from_environment())
         if database is not None:
             login = replace(login, database=database)
         if not seeds:
@@ -498,7 +497,7 @@ class KVStoreClient:
 
         Raises OSError if the node does not answer.
         """
-        (address,), login = parse_addresses([node], self._pool.login)
+        (address,), login = parse_endpoints([node], self._pool.login)
         deadline = time.monotonic() + self._idle_timeout_s
         connect_s = min(CONNECT_S_MIN, self._idle_timeout_s)
         with closing(NodeConnection(address, connect_s, login)) as connection:

@@ -17,15 +17,13 @@ from typing import Final, TypeVar
 
 from kvstore.client.client import DEFAULT_NODES
 from kvstore.client.login import (
-    DEFAULT_PORT,
-    ENDPOINTS_VARIABLE,
     Login,
-    parse_addresses,
     parse_endpoints,
 )
 from kvstore.client.single_command import NEED_PROMPT, SCAN_COUNT_DEFAULT
 from kvstore.client.terminal_output import ArgumentParser, print_error
 from kvstore.settings.address import Address, parse_host, parse_port
+from kvstore.settings.endpoints import DEFAULT_PORT, ENDPOINTS_VARIABLE
 from kvstore.text.manual_links import CLUSTER, MANUAL, HelpFormatter
 from kvstore.version import VERSION
 
@@ -255,7 +253,7 @@ def _parse_host(text: str) -> str:
 def _parse_url(text: str) -> tuple[list[Address], Login]:
     if "://" not in text:
         raise ValueError("expected redis://HOST:PORT or rediss://HOST:PORT")
-    parsed = parse_addresses([text], _NOTHING_NAMED)
+    parsed = parse_endpoints([text], _NOTHING_NAMED)
     # Other clients read ?db=3. To ignore it would send commands to the wrong database.
     if "?" in text:
         raise ValueError("expected no options after ?. A database is named as in redis://HOST/3")

@@ -15,30 +15,22 @@ users of the machine can read a command line.
 from __future__ import annotations
 
 import os
-import re
 import socket
 import ssl
 from collections.abc import Iterable, Mapping
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from ipaddress import IPv6Address
 from pathlib import Path
 from typing import Final, Self
-from urllib.parse import unquote, urlsplit
 
 from kvstore.errors import AccessError
 from kvstore.settings.address import Address
 from kvstore.settings.config import Settings
+from kvstore.settings.endpoints import TLS_VARIABLES, read_endpoints, tls_paths
 from kvstore.settings.passwords import DEFAULT_USER, read_passwords
 from raft.transport.sockets import dial
 from raft.transport.tls import CertificateError, TlsSocket, load_authority, load_certificate
 
-DEFAULT_PORT: Final = 6379
-ENDPOINTS_VARIABLE: Final = "KV_ENDPOINTS"  # the cluster of kv-cluster and kv-client
-LOGIN_VARIABLES: Final = (
-    *("KV_USER", "KV_PASSWORD", "KV_PASSWORD_FILE"),
-    *("KV_TLS_CA", "KV_TLS_CERT", "KV_TLS_KEY"),
-)
+LOGIN_VARIABLES: Final = ("KV_USER", "KV_PASSWORD", "KV_PASSWORD_FILE", *TLS_VARIABLES)
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,19 +49,16 @@ class Login:
     @classmethod
     def from_environment(cls, environ: Mapping[str, str] = os.environ) -> Self:
         """The login in the environment variables listed at the top of the module."""
-
-        def path(name: str) -> Path | None:
-            return Path(environ[name]) if environ.get(name) else None
-
-        authority = path("KV_TLS_CA")
+        authority, certificate, key = tls_paths(environ)
+        password_file = environ.get("KV_PASSWORD_FILE")
         return cls(
             user=environ.get("KV_USER", ""),
             password=environ.get("KV_PASSWORD", ""),
-            password_file=path("KV_PASSWORD_FILE"),
+            password_file=Path(password_file) if password_file else None,
             speaks_tls=authority is not None,
             authority=authority,
-            certificate=path("KV_TLS_CERT"),
-            key=path("KV_TLS_KEY"),
+            certificate=certificate,
+            key=key,
         )
 
     @classmethod
@@ -137,93 +126,16 @@ class Login:
         return context
 
 
-def parse_endpoints(text: str, login: Login) -> tuple[list[Address], Login]:
-    """Parse ``HOST[:PORT],...`` from a command line. Otherwise like ``parse_addresses``."""
-    # The parts of a URL whose password has a comma must not pass for hosts.
-    if re.search(r"://[^@]*,(?![^@]*://)[^@]*@", text):
-        raise ValueError("expected a comma in a password as %2C")
-    try:
-        nodes = [_with_default_port(node.strip()) for node in text.split(",")]
-    except ValueError as error:
-        raise _repeating(error, text) from None
-    return parse_addresses(nodes, login, shown=text)
-
-
-def _with_default_port(node: str) -> str:
-    """The address with a port. Raises ValueError if it may have been meant to have one."""
-    if node.isdecimal():  # the resolver would take 6380 for the host 0.0.24.236
-        raise ValueError(f"expected HOST or HOST:PORT, such as 127.0.0.1:{DEFAULT_PORT}")
-    if _is_ipv6(node):
-        host, _, last = node.rpartition(":")
-        if _is_ipv6(host) and re.fullmatch(r"[0-9]{4}", last):
-            raise ValueError(f"expected brackets, as in [{host}]:{last} or [{node}]")
-        return f"[{node}]:{DEFAULT_PORT}"
-    lacks_port = "://" not in node and (":" not in node or node.endswith("]"))
-    return f"{node}:{DEFAULT_PORT}" if lacks_port else node
-
-
-def _is_ipv6(text: str) -> bool:
-    with suppress(ValueError):
-        IPv6Address(text)
-        return True
-    return False
-
-
-def _repeating(error: ValueError, text: str) -> ValueError:
-    """The error with the text that caused it, unless there may be a password in that."""
-    return ValueError(str(error) if "@" in text or "://" in text else f"{error}, not {text!r}")
-
-
-def parse_addresses(
-    nodes: Iterable[str], login: Login, *, shown: str = ""
-) -> tuple[list[Address], Login]:
-    """As ``parse_nodes``, but checks the addresses too. The ValueError repeats what was given.
-
-    It does not if there may be a password in it. ``shown`` is what was given, if not ``nodes``.
-    """
-    nodes = list(nodes)
-    try:
-        addresses, login = parse_nodes(nodes, login)
-        return [Address.parse(address) for address in addresses], login
-    except ValueError as error:
-        raise _repeating(error, shown or ",".join(nodes)) from None
-
-
-def parse_nodes(nodes: Iterable[str], login: Login) -> tuple[list[str], Login]:
-    """The addresses as ``HOST:PORT``, and the login with what URLs among them say.
-
-    ``redis://user:password@host:port/database`` is one, or ``rediss://...`` for TLS. Raises
-    ValueError, which never shows a part of the URL: it may be one of the password.
-    """
-    found = []
-    for node in nodes:
-        if "://" not in node:
-            found.append(node)
-            continue
-        try:
-            url = urlsplit(node)
-            host, port = url.hostname, url.port or DEFAULT_PORT
-        except ValueError:
-            host = None
-        # After a ? or a # in a password, its beginning would pass for the port.
-        if not host or url.scheme not in ("redis", "rediss") or "@" in url.query + url.fragment:
-            raise ValueError(
-                "expected redis://HOST:PORT or rediss://HOST:PORT; in a password write / as %2F, "
-                "and other special characters like that"
-            ) from None
-        found.append(str(Address(host, port)))
-        if url.scheme == "rediss":
-            login = replace(login, speaks_tls=True)
-        if url.password:
-            user, password = (
-                unquote(url.username or ""),
-                unquote(url.password, errors="surrogateescape"),
-            )
-            login = replace(login, user=user, password=password)
-        elif url.username:
-            login = replace(login, user=unquote(url.username))
-        if database := url.path.strip("/"):
-            if not database.isdecimal():
-                raise ValueError("expected the number of a database at the end of the URL")
-            login = replace(login, database=int(database))
-    return found, login
+def parse_endpoints(given: str | Iterable[str], login: Login) -> tuple[list[Address], Login]:
+    """The addresses of the endpoints, and the login with what their URLs say. Raises ValueError."""
+    endpoints = read_endpoints(given)
+    for each in endpoints:
+        login = replace(
+            login,
+            # A URL with a password names its user too: without a name, the default one.
+            user=each.user if each.user or each.password else login.user,
+            password=each.password or login.password,
+            speaks_tls=each.speaks_tls or login.speaks_tls,
+            database=login.database if each.database is None else each.database,
+        )
+    return [each.address for each in endpoints], login

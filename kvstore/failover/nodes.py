@@ -11,15 +11,16 @@ import re
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
-from urllib.parse import unquote, urlsplit
 
 from kvstore.failover.detector import Detector
 from kvstore.failover.errors import LinkError
 from kvstore.failover.handshakes import Handshakes
+from kvstore.settings.endpoints import DEFAULT_PORT as DEFAULT_PORT
+from kvstore.settings.endpoints import read_endpoints
 
-DEFAULT_PORT: Final = 6379
 IDLE_SESSIONS_MAX: Final = 1000
 # The login ends at the last "@", so a password may contain commas.
 _URL: Final = re.compile(r"([^/]*//(?:[^/?#]*@)?)([^/?#]*)(.*)", re.DOTALL)
@@ -163,16 +164,11 @@ if hasattr(os, "register_at_fork"):  # Windows has no fork
 def parse_nodes(nodes: str | Iterable[str]) -> list[Address]:
     """The addresses in ``"a:6379,[::1]:6380"``, or in a list of such strings."""
     texts = [nodes] if isinstance(nodes, str) else nodes
-    return [_parse_address(each.strip()) for text in texts if text for each in text.split(",")]
-
-
-def _parse_address(text: str) -> Address:
-    try:
-        parts = urlsplit("//" + text)
-        if parts.hostname and parts.netloc == text and "@" not in text:
-            return unquote(parts.hostname), parts.port or DEFAULT_PORT
-    except ValueError:
-        pass
+    hosts = [each.strip() for text in texts if text for each in text.split(",")]
+    with suppress(ValueError):
+        if all(re.fullmatch("[^/?#@]+", each) for each in hosts):
+            urls = [f"redis://{each}" for each in hosts]
+            return [each.address for each in read_endpoints(urls, is_lenient=True)]
     # Not quoted: after a mistake in a URL, the text may be part of a password.
     raise ValueError("give each node as host, host:port or [IPv6 address]:port")
 

@@ -16,11 +16,12 @@ from typing import Final
 
 from kvstore.failover.discovery import DiscoveringCluster
 from kvstore.failover.link import FAILOVER_TIMEOUT_S, FailoverOptions
-from kvstore.failover.nodes import DEFAULT_PORT, Address, parse_nodes, shared_node
+from kvstore.failover.nodes import shared_node
 from kvstore.proxy.health import HealthServer
 from kvstore.proxy.node_socket import Connector, TlsFiles
 from kvstore.proxy.server import ListenError, Proxy
 from kvstore.proxy.shared import Shared
+from kvstore.settings.endpoints import DEFAULT_PORT, ENDPOINTS_VARIABLE, read_endpoints, tls_paths
 
 log = logging.getLogger(__name__)
 
@@ -52,7 +53,7 @@ def _parser() -> argparse.ArgumentParser:
 
     def add(flag: str, metavar: str, text: str, variable: str = "", **options: object) -> None:
         if variable:
-            options["default"], text = os.environ.get(variable) or None, f"{text} (or ${variable})"
+            text += f" (or ${variable})"
         elif "default" in options:
             text += " (default: %(default)s)"
         group.add_argument(flag, metavar=metavar, help=text, **options)  # type: ignore[arg-type]
@@ -92,45 +93,53 @@ def _port(text: str) -> int:
     return int(text)
 
 
-def parse_endpoints(text: str) -> tuple[list[Address], bool]:
-    """The addresses in ``--endpoints``, and whether a URL among them asks for TLS. Raises ValueError."""
-    if "@" in text:
-        raise ValueError("leave out the login: the application sends its own")
-    nodes, has_tls = [], False
-    for each in filter(None, map(str.strip, text.split(","))):
-        scheme, separator, rest = each.rpartition("://")
-        if separator and scheme not in ("redis", "rediss"):
-            raise ValueError("a URL must begin with redis:// or rediss://")
-        if (node := rest.removesuffix("/0").removesuffix("/")).isdigit():
-            raise ValueError(f"give a host too, as in 127.0.0.1:{node}")
-        nodes.append(node)
-        has_tls |= scheme == "rediss"
-    if not nodes:
+def _read_cluster(args: argparse.Namespace) -> tuple[DiscoveringCluster, TlsFiles | None]:
+    """The nodes, and the files for TLS if that is on. A flag wins over its variable.
+
+    The variables also serve the other tools, so what only those can use is ignored. Raises ValueError.
+    """
+    is_flag = args.endpoints is not None
+    name = "--endpoints" if is_flag else ENDPOINTS_VARIABLE
+    try:
+        text = args.endpoints if is_flag else os.environ.get(name, "")
+        endpoints = read_endpoints(text, is_lenient=True)
+    except ValueError as error:
+        raise ValueError(f"{name}: {error}") from None
+    if not endpoints:
         raise ValueError("name the cluster's nodes, as in --endpoints a:6379,b:6379,c:6379")
-    return [*dict.fromkeys(parse_nodes(nodes))], has_tls
+    if any(each.user or each.password or each.database for each in endpoints):
+        advice = f"the login and the database in {name}: the application sends its own"
+        if is_flag:
+            raise ValueError(f"leave out {advice}")
+        log.warning("ignored %s", advice)
+    authority, certificate, key = tls_paths(os.environ)
+    files = TlsFiles(args.tls_ca or authority, args.tls_cert or certificate, args.tls_key or key)
+    if args.tls_key and not files.certificate:
+        raise ValueError("--tls-key needs --tls-cert")
+    has_tls = files.authority or args.tls_cert or "rediss://" in text.lower()
+    if certificate and not has_tls:
+        log.warning("ignored KV_TLS_CERT, since TLS is off: set KV_TLS_CA, or use rediss://")
+    nodes = dict.fromkeys(shared_node(each.address) for each in endpoints)
+    return DiscoveringCluster([*nodes]), files if has_tls else None
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the proxy until a signal, and return the exit status."""
     parser = _parser()
     args = parser.parse_args(argv)
+    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
     try:
-        addresses, has_tls = parse_endpoints(args.endpoints or "")
+        cluster, files = _read_cluster(args)
     except ValueError as error:
-        parser.error(f"--endpoints: {error}")
+        parser.error(str(error))
     if not (args.port or args.unix_socket):
         parser.error("--port 0 needs --unix-socket")
-    if args.tls_key and not args.tls_cert:
-        parser.error("--tls-key needs --tls-cert")
     if args.http_host and not args.http_port:
         parser.error("--http-host needs --http-port")
-    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
-    files = TlsFiles(args.tls_ca, args.tls_cert, args.tls_key)
     try:
-        connector = Connector(files if has_tls or args.tls_ca or args.tls_cert else None)
+        connector = Connector(files)
     except ValueError as error:
         return _fail(error)
-    cluster = DiscoveringCluster([shared_node(address) for address in addresses])
     options = FailoverOptions(args.silence_timeout, args.failover_timeout)
     try:
         asyncio.run(_run(Shared(cluster, options, connector), args))

@@ -23,6 +23,8 @@ MODULES = (
     *("kvstore/failover/*.py", "kvstore/redis/*.py", "kvstore/proxy/*.py"),
     *("kvstore/protocol/__init__.py", "kvstore/protocol/inline.py"),
     *("kvstore/protocol/limits.py", "kvstore/keepalive.py"),
+    *("kvstore/settings/__init__.py", "kvstore/settings/address.py"),
+    "kvstore/settings/endpoints.py",
 )
 
 

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from hashlib import blake2b
 from typing import Final, NamedTuple, cast
 
-from kvstore.client.login import Login, parse_nodes
+from kvstore.client.login import Login, parse_endpoints
 from kvstore.client.pool import NodeConnection, parse_json_reply
 from kvstore.data.rdb.serialization import (
     RdbError,
@@ -43,8 +43,7 @@ def connect_redis(url: str, option: str) -> RedisConnection:
     ours, password = Login.from_environment(), os.environ.get("REDISCLI_AUTH", "")
     login = Login(password=password, certificate=ours.certificate, key=ours.key)
     try:
-        (host_port,), login = parse_nodes([url], login)
-        address = Address.parse(host_port)
+        (address,), login = parse_endpoints([url], login)
     except ValueError as error:
         raise ManagerError(f"{option} for a Redis: {error}") from error
     try:

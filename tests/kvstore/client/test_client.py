@@ -848,9 +848,9 @@ def test_client_when_closed_then_says_so(cluster: FakeCluster) -> None:
     assert client.status(cluster.addresses[0])["role"] == "PRIMARY"
 
 
-@pytest.mark.parametrize("text", ["", "localhost", "localhost:", ":6379", "h:0", "h:65536", "h:x"])
+@pytest.mark.parametrize("text", ["", "6379", "localhost:", ":6379", "h:0", "h:65536", "h:x"])
 def test_address_when_malformed_then_is_refused(text: str) -> None:
-    """An address is HOST:PORT. A mistake shows at once, not at the first call."""
+    """An address is HOST[:PORT]. A mistake shows at once, not at the first call."""
     with pytest.raises(ValueError, match=f"^expected .*, not {text!r}$"):
         KVStoreClient([text])
 

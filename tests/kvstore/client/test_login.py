@@ -8,7 +8,7 @@ import traceback
 
 import pytest
 
-from kvstore.client.login import Login, parse_endpoints, parse_nodes
+from kvstore.client.login import Login, parse_endpoints
 from kvstore.manager.import_export import import_data
 from kvstore.progress_reports import ManagerError
 from raft.transport.sockets import listen
@@ -16,16 +16,16 @@ from tests.support.fake_cluster import closed_address
 
 
 def test_url_when_it_has_everything_then_the_login_has_it_too() -> None:
-    found, login = parse_nodes(["rediss://ann:a%2Fb@[::1]:7000/3", "10.0.0.1:1"], Login())
+    found, login = parse_endpoints(["rediss://ann:a%2Fb@[::1]:7000/3", "10.0.0.1:1"], Login())
 
-    assert found == ["[::1]:7000", "10.0.0.1:1"]
+    assert found == [("::1", 7000), ("10.0.0.1", 1)]
     assert (login.user, login.password, login.database, login.speaks_tls) == ("ann", "a/b", 3, True)
     assert "a/b" not in repr(login)
 
 
 def test_url_when_it_has_only_a_user_then_the_password_comes_from_elsewhere() -> None:
     """As from REDISCLI_AUTH: other users of the machine can read a command line."""
-    _, login = parse_nodes(["redis://ann@host"], Login(password="s3cret"))
+    _, login = parse_endpoints(["redis://ann@host"], Login(password="s3cret"))
 
     assert login.words == [b"AUTH", b"ann", b"s3cret"]
 
@@ -47,7 +47,7 @@ def test_url_when_it_has_only_a_user_then_the_password_comes_from_elsewhere() ->
 def test_url_when_wrong_then_the_error_does_not_show_its_password(url: str) -> None:
     """Errors end up in logs."""
     with pytest.raises(ValueError, match="expected") as caught:
-        parse_nodes([url], Login())
+        parse_endpoints([url], Login())
     assert "s3cret" not in "".join(traceback.format_exception(caught.value))
 
 
@@ -77,7 +77,7 @@ def test_endpoint_without_a_port_gets_the_default_one(text: str, addresses: str)
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("a,6380", "such as 127.0.0.1:6379, not 'a,6380'"),
+        ("a,6380", "such as 127.0.0.1:6380, not 'a,6380'"),
         ("::1:6380", "as in [::1]:6380 or [::1:6380]"),
         ("a,", "expected HOST:PORT, not 'a,'"),
         ("a:", "expected a port"),

@@ -11,7 +11,7 @@ from shutil import which
 import pytest
 
 from kvstore.manager.ports import find_free_ports
-from kvstore.proxy.command_line import main, parse_endpoints
+from kvstore.proxy.command_line import main
 from kvstore.testing import Cluster
 from tests.kvstore.proxy.application import Application
 from tests.support.cluster import ANSWER_S
@@ -25,25 +25,13 @@ def _plain_process(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("text", "expected"),
-    [
-        ("a, b:1,[::1]:2,a:6379,", ([("a", 6379), ("b", 1), ("::1", 2)], False)),
-        ("redis://a:1,b/0", ([("a", 1), ("b", 6379)], False)),
-        ("rediss://a:1/,rediss://b:2", ([("a", 1), ("b", 2)], True)),
-    ],
-)
-def test_endpoints(text, expected):
-    assert parse_endpoints(text) == expected
-
-
-@pytest.mark.parametrize(
     ("arguments", "error"),
     [
         ("", "name the cluster's nodes"),
-        ("--endpoints 6379", "give a host too, as in 127.0.0.1:6379"),
+        ("--endpoints 6379", "such as 127.0.0.1:6379"),
         ("--endpoints redis://:secret@a", "leave out the login"),
-        ("--endpoints http://a", "must begin with redis://"),
-        ("--endpoints a:b", "give each node as host"),
+        ("--endpoints http://a", "expected redis://"),
+        ("--endpoints a:b", "expected a port"),
         ("--endpoints a --port 70000", "expected a port"),
         ("--endpoints a --port 0", "needs --unix-socket"),
         ("--endpoints a --silence-timeout nan", "a positive number of seconds"),

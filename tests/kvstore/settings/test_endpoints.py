@@ -1,0 +1,161 @@
+"""What each program makes of a list of nodes and of the TLS variables. All that 0.9.0 took is here."""
+
+from __future__ import annotations
+
+import logging
+from pathlib import Path
+
+import pytest
+
+from kvstore.cli import kubernetes_hooks
+from kvstore.client.client import KVStoreClient
+from kvstore.client.login import LOGIN_VARIABLES, Login, parse_endpoints
+from kvstore.failover.nodes import parse_nodes
+from kvstore.proxy import command_line as proxy
+from kvstore.settings.address import Address
+
+# The readers: kv-cluster and kv-client (T), KVStoreClient (C), the chart's hooks (H), the option
+# ``nodes`` of kvstore.redis (R), and kv-proxy's flag (F) and variable (V).
+READERS = "TCHRFV"
+# The text, its meaning, the readers that took it in 0.9.0, and those that have taken it since.
+TABLE = [
+    ("a:1,10.0.0.1:2", "a:1 10.0.0.1:2", "TCHRFV", ""),
+    (" a:1 , [::1]:2 ", "a:1 [::1]:2", "TCHRFV", ""),
+    ("a_b.example.:00001", "a_b.example.:1", "TCHRFV", ""),
+    ("a,[::1]", "a:6379 [::1]:6379", "TRFV", "CH"),
+    ("::1,fd00::6380", "[::1]:6379 [fd00::6380]:6379", "T", "CHFV"),
+    ("Db:1", "Db:1", "TCH", ""),
+    ("Db:1", "db:1", "RFV", ""),
+    ("[fe80::1%eth0]:1", "[fe80::1%eth0]:1", "TCHRFV", ""),
+    ("[fe80::1%25eth0]:1", "[fe80::1%25eth0]:1", "TCH", ""),
+    ("[fe80::1%25eth0]:1", "[fe80::1%eth0]:1", "RFV", ""),
+    ("bücher.example:1", "bücher.example:1", "RFV", ""),
+    ("a:,b:0", "a:6379 b:6379", "RFV", ""),
+    ("2130706433", "2130706433:6379", "R", ""),
+    (",a:1,,", "a:1", "FV", ""),
+    ("rediss:///0,a:1", "a:1 TLS", "FV", ""),
+    ("a:1/0,b/", "a:1 b:6379", "FV", ""),
+    ("redis://A:1/0,redis://b/,c:2", "a:1 b:6379 c:2", "TCFV", "H"),
+    ("redis://a:0,redis://[::1]:", "a:6379 [::1]:6379", "TCFV", "H"),
+    ("rediss://a:1,b:2", "a:1 b:2 TLS", "TCFV", "H"),
+    ("REDIS://a:1?x=y", "a:1", "TC", "HFV"),
+    ("redis://a:1/3", "a:1", "TC", "HV"),
+    ("rediss://ann:s3cret%2C@a:1,b:2", "a:1 b:2 TLS", "TC", "HV"),
+    ("redis://ann:s3cret@a:1,redis://ann:s3cret@b:2", "a:1 b:2", "TC", "HV"),
+    *(
+        (text, "", "", "")
+        for text in (
+            *("a:b", "a:65536", ":1", "::1:6380", "http://a:1", "s3cret@a:1"),
+            *("redis://a/x", "redis://ann:12,s3cret@a:1", "redis://s3cret:12#3@a"),
+        )
+    ),
+]
+
+
+class Captured(Exception):  # noqa: N818 - it is no error
+    """Ends a program once it has read its settings."""
+
+
+def capture(*values):
+    raise Captured(*values)
+
+
+@pytest.fixture(autouse=True)
+def _stop_after_parsing(monkeypatch):
+    for name in (*LOGIN_VARIABLES, "KV_ENDPOINTS"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setenv("POD", "kv-0")
+    monkeypatch.setattr(logging, "basicConfig", lambda **_: None)
+    monkeypatch.setattr(proxy, "Connector", lambda files: files)
+    monkeypatch.setattr(proxy, "Shared", lambda cluster, _, files: capture(cluster.given, files))
+    monkeypatch.setattr("kvstore.client.client.NodeDirectory", list)
+    monkeypatch.setattr(
+        "kvstore.client.client.ConnectionPool",
+        lambda seeds, login: capture(seeds, login.speaks_tls),
+    )
+    logins = []
+    monkeypatch.setattr(kubernetes_hooks, "use_login", logins.append)
+    monkeypatch.setattr(kubernetes_hooks, "before_stop", lambda status, *_: status())
+
+    class Operator(list):
+        def status(self):
+            capture(self, logins[-1].speaks_tls)
+
+    monkeypatch.setattr(kubernetes_hooks, "ClusterOperator", Operator)
+
+
+def run(reader: str, text: str) -> None:
+    match reader:
+        case "T":
+            addresses, login = parse_endpoints(text, Login.from_environment())
+            capture(addresses, login.speaks_tls)
+        case "C":
+            KVStoreClient(text)
+        case "H":
+            kubernetes_hooks.main(["before-stop"])
+        case "R":
+            capture([Address(*each) for each in parse_nodes(text)], False)
+    proxy.main([f"--endpoints={text}"] * (reader == "F"))
+
+
+@pytest.mark.parametrize(("text", "meaning", "released", "added"), TABLE)
+def test_each_reader_takes_what_it_took_with_the_same_meaning(
+    monkeypatch, capsys, caplog, text, meaning, released, added
+):
+    monkeypatch.setenv("KV_ENDPOINTS", text)
+    takers = "".join(row[2] + row[3] for row in TABLE if row[0] == text)
+    found = {}
+    for reader in READERS:
+        with pytest.raises((Captured, ValueError, SystemExit)) as caught:
+            run(reader, text)
+        if caught.type is Captured:
+            addresses, has_tls = caught.value.args
+            found[reader] = " ".join(map(str, addresses)) + " TLS" * bool(has_tls)
+        else:
+            assert "s3cret" not in str(caught.value)
+
+    assert {each: found.get(each) for each in released} == dict.fromkeys(released, meaning)
+    assert {each: found.get(each) for each in added} == dict.fromkeys(added, meaning)
+    assert found.keys() == {*takers}
+    assert "s3cret" not in capsys.readouterr().err + caplog.text
+
+
+@pytest.mark.parametrize("reader", "TCHV")
+@pytest.mark.parametrize("scheme", ["redis", "rediss"])
+@pytest.mark.parametrize("names", ["", "CA", "CA CERT", "CA CERT KEY", "CA KEY", "CERT KEY", "KEY"])
+def test_only_the_authority_or_a_url_turns_tls_on(monkeypatch, reader, scheme, names):
+    monkeypatch.setenv("KV_ENDPOINTS", f"{scheme}://a:1")
+    for name in ("CA", "CERT", "KEY"):
+        monkeypatch.setenv(f"KV_TLS_{name}", name * (name in names))
+
+    with pytest.raises(Captured) as caught:
+        run(reader, f"{scheme}://a:1")
+
+    assert bool(caught.value.args[1]) == ("CA" in names or scheme == "rediss")
+
+
+def test_proxy_flag_wins_over_its_variable_and_a_certificate_flag_turns_tls_on(monkeypatch):
+    monkeypatch.setenv("KV_TLS_CERT", "other")
+    monkeypatch.setenv("KV_TLS_KEY", "key")
+
+    with pytest.raises(Captured) as caught:
+        proxy.main(["--endpoints=a", "--tls-cert=cert"])
+
+    assert caught.value.args[1] == proxy.TlsFiles(None, Path("cert"), Path("key"))
+
+
+@pytest.mark.parametrize(
+    ("variables", "warning"),
+    [
+        ({"KV_TLS_CERT": "cert"}, "ignored KV_TLS_CERT, since TLS is off"),
+        ({"KV_ENDPOINTS": "redis://a/3"}, "ignored the login and the database in KV_ENDPOINTS"),
+    ],
+)
+def test_proxy_says_what_it_ignores(monkeypatch, caplog, variables, warning):
+    for name, value in {"KV_ENDPOINTS": "a", **variables}.items():
+        monkeypatch.setenv(name, value)
+
+    with pytest.raises(Captured):
+        proxy.main([])
+
+    assert warning in caplog.text
