@@ -20,6 +20,7 @@ from kvstore.manager.ports import find_free_ports
 from kvstore.proxy import command_line as proxy_command_line
 from kvstore.proxy.server import DRAIN_S
 from kvstore.settings.config import EXIT_CONFIG, EXIT_REMOVED
+from kvstore.settings.endpoints import DEFAULT_PORT
 from kvstore.settings.parsing import parse_settings
 from tests.support.cluster import SHORT_TIMERS, Cluster, Process, eventually
 from tests.support.program import PACKAGES, ROOT
@@ -27,6 +28,7 @@ from tests.support.program import PACKAGES, ROOT
 DEPLOY = ROOT / "deploy"
 UNIT = DEPLOY / "kv-store.service"
 PROXY_UNIT = DEPLOY / "kv-proxy.service"
+PROXY_SOCKET = DEPLOY / "kv-proxy.socket"
 LOGROTATE = DEPLOY / "kv-store.logrotate"
 EXIT_USAGE = 2
 HTTP_PORT = "8379"
@@ -61,16 +63,21 @@ def test_file_when_its_own_program_checks_it_then_it_is_valid(command: str):
 
 @pytest.mark.slow
 @needs("systemd-analyze")
-@pytest.mark.parametrize("file", [UNIT, PROXY_UNIT], ids=lambda file: file.name)
-def test_unit_when_systemd_checks_it_then_it_finds_no_fault(tmp_path: Path, file: Path):
+@pytest.mark.parametrize(
+    "files", [[UNIT], [PROXY_UNIT], [PROXY_UNIT, PROXY_SOCKET]], ids=lambda files: files[-1].name
+)
+def test_unit_when_systemd_checks_it_then_it_finds_no_fault(tmp_path: Path, files: list[Path]):
     """Only the paths are changed to those of this machine."""
-    unit = file.read_text().replace("/opt/kv-proxy/bin/kv-proxy", sys.executable)
-    unit = unit.replace("/opt/kv-store/.venv/bin/python", sys.executable)
-    path = tmp_path / file.name
-    path.write_text(unit.replace("/opt/kv-store", str(ROOT)))
+    for file in files:
+        unit = file.read_text().replace("/opt/kv-proxy/bin/kv-proxy", sys.executable)
+        unit = unit.replace("/opt/kv-store/.venv/bin/python", sys.executable)
+        (tmp_path / file.name).write_text(unit.replace("/opt/kv-store", str(ROOT)))
 
     done = subprocess.run(
-        ["systemd-analyze", "verify", path], capture_output=True, text=True, check=False
+        ["systemd-analyze", "verify", *tmp_path.iterdir()],
+        capture_output=True,
+        text=True,
+        check=False,
     )
 
     assert (done.returncode, done.stderr) == (0, "")
@@ -135,6 +142,9 @@ def test_proxy_unit_when_the_settings_are_those_of_the_page_then_the_proxy_takes
 
     assert len(proxy_command_line._read_cluster(args)[0].given) == 3
     assert args.unix_socket.parent == Path("/run", service["RuntimeDirectory"])
+    address, path = re.findall(r"^ListenStream=(.+)", PROXY_SOCKET.read_text(), re.MULTILINE)
+    assert address == f"{args.host}:{args.port or DEFAULT_PORT}"
+    assert not Path(path).is_relative_to(args.unix_socket.parent)  # a stop would remove it
 
 
 @pytest.mark.cluster

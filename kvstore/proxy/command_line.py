@@ -8,6 +8,7 @@ import logging
 import math
 import os
 import signal
+import socket
 import sys
 from collections.abc import Sequence
 from contextlib import ExitStack, closing
@@ -21,6 +22,9 @@ from kvstore.proxy.health import HealthServer
 from kvstore.proxy.node_socket import Connector, TlsFiles
 from kvstore.proxy.server import ListenError, Proxy
 from kvstore.proxy.shared import Shared
+from kvstore.proxy.signals import OTHER_SIGNALS
+from kvstore.proxy.systemd import inherited_sockets, notify
+from kvstore.settings.address import Address
 from kvstore.settings.endpoints import DEFAULT_PORT, ENDPOINTS_VARIABLE, read_endpoints, tls_paths
 
 log = logging.getLogger(__name__)
@@ -38,6 +42,9 @@ examples:
 
 The proxy has no password: the application logs in as it would at a node.
 SIGTERM or Ctrl-C stops it after the requests in flight, and a second one at once.
+SIGHUP has no effect: changed TLS files are loaded within a second anyway.
+With systemd's socket activation, it serves the sockets that it is passed, and does not open the
+default port. A passed socket stands in for the --port, --unix-socket or --http-port that names it.
 Exit status: 0 after a signal, 1 if an address or a file can't be used, 2 for a wrong argument.
 """
 
@@ -70,7 +77,7 @@ def _parser() -> argparse.ArgumentParser:
     group = parser.add_argument_group("the application")
     text = "the address to listen on; clients on other hosts always need a password"
     add("--host", "ADDRESS", text, default="127.0.0.1")
-    add("--port", "PORT", "0 for only the socket file", type=_port, default=DEFAULT_PORT)
+    add("--port", "PORT", f"0 for only the socket file (default: {DEFAULT_PORT})", type=_port)
     add("--unix-socket", "PATH", "also listen on a socket file", type=Path)
     group = parser.add_argument_group("monitoring")
     add("--http-port", "PORT", "serve /livez, /readyz and /metrics", type=_port)
@@ -130,9 +137,15 @@ def main(argv: Sequence[str] | None = None) -> int:
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
     try:
         cluster, files = _read_cluster(args)
+        inherited = inherited_sockets()
     except ValueError as error:
         parser.error(str(error))
-    if not (args.port or args.unix_socket):
+    except ListenError as error:
+        return _fail(error)
+    is_activated = any(_place(sock) != args.http_port for sock in inherited)
+    if args.port is None and not is_activated:
+        args.port = DEFAULT_PORT
+    if not (args.port or args.unix_socket or is_activated):
         parser.error("--port 0 needs --unix-socket")
     if args.http_host and not args.http_port:
         parser.error("--http-host needs --http-port")
@@ -142,7 +155,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         return _fail(error)
     options = FailoverOptions(args.silence_timeout, args.failover_timeout)
     try:
-        asyncio.run(_run(Shared(cluster, options, connector), args))
+        asyncio.run(_run(Shared(cluster, options, connector), args, inherited))
     except ListenError as error:
         return _fail(error)
     return 0
@@ -153,25 +166,57 @@ def _fail(error: Exception) -> int:
     return 1
 
 
-async def _run(shared: Shared, args: argparse.Namespace) -> None:
-    proxy, stop = Proxy(shared), asyncio.Event()
+def _place(sock: socket.socket) -> int | Path:
+    """A listening socket's port, or the path of its file."""
+    name = sock.getsockname()
+    return name[1] if isinstance(name, tuple) else Path(os.fsdecode(name).replace("\0", "@"))
+
+
+async def _run(shared: Shared, args: argparse.Namespace, inherited: list[socket.socket]) -> None:
+    proxy, stop, loop = Proxy(shared), asyncio.Event(), asyncio.get_running_loop()
 
     def on_signal() -> None:
         if stop.is_set():
             os._exit(0)
         stop.set()
+        notify("STOPPING=1")
 
     for number in (signal.SIGTERM, signal.SIGINT):
-        asyncio.get_running_loop().add_signal_handler(number, on_signal)
+        loop.add_signal_handler(number, on_signal)
+    for number in OTHER_SIGNALS:
+        text = "%s has no effect: the proxy loads changed TLS files by itself (SIGTERM stops it)"
+        loop.add_signal_handler(number, log.info, text, number.name)
     with ExitStack() as stack:
+        # Blocked again at the end, because closing the loop restores their default action.
+        mask = signal.pthread_sigmask(signal.SIG_UNBLOCK, OTHER_SIGNALS)
+        stack.callback(signal.pthread_sigmask, signal.SIG_SETMASK, mask)
         stack.callback(proxy.close_listeners)
-        if args.port:
-            await proxy.listen(args.host, args.port)
-            log.info("listening host=%s port=%d", args.host, args.port)
-        if args.unix_socket:
-            await proxy.listen_at(args.unix_socket)
-            log.info("listening socket=%s", args.unix_socket)
-        if args.http_port:
-            server = await HealthServer(proxy).listen(args.http_host or args.host, args.http_port)
-            stack.enter_context(closing(server))
+        await _listen(proxy, args, inherited, stack)
+        if not stop.is_set():
+            notify("READY=1")
         await proxy.serve(stop)
+
+
+async def _listen(
+    proxy: Proxy, args: argparse.Namespace, inherited: list[socket.socket], stack: ExitStack
+) -> None:
+    """Open what the flags name and systemd has not passed. Raises ListenError."""
+    health, places = HealthServer(proxy), [*map(_place, inherited)]
+    files = [each.resolve() for each in places if isinstance(each, Path)]
+    if args.port and args.port not in places:
+        await proxy.listen(args.host, args.port)
+        log.info("listening host=%s port=%d", args.host, args.port)
+    if args.unix_socket and args.unix_socket.resolve() not in files:
+        await proxy.listen_at(args.unix_socket)
+        log.info("listening socket=%s", args.unix_socket)
+    if args.http_port and args.http_port not in places:
+        server = await health.listen(args.http_host or args.host, args.http_port)
+        stack.enter_context(closing(server))
+    # Last, so that a start that fails leaves the waiting connections to the next.
+    for sock, place in zip(inherited, places, strict=True):
+        if place == args.http_port:
+            stack.enter_context(closing(await health.adopt(sock)))
+        else:
+            await proxy.adopt(sock)
+        name = place if isinstance(place, Path) else Address(*sock.getsockname()[:2])
+        log.info("listening inherited=%s", name)

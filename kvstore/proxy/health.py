@@ -7,6 +7,7 @@ restart the proxy in an outage would only close its clients' connections.
 from __future__ import annotations
 
 import asyncio
+import socket
 from contextlib import closing, suppress
 from dataclasses import asdict
 from http import HTTPStatus
@@ -42,6 +43,10 @@ class HealthServer:
             return await asyncio.start_server(self._serve, host, port, limit=_HEAD_BYTES_MAX)
         except (OSError, UnicodeError) as error:
             raise listen_error(host, port, "--http-port", error) from None
+
+    async def adopt(self, sock: socket.socket) -> asyncio.Server:
+        """Serve on a listening socket that systemd has passed."""
+        return await asyncio.start_server(self._serve, sock=sock, limit=_HEAD_BYTES_MAX)
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._writers.append(writer)

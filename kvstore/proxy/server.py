@@ -1,4 +1,8 @@
-"""``Proxy``: accepts applications' connections, and stops without dropping a request in flight."""
+"""``Proxy``: accepts applications' connections, and stops without dropping a request in flight.
+
+A socket that was inherited from systemd outlives the process: what still waits in its queue is for the
+next one.
+"""
 
 from __future__ import annotations
 
@@ -14,6 +18,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, cast
 
+from kvstore.failover.clock import now_s
 from kvstore.failover.errors import TOO_MANY_CLIENTS
 from kvstore.proxy.client import Client
 from kvstore.proxy.monitor import Monitor
@@ -26,6 +31,9 @@ log = logging.getLogger(__name__)
 BACKLOG: Final = 4096
 SOCKET_MODE: Final = 0o660  # as a node's: the group of the directory says who may connect
 DRAIN_S: Final = 10.0
+# A stop leaves a connection alone until it is this old, so that one that was opened for a single
+# request can log in and send it. The next process starts so much later, and libraries wait only 1 s.
+NEW_CLIENT_S: Final = 0.5
 _RESERVED_FILES: Final = 64  # for listeners, probes, HTTP and the resolver
 _FILES_MAX: Final = 65_536
 _DRAIN_POLL_S: Final = 0.02
@@ -40,7 +48,7 @@ class Proxy:
 
     def __init__(self, shared: Shared) -> None:
         self.shared = shared
-        self.clients: set[Client] = set()
+        self.clients: dict[Client, float] = {}  # with the time at which each was accepted
         self.clients_max = (_raise_file_limit() - _RESERVED_FILES) // 2
         self.monitor = Monitor(shared)
         self.watchdog = Watchdog(shared, self.clients)
@@ -73,6 +81,14 @@ class Proxy:
         except OSError as error:
             raise ListenError(f"can't listen on {path}: {error.strerror or error}") from None
 
+    async def adopt(self, sock: socket.socket) -> None:
+        """Accept clients on a listening socket that systemd has passed."""
+        # Not ``create_unix_server``, which removes the file at the end since Python 3.13.
+        loop = asyncio.get_running_loop()
+        self._servers.append(
+            await loop.create_server(self.new_connection, sock=sock, backlog=BACKLOG)
+        )
+
     def new_connection(self) -> asyncio.Protocol:
         return _NewConnection(self._admit)
 
@@ -80,12 +96,15 @@ class Proxy:
         shared = self.shared
         if len(self.clients) < self.clients_max:
             shared.counters.connections += 1
-            self.clients.add(Client(shared, transport, self.clients.discard))
+            self.clients[Client(shared, transport, self._forget)] = now_s()
         else:
             shared.counters.refused_connections += 1
             shared.warn("refused a client: %d are connected (see ulimit -n)", len(self.clients))
             transport.write(encode_error(f"ERR {TOO_MANY_CLIENTS}"))
             transport.close()
+
+    def _forget(self, client: Client) -> None:
+        self.clients.pop(client, None)
 
     async def serve(self, stop: asyncio.Event) -> None:
         """Serve until ``stop`` is set, and the requests in flight are answered."""
@@ -97,13 +116,14 @@ class Proxy:
                 task.cancel()
 
     async def _drain(self) -> None:
-        self.close_listeners()
+        await self._stop_accepting()
         log.info("stopping clients=%d", len(self.clients))
         with suppress(TimeoutError):
             async with asyncio.timeout(DRAIN_S):
                 while self.clients or self.shared.requeues:
-                    for client in [*self.clients]:
-                        client.stop()
+                    for client, accepted_s in [*self.clients.items()]:
+                        if now_s() >= accepted_s + NEW_CLIENT_S:
+                            client.stop()
                     await asyncio.sleep(_DRAIN_POLL_S)
         if self.clients or self.shared.requeues:
             log.warning(
@@ -113,8 +133,19 @@ class Proxy:
         for client in [*self.clients]:
             client.abort()
 
+    async def _stop_accepting(self) -> None:
+        """Close the listeners, once each connection that they have accepted is a client."""
+        for server in self._servers:
+            for sock in server.sockets:
+                asyncio.get_running_loop().remove_reader(sock.fileno())
+        # asyncio makes the transport one iteration after ``accept``, and drops the connection if its
+        # server is closed by then. It calls ``connection_made`` in the next.
+        for _ in range(2):
+            await asyncio.sleep(0)
+        self.close_listeners()
+
     def close_listeners(self) -> None:
-        """Stop accepting, and remove the socket file unless another process has replaced it."""
+        """Stop accepting, and remove its own socket file unless another process has replaced it."""
         self.is_stopping = True
         if self._socket_file is not None:
             (path, status), self._socket_file = self._socket_file, None

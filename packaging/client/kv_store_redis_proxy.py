@@ -17,6 +17,6 @@ def main() -> int:
             " kv-store-redis. Upgrade or uninstall kv-store-server, or install kv-store-redis into"
             " a virtual environment of its own"
         )
-    from kvstore.proxy import command_line
+    from kvstore.proxy import __main__ as program
 
-    return command_line.main()
+    return program.main()
