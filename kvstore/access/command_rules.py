@@ -85,16 +85,15 @@ def _build_rule_target_table() -> dict[str, frozenset[str]]:
 # The commands and subcommands that each target covers. First arguments are not in here.
 _COVERED: Final[Mapping[str, frozenset[str]]] = _build_rule_target_table()
 _CONTAINERS: Final = frozenset(name.partition("|")[0] for name in _COVERED if "|" in name)
-# Version 0.6.0 ignores a rule with one of these targets, and the whole selector around it.
-_NEWER_TARGETS: Final = frozenset(("@array", *map(str.lower, NEWER_COMMANDS)))
-# Version 0.7.0 does the same with these.
-_TARGETS_OF_0_8: Final = frozenset(
-    (
-        "top",
-        *(f"once|{name}" for name in ("from", "id", "nack", "nodes", "probe")),
-        *(f"memory|{name}" for name in ("overview", "scan")),
-    )
-)
+# The cluster level that each newer target needs. An older member would ignore a rule with it, and
+# the whole selector around that. A new command or subcommand gets a row.
+_TARGET_LEVELS: Final[Mapping[str, int]] = {
+    **dict.fromkeys(("@array", *map(str.lower, NEWER_COMMANDS)), 8),
+    **dict.fromkeys(("top", "memory|overview", "memory|scan"), 9),
+    **dict.fromkeys(("once|from", "once|id", "once|nack", "once|nodes", "once|probe"), 9),
+    "once|proxy": 10,
+    **dict.fromkeys(("once|fence", "once|script", "once|scripts"), 11),
+}
 # By convention the commands of a module have a prefix with a dot: json.get, _ft.config|get.
 _MODULE_COMMAND: Final = re.compile(r"\w+\.[\w.|-]+")
 
@@ -121,19 +120,10 @@ def parse_rule(arg: bytes) -> str | None:
     raise BadRequestError("Unknown command or category name in ACL")
 
 
-def is_rule_unknown_to_0_6(rule: str) -> bool:
-    """Whether a rule names something that version 0.6.0 does not know."""
-    return rule[1:] in _NEWER_TARGETS or rule[1:].partition("|")[0] in _NEWER_TARGETS
-
-
-def is_rule_unknown_to_0_7(rule: str) -> bool:
-    """Whether a rule names something that version 0.7.0 does not know."""
-    return rule[1:] in _TARGETS_OF_0_8 or rule[1:].partition("|")[0] in _TARGETS_OF_0_8
-
-
-def is_rule_unknown_to_0_8(rule: str) -> bool:
-    """Whether a rule names something that version 0.8.0 does not know."""
-    return rule[1:] == "once|proxy"
+def level_of_rule(rule: str) -> int:
+    """The cluster level from which all members know what a rule names; 0 if they always have."""
+    target = rule[1:]
+    return max(_TARGET_LEVELS.get(name, 0) for name in (target, target.partition("|")[0]))
 
 
 def simplify_rules(rules: Sequence[str]) -> tuple[str, ...]:

@@ -30,9 +30,7 @@ from typing import Final, Literal, NamedTuple
 from kvstore.access.command_rules import (
     commands_allowed_by,
     is_allowed,
-    is_rule_unknown_to_0_6,
-    is_rule_unknown_to_0_7,
-    is_rule_unknown_to_0_8,
+    level_of_rule,
     parse_rule,
     simplify_rules,
 )
@@ -47,7 +45,7 @@ from kvstore.protocol.glob_patterns import Matcher, compile_glob, split_at_stars
 from kvstore.protocol.keyless_command_checks import KEY_BYTES_MAX
 from kvstore.protocol.replies import Argv
 from kvstore.settings.passwords import DEFAULT_USER
-from kvstore.version import NACK_LEVEL, NEWER_RULES_LEVEL, PROXY_LEVEL, SELECTORS_LEVEL, USERS_LEVEL
+from kvstore.version import SELECTORS_LEVEL, USERS_LEVEL
 
 USER_BYTES_MAX: Final = 64 * 1024  # of a user's text
 
@@ -258,13 +256,7 @@ class User:
     def level(self) -> int:
         """The cluster level from which all members understand ``stored_text``."""
         rules = [rule for each in (self, *self.selectors) for rule in each.command_rules]
-        if any(map(is_rule_unknown_to_0_8, rules)):
-            return PROXY_LEVEL
-        if any(map(is_rule_unknown_to_0_7, rules)):
-            return NACK_LEVEL
-        if any(map(is_rule_unknown_to_0_6, rules)):
-            return NEWER_RULES_LEVEL
-        return SELECTORS_LEVEL if self.selectors else USERS_LEVEL
+        return max([SELECTORS_LEVEL if self.selectors else USERS_LEVEL, *map(level_of_rule, rules)])
 
     @property
     def flags(self) -> list[str]:

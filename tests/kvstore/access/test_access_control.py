@@ -262,6 +262,8 @@ def test_user_when_it_deletes_itself_then_gets_the_reply_before_the_connection_c
         ("(+get +once|probe)", 9),
         ("+@all -memory|scan", 9),
         ("+memory|overview", 9),
+        ("+once|proxy", 10),
+        ("(+get +once|fence)", 11),
     ],
 )
 def test_rule_when_not_all_members_know_it_then_is_refused(
