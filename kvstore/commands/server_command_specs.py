@@ -43,10 +43,12 @@ TABLE: Final = (
              "kv-0.7",
              "Makes a connection's requests safe to repeat: HELLO; "
              "BATCH session batch count; RESUME session batch attempt position count; FAILWATCH; ACK session batch; "
-             "NACK session batch; ID; PROBE READ|LOCAL|STATE token...; NODES; FROM token; PROXY [address].",
-             subcommands="ACK BATCH FAILWATCH FROM HELLO ID NACK NODES PROBE PROXY RESUME",
-             node_subcommands="BATCH FAILWATCH FROM HELLO ID NODES PROBE PROXY RESUME", check=check_once,
-             node_flags="on_loop", blocking_subcommands="RESUME",
+             "NACK session batch; FENCE session batch...; SCRIPTS sha...; SCRIPT text; "
+             "ID; PROBE READ|LOCAL|STATE token...; NODES; FROM token; PROXY [address].",
+             subcommands="ACK BATCH FAILWATCH FENCE FROM HELLO ID NACK NODES PROBE PROXY RESUME SCRIPT SCRIPTS",
+             node_subcommands="BATCH FAILWATCH FENCE FROM HELLO ID NODES PROBE PROXY RESUME SCRIPT SCRIPTS",
+             check=check_once,
+             node_flags="on_loop", blocking_subcommands="FENCE RESUME SCRIPT",
              level=8, level_of=level_of_once),
     _transaction("MULTI", 1, "fast immediate on_loop", NO_KEYS, "1.2.0",
                  "Begins a transaction: the next commands are queued until EXEC."),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import sys
 from typing import Final
 
 # The command's name in upper case, and the packed request.
@@ -39,6 +40,8 @@ REPEATABLE: Final = (
     """
     )
 )
+# Commands that change no key, so that their order with an abandoned write does not matter.
+KEEP_KEYS: Final = REPEATABLE | _names("ACL COMMAND CONFIG FUNCTION PUBSUB QUIT SCRIPT")
 # The cluster requeues the element of these unless the client acknowledges it.
 BLOCKING_POPS: Final = _names("BLPOP BRPOP BLMOVE BRPOPLPUSH BLMPOP BZPOPMIN BZPOPMAX BZMPOP")
 _STREAM_READS: Final = _names("XREAD XREADGROUP")
@@ -105,11 +108,11 @@ def unpack(request: bytes) -> list[bytes]:
     return parse_request(request, 0)[0]
 
 
-def parse_request(data: bytes, start: int) -> tuple[list[bytes], int]:
-    """The arguments of the request at ``start``, and where it ends. Raises ValueError."""
+def parse_request(data: bytes, start: int, count_max: int = sys.maxsize) -> tuple[list[bytes], int]:
+    """The first arguments of the request at ``start``, and where they end. Raises ValueError."""
     count, position = _parse_length(data, start, b"*")
     arguments = []
-    for _ in range(count):
+    for _ in range(min(count, count_max)):
         length, position = _parse_length(data, position, b"$")
         arguments.append(data[position : position + length])
         position += length + 2

@@ -194,6 +194,7 @@ class FailoverConnection(Link):
             return
         self._end_turn()  # what follows may have to wait for an election
         outage.has_logged_in = self._cluster.has_sessions = True
+        await self._restore_scripts(deadline)
         await self._restore_watches(deadline)
         for batch, count in session.transaction_batches():
             await self._ask(batch, deadline, count)  # EXEC will report a refusal
@@ -246,6 +247,22 @@ class FailoverConnection(Link):
             cluster.id = None
         cluster.check_id(self._node, cluster_id)
         self._session.token = token
+
+    async def _restore_scripts(self, deadline: Deadline) -> None:
+        """Send the node those of the connection's scripts that it lacks."""
+        scripts = self._session.scripts
+        scripts.is_incomplete = scripts.has_forgotten
+        if not (texts := scripts.texts()):
+            return
+        (known,) = await self._ask(pack(b"ONCE", b"SCRIPTS", *texts), deadline)
+        command = b"ONCE", b"SCRIPT"
+        if isinstance(known, ReplyError):  # a node before version 0.10.0
+            command, known = (b"SCRIPT", b"LOAD"), [0] * len(texts)
+        loads = [
+            pack(*command, text) for text, has in zip(texts.values(), known, strict=True) if not has
+        ]
+        replies = await self._ask(b"".join(loads), deadline, len(loads))
+        scripts.is_incomplete |= any(isinstance(reply, ReplyError) for reply in replies)
 
     async def _restore_watches(self, deadline: Deadline) -> None:
         """Watch the keys again, and end in the connection's database."""

@@ -90,6 +90,11 @@ def is_interrupted_batch(text: str) -> bool:
     return text.startswith("RESUME ") and "continue with ONCE RESUME" in text
 
 
+def is_unknown_subcommand(text: str) -> bool:
+    """Whether an error reply to ONCE says that the node is too old for the request."""
+    return "unknown subcommand" in text
+
+
 def is_lost_reply(text: str) -> bool:
     """Whether an error reply stands for one that a resumed batch has not kept."""
     return text.startswith("REPLYLOST ") and ("not kept" in text or "not at all" in text)

@@ -70,6 +70,8 @@ class Cluster:
         self.has_warned = False
         # Reusing sessions keeps short connections from filling the cluster's session table.
         self.idle_sessions: deque[IdleSession] = deque(maxlen=IDLE_SESSIONS_MAX)
+        # The batch of each session that was closed with a write in flight, until it is fenced.
+        self.abandoned: dict[int, int] = {}
         self._handshakes: dict[tuple[int, int], Handshakes] = {}
         self._chosen: tuple[Node, float] | None = None  # with its ``failed_s`` at that time
 
@@ -113,6 +115,8 @@ class Cluster:
                 f"{node} belongs to another cluster now (if yours was rebuilt or restored, restart"
                 " this process)"
             )
+        if self.id is None:  # another URL may name the same cluster
+            self.abandoned = _abandoned.setdefault(cluster_id, {})
         self.id = cluster_id
 
     def is_replaced_by(self, cluster_id: str, answers: Mapping[Node, str | None]) -> bool:
@@ -135,6 +139,7 @@ def cluster_id_of(token: bytes) -> str:
 
 _nodes: Final[dict[Address, Node]] = {}
 _clusters: Final[dict[tuple[Address, ...], Cluster]] = {}
+_abandoned: Final[dict[str, dict[int, int]]] = {}  # by cluster id
 
 
 def shared_node(address: Address) -> Node:

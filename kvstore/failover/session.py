@@ -5,6 +5,8 @@ Rule 2: a request is kept until its reply is read, so that another node can resu
 Rule 3: the caller gets a popped element only after the cluster has committed its acknowledgment.
 If the caller does not get it after all, the driver returns it: see ``Pop``.
 Rule 4: the timeout of a blocking request does not start again when the request is sent again.
+Rule 5: a write that was abandoned in flight is fenced before this process sends another. Otherwise
+a node that hung could execute it when it wakes, and undo later writes.
 """
 
 from __future__ import annotations
@@ -21,6 +23,7 @@ from kvstore.failover.clock import now_ns, now_s
 from kvstore.failover.commands import (
     BLOCKING,
     BLOCKING_POPS,
+    KEEP_KEYS,
     REPEATABLE,
     STATEFUL,
     Request,
@@ -31,8 +34,14 @@ from kvstore.failover.commands import (
     with_rest_of_timeout,
 )
 from kvstore.failover.connection_state import ConnectionState
-from kvstore.failover.errors import UnresumableError, is_lost_reply
+from kvstore.failover.errors import (
+    RefusedError,
+    UnresumableError,
+    is_lost_reply,
+    is_unknown_subcommand,
+)
 from kvstore.failover.nodes import Cluster, IdleSession
+from kvstore.failover.sent_scripts import SCRIPTING, SentScripts
 from kvstore.protocol.limits import (
     SESSION_BATCH_ATTEMPTS_MAX,
     SESSION_BATCH_FULL_BYTES,
@@ -48,8 +57,10 @@ FAILWATCH: Final = pack(b"ONCE", b"FAILWATCH")
 # id, number, count. Fixed widths make it one formatting step.
 _BATCH: Final = b"*5\r\n$4\r\nONCE\r\n$5\r\nBATCH\r\n$19\r\n%019d\r\n$19\r\n%019d\r\n$4\r\n%04d\r\n"
 ACK: Final = b"once ack"  # the names of the caller's requests are in upper case
+FENCE: Final = b"once fence"
 _MAY_END_BATCH: Final = BLOCKING | {ACK}
-_RECORDED: Final = STATEFUL | BLOCKING_POPS | {ACK}
+_WAITS: Final = (ACK, FENCE, b"WAIT", b"WAITAOF")
+_RECORDED: Final = STATEFUL | BLOCKING_POPS | {ACK, FENCE}
 
 # Returned by ``on_reply`` if the caller's reply is yet to come.
 PENDING: Final = object()
@@ -88,6 +99,8 @@ class Session:
         self.token = b""  # the node's name for the connection; nodes before 0.8.0 give none
         self.writer_token = b""  # that of the last connection that has sent a write
         self.is_logged_in = True  # if not, the node executes nothing, and takes no header
+        # They outlast ``close``: a pool's connection reconnects without its caller's knowledge.
+        self.scripts = SentScripts()
         self._clear()
 
     def _clear(self) -> None:
@@ -96,6 +109,7 @@ class Session:
         self.in_flight: deque[Request] = deque()  # the unanswered rest of the batch
         self._batch_size = self._attempt = 0
         self._has_header = False
+        self._fenced: dict[int, int] = {}  # the batches of the last FENCE, if it covers ``queued``
         self._popped: tuple[Request, Any, Pop] | None = None  # with its reply, until the ACK's
         self._blocking: tuple[Request, float] | None = None  # the last one, and when it began
         self.may_have_written = False  # since the caller last had all its replies
@@ -109,7 +123,9 @@ class Session:
         """
         popped, self._popped = self._popped, None
         is_own = self._pid == os.getpid()
-        if is_own and self._id and not (popped or self.in_flight):
+        if is_own and self.has_write_in_flight:
+            self._cluster.abandoned[self._id] = self._number
+        elif is_own and self._id and not (popped or self.in_flight):
             self._cluster.idle_sessions.append(self._leave())
         self._id = 0
         self._clear()
@@ -152,9 +168,28 @@ class Session:
     @property
     def is_popping(self) -> bool:
         """Whether the caller's next reply is that of a blocking pop, which may have an element."""
-        due = self.in_flight or self.queued
+        due = self.in_flight if self.in_flight and not self._is_fencing else self.queued
         is_pop = bool(due) and (due[0][0] in BLOCKING_POPS or due[0][0] == ACK)
         return is_pop and not self.state.transaction
+
+    @property
+    def _is_fencing(self) -> bool:
+        """Whether the request in flight is the session's own, and none of the caller's."""
+        return bool(self.in_flight) and self.in_flight[0][0] == FENCE
+
+    @property
+    def has_write_in_flight(self) -> bool:
+        return self._has_header and any(map(is_lasting_write, self.in_flight))
+
+    @property
+    def answered_batch_count(self) -> int:
+        """Like ``batch_count``, without a batch of which no reply has been read."""
+        return self.batch_count - (self._has_header and len(self.in_flight) == self._batch_size)
+
+    @property
+    def has_queued_write(self) -> bool:
+        """Whether a queued request must wait until the abandoned writes are fenced."""
+        return self.is_logged_in and any(name not in KEEP_KEYS for name, _ in self.queued)
 
     @property
     def is_blocked(self) -> bool:
@@ -178,6 +213,8 @@ class Session:
             self.may_have_written, self.pops, self._blocking = False, [], None
             if requests and requests[0][0] in BLOCKING:  # it may have to wait for a node first
                 self._blocking = requests[0], now_s()
+        if self._fenced and not self._is_fencing:
+            self._fenced = {}
         self.queued += requests
 
     def begin_streaming(self) -> None:
@@ -192,6 +229,8 @@ class Session:
             return self.take_queued()
         if self.in_flight:
             return b""
+        if self._cluster.abandoned and not self._fenced and self.has_queued_write:
+            return self._fence()
         if len(self.queued) == 1:  # as most often
             self.in_flight.append(request := self.queued.pop())
             pieces, may_write = [request[1]], request[0] not in REPEATABLE
@@ -203,12 +242,23 @@ class Session:
             pieces[-1] = self._with_rest_of_timeout(self.in_flight[-1])
         if not self._has_header:
             return b"".join(pieces)
+        for request in self.in_flight:
+            if request[0] in SCRIPTING:
+                self.scripts.record(request)
         if not self._id or (self._last_pop() is not None and self._popped is None):
             self._choose_session()
         self._number = max(self._number + 1, self._clock_offset_ns + now_ns())
         self.may_have_written, self.writer_token = True, self.token
         self.batch_count += 1
         return b"".join([_BATCH % (self._id, self._number, len(pieces)), *pieces])
+
+    def _fence(self) -> bytes:
+        """ONCE FENCE for all abandoned batches (rule 5)."""
+        self._fenced = self._cluster.abandoned.copy()
+        numbers = (b"%d" % number for pair in self._fenced.items() for number in pair)
+        self.in_flight.append(request := (FENCE, pack(b"ONCE", b"FENCE", *numbers)))
+        self._has_header, self._attempt = False, 0
+        return request[1]
 
     def _with_rest_of_timeout(self, request: Request) -> bytes:
         """The data of a batch's last request (rule 4)."""
@@ -234,10 +284,12 @@ class Session:
             return reply
         request = self.in_flight.popleft()
         name = request[0]
+        if name not in _RECORDED and not self.state.transaction:
+            return reply
+        if name == FENCE:
+            return self._on_fence_reply(request, reply)
         if self.state.transaction:
             return self.state.record(request, reply)
-        if name not in _RECORDED:
-            return reply
         if name == ACK:
             return self._on_ack_reply(request, reply)
         if name in BLOCKING_POPS:
@@ -254,6 +306,15 @@ class Session:
                 return False
         in_flight.clear()
         return True
+
+    def _on_fence_reply(self, fence: Request, reply: Any) -> Any:
+        # A node before version 0.10.0 can't fence. Its clients have never had this guarantee.
+        if isinstance(reply, Exception) and not is_unknown_subcommand(str(reply)):
+            self.in_flight.appendleft(fence)
+            raise RefusedError(f"an abandoned write could not be fenced: {reply}")
+        for session_id in self._fenced:
+            self._cluster.abandoned.pop(session_id, None)
+        return PENDING
 
     def _on_pop_reply(self, request: Request, reply: Any) -> Any:
         if isinstance(reply, Exception) and is_lost_reply(str(reply)):
@@ -322,14 +383,17 @@ class Session:
 
     def unanswered(self) -> Iterator[bool]:
         """For each reply that is due, whether its request may have taken effect."""
-        for request in self.in_flight:
+        for request in () if self._is_fencing else self.in_flight:
             yield request[0] == b"CLIENT" or (self._has_header and not _can_restart(request))
         for name, _ in self.queued:
             yield name == ACK
 
     def requeue(self) -> None:
         """Put the unanswered requests into the next batch. They must not have taken effect."""
-        self.queued.extendleft(reversed(self.in_flight))
+        if self._is_fencing:
+            self._fenced = {}
+        else:
+            self.queued.extendleft(reversed(self.in_flight))
         self.in_flight.clear()
 
 
@@ -352,6 +416,11 @@ def _take_batch(source: deque[Request], batch: deque[Request]) -> tuple[list[byt
         if name in _MAY_END_BATCH and (name == ACK or may_block(request)):
             break
     return pieces, may_write
+
+
+def is_lasting_write(request: Request) -> bool:
+    """Whether a request may change keys for good. The cluster undoes a pop that nobody acknowledges."""
+    return not (request[0] in KEEP_KEYS or request[0] in _WAITS or _can_restart(request))
 
 
 def _can_restart(request: Request) -> bool:

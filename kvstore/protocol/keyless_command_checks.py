@@ -27,6 +27,7 @@ _ONCE_ARITIES: Final = {
     b"ACK": 4,
     b"BATCH": -2,
     b"FAILWATCH": 2,
+    b"FENCE": -4,
     b"FROM": 3,
     b"HELLO": 2,
     b"ID": 2,
@@ -35,6 +36,8 @@ _ONCE_ARITIES: Final = {
     b"PROBE": -3,
     b"PROXY": -2,
     b"RESUME": -2,
+    b"SCRIPT": 3,
+    b"SCRIPTS": -3,
 }
 
 # While KEYS compares its pattern with one key, no other thread runs. Only new writes are refused. A
@@ -117,9 +120,10 @@ def check_once(argv: Argv) -> None:
     arity = _ONCE_ARITIES.get(subcommand)
     if arity is None:
         raise BadRequestError(f"unknown subcommand '{printable(argv[1])}'. Try HELP ONCE.")
-    if len(argv) != arity and not 0 < -arity <= len(argv):
+    is_unpaired = subcommand == b"FENCE" and len(argv) % 2
+    if is_unpaired or (len(argv) != arity and not 0 < -arity <= len(argv)):
         raise wrong_arity(f"once|{subcommand.decode()}")
-    numbers = argv[2:] if subcommand in (b"ACK", b"NACK") else ()
+    numbers = argv[2:] if subcommand in (b"ACK", b"NACK", b"FENCE") else ()
     if not all(number.isdigit() and len(number) < 20 for number in numbers):
         raise BadRequestError("session and batch are positive integers")
     if subcommand == b"PROBE" and argv[2].upper() not in (b"READ", b"LOCAL", b"STATE"):

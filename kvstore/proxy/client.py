@@ -8,7 +8,10 @@ Rule 2: most libraries send a whole pipeline before they read a reply. So the pr
 within a budget for all clients, and otherwise only as fast as the node answers.
 Rule 3: a request is buffered only up to the size that the node would accept from this client.
 Rule 4: a client that has closed its side still gets the replies that are due. But nothing blocks or
-is resumed on its behalf: it may have timed out, and sent the requests again.
+is resumed on its behalf: it may have timed out, and sent the requests again. Later writes of
+other clients wait for its own: see ``write_barrier.py``.
+Rule 5: when the proxy gives up, it answers the whole pipeline. After a close in the middle, a library
+would send all of it again.
 """
 
 from __future__ import annotations
@@ -20,15 +23,17 @@ import struct
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
+from itertools import chain
 from operator import itemgetter
 from typing import Final
 
 from kvstore.failover.clock import now_s
 from kvstore.failover.commands import Request, may_block
-from kvstore.failover.session import Pop
+from kvstore.failover.session import Pop, is_lasting_write
 from kvstore.keepalive import probe_often
 from kvstore.protocol.limits import SESSION_BATCH_FULL_BYTES, UNAUTHENTICATED_BYTES_MAX
 from kvstore.proxy.node_socket import limit_reads
+from kvstore.proxy.ordered_writer import OrderedWriter
 from kvstore.proxy.pops import Deliveries, requeue, unacknowledged_bytes
 from kvstore.proxy.reply_scanner import encode_error
 from kvstore.proxy.request_scanner import RequestScanner, short_requests
@@ -65,6 +70,7 @@ class Client(asyncio.Protocol):
         self._is_input_ended = False  # by the application, a missed message, or SIGTERM
         self._is_at_eof = False
         self._is_probed = False  # since it first blocked
+        self._refusal: tuple[bytes, float] | None = None  # for each request, until when (rule 5)
         self._is_finished = False  # all that is left is to close the socket
         self._progress: tuple[int, float] | None = None  # a count of bytes, and since when
         self._received_bytes = 0
@@ -77,6 +83,7 @@ class Client(asyncio.Protocol):
             _detect_dead_host(self._socket)
         self.upstream = Upstream(self._shared, self, remote_address)
         self._special = SpecialRequests(self._shared, self.upstream)
+        self._writer = OrderedWriter(self._shared, self.upstream, self._finish)
         self._shared.upstreams.add(self.upstream)
 
     # ---- Requests ----
@@ -84,8 +91,11 @@ class Client(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         self._received_bytes += len(data)
         upstream = self.upstream
-        if self._is_ordinary and not upstream.session.in_flight and not upstream.session.queued:
-            requests = short_requests(data)
+        session = upstream.session
+        if not (session.in_flight or session.queued):
+            if self._is_ordinary or not self._has_unsent_input():
+                upstream.relay.pipeline_start = session.batch_count
+            requests = short_requests(data) if self._is_ordinary else None
             if requests and MAY_BE_SPECIAL.isdisjoint(map(_NAME, requests)):
                 self._shared.counters.requests += len(requests)
                 upstream.send(requests)
@@ -96,12 +106,18 @@ class Client(asyncio.Protocol):
             self._count_input(len(data) + _CHUNK_BYTES)
             self._advance()
 
+    def _has_unsent_input(self) -> bool:
+        return bool(self._input or self._backlog or self._scanner.has_rest)
+
+    def must_wait(self) -> bool:
+        return self._writer.must_wait()
+
     def _advance(self) -> None:
         """Send the requests that may go now, and close if none can follow."""
         while not (self._is_finished or self._is_output_full) and self._step():
             pass
         self._is_ordinary = not (
-            self._input or self._backlog or self._scanner.has_rest or self._must_send_alone()
+            self._has_unsent_input() or self._must_send_alone() or self._refusal
         ) and not (self._is_input_ended or self._is_output_full or self._deliveries)
         if self._is_finished:
             return
@@ -118,7 +134,12 @@ class Client(asyncio.Protocol):
         backlog = self._backlog
         if not backlog:
             return self._parse()
-        if not is_special(backlog[0]) and not self._must_send_alone():
+        if self._refusal is not None:
+            self._write(self._refusal[0] * len(backlog))
+            backlog.clear()
+        elif self._writer.is_at_barrier:
+            return False
+        elif not is_special(backlog[0]) and not self._must_send_alone():
             requests = []
             while backlog and not is_special(backlog[0]):
                 requests.append(backlog.popleft())
@@ -214,6 +235,7 @@ class Client(asyncio.Protocol):
     def pause_writing(self) -> None:
         self._is_output_full, self._is_ordinary = True, False
         self.upstream.set_reading(False)
+        self._writer.on_output_full()
         if not self._is_finished:
             self._regulate_reading()
 
@@ -249,16 +271,28 @@ class Client(asyncio.Protocol):
         self._settle_pops()  # its FIN acknowledges all that it has
         upstream = self.upstream
         upstream.may_resume = False
-        has_waited = bool(upstream.session.in_flight) or upstream.silent_s(now_s()) >= _PROMPT_S
+        held_s, time_s = self._writer.held_s, now_s()
+        if held_s is not None:
+            has_timed_out = time_s - held_s >= _PROMPT_S
+        else:
+            has_waited = bool(upstream.session.in_flight) or upstream.silent_s(time_s) >= _PROMPT_S
+            has_timed_out = upstream.session.awaits_reply and not upstream.is_ready and has_waited
+        if self._has_unanswered_write() and not self._is_output_full:
+            self._writer.on_left()
         if self._deliveries:
             self.abort()
         elif self._is_finished:
             self._transport.close()
-        elif upstream.session.awaits_reply and not upstream.is_ready and has_waited:
+        elif has_timed_out:
             self._finish()
         else:
             self.end_input()
         return True
+
+    def _has_unanswered_write(self) -> bool:
+        session = self.upstream.session
+        requests = chain(session.in_flight, session.queued, self._backlog)
+        return bool(self._input) or any(map(is_lasting_write, requests))
 
     def _is_only_waiting(self) -> bool:
         """Whether its next reply is that of a pop, which the cluster can give to another client."""
@@ -266,7 +300,19 @@ class Client(asyncio.Protocol):
         return session.is_popping and (self._is_at_eof or session.is_blocked)
 
     def on_end(self, errors: bytes = b"", refusal: bytes = b"") -> None:
-        self._finish(errors + refusal * len(self._backlog))
+        if not (refusal and (self._input or self._scanner.has_rest)):
+            self._finish(errors + refusal * len(self._backlog))
+            return
+        self._refusal, self._is_ordinary = (refusal, now_s() + LINGER_S), False
+        self._write(errors)
+        self._close_upstream()
+        self._advance()
+
+    def _close_upstream(self) -> None:
+        self._shared.upstreams.discard(self.upstream)
+        self._special.close()
+        self._writer.close()
+        requeue(self._shared, self.upstream.close())
 
     def _finish(self, last_replies: bytes = b"") -> None:
         """Let go of the node and all requests, and close once the replies are sent."""
@@ -275,9 +321,8 @@ class Client(asyncio.Protocol):
         self._is_finished = self._is_input_ended = True
         self._progress, self._is_ordinary = None, False
         self._write(last_replies)
-        self._shared.upstreams.discard(self.upstream)
-        self._special.close()
-        requeue(self._shared, self.upstream.close())
+        if self._refusal is None:
+            self._close_upstream()
         self._count_input(-self._input_bytes)
         self._input.clear()
         self._backlog.clear()
@@ -300,6 +345,8 @@ class Client(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._settle_pops(exc)
+        if exc is not None and self._has_unanswered_write():
+            self._writer.on_left()
         self._finish()
         requeue(self._shared, self._deliveries.take())
         self._on_closed(self)
@@ -309,6 +356,10 @@ class Client(asyncio.Protocol):
     def check(self, time_s: float) -> None:
         """Close the connection if it has waited too long for the application (rule 4, and stalls)."""
         upstream = self.upstream
+        if self._refusal is None:
+            self._writer.check(time_s)
+        elif time_s >= self._refusal[1] and not self._is_output_full:
+            self._finish()
         if not self._is_probed and any(map(may_block, upstream.session.in_flight)):
             self._is_probed = True
             _detect_dead_host(self._socket)

@@ -27,6 +27,7 @@ _COUNTER_HELP: Final = {
     "unknown_requests": "Requests that were given up, and may have taken effect.",
     "failed_requests": "Requests that were given up, and had no effect.",
     "requeued_pops": "Elements of blocking pops that went back, because their client had gone.",
+    "abandoning_clients": "Clients that left before a write was answered: their timeout is too short.",
 }
 
 

@@ -21,8 +21,8 @@ from typing import Any, Final
 from kvstore.failover.clock import now_s
 from kvstore.failover.session import Pop
 from kvstore.keepalive import unanswered_count
+from kvstore.proxy.own_requests import ask, is_outage
 from kvstore.proxy.shared import Shared
-from kvstore.proxy.upstream import Upstream
 
 log = logging.getLogger(__name__)
 
@@ -73,50 +73,15 @@ def unacknowledged_bytes(sock: Any, error: BaseException | None = None) -> int:
 def requeue(shared: Shared, pops: Sequence[Pop]) -> None:
     """Return these elements to the cluster, in the background."""
     if pops:
-        task = shared.start(_requeue(shared, pops))
-        shared.requeues.add(task)
-        task.add_done_callback(shared.requeues.discard)
+        shared.start_cleanup(_requeue(shared, pops))
 
 
 async def _requeue(shared: Shared, pops: Sequence[Pop]) -> None:
     until_s = now_s() + REQUEUE_S_MAX
     for pop in reversed(pops):  # each goes back to the front
-        while not (reply := await _Nack(shared, pop).send()).startswith(b":"):
-            if now_s() >= until_s or not reply.startswith((b"-UNKNOWN", b"-LOADING")):
+        while not (reply := await ask(shared, pop.logins, pop.nack)).startswith(b":"):
+            if now_s() >= until_s or not is_outage(reply):
                 log.warning("the element of an abandoned blocking pop may be lost reply=%r", reply)
                 break
             await asyncio.sleep(_RETRY_S)
         shared.counters.requeued_pops += reply == b":1\r\n"
-
-
-class _Nack:
-    """One ONCE NACK, on a connection of its own with the application's login."""
-
-    def __init__(self, shared: Shared, pop: Pop) -> None:
-        self._shared, self._pop = shared, pop
-        self._reply: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
-
-    async def send(self) -> bytes:
-        """The reply, or the error for an outage."""
-        upstream = Upstream(self._shared, self)
-        upstream.session.state.logins = self._pop.logins
-        self._shared.upstreams.add(upstream)
-        try:
-            upstream.send([(b"ONCE", self._pop.nack)])
-            return await self._reply
-        finally:
-            self._shared.upstreams.discard(upstream)
-            upstream.close()
-
-    def on_replies(self, data: bytes) -> None:
-        if data and not self._reply.done():
-            self._reply.set_result(data)
-
-    def on_end(self, errors: bytes = b"", refusal: bytes = b"") -> None:
-        self.on_replies(errors or b"-UNKNOWN the node has closed the connection\r\n")
-
-    def on_pop(self, pop: Pop, end_bytes: int) -> None:
-        raise AssertionError("it pops nothing")
-
-    def on_messages_missed(self) -> None:
-        raise AssertionError("it listens to nothing")

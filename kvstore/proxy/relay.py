@@ -1,7 +1,9 @@
 """``Relay``: matches a node's frames to a session's requests, and says what the application gets. No I/O.
 
 A frame is passed on whole, so that another node can send it again. Only one of more than
-WHOLE_FRAME_BYTES_MAX is passed on in parts, which bounds the memory that it takes.
+WHOLE_FRAME_BYTES_MAX is passed on in parts, which bounds the memory that it takes. A failure within
+it ends the connection, and libraries then repeat their whole pipeline. So a pipeline with a write
+gets only whole frames.
 """
 
 from __future__ import annotations
@@ -9,18 +11,19 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-from kvstore.failover.commands import BLOCKING_POPS, STATEFUL, STREAMING, Request
+from kvstore.failover.commands import BLOCKING_POPS, REPEATABLE, STATEFUL, STREAMING, Request
 from kvstore.failover.errors import ReplyError, is_lost_reply, was_executed
-from kvstore.failover.session import ACK, PENDING, Pop, Session
+from kvstore.failover.session import ACK, FENCE, PENDING, Pop, Session
 from kvstore.proxy.reply_scanner import ERROR, NULLS, PUSH, ReplyScanner, decode, encode_error
 from kvstore.proxy.subscriptions import Subscriptions
 
 WHOLE_FRAME_BYTES_MAX: Final = 1024 * 1024
 _HEAD_BYTES: Final = 64  # they tell what kind of frame it is
 _ERROR_OR_PUSH: Final = (ERROR, PUSH)
-_DECODED: Final = BLOCKING_POPS | {ACK, b"WATCH", b"EXEC"}
+_DECODED: Final = BLOCKING_POPS | {ACK, FENCE, b"WATCH", b"EXEC"}
 _EXECUTED: Final = encode_error("UNKNOWN the request was executed once, but its reply was lost")
 _UNKNOWN: Final = encode_error("UNKNOWN the request took effect once or not at all")
+_LOST_READ: Final = encode_error("ERR the reply to this read was lost in a failover: send it again")
 
 # Returns what the application gets in place of a reply.
 ReplyEditor = Callable[[bytes], bytes]
@@ -36,6 +39,8 @@ class Relay:
         # The pop whose element ``take`` has returned, until the caller clears it.
         self.pop: Pop | None = None
         self.long_frame_head = b""  # of the frame that is being passed on in parts
+        # The session's ``batch_count`` when the application last began to send, with no reply due.
+        self.pipeline_start = 0
         self._edit_reply: ReplyEditor | None = None
 
     @property
@@ -43,6 +48,12 @@ class Relay:
         """Whether the node may send messages at any time."""
         is_subscriber = self.subscriptions is not None and self.subscriptions.is_listening
         return is_subscriber or self._session.state.is_tracking
+
+    @property
+    def has_written(self) -> bool:
+        """Whether to repeat the application's current pipeline might repeat a write."""
+        session = self._session
+        return session.answered_batch_count > self.pipeline_start or any(session.unanswered())
 
     def expect(self, request: Request, edit_reply: ReplyEditor | None) -> None:
         """Prepare for the reply to a request that is alone in flight."""
@@ -93,6 +104,7 @@ class Relay:
             decoded = decode(frame, depth=1)
         if isinstance(decoded, ReplyError) and is_lost_reply(text := str(decoded)):
             value = _EXECUTED if was_executed(text) else _UNKNOWN
+            value = _LOST_READ if name in REPEATABLE else value
         reply = session.on_reply(decoded)
         if reply is PENDING:
             return b""
@@ -111,6 +123,8 @@ class Relay:
     def take_part(self, scanner: ReplyScanner) -> bytes:
         """What has arrived of an incomplete frame, if it is to be passed on in parts."""
         if not self.long_frame_head and len(scanner.begun) < WHOLE_FRAME_BYTES_MAX:
+            return b""
+        if not self.long_frame_head and self._session.batch_count > self.pipeline_start:
             return b""
         session, subscriptions = self._session, self.subscriptions
         head = self.long_frame_head or bytes(scanner.begun[:_HEAD_BYTES])

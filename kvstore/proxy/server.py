@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Final, cast
 
 from kvstore.failover.clock import now_s
-from kvstore.failover.errors import TOO_MANY_CLIENTS
+from kvstore.failover.errors import TOO_MANY_CLIENTS, GaveUpError
 from kvstore.proxy.client import Client
 from kvstore.proxy.monitor import Monitor
 from kvstore.proxy.reply_scanner import encode_error
@@ -36,6 +36,7 @@ DRAIN_S: Final = 10.0
 NEW_CLIENT_S: Final = 0.5
 _RESERVED_FILES: Final = 64  # for listeners, probes, HTTP and the resolver
 _FILES_MAX: Final = 65_536
+_LAST_REPLIES_S: Final = 0.5  # the end of DRAIN_S, for the errors of unanswered requests
 _DRAIN_POLL_S: Final = 0.02
 
 
@@ -118,20 +119,27 @@ class Proxy:
     async def _drain(self) -> None:
         await self._stop_accepting()
         log.info("stopping clients=%d", len(self.clients))
-        with suppress(TimeoutError):
-            async with asyncio.timeout(DRAIN_S):
-                while self.clients or self.shared.requeues:
-                    for client, accepted_s in [*self.clients.items()]:
-                        if now_s() >= accepted_s + NEW_CLIENT_S:
-                            client.stop()
-                    await asyncio.sleep(_DRAIN_POLL_S)
-        if self.clients or self.shared.requeues:
-            log.warning(
-                "stopped after %d s with clients=%d pops_to_requeue=%d",
-                *(DRAIN_S, len(self.clients), len(self.shared.requeues)),
-            )
+        if await self._stop_clients(DRAIN_S - _LAST_REPLIES_S):
+            return
+        log.warning(
+            "giving up on clients=%d cleanups=%d", len(self.clients), len(self.shared.cleanups)
+        )
+        for client in [*self.clients]:
+            if client.upstream.session.awaits_reply:  # after a close, its library would resend
+                client.upstream.give_up(GaveUpError("kv-proxy is stopping"))
+        await self._stop_clients(_LAST_REPLIES_S)
         for client in [*self.clients]:
             client.abort()
+
+    async def _stop_clients(self, timeout_s: float) -> bool:
+        """Close each client when it has its replies. Returns whether all is done in time."""
+        until_s = now_s() + timeout_s
+        while (self.clients or self.shared.cleanups) and now_s() < until_s:
+            for client, accepted_s in [*self.clients.items()]:
+                if now_s() >= accepted_s + NEW_CLIENT_S:
+                    client.stop()
+            await asyncio.sleep(_DRAIN_POLL_S)
+        return not (self.clients or self.shared.cleanups)
 
     async def _stop_accepting(self) -> None:
         """Close the listeners, once each connection that they have accepted is a client."""

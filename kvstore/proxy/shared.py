@@ -16,6 +16,7 @@ from kvstore.failover.link import FailoverOptions
 from kvstore.failover.nodes import Node
 from kvstore.failover.session import Session
 from kvstore.proxy.node_socket import Connector, NodeSocket
+from kvstore.proxy.write_barrier import WriteBarrier
 
 log = logging.getLogger(__name__)
 
@@ -35,6 +36,7 @@ class Counters:
     unknown_requests: int = 0
     failed_requests: int = 0
     requeued_pops: int = 0
+    abandoning_clients: int = 0
 
 
 class WatchedUpstream(Protocol):
@@ -70,11 +72,12 @@ class Shared:
     client_ids: dict[bytes, Callable[[], bytes]] = field(default_factory=dict)
     watchdog_is_due: asyncio.Event = field(default_factory=asyncio.Event)
     tasks: set[asyncio.Task[None]] = field(default_factory=set)
-    requeues: set[asyncio.Task[None]] = field(default_factory=set)  # those that SIGTERM waits for
+    cleanups: set[asyncio.Task[None]] = field(default_factory=set)  # those that SIGTERM waits for
     _warned_s: dict[str, float] = field(default_factory=dict)  # by the message's format
 
     def __post_init__(self) -> None:
         self.prober = TaskProber(self)
+        self.barrier = WriteBarrier(self.cluster, self.start_cleanup)
 
     def borrowed_login(self) -> list[bytes]:
         """The login of some connected client, if there is one. The proxy has none of its own."""
@@ -87,6 +90,12 @@ class Shared:
         self.tasks.add(task)
         task.add_done_callback(self.tasks.discard)
         return task
+
+    def start_cleanup(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        """Run a task for a client that has left. SIGTERM waits for it."""
+        task = self.start(coroutine)
+        self.cleanups.add(task)
+        task.add_done_callback(self.cleanups.discard)
 
     def warn(self, text: str, *values: object) -> None:
         """Log a warning that many connections may have, at most once in WARNING_INTERVAL_S."""

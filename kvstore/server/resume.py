@@ -8,6 +8,7 @@ reply it had been refused, or had timed out. To execute it now would reorder the
 Rule 2: commands that only concern the connection, such as SELECT and MULTI, execute again.
 Rule 3: a reply claims only what the session proves. If this node has discarded the replies, a
 request before ``done_count`` may have been executed or refused.
+Rule 4: a read whose reply was too large to keep is executed again if its keys are unchanged.
 
 Runs on the client's thread. ``kvstore/service/batch_session.py`` has the wire protocol.
 """
@@ -20,7 +21,7 @@ from typing import Final
 from kvstore.commands import registry
 from kvstore.errors import BadRequestError, KVError
 from kvstore.protocol.parser import ParsedRequest
-from kvstore.protocol.replies import NULL_ARRAY, Encoded, EncodedReply, Reply
+from kvstore.protocol.replies import NULL_ARRAY, Argv, Encoded, EncodedReply, Reply
 from kvstore.server import admission
 from kvstore.server.multi import TransactionExecutor, TransactionHandler
 from kvstore.server.pipeline import may_block
@@ -47,9 +48,15 @@ _NOT_EXECUTED: Final = "not executed: it had failed before the connection was lo
 class Replay:
     """What the earlier attempts at a batch have done."""
 
-    def __init__(self, done_count: int, replies: Mapping[int, KeptReply] | None) -> None:
+    def __init__(
+        self,
+        done_count: int,
+        replies: Mapping[int, KeptReply] | None,
+        read_versions: Mapping[int, int] | None = None,
+    ) -> None:
         self.done_count = done_count
         self._replies = replies  # see ``BatchSession.replies``
+        self._read_versions = {**(read_versions or {})}
 
     @classmethod
     def after_fence(cls, client: Client, header: BatchHeader) -> Replay:
@@ -64,7 +71,8 @@ class Replay:
             session = service.store.sessions.batches.get(header.session)
             if session is None or (session.batch, session.attempt) != header[1:3]:
                 raise ResumeError("the session has changed since the fence")
-            return cls(session.done_count, None if session.replies is None else {**session.replies})
+            replies = None if session.replies is None else {**session.replies}
+            return cls(session.done_count, replies, session.read_versions)
 
     def replies(
         self,
@@ -81,6 +89,8 @@ class Replay:
             name = b"" if isinstance(item, KVError) else item[0].upper()
             if name == b"EXEC" and client.queue is not None:
                 yield encode(client, [], self._exec_reply(position, transactions, executor))
+            elif position in self._read_versions and not isinstance(item, KVError):
+                yield from self._read_again(client, position, item, execute)
             elif (client.queue is None or name == b"ONCE") and (
                 reply := self._store_reply(client, position, item)
             ) is not None:
@@ -89,6 +99,22 @@ class Replay:
                 yield from execute([item])
                 if name == b"WATCH":  # it has missed whatever changed since the first attempt
                     client.fail_watch()
+
+    def _read_again(
+        self,
+        client: Client,
+        position: int,
+        read: Argv,
+        execute: Callable[[Sequence[ParsedRequest]], Iterator[Encoded]],
+    ) -> Sequence[Encoded]:
+        """Rule 4. The versions are compared after the read, so they held during it too."""
+        service, reply = client.service, [*execute([[*read]])]
+        now_ms = service.node.cluster_clock.now_ms()
+        with service.machine.lock, (store := service.store).viewed_at(now_ms):
+            versions_hash = store.versions_hash(store.databases[client.database], read)
+        if versions_hash == self._read_versions[position] or client.close_after_reply:
+            return reply
+        return [encode(client, [], ReplyLostError(_EXECUTED))]
 
     def _store_reply(self, client: Client, position: int, item: ParsedRequest) -> Reply:
         """The reply to a command outside MULTI; None if it is to execute, or be refused, as usual."""

@@ -29,7 +29,7 @@ from __future__ import annotations
 import math
 import struct
 from collections import OrderedDict
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from operator import attrgetter
 from typing import Final
 from zlib import crc32
@@ -90,7 +90,8 @@ class BatchSession:
 
     __slots__ = (
         *("attempt", "batch", "done_count", "hash", "id"),
-        *("replies", "replies_bytes", "settled_pop", "undo_record", "used_ms", "used_order"),
+        *("read_versions", "replies", "replies_bytes"),
+        *("settled_pop", "undo_record", "used_ms", "used_order"),
     )
 
     def __init__(self, session_id: int) -> None:
@@ -106,6 +107,8 @@ class BatchSession:
         # By position. A missing one was not executed. None: this node has discarded them all.
         self.replies: dict[int, KeptReply] | None = {}
         self.replies_bytes = 0
+        # By position, ``versions_hash`` of each read whose reply was too large. They are not saved.
+        self.read_versions: dict[int, int] | None = None
 
     def compute_hash(self) -> int:
         """Its share of the state hash, which leaves out the replies."""
@@ -266,6 +269,17 @@ class BatchSessions:
             self._dirty.touch(FLOOR_ROW + oldest.id)
             self._discard_replies(oldest)
 
+    def keep_versions(self, tag: BatchTag, versions_hash: Callable[[], int | None]) -> None:
+        """After ``keep``: note the versions of a read's keys if its reply was too large.
+
+        While they stay the same, a later attempt can read again.
+        """
+        session = self._sessions[tag.session]
+        is_too_large = (session.replies or {}).get(tag.position, ()) is None
+        if is_too_large and (found := versions_hash()) is not None:
+            session.read_versions = session.read_versions or {}
+            session.read_versions[tag.position] = found
+
     def _advance(
         self, session_id: int, batch: int, attempt: int, done_count: int, now_ms: int
     ) -> BatchSession:
@@ -349,7 +363,7 @@ class BatchSessions:
     def _discard_replies(self, session: BatchSession) -> None:
         self._with_replies.pop(session.id, None)
         self._replies_bytes -= session.replies_bytes
-        session.replies, session.replies_bytes = None, 0
+        session.replies, session.replies_bytes, session.read_versions = None, 0, None
 
     def _oldest(self) -> BatchSession:
         return next(iter(self._sessions.values()))

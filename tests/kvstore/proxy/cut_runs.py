@@ -6,6 +6,9 @@
 | crash | a reset | nothing | refuses connections |
 | silence | nothing | nothing | works |
 | hang | nothing | nothing | is silent on all links |
+| outage | a reset | nothing | refuses connections, as do all others |
+
+After a crash or a hang, the next node lacks the scripts that came with EVAL.
 
 If the node sees nothing, the bytes that were cut off reach it late: by default, after the last reply.
 
@@ -15,6 +18,9 @@ If the node sees nothing, the bytes that were cut off reach it late: by default,
 | half-close | a FIN | arrive |
 | reset | a reset | are lost |
 | silence | nothing, until its kernel gives up | are lost |
+
+An impatient application times out, closes, sends its last pipeline again on a new connection, and
+then LATER_WRITE.
 
 Every run checks that no callback has raised, and that the proxy keeps nothing of a client that has left.
 """
@@ -75,6 +81,17 @@ class Call(NamedTuple):
         return pack(*self.line.encode().split()) if self.line else b""
 
 
+LATER_WRITE: Final = Call("APPEND log z", ":1", "z")
+
+
+class Impatience(NamedTuple):
+    """How a library gives up on a pipeline."""
+
+    timeout_s: float
+    close: str  # "fin" or "reset"
+    resends: bool = True
+
+
 class Scenario(NamedTuple):
     """What an application does. It sends each pipeline when it has the replies to the previous one."""
 
@@ -113,6 +130,8 @@ class Outcome:
     arrived_bytes: int = 0  # of the requests, at the proxy
     state: State = field(default_factory=lambda: State("", ""))
     missed_cuts: int = 0
+    has_timed_out: bool = False
+    abandoning_clients: int = 0  # as the proxy counts them
     # The positions of each send since the last cut, on the side that is cut; and of those to a node.
     sends: list[range] = field(default_factory=list)
     requests: list[range] = field(default_factory=list)
@@ -141,13 +160,13 @@ class _Application(asyncio.Protocol):
         self.has_ended = True
         self._changed.set()
 
-    async def exchange(self, calls: Sequence[Call]) -> bool:
+    async def exchange(self, calls: Sequence[Call], timeout_s: float = _REPLY_TIMEOUT_S) -> bool:
         """Send a pipeline. Returns whether as many bytes as its replies have arrived in time."""
         wanted_bytes = len(self.received) + sum(len(resp(call.reply)) for call in calls)
         if not self.has_ended:
             self.transport.write(b"".join(call.request for call in calls))
         with suppress(TimeoutError):
-            async with asyncio.timeout(_REPLY_TIMEOUT_S):
+            async with asyncio.timeout(timeout_s):
                 while len(self.received) < wanted_bytes and not self.has_ended:
                     self._changed.clear()
                     await self._changed.wait()
@@ -167,7 +186,7 @@ class _Network:
         await asyncio.sleep(2 * LATENCY_S)
         if self._failures.get(node) == "hang":
             await asyncio.Event().wait()
-        if node in self._failures:
+        if node in self._failures or "outage" in self._failures.values():
             raise ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused")
         near, far = link(self.cutter)
         self.links[near] = node
@@ -179,12 +198,13 @@ class _Network:
     def _on_cut(self, sender: Transport, kind: str) -> None:
         self.cutter.before_send = self._before_send
         ends = [sender if sender in self.links else sender.peer]
-        if kind in ("crash", "hang"):
+        if kind in ("crash", "hang", "outage"):
+            self._node.service.scripts.cache.clear()
             self._failures[node := self.links[ends[0]]] = kind
             ends = [end for end, each in self.links.items() if each is node]
         for end in ends:
             end.cut()
-            if kind in ("reset", "crash"):
+            if kind in ("reset", "crash", "outage"):
                 end.receive_reset()
             if kind == "reset":
                 end.peer.receive_reset()
@@ -212,7 +232,8 @@ class _Run:
         self._node, self._scenario, self._network = node, scenario, network
         self._loop, self._kernel_timeout_s = asyncio.get_running_loop(), kernel_timeout_s
         cluster = DiscoveringCluster([Node(name, 1) for name in ("node1", "node2", "node3")])
-        self._shared = Shared(cluster, FailoverOptions(SILENCE_TIMEOUT_S), cast("Any", network))
+        options = FailoverOptions(SILENCE_TIMEOUT_S, failover_s=_REPLY_TIMEOUT_S / 2)
+        self._shared = Shared(cluster, options, cast("Any", network))
         self.cutter = Cutter(client_cuts, self._on_client_cut)
         self._end, far = link(self.cutter, scenario.send_buffer_bytes)
         self._application = _Application(far)
@@ -274,6 +295,38 @@ class _Run:
         await asyncio.sleep(max(_SETTLE_S, fed_s - self._loop.time() + _SETTLE_S))
         return outcome
 
+    async def converse_impatiently(self, impatience: Impatience) -> Outcome:
+        """Play the scenario while the network's cuts are armed, as a library with a timeout does."""
+        scenario, application, outcome = self._scenario, self._application, Outcome()
+        if scenario.is_connected:
+            assert await application.exchange([Call("PING", "+PONG")])
+        self._network.cutter.is_armed, began_s = True, self._loop.time()
+        resent: Sequence[Call] = ()
+        for pipeline in scenario.pipelines:
+            if not await application.exchange(pipeline, impatience.timeout_s):
+                outcome.has_timed_out, resent = True, pipeline * impatience.resends
+                break
+        if impatience.close == "reset":
+            self._end.cut()
+            self._end.receive_reset()
+        application.transport.close()
+        end, far = link(self.cutter)
+        application = _Application(far)
+        self._clients.add(Client(self._shared, end, self._on_closed))
+        login = [call for call in scenario.calls if call.line.startswith("AUTH")]
+        for pipeline in (login, resent, [LATER_WRITE]):
+            assert await application.exchange(pipeline), application.received
+        outcome.wait_s = self._loop.time() - began_s
+        outcome.abandoning_clients = self._shared.counters.abandoning_clients
+        outcome.sends = [send for _, send in self._network.cutter.sends]
+        self._network.cutter.is_armed = False
+        self._network.deliver_late()
+        application.transport.close()
+        while self._clients:
+            self._has_left.clear()
+            await asyncio.wait_for(self._has_left.wait(), _REPLY_TIMEOUT_S)
+        return outcome
+
     async def finish(self) -> None:
         """Check that the proxy has let go of everything. Then the node gets the last of each link."""
         shared, links = self._shared, self._network.links
@@ -283,7 +336,7 @@ class _Run:
         if shared.tasks:  # the detector answers a question even if its client has left
             await asyncio.wait(shared.tasks, timeout=_REPLY_TIMEOUT_S)
         await asyncio.sleep(_SETTLE_S)
-        kept = [*self._clients, *shared.upstreams, *shared.tasks, *shared.requeues]
+        kept = [*self._clients, *shared.upstreams, *shared.tasks, *shared.cleanups]
         assert not kept, kept
         assert shared.input_bytes == 0, shared.input_bytes
         assert all(end.is_closed for end in (self._end, *links)), "a socket is still open"
@@ -302,6 +355,7 @@ def run(
     client_cuts: Sequence[Cut] | None = None,
     late_after: float = math.inf,
     kernel_timeout_s: float = KERNEL_TIMEOUT_S,
+    impatience: Impatience | None = None,
 ) -> Outcome:
     """Play a scenario within ``virtual_system``, with cuts on one side.
 
@@ -311,7 +365,10 @@ def run(
     async def play() -> Outcome:
         network = _Network(node, node_cuts, late_after)
         parts = _Run(node, scenario, network, client_cuts or (), kernel_timeout_s)
-        outcome = await parts.converse(network.cutter if client_cuts is None else parts.cutter)
+        if impatience is not None:
+            outcome = await parts.converse_impatiently(impatience)
+        else:
+            outcome = await parts.converse(network.cutter if client_cuts is None else parts.cutter)
         await parts.finish()
         return outcome
 

@@ -19,7 +19,9 @@ from typing import Final
 import pytest
 
 from kvstore.proxy.client import STALL_S
-from tests.kvstore.proxy.cut_runs import Call, Outcome, Scenario, State, resp, run
+from kvstore.proxy.reply_scanner import ReplyScanner
+from kvstore.scripts.script_cache import sha_of
+from tests.kvstore.proxy.cut_runs import Call, Impatience, Outcome, Scenario, State, resp, run
 from tests.kvstore.proxy.driven_node import PASSWORD, DrivenNode, driven_node
 from tests.kvstore.proxy.virtual_network import Cut, virtual_system
 from tests.support.sampling import run_seed
@@ -54,8 +56,19 @@ TRANSACTION: Final = Scenario("transaction", [_TRANSACTION])
 WATCHED: Final = Scenario(
     "watched-transaction", [[Call("WATCH log", "+OK")], _TRANSACTION[:2], _TRANSACTION[2:]]
 )
-SCRIPT: Final = Scenario(
-    "script", [[Call("EVAL return(redis.call('APPEND','log','a')) 0", ":1", "a")]]
+_CODE: Final = "return(redis.call('APPEND','log',ARGV[1]))"
+SCRIPT: Final = Scenario("script", [[Call(f"EVAL {_CODE} 0 a", ":1", "a")]])
+# As ioredis sends it: the text once for each socket, and then the SHA-1, also in a transaction.
+KNOWN_SCRIPT: Final = Scenario(
+    "known-script",
+    [
+        *SCRIPT.pipelines,
+        [
+            Call("MULTI", "+OK"),
+            Call(f"EVALSHA {sha_of(_CODE.encode()).decode()} 0 b", "+QUEUED"),
+            Call("EXEC", "*1 :2", "b"),
+        ],
+    ],
 )
 POP: Final = Scenario("pop", [[_POP]], "x y")
 BLOCKED_POP: Final = Scenario("blocked-pop", [[_POP]], feed="RPUSH q x y", send_buffer_bytes=8)
@@ -67,7 +80,7 @@ SCENARIOS: Final = (
     PIPELINE,
     TRANSACTION,
     WATCHED,
-    SCRIPT,
+    KNOWN_SCRIPT,
     POP,
     BLOCKED_POP,
     HANDSHAKE,
@@ -207,6 +220,87 @@ def test_subscriber_when_its_node_link_is_cut_then_is_closed_after_whole_frames(
                 assert outcome.received == resp(_CONFIRMATION) + resp(_MESSAGE) * has_message
                 assert outcome.is_closed
                 assert outcome.wait_s <= WAIT_S_MAX[kind]
+
+
+# ---- Impatient libraries ----
+
+WRITERS: Final = (WRITE, PIPELINE, TRANSACTION, SCRIPT, HANDSHAKE, LOGIN)
+# Before the proxy suspects anything, while it asks, and after it has moved.
+TIMEOUTS_S: Final = (0.03, 0.25, 0.7)
+IMPATIENCES: Final = [
+    Impatience(timeout_s, close, resends)
+    for timeout_s in TIMEOUTS_S
+    for close in ("fin", "reset")
+    for resends in (True, False)
+]
+
+
+def _check_order(scenario: Scenario, outcome: Outcome, impatience: Impatience) -> None:
+    logs = ["", *accumulate(call.effect for call in scenario.calls)]
+    if outcome.has_timed_out:
+        resent = logs[-1] * impatience.resends
+        assert outcome.state.log in [first + resent + "z" for first in logs]
+    else:
+        assert outcome.state.log == logs[-1] + "z"
+        assert not outcome.abandoning_clients
+
+
+@pytest.mark.parametrize("kind", WAIT_S_MAX)
+@pytest.mark.parametrize("scenario", WRITERS, ids=_name)
+@pytest.mark.parametrize("step", STEPS)
+def test_write_when_its_client_gives_up_at_any_cut_then_never_follows_a_later_one(
+    nodes: Nodes, scenario: Scenario, kind: str, step: int
+) -> None:
+    """The bytes that were cut off reach the node after the later write was answered."""
+    node, rng = nodes[scenario is LOGIN], random.Random(f"{run_seed()}/{kind}")
+    for cut in _cuts(_uncut(node, scenario), kind, step * 4 - 3):
+        for impatience in rng.sample(IMPATIENCES, 1 if step > 1 else 4):
+            with _naming(cut, impatience):
+                outcome = run(node, scenario, node_cuts=[cut], impatience=impatience)
+
+                _check_order(scenario, outcome, impatience)
+                assert outcome.wait_s <= impatience.timeout_s + WAIT_S_MAX[kind]
+
+
+@pytest.mark.parametrize("close", ["fin", "reset"])
+@pytest.mark.parametrize("step", STEPS)
+def test_abandoned_write_when_it_arrives_or_a_link_is_cut_at_any_step_of_the_fence_then_keeps_its_order(
+    nodes: Nodes, close: str, step: int
+) -> None:
+    node, rng = nodes[False], random.Random(close)
+    first, impatience = Cut(0, "silence"), Impatience(0.25, close)
+    uncut = run(node, WRITE, node_cuts=[first], impatience=impatience)
+    assert (uncut.state.log, uncut.abandoning_clients) == ("az", 1)
+    for late_after in range(len(uncut.sends)):
+        with _naming(late_after):
+            options = {"impatience": impatience, "late_after": late_after}
+            _check_order(WRITE, run(node, WRITE, node_cuts=[first], **options), impatience)
+    for position in uncut.positions[:: step * 4 - 3]:
+        cuts = [first, Cut(position, rng.choice([*WAIT_S_MAX]))]
+        with _naming(*cuts):
+            _check_order(WRITE, run(node, WRITE, node_cuts=cuts, impatience=impatience), impatience)
+
+
+# A library repeats all of a pipeline after LOADING or a close, whichever request got it.
+READ_FIRST: Final = Scenario("read-first", [[Call("GET log", "$-1"), _APPEND]])
+IN_STEPS: Final = Scenario(  # the proxy sends these one by one
+    "in-steps", [[_APPEND, Call("CLIENT SETNAME a", "+OK"), Call("APPEND log b", ":2", "b")]]
+)
+
+
+@pytest.mark.parametrize("scenario", [WRITE, TRANSACTION, READ_FIRST, IN_STEPS], ids=_name)
+@pytest.mark.parametrize("step", STEPS)
+def test_outage_when_it_begins_at_any_byte_then_nothing_invites_the_library_to_repeat_a_write(
+    nodes: Nodes, scenario: Scenario, step: int
+) -> None:
+    for cut in _cuts(_uncut(nodes[False], scenario), "outage", step * 4 - 3):
+        with _naming(cut):
+            outcome = run(nodes[False], scenario, node_cuts=[cut])
+
+            replies = ReplyScanner().feed(outcome.received)[: len(scenario.calls)]
+            codes = {reply.split()[0] for reply in replies if reply.startswith(b"-")}
+            assert len(replies) == len(scenario.calls)
+            assert codes <= {b"-UNKNOWN"} or (codes == {b"-LOADING"} and not outcome.state.log)
 
 
 # ---- The application's link ----

@@ -130,8 +130,10 @@ def test_outage_ends_with_errors_that_say_what_may_have_happened(make_link, star
 
         app.send("GET a", "INCR n", "CLIENT SETNAME late", "INCR n")
 
-        codes = [reply.split()[0] for reply in app.read_to_end()]
-    assert codes == ["LOADING", "UNKNOWN", "LOADING", "LOADING"]
+        replies = app.read_to_end()
+        other = connect(proxy).ask("INCR n")
+    assert [reply.split()[0] for reply in (*replies, other)] == [*["UNKNOWN"] * 4, "LOADING"]
+    assert ["did not execute" in reply for reply in replies] == [True, False, True, True]
     assert proxy.metric("unknown_requests_total") == 1
     eventually(lambda: proxy.get("/readyz")[0] == 503, "it is not ready")
     assert proxy.get("/livez")[0] == 200

@@ -1,0 +1,106 @@
+"""The scripts that a connection has sent, which a failover gives to the next node.
+
+With Redis, a script from EVAL is known for as long as the connection lasts, so ioredis sends each
+only once. Here only the node that got it, and the primary, cache it.
+
+Rule 1: a script is recorded when it is sent. A resumed batch may replay the reply to its EVAL,
+and then the new node never sees the text.
+Rule 2: memory is bounded, for a connection and for the process. Beyond that, the least recently
+used scripts are forgotten.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections import OrderedDict
+from collections.abc import Iterable
+from typing import ClassVar, Final
+from weakref import WeakValueDictionary
+
+from kvstore.failover.commands import Request, parse_request
+
+SCRIPTS_MAX: Final = 500  # of one connection; as many as Redis 7.4 keeps for all of them
+SCRIPTS_BYTES_MAX: Final = 4 * 1024 * 1024
+PROCESS_BYTES_MAX: Final = 32 * 1024 * 1024
+_OVERHEAD_BYTES: Final = 400
+
+_BY_SHA: Final = frozenset((b"EVALSHA", b"EVALSHA_RO"))
+SCRIPTING: Final = _BY_SHA | {b"EVAL", b"EVAL_RO", b"SCRIPT"}
+
+
+class _Script:
+    """One copy of a script's text for all connections that have sent it."""
+
+    __slots__ = ("__weakref__", "size_bytes", "text")
+    by_sha: ClassVar[WeakValueDictionary[bytes, _Script]] = WeakValueDictionary()
+    total_bytes: ClassVar[int] = 0
+
+    def __init__(self, text: bytes) -> None:
+        self.text, self.size_bytes = text, len(text) + _OVERHEAD_BYTES
+        _Script.total_bytes += self.size_bytes
+
+    def __del__(self) -> None:
+        type(self).total_bytes -= self.size_bytes
+
+
+class SentScripts:
+    """One connection's scripts, by SHA-1."""
+
+    __slots__ = ("_scripts", "_size_bytes", "has_forgotten", "is_incomplete")
+
+    def __init__(self) -> None:
+        self._scripts: OrderedDict[bytes, _Script] = OrderedDict()
+        self._size_bytes = 0
+        self.has_forgotten = False
+        self.is_incomplete = False  # the current node may lack a script that was sent
+
+    def texts(self) -> dict[bytes, bytes]:
+        return {sha: script.text for sha, script in self._scripts.items()}
+
+    def record(self, request: Request) -> None:
+        """Note the script that a request of SCRIPTING sends or uses."""
+        name, data = request
+        if name in _BY_SHA:
+            if self._scripts and (sha := _sha_in(data)) in self._scripts:
+                self._scripts.move_to_end(sha)
+        elif name != b"SCRIPT":
+            self._add(*parse_request(data, 0, 2)[0][1:])
+        else:
+            arguments = parse_request(data, 0, 3)[0][1:]
+            subcommand = b"".join(arguments[:1]).upper()
+            if subcommand == b"LOAD":  # within MULTI, it is not replicated
+                self._add(*arguments[1:])
+            elif subcommand == b"FLUSH":
+                self._scripts.clear()
+                self._size_bytes, self.has_forgotten, self.is_incomplete = 0, False, False
+
+    def may_miss(self, requests: Iterable[Request]) -> bool:
+        """Whether one of these requests may get NOSCRIPT for a script that was sent."""
+        return self.is_incomplete and any(
+            name in _BY_SHA and _sha_in(data) not in self._scripts for name, data in requests
+        )
+
+    def _add(self, text: bytes | None = None) -> None:
+        if text is None:  # the node refuses the request
+            return
+        scripts = self._scripts
+        sha = hashlib.sha1(text, usedforsecurity=False).hexdigest().encode()
+        if sha in scripts:
+            scripts.move_to_end(sha)
+            return
+        if len(text) > SCRIPTS_BYTES_MAX:
+            self.has_forgotten = True
+            return
+        scripts[sha] = _Script.by_sha.get(sha) or _Script.by_sha.setdefault(sha, _Script(text))
+        self._size_bytes += scripts[sha].size_bytes
+        while scripts and (
+            len(scripts) > SCRIPTS_MAX
+            or self._size_bytes > SCRIPTS_BYTES_MAX
+            or _Script.total_bytes > PROCESS_BYTES_MAX
+        ):
+            self._size_bytes -= scripts.popitem(last=False)[1].size_bytes
+            self.has_forgotten = True
+
+
+def _sha_in(evalsha: bytes) -> bytes:
+    return b"".join(parse_request(evalsha, 0, 2)[0][1:]).lower()

@@ -1,0 +1,92 @@
+"""``OrderedWriter``: one application's connection at the ``WriteBarrier``."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from kvstore.failover.clock import now_s
+from kvstore.failover.errors import GaveUpError
+from kvstore.proxy import own_requests
+from kvstore.proxy.shared import Shared
+from kvstore.proxy.upstream import Upstream
+
+
+class OrderedWriter:
+    """Makes a connection's writes wait for those of clients that have left, and the reverse."""
+
+    __slots__ = ("_end", "_has_left", "_logins", "_passed_at", "_shared", "_upstream", "held_s")
+
+    def __init__(self, shared: Shared, upstream: Upstream, end: Callable[[], None]) -> None:
+        """``end`` closes the application's connection."""
+        self._shared, self._upstream, self._end = shared, upstream, end
+        self.held_s: float | None = None  # since when the barrier holds it
+        self._passed_at = -1  # the session's ``batch_count`` when it last passed
+        self._has_left = False
+        self._logins: list[bytes] | None = None  # once it is closed
+
+    @property
+    def is_at_barrier(self) -> bool:
+        """Whether its queued write has yet to be sent. A later request must not pass with it."""
+        session = self._upstream.session
+        is_passing = self._passed_at == session.batch_count and bool(session.queued)
+        return is_passing or self.held_s is not None
+
+    def must_wait(self) -> bool:
+        """Whether the next batch is held. If so, it is sent when it has passed the barrier."""
+        barrier, session = self._shared.barrier, self._upstream.session
+        if barrier.is_closed and self.held_s is None and session.has_queued_write:
+            if self._has_left:  # others are waiting for this one
+                barrier.end_silent_leavers(beside=self)
+            elif self._passed_at != session.batch_count:
+                self.held_s = now_s()
+                barrier.hold(self)
+        return self.held_s is not None
+
+    def on_left(self) -> None:
+        """The application has closed its side before a write was answered."""
+        if not self._has_left and self._logins is None:
+            self._has_left = True
+            self._shared.barrier.add_leaver(self)
+            self._shared.counters.abandoning_clients += 1
+            self._shared.warn(
+                "a client left with a write in flight: if its library has timed out, raise the"
+                " timeout, or it may write twice"
+            )
+
+    def on_output_full(self) -> None:
+        """A closed socket would have sent a reset, so the application still waits for its replies."""
+        self._shared.barrier.remove_leaver(self)
+
+    def close(self) -> None:
+        """Call this just before the upstream is closed."""
+        session, barrier = self._upstream.session, self._shared.barrier
+        self._logins, self._end, self.held_s = session.state.logins, _nothing, None
+        barrier.remove(self)
+        if session.has_write_in_flight:
+            barrier.fence_soon(self)
+
+    def check(self, time_s: float) -> None:
+        """Give up if the fence has found no node."""
+        waited_s = time_s - (time_s if self.held_s is None else self.held_s)
+        if waited_s >= self._shared.options.failover_s:
+            text = f"no node has fenced an abandoned write for {waited_s:.1f} s"
+            self._upstream.give_up(GaveUpError(text))
+
+    # ---- For the barrier ----
+
+    def pass_barrier(self) -> None:
+        self.held_s, self._passed_at = None, self._upstream.session.batch_count
+        self._upstream.send([])
+
+    def end_if_silent(self) -> None:
+        is_silent = self._upstream.silent_s(now_s()) >= self._shared.options.silence_s
+        if is_silent and self.held_s is None:
+            self._end()
+
+    async def fence(self) -> bool:
+        logins = self._upstream.session.state.logins if self._logins is None else self._logins
+        return await own_requests.fence(self._shared, logins)
+
+
+def _nothing() -> None:
+    pass

@@ -1,0 +1,60 @@
+"""Requests that the proxy sends for a client that has left, each on a connection of its own."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+from kvstore.failover.commands import pack
+from kvstore.failover.session import Pop
+from kvstore.proxy.shared import Shared
+from kvstore.proxy.upstream import Upstream
+
+_NO_OPERATION: Final = pack(b"ONCE", b"ID")
+
+
+async def ask(shared: Shared, logins: list[bytes], request: bytes) -> bytes:
+    """The reply to a subcommand of ONCE, or the error for an outage."""
+    caller = _OneReply()
+    upstream = Upstream(shared, caller)
+    upstream.session.state.logins = logins
+    shared.upstreams.add(upstream)
+    try:
+        upstream.send([(b"ONCE", request)])
+        return await caller.reply
+    finally:
+        shared.upstreams.discard(upstream)
+        upstream.close()
+
+
+def is_outage(reply: bytes) -> bool:
+    """Whether ``ask`` has found no node."""
+    return reply.startswith((b"-UNKNOWN", b"-LOADING"))
+
+
+async def fence(shared: Shared, logins: list[bytes]) -> bool:
+    """Fence the abandoned batches, as a session does before any write. False after an outage."""
+    return not is_outage(await ask(shared, logins, _NO_OPERATION))
+
+
+class _OneReply:
+    """The ``Caller`` of a connection with one request."""
+
+    def __init__(self) -> None:
+        self.reply: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+
+    def must_wait(self) -> bool:
+        return False
+
+    def on_replies(self, data: bytes) -> None:
+        if data and not self.reply.done():
+            self.reply.set_result(data)
+
+    def on_end(self, errors: bytes = b"", refusal: bytes = b"") -> None:
+        self.on_replies(errors or b"-UNKNOWN the node has closed the connection\r\n")
+
+    def on_pop(self, pop: Pop, end_bytes: int) -> None:
+        raise AssertionError("it pops nothing")
+
+    def on_messages_missed(self) -> None:
+        raise AssertionError("it listens to nothing")
