@@ -19,9 +19,9 @@ from weakref import WeakValueDictionary
 
 from kvstore.failover.commands import Request, parse_request
 
-SCRIPTS_MAX: Final = 500  # of one connection; as many as Redis 7.4 keeps for all of them
-SCRIPTS_BYTES_MAX: Final = 4 * 1024 * 1024
-PROCESS_BYTES_MAX: Final = 32 * 1024 * 1024
+CONNECTION_SCRIPTS_MAX: Final = 500  # as many as Redis 7.4 keeps for all of them
+CONNECTION_SCRIPTS_BYTES_MAX: Final = 4 * 1024 * 1024
+PROCESS_SCRIPTS_BYTES_MAX: Final = 32 * 1024 * 1024
 _OVERHEAD_BYTES: Final = 400
 
 _BY_SHA: Final = frozenset((b"EVALSHA", b"EVALSHA_RO"))
@@ -88,15 +88,15 @@ class SentScripts:
         if sha in scripts:
             scripts.move_to_end(sha)
             return
-        if len(text) > SCRIPTS_BYTES_MAX:
+        if len(text) > CONNECTION_SCRIPTS_BYTES_MAX:
             self.has_forgotten = True
             return
         scripts[sha] = _Script.by_sha.get(sha) or _Script.by_sha.setdefault(sha, _Script(text))
         self._size_bytes += scripts[sha].size_bytes
         while scripts and (
-            len(scripts) > SCRIPTS_MAX
-            or self._size_bytes > SCRIPTS_BYTES_MAX
-            or _Script.total_bytes > PROCESS_BYTES_MAX
+            len(scripts) > CONNECTION_SCRIPTS_MAX
+            or self._size_bytes > CONNECTION_SCRIPTS_BYTES_MAX
+            or _Script.total_bytes > PROCESS_SCRIPTS_BYTES_MAX
         ):
             self._size_bytes -= scripts.popitem(last=False)[1].size_bytes
             self.has_forgotten = True

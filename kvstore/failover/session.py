@@ -123,7 +123,8 @@ class Session:
         """
         popped, self._popped = self._popped, None
         is_own = self._pid == os.getpid()
-        if is_own and self.has_write_in_flight:
+        # An exception may have come before the batch had its numbers, or during an earlier close.
+        if is_own and self._id and self._number and self.has_write_in_flight:
             self._cluster.abandoned[self._id] = self._number
         elif is_own and self._id and not (popped or self.in_flight):
             self._cluster.idle_sessions.append(self._leave())
@@ -230,7 +231,9 @@ class Session:
         if self.in_flight:
             return b""
         if self._cluster.abandoned and not self._fenced and self.has_queued_write:
-            return self._fence()
+            self._fenced = self._cluster.abandoned.copy()  # another thread may have emptied it
+            if self._fenced:
+                return self._fence()
         if len(self.queued) == 1:  # as most often
             self.in_flight.append(request := self.queued.pop())
             pieces, may_write = [request[1]], request[0] not in REPEATABLE
@@ -253,8 +256,7 @@ class Session:
         return b"".join([_BATCH % (self._id, self._number, len(pieces)), *pieces])
 
     def _fence(self) -> bytes:
-        """ONCE FENCE for all abandoned batches (rule 5)."""
-        self._fenced = self._cluster.abandoned.copy()
+        """ONCE FENCE for the batches in ``_fenced`` (rule 5)."""
         numbers = (b"%d" % number for pair in self._fenced.items() for number in pair)
         self.in_flight.append(request := (FENCE, pack(b"ONCE", b"FENCE", *numbers)))
         self._has_header, self._attempt = False, 0

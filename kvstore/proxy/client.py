@@ -10,8 +10,8 @@ Rule 3: a request is buffered only up to the size that the node would accept fro
 Rule 4: a client that has closed its side still gets the replies that are due. But nothing blocks or
 is resumed on its behalf: it may have timed out, and sent the requests again. Later writes of
 other clients wait for its own: see ``write_barrier.py``.
-Rule 5: when the proxy gives up, it answers the whole pipeline. After a close in the middle, a library
-would send all of it again.
+Rule 5: when the proxy gives up or stops, it answers the whole pipeline. After a close in the middle, a
+library would send all of it again.
 """
 
 from __future__ import annotations
@@ -45,6 +45,7 @@ INPUT_BYTES_MAX: Final = 128 * 1024  # that wait unparsed, unless it reads ahead
 READ_AHEAD_BYTES_MAX: Final = 128 * 1024 * 1024  # one client may take as much as it leaves free
 STALL_S: Final = 60.0  # in mid-request or with a reply unread, as at a node
 LINGER_S: Final = 2.0  # for the last replies to be read, or the last requests to find a node
+PIPELINE_END_S: Final = 5.0  # for the rest of a pipeline to arrive, if the connection has to end
 _PROMPT_S: Final = 0.1  # a client that closes its side sooner has not timed out
 _CHUNK_BYTES: Final = 64  # what a chunk of input, or a request, takes beside its data
 _KEEPALIVE_S: Final = 20
@@ -68,6 +69,7 @@ class Client(asyncio.Protocol):
         self._is_ordinary = False
         self._is_output_full = False  # the socket does not take all that was written
         self._is_input_ended = False  # by the application, a missed message, or SIGTERM
+        self._input_ends_s: float | None = None  # at the latest, once it has to (rule 5)
         self._is_at_eof = False
         self._is_probed = False  # since it first blocked
         self._refusal: tuple[bytes, float] | None = None  # for each request, until when (rule 5)
@@ -254,8 +256,12 @@ class Client(asyncio.Protocol):
     # ---- The end ----
 
     def end_input(self) -> None:
-        """Take no further request, and close when those that have arrived are answered."""
-        self._is_input_ended = True
+        """Take no further pipeline, and close when the requests that have arrived are answered."""
+        upstream, time_s = self.upstream, now_s()
+        self._input_ends_s = self._input_ends_s or time_s + PIPELINE_END_S
+        has_sent_write = upstream.session.batch_count > upstream.relay.pipeline_start
+        goes_on = has_sent_write and self._has_unsent_input() and not self._is_at_eof
+        self._is_input_ended |= not goes_on or time_s >= self._input_ends_s
         self._advance()
 
     on_messages_missed = end_input
@@ -356,6 +362,8 @@ class Client(asyncio.Protocol):
     def check(self, time_s: float) -> None:
         """Close the connection if it has waited too long for the application (rule 4, and stalls)."""
         upstream = self.upstream
+        if self._input_ends_s is not None and not self._is_input_ended:
+            self.end_input()
         if self._refusal is None:
             self._writer.check(time_s)
         elif time_s >= self._refusal[1] and not self._is_output_full:

@@ -30,6 +30,7 @@ from kvstore.service.batch_session import BatchHeader
 from kvstore.service.client import Client
 from kvstore.state.batch_sessions import KeptReply, ResumeError
 from kvstore.state.entry_payload import NO_ENVELOPE
+from kvstore.state.read_versions import versions_digest
 from kvstore.state.state_machine import write_results
 
 
@@ -52,7 +53,7 @@ class Replay:
         self,
         done_count: int,
         replies: Mapping[int, KeptReply] | None,
-        read_versions: Mapping[int, int] | None = None,
+        read_versions: Mapping[int, bytes] | None = None,
     ) -> None:
         self.done_count = done_count
         self._replies = replies  # see ``BatchSession.replies``
@@ -111,8 +112,8 @@ class Replay:
         service, reply = client.service, [*execute([[*read]])]
         now_ms = service.node.cluster_clock.now_ms()
         with service.machine.lock, (store := service.store).viewed_at(now_ms):
-            versions_hash = store.versions_hash(store.databases[client.database], read)
-        if versions_hash == self._read_versions[position] or client.close_after_reply:
+            digest = versions_digest(store.context, store.databases[client.database], read)
+        if digest == self._read_versions[position] or client.close_after_reply:
             return reply
         return [encode(client, [], ReplyLostError(_EXECUTED))]
 

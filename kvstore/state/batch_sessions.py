@@ -107,8 +107,8 @@ class BatchSession:
         # By position. A missing one was not executed. None: this node has discarded them all.
         self.replies: dict[int, KeptReply] | None = {}
         self.replies_bytes = 0
-        # By position, ``versions_hash`` of each read whose reply was too large. They are not saved.
-        self.read_versions: dict[int, int] | None = None
+        # By position, ``versions_digest`` of each read whose reply was too large. They are not saved.
+        self.read_versions: dict[int, bytes] | None = None
 
     def compute_hash(self) -> int:
         """Its share of the state hash, which leaves out the replies."""
@@ -269,14 +269,14 @@ class BatchSessions:
             self._dirty.touch(FLOOR_ROW + oldest.id)
             self._discard_replies(oldest)
 
-    def keep_versions(self, tag: BatchTag, versions_hash: Callable[[], int | None]) -> None:
+    def keep_versions(self, tag: BatchTag, versions_digest: Callable[[], bytes | None]) -> None:
         """After ``keep``: note the versions of a read's keys if its reply was too large.
 
         While they stay the same, a later attempt can read again.
         """
         session = self._sessions[tag.session]
         is_too_large = (session.replies or {}).get(tag.position, ()) is None
-        if is_too_large and (found := versions_hash()) is not None:
+        if is_too_large and (found := versions_digest()) is not None:
             session.read_versions = session.read_versions or {}
             session.read_versions[tag.position] = found
 

@@ -10,7 +10,7 @@ from kvstore.commands import registry
 from kvstore.failover import commands
 from kvstore.failover import session as sessions
 from kvstore.failover.commands import pack, parse_request, unpack
-from kvstore.failover.errors import ReplyError, UnresumableError
+from kvstore.failover.errors import RefusedError, ReplyError, UnresumableError
 from kvstore.failover.nodes import Cluster, Node
 from kvstore.failover.session import PENDING, Session
 
@@ -181,3 +181,40 @@ def test_only_the_last_login_is_replayed_and_it_comes_first(lines, replayed):
         session.on_reply(b"OK")
 
     assert session.state.settings == [request(line)[1] for line in replayed]
+
+
+# ---- Abandoned writes ----
+
+
+@pytest.mark.parametrize(
+    ("line", "is_fenced"),
+    [("INCR n", True), ("EVAL x 0", True), ("GET n", False), ("BLPOP q 0", False)],
+)
+def test_write_waits_for_the_fence_of_one_that_was_abandoned(line, is_fenced):
+    cluster = Cluster([Node("a", 1)])
+    abandoned = session_with(line, cluster=cluster)
+    header = requests_in(abandoned.next_batch())[0]
+    abandoned.close()
+    reader, writer = (session_with(each, cluster=cluster) for each in ("GET n", "BLPOP q 0"))
+
+    assert sent(reader.next_batch()) == [b"GET"]
+    if is_fenced:
+        ((*name, session_id, batch),) = requests_in(writer.next_batch())
+        assert (name, int(session_id), int(batch)) == ([b"ONCE", b"FENCE"], *map(int, header[2:4]))
+        assert writer.is_popping and [*writer.unanswered()] == [False]
+        assert writer.on_reply(b"OK") is PENDING
+    assert sent(writer.next_batch()) == [b"BATCH", b"BLPOP"]
+    assert not cluster.abandoned
+
+
+def test_fence_is_sent_again_on_a_new_connection_until_a_node_has_answered():
+    session = session_with("INCR n")
+    session._cluster.abandoned[1] = 2
+    assert sent(session.next_batch()) == [b"FENCE"]
+    with pytest.raises(RefusedError):
+        session.on_reply(ReplyError("NOSPACE the disk is full"))
+
+    assert session.resume() == b""
+    assert sent(session.next_batch()) == [b"FENCE"]
+    assert session.on_reply(ReplyError("ERR unknown subcommand 'FENCE'")) is PENDING
+    assert sent(session.next_batch()) == [b"BATCH", b"INCR"]

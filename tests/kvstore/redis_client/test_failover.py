@@ -8,7 +8,7 @@ import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from importlib.util import find_spec
 
 import pytest
@@ -23,6 +23,7 @@ from kvstore.redis import (
     ReplyTimeoutError,
     UnreachableError,
 )
+from kvstore.scripts.script_cache import sha_of
 from kvstore.testing import Cluster
 from tests.raft.support.waits import WAIT_TIMEOUT_S, eventually
 from tests.support.program import ROOT
@@ -67,6 +68,39 @@ def next_message(pubsub):
     while (message := pubsub.get_message(timeout=0.05)) is None:
         pass
     return message["type"], message["data"]
+
+
+# ---- What one Redis would promise ----
+
+
+@pytest.mark.parametrize("has_same_url", [True, False])
+def test_write_that_timed_out_does_not_follow_a_later_one(
+    connect, cluster, url, proxy, direct, has_same_url
+):
+    impatient = connect(url, socket_timeout=0.3, retry=connect.retry(0))
+    eventually(lambda: _succeeds(impatient.ping), "it is connected")
+    has_left = threading.Event()
+    proxy.hold_request(b"unpaid", meanwhile=lambda: has_left.wait(WAIT_TIMEOUT_S))
+    with pytest.raises(ReplyTimeoutError):
+        impatient.set("order", "unpaid")
+    has_left.set()
+
+    assert connect(url if has_same_url else cluster.url).set("order", "paid")
+
+    proxy.deliver_late()
+    assert direct.get("order") == b"paid"
+
+
+def _succeeds(call):
+    with suppress(redis.TimeoutError):
+        return call()
+
+
+def test_script_that_came_with_eval_is_known_at_the_next_node(r, proxy, direct):
+    r.eval(INCR, 0)
+    proxy.hold_request(b"EVALSHA", meanwhile=direct.script_flush)
+
+    assert r.evalsha(sha_of(INCR.encode()), 0) == 2
 
 
 # ---- Writes ----

@@ -226,6 +226,53 @@ def test_reply_that_is_too_large_to_keep_is_reported_as_lost(connect):
     assert batch.resume(connect()) == ["-REPLYLOST executed", 1]
 
 
+@pytest.mark.parametrize(
+    ("write", "is_read_again"),
+    [("INCR n", True), ("APPEND big y", False), ("DEL big", False), ("SWAPDB 0 1", False)],
+)
+def test_long_read_is_executed_again_while_its_keys_are_unchanged(connect, write, is_read_again):
+    wire = connect()
+    Batch(wire, "SELECT 1", "SET big other", "SELECT 0", "SETRANGE big 1100000 x").run(wire)
+    batch = Batch(wire, "MGET big missing", write)
+    first = batch.run(wire)
+
+    again = batch.resume(connect())
+
+    assert again == [first[0] if is_read_again else "-REPLYLOST executed", first[1]]
+
+
+@pytest.mark.parametrize("write", ["INCR n", INCR_SCRIPT], ids=["in the log", "a script"])
+def test_fence_ends_every_attempt_at_several_batches(connect, write):
+    wire = connect()
+    batches = [Batch(wire, write) for _ in range(2)]
+    fence = "ONCE FENCE " + " ".join(f"{each.session} {each.number}" for each in batches)
+    fencer = connect("MULTI")
+
+    assert fencer.ask(fence, fence) == ["OK", "OK"]
+
+    assert batches[0].run(connect()) == ["-RESUME"]
+    numbers = f"{batches[1].session} {batches[1].number} 999 0 1"
+    assert connect().ask(f"ONCE RESUME {numbers}", write) == ["-RESUME"]
+    assert Batch(fencer, "GET n", "EXEC").run(fencer) == ["QUEUED", [None]]
+
+
+def test_fence_refuses_numbers_that_no_batch_has(connect):
+    lines = ["ONCE FENCE 1", "ONCE FENCE 1 1 1", "ONCE FENCE 0 1", f"ONCE FENCE {2**62} 1"]
+
+    assert connect().ask(*lines, "ONCE FENCE 1 x") == ["-ERR"] * 5
+
+
+def test_script_is_cached_only_for_a_user_who_may_send_scripts(connect):
+    admin = connect("ACL SETUSER caller reset on nopass ~* +evalsha")
+    sha = "e0e1f9fabfc9d4800c877a703b823ac0578ff8db"
+    Batch(admin, "SCRIPT FLUSH").run(admin)
+    requests = ["ONCE", "SCRIPT", "return 1"], f"ONCE SCRIPTS {sha}"
+
+    assert connect("AUTH caller x").ask(*requests) == ["-NOPERM", [0]]
+    assert admin.ask(*requests) == [sha, [1]]
+    assert Batch(admin, f"EVALSHA {sha} 0").run(admin) == [1]
+
+
 @pytest.mark.parametrize("last", ["INCR n", INCR_SCRIPT], ids=["in the log", "beside a script"])
 def test_error_is_kept_although_the_replies_before_it_are_at_the_limit(connect, last):
     wire = connect()

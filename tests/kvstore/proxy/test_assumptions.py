@@ -1,0 +1,240 @@
+"""What a library may conclude from one Redis holds behind ``kv-proxy``, on real nodes.
+
+``test_cuts.py`` has the impatient client at every byte. The table of a connection's state is in
+docs/REDIS_PY.md.
+"""
+
+from __future__ import annotations
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from socket import SHUT_WR
+
+import pytest
+
+from kvstore.failover.sent_scripts import CONNECTION_SCRIPTS_MAX
+from kvstore.scripts.script_cache import sha_of
+from kvstore.testing import Cluster
+from tests.kvstore.proxy.application import CLOSED, packed
+from tests.support.cluster import ANSWER_S, eventually
+
+pytestmark = [pytest.mark.cluster, pytest.mark.proof]
+
+CODE = "return(7)"
+SHA = sha_of(CODE.encode()).decode()
+
+
+@pytest.fixture
+def link(cluster, make_link):
+    return make_link(cluster.nodes[1])
+
+
+@pytest.fixture
+def proxy(link, start_proxy, direct):
+    return start_proxy([link], "--silence-timeout=20")
+
+
+@pytest.fixture
+def app(proxy, connect):
+    return connect(proxy)
+
+
+# ---- While the socket stays open ----
+
+# What establishes it, what shows it, and a part of the last reply.
+STATES = {
+    "user": (["AUTH ann x"], ["ACL WHOAMI"], "ann"),
+    "protocol": (["HELLO 3"], ["CLIENT INFO"], " resp=3"),
+    "database": (["SELECT 3"], ["CLIENT INFO"], " db=3 "),
+    "name": (["CLIENT SETNAME a"], ["CLIENT GETNAME"], "b'a'"),
+    "no-touch": (["CLIENT NO-TOUCH ON"], ["CLIENT INFO"], " flags=T "),
+    "readonly": (["READONLY"], ["CLIENT INFO"], " flags=r "),
+    "transaction": (["MULTI", "ECHO a"], ["EXEC"], "[b'a']"),
+    "script": ([f"EVAL {CODE}+1 0"], [f"EVALSHA {sha_of(b'return(7)+1').decode()} 0"], "8"),
+    "read-only script": ([f"EVAL_RO {CODE} 0"], [f"EVALSHA_RO {SHA} 0"], "7"),
+    "script of a transaction": (
+        ["MULTI", f"EVAL {CODE}+2 0", "EXEC"],
+        ["MULTI", f"EVALSHA {sha_of(b'return(7)+2').decode().upper()} 0", "EXEC"],
+        "[9]",
+    ),
+    "writing script": (
+        ["EVAL return(redis.call('INCR','n')) 0"],
+        ["EVALSHA " + sha_of(b"return(redis.call('INCR','n'))").decode() + " 0"],
+        "2",
+    ),
+    "script exists": (
+        [f"EVAL {CODE}+3 0"],
+        [f"SCRIPT EXISTS {sha_of(b'return(7)+3').decode()}"],
+        "[1]",
+    ),
+    "loaded script": (
+        [f"SCRIPT LOAD {CODE}+4"],
+        [f"EVALSHA {sha_of(b'return(7)+4').decode()} 0"],
+        "11",
+    ),
+}
+
+
+@pytest.mark.parametrize(
+    "victim",
+    [
+        "its node, the primary",
+        pytest.param("its node", marks=pytest.mark.exhaustive),
+        "the primary",
+    ],
+)
+def test_state_holds_when_a_node_dies(start_proxy, connect, victim):
+    with Cluster(3) as own:
+        primary = own.primary()
+        nodes = sorted(own.nodes, key=lambda each: (each is primary) != ("," in victim))
+        connect(primary).ask("ACL SETUSER ann on nopass +@all ~*")
+        proxy = start_proxy(nodes)
+        apps = {name: connect(proxy) for name in STATES}
+        for name, app in apps.items():
+            assert not [each for each in app.ask_all(*STATES[name][0]) if isinstance(each, str)]
+
+        own.kill((nodes[0] if "its node" in victim else primary).name)
+
+        for name, app in apps.items():
+            _, questions, expected = STATES[name]
+            reply = app.ask_all(*questions)[-1]
+            assert not isinstance(reply, str) and expected in repr(reply), (name, reply)
+
+
+@pytest.mark.parametrize("is_in_flight", [False, True])
+def test_connection_with_too_many_scripts_ends_when_it_needs_a_forgotten_one(
+    app, link, direct, is_in_flight
+):
+    app.ask_all(f"EVAL {CODE} 0", *[f"EVAL return({n}.5) 0" for n in range(CONNECTION_SCRIPTS_MAX)])
+    direct.ask("SCRIPT FLUSH")  # as if the next node were another
+    transaction = "MULTI", "INCR n", f"EVALSHA {SHA} 0", "EXEC"
+    if is_in_flight:
+        link.hold_request(b"EXEC")
+    else:
+        link.lose_reply(b"ECHO")
+        assert app.ask_all("ECHO a", f"EVALSHA {sha_of(b'return(1.5)').decode()} 0") == [b"a", 1]
+
+    app.send(*transaction)
+
+    assert [reply.split()[0] for reply in app.read_to_end()] == ["UNKNOWN"] * 4 * is_in_flight
+    assert direct.ask("GET n") is None
+
+
+def test_script_that_the_client_has_flushed_does_not_come_back(app, link):
+    app.ask_all(f"EVAL {CODE} 0", "SCRIPT FLUSH")
+    link.lose_reply(b"EVALSHA")
+
+    assert app.ask(f"EVALSHA {SHA} 0").startswith("NOSCRIPT")
+
+
+# ---- Clients that leave ----
+
+
+def test_abandoned_write_is_fenced_counted_and_logged(app, link, proxy, direct, connect):
+    app.ask("PING")
+    has_arrived, has_left = threading.Event(), threading.Event()
+    link.hold_request(b"unpaid", meanwhile=lambda: (has_arrived.set(), has_left.wait(ANSWER_S)))
+    app.send("SET order unpaid")
+    assert has_arrived.wait(ANSWER_S)
+
+    app.sock.close()
+    eventually(lambda: proxy.metric("abandoning_clients_total") == 1, "it is counted")
+    has_left.set()
+
+    assert connect(proxy).ask("SET order paid") == b"OK"
+    link.deliver_late()
+    assert direct.ask("GET order") == b"paid"
+    assert "left with a write in flight" in proxy.log()
+
+
+def test_half_closed_pipelines_are_executed_whole_beside_each_other(proxy, direct, connect):
+    def send_and_half_close(app):
+        app.send(*["INCR n"] * 1500)
+        app.sock.shutdown(SHUT_WR)
+        return app.read_to_end()
+
+    with ThreadPoolExecutor(4) as pool:
+        replies = [*pool.map(send_and_half_close, [connect(proxy) for _ in range(12)])]
+
+    assert sorted(reply for each in replies for reply in each) == [*range(1, 18_001)]
+
+
+# ---- Nothing invites a repeat ----
+
+
+@pytest.mark.parametrize("lines", [("GET long", "INCR n"), ("INCR n", "GET long")])
+def test_long_reply_beside_a_write_arrives_whole(app, link, direct, lines):
+    direct.ask("SETRANGE long 3000000 x")
+    app.ask("PING")
+    sent_bytes, pass_on = 0, link.on_reply
+
+    def break_within_the_reply(client, data):
+        nonlocal sent_bytes
+        if sent_bytes + len(data) < 2_000_000:
+            sent_bytes += len(data)
+            pass_on(client, data)
+        else:
+            pass_on(client, data[: 2_000_000 - sent_bytes])
+            link.on_reply = pass_on
+            link.break_connections()
+
+    link.on_reply = break_within_the_reply
+    replies = dict(zip(lines, app.ask_all(*lines), strict=True))
+
+    assert link.on_reply == pass_on
+    assert (len(replies["GET long"]), replies["INCR n"]) == (3_000_001, 1)
+
+
+def test_long_read_whose_key_has_changed_gets_a_definite_error(app, link, direct):
+    direct.ask("SETRANGE long 3000000 x")
+    app.ask("PING")
+    link.lose_reply(b"APPEND", meanwhile=lambda: eventually(is_appended, "it is executed"))
+
+    def is_appended():
+        return direct.ask("STRLEN long") == 3_000_002
+
+    read, length = app.ask_all("GET long", "APPEND long y")
+
+    assert read.startswith("ERR the reply to this read was lost") and length == 3_000_002
+
+
+def test_outage_answers_all_of_a_long_pipeline(make_link, start_proxy, connect):
+    with Cluster(1) as alone:
+        link = make_link(alone.nodes[0])
+        app = connect(start_proxy([link], "--failover-timeout=0.5"))
+        app.ask("PING")
+        link.lose_reply(b"INCR", meanwhile=lambda: (alone.kill("node1"), link.close()))
+        lines = ["INCR n", *["SET a " + "x" * 1000] * 3000]
+
+        app.sock.sendall(packed(*lines))
+
+        assert {app.read().split()[0] for _ in lines} == {"UNKNOWN"}
+        assert app.read() == CLOSED
+
+
+def test_stopping_proxy_reads_a_pipeline_with_a_write_to_its_end(app, proxy, connect):
+    idle, data = connect(proxy), packed("INCR n", "INCR n")
+    idle.ask("PING")
+    app.sock.sendall(data[:-5])
+    assert app.read() == 1
+    proxy.terminate()
+    assert idle.read() == CLOSED
+
+    app.sock.sendall(data[-5:])
+
+    assert app.read_to_end() == [2]
+
+
+@pytest.mark.exhaustive  # it waits for DRAIN_S
+def test_stopping_proxy_answers_a_write_that_it_can_not_finish(app, proxy, direct):
+    direct.ask("CLIENT PAUSE 600000 WRITE")
+    app.send("INCR n")
+    direct.await_blocked()
+
+    proxy.terminate()
+
+    try:
+        assert [reply.split()[0] for reply in app.read_to_end()] == ["UNKNOWN"]
+        assert proxy.process.wait(ANSWER_S) == 0
+    finally:
+        direct.ask("CLIENT UNPAUSE")
