@@ -7,6 +7,7 @@ restore, and ``nodes.py`` chooses a node. ``link.py`` waits for a node's replies
 ``detector.py`` whether the node has failed, and ``silence.py`` tells a slow request from a dead connection.
 ``connection.py`` searches for the next node, in the order of ``handshakes.py``, until ``outage.py`` says
 to give up. ``discovery.py`` keeps the list of nodes current. ``tls_sessions.py`` is for both drivers.
+``tickets.py`` lets a subscriber continue after a planned stop.
 
 Whatever waits is a coroutine over a few ``_io_`` methods, which the driver supplies. With blocking
 I/O it never suspends, and needs no event loop.

@@ -33,6 +33,7 @@ from kvstore.failover.nodes import cluster_id_of
 from kvstore.failover.outage import Deadline, Outage
 from kvstore.failover.session import FAILWATCH, HELLO
 from kvstore.failover.silence import Silence
+from kvstore.failover.tickets import ticket_request
 from kvstore.failover.waiters import TaskWaiter, ThreadWaiter
 
 _ID: Final = pack(b"ONCE", b"ID")
@@ -49,6 +50,8 @@ class FailoverConnection(Link):
     def _check_batch_goes_on(self, error_reply: str) -> None:
         """Raise a LinkError if the node ends the batch, and the connection, with this error reply."""
         if is_interrupted_batch(error_reply):
+            if self._session.is_streaming:
+                self._session.ticket_request = ticket_request(error_reply)
             raise NotServingError(error_reply)
         if is_expired_batch(error_reply):
             self._session.requeue()
@@ -191,6 +194,8 @@ class FailoverConnection(Link):
         session = self._session
         if (refusal := await self._say_hello(outage, deadline, settings)) is not None:
             await self._go_on_without_session(refusal, outage, deadline)
+            if session.ticket_request:
+                self._on_ticket_refused(refusal)
             return
         self._end_turn()  # what follows may have to wait for an election
         outage.has_logged_in = self._cluster.has_sessions = True
@@ -198,13 +203,27 @@ class FailoverConnection(Link):
         await self._restore_watches(deadline)
         for batch, count in session.transaction_batches():
             await self._ask(batch, deadline, count)  # EXEC will report a refusal
+        if session.ticket_request:
+            await self._redeem_ticket(outage, deadline)
         if resume := session.resume():
             (reply,) = await self._ask(resume, deadline)
             if isinstance(reply, ReplyError):
                 if str(reply).startswith("EXPIRED "):
                     session.on_resume_expired()
                 raise LinkError(str(reply))  # the node closes
-        self._is_ready = True
+        self._is_ready, session.ticket_request = True, b""
+
+    async def _redeem_ticket(self, outage: Outage, deadline: Deadline) -> None:
+        """Continue the subscriptions where the stopping node has ended them, if some node can."""
+        (reply,) = await self._ask(self._session.ticket_request, deadline)
+        if isinstance(reply, ReplyError):
+            if not outage.has_tried_all:
+                raise LinkError(str(reply))
+            self._on_ticket_refused(reply)
+
+    def _on_ticket_refused(self, refusal: ReplyError) -> None:
+        """Messages are lost. Unless this raises, the connection goes on without subscriptions."""
+        self._session.ticket_request = b""
 
     async def _say_hello(
         self, outage: Outage, deadline: Deadline, settings: Sequence[bytes]

@@ -91,7 +91,7 @@ class Detector:
         self.heard_s = -math.inf  # when a byte last arrived from it; every connection sets this
         self.verdict: LinkError | None = None  # the last one that made the connections leave
         self.has_restarted = False  # it serves again after a planned stop
-        self._has_stopped = False
+        self.has_stopped = False  # it has said that it stops, and has not served since
         self._silent_s = -math.inf  # when a wait for a prompt reply last ran out
         self._silent_verdicts = 0  # since it last answered in time
         self._questions: dict[Silence, Prober] = {}
@@ -239,14 +239,14 @@ class Detector:
     def _on_state(self, prober: Prober, state: bytes, *, needs_majority: bool) -> None:
         """Act on what the node says of itself. With ELECTING, no other node would do better."""
         if state == b"STOPPING":  # it closes the connections one by one
-            self._has_stopped = True
+            self.has_stopped = True
             self._fail(prober, NotServingError(f"{self._node} is stopping"), drops=False)
         elif state == b"UNAVAILABLE":
             # Such a node ends blocked requests and subscriptions by itself.
             failure = NotServingError(f"{self._node} can't serve: see kv-cluster status")
             self._fail(prober, failure, drops=needs_majority)
-        elif self._has_stopped:
-            self._has_stopped, self.has_restarted = False, True
+        elif self.has_stopped:
+            self.has_stopped, self.has_restarted = False, True
 
     def _on_unreachable(self, prober: Prober, failure: LinkError, questions: list[Silence]) -> None:
         """Give the verdict on a node that a probe has not reached.

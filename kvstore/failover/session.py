@@ -115,6 +115,7 @@ class Session:
         self.may_have_written = False  # since the caller last had all its replies
         self.is_streaming = False  # after SUBSCRIBE and the like: replies are no longer counted
         self._awaits_message = False  # none has come since the last request
+        self.ticket_request = b""  # from a stopping node, until another has the subscriptions
 
     def close(self) -> list[Pop]:
         """Drop all requests and state, and return the element that the caller has yet to get.
@@ -196,6 +197,11 @@ class Session:
     def is_blocked(self) -> bool:
         """Whether a healthy node may stay silent for long."""
         return not self.in_flight or self.in_flight[0][0] in BLOCKING
+
+    @property
+    def awaits_write(self) -> bool:
+        """Whether the node is about to answer a batch that may write. It is cheaper to wait for that."""
+        return self._has_header and not self.is_blocked
 
     @property
     def is_reply_due(self) -> bool:

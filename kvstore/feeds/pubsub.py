@@ -56,6 +56,8 @@ class Subscriber(Protocol):
         """Queue a message without blocking."""
 
 
+Subscription = tuple[SubscriptionKind, bytes]  # with its channel or pattern
+Message = tuple[SubscriptionKind, bytes, bytes]  # with its channel and payload
 Listeners = dict[Subscriber, None]  # a set in the order of subscriptions
 _NO_LISTENERS: Final[Listeners] = {}
 
@@ -65,6 +67,11 @@ def _may_match(kind: SubscriptionKind, name: bytes, prefix: bytes) -> bool:
     if kind is SubscriptionKind.PATTERN:
         return prefix.startswith(literal_prefix(name)[: len(prefix)])
     return kind is SubscriptionKind.CHANNEL and name.startswith(prefix)
+
+
+def _check_names_size(size_bytes: int) -> None:
+    if size_bytes > NAMES_BYTES_MAX:
+        raise TooLargeError(f"a client may listen to names of {NAMES_BYTES_MAX} bytes at most")
 
 
 class PubSub:
@@ -81,7 +88,8 @@ class PubSub:
         self._names_bytes: Counter[Subscriber] = Counter()
         self._patterns: dict[bytes, Matcher] = {}
         # The channels and patterns with subscribers that may match a keyspace event.
-        self.event_names: set[tuple[SubscriptionKind, bytes]] = set()
+        self.event_names: set[Subscription] = set()
+        self._detached: set[Subscriber] = set()  # they get no more messages
         # The deferred messages in order, grouped by their receivers. They are flushed before any
         # subscription changes.
         self._deferred: list[tuple[Listeners, list[Sequence[bytes]]]] = []
@@ -99,20 +107,26 @@ class PubSub:
         with self._lock:
             self._flush_locked()
             for name in names:
-                if self._names_bytes[subscriber] > NAMES_BYTES_MAX:
-                    raise TooLargeError(
-                        f"a client may listen to names of {NAMES_BYTES_MAX} bytes at most"
-                    )
-                if kind is SubscriptionKind.PATTERN:
-                    self._patterns[name] = compiled[name]
-                own = self._names.setdefault(subscriber, {kind: {} for kind in SubscriptionKind})
-                if name not in own[kind]:
-                    own[kind][name] = None
-                    self._names_bytes[subscriber] += len(name) + NAME_OVERHEAD_BYTES
-                self._listeners[kind].setdefault(name, {})[subscriber] = None
-                if _may_match(kind, name, CHANNEL_PREFIX):
-                    self.event_names.add((kind, name))
+                _check_names_size(self._names_bytes[subscriber])
+                self._add_subscription(subscriber, kind, name, compiled)
                 self._confirm_subscription(subscriber, kind, b"subscribe", name)
+
+    def _add_subscription(
+        self,
+        subscriber: Subscriber,
+        kind: SubscriptionKind,
+        name: bytes,
+        compiled: Mapping[bytes, Matcher],
+    ) -> None:
+        if kind is SubscriptionKind.PATTERN:
+            self._patterns[name] = compiled[name]
+        own = self._names.setdefault(subscriber, {kind: {} for kind in SubscriptionKind})
+        if name not in own[kind]:
+            own[kind][name] = None
+            self._names_bytes[subscriber] += len(name) + NAME_OVERHEAD_BYTES
+        self._listeners[kind].setdefault(name, {})[subscriber] = None
+        if _may_match(kind, name, CHANNEL_PREFIX):
+            self.event_names.add((kind, name))
 
     def unsubscribe(
         self, subscriber: Subscriber, kind: SubscriptionKind, names: Sequence[bytes] = ()
@@ -130,6 +144,7 @@ class PubSub:
         """Drop all of a client's subscriptions without confirmations."""
         with self._lock:
             self._flush_locked()
+            self._detached.discard(subscriber)
             for kind, names in self._names.get(subscriber, {}).items():
                 for name in tuple(names):
                     self._remove_subscription(subscriber, kind, name)
@@ -196,8 +211,8 @@ class PubSub:
     ) -> int:
         """Send a message to the local subscribers, and return their number.
 
-        ``forward`` sends it to the other nodes. It is called in message order. With ``defer`` the
-        message may wait for ``flush``.
+        ``forward`` passes it to the other nodes or a backlog. It is called in message order, with
+        the lock held. With ``defer`` the message may wait for ``flush``.
         """
         if not self.has_subscribers and forward is None:
             return 0
@@ -242,6 +257,8 @@ class PubSub:
                 numbers_of.setdefault(listener, []).append(number)
         pushes: dict[tuple[int, ...], bytes] = {}
         for listener, numbers in numbers_of.items():
+            if listener in self._detached:
+                continue
             protocol = listener.protocol
             push = pushes.get(key := (protocol, *numbers))
             if push is None:
@@ -259,6 +276,55 @@ class PubSub:
             ]
             for subscriber in chain.from_iterable(found):
                 subscriber.socket.disconnect()
+
+    # ---- Moving a subscriber: see ``kvstore/service/handover.py`` ----
+
+    def detach(
+        self, subscriber: Subscriber, last_push: Callable[[Sequence[Subscription]], bytes]
+    ) -> bool:
+        """End a subscriber's messages with ``last_push``, which is called with the lock held.
+
+        If that is empty, nothing changes and this returns False. The client still counts as
+        subscribed, so its commands have the same replies as before.
+        """
+        with self._lock:
+            own = self._names.get(subscriber, {})
+            if not own or not (push := last_push([(k, name) for k in own for name in own[k]])):
+                return False
+            self._flush_locked()
+            self._detached.add(subscriber)
+            subscriber.push(push)
+            return True
+
+    def attach(
+        self,
+        subscriber: Subscriber,
+        subscriptions: Sequence[Subscription],
+        confirmation: bytes,
+        missed: Callable[[], Sequence[Message]],
+    ) -> None:
+        """Subscribe a new client, and push ``confirmation`` and its share of the missed messages.
+
+        ``missed`` is called with the lock held. If it raises, or this raises TooLargeError, nothing
+        changes.
+        """
+        _check_names_size(sum(len(name) + NAME_OVERHEAD_BYTES for _, name in subscriptions[1:]))
+        patterns = (name for kind, name in subscriptions if kind is SubscriptionKind.PATTERN)
+        compiled = {name: compile_glob(name) for name in patterns}
+        with self._lock:
+            messages = missed()
+            self._flush_locked()
+            for kind, name in subscriptions:
+                self._add_subscription(subscriber, kind, name, compiled)
+            own, items = self._names[subscriber], []
+            for kind, channel, payload in messages:
+                if channel in own[kind]:
+                    items.append([kind.value + b"message", channel, payload])
+                for pattern, matches in compiled.items():
+                    if kind is SubscriptionKind.CHANNEL and matches(channel):
+                        items.append([b"pmessage", pattern, channel, payload])
+            pushes = (encode_push(each, subscriber.protocol) for each in items)
+            subscriber.push(b"".join([confirmation, *pushes]))
 
     # ---- Introspection ----
 

@@ -20,6 +20,7 @@ from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.service.client import Client
 from kvstore.service.cluster_query import ClusterQuery
+from kvstore.service.handover import TICKET_PREFIX, Ticket
 from kvstore.service.service import Service
 
 
@@ -38,6 +39,25 @@ def _subscribe(kind: SubscriptionKind, client: Client, argv: Argv) -> Reply:
 
 def _unsubscribe(kind: SubscriptionKind, client: Client, argv: Argv) -> Reply:
     client.service.feeds.pubsub.unsubscribe(client, kind, argv[1:])
+    return None
+
+
+def has_ticket(argv: Argv) -> bool:
+    """Whether a valid ONCE is ``ONCE FROM ticket``, which subscribes."""
+    return argv[1].upper() == b"FROM" and argv[2].startswith(TICKET_PREFIX)
+
+
+def redeem_ticket(client: Client, argv: Argv) -> Reply:
+    """Continue the subscriptions that a stopping node has ended. OK is pushed, before the messages."""
+    service, ticket = client.service, Ticket.parse(argv[2])
+    if client.session_mode is None or client.is_subscribed:
+        raise BadRequestError("send a ticket after ONCE HELLO, and before any subscription")
+    service.feeds.handover.catch_up(ticket)
+    for kind, name in ticket.subscriptions:
+        if error := service.access.refusal(client, [kind.value.upper() + b"SUBSCRIBE", name]):
+            raise error
+    service.feeds.handover.redeem(client, ticket)
+    service.commit_waiters.renew()
     return None
 
 

@@ -47,6 +47,9 @@ class NodeSocket(asyncio.Protocol):
         self._handler: FrameHandler | None = None
         self._scanner = ReplyScanner()
         self._frames: deque[bytes] | None = deque()
+        # Whether a frame answers no request. ``read`` leaves those for the handler.
+        self.is_message: Callable[[bytes], bool] | None = None
+        self._messages: list[bytes] = []
         self._failure: LinkError | None = None
         self._waiter: asyncio.Future[None] | None = None
         self._connecting: asyncio.Timeout | None = None
@@ -118,7 +121,8 @@ class NodeSocket(asyncio.Protocol):
 
     def hand_to(self, handler: FrameHandler) -> None:
         """Give the handler the frames that have arrived, and all further ones."""
-        frames, self._frames, self._handler = [*(self._frames or ())], None, handler
+        frames = [*self._messages, *(self._frames or ())]
+        self._messages, self._frames, self._handler = [], None, handler
         handler.on_frames(frames, self._scanner)
         if self._failure is not None and self._handler is handler:
             handler.on_link_lost(self._failure)
@@ -149,9 +153,12 @@ class NodeSocket(asyncio.Protocol):
             self._handler.on_frames(frames, self._scanner)
         elif len(self._scanner.begun) > _OWN_REPLY_BYTES_MAX:
             self._fail(LinkError(f"{self.node}: the reply is too long"))
-        elif frames and self._frames is not None:
-            self._frames += frames
-            self._wake()
+        elif self._frames is not None:
+            for frame in frames:
+                is_message = self.is_message is not None and self.is_message(frame)
+                (self._messages if is_message else self._frames).append(frame)
+            if self._frames:
+                self._wake()
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._fail(self._failure_of(exc or ConnectionError("the connection was closed")))

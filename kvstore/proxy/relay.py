@@ -55,6 +55,12 @@ class Relay:
         session = self._session
         return session.answered_batch_count > self.pipeline_start or any(session.unanswered())
 
+    @property
+    def only_subscribes(self) -> bool:
+        """Whether it gets pub/sub messages, and no other feed."""
+        found = self.subscriptions
+        return found is not None and found.only_subscribes and not self._session.state.is_tracking
+
     def expect(self, request: Request, edit_reply: ReplyEditor | None) -> None:
         """Prepare for the reply to a request that is alone in flight."""
         self._edit_reply = edit_reply
@@ -129,8 +135,10 @@ class Relay:
         session, subscriptions = self._session, self.subscriptions
         head = self.long_frame_head or bytes(scanner.begun[:_HEAD_BYTES])
         is_message = subscriptions.is_message(head) if subscriptions else head[0] == PUSH
+        if head[0] == ERROR:
+            return b""
         if session.in_flight and not is_message:
-            is_held = head[0] == ERROR or session.is_popping or self._edit_reply is not None
+            is_held = session.is_popping or self._edit_reply is not None
             if is_held or self._needs_value():
                 return b""
         part, self.long_frame_head = bytes(scanner.begun), head

@@ -38,6 +38,10 @@ class Subscriptions:
         return self.is_subscribed or self.is_monitor or self._follows
 
     @property
+    def only_subscribes(self) -> bool:
+        return self.is_subscribed and not (self.is_monitor or self._follows)
+
+    @property
     def is_changing(self) -> bool:
         """Whether a subscribing request is in flight."""
         return bool(self._command)

@@ -16,6 +16,7 @@ from kvstore.proxy.shared import Shared
 
 TICK_S_MAX: Final = 0.1
 IDLE_MOVES_MAX: Final = 16  # at a time, and none while so many busy connections move
+EARLY_MESSAGES_BYTES_MAX: Final = 128 * 1024 * 1024  # read ahead, for all slow subscribers
 _TICKS_PER_SILENCE: Final = 5
 
 
@@ -24,6 +25,7 @@ class Watchdog:
 
     def __init__(self, shared: Shared, clients: Collection[Client]) -> None:
         self._shared, self._clients = shared, clients
+        self._is_reading_ahead = False
 
     async def run(self) -> None:
         """Runs until it is cancelled."""
@@ -41,6 +43,7 @@ class Watchdog:
         shared, time_s = self._shared, now_s()
         for client in [*self._clients]:
             client.check(time_s)
+        self._read_ahead()
         upstreams = [*shared.upstreams]
         if has_verdict:  # the request that has waited longest gets the first turn
             upstreams.sort(key=lambda each: each.silent_s(time_s), reverse=True)
@@ -51,3 +54,13 @@ class Watchdog:
                 if len(shared.tasks) >= IDLE_MOVES_MAX:
                     break
                 upstream.move_if_idle()
+
+    def _read_ahead(self) -> None:
+        """Let slow subscribers get their tickets before their node has gone."""
+        was_due = self._is_reading_ahead
+        self._is_reading_ahead = any(n.detector.has_stopped for n in self._shared.cluster.nodes)
+        if was_due or self._is_reading_ahead:
+            upstreams = [each.upstream for each in self._clients]
+            is_allowed = sum(each.read_ahead_bytes for each in upstreams) < EARLY_MESSAGES_BYTES_MAX
+            for upstream in upstreams:
+                upstream.read_ahead(is_allowed)

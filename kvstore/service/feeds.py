@@ -11,14 +11,15 @@ from functools import partial
 from typing import Final
 
 from kvstore.feeds.change_feed import ChangeFeed
+from kvstore.feeds.message_backlog import LOG
 from kvstore.feeds.monitor import Monitors
-from kvstore.feeds.pubsub import PubSub, SubscriptionKind
+from kvstore.feeds.pubsub import Message, PubSub, SubscriptionKind
 from kvstore.feeds.tracking.redirects import RedirectTarget
 from kvstore.feeds.tracking.tracker import Tracker
 from kvstore.protocol.keyless_command_checks import CHANNEL_BYTES_MAX
 from kvstore.protocol.keyspace_events import channel_prefixes, event_messages
 from kvstore.protocol.replies import Argv
-from kvstore.state.entry_payload import encode_payload
+from kvstore.service.handover import SubscriberHandover
 from kvstore.state.local.apply_observers import AppliedChanges, ApplyObserver
 from kvstore.state.state_machine import StoreMachine
 from raft.node import RaftNode
@@ -40,7 +41,9 @@ class Feeds(ApplyObserver):
         """``find`` looks up a local client by id."""
         self._node = node
         self._machine = machine
-        self.pubsub = PubSub(threading.Lock())
+        lock = threading.Lock()
+        self.pubsub = PubSub(lock)
+        self.handover = SubscriberHandover(node, machine, self.pubsub, lock, recent_bytes_max)
         self._clock = node.clock
         self._deferred_count = 0  # of the messages since the last flush
         self._delay_s = 0.0  # how long the next message waits for others
@@ -60,17 +63,29 @@ class Feeds(ApplyObserver):
         kind = (
             SubscriptionKind.SHARD if argv[0].upper() == b"SPUBLISH" else SubscriptionKind.CHANNEL
         )
-        message = encode_payload(0, [kind.value, *argv[1:]])
-        forward = partial(self._node.peers.broadcast, message, defer=defer)
+        forward = partial(self.handover.broadcast_locked, (kind, argv[1], argv[2]), defer)
         count = self.pubsub.publish(argv[1], argv[2], kind, forward=forward, defer=defer)
         self._deferred_count += defer
         return count
 
-    def on_peer_message(self, kind: SubscriptionKind, channel: bytes, message: bytes) -> None:
-        """Deliver a message that was published on another node."""
-        if self.pubsub.publish(channel, message, kind, defer=True):
+    def on_peer_message(
+        self,
+        kind: SubscriptionKind,
+        channel: bytes,
+        message: bytes,
+        source: bytes = b"",
+        number: bytes = b"",
+    ) -> None:
+        """Deliver a message that was published on another node. Below level 11 it has no source."""
+        record = None
+        if source and self.handover.is_recording:
+            record = self._recorder(source, int(number), (kind, channel, message))
+        if self.pubsub.publish(channel, message, kind, forward=record, defer=True):
             self._deferred_count += 1
             self._node.loop.wake()
+
+    def _recorder(self, source: bytes, number: int, message: Message) -> Callable[[], None]:
+        return partial(self.handover.record_locked, source, number, message)
 
     @property
     def has_deferred_messages(self) -> bool:
@@ -124,8 +139,13 @@ class Feeds(ApplyObserver):
         """Publish the keyspace events."""
         if changes.is_snapshot:
             self.disconnect_event_subscribers()
-        if changes.events and self.pubsub.has_subscribers:
-            for channel, message in event_messages(changes.events, self._event_classes):
-                if len(channel) <= CHANNEL_BYTES_MAX:
-                    self.pubsub.publish(channel, message, defer=True)
+        self.handover.begin_events(is_snapshot=changes.is_snapshot)
+        if changes.events and (self.pubsub.has_subscribers or self.handover.is_recording):
+            for index, events in changes.events_by_entry():
+                for channel, message in event_messages(events, self._event_classes):
+                    if len(channel) <= CHANNEL_BYTES_MAX:
+                        event = SubscriptionKind.CHANNEL, channel, message
+                        record = self._recorder(LOG, index, event)
+                        self.pubsub.publish(channel, message, forward=record, defer=True)
             self.pubsub.flush()  # one system call for a subscriber, however many keys have expired
+        self.handover.end_events()

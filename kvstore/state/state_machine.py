@@ -170,6 +170,7 @@ class StoreMachine(StateMachine):
                 self.store.skip(index)
                 applied.append(())
                 continue
+            self.local.changes.begin_entry(index)
             if self._in_progress is None:
                 began_s = self.clock.now_s()
                 if results := self.store.apply_fast_path_sets(index, data):

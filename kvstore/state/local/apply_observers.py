@@ -12,8 +12,9 @@ While no observer wants to hear of writes, modified keys are not tracked.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
+from itertools import pairwise
 from typing import ClassVar, NamedTuple
 
 from kvstore.data.engine.dirty_rows import ModifiedKeys
@@ -38,6 +39,7 @@ class AppliedChanges:
     """What one call of ``apply``, or a snapshot install, has changed beside keys."""
 
     __slots__ = (
+        "_entry_starts",
         "events",
         "has_script_requests",
         "is_snapshot",
@@ -51,8 +53,19 @@ class AppliedChanges:
         self.term = 0  # of the last applied entry: no entry of an earlier term follows
         self.system_keys: list[bytes] = []  # the names of those that were set or deleted
         self.events: list[KeyspaceEvent] = []  # if the node collects them
+        # Each entry's index, and the number of events before its own.
+        self._entry_starts: list[tuple[int, int]] = []
         self.has_script_requests = False  # other nodes have forwarded new ones
         self.script_results: list[ScriptResult] = []
+
+    def begin_entry(self, index: int) -> None:
+        """Note that the next events belong to this entry."""
+        self._entry_starts.append((index, len(self.events)))
+
+    def events_by_entry(self) -> Iterator[tuple[int, Sequence[KeyspaceEvent]]]:
+        """Yield each entry's index with its events."""
+        for (index, start), (_, end) in pairwise([*self._entry_starts, (0, len(self.events))]):
+            yield index, self.events[start:end]
 
 
 class ApplyObserver:

@@ -54,6 +54,10 @@ def mover_of(server: TCPServer) -> ClientMover:
     return ClientMover(server.service, server._connections.copy)
 
 
+def await_end(mover: ClientMover) -> None:
+    eventually(lambda: not mover.step() or None, "the end of the move")
+
+
 def is_open(wire: Wire) -> bool:
     try:
         return wire.ask("PING") != []
@@ -70,17 +74,16 @@ def test_only_active_and_blocked_session_connections_are_moved(server, dial, clo
     Batch(waiting, "BLPOP q 0").send(waiting)
     eventually(lambda: blocked(server) or None, "the pop to block")
     clock.skip(ACTIVE_S + 1)
-    active, prober, subscriber = dial(), dial("ONCE PROBE STATE"), dial()
-    subscriber.ask("SUBSCRIBE news")
+    active, prober, monitor = dial(), dial("ONCE PROBE STATE"), dial()
+    monitor.ask("MONITOR")
 
     with connect(server) as plain:
-        mover = mover_of(server)
-        assert [mover.step(), mover.step()] == [True, False]
+        await_end(mover_of(server))
 
         assert active.read(1) == []
         assert waiting.read(2) in ([], ["-RESUME"])
         assert staying_count(server) == 4
-        assert all(map(is_open, (idle, prober, subscriber)))
+        assert all(map(is_open, (idle, prober, monitor)))
         plain.sendall(b"*1\r\n$4\r\nPING\r\n")
         assert plain.recv(100) == b"+PONG\r\n"
 
@@ -96,8 +99,22 @@ def test_connections_are_moved_at_a_pace_and_the_latest_first(server, dial, cloc
     assert wires[-1].read(1) == []
     assert all(map(is_open, wires[:-1]))
     assert mover.step()
-    assert not mover.step()
+    assert staying_count(server) == 1
+    await_end(mover)
     assert staying_count(server) == 0
+
+
+def test_node_serves_on_until_a_moved_connection_has_its_last_reply(server, dial, node):
+    wire, mover = dial(), mover_of(server)
+    node.disk_hangs = True
+    Batch(wire, "SET k v").send(wire)
+    assert node.hangs.wait(WAIT_TIMEOUT_S)
+
+    assert mover.step() and mover.step()
+    assert staying_count(server) == 0
+    node.may_go_on.set()
+
+    await_end(mover)
 
 
 def test_pace_rises_as_far_as_the_deadline_demands(server, dial, clock):

@@ -393,7 +393,7 @@ def test_flush_when_it_took_long_then_the_next_one_waits_unless_it_had_one_messa
 ) -> None:
     """A lone publisher waits for each reply, so no second message would join its next one."""
     now_s = [0.0]
-    node = Mock(clock=Clock(lambda: now_s[0]))
+    node = Mock(boot_id="b", clock=Clock(lambda: now_s[0]))
     node.peers.flush.side_effect = lambda: now_s.append(now_s.pop() + 0.002)
     feeds = Feeds(node, server.service.machine, Mock(), 0)
 

@@ -1,0 +1,103 @@
+"""``MessageBacklog``: the latest pub/sub messages, for subscribers that come from a stopping node.
+
+A *source* is a process that publishes, or the log with its keyspace events. All nodes get a source's
+messages in the same order. A process numbers them 1, 2, 3; an event has the index of its entry. A
+*position* has, for each source, the number up to which a node has delivered.
+
+Rule 1: ``since`` returns all messages after a position, or None. It never leaves one out.
+
+No I/O and no lock. See docs/adr/0057.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections import deque
+from collections.abc import Mapping
+from itertools import takewhile
+from typing import Final, NamedTuple
+
+from kvstore.feeds.pubsub import Message
+
+LOG: Final = b"log"  # the source of keyspace events
+MESSAGE_OVERHEAD_BYTES: Final = 300
+
+Position = Mapping[bytes, int]
+
+
+class _Record(NamedTuple):
+    """A message in the backlog."""
+
+    arrival: int  # its place among the messages of all sources
+    number: int
+    message: Message
+
+
+class _Source:
+    """The messages of one source. It has all with ``floor < number <= last``."""
+
+    def __init__(self, floor: int) -> None:
+        self.floor = self.last = floor
+        self.records: deque[_Record] = deque()
+
+
+class MessageBacklog:
+    """The messages since a node has announced its stop. The oldest are dropped at a size limit."""
+
+    def __init__(self, bytes_max: int, log_index: int) -> None:
+        """The events up to ``log_index`` are not in it."""
+        self._bytes_max, self._size_bytes, self._arrivals = bytes_max, 0, 0
+        self._sources = {LOG: _Source(log_index)}
+
+    def mark(self, name: bytes, number: int) -> None:
+        """Note that a source has sent its messages up to this number. Those not here are lost."""
+        source = self._sources.get(name)
+        if source is None:
+            self._sources[name] = _Source(number)
+        elif number != source.last:
+            self._size_bytes -= sum(_size_bytes(each.message) for each in source.records)
+            self._sources[name] = _Source(max(number, source.last))
+
+    def add(self, name: bytes, number: int, message: Message) -> None:
+        """Keep a source's next message."""
+        if name != LOG:
+            self.mark(name, number - 1)
+        source = self._sources[name]
+        if number <= source.floor:
+            return
+        self._arrivals += 1
+        source.last = number
+        source.records.append(_Record(self._arrivals, number, message))
+        self._size_bytes += _size_bytes(message)
+        while self._size_bytes > self._bytes_max:
+            filled = (each for each in self._sources.values() if each.records)
+            oldest = min(filled, key=lambda each: each.records[0].arrival)
+            _, oldest.floor, dropped = oldest.records.popleft()
+            self._size_bytes -= _size_bytes(dropped)
+
+    def position(self, log_index: int) -> Position:
+        """This node's position, if it has published the events up to ``log_index``."""
+        return {name: source.last for name, source in self._sources.items()} | {LOG: log_index}
+
+    def since(self, position: Position) -> list[Message] | None:
+        """The messages after a position that this node has reached, in the order of their arrival."""
+        tails = []
+        for name, source in self._sources.items():
+            number = position.get(name, 0)
+            if number < source.floor:
+                return None
+            tails.append(_records_after(source, number))
+        return [record.message for record in heapq.merge(*tails)]
+
+
+def has_reached(own: Position, other: Position) -> bool:
+    """Whether a node at ``own`` has had every message that one at ``other`` has had."""
+    return all(own.get(name, -1) >= number for name, number in other.items())
+
+
+def _records_after(source: _Source, number: int) -> list[_Record]:
+    return [*takewhile(lambda each: each.number > number, reversed(source.records))][::-1]
+
+
+def _size_bytes(message: Message) -> int:
+    return len(message[1]) + len(message[2]) + MESSAGE_OVERHEAD_BYTES

@@ -1,0 +1,58 @@
+"""A backlog returns exactly the messages after a position, or says that it can't."""
+
+from __future__ import annotations
+
+import random
+from itertools import product
+
+import pytest
+
+from kvstore.feeds.message_backlog import LOG, MESSAGE_OVERHEAD_BYTES, MessageBacklog, has_reached
+from kvstore.feeds.pubsub import SubscriptionKind
+
+
+def message(source: bytes, number: int):
+    return SubscriptionKind.CHANNEL, source, b"%d" % number
+
+
+@pytest.mark.parametrize("has_faults", [False, True])
+def test_since_at_every_position_returns_all_later_messages_or_none(has_faults):
+    """The faults are lost messages, and a limit of four messages."""
+    outcomes = set()
+    for seed in range(30):
+        chance, last = random.Random(seed), {b"a": 2, b"b": 0, LOG: 5}
+        backlog = MessageBacklog((5 if has_faults else 99) * MESSAGE_OVERHEAD_BYTES, last[LOG])
+        backlog.mark(b"a", 2)
+        first, sent = dict(last), []
+        for source in chance.choices([*last], k=8):
+            # An entry may have several events, or none.
+            last[source] += chance.randint(last[LOG] == 5, 2) if source == LOG else 1
+            sent.append((source, last[source]))
+            if source == LOG or not (has_faults and chance.random() < 0.2):
+                backlog.add(*sent[-1], message(*sent[-1]))
+
+        for numbers in product(*(range(first[each], last[each] + 1) for each in last)):
+            position = dict(zip(last, numbers, strict=True))
+            for source in b"a", b"b":
+                backlog.mark(source, last[source])
+            found = backlog.since(position)
+            outcomes.add(found is None)
+            assert found in (None, [message(s, n) for s, n in sent if n > position[s]]), seed
+
+    assert outcomes == {False, has_faults}
+
+
+def test_since_refuses_a_position_before_the_backlog_began():
+    backlog = MessageBacklog(10_000, log_index=7)
+    backlog.add(b"a", 3, message(b"a", 3))
+
+    assert backlog.since({LOG: 7, b"a": 2}) == [message(b"a", 3)]
+    assert backlog.since({LOG: 6, b"a": 2}) is None
+    assert backlog.since({LOG: 7, b"a": 1}) is None
+    assert backlog.since({LOG: 7}) is None
+
+
+def test_node_has_not_reached_a_position_with_a_source_that_it_has_not_heard():
+    assert has_reached({b"a": 2, b"b": 0}, {b"a": 2})
+    assert not has_reached({b"a": 1}, {b"a": 2})
+    assert not has_reached({b"a": 2}, {b"a": 2, b"b": 0})
