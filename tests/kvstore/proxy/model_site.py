@@ -183,6 +183,9 @@ class Application:
             self.sent_s = now_s()
             self.upstream.send([_INCR])
 
+    def must_wait(self) -> bool:
+        return False
+
     def on_replies(self, data: bytes) -> None:
         if data:
             assert data == b":1\r\n"
