@@ -86,8 +86,9 @@ failover:  ## measure how long writes stop when the primary is killed, 20 times
 site:  ## the README's failovers: 200 connections with TLS and a password, here and with Redis Sentinel
 	$(PYTHON) -m benchmarks.redis_clients --site --record
 
-clients:  ## count what Redis' client libraries notice of failovers, here and with Redis Sentinel
+clients:  ## count what Redis' client libraries notice of failovers: here, with Redis Sentinel, and behind kv-proxy
 	$(PYTHON) -m benchmarks.redis_clients --rounds 3 --record
+	$(PYTHON) -m benchmarks.library_defaults --record
 
 proxy:  ## measure the rate through kv-proxy beside a direct connection, and the proxy's memory
 	$(PYTHON) -m benchmarks.proxy --record

@@ -18,7 +18,7 @@ primary is killed, stopped, suspended and failed over, and all voters are restar
 Then the same happens to Redis with Sentinel, as far as it has such clients. Clients and faults that
 are left out by ``--only`` or ``--fault`` keep the figures that were recorded before.
 
-The libraries come from PyPI, npm and Debian (``php-redis`` and ``ruby-redis``).
+A library that is not installed (see ``harness/libraries.py``) is skipped, and keeps its figures too.
 
 With ``--site`` the clients are those of ``harness/site_load.py``: hundreds of connections of the
 installed redis-py, over TLS and with a password. That gives the README's table.
@@ -32,17 +32,14 @@ from __future__ import annotations
 
 import argparse
 import itertools
-import json
+import os
 import resource
-import shutil
 import signal
-import subprocess
 import sys
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
-from operator import itemgetter
 from pathlib import Path
 from typing import Any, Final
 
@@ -59,19 +56,18 @@ from benchmarks.harness.failing_clusters import (
     WithProxy,
 )
 from benchmarks.harness.incrementers import Incrementer, Library, read_counters
+from benchmarks.harness.libraries import from_npm, from_pypi, install_available, phpredis, ruby_gem
 from benchmarks.harness.report import add_record_option, machine_facts, print_progress, report
 from benchmarks.harness.site_load import Load, Site, create_security
 from benchmarks.harness.systems import (
     ROOT,
     require_programs,
-    run_tool,
     scratch_directory,
     source_tree,
     wait_until,
 )
 from kvstore.settings.address import Address
 
-CLIENTS: Final = Path(__file__).with_name("clients")
 KINDS: Final = (*WithLearner.clients, *WithProxy.clients, *ClientsNodeLeads.clients)
 CALM_S: Final = 1.0  # before each fault
 FOLLOW_S: Final = 2.0  # for clients to find the new primary, before the old one is back
@@ -118,13 +114,17 @@ def _await_new_primary(cluster: FailingCluster, old: Address) -> None:
 def suspend(cluster: FailingCluster) -> Address:
     """Let the primary hang for ``HANG_S``, with its connections open."""
     primary = cluster.primary()
-    process = cluster.process(primary)
-    process.suspend()
-    try:
-        time.sleep(HANG_S)
-    finally:
-        process.resume()
+    hang(cluster, primary)
     return primary
+
+
+def hang(cluster: FailingCluster, *nodes: Address) -> None:
+    """Suspend these nodes for ``HANG_S``."""
+    with ExitStack() as stack:
+        for process in [cluster.process(node) for node in nodes]:
+            process.suspend()
+            stack.callback(process.resume)
+        time.sleep(HANG_S)
 
 
 def restart(cluster: FailingCluster) -> Address:
@@ -175,31 +175,21 @@ OWN_LIBRARIES: Final = [
 ]
 
 
+INSTALLERS: Final = {
+    "redis-py 6": from_pypi("redis", 6),
+    "redis-py 8": from_pypi("redis", 8),
+    "ioredis": from_npm("ioredis"),
+    "node-redis": from_npm("redis"),
+    "phpredis": phpredis,
+    "redis-rb 4": ruby_gem("redis", 4),
+}
+
+
 def install_libraries(directory: Path) -> Iterator[Library]:
-    """Fetch the libraries for Python and Node.js into ``directory``. The others are there."""
-    require_programs("npm", "php", "ruby", "redis-server")
-    for major in (6, 8):
-        target = directory / f"redis-py-{major}"
-        pip = (sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check")
-        subprocess.run([*pip, "--target", str(target), f"redis=={major}.*"], check=True)
-        # A program finds what lies beside it before anything that is installed.
-        shutil.copy(CLIENTS / "incrementer.py", target)
-        yield _library("redis-py", str(major), sys.executable, str(target / "incrementer.py"))
-    shutil.copy(CLIENTS / "incrementer.mjs", directory)
-    npm = ("npm", "install", "--silent", "--no-audit", "--no-fund")
-    subprocess.run([*npm, "ioredis", "redis"], cwd=directory, check=True)
-    for name, package in (("ioredis", "ioredis"), ("node-redis", "redis")):
-        manifest = json.loads((directory / "node_modules" / package / "package.json").read_text())
-        command = ("node", str(directory / "incrementer.mjs"), name)
-        yield _library(name, manifest["version"], *command)
-    version = run_tool(["php", "-r", "echo phpversion('redis');"])
-    yield _library("phpredis", version, "php", str(CLIENTS / "incrementer.php"))
-    version = run_tool(["ruby", "-r", "redis", "-e", "print Redis::VERSION"])
-    yield _library("redis-rb", version, "ruby", str(CLIENTS / "incrementer.rb"))
-
-
-def _library(name: str, version: str, *command: str) -> Library:
-    return Library(f"{name} {version.partition('.')[0]}", command)
+    """Yield the libraries that are to be had, each named with its major version."""
+    for name, (version, command) in install_available(INSTALLERS, directory, "incrementer"):
+        choice = [name] if command[0] == "node" else []  # one program has both libraries
+        yield Library(f"{name.split()[0]} {version.partition('.')[0]}", [*command, *choice])
 
 
 # ---- The clients ---------------------------------------------------------------------------------
@@ -273,8 +263,12 @@ def errors_at_healthy_nodes(programs: Iterable[Incrementer], last: FaultRound) -
 
 
 def recorded_before(programs: Sequence[Mapping[str, object]]) -> list[Mapping[str, object]]:
-    """The figures of all kinds of clients, and of all faults, that were not measured now."""
-    subject = itemgetter("system", "kind", "fault")
+    """The figures of all libraries, kinds of clients and faults that were not measured now."""
+
+    def subject(program: Mapping[str, object]) -> tuple[object, ...]:
+        library = str(program["library"]).split()[0]  # a new version replaces the old one
+        return program["system"], program["kind"], program["fault"], library
+
     measured = set(map(subject, programs))
     old = doc_tables.load_results("redis_clients")["programs"]
     return [program for program in old if subject(program) not in measured]
@@ -284,6 +278,9 @@ def measure_libraries(args: argparse.Namespace) -> None:
     """Measure a few connections of each library, and report the results."""
     rounds = args.rounds or LIBRARY_ROUNDS
     programs: list[Mapping[str, object]] = []
+    is_busy = os.getloadavg()[0] > (os.cpu_count() or 1)
+    if {*args.only} & {*RedisWithSentinel.clients}:
+        require_programs("redis-server")
     with scratch_directory() as directory:
         machine = machine_facts(directory)
         needs_others = set(args.only) - set(ClientsNodeLeads.clients)
@@ -296,7 +293,7 @@ def measure_libraries(args: argparse.Namespace) -> None:
         ):
             kinds = [kind for kind in cluster.clients if kind in args.only]
             counts = {fault: rounds for fault in faults if fault in args.fault}
-            if not (kinds and counts):
+            if not (kinds and counts and libraries):
                 continue
             cluster.start(directory / type(cluster).__name__)
             try:
@@ -308,6 +305,8 @@ def measure_libraries(args: argparse.Namespace) -> None:
         programs += recorded_before(programs)
     programs.sort(key=lambda program: [*FAULTS].index(str(program["fault"])))
     note = f"Each fault came {rounds} times."
+    if is_busy:
+        note += " Other work shared the machine, which lengthens the waits."
     report("redis_clients", machine, {"programs": programs}, is_recorded=args.record, note=note)
 
 
@@ -364,6 +363,16 @@ def measure_site(args: argparse.Namespace) -> None:
 # ---- The program ---------------------------------------------------------------------------------
 
 
+def chosen_names(
+    parser: argparse.ArgumentParser, text: str | None, names: Iterable[str]
+) -> list[str]:
+    """Return the names in a flag's comma-separated value, or all if it is not given."""
+    found = text.split(",") if text else [*names]
+    if unknown := sorted({*found} - {*names}):
+        parser.error(f"{', '.join(unknown)}: expected some of {','.join(names)}")
+    return found
+
+
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument(
@@ -396,15 +405,8 @@ def parse_arguments() -> argparse.Namespace:
     args = parser.parse_args()
     if not args.site and (args.tree or Load(args.processes, args.threads, args.rate) != usual):
         parser.error("--tree, --processes, --threads and --rate need --site")
-
-    def chosen(text: str | None, names: Iterable[str]) -> list[str]:
-        found = text.split(",") if text else [*names]
-        if unknown := sorted({*found} - {*names}):
-            parser.error(f"{', '.join(unknown)}: expected some of {','.join(names)}")
-        return found
-
-    args.only = chosen(args.only, SITE_CLIENTS if args.site else KINDS)
-    args.fault = chosen(args.fault, SITE_FAULTS if args.site else FAULTS)
+    args.only = chosen_names(parser, args.only, SITE_CLIENTS if args.site else KINDS)
+    args.fault = chosen_names(parser, args.fault, SITE_FAULTS if args.site else FAULTS)
     return args
 
 

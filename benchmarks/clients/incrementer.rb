@@ -1,5 +1,6 @@
-# The same as incrementer.py, for redis-rb.
+# The same as incrementer.py, for redis-rb 4.
 
+gem "redis", "~> 4.0"
 require "redis"
 
 SERVICE = "mymaster"

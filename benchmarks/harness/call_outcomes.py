@@ -14,7 +14,7 @@ SILENT_S_MAX: Final = 1.0  # for a call that is in flight when nothing fails
 
 
 class Call(NamedTuple):
-    """One increment of a key of its own."""
+    """One increment of a key of its own, or a SET, whose ``key`` is KEY=VALUE."""
 
     began_s: float
     ended_s: float
@@ -31,6 +31,11 @@ class Call(NamedTuple):
     def caller(self) -> str:
         """The client thread that made the call. Its calls are sequential."""
         return self.key.rpartition(":")[0]
+
+    @property
+    def stored_key(self) -> str:
+        """The key in the store."""
+        return self.key.partition("=")[0]
 
 
 class FaultRound(NamedTuple):
@@ -102,6 +107,28 @@ def impact_per_round(
         for wait in caller_waits(own_calls, end_s, pause_s):
             own = round_of(wait.began_s)
             own.wait_s = max(own.wait_s, wait.ended_s - wait.began_s)
+    return found[1:]
+
+
+def count_outcomes(
+    calls: Iterable[Call], rounds: Sequence[FaultRound], values: Mapping[str, bytes]
+) -> list[dict[str, int]]:
+    """Count in each round what went wrong for one program of ``clients/shop.py``.
+
+    ``values`` is what its keys hold in the end. A call belongs to the round in which it ended,
+    since a subscription begins long before the fault that breaks it.
+    """
+    names = ("calls", "errors", "lost", "twice", "overwritten")
+    found = [dict.fromkeys(names, 0) for _ in (None, *rounds)]
+    begins_s = [each.began_s for each in rounds]
+    for call in calls:
+        own, value = found[bisect(begins_s, call.ended_s)], values.get(call.stored_key)
+        written = call.key.partition("=")[2]
+        own["calls"] += 1
+        own["errors"] += bool(call.error)
+        own["lost"] += not call.error and value is None
+        own["twice"] += not written and int(value or 0) > 1
+        own["overwritten"] += written == "paid" and not call.error and value == b"unpaid"
     return found[1:]
 
 

@@ -18,6 +18,12 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from benchmarks.harness.library_tables import (
+    DEFAULTS_HEADS,
+    FAULTS_HEADS,
+    defaults_rows,
+    faults_rows,
+)
 from benchmarks.harness.workload import BASELINE, RECONNECTING, WORKLOADS, Workload
 from docs.tables import DOCS, insert_into_page
 
@@ -497,6 +503,20 @@ def site_moves_summary(figures: Figures) -> str:
 # ---- kv-proxy ------------------------------------------------------------------------------------
 
 
+def library_defaults_table(figures: Figures) -> str:
+    """Format what each library's default settings cost in a hang, and their cure."""
+    return markdown_table(DEFAULTS_HEADS, defaults_rows(figures["runs"]), len(DEFAULTS_HEADS))
+
+
+def library_faults_table(figures: Figures) -> str:
+    """Format what each fault costs all libraries together."""
+    return markdown_table(FAULTS_HEADS, faults_rows(figures["runs"]), len(FAULTS_HEADS))
+
+
+def library_tables(figures: Figures) -> str:
+    return f"{library_defaults_table(figures)}\n\n{library_faults_table(figures)}"
+
+
 def proxy_table(figures: Figures) -> str:
     """Format the rates of each workload, directly and through the proxy."""
     rows = []
@@ -868,6 +888,7 @@ TABLES: Final[Mapping[str, Callable[[Figures], str]]] = {
     "operations": operations_table,
     "redis_clients": partial(failovers_table, clients=COMPARED | OTHER_CLIENTS, faults=FAULTS),
     "site": site_table,
+    "library_defaults": library_tables,
     "proxy": proxy_table,
     "queues": queues_table,
     "secondary": secondary_table,
@@ -899,6 +920,8 @@ PAGE_TABLES: Final[Mapping[str, tuple[str, Callable[[Figures], str]]]] = {
     "eviction": ("eviction", eviction_summary),
     "failover": ("failover", failover_summary),
     "site_moves": ("site", site_moves_summary),
+    "library_defaults": ("library_defaults", library_defaults_table),
+    "library_faults": ("library_defaults", library_faults_table),
     "proxy": ("proxy", proxy_ratios_table),
     "queues": ("queues", queue_totals_table),
     "operations": ("operations", operation_waits_table),

@@ -218,7 +218,7 @@ class WithProxy(ClientsNodeLeads):
         super().start(directory)
         try:
             primary_first = super().addresses_for_client("kv-proxy", 0)
-            self._proxy = ProxyProcess(primary_first, directory / "proxy.log")
+            self._proxy = ProxyProcess(primary_first, directory / "proxy.log", tree=self.tree)
         except BaseException:
             super().stop()
             raise

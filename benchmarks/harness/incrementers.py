@@ -24,24 +24,14 @@ class Library(NamedTuple):
     command: Sequence[str]
 
 
-class Incrementer:
-    """A running incrementer, and what it has reported."""
+class ReportingProgram:
+    """A running program that prints a line for each call, and the calls that it has reported."""
 
-    def __init__(
-        self,
-        name: str,
-        library: Library,
-        kind: str,
-        addresses: Sequence[Address],
-        environment: Mapping[str, str] | None = None,
-    ) -> None:
-        self.library = library.name
-        self.kind = kind
-        self.node = addresses[0] if len(addresses) == 1 else None  # the only one that it knows
-        client = "plain" if self.node else kind
+    def __init__(self, argv: Sequence[str], environment: Mapping[str, str] | None = None) -> None:
+        self.argv = argv
         self.calls: list[Call] = []
         self._process = subprocess.Popen(
-            [*library.command, client, name, ",".join(map(str, addresses))],
+            argv,
             stdout=subprocess.PIPE,
             stderr=subprocess.DEVNULL,  # warnings of the libraries
             text=True,
@@ -58,7 +48,7 @@ class Incrementer:
     def check_running(self) -> None:
         """Raise LoadError if the program has exited."""
         if (status := self._process.poll()) is not None:
-            raise LoadError(f"this client has exited with {status}: {self._process.args!r}")
+            raise LoadError(f"this client has exited with {status}: {self.argv!r}")
 
     def stop(self) -> None:
         self._process.kill()
@@ -66,12 +56,37 @@ class Incrementer:
         self._reader.join()
 
 
-def read_counters(cluster: FailingCluster, keys: Sequence[str]) -> dict[str, int]:
+class Incrementer(ReportingProgram):
+    """A running incrementer: a library, as a client of some kind."""
+
+    def __init__(
+        self,
+        name: str,
+        library: Library,
+        kind: str,
+        addresses: Sequence[Address],
+        environment: Mapping[str, str] | None = None,
+    ) -> None:
+        self.library = library.name
+        self.kind = kind
+        self.node = addresses[0] if len(addresses) == 1 else None  # the only one that it knows
+        client = "plain" if self.node else kind
+        super().__init__(
+            [*library.command, client, name, ",".join(map(str, addresses))], environment
+        )
+
+
+def read_values(cluster: FailingCluster, keys: Sequence[str]) -> dict[str, bytes]:
     """What the keys hold at the primary, without those that do not exist."""
-    found: dict[str, int] = {}
+    found: dict[str, bytes] = {}
     with redis.Redis(*cluster.primary(), **cluster.client_options) as client:
         for first in range(0, len(keys), KEYS_READ):
             asked = keys[first : first + KEYS_READ]
             values = zip(asked, client.mget(asked), strict=True)
-            found |= {key: int(value) for key, value in values if value is not None}
+            found |= {key: value for key, value in values if isinstance(value, bytes)}
     return found
+
+
+def read_counters(cluster: FailingCluster, keys: Sequence[str]) -> dict[str, int]:
+    """Like ``read_values``, for keys that hold integers."""
+    return {key: int(value) for key, value in read_values(cluster, keys).items()}

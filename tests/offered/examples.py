@@ -22,6 +22,7 @@ RUN_BY_PAGE: Final = [version for version, release in RELEASED.items() if releas
 NOT_RUN_TODAY: Final = {
     r"^(README|docs/QUICKSTART)": "tests/test_readme.py runs them",
     RECIPES: "tests/libraries/recipes runs them",
+    r"^docs/PROXY.md (python|javascript|ruby|php|go)\n": "tests/libraries/test_proxy_examples.py runs them",
     r"^docs/(ARCHITECTURE_VISUAL_GUIDE|TESTING_GUIDE|BENCHMARKS)": "for those who change the code",
     r"\npip install ": "tests/test_packaging.py installs",
     r"\ndeploy\b": "test_rollback.py runs them",

@@ -1,0 +1,92 @@
+"""``benchmarks/library_defaults.py``: how it counts, what it skips, and what its tables say."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from benchmarks import library_defaults
+from benchmarks.harness import doc_tables, libraries, library_tables
+from benchmarks.harness.call_outcomes import Call, FaultRound, count_outcomes
+from benchmarks.harness.library_tables import LIBRARY_DEFAULTS, defaults_rows, faults_rows
+
+NO_HARM = {"errors": 0, "lost": 0, "twice": 0, "overwritten": 0}
+
+
+@pytest.mark.parametrize(
+    ("call", "stored", "harm"),
+    [
+        ("k ", b"1", {}),
+        ("k ", b"2", {"twice": 1}),
+        ("k ", None, {"lost": 1}),
+        ("k timeout", None, {"errors": 1}),
+        ("k timeout", b"2", {"errors": 1, "twice": 1}),
+        ("k=unpaid ", b"paid", {}),
+        ("k=unpaid ", b"unpaid", {}),
+        ("k=paid ", b"paid", {}),
+        ("k=paid ", b"unpaid", {"overwritten": 1}),
+        ("k=paid ", None, {"lost": 1}),
+        ("k=paid timeout", b"unpaid", {"errors": 1}),
+    ],
+)
+def test_call_is_judged_by_its_reply_and_its_key_in_the_round_in_which_it_ended(call, stored, harm):
+    rounds = [FaultRound("kill", 10.0, None), FaultRound("primary", 20.0, None)]
+
+    found = count_outcomes([Call.parse(f"5 21 {call}\n")], rounds, {"k": stored} if stored else {})
+
+    assert found == [NO_HARM | {"calls": 0}, NO_HARM | harm | {"calls": 1}]
+
+
+def test_library_without_its_runtime_is_skipped_with_a_message(monkeypatch, tmp_path: Path, capsys):
+    monkeypatch.setenv("PATH", str(tmp_path))
+    names = ["ioredis", "redis-rb", "phpredis", "go-redis"]
+    installers = {name: library_defaults.SHOPS[name].install for name in names}
+
+    assert not [*libraries.install_available(installers, tmp_path, "shop")]
+    lines = capsys.readouterr().err.splitlines()
+    assert [line.partition(" is skipped: ")[0] for line in lines] == names
+
+
+def run(library: str, settings: str, fault: str, **harm: int) -> dict[str, object]:
+    names = {"library": library, "version": "5.3.0", "settings": settings, "fault": fault}
+    return names | NO_HARM | harm
+
+
+def test_tables_add_up_the_right_runs_and_show_what_was_not_measured() -> None:
+    runs = [
+        run("redis-rb", "default", "primary", errors=1, twice=1),
+        run("redis-rb", "default", "behind", errors=2),
+        run("redis-rb", "default", "kill", errors=50),
+        run("redis-rb", "patient", "primary"),
+        run("ioredis", "default", "primary", overwritten=1),
+        run("subscriber", "patient", "primary", lost=4),
+    ]
+
+    (row,) = (row for row in defaults_rows(runs) if row[0] == "redis-rb 5.3")
+    assert row[2:4] == ["3 errors, 1 duplicate", "not measured"]
+    assert faults_rows(runs)[1][1:] == [
+        "1 error, 1 duplicate, 1 overwritten",
+        "1 overwritten",
+        "4 lost",
+    ]
+
+
+def test_recording_a_subset_keeps_all_other_figures(monkeypatch) -> None:
+    old = [
+        run(name, "default", fault)
+        for name in ("redis-rb", "ioredis")
+        for fault in ("kill", "behind")
+    ]
+    monkeypatch.setattr(doc_tables, "load_results", lambda _: {"runs": old})
+    new = run("redis-rb", "default", "kill", errors=1)
+
+    assert library_defaults.with_recorded([new]) == [new, *old[1:]]
+
+
+def test_tables_have_each_fault_and_advise_the_settings_that_were_measured() -> None:
+    programs = "".join(path.read_text() for path in libraries.CLIENTS.glob("shop.*"))
+
+    assert [*library_tables.FAULTS] == [*library_defaults.FAULTS]
+    for name in library_defaults.SHOPS.keys() - {"subscriber"}:
+        assert LIBRARY_DEFAULTS[name].cure in programs, name

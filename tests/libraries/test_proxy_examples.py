@@ -1,0 +1,104 @@
+"""The programs of docs/PROXY.md, run through a real proxy. Each is skipped without its library."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+import redis
+
+from benchmarks.harness.libraries import build_go, go_path
+from benchmarks.harness.library_tables import LIBRARY_DEFAULTS
+from kvstore.testing import Cluster
+from tests.offered.examples import todays_examples
+from tests.support.cluster import WAIT_TIMEOUT_S
+from tests.support.proxy import ProxyProcess
+
+# In the order of the page.
+LANGUAGES = {
+    "redis-py": "python",
+    "ioredis": "javascript",
+    "redis-rb": "ruby",
+    "Sidekiq": "ruby",
+    "phpredis": "php",
+    "go-redis": "go",
+}
+PROGRAMS = [e for e in todays_examples() if e.page == "docs/PROXY.md" and not e.is_shell]
+EXAMPLES = {library: each.text for library, each in zip(LANGUAGES, PROGRAMS, strict=False)}
+# Commands that succeed if the library is installed.
+PROBES = {
+    "ioredis": ["npm", "--version"],
+    "redis-rb": ["ruby", "-e", "gem 'redis'"],
+    "Sidekiq": ["ruby", "-e", "gem 'sidekiq'"],
+    "phpredis": ["php", "--ri", "redis"],
+    "go-redis": ["go", "version"],
+}
+
+
+def test_each_program_of_the_page_is_run_here_and_has_the_cure_of_its_table() -> None:
+    assert [each.language for each in PROGRAMS] == [*LANGUAGES.values()]
+    for library, text in EXAMPLES.items():
+        assert LIBRARY_DEFAULTS[library].cure in text, library
+
+
+@pytest.fixture(scope="module")
+def proxy() -> Iterator[ProxyProcess]:
+    with Cluster(1) as cluster, ProxyProcess([f"127.0.0.1:{cluster.nodes[0].port}"]) as running:
+        yield running
+
+
+def is_installed(library: str) -> bool:
+    if (probe := PROBES.get(library)) is None:
+        return True
+    if not shutil.which(probe[0]) or subprocess.run(probe, capture_output=True).returncode:
+        return False
+    source = Path("src", "github.com", "redis", "go-redis")
+    return library != "go-redis" or any((path / source).exists() for path in go_path())
+
+
+@pytest.mark.cluster
+@pytest.mark.slow
+@pytest.mark.proof
+@pytest.mark.parametrize(
+    "library",
+    # Go compiles its standard library first, which can take a minute.
+    [
+        pytest.param(name, marks=[pytest.mark.exhaustive] * (name == "go-redis"))
+        for name in LANGUAGES
+    ],
+)
+def test_example_increments_once_through_the_proxy(
+    library: str, request: pytest.FixtureRequest, tmp_path: Path
+) -> None:
+    if not is_installed(library):
+        pytest.skip(f"{library} is not installed")
+    proxy = request.getfixturevalue("proxy")
+    language = LANGUAGES[library]
+    assert EXAMPLES[library].count("6379") == 1
+    source = EXAMPLES[library].replace("6379", str(proxy.port))
+    if language == "go":
+        command = [str(build_go(source, tmp_path))]
+    elif language == "javascript":
+        (tmp_path / "node_modules").symlink_to(request.getfixturevalue("node_modules"))
+        command = ["node", "--input-type=module"]
+    else:
+        command = [sys.executable if language == "python" else language]
+
+    with redis.Redis(*proxy.address, socket_timeout=None) as client:
+        client.set("visits", 41)
+        done = subprocess.run(
+            command,
+            input=source,
+            cwd=tmp_path,
+            capture_output=True,
+            text=True,
+            timeout=WAIT_TIMEOUT_S,
+        )
+
+        assert done.returncode == 0, done.stderr
+        assert done.stdout.splitlines()[-1] == "42"  # Sidekiq logs before it
+        assert client.get("visits") == b"42"
