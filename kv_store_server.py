@@ -461,6 +461,7 @@ class Server:
         self._clients.close_clients()
         self._clients.await_clients()
         service.pop_acks.drain()
+        service.feeds.drain()
         self._close()
 
     def _close(self) -> None:

@@ -26,6 +26,8 @@ from raft.node import RaftNode
 
 FLUSH_DELAY_S_MIN: Final = 0.0005  # the event loop can't sleep for much less
 FLUSH_DELAY_S_MAX: Final = 0.003
+DRAIN_S_MAX: Final = 1.0
+_DRAIN_POLL_S: Final = 0.005
 
 
 class Feeds(ApplyObserver):
@@ -119,6 +121,13 @@ class Feeds(ApplyObserver):
         for call in calls:
             call()
         return None
+
+    def drain(self) -> None:
+        """Before a stop, wait briefly until the published messages have left for slow peers."""
+        links, never = [*self._node.driver.links.values()], threading.Event()
+        deadline_s = self._clock.now_s() + DRAIN_S_MAX
+        while any(each.has_unsent for each in links) and self._clock.now_s() < deadline_s:
+            self._clock.wait_until(self._clock.now_s() + _DRAIN_POLL_S, never.wait)
 
     def set_keyspace_events(self, classes: str) -> None:
         """Publish events of these classes from now on: ``--notify-keyspace-events``."""

@@ -213,6 +213,12 @@ class PeerLink:
         return connection is not None and connection.has_unsent
 
     @property
+    def has_unsent(self) -> bool:
+        """Whether ``stop`` would lose an app message that was posted."""
+        is_busy = bool(self._app_messages) or self._sending.locked() or self.has_backlog
+        return self.is_up and is_busy
+
+    @property
     def last_error(self) -> str:
         """Why the link is down; empty while it is up, and before the first attempt."""
         return self._last_error

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from contextlib import ExitStack
+from unittest.mock import Mock
 
 import pytest
 
 from kvstore.server.client_mover import GRACE_S, ClientMover
 from kvstore.service import handover
+from kvstore.service.feeds import DRAIN_S_MAX, Feeds
 from kvstore.service.handover import BACKLOG_S, MARKER_MESSAGE
 from kvstore.service.stopping_nodes import StoppingNodes
 from kvstore.state.entry_payload import decode_argvs, encode_payload
@@ -200,6 +202,23 @@ def test_subscribers_wait_briefly_for_a_node_that_has_just_restarted(
 
     assert not mover.step()
     assert len(rest_of(subscriber)) == has_returned
+
+
+@pytest.mark.parametrize(("slow_s", "waited_s"), [(0, 0), (0.5, 0.5), (60, DRAIN_S_MAX)])
+def test_stopping_node_waits_briefly_until_its_messages_have_left(server, slow_s, waited_s):
+    now_s = [0.0]
+
+    class SlowLink:
+        has_unsent = property(lambda _: now_s[0] < slow_s)
+
+    node = Mock(boot_id="b")
+    node.driver.links = {"p": SlowLink()}
+    node.clock.now_s = lambda: now_s[0]
+    node.clock.wait_until = lambda until_s, _: now_s.insert(0, until_s)
+
+    Feeds(node, server.service.machine, Mock(), 0).drain()
+
+    assert now_s[0] == pytest.approx(waited_s, abs=0.01)
 
 
 @pytest.mark.parametrize("level", [STOPPING_LEVEL - 1])
