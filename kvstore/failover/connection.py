@@ -116,6 +116,10 @@ class FailoverConnection(Link):
             self._epoch = node.epoch
             outage.cluster_ids.pop(node, None)
             return await self._try(outage, self._connect_and_restore(outage, deadline))
+        except BaseException:
+            if self._turn is not None:
+                self._turn.queue.on_gave_up(self._turn)
+            raise
         finally:
             self._end_turn()
 

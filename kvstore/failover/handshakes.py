@@ -6,7 +6,10 @@ long as all of them, and time out.
 Rule 1: few begin, and each that ends lets one more in, as in TCP's slow start. So a busy node gets a
 short queue, a distant one is soon dialled at full speed, and the first TLS session serves the rest.
 Rule 2: connections with a request go first.
-Rule 3: nobody waits for a turn that can't end meanwhile: see ``Cluster.handshakes``, and ``join``.
+Rule 3: the oldest goes first, until a caller gives up. If the queue is longer than the callers'
+timeout, each would otherwise get its turn just too late, and join again. So until the queue is empty
+the newest goes first, unless the oldest has proved to be more patient.
+Rule 4: nobody waits for a turn that can't end meanwhile: see ``Cluster.handshakes``, and ``join``.
 
 Each change is a single operation on a list, so there is no lock. A race admits one too many at worst.
 """
@@ -24,6 +27,7 @@ from kvstore.failover.clock import now_s
 HANDSHAKES_MIN: Final = 4
 HANDSHAKES_MAX: Final = 32
 TURN_S_MAX: Final = 5.0  # an exception may have kept a turn from ending
+_PATIENT_FACTOR: Final = 1.2  # a wait of so many timeouts shows that its caller has a longer one
 
 
 class Turn:
@@ -31,6 +35,7 @@ class Turn:
 
     def __init__(self, queue: Handshakes) -> None:
         self.queue, self.thread = queue, threading.get_ident()
+        self.joined_s, self.has_request = now_s(), False
         self.began_s: float | None = None  # None while it waits
         self.wake: Callable[[], None] = lambda: None
 
@@ -42,8 +47,10 @@ class Handshakes:
         self._begun: list[Turn] = []
         self._with_request, self._idle = deque[Turn](), deque[Turn]()
         self._limit = HANDSHAKES_MIN
+        self._timeout_s = 0.0  # the longest wait of a request that has given up (rule 3)
 
     def join(self, turn: Turn, *, has_request: bool, is_blocking: bool = False) -> None:
+        turn.has_request = has_request
         if is_blocking and any(each.thread == turn.thread for each in self._begun.copy()):
             turn.began_s = now_s()  # a finalizer, or a greenlet whose wait would block all others
         else:
@@ -54,7 +61,13 @@ class Handshakes:
         """An idle connection has got a request while it waits."""
         with suppress(ValueError):
             self._idle.remove(turn)
+            turn.joined_s, turn.has_request = now_s(), True
             self._with_request.append(turn)
+
+    def on_gave_up(self, turn: Turn) -> None:
+        """The connection's caller has given up before the end of its turn (rule 3)."""
+        if turn.has_request:
+            self._timeout_s = max(self._timeout_s, now_s() - turn.joined_s)
 
     def leave(self, turn: Turn) -> None:
         for turns in (self._begun, self._with_request, self._idle):
@@ -63,6 +76,8 @@ class Handshakes:
                 break
         self._limit = min(self._limit + (turn.began_s is not None), HANDSHAKES_MAX)
         self._admit()
+        if not self._with_request:
+            self._timeout_s = 0.0
         if not self._begun:
             self._limit = HANDSHAKES_MIN
 
@@ -80,6 +95,8 @@ class Handshakes:
             with suppress(IndexError, ValueError):
                 while len(self._begun) < self._limit:
                     turn = waiting[0]
+                    if now_s() - turn.joined_s < _PATIENT_FACTOR * self._timeout_s:
+                        turn = waiting[-1]
                     # This comes first, so that an exception can't leave it waiting for ever.
                     turn.began_s = now_s()
                     waiting.remove(turn)

@@ -109,7 +109,8 @@ class Session:
         self.in_flight: deque[Request] = deque()  # the unanswered rest of the batch
         self._batch_size = self._attempt = 0
         self._has_header = False
-        self._fenced: dict[int, int] = {}  # the batches of the last FENCE, if it covers ``queued``
+        self.is_fenced = False  # all that was abandoned before the queued requests came
+        self._fencing: dict[int, int] = {}  # the batches of the last FENCE
         self._popped: tuple[Request, Any, Pop] | None = None  # with its reply, until the ACK's
         self._blocking: tuple[Request, float] | None = None  # the last one, and when it began
         self.may_have_written = False  # since the caller last had all its replies
@@ -220,8 +221,7 @@ class Session:
             self.may_have_written, self.pops, self._blocking = False, [], None
             if requests and requests[0][0] in BLOCKING:  # it may have to wait for a node first
                 self._blocking = requests[0], now_s()
-        if self._fenced and not self._is_fencing:
-            self._fenced = {}
+        self.is_fenced &= not requests
         self.queued += requests
 
     def begin_streaming(self) -> None:
@@ -236,9 +236,9 @@ class Session:
             return self.take_queued()
         if self.in_flight:
             return b""
-        if self._cluster.abandoned and not self._fenced and self.has_queued_write:
-            self._fenced = self._cluster.abandoned.copy()  # another thread may have emptied it
-            if self._fenced:
+        if self._cluster.abandoned and not self.is_fenced and self.has_queued_write:
+            self._fencing = self._cluster.abandoned.copy()  # another thread may have emptied it
+            if self._fencing:
                 return self._fence()
         if len(self.queued) == 1:  # as most often
             self.in_flight.append(request := self.queued.pop())
@@ -262,8 +262,8 @@ class Session:
         return b"".join([_BATCH % (self._id, self._number, len(pieces)), *pieces])
 
     def _fence(self) -> bytes:
-        """ONCE FENCE for the batches in ``_fenced`` (rule 5)."""
-        numbers = (b"%d" % number for pair in self._fenced.items() for number in pair)
+        """ONCE FENCE for the batches in ``_fencing`` (rule 5)."""
+        numbers = (b"%d" % number for pair in self._fencing.items() for number in pair)
         self.in_flight.append(request := (FENCE, pack(b"ONCE", b"FENCE", *numbers)))
         self._has_header, self._attempt = False, 0
         return request[1]
@@ -320,8 +320,9 @@ class Session:
         if isinstance(reply, Exception) and not is_unknown_subcommand(str(reply)):
             self.in_flight.appendleft(fence)
             raise RefusedError(f"an abandoned write could not be fenced: {reply}")
-        for session_id in self._fenced:
+        for session_id in self._fencing:
             self._cluster.abandoned.pop(session_id, None)
+        self.is_fenced, self._fencing = True, {}
         return PENDING
 
     def _on_pop_reply(self, request: Request, reply: Any) -> Any:
@@ -398,9 +399,7 @@ class Session:
 
     def requeue(self) -> None:
         """Put the unanswered requests into the next batch. They must not have taken effect."""
-        if self._is_fencing:
-            self._fenced = {}
-        else:
+        if not self._is_fencing:
             self.queued.extendleft(reversed(self.in_flight))
         self.in_flight.clear()
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 from kvstore.failover.clock import now_s
 from kvstore.failover.errors import GaveUpError
@@ -14,15 +15,15 @@ from kvstore.proxy.upstream import Upstream
 class OrderedWriter:
     """Makes a connection's writes wait for those of clients that have left, and the reverse."""
 
-    __slots__ = ("_end", "_has_left", "_logins", "_passed_at", "_shared", "_upstream", "held_s")
+    __slots__ = ("_end", "_has_left", "_passed_at", "_shared", "_upstream", "held_s")
 
     def __init__(self, shared: Shared, upstream: Upstream, end: Callable[[], None]) -> None:
         """``end`` closes the application's connection."""
-        self._shared, self._upstream, self._end = shared, upstream, end
+        self._shared, self._upstream = shared, upstream
+        self._end: Callable[[], None] | None = end  # until it is closed
         self.held_s: float | None = None  # since when the barrier holds it
         self._passed_at = -1  # the session's ``batch_count`` when it last passed
         self._has_left = False
-        self._logins: list[bytes] | None = None  # once it is closed
 
     @property
     def is_at_barrier(self) -> bool:
@@ -34,17 +35,19 @@ class OrderedWriter:
     def must_wait(self) -> bool:
         """Whether the next batch is held. If so, it is sent when it has passed the barrier."""
         barrier, session = self._shared.barrier, self._upstream.session
-        if barrier.is_closed and self.held_s is None and session.has_queued_write:
+        if self._passed_at == session.batch_count:
+            barrier.notify()
+        elif barrier.is_closed and self.held_s is None and session.has_queued_write:
             if self._has_left:  # others are waiting for this one
                 barrier.end_silent_leavers(beside=self)
-            elif self._passed_at != session.batch_count:
+            else:
                 self.held_s = now_s()
                 barrier.hold(self)
         return self.held_s is not None
 
     def on_left(self) -> None:
         """The application has closed its side before a write was answered."""
-        if not self._has_left and self._logins is None:
+        if not self._has_left and self._end is not None:
             self._has_left = True
             self._shared.barrier.add_leaver(self)
             self._shared.counters.abandoning_clients += 1
@@ -60,10 +63,10 @@ class OrderedWriter:
     def close(self) -> None:
         """Call this just before the upstream is closed."""
         session, barrier = self._upstream.session, self._shared.barrier
-        self._logins, self._end, self.held_s = session.state.logins, _nothing, None
+        self._end = self.held_s = None
         barrier.remove(self)
         if session.has_write_in_flight:
-            barrier.fence_soon(self)
+            barrier.fence_soon(partial(own_requests.fence, self._shared, session.state.logins))
 
     def check(self, time_s: float) -> None:
         """Give up if the fence has found no node."""
@@ -74,19 +77,13 @@ class OrderedWriter:
 
     # ---- For the barrier ----
 
-    def pass_barrier(self) -> None:
-        self.held_s, self._passed_at = None, self._upstream.session.batch_count
+    def pass_barrier(self, *, is_fenced: bool) -> None:
+        """Send the batch. Unless ``is_fenced``, the session first sends a fence."""
+        session = self._upstream.session
+        self.held_s, self._passed_at, session.is_fenced = None, session.batch_count, is_fenced
         self._upstream.send([])
 
     def end_if_silent(self) -> None:
         is_silent = self._upstream.silent_s(now_s()) >= self._shared.options.silence_s
-        if is_silent and self.held_s is None:
+        if is_silent and self.held_s is None and self._end is not None:
             self._end()
-
-    async def fence(self) -> bool:
-        logins = self._upstream.session.state.logins if self._logins is None else self._logins
-        return await own_requests.fence(self._shared, logins)
-
-
-def _nothing() -> None:
-    pass

@@ -27,14 +27,9 @@ async def ask(shared: Shared, logins: list[bytes], request: bytes) -> bytes:
         upstream.close()
 
 
-def is_outage(reply: bytes) -> bool:
-    """Whether ``ask`` has found no node."""
-    return reply.startswith((b"-UNKNOWN", b"-LOADING"))
-
-
-async def fence(shared: Shared, logins: list[bytes]) -> bool:
-    """Fence the abandoned batches, as a session does before any write. False after an outage."""
-    return not is_outage(await ask(shared, logins, _NO_OPERATION))
+async def fence(shared: Shared, logins: list[bytes]) -> None:
+    """Fence the abandoned batches, as a session does before any write."""
+    await ask(shared, logins, _NO_OPERATION)
 
 
 class _OneReply:

@@ -21,7 +21,7 @@ from typing import Any, Final
 from kvstore.failover.clock import now_s
 from kvstore.failover.session import Pop
 from kvstore.keepalive import unanswered_count
-from kvstore.proxy.own_requests import ask, is_outage
+from kvstore.proxy.own_requests import ask
 from kvstore.proxy.shared import Shared
 
 log = logging.getLogger(__name__)
@@ -80,7 +80,7 @@ async def _requeue(shared: Shared, pops: Sequence[Pop]) -> None:
     until_s = now_s() + REQUEUE_S_MAX
     for pop in reversed(pops):  # each goes back to the front
         while not (reply := await ask(shared, pop.logins, pop.nack)).startswith(b":"):
-            if now_s() >= until_s or not is_outage(reply):
+            if now_s() >= until_s or not reply.startswith((b"-UNKNOWN", b"-LOADING")):
                 log.warning("the element of an abandoned blocking pop may be lost reply=%r", reply)
                 break
             await asyncio.sleep(_RETRY_S)

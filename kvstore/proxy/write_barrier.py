@@ -5,15 +5,17 @@ it is answered, or fenced so that no node will ever execute it.
 
 Rule 1: a client that has closed its side may only have half-closed it. So its writes go on, and it
 is dropped only if it gets no reply for --silence-timeout while another write waits.
-Rule 2: one connection fences for all. Otherwise each of a thousand would fence a thousand batches.
+Rule 2: one writer fences for all. Otherwise each of a thousand would fence a thousand batches.
 Rule 3: a write waits only for the clients that had left before it, so it can't starve.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections import deque
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
+from itertools import takewhile
 from typing import Any, Final, Protocol
 
 from kvstore.failover.nodes import Cluster
@@ -24,10 +26,10 @@ _CHECK_S: Final = 0.05
 class Writer(Protocol):
     """What the barrier uses of an ``OrderedWriter``."""
 
-    async def fence(self) -> bool:
-        """Fence the abandoned batches with this writer's login. False if no node has answered."""
+    @property
+    def is_at_barrier(self) -> bool: ...
 
-    def pass_barrier(self) -> None: ...
+    def pass_barrier(self, *, is_fenced: bool) -> None: ...
 
     def end_if_silent(self) -> None: ...
 
@@ -41,9 +43,9 @@ class WriteBarrier:
         self._cluster, self._start = cluster, start
         self._leavers: set[Writer] = set()
         self._waiting: dict[Writer, None] = {}  # in order of arrival
-        self._abandoner: Writer | None = None  # the last one, until a round fences for it
         self._is_running = False
-        self._has_settled = asyncio.Event()
+        self._has_changed = asyncio.Event()
+        self._fence: Callable[[], Awaitable[None]] | None = None  # while ``fence_soon`` is at work
 
     @property
     def is_closed(self) -> bool:
@@ -56,12 +58,17 @@ class WriteBarrier:
     def hold(self, writer: Writer) -> None:
         """Call its ``pass_barrier`` when all who have left so far are settled."""
         self._waiting[writer] = None
-        self._run_soon()
+        if not self._is_running:
+            self._is_running = True
+            self._start(self._run())
+
+    def notify(self) -> None:
+        """A writer has its fence, or is gone."""
+        self._has_changed.set()
 
     def remove_leaver(self, writer: Writer) -> None:
-        if writer in self._leavers:
-            self._leavers.remove(writer)
-            self._has_settled.set()
+        self._leavers.discard(writer)
+        self.notify()
 
     def remove(self, writer: Writer) -> None:
         """Forget a writer that is closed."""
@@ -72,45 +79,52 @@ class WriteBarrier:
         for leaver in self._leavers - {beside}:
             leaver.end_if_silent()
 
-    def fence_soon(self, abandoner: Writer) -> None:
-        """Fence without waiting for a later write, which might come through another proxy."""
-        self._abandoner = abandoner
-        self._run_soon()
+    def fence_soon(self, fence: Callable[[], Awaitable[None]]) -> None:
+        """Call ``fence`` unless a writer fences first. The next may write through another proxy."""
+        if self._fence is None:
+            self._start(self._fence_for_others())
+        self._fence = fence
 
-    def _run_soon(self) -> None:
-        if not self._is_running:
-            self._is_running = True
-            self._start(self._run())
+    async def _fence_for_others(self) -> None:
+        fence = None
+        try:
+            while fence is not self._fence:  # until no further write was abandoned meanwhile
+                await asyncio.sleep(_CHECK_S)
+                if (fence := self._fence) is not None and self._cluster.abandoned:
+                    await fence()
+        finally:
+            self._fence = None
 
     async def _run(self) -> None:
         try:
-            while self._waiting or self._abandoner is not None:
-                await self._run_round()
+            while self._waiting:
+                await self._run_round([*self._waiting])
         finally:
             self._is_running = False
 
-    async def _run_round(self) -> None:
-        """Settle those who have left, and then let the writers pass that were waiting at the start."""
-        writers = [*self._waiting]
-        if writers:
-            await self._await_leavers(self._leavers.difference(writers))
-        fencer, self._abandoner = next(iter(writers), self._abandoner), None
-        if self._cluster.abandoned and fencer is not None and not await fencer.fence():
-            await asyncio.sleep(_CHECK_S)
-            return  # each writer gives up by its own timer
-        follows_leaver = False
-        for writer in writers:
-            is_leaver = writer in self._leavers
-            if writer in self._waiting and (is_leaver or not follows_leaver):
-                follows_leaver |= is_leaver
-                del self._waiting[writer]
-                writer.pass_barrier()
-
-    async def _await_leavers(self, leavers: set[Writer]) -> None:
+    async def _run_round(self, writers: list[Writer]) -> None:
+        """Settle the clients that have left so far, and let these writers pass."""
+        leavers = self._leavers.difference(writers)
         while leavers := leavers & self._leavers:
-            self._has_settled.clear()
             for leaver in leavers:
                 leaver.end_if_silent()
-            with suppress(TimeoutError):
-                async with asyncio.timeout(_CHECK_S):
-                    await self._has_settled.wait()
+            if leavers & self._leavers:
+                await self._await_change()
+        # Those behind a writer that has left meanwhile wait for it in the next round.
+        passing = deque(takewhile(lambda each: each not in self._leavers, writers))
+        passing += filter(self._leavers.__contains__, writers)
+        due = {*self._cluster.abandoned}
+        while passing:
+            # The newest fences, because its client is the least likely to time out meanwhile.
+            writer = passing.pop() if due else passing.popleft()
+            if writer in self._waiting:
+                del self._waiting[writer]
+                writer.pass_barrier(is_fenced=not due)
+                while (due := due & self._cluster.abandoned.keys()) and writer.is_at_barrier:
+                    await self._await_change()
+
+    async def _await_change(self) -> None:
+        self._has_changed.clear()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_CHECK_S):
+                await self._has_changed.wait()

@@ -21,6 +21,7 @@ from kvstore.failover.link import FailoverOptions
 from kvstore.failover.nodes import Node
 from kvstore.proxy.command_line import SILENCE_TIMEOUT_S
 from kvstore.proxy.monitor import Monitor
+from kvstore.proxy.ordered_writer import OrderedWriter
 from kvstore.proxy.request_scanner import RequestScanner
 from kvstore.proxy.shared import Shared
 from kvstore.proxy.upstream import Upstream
@@ -124,7 +125,10 @@ class _Connection(asyncio.Protocol):
         node, requests = self._node, [unpack(each) for _, each in self._scanner.feed(data)]
         if not requests:
             return
-        has_write = any(request[0] == b"INCR" for request in requests)
+        has_write = any(each[0] == b"INCR" or each[1] == b"FENCE" for each in requests)
+        node.site.fenced_count += sum(
+            len(each) // 2 - 1 for each in requests if each[1] == b"FENCE"
+        )
         self.is_session |= requests[0] == [b"ONCE", b"HELLO"] and len(requests) > 1
         needs_majority = has_write or requests[0][1:3] == [b"PROBE", b"READ"]
 
@@ -171,26 +175,46 @@ class _Connection(asyncio.Protocol):
 
 
 class Application:
-    """One connection, which has one request at a time."""
+    """One connection, which has one request at a time. After a timeout it resends on a new one."""
 
     def __init__(self, site: Site, shared: Shared) -> None:
-        self._site, self.sent_s = site, None
-        self.upstream = Upstream(shared, self)
-        shared.upstreams.add(self.upstream)
+        self._site, self._shared, self.sent_s = site, shared, None
+        self.timeout_s: float | None = None
+        self._timer: asyncio.TimerHandle | None = None
+        self._open()
+
+    def _open(self) -> None:
+        self.upstream = Upstream(self._shared, self)
+        self._writer = OrderedWriter(self._shared, self.upstream, lambda: None)
+        self._shared.upstreams.add(self.upstream)
 
     def send(self) -> None:
         if self.sent_s is None:
             self.sent_s = now_s()
-            self.upstream.send([_INCR])
+            self._send()
+
+    def _send(self) -> None:
+        if self.timeout_s is not None:
+            self._timer = asyncio.get_running_loop().call_later(self.timeout_s, self._time_out)
+        self.upstream.send([_INCR])
+
+    def _time_out(self) -> None:
+        self._shared.upstreams.remove(self.upstream)
+        self._writer.close()
+        self.upstream.close()
+        self._open()
+        self._send()
 
     def must_wait(self) -> bool:
-        return False
+        return self._writer.must_wait()
 
     def on_replies(self, data: bytes) -> None:
         if data:
             assert data == b":1\r\n"
             self._site.waits_s.append(now_s() - self.sent_s)
             self.sent_s = None
+            if self._timer is not None:
+                self._timer.cancel()
 
     def on_end(self, errors: bytes = b"", refusal: bytes = b"") -> None:
         self._site.errors.append(errors)
@@ -202,7 +226,7 @@ class Site:
     def __init__(self, processes: int, connections: int, *, has_older_nodes: bool = False) -> None:
         self.nodes = {name: ModelNode(self, name) for name in "abc"}
         self.has_older_nodes, self.has_primary, self.request_s = has_older_nodes, True, REQUEST_S
-        self.connection_count = 0
+        self.connection_count = self.fenced_count = 0
         self.waits_s: list[float] = []
         self.errors: list[bytes] = []
         self.proxies = [

@@ -52,6 +52,37 @@ def test_one_fault_causes_one_move_and_one_handshake_for_each_connection(process
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    ("timeout_s", "fault"),
+    [
+        sampled(timeout_s, fault, is_sample=(timeout_s, fault) == (0.25, "kill"))
+        for timeout_s in (0.25, 1.0)
+        for fault in ("kill", "freeze")
+    ],
+)
+def test_clients_that_time_out_and_reconnect_do_not_prolong_the_outage(timeout_s, fault):
+    """The few patient ones do not starve, and not every writer fences every abandoned write."""
+
+    async def story():
+        site = Site(1, CONNECTIONS // 2)
+        await site.start()
+        for application in site.applications[50:]:
+            application.timeout_s = timeout_s
+
+        site.fail("a", fault)
+        for application in site.applications:
+            application.send()
+            await asyncio.sleep(timeout_s / len(site.applications))
+        await site.drain()
+
+        noticed_s = 0 if fault == "kill" else VERDICT_S
+        assert site.fenced_count <= 3 * len(site.applications)
+        assert max(site.waits_s) < noticed_s + 2 * len(site.applications) * HANDSHAKE_S
+
+    simulate(story)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("processes", [sampled(count, is_sample=count == 1) for count in PROCESSES])
 def test_overload_alone_causes_no_move(processes):
     async def story():
