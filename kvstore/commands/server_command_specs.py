@@ -44,7 +44,7 @@ TABLE: Final = (
              "Makes a connection's requests safe to repeat: HELLO; "
              "BATCH session batch count; RESUME session batch attempt position count; FAILWATCH; ACK session batch; "
              "NACK session batch; FENCE session batch...; SCRIPTS sha...; SCRIPT text; "
-             "ID; PROBE READ|LOCAL|STATE token...; NODES; FROM token; PROXY [address].",
+             "ID; PROBE READ|LOCAL|STATE token...; NODES; FROM token|ticket; PROXY [address].",
              subcommands="ACK BATCH FAILWATCH FENCE FROM HELLO ID NACK NODES PROBE PROXY RESUME SCRIPT SCRIPTS",
              node_subcommands="BATCH FAILWATCH FENCE FROM HELLO ID NODES PROBE PROXY RESUME SCRIPT SCRIPTS",
              check=check_once,

@@ -146,7 +146,7 @@ def _exists(client: Client, argv: Argv) -> Reply:
     if not _scripts_are_replicated(service):
         return [int(cache.get_local(sha) is not None) for sha in names]
     service.proposer.catch_up()
-    found = {sha for sha in names if cache.get_replicated(sha) is not None}
+    found = {sha for sha in names if cache.get(sha) is not None}
     if unsure := [sha for sha in names if sha not in found]:
         for answer in service.cluster_queries.query_all(_EXISTS_QUERY, *unsure).found:
             found |= {sha for sha, exists in zip(unsure, answer, strict=True) if exists == b"1"}
