@@ -12,6 +12,7 @@ import socket
 import sys
 from collections.abc import Sequence
 from contextlib import ExitStack, closing
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
@@ -101,7 +102,7 @@ def _port(text: str) -> int:
 
 
 def _read_cluster(args: argparse.Namespace) -> tuple[DiscoveringCluster, TlsFiles | None]:
-    """The nodes, and the files for TLS if that is on. A flag wins over its variable.
+    """The nodes, and the files for TLS if there are any. A flag wins over its variable.
 
     The variables also serve the other tools, so what only those can use is ignored. Raises ValueError.
     """
@@ -124,10 +125,10 @@ def _read_cluster(args: argparse.Namespace) -> tuple[DiscoveringCluster, TlsFile
     if args.tls_key and not files.certificate:
         raise ValueError("--tls-key needs --tls-cert")
     has_tls = files.authority or args.tls_cert or "rediss://" in text.lower()
-    if certificate and not has_tls:
-        log.warning("ignored KV_TLS_CERT, since TLS is off: set KV_TLS_CA, or use rediss://")
     nodes = dict.fromkeys(shared_node(each.address) for each in endpoints)
-    return DiscoveringCluster([*nodes]), files if has_tls else None
+    # Up to version 0.9.0, KV_TLS_CERT alone turned TLS on.
+    files = replace(files, is_on=bool(has_tls))
+    return DiscoveringCluster([*nodes]), files if has_tls or certificate else None
 
 
 def main(argv: Sequence[str] | None = None) -> int:

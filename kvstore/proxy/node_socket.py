@@ -8,7 +8,7 @@ import ssl
 from asyncio import sslproto
 from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final, Protocol
 
@@ -109,6 +109,8 @@ class NodeSocket(asyncio.Protocol):
             self._tls = None
         reply = decode(self._frames.popleft())
         if isinstance(reply, ReplyError):
+            if "this port speaks TLS" in str(reply) and self._connector.on_tls_demanded():
+                raise LinkError(f"{self.node} demands TLS")
             raise failure_of_reply(str(reply))
         return reply
 
@@ -183,6 +185,7 @@ class TlsFiles:
     authority: Path | None = None
     certificate: Path | None = None
     key: Path | None = None
+    is_on: bool = True  # if not, they are used only once a node has demanded TLS
 
     def load(self) -> ssl.SSLContext:
         """Raises ValueError, which names the file and what is wrong with it."""
@@ -216,14 +219,26 @@ class Connector:
 
     def __init__(self, files: TlsFiles | None = None) -> None:
         self._files = files
-        self._context = None if files is None else SharedContext(files.load())
-        self._versions = [] if files is None else files.versions()
+        self._context: SharedContext | None = None
+        self._versions: list[int] = []
+        if files is not None and files.is_on:
+            self._context, self._versions = SharedContext(files.load()), files.versions()
         sslproto.SSLProtocol.max_size = _TLS_READ_BYTES
+
+    def on_tls_demanded(self) -> bool:
+        """A node has refused plain text. Returns whether the next connection will use TLS."""
+        if self._files is not None and not self._files.is_on:
+            self._files = replace(self._files, is_on=True)
+            log.warning("using TLS, since a node demands it: set KV_TLS_CA, or use rediss://")
+            self.reload_files()
+        return self._context is not None
 
     def reload_files(self) -> None:
         """Use renewed certificates for new connections. Unusable ones are logged once."""
+        if self._files is None or not self._files.is_on:
+            return
         try:
-            if self._files is not None and (versions := self._files.versions()) != self._versions:
+            if (versions := self._files.versions()) != self._versions:
                 self._versions = versions
                 self._context = SharedContext(self._files.load())
                 log.info("loaded the changed TLS files")

@@ -99,6 +99,16 @@ def test_missing_authority_is_named(cluster, start_proxy, connect):
     assert connect(start_proxy(cluster.nodes)).ask("PING").endswith("start kv-proxy with --tls-ca")
 
 
+def test_certificate_variable_alone_turns_tls_on_when_a_node_demands_it(
+    cluster, files, start_proxy, connect, monkeypatch
+):
+    monkeypatch.setenv("SSL_CERT_FILE", str(files.authority))  # as if the system trusted it
+    monkeypatch.setenv("KV_TLS_CERT", str(files.certificate))
+    monkeypatch.setenv("KV_TLS_KEY", str(files.key))
+
+    assert connect(start_proxy(cluster.nodes)).ask("PING").startswith("NOAUTH")
+
+
 def test_wrong_authority_is_an_error_at_once_and_a_renewed_one_is_used(
     cluster, files, start_proxy, connect, tmp_path
 ):

@@ -66,7 +66,7 @@ def _stop_after_parsing(monkeypatch):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("POD", "kv-0")
     monkeypatch.setattr(logging, "basicConfig", lambda **_: None)
-    monkeypatch.setattr(proxy, "Connector", lambda files: files)
+    monkeypatch.setattr(proxy, "Connector", lambda files: files and files.is_on and files)
     monkeypatch.setattr(proxy, "Shared", lambda cluster, _, files: capture(cluster.given, files))
     monkeypatch.setattr("kvstore.client.client.NodeDirectory", list)
     monkeypatch.setattr(
@@ -144,18 +144,10 @@ def test_proxy_flag_wins_over_its_variable_and_a_certificate_flag_turns_tls_on(m
     assert caught.value.args[1] == proxy.TlsFiles(None, Path("cert"), Path("key"))
 
 
-@pytest.mark.parametrize(
-    ("variables", "warning"),
-    [
-        ({"KV_TLS_CERT": "cert"}, "ignored KV_TLS_CERT, since TLS is off"),
-        ({"KV_ENDPOINTS": "redis://a/3"}, "ignored the login and the database in KV_ENDPOINTS"),
-    ],
-)
-def test_proxy_says_what_it_ignores(monkeypatch, caplog, variables, warning):
-    for name, value in {"KV_ENDPOINTS": "a", **variables}.items():
-        monkeypatch.setenv(name, value)
+def test_proxy_says_what_it_ignores(monkeypatch, caplog):
+    monkeypatch.setenv("KV_ENDPOINTS", "redis://a/3")
 
     with pytest.raises(Captured):
         proxy.main([])
 
-    assert warning in caplog.text
+    assert "ignored the login and the database in KV_ENDPOINTS" in caplog.text
