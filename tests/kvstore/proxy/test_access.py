@@ -106,7 +106,7 @@ def test_certificate_variable_alone_turns_tls_on_when_a_node_demands_it(
     monkeypatch.setenv("KV_TLS_CERT", str(files.certificate))
     monkeypatch.setenv("KV_TLS_KEY", str(files.key))
 
-    assert connect(start_proxy(cluster.nodes)).ask("PING").startswith("NOAUTH")
+    assert connect(start_proxy(cluster.nodes)).ask("PING") == b"PONG"
 
 
 def test_wrong_authority_is_an_error_at_once_and_a_renewed_one_is_used(
