@@ -9,6 +9,7 @@ all. A master counts as down after 5 seconds.
 
 from __future__ import annotations
 
+import re
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from pathlib import Path
@@ -199,8 +200,11 @@ class ClientsNodeLeads(ThisStore):
 
     def restart_stopped_nodes(self) -> None:
         super().restart_stopped_nodes()
-        busiest = max(self._manager.nodes, key=lambda node: self._count_clients(node.address))
-        self._manager.failover(busiest.node_id, report=discard_report)
+        names = {each.address: each.node_id for each in self._manager.nodes}
+        self._manager.failover(names[self._clients_node()], report=discard_report)
+
+    def _clients_node(self) -> Address:
+        return max(self.nodes, key=self._count_clients)
 
     def _count_clients(self, node: Address) -> int:
         return sum(
@@ -216,15 +220,21 @@ class WithProxy(ClientsNodeLeads):
 
     def start(self, directory: Path) -> None:
         super().start(directory)
+        self._log = directory / "proxy.log"
         try:
             primary_first = super().addresses_for_client("kv-proxy", 0)
-            self._proxy = ProxyProcess(primary_first, directory / "proxy.log", tree=self.tree)
+            self._proxy = ProxyProcess(primary_first, self._log, tree=self.tree)
         except BaseException:
             super().stop()
             raise
 
     def addresses_for_client(self, kind: str, number: int) -> Sequence[Address]:
         return [self._proxy.address]
+
+    def _clients_node(self) -> Address:
+        """The node that the proxy's log names last. Its probes can outnumber a few clients."""
+        *_, last = re.findall(r"(?:using node|moved from=\S+ to)=(\S+)", self._log.read_text())
+        return next(node for node in self.nodes if str(node) == last)
 
     def stop(self) -> None:
         self._proxy.stop()
