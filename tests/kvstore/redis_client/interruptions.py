@@ -1,7 +1,7 @@
 """Interrupts calls of ``kvstore.redis`` at each line or ``await``, and checks what follows.
 
 After each interruption: the caller has its own exception, later calls get their own replies, the
-write has taken effect at most once, and a popped element is returned or delivered again.
+write has taken effect at most once and not after a later one, and a popped element is returned or delivered again.
 
 As a program, it does so with gevent: ``python -m MODULE PORT``.
 """
@@ -143,7 +143,7 @@ class Sweep:
         self._observer = redis.Redis(port=port, protocol=2, socket_timeout=None)
         self._observer.flushall()
         self._observer.mset({"a": "A", "b": "B", "n": 0})
-        self._count = self._calls = 0
+        self._count = self._settled = 0
 
     def close(self):
         self._proxy.faults.clear()
@@ -163,7 +163,7 @@ class Sweep:
             self._wait(self.r.connection_pool.disconnect())
         if marker := _FAULTS.get(self._name):
             self._proxy.lose_reply(marker)
-        self._calls += 1
+        assert int(self._observer.get("n")) == self._settled, "a write came after a later one"
 
     def _call(self):
         steps, result = CALLS[self._name](self.r), None
@@ -265,8 +265,9 @@ class Sweep:
         assert not (has_failed and must_succeed), f"{outcome!r} after {where}"
         assert [self._wait(r.get(key)) for key in "ab"] == [b"A", b"B"], where
         assert self._wait(r.pipeline().echo("x").set("w", 1).execute()) == [b"x", True], where
-        # An interrupted write may take effect late, so only the total is bounded.
-        assert int(self._observer.get("n")) <= self._calls, where
+        # The interrupted write has taken effect before that one, or never will.
+        before, self._settled = self._settled, int(self._observer.get("n"))
+        assert self._settled <= before + 1, where
         if not has_failed and self._name in ("write", "script", "connecting", "failover"):
             assert outcome > self._count, where
             self._count = outcome
