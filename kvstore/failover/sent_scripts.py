@@ -40,7 +40,7 @@ class _Script:
         _Script.total_bytes += self.size_bytes
 
     def __del__(self) -> None:
-        type(self).total_bytes -= self.size_bytes
+        type(self).total_bytes -= getattr(self, "size_bytes", 0)  # unless it was interrupted
 
 
 class SentScripts:

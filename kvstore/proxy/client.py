@@ -5,7 +5,8 @@ Its bytes wait in ``_input``, then as requests in ``_backlog``, then in the sess
 
 Rule 1: while the application does not read, neither does the proxy read from the node.
 Rule 2: most libraries send a whole pipeline before they read a reply. So the proxy then reads ahead,
-within a budget for all clients, and otherwise only as fast as the node answers.
+within a budget for all clients. It also does while the node is silent, to see if the client leaves.
+Otherwise it reads only as fast as the node answers.
 Rule 3: a request is buffered only up to the size that the node would accept from this client.
 Rule 4: a client that has closed its side still gets the replies that are due. But nothing blocks or
 is resumed on its behalf: it may have timed out, and sent the requests again. Later writes of
@@ -71,6 +72,7 @@ class Client(asyncio.Protocol):
         self._is_input_ended = False  # by the application, a missed message, or SIGTERM
         self._input_ends_s: float | None = None  # at the latest, once it has to (rule 5)
         self._is_at_eof = False
+        self._written_at_eof = 0, 0  # at the last check, and in how many checks that has grown
         self._is_probed = False  # since it first blocked
         self._refusal: tuple[bytes, float] | None = None  # for each request, until when (rule 5)
         self._is_finished = False  # all that is left is to close the socket
@@ -205,12 +207,21 @@ class Client(asyncio.Protocol):
     def _regulate_reading(self) -> None:
         """Rule 2."""
         limit_bytes = INPUT_BYTES_MAX
-        if self._is_output_full and self.upstream.session.is_logged_in:
+        upstream = self.upstream
+        is_stuck = self._is_output_full or (
+            upstream.session.awaits_reply and self._waited_s(now_s()) >= _PROMPT_S
+        )
+        if is_stuck and upstream.session.is_logged_in:
             limit_bytes = max(limit_bytes, READ_AHEAD_BYTES_MAX - self._shared.input_bytes)
         if self._input_bytes >= limit_bytes and not self._is_input_ended:
             self._transport.pause_reading()
         elif not self._is_at_eof:
             self._transport.resume_reading()
+
+    def _waited_s(self, time_s: float) -> float:
+        """For how long the node has been silent, or the barrier has held its write."""
+        held_s = self._writer.held_s
+        return self.upstream.silent_s(time_s) if held_s is None else time_s - held_s
 
     # ---- Replies ----
 
@@ -237,7 +248,7 @@ class Client(asyncio.Protocol):
     def pause_writing(self) -> None:
         self._is_output_full, self._is_ordinary = True, False
         self.upstream.set_reading(False)
-        self._writer.on_output_full()
+        self._writer.on_reading()
         if not self._is_finished:
             self._regulate_reading()
 
@@ -277,19 +288,18 @@ class Client(asyncio.Protocol):
         self._settle_pops()  # its FIN acknowledges all that it has
         upstream = self.upstream
         upstream.may_resume = False
-        held_s, time_s = self._writer.held_s, now_s()
-        if held_s is not None:
-            has_timed_out = time_s - held_s >= _PROMPT_S
-        else:
-            has_waited = bool(upstream.session.in_flight) or upstream.silent_s(time_s) >= _PROMPT_S
-            has_timed_out = upstream.session.awaits_reply and not upstream.is_ready and has_waited
+        self._written_at_eof = self._deliveries.written_bytes, 0
+        has_waited = self._waited_s(now_s()) >= _PROMPT_S
+        if self._writer.held_s is None:
+            has_waited |= bool(upstream.session.in_flight)
+            has_waited &= upstream.session.awaits_reply and not upstream.is_ready
         if self._has_unanswered_write() and not self._is_output_full:
             self._writer.on_left()
         if self._deliveries:
             self.abort()
         elif self._is_finished:
             self._transport.close()
-        elif has_timed_out:
+        elif has_waited:  # it has timed out
             self._finish()
         else:
             self.end_input()
@@ -364,6 +374,10 @@ class Client(asyncio.Protocol):
         upstream = self.upstream
         if self._input_ends_s is not None and not self._is_input_ended:
             self.end_input()
+        if self._is_at_eof:
+            self._check_is_reading()
+        elif self._input and not self._is_finished:
+            self._regulate_reading()
         if self._refusal is None:
             self._writer.check(time_s)
         elif time_s >= self._refusal[1] and not self._is_output_full:
@@ -384,6 +398,13 @@ class Client(asyncio.Protocol):
             self.abort()
         elif self._is_finished and self._stalled_s(time_s) >= LINGER_S:
             self.stop()
+
+    def _check_is_reading(self) -> None:
+        """Tell a half-close from a close, after which the second write to the socket fails."""
+        (last_bytes, count), written_bytes = self._written_at_eof, self._deliveries.written_bytes
+        self._written_at_eof = written_bytes, count + (written_bytes > last_bytes)
+        if self._written_at_eof[1] > 2:  # the first two may have come just before and after a check
+            self._writer.on_reading()
 
     def _is_blocked(self) -> bool:
         """Whether it waits for another client's write. WAIT waits only for the nodes."""

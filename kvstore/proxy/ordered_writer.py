@@ -38,26 +38,24 @@ class OrderedWriter:
         if self._passed_at == session.batch_count:
             barrier.notify()
         elif barrier.is_closed and self.held_s is None and session.has_queued_write:
-            if self._has_left:  # others are waiting for this one
-                barrier.end_silent_leavers(beside=self)
-            else:
-                self.held_s = now_s()
-                barrier.hold(self)
+            self.held_s = now_s() if barrier.hold(self) else None
         return self.held_s is not None
 
     def on_left(self) -> None:
         """The application has closed its side before a write was answered."""
-        if not self._has_left and self._end is not None:
+        if self._end is None:
+            return
+        self._shared.barrier.add_leaver(self)
+        if not self._has_left:
             self._has_left = True
-            self._shared.barrier.add_leaver(self)
             self._shared.counters.abandoning_clients += 1
             self._shared.warn(
                 "a client left with a write in flight: if its library has timed out, raise the"
                 " timeout, or it may write twice"
             )
 
-    def on_output_full(self) -> None:
-        """A closed socket would have sent a reset, so the application still waits for its replies."""
+    def on_reading(self) -> None:
+        """Its socket takes replies. A closed one would have sent a reset, so it has not left."""
         self._shared.barrier.remove_leaver(self)
 
     def close(self) -> None:
@@ -69,10 +67,12 @@ class OrderedWriter:
             barrier.fence_soon(partial(own_requests.fence, self._shared, session.state.logins))
 
     def check(self, time_s: float) -> None:
-        """Give up if the fence has found no node."""
+        """Give up if the barrier has held it for too long."""
         waited_s = time_s - (time_s if self.held_s is None else self.held_s)
+        if waited_s:
+            self._shared.barrier.end_first_leaver_if_silent()
         if waited_s >= self._shared.options.failover_s:
-            text = f"no node has fenced an abandoned write for {waited_s:.1f} s"
+            text = f"the write of a client that has left was not settled in {waited_s:.1f} s"
             self._upstream.give_up(GaveUpError(text))
 
     # ---- For the barrier ----

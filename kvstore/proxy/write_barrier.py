@@ -1,12 +1,15 @@
 """``WriteBarrier``: holds back writes until those of the clients that have left are settled.
 
-A library that times out closes its connection, and goes on with another. A write is *settled* when
-it is answered, or fenced so that no node will ever execute it.
+A library that times out closes its connection, and goes on with another. A *leaver* is a client that
+has closed its side before a write was answered. A write is *settled* when it is answered, or fenced so
+that no node will ever execute it.
 
-Rule 1: a client that has closed its side may only have half-closed it. So its writes go on, and it
-is dropped only if it gets no reply for --silence-timeout while another write waits.
-Rule 2: one writer fences for all. Otherwise each of a thousand would fence a thousand batches.
-Rule 3: a write waits only for the clients that had left before it, so it can't starve.
+Rule 1: a leaver may only have half-closed its connection. So its writes go on, and it is dropped only
+if it gets no reply for --silence-timeout while another write waits.
+Rule 2: leavers write one after the other, in the order in which they have left. If they come faster
+than that, they write together: their queue would hold up all other writers.
+Rule 3: any other writer waits only for the clients that had left before it, so it can't starve.
+Rule 4: one writer fences for all. Otherwise each of a thousand would fence a thousand batches.
 """
 
 from __future__ import annotations
@@ -15,16 +18,18 @@ import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
-from itertools import takewhile
 from typing import Any, Final, Protocol
 
 from kvstore.failover.nodes import Cluster
 
+ORDERED_LEAVERS_MAX: Final = 32
 _CHECK_S: Final = 0.05
 
 
 class Writer(Protocol):
     """What the barrier uses of an ``OrderedWriter``."""
+
+    held_s: float | None
 
     @property
     def is_at_barrier(self) -> bool: ...
@@ -35,15 +40,15 @@ class Writer(Protocol):
 
 
 class WriteBarrier:
-    """The clients that have left with a write, and the writes that wait for them."""
+    """The leavers, and the writers that wait for them."""
 
     def __init__(
         self, cluster: Cluster, start: Callable[[Coroutine[Any, Any, None]], None]
     ) -> None:
         self._cluster, self._start = cluster, start
-        self._leavers: set[Writer] = set()
-        self._waiting: dict[Writer, None] = {}  # in order of arrival
-        self._is_running = False
+        self._leavers: dict[Writer, None] = {}  # both in order of arrival
+        self._waiting: dict[Writer, None] = {}  # no leavers
+        self._is_running = self._is_pass_due = False
         self._has_changed = asyncio.Event()
         self._fence: Callable[[], Awaitable[None]] | None = None  # while ``fence_soon`` is at work
 
@@ -51,33 +56,62 @@ class WriteBarrier:
     def is_closed(self) -> bool:
         return bool(self._leavers or self._cluster.abandoned)
 
-    def add_leaver(self, writer: Writer) -> None:
-        """Make later writes wait until this writer is removed."""
-        self._leavers.add(writer)
-
-    def hold(self, writer: Writer) -> None:
-        """Call its ``pass_barrier`` when all who have left so far are settled."""
+    def hold(self, writer: Writer) -> bool:
+        """Whether the writer has to wait. If so, its ``pass_barrier`` is called later."""
+        if writer in self._leavers:
+            return not self._may_write(writer)
         self._waiting[writer] = None
         if not self._is_running:
             self._is_running = True
             self._start(self._run())
+        return True
 
     def notify(self) -> None:
         """A writer has its fence, or is gone."""
         self._has_changed.set()
 
-    def remove_leaver(self, writer: Writer) -> None:
-        self._leavers.discard(writer)
-        self.notify()
-
     def remove(self, writer: Writer) -> None:
         """Forget a writer that is closed."""
-        self.remove_leaver(writer)
         self._waiting.pop(writer, None)
+        self.remove_leaver(writer)
 
-    def end_silent_leavers(self, *, beside: Writer) -> None:
-        for leaver in self._leavers - {beside}:
-            leaver.end_if_silent()
+    # ---- Leavers ----
+
+    def add_leaver(self, writer: Writer) -> None:
+        """Make later writes wait until this writer is removed."""
+        self._waiting.pop(writer, None)
+        self._leavers[writer] = None
+        self._pass_leavers_soon()
+
+    def remove_leaver(self, writer: Writer) -> None:
+        self.notify()
+        if writer in self._leavers:
+            del self._leavers[writer]
+            self._pass_leavers_soon()
+            if writer.held_s is not None:
+                self.hold(writer)
+
+    def end_first_leaver_if_silent(self) -> None:
+        """Rule 1, on behalf of a writer that waits."""
+        if self._leavers:
+            next(iter(self._leavers)).end_if_silent()
+
+    def _may_write(self, leaver: Writer) -> bool:
+        return leaver is next(iter(self._leavers)) or len(self._leavers) > ORDERED_LEAVERS_MAX
+
+    def _pass_leavers_soon(self) -> None:
+        """Not at once: a writer that is being closed has yet to record its batch as abandoned."""
+        if not self._is_pass_due:
+            self._is_pass_due = True
+            asyncio.get_running_loop().call_soon(self._pass_leavers)
+
+    def _pass_leavers(self) -> None:
+        self._is_pass_due = False
+        for leaver in [*self._leavers]:
+            if leaver.held_s is not None and self._may_write(leaver):
+                leaver.pass_barrier(is_fenced=False)
+
+    # ---- Fences ----
 
     def fence_soon(self, fence: Callable[[], Awaitable[None]]) -> None:
         """Call ``fence`` unless a writer fences first. The next may write through another proxy."""
@@ -95,28 +129,27 @@ class WriteBarrier:
         finally:
             self._fence = None
 
+    # ---- Other writers ----
+
     async def _run(self) -> None:
         try:
             while self._waiting:
-                await self._run_round([*self._waiting])
+                await self._run_round(deque(self._waiting))
         finally:
             self._is_running = False
 
-    async def _run_round(self, writers: list[Writer]) -> None:
+    async def _run_round(self, writers: deque[Writer]) -> None:
         """Settle the clients that have left so far, and let these writers pass."""
-        leavers = self._leavers.difference(writers)
-        while leavers := leavers & self._leavers:
+        leavers = {*self._leavers}
+        while leavers := leavers & self._leavers.keys():
             for leaver in leavers:
                 leaver.end_if_silent()
-            if leavers & self._leavers:
+            if leavers & self._leavers.keys():
                 await self._await_change()
-        # Those behind a writer that has left meanwhile wait for it in the next round.
-        passing = deque(takewhile(lambda each: each not in self._leavers, writers))
-        passing += filter(self._leavers.__contains__, writers)
         due = {*self._cluster.abandoned}
-        while passing:
+        while writers:
             # The newest fences, because its client is the least likely to time out meanwhile.
-            writer = passing.pop() if due else passing.popleft()
+            writer = writers.pop() if due else writers.popleft()
             if writer in self._waiting:
                 del self._waiting[writer]
                 writer.pass_barrier(is_fenced=not due)

@@ -90,6 +90,7 @@ class Impatience(NamedTuple):
     timeout_s: float
     close: str  # "fin" or "reset"
     resends: bool = True
+    half_closes: bool = False  # after LATER_WRITE, as ``nc`` does
 
 
 class Scenario(NamedTuple):
@@ -314,8 +315,11 @@ class _Run:
         application = _Application(far)
         self._clients.add(Client(self._shared, end, self._on_closed))
         login = [call for call in scenario.calls if call.line.startswith("AUTH")]
-        for pipeline in (login, resent, [LATER_WRITE]):
+        for pipeline in (login, resent):
             assert await application.exchange(pipeline), application.received
+        if impatience.half_closes:
+            self._loop.call_soon(far.write_eof)
+        assert await application.exchange([LATER_WRITE]), application.received
         outcome.wait_s = self._loop.time() - began_s
         outcome.abandoning_clients = self._shared.counters.abandoning_clients
         outcome.sends = [send for _, send in self._network.cutter.sends]

@@ -130,11 +130,14 @@ def test_script_that_the_client_has_flushed_does_not_come_back(app, link):
 # ---- Clients that leave ----
 
 
-def test_abandoned_write_is_fenced_counted_and_logged(app, link, proxy, direct, connect):
+@pytest.mark.parametrize("behind_count", [0, 5000], ids=["alone", "in a long pipeline"])
+def test_abandoned_write_is_fenced_counted_and_logged(
+    app, link, proxy, direct, connect, behind_count
+):
     app.ask("PING")
     has_arrived, has_left = threading.Event(), threading.Event()
     link.hold_request(b"unpaid", meanwhile=lambda: (has_arrived.set(), has_left.wait(ANSWER_S)))
-    app.send("SET order unpaid")
+    app.send("SET order unpaid", *["SET other " + "x" * 1000] * behind_count)
     assert has_arrived.wait(ANSWER_S)
 
     app.sock.close()
@@ -145,6 +148,21 @@ def test_abandoned_write_is_fenced_counted_and_logged(app, link, proxy, direct, 
     link.deliver_late()
     assert direct.ask("GET order") == b"paid"
     assert "left with a write in flight" in proxy.log()
+
+
+def test_clients_that_close_without_reading_write_in_their_order(proxy, direct, connect):
+    direct.ask("CLIENT PAUSE 600000 WRITE")
+    for number in range(1, 6):
+        app = connect(proxy)
+        app.send(f"RPUSH order {number}")
+        app.sock.shutdown(SHUT_WR)
+        eventually(lambda n=number: proxy.metric("abandoning_clients_total") == n, "it has left")
+    assert direct.ask("CLIENT LIST").count(b"cmd=rpush") <= 1
+
+    direct.ask("CLIENT UNPAUSE")
+
+    assert app.read_to_end() == [5]
+    assert direct.ask("LRANGE order 0 -1") == [b"1", b"2", b"3", b"4", b"5"]
 
 
 def test_half_closed_pipelines_are_executed_whole_beside_each_other(proxy, direct, connect):

@@ -262,6 +262,17 @@ def test_write_when_its_client_gives_up_at_any_cut_then_never_follows_a_later_on
                 assert outcome.wait_s <= impatience.timeout_s + WAIT_S_MAX[kind]
 
 
+@pytest.mark.parametrize("timeout_s", TIMEOUTS_S)
+def test_abandoned_write_when_the_later_one_is_half_closed_then_keeps_its_order(
+    nodes: Nodes, timeout_s: float
+) -> None:
+    impatience = Impatience(timeout_s, "fin", resends=False, half_closes=True)
+
+    outcome = run(nodes[False], WRITE, node_cuts=[Cut(0, "silence")], impatience=impatience)
+
+    assert outcome.state.log == "z"
+
+
 @pytest.mark.parametrize("close", ["fin", "reset"])
 @pytest.mark.parametrize("step", STEPS)
 def test_abandoned_write_when_it_arrives_or_a_link_is_cut_at_any_step_of_the_fence_then_keeps_its_order(
