@@ -274,8 +274,8 @@ class FailoverConnection(Link):
     async def _restore_scripts(self, deadline: Deadline) -> None:
         """Send the node those of the connection's scripts that it lacks."""
         scripts = self._session.scripts
-        scripts.is_incomplete = scripts.has_forgotten
         if not (texts := scripts.texts()):
+            scripts.is_incomplete = scripts.has_forgotten
             return
         (known,) = await self._ask(pack(b"ONCE", b"SCRIPTS", *texts), deadline)
         command = b"ONCE", b"SCRIPT"
@@ -285,6 +285,8 @@ class FailoverConnection(Link):
             pack(*command, text) for text, has in zip(texts.values(), known, strict=True) if not has
         ]
         replies = await self._ask(b"".join(loads), deadline, len(loads))
+        # A node that has all of these is most likely the one that got the others too.
+        scripts.is_incomplete |= scripts.has_forgotten and bool(loads)
         scripts.is_incomplete |= any(isinstance(reply, ReplyError) for reply in replies)
 
     async def _restore_watches(self, deadline: Deadline) -> None:

@@ -67,12 +67,17 @@ class SentScripts:
             self._add(*parse_request(data, 0, 2)[0][1:])
         else:
             arguments = parse_request(data, 0, 3)[0][1:]
-            subcommand = b"".join(arguments[:1]).upper()
-            if subcommand == b"LOAD":  # within MULTI, it is not replicated
+            if b"".join(arguments[:1]).upper() == b"LOAD":  # within MULTI, it is not replicated
                 self._add(*arguments[1:])
-            elif subcommand == b"FLUSH":
-                self._scripts.clear()
-                self._size_bytes, self.has_forgotten, self.is_incomplete = 0, False, False
+
+    def on_success(self, script_request: Request, in_flight: Iterable[Request]) -> None:
+        """After SCRIPT FLUSH, keep only the scripts of the requests that follow it."""
+        if b"".join(parse_request(script_request[1], 0, 2)[0][1:]).upper() == b"FLUSH":
+            self._scripts.clear()
+            self._size_bytes, self.has_forgotten, self.is_incomplete = 0, False, False
+            for request in in_flight:
+                if request[0] in SCRIPTING:
+                    self.record(request)
 
     def may_miss(self, requests: Iterable[Request]) -> bool:
         """Whether one of these requests may get NOSCRIPT for a script that was sent."""

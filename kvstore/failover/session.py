@@ -35,6 +35,7 @@ from kvstore.failover.commands import (
 )
 from kvstore.failover.connection_state import ConnectionState
 from kvstore.failover.errors import (
+    LinkError,
     RefusedError,
     UnresumableError,
     is_lost_reply,
@@ -60,7 +61,7 @@ ACK: Final = b"once ack"  # the names of the caller's requests are in upper case
 FENCE: Final = b"once fence"
 _MAY_END_BATCH: Final = BLOCKING | {ACK}
 _WAITS: Final = (ACK, FENCE, b"WAIT", b"WAITAOF")
-_RECORDED: Final = STATEFUL | BLOCKING_POPS | {ACK, FENCE}
+_RECORDED: Final = STATEFUL | BLOCKING_POPS | {ACK, FENCE, b"SCRIPT"}
 
 # Returned by ``on_reply`` if the caller's reply is yet to come.
 PENDING: Final = object()
@@ -300,6 +301,8 @@ class Session:
             return self.state.record(request, reply)
         if name == ACK:
             return self._on_ack_reply(request, reply)
+        if name == b"SCRIPT" and not isinstance(reply, Exception):
+            self.scripts.on_success(request, self.in_flight)
         if name in BLOCKING_POPS:
             return self._on_pop_reply(request, reply)
         return self.state.record(request, reply)
@@ -323,6 +326,8 @@ class Session:
         for session_id in self._fencing:
             self._cluster.abandoned.pop(session_id, None)
         self.is_fenced, self._fencing = True, {}
+        if isinstance(reply, Exception) and self.state.transaction:
+            raise LinkError("the fence has aborted the transaction, which a new connection reopens")
         return PENDING
 
     def _on_pop_reply(self, request: Request, reply: Any) -> Any:

@@ -70,7 +70,9 @@ class Client(asyncio.Protocol):
         self._is_ordinary = False
         self._is_output_full = False  # the socket does not take all that was written
         self._is_input_ended = False  # by the application, a missed message, or SIGTERM
-        self._input_ends_s: float | None = None  # at the latest, once it has to (rule 5)
+        self._ending_s: float | None = (
+            None  # since when it waits for the end of a pipeline (rule 5)
+        )
         self._is_at_eof = False
         self._written_at_eof = 0, 0  # at the last check, and in how many checks that has grown
         self._is_probed = False  # since it first blocked
@@ -121,11 +123,13 @@ class Client(asyncio.Protocol):
         while not (self._is_finished or self._is_output_full) and self._step():
             pass
         self._is_ordinary = not (
-            self._has_unsent_input() or self._must_send_alone() or self._refusal
+            self._has_unsent_input() or self._must_send_alone() or self._refusal or self._ending_s
         ) and not (self._is_input_ended or self._is_output_full or self._deliveries)
         if self._is_finished:
             return
         is_done = self._is_between_replies() and not (self._backlog or self._is_output_full)
+        if is_done and self._ending_s and not self._has_unsent_input():
+            self._is_input_ended = True
         if is_done and (error := self._protocol_error()) is not None:
             self._finish(encode_error(f"ERR {error}") if error else b"")
         elif self._is_input_ended and ((is_done and not self._input) or self._is_only_waiting()):
@@ -269,10 +273,12 @@ class Client(asyncio.Protocol):
     def end_input(self) -> None:
         """Take no further pipeline, and close when the requests that have arrived are answered."""
         upstream, time_s = self.upstream, now_s()
-        self._input_ends_s = self._input_ends_s or time_s + PIPELINE_END_S
-        has_sent_write = upstream.session.batch_count > upstream.relay.pipeline_start
-        goes_on = has_sent_write and self._has_unsent_input() and not self._is_at_eof
-        self._is_input_ended |= not goes_on or time_s >= self._input_ends_s
+        self._ending_s, self._is_ordinary = self._ending_s or time_s, False
+        has_write = upstream.session.batch_count > upstream.relay.pipeline_start
+        # With no input left, the next part of a pipeline may still be on its way.
+        wait_s = PIPELINE_END_S if self._has_unsent_input() else _PROMPT_S
+        goes_on = (has_write or self._has_unanswered_write()) and time_s < self._ending_s + wait_s
+        self._is_input_ended |= self._is_at_eof or not goes_on
         self._advance()
 
     on_messages_missed = end_input
@@ -372,7 +378,7 @@ class Client(asyncio.Protocol):
     def check(self, time_s: float) -> None:
         """Close the connection if it has waited too long for the application (rule 4, and stalls)."""
         upstream = self.upstream
-        if self._input_ends_s is not None and not self._is_input_ended:
+        if self._ending_s is not None and not self._is_input_ended:
             self.end_input()
         if self._is_at_eof:
             self._check_is_reading()

@@ -38,6 +38,10 @@ class ScriptCache:
         self._lock = threading.Lock()  # guards the fields below
         self._codes: OrderedDict[bytes, bytes] = OrderedDict()  # the local cache, by SHA-1
         self._size_bytes = 0
+        # The cache's clock is the number of scripts that were added.
+        self.added_count = 0
+        self._used_at: dict[bytes, int] = {}
+        self.evicted_used_at = -1  # the last use of the script that was evicted last
         self._last_flush: bytes | None = None  # the last cluster-wide flush applied here
         self._flushes_count = 0
 
@@ -48,9 +52,12 @@ class ScriptCache:
             self._apply_cluster_flush()
             if sha not in self._codes:
                 self._codes[sha] = code
+                self._used_at[sha] = self.added_count = self.added_count + 1
                 self._size_bytes += len(code)
                 while len(self._codes) > SCRIPTS_MAX or self._size_bytes > SCRIPTS_BYTES_MAX:
-                    self._size_bytes -= len(self._codes.popitem(last=False)[1])
+                    evicted, evicted_code = self._codes.popitem(last=False)
+                    self._size_bytes -= len(evicted_code)
+                    self.evicted_used_at = self._used_at.pop(evicted)
         return sha
 
     def get_local(self, sha: bytes) -> bytes | None:
@@ -59,6 +66,7 @@ class ScriptCache:
             self._apply_cluster_flush()
             if sha in self._codes:
                 self._codes.move_to_end(sha)
+                self._used_at[sha] = self.added_count
             return self._codes.get(sha)
 
     def get_replicated(self, sha: bytes) -> bytes | None:
@@ -98,5 +106,6 @@ class ScriptCache:
 
     def _clear(self) -> None:
         self._codes.clear()
+        self._used_at.clear()
         self._size_bytes = 0
         self._flushes_count += 1

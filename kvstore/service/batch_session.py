@@ -155,7 +155,8 @@ class ConnectionState(Protocol):
 class BatchSessionMode:
     """Collects and tags the batches of a connection that has sent ONCE HELLO."""
 
-    def __init__(self) -> None:
+    def __init__(self, scripts_added_count: int = 0) -> None:
+        self.scripts_added_count = scripts_added_count  # of the ``ScriptCache``, at ONCE HELLO
         self.is_broken = False  # by an invalid batch: the connection closes after its error
         # The batch that is arriving.
         self._next_header: BatchHeader | None = None

@@ -28,4 +28,6 @@ def versions_digest(context: ExecutionContext, keys: Keyspace, argv: Argv) -> by
         versions = [keys.get(key) is not None and keys.version(key) for key in keys_of(spec, argv)]
     finally:
         context.if_expired = if_expired
-    return blake2b(repr(versions).encode(), digest_size=16).digest() if versions else None
+    # The keys of one transaction have one version, whichever database they are swapped into.
+    text = repr((versions, context.swap_count))
+    return blake2b(text.encode(), digest_size=16).digest() if versions else None

@@ -39,6 +39,7 @@ class ExecutionContext:
         # it.
         self.if_expired: Literal["delete", "report", "hide"] = "delete"
         self.clock_offset_ms = 0  # how far Unix time is ahead of cluster time
+        self.swap_count = 0  # of databases, on this node
         self.level = 1  # the cluster level
         self.supports_unix_expiry = False  # whether all members can keep expiries in Unix time
         self.supports_idle_times = False  # whether they keep idle times in cluster time

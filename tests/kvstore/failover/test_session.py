@@ -10,7 +10,7 @@ from kvstore.commands import registry
 from kvstore.failover import commands
 from kvstore.failover import session as sessions
 from kvstore.failover.commands import pack, parse_request, unpack
-from kvstore.failover.errors import RefusedError, ReplyError, UnresumableError
+from kvstore.failover.errors import LinkError, RefusedError, ReplyError, UnresumableError
 from kvstore.failover.nodes import Cluster, Node
 from kvstore.failover.session import PENDING, Session
 
@@ -205,6 +205,21 @@ def test_write_waits_for_the_fence_of_one_that_was_abandoned(line, is_fenced):
         assert writer.on_reply(b"OK") is PENDING
     assert sent(writer.next_batch()) == [b"BATCH", b"BLPOP"]
     assert not cluster.abandoned
+
+
+def test_transaction_that_an_old_node_has_aborted_at_a_fence_is_reopened():
+    session = session_with("MULTI")
+    session.next_batch()
+    session.on_reply(b"OK")
+    session._cluster.abandoned[1] = 2
+    session.submit([request("INCR n")])
+    session.next_batch()
+
+    with pytest.raises(LinkError):
+        session.on_reply(ReplyError("ERR unknown subcommand 'FENCE'"))
+
+    assert [sent(batch) for batch, _ in session.transaction_batches()] == [[b"BATCH", b"MULTI"]]
+    assert sent(session.next_batch()) == [b"BATCH", b"INCR"]
 
 
 def test_fence_is_sent_again_on_a_new_connection_until_a_node_has_answered():

@@ -120,11 +120,33 @@ def test_connection_with_too_many_scripts_ends_when_it_needs_a_forgotten_one(
     assert direct.ask("GET n") is None
 
 
-def test_script_that_the_client_has_flushed_does_not_come_back(app, link):
-    app.ask_all(f"EVAL {CODE} 0", "SCRIPT FLUSH")
-    link.lose_reply(b"EVALSHA")
+@pytest.mark.parametrize("flush", ["SCRIPT FLUSH", "SCRIPT FLUSH refused"])
+def test_script_that_the_client_has_flushed_does_not_come_back(app, link, direct, flush):
+    app.ask_all(f"EVAL {CODE} 0", flush, "EVAL return(8) 0")
+    direct.ask("SCRIPT FLUSH")  # as if the next node were another
+    link.lose_reply(b"ECHO")
+    app.ask("ECHO move")
 
-    assert app.ask(f"EVALSHA {SHA} 0").startswith("NOSCRIPT")
+    before, after = app.ask_all(f"EVALSHA {SHA} 0", f"EVALSHA {sha_of(b'return(8)').decode()} 0")
+
+    assert (before == 7, after) == (flush.endswith("refused"), 8)
+
+
+@pytest.mark.parametrize(
+    "lines", [["{}"], ["INCR n", "MULTI", "{}", "EXEC"]], ids=["alone", "MULTI"]
+)
+def test_script_outlasts_a_neighbor_that_never_repeats_one(app, proxy, connect, direct, lines):
+    code, neighbor = f"return({len(lines)}+redis.call('INCR','calls'))", connect(proxy)
+    app.ask(f"EVAL {code} 0")
+    for number in range(17):
+        assert neighbor.ask(f"EVAL return({number})--{len(lines)}{'x' * 4_000_000} 0") == number
+
+    replies = app.ask_all(
+        *[each.format(f"EVALSHA {sha_of(code.encode()).decode()} 0") for each in lines]
+    )
+
+    assert replies in ([3], [1, b"OK", b"QUEUED", [6]])
+    assert neighbor.ask(f"EVALSHA {'0' * 40} 0").startswith("NOSCRIPT")
 
 
 # ---- Clients that leave ----

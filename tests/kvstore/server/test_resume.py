@@ -232,7 +232,8 @@ def test_reply_that_is_too_large_to_keep_is_reported_as_lost(connect):
 )
 def test_long_read_is_executed_again_while_its_keys_are_unchanged(connect, write, is_read_again):
     wire = connect()
-    Batch(wire, "SELECT 1", "SET big other", "SELECT 0", "SETRANGE big 1100000 x").run(wire)
+    fill = "SELECT 1", "SET big other", "SELECT 0", "SETRANGE big 1100000 x"
+    Batch(wire, "MULTI", *fill, "EXEC").run(wire)
     batch = Batch(wire, "MGET big missing", write)
     first = batch.run(wire)
 
