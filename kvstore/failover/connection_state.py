@@ -39,6 +39,12 @@ class ConnectionState:
         """The requests that give another connection the same user, protocol and options."""
         return [_RESET] * self._was_reset + self.logins + [*self._others.values()]
 
+    @property
+    def label(self) -> str:
+        """The client's name and that of its library, as far as it has given them."""
+        requests = (self._others.get(key) for key in ((b"SETNAME",), (b"SETINFO", b"LIB-NAME")))
+        return " ".join(unpack(each)[-1].decode(errors="replace") for each in requests if each)
+
     def record(self, request: Request, reply: Any) -> Any:
         """Note what an answered request has changed. Returns the reply for the caller."""
         name, has_failed = request[0], isinstance(reply, Exception)

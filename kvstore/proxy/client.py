@@ -300,7 +300,7 @@ class Client(asyncio.Protocol):
             has_waited |= bool(upstream.session.in_flight)
             has_waited &= upstream.session.awaits_reply and not upstream.is_ready
         if self._has_unanswered_write() and not self._is_output_full:
-            self._writer.on_left()
+            self._writer.on_left(self._waited_s(now_s()))
         if self._deliveries:
             self.abort()
         elif self._is_finished:
@@ -368,7 +368,7 @@ class Client(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         self._settle_pops(exc)
         if exc is not None and self._has_unanswered_write():
-            self._writer.on_left()
+            self._writer.on_left(self._waited_s(now_s()))
         self._finish()
         requeue(self._shared, self._deliveries.take())
         self._on_closed(self)

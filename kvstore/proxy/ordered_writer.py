@@ -41,7 +41,7 @@ class OrderedWriter:
             self.held_s = now_s() if barrier.hold(self) else None
         return self.held_s is not None
 
-    def on_left(self) -> None:
+    def on_left(self, waited_s: float) -> None:
         """The application has closed its side before a write was answered."""
         if self._end is None:
             return
@@ -51,7 +51,10 @@ class OrderedWriter:
             self._shared.counters.abandoning_clients += 1
             self._shared.warn(
                 "a client left with a write in flight: if its library has timed out, raise the"
-                " timeout, or it may write twice"
+                " timeout, or it may write twice client=%.80r node_silent_s=%.1f total=%d",
+                self._upstream.session.state.label or "unnamed",
+                waited_s,
+                self._shared.counters.abandoning_clients,
             )
 
     def on_reading(self) -> None:

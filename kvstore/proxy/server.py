@@ -122,7 +122,9 @@ class Proxy:
         if await self._stop_clients(DRAIN_S - _LAST_REPLIES_S):
             return
         log.warning(
-            "giving up on clients=%d cleanups=%d", len(self.clients), len(self.shared.cleanups)
+            "giving up on clients=%d requeues_and_fences=%d",
+            len(self.clients),
+            len(self.shared.cleanups),
         )
         for client in [*self.clients]:
             if client.upstream.session.awaits_reply:  # after a close, its library would resend

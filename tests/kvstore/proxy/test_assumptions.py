@@ -156,7 +156,7 @@ def test_script_outlasts_a_neighbor_that_never_repeats_one(app, proxy, connect, 
 def test_abandoned_write_is_fenced_counted_and_logged(
     app, link, proxy, direct, connect, behind_count
 ):
-    app.ask("PING")
+    app.ask_all("CLIENT SETINFO LIB-NAME hasty", "CLIENT SETNAME shop")
     has_arrived, has_left = threading.Event(), threading.Event()
     link.hold_request(b"unpaid", meanwhile=lambda: (has_arrived.set(), has_left.wait(ANSWER_S)))
     app.send("SET order unpaid", *["SET other " + "x" * 1000] * behind_count)
@@ -170,6 +170,7 @@ def test_abandoned_write_is_fenced_counted_and_logged(
     link.deliver_late()
     assert direct.ask("GET order") == b"paid"
     assert "left with a write in flight" in proxy.log()
+    assert "client='shop hasty'" in proxy.log()
 
 
 def test_clients_that_close_without_reading_write_in_their_order(proxy, direct, connect):
