@@ -70,9 +70,7 @@ class Client(asyncio.Protocol):
         self._is_ordinary = False
         self._is_output_full = False  # the socket does not take all that was written
         self._is_input_ended = False  # by the application, a missed message, or SIGTERM
-        self._ending_s: float | None = (
-            None  # since when it waits for the end of a pipeline (rule 5)
-        )
+        self._ending_s: float | None = None  # since when its pipeline is the last (rule 5)
         self._is_at_eof = False
         self._written_at_eof = 0, 0  # at the last check, and in how many checks that has grown
         self._is_probed = False  # since it first blocked
