@@ -6,7 +6,10 @@ from pathlib import Path
 from typing import Final
 
 # Not all of deploy/: an operator may keep passwords or keys there.
-_DEPLOY_SUFFIXES: Final = ("md", "yml", "yaml", "json", "cfg", "conf", "service", "logrotate")
+_DEPLOY_SUFFIXES: Final = (
+    *("md", "yml", "yaml", "json", "cfg", "conf"),
+    *("service", "socket", "logrotate"),
+)
 _PATTERNS: Final = (
     *("README.md", "docs/*.md", "CHANGELOG.md", "docs/adr/*.md", "deploy/Dockerfile"),
     *(f"deploy/*.{suffix}" for suffix in _DEPLOY_SUFFIXES),

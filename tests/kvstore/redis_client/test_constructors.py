@@ -108,6 +108,7 @@ def test_import_loads_no_server_code():
     ours = {name for name in modules if name.startswith(("kvstore", "raft"))}
     client = ("kvstore.redis", "kvstore.failover")
     shared = {"kvstore", "kvstore.startup", "kvstore.protocol", "kvstore.protocol.limits"}
+    shared |= {"kvstore.settings", "kvstore.settings.address", "kvstore.settings.endpoints"}
     assert {name for name in ours if not name.startswith(client)} == shared
 
 
