@@ -216,8 +216,8 @@ MUTANTS: Final = (
         "read-before-a-write-not-kept",
         "a read that precedes a write in its batch stays out of the log",
         "kvstore/server/admission.py",
-        "        return spec.logged_spec\n",
-        "        return spec.read_only_spec\n",
+        "spec.logged_spec if precedes_write(argv) else spec.read_only_spec\n",
+        "spec.read_only_spec\n",
         "tests/kvstore/server/test_resume.py::test_executed_batch_is_replayed_with_its_original_replies",
     ),
     Mutant(
