@@ -41,7 +41,7 @@ REPEATABLE: Final = (
     )
 )
 # Commands that change no key, so that their order with an abandoned write does not matter.
-KEEP_KEYS: Final = REPEATABLE | _names("ACL COMMAND CONFIG FUNCTION PUBSUB QUIT SCRIPT")
+NON_WRITING: Final = REPEATABLE | _names("ACL COMMAND CONFIG FUNCTION PUBSUB QUIT SCRIPT")
 # The cluster requeues the element of these unless the client acknowledges it.
 BLOCKING_POPS: Final = _names("BLPOP BRPOP BLMOVE BRPOPLPUSH BLMPOP BZPOPMIN BZPOPMAX BZMPOP")
 _STREAM_READS: Final = _names("XREAD XREADGROUP")

@@ -61,18 +61,16 @@ class SentScripts:
         """Note the script that a request of SCRIPTING sends or uses."""
         name, data = request
         if name in _BY_SHA:
-            if self._scripts and (sha := _sha_in(data)) in self._scripts:
+            if self._scripts and (sha := _first_argument(data)) in self._scripts:
                 self._scripts.move_to_end(sha)
         elif name != b"SCRIPT":
             self._add(*parse_request(data, 0, 2)[0][1:])
-        else:
-            arguments = parse_request(data, 0, 3)[0][1:]
-            if b"".join(arguments[:1]).upper() == b"LOAD":  # within MULTI, it is not replicated
-                self._add(*arguments[1:])
+        elif _first_argument(data) == b"load":  # within MULTI, it is not replicated
+            self._add(*parse_request(data, 0, 3)[0][2:])
 
     def on_success(self, script_request: Request, in_flight: Iterable[Request]) -> None:
         """After SCRIPT FLUSH, keep only the scripts of the requests that follow it."""
-        if b"".join(parse_request(script_request[1], 0, 2)[0][1:]).upper() == b"FLUSH":
+        if _first_argument(script_request[1]) == b"flush":
             self._scripts.clear()
             self._size_bytes, self.has_forgotten, self.is_incomplete = 0, False, False
             for request in in_flight:
@@ -82,7 +80,8 @@ class SentScripts:
     def may_miss(self, requests: Iterable[Request]) -> bool:
         """Whether one of these requests may get NOSCRIPT for a script that was sent."""
         return self.is_incomplete and any(
-            name in _BY_SHA and _sha_in(data) not in self._scripts for name, data in requests
+            name in _BY_SHA and _first_argument(data) not in self._scripts
+            for name, data in requests
         )
 
     def _add(self, text: bytes | None = None) -> None:
@@ -107,5 +106,6 @@ class SentScripts:
             self.has_forgotten = True
 
 
-def _sha_in(evalsha: bytes) -> bytes:
-    return b"".join(parse_request(evalsha, 0, 2)[0][1:]).lower()
+def _first_argument(request: bytes) -> bytes:
+    """A request's SHA-1 or subcommand, in lower case; empty if it has no argument."""
+    return b"".join(parse_request(request, 0, 2)[0][1:]).lower()

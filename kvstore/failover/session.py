@@ -23,7 +23,7 @@ from kvstore.failover.clock import now_ns, now_s
 from kvstore.failover.commands import (
     BLOCKING,
     BLOCKING_POPS,
-    KEEP_KEYS,
+    NON_WRITING,
     REPEATABLE,
     STATEFUL,
     Request,
@@ -193,7 +193,7 @@ class Session:
     @property
     def has_queued_write(self) -> bool:
         """Whether a queued request must wait until the abandoned writes are fenced."""
-        return self.is_logged_in and any(name not in KEEP_KEYS for name, _ in self.queued)
+        return self.is_logged_in and any(name not in NON_WRITING for name, _ in self.queued)
 
     @property
     def is_blocked(self) -> bool:
@@ -432,7 +432,7 @@ def _take_batch(source: deque[Request], batch: deque[Request]) -> tuple[list[byt
 
 def is_lasting_write(request: Request) -> bool:
     """Whether a request may change keys for good. The cluster undoes a pop that nobody acknowledges."""
-    return not (request[0] in KEEP_KEYS or request[0] in _WAITS or _can_restart(request))
+    return not (request[0] in NON_WRITING or request[0] in _WAITS or _can_restart(request))
 
 
 def _can_restart(request: Request) -> bool:

@@ -270,12 +270,12 @@ class Client(asyncio.Protocol):
 
     def end_input(self) -> None:
         """Take no further pipeline, and close when the requests that have arrived are answered."""
-        upstream, time_s = self.upstream, now_s()
+        time_s = now_s()
         self._ending_s, self._is_ordinary = self._ending_s or time_s, False
-        has_write = upstream.session.batch_count > upstream.relay.pipeline_start
+        has_write = self.upstream.relay.has_sent_write or self._has_unanswered_write()
         # With no input left, the next part of a pipeline may still be on its way.
         wait_s = PIPELINE_END_S if self._has_unsent_input() else _PROMPT_S
-        goes_on = (has_write or self._has_unanswered_write()) and time_s < self._ending_s + wait_s
+        goes_on = has_write and time_s < self._ending_s + wait_s
         self._is_input_ended |= self._is_at_eof or not goes_on
         self._advance()
 
@@ -293,12 +293,13 @@ class Client(asyncio.Protocol):
         upstream = self.upstream
         upstream.may_resume = False
         self._written_at_eof = self._deliveries.written_bytes, 0
-        has_waited = self._waited_s(now_s()) >= _PROMPT_S
+        waited_s = self._waited_s(now_s())
+        has_waited = waited_s >= _PROMPT_S
         if self._writer.held_s is None:
             has_waited |= bool(upstream.session.in_flight)
             has_waited &= upstream.session.awaits_reply and not upstream.is_ready
         if self._has_unanswered_write() and not self._is_output_full:
-            self._writer.on_left(self._waited_s(now_s()))
+            self._writer.on_left(waited_s)
         if self._deliveries:
             self.abort()
         elif self._is_finished:

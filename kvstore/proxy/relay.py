@@ -50,6 +50,11 @@ class Relay:
         return is_subscriber or self._session.state.is_tracking
 
     @property
+    def has_sent_write(self) -> bool:
+        """Whether a batch of the application's current pipeline that may write has gone to a node."""
+        return self._session.batch_count > self.pipeline_start
+
+    @property
     def has_written(self) -> bool:
         """Whether to repeat the application's current pipeline might repeat a write."""
         session = self._session
@@ -130,7 +135,7 @@ class Relay:
         """What has arrived of an incomplete frame, if it is to be passed on in parts."""
         if not self.long_frame_head and len(scanner.begun) < WHOLE_FRAME_BYTES_MAX:
             return b""
-        if not self.long_frame_head and self._session.batch_count > self.pipeline_start:
+        if not self.long_frame_head and self.has_sent_write:
             return b""
         session, subscriptions = self._session, self.subscriptions
         head = self.long_frame_head or bytes(scanner.begun[:_HEAD_BYTES])
