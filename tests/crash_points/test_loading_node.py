@@ -48,12 +48,23 @@ def test_node_while_it_loads_a_snapshot_then_it_is_neither_empty_nor_open_nor_si
         def fall_behind() -> bool:
             """Whether the node has needed the snapshot: its socket may have held enough of the log."""
             read_log = cluster.node(primary).log.read_text
-            count = read_log().count("sending a snapshot")
+            begin = len(read_log())
             cluster.suspend(victim)
+            # The primary sends no snapshot once the link has timed out, which a slow machine sees first.
+            ends = "sending a snapshot", f"no link to peer node={victim}"
             cluster.eventually(
-                lambda: writes.write(writer) and read_log().count("sending a snapshot") > count,
-                "the primary has cut its log",
+                lambda: writes.write(writer) and any(end in read_log()[begin:] for end in ends),
+                "the primary sends no more entries",
             )
+            if ends[0] not in read_log()[begin:]:
+                sent = cluster.ask(primary, "STATUS")["applied_index"]
+                cluster.eventually(
+                    lambda: (
+                        writes.write(writer)
+                        and cluster.ask(primary, "STATUS")["first_index"] > sent + 1
+                    ),
+                    "the primary has cut its log",
+                )
             index = cluster.ask(primary, "STATUS")["applied_index"]
             cluster.resume(victim)
             cluster.eventually(
