@@ -301,7 +301,7 @@ class Server:
         self._service = Service(settings, self._node, machine)
         replicated_config.start(self._service)
         self._service.certificates = certificates
-        self._service.query_node = self._admin_client.request
+        self._service.query_member = self._admin_client.request_member
         self._announcer = MasterAdvertiser(self._service)
         self._peers.on_admin_request = partial(answer_admin_request, self._service)
         self._backups = BackupSchedule(self._service)

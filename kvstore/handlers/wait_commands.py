@@ -6,6 +6,7 @@ primary.
 Rule 3: WAITAOF counts a node only if its running process has reported that it syncs its log.
 Rule 4: if a failover has lost one of the writes, no node counts, even if later ones have succeeded.
 That holds until the client, which has then been told, writes again.
+Rule 5: a secondary asks the primary only if the client wants more copies than a commit proves.
 
 The handlers run on the client's thread, like those of ``kvstore/handlers/server_commands.py``.
 """
@@ -14,6 +15,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence, Set
+from functools import partial
 from typing import Any, Final, cast
 
 from kvstore.commands.blocking_conditions import UNBLOCKED, UnblockedError
@@ -25,7 +27,7 @@ from kvstore.protocol.replies import Argv, Reply
 from kvstore.service.client import Client
 from kvstore.service.cluster_query import ClusterQuery
 from kvstore.service.service import Service
-from kvstore.settings.address import Address
+from kvstore.version import MATCH_INDEXES_LEVEL
 from raft.core.membership import MemberId
 from raft.core.ready import Role
 from raft.status import NodeStatus
@@ -49,7 +51,8 @@ def waitaof(client: Client, argv: Argv) -> Reply:
         raise BadRequestError(
             "WAITAOF cannot be used when numlocal is set but appendonly is disabled."
         )
-    return [*_wait_for_counts(client, [local, replicas], timeout_ms, lambda: _count_synced(client))]
+    count = partial(_count_synced, client, replicas)
+    return [*_wait_for_counts(client, [local, replicas], timeout_ms, count)]
 
 
 def _wait_for_counts(
@@ -88,8 +91,7 @@ def _count_replicas(client: Client, wanted: int) -> int:
     """How many other voters have the last write. The count may stop at ``wanted``."""
     status = _status_or_require_primary(client)
     replicas, sure = _connected_replicas(status), 0
-    is_committed = client.last_write_index <= status.commit_index and not _may_be_lost(client)
-    if status.role is not Role.LEADER and is_committed:
+    if _is_committed_on_secondary(client, status):
         # A majority has the write. Only the primary knows about the rest.
         membership = client.service.node.membership
         sure = max(guaranteed_copies(membership), membership.witness_id is not None)
@@ -99,12 +101,38 @@ def _count_replicas(client: Client, wanted: int) -> int:
     return max(sure, len(replicas & _members_with_write(client, status)))
 
 
-def _count_synced(client: Client) -> Sequence[int]:
-    """Return WAITAOF's local and replica counts."""
+def _count_synced(client: Client, wanted: int) -> Sequence[int]:
+    """Return WAITAOF's local and replica counts. The latter may stop at ``wanted``."""
     status, service = _status_or_require_primary(client), client.service
+    replicas, is_local, sure = _connected_replicas(status), False, 0
+    if _is_committed_on_secondary(client, status):
+        is_local, sure = _copies_of_committed(service, client.last_write_index, replicas)
+        if wanted <= sure:
+            return int(is_local and _fsyncs_before_ack(service)), sure
     holders = _members_with_write(client, status)
-    is_local = status.identity.member_id in holders and _fsyncs_before_ack(service)
-    return int(is_local), _count_fsyncing_nodes(service, holders & _connected_replicas(status))
+    is_local |= status.identity.member_id in holders
+    synced = max(sure, len(_fsyncing_nodes(service, holders & replicas)))
+    return int(is_local and _fsyncs_before_ack(service)), synced
+
+
+def _is_committed_on_secondary(client: Client, status: NodeStatus) -> bool:
+    """Whether this is a secondary that knows all of the client's writes to be committed."""
+    is_committed = client.last_write_index <= status.commit_index and not _may_be_lost(client)
+    return status.role is not Role.LEADER and is_committed
+
+
+def _copies_of_committed(service: Service, index: int, replicas: Set[MemberId]) -> tuple[bool, int]:
+    """Whether this node has written a committed entry, and how many ``replicas`` must have synced it."""
+    driver = service.node.driver
+    with driver.lock:
+        core = driver.core
+        is_local = index <= core.log.stable_index
+        membership, is_settled = core.membership, core.membership_is_settled
+    if not is_settled:  # a majority of the former voters may have committed it
+        return is_local, 0
+    # A majority has it. Assume that this includes every voter that does not count.
+    uncounted = set(membership.voters) - _fsyncing_nodes(service, replicas)
+    return is_local, max(0, membership.quorum - len(uncounted))
 
 
 def _status_or_require_primary(client: Client) -> NodeStatus:
@@ -148,24 +176,52 @@ def _cover_inherited_writes(client: Client) -> None:
         client.has_inherited_writes = False
 
 
+# ---- Which nodes have the write ----
+
+
 def _members_with_write(client: Client, status: NodeStatus) -> set[MemberId]:
     """The members that have written the last write to their logs, as far as the primary knows."""
-    if status.role is Role.LEADER:
-        progress = {each.member.member_id: each.match_index for each in status.members}
-    elif status.leader is not None:
-        cluster_info = client.service.query_node(
-            Address(status.leader.host, status.leader.port), "CLUSTER"
-        )
-        members = cast("Sequence[Mapping[str, Any]]", (cluster_info or {}).get("members") or ())
-        progress = {
-            each["member_id"]: each["match_index"] for each in members if each["link"] in ("", "up")
-        }
-    else:
-        progress = {}
+    is_primary = status.role is Role.LEADER
+    progress = _match_indexes(status) if is_primary else _query_primary(client.service, status)
     if _may_be_lost(client):  # checked last: the primary may have changed meanwhile
         return set()
-    index = client.last_write_index
-    return {member for member, match in progress.items() if match is not None and match >= index}
+    return {member for member, match in progress.items() if match >= client.last_write_index}
+
+
+def _match_indexes(status: NodeStatus) -> dict[MemberId, int]:
+    """On the primary, its own match index and those of the connected members; elsewhere none."""
+    return {
+        each.member.member_id: each.match_index
+        for each in status.members
+        if each.match_index is not None and each.link in ("", "up")
+    }
+
+
+def _report_match_indexes(service: Service, args: Argv) -> Iterator[bytes]:
+    for member_id, index in _match_indexes(service.node.status()).items():
+        yield member_id.encode()
+        yield b"%d" % index
+
+
+_MATCH_QUERY: Final = ClusterQuery("MATCH INDEXES", _report_match_indexes, reads=True)
+
+
+def _query_primary(service: Service, status: NodeStatus) -> dict[MemberId, int]:
+    """Ask the primary for its ``_match_indexes``. Empty if there is none, or it does not answer."""
+    primary = next((each for each in status.members if each.member == status.leader), None)
+    if primary is None:
+        return {}
+    if primary.program and primary.program.level >= MATCH_INDEXES_LEVEL:
+        answer = service.cluster_queries.query_one(primary.member.member_id, _MATCH_QUERY) or ()
+        pairs = zip(answer[::2], answer[1::2], strict=True)
+        return {member_id.decode(): int(index) for member_id, index in pairs}
+    # An older version has no such query, so it is asked over a new connection to its peer port.
+    cluster_info = service.query_member(primary.member, "CLUSTER") or {}
+    return {
+        each["member_id"]: each["match_index"]
+        for each in cast("Sequence[Mapping[str, Any]]", cluster_info.get("members") or ())
+        if each["match_index"] is not None and each["link"] in ("", "up")
+    }
 
 
 # ---- Which nodes fsync ----
@@ -185,8 +241,8 @@ def _report_fsync_policy(service: Service, args: Argv) -> Iterator[bytes]:
 _FSYNC_QUERY: Final = ClusterQuery("SYNCS", _report_fsync_policy, reads=True)
 
 
-def _count_fsyncing_nodes(service: Service, members: Set[MemberId]) -> int:
-    """How many of these other nodes sync their logs. Each process is asked once."""
+def _fsyncing_nodes(service: Service, members: Set[MemberId]) -> set[MemberId]:
+    """Those of these other nodes that sync their logs. Each process is asked once."""
     known = service.syncing_processes
 
     def syncs(member: MemberId) -> bool | None:
@@ -196,7 +252,7 @@ def _count_fsyncing_nodes(service: Service, members: Set[MemberId]) -> int:
     if any(syncs(member) is None for member in members):
         for member_id, boot_id, answer in service.cluster_queries.query_all(_FSYNC_QUERY).found:
             known[member_id.decode()] = boot_id.decode(), answer == b"1"
-    return sum(bool(syncs(member)) for member in members)
+    return {member for member in members if syncs(member)}
 
 
 FUNCTIONS: Final[Mapping[str, Callable[[Client, Argv], Reply]]] = {"WAIT": wait, "WAITAOF": waitaof}

@@ -44,6 +44,11 @@ class AdminClient:
         found = request_as_client(address, "STATUS")
         return None if isinstance(found, Silence) else self.request_at(address, found, line)
 
+    def request_member(self, member: Member, line: str) -> dict[str, object] | None:
+        """Like ``request``, to a member. Its peer port is known, so --max-clients does not matter."""
+        address = Address(member.host, member.port)
+        return self.request_at(address, {"peer_port": member.peer_port}, line)
+
     def request_at(
         self, address: Address, found: dict[str, object], line: str
     ) -> dict[str, object] | None:

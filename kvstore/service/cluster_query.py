@@ -168,9 +168,15 @@ class ClusterQueries(Generic[ContextT]):
         A KVError on this node is raised before any peer is queried.
         """
         found = [[*query.answer(self._context, args)] if own is None else own]
-        pending = self._send_query(query, args)
+        pending = self._send_query(query, args, self._node.peers.other_nodes())
         found += self._receive_answers(pending)
         return QueryAnswers(found, [*pending.others.values()])
+
+    def query_one(self, to: MemberId, query: ClusterQuery[ContextT]) -> Sequence[bytes] | None:
+        """The answer of one other node; None if it gives none."""
+        others = {each: name for each, name in self._node.peers.other_nodes().items() if each == to}
+        answers = [*self._receive_answers(self._send_query(query, (), others))]
+        return answers[0] if answers else None
 
     def absent_nodes(self, answers: QueryAnswers) -> dict[str, str]:
         """The members with data that have not answered, also those known to be dead, and why."""
@@ -191,7 +197,7 @@ class ClusterQueries(Generic[ContextT]):
         """
         if count := int(next(iter(query.answer(self._context, args)))):
             return count
-        pending = self._send_query(query, args)
+        pending = self._send_query(query, args, self._node.peers.other_nodes())
         for answer in self._receive_answers(pending):
             if count := int(answer[0]):
                 return count
@@ -199,15 +205,15 @@ class ClusterQueries(Generic[ContextT]):
             raise unanswered_error(pending.others.values())
         return 0
 
-    def _send_query(self, query: ClusterQuery[ContextT], args: Argv) -> _PendingQuery:
+    def _send_query(
+        self, query: ClusterQuery[ContextT], args: Argv, others: dict[MemberId, str]
+    ) -> _PendingQuery:
         assert threading.current_thread() is not self._thread, (
             "a query handler must not send queries"
         )
         text = _encode_args([query.name, *args])
         timeout_s = TIMEOUT_S + len(text) / SLOW_BYTES_S
-        pending = _PendingQuery(
-            b"%d" % next(self._numbers), timeout_s, self._node.peers.other_nodes()
-        )
+        pending = _PendingQuery(b"%d" % next(self._numbers), timeout_s, others)
         until_ms = self._node.cluster_clock.now_ms() + round(1000 * timeout_s)
         self._pending[pending.number] = pending
         pending.awaited = {

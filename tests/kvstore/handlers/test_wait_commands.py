@@ -11,15 +11,17 @@ import pytest
 
 from kvstore import testing
 from kvstore.errors import KVError
+from kvstore.manager.manager import SERVER_SCRIPT
 from kvstore.server.listener import TCPServer
 from kvstore.service.proposals import CommittedTerms
 from raft.core.log import RaftLog
-from raft.core.membership import Member
+from raft.core.membership import Member, Membership
 from raft.core.ready import Role
 from raft.status import MemberStatus, NodeStatus
 from tests.kvstore.server.test_resume import Batch, Wire
 from tests.raft.support.waits import eventually
 from tests.support.cluster import Cluster, RespConnection
+from tests.support.older_server import older_program
 from tests.support.prompt_node import PromptNode, serving
 
 
@@ -63,6 +65,85 @@ def test_waitaof_at_any_node_counts_the_disks_that_have_the_write(trio: Cluster)
             assert isinstance(replies, list)
             assert replies[:2] == [[1, 2], 2]
             assert isinstance(replies[2], KVError)
+
+
+@pytest.mark.cluster
+@pytest.mark.proof
+@pytest.mark.parametrize("release", ["", pytest.param("0.9.0", marks=pytest.mark.exhaustive)])
+def test_wait_at_a_secondary_when_the_primary_has_max_clients_then_all_nodes_count(
+    tmp_path: Path, release: str
+) -> None:
+    """The password keeps other nodes out of the primary's reserved connections."""
+    program = older_program(tmp_path, release) if release else SERVER_SCRIPT
+    with Cluster(server_script=program) as cluster:
+        secondary = cluster.secondaries()[0]
+        if release:
+            cluster.run_program(SERVER_SCRIPT)
+            cluster.kill(secondary)
+            cluster.heal()
+        with cluster.resp(cluster.primary()) as admin, cluster.resp(secondary) as client:
+            assert admin.ask("ACL", "SETUSER", "default", ">secret") == "OK"
+            assert admin.ask("CONFIG", "SET", "maxclients", "1") == "OK"
+            replies = []
+            for request in ("WAITAOF 1 1", "WAITAOF 1 2", "WAIT 1", "WAIT 2"):
+                assert client.ask("SET", "k", request) == "OK"
+                replies.append(client.ask(*request.split(), "5000"))
+
+    assert replies == [[1, 1], [1, 2], 1, 2]
+
+
+@pytest.mark.parametrize(
+    ("others", "changes", "expected"),
+    [
+        ("syncs syncs", {}, [1, 1]),
+        ("syncs syncs", {"stable_index": 4}, [0, 1]),
+        ("syncs syncs", {"commit_index": 4}, [0, 0]),
+        ("syncs syncs", {"is_settled": False}, [1, 0]),
+        ("syncs down", {}, [1, 0]),
+        ("syncs unsynced", {}, [1, 0]),
+        ("syncs witness", {}, [1, 0]),
+        ("syncs syncs syncs syncs", {}, [1, 2]),
+        ("syncs syncs syncs down", {}, [1, 1]),
+        ("syncs syncs unsynced down", {}, [1, 0]),
+    ],
+)
+def test_waitaof_at_a_secondary_without_an_answer_of_the_primary_counts_what_a_commit_proves(
+    server: TCPServer,
+    node: PromptNode,
+    monkeypatch: pytest.MonkeyPatch,
+    others: str,
+    changes: dict[str, int],
+    expected: list[int],
+) -> None:
+    """Any majority may have committed the write, so the nodes that do not count may be in it."""
+    facts = {"commit_index": 5, "stable_index": 5, "is_settled": True} | changes
+    kinds = {f"m{number}": kind for number, kind in enumerate(["me", *others.split()])}
+    links = {"me": "", "down": "refused"}
+    members = tuple(
+        MemberStatus(
+            Member(name, name, "127.0.0.1", 1, 2, True, witness=kind == "witness"),
+            *(False, None, None, links.get(kind, "up"), None, None, None),
+        )
+        for name, kind in kinds.items()
+    )
+    status = NodeStatus(node.identity, commit_index=facts["commit_index"], members=members)
+    core = SimpleNamespace(
+        log=SimpleNamespace(**facts),
+        membership=Membership(tuple(each.member for each in members)),
+        membership_is_settled=facts["is_settled"],
+    )
+    monkeypatch.setattr(node, "status", lambda: status)
+    monkeypatch.setattr(node.driver, "core", core, raising=False)
+    monkeypatch.setattr(node.driver, "lock", Lock(), raising=False)
+    monkeypatch.setattr(node.peers, "is_process_running", lambda *_: True)
+    for name, kind in kinds.items():
+        server.service.syncing_processes[name] = "boot", kind != "unsynced"
+    with RespConnection(server.socket.getsockname()) as connection:
+        client_id = connection.ask("CLIENT", "ID")
+        assert isinstance(client_id, int)
+        server.service.clients[client_id].last_write_index = 5
+
+        assert connection.ask("WAITAOF", "0", "0", "0") == expected
 
 
 @pytest.mark.cluster
