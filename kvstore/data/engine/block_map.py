@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import lru_cache
 from itertools import chain, compress, pairwise, repeat
 from operator import itemgetter, not_
 from typing import Final
@@ -41,6 +42,7 @@ _SCANNED_BYTES_MAX: Final = 256 * 1024  # in one step, whatever a client asks fo
 Pair = tuple[bytes, bytes]
 _FIRST: Final = itemgetter(0)  # names alone compare in a third of the time of pairs
 _FILL_SLICE: Final = 1000  # elements that ``fill`` encodes at once
+_SORTED_BLOCKS_MAX: Final = 64  # of which the sorted names are cached: 4 MB at worst
 
 
 class BlockMap(BlockCollection):
@@ -357,9 +359,7 @@ class BlockMap(BlockCollection):
         name = escape(name)
         at = self._block_index(name)
         before = self._directory.count_before(at) if self._directory is not None else 0
-        return before + bisect_left(
-            sorted(map(_element_name, self._sorted_elements(self._block(at)))), name
-        )
+        return before + bisect_left(_sorted_names(self._block(at)), name)
 
     def count_between(self, start: bytes, stop: bytes) -> int:
         """The number of names in [start, stop)."""
@@ -627,13 +627,24 @@ def _element_name(element: bytes) -> bytes:
     return element.partition(VALUE_MARK)[0]
 
 
-def _sorted_names(block: bytes) -> list[bytes]:
+def _sorted_names(block: bytes) -> Sequence[bytes]:
     """The encoded names of a block, sorted. Encoding preserves their order."""
-    return sorted(_names(block))
+    return _cached_sorted_names(block) if len(block) <= INLINE_BYTES_MAX else sorted(_names(block))
+
+
+# A range is found by two ranks and then read, most often all in one block. The cache is keyed by the
+# block's bytes, so it is never stale.
+@lru_cache(maxsize=_SORTED_BLOCKS_MAX)
+def _cached_sorted_names(block: bytes) -> Sequence[bytes]:
+    return tuple(sorted(_names(block)))
 
 
 def _names(block: bytes) -> list[bytes]:
-    return block.replace(VALUE_MARK, ELEMENT_MARK).split(ELEMENT_MARK)[1::2]
+    """The encoded names of a block, in storage order."""
+    flat = block.replace(VALUE_MARK, ELEMENT_MARK).split(ELEMENT_MARK)
+    if len(flat) == 1 + 2 * block.count(ELEMENT_MARK):
+        return flat[1::2]
+    return [*map(_element_name, block.split(ELEMENT_MARK)[1:])]  # the values have parts
 
 
 def _flat_items(block: bytes) -> list[bytes]:

@@ -155,7 +155,9 @@ class BlockCollection:
             return self.part
         return self._blocks.read(self._directory, at)
 
-    def _read(self, start: int, stop: int, elements_of: Callable[[bytes], list[_T]]) -> list[_T]:
+    def _read(
+        self, start: int, stop: int, elements_of: Callable[[bytes], Sequence[_T]]
+    ) -> list[_T]:
         """The elements with indexes in [start, stop), decoded by ``elements_of``."""
         start, stop = max(start, 0), min(stop, len(self))
         if start >= stop:
@@ -170,8 +172,8 @@ class BlockCollection:
         return found[index:count]
 
     def _read_blocks(
-        self, start: int, stop: int, elements_of: Callable[[bytes], list[_T]]
-    ) -> Iterator[list[_T]]:
+        self, start: int, stop: int, elements_of: Callable[[bytes], Sequence[_T]]
+    ) -> Iterator[Sequence[_T]]:
         """Like ``_read`` for valid indexes, in one list per block."""
         at, index = self._find(start)
         while start < stop:

@@ -6,14 +6,16 @@ import random
 import re
 from math import inf
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
 from benchmarks.blocks import new_store, write
+from kvstore.data.engine import block_map
 from kvstore.data.engine.blocks import Blocks
 from kvstore.data.zset.sorted_set import SortedSet
 from tests.kvstore.data.engine.test_blocks import check_blocks
-from tests.support.states import flush, load, open_db, write_lines
+from tests.support.states import NOW, flush, load, open_db, read_made, write_lines
 
 _SCORES = (-inf, -1e300, -2.5, -1.0, -5e-324, -0.0, 0.0, 5e-324, 0.1, 1.0, 2.0, 3.5, 1e300, inf)
 
@@ -108,3 +110,17 @@ def test_restarted_node_makes_the_same_of_all_writes(tmp_path: Path, seed: int) 
         write_lines(restarted, line)
         assert restarted.state_hash == store.state_hash, line
     assert store.state_hash == store.recompute_state_hash()
+
+
+def test_range_by_score_sorts_its_block_once_and_again_after_a_change() -> None:
+    store = new_store()
+    write_lines(store, "ZADD z 3 c 1 a 2 b")
+    block_map._cached_sorted_names.cache_clear()
+
+    with patch.object(block_map, "_names", side_effect=block_map._names) as parsed:
+        before = read_made(store, b"ZRANGEBYSCORE z 2 3".split(), NOW)
+        write_lines(store, "ZADD z 2.5 a")
+        after = read_made(store, b"ZRANGEBYSCORE z 2 3".split(), NOW)
+
+    assert (before, after) == ([b"b", b"c"], [b"b", b"a", b"c"])
+    assert parsed.call_count == 2
