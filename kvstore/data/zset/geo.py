@@ -5,7 +5,7 @@ from __future__ import annotations
 import heapq
 from collections.abc import Iterable, Iterator
 from itertools import chain, islice
-from operator import attrgetter
+from operator import itemgetter
 from typing import Final, NamedTuple
 
 from kvstore.data.engine.blocks import SINGLE_READ_COST, Blocks
@@ -17,9 +17,12 @@ from kvstore.data.zset import geohash
 from kvstore.data.zset.geohash import (
     LATITUDE_MAX,
     LONGITUDE_MAX,
+    AreaFilter,
     BoundingBox,
     Cell,
+    GeoMatch,
     GeoPoint,
+    Origin,
     SearchArea,
 )
 from kvstore.data.zset.member_commands import ZaddArgs, zadd
@@ -249,7 +252,7 @@ def _point_of(members: SortedSet, name: bytes) -> GeoPoint | None:
 
 @commands.write(
     "GEOADD key [NX|XX] [CH] longitude latitude member [longitude latitude member ...]",
-    "3.2.0: RW update",
+    "3.2.0 numbers: RW update",
     parse_geoadd,
 )
 def geoadd(keys: Keyspace, key: bytes, addition: ZaddArgs) -> Reply:
@@ -257,7 +260,7 @@ def geoadd(keys: Keyspace, key: bytes, addition: ZaddArgs) -> Reply:
     return zadd(keys, key, addition)
 
 
-@commands.read("GEOPOS key [member ...]", "3.2.0")
+@commands.read("GEOPOS key [member ...]", "3.2.0 brief")
 def geopos(keys: Keyspace, key: bytes, names: Argv) -> Reply:
     """Returns the longitude and latitude of places."""
     members = open_sorted_set(keys, key)
@@ -265,7 +268,7 @@ def geopos(keys: Keyspace, key: bytes, names: Argv) -> Reply:
     return [NULL_ARRAY if point is None else _point_as_reply(point) for point in points]
 
 
-@commands.read("GEOHASH key [member ...]", "3.2.0")
+@commands.read("GEOHASH key [member ...]", "3.2.0 brief")
 def geohash_(keys: Keyspace, key: bytes, names: Argv) -> Reply:
     """Returns places as geohashes."""
     members = open_sorted_set(keys, key)
@@ -280,14 +283,14 @@ def parse_geodist(argv: Argv) -> float:
     return _parse_unit(argv[4]) if len(argv) == 5 else 1.0
 
 
-@commands.read("GEODIST key member member [M|KM|FT|MI]", "3.2.0", parse_geodist)
+@commands.read("GEODIST key member member [M|KM|FT|MI]", "3.2.0 brief", parse_geodist)
 def geodist(keys: Keyspace, key: bytes, names: Argv, unit_m: float) -> Reply:
     """Returns the distance between two places."""
     members = open_sorted_set(keys, key)
     one, other = (_point_of(members, name) for name in names[:2])
     if one is None or other is None:
         return None
-    return _distance_as_reply(geohash.distance(one, other), unit_m)
+    return _distance_as_reply(Origin(*one).distance_m(*other), unit_m)
 
 
 # ---- Searches ------------------------------------------------------------------------------------
@@ -296,13 +299,7 @@ def geodist(keys: Keyspace, key: bytes, names: Argv, unit_m: float) -> Reply:
 # subdivided first, as most of them may lie outside.
 _PAGE_POINTS: Final = 200
 _ELEMENTS_PER_MATCH: Final = 3  # that take as much memory: part of the peer protocol
-
-
-class _GeoMatch(NamedTuple):
-    distance_m: float
-    member: bytes
-    score: float
-    point: GeoPoint
+_DISTANCE: Final = itemgetter(0)  # of a match
 
 
 def _candidate_ranks(
@@ -311,7 +308,8 @@ def _candidate_ranks(
     """The rank ranges of a cell's points that may be within the bounds."""
     start, stop = map(members.count_below, cell.score_range)
     if stop - start <= _PAGE_POINTS:
-        yield start, stop
+        if start < stop:
+            yield start, stop
     elif bounds is None or cell.is_smallest:
         for rank in range(start, stop, _PAGE_POINTS):
             yield rank, min(rank + _PAGE_POINTS, stop)
@@ -322,23 +320,19 @@ def _candidate_ranks(
 
 def _points_within(
     blocks: Blocks, members: SortedSet, center: GeoPoint, area: SearchArea
-) -> Iterator[_GeoMatch]:
-    bounds = geohash.bounding_box(center, area)
+) -> Iterator[GeoMatch]:
+    within = AreaFilter(center, area)
     for cell in geohash.covering_cells(center, area):
-        for start, stop in _candidate_ranks(members, cell, bounds):
+        for start, stop in _candidate_ranks(members, cell, within.bounds):
             blocks.charge_read(SINGLE_READ_COST * (stop - start))
-            for member, score in members.slice(start, stop):
-                point = geohash.decode(score)
-                distance_m = area.distance_m(center, point)
-                if distance_m is not None:
-                    yield _GeoMatch(distance_m, member, score, point)
+            yield from within.select(members.slice(start, stop))
 
 
-def _while_they_fit(keys: Keyspace, points: Iterable[_GeoMatch]) -> Iterator[_GeoMatch]:
+def _while_they_fit(keys: Keyspace, points: Iterable[GeoMatch]) -> Iterator[GeoMatch]:
     """Yield the points that a write has found. Raises OutOfMemoryError if they are too many."""
     names_bytes = 0
     for count, point in enumerate(points, 1):
-        names_bytes += len(point.member)
+        names_bytes += len(point[1])
         if count % _PAGE_POINTS == 0:
             keys.require_memory(0, read_bytes(_ELEMENTS_PER_MATCH * count, names_bytes))
         yield point
@@ -346,7 +340,7 @@ def _while_they_fit(keys: Keyspace, points: Iterable[_GeoMatch]) -> Iterator[_Ge
 
 def _search_points(
     keys: Keyspace, members: SortedSet, search: GeoSearchOptions
-) -> Iterable[_GeoMatch]:
+) -> Iterable[GeoMatch]:
     center, area = search.center, search.area
     if isinstance(center, bytes):
         center = _point_of(members, center)
@@ -359,22 +353,20 @@ def _search_points(
             return islice(points, search.limit)  # the order makes no difference to what is stored
         nearest = heapq.nlargest if search.order == b"DESC" else heapq.nsmallest
         held = chain(_while_they_fit(keys, islice(points, search.limit)), points)
-        return nearest(search.limit, held, key=attrgetter("distance_m"))
+        return nearest(search.limit, held, key=_DISTANCE)
     if search.target is not None:
         points = _while_they_fit(keys, points)
     found = [*islice(points, search.limit if search.is_any else None)]
     if search.order or (search.limit is not None and not search.is_any):
         is_reversed = search.order == b"DESC"
-        return keys.blocks.sort_items(
-            found, lambda each: each.distance_m, is_reversed=is_reversed, limit=search.limit
-        )
+        return keys.blocks.sort_items(found, _DISTANCE, is_reversed=is_reversed, limit=search.limit)
     return found
 
 
 @commands.read(
     "GEOSEARCH key <FROMMEMBER member|FROMLONLAT longitude latitude> <BYRADIUS radius|BYBOX width "
     "height> M|KM|FT|MI [ASC|DESC] [COUNT count [ANY]] [WITHCOORD] [WITHDIST] [WITHHASH]",
-    "6.2.0",
+    "6.2.0 brief",
     parse_geosearch,
 )
 @commands.write(
@@ -394,7 +386,7 @@ def _search_points(
 @commands.read(
     "GEORADIUS_RO key longitude latitude radius M|KM|FT|MI [WITHCOORD] [WITHDIST] [WITHHASH] "
     "[COUNT count [ANY]] [ASC|DESC]",
-    "3.2.10",
+    "3.2.10 brief",
     parse_georadius,
 )
 @commands.write(
@@ -408,7 +400,7 @@ def _search_points(
 @commands.read(
     "GEORADIUSBYMEMBER_RO key member radius M|KM|FT|MI [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT "
     "count [ANY]] [ASC|DESC]",
-    "3.2.10",
+    "3.2.10 brief",
     parse_georadius,
 )
 def geosearch(keys: Keyspace, search: GeoSearchOptions) -> Reply:
@@ -425,13 +417,18 @@ def geosearch(keys: Keyspace, search: GeoSearchOptions) -> Reply:
     unit_m, fields = search.unit_m, search.fields
     if search.target is not None:
         by_distance = search.stores_distances
-        pairs = ((f.member, f.distance_m / unit_m if by_distance else f.score) for f in found)
+        pairs = ((name, far_m / unit_m if by_distance else score) for far_m, name, score in found)
         return store_members(keys, search.target, search.event, pairs)
     if not fields:
-        return [each.member for each in found]
+        return [member for _, member, _ in found]
     replies: list[Reply] = []
-    for distance_m, member, score, point in found:
-        values = (_distance_as_reply(distance_m, unit_m), int(score), _point_as_reply(point))
-        shown = [value for field, value in zip(_FIELDS, values, strict=True) if field in fields]
-        replies.append([member, *shown])
+    for distance_m, member, score in found:
+        reply: list[Reply] = [member]
+        if b"WITHDIST" in fields:
+            reply.append(_distance_as_reply(distance_m, unit_m))
+        if b"WITHHASH" in fields:
+            reply.append(int(score))
+        if b"WITHCOORD" in fields:
+            reply.append(_point_as_reply(geohash.decode(score)))
+        replies.append(reply)
     return replies

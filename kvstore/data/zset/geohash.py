@@ -7,6 +7,9 @@ scans the cells around its centre. All of it is as in Redis.
 
 from __future__ import annotations
 
+import struct
+from binascii import unhexlify
+from collections.abc import Iterator, Sequence
 from math import inf, sqrt
 from typing import Final, NamedTuple
 
@@ -17,6 +20,7 @@ LATITUDE_MAX: Final = 85.05112878  # of the maps on the web, which leave out the
 _POLE: Final = 90.0
 
 _STEPS: Final = 26  # bisections of each axis
+_SMALLEST_SHARE: Final = 2.0 ** (1 - _STEPS)  # of half an axis, that its smallest interval has
 _EARTH_RADIUS_M: Final = 6372797.560856
 _EARTH_HALF_M: Final = 20037726.37  # around
 _RADIAN: Final = 0.017453292519943295
@@ -40,19 +44,6 @@ class SearchArea(NamedTuple):
     half_height_m: float
     is_circle: bool
 
-    def distance_m(self, center: GeoPoint, point: GeoPoint) -> float | None:
-        """A point's distance from the centre; None if it is outside the area."""
-        north_m = _distance_north_m(center, point)
-        if north_m > self.half_height_m * 1.000001:  # much faster than what follows
-            return None
-        if self.is_circle:
-            distance_m = distance(center, point)
-            return distance_m if distance_m <= self.half_width_m else None
-        beside = GeoPoint(center.longitude, point.latitude)
-        if north_m > self.half_height_m or distance(point, beside) > self.half_width_m:
-            return None
-        return distance(center, point)
-
 
 # ---- Geohashes -----------------------------------------------------------------------------------
 
@@ -73,11 +64,25 @@ def encode(point: GeoPoint) -> int:
     return _interleave(latitude, _interval_index(point.longitude, LONGITUDE_MAX, _STEPS))
 
 
+# For each byte of a geohash, its four bits of one axis as a hexadecimal digit.
+_LONGITUDE_DIGITS, _LATITUDE_DIGITS = (
+    b"".join(b"%x" % int(f"{byte:08b}"[first::2], 2) for byte in range(256)) for first in (0, 1)
+)
+
+
+def _deinterleave(geohashes: Sequence[int]) -> tuple[Sequence[int], Sequence[int]]:
+    """The interval indexes of these geohashes: those of the longitudes, and of the latitudes."""
+    data, layout = struct.pack(f">{len(geohashes)}Q", *geohashes), f">{len(geohashes)}I"
+    return (
+        struct.unpack(layout, unhexlify(data.translate(_LONGITUDE_DIGITS))),
+        struct.unpack(layout, unhexlify(data.translate(_LATITUDE_DIGITS))),
+    )
+
+
 def decode(score: float) -> GeoPoint:
     """The middle of the smallest cell. Any number will do: sorted sets may hold other scores."""
-    bits = f"{int(score) % 2**64 if abs(score) < 2**64 else 0:064b}"
-    longitude = _interval_middle(int(bits[::2], 2), LONGITUDE_MAX)
-    return GeoPoint(longitude, _interval_middle(int(bits[1::2], 2), LATITUDE_MAX))
+    (column,), (row,) = _deinterleave([int(score) % 2**64 if abs(score) < 2**64 else 0])
+    return GeoPoint(_interval_middle(column, LONGITUDE_MAX), _interval_middle(row, LATITUDE_MAX))
 
 
 def _interval_start(index: int, limit: float, steps: int) -> float:
@@ -86,9 +91,9 @@ def _interval_start(index: int, limit: float, steps: int) -> float:
 
 def _interval_middle(index: int, limit: float) -> float:
     # Equivalent to two calls of _interval_start, but faster: a search decodes many points.
-    size, width = 1 << _STEPS, 2 * limit
-    edges = (index / size * width - limit) + ((index + 1) / size * width - limit)
-    return min(edges / 2, limit)
+    width = limit * _SMALLEST_SHARE
+    middle = ((index * width - limit) + ((index + 1) * width - limit)) / 2
+    return min(limit, middle)
 
 
 def to_base32(point: GeoPoint) -> str:
@@ -101,19 +106,28 @@ def to_base32(point: GeoPoint) -> str:
 # ---- Distances -----------------------------------------------------------------------------------
 
 
-def _distance_north_m(one: GeoPoint, other: GeoPoint) -> float:
-    return _EARTH_RADIUS_M * abs(other.latitude * _RADIAN - one.latitude * _RADIAN)
+class Origin:
+    """A point from which distances are measured."""
 
+    __slots__ = ("_cosine", "_latitude", "_longitude")
 
-def distance(one: GeoPoint, other: GeoPoint) -> float:
-    """The distance between two points in metres, by the haversine formula."""
-    beside = sine((other.longitude * _RADIAN - one.longitude * _RADIAN) / 2)
-    if not beside:
-        return _distance_north_m(one, other)
-    latitude, other_latitude = one.latitude * _RADIAN, other.latitude * _RADIAN
-    above = sine((other_latitude - latitude) / 2)
-    square = above * above + cosine(latitude) * cosine(other_latitude) * beside * beside
-    return 2 * _EARTH_RADIUS_M * arcsine(min(sqrt(square), 1.0))
+    def __init__(self, longitude: float, latitude: float) -> None:
+        self._longitude, self._latitude = longitude * _RADIAN, latitude * _RADIAN
+        self._cosine = cosine(self._latitude)
+
+    def north_m(self, latitude: float) -> float:
+        """The distance to a latitude."""
+        return _EARTH_RADIUS_M * abs(latitude * _RADIAN - self._latitude)
+
+    def distance_m(self, longitude: float, latitude: float) -> float:
+        """The distance to a point, by the haversine formula."""
+        beside = sine((longitude * _RADIAN - self._longitude) / 2)
+        if not beside:
+            return self.north_m(latitude)
+        latitude *= _RADIAN
+        above = sine((latitude - self._latitude) / 2)
+        square = above * above + self._cosine * cosine(latitude) * beside * beside
+        return 2 * _EARTH_RADIUS_M * arcsine(sqrt(square) if square < 1 else 1.0)
 
 
 # ---- Cells ---------------------------------------------------------------------------------------
@@ -256,3 +270,59 @@ def covering_cells(center: GeoPoint, area: SearchArea) -> list[Cell]:
         if steps == 1 or (rows.needs(up) and columns.needs(right))
     )
     return [*found]
+
+
+# ---- Searches ------------------------------------------------------------------------------------
+
+GeoMatch = tuple[float, bytes, float]  # a point's distance in metres, its member and its score
+
+_ALL_INDEXES: Final = range(2**32)
+
+
+def _index_range(low: float, high: float, limit: float) -> range:
+    """The smallest intervals of an axis that reach into [low, high], and one more at each end."""
+    first, last = (_interval_index(degrees, limit, _STEPS) for degrees in (low, high))
+    # The intervals beyond the end of the axis count as its end.
+    return range(first - 1, last + 2 if last + 2 < 1 << _STEPS else _ALL_INDEXES.stop)
+
+
+class AreaFilter:
+    """Selects the points that lie in an area around a centre."""
+
+    def __init__(self, center: GeoPoint, area: SearchArea) -> None:
+        self.bounds = bounds = bounding_box(center, area)
+        self._center, self._origin, self._area = center, Origin(*center), area
+        self._columns = self._rows = _ALL_INDEXES
+        if bounds is not None:
+            self._columns = _index_range(bounds.west, bounds.east, LONGITUDE_MAX)
+            self._rows = _index_range(bounds.south, bounds.north, LATITUDE_MAX)
+
+    def select(self, members: Sequence[tuple[bytes, float]]) -> Iterator[GeoMatch]:
+        """The members that are in the area. Each comes with its score, which must lie in a cell.
+
+        A distance takes long, and the cells of a search are much larger than its area. So only the
+        points in the bounding box are measured.
+        """
+        columns, rows = self._columns, self._rows
+        indexes = _deinterleave([int(score) for _, score in members])
+        for member, column, row in zip(members, *indexes, strict=True):
+            if column in columns and row in rows:
+                distance_m = self.distance_m(
+                    _interval_middle(column, LONGITUDE_MAX), _interval_middle(row, LATITUDE_MAX)
+                )
+                if distance_m is not None:
+                    yield distance_m, *member
+
+    def distance_m(self, longitude: float, latitude: float) -> float | None:
+        """A point's distance from the centre; None if it is outside the area."""
+        origin, (half_width_m, half_height_m, is_circle) = self._origin, self._area
+        north_m = origin.north_m(latitude)
+        if north_m > half_height_m * 1.000001:  # much faster than what follows
+            return None
+        if is_circle:
+            distance_m = origin.distance_m(longitude, latitude)
+            return distance_m if distance_m <= half_width_m else None
+        east_m = Origin(longitude, latitude).distance_m(self._center.longitude, latitude)
+        if north_m > half_height_m or east_m > half_width_m:
+            return None
+        return origin.distance_m(longitude, latitude)

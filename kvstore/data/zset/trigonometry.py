@@ -21,15 +21,11 @@ _C2, _C4, _C6, _C8, _C10, _C12, _C14, _C16 = (
 )
 
 
-def sine(angle: float) -> float:
-    return _sine(angle, 0)
-
-
 def cosine(angle: float) -> float:
-    return _sine(angle, 1)
+    return sine(angle, 1)
 
 
-def _sine(angle: float, quadrants: int) -> float:
+def sine(angle: float, quadrants: int = 0) -> float:
     """The sine of ``angle`` plus ``quadrants`` right angles. The angle is a few turns at most."""
     if not -_SERIES_ANGLE_MAX < angle < _SERIES_ANGLE_MAX:
         count = round(angle / _RIGHT_ANGLE)

@@ -6,14 +6,17 @@ import math
 import random
 import struct
 from collections.abc import Callable
+from unittest.mock import patch
 from zlib import crc32
 
 import pytest
 
 from benchmarks.blocks import new_store, write
 from kvstore.data.zset import geohash
-from kvstore.data.zset.geohash import GeoPoint, SearchArea
+from kvstore.data.zset.geohash import AreaFilter, GeoPoint, SearchArea
+from kvstore.data.zset.sorted_set import open_sorted_set
 from kvstore.data.zset.trigonometry import arcsine, cosine, sine
+from kvstore.state.store import KeyValueStore
 from tests.support.states import NOW, read_made
 
 Function = Callable[[float], float]
@@ -72,5 +75,35 @@ def test_search_finds_each_point_that_is_near_enough(seed: int) -> None:
 
         assert isinstance(found, list)
         assert len(found) == len(set(found))
-        near = {name for name, at in points.items() if area.distance_m(middle, at) is not None}
+        measure = AreaFilter(middle, area).distance_m
+        near = {name for name, at in points.items() if measure(*at) is not None}
         assert set(found) == near
+
+
+def grid_store() -> KeyValueStore:
+    """A thousand points, about 300 m apart."""
+    store = new_store()
+    points = [(13 + n % 32 / 320, 52 + n // 32 / 320, n) for n in range(1000)]
+    write(store, b"GEOADD", b"a", *(b"%r" % each for point in points for each in point))
+    return store
+
+
+@pytest.mark.parametrize("shape", ["BYRADIUS 1 km", "BYBOX 2 1 km"])
+def test_search_measures_few_points_that_are_outside(shape: str) -> None:
+    store, argv = grid_store(), f"GEOSEARCH a FROMLONLAT 13.05 52.05 {shape}".encode().split()
+
+    with patch.object(geohash, "_interval_middle", wraps=geohash._interval_middle) as decode:
+        found = read_made(store, argv, NOW)
+
+    assert isinstance(found, list)
+    assert len(found) <= decode.call_count / 2 < 1.5 * len(found)
+
+
+def test_stored_distances_have_the_bits_of_earlier_versions() -> None:
+    """Nodes of two versions compare their hashes. These are the scores that 0.9.0 stores."""
+    store = grid_store()
+
+    write(store, *b"GEOSEARCHSTORE b a FROMLONLAT 13.05 52.05 BYBOX 5 7 km STOREDIST".split())
+
+    scores = [score for _, score in open_sorted_set(store.keys, b"b").slice(0, 1000)]
+    assert (len(scores), crc32(struct.pack(f"<{len(scores)}d", *scores))) == (483, 3544850210)
