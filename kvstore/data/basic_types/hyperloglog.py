@@ -17,10 +17,14 @@ bytes are the same, except in rare cases when many registers change at once.
 from __future__ import annotations
 
 import re
+import struct
+from binascii import a2b_base64, b2a_base64
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
 from math import inf, sqrt
+from string import ascii_lowercase, ascii_uppercase, digits
 from typing import Final
+from zlib import adler32
 
 from kvstore.data.engine.block_strings import LongString, find_string
 from kvstore.data.engine.command_declaration import CommandGroup
@@ -44,6 +48,7 @@ _SPARSE: Final = 1
 _DENSE_BYTES: Final = _HEADER_BYTES + _REGISTERS * 6 // 8
 _SPARSE_BYTES_MAX: Final = 3000  # Redis' hll-sparse-max-bytes
 _SPARSE_VALUE_MAX: Final = 32
+_SPARSE_VALUES: Final = bytes(range(_SPARSE_VALUE_MAX + 1))
 # With more elements than this, the sparse encoding is rebuilt rather than edited.
 _SPARSE_EDITS_MAX: Final = 100
 _MERGE_COST: Final = 500  # elements of a collection that are read in the time of one merge
@@ -75,70 +80,74 @@ class CorruptHyperLogLogError(BadRequestError):
 _MASK: Final = 2**64 - 1
 _FACTOR: Final = 0xC6A4A7935BD1E995
 _SEED: Final = 0xADC83B19
+_LANE_BYTES: Final = 16
+_ONE_IN_A_LANE: Final = (1).to_bytes(_LANE_BYTES, "little")
 
 
-def _murmur_hash(element: bytes) -> int:
-    """MurmurHash64A."""
-    size = len(element)
-    number = _SEED ^ size * _FACTOR & _MASK
-    whole = size & ~7
-    for at in range(0, whole, 8):
-        part = int.from_bytes(element[at : at + 8], "little") * _FACTOR & _MASK
-        number = (number ^ (part ^ part >> 47) * _FACTOR & _MASK) * _FACTOR & _MASK
-    if whole < size:
-        number = (number ^ int.from_bytes(element[whole:], "little")) * _FACTOR & _MASK
-    number = (number ^ number >> 47) * _FACTOR & _MASK
-    return number ^ number >> 47
+def _murmur_hashes(elements: Sequence[bytes]) -> Sequence[int]:
+    """MurmurHash64A of elements that have the same length.
+
+    All are hashed at once, in one large number. Each has a lane of 128 bits there, as a product needs.
+    """
+    size, count = len(elements[0]), len(elements)
+    ones = int.from_bytes(_ONE_IN_A_LANE * count, "little")
+    mask = ones * _MASK
+    number = ones * (_SEED ^ size * _FACTOR & _MASK)
+    for at in range(0, size, 8):
+        gap = bytes(_LANE_BYTES - min(size - at, 8))
+        part = int.from_bytes(gap.join([each[at : at + 8] for each in elements]), "little")
+        if at + 8 <= size:
+            part = part * _FACTOR & mask
+            part = ((part ^ part >> 47) & mask) * _FACTOR & mask
+        number = (number ^ part) * _FACTOR & mask
+    number = ((number ^ number >> 47) & mask) * _FACTOR & mask
+    lanes = (number ^ number >> 47).to_bytes(count * _LANE_BYTES, "little")
+    return struct.unpack(f"<{2 * count}Q", lanes)[::2]
 
 
-def _register_and_rank(element: bytes) -> tuple[int, int]:
-    """An element's register index, and its rank: the register's minimum value."""
-    number = _murmur_hash(element)
-    rest = number >> _INDEX_BITS | 1 << _HASH_BITS
-    return number % _REGISTERS, (rest & -rest).bit_length()
+def _registers_and_ranks(elements: Sequence[bytes]) -> list[tuple[int, int]]:
+    """Each element's register index, and its rank: the register's minimum value."""
+    by_length: dict[int, list[bytes]] = {}
+    for element in elements:
+        by_length.setdefault(len(element), []).append(element)
+    hashes = {size: iter(_murmur_hashes(each)) for size, each in by_length.items()}
+    found = []
+    for element in elements:
+        number = next(hashes[len(element)])
+        rest = number >> _INDEX_BITS | 1 << _HASH_BITS
+        found.append((number % _REGISTERS, (rest & -rest).bit_length()))
+    return found
 
 
 # ---- All registers at once -----------------------------------------------------------------------
 # One byte for each, and no loop over them: a translation or a sum of large numbers is done in C.
 
 _LOW, _HIGH = 0x3F, 0xC0
-_ONES: Final = int.from_bytes(b"\x01" * _REGISTERS)
+_TOP_BITS: Final = int.from_bytes(b"\x80" * _REGISTERS)
 
-
-def _shifted(data: bytes, left: int) -> int:
-    """Each byte shifted alone, to the right if ``left`` is negative; all as one number."""
-    table = bytes((byte << left if left > 0 else byte >> -left) & 0xFF for byte in range(256))
-    return int.from_bytes(data.translate(table))
+# Base64 also has six bits for each digit. It begins with the highest bits, so all is reversed.
+_DIGITS: Final = (ascii_uppercase + ascii_lowercase + digits + "+/").encode()
+_TO_DIGITS: Final = bytes.maketrans(bytes(range(64)), _DIGITS)
+_FROM_DIGITS: Final = bytes.maketrans(_DIGITS, bytes(range(64)))
 
 
 def _from_dense(packed: bytes) -> bytes:
-    one, two, three = packed[::3], packed[1::3], packed[2::3]
-    size = len(one)
-    mask = int.from_bytes(bytes([_LOW]) * size)
-    registers = bytearray(_REGISTERS)
-    registers[::4] = (_shifted(one, 0) & mask).to_bytes(size)
-    registers[1::4] = ((_shifted(one, -6) | _shifted(two, 2)) & mask).to_bytes(size)
-    registers[2::4] = ((_shifted(two, -4) | _shifted(three, 4)) & mask).to_bytes(size)
-    registers[3::4] = _shifted(three, -2).to_bytes(size)
-    return bytes(registers)
+    return b2a_base64(packed[::-1], newline=False)[::-1].translate(_FROM_DIGITS)
 
 
 def _to_dense(registers: bytes) -> bytes:
-    one, two, three, four = (registers[at::4] for at in range(4))
-    size = len(one)
-    packed = bytearray(3 * size)
-    packed[::3] = (_shifted(one, 0) | _shifted(two, 6)).to_bytes(size)
-    packed[1::3] = (_shifted(two, -2) | _shifted(three, 4)).to_bytes(size)
-    packed[2::3] = (_shifted(three, -4) | _shifted(four, 2)).to_bytes(size)
-    return bytes(packed)
+    return a2b_base64(registers.translate(_TO_DIGITS)[::-1])[::-1]
 
 
-def _merge_registers_by_max(one: bytes, other: bytes) -> bytes:
-    """The element-wise maximum of two register arrays."""
-    first, second = int.from_bytes(one), int.from_bytes(other)
-    # The top bit of a byte stays if nothing has to be borrowed from it.
-    is_first = ((first | _ONES << 7) - second) >> 7 & _ONES
-    return (second ^ (first ^ second) & is_first * 0xFF).to_bytes(_REGISTERS)
+def _merge_registers_by_max(arrays: Iterable[bytes]) -> bytes:
+    """The element-wise maximum of register arrays."""
+    numbers = map(int.from_bytes, arrays)
+    highest = next(numbers, 0)
+    for number in numbers:
+        # The top bit of a byte stays if nothing has to be borrowed from it.
+        is_higher = ((number | _TOP_BITS) - highest) & _TOP_BITS
+        highest ^= (number ^ highest) & is_higher - (is_higher >> 7)
+    return highest.to_bytes(_REGISTERS)
 
 
 # ---- The sparse encoding -------------------------------------------------------------------------
@@ -292,9 +301,9 @@ class HyperLogLog:
 
     def add(self, elements: Sequence[bytes]) -> bool:
         """Add elements; returns whether any register changed."""
-        updates = [*map(_register_and_rank, elements)]
+        updates = _registers_and_ranks(elements)
         if len(updates) <= _SPARSE_EDITS_MAX or self._data[_ENCODING_OFFSET] == _DENSE:
-            return sum([self.update_register_max(*update) for update in updates]) > 0
+            return sum([self.update_register_max(index, value) for index, value in updates]) > 0
         registers = bytearray(_REGISTERS)
         for index, value in updates:
             registers[index] = max(registers[index], value)
@@ -303,8 +312,8 @@ class HyperLogLog:
     def merge(self, registers: bytes) -> bool:
         """Merge other registers into this one; returns whether any changed."""
         own = self.registers()
-        highest = _merge_registers_by_max(own, registers)
-        if self._data[_ENCODING_OFFSET] == _SPARSE and max(highest) <= _SPARSE_VALUE_MAX:
+        highest = _merge_registers_by_max((own, registers))
+        if self._data[_ENCODING_OFFSET] == _SPARSE and not highest.translate(None, _SPARSE_VALUES):
             opcodes = _to_sparse(highest)
             if _HEADER_BYTES + len(opcodes) <= _SPARSE_BYTES_MAX:
                 self._data[_HEADER_BYTES:] = opcodes
@@ -332,10 +341,7 @@ def _decode_registers(data: bytes) -> bytes:
 
 def _union_registers(values: Iterable[bytes]) -> bytes:
     """The registers of the union of these HyperLogLogs."""
-    registers = bytes(_REGISTERS)
-    for data in values:
-        registers = _merge_registers_by_max(registers, _decode_registers(data))
-    return registers
+    return _merge_registers_by_max(map(_decode_registers, values))
 
 
 # ---- The estimate --------------------------------------------------------------------------------
@@ -345,12 +351,24 @@ def _union_registers(values: Iterable[bytes]) -> bytes:
 _ERTL_FACTOR: Final = 0.7213475204444817  # 1 / (2 ln 2): not every machine has the same logarithms
 
 
+def _count_registers(registers: bytes, value: int) -> int:
+    """How many registers have this value.
+
+    ``bytes.count`` takes several times as long, because the processor can't predict its branches.
+    The low half of an Adler-32 is the sum of the bytes, modulo a number above _REGISTERS.
+    """
+    if value not in registers:
+        return 0
+    return adler32(registers.translate(bytes(value) + b"\1" + bytes(255 - value)), 0) & 0xFFFF
+
+
 def _estimate(registers: bytes) -> int:
     """Estimate the cardinality from the registers. Raises CorruptHyperLogLogError."""
-    total = _REGISTERS * _tau(1 - registers.count(_HASH_BITS + 1) / _REGISTERS)
+    counts = [_count_registers(registers, value) for value in range(_HASH_BITS + 2)]
+    total = _REGISTERS * _tau(1 - counts[-1] / _REGISTERS)
     for value in range(_HASH_BITS, 0, -1):
-        total = (total + registers.count(value)) / 2
-    total += _REGISTERS * _sigma(registers.count(0) / _REGISTERS)
+        total = (total + counts[value]) / 2
+    total += _REGISTERS * _sigma(counts[0] / _REGISTERS)
     if not total:  # registers that no element can make
         raise CorruptHyperLogLogError
     return int(_ERTL_FACTOR * _REGISTERS**2 / total + 0.5)
@@ -414,11 +432,11 @@ def _get_hlls(keys: Keyspace, names: Sequence[bytes]) -> list[bytes]:
 
 def check_pfadd(argv: Argv) -> None:
     """Raises TooLargeError for a long element."""
-    if any(len(element) > ELEMENT_BYTES_MAX for element in argv[2:]):
+    if max(map(len, argv[2:]), default=0) > ELEMENT_BYTES_MAX:
         raise TooLargeError(f"an element may have {ELEMENT_BYTES_MAX} bytes at most")
 
 
-@commands.write("PFADD key [element ...]", "2.8.9 fast: RW insert", check=check_pfadd)
+@commands.write("PFADD key [element ...]", "2.8.9 fast numbers: RW insert", check=check_pfadd)
 def pfadd(keys: Keyspace, key: bytes, elements: Argv) -> Reply:
     """Adds elements to a HyperLogLog. Returns 1 if its estimate may have changed, else 0."""
     old = _get_hll(keys, key)
@@ -429,7 +447,7 @@ def pfadd(keys: Keyspace, key: bytes, elements: Argv) -> Reply:
     return 1
 
 
-@commands.read("PFCOUNT key [key ...]", "2.8.9: RW access")
+@commands.read("PFCOUNT key [key ...]", "2.8.9 brief: RW access")
 def pfcount(keys: Keyspace, names: Argv) -> Reply:
     """Estimates how many different elements were added."""
     values = _get_hlls(keys, names)
