@@ -5,13 +5,16 @@ No I/O. ``kvstore/state/store.py`` makes replies; ``kvstore/protocol/resp.py`` a
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Final, TypeVar
+from functools import reduce
+from operator import iadd
+from typing import Any, Final, TypeVar
 
 from kvstore.errors import KVError
 
 _Error = TypeVar("_Error", bound=Exception)
+_Item = TypeVar("_Item")
 
 # A request: the command's name, then its arguments.
 Argv = Sequence[bytes]
@@ -35,6 +38,9 @@ OK: Final = SimpleString("OK")
 REPLIES_BYTES_MAX: Final = 1024 * 1024
 
 
+DOUBLE_FORMAT: Final = b"%.17g"
+
+
 class Double(float):
     """A number that may have a fraction: a double in RESP3, a bulk string in RESP2."""
 
@@ -42,7 +48,7 @@ class Double(float):
 
     def digits(self) -> bytes:
         """The number formatted as Redis does."""
-        return b"%.17g" % self
+        return DOUBLE_FORMAT % self
 
 
 class SetReply(list["Reply"]):
@@ -55,7 +61,7 @@ class Pairs(list[tuple["Reply", "Reply"]]):
     __slots__ = ()
 
     def flat(self) -> list[Reply]:
-        return [element for pair in self for element in pair]
+        return concatenated(self)
 
 
 class MapReply(list[tuple[bytes, "Reply"]]):
@@ -145,24 +151,65 @@ Reply = (
 )
 
 
-_WITHOUT_VALUE: Final = frozenset((int, SimpleString, type(None)))
+def concatenated(rows: Iterable[Iterable[_Item]]) -> list[_Item]:
+    """The elements of all rows in one list, without a step in Python for each."""
+    return reduce(iadd, rows, [])
+
+
+# ---- Sizes -------------------------------------------------------------------------------------
+
+_WITHOUT_VALUE: Final = frozenset((int, SimpleString, type(None), Double))
+_STRINGS: Final = frozenset((bytes, type(None)))
+ARRAY_TYPES: Final = frozenset((list, tuple))  # these exact types are arrays in both protocols
+# From this many elements on, a few passes in C are faster than a call in Python for each.
+BULK_ITEMS_MIN: Final = 6
 
 
 def reply_size_bytes(reply: Reply) -> int:
-    """The size of the values in a reply. The rest is never large, and does not count."""
+    """The size of the values in a reply. The rest is never large, and does not count.
+
+    Sessions keep a reply or not by this size, so all versions must compute the same.
+    """
     if type(reply) in _WITHOUT_VALUE:
         return 0
     if isinstance(reply, bytes):
         return len(reply)
+    if isinstance(reply, (list, tuple)):
+        return _items_size_bytes(reply)
+    if isinstance(reply, dict):
+        return sum(map(len, reply)) + _items_size_bytes(reply.values())
     if isinstance(reply, DeduplicatedReply):
         return reply_size_bytes(reply.reply)
     if isinstance(reply, EncodedReply):
         return len(reply.data)
-    if isinstance(reply, LazyReply | ChunkedList):
-        return REPLIES_BYTES_MAX + 1
-    if isinstance(reply, dict):
-        return sum(map(len, reply)) + sum(map(reply_size_bytes, reply.values()))
-    return sum(map(reply_size_bytes, reply)) if isinstance(reply, list | tuple) else 0
+    return REPLIES_BYTES_MAX + 1 if isinstance(reply, LazyReply | ChunkedList) else 0
+
+
+def _items_size_bytes(items: Collection[Any]) -> int:
+    if len(items) < BULK_ITEMS_MIN:
+        return sum(map(reply_size_bytes, items))
+    types = {*map(type, items)}
+    if types <= _STRINGS:
+        return sum(map(len, filter(None, items) if type(None) in types else items))
+    if types <= _WITHOUT_VALUE:
+        return 0
+    if types <= ARRAY_TYPES:
+        flat = concatenated(items)
+        if {*map(len, items)} == {2}:  # each half of a pair has a type of its own, such as a score
+            return _items_size_bytes(flat[::2]) + _items_size_bytes(flat[1::2])
+        return _items_size_bytes(flat)
+    return sum(map(reply_size_bytes, items))
+
+
+class SizedResult(tuple[Reply, int]):
+    """A command's reply and revision, with the size of the reply, so that it is computed once."""
+
+    size_bytes: int
+
+
+def result_size_bytes(result: tuple[Reply, int]) -> int:
+    """The ``reply_size_bytes`` of a command's reply."""
+    return result.size_bytes if type(result) is SizedResult else reply_size_bytes(result[0])
 
 
 def without_traceback(error: _Error) -> _Error:

@@ -10,7 +10,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Final
+from itertools import groupby
+from operator import itemgetter
+from typing import Any, Final
 
 from kvstore.errors import (
     AccessError,
@@ -39,7 +41,11 @@ from kvstore.protocol.inline import LINE_BYTES_MAX, UNBALANCED_QUOTES, inline_ar
 from kvstore.protocol.keyless_command_checks import KEY_BYTES_MAX
 from kvstore.protocol.parser import ParsedRequest, Parser
 from kvstore.protocol.replies import (
+    ARRAY_TYPES,
+    BULK_ITEMS_MIN,
+    DOUBLE_FORMAT,
     OK,
+    REPLIES_BYTES_MAX,
     ChunkedBytes,
     ChunkedList,
     DeduplicatedReply,
@@ -53,7 +59,9 @@ from kvstore.protocol.replies import (
     SetReply,
     SimpleString,
     Verbatim,
+    concatenated,
     reply_size_bytes,
+    result_size_bytes,
 )
 
 # Redis' default proto-max-bulk-len: a larger claim is a broken client, not a large request.
@@ -72,8 +80,9 @@ def _find_header_end(buffer: bytes, at: int, what: str) -> int:
 
 # ---- Requests ----------------------------------------------------------------------------------
 
+_ARGC_ALWAYS_ALLOWED: Final = 1024  # whatever the limit on a request's size is
 # The array headers that the fast scanner (``_scan_short_requests``) knows; see also BULK_HEADER.
-_ARGC = {b"*%d" % argc: argc for argc in range(1, 65)}
+_ARGC = {b"*%d" % argc: argc for argc in range(1, _ARGC_ALWAYS_ALLOWED + 1)}
 _SPLIT_BYTES_MAX: Final = 2 * LINE_BYTES_MAX
 
 
@@ -101,7 +110,7 @@ class RequestScanner:
         self._request_bytes_max = request_bytes_max
         # A two-byte argument is 8 bytes on the wire and 43 in memory. Without a bound on their
         # number a request could take many times its size.
-        self._argc_max = 1024 + request_bytes_max // 32
+        self._argc_max = _ARGC_ALWAYS_ALLOWED + request_bytes_max // 32
 
     def rewind(self) -> int:
         """Forget the request at which ``scan`` raised; returns its offset in that call's buffer.
@@ -285,8 +294,7 @@ def encode_reply(reply: Reply, protocol: int = 2, slot: int = 0) -> bytes:
     if isinstance(reply, SimpleString):
         return b"+%b\r\n" % _one_line(reply)
     if type(reply) is list:
-        items = [encode_reply(item, protocol, slot) for item in reply]
-        return b"".join((b"*%d\r\n" % len(items), *items))
+        return b"".join((b"*%d\r\n" % len(reply), *_encode_items(reply, protocol, slot)))
     if isinstance(reply, LazyReply):
         return encode_reply(reply.make(), protocol)
     parts: list[bytes] = []
@@ -295,11 +303,12 @@ def encode_reply(reply: Reply, protocol: int = 2, slot: int = 0) -> bytes:
 
 
 def encode_short_replies(results: Sequence[tuple[Reply, int]], protocol: int) -> bytes:
-    """Encode the results' replies like ``encode_reply``; b"" if they are too large."""
+    """Encode the results' replies like ``encode_reply``; b"" for errors and large replies."""
     if results[0][0] is OK and results.count(results[0]) == len(results):  # those of SETs
         return OK_LINE * len(results)
     parts: list[bytes] = []
     left_bytes = _SHORT_BYTES_MAX
+    is_measured = False
     for reply, _ in results:
         if reply is OK:
             parts.append(OK_LINE)
@@ -313,8 +322,11 @@ def encode_short_replies(results: Sequence[tuple[Reply, int]], protocol: int) ->
         elif type(reply) is EncodedReply and len(reply.data) <= left_bytes:
             left_bytes -= len(reply.data)
             parts.append(reply.data)
-        elif isinstance(reply, list) and (size_bytes := reply_size_bytes(reply)) <= left_bytes:
-            left_bytes -= size_bytes
+        elif isinstance(reply, (list, dict)):
+            # All are measured before the first is encoded, so that none is encoded in vain.
+            if not is_measured and sum(map(result_size_bytes, results)) > _SHORT_BYTES_MAX:
+                return b""
+            is_measured = True
             parts.append(encode_reply(reply, protocol))
         else:
             return b""
@@ -365,18 +377,22 @@ def encode_chunked(reply: Reply, protocol: int = 2) -> ChunkedBytes:
 
 def _encode_list(reply: list[Reply], protocol: int) -> ChunkedBytes:
     """Encode a list in chunks: short items are joined, and long ones are not copied."""
-    chunks, short = ChunkedBytes((b"*%d\r\n" % len(reply),)), list[bytes]()
-    for item in reply:
-        if isinstance(item, bytes) and len(item) < _SHORT_ITEM_BYTES_MAX:
-            short.append(b"$%d\r\n%b\r\n" % (len(item), item))
-            if len(short) < _CHUNK_ITEMS:
-                continue
-        chunks.append(b"".join(short))
-        short.clear()
-        if not isinstance(item, bytes) or len(item) >= _SHORT_ITEM_BYTES_MAX:
-            chunks += encode_chunked(item, protocol)
-    chunks.append(b"".join(short))
+    chunks = ChunkedBytes((b"*%d\r\n" % len(reply),))
+    for start in range(0, len(reply), _CHUNK_ITEMS):
+        items = reply[start : start + _CHUNK_ITEMS]
+        if reply_size_bytes(items) <= REPLIES_BYTES_MAX:
+            chunks.append(b"".join(_encode_items(items, protocol, 0)))
+            continue
+        for is_short, group in groupby(items, _is_short_string):
+            if is_short:
+                chunks.append(b"".join(_encode_items([*group], protocol, 0)))
+            else:
+                chunks += concatenated(encode_chunked(item, protocol) for item in group)
     return chunks
+
+
+def _is_short_string(reply: Reply) -> bool:
+    return isinstance(reply, bytes) and len(reply) < _SHORT_ITEM_BYTES_MAX
 
 
 def _encode_chunked_list(parts: Iterator[Reply], protocol: int) -> ChunkedBytes:
@@ -403,13 +419,13 @@ def _encode_into(parts: list[bytes], reply: Reply, protocol: int, slot: int) -> 
             parts.append(
                 b"%%%d\r\n" % len(reply) if protocol == 3 else b"*%d\r\n" % (2 * len(reply))
             )
-            for key, value in reply.items():
-                parts.append(encode_reply(key, protocol))
-                parts.append(encode_reply(value, protocol, slot))
+            flat: list[Reply] = [None] * (2 * len(reply))
+            flat[::2], flat[1::2] = reply, reply.values()
+            parts += _encode_items(flat, protocol, slot, 2)
         case ChunkedBytes() | ChunkedList():
             parts += encode_chunked(reply, protocol)
         case list() | tuple():
-            parts += _encode_items(reply, protocol, slot)
+            parts += _encode_aggregate(reply, protocol, slot)
         case Double():
             digits = reply.digits()
             parts.append(b",%b\r\n" % digits if protocol == 3 else encode_reply(digits))
@@ -423,16 +439,97 @@ def _encode_into(parts: list[bytes], reply: Reply, protocol: int, slot: int) -> 
             raise TypeError(f"{type(reply).__name__} is not a reply")
 
 
-def _encode_items(reply: Sequence[Reply], protocol: int, slot: int) -> list[bytes]:
-    kind, items = b"*", reply
+def _encode_aggregate(reply: Sequence[Any], protocol: int, slot: int) -> list[bytes]:
     if protocol == 2 and isinstance(reply, Pairs):
-        items = reply.flat()
-    elif protocol == 3 and isinstance(reply, SetReply):
-        kind = b"~"
-    head = b"%b%d\r\n" % (kind, len(items))
+        return [b"*%d\r\n" % (2 * len(reply)), *_encode_items(reply.flat(), protocol, slot, 2)]
     if protocol == 3 and isinstance(reply, MapReply):
-        head, items = b"%%%d\r\n" % len(reply), [element for pair in reply for element in pair]
-    return [head, *(encode_reply(item, protocol, slot) for item in items)]
+        return [b"%%%d\r\n" % len(reply), *_encode_items(concatenated(reply), protocol, slot, 2)]
+    kind = b"~" if protocol == 3 and isinstance(reply, SetReply) else b"*"
+    return [b"%b%d\r\n" % (kind, len(reply)), *_encode_items(reply, protocol, slot)]
+
+
+# ---- The elements of wide replies, in bulk -------------------------------------------------------
+
+# Elements of one type are encoded as a table with a row for each. A column is one part of every
+# element, such as its header, and is made by one pass in C. A ``bytes`` is the same in each row.
+_Column = bytes | Sequence[bytes]
+
+_BULK_HEADER_LINES: Final = tuple(header + _CRLF for header in BULK_HEADER.values())  # by length
+_TABLE_ROWS_MAX: Final = 500  # ``bytes.join`` needs 80 bytes for each cell
+_ARRAY_COLUMNS_MAX: Final = 16  # a longer array is faster as a table of its own
+
+
+def _encode_items(items: Sequence[Any], protocol: int, slot: int, period: int = 1) -> list[bytes]:
+    """Encode the elements of an aggregate, in pieces. Their types may repeat with a ``period``."""
+    if len(items) < BULK_ITEMS_MIN * period:
+        return _encode_each(items, protocol, slot)
+    pieces = []
+    for start in range(0, len(items), _TABLE_ROWS_MAX * period):
+        some = items[start : start + _TABLE_ROWS_MAX * period]
+        columns = _interleaved_columns(some, period, protocol, slot)
+        cells = [_CRLF] * (len(columns) * (count := len(some) // period))
+        for at, column in enumerate(columns):
+            if column is not _CRLF:
+                cells[at :: len(columns)] = (
+                    [column] * count if isinstance(column, bytes) else column
+                )
+        pieces.append(b"".join(cells))
+    return pieces
+
+
+def _encode_each(items: Sequence[Any], protocol: int, slot: int) -> list[bytes]:
+    null = _NULLS[protocol]
+    return [
+        b"$%d\r\n%b\r\n" % (len(item), item)
+        if type(item) is bytes
+        else null
+        if item is None
+        else encode_reply(item, protocol, slot)
+        for item in items
+    ]
+
+
+def _interleaved_columns(
+    items: Sequence[Any], period: int, protocol: int, slot: int
+) -> list[_Column]:
+    """The columns of a table that has ``period`` consecutive elements in each row."""
+    columns = []
+    for at in range(period):
+        columns += _columns(items[at::period], protocol, slot)
+    return columns
+
+
+def _columns(items: Sequence[Any], protocol: int, slot: int) -> list[_Column]:
+    """The columns of a table that has one element in each row."""
+    if len(items) < BULK_ITEMS_MIN:  # the rest after full tables
+        return [_encode_each(items, protocol, slot)]
+    if type(items[0]) is bytes:
+        return _string_columns(items) or [_encode_each(items, protocol, slot)]
+    types = {*map(type, items)}
+    if types == {int}:
+        return [_format_all(b":%d", items), _CRLF]
+    if types == {Double}:
+        digits = _format_all(DOUBLE_FORMAT, items)
+        return [b",", digits, _CRLF] if protocol == 3 else _string_columns(digits)
+    widths = {*map(len, items)} if types <= ARRAY_TYPES else set()
+    if len(widths) == 1 and (width := widths.pop()) <= _ARRAY_COLUMNS_MAX:
+        flat = concatenated(items)
+        return [b"*%d\r\n" % width, *_interleaved_columns(flat, width, protocol, slot)]
+    return [_encode_each(items, protocol, slot)]
+
+
+def _string_columns(items: Sequence[Any]) -> list[_Column]:
+    """The columns for two or more bulk strings; none if an element is long or of another type."""
+    try:
+        headers = itemgetter(*map(len, items))(_BULK_HEADER_LINES)
+        b"".join(items)  # the fastest check that all are bytes, now that all are short
+    except (IndexError, TypeError):
+        return []
+    return [headers, items, _CRLF]
+
+
+def _format_all(template: bytes, numbers: Sequence[float]) -> list[bytes]:
+    return ((template + b" ") * len(numbers) % tuple(numbers)).split()
 
 
 def error_text(error: KVError, slot: int = 0) -> str:

@@ -26,7 +26,7 @@ from kvstore.protocol.replies import (
     LazyReply,
     Reply,
     SimpleString,
-    reply_size_bytes,
+    result_size_bytes,
 )
 from kvstore.service.client import Client
 from kvstore.state.batch_sessions import BatchExpiredError, ResumeError
@@ -95,8 +95,9 @@ def _end_batch_if_resumable(client: Client, error: KVError) -> KVError:
 
 def encode_all(client: Client, answered: Iterable[tuple[Argv, Result]]) -> Iterator[Encoded]:
     """Yield the encoded reply to each command."""
-    for argv, (reply, revision) in answered:
-        if type(reply) in _SMALL or reply_size_bytes(reply) <= REPLIES_BYTES_MAX:
+    for argv, result in answered:
+        reply, revision = result
+        if type(reply) in _SMALL or result_size_bytes(result) <= REPLIES_BYTES_MAX:
             yield encode(client, argv, reply, revision)
         elif client.wire_protocol == "lines":
             with _LARGE_LINE:
