@@ -66,7 +66,9 @@ def keys_(keys: Keyspace, pattern: bytes) -> Reply:
     if keys.blocks.exceeds_read_budget(len(keys)):
         names, gone = [*keys], _expired_matches(keys, matches)
         return LazyReply(lambda: [key for key in names if matches(key) and key not in gone])
-    found = [key for key in keys if matches(key)]
+    found = [*filter(matches, keys)]
+    if not keys.may_have_expired_keys():
+        return found
     keys.report_expired(found)
     return [key for key in found if keys.get(key) is not None]
 
@@ -97,9 +99,10 @@ def scan(keys: Keyspace, argv: Argv) -> Reply:
         return LazyReply(
             lambda: [b"%d" % position, [key for key in page if key not in gone and matches(key)]]
         )
-    found = [key for key in page if matches(key)]
-    keys.report_expired(found)
-    found = [key for key in found if keys.is_alive(key)]
+    found = [*filter(matches, page)]
+    if keys.may_have_expired_keys():
+        keys.report_expired(found)
+        found = [*filter(keys.is_alive, found)]
     return [b"%d" % position, _of_type(keys, found, options.type)]
 
 

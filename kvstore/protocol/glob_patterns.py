@@ -46,9 +46,8 @@ def compile_glob(pattern: bytes) -> Matcher:
     middle = [segment for segment in middle if segment]
     # The last part must stand at the end, and the star before it takes all the rest.
     end = [b"(?>.{%d,})(?<=%b)" % (len(last), b"".join(last))]
-    match = _compile(
-        [*first, *(b"(?>.*?%b)" % b"".join(segment) for segment in middle), *end]
-    ).fullmatch
+    begin = [*first, *(b"(?>.*?%b)" % b"".join(segment) for segment in middle)]
+    match = _compile([*begin, *end]).fullmatch if last else _compile(begin).match
     if not middle:
         return match
     match_long = _long_text_matcher(first, middle, end)

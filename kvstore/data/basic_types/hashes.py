@@ -33,7 +33,7 @@ from kvstore.protocol.arguments import (
     printable,
     wrong_arity,
 )
-from kvstore.protocol.replies import OK, Argv, Pairs, Reply
+from kvstore.protocol.replies import OK, Argv, Pairs, Reply, concatenated
 
 commands: Final = CommandGroup("hash", level=6)
 
@@ -70,7 +70,7 @@ def hget(keys: Keyspace, key: bytes, field: bytes) -> Reply:
 @commands.read("HMGET key field [field ...]", "2.0.0 fast")
 def hmget(keys: Keyspace, key: bytes, names: Argv) -> Reply:
     """Returns the values of several fields."""
-    return [*map(open_hash(keys, key).get, names)]
+    return open_hash(keys, key).values_of(names)
 
 
 @commands.read("HGETALL key", "2.0.0 brief")
@@ -138,9 +138,9 @@ def hscan(keys: Keyspace, argv: Argv) -> Reply:
     Each field that is there from the first call of a scan to the last is in one of the replies.
     """
     cursor, pairs = scan_collection(open_hash(keys, argv[1]), argv)
-    if pairs and parse_scan_options(argv, 3).no_values:
-        return [cursor, [name for name, _ in pairs]]
-    return [cursor, Pairs(pairs).flat()]
+    flat = concatenated(pairs)
+    no_values = pairs and parse_scan_options(argv, 3).no_values
+    return [cursor, flat[::2] if no_values else flat]
 
 
 # ---- Writing -----------------------------------------------------------------------------------

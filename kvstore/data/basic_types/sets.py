@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Iterable, Iterator, Sequence, Sized
 from functools import reduce
 from itertools import chain, repeat, zip_longest
@@ -31,6 +32,8 @@ commands: Final = CommandGroup("set", level=6)
 
 # Up to this size Redis keeps integers in their order, and answers them so.
 _INTSET_ENTRIES_MAX: Final = 512
+_SHORT_INTEGER_BYTES_MAX: Final = 18  # any such number fits into 64 bits
+_INTEGERS: Final = re.compile(rb"(?:(?:-?[1-9][0-9]*|0),)*")
 
 
 def _open_set(keys: Keyspace, key: bytes) -> BlockMap:
@@ -47,15 +50,18 @@ def _save(keys: Keyspace, key: bytes, members: BlockMap, event: str) -> None:
 
 
 def _as_reply(names: list[bytes]) -> Reply:
-    if len(names) <= _INTSET_ENTRIES_MAX:
-        numbers = []
-        for name in names:
-            number = parse_canonical_int(name)
-            if number is None:
-                return SetReply(names)
-            numbers.append(number)
-        names = [b"%d" % number for number in sorted(numbers)]
+    if 1 < len(names) <= _INTSET_ENTRIES_MAX and _are_integers(names):
+        names = sorted(names, key=int)
     return SetReply(names)
+
+
+def _are_integers(names: list[bytes]) -> bool:
+    if parse_canonical_int(names[0]) is None:
+        return False
+    if max(map(len, names)) <= _SHORT_INTEGER_BYTES_MAX:
+        joined = b",".join(names) + b","
+        return joined.count(b",") == len(names) and _INTEGERS.fullmatch(joined) is not None
+    return None not in map(parse_canonical_int, names)
 
 
 # ---- One set -------------------------------------------------------------------------------------
@@ -83,8 +89,7 @@ def sismember(keys: Keyspace, key: bytes, member: bytes) -> Reply:
 @commands.read("SMISMEMBER key member [member ...]", "6.2.0 fast")
 def smismember(keys: Keyspace, key: bytes, names: Argv) -> Reply:
     """Like SISMEMBER, for several members."""
-    members = _open_set(keys, key)
-    return [int(name in members) for name in names]
+    return [0 if value is None else 1 for value in _open_set(keys, key).values_of(names)]
 
 
 @commands.read("SSCAN key cursor [MATCH pattern] [COUNT count]", "2.8.0 brief", check=check_cursor)
@@ -190,7 +195,7 @@ def _filter_members(names: Collection[bytes], members: BlockMap) -> list[bytes]:
         held: Collection[bytes] = {*names}.intersection(members.iter_names())
     else:
         held = members.get_all(names)
-    return [name for name in names if name in held]
+    return [*filter(held.__contains__, names)]
 
 
 def _intersect(sets: Sequence[BlockMap]) -> list[bytes]:
@@ -215,7 +220,7 @@ def intersection_size(sets: Sequence[BlockMap], limit: int | None) -> int:
 
 
 def _union(sets: Sequence[BlockMap]) -> list[bytes]:
-    return [*dict.fromkeys(name for members in sets for name in members.names())]
+    return [*dict.fromkeys(chain.from_iterable(members.names() for members in sets))]
 
 
 def _diff(sets: Sequence[BlockMap]) -> list[bytes]:

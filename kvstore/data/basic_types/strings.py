@@ -69,24 +69,21 @@ def mget(keys: Keyspace, names: Argv) -> Reply:
     """Returns the values of several keys."""
     keys.report_expired(names)
     # In a logged transaction a look-up deletes an expired key, so every version must make all of them.
-    # Once for each key, as it copies the value.
-    found = {name: keys.get(name) for name in dict.fromkeys(names)}
-    values: list[Reply] = []
+    values = keys.get_all(names)
+    replies: list[Reply] = [*values]
     size_bytes = 0  # the reply has a copy for each time that a key is named
-    for value in map(found.__getitem__, names):
-        reply: Reply = value
+    for at, value in enumerate(values):
         if type(value) is bytes:
             size_bytes += len(value)
         elif isinstance(value, str):  # one key of another type fails no MGET
-            reply = string_reply(keys, value) if type_of(value) is LONG_STRING else None
-            size_bytes += reply_size_bytes(reply)
+            replies[at] = string_reply(keys, value) if type_of(value) is LONG_STRING else None
+            size_bytes += reply_size_bytes(replies[at])
         if size_bytes > VALUE_BYTES_MAX:
             raise TooLargeError(f"the values of one MGET may have {VALUE_BYTES_MAX} bytes at most")
-        values.append(reply)
-    misses = values.count(None)
+    misses = replies.count(None)
     keys.context.local.misses += misses
-    keys.context.local.hits += len(values) - misses
-    return values
+    keys.context.local.hits += len(replies) - misses
+    return replies
 
 
 @commands.read("STRLEN key", "2.2.0 fast: RO")

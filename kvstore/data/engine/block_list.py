@@ -29,6 +29,7 @@ from kvstore.data.engine.collection import (
     escape_all,
     group_by_size,
     unescape,
+    unescape_all,
 )
 
 _FIRST_BOUNDARY: Final = b"8000000000000000"  # in the middle: a list grows to both sides
@@ -225,7 +226,7 @@ class BlockList(BlockCollection):
 
 def _decode_values(block: bytes) -> list[bytes]:
     values = block.split(ELEMENT_MARK)[1:]
-    return [*map(unescape, values)] if ESCAPE in block else values
+    return [*unescape_all(values)] if ESCAPE in block else values
 
 
 def _encode_pushed(elements: Sequence[bytes], *, left: bool) -> bytes:

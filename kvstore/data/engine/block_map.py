@@ -33,6 +33,7 @@ from kvstore.data.engine.collection import (
     unescape,
     unescape_all,
 )
+from kvstore.protocol.replies import concatenated
 
 VALUE_MARK: Final = b"\xfe"
 _FEW_RANKS_MAX: Final = 100  # more ranks than this are looked up in one pass
@@ -186,6 +187,22 @@ class BlockMap(BlockCollection):
             _get_from_block(self._block(at), block_names, found)
         return _unescape_found(found, names, encoded)
 
+    def values_of(self, names: Sequence[bytes]) -> list[bytes | None]:
+        """``get`` for each name."""
+        if len(names) <= _LINEAR_SEARCH_MAX:
+            return [*map(self.get, names)]
+        names, directory = escape_all(names), self._directory
+        if directory is None:
+            values = [*map(_parse_block_to_dict(self.part)[1].get, names)]
+        else:
+            boundaries, read = directory.boundaries, self._blocks.read
+            values = []
+            for name in names:
+                block = read(directory, bisect_right(boundaries, name, 1) - 1)
+                _, found, rest = block.partition(ELEMENT_MARK + name + VALUE_MARK)
+                values.append(rest.partition(ELEMENT_MARK)[0] if found else None)
+        return [unescape(value) if value and ESCAPE in value else value for value in values]
+
     def pop_all(self, names: Iterable[bytes]) -> dict[bytes, bytes]:
         """Remove the names; returns the values of those that existed."""
         names = [*dict.fromkeys(names)]
@@ -308,7 +325,7 @@ class BlockMap(BlockCollection):
         """All names and values, alternating."""
         if self._directory is None:
             return _flat_items(self.part)
-        return [item for flat in self.flat_item_chunks() for item in flat]
+        return concatenated(self.flat_item_chunks())
 
     def flat_item_chunks(self) -> Iterator[list[bytes]]:
         """Like ``flat_items``, in one list per reply chunk: see ``Blocks.build_reply``."""
@@ -649,7 +666,7 @@ def _names(block: bytes) -> list[bytes]:
 
 def _flat_items(block: bytes) -> list[bytes]:
     flat = block.replace(VALUE_MARK, ELEMENT_MARK).split(ELEMENT_MARK)[1:]
-    return [*map(unescape, flat)] if ESCAPE in block else flat
+    return [*unescape_all(flat)] if ESCAPE in block else flat
 
 
 def _encode_elements(names: Sequence[bytes], values: Mapping[bytes, bytes]) -> list[bytes]:

@@ -153,6 +153,9 @@ class ExpiringFields:
     def get(self, name: bytes) -> bytes | None:
         return None if self._is_expired(name) else self.values.get(name)
 
+    def values_of(self, names: Sequence[bytes]) -> list[bytes | None]:
+        return [*map(self.get, names)]
+
     def _is_expired(self, name: bytes) -> bool:
         expires_at = self.expiry_of(name)
         return expires_at is not None and self._context.check_expired(expires_at)

@@ -38,26 +38,29 @@ class ScanOptions(NamedTuple):
     no_values: bool = False  # HSCAN shows fields alone
 
 
+_DEFAULTS: Final = ScanOptions()
+
+
 def parse_scan_options(argv: Argv, start: int) -> ScanOptions:
     """Parse the options from ``argv[start]`` on. Raises BadRequestError."""
-    name, options = argv[0].upper(), ScanOptions()
-    rest = iter(argv[start:])
+    name, rest = argv[0].upper(), iter(argv[start:])
+    pattern, count_min, type_name, no_values = _DEFAULTS
     for arg in rest:
         option = arg.upper()
         if option == b"NOVALUES" and name == b"HSCAN":
-            options = options._replace(no_values=True)
+            no_values = True
             continue
         value = next(rest, None)
         match option:
             case b"MATCH" if value is not None:
-                options = options._replace(pattern=value)
+                pattern = value
             case b"TYPE" if value is not None and name == b"SCAN":
-                options = options._replace(type=printable(value).lower())
-            case b"COUNT" if value is not None and (count_min := parse_int(value)) > 0:
-                options = options._replace(count_min=count_min)
+                type_name = printable(value).lower()
+            case b"COUNT" if value is not None and (count := parse_int(value)) > 0:
+                count_min = count
             case _:
                 raise syntax_error()
-    return options
+    return ScanOptions(pattern, count_min, type_name, no_values)
 
 
 class Scannable(Protocol[Value]):
@@ -80,4 +83,6 @@ def scan_collection(names: Scannable[Value], argv: Argv) -> tuple[bytes, list[tu
     options = parse_scan_options(argv, 3)
     matches = compile_glob(options.pattern)
     pairs, position = names.scan(position, options.count_min)
-    return b"%d" % position, [pair for pair in pairs if matches(pair[0])]
+    if options.pattern != _DEFAULTS.pattern:
+        pairs = [pair for pair in pairs if matches(pair[0])]
+    return b"%d" % position, pairs

@@ -35,7 +35,15 @@ from kvstore.protocol.arguments import (
     parse_sample_count,
     syntax_error,
 )
-from kvstore.protocol.replies import NULL_ARRAY, Argv, Double, Pairs, Reply
+from kvstore.protocol.replies import (
+    DOUBLE_FORMAT,
+    NULL_ARRAY,
+    Argv,
+    Double,
+    Pairs,
+    Reply,
+    concatenated,
+)
 
 commands: Final = CommandGroup("sorted-set", level=6)
 
@@ -58,7 +66,7 @@ def zscore(keys: Keyspace, key: bytes, member: bytes) -> Reply:
 @commands.read("ZMSCORE key member [member ...]", "6.2.0 fast")
 def zmscore(keys: Keyspace, key: bytes, names: Argv) -> Reply:
     """Returns the scores of several members."""
-    scores = map(open_sorted_set(keys, key).score, names)
+    scores = open_sorted_set(keys, key).scores_of(names)
     return [None if score is None else Double(score) for score in scores]
 
 
@@ -101,7 +109,7 @@ def zscan(keys: Keyspace, argv: Argv) -> Reply:
     """
     cursor, pairs = scan_collection(open_sorted_set(keys, argv[1]), argv)
     # Never doubles, even in RESP3.
-    return [cursor, [arg for member, score in pairs for arg in (member, Double(score).digits())]]
+    return [cursor, concatenated([(member, DOUBLE_FORMAT % score) for member, score in pairs])]
 
 
 # ---- Adding ------------------------------------------------------------------------------------

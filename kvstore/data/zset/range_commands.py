@@ -8,13 +8,12 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from functools import partial
 from itertools import islice
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 
 from kvstore.data.engine.bulk_load import is_large
 from kvstore.data.engine.command_declaration import CommandGroup
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.zset.sorted_set import (
-    ScoredMember,
     SortedSet,
     open_sorted_set,
     require_sorted_set,
@@ -28,6 +27,8 @@ from kvstore.protocol.arguments import parse_int, syntax_error, try_parse_double
 from kvstore.protocol.replies import Argv, Reply
 
 commands: Final = CommandGroup("sorted-set", level=6)
+
+_T = TypeVar("_T")
 
 # ---- The ends of a range -----------------------------------------------------------------------
 
@@ -97,13 +98,13 @@ class RangeQuery(NamedTuple):
         return ranks[self.offset :] if self.limit < 0 else ranks[self.offset :][: self.limit]
 
 
-def _members_at(members: SortedSet, ranks: range) -> list[ScoredMember]:
-    """The members with these consecutive ranks."""
+def _read_ranks(read: Callable[[int, int], list[_T]], ranks: range) -> list[_T]:
+    """What ``read(start, stop)`` gives for these consecutive ranks, in their order."""
     if not ranks:
         return []
     if ranks.step > 0:
-        return members.slice(ranks.start, ranks.stop)
-    return members.slice(ranks.stop + 1, ranks.start + 1)[::-1]
+        return read(ranks.start, ranks.stop)
+    return read(ranks.stop + 1, ranks.start + 1)[::-1]
 
 
 _BOUNDS: Final[Mapping[bytes, BoundParser]] = {
@@ -185,8 +186,9 @@ def zrange(keys: Keyspace, key: bytes, query: RangeQuery) -> Reply:
     ranks = query.ranks(members)
 
     def read(start: int, stop: int) -> Reply:
-        found = _members_at(members, ranks[start:stop])
-        return with_scores(found) if query.has_scores else [member for member, _ in found]
+        if query.has_scores:
+            return with_scores(_read_ranks(members.slice, ranks[start:stop]))
+        return _read_ranks(members.members_between, ranks[start:stop])
 
     return keys.blocks.build_reply(read(*step) for step in keys.blocks.chunk_ranges(len(ranks)))
 

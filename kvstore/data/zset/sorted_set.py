@@ -12,7 +12,7 @@ from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from copy import copy
 from itertools import chain, repeat
-from operator import add
+from operator import add, itemgetter, neg
 from typing import Final
 
 from kvstore.data.engine.block_constants import FEW_NAMES_MAX
@@ -21,11 +21,14 @@ from kvstore.data.engine.blocks import Blocks
 from kvstore.data.engine.bulk_load import ExternalSort, require_to_load, split_if_large
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.engine.value_types import SORTED_SET
-from kvstore.protocol.replies import Double, Pairs
+from kvstore.protocol.replies import Double, Pairs, concatenated
 
 ScoredMember = tuple[bytes, float]  # a member and its score
 
 _SCORE_BYTES: Final = 8
+# The two halves of a name in the order map.
+_code_of: Final = itemgetter(slice(_SCORE_BYTES))
+_member_of: Final = itemgetter(slice(_SCORE_BYTES, None))
 _DOUBLE: Final = struct.Struct(">d")
 _ZERO: Final = _DOUBLE.pack(-0.0)  # as ``_encode_score`` writes 0
 _INVERTED: Final = bytes(range(255, -1, -1))  # every bit
@@ -76,6 +79,12 @@ class SortedSet:
             member: _decode_score(code) for member, code in self._scores.get_all(members).items()
         }
 
+    def scores_of(self, members: Sequence[bytes]) -> list[float | None]:
+        """``score`` for each member."""
+        codes = self._scores.values_of(members)
+        scores = iter(_decode_scores([*filter(None, codes)]))
+        return [None if code is None else next(scores) for code in codes]
+
     def put(self, member: bytes, score: float) -> float | None:
         """Set a member's score; returns the old one, or None if the member is new."""
         code = _encode_score(score)
@@ -117,7 +126,7 @@ class SortedSet:
     def pairs(self) -> Iterator[ScoredMember]:
         """All members, in no order."""
         return chain.from_iterable(
-            zip(flat[::2], map(_decode_score, flat[1::2]), strict=True)
+            zip(flat[::2], _decode_scores(flat[1::2]), strict=True)
             for flat in self._scores.flat_items_by_block()
         )
 
@@ -154,6 +163,10 @@ class SortedSet:
     def slice(self, start: int, stop: int) -> list[ScoredMember]:
         """The members with ranks in [start, stop), with their scores."""
         return _decode_order_names(self._order.names_between(start, stop))
+
+    def members_between(self, start: int, stop: int) -> list[bytes]:
+        """Like ``slice``, without the scores."""
+        return [*map(_member_of, self._order.names_between(start, stop))]
 
     def iter_slice(self, start: int, stop: int) -> Iterator[ScoredMember]:
         """Like ``slice`` for valid ranks, without holding all members."""
@@ -221,7 +234,8 @@ class SortedSet:
         if self._scores.is_inline:
             return self.slice(0, len(self)), 0
         pairs, position = self._scores.scan(position, count)
-        return [(member, _decode_score(code)) for member, code in pairs], position
+        flat = concatenated(pairs)
+        return [*zip(flat[::2], _decode_scores(flat[1::2]), strict=True)], position
 
 
 def open_sorted_set(keys: Keyspace, key: bytes) -> SortedSet:
@@ -263,12 +277,13 @@ def store_sorted_set(keys: Keyspace, key: bytes, event: str, members: SortedSet)
 
 def with_scores(members: Iterable[ScoredMember]) -> Pairs:
     """The members and scores as a WITHSCORES reply."""
-    return Pairs((member, Double(score)) for member, score in members)
+    return Pairs([(member, Double(score)) for member, score in members])
 
 
-def _decode_order_names(names: Iterable[bytes]) -> list[ScoredMember]:
+def _decode_order_names(names: Sequence[bytes]) -> list[ScoredMember]:
     """Split the names of the order map into members and scores."""
-    return [(name[_SCORE_BYTES:], _decode_score(name[:_SCORE_BYTES])) for name in names]
+    scores = _decode_scores([*map(_code_of, names)])
+    return [*zip(map(_member_of, names), scores, strict=True)]
 
 
 # ---- Scores as bytes in the order of the numbers -------------------------------------------------
@@ -301,3 +316,10 @@ def _encode_scores(scores: Sequence[float]) -> list[bytes]:
 def _decode_score(code: bytes) -> float:
     score: float = _DOUBLE.unpack(code if code >= _ZERO else code.translate(_INVERTED))[0]
     return -score if code >= _ZERO else score
+
+
+def _decode_scores(codes: Sequence[bytes]) -> Iterable[float]:
+    """``_decode_score`` for many, with a fast path if none is negative."""
+    if len(codes) <= FEW_NAMES_MAX or min(codes) < _ZERO:
+        return map(_decode_score, codes)
+    return map(neg, struct.unpack(f">{len(codes)}d", b"".join(codes)))

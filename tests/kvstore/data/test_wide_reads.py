@@ -1,0 +1,129 @@
+"""Reads of many elements give what the reads of one element give, whatever the bytes and sizes."""
+
+from __future__ import annotations
+
+import math
+import random
+
+import pytest
+
+from benchmarks.blocks import new_store
+from kvstore.data.engine.execution_context import ExpiredKeysError
+from kvstore.protocol.replies import Reply, result_size_bytes
+from kvstore.state.store import KeyValueStore, Result
+from tests.support.states import NOW, read_made, write
+
+SIZES = (20, 600)  # inline, and in blocks
+
+
+def read(store: KeyValueStore, *argv: bytes) -> Reply:
+    return read_made(store, argv, NOW)
+
+
+def names_of(rng: random.Random, count: int) -> list[bytes]:
+    """Distinct names, of which many have bytes that a block escapes."""
+    tails = (b"", b"\xff", b"\xfe\xfd", b"\xfd\x00", b"\x1e\x1d\x1c\x1b")
+    return [b"", *(b"%d%b" % (number, rng.choice(tails)) for number in range(1, count))]
+
+
+@pytest.mark.parametrize("size", SIZES)
+@pytest.mark.parametrize(
+    ("add", "many", "one"),
+    [
+        (b"HSET", b"HMGET", b"HGET"),
+        (b"SADD", b"SMISMEMBER", b"SISMEMBER"),
+        (b"ZADD", b"ZMSCORE", b"ZSCORE"),
+    ],
+)
+def test_lookup_of_many_names_is_that_of_each(
+    add: bytes, many: bytes, one: bytes, size: int
+) -> None:
+    rng, store = random.Random(size), new_store()
+    names = names_of(rng, size)
+    elements = {
+        b"HSET": lambda name: (name, rng.choice(names)),
+        b"SADD": lambda name: (name,),
+        b"ZADD": lambda name: (b"%f" % rng.uniform(-1, 99), name),
+    }
+    write(store, add, b"key", *(arg for name in names[::2] for arg in elements[add](name)))
+    asked = [b"", b"\xff" * 3, *rng.choices(names, k=60)]
+
+    for key in (b"key", b"missing"):
+        assert read(store, many, key, *asked) == [read(store, one, key, name) for name in asked]
+
+
+@pytest.mark.parametrize("size", SIZES)
+@pytest.mark.parametrize("lowest", [0.0, -math.inf])
+def test_ranges_and_scans_have_the_scores_that_were_set(lowest: float, size: int) -> None:
+    rng, store = random.Random(size), new_store()
+    scores = {
+        name: rng.choice((lowest, math.inf, 5e-324, rng.uniform(max(lowest, -9), 9)))
+        for name in names_of(rng, size)
+    }
+    write(store, b"ZADD", b"z", *(a for n, score in scores.items() for a in (b"%r" % score, n)))
+    ordered = sorted(scores.items(), key=lambda pair: pair[::-1])
+
+    assert read(store, b"ZRANGE", b"z", b"0", b"-1", b"WITHSCORES") == ordered
+    assert read(store, b"ZREVRANGE", b"z", b"0", b"-1") == [name for name, _ in ordered[::-1]]
+    _, flat = read(store, b"ZSCAN", b"z", b"0", b"COUNT", b"1000")
+    assert dict(zip(flat[::2], flat[1::2], strict=True)) == {
+        name: b"%.17g" % score for name, score in ordered
+    }
+
+
+@pytest.mark.parametrize(
+    ("member", "is_integer"),
+    [
+        *((text, True) for text in (b"0", b"-5", b"9223372036854775807", b"-9223372036854775808")),
+        *((text, False) for text in (b"", b"-0", b"07", b"+7", b"1,2", b"1_0", b" 1", b"1\n")),
+        (b"9223372036854775808", False),
+    ],
+)
+def test_set_is_sorted_only_if_all_members_are_integers(member: bytes, is_integer: bool) -> None:
+    store, members = new_store(), [b"30", b"4", member]
+    write(store, b"SADD", b"set", *members)
+
+    assert read(store, b"SMEMBERS", b"set") == (sorted(members, key=int) if is_integer else members)
+
+
+@pytest.mark.parametrize("expiry", [b"PX", b"PXAT"])
+@pytest.mark.parametrize("command", ["MGET", "KEYS", "SCAN"])
+def test_read_of_many_keys_never_has_an_expired_one(command: str, expiry: bytes) -> None:
+    store, names = new_store(), [b"key:%d" % number for number in range(30)]
+    write(store, b"MSET", *(arg for name in names for arg in (name, name)))
+    write(store, b"SET", names[7], names[7], expiry, b"%d" % (10 if expiry == b"PX" else NOW + 10))
+    argv = {
+        "MGET": [b"MGET", *names],
+        "KEYS": [b"KEYS", b"key:*"],
+        "SCAN": [b"SCAN", b"0", b"COUNT", b"99"],
+    }[command]
+
+    def found(now_ms: int, *, stale: bool = False) -> set[Reply]:
+        results: list[Result] = []
+        store.read_commands([argv], now_ms, results, stale=stale)
+        ((reply, _),) = results
+        return {*(reply[1] if command == "SCAN" else reply)} - {None}
+
+    assert found(NOW + 9) == {*names}
+    assert found(NOW + 10, stale=True) == {*names} - {names[7]}
+    with pytest.raises(ExpiredKeysError):
+        found(NOW + 10)
+
+
+def test_mget_of_many_keys_takes_repeats_long_values_and_other_types() -> None:
+    store = new_store()
+    values = {b"%d" % number: b"v" * 100 * number for number in range(20)}
+    write(store, b"MSET", *(arg for pair in values.items() for arg in pair))
+    write(store, b"SADD", b"set", b"a")
+
+    for names in ([*values, b"missing", *values], [*values, b"set"]):
+        assert read(store, b"MGET", *names) == [*map(values.get, names)]
+
+
+def test_size_of_a_reply_that_was_read_is_not_computed_again() -> None:
+    store, results = new_store(), list[Result]()
+    write(store, b"RPUSH", b"list", b"abc", b"de")
+    store.read_commands([[b"LRANGE", b"list", b"0", b"-1"]], NOW, results)
+    results[0][0].clear()
+
+    assert result_size_bytes(results[0]) == 5
