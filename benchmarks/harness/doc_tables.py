@@ -18,6 +18,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from benchmarks.harness.command_tables import command_capacity, command_costs
 from benchmarks.harness.library_tables import (
     DEFAULTS_HEADS,
     FAULTS_HEADS,
@@ -360,6 +361,18 @@ def _operation_remarks(row: Figures | None) -> str:
     if row["elections"] and row["operation"] != "restart":
         remarks.append(f"{row['elections']} elections")
     return ", ".join(remarks)
+
+
+def command_costs_table(figures: Figures) -> str:
+    return markdown_table(*command_costs(figures))
+
+
+def command_capacity_table(figures: Figures) -> str:
+    return markdown_table(*command_capacity(figures))
+
+
+def command_tables(figures: Figures) -> str:
+    return f"{command_costs_table(figures)}\n\n{command_capacity_table(figures)}"
 
 
 def collection_costs_tables(figures: Figures) -> str:
@@ -895,6 +908,7 @@ TABLES: Final[Mapping[str, Callable[[Figures], str]]] = {
     "exactly_once": exactly_once_table,
     "pipelines": pipelines_table,
     "collection_costs": collection_costs_tables,
+    "command_costs": command_tables,
     "applications": applications_table,
     "eviction": eviction_table,
     "costs": costs_table,
@@ -916,6 +930,8 @@ PAGE_TABLES: Final[Mapping[str, tuple[str, Callable[[Figures], str]]]] = {
     "exactly_once": ("exactly_once", exactly_once_summary),
     "growth": ("growth", growth_ratios_table),
     "collection_costs": ("collection_costs", collection_costs_tables),
+    "command_costs": ("command_costs", command_costs_table),
+    "command_capacity": ("command_costs", command_capacity_table),
     "costs": ("costs", cost_totals_table),
     "eviction": ("eviction", eviction_summary),
     "failover": ("failover", failover_summary),

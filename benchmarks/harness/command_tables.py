@@ -1,0 +1,47 @@
+"""The rows of the manual's tables about the processor time of each command."""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Mapping
+from typing import Any, Final
+
+Figures = Mapping[str, Any]  # what ``benchmarks/command_costs.py`` records
+Table = tuple[list[str], list[list[str]]]  # heads and rows
+
+WIDE: Final = "wide: "  # begins the title of a read with a wide reply
+
+
+def command_costs(figures: Figures) -> Table:
+    """All commands in pipelines, beside Redis and an earlier version."""
+    rows = [
+        [
+            title,
+            f"{row['redis']:,.1f}",
+            f"{row['kv']:,.0f}",
+            f"{row['kv'] / row['redis']:.0f}",
+            f"{row['before'] / row['kv']:.1f}",
+        ]
+        for title, row in figures["rows"].items()
+    ]
+    if wide := [row for title, row in figures["rows"].items() if title.startswith(WIDE)]:
+        times = statistics.geometric_mean(row["kv"] / row["redis"] for row in wide)
+        speed = statistics.geometric_mean(row["before"] / row["kv"] for row in wide)
+        rows.append([f"{WIDE}geometric mean", "", "", f"{times:.0f}", f"{speed:.1f}"])
+    speed_head = f"speed, relative to {figures['before']}"
+    return ["processor time, µs", "Redis", "KV Store", "times Redis'", speed_head], rows
+
+
+def command_capacity(figures: Figures) -> Table:
+    """Typical commands, for a reader who has the INFO commandstats of a Redis."""
+    heads = ["µs for each command", "Redis' `usec_per_call`", "Redis' processor time"]
+    rows = [
+        [
+            title.removeprefix(WIDE),
+            f"{row['usec_per_call']:,.1f}",
+            *(f"{row[column]:,.0f}" for column in ("redis_unpipelined", "kv_unpipelined", "kv")),
+        ]
+        for title, row in figures["rows"].items()
+        if "kv_unpipelined" in row
+    ]
+    return [*heads, "KV Store", "KV Store, in pipelines"], rows
