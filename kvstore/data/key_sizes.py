@@ -44,7 +44,7 @@ class KeySize(NamedTuple):
 
 def page_of_keys(keys: Keyspace, position: int) -> tuple[Iterator[KeySize], int]:
     """The keys from ``position`` on, and the position after them, 0 at the end."""
-    names, position = keys.scan_order().page(position, PAGE_KEYS)
+    names, position = keys.scan_page(position, PAGE_KEYS)
     return _sizes(keys, names), position
 
 

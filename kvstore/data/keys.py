@@ -92,7 +92,7 @@ def scan(keys: Keyspace, argv: Argv) -> Reply:
     """
     position, options = parse_cursor(argv[1]), parse_scan_options(argv, 2)
     matches = compile_glob(options.pattern)
-    page, position = keys.scan_order().page(position, options.count_min)
+    page, position = keys.scan_page(position, options.count_min)
     if keys.blocks.exceeds_read_budget(len(page)):
         gone = _expired_matches(keys, matches)
         page = _of_type(keys, page, options.type)
@@ -116,14 +116,14 @@ def _of_type(keys: Keyspace, names: list[bytes], type_name: str | None) -> list[
 @commands.read("RANDOMKEY", "1.0.0 sorted")
 def randomkey(keys: Keyspace) -> Reply:
     """Returns a random key, or null."""
-    order, rng = keys.scan_order(), DeterministicRng.for_read(keys.context)
+    rng = DeterministicRng.for_read(keys.context)
     if (key := keys.random_key(rng.below)) is not None:
         keys.report_expired((key,))
         if keys.is_alive(key):
             return key
     for position in (rng.below(POSITIONS), 0):
         while True:
-            page, position = order.page(position, 1)
+            page, position = keys.scan_page(position, 1)
             keys.report_expired(page)
             if alive := [key for key in page if keys.is_alive(key)]:
                 return alive[rng.below(len(alive))]

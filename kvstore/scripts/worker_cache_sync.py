@@ -28,6 +28,7 @@ from typing import Final
 from kvstore.data.engine.blocks import Blocks, is_collection_pointer
 from kvstore.data.engine.dirty_rows import ScriptWorkerRowTracker
 from kvstore.data.engine.keyspace import Keyspace
+from kvstore.data.engine.rng import DeterministicRng
 from kvstore.data.engine.value_types import unpack
 from kvstore.errors import BadRequestError
 from kvstore.protocol.arguments import DATABASES_MAX
@@ -210,12 +211,11 @@ class SentRows:
                 return [*self._directory_rows(pointer)]
             case [b"BLOCKS", *keys]:
                 return [*self._block_rows(keys)]
-            case [b"NAMES", number]:
-                names = [b"NAMES"]
-                database = self.store.databases[int(number)]
-                for key in database:
-                    names += (key, b"%d" % (database.expiry_of(key) or 0))
-                return [names]
+            case [b"SIZE", pointer, *keys]:
+                self._blocks.ids.add(pointer[1 : 1 + _ID_BYTES])
+                return [(b"SIZE", b"%d" % self._store_blocks.size_bytes_without(pointer, keys))]
+            case [b"NAMES", number, cost, *question]:
+                return [_names_row(self.store.databases[int(number)], int(cost), question)]
             case [b"USES", what, number, key, *numbers]:
                 return [self._key_access_row(what, int(number), key, *map(int, numbers))]
         raise ValueError
@@ -291,3 +291,22 @@ class SentRows:
         if before is None:
             size_bytes += _ROW_OVERHEAD_BYTES + len(key)
         self._size_bytes += size_bytes - (before or 0)
+
+
+def _names_row(keys: Keyspace, cost: int, question: Argv) -> Argv:
+    """Answer a question about a database's key names, or return all if they are at most ``cost``."""
+    if len(keys) <= cost:
+        names = [b"NAMES"]
+        for key in keys:
+            names += (key, b"%d" % (keys.expiry_of(key) or 0))
+        return names
+    match question:
+        case [b"COUNT", *left_out]:
+            return b"COUNT", b"%d" % (len(keys) - sum(map(keys.__contains__, left_out)))
+        case [b"PAGE", position, keys_min]:
+            page, end = keys.scan_page(int(position), int(keys_min))
+            return b"PAGE", b"%d" % end, *page
+        case [b"RANDOM", seed]:
+            found = keys.random_key(DeterministicRng(int(seed)).below)
+            return (b"RANDOM",) if found is None else (b"RANDOM", found)
+    raise ValueError

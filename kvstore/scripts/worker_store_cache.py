@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from itertools import islice
 from typing import Final
+from zlib import crc32
 
 from kvstore.commands.dispatch import COMMAND_FUNCTIONS
 from kvstore.data.engine.blocks import (
@@ -19,8 +20,10 @@ from kvstore.data.engine.blocks import (
     Blocks,
     ValueBlocks,
     block_info,
+    block_key_range,
     is_collection_pointer,
     is_pointer,
+    memory_bytes_of,
     value_id_of,
 )
 from kvstore.data.engine.databases import BLOCK_TABLE, Databases
@@ -29,7 +32,7 @@ from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.engine.lru_lfu_tracking import KeyAccessTracker
 from kvstore.data.engine.memory_constants import BLOCK_OVERHEAD_BYTES
 from kvstore.data.engine.value_types import Value, WrongTypeError
-from kvstore.data.table.scan_order import ScanOrder
+from kvstore.data.table.scan_order import POSITIONS
 from kvstore.errors import BadRequestError
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.scripts.prefetch import AccessPattern, Prefetcher
@@ -46,6 +49,8 @@ _SCALARS: Final = frozenset((bytes, int, type(None)))  # the types of most repli
 _PEEK_MAX: Final = 64  # queue elements to peek at after a pop
 _PREFETCH_BLOCKS_MAX: Final = 64
 _PREFETCH_WINDOW: Final = 10  # blocks to scan for each missing block to prefetch
+_QUERY_COST: Final = 100  # key names that are fetched in the time of a round trip
+_ALL_NAMES: Final = 2**62  # more than any database has
 
 
 class WorkerState:
@@ -162,6 +167,9 @@ class WorkerBlocks(Blocks):
         # Blocks whose changes were discarded. They are refetched to repair their collections'
         # directories.
         self._to_refetch: list[bytes] = []
+        # By id, for the values whose size was asked for: their size minus their ``memory_bytes``
+        # here, which follows only the scripts' changes.
+        self._size_offsets: dict[int, int] = {}
 
     # ---- Between batches ----
 
@@ -171,6 +179,8 @@ class WorkerBlocks(Blocks):
         flush = self.begin_flush()
         self.dirty.end_flush(flush, saved=True)
         made, self._created_ids = self._created_ids, set()
+        for key in flush.keys if self._size_offsets else ():
+            self._size_offsets.pop(value_id_of(key), None)
         for key in flush.keys.keys() - resent:
             number = value_id_of(key)
             if len(key) != _BLOCK_KEY_BYTES:
@@ -208,6 +218,7 @@ class WorkerBlocks(Blocks):
 
     def _load_block(self, key: bytes, block: bytes | None = None) -> None:
         number = value_id_of(key)
+        self._size_offsets.pop(number, None)
         rows = self._rows.get(number)
         if rows is None:
             if len(key) == _BLOCK_KEY_BYTES:
@@ -226,6 +237,7 @@ class WorkerBlocks(Blocks):
 
     def _load_directory(self, pointer: bytes, keys: bytes, counts: bytes, *firsts: bytes) -> None:
         number = int.from_bytes(pointer[1:])
+        self._size_offsets.pop(number, None)
         each = [keys[at : at + _BLOCK_KEY_BYTES] for at in range(0, len(keys), _BLOCK_KEY_BYTES)]
         sizes = struct.unpack(f">{len(each)}I", counts)
         self._rows[number] = BlockDirectory(number, [*zip(firsts, each, sizes, strict=True)])
@@ -286,6 +298,8 @@ class WorkerBlocks(Blocks):
         )
 
     def remove(self, directory: BlockDirectory, start: int, stop: int) -> None:
+        if directory.id in self._size_offsets:
+            self._fetch_missing(directory.keys[start:stop])  # for their sizes
         for key in directory.keys[start:stop]:
             self.dirty.touch(key)
             if (block := directory.blocks.pop(key, None)) is not None:
@@ -299,6 +313,7 @@ class WorkerBlocks(Blocks):
         return pointer, directory
 
     def drop(self, part: bytes) -> None:
+        self._size_offsets.pop(value_id_of(part[1:]), None)
         if value_id_of(part[1:]) in self._rows:
             super().drop(part)
 
@@ -316,10 +331,19 @@ class WorkerBlocks(Blocks):
         return copy
 
     def size_bytes(self, part: bytes) -> int:
-        keys = [*self._block_keys(part)]
-        self._fetch_missing(keys)
-        sizes = [len(self.get(key) or b"") for key in keys]
-        return sum(sizes) + len(sizes) * BLOCK_OVERHEAD_BYTES
+        if not is_pointer(part):
+            return 0
+        number = value_id_of(part[1:])
+        # A long string may have no cached blocks.
+        rows = self.directory(part) if is_collection_pointer(part) else self._rows.get(number)
+        counted_bytes, blocks = (0, {}) if rows is None else (rows.memory_bytes, rows.blocks)
+        if number not in self._size_offsets:
+            first, end = block_key_range(part)
+            changed = [key for key in self.dirty.touched_keys if first <= key < end]
+            ((_, unchanged_bytes),) = self._query_server([[b"SIZE", part, *changed]])
+            size_bytes = int(unchanged_bytes) + memory_bytes_of(blocks, changed)
+            self._size_offsets[number] = size_bytes - counted_bytes
+        return counted_bytes + self._size_offsets[number]
 
     def string_chunks(self, pointer: bytes) -> Iterator[bytes]:
         self._fetch_missing(self.chunk_keys(pointer))
@@ -373,6 +397,8 @@ class WorkerKeyspace(Keyspace):
         self._known: set[bytes] = set()  # keys whose value, or absence, is cached
         # Whether all key names are cached. Keys outside ``_known`` then hold a placeholder.
         self._has_names = False
+        # What this batch's queries about the names have cost, as a number of names.
+        self._names_cost = 0
         # Prefetched rows that no script has used yet, each with the pattern that predicted it.
         self._prefetched: dict[bytes, tuple[AccessPattern, Argv]] = {}
         self._record_hash = _no_hash  # the worker needs no state hash
@@ -386,6 +412,7 @@ class WorkerKeyspace(Keyspace):
         """
         flush = self.begin_flush()
         self.dirty.end_flush(flush, saved=True)
+        self._names_cost = 0
         for key in flush.keys.keys() - resent:
             self.load_row(key, ())
             self._known.discard(key)
@@ -475,24 +502,35 @@ class WorkerKeyspace(Keyspace):
             yield found if is_first else found[::-1]
         context.local.hits, context.local.misses = counters
 
-    def _fetch_key_names(self) -> None:
+    def _ask_about_names(self, *question: bytes) -> Argv | None:
+        """Return the server's answer to a question about the key names; None if all are cached now.
+
+        Without a question, the server sends all names. It also does once this batch's questions
+        have cost as much as that, so a script that scans everything makes few round trips.
+        """
         if self._has_names:
-            return
-        ((_, *args),) = self._query_server([[b"NAMES", b"%d" % self._server_database]])
-        pairs = zip(args[::2], args[1::2], strict=True)
-        for key, expiry in pairs:
+            return None
+        self._names_cost += _QUERY_COST + len(self.dirty.touched_keys) if question else _ALL_NAMES
+        query = b"NAMES", b"%d" % self._server_database, b"%d" % self._names_cost, *question
+        ((kind, *args),) = self._query_server([query])
+        if kind != b"NAMES":
+            return args
+        for key, expiry in zip(args[::2], args[1::2], strict=True):
             if key not in self._known:
                 self._store_row(key, 1, int(expiry), b"")
         self._has_names = True
+        return None
 
     # ---- The interface for commands ----
 
     def __len__(self) -> int:
-        self._fetch_key_names()
-        return super().__len__()
+        changed = self.dirty.touched_keys
+        if (answer := self._ask_about_names(b"COUNT", *changed)) is None:
+            return super().__len__()
+        return int(answer[0]) + sum(map(self.__contains__, changed))
 
     def __iter__(self) -> Iterator[bytes]:
-        self._fetch_key_names()
+        self._ask_about_names()
         return super().__iter__()
 
     def get(self, key: bytes) -> Value | None:
@@ -500,9 +538,18 @@ class WorkerKeyspace(Keyspace):
             self._ensure_cached((key,))
         return Keyspace.get(self, key)  # every command passes here, and ``super`` is slow
 
-    def scan_order(self) -> ScanOrder:
-        self._fetch_key_names()
-        return super().scan_order()
+    def scan_page(self, position: int, keys_min: int) -> tuple[list[bytes], int]:
+        answer = self._ask_about_names(b"PAGE", b"%d" % position, b"%d" % keys_min)
+        if answer is None:
+            return super().scan_page(position, keys_min)
+        end, changed = int(answer[0]), self.dirty.touched_keys
+        positions = range(position, end or POSITIONS)
+        page = [key for key in answer[1:] if key not in changed]
+        return page + [key for key in changed if key in self and crc32(key) in positions], end
+
+    def random_key(self, below: Callable[[int], int]) -> bytes | None:
+        answer = self._ask_about_names(b"RANDOM", b"%d" % below(POSITIONS))
+        return super().random_key(below) if answer is None else next(iter(answer), None)
 
     def report_expired(self, keys: Iterable[bytes]) -> None:
         """Fetch all keys of a multi-key read in one query.
@@ -542,6 +589,7 @@ class WorkerKeyspace(Keyspace):
         self._known, other._known = other._known, self._known
         self._prefetched, other._prefetched = other._prefetched, self._prefetched
         self._has_names, other._has_names = other._has_names, self._has_names
+        self._names_cost = other._names_cost = _ALL_NAMES  # the changed keys are no longer listed
         self._server_database, other._server_database = (
             other._server_database,
             self._server_database,

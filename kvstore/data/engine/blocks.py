@@ -452,6 +452,11 @@ class Blocks:
         """The memory that the blocks behind a part take."""
         return self._rows_of(part).memory_bytes if is_pointer(part) else 0
 
+    def size_bytes_without(self, pointer: bytes, keys: Iterable[bytes]) -> int:
+        """``size_bytes`` without the blocks that have these keys; 0 if there is no such value."""
+        rows = self._rows.get(value_id_of(pointer[1:]))
+        return 0 if rows is None else rows.memory_bytes - memory_bytes_of(rows.blocks, keys)
+
     def _rows_of(self, pointer: bytes) -> ValueBlocks:
         return self._rows[int.from_bytes(pointer[1 : 1 + _ID_BYTES])]
 
@@ -554,6 +559,11 @@ def _row(
     number = value_id_of(key)
     block = (values[number].blocks if number in values else lost.get(number, {})).get(key)
     return None if block is None else (key, _VERSION, 0, block)
+
+
+def memory_bytes_of(blocks: Mapping[bytes, bytes], keys: Iterable[bytes]) -> int:
+    """The memory of those blocks that have one of these keys."""
+    return sum(BLOCK_OVERHEAD_BYTES + len(blocks[key]) for key in keys if key in blocks)
 
 
 def _release_values(values: list[ValueBlocks]) -> Iterator[int]:

@@ -141,6 +141,11 @@ class DirtyTracker(Generic[_K]):
         """The number of dirty rows, where a dropped value counts as one."""
         return len(self._keys) + len(self._dropped) + len(self._replacement or ())
 
+    @property
+    def touched_keys(self) -> Collection[_K]:
+        """The keys of the rows that changed one by one, since all were last cleared or flushed."""
+        return self._keys.keys()
+
     def touch(self, key: _K) -> None:
         """The row of ``key`` is about to change."""
         if self.modified is not None:

@@ -168,7 +168,7 @@ class Node:
             *(
                 store.context.events,
                 store.expired_keys(NOW * 2, 1000),
-                store.keys.scan_order().page(0, 1000),
+                store.keys.scan_page(0, 1000),
             ),
             *(self.watch.is_touched, self.copied and [*self.copied.changed], self.saved),
         )

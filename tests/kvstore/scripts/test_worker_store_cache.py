@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import cProfile
+import pstats
 import random
 from collections.abc import Sequence
 from contextlib import suppress
@@ -16,7 +18,7 @@ from kvstore.data.engine.execution_context import ExecutionContext
 from kvstore.errors import KVError
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.protocol.resp import encode_reply
-from kvstore.scripts import worker_cache_sync
+from kvstore.scripts import worker_cache_sync, worker_store_cache
 from kvstore.scripts.worker_cache_sync import SentRows
 from kvstore.scripts.worker_store_cache import WorkerKeyspace, WorkerState
 from kvstore.server.listener import TCPServer
@@ -25,7 +27,8 @@ from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import encode_exec
 from kvstore.version import PROGRAM
 from tests.support.prompt_node import PromptNode, agree_on, client_of
-from tests.support.states import NOW, write
+from tests.support.sampling import sample
+from tests.support.states import NOW, read_one, write
 
 # ``{k}`` is a key, ``{f}`` a field, ``{v}`` a value.
 COMMANDS = [
@@ -183,6 +186,114 @@ def test_copy_that_keeps_what_scripts_have_changed_stays_true(seed: int) -> None
             turns.compare()
         else:
             turns.begin()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", sample(range(8), 8))
+def test_sizes_that_scripts_ask_for_after_each_write_are_those_of_the_store(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The copy knows the size of a value, and the number of keys, without having all of them."""
+    monkeypatch.setattr(worker_store_cache, "_QUERY_COST", -9)  # as if there were many keys
+    rng, turns = random.Random(seed), StoreAndWorker()
+    for _ in range(100):
+        others, writes = ([some_command(rng) for _ in range(rng.randrange(20))] for _ in "ab")
+        write(turns.store, *encode_exec([(NO_ENVELOPE, argv) for argv in others]))
+        turns.begin()
+        ours: list[Argv] = []
+        for argv in writes:
+            ours += argv, [b"MEMORY", b"USAGE", [*argv, b"key0"][1]], [b"DBSIZE"]
+
+        replies = turns.run(ours)
+
+        if rng.random() < 0.7:  # else their entry does not get into the log
+            wanted = write(turns.store, *encode_exec([(NO_ENVELOPE, argv) for argv in ours]))
+            assert isinstance(wanted, list)
+            assert replies == [*map(encode_reply, wanted)]
+
+
+def test_size_when_a_script_removes_blocks_that_it_has_not_read_is_that_of_the_store() -> None:
+    turns = StoreAndWorker()
+    write(turns.store, b"RPUSH", b"list", *(b"%099d" % number for number in range(500)))
+    turns.begin()
+    usage, trim = [b"MEMORY", b"USAGE", b"list"], [b"LTRIM", b"list", b"200", b"-1"]
+
+    *_, size = turns.run([trim, usage, trim, usage])
+
+    write(turns.store, b"LTRIM", b"list", b"400", b"-1")
+    assert size == encode_reply(read_one(turns.store, usage, NOW))
+
+
+def large_store_and_worker() -> StoreAndWorker:
+    """Many keys, and a value of each type in hundreds of blocks."""
+    turns, names = StoreAndWorker(), [b"%0400d" % number for number in range(1000)]
+    pairs = [arg for name in names for arg in (b"1", name)]
+    write(turns.store, b"MSET", *(b"%d" % (number // 2) for number in range(6000)))
+    write(turns.store, b"RPUSH", b"list", *names)
+    write(turns.store, b"SADD", b"set", *names)
+    write(turns.store, b"HSET", b"hash", *pairs[::-1])
+    write(turns.store, b"ZADD", b"zset", *pairs)
+    write(turns.store, b"SETRANGE", b"string", b"9000000", b"x")
+    for name in names:
+        write(turns.store, b"XADD", b"stream", b"*", b"field", name)
+    return turns
+
+
+@pytest.fixture(scope="module")
+def large() -> StoreAndWorker:
+    return large_store_and_worker()
+
+
+LARGE_KEYS = ("list", "set", "hash", "zset", "string", "stream")
+SHORT_COMMANDS = [
+    *(
+        f"{command} {key}"
+        for command in ("MEMORY USAGE", "OBJECT ENCODING", "TYPE", "PERSIST")
+        for key in LARGE_KEYS
+    ),
+    *("DBSIZE", "RANDOMKEY", "SCAN 0", "SCAN 2000000000 MATCH 1* TYPE string"),
+    *("LLEN list", "LINDEX list 500", "LTRIM list 0 -9", "SCARD set", "SRANDMEMBER set"),
+    *("SPOP set", "HLEN hash", "HRANDFIELD hash", "HSCAN hash 0", "ZCOUNT zset 0 1"),
+    *("ZPOPMIN zset", "ZRANDMEMBER zset", "STRLEN string", "GETBIT string 99", "APPEND string x"),
+    *("XLEN stream", "XINFO STREAM stream", "XTRIM stream MAXLEN 990", "RENAME list other"),
+]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("command", SHORT_COMMANDS)
+def test_command_that_is_short_on_large_data_is_short_in_a_script_too(
+    large: StoreAndWorker, command: str
+) -> None:
+    """Function calls on both sides are counted. A walk through the blocks or keys makes thousands."""
+    large.begin(*map(str.encode, LARGE_KEYS))
+
+    with cProfile.Profile() as profile:
+        (reply,) = large.run([command.encode().split()])
+
+    assert not reply.startswith(b"-")
+    assert pstats.Stats(profile).total_calls < 1500
+
+
+@pytest.mark.slow
+def test_script_that_scans_sees_its_own_writes_and_asks_for_all_names_at_last() -> None:
+    turns, cursor = large_store_and_worker(), b"0"
+    stored = read_one(turns.store, [b"KEYS", b"*"], NOW)
+    assert isinstance(stored, list)
+    gone, new = [b"%d" % number for number in range(30)], [b"new%d" % n for n in range(30)]
+    turns.begin()
+    turns.run([[b"DEL", *gone], *([b"SET", key, b"v"] for key in (*new, b"77"))])
+    found: list[Reply] = []
+    pages_from_server = 0
+
+    while not found or cursor != b"0":
+        reply = turns.call(b"SCAN", cursor, b"COUNT", b"100")
+        assert isinstance(reply, list)
+        cursor, page = reply
+        found += page
+        pages_from_server += not turns._copy.databases[0]._has_names
+
+    assert sorted(found) == sorted({*stored, *new} - {*gone})
+    assert 10 < pages_from_server < 20
 
 
 @pytest.mark.parametrize(("applied", "stored_count"), [(b"ours", 0), (b"another", 1)])

@@ -104,12 +104,12 @@ def test_scan_within_a_transaction_then_deletes_no_expired_key() -> None:
 def test_order_when_many_keys_have_come_and_gone_then_is_given_up() -> None:
     """Writes pay for it. A scan makes a new one."""
     store = KeyValueStore()
-    order = store.keys.scan_order()
+    order = store.keys._table.scan_order()
 
     fill(store, names("new", 6000))
-    assert store.keys.scan_order() is order
+    assert store.keys._table.scan_order() is order
     write(store, b"DEL", *names("new", 6000))
-    assert store.keys.scan_order() is not order
+    assert store.keys._table.scan_order() is not order
 
 
 def test_page_when_keys_are_long_then_has_fewer() -> None:
