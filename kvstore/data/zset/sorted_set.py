@@ -222,10 +222,14 @@ class SortedSet:
             name += b"\0"  # the next one in the order of names
         if not len(self):
             return 0
-        (_, lowest), (_, highest) = self.at_ranks((0, len(self) - 1))
-        if lowest == highest:
-            return self._order.rank(_encode_score(lowest) + name)
-        return bisect_left(range(len(self)), name, key=lambda rank: self.at_ranks((rank,))[0][0])
+
+        def name_at(rank: int) -> bytes:
+            return self._order.names_between(rank, rank + 1)[0]
+
+        code = _code_of(name_at(0))
+        if code == _code_of(name_at(len(self) - 1)):
+            return self._order.rank(code + name)
+        return bisect_left(range(len(self)), name, key=lambda rank: _member_of(name_at(rank)))
 
     # ---- Scanning ----
 

@@ -71,6 +71,18 @@ def test_ranges_and_scans_have_the_scores_that_were_set(lowest: float, size: int
     }
 
 
+@pytest.mark.parametrize("size", SIZES)
+@pytest.mark.parametrize("score_step", [0, 1])
+def test_range_by_name_begins_at_that_name(score_step: int, size: int) -> None:
+    store, names = new_store(), sorted(names_of(random.Random(size), size))
+    scored = ((b"%d" % (rank * score_step - 3), name) for rank, name in enumerate(names))
+    write(store, b"ZADD", b"z", *(arg for pair in scored for arg in pair))
+
+    for rank in (0, 1, size // 2, size - 1):
+        assert read(store, b"ZRANGEBYLEX", b"z", b"[" + names[rank], b"+") == names[rank:]
+        assert read(store, b"ZLEXCOUNT", b"z", b"-", b"(" + names[rank]) == rank
+
+
 @pytest.mark.parametrize(
     ("member", "is_integer"),
     [
