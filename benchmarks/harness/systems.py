@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import argparse
 import base64
-import csv
 import http.client
 import json
 import math
@@ -322,7 +321,9 @@ def run_redis_benchmark(
     lines = [line for line in output.splitlines() if line.startswith('"')]
     if "Error from server" in output or len(lines) != 2:
         raise LoadError(f"redis-benchmark: {output.strip()[-500:]}")
-    row = dict(zip(*csv.reader(lines), strict=True))
+    # The first cell repeats the request, and does not escape its quotes.
+    heads = lines[0].strip('"').split('","')
+    row = dict(zip(heads, lines[1].strip('"').rsplit('","', len(heads) - 1), strict=True))
     return Sample(float(row["rps"]), float(row["p50_latency_ms"]), float(row["p99_latency_ms"]))
 
 
