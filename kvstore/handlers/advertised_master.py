@@ -58,12 +58,10 @@ def without_other_learners(status: NodeStatus) -> NodeStatus:
     or off at night. A learner's own clients still see it.
     """
     me = status.identity.member_id
-    return replace(
-        status,
-        members=tuple(
-            m for m in status.members if not m.member.stays_learner or m.member.member_id == me
-        ),
+    members = tuple(
+        m for m in status.members if not m.member.stays_learner or m.member.member_id == me
     )
+    return status if len(members) == len(status.members) else replace(status, members=members)
 
 
 def as_standalone(status: NodeStatus) -> NodeStatus:
@@ -78,9 +76,14 @@ def as_standalone(status: NodeStatus) -> NodeStatus:
 
 def advertised_status(service: Service, *, is_proxied: bool = False) -> NodeStatus:
     """Return the node's status as Redis clients should see it."""
+    return as_advertised(service, service.node.status(), is_proxied=is_proxied)
+
+
+def as_advertised(service: Service, status: NodeStatus, *, is_proxied: bool) -> NodeStatus:
+    """Like ``advertised_status``, for a status that the caller has already."""
     if is_proxied:
-        return as_standalone(service.node.status())
-    status = without_other_learners(service.node.status())
+        return as_standalone(status)
+    status = without_other_learners(status)
     return (
         with_advertised_leader(status, service.routing.master)
         if service.full_nodes_serve_as_secondaries

@@ -27,13 +27,13 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping
-from functools import lru_cache, partial
+from functools import lru_cache
 from typing import Final
 
 from kvstore.commands.registry import COMMANDS
 from kvstore.feeds.pubsub import SubscriptionKind
 from kvstore.handlers.admin_commands import NodeRole, applied_index_and_hash
-from kvstore.handlers.advertised_master import advertised_status
+from kvstore.handlers.advertised_master import as_advertised
 from kvstore.handlers.discovery_commands import (
     connected_secondaries,
     is_serving_primary,
@@ -117,11 +117,8 @@ def error_stats(service: Service) -> Mapping[str, object]:
 _NO_ID: Final = "0" * 40
 
 
-def replication_section(service: Service, *, is_proxied: bool = False) -> Mapping[str, object]:
-    """Return the Replication section. It follows the advertised master, which ioredis compares with
-    SENTINEL.
-    """
-    status = advertised_status(service, is_proxied=is_proxied)
+def replication_section(service: Service, status: NodeStatus) -> Mapping[str, object]:
+    """Return the Replication section for the advertised status: ioredis compares it with SENTINEL."""
     if is_serving_primary(status):
         others = connected_secondaries(status)
         fields: dict[str, object] = {"role": "master", "connected_slaves": len(others)}
@@ -294,6 +291,25 @@ _CRON_HZ: Final = 10  # see ``kvstore/server/cron.py``
 _CLOCK_TICKS_PER_S: Final = os.sysconf("SC_CLK_TCK")
 
 
+class _Node:
+    """The node as one INFO sees it. Its status takes as long as several sections, so they share it."""
+
+    def __init__(self, service: Service, *, is_proxied: bool) -> None:
+        self.service = service
+        self._is_proxied = is_proxied
+        self._status: NodeStatus | None = None
+
+    @property
+    def status(self) -> NodeStatus:
+        if self._status is None:
+            self._status = self.service.node.status()
+        return self._status
+
+    @property
+    def advertised_status(self) -> NodeStatus:
+        return as_advertised(self.service, self.status, is_proxied=self._is_proxied)
+
+
 def info(client: Client, argv: Argv) -> Reply:
     """INFO: the named sections, or the default ones."""
     if client.service.node.has_leader:  # otherwise no CONFIG SET will be answered soon
@@ -304,11 +320,11 @@ def info(client: Client, argv: Argv) -> Reply:
 def info_text(service: Service, argv: Argv, *, is_proxied: bool = False) -> Reply:
     """Return the reply to INFO without waiting."""
     wanted = {arg.lower().decode(errors="replace") for arg in argv[1:]} or {"default"}
-    parts = []
-    for title, make in (_PROXIED_SECTIONS if is_proxied else _SECTIONS).items():
+    node, parts = _Node(service, is_proxied=is_proxied), []
+    for title, make in _SECTIONS.items():
         is_default = "default" in wanted and title not in _ON_REQUEST
         if is_default or wanted & {title.lower(), "all", "everything"}:
-            fields = "".join([f"{name}:{value}\r\n" for name, value in make(service).items()])
+            fields = "".join([f"{name}:{value}\r\n" for name, value in make(node).items()])
             parts.append(f"# {title}\r\n{fields}")
     return Verbatim("\r\n".join(parts))
 
@@ -352,21 +368,21 @@ def _clients_section(service: Service) -> Section:
     }
 
 
-def _is_loading(service: Service) -> bool:
+def _is_loading(service: Service, status: NodeStatus) -> bool:
     """Whether reads get LOADING here. Some clients send nothing until that is over."""
     settings, node = service.settings, service.node
     if service.machine.is_loading:
         return True
     if settings.witness or (settings.replica_reads == "stale" and not node.halt_reason):
         return False  # its clients have nothing to wait for
-    return not (node.status().is_serving and service.has_caught_up)
+    return not (status.is_serving and service.has_caught_up)
 
 
-def _persistence_section(service: Service) -> Section:
+def _persistence_section(service: Service, status: NodeStatus) -> Section:
     """The ``rdb_*`` fields describe ``dump.rdb``, and the ``aof_*`` fields the Raft log."""
     saves = service.rdb_saver
     fields = {
-        "loading": int(_is_loading(service)),
+        "loading": int(_is_loading(service, status)),
         "async_loading": 0,
         "current_cow_peak": 0,
         "current_cow_size": 0,
@@ -479,8 +495,7 @@ def _main_thread_cpu(thread_id: int | None) -> Section:
     }
 
 
-def _raft_section(service: Service) -> Section:
-    status = service.node.status()
+def _raft_section(service: Service, status: NodeStatus) -> Section:
     with service.machine.metadata_lock():
         applied_index, state_hash = applied_index_and_hash(service.store)
     return {
@@ -503,25 +518,21 @@ def _keyspace_section(service: Service) -> Section:
     }
 
 
-_SECTIONS: Final[Mapping[str, Callable[[Service], Section]]] = {
-    "Server": _server_section,
-    "Clients": _clients_section,
-    "Memory": memory_section,
-    "Persistence": _persistence_section,
-    "Stats": _stats_section,
-    "Replication": replication_section,
-    "CPU": _cpu_section,
-    "Modules": lambda service: {},
-    "Commandstats": command_stats,
-    "Errorstats": error_stats,
-    "Latencystats": latency_stats,
-    "Raft": _raft_section,
-    "Cluster": lambda service: {"cluster_enabled": 0},
-    "Keyspace": _keyspace_section,
-}
-_PROXIED_SECTIONS: Final[Mapping[str, Callable[[Service], Section]]] = {
-    **_SECTIONS,
-    "Replication": partial(replication_section, is_proxied=True),
+_SECTIONS: Final[Mapping[str, Callable[[_Node], Section]]] = {
+    "Server": lambda node: _server_section(node.service),
+    "Clients": lambda node: _clients_section(node.service),
+    "Memory": lambda node: memory_section(node.service),
+    "Persistence": lambda node: _persistence_section(node.service, node.status),
+    "Stats": lambda node: _stats_section(node.service),
+    "Replication": lambda node: replication_section(node.service, node.advertised_status),
+    "CPU": lambda node: _cpu_section(node.service),
+    "Modules": lambda node: {},
+    "Commandstats": lambda node: command_stats(node.service),
+    "Errorstats": lambda node: error_stats(node.service),
+    "Latencystats": lambda node: latency_stats(node.service),
+    "Raft": lambda node: _raft_section(node.service, node.status),
+    "Cluster": lambda node: {"cluster_enabled": 0},
+    "Keyspace": lambda node: _keyspace_section(node.service),
 }
 # These are shown only by name, or with "all".
 _ON_REQUEST: Final = frozenset({"Commandstats", "Latencystats"})

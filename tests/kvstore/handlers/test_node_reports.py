@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import threading
 from dataclasses import replace
 from pathlib import Path
 
@@ -53,7 +54,7 @@ def test_info_says_loading_only_where_clients_should_wait(
     node.driver.hash_check.halt_reason = halt_reason
     server.service.settings = replace(server.service.settings, **settings)
 
-    assert info._persistence_section(server.service)["loading"] == loading
+    assert info._persistence_section(server.service, node.status())["loading"] == loading
 
 
 def test_state_hash_within_an_entry_is_that_of_the_applied_index(
@@ -74,3 +75,20 @@ def test_state_hash_within_an_entry_is_that_of_the_applied_index(
     assert "raft_applied_index:{}\r\nraft_state_hash:{}\r\n".format(*before) in text
     for fields in (status, cluster_fields(server.service)):
         assert (fields["applied_index"], fields["state_hash"]) == before
+
+
+@pytest.mark.parametrize(("section", "count"), [(b"everything", 1), (b"server", 0)])
+def test_info_collects_the_status_once_and_only_if_a_section_shows_it(
+    server: TCPServer, monkeypatch: pytest.MonkeyPatch, section: bytes, count: int
+) -> None:
+    callers, status = [], PromptNode.status
+
+    def spy(node: PromptNode) -> object:
+        callers.append(threading.current_thread())
+        return status(node)
+
+    monkeypatch.setattr(PromptNode, "status", spy)
+
+    info.info_text(server.service, [b"INFO", section])
+
+    assert callers.count(threading.current_thread()) == count
