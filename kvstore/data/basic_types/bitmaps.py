@@ -60,13 +60,14 @@ def parse_setbit(argv: Argv) -> tuple[int, int]:
     return offset, int(argv[3])
 
 
-@commands.write("SETBIT key offset bit", "2.2.0 amplifies", parse_setbit)
+@commands.write("SETBIT key offset bit", "2.2.0 amplifies numbers", parse_setbit)
 def setbit(keys: Keyspace, key: bytes, parsed: tuple[int, int]) -> Reply:
     """Sets one bit of a value. Returns the old bit."""
     offset, bit = parsed
     value = edit_string(keys, key, offset // 8 + 1)
     old_bit = _read_bitfield(value, offset, 1)
-    _set_field(value, offset, 1, bit)
+    if bit != old_bit:
+        _set_field(value, offset, 1, bit)
     _put_if_changed(keys, key, value)
     return old_bit
 
@@ -80,17 +81,23 @@ def _put_if_changed(keys: Keyspace, key: bytes, value: bytearray | LongString) -
 
 
 _CHUNK_BYTES: Final = 64 * 1024  # one chunk is processed without releasing the GIL
+_FIRST_SEARCH_BYTES: Final = 128  # a search often ends early
 _ELEMENT_BYTES: Final = 256  # that take as long as one element of a collection
 
 
 def _chunks(
-    keys: Keyspace, value: bytes | LongString, span: range
-) -> Iterator[tuple[int, int, int]]:
-    """Split a span of bits into chunks: (end position, bit count, the bits as an integer)."""
-    for start in span[:: 8 * _CHUNK_BYTES]:
-        stop = min(start + 8 * _CHUNK_BYTES, span.stop)
+    keys: Keyspace, value: bytes | LongString, span: range, size_bytes: int = _CHUNK_BYTES
+) -> Iterator[tuple[int, int, bytes]]:
+    """Split a span of bits into chunks: (first position, end position, the bytes that have them).
+
+    The chunks begin with this size, and grow up to _CHUNK_BYTES.
+    """
+    start = span.start
+    while start < span.stop:
+        stop = min(start + 8 * size_bytes, span.stop)
         keys.blocks.charge_read((stop - start) // (8 * _ELEMENT_BYTES))
-        yield stop, stop - start, _read_bitfield(value, start, stop - start)
+        yield start, stop, value[start // 8 : (stop + 7) // 8]
+        start, size_bytes = stop, min(8 * size_bytes, _CHUNK_BYTES)
 
 
 def _parse_bit_range(value: bytes | LongString, args: Sequence[bytes]) -> range:
@@ -109,7 +116,7 @@ def _parse_bit_range(value: bytes | LongString, args: Sequence[bytes]) -> range:
     return range(start * bits, (end + 1) * bits)
 
 
-@commands.read("BITCOUNT key [start end [BYTE|BIT]]", "2.6.0")
+@commands.read("BITCOUNT key [start end [BYTE|BIT]]", "2.6.0 brief")
 def bitcount(keys: Keyspace, key: bytes, args: Argv) -> Reply:
     """Counts the bits that are 1."""
     value = find_string(keys, key)
@@ -120,7 +127,8 @@ def bitcount(keys: Keyspace, key: bytes, args: Argv) -> Reply:
     if len(args) in (2, 3) and parse_int(args[1]) < parse_int(args[0]) < 0:
         return 0  # whatever the unit is, as in Redis
     return sum(
-        bits.bit_count() for _, _, bits in _chunks(keys, value, _parse_bit_range(value, args))
+        _read_bitfield(data, start % 8, stop - start).bit_count()
+        for start, stop, data in _chunks(keys, value, _parse_bit_range(value, args))
     )
 
 
@@ -132,7 +140,7 @@ def parse_bitpos(argv: Argv) -> int:
     return bit
 
 
-@commands.read("BITPOS key bit [start [end [BYTE|BIT]]]", "2.8.7", parse_bitpos)
+@commands.read("BITPOS key bit [start [end [BYTE|BIT]]]", "2.8.7 brief", parse_bitpos)
 def bitpos(keys: Keyspace, key: bytes, argv: Argv, bit: int) -> Reply:
     """Returns the position of the first bit that is 0 or 1, or -1."""
     value = find_string(keys, key)
@@ -141,8 +149,11 @@ def bitpos(keys: Keyspace, key: bytes, argv: Argv, bit: int) -> Reply:
     span = _parse_bit_range(value, argv[3:])
     if not span:
         return -1
-    for stop, count, bits in _chunks(keys, value, span):
-        if found := bits if bit else bits ^ ((1 << count) - 1):
+    for start, stop, data in _chunks(keys, value, span, _FIRST_SEARCH_BYTES):
+        if data == (b"\0" if bit else b"\xff") * len(data):  # far quicker than making a number
+            continue
+        bits = _read_bitfield(data, start % 8, stop - start)
+        if found := bits if bit else bits ^ ((1 << stop - start) - 1):
             return stop - found.bit_length()
     # Zeros follow the string, unless the end of the range was given.
     return -1 if bit or len(argv) > 4 else 8 * len(value)
@@ -313,6 +324,8 @@ def _read_bitfield(value: bytes | bytearray | LongString, offset: int, bits: int
     """Read a bit field as an unsigned integer. The string is padded with zeros."""
     first, end = offset // 8, (offset + bits + 7) // 8
     number = int.from_bytes(value[first:end].ljust(end - first, b"\0"))
+    if bits == 8 * (end - first):
+        return number
     return number >> (8 * end - offset - bits) & ((1 << bits) - 1)
 
 

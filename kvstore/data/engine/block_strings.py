@@ -34,6 +34,7 @@ class LongString:
         self._pointer = pointer
         self._size = string_length(pointer)
         self._changed: dict[int, bytes] = {}
+        self._saved: dict[int, bytes] = {}  # the chunks that were looked up
 
     def __len__(self) -> int:
         return self._size
@@ -43,6 +44,9 @@ class LongString:
         if start >= end:
             return b""
         first, last = start // STRING_CHUNK_BYTES, (end - 1) // STRING_CHUNK_BYTES
+        if first == last:
+            offset = first * STRING_CHUNK_BYTES
+            return self._chunk(first)[start - offset : end - offset]
         chunks = [*map(self._chunk, range(first, last + 1))]
         # Cut before joining: a slice of the result would be a second copy, made with the GIL held.
         chunks[-1] = chunks[-1][: end - last * STRING_CHUNK_BYTES]
@@ -55,7 +59,8 @@ class LongString:
         while at < len(data):
             number, offset = divmod(start + at, STRING_CHUNK_BYTES)
             old, new = self._chunk(number), data[at : at + STRING_CHUNK_BYTES - offset]
-            self._changed[number] = old[:offset] + new + old[offset + len(new) :]
+            if not old.startswith(new, offset):
+                self._changed[number] = old[:offset] + new + old[offset + len(new) :]
             at += len(new)
         self._size = max(self._size, start + at)
 
@@ -88,7 +93,10 @@ class LongString:
         return self._saved_chunk(number) if changed is None else changed
 
     def _saved_chunk(self, number: int) -> bytes:
-        return self._blocks.get(chunk_key(self._pointer, number)) or b""
+        chunk = self._saved.get(number)
+        if chunk is None:
+            chunk = self._saved[number] = self._blocks.get(chunk_key(self._pointer, number)) or b""
+        return chunk
 
 
 class _NewLongString(LongString):

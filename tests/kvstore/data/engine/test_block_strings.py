@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from kvstore.commands.dispatch import COMMAND_FUNCTIONS
 from kvstore.commands.registry import SPECS_BY_NAME
 from kvstore.data.engine import block_strings, blocks, keyspace
 from kvstore.data.engine.value_types import unpack
@@ -131,3 +132,18 @@ def check_blocks(store: KeyValueStore) -> None:
     ]
     expected = {key for pointer in pointers for key in store._blocks.chunk_keys(pointer)}
     assert {*store._blocks} - {b""} == expected
+
+
+@pytest.mark.parametrize("bit", [0, 1])
+@pytest.mark.parametrize("position", [3, 1023, 1026, 9215, 9219, 700_001])
+def test_bitpos_reads_in_proportion_to_where_the_bit_is(bit: int, position: int) -> None:
+    """The positions lie around the ends of its growing chunks, which begin within a byte here."""
+    store = store_at(PROGRAM.level)
+    write(store, b"SET", b"a", (b"\0" if bit else b"\xff") * 200_000)
+    write(store, b"SETBIT", b"a", b"%d" % position, b"%d" % bit)
+    write(store, b"SETBIT", b"a", b"1", b"%d" % bit)  # just before the range
+    store.keys.blocks.read_budget = 1 + position // 200
+
+    reply = COMMAND_FUNCTIONS["BITPOS"](store.keys, (b"BITPOS a %d 2 -1 BIT" % bit).split())
+
+    assert reply == position
