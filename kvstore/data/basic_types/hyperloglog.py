@@ -19,8 +19,10 @@ from __future__ import annotations
 import re
 import struct
 from binascii import a2b_base64, b2a_base64
+from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
+from itertools import accumulate
 from math import inf, sqrt
 from string import ascii_lowercase, ascii_uppercase, digits
 from typing import Final
@@ -81,42 +83,58 @@ _MASK: Final = 2**64 - 1
 _FACTOR: Final = 0xC6A4A7935BD1E995
 _SEED: Final = 0xADC83B19
 _LANE_BYTES: Final = 16
+_LANES_MIN: Final = 8  # fewer elements are hashed faster one by one
 _ONE_IN_A_LANE: Final = (1).to_bytes(_LANE_BYTES, "little")
 
 
-def _murmur_hashes(elements: Sequence[bytes]) -> Sequence[int]:
-    """MurmurHash64A of elements that have the same length.
+def _murmur_hash(size: int, words: Iterable[int], ones: int = 1) -> int:
+    """MurmurHash64A of ``size`` bytes, which come as words of 64 bits.
 
-    All are hashed at once, in one large number. Each has a lane of 128 bits there, as a product needs.
+    The numbers may have several *lanes* of 128 bits, one for each element. ``ones`` has a 1 in each.
     """
-    size, count = len(elements[0]), len(elements)
-    ones = int.from_bytes(_ONE_IN_A_LANE * count, "little")
-    mask = ones * _MASK
-    number = ones * (_SEED ^ size * _FACTOR & _MASK)
-    for at in range(0, size, 8):
-        gap = bytes(_LANE_BYTES - min(size - at, 8))
-        part = int.from_bytes(gap.join([each[at : at + 8] for each in elements]), "little")
-        if at + 8 <= size:
-            part = part * _FACTOR & mask
-            part = ((part ^ part >> 47) & mask) * _FACTOR & mask
-        number = (number ^ part) * _FACTOR & mask
+    mask, number = ones * _MASK, ones * (_SEED ^ size * _FACTOR & _MASK)
+    for word in words:
+        if (size := size - 8) >= 0:
+            word = word * _FACTOR & mask
+            word = ((word ^ word >> 47) & mask) * _FACTOR & mask
+        number = (number ^ word) * _FACTOR & mask
     number = ((number ^ number >> 47) & mask) * _FACTOR & mask
-    lanes = (number ^ number >> 47).to_bytes(count * _LANE_BYTES, "little")
-    return struct.unpack(f"<{2 * count}Q", lanes)[::2]
+    return number ^ number >> 47
 
 
-def _registers_and_ranks(elements: Sequence[bytes]) -> list[tuple[int, int]]:
-    """Each element's register index, and its rank: the register's minimum value."""
+def _hash_element(element: bytes) -> int:
+    words = struct.unpack_from(f"<{(len(element) + 7) // 8}Q", element + bytes(7))
+    return _murmur_hash(len(element), words)
+
+
+def _hash_in_lanes(elements: Sequence[bytes]) -> Sequence[int]:
+    """``_hash_element`` for many of the same length, at once."""
+    size, count = len(elements[0]), len(elements)
+    gaps = ((at, bytes(_LANE_BYTES - min(size - at, 8))) for at in range(0, size, 8))
+    columns = (gap.join([each[at : at + 8] for each in elements]) for at, gap in gaps)
+    words = (int.from_bytes(column, "little") for column in columns)
+    lanes = _murmur_hash(size, words, int.from_bytes(_ONE_IN_A_LANE * count, "little"))
+    return struct.unpack(f"<{2 * count}Q", lanes.to_bytes(count * _LANE_BYTES, "little"))[::2]
+
+
+def _hash_elements(elements: Sequence[bytes]) -> Iterable[int]:
+    """The hash of each element, in order."""
+    if len(elements) < _LANES_MIN:
+        return map(_hash_element, elements)
     by_length: dict[int, list[bytes]] = {}
     for element in elements:
         by_length.setdefault(len(element), []).append(element)
-    hashes = {size: iter(_murmur_hashes(each)) for size, each in by_length.items()}
-    found = []
-    for element in elements:
-        number = next(hashes[len(element)])
-        rest = number >> _INDEX_BITS | 1 << _HASH_BITS
-        found.append((number % _REGISTERS, (rest & -rest).bit_length()))
-    return found
+    hashes = {
+        size: map(_hash_element, each) if len(each) < _LANES_MIN else iter(_hash_in_lanes(each))
+        for size, each in by_length.items()
+    }
+    return [next(hashes[len(element)]) for element in elements]
+
+
+def _register_and_rank(number: int) -> tuple[int, int]:
+    """The register index for an element's hash, and its rank: the register's minimum value."""
+    rest = number >> _INDEX_BITS | 1 << _HASH_BITS
+    return number % _REGISTERS, (rest & -rest).bit_length()
 
 
 # ---- All registers at once -----------------------------------------------------------------------
@@ -139,6 +157,11 @@ def _to_dense(registers: bytes) -> bytes:
     return a2b_base64(registers.translate(_TO_DIGITS)[::-1])[::-1]
 
 
+def _sum_bytes(data: bytes) -> int:
+    """The sum of the bytes, which must be below 65,521: it is the low half of their Adler-32."""
+    return adler32(data, 0) & 0xFFFF
+
+
 def _merge_registers_by_max(arrays: Iterable[bytes]) -> bytes:
     """The element-wise maximum of register arrays."""
     numbers = map(int.from_bytes, arrays)
@@ -157,6 +180,8 @@ _ZEROS_MAX: Final = 64  # registers that one byte stands for
 _VALUES_MAX: Final = 4
 # A two-byte run of zeros (XZERO), or several one-byte opcodes.
 _OPCODES: Final = re.compile(rb"[\x40-\x7f][\x00-\xff]|[^\x40-\x7f]{1,128}")
+# The same in half as many steps: one-byte opcodes, and the XZERO that follows them.
+_OPCODE_GROUPS: Final = re.compile(rb"([^\x40-\x7f]{0,128})([\x40-\x7f][\x00-\xff])?")
 # By one-byte opcode: how many registers it covers, and their values.
 _SPANS: Final = bytes((byte & 3 if byte & _IS_VALUE else byte & _LOW) + 1 for byte in range(256))
 _VALUES: Final = [
@@ -212,19 +237,22 @@ def _find_opcode(data: bytearray, index: int) -> tuple[int, int, int, int]:
 
     Returns its offset, its first register, its span, and the offset of the previous opcode.
     """
-    first, before = 0, _HEADER_BYTES
-    for match in _OPCODES.finditer(data, _HEADER_BYTES):
-        opcodes, at = match[0], match.start()
-        is_long = _is_xzero(opcodes[0])
-        spans = (_xzero_span(opcodes),) if is_long else opcodes.translate(_SPANS)
-        total = sum(spans)
-        if index < first + total:
-            for span in spans:
-                if index < first + span:
-                    return at, first, span, before
-                before, at, first = at, at + 1, first + span
-        first += total
-        before = at if is_long else match.end() - 1
+    first, at, before = 0, _HEADER_BYTES, _HEADER_BYTES
+    for short, xzero in map(re.Match.groups, _OPCODE_GROUPS.finditer(data, _HEADER_BYTES)):
+        if short:
+            spans = short.translate(_SPANS)
+            if index < (end := first + _sum_bytes(spans)):
+                starts = [*accumulate(spans, initial=first)]
+                number = bisect_right(starts, index) - 1
+                at += number
+                return at, starts[number], spans[number], at - 1 if number else before
+            first, at = end, at + len(short)
+            before = at - 1
+        if xzero:
+            span = (xzero[0] - 0x40 << 8) + xzero[1] + 1  # ``_xzero_span``, inlined
+            if index < first + span:
+                return at, first, span, before
+            first, before, at = first + span, at, at + 2
     raise CorruptHyperLogLogError
 
 
@@ -301,7 +329,7 @@ class HyperLogLog:
 
     def add(self, elements: Sequence[bytes]) -> bool:
         """Add elements; returns whether any register changed."""
-        updates = _registers_and_ranks(elements)
+        updates = [*map(_register_and_rank, _hash_elements(elements))]
         if len(updates) <= _SPARSE_EDITS_MAX or self._data[_ENCODING_OFFSET] == _DENSE:
             return sum([self.update_register_max(index, value) for index, value in updates]) > 0
         registers = bytearray(_REGISTERS)
@@ -352,14 +380,11 @@ _ERTL_FACTOR: Final = 0.7213475204444817  # 1 / (2 ln 2): not every machine has 
 
 
 def _count_registers(registers: bytes, value: int) -> int:
-    """How many registers have this value.
-
-    ``bytes.count`` takes several times as long, because the processor can't predict its branches.
-    The low half of an Adler-32 is the sum of the bytes, modulo a number above _REGISTERS.
-    """
+    """How many registers have this value."""
     if value not in registers:
         return 0
-    return adler32(registers.translate(bytes(value) + b"\1" + bytes(255 - value)), 0) & 0xFFFF
+    # ``bytes.count`` takes several times as long, because the processor can't predict its branches.
+    return _sum_bytes(registers.translate(bytes(value) + b"\1" + bytes(255 - value)))
 
 
 def _estimate(registers: bytes) -> int:

@@ -126,13 +126,12 @@ def test_damaged_values_are_refused_or_counted() -> None:
         assert isinstance(count(store, b"b", b"a"), int | BadRequestError)
 
 
-def test_elements_of_any_lengths_hashed_together_set_the_registers_of_redis() -> None:
-    counter, one_by_one = HyperLogLog(None), HyperLogLog(None)
+def test_elements_of_any_length_have_the_hashes_of_redis_alone_and_in_lanes() -> None:
+    counter = HyperLogLog(None)
     added = [bytes([byte]) * size for byte in (0, 97, 255) for size in range(30)]
 
     counter.add(added)
-    for element in added:
-        one_by_one.add([element])
+    in_lanes = [*hyperloglog._hash_elements(added * 3)]
 
-    assert counter.to_bytes() == one_by_one.to_bytes()
+    assert in_lanes == [*map(hyperloglog._hash_element, added * 3)]
     assert crc32(counter.to_bytes()) == 518558512
