@@ -318,14 +318,24 @@ def _candidate_ranks(
             yield from _candidate_ranks(members, part, bounds)
 
 
+def _pages(
+    blocks: Blocks, members: SortedSet, cells: Iterable[Cell], bounds: BoundingBox | None
+) -> Iterator[tuple[int, int]]:
+    """The ``_candidate_ranks`` of all cells. Raises LongReadError."""
+    for cell in cells:
+        for start, stop in _candidate_ranks(members, cell, bounds):
+            blocks.charge_read(SINGLE_READ_COST * (stop - start))
+            yield start, stop
+
+
 def _points_within(
-    blocks: Blocks, members: SortedSet, center: GeoPoint, area: SearchArea
+    blocks: Blocks, members: SortedSet, center: GeoPoint, area: SearchArea, *, is_any: bool
 ) -> Iterator[GeoMatch]:
     within = AreaFilter(center, area)
-    for cell in geohash.covering_cells(center, area):
-        for start, stop in _candidate_ranks(members, cell, within.bounds):
-            blocks.charge_read(SINGLE_READ_COST * (stop - start))
-            yield from within.select(members.slice(start, stop))
+    pages = _pages(blocks, members, geohash.covering_cells(center, area), within.bounds)
+    # A long read starts again on a snapshot, so it should end before it has measured anything.
+    for start, stop in pages if is_any else [*pages]:
+        yield from within.select(members.slice(start, stop))
 
 
 def _while_they_fit(keys: Keyspace, points: Iterable[GeoMatch]) -> Iterator[GeoMatch]:
@@ -347,7 +357,7 @@ def _search_points(
     if center is None:
         raise BadRequestError("could not decode requested zset member")
     assert area is not None
-    points = _points_within(keys.blocks, members, center, area)
+    points = _points_within(keys.blocks, members, center, area, is_any=search.is_any)
     if search.target is not None and is_large(keys, len(members), 0):
         if search.limit is None or search.is_any:
             return islice(points, search.limit)  # the order makes no difference to what is stored

@@ -345,6 +345,7 @@ LARGE_READS = {
     "SRANDMEMBER": ("SADD k", 1, f"SRANDMEMBER k {LARGE}"),
     "ZSCAN": ("ZADD k", 2, f"ZSCAN k 0 COUNT {LARGE}"),
     "ZRANDMEMBER": ("ZADD k", 2, f"ZRANDMEMBER k {LARGE}"),
+    "GEOSEARCH": ("ZADD k", 2, "GEOSEARCH k FROMMEMBER 0 BYRADIUS 10 km"),
     "SCAN": ("MSET", 2, f"SCAN 0 COUNT {LARGE}"),
     "XRANGE": ("XADD", 0, "XRANGE k - +"),
     "XREAD": ("XADD", 0, "XREAD STREAMS k 0"),
