@@ -292,6 +292,10 @@ class WorkerBlocks(Blocks):
         self.memory_bytes += added_bytes
         rows.blocks[key] = block
 
+    def rewrite_all(self, directory: BlockDirectory, blocks: Mapping[bytes, bytes]) -> None:
+        for key, block in blocks.items():
+            self.write(directory, key, block)
+
     def put(self, key: bytes, block: bytes) -> None:
         self.write(
             self._rows.setdefault(value_id_of(key), ValueBlocks(value_id_of(key))), key, block

@@ -11,7 +11,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
-from itertools import chain, compress, pairwise, repeat
+from itertools import chain, compress, pairwise, repeat, starmap
 from operator import itemgetter, not_
 from typing import Final
 
@@ -130,7 +130,9 @@ class BlockMap(BlockCollection):
             self.fill(pairs)
             return len(self)
         values = dict(pairs)
-        return len(values) - len(self.put_all_returning_old(values))
+        if len(values) <= FEW_NAMES_MAX:
+            return sum(starmap(self.put, values.items()))
+        return len(values) - len(self._put_encoded(escape_all([*values]), values.values()))
 
     def remove_all(self, names: Sequence[bytes]) -> int:
         """Remove the names; returns how many existed."""
@@ -183,8 +185,8 @@ class BlockMap(BlockCollection):
             return {name: value for name in names if (value := self.get(name)) is not None}
         encoded = escape_all(names)
         found: dict[bytes, bytes] = {}
-        for at, block_names in self._group_by_block(sorted(encoded)):
-            _get_from_block(self._block(at), block_names, found)
+        for _, block, block_names in self._group_by_block(sorted(encoded)):
+            _get_from_block(block, block_names, found)
         return _unescape_found(found, names, encoded)
 
     def values_of(self, names: Sequence[bytes]) -> list[bytes | None]:
@@ -199,7 +201,7 @@ class BlockMap(BlockCollection):
             values = []
             for name in names:
                 block = read(directory, bisect_right(boundaries, name, 1) - 1)
-                _, found, rest = block.partition(ELEMENT_MARK + name + VALUE_MARK)
+                _, found, rest = block.rpartition(ELEMENT_MARK + name + VALUE_MARK)
                 values.append(rest.partition(ELEMENT_MARK)[0] if found else None)
         return [unescape(value) if value and ESCAPE in value else value for value in values]
 
@@ -217,17 +219,17 @@ class BlockMap(BlockCollection):
             self.remove_all(names)
             return
         written = {}
-        for at, block_names in self._group_by_block(sorted(escape_all(names))):
+        for at, block, block_names in self._group_by_block(sorted(escape_all(names))):
             count = self._count(at) - len(block_names)
-            written[at] = _remove_from_block(self._block(at), block_names) if count else b"", count
+            written[at] = _remove_from_block(block, block_names) if count else b"", count
         self._write_all(written)
 
     def _pop_encoded(self, names: Iterable[bytes]) -> dict[bytes, bytes]:
         found: dict[bytes, bytes] = {}
         written = {}
-        for at, block_names in self._group_by_block(sorted(names)):
+        for at, block, block_names in self._group_by_block(sorted(names)):
             before = len(found)
-            block = _pop_from_block(self._block(at), block_names, found)
+            block = _pop_from_block(block, block_names, found)
             if len(found) > before:
                 written[at] = block, self._count(at) + before - len(found)
         self._write_all(written)
@@ -246,36 +248,40 @@ class BlockMap(BlockCollection):
             }
         names = [*pairs]
         encoded = escape_all(names)
-        new = dict(zip(encoded, escape_all([*pairs.values()]), strict=True))
+        return _unescape_found(self._put_encoded(encoded, pairs.values()), names, encoded)
+
+    def _put_encoded(self, names: Sequence[bytes], values: Iterable[bytes]) -> dict[bytes, bytes]:
+        """Set distinct encoded names; returns the old values of those that existed, encoded."""
+        new = dict(zip(names, escape_all([*values]), strict=True))
         found: dict[bytes, bytes] = {}
         written = {}
-        ordered = encoded if self._directory is None else sorted(encoded)
-        for at, block_names in self._group_by_block(ordered):
-            before, old_block = len(found), self._block(at)
+        ordered = names if self._directory is None else sorted(names)
+        for at, old_block, block_names in self._group_by_block(ordered):
+            before = len(found)
             block = _upsert_in_block(old_block, block_names, new, found)
             if block != old_block:
                 written[at] = block, self._count(at) + len(block_names) - len(found) + before
         self._write_all(written)
-        return _unescape_found(found, names, encoded)
+        return found
 
-    def _group_by_block(self, names: Sequence[bytes]) -> Iterator[tuple[int, Sequence[bytes]]]:
-        """Group sorted, encoded names by block: (block index, names)."""
-        if self._directory is None:
-            yield 0, names
+    def _group_by_block(
+        self, names: Sequence[bytes]
+    ) -> Iterator[tuple[int, bytes, Sequence[bytes]]]:
+        """Group sorted, encoded names by block: (block index, block, names)."""
+        if (directory := self._directory) is None:
+            yield 0, self.part, names
             return
-        firsts, start, at, end = self._directory.boundaries, 0, 0, len(names)
-        step = 1 + 4 * len(firsts) // (end or 1)  # most often the next name is not much farther
+        read = self._blocks.read
+        firsts, start, at, end = directory.boundaries, 0, 0, len(names)
+        last = len(firsts) - 1
         while start < end:
-            name = names[start]
-            near = at + step
-            is_near = near < len(firsts) and name < firsts[near]
-            at = (bisect_right(firsts, name, at, near if is_near else len(firsts)) or 1) - 1
+            at = bisect_right(firsts, names[start], at + 1) - 1
             stop = start + 1
-            if at + 1 == len(firsts):
+            if at == last:
                 stop = end
             elif stop < end and names[stop] < firsts[at + 1]:
                 stop = bisect_left(names, firsts[at + 1], stop)
-            yield at, names[start:stop]
+            yield at, read(directory, at), names[start:stop]
             start = stop
 
     # ---- Random sampling ----
@@ -400,8 +406,12 @@ class BlockMap(BlockCollection):
         ranks = [*ranks]
         self._blocks.charge_read(SINGLE_READ_COST * len(ranks))
         blocks: dict[int, list[Pair]] = {}
-        found = []
+        found: list[Pair] = []
         for at, index in self._locate_ranks(ranks):
+            if len(ranks) <= FEW_NAMES_MAX:
+                block = self._block(at)
+                found += _pairs_of(block, (_sorted_names(block)[index],))
+                continue
             if at not in blocks:
                 blocks[at] = _pairs_in_order(self._block(at))
             found.append(blocks[at][index])
@@ -414,22 +424,12 @@ class BlockMap(BlockCollection):
 
     def pairs(self, start: bytes, stop: bytes) -> Iterator[Pair]:
         """The pairs with names in [start, stop). Do not change the map while iterating."""
-        for element in self._elements_in_name_range(start, stop):
-            name, _, value = element.partition(VALUE_MARK)
-            yield unescape(name), unescape(value)
-
-    def _elements_in_name_range(self, start: bytes, stop: bytes) -> Iterator[bytes]:
-        """The encoded elements with names in [start, stop)."""
         start, stop = escape(start), escape(stop)
-        first, last = self._block_index(start), self._block_index(stop)
-        for at in range(first, last + 1):
-            elements = self._sorted_elements(self._block(at))
-            self._blocks.charge_read(SINGLE_READ_COST // 2 * len(elements))
-            if at == last:
-                del elements[bisect_left(elements, stop, key=_element_name) :]
-            if at == first:
-                del elements[: bisect_left(elements, start, key=_element_name)]
-            yield from elements
+        for at in range(self._block_index(start), self._block_index(stop) + 1):
+            block = self._block(at)
+            names = _sorted_names(block)
+            self._blocks.charge_read(SINGLE_READ_COST // 2 * len(names))
+            yield from _pairs_of(block, names[bisect_left(names, start) : bisect_left(names, stop)])
 
     # ---- Scanning ----
 
@@ -552,8 +552,16 @@ def _pairs_in_order(block: bytes) -> list[Pair]:
     return sorted(zip(flat[::2], flat[1::2], strict=True), key=_FIRST)
 
 
-# More names than this are looked up in a dict of the block.
+# More names than this are looked up in a dict of the block. Fewer are searched from its end, which
+# compares a name's first byte first, and so is twice as fast if names have a prefix in common.
 _LINEAR_SEARCH_MAX: Final = 8
+
+
+def _pairs_of(block: bytes, names: Sequence[bytes]) -> Iterator[Pair]:
+    """The decoded pairs for encoded names that a block has."""
+    found: dict[bytes, bytes] = {}
+    _get_from_block(block, names, found)
+    return ((unescape(name), unescape(value)) for name, value in found.items())
 
 
 def _parse_block_to_dict(block: bytes) -> tuple[bytes, dict[bytes, bytes]]:
@@ -572,7 +580,7 @@ def _get_from_block(block: bytes, names: Sequence[bytes], found: dict[bytes, byt
         found.update({name: values[name] for name in names if name in values})
         return
     for name in names:
-        _, mark, rest = block.partition(b"\xff%b\xfe" % name)
+        _, mark, rest = block.rpartition(b"\xff%b\xfe" % name)
         if mark:
             found[name] = rest.partition(ELEMENT_MARK)[0]
 
@@ -587,7 +595,7 @@ def _pop_from_block(block: bytes, names: Sequence[bytes], found: dict[bytes, byt
         found.update({name: values.pop(name) for name in names if name in values})
         return encode_block(first, [*map(VALUE_MARK.join, values.items())])
     for name in names:
-        before, mark, rest = block.partition(b"\xff%b\xfe" % name)
+        before, mark, rest = block.rpartition(b"\xff%b\xfe" % name)
         if mark:
             found[name], mark, after = rest.partition(ELEMENT_MARK)
             block = before + mark + after
@@ -613,7 +621,7 @@ def _upsert_in_block(
         values.update({name: new[name] for name in names})
         return encode_block(first, [*map(VALUE_MARK.join, values.items())])
     for name in names:
-        before, mark, rest = block.partition(b"\xff%b\xfe" % name)
+        before, mark, rest = block.rpartition(b"\xff%b\xfe" % name)
         if mark:
             found[name], end, after = rest.partition(ELEMENT_MARK)
             if found[name] != new[name]:

@@ -315,6 +315,21 @@ class Blocks:
         rows.hash += change
         self.hash += change
 
+    def rewrite_all(self, directory: BlockDirectory, blocks: Mapping[bytes, bytes]) -> None:
+        """Like ``write`` for many blocks that exist, by key. Makes no call for each."""
+        self.dirty.touch_all([*blocks])
+        old, new = [*map(directory.blocks.__getitem__, blocks)], blocks.values()
+        starts = [*map(crc32, blocks)]
+        change = sum(map(crc32, new, starts)) - sum(map(crc32, old, starts))
+        size_bytes = sum(map(len, new)) - sum(map(len, old))
+        for key in blocks.keys() & self._recent_hashes.keys():
+            del self._recent_hashes[key]
+        directory.blocks.update(blocks)
+        directory.memory_bytes += size_bytes
+        self.memory_bytes += size_bytes
+        directory.hash += change
+        self.hash += change
+
     def _new_id(self, count: int = 1) -> int:
         """Allocate ``count`` consecutive ids that were never used; returns the first."""
         last = int(self.get(_LAST_ID) or b"0")

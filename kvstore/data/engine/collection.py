@@ -217,7 +217,7 @@ class BlockCollection:
                 self._write(0, block if count else b"", count - len(self))
             return
         added: list[tuple[int, bytes, int]] = []
-        empty, small = [], []
+        empty, small, blocks = [], [], {}
         for at, (block, count) in written.items():
             if len(block) > BLOCK_BYTES_MAX and 1 < count >= directory.counts[at]:
                 (block, *others), (count, *their_counts) = self._split_oversized(at, block)
@@ -227,8 +227,9 @@ class BlockCollection:
                 continue
             elif len(block) < MERGED_BYTES_MAX and count < directory.counts[at]:
                 small.append(at)
-            self._blocks.write(directory, directory.keys[at], block)
-            directory.set_count(at, count)
+            blocks[directory.keys[at]] = block
+            directory.add_to_count(at, count - directory.counts[at])
+        self._blocks.rewrite_all(directory, blocks)
         self._blocks.add(directory, added)
         self._remove_blocks(empty)
         for at in reversed(small):  # the last one first, so that the others stay where they are
