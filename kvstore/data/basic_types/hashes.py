@@ -242,7 +242,7 @@ def parse_hincrbyfloat(argv: Argv) -> Decimal:
     return parse_decimal(argv[3])
 
 
-@commands.write("HINCRBYFLOAT key field increment", "2.6.0 fast", parse_hincrbyfloat)
+@commands.write("HINCRBYFLOAT key field increment", "2.6.0 fast numbers", parse_hincrbyfloat)
 def hincrbyfloat(keys: Keyspace, key: bytes, field: bytes, amount: Decimal) -> Reply:
     """Adds to a number in a field, which can have a fraction. Returns the result."""
     fields = open_hash(keys, key)

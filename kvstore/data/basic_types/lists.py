@@ -169,7 +169,7 @@ def parse_linsert(argv: Argv) -> int:
         raise syntax_error() from None
 
 
-@commands.write("LINSERT key BEFORE|AFTER pivot element", "2.2.0: RW insert", parse_linsert)
+@commands.write("LINSERT key BEFORE|AFTER pivot element", "2.2.0 numbers: RW insert", parse_linsert)
 def linsert(keys: Keyspace, key: bytes, pivot: bytes, element: bytes, distance: int) -> Reply:
     """Inserts an element before or after another. Returns the new length, or -1 if that one is missing."""
     elements = _open_list(keys, key)
@@ -205,7 +205,7 @@ def parse_lrem(argv: Argv) -> int:
     return parse_int(argv[2])
 
 
-@commands.write("LREM key count element", "1.0.0 allow_oom: RW delete", parse_lrem)
+@commands.write("LREM key count element", "1.0.0 allow_oom numbers: RW delete", parse_lrem)
 def lrem(keys: Keyspace, key: bytes, element: bytes, limit: int) -> Reply:
     """Removes elements with this value, from the tail if count is negative. Returns how many."""
     elements = _open_list(keys, key)
@@ -215,7 +215,7 @@ def lrem(keys: Keyspace, key: bytes, element: bytes, limit: int) -> Reply:
     return count
 
 
-@commands.write("LTRIM key start stop", "1.0.0 allow_oom: RW delete", parse_range)
+@commands.write("LTRIM key start stop", "1.0.0 allow_oom numbers: RW delete", parse_range)
 def ltrim(keys: Keyspace, key: bytes, indexes: tuple[int, int]) -> Reply:
     """Keeps only the elements from start to stop."""
     elements = _open_list(keys, key)

@@ -283,8 +283,10 @@ def parse_setex(argv: Argv) -> Expiry:
     return parse_positive_expiry(argv[2], name, name)
 
 
-@commands.write("SETEX key seconds value", "2.0.0 ack_before_apply: OW update", parse_setex)
-@commands.write("PSETEX key milliseconds value", "2.6.0 ack_before_apply: OW update", parse_setex)
+@commands.write("SETEX key seconds value", "2.0.0 ack_before_apply numbers: OW update", parse_setex)
+@commands.write(
+    "PSETEX key milliseconds value", "2.6.0 ack_before_apply numbers: OW update", parse_setex
+)
 def setex(keys: Keyspace, key: bytes, value: bytes, expiry: Expiry) -> Reply:
     """Sets a key with an expiry in seconds.
 
@@ -525,7 +527,9 @@ def parse_setrange(argv: Argv) -> int:
     return offset
 
 
-@commands.write("SETRANGE key offset value", "2.2.0 amplifies: RW update", parse_setrange, level=4)
+@commands.write(
+    "SETRANGE key offset value", "2.2.0 amplifies numbers: RW update", parse_setrange, level=4
+)
 def setrange(keys: Keyspace, key: bytes, value: bytes, offset: int) -> Reply:
     """Overwrites a part of a value. Returns its new length.
 
@@ -593,7 +597,7 @@ def parse_float_increment(argv: Argv) -> decimal.Decimal:
     return decimal.Decimal("inf") if is_infinite(argv[2]) else parse_decimal(argv[2])
 
 
-@commands.write("INCRBYFLOAT key increment", "2.6.0 fast", parse_float_increment, level=4)
+@commands.write("INCRBYFLOAT key increment", "2.6.0 fast numbers", parse_float_increment, level=4)
 def increment_by_float(keys: Keyspace, key: bytes, amount: decimal.Decimal) -> Reply:
     """Adds to a number that can have a fraction. Returns the result."""
     old_value = find_string(keys, key)

@@ -239,9 +239,11 @@ def zcount(keys: Keyspace, key: bytes, bounds: tuple[RangeBound, RangeBound]) ->
     return max(stop(members) - start(members), 0)
 
 
-@commands.write("ZREMRANGEBYRANK key start stop", "2.0.0 allow_oom: RW delete", parse_bounds)
-@commands.write("ZREMRANGEBYSCORE key min max", "1.2.0 allow_oom: RW delete", parse_bounds)
-@commands.write("ZREMRANGEBYLEX key min max", "2.8.9 allow_oom: RW delete", parse_bounds)
+@commands.write(
+    "ZREMRANGEBYRANK key start stop", "2.0.0 allow_oom numbers: RW delete", parse_bounds
+)
+@commands.write("ZREMRANGEBYSCORE key min max", "1.2.0 allow_oom numbers: RW delete", parse_bounds)
+@commands.write("ZREMRANGEBYLEX key min max", "2.8.9 allow_oom numbers: RW delete", parse_bounds)
 def zremrange(
     keys: Keyspace, key: bytes, argv: Argv, bounds: tuple[RangeBound, RangeBound]
 ) -> Reply:
