@@ -43,9 +43,12 @@ def with_advertised_leader(status: NodeStatus, advertised: MemberId) -> NodeStat
     master = _find_member(status, advertised)
     if master is None or status.leader is None or not status.is_serving:
         return status
+    role = Role.LEADER if advertised == status.identity.member_id else Role.FOLLOWER
+    if master.is_leader and (status.role, status.leader) == (role, master.member):
+        return status  # as most often, and ``replace`` is slow
     return replace(
         status,
-        role=Role.LEADER if advertised == status.identity.member_id else Role.FOLLOWER,
+        role=role,
         leader=master.member,
         members=tuple(replace(m, is_leader=m is master) for m in status.members),
     )
