@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Iterable, Iterator
-from itertools import chain, islice
+from itertools import chain, islice, pairwise
 from operator import itemgetter
 from typing import Final, NamedTuple
 
@@ -15,10 +15,10 @@ from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.engine.memory_guard import read_bytes
 from kvstore.data.zset import geohash
 from kvstore.data.zset.geohash import (
+    ESTIMATE_ERROR_M,
     LATITUDE_MAX,
     LONGITUDE_MAX,
     AreaFilter,
-    BoundingBox,
     Cell,
     GeoMatch,
     GeoPoint,
@@ -303,10 +303,13 @@ _DISTANCE: Final = itemgetter(0)  # of a match
 
 
 def _candidate_ranks(
-    members: SortedSet, cell: Cell, bounds: BoundingBox | None
+    members: SortedSet, cell: Cell, within: AreaFilter
 ) -> Iterator[tuple[int, int]]:
-    """The rank ranges of a cell's points that may be within the bounds."""
-    start, stop = map(members.count_below, cell.score_range)
+    """The rank ranges of a cell's points that may be in the area."""
+    scores, bounds = within.score_range(cell), within.bounds
+    if scores is None:
+        return
+    start, stop = map(members.count_below, scores)
     if stop - start <= _PAGE_POINTS:
         if start < stop:
             yield start, stop
@@ -315,27 +318,37 @@ def _candidate_ranks(
             yield rank, min(rank + _PAGE_POINTS, stop)
     else:
         for part in cell.subcells(bounds):
-            yield from _candidate_ranks(members, part, bounds)
+            yield from _candidate_ranks(members, part, within)
 
 
 def _pages(
-    blocks: Blocks, members: SortedSet, cells: Iterable[Cell], bounds: BoundingBox | None
+    blocks: Blocks, members: SortedSet, cells: Iterable[Cell], within: AreaFilter
 ) -> Iterator[tuple[int, int]]:
     """The ``_candidate_ranks`` of all cells. Raises LongReadError."""
     for cell in cells:
-        for start, stop in _candidate_ranks(members, cell, bounds):
+        for start, stop in _candidate_ranks(members, cell, within):
             blocks.charge_read(SINGLE_READ_COST * (stop - start))
             yield start, stop
 
 
-def _points_within(
-    blocks: Blocks, members: SortedSet, center: GeoPoint, area: SearchArea, *, is_any: bool
-) -> Iterator[GeoMatch]:
-    within = AreaFilter(center, area)
-    pages = _pages(blocks, members, geohash.covering_cells(center, area), within.bounds)
-    # A long read starts again on a snapshot, so it should end before it has measured anything.
-    for start, stop in pages if is_any else [*pages]:
-        yield from within.select(members.slice(start, stop))
+def _sort_by_estimates(
+    blocks: Blocks, found: list[GeoMatch], within: AreaFilter, search: GeoSearchOptions
+) -> list[GeoMatch]:
+    """Sort as by the exact distances. Only points that their estimates can't tell apart are measured."""
+    doubt_m, is_reversed = 2 * ESTIMATE_ERROR_M, search.order == b"DESC"
+
+    def sort(matches: list[GeoMatch], limit: int | None = None) -> list[GeoMatch]:
+        return blocks.sort_items(matches, _DISTANCE, is_reversed=is_reversed, limit=limit)
+
+    if search.limit is not None and search.limit < len(found):
+        best = sort(found, search.limit)
+        low_m, high_m = sorted((best[0][0], best[-1][0]))
+        found = [each for each in found if low_m - doubt_m <= each[0] <= high_m + doubt_m]
+    ordered = sort(found)
+    pairs = pairwise(map(_DISTANCE, ordered))
+    if close := {each for pair in pairs if abs(pair[0] - pair[1]) <= doubt_m for each in pair}:
+        ordered = sort([within.measured(each) if each[0] in close else each for each in found])
+    return ordered[: search.limit]
 
 
 def _while_they_fit(keys: Keyspace, points: Iterable[GeoMatch]) -> Iterator[GeoMatch]:
@@ -357,7 +370,16 @@ def _search_points(
     if center is None:
         raise BadRequestError("could not decode requested zset member")
     assert area is not None
-    points = _points_within(keys.blocks, members, center, area, is_any=search.is_any)
+    within, has_distances = AreaFilter(center, area), b"WITHDIST" in search.fields
+    # Estimates are of no use if all distances are shown. A write never depends on the C library.
+    shows_all = has_distances and (search.limit is None or search.is_any)
+    estimates = within.can_estimate and search.target is None and not shows_all
+    select = within.estimate if estimates else within.select
+    pages = _pages(keys.blocks, members, geohash.covering_cells(center, area), within)
+    # A long read starts again on a snapshot, so it should end before it has measured anything.
+    points: Iterator[GeoMatch] = chain.from_iterable(
+        select(*members.columns(*page)) for page in (pages if search.is_any else [*pages])
+    )
     if search.target is not None and is_large(keys, len(members), 0):
         if search.limit is None or search.is_any:
             return islice(points, search.limit)  # the order makes no difference to what is stored
@@ -367,10 +389,13 @@ def _search_points(
     if search.target is not None:
         points = _while_they_fit(keys, points)
     found = [*islice(points, search.limit if search.is_any else None)]
-    if search.order or (search.limit is not None and not search.is_any):
+    if not search.order and (search.limit is None or search.is_any):
+        return found
+    if not estimates:
         is_reversed = search.order == b"DESC"
         return keys.blocks.sort_items(found, _DISTANCE, is_reversed=is_reversed, limit=search.limit)
-    return found
+    found = _sort_by_estimates(keys.blocks, found, within, search)
+    return map(within.measured, found) if has_distances else found
 
 
 @commands.read(

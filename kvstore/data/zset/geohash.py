@@ -10,7 +10,7 @@ from __future__ import annotations
 import struct
 from binascii import unhexlify
 from collections.abc import Iterator, Sequence
-from math import inf, sqrt
+from math import asin, cos, inf, sin, sqrt
 from typing import Final, NamedTuple
 
 from kvstore.data.zset.trigonometry import arcsine, cosine, sine
@@ -217,12 +217,6 @@ class Cell(NamedTuple):
     def is_smallest(self) -> bool:
         return self.steps == _STEPS
 
-    @property
-    def score_range(self) -> tuple[int, int]:
-        """Its first geohash, and the next one after its last."""
-        number, shift = _interleave(self.row, self.column), 2 * (_STEPS - self.steps)
-        return number << shift, number + 1 << shift
-
     def subcells(self, bounds: BoundingBox) -> list[Cell]:
         """Its quarters that an area may reach into, in the order of their scores."""
         row, column, steps = 2 * self.row, 2 * self.column, self.steps + 1
@@ -276,18 +270,25 @@ def covering_cells(center: GeoPoint, area: SearchArea) -> list[Cell]:
 
 GeoMatch = tuple[float, bytes, float]  # a point's distance in metres, its member and its score
 
-_ALL_INDEXES: Final = range(2**32)
+_ALL_INDEXES: Final = (0, 2**32)
+# An *estimate* is a distance by the C library's functions, which are several times as fast as ours.
+# Within a bounding box, both differ by a few hundredths of a micrometre at most.
+ESTIMATE_ERROR_M: Final = 1e-5
 
 
-def _index_range(low: float, high: float, limit: float) -> range:
-    """The smallest intervals of an axis that reach into [low, high], and one more at each end."""
-    first, last = (_interval_index(degrees, limit, _STEPS) for degrees in (low, high))
+def _index_range(low: float, high: float, limit: float) -> tuple[int, int]:
+    """The first and last of the smallest intervals that reach into [low, high], with one to spare."""
+    first, last = _interval_index(low, limit, _STEPS), _interval_index(high, limit, _STEPS)
     # The intervals beyond the end of the axis count as its end.
-    return range(first - 1, last + 2 if last + 2 < 1 << _STEPS else _ALL_INDEXES.stop)
+    return first - 1, last + 1 if last + 2 < 1 << _STEPS else _ALL_INDEXES[1]
 
 
 class AreaFilter:
-    """Selects the points that lie in an area around a centre."""
+    """Selects the points that lie in an area around a centre.
+
+    A distance takes long, and the cells of a search are much larger than its area. So only the points
+    in the bounding box are measured.
+    """
 
     def __init__(self, center: GeoPoint, area: SearchArea) -> None:
         self.bounds = bounds = bounding_box(center, area)
@@ -297,21 +298,68 @@ class AreaFilter:
             self._columns = _index_range(bounds.west, bounds.east, LONGITUDE_MAX)
             self._rows = _index_range(bounds.south, bounds.north, LATITUDE_MAX)
 
-    def select(self, members: Sequence[tuple[bytes, float]]) -> Iterator[GeoMatch]:
-        """The members that are in the area. Each comes with its score, which must lie in a cell.
+    def score_range(self, cell: Cell) -> tuple[int, int] | None:
+        """A half-open range with the geohashes of a cell that are in the bounding box; None if none is.
 
-        A distance takes long, and the cells of a search are much larger than its area. So only the
-        points in the bounding box are measured.
+        A geohash grows with each coordinate, so those of a rectangle lie between those of its corners.
         """
-        columns, rows = self._columns, self._rows
-        indexes = _deinterleave([int(score) for _, score in members])
-        for member, column, row in zip(members, *indexes, strict=True):
-            if column in columns and row in rows:
+        (west, east), (south, north), (row, column, steps) = self._columns, self._rows, cell
+        shift = _STEPS - steps
+        west, east = max(west, column << shift), min(east, (column + 1 << shift) - 1)
+        south, north = max(south, row << shift), min(north, (row + 1 << shift) - 1)
+        if west > east or south > north:
+            return None
+        return _interleave(south, west), _interleave(north, east) + 1
+
+    @property
+    def can_estimate(self) -> bool:
+        """Whether the area is small, and away from the edges of the map."""
+        return _ALL_INDEXES[1] not in (self._columns[1], self._rows[1])
+
+    def estimate(self, members: Sequence[bytes], scores: Sequence[float]) -> Iterator[GeoMatch]:
+        """Like ``select``, with distances that may be off by ESTIMATE_ERROR_M. Needs ``can_estimate``."""
+        (west, east), (south, north) = self._columns, self._rows
+        half_width_m, half_height_m, is_circle = self._area
+        longitude, latitude = self._center
+        # Half the angle from the centre to the middle of an interval is index * step + offset.
+        x_step, y_step = _SMALLEST_SHARE * LONGITUDE_MAX, _SMALLEST_SHARE * LATITUDE_MAX
+        x_offset = (x_step / 2 - LONGITUDE_MAX - longitude) * _RADIAN / 2
+        y_offset = (y_step / 2 - LATITUDE_MAX - latitude) * _RADIAN / 2
+        x_step, y_step, latitude = x_step * _RADIAN / 2, y_step * _RADIAN / 2, latitude * _RADIAN
+        center_cosine, diameter_m = cos(latitude), 2 * _EARTH_RADIUS_M
+        columns, rows = _deinterleave([*map(int, scores)])
+        for member, score, column, row in zip(members, scores, columns, rows, strict=True):
+            if not (west <= column <= east and south <= row <= north):
+                continue
+            angle = row * y_step + y_offset
+            above, beside = sin(angle), sin(column * x_step + x_offset)
+            narrowed = cos(latitude + 2 * angle) * beside
+            distance_m = diameter_m * asin(sqrt(above * above + center_cosine * narrowed * beside))
+            outside_m = distance_m - half_width_m
+            if not is_circle:
+                east_m, north_m = diameter_m * asin(abs(narrowed)), diameter_m * abs(angle)
+                outside_m = max(east_m - half_width_m, north_m - half_height_m)
+            if outside_m < -ESTIMATE_ERROR_M:
+                yield distance_m, member, score
+            elif outside_m <= ESTIMATE_ERROR_M:
+                yield from self.select((member,), (score,))
+
+    def measured(self, match: GeoMatch) -> GeoMatch:
+        """A match with its exact distance."""
+        _, member, score = match
+        return self._origin.distance_m(*decode(score)), member, score
+
+    def select(self, members: Sequence[bytes], scores: Sequence[float]) -> Iterator[GeoMatch]:
+        """The members that are in the area. Their scores must lie in cells."""
+        (west, east), (south, north) = self._columns, self._rows
+        columns, rows = _deinterleave([*map(int, scores)])
+        for member, score, column, row in zip(members, scores, columns, rows, strict=True):
+            if west <= column <= east and south <= row <= north:
                 distance_m = self.distance_m(
                     _interval_middle(column, LONGITUDE_MAX), _interval_middle(row, LATITUDE_MAX)
                 )
                 if distance_m is not None:
-                    yield distance_m, *member
+                    yield distance_m, member, score
 
     def distance_m(self, longitude: float, latitude: float) -> float | None:
         """A point's distance from the centre; None if it is outside the area."""

@@ -164,6 +164,11 @@ class SortedSet:
         """The members with ranks in [start, stop), with their scores."""
         return _decode_order_names(self._order.names_between(start, stop))
 
+    def columns(self, start: int, stop: int) -> tuple[list[bytes], list[float]]:
+        """Like ``slice``, as a list of the members and one of their scores."""
+        names = self._order.names_between(start, stop)
+        return [*map(_member_of, names)], [*_decode_scores([*map(_code_of, names)])]
+
     def members_between(self, start: int, stop: int) -> list[bytes]:
         """Like ``slice``, without the scores."""
         return [*map(_member_of, self._order.names_between(start, stop))]

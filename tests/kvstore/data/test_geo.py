@@ -17,6 +17,7 @@ from kvstore.data.zset.geohash import AreaFilter, GeoPoint, SearchArea
 from kvstore.data.zset.sorted_set import open_sorted_set
 from kvstore.data.zset.trigonometry import arcsine, cosine, sine
 from kvstore.state.store import KeyValueStore
+from tests.support.sampling import sample
 from tests.support.states import NOW, read_made
 
 Function = Callable[[float], float]
@@ -89,14 +90,44 @@ def grid_store() -> KeyValueStore:
 
 
 @pytest.mark.parametrize("shape", ["BYRADIUS 1 km", "BYBOX 2 1 km"])
-def test_search_measures_few_points_that_are_outside(shape: str) -> None:
-    store, argv = grid_store(), f"GEOSEARCH a FROMLONLAT 13.05 52.05 {shape}".encode().split()
+def test_search_that_stores_measures_few_points_that_are_outside(shape: str) -> None:
+    store, command = grid_store(), f"GEOSEARCHSTORE b a FROMLONLAT 13.05 52.05 {shape}"
 
     with patch.object(geohash, "_interval_middle", wraps=geohash._interval_middle) as decode:
-        found = read_made(store, argv, NOW)
+        write(store, *command.encode().split())
 
-    assert isinstance(found, list)
-    assert len(found) <= decode.call_count / 2 < 1.5 * len(found)
+    count = len(open_sorted_set(store.keys, b"b"))
+    assert count <= decode.call_count / 2 < 1.5 * count
+
+
+def test_search_that_reads_measures_only_the_points_whose_distances_it_shows() -> None:
+    store, command = grid_store(), b"GEOSEARCH a FROMLONLAT 13.05 52.05 BYRADIUS 3 km COUNT 5"
+
+    with patch.object(geohash, "arcsine", wraps=arcsine) as measure:
+        read_made(store, [*command.split(), b"WITHDIST"], NOW)
+
+    assert measure.call_count == 5
+
+
+@pytest.mark.parametrize("seed", sample(range(20), 10))
+def test_estimates_change_no_reply(seed: int) -> None:
+    """Points are mirrored around the centre, so they tie but for the last bits. One is on the edge."""
+    rng, store = random.Random(seed), new_store()
+    row, column = (rng.randrange(2**24, 2**25 + 2**24) for _ in "xy")
+    offsets = [(rng.randrange(10 ** rng.randrange(6)), rng.randrange(10_000)) for _ in range(15)]
+    scores = [geohash._interleave(row + y, column + x * to) for y, x in offsets for to in (1, -1)]
+    write(store, b"ZADD", b"a", *(b"%d" % each for score in scores for each in (score, score)))
+    center = geohash.decode(geohash._interleave(row, column))
+    for score in scores[::3]:
+        edge_m = geohash.Origin(*center).distance_m(*geohash.decode(score))
+        shape = rng.choice((f"BYRADIUS {edge_m!r}", f"BYBOX {2 * edge_m!r} {edge_m!r}"))
+        options = rng.choice(("ASC", "DESC", "COUNT 3 WITHDIST", "COUNT 5 DESC", "COUNT 5 ANY ASC"))
+        command = f"GEOSEARCH a FROMLONLAT {center[0]!r} {center[1]!r} {shape} m {options}"
+
+        found = read_made(store, command.encode().split(), NOW)
+
+        with patch.object(AreaFilter, "can_estimate", new=False):
+            assert found == read_made(store, command.encode().split(), NOW)
 
 
 def test_stored_distances_have_the_bits_of_earlier_versions() -> None:
