@@ -47,7 +47,7 @@ def parse_xinfo(argv: Argv) -> bytes:
 
 @commands.read(
     "XINFO subcommand [key [argument ...]]",
-    "5.0.0",
+    "5.0.0 brief",
     parse_xinfo,
     subcommands="CONSUMERS GROUPS HELP STREAM",
 )
