@@ -558,6 +558,12 @@ class PeerLinks(dict[MemberId, PeerLink]):
                 link.put(message)
                 self._due.append(link)
 
+    def post(self, messages: Iterable[Message]) -> None:
+        """Send each message at once. One without a link is dropped. Call it without the lock."""
+        for message in messages:
+            if (link := self.get(message.to)) is not None:
+                link.post(message)
+
     def take_links_with_messages(self) -> Sequence[PeerLink]:
         """The links with queued messages. Call ``send`` on each, after letting go of the lock."""
         due, self._due = self._due, []

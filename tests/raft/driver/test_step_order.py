@@ -194,6 +194,35 @@ def test_write_of_a_follower_when_it_is_committed_then_it_hears_that_before_the_
     assert "applied" in steps
 
 
+def test_follower_when_it_has_written_an_entry_then_acknowledges_it_before_it_takes_the_lock(
+    trio: Trio, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The commit waits for that message, and the lock's holder may be slow."""
+    leader = trio.start().leader()
+    core = trio.others(leader)[0].driver.core
+    acknowledged = [0]
+    was_acknowledged: SimpleQueue[bool] = SimpleQueue()
+    put, advance = PeerLink.put, core.advance
+
+    def recording_put(link: PeerLink, message: Message) -> None:
+        if isinstance(message, AppendReply) and message.sender == core.member_id:
+            acknowledged.append(message.match_index)
+        put(link, message)
+
+    def recording_advance(ready: Ready) -> None:
+        if any(each.data == data for each in ready.entries):
+            was_acknowledged.put(ready.entries[-1].index in acknowledged)
+        advance(ready)
+
+    data = command("SET", "k", "1")
+    monkeypatch.setattr(PeerLink, "put", recording_put)
+    monkeypatch.setattr(core, "advance", recording_advance)
+
+    leader.node.propose([data])
+
+    assert was_acknowledged.get()
+
+
 def test_log_is_written_only_by_its_thread(trio: Trio, monkeypatch: pytest.MonkeyPatch) -> None:
     """So no client waits for a disk that its request does not need."""
     leader = trio.start().leader()
