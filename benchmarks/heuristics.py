@@ -97,8 +97,8 @@ HEURISTICS: Final = (
     ),
     Heuristic(
         "pacing of saves",
-        "kvstore/state/state_machine.py",
-        {"return is_ahead and not": "return False and not"},
+        "kvstore/state/duty_cycle.py",
+        {"and may_pause():": "and False:"},
         [loads.STEADY],
     ),
 )

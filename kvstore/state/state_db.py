@@ -28,7 +28,7 @@ import os
 import shutil
 import sqlite3
 import threading
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Final
@@ -55,6 +55,8 @@ _FREE_COPIES_MIN: Final = 2
 _SMALL_CACHE_BYTES: Final = 2 << 20
 # A snapshot's cache is at most this fraction of the state, so that a backup adds little memory.
 _SNAPSHOT_CACHE_SHARE: Final = 16
+# A copy may pause after this many steps of sqlite's virtual machine, which take about a millisecond.
+_PAUSE_CHECK_STEPS: Final = 2000
 
 
 class StateDb:
@@ -137,11 +139,16 @@ class StateDb:
             ).applied_index
 
     def save(
-        self, header: StateHeader, slices: Iterable[RowSlice], chunks: Iterable[bytes] = ()
+        self,
+        header: StateHeader,
+        slices: Iterable[RowSlice],
+        chunks: Iterable[bytes] = (),
+        pause: Callable[[], None] | None = None,
     ) -> None:
         """Save these rows, and all ``chunks`` of long commands, in one transaction.
 
-        They are on the disk when this returns.
+        They are on the disk when this returns. If the file is then compacted by a copy, ``pause``
+        is called often, and may sleep.
 
         Raises OSError, StateDbError, and whatever ``slices`` raises. Then the old state is still
         there, or the new one is but may not be synced. Either way it can be tried again.
@@ -177,10 +184,10 @@ class StateDb:
             if has_shrunk or not state_schema.change_count(connection):
                 self._compacted_bytes = self.used_bytes
             elif self.used_bytes > max(_COMPACT_FACTOR * self._compacted_bytes, _COMPACT_BYTES_MIN):
-                self._install_compacted()
+                self._install_compacted(pause)
 
-    def open_snapshot(self) -> SnapshotReader:
-        """A copy of the saved state. Raises OSError or StateDbError.
+    def open_snapshot(self, pause: Callable[[], None] | None = None) -> SnapshotReader:
+        """A copy of the saved state, with ``pause`` as in ``save``. Raises OSError or StateDbError.
 
         A transaction that reads for as long as a follower takes would need no copy, but then the
         -wal would grow with every save meanwhile.
@@ -190,7 +197,7 @@ class StateDb:
             header = state_schema.read_header(
                 connection, self._path, state_schema.DAMAGED_STATE_ADVICE
             )
-            fd = self._open_copy(path)
+            fd = self._open_copy(path, pause)
             snapshots.failpoint("snapshot-copied")
         try:
             if self._fsync:  # otherwise the kernel writes it all at once, some seconds later
@@ -255,17 +262,21 @@ class StateDb:
             with suppress(sqlite3.OperationalError):
                 self._open()
 
-    def _write_copy(self, path: Path, cache_bytes: int) -> None:
+    def _write_copy(self, path: Path, cache_bytes: int, pause: Callable[[], None] | None) -> None:
         """Write a compacted copy. The state is read in order, so the copy gets the cache."""
         self._limit_cache(self._connection, _SMALL_CACHE_BYTES)
         self._connection.execute("PRAGMA temp_store = DEFAULT")
-        with written_back_in_steps(path) if self._fsync else nullcontext():
-            state_schema.write_compacted_copy(self._connection, path, cache_bytes)
+        self._connection.set_progress_handler(pause, _PAUSE_CHECK_STEPS)
+        try:
+            with written_back_in_steps(path) if self._fsync else nullcontext():
+                state_schema.write_compacted_copy(self._connection, path, cache_bytes)
+        finally:
+            self._connection.set_progress_handler(None, 0)
 
-    def _open_copy(self, path: Path) -> int:
+    def _open_copy(self, path: Path, pause: Callable[[], None] | None) -> int:
         """A copy of the state as an open file, which has no name any more."""
         try:
-            self._write_copy(path, self._snapshot_cache_bytes())
+            self._write_copy(path, self._snapshot_cache_bytes(), pause)
             return os.open(path, os.O_RDWR)
         finally:
             _remove(path)
@@ -326,11 +337,11 @@ class StateDb:
         if copy_fits and not compaction.can_shrink:
             self._install_compacted()  # the copy can
 
-    def _install_compacted(self) -> None:
+    def _install_compacted(self, pause: Callable[[], None] | None = None) -> None:
         """Replace the state file by a compacted copy."""
         path = self._directory / "new.db"
         try:
-            self._write_copy(path, self.cache_bytes)
+            self._write_copy(path, self.cache_bytes, pause)
             with path.open("rb") as file:
                 if self._fsync:
                     write_back(file.fileno(), snapshots.SYNC_BYTES)

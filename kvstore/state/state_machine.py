@@ -16,7 +16,6 @@ import logging
 import re
 import sys
 import threading
-import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -32,6 +31,7 @@ from kvstore.data.engine.local_key_state import WatchedKeys
 from kvstore.data.engine.lru_lfu_tracking import KeyAccessTracker
 from kvstore.errors import StaleAdmissionError, from_raft
 from kvstore.protocol.replies import OK, Argv
+from kvstore.state.duty_cycle import DutyCycle
 from kvstore.state.entry_payload import decode_payload, encode_payload, with_timestamp
 from kvstore.state.internal_entries import purge_request
 from kvstore.state.local.apply_observers import AppliedChanges, ApplyObserver, notify_observers
@@ -67,12 +67,8 @@ DIRTY_ROW_BYTES: Final = 100  # its place among the dirty rows, and its name if 
 # would time out.
 THROTTLED_BYTES_PER_S: Final = 2 << 20
 THROTTLE_S_MAX: Final = 0.5  # for one call of ``apply``
-# A save yields to clients: after each step it pauses for this many times as long as that took. Steps
-# are measured in processor time, so they take longer when clients need the processor too.
-SAVE_STEP_S: Final = 0.002
-SAVE_PAUSE_FACTOR: Final = 2
-SAVE_PAUSE_S_MAX: Final = 0.05
-# It does so only while it has saved this many rows for each that has changed since it began.
+# A save pauses for clients only while it has saved this many rows for each that has changed since
+# it began.
 SAVE_LEAD_FACTOR: Final = 2
 SAVE_COPIES: Final = 2  # a save has its rows in sqlite's -wal and in the state file at once
 # On a disk that is filling up, a save is due when it would take this share of the free space. At
@@ -212,7 +208,7 @@ class StoreMachine(StateMachine):
     ) -> None:
         saved = False
         try:
-            self._file.save(header, self._paced_slices(flush), flush.chunks)
+            self._file.save(header, self._paced_slices(flush), flush.chunks, self._copy_pauses())
             saved, self._saved_bytes = True, size_bytes
         finally:
             with self.lock:
@@ -223,19 +219,28 @@ class StoreMachine(StateMachine):
 
     def _paced_slices(self, flush: Flush) -> Iterator[RowSlice]:
         """Yield the rows of a save, with pauses while entries are being applied."""
-        saved_count, index = 0, flush.applied_index
-        began_s, cpu_s = self.clock.now_s(), self.clock.thread_cpu_s()
+        saved_count, cycle = 0, self._new_duty_cycle()
         for row_slice in flush.slices(self.lock):
             yield row_slice
             with self._slice_saved:
                 self._slice_saved.notify()
             saved_count += len(row_slice.rows) + len(row_slice.deleted)
-            if self.clock.thread_cpu_s() - cpu_s >= SAVE_STEP_S:
-                if self.store.applied_index > index and self._may_pause_save(saved_count):
-                    index = self.store.applied_index
-                    took_s = self.clock.now_s() - began_s
-                    time.sleep(min(SAVE_PAUSE_FACTOR * took_s, SAVE_PAUSE_S_MAX))
-                began_s, cpu_s = self.clock.now_s(), self.clock.thread_cpu_s()
+            cycle.pause_if_due(partial(self._may_pause_save, saved_count))
+
+    def _new_duty_cycle(self) -> DutyCycle:
+        return DutyCycle(self.clock, lambda: self.store.applied_index)
+
+    def _copy_pauses(self) -> Callable[[], None]:
+        """Return the function that pauses this thread's copy of the state file."""
+        return partial(self._new_duty_cycle().pause_if_due, self._may_pause_copy)
+
+    def _may_pause_copy(self) -> bool:
+        """Whether memory and disk can wait for the next save, which a copy holds up.
+
+        The log and the unsaved rows grow meanwhile.
+        """
+        needed_bytes = DISK_WARNING_BYTES + self._file.used_bytes + self._next_save_bytes
+        return self._free_bytes >= needed_bytes and not (self._is_save_behind or self.wants_save)
 
     def _may_pause_save(self, saved_count: int) -> bool:
         """Whether the save in progress is well ahead of the writes, and within its memory."""
@@ -447,7 +452,7 @@ class StoreMachine(StateMachine):
         return self._file.used_bytes
 
     def open_snapshot(self) -> SnapshotReader:
-        return self._file.open_snapshot()
+        return self._file.open_snapshot(self._copy_pauses())
 
     def pause_saves(self) -> AbstractContextManager[StateCopy]:
         """See ``StateDb.pause_saves``."""

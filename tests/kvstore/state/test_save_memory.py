@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import threading
 from collections.abc import Iterator
 from pathlib import Path
@@ -10,7 +11,7 @@ from unittest import mock
 import pytest
 
 from kvstore.data.engine.dirty_rows import SLICE_BYTES_MAX
-from kvstore.state import state_machine, state_schema
+from kvstore.state import duty_cycle, state_db, state_machine, state_schema
 from kvstore.state.entry_payload import encode_payload
 from kvstore.state.state_db import StateDb
 from kvstore.state.state_machine import StoreMachine
@@ -20,6 +21,7 @@ from kvstore.version import PROGRAM
 from raft.core.entries import Entry, EntryKind
 from raft.core.membership import Membership, Snapshot
 from raft.driver.snapshots import Snapshotter
+from raft.storage.disk_health import DISK_WARNING_BYTES
 from raft.util.clock import REAL_CLOCK, Clock
 
 LOCK = threading.Lock()
@@ -149,7 +151,7 @@ def test_save_pauses_for_twice_as_long_as_it_works_while_it_is_ahead_of_the_writ
     set_all(store, 3 * FLUSH_ROWS_MAX, b"v")
     machine.clock = Clock(lambda: step_s * len(steps), thread_cpu_s=lambda: 0.01 * len(steps))
 
-    with mock.patch.object(state_machine, "time") as time:
+    with mock.patch.object(duty_cycle, "time") as time:
         for batch in machine._paced_slices(store.begin_flush()):
             if len(batch.rows) == FLUSH_ROWS_MAX:
                 steps.append(batch)
@@ -157,6 +159,50 @@ def test_save_pauses_for_twice_as_long_as_it_works_while_it_is_ahead_of_the_writ
                     apply(store, b"SET", b"%d:%d" % (len(steps), number), b"v")
 
     assert [call.args[0] for call in time.sleep.call_args_list] == pytest.approx(pauses_s)
+
+
+@pytest.mark.parametrize("work", ["compaction", "snapshot"])
+@pytest.mark.parametrize("situation", ["writes", "idle", "disk fills up", "memory fills up"])
+def test_copy_of_the_state_file_pauses_beside_writes_unless_the_next_save_is_urgent(
+    machine: StoreMachine, monkeypatch: pytest.MonkeyPatch, work: str, situation: str
+) -> None:
+    """Full syncs, backups by hand and BGSAVE all begin with a snapshot."""
+    store, copy = machine.store, state_schema.write_compacted_copy
+    monkeypatch.setattr(state_db, "_COMPACT_BYTES_MIN", 0)
+    monkeypatch.setattr(state_db, "_COMPACT_FACTOR", 0)
+    monkeypatch.setattr(machine._file, "_is_short_of_space", lambda: False)
+    readings = itertools.count()
+    machine.clock = Clock(thread_cpu_s=lambda: next(readings))  # every check ends a step
+
+    def save() -> None:
+        machine.begin_save(Snapshot(store.applied_index, 1, Membership(), 0))()
+
+    def write(_pause_s: float = 0) -> None:
+        if situation != "idle":
+            apply(store, b"SET", b"key", b"value")
+
+    def copy_beside_writes(*args: object) -> None:
+        write()
+        time.sleep.side_effect = write
+        if situation == "disk fills up":
+            machine._free_bytes = DISK_WARNING_BYTES
+        if situation == "memory fills up":
+            machine.save_bytes_max = 0
+        copy(*args)
+
+    save()  # which upgrades the file's format
+    set_all(store, 1000, bytes(100))
+    if work == "snapshot":
+        save()
+    with (
+        mock.patch.object(duty_cycle, "time") as time,
+        mock.patch.object(state_schema, "write_compacted_copy", wraps=copy_beside_writes) as copied,
+    ):
+        save() if work == "compaction" else machine.open_snapshot().close()
+
+    assert copied.call_count == 1
+    assert time.sleep.call_count > 1 if situation == "writes" else not time.sleep.called
+    assert len(machine._file.load()[1]) == 1000
 
 
 def test_snapshot_is_copied_with_a_cache_in_proportion_to_the_state(machine: StoreMachine) -> None:

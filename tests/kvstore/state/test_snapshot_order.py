@@ -138,7 +138,7 @@ def test_save_when_the_state_can_not_be_saved_then_the_log_stays_whole(
 ) -> None:
     """Entries are dropped from the log only when the saved state has them."""
 
-    def fail(header: StateHeader, slices: Iterator[RowSlice], parts: object) -> None:
+    def fail(header: StateHeader, slices: Iterator[RowSlice], *rest: object) -> None:
         host.did.append("tried")
         raise OSError("no space")
 
