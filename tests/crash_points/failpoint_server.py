@@ -44,7 +44,7 @@ import kv_store_server  # noqa: E402
 from kvstore.state import snapshots as state_snapshots  # noqa: E402
 from raft.apply.applier import Applier  # noqa: E402
 from raft.core.consensus import RaftCore  # noqa: E402
-from raft.core.messages import AppendEntries, Message  # noqa: E402
+from raft.core.messages import AppendEntries  # noqa: E402
 from raft.core.ready import Role  # noqa: E402
 from raft.driver import snapshots  # noqa: E402
 from raft.driver.driver import Driver  # noqa: E402
@@ -53,7 +53,8 @@ from raft.requests.pending_writes import PendingWrites  # noqa: E402
 from raft.storage import wal  # noqa: E402
 from raft.storage.disk import DiskOps, disk_ops_for  # noqa: E402
 from raft.storage.wal_format import SECTOR_BYTES  # noqa: E402
-from raft.transport.links import PeerLink  # noqa: E402
+from raft.transport.frames import FrameType, encode_message  # noqa: E402
+from raft.transport.links import _Connection  # noqa: E402
 
 VARIABLE = "KV_TEST_FAILPOINT"
 DISK = "KV_TEST_DISK"
@@ -86,13 +87,15 @@ def follows(core: RaftCore, index: int) -> bool:
     return core.role is not Role.LEADER and index > core.log.commit_index
 
 
-def sends_entries(_: object, message: Message) -> bool:
-    return isinstance(message, AppendEntries) and bool(message.entries)
+def sends_entries(_: object, frame: bytes) -> bool:
+    """Whether this frame is an append that is longer than a heartbeat."""
+    heartbeat = encode_message("0" * 16, AppendEntries("0" * 16, "0" * 16, 0, 0, 0, (), 0, 0))
+    return frame[5] == FrameType.APPEND_ENTRIES and len(frame) > len(heartbeat)
 
 
 # Methods of which a call is a step only if the function says so.
 CALLS: dict[str, tuple[type, Callable[..., bool]]] = {
-    "PeerLink.post entries": (PeerLink, sends_entries),
+    "_Connection.try_send entries": (_Connection, sends_entries),
     "RaftCore._commit_to as primary": (RaftCore, leads),
     "RaftCore._commit_to as secondary": (RaftCore, follows),
 }

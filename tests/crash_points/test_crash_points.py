@@ -79,8 +79,12 @@ FOLLOW = select_points(
     "after RaftCore._commit_to as secondary 3",
 )
 LEAD = select_points(
-    *("before PendingWrites.on_applied 20", "after PeerLink.post entries 20"),
-    *("before PeerLink.post entries 20", "before Applier._apply 20", "after Applier._apply 20"),
+    *("before PendingWrites.on_applied 20", "after _Connection.try_send entries 20"),
+    *(
+        "before _Connection.try_send entries 20",
+        "before Applier._apply 20",
+        "after Applier._apply 20",
+    ),
     *("append before fdatasync 20", "after ReplicationLog.append 20"),
     *("before RaftCore._commit_to as primary 20", "after RaftCore._commit_to as primary 20"),
 )
