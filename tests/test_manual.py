@@ -100,6 +100,7 @@ def test_every_alert_is_explained_in_the_manual():
         ("Why is it slow?", "kv-cluster top"),
         ("slower than redis", "times as"),
         ("How much slower than Redis?", "times as"),
+        ("Will it carry my load?", "INFO commandstats"),
         ("What fills the memory?", "kv-cluster memory"),
     ],
 )

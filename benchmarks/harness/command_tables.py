@@ -45,3 +45,20 @@ def command_capacity(figures: Figures) -> Table:
         if "kv_unpipelined" in row
     ]
     return [*heads, "KV Store", "KV Store, in pipelines"], rows
+
+
+def cost_ratios_summary(figures: Figures) -> str:
+    """Say for the README how much more processor time than Redis the other commands take."""
+
+    def times(*titles: str) -> str:
+        ratios = sorted(figures["rows"][t]["kv"] / figures["rows"][t]["redis"] for t in titles)
+        return " to ".join(dict.fromkeys(f"{ratio:.0f}" for ratio in (ratios[0], ratios[-1])))
+
+    wide = (title for title in figures["rows"] if title.startswith(WIDE))
+    scripts = (title for title in figures["rows"] if title.startswith("script: "))
+    return (
+        f"In [processor time](docs/BENCHMARKS.md#each-command), `SET` with `EX` costs {times('SET EX')} "
+        "times as much as in Redis, a small write to a hash, list, sorted set or stream "
+        f"{times('HSET 20', 'LPUSH', 'ZADD', 'XADD')} times, a read of many elements {times(*wide)} "
+        f"times, and a script {times(*scripts)} times."
+    )

@@ -18,7 +18,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from benchmarks.harness.command_tables import command_capacity, command_costs
+from benchmarks.harness.capacity_example import example_rows, example_verdict, rule_of_thumb
+from benchmarks.harness.command_tables import command_capacity, command_costs, cost_ratios_summary
+from benchmarks.harness.latency_tables import round_trips, slow_disk_rates
 from benchmarks.harness.library_tables import (
     DEFAULTS_HEADS,
     FAULTS_HEADS,
@@ -373,6 +375,19 @@ def command_capacity_table(figures: Figures) -> str:
 
 def command_tables(figures: Figures) -> str:
     return f"{command_costs_table(figures)}\n\n{command_capacity_table(figures)}"
+
+
+def capacity_example(figures: Figures) -> str:
+    table = markdown_table(*example_rows(figures), text_columns=2)
+    return f"{table}\n\n{textwrap.fill(example_verdict(figures), PAGE_COLUMNS)}"
+
+
+def zones_table(figures: Figures) -> str:
+    return markdown_table(*round_trips(figures))
+
+
+def slow_disk_table(figures: Figures) -> str:
+    return markdown_table(*slow_disk_rates(figures))
 
 
 def collection_costs_tables(figures: Figures) -> str:
@@ -768,15 +783,16 @@ def job_rates_table(figures: Figures) -> str:
     return markdown_table(["jobs a second", "Redis", "KV Store", "at a secondary"], rows)
 
 
-def plain_commands_summary(compare: Figures) -> str:
-    """Say for the README how much faster Redis does SET and GET when it waits for nothing."""
+def commands_summary(compare: Figures, costs: Figures) -> str:
+    """Say for the README how much faster Redis does SET and GET, and what other commands cost."""
     medians = _medians(compare)
     names = (workload.name for workload in WORKLOADS)
     ratios = [medians[name, "redis-everysec"]["rps"] / medians[name, "kv"]["rps"] for name in names]
     text = (
         "This Redis waits for its disk, but for no replica. Without that wait, it does "
         f"[`SET` and `GET`](docs/BENCHMARKS.md#results) {min(ratios):.0f} to {max(ratios):.0f} times as fast as KV Store; "
-        "[scripts](docs/BENCHMARKS.md#application-traffic) can fall further behind."
+        "[other traffic](docs/BENCHMARKS.md#application-traffic) can fall further behind. "
+        f"{cost_ratios_summary(costs)}"
     )
     return textwrap.fill(text, PAGE_COLUMNS, break_on_hyphens=False)
 
@@ -910,6 +926,8 @@ TABLES: Final[Mapping[str, Callable[[Figures], str]]] = {
     "collection_costs": collection_costs_tables,
     "command_costs": command_tables,
     "applications": applications_table,
+    "zones": zones_table,
+    "slow_disk": slow_disk_table,
     "eviction": eviction_table,
     "costs": costs_table,
 }
@@ -932,6 +950,8 @@ PAGE_TABLES: Final[Mapping[str, tuple[str, Callable[[Figures], str]]]] = {
     "collection_costs": ("collection_costs", collection_costs_tables),
     "command_costs": ("command_costs", command_costs_table),
     "command_capacity": ("command_costs", command_capacity_table),
+    "zones": ("zones", zones_table),
+    "slow_disk": ("slow_disk", slow_disk_table),
     "costs": ("costs", cost_totals_table),
     "eviction": ("eviction", eviction_summary),
     "failover": ("failover", failover_summary),
@@ -954,9 +974,11 @@ def _dates(figures: Figures) -> str:
 def render_tables() -> dict[str, str]:
     """Return the text of each table, by the name of its marker in the pages."""
     compare, clients = load_results("compare"), load_results("redis_clients")
-    machine = compare["machine"]
+    machine, costs = compare["machine"], load_results("command_costs")
     found = {
-        "speed": f"{job_rates_table(load_results('applications'))}\n\n{plain_commands_summary(compare)}",
+        "speed": f"{job_rates_table(load_results('applications'))}\n\n{commands_summary(compare, costs)}",
+        "capacity_rule": textwrap.fill(rule_of_thumb(costs), PAGE_COLUMNS, break_on_hyphens=False),
+        "capacity_example": capacity_example(costs),
         "site": site_summary(load_results("site")),
         "failovers": failovers_table(clients, COMPARED, [*FAULTS][:3]),
         "other_clients": failovers_table(clients, OTHER_CLIENTS, [*FAULTS][:2])

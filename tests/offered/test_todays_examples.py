@@ -109,6 +109,7 @@ BEFORE: Final[dict[str, dict[str, list[str | Callable[[Terminal], None]]]]] = {
             key_is_deleted("10.0.0.1"),
         ],
     },
+    "docs/CAPACITY.md": {r"INFO commandstats": [redis_at("10.0.0.9", 6379)]},
     "docs/CLUSTERING.md": {
         r"--bootstrap-expect 3": [start_afresh, SECRETS],
         r"--endpoints 10\.0\.0\.4": [f"{FOURTH} {ACCESS}"],
@@ -143,6 +144,7 @@ BEFORE: Final[dict[str, dict[str, list[str | Callable[[Terminal], None]]]]] = {
 # What a reader fills in or repeats, and what stands in for other machines.
 TYPED: Final = {
     r"(?m)^(.*grep replica) +# repeat.*": r"until \1 | grep state=online; do sleep 0.1; done",
+    r"(?m)^sleep 60$": "redis-cli -h 10.0.0.9 SET k v",
     r"--at 10:32": "--at $(cat at)",
     r"# on 10\.0\.0\.4: .*": FOURTH.replace("10.0.0.2:6379,", ""),
     r"(?m)^for host .*\n +ssh ": rf"{SSH}\n\g<0>",

@@ -1,0 +1,160 @@
+"""Counts the round trips that requests wait for when all machines are in different zones.
+
+    python -m benchmarks.zones --record
+
+The application and three nodes are each 100 ms from the others (there and back), so that only the
+network counts. A figure is the median time of a request, divided by those 100 ms. ``kv-proxy`` runs
+beside the application. The delay comes from ``tests/chaos/links.py``, which needs Linux.
+"""
+
+from __future__ import annotations
+
+import argparse
+import itertools
+import statistics
+import sys
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack, closing
+from pathlib import Path
+from typing import Any, Final
+
+import psutil
+import redis
+
+from benchmarks.harness.report import add_record_option, machine_facts, print_progress, report
+from benchmarks.harness.systems import (
+    NODES,
+    ProxyProcess,
+    discard_report,
+    primary_of,
+    scratch_directory,
+)
+from benchmarks.harness.workload import LoadError
+from cluster_manager import ClusterManager, ManagerError
+from kvstore.settings.address import Address
+from tests.chaos.links import CLIENT, OUTSIDE, LinkConditions, Network
+
+ROUND_TRIP_S: Final = 0.1
+_INCREMENT: Final = "EVAL return(redis.call('INCR',KEYS[1])) 1 counter"
+# The steps of each row. A step is a pipeline, and is sent when the one before it is answered.
+REQUESTS: Final[Mapping[str, Sequence[Sequence[str]]]] = {
+    "`GET`": [["GET key"]],
+    "`SET`": [["SET key value"]],
+    "a script that writes": [[_INCREMENT]],
+    "a pipeline of 100 `SET`s": [["SET key value"] * 100],
+    "`SET`, then `WAITAOF 1 1`": [["SET key value"], ["WAITAOF 1 1 0"]],
+    "`LPUSH`, then `BRPOP`": [["LPUSH list job"], ["BRPOP list 0"]],
+    "`WATCH`, `GET`, then a transaction": [
+        ["WATCH key"],
+        ["GET key"],
+        ["MULTI", "SET key value", "EXEC"],
+    ],
+}
+
+
+class ZonedCluster:
+    """Three nodes, which each other and their clients reach only through a slow network."""
+
+    def __init__(self, directory: Path) -> None:
+        self._network = Network(seed=0)
+        self._manager = ClusterManager(
+            NODES, None, directory, [f"--advertise-host={OUTSIDE}"], spawn=self._spawn
+        )
+
+    def _spawn(self, command: Sequence[str], **more: Any) -> psutil.Popen:
+        (node,) = (node for node in self._manager.nodes if f"--node-id={node.node_id}" in command)
+        self._network.serve(node.node_id, node.port, node.peer_port)
+        return psutil.Popen(command, **more)
+
+    def start(self) -> None:
+        self._manager.start(report=discard_report)
+        names = [CLIENT, *(node.node_id for node in self._manager.nodes)]
+        conditions = LinkConditions(delay_s=ROUND_TRIP_S / 2)
+        self._network.change(itertools.permutations(names, 2), conditions)
+
+    def addresses(self) -> dict[str, Address]:
+        """The distant addresses of the primary and of a secondary, by these words."""
+        primary = primary_of(self._manager)
+        secondary = next(node for node in self._manager.nodes if node != primary)
+        return {
+            "primary": Address(OUTSIDE, primary.port),
+            "secondary": Address(OUTSIDE, secondary.port),
+        }
+
+    def close(self) -> None:
+        self._network.heal()
+        self._manager.stop(report=discard_report)
+        self._network.close()
+
+
+def count_round_trips(client: redis.Redis, steps: Sequence[Sequence[str]]) -> float:
+    # What an earlier request has left to do, such as acknowledging a pop, must not count.
+    time.sleep(2 * ROUND_TRIP_S)
+    began_s = time.perf_counter()
+    for requests in steps:
+        pipeline = client.pipeline(transaction=False)
+        for request in requests:
+            pipeline.execute_command(*request.split())
+        pipeline.execute()
+    return (time.perf_counter() - began_s) / ROUND_TRIP_S
+
+
+def measure_route(address: Address, rounds: int) -> dict[str, float]:
+    """The median round trips of each row, for a client of this address."""
+    with redis.Redis(*address) as client:
+        # The first requests connect, open the proxy's session, and start the script worker.
+        count_round_trips(client, [[_INCREMENT]])
+        return {
+            title: round(
+                statistics.median(count_round_trips(client, steps) for _ in range(rounds)), 2
+            )
+            for title, steps in REQUESTS.items()
+        }
+
+
+def measure(directory: Path, rounds: int) -> dict[str, dict[str, float]]:
+    """The figures of each route."""
+    routes = {}
+    with closing(ZonedCluster(directory / "nodes")) as cluster:
+        cluster.start()
+        addresses = cluster.addresses()
+        for place, address in addresses.items():
+            print_progress(f"at the {place}")
+            routes[place] = measure_route(address, rounds)
+            with ExitStack() as stack:
+                proxy = ProxyProcess([address], directory / "proxy.log")
+                stack.callback(proxy.stop)
+                routes[f"{place}, by `kv-proxy`"] = measure_route(proxy.address, rounds)
+        if cluster.addresses() != addresses:
+            raise LoadError("the primary has changed during the run: repeat it on an idle machine")
+    return routes
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(
+        prog="python -m benchmarks.zones",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    parser.add_argument("--rounds", type=int, default=3, help="(default: %(default)s)")
+    add_record_option(parser)
+    args = parser.parse_args()
+    if args.rounds < 1:
+        parser.error("--rounds must be positive")
+    if sys.platform != "linux":
+        parser.error("the delayed links need Linux")
+    with scratch_directory() as directory:
+        machine = machine_facts(directory)
+        try:
+            routes = measure(directory, args.rounds)
+        except (LoadError, ManagerError, OSError, redis.RedisError) as error:
+            print(f"zones: {error}", file=sys.stderr)
+            return 1
+    note = f"A round trip took {ROUND_TRIP_S * 1000:.0f} ms. Medians of {args.rounds} requests."
+    report("zones", machine, {"routes": routes}, is_recorded=args.record, note=note)
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
