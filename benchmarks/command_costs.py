@@ -153,10 +153,12 @@ class Traffic(NamedTuple):
 
     connections: int
     pipeline: int
+    run_length: int = 1  # as a multiple of --seconds
 
 
 PIPELINED: Final = Traffic(4, 8)
-UNPIPELINED: Final = Traffic(50, 1)
+# Each run opens its connections anew. In a short run, 50 of them would be much of the cost.
+UNPIPELINED: Final = Traffic(50, 1, run_length=4)
 
 
 class Primary:
@@ -172,13 +174,14 @@ class Primary:
 
     def measure_us(self, load: Load, traffic: Traffic) -> float:
         """The processor time of one request. Short trials precede the first run of a load."""
+        run_s = self._run_s * traffic.run_length
         count = count_min = traffic.connections * traffic.pipeline
         while (load.title, traffic) not in self._rates:
-            if (took_s := self._run(load, traffic, count)) > self._run_s / 5:
+            if (took_s := self._run(load, traffic, count)) > run_s / 5:
                 self._rates[load.title, traffic] = count / took_s
             count *= 4
         # redis-benchmark sends whole pipelines, so any other count would be exceeded.
-        count = count_min * (1 + int(self._rates[load.title, traffic] * self._run_s / count_min))
+        count = count_min * (1 + int(self._rates[load.title, traffic] * run_s / count_min))
         before = self._cpu_times_s()
         self._run(load, traffic, count)
         used_s = sum(after - before.get(pid, 0) for pid, after in self._cpu_times_s().items())
@@ -259,7 +262,7 @@ def main() -> int:
     parser.add_argument("--only", nargs="+", metavar="WORD", help="parts of the rows' titles")
     parser.add_argument("--rounds", type=int, default=3, help="(default: %(default)s)")
     parser.add_argument(
-        "--seconds", type=float, default=0.3, help="of each run (default: %(default)s)"
+        "--seconds", type=float, default=0.3, help="of a pipelined run (default: %(default)s)"
     )
     add_record_option(parser)
     args = parser.parse_args()
