@@ -5,6 +5,7 @@ A *frame* is one whole reply or push, in RESP2 or RESP3. Few have to be decoded.
 
 from __future__ import annotations
 
+from operator import eq
 from typing import Any, Final
 
 from kvstore.failover.errors import LinkError, ReplyError
@@ -21,6 +22,10 @@ _HEADER_BYTES_MAX: Final = 24
 _BULK_SIZES: Final = {
     header: len(header) + length + 2 for length in range(1025) for header in [b"$%d\r\n" % length]
 } | {null: len(null) for null in NULLS}
+_BULK_HEADERS: Final = {length: b"$%d" % length for length in range(1025)}
+# The strings of a wide reply are skipped together, by a split of this many bytes.
+_SPLIT_BYTES: Final = 16 * 1024
+_SPLIT_VALUES_MIN: Final = 16
 
 
 class ReplyScanner:
@@ -61,7 +66,7 @@ class ReplyScanner:
 
     def _scan(self, data: bytes, frames: list[bytes]) -> None:
         start, at, size, missing = 0, self._bulk_left_bytes, len(data), self._missing
-        is_in_line = self._is_in_line
+        is_in_line, next_split = self._is_in_line, 0
         while at <= size:
             if not missing and at > start:
                 frames.append(self._complete(data[start:at]) if self.begun else data[start:at])
@@ -76,6 +81,17 @@ class ReplyScanner:
                 if size - at > _HEADER_BYTES_MAX:
                     raise _not_resp(data[at:])
                 break
+            elif (
+                missing >= _SPLIT_VALUES_MIN
+                and at >= next_split
+                and data[at : end + 1] in _BULK_SIZES
+            ):
+                count, size_bytes, is_regular = _short_strings(
+                    data[at : at + _SPLIT_BYTES], missing
+                )
+                if not is_regular:  # so that no bytes are split in vain twice
+                    next_split = at + _SPLIT_BYTES
+                at, missing = at + size_bytes, missing - count
             elif kind in _BULKS:
                 length = _parse_length(data, at, end)
                 at, missing = end + 1 if length < 0 else end + length + 3, missing - 1
@@ -93,6 +109,18 @@ class ReplyScanner:
         self.begun += rest
         frame, self.begun = bytes(self.begun), bytearray()
         return frame
+
+
+def _short_strings(data: bytes, count_max: int) -> tuple[int, int, bool]:
+    """How many short bulk strings begin ``data``, their size, and whether no other value ends them."""
+    parts = data.split(b"\r\n", min(2 * count_max, len(data)))
+    count = (len(parts) - 1) // 2
+    # A string may contain CRLF itself, so each must have the length that its header says.
+    headers = parts[: 2 * count : 2]
+    expected = [*map(_BULK_HEADERS.get, map(len, parts[1 : 2 * count : 2]))]
+    if not (is_regular := headers == expected):
+        count = [*map(eq, headers, expected)].index(False)
+    return count, sum(map(len, parts[: 2 * count])) + 4 * count, is_regular and count > 0
 
 
 def _parse_length(data: bytes, at: int, end: int) -> int:

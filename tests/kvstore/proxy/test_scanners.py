@@ -136,6 +136,19 @@ def test_frames_when_split_anywhere_then_are_found_as_they_were_sent() -> None:
         assert scanner.feed(head) + scanner.feed(tail) == frames
 
 
+@pytest.mark.parametrize(
+    "odd_one",
+    [b"$1\r\n\r\r\n", b"$9\r\n\r\n$1\r\na\r\n\r\n", b"$-1\r\n", b":1\r\n", b"*1\r\n$0\r\n\r\n"],
+)
+def test_wide_frame_when_split_anywhere_then_ends_with_its_last_value(odd_one: bytes) -> None:
+    short = b"$1\r\na\r\n"
+    frames = [b"*35\r\n" + short * 17 + odd_one + short * 17, short, short]
+    for head, tail in _halves(b"".join(frames)):
+        scanner = ReplyScanner()
+
+        assert scanner.feed(head) + scanner.feed(tail) == frames
+
+
 @pytest.mark.parametrize("data", [b"HTTP/1.1 400\r\n", b"$x\r\n", b"*-2\r\n", b"$" + b"1" * 30])
 def test_reply_when_it_is_not_resp_then_the_link_fails(data: bytes) -> None:
     with pytest.raises(LinkError, match="does not speak"):
