@@ -6,7 +6,7 @@ PYTHON ?= $(if $(wildcard .venv/bin/python),.venv/bin/python,python3)
 endif
 
 .DEFAULT_GOAL := help
-.PHONY: help check check-format check-lint check-types tables manifest test proofs exhaustive races sim bench costs growth failover site clients proxy queues operations soak mutants fuzz chaos chaos-smoke crash-points power-loss kubernetes
+.PHONY: help check check-format check-lint check-types tables manifest test proofs exhaustive races sim bench load costs growth failover site clients proxy queues operations soak mutants fuzz chaos chaos-smoke crash-points power-loss kubernetes
 
 help:  ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1\t\2/p' $(firstword $(MAKEFILE_LIST)) | expand -t 20
@@ -73,6 +73,10 @@ sim:  ## 1,000 simulated clusters on all cores, and which branches of the core t
 bench:  ## compare this cluster with etcd and Redis: SET and GET, then what applications send
 	$(PYTHON) -m benchmarks.compare --record
 	$(PYTHON) -m benchmarks.traffic --record
+
+load:  ## how long others wait beside a batch job, and the processor time of each command, here and in 0.9.0
+	$(PYTHON) -m benchmarks.overload --record
+	$(PYTHON) -m benchmarks.command_costs --record
 
 costs:  ## count the instructions, system calls, commits and timer waits of each operation, here and in 0.8.0
 	$(PYTHON) -m benchmarks.costs --record

@@ -622,6 +622,28 @@ def exactly_once_table(figures: Figures) -> str:
     return markdown_table(heads, rows)
 
 
+def overload_table(figures: Figures) -> str:
+    """Format the bystanders' waits beside each burst, and the burst's rate."""
+    before = figures["before"]
+    routes = {"primary": "", "secondary": ", at a secondary", "proxy": ", through `kv-proxy`"}
+    rows = [
+        [
+            row["burst"] + routes[row["via"]],
+            *(f"{row[s]['wait_ms']:,.0f}" if s in row else "" for s in ("kv", "before", "redis")),
+            f"{row['kv']['rate'] / row['before']['rate']:.2f}" if row["before"]["rate"] else "",
+        ]
+        for row in figures["rows"]
+    ]
+    heads = [
+        "others wait, ms, beside",
+        "KV Store",
+        before,
+        "Redis",
+        f"its rate, relative to {before}",
+    ]
+    return markdown_table(heads, rows)
+
+
 def pipelines_table(figures: Figures) -> str:
     """Format the times of pipelines in two versions of KV Store."""
     old, new = figures["versions"]
@@ -923,6 +945,7 @@ TABLES: Final[Mapping[str, Callable[[Figures], str]]] = {
     "secondary": secondary_table,
     "exactly_once": exactly_once_table,
     "pipelines": pipelines_table,
+    "overload": overload_table,
     "collection_costs": collection_costs_tables,
     "command_costs": command_tables,
     "applications": applications_table,
@@ -946,6 +969,7 @@ PAGE_TABLES: Final[Mapping[str, tuple[str, Callable[[Figures], str]]]] = {
     "traffic": ("traffic", traffic_ratios_table),
     "applications": ("applications", application_ratios_table),
     "exactly_once": ("exactly_once", exactly_once_summary),
+    "overload": ("overload", overload_table),
     "growth": ("growth", growth_ratios_table),
     "collection_costs": ("collection_costs", collection_costs_tables),
     "command_costs": ("command_costs", command_costs_table),
