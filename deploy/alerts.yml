@@ -87,6 +87,14 @@ groups:
         annotations:
           summary: "One of a hundred {{ $labels.kind }}s takes more than 0.25 s"
           description: "SLOWLOG GET and LATENCY HISTOGRAM tell more."
+      - alert: NodeIsSaturated
+        expr: rate(kv_event_loop_busy_seconds_total[5m]) > 0.85 or avg_over_time(kv_queued_clients[5m]) > 1
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} has had no processor time to spare for half an hour"
+          description: "kv-cluster top names the clients and commands that keep it busy."
       - alert: DiskIsAlmostFull
         expr: kv_disk_free_bytes < 2e9
         for: 5m

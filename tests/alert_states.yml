@@ -131,6 +131,25 @@ tests:
               summary: "a has 1GiB left for its log"
               description: "Writes are refused when there is no room."
 
+  - name: one node's loop is busy, and clients queue at another
+    interval: 1m
+    input_series:
+      - {series: 'kv_event_loop_busy_seconds_total{instance="a"}', values: "0+57x45"}
+      - {series: 'kv_event_loop_busy_seconds_total{instance="b"}', values: "0+20x45"}
+      - {series: 'kv_queued_clients{instance="b"}', values: "6x45"}
+    alert_rule_test:
+      - eval_time: 40m
+        alertname: NodeIsSaturated
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: a}
+            exp_annotations:
+              summary: "a has had no processor time to spare for half an hour"
+              description: "kv-cluster top names the clients and commands that keep it busy."
+          - exp_labels: {severity: warning, instance: b}
+            exp_annotations:
+              summary: "b has had no processor time to spare for half an hour"
+              description: "kv-cluster top names the clients and commands that keep it busy."
+
   - name: one node is not ready
     interval: 1m
     input_series:

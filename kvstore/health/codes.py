@@ -127,6 +127,8 @@ class Code(StrEnum):
         "Read its message: versions before 0.9.0 report no codes.")
     OLD_VERSION = ("OLD_VERSION", _INFO, "an older version runs on {nodes}",
         "Finish the upgrade.")
+    SATURATED = ("SATURATED", _INFO, "requests queue at {nodes}",
+        "Slow down or spread the work that it names.", links.OVERLOAD_SECTION)
     LEARNER_AWAY = ("LEARNER_AWAY", _INFO, "no answer from the learner {nodes}",
         "If it is permanently gone: `kv-cluster remove NAME`.")
     # fmt: on

@@ -55,6 +55,9 @@ def likely_cause(evidence: Evidence) -> Cause | None:
     if delays:
         _, text, section = max(delays, key=itemgetter(0))
         return Cause(text=text, section=section)
+    for each in evidence.problems:
+        if each.code == Code.SATURATED:
+            return Cause(text=f"{each.text}.", section=each.section, code=each.code)
     if overloaded:
         node = max(overloaded, key=itemgetter("is_primary", "cpu_percent"))
         text = f"{node['node_id']} uses {node['cpu_percent']} % of a core, and can't use much more."

@@ -7,14 +7,18 @@ A task must not block. Tasks that use the disk are in ``kvstore/node/watchdog.py
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
 from kvstore.handlers.discovery_commands import SwitchMasterNotifier
+from kvstore.health.codes import Code
+from kvstore.protocol.arguments import printable
 from kvstore.server.connection import Connection
 from kvstore.server.connection_states import ConnectionState
+from kvstore.server.request_cost import COMMAND_S
 from kvstore.server.tls_handshakes import TlsHandshakes
 from kvstore.service.health_report import check_health
+from kvstore.service.saturation import SaturationMonitor, Work
 from kvstore.service.service import Service
 from raft.status import NodeStatus
 from raft.util.fatal import FatalErrorGuard
@@ -40,6 +44,9 @@ class ServerCron:
         self._stop_idle_threads = stop_idle_threads
         self._handshakes = handshakes
         self._switch_notifier = SwitchMasterNotifier(service)
+        self._saturation = SaturationMonitor(
+            service.node.loop, service.fair_queue, self._current_work
+        )
         self._was_halted = False  # at the last tick
         self._idle_checked_s = 0.0  # when idle clients were last checked
         self._checked_status: NodeStatus | None = None  # each second brings a new one
@@ -74,10 +81,21 @@ class ServerCron:
         self._stop_idle_threads()
         service.cron()
         self._switch_notifier.cron()
+        service.health.set_alarm(Code.SATURATED, self._saturation.cron())
         status = service.statistics.recent.probes.status
         if status is not None and status is not self._checked_status:
             self._checked_status = status
             check_health(service, status)
+
+    def _current_work(self) -> Iterator[Work]:
+        """Yield the request of each client that waits for this node."""
+        for connection in self._connections():
+            client = connection.client
+            if client.activity.is_executing() and not client.is_blocked:
+                who, turn = client.socket.address.rpartition(":")[0], client.flow.turn
+                if client.name:
+                    who += f" named {printable(client.name)}"
+                yield Work(who, client.last_request.command, turn.cost_s if turn else COMMAND_S)
 
     def _close_idle_clients(self) -> None:
         limit_s, now_s = self._service.runtime_config.idle_s_max, self._service.clock.now_s()

@@ -154,7 +154,8 @@ class TransactionHandler:
                 request.watch_failed = watched.is_touched
             if (request.argvs or request.watched) and not request.watch_failed:
                 self._preload_scripts(client.queue)
-                self._runner.execute(request)
+                with self._runner.turn(request):
+                    self._runner.execute(request)
             return self._finish(caller, request)
         except ForbiddenError as error:
             self._service.access.record_denial(client, error)

@@ -2,7 +2,8 @@
 
 Both request paths use this, so they split at the same points. Each request costs a round trip
 between nodes, so consecutive writes, scripts and transactions form one request (``TransactionPipeline``),
-along with the short reads between them.
+along with the short reads between them. While other clients are active, a request also ends when it
+has a quantum of work (``kvstore/service/fair_queue.py``). A transaction is never split.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ from kvstore.server.request import (
     TransactionPipeline,
     Watch,
 )
+from kvstore.server.request_cost import command_cost_s, request_cost_s
 from kvstore.service.client import Client
 from kvstore.service.proposals import with_session_id
 from kvstore.state.transactions import CommandQueue
@@ -137,6 +139,8 @@ class _RequestBuilder:
         self._count = 0  # items consumed so far
         self._commands_left = REQUEST_COMMANDS_MAX  # until REQUEST_COMMANDS_MAX
         self._size_bytes = 0
+        self._cost_s = 0.0
+        self._quantum_s = client.service.fair_queue.quantum_for(client.flow)
         # Transactions, and the commands between them with their kinds.
         self._segments: list[
             PipelinedTransaction | tuple[Sequence[Argv], Sequence[RequestKind]]
@@ -171,9 +175,11 @@ class _RequestBuilder:
             each if isinstance(each, Request) else self._build_non_multi_request(*each)
             for each in self._segments
         ]
-        if len(members) > 1:
-            return TransactionPipeline(self._client, members)
-        return members[0] if members else None
+        if not members:
+            return None
+        request = TransactionPipeline(self._client, members) if len(members) > 1 else members[0]
+        request.cost_s = self._cost_s
+        return request
 
     def _build_non_multi_request(
         self, commands: Sequence[Argv], kinds: Sequence[RequestKind]
@@ -202,7 +208,7 @@ class _RequestBuilder:
         If a blocked client may be served between two commands, the request ends before the second.
         """
         is_full = self._commands_left <= 0 or self._size_bytes >= PIPELINE_REQUEST_BYTES_MAX
-        if is_full or self._count == len(self._items):
+        if is_full or self._cost_s >= self._quantum_s or self._count == len(self._items):
             return False
         item, spec = self._items[self._count], self._next_spec
         if isinstance(item, KVError) or isinstance(spec, KVError):
@@ -221,7 +227,9 @@ class _RequestBuilder:
             return False
         self._commands.append(item)
         self._kinds.append(traits.kind)
-        self._record_consumed(traits, 1, sum(map(len, item)))
+        size_bytes = sum(map(len, item))
+        self._cost_s += command_cost_s(self._client, spec, item, size_bytes)
+        self._record_consumed(traits, 1, size_bytes)
         self._count += 1
         if traits.kind not in _READ_ONLY_KINDS:
             self._included_count = len(self._commands)
@@ -281,6 +289,7 @@ class _RequestBuilder:
         self._included_count = len(self._commands)
         self._close_segment()
         self._segments.append(transaction)
+        self._cost_s += request_cost_s(transaction)
         self._record_consumed(traits, len(argvs), queue.size_bytes)
         self._count = at + 1
         return True

@@ -82,6 +82,9 @@ class ClientReader:
         # Send what was published so far, and answer the publishers.
         flush_s = self._feeds.before_sleep()
 
+        # Let stuck turns expire. Precedes the batch, which the requests behind them join.
+        next_s = earliest_timeout(next_s, self._service.fair_queue.before_sleep())
+
         # Start the batch. Precedes the pops' acknowledgments, which can share its commit.
         batch_s = self._batch.start()
         acks_s = self._pop_acks.before_sleep(can_share_commit=self._batch.has_proposed)

@@ -17,6 +17,7 @@ from raft.requests.pending import PendingRequest
 
 FAST_GET_S_MAX: Final = 0.001  # an upper bound for a fast-path GET, which therefore needs no timing
 LOOKUP_KEYS_MAX: Final = 4096  # keys per bulk lookup: about 2 ms
+READ_COST_FACTOR: Final = 3  # to encode and send a reply takes about twice as long as to read it
 _LOADING: Final = "this node is loading a snapshot: use another node, or try again"
 _acl_revision_of: Final = attrgetter("acl_revision")
 
@@ -81,6 +82,7 @@ def execute_reads(
             if results:
                 request.set_results(results)
             now_s = clock.now_s()
+            request.client.flow.read_s = READ_COST_FACTOR * (now_s - began_s) / (len(results) or 1)
             if is_quick:
                 argv = (request.argvs if type(request) is Watch else commands)[0]
                 machine.slow_log.command_times.totals_s[argv[0]] += now_s - began_s

@@ -60,7 +60,7 @@ class Request:
     __slots__ = (
         *("client", "database", "failure", "error", "results", "argvs", "size", "reply_target"),
         *("is_fast_path", "strings", "was_monitored", "kind", "size_bytes", "tags", "acl_revision"),
-        *("ack_before_apply", "has_expired_key", "is_local"),
+        *("ack_before_apply", "has_expired_key", "is_local", "cost_s"),
     )
     watched: Watched = MappingProxyType({})  # WATCHed keys and their expected versions
     reads_count = calls_count = 0  # reads and local commands between the writes
@@ -86,6 +86,7 @@ class Request:
             self.tags = self._find_tags()
         self.size = len(argvs)  # the number of log commands, and of results
         self.size_bytes = 0  # in a batch: an upper bound on what it adds to the log
+        self.cost_s = 0.0  # see ``request_cost_s``; 0 until it is estimated
         # For a prefix of the commands; the rest have yet to run.
         self.results: Sequence[Result] = ()
         self.error: KVError | None = None  # set if the whole request failed
@@ -157,6 +158,13 @@ class Request:
 
     def commands_with_specs(self) -> Iterable[tuple[CommandSpec, Argv]]:
         return ((registry.lookup(argv), argv) for argv in self.argvs)
+
+    @property
+    def has_long_read(self) -> bool:
+        """Whether it only reads, and may be too slow for the event loop."""
+        return self.kind == "read" and not all(
+            spec.is_brief_read or spec.name == "WATCH" for spec, _ in self.commands_with_specs()
+        )
 
     def commands_with_databases(self) -> Iterable[tuple[int, Argv]]:
         return zip(repeat(self.database), self.argvs)

@@ -73,6 +73,9 @@ def record_completion(
     """Record requests that ran together from ``began_s``. ``last_index`` is their log index, if any."""
     if not requests:
         return
+    service.fair_queue.record_served(requests[0].client.flow)
+    if len(requests) > 1:
+        service.fair_queue.record_served(requests[-1].client.flow)
     is_script = requests[0].kind == "script"  # timed by ``ScriptStats.record_latency``
     reads_count, writes_count, others = _record_fast_path(service, requests)
     if others:

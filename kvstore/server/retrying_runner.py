@@ -11,7 +11,8 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from queue import SimpleQueue
 from typing import Final
@@ -31,6 +32,7 @@ from kvstore.server import admission, request_stats
 from kvstore.server.engine import Attempt, track_reads
 from kvstore.server.reads import ReadAgainError
 from kvstore.server.request import Request, Transaction
+from kvstore.server.request_cost import is_short
 from kvstore.service.client import Client
 from kvstore.state.state_machine import STALE_ATTEMPTS_MAX
 from kvstore.version import USERS_LEVEL
@@ -83,6 +85,22 @@ class RequestRunner:
     def refuse_rest_of_pipeline(self, error: KVError) -> None:
         """Give the next commands the error that a batch gave to the first of their pipeline."""
         self._refusal, self._is_mid_pipeline = error, True
+
+    @contextmanager
+    def turn(self, request: Request) -> Iterator[None]:
+        """Wait for the request's turn, and hold that. The body must not wait for the client."""
+        client, queue = self._client, self._service.fair_queue
+        if not is_short(request) or request.has_long_read:
+            granted: SimpleQueue[None] = SimpleQueue()
+            start = partial(granted.put, None)
+            if not queue.try_take(client.flow, request.cost_s, start, is_on_thread=True):
+                granted.get()
+                if client.disconnected_while_waiting:
+                    self._refusal = NoPrimaryError()
+        try:
+            yield
+        finally:
+            queue.end_turn(client.flow)
 
     def execute(self, request: Request) -> None:
         """Execute a request for the store, and set its results or its error."""
@@ -195,6 +213,7 @@ class RequestRunner:
         client, pause = self._client, self._service.pause
         if not pause.wait_if_paused(writes=writes, wait_s=0.0):
             return None
+        self._service.fair_queue.end_turn(client.flow)
         client.blocked_by = "PAUSE"
         client.update_blocked_index()
         is_ending = False

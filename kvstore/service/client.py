@@ -24,6 +24,7 @@ from kvstore.protocol.resp import encode_request
 from kvstore.service.batch_session import BatchSessionMode
 from kvstore.service.client_socket import ClientSocket
 from kvstore.service.consumer_reserve import ReserveClaim
+from kvstore.service.fair_queue import Flow
 from kvstore.service.service import Service
 from kvstore.service.unacked_pops import UnackedPops
 from kvstore.state.rdb_writer import Dialect
@@ -104,6 +105,7 @@ class Client:
         self.is_in_exec = False  # its queued commands are being executed
         self.replies_to_skip: float = 0  # CLIENT REPLY SKIP or OFF
         self.last_request = LastRequest(self.began_s)
+        self.flow = Flow()
         self.activity = activity = Activity()
         self.blocked_by = ""  # "PAUSE" or "WAIT", while blocked on that
         self.unblocked_with = ""  # "TIMEOUT" or "ERROR": CLIENT UNBLOCK ended its WAIT

@@ -98,6 +98,7 @@ class _EntryInProgress:
         for result in self._steps:
             self.results.append(result)
             before_s, now_s = now_s, clock.now_s()
+            times.update_mean(local.applied_command[0], now_s - before_s)
             if times.counts_applied:
                 times.totals_s[local.applied_command[0]] += now_s - before_s
             if now_s >= next_check_s:

@@ -64,6 +64,7 @@ class EventLoop:
         self._is_due = True
         self._is_sleeping = False
         self._polled_s = math.inf  # when the present iteration began; infinite between two
+        self.iterations_s = 0.0  # the total time of the earlier ones; it never decreases
         # Held while the wakeup fd is written or closed: a closed fd's number may be reused.
         self._wakeup_lock = threading.Lock()
         self._is_closing = self._is_closed = False
@@ -136,6 +137,11 @@ class EventLoop:
         """The native id of the loop's thread; None before the start."""
         return self._thread.native_id
 
+    @property
+    def busy_s(self) -> float:
+        """The time that the loop has spent in iterations, and not waiting for an event."""
+        return self.iterations_s + max(0.0, self.clock.now_s() - self._polled_s)
+
     def _is_late(self, now_s: float) -> bool:
         """Whether the present iteration has taken long, so that sockets may be waiting to be read."""
         return now_s - self._polled_s > STEP_S_MAX
@@ -185,7 +191,9 @@ class EventLoop:
                 is_last = self._is_closing  # one more, for what came just before the end
                 self._is_sleeping = True
                 is_due = self._is_due or is_last
-                self._polled_s = math.inf
+                polled_s, self._polled_s = self._polled_s, math.inf
+                if polled_s != math.inf:
+                    self.iterations_s += self.clock.now_s() - polled_s
                 events = self._epoll.poll(0 if is_due else timeout_s, EVENTS_MAX)
                 self._polled_s = self.clock.now_s()
                 self._is_sleeping = self._is_due = False

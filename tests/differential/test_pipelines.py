@@ -11,6 +11,8 @@ from pathlib import Path
 import pytest
 
 from kvstore.server import batch, pipeline
+from kvstore.server.request_cost import SHORT_S
+from kvstore.service.fair_queue import FairQueue
 from kvstore.testing import Cluster
 from tests.differential.pipelines import begin, compare, difference, play
 from tests.differential.servers import Address, our_server, redis_server
@@ -47,6 +49,15 @@ def test_pipelines_when_they_are_cut_often_are_answered_as_their_requests_one_by
         monkeypatch.setattr(pipeline, name, limit)
     monkeypatch.setattr(batch, "REQUEST_COMMANDS_MAX", 9)
     for seed in range(300, 320):
+        assert not (found := compare(seed, ours, ours)), found
+
+
+@pytest.mark.proof
+def test_pipelines_when_a_quantum_is_short_are_answered_as_their_requests_one_by_one(
+    ours: Address, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(FairQueue, "quantum_for", lambda *_: 1.5 * SHORT_S)
+    for seed in range(400, 408):
         assert not (found := compare(seed, ours, ours)), found
 
 

@@ -1605,8 +1605,8 @@ MUTANTS: Final = (
         "rules-skipped",
         "the short way for plain requests does not ask what a user may do",
         "kvstore/server/batch.py",
-        "        if not (kind and client.is_unrestricted):",
-        "        if not kind:",
+        "        if not (kind and client.is_unrestricted) or",
+        "        if not kind or",
         "tests/kvstore/access/test_access_control.py::test_request_when_it_takes_the_fast_path_then_the_rules_apply_too",
     ),
     Mutant(

@@ -167,6 +167,11 @@ def _counters(service: Service) -> Iterator[tuple[str, str, float]]:
     yield "kv_keyspace_hits", "Keys that reads found.", service.store.context.local.hits
     yield "kv_keyspace_misses", "Keys that reads missed.", service.store.context.local.misses
     yield (
+        "kv_event_loop_busy_seconds",
+        "Time that the event loop has worked. Its rate is the share of time in which it is busy.",
+        service.node.loop.iterations_s,
+    )
+    yield (
         "kv_leader_changes",
         "New primaries that this node has seen.",
         service.node.driver.leader_changes,
@@ -201,6 +206,8 @@ def _gauges(service: Service, health: HealthReport) -> Iterator[tuple[str, str, 
     yield "kv_log_bytes", "Size of the log on disk.", service.node.disk.size_bytes
     yield "kv_disk_free_bytes", "Free disk space for the log.", service.node.disk.bytes_free()
     yield "kv_connected_clients", "Open client connections.", len(service.clients)
+    waiting = service.fair_queue.waiting_count
+    yield "kv_queued_clients", "Clients whose next request waits for its turn.", waiting
     yield ("kv_uptime_seconds", "Time since the node started.", service.statistics.uptime_s)
 
 

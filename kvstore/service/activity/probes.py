@@ -58,6 +58,11 @@ class Probes:
         recent = [took_s for at_s, took_s in list(self._syncs_s) if at_s >= since_s]
         return statistics.median_low(recent) if len(recent) >= SYNC_READINGS_MIN else None
 
+    @property
+    def least_sync_s(self) -> float:
+        """The fastest of the newest syncs: the disk's own latency, without the waits of a busy process."""
+        return min((took_s for _, took_s in list(self._syncs_s)), default=0.0)
+
     def round_trips_ms(self, since_s: float) -> dict[str, int]:
         """The median round trip to each voter, if it was measured since then."""
         return {name: ms for name, (at_s, ms) in self._round_trips_ms.items() if at_s >= since_s}

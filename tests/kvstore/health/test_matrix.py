@@ -10,6 +10,7 @@ from __future__ import annotations
 import errno
 import json
 import logging
+import math
 import re
 import shutil
 import socketserver
@@ -34,6 +35,7 @@ from kvstore.manager.manager import SERVER_SCRIPT
 from kvstore.manager.remote_cluster import ClusterOperator, quorum_risk
 from kvstore.manager.status_table import render_status
 from kvstore.node import backup_schedule, watchdog
+from kvstore.service import fair_queue, saturation
 from kvstore.service.activity import probes
 from kvstore.service.backup_state import BackupState
 from kvstore.settings.address import Address
@@ -253,6 +255,23 @@ def clients_at_the_limit(stage):
     yield from crowding(stage.watched, 20)
 
 
+@incident(Code.SATURATED, "INCR from 127.0.0.1 named import")
+def batch_job_waits_for_its_turn(stage):
+    queue, job = stage.primary.server._service.fair_queue, stage.primary.connect()
+    job.call("CLIENT", "SETNAME", "import")
+    with (
+        patch.multiple(saturation, WINDOW_S=1.0, SAMPLE_INTERVAL_S=0, BEGINS_AT_SHARE=0.1),
+        patch.multiple(saturation, ENDS_AT_SHARE=0.05, BUSY_LOOP_SHARE=math.inf),
+        patch.multiple(fair_queue, DEPTH=0, EXPIRY_QUANTA=1e9),
+    ):
+        other = fair_queue.Flow()
+        assert queue.try_take(other, 1.0, Mock())
+        job.send_all(*[("INCR", "n")] * 100)
+        yield
+        queue.end_turn(other)
+    assert [job.read() for _ in range(100)][-1] == 100
+
+
 @incident(Code.NODE_DOWN, "node3 does not answer")
 def node_dead(stage):
     stage.third.crash()
@@ -396,7 +415,8 @@ def test_every_tool_names_the_problem_until_it_is_cured(name, start):
         summary = code.summary.format(nodes="node3" if "{" in code.summary else "")
         summary = summary.replace("node3", "node2") if name == "clients_at_the_limit" else summary
         shown = stage.outputs()
-        assert all(f"Degraded: {summary}." in shown[t] for t in ("STATUS", "top", "status")), shown
+        verdict = "Healthy: " if code.severity is Severity.INFO else f"Degraded: {summary}."
+        assert all(verdict in shown[t] for t in ("STATUS", "top", "status")), shown
 
     stage.await_silence()
 
