@@ -131,8 +131,10 @@ def _copies_of_committed(service: Service, index: int, replicas: Set[MemberId]) 
     if not is_settled:  # a majority of the former voters may have committed it
         return is_local, 0
     # A majority has it. Assume that this includes every voter that does not count.
+    # The primary may have removed a voter since, and committed it with a majority of the others.
+    quorum = (len(membership.voters) + 1) // 2
     uncounted = set(membership.voters) - _fsyncing_nodes(service, replicas)
-    return is_local, max(0, membership.quorum - len(uncounted))
+    return is_local, max(0, quorum - len(uncounted))
 
 
 def _status_or_require_primary(client: Client) -> NodeStatus:
