@@ -11,6 +11,7 @@ import pytest
 
 from kvstore.errors import KVError
 from kvstore.service import fair_queue
+from tests.kvstore.server.test_resume import Batch, Wire
 from tests.support.local_cluster import Client, ClosedError, local_cluster
 
 pytestmark = pytest.mark.slow
@@ -38,7 +39,7 @@ def cluster(tmp_path_factory):
 def short_quantum(cluster):
     """Some ten commands, whatever the machine's speed. No turn expires, and nobody is alone."""
     limits = {"QUANTUM_S": 0.0006, "LATENCIES_PER_QUANTUM": 0}
-    with patch.multiple(fair_queue, **limits, EXPIRY_QUANTA=1e9, LONE_AFTER_S=math.inf):
+    with patch.multiple(fair_queue, **limits, EXPIRY_QUANTA=1e9, LONE_QUANTUM_S=0):
         queues = [*map(queue_of, cluster.nodes)]
         cluster.eventually(lambda: all(q.quantum_s == 0.0006 for q in queues), "a cron has run")
         yield
@@ -121,6 +122,27 @@ def test_arguments_count_towards_the_quantum(cluster, short_quantum):
         client.ask_all(*[("SADD", "set", *map(str, range(700)))] * 5)
 
     assert [len(call.args[0]) for call in propose.call_args_list] == [1] * 5
+
+
+@pytest.mark.parametrize(
+    "lines",
+    [
+        ["GET n"] * 100 + ["INCR n"],
+        ["INCR n"] * 100 + ["GET n"] * 100 + ["INCR n"],
+        ["INCR n", "GET n"] * 50,
+    ],
+    ids=["reads first", "reads between", "alternating"],
+)
+def test_session_batch_when_it_is_cut_into_quanta_is_resumed_with_the_same_replies(
+    cluster, short_quantum, lines
+):
+    first, second = (Wire(node.address[1], "SET n 0") for node in cluster.nodes[:2])
+    with first.sock, second.sock:
+        batch = Batch(first, *lines)
+        replies = batch.run(first)
+
+        assert batch.resume(second) == replies
+        assert second.ask("GET n") == [str(lines.count("INCR n"))]
 
 
 def replies_until_closed(client: Client):
