@@ -3,12 +3,12 @@
 Rule 1: a healthy cluster has no cause. Each limit is well above what sound hardware does.
 Rule 2: a problem that stops requests comes before what delays them. Among delays the longest wins,
 and one that every write suffers counts LASTING_FACTOR times.
-Rule 3: a process that uses a whole core is late for its own disk and pings, so it accuses neither.
+Rule 3: a process that is saturated is late for its own disk and pings, so it accuses neither.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from operator import itemgetter
 from typing import Final, NamedTuple
 
@@ -51,13 +51,15 @@ def likely_cause(evidence: Evidence) -> Cause | None:
         if each.code in _STOPPAGES:
             return Cause(text=f"{each.text}.", section=each.section, code=each.code)
     overloaded = [n for n in evidence.nodes if (n["cpu_percent"] or 0) >= OVERLOADED_PERCENT]
-    delays = [*_lasting_delays(evidence.nodes, overloaded), *_single_delays(evidence)]
+    saturated = [each for each in evidence.problems if each.code == Code.SATURATED]
+    excused = {node["node_id"] for node in overloaded}.union(*(each.nodes for each in saturated))
+    delays = [*_lasting_delays(evidence.nodes, excused), *_single_delays(evidence)]
     if delays:
         _, text, section = max(delays, key=itemgetter(0))
         return Cause(text=text, section=section)
-    for each in evidence.problems:
-        if each.code == Code.SATURATED:
-            return Cause(text=f"{each.text}.", section=each.section, code=each.code)
+    if saturated:
+        first = saturated[0]
+        return Cause(text=f"{first.text}.", section=first.section, code=first.code)
     if overloaded:
         node = max(overloaded, key=itemgetter("is_primary", "cpu_percent"))
         text = f"{node['node_id']} uses {node['cpu_percent']} % of a core, and can't use much more."
@@ -69,8 +71,7 @@ def likely_cause(evidence: Evidence) -> Cause | None:
 _Delay = tuple[float, str, str]
 
 
-def _lasting_delays(nodes: Sequence[Node], overloaded: Sequence[Node]) -> Iterator[_Delay]:
-    excused = {node["node_id"] for node in overloaded}
+def _lasting_delays(nodes: Sequence[Node], excused: Collection[str]) -> Iterator[_Delay]:
     for node in nodes:
         name, sync_ms = node["node_id"], node["sync_ms"] or 0.0
         if name in excused:

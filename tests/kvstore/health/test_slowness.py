@@ -87,3 +87,10 @@ def test_cause_is_a_problem_that_stops_requests_but_no_other(code):
 
     assert cause == {"text": "it hangs.", "section": code.section, "code": code}
     assert likely_cause(Evidence(SLOW_DISK, [other]))["section"] == "A slow disk"
+
+
+def test_cause_when_a_node_is_saturated_then_its_late_pings_are_not_blamed():
+    saturated = Problem.of(Code.SATURATED, "requests queue", "node2")
+    nodes = [node("node2", sync_ms=30, node3=23), node("node3", node2=23)]
+
+    assert likely_cause(Evidence(nodes, [saturated]))["section"] == "An overloaded node"

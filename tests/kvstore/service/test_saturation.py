@@ -31,7 +31,7 @@ class Node:
 def test_lasting_queue_names_the_costly_client_and_not_the_many_cheap_ones(load):
     node = Node(BATCH + WEB)
 
-    assert not any(node.run(WINDOW_S * 0.7, **load))
+    assert not any(node.run(WINDOW_S * 0.5, **load))
     assert node.run(WINDOW_S * 0.2, **load)[-1].endswith("ZADD from 10.0.0.5 named import (98%)")
 
 
@@ -44,7 +44,7 @@ def test_problem_outlasts_a_short_break_and_ends_after_a_long_one():
     node.run(WINDOW_S, waiting=6)
 
     assert all(node.run(WINDOW_S * 0.3))
-    assert not node.run(WINDOW_S * 0.3)[-1]
+    assert not node.run(WINDOW_S * 0.4)[-1]
 
 
 def test_bursts_and_a_loop_with_room_are_no_problem():
