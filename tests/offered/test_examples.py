@@ -45,7 +45,7 @@ NOT_RUN: Final = {
     r"^\S+ javascript": "needs npm; tests/libraries has ioredis",
     r"prometheus-redis-exporter": "another program; tests/kvstore/handlers/test_info.py has its fields",
     r"^\S+ \n( *\+-| machine |data/cluster|identity\.json)": "a picture, or a list of files",
-    r"^\S+ \n(Starting KV|write  5|\d+ keys copied|node2 lacks|slow writes|\{\"key)": "output",
+    r"^\S+ \n(Starting KV|write  5|\d+ keys copied|node2 lacks|node1 reports|slow writes|\{\"key)": "output",
 }
 GROUPS: Final = {
     "walk": r"^(README|docs/QUICKSTART)",
