@@ -25,7 +25,6 @@ import select
 import sys
 import threading
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -154,18 +153,25 @@ class EventLoop:
                 or self.clock.now_s() < self._blocking_since_s + STEP_S_MAX
             ):
                 return
-            thread = threading.Thread(target=self._run, name="raft-loop", daemon=True)
+            blocked = self._thread
             self._is_due = True  # the blocked thread leaves the rest of its iteration undone
-            with suppress(RuntimeError):  # no thread is left
-                thread.start()
-                self._thread, self._blocking_since_s = thread, None
+            # Before its start: a thread that is not ``_thread`` ends after one iteration.
+            self._thread = threading.Thread(target=self._run, name="raft-loop", daemon=True)
+            try:
+                self._thread.start()
+            except RuntimeError:  # no thread is left
+                self._thread = blocked
+            else:
+                self._blocking_since_s = None
 
     def close(self, timeout_s: float = 2.0) -> None:
         """Stop after one more iteration, and wait for that."""
         self._is_closing = True
         self.wake()
-        if self._thread.ident is not None and self._thread is not threading.current_thread():
-            self._thread.join(timeout_s)
+        with self._blocking_lock:  # or it might be one that is about to start
+            thread = self._thread
+        if thread.ident is not None and thread is not threading.current_thread():
+            thread.join(timeout_s)
         if not self._thread.is_alive():
             self._release_loop_resources()
 

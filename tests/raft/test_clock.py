@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import threading
 import time
 from contextlib import closing
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -54,6 +56,25 @@ def test_loop_thread_is_replaced_only_once_the_clock_says_that_it_is_blocked() -
 
         assert not loop.exit_blocking(since_s)
         assert loop.thread_id is not None
+    assert not failures
+
+
+def test_loop_thread_that_takes_over_goes_on_although_its_starter_is_slow() -> None:
+    clock, failures, iterations = SteppedClock(), list[BaseException](), threading.Semaphore(0)
+    start = threading.Thread.start
+
+    def start_and_await_two_iterations(thread: threading.Thread) -> None:
+        start(thread)
+        assert iterations.acquire(timeout=30)
+        loop.schedule_iteration()
+        assert iterations.acquire(timeout=30), "the thread has ended"
+
+    with closing(EventLoop(failures.append, clock)) as loop:
+        loop.on_iteration = iterations.release
+        loop.enter_blocking()
+        clock.advance(STEP_S_MAX)
+        with patch.object(threading.Thread, "start", start_and_await_two_iterations):
+            loop.replace_thread_if_blocked()
     assert not failures
 
 
