@@ -45,35 +45,21 @@ def test_node_while_it_loads_a_snapshot_then_it_is_neither_empty_nor_open_nor_si
         (tmp_path / STEP).touch()
         writes, reached = Writes(), tmp_path / f"{STEP}.reached"
 
-        def fall_behind() -> bool:
-            """Whether the node has needed the snapshot: its socket may have held enough of the log."""
-            read_log = cluster.node(primary).log.read_text
-            begin = len(read_log())
-            cluster.suspend(victim)
-            # The primary sends no snapshot once the link has timed out, which a slow machine sees first.
-            ends = "sending a snapshot", f"no link to peer node={victim}"
-            cluster.eventually(
-                lambda: writes.write(writer) and any(end in read_log()[begin:] for end in ends),
-                "the primary sends no more entries",
-            )
-            if ends[0] not in read_log()[begin:]:
-                sent = cluster.ask(primary, "STATUS")["applied_index"]
-                cluster.eventually(
-                    lambda: (
-                        writes.write(writer)
-                        and cluster.ask(primary, "STATUS")["first_index"] > sent + 1
-                    ),
-                    "the primary has cut its log",
-                )
-            index = cluster.ask(primary, "STATUS")["applied_index"]
-            cluster.resume(victim)
-            cluster.eventually(
-                lambda: reached.exists() or cluster.ask(victim, "STATUS")["applied_index"] >= index,
-                "it catches up",
-            )
-            return reached.exists()
+        # Or the frozen node would catch up from what its socket has held.
+        (deaf := tmp_path / f"{cluster.process(victim).pid}.loses-entries").touch()
+        cluster.suspend(victim)
+        last_index = cluster.ask(primary, "STATUS")["applied_index"]
 
-        cluster.eventually(fall_behind, "it has dropped its keys")
+        def has_cut_its_log(node_id: str) -> bool:
+            return cluster.ask(node_id, "STATUS")["first_index"] > last_index + 1
+
+        cluster.eventually(
+            lambda: writes.write(writer) and all(map(has_cut_its_log, cluster.others(victim))),
+            "the others have cut their logs",
+        )
+        cluster.resume(victim)
+        cluster.eventually(reached.exists, "it has dropped its keys")
+        deaf.unlink()
 
         status = cluster.ask(victim, "STATUS")
         assert not status["ready"] and status["keys"] >= before["keys"]
