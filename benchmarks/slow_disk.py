@@ -10,7 +10,6 @@ It needs Linux, a C compiler and npm.
 
 from __future__ import annotations
 
-import argparse
 import os
 import subprocess
 import sys
@@ -23,7 +22,7 @@ from unittest import mock
 import redis
 
 from benchmarks import applications
-from benchmarks.harness.report import add_record_option, machine_facts, report
+from benchmarks.harness.report import machine_facts, parse_rounds_and_record, report
 from benchmarks.harness.systems import (
     HOST,
     KVCluster,
@@ -87,18 +86,7 @@ def measure(directory: Path, rounds: int) -> tuple[list[dict[str, Any]], str]:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(
-        prog="python -m benchmarks.slow_disk",
-        description=__doc__,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-    )
-    parser.add_argument("--rounds", type=int, default=3, help="(default: %(default)s)")
-    add_record_option(parser)
-    args = parser.parse_args()
-    if args.rounds < 1:
-        parser.error("--rounds must be positive")
-    if sys.platform != "linux":
-        parser.error("the preloaded library needs Linux")
+    args = parse_rounds_and_record("slow_disk", __doc__)
     require_programs("redis-server", "cc", "npm")
     with scratch_directory() as directory:
         machine = machine_facts(directory)

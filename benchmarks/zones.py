@@ -9,7 +9,6 @@ beside the application. The delay comes from ``tests/chaos/links.py``, which nee
 
 from __future__ import annotations
 
-import argparse
 import itertools
 import statistics
 import sys
@@ -22,7 +21,7 @@ from typing import Any, Final
 import psutil
 import redis
 
-from benchmarks.harness.report import add_record_option, machine_facts, print_progress, report
+from benchmarks.harness.report import machine_facts, parse_rounds_and_record, print_progress, report
 from benchmarks.harness.systems import (
     NODES,
     ProxyProcess,
@@ -132,18 +131,7 @@ def measure(directory: Path, rounds: int) -> dict[str, dict[str, float]]:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(
-        prog="python -m benchmarks.zones",
-        description=__doc__,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-    )
-    parser.add_argument("--rounds", type=int, default=3, help="(default: %(default)s)")
-    add_record_option(parser)
-    args = parser.parse_args()
-    if args.rounds < 1:
-        parser.error("--rounds must be positive")
-    if sys.platform != "linux":
-        parser.error("the delayed links need Linux")
+    args = parse_rounds_and_record("zones", __doc__)
     with scratch_directory() as directory:
         machine = machine_facts(directory)
         try:

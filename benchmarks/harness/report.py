@@ -80,6 +80,23 @@ def add_record_option(parser: argparse.ArgumentParser) -> None:
     )
 
 
+def parse_rounds_and_record(name: str, description: str | None) -> argparse.Namespace:
+    """Parse the command line of a benchmark for Linux that has only ``--rounds`` and ``--record``."""
+    parser = argparse.ArgumentParser(
+        prog=f"python -m benchmarks.{name}",
+        description=description,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    parser.add_argument("--rounds", type=int, default=3, help="(default: %(default)s)")
+    add_record_option(parser)
+    args = parser.parse_args()
+    if args.rounds < 1:
+        parser.error("--rounds must be positive")
+    if sys.platform != "linux":
+        parser.error("this benchmark needs Linux")
+    return args
+
+
 def report(
     name: str,
     machine: Mapping[str, str | float | None],
