@@ -34,7 +34,7 @@ class Work(NamedTuple):
 
 class _Tick(NamedTuple):
     at_s: float
-    busy_s: float  # its whole length, or 0
+    busy_s: float  # its length; only ticks in which the node was busy are kept
     sample: Counter[tuple[str, str]]  # microseconds of work, by client and command
 
 
