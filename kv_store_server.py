@@ -60,6 +60,7 @@ from kvstore.node.host_checks import (
 from kvstore.node.joining import (
     JoinError,
     check_address_unchanged,
+    check_no_redis_data,
     check_restore,
     enter_cluster,
     joining_member,
@@ -231,6 +232,7 @@ class Server:
         self._clock = clock
         check_files(settings)  # first: a node that has joined counts for the majority
         check_address_unchanged(settings)
+        check_no_redis_data(settings)
         self._settings = settings
         self._boot_id = new_id()
         self._exit_status = 0

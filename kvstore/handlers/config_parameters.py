@@ -19,7 +19,7 @@ from kvstore.protocol.arguments import printable
 from kvstore.protocol.keyspace_events import format_event_classes, parse_event_classes
 from kvstore.scripts.worker_process import SCRIPT_S_MAX
 from kvstore.service.buffer_limits import format_limits, parse_limits
-from kvstore.service.rdb_saves import FILE_NAME, parse_save_points
+from kvstore.service.rdb_saves import parse_save_points
 from kvstore.service.service import Service
 from kvstore.settings.config import MEMORY_POLICIES, SOCKET_MODE
 from kvstore.settings.fd_limit import fit_clients_to_fd_limit
@@ -345,8 +345,12 @@ _OWN: Final[dict[str, Parameter]] = {
     "replica-serve-stale-data": Parameter(
         lambda s: _yes_or_no(s.settings.replica_reads == "stale"), _accept_serve_stale_data
     ),
-    "dir": _startup_only_parameter(lambda s: s.settings.data_dir.absolute(), "data-dir"),
-    "dbfilename": Parameter(lambda s: FILE_NAME, immutable_reason="can't set protected config"),
+    "dir": _startup_only_parameter(
+        lambda s: s.settings.redis_files.save_dir.absolute(), "data-dir"
+    ),
+    "dbfilename": Parameter(
+        lambda s: s.settings.redis_files.dbfilename, immutable_reason="can't set protected config"
+    ),
     "tls-port": _startup_only_parameter(
         lambda s: s.settings.port if s.settings.tls else 0, "tls-cert"
     ),

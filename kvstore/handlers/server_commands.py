@@ -34,7 +34,6 @@ from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.glob_patterns import glob_match
 from kvstore.protocol.replies import OK, Argv, Reply, SetReply, SimpleString
 from kvstore.service.client import Client
-from kvstore.service.rdb_saves import FILE_NAME
 from kvstore.state.rdb_writer import Dialect
 from kvstore.text.manual_links import cluster_command
 from raft.core.errors import AskAgainError, NoLeaderError, RaftError
@@ -270,8 +269,9 @@ def _catch_up(client: Client) -> None:
         client.service.rdb_saver.last_error = str(error)  # backup scripts may check only INFO
         if isinstance(error, AskAgainError) or not isinstance(error, NoLeaderError):
             raise
+        name = client.service.settings.redis_files.dbfilename
         raise NoLeaderError(
-            f"{error.reason or 'no primary is known'}. {FILE_NAME} was not written, because this "
+            f"{error.reason or 'no primary is known'}. {name} was not written, because this "
             "node may lack the last writes. To save what it has: "
             f"{cluster_command('backup', 'FILE', '--to')} --from-node HOST:PORT"
         ) from None

@@ -130,6 +130,15 @@ def check_restore(settings: Settings, identity: Identity) -> None:
         check_file("--restore-from", settings.restore_from)
 
 
+def check_no_redis_data(settings: Settings) -> None:
+    """Raises ConfigError if a node would start empty where a Redis has left its data."""
+    files = settings.redis_files
+    names = files.dbfilename, files.appenddirname, files.appendfilename
+    found = [str(files.dir / name) for name in names if (files.dir / name).exists()]
+    if found and settings.redis.is_given and not (settings.data_dir / "identity.json").exists():
+        raise ConfigError(f"a Redis has left data in {' and '.join(found)}: move it away")
+
+
 def check_address_unchanged(settings: Settings) -> None:
     """Raises JoinError if the node would start empty because its name follows a new address."""
     if found := unused_data_dirs.data_of_former_address(settings):

@@ -21,7 +21,6 @@ from kvstore.health.node_checks import (
 )
 from kvstore.health.problems import Problem, beside_a_majority, headline, merge, tolerance_text
 from kvstore.service.health_monitor import PeerReport
-from kvstore.service.rdb_saves import FILE_NAME
 from kvstore.service.service import Service
 from kvstore.state.eviction import has_candidates
 from kvstore.state.memory_budget import data_bytes_max
@@ -106,7 +105,10 @@ def check_health(service: Service, status: NodeStatus) -> None:
 def _facts(service: Service, status: NodeStatus) -> NodeFacts:
     settings, store, pause = service.settings, service.store, service.pause.current
     error, shards = service.rdb_saver.last_error, service.routing.other_shards
-    saves = {Code.RDB_SAVE_FAILS: error and f"{FILE_NAME} was not written: {error}"}
+    saves = {
+        Code.RDB_SAVE_FAILS: error
+        and f"{service.settings.redis_files.dbfilename} was not written: {error}"
+    }
     # A cache is full most of the time.
     evicts = has_candidates(settings.memory_policy, store.databases)
     limit = 0 if evicts else data_bytes_max(settings.memory_bytes_max)

@@ -27,7 +27,6 @@ from raft.storage.large_files import freed_in_steps
 
 log = logging.getLogger(__name__)
 
-FILE_NAME: Final = "dump.rdb"
 RETRY_S: Final = 60.0  # after a scheduled save has failed
 
 
@@ -38,17 +37,17 @@ class RdbSaver:
         self,
         machine: StoreMachine,
         open_snapshot: Callable[[], SnapshotReader],
-        directory: Path,
+        path: Path,
         has_caught_up: Callable[[], bool],
     ) -> None:
-        """``open_snapshot`` saves the state first. The file goes in ``directory``.
+        """``open_snapshot`` saves the state first. The file goes to ``path``.
 
         ``has_caught_up`` reports whether the node has applied everything committed before it
         started.
         """
         self._machine = machine
         self._open_snapshot = open_snapshot
-        self._directory = directory
+        self._path = path
         self._lock = threading.Lock()  # guards _began_s, so that only one save runs at a time
         self._began_s: float | None = None  # None: no save is running
         self._tried_s = -RETRY_S
@@ -83,7 +82,7 @@ class RdbSaver:
         self._mark_started()
         self._run_save()
         if self.last_error:
-            raise BadRequestError(f"{FILE_NAME} was not written: {self.last_error}")
+            raise BadRequestError(f"{self._path.name} was not written: {self.last_error}")
 
     def start_background_save(self) -> None:
         """Save on a new thread. Raises BadRequestError if a save is running."""
@@ -119,11 +118,11 @@ class RdbSaver:
             self.took_s = self.current_save_duration_s
             self.count += 1
             self.last_error = ""
-            log.info("saved path=%s took=%d", self._directory / FILE_NAME, self.took_s)
+            log.info("saved path=%s took=%d", self._path, self.took_s)
         except (OSError, StateError, FullSyncError) as error:
             self.last_error = str(error)
             self._tried_s = self._machine.clock.now_s()
-            log.warning("%s was not written: %s", FILE_NAME, error)
+            log.warning("%s was not written: %s", self._path.name, error)
         finally:
             self._began_s = None
 
@@ -131,12 +130,12 @@ class RdbSaver:
         """Write and install the file. Returns its revision."""
         reader = self._open_snapshot()
         try:
-            with temporary_rdb(reader, self._directory, Dialect.REDIS_7_0) as path:
+            with temporary_rdb(reader, self._path.parent, Dialect.REDIS_7_0) as path:
                 with path.open("rb") as file:
                     sync(file.fileno())
-                with freed_in_steps(self._directory / FILE_NAME):
-                    path.replace(self._directory / FILE_NAME)
-                    sync_directory(self._directory)
+                with freed_in_steps(self._path):
+                    path.replace(self._path)
+                    sync_directory(self._path.parent)
             self._warn_of_field_expiry()
             return reader.header.revision
         finally:
@@ -153,7 +152,7 @@ class RdbSaver:
                 "%s has hash fields that expire: an import into this store restores their expiry, but "
                 "Redis and Valkey load them without it. To keep it there, use a replica with Redis 8 "
                 "or Valkey 9",
-                FILE_NAME,
+                self._path.name,
             )
 
 

@@ -14,6 +14,7 @@ from typing import Final, Literal, get_args
 
 from kvstore.protocol.arguments import DATABASES, DATABASES_MAX
 from kvstore.settings.address import Address
+from kvstore.settings.redis_data_files import RedisDataFiles
 from raft.transport.tls import TlsFiles
 
 Replication = Literal["quorum", "async"]
@@ -83,7 +84,7 @@ class RedisOptions:
     is_protected: bool = True  # False: users without a password may come from any host
     users: tuple[tuple[str, tuple[str, ...]], ...] = field(default=(), repr=False)  # origin, words
     parameters: tuple[tuple[str, str, str], ...] = ()  # origin, name and value, as for CONFIG SET
-    data_files: tuple[Path, ...] = ()  # where that Redis would have its data
+    data_files: RedisDataFiles | None = None  # see ``Settings.redis_files``
     unneeded: tuple[str, ...] = ()  # the directives without effect
     warnings: tuple[str, ...] = ()
 
@@ -162,6 +163,11 @@ class Settings:
     def has_first_users(self) -> bool:
         """Whether --acl-file or a redis.conf has users."""
         return self.acl_file is not None or bool(self.redis.users)
+
+    @property
+    def redis_files(self) -> RedisDataFiles:
+        """Where SAVE writes, and where a Redis may have left data."""
+        return self.redis.data_files or RedisDataFiles(self.data_dir, self.data_dir, self.data_dir)
 
     @property
     def tls(self) -> TlsFiles | None:

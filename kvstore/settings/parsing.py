@@ -50,6 +50,7 @@ from kvstore.settings.config import (
     Settings,
 )
 from kvstore.settings.redis_conf import Directive
+from kvstore.settings.redis_data_files import RedisDataFiles
 from kvstore.settings.redis_directives import is_directive, is_redis_conf, translate
 from kvstore.settings.toml_errors import explain_syntax_error
 from kvstore.settings.validation import check_setting_conflicts, is_local_address
@@ -224,8 +225,12 @@ def _from_redis(
         del given["tls-auth-clients"]  # Redis accepts it without TLS
         translation.unneeded.append("tls-auth-clients")
     settings = _checked(given)
-    options = translation.options(settings.data_dir if "data-dir" in given else directory)
-    return replace(settings, redis=replace(options, is_given=True, is_single_node=is_single_node))
+    redis_dir = settings.data_dir if "data-dir" in given else directory
+    save_dir = redis_dir if is_single_node else settings.data_dir
+    files = RedisDataFiles(redis_dir, save_dir, settings.data_dir, **translation.data_files)
+    is_exact = settings.in_memory or "data-dir" in {*variables, *flags}
+    options = replace(translation.options(files), is_given=True, is_single_node=is_single_node)
+    return replace(settings, data_dir=files.choose_store(may_be_shared=not is_exact), redis=options)
 
 
 def _address_of_hostname() -> str:

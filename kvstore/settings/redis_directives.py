@@ -14,7 +14,7 @@ import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from kvstore.settings.config import REQUEST_BYTES_RANGE, ConfigError, RawValue, RedisOptions
 from kvstore.settings.noop_redis_settings import (
@@ -27,6 +27,7 @@ from kvstore.settings.noop_redis_settings import (
     parse_number,
 )
 from kvstore.settings.redis_conf import Directive, leading_directives
+from kvstore.settings.redis_data_files import RedisDataFiles
 
 _LOG_LEVELS: Final = {
     "debug": "debug",
@@ -36,11 +37,6 @@ _LOG_LEVELS: Final = {
     "nothing": "error",
 }
 _LOOPBACK: Final = re.compile(r"127\.[\d.]+|::1|localhost")
-_DATA_FILES: Final = {
-    "dbfilename": "dump.rdb",
-    "appenddirname": "appendonlydir",
-    "appendfilename": "appendonly.aof",
-}
 # All others take one value. So a line that has swallowed the next one is noticed.
 _WITH_MANY_VALUES: Final = {
     *("bind", "user", "save", "client-output-buffer-limit", "oom-score-adj-values"),
@@ -62,6 +58,7 @@ class Translation:
     parameters: list[tuple[str, str, str]] = field(default_factory=list)
     unneeded: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
+    data_files: dict[str, Any] = field(default_factory=dict)  # fields of ``RedisDataFiles``
 
     def value(self, name: str, default: str) -> str:
         return " ".join(self.last[name].values) if name in self.last else default
@@ -69,14 +66,14 @@ class Translation:
     def set(self, setting: str, text: object, directive: Directive) -> None:
         self.settings[setting] = RawValue(str(text), directive.origin)
 
-    def options(self, data_dir: Path) -> RedisOptions:
-        """What no setting holds. A Redis would have its files in ``data_dir``."""
+    def options(self, files: RedisDataFiles) -> RedisOptions:
+        """What no setting holds."""
         return RedisOptions(
             password=self.password,
             is_protected=self.is_protected,
             users=tuple(self.users),
             parameters=tuple(self.parameters),
-            data_files=tuple(data_dir / self.value(*each) for each in _DATA_FILES.items()),
+            data_files=files,
             unneeded=tuple(self.unneeded),
             warnings=tuple(self.warnings),
         )
@@ -232,6 +229,17 @@ def _protected_mode(result: Translation, directive: Directive) -> None:
     result.is_protected = YES_OR_NO(_bytes(directive)) == "yes"
 
 
+def _data_file_name(result: Translation, directive: Directive) -> None:
+    (name,) = directive.values
+    if "/" in name or name in ("", ".", ".."):
+        raise ValueError("expected a name without a directory: set that with dir")
+    result.data_files[directive.name] = name
+
+
+def _data_file_switch(result: Translation, directive: Directive) -> None:
+    result.data_files[directive.name.replace("-", "_")] = YES_OR_NO(_bytes(directive)) == "yes"
+
+
 def _user(result: Translation, directive: Directive) -> None:
     if result.value("aclfile", ""):
         raise ValueError("users are either here or in the aclfile: move this one there")
@@ -267,7 +275,7 @@ def _each(names: str | Iterable[str], handler: Handler) -> dict[str, Handler]:
 
 # Besides those that CONFIG knows: of older and newer releases, of Valkey, and of replicas.
 _MORE_NOT_NEEDED: Final = """
-appendfsync dbfilename min-replicas-to-write replica-read-only replica-serve-stale-data
+appendfsync min-replicas-to-write replica-read-only replica-serve-stale-data
 client-query-buffer-limit tls-cluster tls-replication locale-collate hide-user-data-from-log
 list-max-ziplist-entries list-max-ziplist-value gopher-enabled aof-load-corrupt-tail-max-size
 primaryauth primaryuser rdb-version-check stream-idmp-duration stream-idmp-maxsize
@@ -284,7 +292,6 @@ TABLE: Final = (
     Row(
         "not needed",
         {
-            "appendonly": _not_needed,
             "save": _refused("expected pairs of seconds and changes", unless=r'[\d ]*|""'),
         },
         _each((*SETTABLE, *FIXED, *_MORE_NOT_NEEDED.split()), _not_needed),
@@ -305,6 +312,14 @@ TABLE: Final = (
             "proto-max-bulk-len": _setting("max-request-bytes", _request_bytes),
             "replica-announce-ip": _unless_empty(_setting("advertise-host")),
             "replica-announce-port": _unless_empty(_setting("advertise-port"), "0"),
+        },
+    ),
+    Row(
+        "say which [data of Redis](#changing-the-image-keeps-the-data) the first start loads",
+        {"dbfilename": _data_file_name, "appendonly": _data_file_switch},
+        {
+            **_each("appenddirname appendfilename", _data_file_name),
+            "aof-load-truncated": _data_file_switch,
         },
     ),
     Row(

@@ -22,8 +22,6 @@ from kvstore.settings.config import (
     Settings,
 )
 from kvstore.settings.passwords import PasswordFileError, read_passwords, why_unreadable
-from kvstore.text.manual_links import IMPORT, cluster_command
-from raft.storage.wal_format import IDENTITY_NAME
 from raft.transport.tls import CertificateError, Certificates
 
 SOCKET_PATH_BYTES_MAX: Final = 103 if sys.platform == "darwin" else 107
@@ -187,7 +185,6 @@ def check_files(settings: Settings) -> None:
             and setting.name not in _FIRST_START_FILES
         ):
             check_file(setting.flag, path)
-    _check_no_redis_data(settings)
     try:
         if settings.password_file is not None:
             read_passwords(settings.password_file)
@@ -195,17 +192,6 @@ def check_files(settings: Settings) -> None:
             Certificates(settings.tls)
     except (PasswordFileError, CertificateError) as error:
         raise ConfigError(str(error)) from None
-
-
-def _check_no_redis_data(settings: Settings) -> None:
-    """Raises ConfigError if a node would start empty where a Redis has left its data."""
-    found = [path for path in settings.redis.data_files if path.exists()]
-    if found and not (settings.data_dir / IDENTITY_NAME).exists():
-        raise ConfigError(
-            f"a Redis has left data in {' and '.join(map(str, found))}, which a node does not load. "
-            "Move it to another directory, start the node, and copy the keys with "
-            f"{cluster_command('import')}: see {IMPORT}"
-        )
 
 
 def check_file(flag: str, path: Path) -> None:

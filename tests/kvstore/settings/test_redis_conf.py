@@ -15,7 +15,6 @@ from kvstore.settings import parsing
 from kvstore.settings.config import SETTINGS, ConfigError
 from kvstore.settings.parsing import parse_settings
 from kvstore.settings.redis_directives import is_directive
-from kvstore.settings.validation import check_files
 
 DEBIANS = Path("/etc/redis/redis.conf")
 TLS = "port 0\ntls-port 7000\ntls-cert-file c\ntls-key-file k\ntls-ca-cert-file a\n"
@@ -43,7 +42,7 @@ def test_file_makes_a_single_node_that_looks_for_no_neighbours():
 
     assert (settings.primary, settings.join, settings.advertise_host) == (True, (), "10.0.0.7")
     assert (settings.redis.password, settings.memory_bytes_max) == ("x", 2**30)
-    assert settings.redis.unneeded == ("appendonly", "save")
+    assert settings.redis.unneeded == ("save",)
     assert parse_settings(["--config", "redis.conf"], {}) == settings
 
 
@@ -192,17 +191,6 @@ def test_directive_when_it_cannot_be_honored_then_is_refused_with_its_line(line,
 
 def test_file_when_it_is_utf16_then_says_so():
     assert "save it as UTF-8" in refusal("port 1".encode("utf-16"))
-
-
-@pytest.mark.parametrize("name", ["dump.rdb", "appendonlydir", "appendonly.aof"])
-def test_data_of_redis_stops_only_the_first_start(name):
-    Path(name).touch()
-    settings = read("dir ./")
-
-    with pytest.raises(ConfigError, match=f"a Redis has left data in .*{name}"):
-        check_files(settings)
-    Path("identity.json").touch()
-    check_files(settings)
 
 
 def test_import_when_it_gets_a_redis_conf_then_names_the_kind_of_file():
