@@ -3,65 +3,90 @@
 # A drain takes one node at a time. Unlike maxUnavailable, this also holds after a "kubectl scale".
 apiVersion: policy/v1
 kind: PodDisruptionBudget
-metadata: {name: kv}
+metadata:
+  name: kv
+  labels:
+    app.kubernetes.io/instance: kv
+    app.kubernetes.io/name: kv-store
 spec:
   minAvailable: 2
-  selector: {matchLabels: {app: kv}}
+  selector: {matchLabels: {app: "kv"}}
 ---
 # Applications connect here. A node that is not ready gets no new connections.
 apiVersion: v1
 kind: Service
-metadata: {name: kv-store}
+metadata:
+  name: kv-store
+  labels:
+    app.kubernetes.io/instance: kv
+    app.kubernetes.io/name: kv-store
 spec:
-  selector: {app: kv}
-  ports: [{name: clients, port: 6379}]
+  selector: {app: "kv"}
+  ports: [{name: clients, port: 6379, targetPort: clients}]  # by name, so other pods with the label get nothing
 ---
 # This gives each node its name.
 apiVersion: v1
 kind: Service
 metadata:
   name: kv
-  labels: {app: kv}
+  labels:
+    app: kv
+    app.kubernetes.io/instance: kv
+    app.kubernetes.io/name: kv-store
 spec:
   clusterIP: None
   publishNotReadyAddresses: true  # nodes have to find each other before they are ready
-  selector: {app: kv}
+  selector: {app: "kv"}
   ports: [{name: clients, port: 6379}, {name: nodes, port: 16379}, {name: http, port: 8379}]
 ---
 apiVersion: apps/v1
 kind: StatefulSet
-metadata: {name: kv}
+metadata:
+  name: kv
+  labels:
+    app.kubernetes.io/instance: kv
+    app.kubernetes.io/name: kv-store
 spec:
   serviceName: kv
   replicas: 3
   podManagementPolicy: Parallel  # no node is ready without a majority
   minReadySeconds: 10  # an update goes on once a node has stayed ready for this long
-  selector: {matchLabels: {app: kv}}
+  selector: {matchLabels: {app: "kv"}}
   template:
-    metadata: {labels: {app: kv}}
+    metadata:
+      labels:
+        app: kv
+        app.kubernetes.io/component: node
+        app.kubernetes.io/instance: kv
+        app.kubernetes.io/name: kv-store
     spec:
       automountServiceAccountToken: false
-      enableServiceLinks: false
       securityContext:
-        runAsNonRoot: true
-        runAsUser: 1000
         fsGroup: 1000
         fsGroupChangePolicy: OnRootMismatch
-        seccompProfile: {type: RuntimeDefault}
+        runAsNonRoot: true
+        runAsUser: 1000
+        seccompProfile:
+          type: RuntimeDefault
+      enableServiceLinks: false
       # Two nodes in one zone would fail together.
       topologySpreadConstraints:
-        - maxSkew: 1
+        - labelSelector:
+            matchLabels:
+              app: kv
+          maxSkew: 1
           topologyKey: topology.kubernetes.io/zone
           whenUnsatisfiable: ScheduleAnyway
-          labelSelector: {matchLabels: {app: kv}}
       # So would two on one machine. A second constraint would ignore machines without a zone label.
       affinity:
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
-            - weight: 100
-              podAffinityTerm:
-                topologyKey: kubernetes.io/hostname
-                labelSelector: {matchLabels: {app: kv}}
+          - podAffinityTerm:
+              labelSelector:
+                matchLabels:
+                  app: kv
+              topologyKey: kubernetes.io/hostname
+            weight: 100
       # For so long, preStop may keep a node that the majority needs.
       terminationGracePeriodSeconds: 1800
       initContainers:
@@ -70,13 +95,23 @@ spec:
           command: [python, -m, kvstore.cli.kubernetes_hooks, before-start, --size=3]
           image: "kv-store"
           imagePullPolicy: IfNotPresent
-          securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities:
+              drop:
+              - ALL
+            readOnlyRootFilesystem: true
           env:
             - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             - {name: NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
             - {name: KV_ENDPOINTS, value: "kv-0.kv.$(NAMESPACE).svc:6379,kv-1.kv.$(NAMESPACE).svc:6379,kv-2.kv.$(NAMESPACE).svc:6379"}
             - {name: KV_PASSWORD_FILE, value: /etc/kv-store/password}
-          resources: {requests: {cpu: 100m, memory: 128Mi}, limits: {memory: 128Mi}}
+          resources:
+            requests:
+              cpu: 100m
+              memory: 128Mi
+            limits:
+              memory: 128Mi
           volumeMounts:
             - {name: data, mountPath: /data}
             - {name: access, mountPath: /etc/kv-store, readOnly: true}
@@ -93,7 +128,12 @@ spec:
             - --max-memory-policy=noeviction
           image: "kv-store"
           imagePullPolicy: IfNotPresent
-          securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities:
+              drop:
+              - ALL
+            readOnlyRootFilesystem: true
           env:
             - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             - {name: NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
@@ -117,15 +157,21 @@ spec:
             periodSeconds: 5
             timeoutSeconds: 4
           resources:
-            requests: {cpu: "1", memory: 1Gi}
-            limits: {memory: 1Gi}
+            requests:
+              cpu: "1"
+              memory: 1Gi
+            limits:
+              memory: 1Gi
           volumeMounts:
             - {name: data, mountPath: /data}
             - {name: access, mountPath: /etc/kv-store, readOnly: true}
       volumes:
         - {name: access, secret: {secretName: kv-store}}
   volumeClaimTemplates:
-    - metadata: {name: data}
+    # The API server adds the first two fields, so Argo CD would see a difference without them.
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata: {name: data}
       spec:
         accessModes: [ReadWriteOnce]
         resources: {requests: {storage: 8Gi}}

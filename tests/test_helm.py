@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import functools
 import json
 import re
 import shutil
@@ -34,21 +35,63 @@ EVERYTHING = {
     "imagePullSecrets": [{"name": "registry"}],
     "nodeSelector": {"disk": "ssd"},
     "tolerations": [{"operator": "Exists"}],
+    "priorityClassName": "high",
+    "serviceAccountName": "uploader",
+    "affinity": {"nodeAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": []}},
+    "topologySpreadConstraints": [{"maxSkew": 2, "topologyKey": "rack"}],
+    "resources": {"limits": {"cpu": 2}},
+    "commonLabels": {"team": "shop"},
+    "commonAnnotations": {"owner": "shop: 1"},
+    "podLabels": {"tier": "data"},
+    "podAnnotations": {"backup": "true"},
+    "service": {"annotations": {"internal": "true"}},
+    "hooks": {
+        "resources": {"limits": {"cpu": "200m"}},
+        "podLabels": {"mesh": "no"},
+        "podAnnotations": {"inject": "false"},
+    },
+    "extraEnv": [{"name": "TZ", "value": "UTC"}],
+    "extraEnvFrom": [{"secretRef": {"name": "s3"}}],
+    "extraVolumes": [{"name": "tools", "emptyDir": {}}],
+    "extraVolumeMounts": [{"name": "tools", "mountPath": "/tools"}],
+}
+CONTAINERS = {
+    "extraContainers": [{"name": "upload", "image": "rclone"}],
+    "extraInitContainers": [{"name": "download", "image": "rclone"}],
 }
 BOTH = pytest.mark.parametrize("values", [{}, EVERYTHING], ids=["defaults", "everything"])
 
 
-def helm(*args, values):
-    command = ["helm", *args, CHART, "--namespace=store", "--values=-"]
+def helm(*args, values, chart=CHART):
+    command = ["helm", *args, chart, "--namespace=store", "--values=-"]
     return subprocess.run(command, input=json.dumps(values), capture_output=True, text=True)
 
 
-def render(values):
+def render(values, *flags, chart=CHART):
     """The objects, by kind and name."""
-    done = helm("template", "kv", values=values)
+    return dict(_render(json.dumps(values), flags, chart))
+
+
+@functools.cache
+def _render(values, flags, chart):
+    done = helm("template", "kv", *flags, values=json.loads(values), chart=chart)
     assert done.returncode == 0, done.stderr
-    found = filter(None, yaml.safe_load_all(done.stdout))
-    return {(each["kind"], each["metadata"]["name"]): each for each in found}
+    found = [*filter(None, yaml.safe_load_all(done.stdout))]
+    objects = {(each["kind"], each["metadata"]["name"]): each for each in found}
+    assert len(objects) == len(found)
+    return objects
+
+
+def parent_chart(directory, *aliases):
+    """A chart that depends on ours under these names."""
+    shutil.copytree(CHART, directory / "charts/kv-store")
+    needs = [
+        {"name": "kv-store", "version": "*", "alias": each, "condition": f"{each}.enabled"}
+        for each in aliases
+    ]
+    chart = {"apiVersion": "v2", "name": "shop", "version": "1.0.0", "dependencies": needs}
+    (directory / "Chart.yaml").write_text(json.dumps(chart))
+    return directory
 
 
 def pod_specs(objects):
@@ -73,7 +116,7 @@ def test_chart_has_the_version_of_the_program_and_a_schema_for_each_value():
     schema = json.loads((CHART / "values.schema.json").read_text())["properties"]
 
     assert chart["version"] == chart["appVersion"] == VERSION
-    assert schema.keys() == {"global", *values}
+    assert schema.keys() == {"global", "enabled", *values}
     for name, each in schema.items():
         assert "properties" not in each or each["properties"].keys() == values[name].keys()
 
@@ -99,6 +142,12 @@ def test_manifest_is_generated_from_the_chart():
         ({"backups": {"every": "daily"}}, "every"),
         ({"backups": {"volume": CLAIM}}, "set backups.every"),
         ({"restore": {"file": "monday.kv"}}, "set that to the volume"),
+        ({"users": {"rules": ["user default off"]}}, "turns the user default off"),
+        ({"users": {"rules": ["user default on >x OFF +@all"]}}, "turns the user default off"),
+        ({"podLabels": {"app": "shop"}}, "use another label"),
+        ({"enabled": False}, "a condition"),
+        ({"fullnameOverride": "a.b"}, "a letter, then"),
+        ({"resources": {"limits": {"memory": "256Mi"}}}, "at least 512Mi"),
     ],
 )
 def test_values_that_can_not_work_are_refused_with_the_reason(values, reason):
@@ -157,12 +206,12 @@ def test_hooks_are_no_nodes_but_may_reach_them():
     objects = render(EVERYTHING)
 
     jobs = [each for (kind, _), each in objects.items() if kind == "Job"]
-    assert [each["spec"]["template"]["metadata"]["labels"] for each in jobs] == [
-        {"app": "kv-hook"}
+    assert [each["spec"]["template"]["metadata"]["labels"]["app"] for each in jobs] == [
+        "kv-hook"
     ] * 3
     rule = {
-        "from": [{"podSelector": {"matchLabels": {"app": "kv-hook"}}}],
-        "ports": [{"port": 6379}],
+        "from": [{"podSelector": {"matchLabels": {"app": app}}} for app in ("kv", "kv-hook")],
+        "ports": [{"port": 6379}, {"port": 16379}],
     }
     assert rule in objects["NetworkPolicy", "kv"]["spec"]["ingress"]
 
@@ -179,3 +228,92 @@ def test_claim_is_in_one_volume_at_most(values, expected):
     volumes = render(values)["StatefulSet", "kv"]["spec"]["template"]["spec"]["volumes"]
 
     assert [each["name"] for each in volumes if "persistentVolumeClaim" in each] == expected
+
+
+def test_values_reach_the_pods_that_they_are_for():
+    objects = render(EVERYTHING | CONTAINERS)
+
+    nodes, job = (
+        objects[key]["spec"]["template"] for key in [("StatefulSet", "kv"), ("Job", "kv-users")]
+    )
+    for each in [*objects.values(), nodes, job]:
+        assert each["metadata"]["labels"]["team"] == "shop"
+        assert each["metadata"]["labels"]["app.kubernetes.io/instance"] == "kv"
+    assert {each["metadata"]["annotations"]["owner"] for each in objects.values()} == {"shop: 1"}
+    assert objects["Service", "kv-store"]["metadata"]["annotations"]["internal"] == "true"
+    for template, values in ((nodes, EVERYTHING), (job, EVERYTHING["hooks"])):
+        assert template["metadata"]["annotations"] == values["podAnnotations"]
+        assert template["metadata"]["labels"].items() >= values["podLabels"].items()
+        assert template["spec"]["priorityClassName"] == "high"
+        assert template["spec"]["affinity"].items() >= EVERYTHING["affinity"].items()
+    pod = nodes["spec"]
+    (node, upload), (before_start, download) = pod["containers"], pod["initContainers"]
+    assert [[upload], [download]] == [*CONTAINERS.values()]
+    assert node["env"][-1:] == EVERYTHING["extraEnv"]
+    assert node["envFrom"] == EVERYTHING["extraEnvFrom"]
+    assert node["volumeMounts"][-1:] == EVERYTHING["extraVolumeMounts"]
+    assert node["resources"]["limits"] == {"cpu": 2, "memory": "4Gi"}
+    assert pod["serviceAccountName"] == "uploader"
+    assert "podAntiAffinity" in pod["affinity"]
+    assert pod["topologySpreadConstraints"] == [
+        {"maxSkew": 2, "topologyKey": "rack", "labelSelector": {"matchLabels": {"app": "kv"}}}
+    ]
+    for hook in (before_start, *job["spec"]["containers"]):
+        assert hook["resources"]["limits"] == {"cpu": "200m", "memory": "128Mi"}
+
+
+def test_job_before_the_first_sync_needs_no_other_object():
+    pod = render(EVERYTHING)["Job", "kv-before-upgrade"]["spec"]["template"]["spec"]
+
+    assert [each["secret"]["optional"] for each in pod["volumes"]] == [True, True]
+    assert "serviceAccountName" not in pod
+    assert "envFrom" not in pod["containers"][0]
+
+
+def test_two_aliases_share_no_object_and_no_pod(tmp_path):
+    no_ids = {"podSecurityContext": {"runAsUser": None, "fsGroup": None}}
+    values = {
+        "global": {"imageRegistry": "example.com"},
+        "cache": {**EVERYTHING, **no_ids, "enabled": True, "nameOverride": "cache"},
+        "queue": {**EVERYTHING, **no_ids, "fullnameOverride": "jobs"},
+    }
+    parent = parent_chart(tmp_path, "cache", "queue")
+
+    objects = render(values, chart=parent)
+
+    for name in ("kv-cache", "jobs"):
+        own = {key: each for key, each in objects.items() if key[1].startswith(name)}
+        assert len(own) == len(objects) / 2
+        assert {*re.findall(r'"app": "(.*?)"', json.dumps([*own.values()]))} == {
+            name,
+            f"{name}-hook",
+        }
+    assert not re.search(r"(?<!etc/)\bkv(-\d|\.|-users|-metrics)", json.dumps([*objects.values()]))
+    for pod in pod_specs(objects):
+        assert pod["securityContext"].keys() & {"runAsUser", "fsGroup", "runAsNonRoot"} == {
+            "runAsNonRoot"
+        }
+    assert "set nameOverride" in helm("template", "kv", values={}, chart=parent).stderr
+
+
+@pytest.mark.parametrize("is_dependency", [False, True], ids=["alone", "as a dependency"])
+def test_release_of_0_9_0_keeps_its_names_and_immutable_fields(tmp_path, is_dependency):
+    objects = render({}, chart=parent_chart(tmp_path, "cache") if is_dependency else CHART)
+
+    assert objects.keys() >= {("Service", "kv"), ("Service", "kv-store"), ("Secret", "kv-store")}
+    spec = objects["StatefulSet", "kv"]["spec"]
+    assert (spec["selector"], spec["serviceName"]) == ({"matchLabels": {"app": "kv"}}, "kv")
+    assert [each["metadata"] for each in spec["volumeClaimTemplates"]] == [{"name": "data"}]
+    assert spec["volumeClaimTemplates"][0]["kind"] == "PersistentVolumeClaim"
+
+
+def test_values_that_0_9_0_lacked_may_be_missing(tmp_path):
+    """``helm upgrade --reuse-values`` takes the old chart's values.yaml in place of the new one."""
+    old_names = """size image imagePullPolicy imagePullSecrets cpu memory maxMemoryPolicy storage auth
+        users tls backups restore serviceMonitor networkPolicy extraArgs nodeSelector tolerations"""
+    defaults = yaml.safe_load((CHART / "values.yaml").read_text())
+    chart = shutil.copytree(CHART, tmp_path / "chart")
+    (chart / "values.yaml").write_text(json.dumps({n: defaults[n] for n in old_names.split()}))
+    values = {"auth": {"existingSecret": "mine"}, "users": {"rules": ["user default >x on +@all"]}}
+
+    assert render(values, chart=chart) == render(values)

@@ -1,5 +1,10 @@
 # deploy/README.md ("Kubernetes") has a command for each operation.
 
+# The StatefulSet has the release's name, and the service for applications is NAME-store. As a dependency of
+# another chart, set one of these before the first install. A later change starts a new, empty cluster.
+nameOverride: ""  # NAME is RELEASE-THIS, or RELEASE if that contains this
+fullnameOverride: ""  # NAME is this
+
 # The number of nodes: 3 tolerate one failure, and 5 two.
 size: 3
 
@@ -13,6 +18,8 @@ imagePullSecrets: []
 cpu: "1"
 memory: 1Gi
 maxMemoryPolicy: noeviction
+# Further requests and limits, such as {limits: {cpu: 2}}. They take precedence over cpu and memory.
+resources: {}
 
 # Each node's volume. Kubernetes does not let an upgrade change these.
 storage:
@@ -27,17 +34,18 @@ auth:
   acceptPrevious: true
   # Instead: a secret of yours, with the keys "password" and "cluster-secret". Argo CD and
   # "helm template" need this: they can't look up the generated one, so each run would replace it.
+  # For a release that Helm has installed, name its generated secret, NAME-store.
   existingSecret: ""
 
 # More users, as lines of an ACL file, such as "user app on >PASSWORD ~app:* &* +@all -@admin".
-# An upgrade sets them again, and leaves other users alone. Until the first, a restore has the backup's.
+# Each install, upgrade and rollback sets them, and leaves other users alone.
 # A user whose line you remove stays, and is the problem ACL_FILE until you send ACL DELUSER.
 users:
   rules: []
   existingSecret: ""  # instead: a secret of yours, with the key "users.acl"
 
 # A secret with tls.crt, tls.key and ca.crt, as cert-manager makes it, turns on TLS. The certificate
-# must be for servers and clients, and name *.RELEASE.NAMESPACE.svc and RELEASE-store.NAMESPACE.svc.
+# must be for servers and clients, and name *.NAME.NAMESPACE.svc and NAME-store.NAMESPACE.svc.
 tls:
   existingSecret: ""
 
@@ -57,7 +65,7 @@ serviceMonitor:
   enabled: false
   labels: {}  # by which your Prometheus selects it
 
-# Only the nodes reach each other's port. The lists are peers of a NetworkPolicy; empty means anybody.
+# Only nodes and hooks reach the peer port. The lists are peers of a NetworkPolicy; empty means anybody.
 networkPolicy:
   enabled: false
   clients: []
@@ -65,5 +73,42 @@ networkPolicy:
 
 # More flags for each node: see kv-store-server --help.
 extraArgs: []
+
+# Additions to the nodes' pods, as Kubernetes spells them. The first three are for the node's container.
+# Your containers may mount the volume "data", and "backups" if backups.volume is set.
+extraEnv: []
+extraEnvFrom: []
+extraVolumeMounts: []
+extraVolumes: []
+extraContainers: []
+extraInitContainers: []
+serviceAccountName: ""  # one of yours, as for a cloud's workload identity
+
+# Each field replaces the chart's, and null removes it. Both also apply to the hooks.
+# The chart's are runAsNonRoot, runAsUser: 1000, fsGroup: 1000, fsGroupChangePolicy and seccompProfile.
+# OpenShift assigns the ids itself: there, set {runAsUser: null, fsGroup: null}.
+podSecurityContext: {}
+# The chart's are allowPrivilegeEscalation: false, readOnlyRootFilesystem: true and capabilities: {drop: [ALL]}.
+securityContext: {}
+
+# Where pods run. These three, and a nodeAffinity, also apply to the hooks' jobs.
 nodeSelector: {}
 tolerations: []
+priorityClassName: ""
+# The chart prefers different machines for the nodes, unless this has a podAntiAffinity.
+affinity: {}
+# If empty, the chart prefers different zones. A constraint without a labelSelector counts the nodes.
+topologySpreadConstraints: []
+
+commonLabels: {}  # of all objects and pods
+commonAnnotations: {}  # of all objects
+podLabels: {}  # of the nodes' pods
+podAnnotations: {}
+service:
+  annotations: {}  # of NAME-store
+
+# The jobs that run around an install, an upgrade and a rollback.
+hooks:
+  resources: {}  # over 100m of CPU and 128Mi of memory. Also of the init container before-start
+  podLabels: {}
+  podAnnotations: {}  # such as one that keeps a service mesh's sidecar out

@@ -19,6 +19,26 @@
 {{- fail (printf "extraArgs: the chart depends on its own value for %s. For --max-memory, set memory" .) }}
 {{- end }}
 {{- end }}
-{{- if or (gt (len .Release.Name) 45) (not (regexMatch "^[a-z][a-z0-9-]*$" .Release.Name)) }}
-{{- fail "the release's name becomes that of services: a letter, then at most 44 letters, digits and dashes" }}
+{{- range .Values.users.rules }}
+{{- if and (hasPrefix "user default " .) (not (regexMatch `(?i)\son(\s|$)` (regexReplaceAll `(?i)^.*\s(off|reset)(\s|$)` . " "))) }}
+{{- fail "users.rules turns the user default off, but a new node refuses that, and the ServiceMonitor and the tools in the pods log in as default. Remove the line, and give auth.password to nobody" }}
 {{- end }}
+{{- end }}
+{{- range list .Values.commonLabels .Values.podLabels (.Values.hooks).podLabels }}
+{{- if hasKey (. | default dict) "app" }}
+{{- fail "the label app selects the chart's pods, so commonLabels and podLabels can't set it: use another label" }}
+{{- end }}
+{{- end }}
+{{- if eq (toJson .Values.enabled) "false" }}
+{{- fail "enabled=false has no effect by itself: give the dependency in your Chart.yaml a condition, such as kv-store.enabled" }}
+{{- end }}
+{{- $name := include "kv.name" . }}
+{{- if or (gt (len $name) 45) (not (regexMatch "^[a-z][a-z0-9-]*$" $name)) }}
+{{- fail (printf "%s becomes the name of services: a letter, then at most 44 letters, digits and dashes. Set fullnameOverride" $name) }}
+{{- end }}
+{{- /* All charts of a release share .Release, so each alias of this chart notes its name there. */}}
+{{- $key := print "kv-store/" $name }}
+{{- with get .Release $key }}
+{{- fail (printf "the dependencies %s and %s would both be called %s: set nameOverride for the one that is new" . $.Chart.Name $name) }}
+{{- end }}
+{{- $_ := set .Release $key .Chart.Name }}

@@ -1,40 +1,68 @@
 {{/*
 before-upgrade refuses an upgrade while a node is down. It and before-rollback remove the members beyond
 the new size while they still run. users sets the users, because --acl-file only serves a new cluster.
+
+Argo CD runs before-upgrade before its first sync too. So the jobs need no object of the release, and
+get none of the extra variables, volumes and containers, which may.
+
+The image may be of 0.9.0, whose hooks refuse unknown flags, and lack set-users.
 */}}
+{{- $name := include "kv.name" . }}
+{{- $hooks := .Values.hooks | default dict }}
 {{- $size := printf "--size=%d" (int .Values.size) }}
 {{- $users := include "kv.usersSecret" . }}
 {{- $jobs := list
   (list "before-upgrade" "pre-upgrade" (list "python" "-m" "kvstore.cli.kubernetes_hooks" "before-upgrade" $size))
   (list "before-rollback" "pre-rollback" (list "python" "-m" "kvstore.cli.kubernetes_hooks" "before-rollback" $size))
 }}
+{{- $setUsers := `import os, sys
+from kvstore.cli import kubernetes_hooks as hooks
+if not hasattr(hooks, "set_users"):
+    os.execlp("kv-cluster", "kv-cluster", "import", sys.argv[1])
+sys.exit(hooks.main(["set-users", sys.argv[1]]))` }}
 {{- if $users }}
-{{- $jobs = append $jobs (list "users" "post-upgrade,post-rollback" (list "kv-cluster" "import" "/etc/kv-users/users.acl")) }}
+{{- $jobs = append $jobs (list "users" "post-install,post-upgrade,post-rollback" (list "python" "-c" $setUsers "/etc/kv-users/users.acl")) }}
 {{- end }}
 {{- range $job := $jobs }}
 {{- $isUsers := eq (first $job) "users" }}
+{{- /* Helm itself runs no such job of an install. "helm template" renders everything as one. */}}
+{{- $mayBeFirst := and (eq (first $job) "before-upgrade") $.Release.IsInstall }}
+{{- $annotations := dict
+  "helm.sh/hook" (index $job 1)
+  "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded"
+  "helm.sh/hook-output-log-policy" "hook-failed"
+}}
 ---
 apiVersion: batch/v1
 kind: Job
-metadata:
-  name: {{ $.Release.Name }}-{{ first $job }}
-  annotations:
-    helm.sh/hook: {{ index $job 1 }}
-    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
-    helm.sh/hook-output-log-policy: hook-failed
+{{ include "kv.metadata" (dict "root" $ "suffix" (print "-" (first $job)) "annotations" $annotations) }}
 spec:
   backoffLimit: {{ ternary 5 0 $isUsers }}
   activeDeadlineSeconds: 240  # also if its image can't be pulled
   template:
-    metadata: {labels: {app: {{ $.Release.Name }}-hook}}
+    metadata:
+      labels:
+        {{- $own := dict "app" (print $name "-hook") "app.kubernetes.io/component" "hook" }}
+        {{- include "kv.labels" (list $ $hooks.podLabels $own) | nindent 8 }}
+      {{- include "kv.optionalFields" (dict "annotations" $hooks.podAnnotations) | indent 6 }}
     spec:
-      {{- include "kv.podSecurity" $ | nindent 6 }}
+      {{- include "kv.pod" $ | nindent 6 }}
+      {{- with ($.Values.affinity).nodeAffinity }}
+      affinity: {nodeAffinity: {{ toJson . }}}
+      {{- end }}
+      enableServiceLinks: {{ $mayBeFirst }}  # they tell without DNS whether the release exists
       restartPolicy: Never
       containers:
         - name: hook
           command: {{ last $job | toJson }}
           {{- include "kv.container" $ | nindent 10 }}
-          resources: {requests: {cpu: 100m, memory: 128Mi}, limits: {memory: 128Mi}}
+            {{- if $mayBeFirst }}
+            - {name: MAY_BE_FIRST_SYNC, value: "yes"}
+            {{- if not (or $.Values.auth.existingSecret $.Values.auth.password) }}
+            - {name: PASSWORD_IS_RANDOM, value: "yes"}
+            {{- end }}
+            {{- end }}
+          {{- include "kv.hookResources" $ | nindent 10 }}
           terminationMessagePolicy: FallbackToLogsOnError
           volumeMounts:
             {{- include "kv.accessMounts" $ | nindent 12 }}
@@ -42,7 +70,7 @@ spec:
             - {name: users, mountPath: /etc/kv-users, readOnly: true}
             {{- end }}
       volumes:
-        {{- include "kv.accessVolumes" $ | nindent 8 }}
+        {{- include "kv.accessVolumes" (list $ (not $isUsers)) | nindent 8 }}
         {{- if $isUsers }}
         - {name: users, secret: {secretName: {{ $users }}}}
         {{- end }}

@@ -7,9 +7,9 @@
 {{- $previous = ternary $previous "" (or .Values.auth.acceptPrevious (ne $password $oldPassword)) -}}
 apiVersion: v1
 kind: Secret
-metadata:
-  name: {{ $name }}
-  annotations: {helm.sh/resource-policy: keep}  # as Kubernetes keeps the volumes
+{{- /* It stays, as Kubernetes keeps the volumes. So it can also become auth.existingSecret. */}}
+{{- $keep := dict "helm.sh/resource-policy" "keep" "argocd.argoproj.io/sync-options" "Prune=false,Delete=false" }}
+{{ include "kv.metadata" (dict "root" . "suffix" "-store" "annotations" $keep) }}
 data:
   password: {{ b64enc $password | quote }}
   previous-password: {{ b64enc $previous | quote }}
@@ -20,7 +20,7 @@ data:
 ---
 apiVersion: v1
 kind: Secret
-metadata: {name: {{ include "kv.usersSecret" $ }}}
+{{ include "kv.metadata" (dict "root" $ "suffix" "-users") }}
 data:
   users.acl: {{ join "\n" . | printf "%s\n" | b64enc | quote }}
 {{- end }}

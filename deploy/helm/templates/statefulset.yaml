@@ -1,35 +1,39 @@
-{{- $name := .Release.Name }}
+{{- $name := include "kv.name" . }}
+{{- $selector := dict "matchLabels" (dict "app" $name) }}
 {{- $users := include "kv.usersSecret" . }}
 {{- /* A pod that names one claim in two volumes never starts. */}}
 {{- $restoreVolume := ternary "backups" "restore" (eq (toJson .Values.restore.volume) (toJson .Values.backups.volume)) }}
 {{- $scheme := ternary "HTTP" "HTTPS" (empty .Values.tls.existingSecret) -}}
 apiVersion: apps/v1
 kind: StatefulSet
-metadata: {name: {{ $name }}}
+{{ include "kv.metadata" (dict "root" .) }}
 spec:
   serviceName: {{ $name }}
   replicas: {{ .Values.size }}
   podManagementPolicy: Parallel  # no node is ready without a majority
   minReadySeconds: 10  # an update goes on once a node has stayed ready for this long
-  selector: {matchLabels: {app: {{ $name }}}}
+  selector: {matchLabels: {{ include "kv.selector" . }}}
   template:
-    metadata: {labels: {app: {{ $name }}}}
+    metadata:
+      labels:
+        {{- $own := dict "app" $name "app.kubernetes.io/component" "node" }}
+        {{- include "kv.labels" (list . .Values.podLabels $own) | nindent 8 }}
+      {{- include "kv.optionalFields" (dict "annotations" .Values.podAnnotations) | indent 6 }}
     spec:
-      {{- include "kv.podSecurity" . | nindent 6 }}
+      {{- include "kv.pod" . | nindent 6 }}
+      {{- include "kv.optionalFields" (pick .Values "serviceAccountName") | indent 6 }}
+      enableServiceLinks: false
       # Two nodes in one zone would fail together.
       topologySpreadConstraints:
-        - maxSkew: 1
-          topologyKey: topology.kubernetes.io/zone
-          whenUnsatisfiable: ScheduleAnyway
-          labelSelector: {matchLabels: {app: {{ $name }}}}
+        {{- $zones := dict "maxSkew" 1 "topologyKey" "topology.kubernetes.io/zone" "whenUnsatisfiable" "ScheduleAnyway" }}
+        {{- range .Values.topologySpreadConstraints | default (list $zones) }}
+        - {{ include "kv.overlay" (list (dict "labelSelector" $selector) .) | indent 10 | trim }}
+        {{- end }}
       # So would two on one machine. A second constraint would ignore machines without a zone label.
+      {{- $term := dict "weight" 100 "podAffinityTerm" (dict "topologyKey" "kubernetes.io/hostname" "labelSelector" $selector) }}
+      {{- $apart := dict "podAntiAffinity" (dict "preferredDuringSchedulingIgnoredDuringExecution" (list $term)) }}
       affinity:
-        podAntiAffinity:
-          preferredDuringSchedulingIgnoredDuringExecution:
-            - weight: 100
-              podAffinityTerm:
-                topologyKey: kubernetes.io/hostname
-                labelSelector: {matchLabels: {app: {{ $name }}}}
+        {{- include "kv.overlay" (list $apart .Values.affinity) | nindent 8 }}
       # For so long, preStop may keep a node that the majority needs.
       terminationGracePeriodSeconds: 1800
       initContainers:
@@ -37,10 +41,11 @@ spec:
         - name: before-start
           command: [python, -m, kvstore.cli.kubernetes_hooks, before-start, --size={{ .Values.size }}]
           {{- include "kv.container" . | nindent 10 }}
-          resources: {requests: {cpu: 100m, memory: 128Mi}, limits: {memory: 128Mi}}
+          {{- include "kv.hookResources" . | nindent 10 }}
           volumeMounts:
             - {name: data, mountPath: /data}
             {{- include "kv.accessMounts" . | nindent 12 }}
+        {{- include "kv.items" .Values.extraInitContainers | indent 8 }}
       containers:
         - name: kv
           args:
@@ -72,6 +77,8 @@ spec:
             - {{ quote . }}
             {{- end }}
           {{- include "kv.container" . | nindent 10 }}
+            {{- include "kv.items" .Values.extraEnv | indent 12 }}
+          {{- include "kv.optionalFields" (dict "envFrom" .Values.extraEnvFrom) | indent 10 }}
           ports:
             - {name: clients, containerPort: 6379}
             - {name: nodes, containerPort: 16379}
@@ -89,9 +96,7 @@ spec:
             httpGet: {path: /readyz, port: 8379, scheme: {{ $scheme }}}
             periodSeconds: 5
             timeoutSeconds: 4
-          resources:
-            requests: {cpu: {{ quote .Values.cpu }}, memory: {{ .Values.memory }}}
-            limits: {memory: {{ .Values.memory }}}
+          {{- include "kv.resources" (list .Values.cpu (include "kv.memory" .) .Values.resources) | nindent 10 }}
           volumeMounts:
             - {name: data, mountPath: /data}
             {{- include "kv.accessMounts" . | nindent 12 }}
@@ -104,8 +109,10 @@ spec:
             {{- if .Values.restore.file }}
             - {name: {{ $restoreVolume }}, mountPath: /restore, readOnly: true}
             {{- end }}
+            {{- include "kv.items" .Values.extraVolumeMounts | indent 12 }}
+        {{- include "kv.items" .Values.extraContainers | indent 8 }}
       volumes:
-        {{- include "kv.accessVolumes" . | nindent 8 }}
+        {{- include "kv.accessVolumes" (list . false) | nindent 8 }}
         {{- with $users }}
         - {name: users, secret: {secretName: {{ . }}}}
         {{- end }}
@@ -115,8 +122,12 @@ spec:
         {{- if and .Values.restore.file (eq $restoreVolume "restore") }}
         - {{ merge (dict "name" "restore") .Values.restore.volume | toJson }}
         {{- end }}
+        {{- include "kv.items" .Values.extraVolumes | indent 8 }}
   volumeClaimTemplates:
-    - metadata: {name: data}
+    # The API server adds the first two fields, so Argo CD would see a difference without them.
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata: {name: data}
       spec:
         accessModes: [ReadWriteOnce]
         resources: {requests: {storage: {{ .Values.storage.size }}}}
