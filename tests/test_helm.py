@@ -57,7 +57,7 @@ EVERYTHING = {
 }
 CONTAINERS = {
     "extraContainers": [{"name": "upload", "image": "rclone"}],
-    "extraInitContainers": [{"name": "download", "image": "rclone"}],
+    "extraInitContainers": [{"name": "download", "args": ["{{ .Values.restore.file }}"]}],
 }
 BOTH = pytest.mark.parametrize("values", [{}, EVERYTHING], ids=["defaults", "everything"])
 
@@ -248,7 +248,8 @@ def test_values_reach_the_pods_that_they_are_for():
         assert template["spec"]["affinity"].items() >= EVERYTHING["affinity"].items()
     pod = nodes["spec"]
     (node, upload), (before_start, download) = pod["containers"], pod["initContainers"]
-    assert [[upload], [download]] == [*CONTAINERS.values()]
+    assert [upload] == CONTAINERS["extraContainers"]
+    assert download == {"name": "download", "args": ["monday: 1.kv"]}
     assert node["env"][-1:] == EVERYTHING["extraEnv"]
     assert node["envFrom"] == EVERYTHING["extraEnvFrom"]
     assert node["volumeMounts"][-1:] == EVERYTHING["extraVolumeMounts"]

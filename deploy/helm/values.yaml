@@ -60,6 +60,7 @@ backups:
 restore:
   file: ""  # its path in the volume. Empty: no restore
   volume: {}  # one that all nodes can read at once: ReadWriteMany or ReadOnlyMany
+  # Or {emptyDir: {}}, which one of extraInitContainers fills: it is the volume "restore".
 
 serviceMonitor:
   enabled: false
@@ -76,6 +77,7 @@ extraArgs: []
 
 # Additions to the nodes' pods, as Kubernetes spells them. The first three are for the node's container.
 # Your containers may mount the volume "data", and "backups" if backups.volume is set.
+# Strings in these lists may hold templates, such as "{{ .Release.Name }}".
 extraEnv: []
 extraEnvFrom: []
 extraVolumeMounts: []

@@ -4,12 +4,17 @@
     before-stop                 in a pod that is being deleted, before its node gets SIGTERM
     before-upgrade --size N     in a job, before Helm changes anything
     before-rollback --size N    the same, also while a node is down
+    set-users FILE              in a job, after an install, an upgrade or a rollback
 
 Rule 1: the members are the pods whose ordinal is below the size. The others are removed while they
 still run, and never join.
 Rule 2: a pod that is deleted keeps its node running while the majority needs it.
+Rule 3: "no cluster yet" and "can't ask right now" are never taken for "no majority".
+Rule 4: each hook can run again, also after an interruption.
 
-They take the cluster and the login from the variables of ``kv-cluster``, and a pod's name from POD.
+They take the cluster and the TLS files from the variables of ``kv-cluster``, and a pod's name from
+POD. The cluster secret is the file ``cluster-secret`` beside KV_PASSWORD_FILE. "helm template"
+gives before-upgrade two more variables: MAY_BE_FIRST_SYNC and PASSWORD_IS_RANDOM.
 """
 
 from __future__ import annotations
@@ -19,19 +24,20 @@ import os
 import shutil
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
 from kvstore.client.login import Login, parse_endpoints
-from kvstore.client.terminal_output import print_error
+from kvstore.client.terminal_output import print_error, print_text
+from kvstore.errors import KVError
 from kvstore.health.cluster_checks import ClusterStatus, able_voters
 from kvstore.manager.node_client import use_login
+from kvstore.manager.pod_cluster import PodCluster, dns_failure, has_no_cluster
 from kvstore.manager.remote_cluster import ClusterOperator, quorum_risk
 from kvstore.progress_reports import ManagerError, Report
-from kvstore.settings.address import Address
 from raft.storage.wal_format import IDENTITY_NAME, DataDirError, decode_identity
 
 DATA_DIR: Final = Path("/data")
@@ -44,6 +50,8 @@ POLL_S: Final = 1.0
 # A cluster that is not seen to serve for so long has no service to lose. An election is much
 # shorter, and a changed secret reaches all pods in about a minute.
 OUTAGE_S_MAX: Final = 120.0
+_NO_CLUSTER: Final = "There is no cluster yet, so nothing is checked."
+_SKIP: Final = "skip this hook (helm: --no-hooks; Argo CD: sync with --strategy apply)"
 
 
 def is_beyond(node_id: str, stateful_set: str, size: int) -> bool:
@@ -65,7 +73,12 @@ def before_start(cluster: ClusterOperator, pod: str, size: int, data: Path, repo
         # Only these can have been scaled away, and the others must not wait after a restart of all.
         may_be_removed = is_beyond(pod, pod.rpartition("-")[0], SIZE_MIN)
         status = _await_members(cluster, MEMBERS_WAIT_S if may_be_removed else 0)
-        is_known = status.members and status.cluster_id == identity.cluster_id
+        if may_be_removed and (failure := dns_failure(status)):
+            raise ManagerError(
+                f"can't ask right now whether {pod} is still a member: {failure}. "
+                "Kubernetes will try again"
+            )
+        is_known = status.healthy and status.members and status.cluster_id == identity.cluster_id
         if is_known and all(each.member_id != identity.member_id for each in status.members):
             _set_aside(data)
             is_member = False
@@ -79,10 +92,11 @@ def before_start(cluster: ClusterOperator, pod: str, size: int, data: Path, repo
 
 
 def _await_members(cluster: ClusterOperator, within_s: float) -> ClusterStatus:
-    """The status, once a primary names the members or the time is over."""
+    """The status, once the cluster serves or the time is over."""
+    seen: deque[ClusterStatus] = deque(maxlen=1)
     with suppress(ManagerError):
-        return cluster.await_ready((), within_s=within_s)
-    return replace(cluster.status(), members=())
+        cluster.await_ready((), within_s=within_s, check=seen.append)
+    return seen[0] if seen else cluster.status()
 
 
 def _set_aside(data: Path) -> None:
@@ -98,6 +112,8 @@ def _set_aside(data: Path) -> None:
 
 def stop_risk(status: ClusterStatus, pod: str) -> str:
     """Why stopping this pod's node may stop the service; "" if it can't."""
+    if failure := dns_failure(status):
+        return f"can't ask right now whether the majority needs it: {failure}"
     if not status.healthy:
         return "" if status.has_lost_majority else status.outage_reason
     return quorum_risk(status, pod, voters=status.voters) if pod in able_voters(status) else ""
@@ -108,13 +124,14 @@ def before_stop(
     pod: str,
     report: Report,
     *,
+    is_node_serving: Callable[[], bool] = lambda: False,
     clock: Callable[[], float] = time.monotonic,
     sleep: Callable[[float], None] = time.sleep,
 ) -> None:
     """Wait until the cluster can do without this pod's node."""
     served_s, reported = clock(), ""
     while reason := stop_risk(status := get_status(), pod):
-        if status.healthy:
+        if status.healthy or (dns_failure(status) and is_node_serving()):
             served_s = clock()
         elif clock() > served_s + OUTAGE_S_MAX:
             return
@@ -132,21 +149,70 @@ def shrink(
     With ``needs_all``, the members that stay must be ready even if none is removed.
     """
     status = cluster.status()
-    # A rollback may be the cure for a cluster without a primary, unless it would drop members.
-    may_shrink = not status.is_known or any((node.voters or 0) > size for node in status.nodes)
+    if has_no_cluster(status):
+        report(_NO_CLUSTER)
+        return
+    # A rollback may be the cure for a cluster without a primary, unless it may drop members.
+    is_hidden = not status.is_known or dns_failure(status)
+    may_shrink = is_hidden or any((node.voters or 0) > size for node in status.nodes)
+    seen = deque([status], maxlen=1)
     try:
         if not status.members and (needs_all or may_shrink):
-            status = cluster.await_ready(())
+            status = cluster.await_ready((), check=seen.append)
         voters = [each.node_id for each in status.members if not each.stays_learner]
         beyond = sorted((n for n in voters if is_beyond(n, stateful_set, size)), reverse=True)
+        staying = [name for name in voters if name not in beyond]
         if needs_all or beyond:
-            cluster.await_ready([name for name in voters if name not in beyond])
+            cluster.await_ready(staying, check=seen.append)
     except ManagerError as error:
-        raise ManagerError(
-            f"nothing was changed, because {error} If this change is the cure, add --no-hooks"
-        ) from error
+        raise ManagerError(_refusal(seen[0], stateful_set, error)) from error
     for name in beyond:
-        cluster.remove(name, report)
+        try:
+            cluster.remove(name, report)
+        except ManagerError:
+            # Another run was faster, or a primary has removed itself before it could answer.
+            if cluster.await_ready(()).member(name):
+                raise
+        cluster.await_ready(staying)
+
+
+def _refusal(status: ClusterStatus, stateful_set: str, error: ManagerError) -> str:
+    """Why an upgrade or a rollback is refused, and what to do."""
+    if failure := dns_failure(status):
+        return (
+            f"nothing was changed, because this hook can't ask right now: {failure}. The nodes "
+            "may be well. Try again when DNS works"
+        )
+    text = f"nothing was changed, because {error} If this change is the cure, {_SKIP}"
+    if status.healthy or not status.is_known:
+        return text
+    return (
+        f"{text}. No majority serves, so Kubernetes will then replace only one pod. For the "
+        f"others, run: kubectl delete pods -l app={stateful_set}"
+    )
+
+
+def is_first_sync(cluster: ClusterOperator, stateful_set: str, env: Mapping[str, str]) -> bool:
+    """Whether Argo CD runs before-upgrade for a release that it has yet to install.
+
+    Then neither DNS nor the secret need be there. Kubernetes gives the job a variable for each
+    service that exists.
+    """
+    service_link = f"{stateful_set}-store-service-host".replace("-", "_").upper()
+    if "MAY_BE_FIRST_SYNC" not in env or service_link in env:
+        return False
+    with suppress(ManagerError):
+        return cluster.status().is_unreachable
+    return True
+
+
+def check_password_is_kept(stateful_set: str, env: Mapping[str, str]) -> None:
+    """Raises ManagerError if a sync would replace the generated password with another."""
+    if "PASSWORD_IS_RANDOM" in env and Path(env["KV_PASSWORD_FILE"]).exists():
+        raise ManagerError(
+            "nothing was changed, because this sync would replace the password with a random one: "
+            f"only Helm itself can look the old one up. Set auth.existingSecret={stateful_set}-store"
+        )
 
 
 def _report_to_node_log(text: str) -> None:
@@ -155,42 +221,43 @@ def _report_to_node_log(text: str) -> None:
         log.write(f"{text}\n")
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    """Run one hook. Returns the exit status."""
+def _parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    hooks = "before-start", "before-stop", "before-upgrade", "before-rollback"
-    parser.add_argument("hook", choices=hooks)
-    parser.add_argument("--size", type=int, help="the number of nodes")
+    hooks = parser.add_subparsers(dest="hook", required=True)
+    hooks.add_parser("before-stop")
+    hooks.add_parser("set-users").add_argument("file", type=Path, help="an ACL file")
+    for name in ("before-start", "before-upgrade", "before-rollback"):
+        hook = hooks.add_parser(name)
+        hook.add_argument("--size", type=int, required=True, help="the number of nodes")
     args = parser.parse_args(argv)
-    if not {"POD", "KV_ENDPOINTS"} <= os.environ.keys() or (args.size is None) != (
-        args.hook == hooks[1]
-    ):
-        parser.error("the chart runs this, with POD, KV_ENDPOINTS and, but for before-stop, --size")
-    pod = os.environ["POD"]
+    if not {"POD", "KV_ENDPOINTS", "KV_PASSWORD_FILE"} <= os.environ.keys():
+        parser.error("the chart runs this, with POD, KV_ENDPOINTS and KV_PASSWORD_FILE")
+    return args
 
-    def adopt_environment() -> list[Address]:
-        endpoints, login = parse_endpoints(os.environ["KV_ENDPOINTS"], Login.from_environment())
-        use_login(login)
-        return endpoints
 
-    endpoints = adopt_environment()
-    cluster = ClusterOperator(endpoints)
-
-    def status_with_current_login() -> ClusterStatus:
-        adopt_environment()
-        return cluster.status()
-
+def main(argv: Sequence[str] | None = None) -> int:
+    """Run one hook. Returns the exit status."""
+    args, env = _parse_arguments(argv), os.environ
+    endpoints, login = parse_endpoints(env["KV_ENDPOINTS"], Login.from_environment())
+    use_login(login)
+    cluster = PodCluster(endpoints, Path(env["KV_PASSWORD_FILE"]).with_name("cluster-secret"))
+    stateful_set = endpoints[0].host.partition(".")[0].removesuffix("-0")
     try:
         if args.hook == "before-start":
-            before_start(cluster, pod, args.size, DATA_DIR, print)
+            before_start(cluster, env["POD"], args.size, DATA_DIR, print)
         elif args.hook == "before-stop":
-            before_stop(status_with_current_login, pod, _report_to_node_log)
+            is_serving = cluster.is_local_node_serving
+            before_stop(cluster.status, env["POD"], _report_to_node_log, is_node_serving=is_serving)
+        elif args.hook == "set-users":
+            cluster.set_users(args.file, print)
+        elif is_first_sync(cluster, stateful_set, env):
+            print_text(_NO_CLUSTER)
         else:
-            stateful_set = endpoints[0].host.partition(".")[0].removesuffix("-0")
+            check_password_is_kept(stateful_set, env)
             shrink(cluster, stateful_set, args.size, print, needs_all=args.hook == "before-upgrade")
-    except (ManagerError, DataDirError, OSError) as error:
+    except (ManagerError, KVError, DataDirError, OSError) as error:
         print_error(f"{args.hook}: {error}")
         return 1
     return 0

@@ -60,6 +60,7 @@ class NodeReport:
     backup_age_seconds: int | None = None  # of the last good backup that it knows of
     loading: float | None = None  # the share of its saved keys that a starting node has loaded
     own_problems: tuple[Problem, ...] | None = None  # what it observes; from version 0.9.0 on
+    dns: str | None = None  # why its host has no address: "unknown name", or DNS "fails"
 
     @property
     def address(self) -> Address:

@@ -32,6 +32,11 @@ from kvstore.settings.passwords import DEFAULT_USER
 
 REPAIR_TIMEOUT_S: Final = 20.0  # for one user; a node may wait for an election
 
+
+class RepairUnsupportedError(ManagerError):
+    """All nodes that serve are too old to set users for a tool that has only the cluster secret."""
+
+
 # ---- The manager's own login ---------------------------------------------------------------------
 
 
@@ -127,7 +132,9 @@ def repair_users(path: Path, status: ClusterStatus, report: Report) -> None:
             # Older versions answer with their help. During an upgrade a secondary may be newer.
             while "commands" in query_node(nodes[0].address, command, REPAIR_TIMEOUT_S):
                 if not (nodes := nodes[1:]):
-                    raise ManagerError("a repair needs version 0.10.0 or later: upgrade one node")
+                    raise RepairUnsupportedError(
+                        "a repair needs version 0.10.0 or later: upgrade one node"
+                    )
         except (OSError, ValueError) as error:
             raise _interrupted(path, line, error, done, len(lines)) from error
     report(

@@ -7,6 +7,7 @@ shows the result to people.
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -71,6 +72,9 @@ def _query_node(address: Address, node_id: str) -> NodeReport:
         return seen.with_status_reply(query_node(address, "CLUSTER"))
     except OSError as error:
         problem = f"does not answer{where}: {error.strerror or error}"
+        if isinstance(error, socket.gaierror):
+            is_unknown = error.errno in (socket.EAI_NONAME, socket.EAI_NODATA)
+            return replace(seen, problem=problem, dns="unknown name" if is_unknown else "fails")
         return replace(seen, problem=problem, overloaded=isinstance(error, OverloadedError))
     except LoginError as error:
         problem = f"refuses access{where}: {error}"

@@ -65,10 +65,10 @@ metadata:
 {{- end }}
 {{- end }}
 
-{{/* Takes a list, and returns a line for each item. */}}
+{{/* Takes the root and a list, and returns the list's items, with the templates in them filled in. */}}
 {{- define "kv.items" -}}
-{{- range . }}
-- {{ toJson . }}
+{{- range last . }}
+- {{ tpl (toYaml .) (first $) | indent 2 | trim }}
 {{- end }}
 {{- end }}
 

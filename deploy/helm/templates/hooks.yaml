@@ -17,7 +17,7 @@ The image may be of 0.9.0, whose hooks refuse unknown flags, and lack set-users.
 }}
 {{- $setUsers := `import os, sys
 from kvstore.cli import kubernetes_hooks as hooks
-if not hasattr(hooks, "set_users"):
+if not hasattr(hooks, "PodCluster"):
     os.execlp("kv-cluster", "kv-cluster", "import", sys.argv[1])
 sys.exit(hooks.main(["set-users", sys.argv[1]]))` }}
 {{- if $users }}

@@ -45,7 +45,7 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /data}
             {{- include "kv.accessMounts" . | nindent 12 }}
-        {{- include "kv.items" .Values.extraInitContainers | indent 8 }}
+        {{- include "kv.items" (list . .Values.extraInitContainers) | indent 8 }}
       containers:
         - name: kv
           args:
@@ -77,8 +77,11 @@ spec:
             - {{ quote . }}
             {{- end }}
           {{- include "kv.container" . | nindent 10 }}
-            {{- include "kv.items" .Values.extraEnv | indent 12 }}
-          {{- include "kv.optionalFields" (dict "envFrom" .Values.extraEnvFrom) | indent 10 }}
+            {{- include "kv.items" (list . .Values.extraEnv) | indent 12 }}
+          {{- if .Values.extraEnvFrom }}
+          envFrom:
+            {{- include "kv.items" (list . .Values.extraEnvFrom) | indent 12 }}
+          {{- end }}
           ports:
             - {name: clients, containerPort: 6379}
             - {name: nodes, containerPort: 16379}
@@ -109,8 +112,8 @@ spec:
             {{- if .Values.restore.file }}
             - {name: {{ $restoreVolume }}, mountPath: /restore, readOnly: true}
             {{- end }}
-            {{- include "kv.items" .Values.extraVolumeMounts | indent 12 }}
-        {{- include "kv.items" .Values.extraContainers | indent 8 }}
+            {{- include "kv.items" (list . .Values.extraVolumeMounts) | indent 12 }}
+        {{- include "kv.items" (list . .Values.extraContainers) | indent 8 }}
       volumes:
         {{- include "kv.accessVolumes" (list . false) | nindent 8 }}
         {{- with $users }}
@@ -119,10 +122,11 @@ spec:
         {{- with .Values.backups.volume }}
         - {{ merge (dict "name" "backups") . | toJson }}
         {{- end }}
-        {{- if and .Values.restore.file (eq $restoreVolume "restore") }}
+        {{- /* An emptyDir ties the pod to nothing, and an extra init container may fill it. */}}
+        {{- if and (or .Values.restore.file (hasKey .Values.restore.volume "emptyDir")) (eq $restoreVolume "restore") }}
         - {{ merge (dict "name" "restore") .Values.restore.volume | toJson }}
         {{- end }}
-        {{- include "kv.items" .Values.extraVolumes | indent 8 }}
+        {{- include "kv.items" (list . .Values.extraVolumes) | indent 8 }}
   volumeClaimTemplates:
     # The API server adds the first two fields, so Argo CD would see a difference without them.
     - apiVersion: v1

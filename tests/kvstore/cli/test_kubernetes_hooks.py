@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import itertools
+import socket
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 
 import pytest
 
 from kvstore.cli import kubernetes_hooks as hooks
+from kvstore.client.login import Login
 from kvstore.health.cluster_checks import ClusterStatus
 from kvstore.health.reports import MemberReport, NodeReport
+from kvstore.manager import node_client
+from kvstore.manager.pod_cluster import PodCluster
 from kvstore.manager.ports import find_free_ports
 from kvstore.manager.remote_cluster import ClusterOperator
 from kvstore.progress_reports import ManagerError, silent
@@ -47,7 +51,7 @@ def test_node_keeps_running_only_while_the_majority_needs_it(status, must_wait):
     assert bool(hooks.stop_risk(status, "kv-2")) == must_wait
 
 
-def wait_through(statuses):
+def wait_through(statuses, **options):
     """The seconds that kv-2 waits, one for each status, and what it says."""
     now, said = [0.0], []
 
@@ -55,7 +59,7 @@ def wait_through(statuses):
         now[0] += seconds
 
     hooks.before_stop(
-        iter(statuses).__next__, "kv-2", said.append, clock=lambda: now[0], sleep=sleep
+        iter(statuses).__next__, "kv-2", said.append, clock=lambda: now[0], sleep=sleep, **options
     )
     return now[0], said
 
@@ -95,12 +99,15 @@ class Pods:
         self._stack, self.directory = stack, directory
         self.addresses = [Address("127.0.0.1", port) for port in find_free_ports(4)]
         self.cluster = ClusterOperator(self.addresses[:3], timeout_s=WAIT_TIMEOUT_S)
+        self.secret = directory / "cluster-secret"
+        self.secret.write_text("sixteen letters or more")
 
     def start(self, number, *flags, size=3):
         process = Process(
             self.directory,
             *(f"--node-id=kv-{number}", f"--port={self.addresses[number].port}"),
             *(f"--data-dir=kv-{number}", f"--bootstrap-expect={size}", *flags),
+            f"--cluster-secret-file={self.secret}",
             "--join=" + ",".join(map(str, self.addresses[:size])),
         )
         self._stack.enter_context(process.popen)
@@ -123,6 +130,13 @@ class Pods:
             return None
 
         return eventually(answer, line)
+
+
+@pytest.fixture(autouse=True)
+def _restore_login(monkeypatch):
+    """The hooks set it for the whole process."""
+    monkeypatch.setattr(node_client, "_secret", None)
+    monkeypatch.setattr(node_client, "_login", Login())
 
 
 @pytest.fixture
@@ -153,13 +167,22 @@ def test_nodes_with_the_same_restore_flags_form_one_cluster(pods, flags):
 @pytest.mark.cluster
 @pytest.mark.slow
 def test_node_that_was_scaled_away_joins_anew_only_in_a_new_pod_within_the_size(pods):
+    """Also: the node is the primary, the user default is off, and the jobs run twice."""
     *_, last = [pods.start(number) for number in range(4)]
     old_id = pods.await_members(4).member("kv-3").member_id
     data = pods.directory / "kv-3"
     hooks.before_start(pods.cluster, "kv-3", 3, data, silent)  # a member may always start
 
-    hooks.shrink(pods.cluster, "kv", 3, silent, needs_all=True)
+    pods.cluster.failover("kv-3", silent)
+    pods.cluster = PodCluster(pods.addresses[:3], pods.secret, WAIT_TIMEOUT_S)
+    acl = pods.directory / "users.acl"
+    acl.write_text("user default off\nuser admin on >the-password ~* &* +@all\n")
 
+    for _ in range(2):
+        pods.cluster.set_users(acl, silent)
+        hooks.shrink(pods.cluster, "kv", 3, silent, needs_all=True)
+
+    assert ask(pods.addresses[0], "GET a")["code"] == "AUTH"
     assert last.exit_status() == EXIT_REMOVED
     pods.await_members(3)
 
@@ -198,3 +221,104 @@ def test_rollback_without_a_primary_is_refused_only_if_it_would_drop_members(mon
     hooks.shrink(cluster, "kv", 5, silent, needs_all=False)
     with pytest.raises(ManagerError, match="nothing was changed"):
         hooks.shrink(cluster, "kv", 3, silent, needs_all=False)
+
+
+# ---- No cluster yet, can't ask, no majority ------------------------------------------------------
+
+DNS_ERRORS = {"unknown": socket.EAI_NONAME, "fails": socket.EAI_AGAIN}
+
+
+@pytest.fixture
+def run_hook(monkeypatch, tmp_path, capsys):
+    """Runs a hook whose pods are "unknown" to DNS or "down", or whose DNS "fails" or is "empty"."""
+    monkeypatch.setattr(hooks, "PodCluster", lambda *args: PodCluster(*args, timeout_s=-1))
+    monkeypatch.setenv("POD", "kv-2")
+    monkeypatch.setenv("KV_ENDPOINTS", ",".join(f"kv-{n}.kv.shop.svc:6379" for n in range(3)))
+    monkeypatch.setenv("KV_PASSWORD_FILE", str(tmp_path / "password"))
+
+    def run(hook, states, *variables, has_secret=True):
+        def resolve(host, *_):
+            state = states[int(host[3])] if host.startswith("kv-") else None
+            if "empty" in states or state in DNS_ERRORS:
+                raise socket.gaierror(DNS_ERRORS.get(state, socket.EAI_NONAME), "no address")
+            if state == "down":
+                raise ConnectionRefusedError("connection refused")
+            return []
+
+        monkeypatch.setattr(socket, "getaddrinfo", resolve)
+        for name in variables:
+            monkeypatch.setenv(name, "yes")
+        for name in ("password", "cluster-secret") * has_secret:
+            (tmp_path / name).write_text("sixteen-letters-or-more")
+        return hooks.main([hook, "--size=3"]), "".join(capsys.readouterr())
+
+    return run
+
+
+@pytest.mark.parametrize(
+    ("hook", "states", "status", "text"),
+    [
+        ("before-upgrade", ["unknown"] * 3, 0, "no cluster yet"),
+        ("before-rollback", ["unknown"] * 3, 0, "no cluster yet"),
+        ("before-upgrade", ["fails"] * 3, 1, "can't ask right now"),
+        ("before-rollback", ["fails"] * 3, 1, "can't ask right now"),
+        ("before-upgrade", ["unknown", "unknown", "fails"], 1, "can't ask right now"),
+        ("before-upgrade", ["empty"] * 3, 1, "can't ask right now"),
+        ("before-upgrade", ["down"] * 3, 1, "kubectl delete pods -l app=kv"),
+        ("before-upgrade", ["unknown", "unknown", "down"], 1, "No majority"),
+        ("before-rollback", ["down"] * 3, 0, ""),
+    ],
+)
+def test_job_tells_why_no_node_answers(run_hook, hook, states, status, text):
+    found, output = run_hook(hook, states)
+
+    assert (found, text in output) == (status, True), output
+
+
+@pytest.mark.parametrize(
+    ("variables", "has_secret", "status", "text"),
+    [
+        ([], False, 0, "no cluster yet"),
+        ([], True, 0, "no cluster yet"),
+        (["PASSWORD_IS_RANDOM"], False, 0, "no cluster yet"),
+        (["KV_STORE_SERVICE_HOST"], True, 1, "can't ask right now"),
+        (["KV_STORE_SERVICE_HOST", "PASSWORD_IS_RANDOM"], True, 1, "auth.existingSecret=kv-store"),
+    ],
+)
+def test_only_the_first_sync_needs_no_dns(run_hook, variables, has_secret, status, text):
+    found, output = run_hook(
+        "before-upgrade", ["fails"] * 3, "MAY_BE_FIRST_SYNC", *variables, has_secret=has_secret
+    )
+
+    assert (found, text in output) == (status, True), output
+
+
+def without_names(dns):
+    nodes = tuple(NodeReport(f"kv-{n}", n, host=f"kv-{n}.kv", dns=dns) for n in range(3))
+    return ClusterStatus(False, None, 0, None, nodes, ())
+
+
+@pytest.mark.parametrize(
+    ("dns", "serves", "seconds"),
+    [("fails", True, 1000), ("fails", False, hooks.OUTAGE_S_MAX + 1), ("unknown name", True, 0)],
+)
+def test_node_that_serves_keeps_running_while_dns_fails(dns, serves, seconds):
+    statuses = [*[without_names(dns)] * 1000, status_of(3)]
+
+    assert wait_through(statuses, is_node_serving=lambda: serves)[0] == seconds
+
+
+def test_hook_falls_back_to_the_password_if_the_peer_port_is_closed(monkeypatch, tmp_path):
+    (tmp_path / "secret").write_text("sixteen letters or more")
+    asked_with_secret = []
+
+    def status(_):
+        asked_with_secret.append(node_client._secret is not None)
+        return status_of(3, range(3), has_primary=False) if asked_with_secret[-1] else status_of(3)
+
+    monkeypatch.setattr(ClusterOperator, "status", status)
+    cluster = PodCluster([], tmp_path / "secret")
+
+    assert cluster.status().healthy
+    assert cluster.status().healthy
+    assert asked_with_secret == [True, False, False]
