@@ -23,10 +23,11 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
-from typing import Final, NamedTuple, Protocol
+from typing import Final, Protocol
 
 from kvstore.feeds.client_sockets import send_nonblocking_without_gil, sleep_unless_disconnected
 from kvstore.protocol.replies import REPLIES_BYTES_MAX, ChunkedBytes, Encoded, reply_size_bytes
+from kvstore.settings.buffer_limits import BufferLimit
 from raft.transport.sockets import SocketReader, send_nonblocking, shutdown_socket
 from raft.util.clock import Clock
 
@@ -314,14 +315,6 @@ class DuplexSocket:
         self._may_receive = lambda: False
         while self._received:
             self.pop_received()
-
-
-class BufferLimit(NamedTuple):
-    """An output buffer limit. 0 bytes means no limit."""
-
-    hard_bytes: int
-    soft_bytes: int = 0  # may be exceeded continuously for ``soft_s``
-    soft_s: int = 0
 
 
 class OutputBuffer:

@@ -39,7 +39,7 @@ from kvstore.service.health_report import HealthReport, health_report
 from kvstore.service.service import Service
 from kvstore.settings.address import Address, parse_host, parse_port
 from kvstore.settings.config import Settings
-from kvstore.settings.parsing import parse_node_id
+from kvstore.settings.value_types import parse_node_id
 from kvstore.state.snapshots import SnapshotReader
 from kvstore.state.state_machine import StoreMachine
 from kvstore.state.state_schema import StateDbError

@@ -1,13 +1,11 @@
-"""The CONFIG parameter table: how each setting is read and changed, under its Redis name.
+"""The parameters of CONFIG: the rows of ``Settings`` that have a Redis name, and Redis' other ones.
 
-``kvstore/settings/noop_redis_settings.py`` has those without effect here.
-``kvstore/handlers/replicated_config.py`` replicates new values to all nodes.
+Some of those others describe this store's guarantees. ``kvstore/settings/noop_redis_settings.py`` has
+the ones without effect. ``kvstore/handlers/replicated_config.py`` replicates new values to all nodes.
 """
 
 from __future__ import annotations
 
-import logging
-import math
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
@@ -15,33 +13,21 @@ from typing import Final, NamedTuple
 
 from kvstore.handlers.advertised_master import advertised_status
 from kvstore.handlers.discovery_commands import guaranteed_copies, is_serving_primary, known_primary
-from kvstore.protocol.arguments import printable
-from kvstore.protocol.keyspace_events import format_event_classes, parse_event_classes
-from kvstore.scripts.worker_process import SCRIPT_S_MAX
-from kvstore.service.buffer_limits import format_limits, parse_limits
-from kvstore.service.rdb_saves import parse_save_points
 from kvstore.service.service import Service
-from kvstore.settings.config import MEMORY_POLICIES, SOCKET_MODE
-from kvstore.settings.fd_limit import fit_clients_to_fd_limit
-from kvstore.settings.noop_redis_settings import (
-    ALIASES,
-    FIXED,
-    IMMUTABLE,
+from kvstore.settings.buffer_limits import format_limits, parse_limits
+from kvstore.settings.config import BY_REDIS_NAME, SOCKET_MODE
+from kvstore.settings.noop_redis_settings import ALIASES, FIXED, IMMUTABLE, SETTABLE
+from kvstore.settings.redis_values import (
     INT32_MAX,
-    SETTABLE,
     YES_OR_NO,
     ValueParser,
     enum_parser,
     parse_bytes,
     parse_number,
 )
-from kvstore.state.memory_budget import memory_warnings, process_memory_limit_bytes
-
-log = logging.getLogger(__name__)
+from kvstore.settings.rows import Scope, Setting
 
 ApplyChange = Callable[[], None]
-
-SLOW_COMMANDS_MAX: Final = 100_000  # each takes up to four kilobytes
 
 
 class Parameter(NamedTuple):
@@ -56,92 +42,23 @@ class Parameter(NamedTuple):
     complete: Callable[[Service, bytes], bytes] = lambda service, text: text
 
 
-def _startup_only_parameter(get: Callable[[Service], object], flag: str) -> Parameter:
-    """Return a read-only parameter that a flag sets at startup."""
-    return Parameter(get, immutable_reason=f"--{flag} sets it when the node starts")
+def _parameter_of(row: Setting) -> Parameter:
+    """Return the parameter for a row of ``Settings``."""
 
-
-# ---- New values --------------------------------------------------------------------------------
-
-
-def _update_settings(service: Service, **changes: object) -> None:
-    service.apply_settings(replace(service.settings, **changes))  # type: ignore[arg-type]
-
-
-def _set_memory_max(service: Service, text: bytes) -> ApplyChange:
-    size_bytes = parse_bytes(text)
-
-    def put() -> None:
-        for warning in memory_warnings(size_bytes, process_memory_limit_bytes()):
-            log.warning("%s", warning)
-        _update_settings(service, memory_bytes_max=size_bytes)
-
-    return put
-
-
-def _set_max_clients(service: Service, text: bytes) -> ApplyChange:
-    count = parse_number(text, 1, 2**32 - 1)
-    if (allowed := fit_clients_to_fd_limit(count)) < count:
-        raise ValueError(
-            "The operating system is not able to handle the specified number of clients, "
-            f"try with {allowed}"
-        )
-    return partial(_update_settings, service, max_clients=count)
-
-
-def _set_memory_policy(service: Service, text: bytes) -> ApplyChange:
-    return partial(_update_settings, service, memory_policy=enum_parser(*MEMORY_POLICIES)(text))
-
-
-def _set_notified_events(service: Service, text: bytes) -> ApplyChange:
-    return partial(
-        _update_settings,
-        service,
-        notify_keyspace_events=parse_event_classes(text.decode("latin-1")),
-    )
-
-
-def _set_slowlog_threshold(service: Service, text: bytes) -> ApplyChange:
-    us = parse_number(text, -1)
-
-    def put() -> None:
-        service.machine.slow_log.slower_than_s = us / 1e6 if us >= 0 else math.inf
-
-    return put
-
-
-def _set_slowlog_max_len(service: Service, text: bytes) -> ApplyChange:
-    return partial(service.machine.slow_log.resize, parse_number(text, 0, SLOW_COMMANDS_MAX))
-
-
-def _set_tracking_max_keys(service: Service, text: bytes) -> ApplyChange:
-    return partial(service.feeds.tracking.limit_keys, parse_number(text, 0))
-
-
-def _set_latency_threshold(service: Service, text: bytes) -> ApplyChange:
-    return partial(service.statistics.set_spike_threshold, parse_number(text, 0) / 1000 or math.inf)
-
-
-def _seconds_parameter(name: str) -> Parameter:
-    """Return a parameter for a duration field of ``RuntimeConfig``."""
+    def get(service: Service) -> str:
+        return row.type.show(getattr(service.settings, row.field))
 
     def change(service: Service, text: bytes) -> ApplyChange:
-        return partial(setattr, service.runtime_config, name, parse_number(text, 0, INT32_MAX))
+        value = row.parse(str(row.type.from_redis(text)))
+        if row.check is not None:
+            row.check(service.settings, value)
+        return lambda: service.apply_settings(replace(service.settings, **{row.field: value}))
 
-    return Parameter(lambda s: getattr(s.runtime_config, name), change)
-
-
-# Redis' log levels, mapped to those of Python's logging. Redis has one more.
-_LOG_LEVELS: Final = {"debug": 10, "verbose": 15, "notice": 20, "warning": 30}
-
-
-def _log_level(service: Service) -> str:
-    level = max(logging.getLogger().level, 10)
-    return [name for name, number in _LOG_LEVELS.items() if number <= level][-1]
+    reason = f"{row.flag} sets it when the node starts" if row.help else IMMUTABLE
+    return Parameter(get, None if row.scope is Scope.START else change, reason)
 
 
-def _set_log_level(service: Service, text: bytes) -> ApplyChange:
-    return partial(logging.getLogger().setLevel, _LOG_LEVELS[enum_parser(*_LOG_LEVELS)(text)])
+# ---- Parameters that describe this store's guarantees ------------------------------------------
 
 
 def _no_change() -> None:
@@ -155,16 +72,16 @@ def _accept_as_noop_if(is_satisfied: object, reason: str) -> ApplyChange:
     return _no_change
 
 
-def _accept_appendonly(service: Service, text: bytes) -> ApplyChange:
-    is_satisfied = YES_OR_NO(text) == "no" or not service.settings.in_memory
-    return _accept_as_noop_if(is_satisfied, "this node was started with --in-memory")
+def _guarantee(
+    get: Callable[[Service], str], weakest: str, flag: str, parse: ValueParser = YES_OR_NO
+) -> Parameter:
+    """Return a parameter that can't promise more than ``weakest`` once ``flag`` has lowered it to that."""
 
+    def accept(service: Service, text: bytes) -> ApplyChange:
+        is_satisfied = parse(text) == weakest or get(service) != weakest
+        return _accept_as_noop_if(is_satisfied, f"this node was started with {flag}")
 
-def _accept_appendfsync(service: Service, text: bytes) -> ApplyChange:
-    is_satisfied = (
-        enum_parser("everysec", "always", "no")(text) == "no" or service.settings.fsync == "always"
-    )
-    return _accept_as_noop_if(is_satisfied, "this node was started with --fsync no")
+    return Parameter(get, accept)
 
 
 def _accept_max_bulk_len(service: Service, text: bytes) -> ApplyChange:
@@ -173,32 +90,17 @@ def _accept_max_bulk_len(service: Service, text: bytes) -> ApplyChange:
     return _accept_as_noop_if(parse_bytes(text, 1024 * 1024) <= limit_bytes, reason)
 
 
-def _accept_protected_mode(service: Service, text: bytes) -> ApplyChange:
-    """Accepted without effect: only a node's start lets other hosts in without a login."""
-    is_satisfied = YES_OR_NO(text) == "no" or service.settings.redis.is_protected
-    return _accept_as_noop_if(is_satisfied, "this node was started with protected-mode no")
-
-
 def _accept_query_buffer_limit(service: Service, text: bytes) -> ApplyChange:
     """Accepted without effect: ``--max-request-bytes`` bounds what is buffered for a client."""
     parse_bytes(text, 1024 * 1024)
     return _no_change
 
 
-def _accept_serve_stale_data(service: Service, text: bytes) -> ApplyChange:
-    is_satisfied = YES_OR_NO(text) == "yes" or service.settings.replica_reads != "stale"
-    return _accept_as_noop_if(is_satisfied, "this node was started with --replica-reads stale")
-
-
 def _merge_buffer_limits(service: Service, text: bytes) -> bytes:
     """The limits of all classes, with new ones for those in ``text``."""
     limits = parse_limits(text)
     service.proposer.try_catch_up()  # another node may just have set another class
-    return format_limits({**service.runtime_config.buffer_limits, **limits}).encode()
-
-
-def _set_buffer_limits(service: Service, text: bytes) -> ApplyChange:
-    return partial(setattr, service.runtime_config, "buffer_limits", parse_limits(text))
+    return format_limits({**service.settings.buffer_limits, **limits}).encode()
 
 
 def _accept_empty_requirepass(service: Service, text: bytes) -> ApplyChange:
@@ -235,18 +137,6 @@ def _accept_min_replicas(service: Service, text: bytes) -> ApplyChange:
     return _accept_as_noop_if(parse_number(text, 0, INT32_MAX) <= sure, reason)
 
 
-def _save_points(service: Service) -> str:
-    return " ".join(f"{seconds} {changes}" for seconds, changes in service.rdb_saver.points)
-
-
-def _set_save_points(service: Service, text: bytes) -> ApplyChange:
-    points = parse_save_points(printable(text))
-    _accept_as_noop_if(
-        not (points and service.settings.in_memory), "this node was started with --in-memory"
-    )
-    return partial(setattr, service.rdb_saver, "points", points)
-
-
 def _ignored_parameter(name: str, parser: ValueParser, default: str) -> Parameter:
     """Return a parameter without effect, whose value tools can set and read back."""
 
@@ -264,125 +154,45 @@ def _fixed_parameter(value: str, reason: str) -> Parameter:
     return Parameter(lambda _: value, immutable_reason=reason)
 
 
-_BUSY: Final = "busy-reply-threshold"
-
-
-def _set_busy_threshold(service: Service, text: bytes) -> ApplyChange:
-    """Set busy-reply-threshold. No client gets BUSY here, but a higher value extends the script
-    time limit.
-    """
-    ms = parse_number(text, 0)
-
-    def put() -> None:
-        service.runtime_config.ignored[_BUSY] = str(ms)
-        service.scripts.script_s_max = max(ms / 1000, SCRIPT_S_MAX) if ms else math.inf
-
-    return put
-
-
-def _seconds_to_units(seconds: float, units: int, never: int) -> int:
-    return never if seconds == math.inf else round(seconds * units)
-
-
 # ---- The table ---------------------------------------------------------------------------------
 
+_FROM_ROWS: Final = {name: _parameter_of(row) for name, row in BY_REDIS_NAME.items()}
+_TLS: Final = _FROM_ROWS["tls-cert-file"].immutable_reason
 _OWN: Final[dict[str, Parameter]] = {
-    "maxmemory": Parameter(lambda s: s.settings.memory_bytes_max, _set_memory_max),
-    "maxmemory-policy": Parameter(lambda s: s.settings.memory_policy, _set_memory_policy),
-    "maxclients": Parameter(lambda s: s.settings.max_clients, _set_max_clients),
-    "notify-keyspace-events": Parameter(
-        lambda s: format_event_classes(s.settings.notify_keyspace_events), _set_notified_events
-    ),
-    "slowlog-log-slower-than": Parameter(
-        lambda s: _seconds_to_units(s.machine.slow_log.slower_than_s, 1_000_000, -1),
-        _set_slowlog_threshold,
-    ),
-    "slowlog-max-len": Parameter(lambda s: s.machine.slow_log.entries.maxlen, _set_slowlog_max_len),
-    "latency-monitor-threshold": Parameter(
-        lambda s: _seconds_to_units(s.statistics.reads.spike_s, 1000, 0), _set_latency_threshold
-    ),
-    "tracking-table-max-keys": Parameter(
-        lambda s: s.feeds.tracking.table.keys_max, _set_tracking_max_keys
-    ),
-    "timeout": _seconds_parameter("idle_s_max"),
-    "tcp-keepalive": _seconds_parameter("keepalive_s"),
-    "loglevel": Parameter(_log_level, _set_log_level),
-    "save": Parameter(_save_points, _set_save_points),
-    _BUSY: Parameter(lambda s: s.runtime_config.ignored.get(_BUSY, "5000"), _set_busy_threshold),
+    **_FROM_ROWS,
     # These report this store's guarantees. Libraries read some on every connect.
-    "appendonly": Parameter(lambda s: _yes_or_no(not s.settings.in_memory), _accept_appendonly),
-    "appendfsync": Parameter(lambda s: s.settings.fsync, _accept_appendfsync),
+    "appendonly": _guarantee(lambda s: _yes_or_no(not s.settings.in_memory), "no", "--in-memory"),
+    "appendfsync": _guarantee(
+        lambda s: s.settings.fsync, "no", "--fsync no", enum_parser("everysec", "always", "no")
+    ),
     "databases": Parameter(lambda s: s.store.databases.count),
     "requirepass": Parameter(lambda s: "", _accept_empty_requirepass),
-    "protected-mode": Parameter(
-        lambda s: _yes_or_no(s.settings.redis.is_protected), _accept_protected_mode
+    "protected-mode": _guarantee(
+        lambda s: _yes_or_no(s.settings.redis.is_protected), "no", "protected-mode no"
     ),
     "proto-max-bulk-len": Parameter(lambda s: s.settings.request_bytes_max, _accept_max_bulk_len),
     "client-query-buffer-limit": Parameter(
         lambda s: s.settings.request_bytes_max, _accept_query_buffer_limit
     ),
-    "client-output-buffer-limit": Parameter(
-        lambda s: format_limits(s.runtime_config.buffer_limits),
-        _set_buffer_limits,
-        complete=_merge_buffer_limits,
+    "client-output-buffer-limit": _FROM_ROWS["client-output-buffer-limit"]._replace(
+        complete=_merge_buffer_limits
     ),
     "replicaof": Parameter(_get_replicaof),
     "replica-read-only": Parameter(_get_replica_read_only, _accept_replica_read_only),
     "min-replicas-to-write": Parameter(_guaranteed_replicas, _accept_min_replicas),
-    # Ours, under Redis' names.
-    "port": _startup_only_parameter(lambda s: s.settings.port, "port"),
-    "bind": _startup_only_parameter(lambda s: s.settings.host, "host"),
-    "unixsocket": _startup_only_parameter(lambda s: s.settings.unix_socket or "", "unix-socket"),
     "unixsocketperm": _fixed_parameter(
         f"{SOCKET_MODE:o}", "the group of the directory says who may connect"
     ),
-    "replica-announce-ip": _startup_only_parameter(
-        lambda s: s.settings.advertise_host, "advertise-host"
+    "replica-serve-stale-data": _guarantee(
+        lambda s: _yes_or_no(s.settings.replica_reads == "stale"), "yes", "--replica-reads stale"
     ),
-    "replica-announce-port": _startup_only_parameter(
-        lambda s: s.settings.advertise_port, "advertise-port"
-    ),
-    "replica-serve-stale-data": Parameter(
-        lambda s: _yes_or_no(s.settings.replica_reads == "stale"), _accept_serve_stale_data
-    ),
-    "dir": _startup_only_parameter(
-        lambda s: s.settings.redis_files.save_dir.absolute(), "data-dir"
-    ),
+    "dir": _FROM_ROWS["dir"]._replace(get=lambda s: s.settings.redis_files.save_dir.absolute()),
     "dbfilename": Parameter(
         lambda s: s.settings.redis_files.dbfilename, immutable_reason="can't set protected config"
     ),
-    "tls-port": _startup_only_parameter(
-        lambda s: s.settings.port if s.settings.tls else 0, "tls-cert"
-    ),
-    "tls-cluster": _startup_only_parameter(lambda s: _yes_or_no(s.settings.tls), "tls-cert"),
-    "tls-replication": _startup_only_parameter(lambda s: _yes_or_no(s.settings.tls), "tls-cert"),
-    "tls-cert-file": _startup_only_parameter(lambda s: s.settings.tls_cert or "", "tls-cert"),
-    "tls-key-file": _startup_only_parameter(lambda s: s.settings.tls_key or "", "tls-key"),
-    "tls-ca-cert-file": _startup_only_parameter(lambda s: s.settings.tls_ca or "", "tls-ca"),
-    "tls-auth-clients": _startup_only_parameter(
-        lambda s: _yes_or_no(s.settings.tls_auth_clients), "tls-auth-clients"
-    ),
-    # Ours, under the names of their flags.
-    "replication": _startup_only_parameter(lambda s: s.settings.replication, "replication"),
-    "read-mode": _startup_only_parameter(lambda s: s.settings.read_mode, "read-mode"),
-    "replica-reads": _startup_only_parameter(lambda s: s.settings.replica_reads, "replica-reads"),
-    "secondaries": _startup_only_parameter(lambda s: s.settings.secondaries, "secondaries"),
-    "max-request-bytes": _startup_only_parameter(
-        lambda s: s.settings.request_bytes_max, "max-request-bytes"
-    ),
-    "heartbeat-interval": _startup_only_parameter(
-        lambda s: f"{s.settings.heartbeat_interval_s:g}", "heartbeat-interval"
-    ),
-    "election-timeout": _startup_only_parameter(
-        lambda s: f"{s.settings.election_timeout_min_s:g}-{s.settings.election_timeout_max_s:g}",
-        "election-timeout",
-    ),
-    "early-failover": _startup_only_parameter(
-        lambda s: _yes_or_no(s.settings.early_failover), "early-failover"
-    ),
-    "preferred-primary": _startup_only_parameter(
-        lambda s: s.settings.preferred_primary or "", "preferred-primary"
-    ),
+    "tls-port": Parameter(lambda s: s.settings.port if s.settings.tls else 0, None, _TLS),
+    "tls-cluster": Parameter(lambda s: _yes_or_no(s.settings.tls), None, _TLS),
+    "tls-replication": Parameter(lambda s: _yes_or_no(s.settings.tls), None, _TLS),
     **{name: _ignored_parameter(name, *row) for name, row in SETTABLE.items()},
     **{name: _fixed_parameter(*row) for name, row in FIXED.items()},
 }
@@ -390,18 +200,12 @@ PARAMETERS: Final[Mapping[str, Parameter]] = dict(
     sorted((_OWN | {older: _OWN[newer] for older, newer in ALIASES.items()}).items())
 )
 
-# CONFIG SET changes these on all nodes, overriding their startup values.
-FOR_ALL_NODES: Final = frozenset(
-    (
-        *("maxmemory", "maxmemory-policy", "notify-keyspace-events", "tracking-table-max-keys"),
-        *("slowlog-log-slower-than", "slowlog-max-len", "latency-monitor-threshold"),
-        *("timeout", "tcp-keepalive", "client-output-buffer-limit", _BUSY),
-        *SETTABLE,
-    )
-)
-# These concern one machine (its file limit, its log, its own ``dump.rdb``), so they apply to this
-# node only, until it stops.
-FOR_THIS_NODE: Final = frozenset(("maxclients", "loglevel", "save"))
+# What CONFIG SET changes, and where.
+SCOPES: Final = {
+    **dict.fromkeys(SETTABLE, Scope.CLUSTER),
+    **{name: row.scope for name, row in BY_REDIS_NAME.items() if row.scope is not Scope.START},
+}
+FOR_ALL_NODES: Final = frozenset(name for name, scope in SCOPES.items() if scope is Scope.CLUSTER)
 
 
 def current_value(service: Service, name: str) -> bytes:

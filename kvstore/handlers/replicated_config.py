@@ -13,17 +13,15 @@ from __future__ import annotations
 import logging
 from collections.abc import Collection, Mapping
 from functools import partial
-from typing import Final
 
 from kvstore.handlers.config_parameters import (
-    FOR_ALL_NODES,
-    FOR_THIS_NODE,
+    SCOPES,
     current_value,
     prepare_change,
 )
 from kvstore.protocol.arguments import printable
 from kvstore.service.service import Service
-from kvstore.settings.config import ConfigError
+from kvstore.settings.config import BY_REDIS_NAME
 from kvstore.state.entry_payload import decode_argvs, encode_argvs
 from kvstore.state.local.apply_observers import SystemKeyObserver
 from kvstore.state.system_keys import SETTINGS
@@ -31,13 +29,6 @@ from kvstore.version import SETTINGS_LEVEL
 from raft.core.errors import AskAgainError, NoLeaderError
 
 log = logging.getLogger(__name__)
-
-# The flag that each of these settings overrides.
-_FLAGS: Final = {
-    "maxmemory": "max-memory",
-    "maxmemory-policy": "max-memory-policy",
-    "notify-keyspace-events": "notify-keyspace-events",
-}
 
 
 def _encode(values: Mapping[str, bytes]) -> bytes:
@@ -52,9 +43,7 @@ def _decode(text: bytes) -> dict[str, bytes]:
 
 def start(service: Service) -> None:
     """Apply the cluster-wide settings, now and on every change. Called before the node starts."""
-    _apply_redis_conf(service)
-    names = FOR_ALL_NODES | FOR_THIS_NODE
-    service.runtime_config.startup_values = {name: current_value(service, name) for name in names}
+    service.runtime_config.startup_values = {name: current_value(service, name) for name in SCOPES}
     # It comes after the feeds, so the events of the entries before a change follow the old settings.
     service.machine.add_observer(SystemKeyObserver(partial(apply_changes, service), SETTINGS))
     # A snapshot may turn keyspace notifications on, and has none of those that were due since.
@@ -64,18 +53,6 @@ def start(service: Service) -> None:
     if cluster_values := service.runtime_config.cluster_values:
         values = " ".join(f"{name}={printable(value)!r}" for name, value in cluster_values.items())
         log.info("CONFIG SET has set for all nodes: %s", values)
-
-
-def _apply_redis_conf(service: Service) -> None:
-    """Apply the directives that have no flag, as startup values. Raises ConfigError."""
-    for origin, name, text in service.settings.redis.parameters:
-        value = text.encode()
-        if name == "client-output-buffer-limit":  # the other classes keep their limits
-            value = current_value(service, name) + b" " + value
-        try:
-            prepare_change(service, name, value)()
-        except ValueError as error:
-            raise ConfigError(f"{origin}: {name}: {error}") from None
 
 
 def apply_changes(service: Service, names: Collection[str] = ()) -> None:
@@ -105,7 +82,7 @@ def _apply_value(service: Service, name: str, value: bytes | None) -> None:
     except Exception:  # a bug, which would otherwise crash all nodes after every restart
         log.exception("CONFIG SET %s has failed at this node", name)
     # Warn once, without the value: a starting node may replay every earlier value.
-    origin = service.settings.origins.get(_FLAGS.get(name, ""))
+    origin = name in BY_REDIS_NAME and service.settings.origins.get(BY_REDIS_NAME[name].name)
     if origin and had_effect and current_value(service, name) != own:
         log.warning(
             "%s has no effect: CONFIG SET %s holds at all nodes. To undo that: CONFIG SET %s default",

@@ -6,7 +6,7 @@ import re
 from datetime import UTC, datetime, timedelta
 from typing import Final
 
-from kvstore.settings.parsing import parse_duration
+from kvstore.settings.value_types import parse_duration
 
 TIME_FORMAT_HINT: Final = (
     "expected a time of today as 10:32 or 10:32:07, a date with time as '2026-12-23 10:32', with a zone "

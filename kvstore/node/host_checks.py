@@ -21,7 +21,6 @@ from typing import Final
 from kvstore.node.thread_limit import TaskLimit, reserved_tasks
 from kvstore.settings.config import LOG_BYTES_MIN, MEMORY_DIR, Settings
 from kvstore.settings.fd_limit import fit_clients_to_fd_limit, open_files_limit
-from kvstore.state.memory_budget import memory_warnings, process_memory_limit_bytes
 from raft.storage.disk import bytes_total
 from raft.util.json_input import parse_json
 
@@ -174,8 +173,6 @@ def logout_data_loss_warning(uid: int, root: Path = Path("/")) -> str:
 
 def clamp_settings_to_host(settings: Settings) -> Settings:
     """The settings, with limits lowered to what this host allows. Raises OSError."""
-    for warning in memory_warnings(settings.memory_bytes_max, process_memory_limit_bytes()):
-        log.warning("%s", warning)
     settings = _choose_writable_backup_dir(
         _clamp_limits_to_disk_size(_clamp_clients_to_fd_limit(settings))
     )

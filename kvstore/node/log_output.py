@@ -17,7 +17,7 @@ from logging.handlers import QueueHandler
 from queue import Full, Queue
 from typing import Final
 
-from kvstore.settings.config import Settings
+from kvstore.settings.config import LOG_LEVELS, Settings
 
 log = logging.getLogger(__name__)
 
@@ -31,7 +31,7 @@ def configure_logging(settings: Settings) -> None:
     if sys.stderr is not None:
         handler = LogQueue(sys.stderr.fileno())
     handler.setFormatter(formatter_for(settings))
-    logging.basicConfig(level=settings.log_level.upper(), handlers=[handler], force=True)
+    logging.basicConfig(level=LOG_LEVELS[settings.log_level], handlers=[handler], force=True)
 
 
 class LogQueue(QueueHandler):

@@ -98,7 +98,7 @@ class ServerCron:
                 yield Work(who, client.last_request.command, turn.cost_s if turn else COMMAND_S)
 
     def _close_idle_clients(self) -> None:
-        limit_s, now_s = self._service.runtime_config.idle_s_max, self._service.clock.now_s()
+        limit_s, now_s = self._service.settings.idle_s_max, self._service.clock.now_s()
         if now_s < self._idle_checked_s + IDLE_CHECK_INTERVAL_S:
             return
         self._idle_checked_s = now_s

@@ -13,7 +13,7 @@ from kvstore.data.engine.local_key_state import WatchedKeys
 from kvstore.feeds.blocking.blocked_client import BlockedClient
 from kvstore.feeds.blocking.pop_acks import Delivery
 from kvstore.feeds.change_feed import Watcher
-from kvstore.feeds.output_buffers import BufferLimit, DuplexSocket, OutputBuffer
+from kvstore.feeds.output_buffers import DuplexSocket, OutputBuffer
 from kvstore.feeds.psync.replica_server import RdbFilter, RedisReplica
 from kvstore.feeds.pubsub import SubscriptionKind
 from kvstore.feeds.tracking.tracking_table import ClientCache
@@ -27,6 +27,7 @@ from kvstore.service.consumer_reserve import ReserveClaim
 from kvstore.service.fair_queue import Flow
 from kvstore.service.service import Service
 from kvstore.service.unacked_pops import UnackedPops
+from kvstore.settings.buffer_limits import BufferLimit
 from kvstore.state.rdb_writer import Dialect
 from kvstore.state.transactions import CommandQueue
 from raft.requests.pending import PendingRequest
@@ -363,7 +364,7 @@ def _pubsub_limit(client: Client) -> Callable[[], BufferLimit | None]:
         found = reference()
         if found is None or not found.is_subscribed:
             return None
-        return found.service.runtime_config.buffer_limits["pubsub"]
+        return found.service.settings.buffer_limits["pubsub"]
 
     return limit
 

@@ -8,7 +8,6 @@ unchanged.
 from __future__ import annotations
 
 import logging
-import re
 import threading
 import time
 from collections.abc import Callable
@@ -154,14 +153,3 @@ class RdbSaver:
                 "or Valkey 9",
                 self._path.name,
             )
-
-
-def parse_save_points(text: str) -> tuple[tuple[int, int], ...]:
-    """Parse (seconds, changes) pairs such as ``900 1 60 10000``. Raises ValueError with Redis' text."""
-    if not re.fullmatch(r"\s*(\d{1,9}\s+\d{1,9}(\s+|$)){0,20}", text):
-        raise ValueError("Invalid save parameters")
-    numbers = iter(map(int, text.split()))
-    points = tuple(zip(numbers, numbers, strict=True))
-    if any(seconds < 1 for seconds, _ in points):
-        raise ValueError("Invalid save parameters")
-    return points

@@ -1,4 +1,4 @@
-"""Settings that only CONFIG SET changes. For flags and files, see ``kvstore/settings/config.py``."""
+"""What a node knows of CONFIG SET. The values in effect are in ``kvstore/settings/config.py``."""
 
 from __future__ import annotations
 
@@ -8,11 +8,9 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from kvstore.protocol.arguments import printable
-from kvstore.service.buffer_limits import DEFAULT_LIMITS, BufferLimits
 from kvstore.settings.noop_redis_settings import SETTABLE
 from raft.util.clock import Clock
 
-SILENCE_S_MAX: Final = 12 * 3600
 CONFIG_SET_WAIT_S_MAX: Final = 5.0  # in case the primary has just died
 
 
@@ -42,10 +40,6 @@ class PendingConfigSet:
 class RuntimeConfig:
     """A running node's CONFIG SET values."""
 
-    idle_s_max: int = 0  # the idle timeout for clients without subscriptions; 0: none
-    # The idle time before TCP keepalive probes; 0: hours.
-    keepalive_s: int = 30
-    buffer_limits: BufferLimits = field(default_factory=lambda: DEFAULT_LIMITS)
     ignored: dict[str, str] = field(default_factory=dict)  # Redis settings without effect here
     # Held while values are applied, by a client thread or the thread that applies entries.
     lock: threading.Lock = field(default_factory=threading.Lock)
@@ -54,11 +48,6 @@ class RuntimeConfig:
     cluster_values: Mapping[str, bytes] = field(default_factory=dict)
     # The CONFIG SETs that are executing now.
     pending_config_sets: set[PendingConfigSet] = field(default_factory=set)
-
-    @property
-    def dead_peer_timeout_s(self) -> int:
-        """How long a new client's host may be unresponsive before it is disconnected."""
-        return min(2 * self.keepalive_s or SILENCE_S_MAX, SILENCE_S_MAX)
 
     def effective_overrides(self) -> dict[str, str]:
         """Return the cluster-wide CONFIG SET values for display, without those that have no effect."""

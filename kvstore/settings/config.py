@@ -1,20 +1,26 @@
-"""The table of settings: names, defaults, help texts.
+"""``Settings``: one row for each setting, with its names, type, default, scope and what applies it.
 
-``SETTINGS`` is the only place that has them. ``kvstore/settings/parsing.py`` makes the ``Settings`` of
-a node from flags, environment and file.
+Flags, variables, the TOML file, Redis' directives, CONFIG and the manual's tables derive from these
+rows. ``kvstore/settings/rows.py`` explains a row, and ``kvstore/settings/parsing.py`` fills them.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from itertools import chain
+from itertools import groupby
+from operator import attrgetter
 from pathlib import Path
 from typing import Final, Literal, get_args
 
 from kvstore.protocol.arguments import DATABASES, DATABASES_MAX
+from kvstore.settings import value_types as types
 from kvstore.settings.address import Address
+from kvstore.settings.buffer_limits import BufferLimits
+from kvstore.settings.fd_limit import fit_clients_to_fd_limit
 from kvstore.settings.redis_data_files import RedisDataFiles
+from kvstore.settings.redis_values import INT32_MAX
+from kvstore.settings.rows import Scope, directive, flag, rows_of
 from raft.transport.tls import TlsFiles
 
 Replication = Literal["quorum", "async"]
@@ -33,7 +39,6 @@ MemoryPolicy = Literal[
 ]
 ReplicaReads = Literal["linearizable", "stale"]
 Secondaries = Literal["serve", "refuse"]
-LogLevel = Literal["debug", "info", "warning", "error"]
 LogFormat = Literal["text", "json"]
 
 MEMORY_POLICIES: Final[tuple[MemoryPolicy, ...]] = get_args(MemoryPolicy)
@@ -56,6 +61,18 @@ SOCKET_MODE: Final = 0o660
 MEMORY_DIR: Final = Path("/dev/shm")  # Linux' file system without a disk
 # So that a secondary can miss one heartbeat without standing for election.
 HEARTBEATS_PER_ELECTION_TIMEOUT_MIN: Final = 2
+SILENCE_S_MAX: Final = 12 * 3600
+SLOW_COMMANDS_MAX: Final = 100_000  # each takes up to four kilobytes
+# Python's number for each value of ``log_level``.
+LOG_LEVELS: Final = {
+    "debug": 10,
+    "verbose": 15,
+    "info": 20,
+    "warning": 30,
+    "error": 40,
+    "nothing": 40,
+}
+_SECONDS: Final = types.integer(0, INT32_MAX)
 
 
 class ConfigError(Exception):
@@ -83,76 +100,496 @@ class RedisOptions:
     password: str = field(default="", repr=False)  # of the user ``default``
     is_protected: bool = True  # False: users without a password may come from any host
     users: tuple[tuple[str, tuple[str, ...]], ...] = field(default=(), repr=False)  # origin, words
-    parameters: tuple[tuple[str, str, str], ...] = ()  # origin, name and value, as for CONFIG SET
     data_files: RedisDataFiles | None = None  # see ``Settings.redis_files``
     unneeded: tuple[str, ...] = ()  # the directives without effect
     warnings: tuple[str, ...] = ()
 
 
-@dataclass(frozen=True, slots=True)
+def _check_clients(settings: Settings, count: int) -> None:
+    if (allowed := fit_clients_to_fd_limit(count)) < count:
+        raise ValueError(
+            "The operating system is not able to handle the specified number of clients, "
+            f"try with {allowed}"
+        )
+
+
+def _check_save_points(settings: Settings, points: object) -> None:
+    if points and settings.in_memory:
+        raise ValueError("this node was started with --in-memory")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Settings:
     """All settings of a server. They have been checked, also against each other."""
 
-    node_id: str
+    node_id: str = flag(
+        "node-id",
+        types.NAME,
+        "Name of this node: letters, digits, dots, dashes and underscores.",
+        derived="node1; witness for a witness; with --bootstrap-expect, and for a learner that finds its own address, the "
+        "advertised address, such as 10.0.0.1-6379",
+        group="The node and its addresses",
+    )
+    host: str = flag(
+        "host",
+        types.BIND_HOST,
+        "Address to listen on. 0.0.0.0 means every network interface. * adds IPv6, if the machine "
+        "has it.",
+        derived="127.0.0.1; every interface for a learner whose --join names other machines",
+        redis="bind",
+    )
+    advertise_host: str = flag(
+        "advertise-host",
+        types.HOST,
+        "Address that clients and other nodes use to reach this node.",
+        derived="the same as --host; if that is every interface, the address in --join that belongs "
+        "to this machine; for a learner without --host, the address by which it reaches --join",
+        redis="replica-announce-ip",
+    )
+    port: int = flag("port", types.PORT, "Port for clients.", "6379", redis="port")
+    peer_port: int = flag(
+        "peer-port",
+        types.PORT,
+        "Port for the other nodes of the cluster.",
+        derived=f"--port + {PEER_PORT_OFFSET}",
+    )
+    advertise_port: int = flag(
+        "advertise-port",
+        types.PORT,
+        "Client port as seen from outside, if Docker or NAT maps it to another number.",
+        derived="the same as --port",
+        redis="replica-announce-port",
+    )
+    advertise_peer_port: int = flag(
+        "advertise-peer-port",
+        types.PORT,
+        "Peer port as seen from outside, if Docker or NAT maps it to another number.",
+        derived="the same as --peer-port",
+    )
+    http_port: int | None = flag(
+        "http-port",
+        types.PORT,
+        "HTTP port for health checks, Prometheus metrics, backups, and a web page that shows the "
+        "cluster.",
+    )
+    unix_socket: Path | None = flag(
+        "unix-socket",
+        types.PATH,
+        "Also serve local clients through this socket file, without TLS. The node's user and the file's "
+        "group can connect. If the directory has the setgid bit, the file gets the directory's group.",
+        redis="unixsocket",
+    )
+    service_name: str = flag(
+        "service-name",
+        types.NAME,
+        "Name of the master for clients that use Redis Sentinel. The same on every node.",
+        "mymaster",
+    )
+    # With ``in_memory`` it is in a file system without a disk.
+    data_dir: Path = flag(
+        "data-dir",
+        types.DIRECTORY,
+        "Directory for the data. Each node needs its own.",
+        derived="data/NODE-ID; data/learner-PORT for a learner that finds its own address",
+        redis="dir",
+    )
+    in_memory: bool = flag(
+        "in-memory",
+        types.SWITCH,
+        f"Keep the data in memory ({MEMORY_DIR}), not on disk. It survives as long as a majority of the "
+        "nodes keeps running. A restarted node copies everything from the others.",
+        "false",
+    )
+
+    primary: bool = flag(
+        "primary",
+        types.SWITCH,
+        "Create a new cluster if the data directory is empty. If --join names other nodes, each must "
+        "first answer that it has no cluster; if one has, this node joins it. With existing data "
+        "this flag has no effect: the nodes elect their primary.",
+        "false",
+        group="Create or join a cluster",
+    )
+    bootstrap_expect: int = flag(
+        "bootstrap-expect",
+        types.COUNT,
+        "Create the cluster as soon as this many nodes have found each other. Use it instead of "
+        "--primary, with the same number on every node. It has no effect once there is a cluster.",
+        unset=0,
+    )
+    # Never its own address.
+    join: tuple[Address, ...] = flag(
+        "join",
+        types.ADDRESSES,
+        "Client addresses of some nodes of the cluster. This node's own address may be in the list.",
+        derived="ports 6379, 6380 and 6381 of this host, except its own",
+    )
+    learner: bool = flag(
+        "learner",
+        types.SWITCH,
+        "Join as a learner: a full copy of the data that never votes, for the applications on this "
+        "machine. No effect on a node that is a member already.",
+        "false",
+    )
+    witness: bool = flag(
+        "witness",
+        types.SWITCH,
+        "Be the witness: a voter that keeps the newest log but no data, for a small third machine "
+        "beside two good ones. It serves no clients. Give this flag at every start of the node.",
+        "false",
+    )
+    restore_from: Path | None = flag(
+        "restore-from",
+        types.FILE,
+        "Create a new cluster from this backup, if the data directory is empty. With "
+        "--bootstrap-expect every node may have this flag: one that has the file restores, and the "
+        "others join it. With --primary, this node also restores if the others are down, unless one "
+        "in --join belongs to a running cluster. With this flag, a node joins no cluster that has "
+        "other data.",
+    )
+
+    replication: Replication = flag(
+        "replication",
+        types.choice(*get_args(Replication)),
+        "quorum: a write gets its OK once a majority of the nodes has it on disk. async: a plain SET, "
+        "MSET, SETEX or FLUSHALL gets its OK once the primary has it on disk. That is faster, but the "
+        "latest of these writes are lost if the primary dies.",
+        "quorum",
+        redis="replication",
+        group="Durability and consistency",
+    )
+    fsync: Fsync = flag(
+        "fsync",
+        types.choice(*get_args(Fsync)),
+        "always: flush the log to disk before a write counts. no: leave that to the operating system. "
+        "A power failure can then lose acknowledged writes.",
+        "always",
+    )
+    read_mode: ReadMode = flag(
+        "read-mode",
+        types.choice(*get_args(ReadMode)),
+        "quorum: before it answers a read, the primary checks with a majority that it is still the "
+        "primary. lease: it relies on its clock instead, which is faster, but needs clocks that run at "
+        "nearly the same speed. The same on every node.",
+        "quorum",
+        redis="read-mode",
+    )
+    replica_reads: ReplicaReads = flag(
+        "replica-reads",
+        types.choice(*get_args(ReplicaReads)),
+        "How a secondary answers reads after READONLY. linearizable: it asks the primary first. stale: "
+        "it answers from its own copy, which may be old, but works without a majority.",
+        "linearizable",
+        redis="replica-reads",
+    )
+    secondaries: Secondaries = flag(
+        "secondaries",
+        types.choice(*get_args(Secondaries)),
+        "serve: every node takes all requests of Redis clients. refuse: secondaries redirect clients to "
+        "the primary. The same on every node.",
+        "serve",
+        redis="secondaries",
+    )
+
+    heartbeat_interval_s: float = flag(
+        "heartbeat-interval",
+        types.SECONDS,
+        "How often an idle primary sends heartbeats to the other nodes.",
+        "2.0",
+        redis="heartbeat-interval",
+        group="Failover",
+    )
+    election_timeout_s: tuple[float, float] = flag(
+        "election-timeout",
+        types.SECONDS_RANGE,
+        "A secondary starts an election after this many seconds without a heartbeat. Each time it picks "
+        f"a random number in this range. MIN must be at least {HEARTBEATS_PER_ELECTION_TIMEOUT_MIN} "
+        "heartbeat intervals.",
+        "5.0-8.0",
+        redis="election-timeout",
+    )
+    early_failover: bool = flag(
+        "early-failover",
+        types.YES_NO,
+        "Whether a primary is replaced before the election timeout while there are requests: after "
+        "about a second if it is silent, after some seconds if it is slow or misses a link. The same "
+        "on every node.",
+        "yes",
+        redis="early-failover",
+    )
+    preferred_primary: str | None = flag(
+        "preferred-primary",
+        types.NAME,
+        "Name of the voter that becomes the primary once it has been healthy and up to date for a "
+        "minute. The same on every node.",
+        redis="preferred-primary",
+    )
+
+    password_file: Path | None = flag(
+        "password-file",
+        types.FILE,
+        "File with the password for clients in its first line. Passwords in further lines work too, so "
+        "that you can change the password step by step. The same on every node.",
+        derived="none: only clients on this host are served",
+        group="Passwords and TLS",
+    )
+    acl_file: Path | None = flag(
+        "acl-file",
+        types.FILE,
+        "Redis ACL file, such as users.acl, with the first users of a new cluster. Once the cluster "
+        "exists, apply changes with kv-cluster import: until then they are a problem. The same on every node.",
+        redis="aclfile",
+    )
+    cluster_secret_file: Path | None = flag(
+        "cluster-secret-file",
+        types.FILE,
+        "File with the secret that lets a node into the cluster. The same on every node.",
+        derived="~/.kv-store/cluster-secret, created by the first node on a host",
+    )
+    tls_cert: Path | None = flag(
+        "tls-cert",
+        types.FILE,
+        "The node's certificate (PEM). It turns on TLS for clients and between nodes. "
+        "kv-cluster certs creates one.",
+        redis="tls-cert-file",
+    )
+    tls_key: Path | None = flag(
+        "tls-key", types.FILE, "Private key of that certificate.", redis="tls-key-file"
+    )
+    tls_ca: Path | None = flag(
+        "tls-ca",
+        types.FILE,
+        "Certificate of the CA that signed the certificates of all nodes, and of clients.",
+        redis="tls-ca-cert-file",
+    )
+    tls_auth_clients: bool = flag(
+        "tls-auth-clients",
+        types.YES_NO,
+        "Whether clients need a certificate too.",
+        "no",
+        redis="tls-auth-clients",
+    )
+    sentinel_auth: bool = flag(
+        "sentinel-auth",
+        types.YES_NO,
+        "Whether clients need the password for SENTINEL commands too. Most libraries do not send it "
+        "when they ask a Sentinel for the master.",
+        "no",
+    )
+    access_optional: bool = flag(
+        "access-optional",
+        types.SWITCH,
+        "For the time in which you introduce passwords or TLS: also accept clients from any host "
+        "without a password or TLS, and nodes without TLS.",
+        "false",
+    )
+
+    max_clients: int = flag(
+        "max-clients",
+        types.COUNT,
+        "Maximum number of client connections.",
+        "10000",
+        redis="maxclients",
+        scope=Scope.NODE,
+        check=_check_clients,
+        group="Limits (64MiB, 64mb and 67108864 are the same size)",
+    )
+    # Requested: see ``Proposer.add_databases``.
+    databases: int = flag(
+        "databases",
+        types.COUNT,
+        f"Number of databases for SELECT, up to {DATABASES_MAX}. The cluster uses the highest number "
+        "that any node was given, and never goes back to a lower one.",
+        str(DATABASES),
+        redis="databases",
+    )
+    request_bytes_max: int = flag(
+        "max-request-bytes",
+        types.SIZE,
+        "Maximum size of a request: 1KiB to 64MiB.",
+        "64MiB",
+        redis="max-request-bytes",
+    )
+    memory_bytes_max: int = flag(
+        "max-memory",
+        types.SIZE,
+        "Memory limit of this node. Above it, writes are refused or keys are evicted: see "
+        "--max-memory-policy. 0 means no limit.",
+        "0",
+        redis="maxmemory",
+        scope=Scope.CLUSTER,
+        apply="_apply_memory_limit",
+    )
+    memory_policy: MemoryPolicy = flag(
+        "max-memory-policy",
+        types.choice(*MEMORY_POLICIES, metavar="POLICY"),
+        "What to do at --max-memory, as in Redis. noeviction refuses writes. The others delete keys: "
+        "allkeys-* any key, volatile-* only keys with an expiry. One of "
+        f"{', '.join(MEMORY_POLICIES)}.",
+        "noeviction",
+        redis="maxmemory-policy",
+        scope=Scope.CLUSTER,
+        apply="_apply_memory_policy",
+    )
+    log_bytes_max: int = flag(
+        "max-log",
+        types.SIZE,
+        "Size of the log on disk, at least 1MiB. When it is reached, the node saves its state and "
+        "deletes the old part of the log. A node that was down for longer than the log reaches back "
+        "copies the whole state.",
+        derived=f"{LOG_BYTES >> 20}MiB; {WITNESS_LOG_BYTES >> 30}GiB for a witness",
+    )
+
+    backup_every_s: float = flag(
+        "backup-every",
+        types.TIME,
+        "Write a backup this often, such as 30m, 6h or 1d. A secondary does it.",
+        derived="never",
+        unset=0.0,
+        group="Backups",
+    )
+    backup_keep: int = flag("backup-keep", types.COUNT, "How many scheduled backups to keep.", "8")
+    backup_to: Path = flag(
+        "backup-to",
+        types.DIRECTORY,
+        "Directory for scheduled backups.",
+        derived="backups, next to the data directory, or inside it if only that is writable",
+    )
+    # Empty: none. It may hold secrets, so no client may see it.
+    backup_command: tuple[str, ...] = flag(
+        "backup-command",
+        types.COMMAND,
+        "Run this after each scheduled backup, to copy it off the machine. {} stands for the backup's "
+        "path, also in --file={}; without it, the path is added at the end. Quotes work as in a shell, but "
+        "no shell runs it. In the settings file it is a list.",
+        unset=(),
+    )
+    backup_command_timeout_s: float = flag(
+        "backup-command-timeout",
+        types.TIME,
+        "Kill that command and its children after this time. It is then retried.",
+        "1h",
+    )
+    # 0: it is not kept; None: as long as the backups, if space allows.
+    backup_log_s: float | None = flag(
+        "backup-log",
+        types.TIME_OR_NO,
+        "How long to keep the log between backups, for point-in-time recovery "
+        "(kv-cluster restore --at TIME).",
+        derived="as long as the backups, if disk space allows",
+    )
+
+    log_level: str = flag(
+        "log-level",
+        types.LOG_LEVEL,
+        "What to log, to stderr.",
+        "info",
+        redis="loglevel",
+        scope=Scope.NODE,
+        apply="_apply_log_level",
+        group="Logging, notifications and the settings file",
+    )
+    log_format: LogFormat = flag(
+        "log-format",
+        types.choice(*get_args(LogFormat)),
+        "text for people, json for log collectors.",
+        "text",
+    )
+    notify_keyspace_events: str = flag(
+        "notify-keyspace-events",
+        types.EVENT_CLASSES,
+        "Which keyspace notifications to publish, in Redis' letters. KEA means all.",
+        derived="nothing",
+        unset="",
+        redis="notify-keyspace-events",
+        scope=Scope.CLUSTER,
+        apply="_apply_keyspace_events",
+    )
+    config: Path | None = flag(
+        "config",
+        types.FILE,
+        'TOML file with any of the settings above, such as max-memory = "2gb". Or a redis.conf, '
+        "which starts a single node unless --join is given.",
+    )
+
+    # ---- Redis' settings that have no flag ----
+
+    # For clients without subscriptions; 0: none.
+    idle_s_max: int = directive("timeout", _SECONDS, "0", Scope.CLUSTER)
+    # The idle time before TCP keepalive probes; 0: hours.
+    keepalive_s: int = directive("tcp-keepalive", _SECONDS, "30", Scope.CLUSTER)
+    buffer_limits: BufferLimits = directive(
+        "client-output-buffer-limit",
+        types.BUFFER_LIMITS,
+        "normal 0 0 0 slave 256mb 0 0 pubsub 32mb 0 0",
+        Scope.CLUSTER,
+    )
+    # -1: nothing is logged.
+    slow_us_min: int = directive(
+        "slowlog-log-slower-than",
+        types.integer(-1),
+        "10000",
+        Scope.CLUSTER,
+        apply="_apply_slow_log",
+    )
+    slow_commands_max: int = directive(
+        "slowlog-max-len",
+        types.integer(0, SLOW_COMMANDS_MAX),
+        "128",
+        Scope.CLUSTER,
+        apply="_apply_slow_log",
+    )
+    # 0: no spikes are counted.
+    spike_ms_min: int = directive(
+        "latency-monitor-threshold",
+        types.integer(),
+        "0",
+        Scope.CLUSTER,
+        apply="_apply_spike_threshold",
+    )
+    tracked_keys_max: int = directive(
+        "tracking-table-max-keys",
+        types.integer(),
+        "1000000",
+        Scope.CLUSTER,
+        apply="_apply_tracking_limit",
+    )
+    # No client gets BUSY here, but a higher value extends the time limit of scripts; 0: no limit.
+    busy_ms: int = directive(
+        "busy-reply-threshold", types.integer(), "5000", Scope.CLUSTER, apply="_apply_script_limit"
+    )
+    save_points: tuple[tuple[int, int], ...] = directive(
+        "save",
+        types.SAVE_POINTS,
+        "",
+        Scope.NODE,
+        unset=(),
+        apply="_apply_save_points",
+        check=_check_save_points,
+    )
+
+    # ---- Derived from the rows ----
+
     may_be_renamed: bool  # ``node_id`` was derived from an address, which may have changed
-    host: str
-    advertise_host: str
-    port: int
-    peer_port: int
-    advertise_port: int
-    advertise_peer_port: int
-    http_port: int | None
-    unix_socket: Path | None
-    service_name: str
-    primary: bool
-    bootstrap_expect: int  # 0: not given
-    join: tuple[Address, ...]  # never its own address
     join_is_given: bool  # False: ``join`` has the default addresses
-    data_dir: Path  # with ``in_memory`` it is in a file system without a disk
-    in_memory: bool
-    learner: bool
-    witness: bool
-    restore_from: Path | None
-    replication: Replication
-    fsync: Fsync
-    read_mode: ReadMode
-    replica_reads: ReplicaReads
-    secondaries: Secondaries
-    heartbeat_interval_s: float
-    election_timeout_min_s: float
-    election_timeout_max_s: float
-    early_failover: bool
-    preferred_primary: str | None
-    password_file: Path | None
-    acl_file: Path | None
-    cluster_secret_file: Path | None  # None: see kvstore/node/cluster_secret.py
-    tls_cert: Path | None  # these three are given together, or none
-    tls_key: Path | None
-    tls_ca: Path | None
-    tls_auth_clients: bool
-    sentinel_auth: bool
-    access_optional: bool
-    max_clients: int
-    databases: int  # requested: see ``Proposer.add_databases``
-    request_bytes_max: int
-    memory_bytes_max: int  # 0: no limit
-    memory_policy: MemoryPolicy
-    log_bytes_max: int
-    backup_every_s: float  # 0: never
-    backup_keep: int
-    backup_to: Path
-    backup_command: tuple[str, ...]  # empty: none. It may hold secrets, so no client may see it
-    backup_command_timeout_s: float
-    backup_log_s: float | None  # 0: it is not kept; None: as long as the backups, if space allows
-    notify_keyspace_events: str  # see kvstore/protocol/keyspace_events.py; "" for none
-    log_level: LogLevel
-    log_format: LogFormat
-    config: Path | None
     # Where each setting was read that is not left at its default, by its name: --max-memory, KV_MAX_MEMORY, or a
     # line of the file.
     origins: Mapping[str, str] = field(default_factory=dict, compare=False)
     follows_in_join: bool = False  # --join names this node, but another one first
     redis: RedisOptions = RedisOptions()
+
+    @property
+    def election_timeout_min_s(self) -> float:
+        return self.election_timeout_s[0]
+
+    @property
+    def election_timeout_max_s(self) -> float:
+        return self.election_timeout_s[1]
+
+    @property
+    def dead_peer_timeout_s(self) -> int:
+        """How long a new client's host may be unresponsive before it is disconnected."""
+        return min(2 * self.keepalive_s or SILENCE_S_MAX, SILENCE_S_MAX)
 
     @property
     def has_password(self) -> bool:
@@ -177,349 +614,7 @@ class Settings:
         return TlsFiles(self.tls_cert, self.tls_key, self.tls_ca)
 
 
-@dataclass(frozen=True, slots=True)
-class Setting:
-    """One setting: the flag ``--name``, a key of the TOML file, and an environment variable."""
-
-    name: str
-    metavar: str  # also says how the value is read: kvstore/settings/parsing.py
-    help: str
-    default: str = ""  # as one would type it; "" if it is derived from other settings
-    derived: str = "none"  # without a default: what it is derived from, for --help
-
-    @property
-    def flag(self) -> str:
-        return f"--{self.name}"
-
-    @property
-    def variable(self) -> str:
-        return "KV_" + self.name.replace("-", "_").upper()
-
-    @property
-    def default_text(self) -> str:
-        return self.default or self.derived
-
-
-GROUPS: Final[Mapping[str, tuple[Setting, ...]]] = {
-    "The node and its addresses": (
-        Setting(
-            "node-id",
-            "NAME",
-            "Name of this node: letters, digits, dots, dashes and underscores.",
-            derived="node1; witness for a witness; with --bootstrap-expect, and for a learner that finds its own address, the "
-            "advertised address, such as 10.0.0.1-6379",
-        ),
-        Setting(
-            "host",
-            "HOST|*",
-            "Address to listen on. 0.0.0.0 means every network interface. * adds IPv6, if the machine "
-            "has it.",
-            derived="127.0.0.1; every interface for a learner whose --join names other machines",
-        ),
-        Setting(
-            "advertise-host",
-            "HOST",
-            "Address that clients and other nodes use to reach this node.",
-            derived="the same as --host; if that is every interface, the address in --join that belongs "
-            "to this machine; for a learner without --host, the address by which it reaches --join",
-        ),
-        Setting("port", "PORT", "Port for clients.", "6379"),
-        Setting(
-            "peer-port",
-            "PORT",
-            "Port for the other nodes of the cluster.",
-            derived=f"--port + {PEER_PORT_OFFSET}",
-        ),
-        Setting(
-            "advertise-port",
-            "PORT",
-            "Client port as seen from outside, if Docker or NAT maps it to another number.",
-            derived="the same as --port",
-        ),
-        Setting(
-            "advertise-peer-port",
-            "PORT",
-            "Peer port as seen from outside, if Docker or NAT maps it to another number.",
-            derived="the same as --peer-port",
-        ),
-        Setting(
-            "http-port",
-            "PORT",
-            "HTTP port for health checks, Prometheus metrics, backups, and a web page that shows the "
-            "cluster.",
-        ),
-        Setting(
-            "unix-socket",
-            "PATH",
-            "Also serve local clients through this socket file, without TLS. The node's user and the file's "
-            "group can connect. If the directory has the setgid bit, the file gets the directory's group.",
-        ),
-        Setting(
-            "service-name",
-            "NAME",
-            "Name of the master for clients that use Redis Sentinel. The same on every node.",
-            "mymaster",
-        ),
-        Setting(
-            "data-dir",
-            "DIR",
-            "Directory for the data. Each node needs its own.",
-            derived="data/NODE-ID; data/learner-PORT for a learner that finds its own address",
-        ),
-        Setting(
-            "in-memory",
-            "",
-            f"Keep the data in memory ({MEMORY_DIR}), not on disk. It survives as long as a majority of the "
-            "nodes keeps running. A restarted node copies everything from the others.",
-            "false",
-        ),
-    ),
-    "Create or join a cluster": (
-        Setting(
-            "primary",
-            "",
-            "Create a new cluster if the data directory is empty. If --join names other nodes, each must "
-            "first answer that it has no cluster; if one has, this node joins it. With existing data "
-            "this flag has no effect: the nodes elect their primary.",
-            "false",
-        ),
-        Setting(
-            "bootstrap-expect",
-            "COUNT",
-            "Create the cluster as soon as this many nodes have found each other. Use it instead of "
-            "--primary, with the same number on every node. It has no effect once there is a cluster.",
-        ),
-        Setting(
-            "join",
-            "HOST:PORT,...",
-            "Client addresses of some nodes of the cluster. This node's own address may be in the list.",
-            derived="ports 6379, 6380 and 6381 of this host, except its own",
-        ),
-        Setting(
-            "learner",
-            "",
-            "Join as a learner: a full copy of the data that never votes, for the applications on this "
-            "machine. No effect on a node that is a member already.",
-            "false",
-        ),
-        Setting(
-            "witness",
-            "",
-            "Be the witness: a voter that keeps the newest log but no data, for a small third machine "
-            "beside two good ones. It serves no clients. Give this flag at every start of the node.",
-            "false",
-        ),
-        Setting(
-            "restore-from",
-            "FILE",
-            "Create a new cluster from this backup, if the data directory is empty. With "
-            "--bootstrap-expect every node may have this flag: one that has the file restores, and the "
-            "others join it. With --primary, this node also restores if the others are down, unless one "
-            "in --join belongs to a running cluster. With this flag, a node joins no cluster that has "
-            "other data.",
-        ),
-    ),
-    "Durability and consistency": (
-        Setting(
-            "replication",
-            "quorum|async",
-            "quorum: a write gets its OK once a majority of the nodes has it on disk. async: a plain SET, "
-            "MSET, SETEX or FLUSHALL gets its OK once the primary has it on disk. That is faster, but the "
-            "latest of these writes are lost if the primary dies.",
-            "quorum",
-        ),
-        Setting(
-            "fsync",
-            "always|no",
-            "always: flush the log to disk before a write counts. no: leave that to the operating system. "
-            "A power failure can then lose acknowledged writes.",
-            "always",
-        ),
-        Setting(
-            "read-mode",
-            "quorum|lease",
-            "quorum: before it answers a read, the primary checks with a majority that it is still the "
-            "primary. lease: it relies on its clock instead, which is faster, but needs clocks that run at "
-            "nearly the same speed. The same on every node.",
-            "quorum",
-        ),
-        Setting(
-            "replica-reads",
-            "linearizable|stale",
-            "How a secondary answers reads after READONLY. linearizable: it asks the primary first. stale: "
-            "it answers from its own copy, which may be old, but works without a majority.",
-            "linearizable",
-        ),
-        Setting(
-            "secondaries",
-            "serve|refuse",
-            "serve: every node takes all requests of Redis clients. refuse: secondaries redirect clients to "
-            "the primary. The same on every node.",
-            "serve",
-        ),
-    ),
-    "Failover": (
-        Setting(
-            "heartbeat-interval",
-            "SECONDS",
-            "How often an idle primary sends heartbeats to the other nodes.",
-            "2.0",
-        ),
-        Setting(
-            "election-timeout",
-            "MIN-MAX",
-            "A secondary starts an election after this many seconds without a heartbeat. Each time it picks "
-            f"a random number in this range. MIN must be at least {HEARTBEATS_PER_ELECTION_TIMEOUT_MIN} "
-            "heartbeat intervals.",
-            "5.0-8.0",
-        ),
-        Setting(
-            "early-failover",
-            "yes|no",
-            "Whether a primary is replaced before the election timeout while there are requests: after "
-            "about a second if it is silent, after some seconds if it is slow or misses a link. The same "
-            "on every node.",
-            "yes",
-        ),
-        Setting(
-            "preferred-primary",
-            "NAME",
-            "Name of the voter that becomes the primary once it has been healthy and up to date for a "
-            "minute. The same on every node.",
-        ),
-    ),
-    "Passwords and TLS": (
-        Setting(
-            "password-file",
-            "FILE",
-            "File with the password for clients in its first line. Passwords in further lines work too, so "
-            "that you can change the password step by step. The same on every node.",
-            derived="none: only clients on this host are served",
-        ),
-        Setting(
-            "acl-file",
-            "FILE",
-            "Redis ACL file, such as users.acl, with the first users of a new cluster. Once the cluster "
-            "exists, apply changes with kv-cluster import: until then they are a problem. The same on every node.",
-        ),
-        Setting(
-            "cluster-secret-file",
-            "FILE",
-            "File with the secret that lets a node into the cluster. The same on every node.",
-            derived="~/.kv-store/cluster-secret, created by the first node on a host",
-        ),
-        Setting(
-            "tls-cert",
-            "FILE",
-            "The node's certificate (PEM). It turns on TLS for clients and between nodes. "
-            "kv-cluster certs creates one.",
-        ),
-        Setting("tls-key", "FILE", "Private key of that certificate."),
-        Setting(
-            "tls-ca",
-            "FILE",
-            "Certificate of the CA that signed the certificates of all nodes, and of clients.",
-        ),
-        Setting("tls-auth-clients", "yes|no", "Whether clients need a certificate too.", "no"),
-        Setting(
-            "sentinel-auth",
-            "yes|no",
-            "Whether clients need the password for SENTINEL commands too. Most libraries do not send it "
-            "when they ask a Sentinel for the master.",
-            "no",
-        ),
-        Setting(
-            "access-optional",
-            "",
-            "For the time in which you introduce passwords or TLS: also accept clients from any host "
-            "without a password or TLS, and nodes without TLS.",
-            "false",
-        ),
-    ),
-    "Limits (64MiB, 64mb and 67108864 are the same size)": (
-        Setting("max-clients", "COUNT", "Maximum number of client connections.", "10000"),
-        Setting(
-            "databases",
-            "COUNT",
-            f"Number of databases for SELECT, up to {DATABASES_MAX}. The cluster uses the highest number "
-            "that any node was given, and never goes back to a lower one.",
-            str(DATABASES),
-        ),
-        Setting("max-request-bytes", "SIZE", "Maximum size of a request: 1KiB to 64MiB.", "64MiB"),
-        Setting(
-            "max-memory",
-            "SIZE",
-            "Memory limit of this node. Above it, writes are refused or keys are evicted: see "
-            "--max-memory-policy. 0 means no limit.",
-            "0",
-        ),
-        Setting(
-            "max-memory-policy",
-            "POLICY",
-            "What to do at --max-memory, as in Redis. noeviction refuses writes. The others delete keys: "
-            "allkeys-* any key, volatile-* only keys with an expiry. One of "
-            f"{', '.join(MEMORY_POLICIES)}.",
-            "noeviction",
-        ),
-        Setting(
-            "max-log",
-            "SIZE",
-            "Size of the log on disk, at least 1MiB. When it is reached, the node saves its state and "
-            "deletes the old part of the log. A node that was down for longer than the log reaches back "
-            "copies the whole state.",
-            derived=f"{LOG_BYTES >> 20}MiB; {WITNESS_LOG_BYTES >> 30}GiB for a witness",
-        ),
-    ),
-    "Backups": (
-        Setting(
-            "backup-every",
-            "TIME",
-            "Write a backup this often, such as 30m, 6h or 1d. A secondary does it.",
-            derived="never",
-        ),
-        Setting("backup-keep", "COUNT", "How many scheduled backups to keep.", "8"),
-        Setting(
-            "backup-to",
-            "DIR",
-            "Directory for scheduled backups.",
-            derived="backups, next to the data directory, or inside it if only that is writable",
-        ),
-        Setting(
-            "backup-command",
-            "COMMAND",
-            "Run this after each scheduled backup, to copy it off the machine. {} stands for the backup's "
-            "path, also in --file={}; without it, the path is added at the end. Quotes work as in a shell, but "
-            "no shell runs it. In the settings file it is a list.",
-        ),
-        Setting(
-            "backup-command-timeout",
-            "TIME",
-            "Kill that command and its children after this time. It is then retried.",
-            "1h",
-        ),
-        Setting(
-            "backup-log",
-            "TIME|no",
-            "How long to keep the log between backups, for point-in-time recovery "
-            "(kv-cluster restore --at TIME).",
-            derived="as long as the backups, if disk space allows",
-        ),
-    ),
-    "Logging, notifications and the settings file": (
-        Setting("log-level", "|".join(get_args(LogLevel)), "What to log, to stderr.", "info"),
-        Setting("log-format", "text|json", "text for people, json for log collectors.", "text"),
-        Setting(
-            "notify-keyspace-events",
-            "LETTERS",
-            "Which keyspace notifications to publish, in Redis' letters. KEA means all.",
-            derived="nothing",
-        ),
-        Setting(
-            "config",
-            "FILE",
-            'TOML file with any of the settings above, such as max-memory = "2gb". Or a redis.conf, '
-            "which starts a single node unless --join is given.",
-        ),
-    ),
-}
-SETTINGS: Final = tuple(chain.from_iterable(GROUPS.values()))
+ROWS: Final = rows_of(Settings)
+SETTINGS: Final = tuple(row for row in ROWS if row.help)  # those that have a flag
+BY_REDIS_NAME: Final = {row.redis: row for row in ROWS if row.redis}
+GROUPS: Final = {group: tuple(rows) for group, rows in groupby(SETTINGS, attrgetter("group"))}

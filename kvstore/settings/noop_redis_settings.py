@@ -1,4 +1,4 @@
-"""Redis settings that have no effect here, and parsers for configuration values.
+"""Redis settings that have no effect here.
 
 Applications read, compare and set these at startup. So each has the value closest to what this
 store does. A value can be set and read back unless it would promise something false.
@@ -8,59 +8,18 @@ from __future__ import annotations
 
 import re
 import shlex
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from typing import Final
 
-from kvstore.errors import BadRequestError
-from kvstore.protocol.arguments import INT64_MAX, parse_int, printable
-from kvstore.text.units import parse_size
-
-# Parses a value and returns it as CONFIG GET shows it. Raises ValueError with Redis' error text.
-ValueParser = Callable[[bytes], str]
-
-INT32_MAX: Final = 2**31 - 1
-
-
-def parse_number(text: bytes, low: int, high: int = INT64_MAX) -> int:
-    """Parse an integer in this range. Raises ValueError with Redis' error text."""
-    try:
-        value = parse_int(text)
-    except BadRequestError:
-        raise ValueError("argument couldn't be parsed into an integer") from None
-    return _check_range(value, low, high)
-
-
-def parse_bytes(text: bytes, low: int = 0) -> int:
-    """Parse a size such as 64mb. As in Redis, 64m is 64,000,000 and "" is 0. Raises ValueError."""
-    if not text:
-        return _check_range(0, low, INT64_MAX)
-    if match := re.fullmatch(rb"(\d{1,18})([kmg])", text.lower()):
-        return _check_range(int(match[1]) * 1000 ** (1 + b"kmg".index(match[2])), low, INT64_MAX)
-    try:
-        size_bytes = parse_size(text.decode())
-    except ValueError:
-        raise ValueError("argument must be a memory value") from None
-    return _check_range(size_bytes, low, INT64_MAX)
-
-
-def _check_range(value: int, low: int, high: int) -> int:
-    if not low <= value <= high:
-        raise ValueError(f"argument must be between {low} and {high} inclusive")
-    return value
-
-
-def enum_parser(*choices: str) -> ValueParser:
-    """Return a parser that accepts one of these words, in any case."""
-
-    def parse(text: bytes) -> str:
-        value = printable(text).lower()
-        if value in choices:
-            return value
-        if choices == ("yes", "no"):
-            raise ValueError("argument must be 'yes' or 'no'")
-        raise ValueError(f"argument(s) must be one of the following: {', '.join(choices)}")
-
-    return parse
+from kvstore.protocol.arguments import INT64_MAX, printable
+from kvstore.settings.redis_values import (
+    INT32_MAX,
+    YES_OR_NO,
+    ValueParser,
+    enum_parser,
+    parse_bytes,
+    parse_number,
+)
 
 
 def _integer_parser(low: int, high: int = INT32_MAX) -> ValueParser:
@@ -90,8 +49,6 @@ def _parse_percentiles(text: bytes) -> str:
         )
     return " ".join(f"{value:g}" for value in values)
 
-
-YES_OR_NO: Final = enum_parser("yes", "no")
 
 # ---- Tables of names and default values ----
 

@@ -14,48 +14,45 @@ from __future__ import annotations
 import argparse
 import difflib
 import json
-import math
 import os
 import re
 import shlex
 import socket
 import sys
 import tomllib
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import fields, replace
-from functools import partial
+from dataclasses import replace
 from ipaddress import ip_address
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, Final, NamedTuple, NoReturn
+from typing import Any, Final, NoReturn
 
-from kvstore.protocol.keyspace_events import parse_event_classes
 from kvstore.settings import container, redis_conf
-from kvstore.settings.address import Address, parse_host, parse_port
+from kvstore.settings.address import Address
 from kvstore.settings.config import (
     EVERY_INTERFACE,
     GROUPS,
     LOCAL_PORTS,
     LOG_BYTES,
     MEMORY_DIR,
-    MEMORY_POLICIES,
     PEER_PORT_OFFSET,
+    ROWS,
     SETTINGS,
     WITNESS_LOG_BYTES,
     ConfigError,
     OwnAddressUnknownError,
     RawValue,
-    Setting,
     Settings,
 )
 from kvstore.settings.redis_conf import Directive
 from kvstore.settings.redis_data_files import RedisDataFiles
 from kvstore.settings.redis_directives import is_directive, is_redis_conf, translate
+from kvstore.settings.rows import Setting
 from kvstore.settings.toml_errors import explain_syntax_error
 from kvstore.settings.validation import check_setting_conflicts, is_local_address
+from kvstore.settings.value_types import COMMAND
 from kvstore.text.manual_links import MANUAL, HelpFormatter
-from kvstore.text.units import parse_size
 from kvstore.version import VERSION
 from raft.util.text_file import read_text
 
@@ -135,7 +132,7 @@ def parse_settings(argv: Sequence[str], environ: Mapping[str, str]) -> Settings:
 
 
 def _checked(given: Mapping[str, RawValue]) -> Settings:
-    defaults = {setting.name: RawValue(setting.default, setting.flag) for setting in SETTINGS}
+    defaults = {setting.name: RawValue(setting.default, setting.flag) for setting in ROWS}
     settings = _build_settings({**defaults, **given})
     check_setting_conflicts(settings)
     return replace(settings, origins={name: raw.origin for name, raw in given.items()})
@@ -163,7 +160,7 @@ def merged_flags(held: Sequence[str], given: Sequence[str]) -> tuple[str, ...]:
 def _setting_to_cli_flag(setting: Setting, text: str) -> str:
     if not setting.metavar:
         return setting.flag
-    return f"{setting.flag}={Path(text).absolute() if setting.metavar in ('FILE', 'DIR', 'PATH') else text}"
+    return f"{setting.flag}={Path(text).absolute() if setting.type.is_path else text}"
 
 
 # ---- Redis' command line and file ----------------------------------------------------------------
@@ -355,9 +352,9 @@ def _advise_toml_line(key: str, text: str) -> str:
     setting = known_settings.get(key.replace("_", "-"))
     if setting is None:
         return f"Also, {key!r} is no setting{_did_you_mean(key, known_settings)}"
-    if setting.metavar == "COMMAND":
+    if setting.type is COMMAND:
         return f'Write: {key} = ["program", "argument"]'
-    parse, types = _value_type(setting)
+    parse, types = setting.type.parse, setting.type.toml_types
     if list in types and text.startswith("[") and text.endswith("]"):
         text = text[1:-1].replace(" ", "")
     advice = "Write"
@@ -377,7 +374,7 @@ def _toml_text(setting: Setting, value: object, origin: str) -> str:
         shown = repr(value)
     except ValueError as error:  # more digits than Python writes; hexadecimal, so it could be read
         raise ConfigError(f"{origin}: the number is too large") from error
-    types = _value_type(setting).types
+    types = setting.type.toml_types
     fits = type(value) in types  # not isinstance: True is an int to Python
     if fits and isinstance(value, list):
         fits = all(isinstance(item, str) for item in value)
@@ -385,7 +382,7 @@ def _toml_text(setting: Setting, value: object, origin: str) -> str:
         wanted = " or ".join(_TYPE_NAMES[kind] for kind in types)
         raise ConfigError(f"{origin} must be {wanted}, not {shown}")
     if isinstance(value, list):
-        return shlex.join(value) if setting.metavar == "COMMAND" else ",".join(value)
+        return shlex.join(value) if setting.type is COMMAND else ",".join(value)
     return str(value).lower() if isinstance(value, bool) else str(value)
 
 
@@ -394,40 +391,20 @@ def _did_you_mean(wrong: str, names: Iterable[str]) -> str:
     return f"; did you mean {near[0]!r}?" if near else ""
 
 
-# ---- Values: made from text; a ValueError says what would be right -------------------------------
-
-# Where a field of ``Settings`` has a unit, and so another name than the setting.
-FIELDS: Final = {
-    "heartbeat-interval": "heartbeat_interval_s",
-    "max-request-bytes": "request_bytes_max",
-    "max-memory": "memory_bytes_max",
-    "max-memory-policy": "memory_policy",
-    "max-log": "log_bytes_max",
-    "backup-every": "backup_every_s",
-    "backup-command-timeout": "backup_command_timeout_s",
-    "backup-log": "backup_log_s",
-}
+# ---- Values --------------------------------------------------------------------------------------
 
 
 def _value(setting: Setting, raw: RawValue) -> Any:
-    """Parse a setting's text; None if the value is derived from other settings."""
-    if not raw.text and not setting.default:
-        return None
     try:
-        return _value_type(setting).parse(raw.text)
+        return setting.parse(raw.text)
     except ValueError as error:
-        shown = "" if setting.metavar == "COMMAND" else f", not {raw.text!r}"  # it may hold secrets
+        shown = "" if setting.type is COMMAND else f", not {raw.text!r}"  # it may hold secrets
         raise ConfigError(f"{raw.origin}: {error}{shown}") from error
 
 
 def _build_settings(raw: Mapping[str, RawValue]) -> Settings:
-    names = {
-        setting.name: FIELDS.get(setting.name, setting.name.replace("-", "_"))
-        for setting in SETTINGS
-    }
-    values = SimpleNamespace(
-        **{names[setting.name]: _value(setting, raw[setting.name]) for setting in SETTINGS}
-    )
+    """Parse each row's text, and fill in the defaults that depend on other settings."""
+    values = SimpleNamespace(**{row.field: _value(row, raw[row.name]) for row in ROWS})
     values.peer_port = values.peer_port or values.port + PEER_PORT_OFFSET
     values.advertise_port = values.advertise_port or values.port
     values.advertise_peer_port = values.advertise_peer_port or values.peer_port
@@ -449,9 +426,7 @@ def _build_settings(raw: Mapping[str, RawValue]) -> Settings:
     values.node_id = values.node_id or (
         node_name_from_address(here) if is_named_by_address else usual_name
     )
-    values.bootstrap_expect = values.bootstrap_expect or 0
     values.data_dir = values.data_dir or home / values.node_id
-    values.election_timeout_min_s, values.election_timeout_max_s = values.election_timeout
     if values.log_bytes_max is None:
         values.log_bytes_max = (
             WITNESS_LOG_BYTES if values.witness and not values.in_memory else LOG_BYTES
@@ -459,16 +434,10 @@ def _build_settings(raw: Mapping[str, RawValue]) -> Settings:
     if values.witness:  # it may share its settings with the others, but has nothing to back up
         values.backup_every_s = values.backup_log_s = 0.0
         values.backup_command = ()
-    values.backup_command = values.backup_command or ()
-    values.backup_every_s = values.backup_every_s or 0.0
     values.backup_to = values.backup_to or values.data_dir.parent / "backups"
     if values.in_memory or not values.backup_every_s:
         values.backup_log_s = values.backup_log_s or 0.0
-    values.notify_keyspace_events = values.notify_keyspace_events or ""
-    names_made = (
-        field.name for field in fields(Settings) if field.name not in ("origins", "redis")
-    )
-    return Settings(**{name: getattr(values, name) for name in names_made})
+    return Settings(**vars(values))
 
 
 def _choose_hosts(values: SimpleNamespace) -> bool:
@@ -529,125 +498,3 @@ def _own_host(addresses: Iterable[Address], port: int) -> str:
 def node_name_from_address(address: Address) -> str:
     """The name of a node that is named after its address."""
     return f"{address.host.replace(':', '-').strip('-')[:58]}-{address.port}"
-
-
-def _parse_bind_host(text: str) -> str:
-    if text != "*":
-        return parse_host(text)
-    return "::" if socket.has_dualstack_ipv6() else "0.0.0.0"
-
-
-def _parse_addresses(text: str) -> tuple[Address, ...]:
-    # In the order given, and each only once.
-    parts = [part for part in text.split(",") if part.strip()]
-    return tuple(dict.fromkeys(Address.parse(part) for part in parts))
-
-
-def parse_node_id(text: str) -> str:
-    """A node's name. Raises ValueError."""
-    # Directories and threads are named after it. So it has no separator and no leading dot, and is
-    # short.
-    if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}", text):
-        raise ValueError("expected 1 to 64 letters, digits, dots, dashes or underscores")
-    return text
-
-
-def _parse_path(text: str) -> Path:
-    if "\0" in text:
-        raise ValueError("expected a path")
-    return Path(text)
-
-
-def _parse_command(text: str) -> tuple[str, ...]:
-    try:
-        argv = tuple(shlex.split(text))
-    except ValueError:
-        raise ValueError("expected a command in which every quote is closed") from None
-    if not argv or not argv[0] or "\0" in text:
-        raise ValueError("expected a program and its arguments")
-    if {"&&", "||", "|", ">", ">>"} & {*argv}:
-        raise ValueError("no shell runs this command: put && | or > into a script, and name that")
-    return argv
-
-
-def _parse_count(text: str) -> int:
-    if not re.fullmatch(r"[0-9]{1,9}", text) or int(text) == 0:
-        raise ValueError("expected a whole number from 1 to 999999999")
-    return int(text)
-
-
-def _parse_seconds(text: str) -> float:
-    message = "expected seconds from 0.01, such as 0.5 or 2"
-    try:
-        seconds = float(text)
-    except ValueError:
-        raise ValueError(message) from None
-    if not math.isfinite(seconds) or seconds < 0.01:
-        raise ValueError(message)
-    return seconds
-
-
-def parse_duration(text: str) -> float:
-    """Seconds, written as ``90s``, ``30m``, ``6h`` or ``1d``. Raises ValueError."""
-    match = re.fullmatch(r"([0-9]{1,6})([smhd])", text.strip().lower())
-    if match is None or not int(match[1]):
-        raise ValueError("expected a time such as 30m, 6h or 1d")
-    return int(match[1]) * {"s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}[match[2]]
-
-
-def _parse_seconds_range(text: str) -> tuple[float, float]:
-    match = re.fullmatch(r"\s*([0-9.]+)\s*-\s*([0-9.]+)\s*", text)
-    if match is None:
-        raise ValueError("expected MIN-MAX in seconds, such as 5.0-8.0")
-    return _parse_seconds(match[1]), _parse_seconds(match[2])
-
-
-def _parse_boolean(text: str) -> bool:
-    arg = text.lower()
-    if arg in ("true", "yes", "on", "1"):
-        return True
-    if arg in ("false", "no", "off", "0"):
-        return False
-    raise ValueError("expected true or false")
-
-
-def _parse_choice(choices: Sequence[str], text: str) -> str:
-    if text.lower() not in choices:
-        raise ValueError(f"expected {' or '.join(choices)}")
-    return text.lower()
-
-
-class _ValueType(NamedTuple):
-    """The parser and the TOML types for all settings with the same metavar."""
-
-    parse: Callable[[str], Any]
-    types: tuple[type, ...] = (str,)  # that it may have in the TOML file
-
-
-_VALUE_TYPES: Final = {
-    "": _ValueType(_parse_boolean, (bool,)),
-    "yes|no": _ValueType(_parse_boolean, (str, bool)),
-    "NAME": _ValueType(parse_node_id),
-    "HOST": _ValueType(parse_host),
-    "HOST|*": _ValueType(_parse_bind_host),
-    "PORT": _ValueType(parse_port, (int,)),
-    "HOST:PORT,...": _ValueType(_parse_addresses, (str, list)),
-    "FILE": _ValueType(_parse_path),
-    "DIR": _ValueType(_parse_path),
-    "PATH": _ValueType(_parse_path),
-    "COMMAND": _ValueType(_parse_command, (list,)),
-    "COUNT": _ValueType(_parse_count, (int,)),
-    "SIZE": _ValueType(parse_size, (int, str)),
-    "SECONDS": _ValueType(_parse_seconds, (float, int)),
-    "MIN-MAX": _ValueType(_parse_seconds_range),
-    "TIME": _ValueType(parse_duration),
-    "TIME|no": _ValueType(lambda text: 0.0 if text == "no" else parse_duration(text)),
-    "LETTERS": _ValueType(parse_event_classes),
-    "POLICY": _ValueType(partial(_parse_choice, MEMORY_POLICIES)),
-}
-
-
-def _value_type(setting: Setting) -> _ValueType:
-    return _VALUE_TYPES.get(setting.metavar) or _ValueType(
-        partial(_parse_choice, setting.metavar.split("|"))
-    )

@@ -16,26 +16,18 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from kvstore.settings.config import REQUEST_BYTES_RANGE, ConfigError, RawValue, RedisOptions
-from kvstore.settings.noop_redis_settings import (
-    ALIASES,
-    FIXED,
-    SETTABLE,
-    YES_OR_NO,
-    enum_parser,
-    parse_bytes,
-    parse_number,
+from kvstore.settings.config import (
+    BY_REDIS_NAME,
+    REQUEST_BYTES_RANGE,
+    ConfigError,
+    RawValue,
+    RedisOptions,
 )
+from kvstore.settings.noop_redis_settings import ALIASES, FIXED, SETTABLE
 from kvstore.settings.redis_conf import Directive, leading_directives
 from kvstore.settings.redis_data_files import RedisDataFiles
+from kvstore.settings.redis_values import YES_OR_NO, enum_parser, parse_bytes, parse_number
 
-_LOG_LEVELS: Final = {
-    "debug": "debug",
-    "verbose": "info",
-    "notice": "info",
-    "warning": "warning",
-    "nothing": "error",
-}
 _LOOPBACK: Final = re.compile(r"127\.[\d.]+|::1|localhost")
 # All others take one value. So a line that has swallowed the next one is noticed.
 _WITH_MANY_VALUES: Final = {
@@ -55,7 +47,6 @@ class Translation:
     password: str = field(default="", repr=False)
     is_protected: bool = True
     users: list[tuple[str, tuple[str, ...]]] = field(default_factory=list, repr=False)
-    parameters: list[tuple[str, str, str]] = field(default_factory=list)
     unneeded: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
     data_files: dict[str, Any] = field(default_factory=dict)  # fields of ``RedisDataFiles``
@@ -72,7 +63,6 @@ class Translation:
             password=self.password,
             is_protected=self.is_protected,
             users=tuple(self.users),
-            parameters=tuple(self.parameters),
             data_files=files,
             unneeded=tuple(self.unneeded),
             warnings=tuple(self.warnings),
@@ -132,18 +122,17 @@ def _bytes(directive: Directive) -> bytes:
 # ---- Handlers ------------------------------------------------------------------------------------
 
 
-def _setting(name: str, convert: Callable[[bytes], object] = os.fsdecode) -> Handler:
-    return lambda result, each: result.set(name, convert(_bytes(each)), each)
+def _setting(result: Translation, directive: Directive) -> None:
+    """Give the value to the row of ``Settings`` that has this Redis name."""
+    row = BY_REDIS_NAME[directive.name]
+    text = str(row.type.from_redis(_bytes(directive)))
+    if text or row.default:
+        row.parse(text)
+        result.set(row.name, result.directory / text if row.type.is_path else text, directive)
 
 
 def _unless_empty(handler: Handler, empty: str = "") -> Handler:
     return lambda result, each: None if each.values == (empty,) else handler(result, each)
-
-
-def _path(name: str) -> Handler:
-    return _unless_empty(
-        lambda result, each: result.set(name, result.directory / each.values[0], each)
-    )
 
 
 def _not_needed(result: Translation, directive: Directive) -> None:
@@ -207,18 +196,15 @@ def _tls_port(result: Translation, directive: Directive) -> None:
         result.set("tls-auth-clients", "yes", directive)  # Redis' default
 
 
-def _requires_certificate(text: bytes) -> bool:
-    return enum_parser("no", "yes", "optional")(text) == "yes"
+def _tls_auth_clients(result: Translation, directive: Directive) -> None:
+    is_required = enum_parser("no", "yes", "optional")(_bytes(directive)) == "yes"
+    result.set("tls-auth-clients", is_required, directive)
 
 
-def _log_level(text: bytes) -> str:
-    return _LOG_LEVELS[enum_parser(*_LOG_LEVELS)(text)]
-
-
-def _request_bytes(text: bytes) -> int:
-    if (size := parse_bytes(text)) > (limit := REQUEST_BYTES_RANGE[1]):
+def _request_bytes(result: Translation, directive: Directive) -> None:
+    if (size := parse_bytes(_bytes(directive))) > (limit := REQUEST_BYTES_RANGE[1]):
         raise ValueError(f"a request has at most {limit >> 20}mb here: lower or remove it")
-    return size
+    result.set("max-request-bytes", size, directive)
 
 
 def _password(result: Translation, directive: Directive) -> None:
@@ -246,16 +232,12 @@ def _user(result: Translation, directive: Directive) -> None:
     result.users.append((directive.origin, directive.values))
 
 
-def _parameter(result: Translation, directive: Directive) -> None:
-    text = str(parse_number(_bytes(directive), -1))
-    result.parameters.append((directive.origin, directive.name, text))
-
-
 def _buffer_limit(result: Translation, directive: Directive) -> None:
-    text = " ".join(directive.values)
-    if not re.fullmatch(r"((normal|replica|slave|pubsub)( \d+[kmg]?b?){2} \d+ ?)+", text.lower()):
-        raise ValueError("expected a class and three limits, such as pubsub 32mb 8mb 60")
-    result.parameters.append((directive.origin, directive.name, text))
+    """The classes that a line does not name keep their limits."""
+    row = BY_REDIS_NAME[directive.name]
+    before = result.settings[row.name].text if row.name in result.settings else row.default
+    row.parse(text := " ".join(directive.values))
+    result.set(row.name, f"{before} {text}", directive)
 
 
 # ---- The table -----------------------------------------------------------------------------------
@@ -297,21 +279,14 @@ TABLE: Final = (
         _each((*SETTABLE, *FIXED, *_MORE_NOT_NEEDED.split()), _not_needed),
     ),
     Row(
-        "`--host`, `--port`, `--data-dir`, `--max-memory`, ...",
+        "as in Redis",
+        {"requirepass": _password, "protected-mode": _protected_mode},
         {
+            **_each(BY_REDIS_NAME.keys() - {"save"}, _setting),
             "bind": _bind,
             "port": _port,
-            "dir": _setting("data-dir"),
-            "maxmemory": _setting("max-memory", parse_bytes),
-        },
-        {
-            "maxmemory-policy": _setting("max-memory-policy"),
-            "maxclients": _setting("max-clients"),
-            "loglevel": _setting("log-level", _log_level),
-            "notify-keyspace-events": _setting("notify-keyspace-events"),
-            "proto-max-bulk-len": _setting("max-request-bytes", _request_bytes),
-            "replica-announce-ip": _unless_empty(_setting("advertise-host")),
-            "replica-announce-port": _unless_empty(_setting("advertise-port"), "0"),
+            "proto-max-bulk-len": _request_bytes,
+            "client-output-buffer-limit": _buffer_limit,
         },
     ),
     Row(
@@ -323,27 +298,17 @@ TABLE: Final = (
         },
     ),
     Row(
-        "as in Redis",
-        {"requirepass": _password, "protected-mode": _protected_mode, "timeout": _parameter},
-        {
-            **_each("tcp-keepalive slowlog-log-slower-than slowlog-max-len", _parameter),
-            **_each("latency-monitor-threshold tracking-table-max-keys", _parameter),
-            "busy-reply-threshold": _parameter,
-            "client-output-buffer-limit": _buffer_limit,
-        },
-    ),
-    Row(
         "[a restart applies what has changed](SECURITY.md#users-in-a-redisconf)",
-        {"aclfile": _path("acl-file"), "user": _user},
+        {"aclfile": _setting, "user": _user},
     ),
     Row(
         "`--databases`. The cluster never lowers it, even at a restore",
-        {"databases": _setting("databases")},
+        {"databases": _setting},
     ),
     Row(
         "[`--unix-socket`](SECURITY.md#a-socket-file). With `kv-cluster`, `kv.sock` becomes "
         "`kv-node2.sock` for node2",
-        {"unixsocket": _path("unix-socket")},
+        {"unixsocket": _setting},
         {
             "unixsocketperm": _only_with(
                 "unixsocket",
@@ -354,13 +319,11 @@ TABLE: Final = (
     Row(
         "`--tls-*`; needs `port 0`",
         {"tls-port": _unless_empty(_tls_port, "0")},
-        {"tls-auth-clients": _setting("tls-auth-clients", _requires_certificate)}
+        {"tls-auth-clients": _tls_auth_clients}
         | {
             name: _only_with("tls-port", handler)
             for name, handler in {
-                "tls-cert-file": _path("tls-cert"),
-                "tls-key-file": _path("tls-key"),
-                "tls-ca-cert-file": _path("tls-ca"),
+                **_each("tls-cert-file tls-key-file tls-ca-cert-file", _setting),
                 "tls-protocols": _refused(
                     'a node accepts "TLSv1.2 TLSv1.3": write that', r"|.*TLSv1\.2.*"
                 ),

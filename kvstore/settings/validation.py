@@ -22,6 +22,7 @@ from kvstore.settings.config import (
     Settings,
 )
 from kvstore.settings.passwords import PasswordFileError, read_passwords, why_unreadable
+from kvstore.settings.value_types import FILE
 from raft.transport.tls import CertificateError, Certificates
 
 SOCKET_PATH_BYTES_MAX: Final = 103 if sys.platform == "darwin" else 107
@@ -178,12 +179,8 @@ def check_files(settings: Settings) -> None:
     if settings.in_memory and not MEMORY_DIR.exists():
         raise ConfigError(f"--in-memory needs {MEMORY_DIR}, which only Linux has")
     for setting in SETTINGS:
-        path = getattr(settings, setting.name.replace("-", "_"), None)
-        if (
-            setting.metavar == "FILE"
-            and path is not None
-            and setting.name not in _FIRST_START_FILES
-        ):
+        path = getattr(settings, setting.field)
+        if setting.type is FILE and path is not None and setting.name not in _FIRST_START_FILES:
             check_file(setting.flag, path)
     try:
         if settings.password_file is not None:

@@ -192,7 +192,7 @@ class BaseHttpHandler(BaseHTTPRequestHandler):
             raise HttpError(HTTPStatus.SERVICE_UNAVAILABLE, TOO_MANY_CLIENTS)
         try:
             service.statistics.connections_count += 1
-            configure_socket(self.connection, service.runtime_config.dead_peer_timeout_s, STALL_S)
+            configure_socket(self.connection, service.settings.dead_peer_timeout_s, STALL_S)
             service.access.on_users_changed([client])  # the ACL may have changed since the login
             yield
         finally:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import socket
 import threading
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from typing import Any
 from unittest.mock import Mock
 
@@ -504,7 +505,7 @@ def test_idle_timeout_when_a_request_is_arriving_then_the_client_is_not_idle(
     sock.sendall(request[:500])
     eventually(lambda: found.has_partial_request, "the request has begun")
 
-    server.service.runtime_config.idle_s_max = connection.STALL_S
+    server.service.apply_settings(replace(server.service.settings, idle_s_max=connection.STALL_S))
     server.cron._idle_checked_s = 0.0
     server.cron._close_idle_clients()
 

@@ -14,7 +14,7 @@ import redis
 
 from kvstore.client.rdb_file_reader import read_records
 from kvstore.server.listener import TCPServer
-from kvstore.service.rdb_saves import parse_save_points
+from kvstore.settings.value_types import parse_save_points
 from kvstore.state import rdb_writer
 from kvstore.state.snapshots import SnapshotReader
 from kvstore.version import PROGRAM

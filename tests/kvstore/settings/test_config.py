@@ -3,7 +3,6 @@
 import errno
 import socket
 from collections.abc import Callable
-from dataclasses import fields
 from pathlib import Path
 from typing import Any
 
@@ -12,16 +11,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kv_store_server import node_config
+from kvstore.service.service import Service
 from kvstore.settings.address import Address
-from kvstore.settings.config import SETTINGS, ConfigError, OwnAddressUnknownError, Settings
+from kvstore.settings.config import ROWS, SETTINGS, ConfigError, OwnAddressUnknownError, Settings
 from kvstore.settings.parsing import (
-    FIELDS,
     kubernetes_service_variables,
     merged_flags,
     parse_settings,
-    parse_size,
 )
 from kvstore.settings.validation import check_files
+from kvstore.text.units import parse_size
 from raft.core.config import TICK_S
 from tests.raft.support.certificates import make_certificates
 
@@ -199,11 +198,15 @@ def test_advertised_host_when_join_does_not_tell_it_then_it_is_asked_for(join: s
     assert isinstance(caught.value, OwnAddressUnknownError) == may_come
 
 
-def test_table_when_compared_with_settings_then_each_row_has_a_field():
-    """Otherwise a flag would be read, and do nothing."""
-    named = {FIELDS.get(row.name, row.name.replace("-", "_")) for row in SETTINGS}
+def test_table_when_a_row_names_what_applies_it_then_the_service_has_that():
+    assert [row.name for row in ROWS if row.apply and not hasattr(Service, row.apply)] == []
 
-    assert named - {field.name for field in fields(Settings)} == {"election_timeout"}
+
+def test_table_when_config_get_shows_a_default_then_config_set_would_read_the_same():
+    for row in (row for row in ROWS if row.redis and row.default):
+        value = getattr(settings(), row.field)
+
+        assert row.parse(str(row.type.from_redis(row.type.show(value).encode()))) == value
 
 
 def test_table_when_a_default_is_typed_out_then_means_the_same():

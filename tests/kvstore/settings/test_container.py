@@ -147,7 +147,7 @@ def test_other_program_is_run_in_place_of_the_server():
 def test_node_when_it_is_started_as_redis_then_serves_with_those_settings(tmp_path):
     (port,) = find_free_ports(1)
     Path("redis.conf").write_text(
-        f"bind 127.0.0.1\nport {port}\ndir {tmp_path}\nappendonly yes\ntimeout 300\n"
+        f"bind 127.0.0.1\nport {port}\ndir {tmp_path}\nhz 10\ntimeout 300\n"
         "client-output-buffer-limit pubsub 1mb 0 0\nuser reader on >other ~* +@all -set\n"
     )
     argv, environ = [*IMAGE, "redis-server", "redis.conf"], {"REDIS_PASSWORD": "s3cret"}
@@ -169,7 +169,7 @@ def test_node_when_it_is_started_as_redis_then_serves_with_those_settings(tmp_pa
             call(Login(user="reader", password="other"), "SET", "k", "v")
         with pytest.raises(KVError, match="Authentication required"):
             call(Login(), "GET", "k")
-        assert "not needed: appendonly\n" in node.output
+        assert "not needed: hz\n" in node.output
         assert "s3cret" not in node.output
     finally:
         node.popen.kill()

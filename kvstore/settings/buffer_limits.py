@@ -7,20 +7,21 @@ their limits are only stored, for applications that read them back.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Final
+from typing import NamedTuple
 
-from kvstore.feeds.output_buffers import PUSHES_WAITING_BYTES_MAX, BufferLimit
 from kvstore.protocol.arguments import printable
-from kvstore.settings.noop_redis_settings import INT32_MAX, parse_bytes, parse_number
-from kvstore.state.replica_stream import PENDING_BYTES_MAX
+from kvstore.settings.redis_values import INT32_MAX, parse_bytes, parse_number
+
+
+class BufferLimit(NamedTuple):
+    """An output buffer limit. 0 bytes means no limit."""
+
+    hard_bytes: int
+    soft_bytes: int = 0  # may be exceeded continuously for ``soft_s``
+    soft_s: int = 0
+
 
 BufferLimits = Mapping[str, BufferLimit]  # by class
-
-DEFAULT_LIMITS: Final[BufferLimits] = {
-    "normal": BufferLimit(0),
-    "slave": BufferLimit(PENDING_BYTES_MAX),
-    "pubsub": BufferLimit(PUSHES_WAITING_BYTES_MAX),
-}
 
 
 def parse_limits(text: bytes) -> BufferLimits:
@@ -32,7 +33,7 @@ def parse_limits(text: bytes) -> BufferLimits:
     for start in range(0, len(args), 4):
         class_name, hard, soft, seconds = args[start : start + 4]
         name = "slave" if class_name.lower() == b"replica" else printable(class_name).lower()
-        if name not in DEFAULT_LIMITS:
+        if name not in ("normal", "slave", "pubsub"):
             raise ValueError("Invalid client class specified in buffer limit configuration.")
         try:
             limits[name] = BufferLimit(
