@@ -114,6 +114,8 @@ class Login:
             if self.authority is not None:  # for its error, which names the cause
                 load_authority(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), self.authority)
             context = ssl.create_default_context(cafile=self.authority)
+            # Python 3.13 turned this on. It refuses a CA of plain `openssl req`, which nodes accept.
+            context.verify_flags &= ~ssl.VERIFY_X509_STRICT
             if self.certificate is not None:
                 load_certificate(context, self.certificate, self.key)
         except (CertificateError, OSError) as error:

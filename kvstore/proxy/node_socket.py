@@ -198,6 +198,8 @@ class TlsFiles:
             context = ssl.create_default_context(cafile=self.authority)
         except OSError:
             raise ValueError(f"{self.authority} has no certificate in PEM format") from None
+        # Python 3.13 turned this on. It refuses a CA of plain `openssl req`, which nodes accept.
+        context.verify_flags &= ~ssl.VERIFY_X509_STRICT
         try:
             if self.certificate is not None:
                 context.load_cert_chain(self.certificate, self.key, password=b"")

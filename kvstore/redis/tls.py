@@ -52,11 +52,22 @@ def _shared_context(
     if (shared := entry.shared) is None:
         is_locked = entry.lock.acquire(timeout=_BUILD_S_MAX)
         try:
-            shared = entry.shared = entry.shared or SharedContext(build())
+            shared = entry.shared = entry.shared or SharedContext(_lenient(build(), settings))
         finally:
             if is_locked:
                 entry.lock.release()
     return shared
+
+
+def _lenient(context: ssl.SSLContext, settings: Mapping[str, Any]) -> ssl.SSLContext:
+    """The context without Python 3.13's strict checks, unless the application has asked for them.
+
+    They refuse a CA of plain ``openssl req``, which nodes accept.
+    """
+    asked = settings.get("ssl_include_verify_flags") or settings.get("include_verify_flags") or ()
+    if not any(flag & ssl.VERIFY_X509_STRICT for flag in asked):
+        context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    return context
 
 
 def _version(path: Any) -> tuple[int, int, int] | None:

@@ -1,0 +1,52 @@
+"""Our clients accept a CA without a key usage, as nodes do. Python 3.13's default context refuses it."""
+
+from __future__ import annotations
+
+import ssl
+
+import pytest
+
+from kvstore.client.login import Login
+from kvstore.proxy.node_socket import TlsFiles
+from kvstore.redis.tls import AsyncSharingConnection
+from tests.raft.support.certificates import make_certificates
+
+
+def context_of_redis(authority, **options):
+    connection = AsyncSharingConnection(ssl_ca_certs=str(authority), **options)
+    return connection._connection_arguments()["ssl"].context
+
+
+@pytest.fixture
+def authority(tmp_path, monkeypatch):
+    """A CA's file. The default context is as strict as that of Python 3.13."""
+    create = ssl.create_default_context
+
+    def create_strict(**options):
+        context = create(**options)
+        context.verify_flags |= ssl.VERIFY_X509_STRICT
+        return context
+
+    monkeypatch.setattr(ssl, "create_default_context", create_strict)
+    return make_certificates(tmp_path).authority
+
+
+@pytest.mark.parametrize(
+    "build",
+    [
+        pytest.param(lambda ca: Login(authority=ca)._tls_context(), id="tools"),
+        pytest.param(lambda ca: TlsFiles(ca).load(), id="kv-proxy"),
+        pytest.param(context_of_redis, id="kvstore.redis"),
+    ],
+)
+def test_client_verifies_the_node_but_not_strictly(authority, build):
+    context = build(authority)
+
+    assert (context.verify_mode, context.check_hostname) == (ssl.CERT_REQUIRED, True)
+    assert not context.verify_flags & ssl.VERIFY_X509_STRICT
+
+
+def test_application_may_ask_for_strict_checks(authority):
+    context = context_of_redis(authority, ssl_include_verify_flags=[ssl.VERIFY_X509_STRICT])
+
+    assert context.verify_flags & ssl.VERIFY_X509_STRICT
