@@ -13,18 +13,18 @@ groups:
           description: "All nodes are down, or Prometheus looks in the wrong place, or it is not let in."
       - alert: NodeIsDown
         # The second part is for a deleted pod, which is no target any more.
-        expr: up == 0 and on (job, instance) last_over_time(kv_up[7d])
-          or label_replace(max by (job, member) (kv_problem{code="NODE_DOWN"}), "instance", "$1", "member", "(.*)")
-          unless on (job) up == 0
+        expr: up == 0 and on (job, namespace, instance) last_over_time(kv_up[7d])
+          or label_replace(max by (job, namespace, member) (kv_problem{code="NODE_DOWN"}), "instance", "$1", "member", "(.*)")
+          unless on (job, namespace) up == 0
         for: 1m
         labels:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} does not answer"
           description: "Its process has ended, or its machine is off or can't be reached."
-      # Give each cluster a job of its own, or one that serves hides one that does not.
+      # Give each cluster a job or a namespace of its own, or one that serves hides one that does not.
       - alert: NothingIsServed
-        expr: kv_up == 0 unless on (job) kv_up == 1
+        expr: kv_up == 0 unless on (job, namespace) kv_up == 1
         for: 1m
         labels:
           severity: critical
@@ -32,15 +32,15 @@ groups:
           summary: "{{ $labels.instance }} serves nothing, not even through a primary"
           description: "STATUS says why. Most often a majority of the nodes is down or cut off."
       - alert: NotOnePrimary
-        expr: sum(kv_is_primary) != 1
+        expr: sum by (job, namespace) (kv_is_primary) != 1
         for: 1m
         labels:
           severity: critical
         annotations:
           summary: "{{ $value }} nodes say that they are the primary"
-          description: "With several clusters, add the label of the cluster to the sum."
+          description: "With several clusters, give each a job or a namespace of its own."
       - alert: NoFailureTolerated
-        expr: min(kv_failures_tolerated) == 0
+        expr: min by (job, namespace) (kv_failures_tolerated) == 0
         for: 5m
         labels:
           severity: warning
@@ -48,7 +48,7 @@ groups:
           summary: "The next failure ends the service"
           description: "A node or a link is missing. kv-cluster status names it."
       - alert: NodeIsNotReady
-        expr: kv_up == 0 and on (job) kv_up == 1
+        expr: kv_up == 0 and on (job, namespace) kv_up == 1
         for: 5m
         labels:
           severity: warning
@@ -107,7 +107,7 @@ groups:
   - name: kv-store-problems
     rules:
       - alert: RequestsAreRefused
-        expr: max by (job, code, member) (kv_problem{severity="critical", code!~"DISK_STUCK"})
+        expr: max by (job, namespace, code, member) (kv_problem{severity="critical", code!~"DISK_STUCK"})
         for: 1m
         labels:
           severity: critical
@@ -115,31 +115,31 @@ groups:
           summary: "{{ $labels.member }} has the problem {{ $labels.code }}"
           description: "kv-cluster status says what is wrong, and what to do."
       - alert: DiskIsStuck
-        expr: max by (job, code, member) (kv_problem{code="DISK_STUCK"})
+        expr: max by (job, namespace, code, member) (kv_problem{code="DISK_STUCK"})
         for: 1m
         labels:
           severity: warning
         annotations: *problem
       - alert: MemberLags
-        expr: max by (job, code, member) (kv_problem{code=~"CATCHING_UP|CANT_CATCH_UP"})
+        expr: max by (job, namespace, code, member) (kv_problem{code=~"CATCHING_UP|CANT_CATCH_UP"})
         for: 5m
         labels:
           severity: warning
         annotations: *problem
       - alert: MemberIsSlow
-        expr: max by (job, code, member) (kv_problem{code="NODE_SLOW"})
+        expr: max by (job, namespace, code, member) (kv_problem{code="NODE_SLOW"})
         for: 5m
         labels:
           severity: warning
         annotations: *problem
       - alert: LinkIsCut
-        expr: max by (job, code, member) (kv_problem{code="LINK_CUT"})
+        expr: max by (job, namespace, code, member) (kv_problem{code="LINK_CUT"})
         for: 5m
         labels:
           severity: warning
         annotations: *problem
       - alert: MemoryIsAlmostFull
-        expr: max by (job, member) (kv_problem{code=~"MEMORY_LOW|MEMORY_FULL"})  # a queue may swing between them
+        expr: max by (job, namespace, member) (kv_problem{code=~"MEMORY_LOW|MEMORY_FULL"})  # a queue may swing between them
         for: 5m
         labels:
           severity: warning
@@ -147,19 +147,19 @@ groups:
           summary: "{{ $labels.member }} has the problem MEMORY_LOW or MEMORY_FULL"
           description: "kv-cluster status says what is wrong, and what to do."
       - alert: BackupFailed
-        expr: max by (job, code, member) (kv_problem{code=~"BACKUP_FAILS|BACKUP_COPY_FAILS"})
+        expr: max by (job, namespace, code, member) (kv_problem{code=~"BACKUP_FAILS|BACKUP_COPY_FAILS"})
         for: 5m
         labels:
           severity: warning
         annotations: *problem
       - alert: BackupIsOld
-        expr: max by (job, code, member) (kv_problem{code="BACKUP_OLD"})
+        expr: max by (job, namespace, code, member) (kv_problem{code="BACKUP_OLD"})
         for: 1h
         labels:
           severity: critical
         annotations: *problem
       - alert: NodeHasTrouble
-        expr: max by (job, code, member) (kv_problem{severity="warning", code!~"CATCHING_UP|CANT_CATCH_UP|NODE_SLOW|LINK_CUT|MEMORY_LOW|BACKUP_FAILS|BACKUP_OLD|BACKUP_COPY_FAILS"})
+        expr: max by (job, namespace, code, member) (kv_problem{severity="warning", code!~"CATCHING_UP|CANT_CATCH_UP|NODE_SLOW|LINK_CUT|MEMORY_LOW|BACKUP_FAILS|BACKUP_OLD|BACKUP_COPY_FAILS"})
         for: 5m
         labels:
           severity: warning

@@ -56,6 +56,30 @@ tests:
               summary: "kv-2 does not answer"
               description: "Its process has ended, or its machine is off or can't be reached."
 
+  - name: of two releases with one name, only one serves
+    interval: 1m
+    input_series:
+      - {series: 'kv_up{job="kv", namespace="shop", instance="a"}', values: "0x30"}
+      - {series: 'kv_up{job="kv", namespace="blog", instance="b"}', values: "1x30"}
+      - {series: 'kv_is_primary{job="kv", namespace="shop", instance="a"}', values: "0x30"}
+      - {series: 'kv_is_primary{job="kv", namespace="blog", instance="b"}', values: "1x30"}
+    alert_rule_test:
+      - {eval_time: 10m, alertname: NodeIsNotReady}
+      - eval_time: 10m
+        alertname: NothingIsServed
+        exp_alerts:
+          - exp_labels: {severity: critical, job: kv, namespace: shop, instance: a}
+            exp_annotations:
+              summary: "a serves nothing, not even through a primary"
+              description: "STATUS says why. Most often a majority of the nodes is down or cut off."
+      - eval_time: 10m
+        alertname: NotOnePrimary
+        exp_alerts:
+          - exp_labels: {severity: critical, job: kv, namespace: shop}
+            exp_annotations:
+              summary: "0 nodes say that they are the primary"
+              description: "With several clusters, give each a job or a namespace of its own."
+
   - name: the last of three nodes runs
     interval: 1m
     input_series:
@@ -76,7 +100,7 @@ tests:
           - exp_labels: {severity: critical}
             exp_annotations:
               summary: "0 nodes say that they are the primary"
-              description: "With several clusters, add the label of the cluster to the sum."
+              description: "With several clusters, give each a job or a namespace of its own."
       - eval_time: 10m
         alertname: NoFailureTolerated
         exp_alerts:

@@ -187,8 +187,8 @@ def _refusal(status: ClusterStatus, stateful_set: str, error: ManagerError) -> s
     if status.healthy or not status.is_known:
         return text
     return (
-        f"{text}. No majority serves, so Kubernetes will then replace only one pod. For the "
-        f"others, run: kubectl delete pods -l app={stateful_set}"
+        f"{text}. No majority answers. If no pod is ready either, Kubernetes then replaces only "
+        f"one. For the others, run: kubectl delete pods -l app={stateful_set}"
     )
 
 
