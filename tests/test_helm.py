@@ -272,7 +272,7 @@ def test_job_before_the_first_sync_needs_no_other_object():
 
 
 def test_two_aliases_share_no_object_and_no_pod(tmp_path):
-    no_ids = {"podSecurityContext": {"runAsUser": None, "fsGroup": None}}
+    no_ids = {"podSecurityContext": {"runAsUser": "", "fsGroup": None}}
     values = {
         "global": {"imageRegistry": "example.com"},
         "cache": {**EVERYTHING, **no_ids, "enabled": True, "nameOverride": "cache"},

@@ -86,9 +86,10 @@ extraContainers: []
 extraInitContainers: []
 serviceAccountName: ""  # one of yours, as for a cloud's workload identity
 
-# Each field replaces the chart's, and null removes it. Both also apply to the hooks.
+# Each field replaces the chart's, and "" removes it. So does null, but Helm drops that from a parent
+# chart's values.yaml, and Helm 3 forgets it at --reuse-values. Both contexts also apply to the hooks.
 # The chart's are runAsNonRoot, runAsUser: 1000, fsGroup: 1000, fsGroupChangePolicy and seccompProfile.
-# OpenShift assigns the ids itself: there, set {runAsUser: null, fsGroup: null}.
+# OpenShift assigns the ids itself: there, set {runAsUser: "", fsGroup: ""}.
 podSecurityContext: {}
 # The chart's are allowPrivilegeEscalation: false, readOnlyRootFilesystem: true and capabilities: {drop: [ALL]}.
 securityContext: {}

@@ -41,6 +41,7 @@ from kvstore.progress_reports import ManagerError, Report
 from raft.storage.wal_format import IDENTITY_NAME, DataDirError, decode_identity
 
 DATA_DIR: Final = Path("/data")
+PASSWORD_FILE: Final = Path("/etc/kv-store/password")  # without KV_PASSWORD_FILE
 # What a removed member's directory keeps. The first holds its data until the next removal.
 REMOVED_NAME: Final = "removed"
 _KEPT_NAMES: Final = (REMOVED_NAME, "backups", "lost+found")
@@ -206,9 +207,9 @@ def is_first_sync(cluster: ClusterOperator, stateful_set: str, env: Mapping[str,
     return True
 
 
-def check_password_is_kept(stateful_set: str, env: Mapping[str, str]) -> None:
+def check_password_is_kept(password_file: Path, stateful_set: str, env: Mapping[str, str]) -> None:
     """Raises ManagerError if a sync would replace the generated password with another."""
-    if "PASSWORD_IS_RANDOM" in env and Path(env["KV_PASSWORD_FILE"]).exists():
+    if "PASSWORD_IS_RANDOM" in env and password_file.exists():
         raise ManagerError(
             "nothing was changed, because this sync would replace the password with a random one: "
             f"only Helm itself can look the old one up. Set auth.existingSecret={stateful_set}-store"
@@ -232,8 +233,8 @@ def _parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
         hook = hooks.add_parser(name)
         hook.add_argument("--size", type=int, required=True, help="the number of nodes")
     args = parser.parse_args(argv)
-    if not {"POD", "KV_ENDPOINTS", "KV_PASSWORD_FILE"} <= os.environ.keys():
-        parser.error("the chart runs this, with POD, KV_ENDPOINTS and KV_PASSWORD_FILE")
+    if not {"POD", "KV_ENDPOINTS"} <= os.environ.keys():
+        parser.error("the chart runs this, with POD and KV_ENDPOINTS")
     return args
 
 
@@ -242,7 +243,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     args, env = _parse_arguments(argv), os.environ
     endpoints, login = parse_endpoints(env["KV_ENDPOINTS"], Login.from_environment())
     use_login(login)
-    cluster = PodCluster(endpoints, Path(env["KV_PASSWORD_FILE"]).with_name("cluster-secret"))
+    password_file = login.password_file or PASSWORD_FILE
+    cluster = PodCluster(endpoints, password_file.with_name("cluster-secret"))
     stateful_set = endpoints[0].host.partition(".")[0].removesuffix("-0")
     try:
         if args.hook == "before-start":
@@ -255,7 +257,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         elif is_first_sync(cluster, stateful_set, env):
             print_text(_NO_CLUSTER)
         else:
-            check_password_is_kept(stateful_set, env)
+            check_password_is_kept(password_file, stateful_set, env)
             shrink(cluster, stateful_set, args.size, print, needs_all=args.hook == "before-upgrade")
     except (ManagerError, KVError, DataDirError, OSError) as error:
         print_error(f"{args.hook}: {error}")

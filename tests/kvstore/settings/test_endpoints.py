@@ -75,13 +75,15 @@ def _stop_after_parsing(monkeypatch):
     )
     logins = []
     monkeypatch.setattr(kubernetes_hooks, "use_login", logins.append)
-    monkeypatch.setattr(kubernetes_hooks, "before_stop", lambda status, *_: status())
+    monkeypatch.setattr(kubernetes_hooks, "before_stop", lambda status, *_, **__: status())
 
     class Operator(list):
+        is_local_node_serving = None
+
         def status(self):
             capture(self, logins[-1].speaks_tls)
 
-    monkeypatch.setattr(kubernetes_hooks, "ClusterOperator", Operator)
+    monkeypatch.setattr(kubernetes_hooks, "PodCluster", lambda endpoints, _: Operator(endpoints))
 
 
 def run(reader: str, text: str) -> None:
