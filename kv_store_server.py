@@ -60,7 +60,6 @@ from kvstore.node.host_checks import (
 from kvstore.node.joining import (
     JoinError,
     check_address_unchanged,
-    check_no_redis_data,
     check_restore,
     enter_cluster,
     joining_member,
@@ -68,6 +67,12 @@ from kvstore.node.joining import (
     wrong_role_error,
 )
 from kvstore.node.load_progress import report_load_progress
+from kvstore.node.redis_data import (
+    RedisDataError,
+    check_redis_files,
+    finish_load,
+    load_redis_data,
+)
 from kvstore.node.unjoined_listener import UnjoinedNodeListener
 from kvstore.node.user_files import UserFiles
 from kvstore.node.watchdog import HealthChecks
@@ -92,7 +97,7 @@ from kvstore.state.local.apply_observers import SystemKeyObserver
 from kvstore.state.memory_budget import cache_bytes, use_one_malloc_arena
 from kvstore.state.state_db import StateDb
 from kvstore.state.state_machine import StoreMachine
-from kvstore.state.state_schema import StateDbError, keep_temporary_files_in
+from kvstore.state.state_schema import StateDbError, StateHeader, keep_temporary_files_in
 from kvstore.state.store import KeyValueStore
 from kvstore.text import manual_links
 from kvstore.version import PROGRAM
@@ -142,7 +147,14 @@ GIL_SWITCH_INTERVAL_S: Final = 0.0005
 # Why a node can't start. A process that holds its port or directory will exit eventually; the rest
 # needs an operator.
 IN_USE_ERRORS: Final = (PortTakenError, SocketTakenError, DataDirLockedError)
-STARTUP_ERRORS: Final = (JoinError, DataDirError, StateDbError, StateError, AddressError)
+STARTUP_ERRORS: Final = (
+    JoinError,
+    RedisDataError,
+    DataDirError,
+    StateDbError,
+    StateError,
+    AddressError,
+)
 
 
 def main(argv: Sequence[str] | None = None, environ: Mapping[str, str] | None = None) -> int:
@@ -232,7 +244,6 @@ class Server:
         self._clock = clock
         check_files(settings)  # first: a node that has joined counts for the majority
         check_address_unchanged(settings)
-        check_no_redis_data(settings)
         self._settings = settings
         self._boot_id = new_id()
         self._exit_status = 0
@@ -254,6 +265,7 @@ class Server:
         )
         # The data directory.
         self._disk = wait_for_host(self._open_directory)
+        self._has_redis_data = check_redis_files(settings, has_cluster=self._has_cluster())
         keep_temporary_files_in(settings.data_dir)
         self._state = StateDb(
             settings.data_dir,
@@ -282,6 +294,7 @@ class Server:
         if not identity.cluster_id:
             identity = self._enter_cluster(identity)
             self._reopen_log()
+        finish_load(settings)
         with report_load_progress(settings.data_dir, clock) as progress:
             machine = StoreMachine(self._state, clock, progress)  # that of a witness stays empty
         replicated = WitnessMachine(settings.data_dir) if settings.witness else machine
@@ -317,6 +330,9 @@ class Server:
             self._user_files,
             self._request_exit,
         )
+
+    def _has_cluster(self) -> bool:
+        return bool(self._disk.identity and self._disk.identity.cluster_id)
 
     def _open_directory(self) -> ReplicationLog:
         if self._settings.in_memory:
@@ -357,6 +373,8 @@ class Server:
         """Join or bootstrap a cluster. Meanwhile both ports report what this node waits for."""
         me = joining_member(identity, self._settings)
         bootstrap_listener = UnjoinedNodeListener(me, self._settings, self._clock)
+        load = partial(self._load_redis_data, bootstrap_listener)
+        bootstrap_listener.is_loading = self._has_redis_data
         self._peers.on_admin_request = bootstrap_listener.handle_admin_request
         if self._http is not None:
             self._http.startup_status = lambda: bootstrap_listener.waits_for
@@ -370,12 +388,21 @@ class Server:
                 self._admin_client,
                 _pause,
                 self._file_users,
+                load if self._has_redis_data else None,
             )
         except BaseException:  # also SystemExit, if this node is stopped while it waits
             self._clients.remove_unix_socket()
             raise
         finally:
             bootstrap_listener.close()
+
+    def _load_redis_data(self, listener: UnjoinedNodeListener) -> StateHeader:
+        def on_progress(text: str) -> None:
+            listener.waits_for = text
+            _exit_if_stopped()
+
+        on_progress("this node is loading Redis' data")
+        return load_redis_data(self._settings, self._state, self._clock, on_progress)
 
     def run(self) -> int:
         """Serve until SIGTERM or SIGINT; returns the exit status."""
@@ -464,6 +491,8 @@ class Server:
         self._clients.await_clients()
         service.pop_acks.drain()
         service.feeds.drain()
+        if not (self._exit_status or self._settings.in_memory):
+            service.rdb_saver.save_at_shutdown()
         self._close()
 
     def _close(self) -> None:
@@ -562,6 +591,11 @@ def _pause() -> None:
     """Sleep before the next attempt. Raises SystemExit if this process should stop."""
     # sigtimedwait would not do: if a SIGSTOP outlasts it, it returns as if a signal had come.
     time.sleep(PAUSE_S)
+    _exit_if_stopped()
+
+
+def _exit_if_stopped() -> None:
+    """Raises SystemExit if a signal has told this process to stop before it serves."""
     if signal.sigpending() & set(STOP_SIGNALS):
         raise SystemExit(0)  # nothing runs yet that has to be stopped
 

@@ -30,6 +30,7 @@ LAYERS: Final = (
     *("kvstore.scripts", "kvstore.feeds", "kvstore.access", "kvstore.state", "kvstore.django"),
     *("kvstore.redis", "kvstore.proxy", "kvstore.failover", "kvstore.client", "kvstore.health"),
     *(
+        "kvstore.redis_files",
         "kvstore.settings",
         "kvstore.commands",
         "kvstore.data",
@@ -54,6 +55,7 @@ SHARED: Final = (
         "kvstore.aliases",
         "kvstore.errors",
         "kvstore.health",
+        "kvstore.redis_files",
         "kvstore.text",
         "kvstore.keepalive",
         "kvstore.progress_reports",
@@ -500,6 +502,7 @@ READS_OWN_JSON: Final = {
         "kvstore.manager.processes",
     ),
     "kvstore.client.loader",  # its position
+    "kvstore.service.known_files",
     "kvstore.commands.text_protocol",  # the reply of a command of this process
 }
 

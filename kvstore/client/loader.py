@@ -20,7 +20,7 @@ from mmap import ACCESS_READ, mmap
 from pathlib import Path
 from typing import BinaryIO, Final, NamedTuple
 
-from kvstore.client import KVStoreClient, rdb_file_reader
+from kvstore.client import KVStoreClient
 from kvstore.client.aof_detection import find_aof
 from kvstore.client.jsonl_record_parser import parse_entry
 from kvstore.client.load_input_decoding import LoadError as LoadError
@@ -31,6 +31,7 @@ from kvstore.data.rdb.file_format import MAGIC, has_rdb_magic
 from kvstore.data.rdb.serialization import RdbError
 from kvstore.errors import BadRequestError, KVError
 from kvstore.protocol.arguments import DATABASES, printable
+from kvstore.redis_files import rdb_file_reader
 
 LOAD_BATCH_LINES_MAX: Final = 500
 LOAD_BATCH_BYTES_MAX: Final = 1024 * 1024

@@ -22,7 +22,7 @@ from io import TextIOWrapper
 from pathlib import Path
 
 from kvstore.access.acl_file import is_acl_file
-from kvstore.client import KVStoreClient, rdb_file_reader
+from kvstore.client import KVStoreClient
 from kvstore.client.aof_detection import find_aof
 from kvstore.client.json_collections import to_json
 from kvstore.client.loader import LARGE_VALUE_TIMEOUT_S, LoadError, load
@@ -34,6 +34,7 @@ from kvstore.manager import acl_users, backups
 from kvstore.manager.migration import redis_import
 from kvstore.progress_reports import ManagerError, Report, pluralize
 from kvstore.protocol.json_values import read_json
+from kvstore.redis_files import rdb_file_reader
 from kvstore.settings.address import Address
 from kvstore.settings.passwords import DEFAULT_USER
 from kvstore.settings.redis_directives import is_redis_conf

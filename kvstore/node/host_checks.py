@@ -190,7 +190,7 @@ def clamp_settings_to_host(settings: Settings) -> Settings:
 
 def _choose_writable_backup_dir(settings: Settings) -> Settings:
     """Put backups into the data directory if this process may write only there, as under systemd."""
-    beside = settings.data_dir.parent / "backups"
+    beside = settings.redis_files.data_dir.parent / "backups"
     directory_to_check = beside if beside.exists() else beside.parent
     if (
         settings.backup_to != beside

@@ -54,7 +54,7 @@ from kvstore.state.entry_payload import encode_payload
 from kvstore.state.internal_entries import bootstrap_payloads
 from kvstore.state.state_db import StateDb
 from kvstore.state.state_machine import restore_backup
-from kvstore.state.state_schema import StateDbError
+from kvstore.state.state_schema import StateDbError, StateHeader
 from kvstore.state.system_keys import USER
 from kvstore.text.manual_links import cluster_command
 from raft.core.membership import Identity, Member, new_id
@@ -130,15 +130,6 @@ def check_restore(settings: Settings, identity: Identity) -> None:
         check_file("--restore-from", settings.restore_from)
 
 
-def check_no_redis_data(settings: Settings) -> None:
-    """Raises ConfigError if a node would start empty where a Redis has left its data."""
-    files = settings.redis_files
-    names = files.dbfilename, files.appenddirname, files.appendfilename
-    found = [str(files.dir / name) for name in names if (files.dir / name).exists()]
-    if found and settings.redis.is_given and not (settings.data_dir / "identity.json").exists():
-        raise ConfigError(f"a Redis has left data in {' and '.join(found)}: move it away")
-
-
 def check_address_unchanged(settings: Settings) -> None:
     """Raises JoinError if the node would start empty because its name follows a new address."""
     if found := unused_data_dirs.data_of_former_address(settings):
@@ -169,17 +160,21 @@ def enter_cluster(
     admin_client: AdminClient,
     pause: Callable[[], None],
     users: Sequence[User],
+    load: Callable[[], StateHeader] | None = None,
 ) -> Identity:
     """Restore, join or found a cluster. Returns the identity, now with the cluster's id.
 
     The id is saved last, so no other node knows of a cluster whose creation was interrupted. The
     ``users`` are among the first entries of an empty cluster, which are written all at once.
-    Raises JoinError, ConfigError or StateDbError.
+    With ``load``, a new cluster begins with the state that it saves, whatever the log holds.
+    Raises JoinError, ConfigError, StateDbError, or what ``load`` raises.
     """
     me, settings = listener.me, listener.settings
     is_half_restored = disk.first_index > 1 or state.saved_index() > 0
     has_log = disk.last_index > 0
     found = Disk.HALF_RESTORED if is_half_restored else Disk.HALF_FOUNDED if has_log else Disk.EMPTY
+    if load and not state.saved_index():
+        found = Disk.EMPTY
     match await_decision(listener, admin_client, found, pause):
         case Join(address, cluster_id, is_earlier_restore):
             log.info("joined cluster=%s through=%s:%d", cluster_id, *address)
@@ -198,7 +193,10 @@ def enter_cluster(
             _restore(disk, state, me, settings)
             cluster_id = restored_cluster_id(new_id(), backup)
         case Found():
-            if not has_log:
+            if load:
+                header = load()
+                reset_log_after(disk, header.applied_index, header.applied_term)
+            if load or not has_log:
                 first = _first_payloads(settings.databases, users)
                 bootstrap_cluster(disk, me._replace(voter=True), first)
             cluster_id = new_id()
@@ -356,7 +354,7 @@ def _restore(disk: ReplicationLog, state: StateDb, me: Member, settings: Setting
 
 
 def _first_payloads(databases: int, users: Sequence[User]) -> list[bytes]:
-    """The entries that bootstrap an empty cluster with these users.
+    """The entries that bootstrap a new cluster with these users.
 
     The users precede PEER_AUTH_REQUIRED, so a state that has that key has them too.
     """

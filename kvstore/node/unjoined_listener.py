@@ -23,7 +23,7 @@ from kvstore.errors import KVError, NoPrimaryError
 from kvstore.handlers import admin_commands
 from kvstore.node.bootstrap_answers import UnjoinedNode
 from kvstore.protocol.parser import ParsedRequest
-from kvstore.protocol.resp import encode_reply
+from kvstore.protocol.resp import LOADING, encode_reply
 from kvstore.settings.address import Address, parse_host, parse_port
 from kvstore.settings.config import Settings
 from raft.core.membership import Identity, Member
@@ -39,6 +39,12 @@ RECEIVE_BYTES: Final = 4096
 POLL_INTERVAL_S: Final = 0.05
 
 
+class _LoadingError(NoPrimaryError):
+    """What Redis answers while it loads its data. Its clients try again."""
+
+    resp_code = LOADING
+
+
 class UnjoinedNodeListener:
     """Answers on the client port while the node belongs to no cluster."""
 
@@ -47,6 +53,7 @@ class UnjoinedNodeListener:
         self.me = me
         self.settings = settings
         self.waits_for = "this node is looking for a cluster"
+        self.is_loading = False  # whether it waits for Redis' data to be loaded
         # Gets the member id and the address of a node that asks to join, on a peer's thread.
         self.on_join_request: Callable[[str, Address], UnjoinedNode] | None = None
         self._began_s = clock.now_s()
@@ -131,6 +138,8 @@ class UnjoinedNodeListener:
             if protocol == "lines":
                 return encode_line(fields)
             return encode_reply(json.dumps(fields).encode())
+        if self.is_loading:
+            return self._encoded_error(_LoadingError(self.waits_for), protocol, {})
         text = f"{self.me.node_id} has not joined a cluster yet: {self.waits_for}"
         asks_to_join = is_node and args[:2] == [b"MEMBER", b"JOIN"] and len(item) > 7
         more = self._describe_self(item) if asks_to_join else {}

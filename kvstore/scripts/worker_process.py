@@ -66,7 +66,7 @@ class ScriptWorker:
 
     def __init__(self, redis_version: str) -> None:
         """Start the worker. Raises BadRequestError if ``lupa`` is missing or unusable, or OSError."""
-        _check_lupa()
+        check_lupa()
         ours, theirs = socket.socketpair()
         self._pipe = WorkerPipe(ours, WORKER_MESSAGE_BYTES_MAX)
         # The worker writes the number of each step that it starts to this pipe, counting from 1. If
@@ -199,7 +199,7 @@ class ScriptWorker:
         self._progress.close()
 
 
-def _check_lupa() -> None:
+def check_lupa() -> None:
     """Raise BadRequestError unless ``lupa`` has Lua 5.1. Imports nothing: the server needs no Lua."""
     package = find_spec("lupa")
     if package is None:

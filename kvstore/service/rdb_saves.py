@@ -1,13 +1,16 @@
 """SAVE and BGSAVE: write all keys to ``dump.rdb``, for backup scripts that copy that file.
 
-The node never reads the file, because its log has every write. Each save writes a new file, which
-replaces the old one once it is complete and synced. After a failure, the old file and LASTSAVE are
-unchanged.
+The node reads such a file only at its first start, because its log has every write. Each save writes
+a new file, which replaces the old one once it is complete and synced. After a failure, the old file
+and LASTSAVE are unchanged.
+
+Rule: a save overwrites only what this node has saved. Any other dump is renamed, and stays.
 """
 
 from __future__ import annotations
 
 import logging
+import shutil
 import threading
 import time
 from collections.abc import Callable
@@ -17,9 +20,11 @@ from typing import Final
 
 from kvstore.errors import BadRequestError
 from kvstore.feeds.psync.full_sync import FullSyncError, temporary_rdb
+from kvstore.service.known_files import KnownFile, KnownFiles, Origin
 from kvstore.state.rdb_writer import Dialect
 from kvstore.state.snapshots import SnapshotReader
 from kvstore.state.state_machine import StoreMachine
+from kvstore.text import manual_links
 from raft.core.errors import StateError
 from raft.storage.disk import sync, sync_directory
 from raft.storage.large_files import freed_in_steps
@@ -37,6 +42,7 @@ class RdbSaver:
         machine: StoreMachine,
         open_snapshot: Callable[[], SnapshotReader],
         path: Path,
+        data_dir: Path,
         has_caught_up: Callable[[], bool],
     ) -> None:
         """``open_snapshot`` saves the state first. The file goes to ``path``.
@@ -47,7 +53,9 @@ class RdbSaver:
         self._machine = machine
         self._open_snapshot = open_snapshot
         self._path = path
-        self._lock = threading.Lock()  # guards _began_s, so that only one save runs at a time
+        self._data_dir = data_dir
+        # Guards _began_s, so that only one save runs at a time. Notified when one has ended.
+        self._idle = threading.Condition()
         self._began_s: float | None = None  # None: no save is running
         self._tried_s = -RETRY_S
         self._has_caught_up = has_caught_up
@@ -89,7 +97,7 @@ class RdbSaver:
         try:
             threading.Thread(target=self._run_save, name="dump-writer", daemon=True).start()
         except RuntimeError:
-            self._began_s = None
+            self._mark_ended()
             raise BadRequestError("the server has no thread left") from None
 
     def cron(self) -> None:
@@ -100,8 +108,23 @@ class RdbSaver:
             with suppress(BadRequestError):  # a save is running, or the next call retries
                 self.start_background_save()
 
+    def save_at_shutdown(self) -> None:
+        """With save points, write the last dump, as Redis does. A failure is only logged."""
+        if not self.points:
+            return
+        with self._idle:
+            self._idle.wait_for(lambda: self._began_s is None)
+        log.info("saving %s before the node exits", self._path)
+        with suppress(BadRequestError):
+            self.save()
+
+    def _mark_ended(self) -> None:
+        with self._idle:
+            self._began_s = None
+            self._idle.notify_all()
+
     def _mark_started(self) -> None:
-        with self._lock:
+        with self._idle:
             if self._began_s is not None:
                 raise BadRequestError("Background save already in progress")
             self._began_s = self._machine.clock.now_s()
@@ -123,22 +146,53 @@ class RdbSaver:
             self._tried_s = self._machine.clock.now_s()
             log.warning("%s was not written: %s", self._path.name, error)
         finally:
-            self._began_s = None
+            self._mark_ended()
 
     def _write_file(self) -> int:
         """Write and install the file. Returns its revision."""
         reader = self._open_snapshot()
         try:
-            with temporary_rdb(reader, self._path.parent, Dialect.REDIS_7_0) as path:
-                with path.open("rb") as file:
-                    sync(file.fileno())
-                with freed_in_steps(self._path):
-                    path.replace(self._path)
-                    sync_directory(self._path.parent)
+            with temporary_rdb(reader, self._data_dir, Dialect.REDIS_7_0) as path:
+                self._install(path)
             self._warn_of_field_expiry()
             return reader.header.revision
         finally:
             reader.close()
+
+    def _install(self, written: Path) -> None:
+        """Make a complete file the dump. The record knows both dumps until that is durable."""
+        path, record = self._path, KnownFiles(self._data_dir)
+        draft = path.with_name(f"{path.name}.new")
+        try:
+            shutil.move(written, draft)  # a copy, if the data directory is on another file system
+            with draft.open("rb") as file:
+                sync(file.fileno())
+            new = record.identify(draft, path.name)._replace(origin=Origin.SAVED)
+            old = record.identify(path) if path.is_file() else None
+            if old is not None and old.origin is not Origin.SAVED:
+                self._set_aside(old)
+            record.replace([*(each for each in record.files if each != new), new])
+            with freed_in_steps(path):
+                draft.replace(path)
+                sync_directory(path.parent)
+        finally:
+            draft.unlink(missing_ok=True)
+        replaced = [each for each in record.files if each.name == path.name]
+        record.replace([*(each for each in record.files if each not in replaced), new])
+
+    def _set_aside(self, old: KnownFile) -> None:
+        kept = self._path.with_name(f"{old.name}.kept-{old.digest[:12] or old.modified_ns}")
+        self._path.replace(kept)
+        if old.origin is Origin.SEEN:
+            log.info(
+                "the dump that Redis left is now %s: delete it when you no longer need it", kept
+            )
+        else:
+            log.warning(
+                "%s has data that this node has neither written nor loaded, so the save has renamed "
+                "it to %s. To load it, see %s",
+                *(self._path, kept, manual_links.CHANGING_THE_IMAGE),
+            )
 
     def _warn_of_field_expiry(self) -> None:
         """Warn when the file begins to have expiry that Redis would not restore."""

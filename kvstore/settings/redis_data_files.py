@@ -44,6 +44,11 @@ class RedisDataFiles:
     def separate_store(self) -> Path:
         return self.data_dir / _STORES / f"{self.dbfilename}.d"
 
+    def stores(self) -> list[Path]:
+        """The stores that exist in this directory, for any ``dbfilename``."""
+        candidates = self.data_dir, *sorted((self.data_dir / _STORES).glob("*.d"))
+        return [each for each in candidates if os.path.exists(each / IDENTITY_NAME)]
+
     def choose_store(self, *, may_be_shared: bool) -> Path:
         """The node's data directory. Only one that ``may_be_shared`` depends on ``dbfilename``."""
         if os.path.isdir(self.separate_store):

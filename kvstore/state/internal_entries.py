@@ -176,3 +176,12 @@ def bootstrap_payloads(
         request = [b"SYSTEM", DATABASE_COUNT, b"0", b"%d" % databases]
         payloads.append(encode_payload(timestamp_ms, request))
     return payloads
+
+
+def empty_state_payloads(now_ns: int, databases: int) -> list[bytes]:
+    """The entries that prepare a state for keys, before a cluster is bootstrapped from it.
+
+    They leave PEER_AUTH_REQUIRED to the bootstrap, where it has to follow the first users.
+    """
+    level, renew, _, *others = bootstrap_payloads(now_ns, is_restored=False, databases=databases)
+    return [level, renew, *others]

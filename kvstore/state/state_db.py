@@ -93,6 +93,11 @@ class StateDb:
         with state_schema.translate_sqlite_errors(self._path):
             self._open()
 
+    @staticmethod
+    def remove(directory: Path) -> None:
+        """Delete the saved state of a directory, which must not be open. Raises OSError."""
+        _remove(directory / "state.db")
+
     # ---- Any thread; one works, the others wait ----
 
     def load(self, progress: LoadProgress | None = None) -> tuple[StateHeader, KeyValueStore]:

@@ -9,8 +9,8 @@ from typing import Final
 
 import pytest
 
-from kvstore.client.rdb_file_reader import LibraryCode, read_records, verify_checksum
 from kvstore.data.rdb.serialization import RdbValue, canonical_form
+from kvstore.redis_files.rdb_file_reader import LibraryCode, read_records, verify_checksum
 from tests.dumps.make_dumps import (
     ELSEWHERE,
     ENDING,

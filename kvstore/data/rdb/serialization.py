@@ -145,6 +145,9 @@ _ID_BYTES: Final = 16
 _HALF: Final = 2**64 - 1  # the bits of one half of an id
 _UNKNOWN: Final = 2**64 - 1  # how many entries a group has read
 _COUNT_MAX: Final = 2**63  # counting up from here never overflows 64 bits
+NO_PRODUCER_IDS: Final = (
+    "Streams come without the ids that producers gave their entries: XADD knows no IDMP here."
+)
 
 
 class RdbReader:
@@ -557,9 +560,7 @@ def _skip_idempotent_producers(reader: RdbReader) -> None:
     reader.read_length()  # how many there were
     reader.read_length()  # and how many were repeated
     if producers_count:
-        reader.dropped.add(
-            "Streams come without the ids that producers gave their entries: XADD knows no IDMP here."
-        )
+        reader.dropped.add(NO_PRODUCER_IDS)
 
 
 def _estimate_entries_read(

@@ -78,7 +78,7 @@ def test_requests_beside_scripts_when_none_can_run_then_they_are_done(
     def check() -> None:
         raise BadRequestError("no lupa")
 
-    monkeypatch.setattr(script_process, "_check_lupa", check)
+    monkeypatch.setattr(script_process, "check_lupa", check)
     script = "EVAL", INCREMENT, 1, "a"
 
     replies = together(

@@ -12,7 +12,7 @@ from unittest.mock import Mock
 import pytest
 import redis
 
-from kvstore.client.rdb_file_reader import read_records
+from kvstore.redis_files.rdb_file_reader import read_records
 from kvstore.server.listener import TCPServer
 from kvstore.settings.value_types import parse_save_points
 from kvstore.state import rdb_writer

@@ -15,7 +15,6 @@ from typing import Any
 import pytest
 
 from benchmarks.blocks import new_store
-from kvstore.client.rdb_file_reader import LibraryCode, Record, read_records
 from kvstore.data.rdb.serialization import (
     ExpiringHashValue,
     HashValue,
@@ -24,6 +23,7 @@ from kvstore.data.rdb.serialization import (
     canonical_form,
 )
 from kvstore.data.rdb_value_conversion import export_value
+from kvstore.redis_files.rdb_file_reader import LibraryCode, Record, read_records
 from kvstore.state import rdb_writer
 from kvstore.state.function_libraries import Library, encode_libraries
 from kvstore.state.rdb_writer import Dialect

@@ -12,9 +12,9 @@ from typing import cast
 import pytest
 
 from kvstore.client.aof_detection import find_aof
-from kvstore.client.rdb_file_reader import LibraryCode, read_records, verify_checksum
 from kvstore.data.rdb.crc64 import crc64
 from kvstore.data.rdb.serialization import HashValue, RdbError
+from kvstore.redis_files.rdb_file_reader import LibraryCode, read_records, verify_checksum
 from tests.support.rdb_values import VALUES
 
 _VECTOR_SET = bytes.fromhex("81bde72da2bb1eb400")  # the number of that module's type

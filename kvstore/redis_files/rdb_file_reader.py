@@ -6,13 +6,14 @@ so it may be larger than memory. Only one value at a time has to fit.
 
 from __future__ import annotations
 
+import json
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
-from mmap import mmap
+from mmap import ACCESS_READ, mmap
+from pathlib import Path
 from typing import Final, NamedTuple
 
-from kvstore.client.terminal_output import escaped_line
 from kvstore.commands.registry import crc16_slot
 from kvstore.data.rdb import file_format as rdb
 from kvstore.data.rdb.crc64 import crc64
@@ -34,6 +35,7 @@ AOF_IMPORT_ADVICE: Final = (
     "import from the running Redis. If none runs, start one with a copy of that folder "
     "(redis-server --appendonly yes --dir FOLDER)"
 )
+EMPTY: Final = "it is empty, as old versions of Redis left some"  # why a key is not stored
 _CHUNK_BYTES: Final = 1 << 20
 
 
@@ -54,16 +56,38 @@ class Record(NamedTuple):
     dropped: frozenset[str] = frozenset()  # warnings about data that was dropped
 
 
-def verify_checksum(data: mmap) -> None:
-    """Raises RdbError if the file's checksum is wrong."""
-    end = len(data) - rdb.CHECKSUM_BYTES
+def verify_checksum(data: mmap, size_bytes: int | None = None) -> None:
+    """Raises RdbError if the checksum of the file, or of a snapshot at its beginning, is wrong."""
+    size_bytes = size_bytes or len(data)
+    end = size_bytes - rdb.CHECKSUM_BYTES
     checksum = 0
     for start in range(0, end, _CHUNK_BYTES):
         checksum = crc64(data[start : min(start + _CHUNK_BYTES, end)], checksum)
-    written = int.from_bytes(data[max(end, 0) :], "little")
+    written = int.from_bytes(data[max(end, 0) : size_bytes], "little")
     # Redis writes 0 if it is not to compute one, and before 2.6 it wrote none.
-    if written not in (0, checksum) and data[: rdb.HEADER_BYTES] >= b"REDIS0005":
+    is_wrong = written not in (0, checksum) or size_bytes > len(data)
+    if is_wrong and data[: rdb.HEADER_BYTES] >= b"REDIS0005":
         raise RdbError("it is damaged or cut off: its checksum is wrong")
+
+
+def is_written_by_this_store(path: Path) -> bool:
+    """Whether SAVE wrote this dump. Redis, Valkey and their kin begin theirs with their version."""
+    with suppress(OSError), path.open("rb") as file:
+        header, first = file.read(rdb.HEADER_BYTES), file.read(2 + len(rdb.FIELD_EXPIRY))
+        has_version = first[:1] == bytes((rdb.AUX,)) and first[2:] != rdb.FIELD_EXPIRY
+        return header == b"REDIS0010" and not has_version
+    return False
+
+
+def has_keys(path: Path) -> bool:
+    """Whether a dump has a key or a library. One that can't be read may have."""
+    with (
+        suppress(OSError, ValueError),
+        path.open("rb") as file,
+        mmap(file.fileno(), 0, access=ACCESS_READ) as data,
+    ):
+        return any(read_records(data, 0, 0))
+    return True
 
 
 def creation_time_s(data: mmap) -> int:
@@ -80,10 +104,10 @@ def creation_time_s(data: mmap) -> int:
 
 def read_records(data: mmap, start: int, database: int) -> Iterator[Record]:
     """Yield the keys after offset ``start``: 0, or the end of a record. Raises RdbError."""
-    return _RdbParser(data).records(start, database)
+    return RdbParser(data).records(start, database)
 
 
-class _RdbParser:
+class RdbParser:
     """The parser's state within one RDB file."""
 
     def __init__(self, data: mmap) -> None:
@@ -97,7 +121,13 @@ class _RdbParser:
         self._importing_slots: list[tuple[int, int]] = []
         self._field_expiry = b""  # of the next key
 
-    def records(self, start: int, database: int) -> Iterator[Record]:
+    @property
+    def offset(self) -> int:
+        """How far the file is read. After the last record, the checksum is there."""
+        return self._reader.at
+
+    def records(self, start: int = 0, database: int = 0) -> Iterator[Record]:
+        """See ``read_records``."""
         reader, number, expires_ms, key = self._reader, 0, 0, b""
         try:
             while (code := reader.read_uint(1)) != rdb.END:
@@ -130,7 +160,7 @@ class _RdbParser:
         except UnknownTypeError as error:
             position = "at" if code < rdb.FIRST_OPCODE else "after"
             raise RdbError(
-                f'reading stopped {position} "{escaped_line(printable(key))}": {error}, so there is no way to find where the next '
+                f"reading stopped {position} {json.dumps(printable(key))}: {error}, so there is no way to find where the next "
                 "key begins. Import from the running server, which sends each key separately"
             ) from error
         except ValueError as error:
@@ -150,7 +180,7 @@ class _RdbParser:
             expiries = RdbReader(self._field_expiry, sys.maxsize)
             content = rdb.with_field_expiry(key, content, expiries)
         is_empty = isinstance(content, list) and not content
-        return "it is empty, as old versions of Redis left some" if is_empty else content
+        return EMPTY if is_empty else content
 
     def _is_in_importing_slot(self, key: bytes) -> bool:
         return any(first <= crc16_slot(key) <= last for first, last in self._importing_slots)

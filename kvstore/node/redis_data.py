@@ -1,0 +1,359 @@
+"""What a starting node does about the dump and the append-only files (AOF) in Redis' directory.
+
+Rule 1: the first start of a single node loads what Redis would load. It builds the state in memory,
+saves it, and only then founds a cluster. Until that has its id, each start begins again.
+Rule 2: the node changes none of those files. A save renames a dump that it has not written.
+Rule 3: no file is passed over silently. One that has changed since the node last saw it stops a
+single node, and gets a warning from any other.
+
+Runs on thread ``main``. ``redis_replay.py`` reads the files, and ADR 60 has the reasons.
+"""
+
+from __future__ import annotations
+
+import gc
+import logging
+import os
+import shlex
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import nullcontext, suppress
+from pathlib import Path
+from typing import Final
+
+from kvstore.data.engine.dirty_rows import RowSlice
+from kvstore.node.load_progress import LOG_INTERVAL_S
+from kvstore.node.redis_replay import Replay, ReplayError
+from kvstore.redis_files.aof_reader import AofError
+from kvstore.redis_files.layout import FoundFiles, find_files
+from kvstore.redis_files.rdb_file_reader import has_keys, is_written_by_this_store
+from kvstore.service.known_files import KnownFile, KnownFiles, Origin, write_atomically
+from kvstore.settings.config import ConfigError, Settings
+from kvstore.settings.redis_data_files import DUMP_NAME, OWNER_FILE
+from kvstore.state.memory_budget import data_bytes_max, release_freed_memory_to_os
+from kvstore.state.state_db import StateDb
+from kvstore.state.state_schema import StateHeader
+from kvstore.state.store import KeyValueStore
+from kvstore.text import manual_links
+from raft.storage.disk import sync_directory
+from raft.util.clock import Clock
+
+log = logging.getLogger(__name__)
+
+_UNFINISHED: Final = "unfinished-load"  # a file: the state and the log may hold a part of a load
+_MEMORY_STEP_BYTES: Final = 16 << 20  # to which a recommended maxmemory is rounded up
+
+
+class RedisDataError(Exception):
+    """Redis' files keep this node from starting. The message says what to do."""
+
+
+def _names(paths: Iterable[Path]) -> str:
+    return ", ".join(map(str, paths))
+
+
+# ---- Each start ----------------------------------------------------------------------------------
+
+
+def check_redis_files(settings: Settings, *, has_cluster: bool) -> bool:
+    """Apply rule 3, and return whether the node has to ``load_redis_data``.
+
+    The data directory is locked, and its state not open yet. Raises RedisDataError, ConfigError or
+    OSError.
+    """
+    found = find_files(settings.redis_files)
+    unfinished = settings.data_dir / _UNFINISHED
+    if has_cluster:
+        with suppress(OSError):  # a node starts on a full disk too
+            _check_for_changes(settings, found)
+            _claim_store(settings, is_new=False)
+        return False
+    may_load = settings.redis.is_single_node and settings.restore_from is None
+    if settings.redis.is_given and found.paths and not may_load:
+        raise ConfigError(
+            f"a Redis has left data in {_names(found.paths)}, which only a single node loads. Start "
+            "one node without --join, --bootstrap-expect and --restore-from, and let the others join "
+            "it. If the cluster has this data, or does not need it, move it to another directory. "
+            f"See {manual_links.CHANGING_THE_IMAGE}"
+        )
+    _claim_store(settings, is_new=True)
+    if may_load and unfinished.exists():
+        log.info("the last start was interrupted while it loaded Redis' data: beginning again")
+        StateDb.remove(settings.data_dir)
+    if may_load and (found.paths or unfinished.exists()):
+        return True
+    _check_for_changes(settings, found)
+    return False
+
+
+def _claim_store(settings: Settings, *, is_new: bool) -> None:
+    """Record the ``dbfilename`` that this store is for, unless it has one."""
+    files, owner = settings.redis_files, settings.data_dir / OWNER_FILE
+    if not settings.redis.is_given or owner.exists():
+        return
+    write_atomically(owner, os.fsencode(files.dbfilename))
+    if is_new and (others := [each for each in files.stores() if each != settings.data_dir]):
+        log.warning(
+            "dbfilename %s gets a new store in %s, without the keys of %s. If you have only changed "
+            "dbfilename, change it back: see %s",
+            *(files.dbfilename, settings.data_dir, _names(others), manual_links.CHANGING_THE_IMAGE),
+        )
+    if not is_new and files.dbfilename != DUMP_NAME:
+        log.warning(
+            "the store in %s now belongs to dbfilename %s: a configuration with another name gets "
+            "its own",
+            *(settings.data_dir, files.dbfilename),
+        )
+    old_dump = settings.data_dir / DUMP_NAME
+    if not is_new and old_dump.exists() and old_dump.resolve() != files.saved_dump.resolve():
+        log.warning("SAVE now writes %s, and no longer %s", files.saved_dump, old_dump)
+
+
+def _check_for_changes(settings: Settings, found: FoundFiles) -> None:
+    """Refuse or warn of files whose data this node lacks, and bring the record up to date."""
+    files, record = settings.redis_files, KnownFiles(settings.data_dir)
+    paths = [*found.paths]
+    if files.save_dir != files.dir and files.saved_dump.is_file():
+        paths.append(files.saved_dump)
+    known = {path: record.identify(path) for path in paths}
+    if not record.exists:  # earlier versions saved without a record
+        own = [path for path in paths if path not in found.aof and is_written_by_this_store(path)]
+        known |= {path: known[path]._replace(origin=Origin.SAVED) for path in own}
+    new = [path for path, each in known.items() if each.origin is Origin.NEW]
+    matters = found.dump in new or (new and files.appendonly)
+    if matters and record.exists and settings.redis.is_single_node:
+        raise RedisDataError(
+            f"{_names(new)}: a Redis or somebody else has written this since the node last ran, and "
+            f"the node has keys of its own. {_cure(settings, found, new)}"
+        )
+    known |= {path: known[path]._replace(origin=Origin.IGNORED) for path in new}
+    _warn_of_ignored(settings, found, known)
+    _warn_of_stale(settings, found, known)
+    copied = [
+        path
+        for path, each in known.items()
+        if record.exists and each not in record.files and each.origin is not Origin.IGNORED
+    ]
+    if copied:
+        log.warning(
+            "%s: this was copied or touched, but the node knows its content, and does not load it "
+            "again. %s",
+            *(_names(copied), _cure(settings, found, copied)),
+        )
+    if known or record.exists or settings.redis.is_given:
+        record.replace(known.values())
+
+
+def _warn_of_stale(settings: Settings, found: FoundFiles, known: Mapping[Path, KnownFile]) -> None:
+    """Name the files from before the switch that nothing renews. A backup job may still copy them."""
+    seen = {path for path, each in known.items() if each.origin is Origin.SEEN}
+    if not seen.isdisjoint(found.aof):
+        log.warning(
+            "%s keeps the keys from before this node's first start, because a node writes no "
+            "append-only file. Back up %s instead, and move the former away when you no longer need "
+            "it. To go back to Redis, see %s",
+            _names(_aof_roots(settings, found)),
+            *(settings.redis_files.saved_dump, manual_links.BACK_TO_REDIS),
+        )
+    if found.dump in seen and not settings.save_points:
+        log.warning(
+            "%s keeps the keys from before this node's first start, because no save point renews "
+            "it. If you back it up, add one, such as `save 3600 1`, or send BGSAVE first",
+            found.dump,
+        )
+
+
+def _warn_of_ignored(
+    settings: Settings, found: FoundFiles, known: Mapping[Path, KnownFile]
+) -> None:
+    if ignored := [path for path, each in known.items() if each.origin is Origin.IGNORED]:
+        log.warning(
+            "%s: this node has not loaded this data of a Redis. %s",
+            *(_names(ignored), _cure(settings, found, ignored)),
+        )
+
+
+def _cure(settings: Settings, found: FoundFiles, paths: Sequence[Path]) -> str:
+    """How to load these files after all, and how to dismiss them."""
+    files = settings.redis_files
+    if settings.redis.is_single_node:
+        store = shlex.quote(str(files.separate_store))
+        steps = [f"run `mkdir -p {store}`"]
+        if settings.data_dir == files.separate_store:
+            steps = [f"run `mv {store} {store}.$(date +%s) && mkdir {store}`"]
+        wants_aof = not {*paths}.isdisjoint(found.aof)
+        if wants_aof and not files.appendonly:
+            steps.append("set appendonly yes")
+        elif not wants_aof and found.aof and files.appendonly:
+            steps.append(f"move the older {_names(_aof_roots(settings, found))} away")
+        load = f"To load it in place of the node's keys, stop the node, {', '.join(steps)}, and start it"
+    else:
+        load = f"To add its keys, use {manual_links.cluster_command('import')}"
+    return (
+        f"{load}. To go on with the node's keys alone, move it to another directory. See "
+        f"{manual_links.CHANGING_THE_IMAGE}"
+    )
+
+
+def _aof_roots(settings: Settings, found: FoundFiles) -> list[Path]:
+    """The files and directories in Redis' directory that hold its log."""
+    top = settings.redis_files.dir
+    return [*dict.fromkeys(path if path.parent == top else path.parent for path in found.aof)]
+
+
+# ---- The first start -----------------------------------------------------------------------------
+
+
+def load_redis_data(
+    settings: Settings, state: StateDb, clock: Clock, on_progress: Callable[[str], None]
+) -> StateHeader:
+    """Make Redis' data the saved state of a directory that belongs to no cluster yet.
+
+    ``on_progress`` is called often with what the node does, and may raise. Raises RedisDataError,
+    StateDbError or OSError.
+    """
+    found, record = find_files(settings.redis_files), KnownFiles(settings.data_dir)
+    try:
+        # Before the load: if a Redis still writes to the files, the next start notices that.
+        known = {path: record.identify(path)._replace(origin=Origin.SEEN) for path in found.paths}
+        paths = _files_to_load(settings, found)
+        load = _Load(settings, paths, clock, on_progress)
+        store = load.read(found.dump)
+    except (ReplayError, PermissionError, FileNotFoundError) as error:
+        cure = (
+            "" if isinstance(error, ReplayError) else ". Put it where this node's user can read it"
+        )
+        raise RedisDataError(
+            f"Redis' data was not loaded, and is unchanged. {error}{cure}. Then start this node "
+            f"again. To start it empty, move {_names(filter(None, (found.dump, *_aof_roots(settings, found))))} "
+            f"away. See {manual_links.CHANGING_THE_IMAGE}"
+        ) from None
+    if found.dump and found.dump not in paths:
+        is_odd = is_written_by_this_store(found.dump) or (not len(store) and has_keys(found.dump))
+        known[found.dump] = known[found.dump]._replace(
+            origin=Origin.IGNORED if is_odd else Origin.SEEN
+        )
+        log.info(
+            "with appendonly yes, Redis does not load %s, and neither does this node", found.dump
+        )
+    if not settings.redis_files.appendonly:
+        known |= {path: known[path]._replace(origin=Origin.IGNORED) for path in found.aof}
+    _warn_of_ignored(settings, found, known)
+    _warn_of_stale(settings, found, known)
+    (settings.data_dir / _UNFINISHED).touch()
+    sync_directory(settings.data_dir)
+    header = load.save(store, state)
+    record.replace(known.values())
+    del load, store  # the node loads the saved state next, and must not have the keys twice
+    gc.collect()
+    release_freed_memory_to_os()
+    return header
+
+
+def finish_load(settings: Settings) -> None:
+    """Call once the node belongs to a cluster: from then on, no start may discard its state."""
+    (settings.data_dir / _UNFINISHED).unlink(missing_ok=True)
+
+
+def _files_to_load(settings: Settings, found: FoundFiles) -> list[Path]:
+    """The append-only files in order, or else the dump. Raises ReplayError or OSError."""
+    if settings.redis_files.appendonly and found.aof:
+        try:
+            paths = found.aof_in_order()
+        except AofError as error:
+            raise ReplayError(f"{found.manifest}: {error}. Replace it with a good copy") from None
+        if not paths:
+            raise ReplayError(
+                f"{_names(found.aof_parts)}: the manifest is missing, or this node's user may not "
+                "read it. Correct that"
+            )
+        if found.single_aof and found.single_aof not in paths:
+            log.warning(
+                "%s is not loaded: as in Redis, %s counts", found.single_aof, found.manifest
+            )
+        return paths
+    if settings.redis_files.appendonly and found.dump:
+        log.warning(
+            "appendonly is yes, but there is no append-only file: loading %s, where Redis would "
+            "start empty",
+            found.dump,
+        )
+    return [*filter(None, (found.dump,))]
+
+
+class _Load:
+    """Reads the files, saves the result, and reports how far it is."""
+
+    def __init__(
+        self,
+        settings: Settings,
+        paths: Sequence[Path],
+        clock: Clock,
+        on_progress: Callable[[str], None],
+    ) -> None:
+        self._settings = settings
+        self._paths = paths
+        self._clock = clock
+        self._on_progress = on_progress
+        self._began_s = self._logged_s = clock.now_s()
+        self._total_bytes = sum(path.stat().st_size for path in paths)
+        self._done_bytes = 0  # of the files before the current one
+        self._is_dump = False
+        self._replay = Replay(time.time_ns(), settings.databases, self._on_read)
+
+    def read(self, dump: Path | None) -> KeyValueStore:
+        """Raises ReplayError or OSError."""
+        for path in self._paths:
+            log.info("loading Redis' data path=%s bytes=%d", path, path.stat().st_size)
+            self._is_dump = path == dump
+            if self._is_dump:
+                self._replay.load_dump(path)
+            else:
+                is_tail = path == self._paths[-1] and self._settings.redis_files.aof_load_truncated
+                self._replay.load_aof(path, may_be_cut_off=is_tail)
+            self._done_bytes += path.stat().st_size
+        store = self._replay.finish()
+        self._check_memory(1.0)
+        return store
+
+    def save(self, store: KeyValueStore, state: StateDb) -> StateHeader:
+        """Raises StateDbError or OSError."""
+        rows_count, flush = store.dirty_count, store.begin_flush()
+        header = StateHeader.of(flush, applied_term=1, membership=b"", membership_index=0)
+        state.save(header, self._reported(flush.slices(nullcontext()), rows_count), flush.chunks)
+        took_s = self._clock.now_s() - self._began_s
+        log.info("loaded Redis' data keys=%d took=%.1f", header.keys, took_s)
+        return header
+
+    def _reported(self, slices: Iterable[RowSlice], rows_count: int) -> Iterator[RowSlice]:
+        saved_count = 0
+        for row_slice in slices:
+            yield row_slice
+            saved_count += len(row_slice.rows) + len(row_slice.deleted)
+            self._report("saving", saved_count / max(rows_count, saved_count, 1))
+
+    def _on_read(self, offset: int) -> None:
+        share = (self._done_bytes + offset) / max(self._total_bytes, 1)
+        if self._is_dump:  # a log may delete keys again
+            self._check_memory(share)
+        self._report("reading", share)
+
+    def _report(self, step: str, share: float) -> None:
+        self._on_progress(f"this node is loading Redis' data ({step}: {share:.0%})")
+        if self._clock.now_s() - self._logged_s >= LOG_INTERVAL_S:
+            self._logged_s = self._clock.now_s()
+            keys_count = len(self._replay.store)
+            log.info("%s Redis' data percent=%d keys=%d", step, 100 * share, keys_count)
+
+    def _check_memory(self, share: float) -> None:
+        """Raises ReplayError if the node would evict keys or refuse writes as soon as it serves."""
+        limit_bytes, used_bytes = self._settings.memory_bytes_max, self._replay.store.memory_bytes
+        if not limit_bytes or used_bytes <= data_bytes_max(limit_bytes):
+            return
+        needed_bytes = _MEMORY_STEP_BYTES
+        while data_bytes_max(needed_bytes) < used_bytes / share:
+            needed_bytes += _MEMORY_STEP_BYTES
+        raise ReplayError(
+            f"Its keys do not fit into maxmemory, which here includes the process itself. Raise that "
+            f"to about {needed_bytes >> 20}mb or more"
+        )

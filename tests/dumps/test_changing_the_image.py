@@ -1,0 +1,326 @@
+"""A node starts in place of a Redis, on its directory, and later finds other files there."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Final
+
+import pytest
+import redis
+
+from kvstore.cli.container_health import node_problem
+from kvstore.data.dump import decode_dump
+from kvstore.manager.ports import find_free_ports
+from kvstore.node.redis_data import RedisDataError, check_redis_files, load_redis_data
+from kvstore.settings.config import EXIT_CONFIG, ConfigError, Settings
+from kvstore.settings.parsing import parse_settings
+from kvstore.state.state_db import StateDb
+from raft.util.clock import REAL_CLOCK
+from tests.dumps.make_directories import MODES, killed_afterwards, leave_directory
+from tests.dumps.make_dumps import LIBRARY
+from tests.dumps.test_replay import (
+    DUMP,
+    OLD,
+    PARTS,
+    SECOND,
+    SET_A,
+    YES,
+    comparable,
+    contents_of_dump,
+    dump_of,
+    log_of,
+    write,
+)
+from tests.dumps.test_servers import PROGRAMS
+from tests.support.cluster import SHORT_TIMERS, Process, RespConnection, eventually
+from tests.support.program import ROOT
+
+OWN_DUMP: Final = b"REDIS0010\xfe\0\0\1k\1v\xff" + bytes(8)  # as SAVE writes it
+DIES_BEFORE_ITS_CLUSTER_ID: Final = """
+import os, kv_store_server as server
+save = server.ReplicationLog.save_identity
+server.ReplicationLog.save_identity = lambda log, it: os._exit(9) if it.cluster_id else save(log, it)
+server.main()
+"""
+IN_A_CLUSTER: Final = "--bootstrap-expect", "3", "--join", "127.0.0.1:1"
+
+
+def conf_of(directory: Path, *directives: str) -> str:
+    path = directory / "redis.conf"
+    path.write_text("\n".join((f"dir {directory}", "bind 127.0.0.1", *directives)))
+    return str(path)
+
+
+def settings_of(directory: Path, *directives: str, flags: tuple[str, ...] = ()) -> Settings:
+    return parse_settings([conf_of(directory, *directives), *flags], {})
+
+
+def start_first(settings: Settings) -> None:
+    """What a first start does to the directory, without a process."""
+    settings.data_dir.mkdir(parents=True, exist_ok=True)
+    if check_redis_files(settings, has_cluster=False):
+        with closing(StateDb(settings.data_dir, fsync=False)) as state:
+            load_redis_data(settings, state, REAL_CLOCK, lambda _: None)
+    (settings.data_dir / "identity.json").touch()
+
+
+def start_again(settings: Settings, caplog: pytest.LogCaptureFixture) -> str:
+    """The error or the warnings of a later start."""
+    caplog.clear()
+    try:
+        assert not check_redis_files(settings, has_cluster=True)
+    except RedisDataError as error:
+        return f"refused: {error}"
+    return "".join(each.getMessage() for each in caplog.records if each.levelname == "WARNING")
+
+
+# ---- Files that appear later ----
+
+# The files at the first start (None: 0.9.0 has run), the directives, later files, and the message.
+LATER: Final = {
+    "a dump that nothing renews": (DUMP, "", {}, "^[^ ]*dump.rdb keeps the keys from before"),
+    "a log that nothing renews": (PARTS, YES, {}, "^[^ ]*appendonlydir keeps the keys from before"),
+    "a dump": ({}, "", DUMP, r"^refused: .*dump.rdb.*mkdir -p .*kv-stores/dump.rdb.d"),
+    "another dump": (DUMP, "", {"dump.rdb": dump_of(b"other")}, "^refused"),
+    "an older dump of this store": ({}, "", {"dump.rdb": OWN_DUMP}, "^refused"),
+    "a dump beside the log": (PARTS, YES, DUMP, "^refused.*move the older .*appendonlydir away"),
+    "a longer log": (PARTS, YES, {SECOND: PARTS[SECOND] + SET_A}, "^refused.*3.incr.aof"),
+    "a log": ({}, YES, {OLD: SET_A}, "^refused"),
+    "a log that is off": ({}, "", {OLD: SET_A}, "^[^ ]*aof: this node has not.*appendonly yes"),
+    "a dump of another name": ({}, "", {"other.rdb": dump_of(b"a")}, "^$"),
+    "0.9.0, its own dump": (None, "", {"dump.rdb": OWN_DUMP}, "^$"),
+    "0.9.0, a foreign dump": (None, "", DUMP, "^[^ ]*dump.rdb: this node has not loaded"),
+    "0.9.0, a foreign log": (None, YES, PARTS, "^(?!refused).* has not loaded"),
+}
+
+
+@pytest.mark.parametrize("case", LATER)
+def test_each_later_start_names_files_whose_data_the_node_lacks(
+    case: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    first, directives, later, pattern = LATER[case]
+    settings = settings_of(tmp_path, directives)
+    if first is not None:
+        write(tmp_path, first)
+        start_first(settings)
+
+    write(tmp_path, later)
+
+    assert re.search(pattern, start_again(settings, caplog))
+    assert re.search(pattern, start_again(settings, caplog))
+
+
+def test_dump_that_is_copied_again_gets_one_warning(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    write(tmp_path, DUMP)
+    start_first(settings := replace(settings_of(tmp_path), save_points=((60, 1),)))
+    assert not start_again(settings, caplog)
+
+    os.utime(tmp_path / "dump.rdb", (1, 1))
+
+    assert re.match("[^ ]*dump.rdb: this was copied", start_again(settings, caplog))
+    assert not start_again(settings, caplog)
+
+
+def test_node_of_a_cluster_refuses_a_dump_at_first_and_only_warns_later(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    settings = settings_of(tmp_path, flags=IN_A_CLUSTER)
+    write(tmp_path, DUMP)
+    with pytest.raises(ConfigError, match="only a single node loads"):
+        start_first(settings)
+    (tmp_path / "dump.rdb").unlink()
+    start_first(settings)
+
+    write(tmp_path, DUMP)
+
+    assert re.match(
+        "[^ ]*dump.rdb: this node has not loaded.*import", start_again(settings, caplog)
+    )
+
+
+@pytest.mark.parametrize(
+    "names", [("dump.rdb", "b.rdb"), ("a.rdb", "dump.rdb"), ("a.rdb", "b.rdb")]
+)
+@pytest.mark.parametrize("has_run_0_9", [False, True])
+def test_each_dbfilename_keeps_a_store_of_its_own(
+    names: tuple[str, str], has_run_0_9: bool, tmp_path: Path
+) -> None:
+    if has_run_0_9:
+        (tmp_path / "identity.json").touch()
+    stores = []
+    for name in names * 2:
+        settings = settings_of(tmp_path, f"dbfilename {name}")
+        if (settings.data_dir / "identity.json").exists():
+            check_redis_files(settings, has_cluster=True)
+        else:
+            start_first(settings)
+        stores.append(settings.data_dir)
+
+    assert stores[0] != stores[1]
+    assert stores[:2] == stores[2:]
+    assert (stores[0] == tmp_path) == (has_run_0_9 or names[0] == "dump.rdb")
+
+
+# ---- Real processes ----
+
+
+@contextmanager
+def started(directory: Path, *directives: str, flags: tuple[str, ...] = ()) -> Iterator[Any]:
+    """A node's process, with its ``port``. It is killed at the end."""
+    (port,) = find_free_ports(1)
+    conf = conf_of(directory, f"port {port}", *directives)
+    process: Any = Process(directory, conf, *flags, *SHORT_TIMERS, HOME=str(directory.parent))
+    process.port = port
+    try:
+        yield process
+    finally:
+        process.popen.kill()
+        process.popen.wait()
+
+
+def client_of(node: Any, **options: Any) -> Any:
+    eventually(lambda: "serving clients" in node.output or node.popen.poll(), "it serves or exits")
+    assert node.popen.poll() is None, node.output
+    return redis.Redis(port=node.port, protocol=2, **options)
+
+
+def stop(node: Any) -> None:
+    node.popen.terminate()
+    assert node.exit_status() == 0, node.output
+
+
+def keys_of(node: Any) -> dict[tuple[int, bytes], object]:
+    clients = [client_of(node, db=number) for number in (0, 1)]
+    return {
+        (number, key): (comparable(decode_dump(client.dump(key))), max(client.pexpiretime(key), 0))
+        for number, client in enumerate(clients)
+        for key in client.keys("*")
+    }
+
+
+@pytest.mark.cluster
+def test_dump_is_loaded_and_kept_and_a_later_one_is_loaded_as_the_error_says(
+    tmp_path: Path,
+) -> None:
+    write(tmp_path, DUMP)
+    with started(tmp_path, "user ann on >secret ~* +@all") as node:
+        client = client_of(node, username="ann", password="secret")
+        assert client.incr("d") == 2
+        client.config_set("save", "3600 1")
+        stop(node)
+    assert [each.read_bytes() for each in tmp_path.glob("dump.rdb.*")] == [DUMP["dump.rdb"]]
+    assert contents_of_dump(tmp_path / "dump.rdb") == {(0, b"d"): (b"2", 0)}
+
+    write(tmp_path, {"dump.rdb": dump_of(b"restored")})
+    with started(tmp_path) as node:
+        assert node.exit_status() == EXIT_CONFIG
+        (cure,) = re.findall("run `(.*?)`", node.output)
+    subprocess.run(["sh", "-c", cure], check=True)
+
+    with started(tmp_path) as node:
+        assert client_of(node).keys() == [b"restored"]
+
+
+@pytest.mark.cluster
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.parametrize("program", PROGRAMS[:1])
+def test_keys_of_a_killed_server_are_served_survive_a_kill_and_go_back(
+    program: str, mode: str, tmp_path: Path
+) -> None:
+    leave_directory(program, directory := tmp_path / "data", mode, 1, 300)
+    expected = contents_of_dump(directory / "expected.rdb")
+    del expected[-1, LIBRARY]
+    directive = f"appendonly {MODES[mode][1]}"
+
+    for _ in range(2):
+        with started(directory, directive) as node:
+            assert keys_of(node) == expected
+            assert client_of(node).fcall("one", 0) == 1
+            assert "has not loaded" not in node.output
+            client_of(node).save()
+
+    with killed_afterwards(program, directory) as client:
+        assert {*client.keys()} == {key for number, key in expected if not number}
+
+
+@pytest.mark.cluster
+@pytest.mark.exhaustive
+def test_dump_that_appears_while_the_node_runs_survives_its_saves(tmp_path: Path) -> None:
+    with started(tmp_path, "dbfilename queue.rdb") as node:
+        client = client_of(node)
+        client.save()
+        write(tmp_path, {"queue.rdb": dump_of(b"a")})
+        client.save()
+        client.save()
+
+        assert client.config_get("dir", "dbfilename") == {
+            "dir": str(tmp_path),
+            "dbfilename": "queue.rdb",
+        }
+        assert "neither written nor loaded" in node.output
+    assert [each.read_bytes() for each in tmp_path.glob("queue.rdb.*")] == [dump_of(b"a")]
+
+
+@pytest.mark.cluster
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
+@pytest.mark.parametrize("step", ["reading", "saving"])
+def test_load_serves_nobody_and_begins_again_if_it_is_interrupted(
+    step: str, number: int, tmp_path: Path
+) -> None:
+    count = 100_000
+    write(tmp_path, {OLD: log_of(*(f"INCR {each}" for each in range(count)))})
+    with started(tmp_path, YES) as node:
+        node.await_output("loading Redis' data")
+        with RespConnection(("127.0.0.1", node.port)) as connection:
+            eventually(lambda: step in str(connection.ask("GET", "0")), f"it is {step}")
+        assert node_problem([str(tmp_path / "redis.conf")], {}).startswith("-LOADING this node is")
+        node.popen.send_signal(number)
+        assert node.exit_status() == (0 if number == signal.SIGTERM else -number)
+        assert "serving clients" not in node.output
+
+    with started(tmp_path, YES) as node:
+        assert (client_of(node).dbsize(), client_of(node).get("0")) == (count, b"1")
+
+
+@pytest.mark.cluster
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("keys", [[], [b"other"]])
+def test_kill_just_before_the_cluster_has_its_id_leaves_nothing_of_that_load(
+    keys: list[bytes], tmp_path: Path
+) -> None:
+    write(tmp_path, DUMP)
+    conf = conf_of(tmp_path, f"port {find_free_ports(1)[0]}")
+    command = [sys.executable, "-c", DIES_BEFORE_ITS_CLUSTER_ID, conf]
+    environ = {**os.environ, "HOME": str(tmp_path.parent)}
+    assert subprocess.run(command, cwd=ROOT, env=environ, check=False).returncode == 9
+    (tmp_path / "dump.rdb").unlink()
+    for key in keys:
+        write(tmp_path, {"dump.rdb": dump_of(key)})
+
+    with started(tmp_path) as node:
+        assert client_of(node).keys() == keys
+
+
+@pytest.mark.cluster
+@pytest.mark.exhaustive
+def test_node_that_joins_gets_the_loaded_keys(tmp_path: Path) -> None:
+    write(tmp_path, {"one/dump.rdb": dump_of(b"d"), "two/other": b""})
+    with started(tmp_path / "one") as first:
+        client_of(first)
+        flags = "--node-id", "node2", "--join", f"127.0.0.1:{first.port}"
+        with started(tmp_path / "two", flags=flags) as second:
+            client_of(second).save()
+
+    assert contents_of_dump(tmp_path / "two/dump.rdb") == {(0, b"d"): (b"1", 0)}
