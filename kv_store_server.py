@@ -45,7 +45,7 @@ from kvstore.access.users import User
 from kvstore.handlers import replicated_config
 from kvstore.handlers.admin_commands import NodeRole
 from kvstore.handlers.advertised_master import MasterAdvertiser
-from kvstore.node import log_output
+from kvstore.node import daemon, log_output
 from kvstore.node.admin_client import AdminClient
 from kvstore.node.backup_schedule import BackupSchedule
 from kvstore.node.cluster_secret import PeerAuthPolicy, SecretFile, SecretFileError
@@ -76,6 +76,7 @@ from kvstore.node.redis_data import (
 from kvstore.node.unjoined_listener import UnjoinedNodeListener
 from kvstore.node.user_files import UserFiles
 from kvstore.node.watchdog import HealthChecks
+from kvstore.sd_notify import notify
 from kvstore.server.executor import answer_admin_request
 from kvstore.server.http.server import HttpServer
 from kvstore.server.listener import TCPServer
@@ -168,6 +169,7 @@ def main(argv: Sequence[str] | None = None, environ: Mapping[str, str] | None = 
     except ConfigError as error:
         sys.stderr.write(f"kv_store_server.py: {error}\n")
         return EXIT_FAULT if isinstance(error, OwnAddressUnknownError) else EXIT_USAGE
+    daemon.detach(settings)
     threading.current_thread().name = "main"
     os.umask(0o077)  # only this user may read the data
     threading.stack_size(1024 * 1024)
@@ -184,7 +186,8 @@ def main(argv: Sequence[str] | None = None, environ: Mapping[str, str] | None = 
         log.info("these directives of Redis are not needed: %s", " ".join(settings.redis.unneeded))
     for name in kubernetes_service_variables(environ):
         log.info("ignored %s=%s: Kubernetes sets it for a service", name, environ[name])
-    exit_status = _run(settings)
+    with daemon.pid_file(settings):
+        exit_status = _run(settings)
     if exit_status in (EXIT_CONFIG, EXIT_REMOVED):
         # Only a parent learns the exit status. This is for programs that watch a node they have
         # not started.
@@ -282,10 +285,11 @@ class Server:
         if (settings.witness or not identity.cluster_id) and not settings.access_optional:
             self._auth_policy.require()
         # The ports.
-        self._clients = wait_for_host(lambda: TCPServer(settings.host, settings.port, clock=clock))
+        self._clients = self._open_client_sockets()
         self._peers = wait_for_host(self._open_peer_port)
         if (path := settings.unix_socket) is not None:
-            wait_for_host(lambda: self._clients.open_unix_socket(path))
+            mode, group = settings.socket_mode, settings.redis.socket_group
+            wait_for_host(partial(self._clients.open_unix_socket, path, mode, group))
         self._http: HttpServer | None = None
         if settings.http_port is not None:
             self._http = wait_for_host(lambda: HttpServer(settings, certificates, clock))
@@ -356,6 +360,14 @@ class Server:
     def _reopen_log(self) -> None:
         self._disk.close()
         self._disk = self._open_log()
+
+    def _open_client_sockets(self) -> TCPServer:
+        settings = self._settings
+        host, port = settings.host, settings.port
+        clients = wait_for_host(lambda: TCPServer(host, port, clock=self._clock, is_open=port > 0))
+        for each in settings.redis.more_hosts:
+            wait_for_host(partial(clients.open_address, each))
+        return clients
 
     def _open_peer_port(self) -> PeerListener:
         return PeerListener(
@@ -429,6 +441,7 @@ class Server:
             self._node.identity.node_id,
             self._node.identity.member_id,
         )
+        daemon.announce_ready(self._settings)
         while (number := signal.sigwait((*STOP_SIGNALS, *OTHER_SIGNALS))) not in STOP_SIGNALS:
             name = signal.Signals(number).name
             log.info(
@@ -472,6 +485,7 @@ class Server:
 
     def _stop(self) -> None:
         log.info("stopping")
+        notify("STOPPING=1")
         service = self._clients.service
         service.is_stopping = True
         service.stopping_nodes.announce()
@@ -617,7 +631,7 @@ def _explain_os_error(error: OSError, data_dir: Path) -> str:
     """The text of an error; if a disk is full or broken, or files are another user's, also what to do."""
     if data_dir.is_file():
         return f"--data-dir: {data_dir} is not a directory"
-    if hint := foreign_files_hint(data_dir):
+    if error.errno and (hint := foreign_files_hint(data_dir)):
         return f"{hint} ({error})"
     if error.errno == errno.EIO:
         return (

@@ -7,11 +7,12 @@ LABEL org.opencontainers.image.title="KV Store" \
 # tini reaps orphans and forwards signals, and redis-tools has redis-cli.
 # The group 0 is what a user without a name gets, so older volumes and secrets may rely on it.
 # A new volume takes its owner from the directory that it covers.
-# Debian's redis.conf has its data in /var/lib/redis.
+# Debian's redis.conf has its data in /var/lib/redis. Bitnami's volumes are used if one is mounted.
 RUN apt-get update && apt-get install --yes --no-install-recommends redis-tools tini && \
     rm -rf /var/lib/apt/lists/* && \
     useradd --uid 1000 --gid 0 --home-dir / --no-create-home kv-store && \
     install -d -o 1000 -m 700 /data /etc/kv-store && \
+    install -d -o 1000 -m 770 /bitnami /bitnami/redis /bitnami/redis/data /bitnami/valkey /bitnami/valkey/data && \
     rm -rf /var/lib/redis && ln -s /data /var/lib/redis
 # Only what pip needs: a clone may hold data and passwords as well.
 COPY *.py pyproject.toml requirements.txt README.md CHANGELOG.md LICENSE /src/
@@ -22,7 +23,10 @@ COPY deploy/README.md /src/deploy/
 RUN pip install --no-cache-dir /src && rm -r /src
 # For shells, and for `command` in Kubernetes, which replaces the entry point.
 RUN printf '#!/bin/sh\nexec tini -s -- kv-store-server --data-dir=/data "--host=*" --container redis-server "$@"\n' \
-    > /usr/local/bin/redis-server && chmod 755 /usr/local/bin/redis-server
+    > /usr/local/bin/redis-server && cd /usr/local/bin && ln -s redis-server valkey-server && \
+    sed 's/ redis-server "/ "/' redis-server > docker-entrypoint.sh && \
+    printf '#!/bin/sh\n[ -z "$VALKEYCLI_AUTH" ] || export REDISCLI_AUTH="$VALKEYCLI_AUTH"\nexec redis-cli "$@"\n' \
+    > valkey-cli && chmod 755 redis-server docker-entrypoint.sh valkey-cli
 # A number, so that Kubernetes can check runAsNonRoot.
 USER 1000
 # For the tools, if the root is read-only. A WORKDIR would change the meaning of relative paths.

@@ -16,6 +16,7 @@ from kvstore.commands.registry import COMMANDS
 from kvstore.health.codes import Code, Severity
 from kvstore.settings import redis_directives
 from kvstore.settings.config import GROUPS
+from kvstore.settings.noop_redis_settings import NOT_HONORED
 from kvstore.text.manual_links import MESSAGES_SECTION
 
 DOCS: Final = Path(__file__).resolve().parent
@@ -82,6 +83,7 @@ def render_tables() -> dict[str, str]:
     return {
         "settings": _settings_table(),
         "redis.conf": _redis_conf_table(),
+        "not honored": _not_honored_table(),
         "commands": _commands_tables(),
         "problems": _problems_table(),
         "decisions": _decisions_table(),
@@ -109,6 +111,15 @@ def _redis_conf_table() -> str:
         for row in redis_directives.TABLE
     )
     return _table(("`redis.conf`", "KV Store"), rows)
+
+
+def _not_honored_table() -> str:
+    """List the directives that get a warning, with its text. Older spellings are left out."""
+    names: dict[str, list[str]] = {}
+    for name, (_, instead) in NOT_HONORED.items():
+        if "_" not in name:
+            names.setdefault(instead, []).append(f"`{name}`")
+    return _table(("directive", "instead"), ((", ".join(v), k) for k, v in names.items()))
 
 
 def _commands_tables() -> str:

@@ -27,12 +27,14 @@ from dataclasses import dataclass, field, replace
 from ipaddress import ip_address
 from typing import Final, Protocol
 
+from kvstore.access.command_rules import parse_rule
 from kvstore.access.users import (
     User,
     hash_password,
     new_user,
     replicated_user,
     with_rules,
+    without_commands,
 )
 from kvstore.commands.registry import lookup
 from kvstore.errors import (
@@ -209,6 +211,20 @@ class AuthThrottle:
         self._failures.pop(source, None)
 
 
+def _disabling_rules(commands: Iterable[str]) -> list[bytes]:
+    """The ACL rules for the commands that ``rename-command`` disables."""
+    rules = []
+    for name in commands:
+        rule = b"-" + os.fsencode(name)
+        try:
+            parse_rule(rule)
+        except BadRequestError:
+            log.warning("there is no command %r to disable: check its spelling, or remove it", name)
+        else:
+            rules.append(rule)
+    return rules
+
+
 class AccessControl:
     """A node's users, logins, permission checks and ACL LOG."""
 
@@ -228,6 +244,7 @@ class AccessControl:
         self._hosts: set[tuple[str, str]] = set()  # from which clients came, and how they got in
         self._peer_port = settings.advertise_peer_port
         self._is_protected = settings.redis.is_protected
+        self._disabling_rules = _disabling_rules(settings.redis.disabled_commands)
         # Users that need a password here, whatever the state says: see ``kvstore/node/user_files.py``.
         self.locked_names: frozenset[str] = frozenset()
         password = os.fsencode(settings.redis.password)
@@ -272,6 +289,8 @@ class AccessControl:
             if hashes or is_locked:
                 passwords = tuple(dict.fromkeys((*user.passwords, *hashes)))
                 user = replace(user, needs_password=True, passwords=passwords)
+            if self._disabling_rules:
+                user = without_commands(user, self._disabling_rules)
             self._users[name] = origin, user
         return user
 

@@ -23,7 +23,7 @@ import hmac
 import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Final, Literal, NamedTuple
 
@@ -357,6 +357,12 @@ def replicated_user(name: str, text: bytes | None) -> User | None:
     if text:
         return parse_stored_user(name, decode_arg(text))
     return default_user() if name == DEFAULT_USER else None
+
+
+def without_commands(user: User, rules: Sequence[bytes]) -> User:
+    """The user with these rules, such as ``-flushall``, at the end of it and of each selector."""
+    selectors = tuple(with_rules(each, rules) for each in user.selectors)
+    return replace(with_rules(user, rules), selectors=selectors)
 
 
 def hash_password(password: bytes) -> str:

@@ -27,13 +27,13 @@ _LOOPBACK: Final = {"0.0.0.0": "127.0.0.1", "": "127.0.0.1"}
 _PROXY_REPLY_LINES: Final = 6  # of ONCE PROXY. The last says whether the node serves
 
 
-def node_problem(argv: Sequence[str], environ: Mapping[str, str]) -> str:
+def node_problem(argv: Sequence[str], environ: Mapping[str, str], stdin: Path | None = None) -> str:
     """Why the node with these arguments does not serve; "" if it does. Raises OSError, ConfigError."""
-    settings = parse_settings(argv, environ)
+    settings = parse_settings(argv, environ, stdin)
     # On "::" a node serves IPv4 too, and a container may lack ::1.
     host = {**_LOOPBACK, "::": "127.0.0.1"}.get(settings.host, settings.host)
-    sock = socket.create_connection((host, settings.port), TIMEOUT_S)
-    if settings.tls_cert is not None:
+    sock = _connect(host, settings.port, settings.unix_socket)
+    if settings.tls_cert is not None and settings.port:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         # No secret is sent, and the certificate need not name this address.
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
@@ -57,17 +57,20 @@ def proxy_problem(argv: Sequence[str]) -> str:
     parser.add_argument("--unix-socket")
     args, _ = parser.parse_known_args(argv)
     host = {**_LOOPBACK, "::": "::1"}.get(args.host, args.host)
-    address = host, args.port
-    sock = (
-        socket.create_connection(address, TIMEOUT_S) if args.port else socket.socket(socket.AF_UNIX)
-    )
-    with sock, sock.makefile("rb") as replies:
-        if not args.port:
-            sock.settimeout(TIMEOUT_S)
-            sock.connect(args.unix_socket)
+    with _connect(host, args.port, args.unix_socket) as sock, sock.makefile("rb") as replies:
         sock.sendall(encode_request([b"PING"]))
         reply = replies.readline()
     return "" if reply.startswith((b"+PONG", b"-NOAUTH", b"-NOPERM")) else _shown(reply)
+
+
+def _connect(host: str, port: int, unix_socket: object) -> socket.socket:
+    """Connect to the port or, if that is 0, to the socket file. Raises OSError."""
+    if port:
+        return socket.create_connection((host, port), TIMEOUT_S)
+    with socket.socket(socket.AF_UNIX) as sock:
+        sock.settimeout(TIMEOUT_S)
+        sock.connect(str(unix_socket))
+        return sock.dup()
 
 
 def _shown(reply: bytes) -> str:
@@ -85,8 +88,9 @@ def container_problem() -> str:
         program = Path(argv[1]).name if len(argv) > 1 and "python" in argv[0] else ""
         if program in ("kv-store-server", "kv-proxy"):
             os.chdir(directory)
-            is_proxy = program == "kv-proxy"
-            return proxy_problem(argv[2:]) if is_proxy else node_problem(argv[2:], environ)
+            if program == "kv-proxy":
+                return proxy_problem(argv[2:])
+            return node_problem(argv[2:], environ, Path(f"/proc/{process.pid}/fd/0"))
     return ""
 
 

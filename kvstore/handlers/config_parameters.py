@@ -15,7 +15,7 @@ from kvstore.handlers.advertised_master import advertised_status
 from kvstore.handlers.discovery_commands import guaranteed_copies, is_serving_primary, known_primary
 from kvstore.service.service import Service
 from kvstore.settings.buffer_limits import format_limits, parse_limits
-from kvstore.settings.config import BY_REDIS_NAME, SOCKET_MODE
+from kvstore.settings.config import BY_REDIS_NAME
 from kvstore.settings.noop_redis_settings import ALIASES, FIXED, IMMUTABLE, SETTABLE
 from kvstore.settings.redis_values import (
     INT32_MAX,
@@ -180,8 +180,11 @@ _OWN: Final[dict[str, Parameter]] = {
     "replicaof": Parameter(_get_replicaof),
     "replica-read-only": Parameter(_get_replica_read_only, _accept_replica_read_only),
     "min-replicas-to-write": Parameter(_guaranteed_replicas, _accept_min_replicas),
-    "unixsocketperm": _fixed_parameter(
-        f"{SOCKET_MODE:o}", "the group of the directory says who may connect"
+    "unixsocketperm": _FROM_ROWS["unixsocketperm"]._replace(
+        immutable_reason="the group of the directory says who may connect"
+    ),
+    "bind": _FROM_ROWS["bind"]._replace(
+        get=lambda s: " ".join((s.settings.host, *s.settings.redis.more_hosts))
     ),
     "replica-serve-stale-data": _guarantee(
         lambda s: _yes_or_no(s.settings.replica_reads == "stale"), "yes", "--replica-reads stale"

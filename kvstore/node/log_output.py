@@ -1,4 +1,4 @@
-"""Logging to stderr, as text or JSON. Only a dedicated thread blocks on the output.
+"""Logging to stderr, and to Redis' ``logfile`` or syslog. Only a dedicated thread blocks on the output.
 
 Each module logs to ``logging.getLogger(__name__)``. Thread ``main`` configures it once.
 """
@@ -10,10 +10,14 @@ import logging
 import os
 import re
 import sys
+import syslog
 import threading
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
+from functools import partial
 from logging.handlers import QueueHandler
+from pathlib import Path
 from queue import Full, Queue
 from typing import Final
 
@@ -24,14 +28,53 @@ log = logging.getLogger(__name__)
 RECORDS_MAX: Final = 1000  # that wait for ``stderr-writer``
 FLUSH_S: Final = 1.0
 
+# Takes a record's level and its line. Raises OSError.
+Output = Callable[[int, bytes], None]
+
 
 def configure_logging(settings: Settings) -> None:
     handler: logging.Handler = logging.NullHandler()
+    others: list[Output] = []
+    file_error = _add_log_file(others, settings.log_file)
+    if settings.uses_syslog:
+        facility = getattr(syslog, f"LOG_{settings.syslog_facility.upper()}")
+        syslog.openlog(settings.syslog_ident, syslog.LOG_PID, facility)
+        others.append(_send_to_syslog)
     # Without stderr its file number may become that of a data file: nothing may be written to it.
     if sys.stderr is not None:
-        handler = LogQueue(sys.stderr.fileno())
+        handler = LogQueue(sys.stderr.fileno(), others)
     handler.setFormatter(formatter_for(settings))
     logging.basicConfig(level=LOG_LEVELS[settings.log_level], handlers=[handler], force=True)
+    if file_error:
+        log.warning("%s", file_error)
+
+
+def _add_log_file(outputs: list[Output], path: Path | None) -> str:
+    """Add the ``logfile``, unless it is a standard stream. Returns why it can't be written, if so."""
+    if path is None or (
+        path.parts[:2] in (("/", "dev"), ("/", "proc")) and not path.is_relative_to("/dev/shm")
+    ):
+        return ""
+    try:
+        _append(path, logging.INFO, b"")
+    except OSError as error:
+        return (
+            f"can't write the logfile {path}: {error.strerror}. The log goes only to stderr. Name a "
+            f"path where user {os.getuid()} may write, or remove it"
+        )
+    outputs.append(partial(_append, path))
+    return ""
+
+
+def _append(path: Path, level: int, line: bytes) -> None:
+    """Open the file for each line, as Redis does, so that logrotate needs no signal."""
+    with path.open("ab") as file:
+        file.write(line)
+
+
+def _send_to_syslog(level: int, line: bytes) -> None:
+    priorities = {logging.DEBUG: syslog.LOG_DEBUG, logging.INFO: syslog.LOG_NOTICE}
+    syslog.syslog(priorities.get(level, syslog.LOG_WARNING), line.decode().replace("\0", ""))
 
 
 class LogQueue(QueueHandler):
@@ -42,11 +85,12 @@ class LogQueue(QueueHandler):
     dropped; the next one that fits says how many.
     """
 
-    def __init__(self, fd: int) -> None:
+    def __init__(self, fd: int, others: Sequence[Output] = ()) -> None:
         self._records: Queue[logging.LogRecord] = Queue(RECORDS_MAX)
         super().__init__(self._records)
         # Not sys.stderr: when the interpreter ends it waits for the lock of whoever writes to that.
         self._fd = fd
+        self._others = others
         self._lost_count = 0  # guarded by the handler's lock
         threading.Thread(target=self._run, name="stderr-writer", daemon=True).start()
 
@@ -85,6 +129,9 @@ class LogQueue(QueueHandler):
     def _write(self, record: logging.LogRecord) -> None:
         try:
             data = f"{self.format(record)}\n".encode(errors="backslashreplace")
+            for output in self._others:
+                with suppress(OSError):
+                    output(record.levelno, data)
             while data:
                 data = data[os.write(self._fd, data) :]
         except OSError:

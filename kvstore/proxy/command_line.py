@@ -24,7 +24,8 @@ from kvstore.proxy.node_socket import Connector, TlsFiles
 from kvstore.proxy.server import ListenError, Proxy
 from kvstore.proxy.shared import Shared
 from kvstore.proxy.signals import OTHER_SIGNALS
-from kvstore.proxy.systemd import inherited_sockets, notify
+from kvstore.proxy.systemd import inherited_sockets
+from kvstore.sd_notify import notify
 from kvstore.settings.address import Address
 from kvstore.settings.endpoints import DEFAULT_PORT, ENDPOINTS_VARIABLE, read_endpoints, tls_paths
 

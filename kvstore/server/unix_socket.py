@@ -2,21 +2,21 @@
 
 Rule: a file is removed only if it is a socket that nobody listens on, or this process's own.
 
-Runs on the thread ``accept-local``. Its clients share the connection slots of the ``TCPServer``.
+``kvstore/server/extra_listener.py`` accepts its clients.
 """
 
 from __future__ import annotations
 
 import fcntl
 import os
+import shutil
 import socket
-import socketserver
 import stat
-from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
 from kvstore.server.connection_limit import LimitedTCPServer
+from kvstore.server.extra_listener import ExtraListener
 from kvstore.settings.config import SOCKET_MODE
 from raft.transport.sockets import LISTEN_BACKLOG, AddressError
 
@@ -25,31 +25,16 @@ class SocketTakenError(AddressError):
     """Another process listens on the socket path. It may be about to exit."""
 
 
-class UnixSocketListener(socketserver.UnixStreamServer):
-    """Accepts clients on a Unix socket. Those that connect early wait in the backlog."""
+class UnixSocketListener(ExtraListener):
+    """Accepts clients on a Unix socket, and removes its file at the end."""
 
-    def __init__(self, path: Path, port: LimitedTCPServer) -> None:
+    def __init__(
+        self, path: Path, port: LimitedTCPServer, mode: int = SOCKET_MODE, group: str = ""
+    ) -> None:
         """Listen on ``path``. Raises AddressError."""
-        listening = listen_at(path)
-        super().__init__(str(path), socketserver.BaseRequestHandler, bind_and_activate=False)
-        self.socket.close()
-        self.socket = listening
+        super().__init__(listen_at(path, mode, group), port)
         self._path = path.absolute()
         self._file = self._path.lstat()
-        self._port = port
-        self.between_accepts: Callable[[], None] = lambda: None
-
-    def get_request(self) -> tuple[socket.socket, object]:
-        """Accept a client."""
-        return self._port.accept(self.socket)
-
-    def service_actions(self) -> None:
-        """Run between two accepts."""
-        self.between_accepts()
-
-    def process_request(self, request: object, client_address: object) -> None:
-        """Hand the connection to the TCP server, which assigns its slot."""
-        self._port.process_request(request, client_address)
 
     def remove_file(self) -> None:
         """Remove the socket file, unless another process has replaced it, or the socket is closed.
@@ -66,7 +51,7 @@ class UnixSocketListener(socketserver.UnixStreamServer):
         super().server_close()
 
 
-def listen_at(path: Path) -> socket.socket:
+def listen_at(path: Path, mode: int = SOCKET_MODE, group: str = "") -> socket.socket:
     """Return a Unix socket that listens on ``path``. Raises AddressError."""
     directory = None
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
@@ -77,7 +62,9 @@ def listen_at(path: Path) -> socket.socket:
         fcntl.flock(directory, fcntl.LOCK_EX | fcntl.LOCK_NB)
         _remove_stale_socket(path)
         sock.bind(str(path))
-        path.chmod(SOCKET_MODE)
+        if group:
+            _give_to_group(path, group)
+        path.chmod(mode)
         sock.listen(LISTEN_BACKLOG)
     except BlockingIOError as error:
         sock.close()
@@ -93,6 +80,16 @@ def listen_at(path: Path) -> socket.socket:
         if directory is not None:
             os.close(directory)
     return sock
+
+
+def _give_to_group(path: Path, group: str) -> None:
+    try:
+        shutil.chown(path, group=group)
+    except (LookupError, PermissionError) as error:
+        raise AddressError(
+            f"unixsocketgroup: can't give {path} to the group {group}. Name a group of which user "
+            f"{os.getuid()} is a member"
+        ) from error
 
 
 def _remove_stale_socket(path: Path) -> None:

@@ -7,7 +7,7 @@ rows. ``kvstore/settings/rows.py`` explains a row, and ``kvstore/settings/parsin
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import groupby
 from operator import attrgetter
 from pathlib import Path
@@ -101,6 +101,10 @@ class RedisOptions:
     is_protected: bool = True  # False: users without a password may come from any host
     users: tuple[tuple[str, tuple[str, ...]], ...] = field(default=(), repr=False)  # origin, words
     data_files: RedisDataFiles | None = None  # see ``Settings.redis_files``
+    more_hosts: tuple[str, ...] = ()  # of ``bind``, for clients only; after a dash, optional
+    socket_group: str = ""
+    disabled_commands: tuple[str, ...] = ()
+    ignored: Mapping[str, str] = field(default_factory=dict, hash=False)  # read back by CONFIG GET
     unneeded: tuple[str, ...] = ()  # the directives without effect
     warnings: tuple[str, ...] = ()
 
@@ -146,6 +150,7 @@ class Settings:
         "to this machine; for a learner without --host, the address by which it reaches --join",
         redis="replica-announce-ip",
     )
+    # 0, only from a redis.conf: clients use ``unix_socket``.
     port: int = flag("port", types.PORT, "Port for clients.", "6379", redis="port")
     peer_port: int = flag(
         "peer-port",
@@ -567,6 +572,15 @@ class Settings:
         apply="_apply_save_points",
         check=_check_save_points,
     )
+    socket_mode: int = directive("unixsocketperm", types.FILE_MODE, f"{SOCKET_MODE:o}")
+    is_daemon: bool = directive("daemonize", types.YES_NO, "no")
+    pid_file: Path | None = directive("pidfile", types.PATH)
+    log_file: Path | None = directive("logfile", types.PATH)  # in addition to stderr
+    uses_syslog: bool = directive("syslog-enabled", types.YES_NO, "no")
+    syslog_ident: str = directive("syslog-ident", types.TEXT, "redis")
+    syslog_facility: str = directive(
+        "syslog-facility", types.choice("user", *(f"local{n}" for n in range(8))), "local0"
+    )
 
     # ---- Derived from the rows ----
 
@@ -577,6 +591,10 @@ class Settings:
     origins: Mapping[str, str] = field(default_factory=dict, compare=False)
     follows_in_join: bool = False  # --join names this node, but another one first
     redis: RedisOptions = RedisOptions()
+
+    def with_warnings(self, *warnings: str) -> Settings:
+        """These settings, with more warnings for the log."""
+        return replace(self, redis=replace(self.redis, warnings=(*self.redis.warnings, *warnings)))
 
     @property
     def election_timeout_min_s(self) -> float:

@@ -2,7 +2,8 @@
 
 Its entry point is ``kv-store-server DEFAULTS --container``, and the container's command follows.
 
-Rule 1: a variable that protects another image is honored or refused, never ignored.
+Rule 1: a variable of another image is honored, or gets a refusal or a warning with its cure.
+``kvstore/settings/bitnami.py`` has those that only Bitnami knows.
 Rule 2: a password stays where the user put it: it goes into no argument, file or error.
 """
 
@@ -18,38 +19,33 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
+from kvstore.settings.bitnami import PRODUCTS, is_yes
 from kvstore.settings.config import ConfigError, Settings
 from kvstore.settings.passwords import PasswordFileError, read_passwords
 from kvstore.settings.redis_conf import Directive, read_arguments
 
 MARKER: Final = "--container"
 SERVER: Final = "kv-store-server"
-REDIS_SERVERS: Final = ("redis-server", "valkey-server")
+# With the start scripts of Bitnami's images.
+REDIS_SERVERS: Final = (
+    *("redis-server", "valkey-server", "/run.sh"),
+    *(f"/opt/bitnami/scripts/{product.lower()}/run.sh" for product in PRODUCTS),
+)
 EXIT_NOT_FOUND: Final = 127  # as a shell's
 
-_PRODUCTS: Final = ("REDIS", "VALKEY", "KEYDB")
 _PASSWORDS: Final = (
-    *(f"{product}_PASSWORD{suffix}" for product in _PRODUCTS for suffix in ("", "_FILE")),
+    *(f"{product}_PASSWORD{suffix}" for product in PRODUCTS for suffix in ("", "_FILE")),
     *("REDIS_PASS", "DFLY_requirepass", "DFLY_PASSWORD"),
 )
-_ARGUMENTS: Final = ("REDIS_ARGS", *(f"{product}_EXTRA_FLAGS" for product in _PRODUCTS))
+_ARGUMENTS: Final = ("REDIS_ARGS", *(f"{product}_EXTRA_FLAGS" for product in PRODUCTS))
 _USE_JOIN: Final = "for several nodes, give each --bootstrap-expect and --join"
-# Bitnami's, with what to do instead.
-_REFUSED: Final = {
-    f"{product}_{name}": cure
-    for product in _PRODUCTS
-    for name, cure in {
-        "MASTER_PASSWORD": _USE_JOIN,
-        "MASTER_PASSWORD_FILE": _USE_JOIN,
-        "PRIMARY_PASSWORD": _USE_JOIN,
-        "PRIMARY_PASSWORD_FILE": _USE_JOIN,
-        "MASTER_HOST": _USE_JOIN,
-        "PRIMARY_HOST": _USE_JOIN,
-        "ACLFILE": "use --aclfile",
-        "DISABLE_COMMANDS": "forbid commands with --user",
-        "TLS_ENABLED": "use --tls-port",
-    }.items()
-}
+# Bitnami's, for a replica.
+_REFUSED: Final = tuple(
+    f"{product}_{role}_{name}"
+    for product in PRODUCTS
+    for role in ("MASTER", "PRIMARY")
+    for name in ("HOST", "PASSWORD", "PASSWORD_FILE")
+)
 NO_PASSWORD: Final = (
     "no password is set: set one with -e REDIS_PASSWORD=... or --requirepass, or let anybody who "
     "can reach the port connect with -e ALLOW_EMPTY_PASSWORD=yes"
@@ -71,7 +67,8 @@ def exec_other_program(argv: Sequence[str]) -> None:
     if defaults is None or not command:
         return
     program = command[0]
-    if program.startswith("-") or program.endswith(".conf") or program in REDIS_SERVERS:
+    is_redis = program in REDIS_SERVERS and (program != "/run.sh" or not os.path.exists(program))
+    if program.startswith("-") or program.endswith(".conf") or is_redis:
         return
     for number in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores them, and exec keeps that
         signal.signal(number, signal.SIG_DFL)
@@ -97,9 +94,9 @@ def variable_directives(environ: Mapping[str, str]) -> list[Directive]:
 
 def apply_variables(settings: Settings, environ: Mapping[str, str]) -> Settings:
     """Add the password, or its waiver, that the variables of other images give. Raises ConfigError."""
-    for name, cure in _REFUSED.items():
+    for name in _REFUSED:
         if environ.get(name, "").lower() not in ("", "no", "false"):
-            raise ConfigError(f"this image can't honor {name}: unset it, and {cure}")
+            raise ConfigError(f"this image can't honor {name}: unset it, and {_USE_JOIN}")
     password, source = settings.redis.password, "requirepass"
     for name in filter(environ.get, _PASSWORDS):
         given = _read(name, Path(environ[name]))[0] if name.endswith("_FILE") else environ[name]
@@ -110,7 +107,7 @@ def apply_variables(settings: Settings, environ: Mapping[str, str]) -> Settings:
             raise ConfigError(f"{name} and {source} give different passwords: remove one of them")
         else:
             password, source = given, name
-    is_open = environ.get("ALLOW_EMPTY_PASSWORD", "").lower() in ("yes", "true", "1")
+    is_open = is_yes(environ.get("ALLOW_EMPTY_PASSWORD", ""))
     is_protected = settings.redis.is_protected and not is_open
     redis = replace(settings.redis, password=password, is_protected=is_protected)
     return replace(settings, redis=redis)
@@ -129,14 +126,24 @@ def check_reachable(settings: Settings) -> Settings:
     One that listens on loopback may serve its pod, or the host's network, so it only gets a warning.
     """
     redis = settings.redis
+    if not settings.port:
+        return settings
     if settings.host.startswith("127.") or settings.host in ("::1", "localhost"):
         warning = (
             f"{settings.origins['host']}: no published port and no other container can reach "
             f"{settings.host}. If they should, write: bind * -::*"
         )
-        return replace(settings, redis=replace(redis, warnings=(*redis.warnings, warning)))
+        return settings.with_warnings(warning)
     has_login = settings.has_password or settings.has_first_users
     is_open = settings.access_optional or not redis.is_protected
     if not (has_login or settings.tls_auth_clients or is_open):
         raise ConfigError(NO_PASSWORD)
     return settings
+
+
+def keep_in_foreground(settings: Settings) -> Settings:
+    """Return the settings without ``daemonize`` if the container would end with this process."""
+    if not (settings.is_daemon and 1 in (os.getpid(), os.getppid())):
+        return settings
+    warning = "--daemonize: this is not honored: it would end the container. Remove it"
+    return replace(settings, is_daemon=False).with_warnings(warning)

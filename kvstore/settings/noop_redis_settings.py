@@ -124,11 +124,10 @@ _FIXED: Final = {
     IMMUTABLE: """
 aclfile= always-show-logo=no aof_rewrite_cpulist= aof-rewrite-cpulist= appenddirname=appendonlydir
 appendfilename=appendonly.aof bgsave_cpulist= bgsave-cpulist= bio_cpulist= bio-cpulist=
-cluster-config-file=nodes.conf cluster-enabled=no cluster-port=0 daemonize=no disable-thp=no
+cluster-config-file=nodes.conf cluster-enabled=no cluster-port=0 disable-thp=no
 enable-debug-command=no enable-module-command=no enable-protected-configs=no io-threads=1
-io-threads-do-reads=no logfile= pidfile= server_cpulist= server-cpulist= set-proc-title=no
-socket-mark-id=0 supervised=no syslog-enabled=no syslog-facility=local0 syslog-ident=redis
-tcp-backlog=128
+io-threads-do-reads=no server_cpulist= server-cpulist= set-proc-title=no
+socket-mark-id=0 supervised=no tcp-backlog=128
 """,
     "this store has nothing like it": """
 bind-source-addr= cluster-announce-bus-port=0 cluster-announce-hostname=
@@ -164,6 +163,92 @@ FIXED: Final = {
     for name, value in _parse_name_value_pairs(text)
 }
 
+# Directives that CONFIG does not list, and whose effect nothing outside could notice: tuning of older and
+# newer releases and of Valkey, and what only a replica or a Redis Cluster reads.
+UNLISTED: Final = """
+appendfsync replica-read-only replica-serve-stale-data tls-cluster tls-replication
+hide-user-data-from-log list-max-ziplist-entries list-max-ziplist-value aof-load-corrupt-tail-max-size
+primaryauth primaryuser rdb-version-check stream-idmp-duration stream-idmp-maxsize
+array-slice-size array-sparse-kmax array-sparse-kmin vset-force-single-threaded-execution
+hash-min-template-entries hash-max-template-entries hash-rdb-load-min-template-entries
+hash-rdb-load-max-template-entries hash-rdb-load-template-disassembly-threshold
+key-memory-histograms hash-seed mptcp repl-mptcp tls-auto-reload-interval
+rdma-bind rdma-completion-vector rdma-rx-size
+cluster-compatibility-sample-ratio cluster-blacklist-ttl cluster-manual-failover-timeout
+cluster-announce-client-ipv4 cluster-announce-client-ipv6 cluster-announce-client-port
+cluster-announce-client-tls-port cluster-config-save-behavior cluster-databases
+cluster-slot-migration-handoff-max-lag-bytes cluster-slot-migration-write-pause-timeout
+cluster-slot-migration-log-max-len slot-migration-max-failover-repl-bytes
+commandlog-request-larger-than commandlog-large-request-max-len commandlog-reply-larger-than
+commandlog-large-reply-max-len
+"""
+
+# Directives whose effect is missing here: a pattern for the values that ask for nothing, and for all
+# others what happens instead. They get a warning, not a refusal, because 0.9.0 started with them.
+NOT_HONORED: Final = {
+    name: (harmless, instead)
+    for names, harmless, instead in (
+        (
+            "min-replicas-to-write",
+            "0",
+            "a write is on a majority of the nodes, and a single node takes it alone. For more copies, run three nodes",
+        ),
+        (
+            "maxmemory-clients",
+            "0%?",
+            "no client is evicted. Set maxmemory, which covers the clients' buffers too",
+        ),
+        (
+            "client-query-buffer-limit",
+            r"\d+gb?|\d{9,}|(\d{3,}|6[4-9]|[7-9]\d)mb",
+            "set proto-max-bulk-len, which limits a whole request here",
+        ),
+        ("acllog-max-len", "128", "ACL LOG keeps 128 entries. The node's log has the refusals too"),
+        (
+            "oom-score-adj",
+            "no",
+            "let the service manager set it, as OOMScoreAdjust= of systemd does",
+        ),
+        (
+            "server_cpulist server-cpulist bio_cpulist bio-cpulist aof_rewrite_cpulist aof-rewrite-cpulist bgsave_cpulist bgsave-cpulist",
+            "",
+            "use taskset, or CPUAffinity= of systemd",
+        ),
+        ("socket-mark-id", "0", "packets get no mark. Let the firewall match the port or the user"),
+        (
+            "bind-source-addr",
+            "",
+            "the routing table chooses the address for connections to other nodes",
+        ),
+        (
+            "shutdown-on-sigint shutdown-on-sigterm",
+            "default|now|force",
+            "a stop loses no write, and renews the dump only if there are save points",
+        ),
+        (
+            "supervised",
+            "no|auto|systemd",
+            "the node notifies only systemd. Use Upstart without expect stop",
+        ),
+        ("enable-debug-command", "no", "there is no DEBUG here"),
+        ("enable-module-command", "no", "there are no modules here"),
+        (
+            "enable-protected-configs",
+            "no",
+            "CONFIG SET can't change dir or dbfilename: restart the node with them",
+        ),
+        ("gopher-enabled", "no", "Gopher is not served"),
+        ("locale-collate", "|C|POSIX", "SORT ALPHA and scripts compare bytes"),
+        (
+            "availability-zone",
+            "",
+            "INFO and HELLO name no zone. List the nearest node first in the client",
+        ),
+        ("log-timestamp-format", "iso8601", "the log has times in ISO 8601"),
+    )
+    for name in names.split()
+}
+
 # Redis has a legacy alias ("slave", "ziplist") for each of these.
 _HAVE_OLDER_NAMES: Final = """
 cluster-replica-no-failover cluster-replica-validity-factor hash-max-listpack-entries
@@ -178,4 +263,10 @@ ALIASES: Final = {
         name.replace("replica", "slave").replace("listpack", "ziplist"): name
         for name in _HAVE_OLDER_NAMES.split()
     },
+}
+# Valkey has two more, which CONFIG does not list.
+DIRECTIVE_ALIASES: Final = {
+    **ALIASES,
+    "commandlog-execution-slower-than": "slowlog-log-slower-than",
+    "commandlog-slow-execution-max-len": "slowlog-max-len",
 }

@@ -28,8 +28,8 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Final, NoReturn
 
-from kvstore.settings import container, redis_conf
-from kvstore.settings.address import Address
+from kvstore.settings import bitnami, container, redis_conf
+from kvstore.settings.address import PORT_MAX, Address
 from kvstore.settings.config import (
     EVERY_INTERFACE,
     GROUPS,
@@ -97,9 +97,12 @@ Exit status:
 """
 
 
-def parse_settings(argv: Sequence[str], environ: Mapping[str, str]) -> Settings:
+def parse_settings(
+    argv: Sequence[str], environ: Mapping[str, str], stdin: Path | None = None
+) -> Settings:
     """The settings of a server that was started with ``argv`` (without the program's name).
 
+    ``stdin`` is the standard input of that server, if it is another process.
     Raises ConfigError; ``--help`` prints and raises SystemExit(0).
     """
     image_flags, argv = container.split_command(argv)
@@ -107,7 +110,7 @@ def parse_settings(argv: Sequence[str], environ: Mapping[str, str]) -> Settings:
     variables = _from_environment(environ)
     directory = Path(image["data-dir"].text if "data-dir" in image else "")
     if is_redis := _is_redis_command(argv, is_image=bool(image)):
-        directives, flags = _from_redis_command(argv, directory)
+        directives, flags = _from_redis_command(argv, directory, stdin)
     else:
         directives, flags = [], _from_command_line(argv)
     given = variables | flags
@@ -116,19 +119,43 @@ def parse_settings(argv: Sequence[str], environ: Mapping[str, str]) -> Settings:
         is_redis = is_redis or (path.suffix != ".toml" and is_redis_conf(path))
     elif image and "host" not in flags and not {"advertise-host", *_OF_A_CLUSTER} & {*given}:
         is_redis = True  # the image's --host would leave this node without an address
-    more = container.variable_directives(environ) if image else []
-    if is_redis:
-        directives = [*(redis_conf.read_file(path) if path else ()), *directives, *more]
-        settings = _from_redis(directives, directory.absolute(), image, variables, flags)
-    elif more:
-        raise more[0].error("this is for redis-server, not for a node with flags of its own")
-    else:
-        settings = _checked((_from_file(path) if path else {}) | variables | image | flags)
+    if is_redis and path is not None:
+        directives = [*redis_conf.read_file(path), *directives]
     if image:
-        settings = container.apply_variables(settings, environ)
-        if settings.redis.is_single_node:
-            settings = container.check_reachable(settings)
-    return settings
+        return _in_container(directives if is_redis else None, path, image, flags, environ)
+    if is_redis:
+        return _from_redis(directives, directory.absolute(), {}, variables, flags)
+    return _checked((_from_file(path) if path else {}) | variables | flags)
+
+
+def _in_container(
+    directives: Sequence[Directive] | None,
+    path: Path | None,
+    image: dict[str, RawValue],
+    flags: Mapping[str, RawValue],
+    environ: Mapping[str, str],
+) -> Settings:
+    """The settings in the image, with the variables of other images. No ``directives``: not a Redis."""
+    variables, more = _from_environment(environ), container.variable_directives(environ)
+    directory = Path(image["data-dir"].text if "data-dir" in image else "")
+    theirs = bitnami.translate(environ, directory, has_file=path is not None)
+    if theirs.data_dir != directory:
+        image = image | {"data-dir": RawValue(str(theirs.data_dir), "Bitnami's volume")}
+    if directives is not None:
+        directives = [*theirs.directives, *directives, *more]
+        settings = _from_redis(directives, theirs.data_dir.absolute(), image, variables, flags)
+    else:
+        why = "this is for redis-server, not for a node with flags of its own"
+        for each in (*more, *theirs.directives):
+            if each in more or each.name in bitnami.PROTECTIVE_DIRECTIVES:
+                raise each.error(why)
+        settings = _checked({**(_from_file(path) if path else {}), **variables, **image, **flags})
+        ignored = (each for each in theirs.directives if each.name != "appendonly")
+        settings = settings.with_warnings(*(str(each.error(why)) for each in ignored))
+    settings = container.apply_variables(settings.with_warnings(*theirs.warnings), environ)
+    if settings.redis.is_single_node:
+        settings = container.check_reachable(settings)
+    return container.keep_in_foreground(settings)
 
 
 def _checked(given: Mapping[str, RawValue]) -> Settings:
@@ -172,6 +199,8 @@ _OWN_NAMES: Final = {"help", "version", *(setting.name for setting in SETTINGS)}
 
 def _is_redis_command(argv: Sequence[str], *, is_image: bool) -> bool:
     """Whether the arguments are those of ``redis-server``. Only the image needs no file for that."""
+    if argv and argv[0] == "-":
+        return True
     if argv and not argv[0].startswith("-"):
         return is_image or argv[0].endswith(".conf") or is_redis_conf(Path(argv[0]))
     names = {re.split("[ =]", arg[2:])[0].lower() for arg in argv if arg.startswith("--")}
@@ -179,17 +208,19 @@ def _is_redis_command(argv: Sequence[str], *, is_image: bool) -> bool:
 
 
 def _from_redis_command(
-    argv: Sequence[str], directory: Path
+    argv: Sequence[str], directory: Path, stdin: Path | None
 ) -> tuple[list[Directive], dict[str, RawValue]]:
     """The directives in ``[redis-server] [FILE] [FLAG VALUE...]...``, and our own flags among them."""
     args = [*argv[1:]] if argv[0] in container.REDIS_SERVERS else [*argv]
     if args in (["-v"], ["-h"]):
         args = ["--version" if args == ["-v"] else "--help"]
-    own = []
+    own, directives = [], []
+    if args[:1] == ["-"] or (args[-1:] == ["-"] and not args[-2].startswith("--")):
+        args.pop(0 if args[0] == "-" else -1)
+        directives = redis_conf.read_file(stdin or redis_conf.kept_stdin(), "standard input")
     if args and not args[0].startswith("-"):
         path = Path(args.pop(0))
         own.append(f"--config={path if os.path.exists(path) else directory / path}")
-    directives = []
     for each in redis_conf.read_arguments(args):
         if is_directive(each.name) or each.name not in _OWN_NAMES:
             directives.append(each)
@@ -218,16 +249,37 @@ def _from_redis(
         given["join"] = RawValue(",", SINGLE_NODE)
         if given["host"].text in ("*", *EVERY_INTERFACE):
             given.setdefault("advertise-host", RawValue(_address_of_hostname(), "the host's name"))
+        port = given["port"].text if "port" in given else ""
+        # Test tools choose such ports.
+        if port.isdecimal() and PORT_MAX - PEER_PORT_OFFSET < float(port) <= PORT_MAX:
+            given.setdefault("peer-port", RawValue(str(int(port) - PEER_PORT_OFFSET), "--port"))
     if "tls-cert" not in given and "tls-auth-clients" in translation.settings:
         del given["tls-auth-clients"]  # Redis accepts it without TLS
         translation.unneeded.append("tls-auth-clients")
     settings = _checked(given)
+    if not translation.has_port and "port" not in given:
+        settings = _without_port(settings, is_single_node=is_single_node)
+    if settings.in_memory and settings.save_points:
+        translation.warn(translation.last["save"], "with --in-memory, no dump is written")
+        settings = replace(settings, save_points=())
+    if "host" in {*variables, *flags} or not settings.port:
+        translation.more_hosts = ()
     redis_dir = settings.data_dir if "data-dir" in given else directory
     save_dir = redis_dir if is_single_node else settings.data_dir
     files = RedisDataFiles(redis_dir, save_dir, settings.data_dir, **translation.data_files)
     is_exact = settings.in_memory or "data-dir" in {*variables, *flags}
     options = replace(translation.options(files), is_given=True, is_single_node=is_single_node)
     return replace(settings, data_dir=files.choose_store(may_be_shared=not is_exact), redis=options)
+
+
+def _without_port(settings: Settings, *, is_single_node: bool) -> Settings:
+    """The settings for ``port 0``. The peer port, which nobody needs, is any free one of loopback."""
+    if not is_single_node:
+        raise ConfigError("port 0: the nodes of a cluster find each other by that port. Name one")
+    host = "127.0.0.1" if settings.http_port is None else settings.host
+    return replace(
+        settings, host=host, port=0, peer_port=0, advertise_port=0, advertise_peer_port=0
+    )
 
 
 def _address_of_hostname() -> str:

@@ -11,6 +11,7 @@ from __future__ import annotations
 import glob
 import os
 import re
+import tempfile
 from codecs import BOM_UTF8
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
@@ -18,8 +19,8 @@ from pathlib import Path
 from typing import Final
 
 from kvstore.protocol.inline import HangUpError, inline_arguments
-from kvstore.settings.config import SETTINGS, ConfigError
-from kvstore.settings.noop_redis_settings import ALIASES
+from kvstore.settings.config import MEMORY_DIR, SETTINGS, ConfigError
+from kvstore.settings.noop_redis_settings import DIRECTIVE_ALIASES
 from kvstore.settings.passwords import why_unreadable
 from raft.util.text_file import strip_bom
 
@@ -63,8 +64,22 @@ def leading_directives(path: Path) -> Iterator[str]:
             yield match[1].lower()
 
 
-def read_file(path: Path) -> list[Directive]:
-    """The directives of one file, in its order. Raises ConfigError."""
+def kept_stdin() -> Path:
+    """The path of the standard input, for ``redis-server -``.
+
+    A copy in memory replaces it, so that the image's health check can read the directives too.
+    """
+    with tempfile.TemporaryFile(dir=MEMORY_DIR if os.access(MEMORY_DIR, os.W_OK) else None) as copy:
+        with open(0, "rb", closefd=False) as stdin:
+            copy.write(stdin.read(CONF_FILE_BYTES_MAX + 1))
+        copy.seek(0)
+        os.dup2(copy.fileno(), 0)
+    return Path("/dev/fd/0")
+
+
+def read_file(path: Path, name: str = "") -> list[Directive]:
+    """The directives of one file, in its order. Errors call it ``name``. Raises ConfigError."""
+    name = name or str(path)
     try:
         with path.open("rb") as file:
             data = strip_bom(file.read(CONF_FILE_BYTES_MAX))
@@ -75,10 +90,10 @@ def read_file(path: Path) -> list[Directive]:
     except OSError as error:
         raise ConfigError(f"can't read {path}: {why_unreadable(path, error)}") from None
     except ValueError as error:
-        raise ConfigError(f"{path}: {error}") from None
+        raise ConfigError(f"{name}: {error}") from None
     lines = (line.removeprefix(BOM_UTF8).strip() for line in data.splitlines())
     return [
-        _parse_line(line, f"{path}: line {number}")
+        _parse_line(line, f"{name}: line {number}")
         for number, line in enumerate(lines, 1)
         if line and not line.startswith(b"#")
     ]
@@ -92,7 +107,7 @@ def _parse_line(line: bytes, origin: str) -> Directive:
     if not words:
         raise ConfigError(f"{origin}: a quote is not closed, or no space follows it")
     name, *values = map(os.fsdecode, words)
-    return Directive(ALIASES.get(name.lower(), name.lower()), tuple(values), origin)
+    return Directive(DIRECTIVE_ALIASES.get(name.lower(), name.lower()), tuple(values), origin)
 
 
 def read_arguments(args: Sequence[str], source: str = "") -> list[Directive]:
@@ -118,7 +133,7 @@ def read_arguments(args: Sequence[str], source: str = "") -> list[Directive]:
         needs_value = len(groups[-1]) == 1 and groups[-1][0] not in _WITHOUT_VALUE
     names = (group[0][2:].lower() for group in groups)
     return [
-        Directive(ALIASES.get(name, name), tuple(values), f"{source}--{name}")
+        Directive(DIRECTIVE_ALIASES.get(name, name), tuple(values), f"{source}--{name}")
         for name, (_, *values) in zip(names, groups, strict=True)
     ]
 

@@ -1,8 +1,9 @@
 """What Redis' directives mean here. ``TABLE`` drives the translation, and the table in FROM_REDIS.
 
-Rule 1: each directive is honored, named as not needed, or refused with its line. None is dropped.
-Rule 2: of repeated directives the last one counts, as in Redis. ``user`` and
-``client-output-buffer-limit`` add up.
+Rule 1: a directive is honored, or refused with its line and its cure. It is "not needed" only if
+nothing outside the process could notice. One that an earlier release ignored is never refused: if
+it can't be honored, it gets a warning.
+Rule 2: of repeated directives the last one counts, except for those that add up, as in Redis.
 Rule 3: no error shows a password.
 """
 
@@ -12,6 +13,7 @@ import difflib
 import os
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -23,11 +25,18 @@ from kvstore.settings.config import (
     RawValue,
     RedisOptions,
 )
-from kvstore.settings.noop_redis_settings import ALIASES, FIXED, SETTABLE
+from kvstore.settings.noop_redis_settings import (
+    DIRECTIVE_ALIASES,
+    FIXED,
+    NOT_HONORED,
+    SETTABLE,
+    UNLISTED,
+)
 from kvstore.settings.redis_conf import Directive, leading_directives
 from kvstore.settings.redis_data_files import RedisDataFiles
 from kvstore.settings.redis_values import YES_OR_NO, enum_parser, parse_bytes, parse_number
 
+ERRORS_SHOWN_MAX: Final = 10
 _LOOPBACK: Final = re.compile(r"127\.[\d.]+|::1|localhost")
 # All others take one value. So a line that has swallowed the next one is noticed.
 _WITH_MANY_VALUES: Final = {
@@ -35,6 +44,7 @@ _WITH_MANY_VALUES: Final = {
     *("latency-tracking-info-percentiles", "shutdown-on-sigint", "shutdown-on-sigterm"),
     *("ignore-warnings", "replicaof", "loadmodule", "rename-command", "sentinel"),
 }
+_ADDING_UP: Final = ("user", "save", "client-output-buffer-limit", "rename-command")
 
 
 @dataclass
@@ -47,6 +57,10 @@ class Translation:
     password: str = field(default="", repr=False)
     is_protected: bool = True
     users: list[tuple[str, tuple[str, ...]]] = field(default_factory=list, repr=False)
+    has_port: bool = True
+    more_hosts: tuple[str, ...] = ()
+    disabled_commands: list[str] = field(default_factory=list)
+    ignored: dict[str, str] = field(default_factory=dict)
     unneeded: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
     data_files: dict[str, Any] = field(default_factory=dict)  # fields of ``RedisDataFiles``
@@ -57,6 +71,9 @@ class Translation:
     def set(self, setting: str, text: object, directive: Directive) -> None:
         self.settings[setting] = RawValue(str(text), directive.origin)
 
+    def warn(self, directive: Directive, instead: object) -> None:
+        self.warnings.append(str(directive.error(f"this is not honored: {instead}")))
+
     def options(self, files: RedisDataFiles) -> RedisOptions:
         """What no setting holds."""
         return RedisOptions(
@@ -64,6 +81,10 @@ class Translation:
             is_protected=self.is_protected,
             users=tuple(self.users),
             data_files=files,
+            more_hosts=self.more_hosts,
+            socket_group=self.value("unixsocketgroup", ""),
+            disabled_commands=tuple(self.disabled_commands),
+            ignored=self.ignored,
             unneeded=tuple(self.unneeded),
             warnings=tuple(self.warnings),
         )
@@ -75,12 +96,12 @@ Handler = Callable[[Translation, Directive], None]
 
 def translate(directives: Sequence[Directive], directory: Path) -> Translation:
     """Translate directives whose includes are resolved. Raises ConfigError."""
-    for each in directives:
-        _check_form(each)
+    if errors := [*filter(None, map(_form_error, directives))]:
+        raise ConfigError("\n".join(errors[:ERRORS_SHOWN_MAX]))
     last = {each.name: each for each in directives}
     result = Translation(last, Path(last["dir"].values[0]) if "dir" in last else directory)
     for each in directives:
-        if each is last[each.name] or _HANDLERS[each.name] in (_user, _buffer_limit):
+        if each is last[each.name] or each.name in _ADDING_UP:
             try:
                 _HANDLERS[each.name](result, each)
             except ValueError as error:
@@ -89,7 +110,7 @@ def translate(directives: Sequence[Directive], directory: Path) -> Translation:
 
 
 def is_directive(name: str) -> bool:
-    return name in _HANDLERS or name in ALIASES or name == "include"
+    return name in _HANDLERS or name in DIRECTIVE_ALIASES or name == "include"
 
 
 def is_redis_conf(path: Path) -> bool:
@@ -97,7 +118,8 @@ def is_redis_conf(path: Path) -> bool:
     return is_directive(next((name for name in leading_directives(path) if name != "user"), ""))
 
 
-def _check_form(directive: Directive) -> None:
+def _form_error(directive: Directive) -> str:
+    """Why this is no directive, or has too many values; "" if it is well formed."""
     name, values = directive.name, directive.values
     if name not in _HANDLERS:
         # A word that is alone, or has other characters, may be a password.
@@ -107,12 +129,11 @@ def _check_form(directive: Directive) -> None:
         hint = f"; did you mean {near[0]!r}?" if near else ". Remove it"
         if is_directive(first):
             hint = f": type a plain space after {first}"
-        raise ConfigError(f"{directive.origin}: unknown directive{shown}{hint}")
+        return f"{directive.origin}: unknown directive{shown}{hint}"
     if len(values) != 1 and name not in _WITH_MANY_VALUES:
-        raise directive.error(
-            f"expected one value, not {len(values)}. A value with spaces needs plain quotes, and a "
-            "comment a line of its own"
-        )
+        why = "A value with spaces needs plain quotes, and a comment a line of its own"
+        return str(directive.error(f"expected one value, not {len(values)}. {why}"))
+    return ""
 
 
 def _bytes(directive: Directive) -> bytes:
@@ -137,6 +158,30 @@ def _unless_empty(handler: Handler, empty: str = "") -> Handler:
 
 def _not_needed(result: Translation, directive: Directive) -> None:
     result.unneeded.append(directive.name)
+    if directive.name in SETTABLE:
+        parse, _ = SETTABLE[directive.name]
+        with suppress(ValueError):
+            result.ignored[directive.name] = parse(_bytes(directive))
+
+
+def _not_honored(result: Translation, directive: Directive) -> None:
+    harmless, instead = NOT_HONORED[directive.name]
+    if re.fullmatch(harmless, " ".join(directive.values), re.IGNORECASE):
+        _not_needed(result, directive)
+    else:
+        result.warn(directive, instead)
+
+
+def _or_warning(handler: Handler) -> Handler:
+    """For a directive that 0.9.0 ignored, and so accepted with any value."""
+
+    def handle(result: Translation, directive: Directive) -> None:
+        try:
+            handler(result, directive)
+        except ValueError as error:
+            result.warn(directive, error)
+
+    return handle
 
 
 def _refused(why: str, unless: str | None = None) -> Handler:
@@ -160,29 +205,38 @@ def _only_with(other: str, handler: Handler) -> Handler:
 
 
 def _bind(result: Translation, directive: Directive) -> None:
-    """A node listens on one address, or on all. Redis may skip an address that follows a dash."""
+    """One address is the node's own, and the others are only for clients. A dash makes one optional."""
     words = " ".join(directive.values).split()
     hosts = [word.removeprefix("-") for word in words]
     needed = [word for word in words if not word.startswith("-")] or hosts[:1]
+    if not hosts:
+        raise ValueError("name an address, or * for all")
     if {"::", "::*"} & {*hosts}:
-        host = "*"
+        host, hosts = "*", []
     elif {"*", "0.0.0.0"} & {*hosts}:
-        host = "0.0.0.0"
-    elif len({*needed}) == 1 or (needed and all(map(_LOOPBACK.fullmatch, needed))):
-        host = min(needed, key=lambda each: ":" in each)
-        if any(each != host for each in needed):
-            result.warnings.append(f"{directive.origin}: this node listens only on {host}")
-    else:
-        raise ValueError("a node listens on one address or on all: name one, or *")
+        host, hosts = "0.0.0.0", [each for each in hosts if ":" in each]
+    else:  # one that other nodes can reach
+        host = min(needed, key=lambda each: (bool(_LOOPBACK.fullmatch(each)), ":" in each))
     result.set("host", host, directive)
+    # 0.9.0 skipped the others beside 0.0.0.0, and all of loopback. The machine may lack them.
+    result.more_hosts = tuple(
+        each
+        if each in needed and host != "0.0.0.0" and not _LOOPBACK.fullmatch(each)
+        else f"-{each}"
+        for each in dict.fromkeys(hosts)
+        if each != host
+    )
 
 
 def _port(result: Translation, directive: Directive) -> None:
     if result.value("tls-port", "0") != "0":
         return
-    if directive.values == ("0",):
-        raise ValueError("a node needs a port. To keep other machines out, use bind 127.0.0.1")
-    result.set("port", parse_number(_bytes(directive), 1, 65535), directive)
+    if directive.values != ("0",):
+        _setting(result, directive)
+    elif result.value("unixsocket", ""):
+        result.has_port = False
+    else:
+        raise ValueError("no client could connect: name a port, or add unixsocket")
 
 
 def _tls_port(result: Translation, directive: Directive) -> None:
@@ -203,8 +257,57 @@ def _tls_auth_clients(result: Translation, directive: Directive) -> None:
 
 def _request_bytes(result: Translation, directive: Directive) -> None:
     if (size := parse_bytes(_bytes(directive))) > (limit := REQUEST_BYTES_RANGE[1]):
-        raise ValueError(f"a request has at most {limit >> 20}mb here: lower or remove it")
-    result.set("max-request-bytes", size, directive)
+        result.warn(directive, f"a request of more than {limit >> 20}mb is refused")
+    result.set("max-request-bytes", min(size, limit), directive)
+
+
+def _save(result: Translation, directive: Directive) -> None:
+    """Lines add up, and an empty one removes the earlier ones."""
+    text = " ".join(directive.values).replace('""', "").strip()
+    if not re.fullmatch(r"[\d ]*", text):
+        raise ValueError("expected pairs of seconds and changes")
+    if text and "save" in result.settings:
+        text = f"{result.settings['save'].text} {text}"
+    _or_warning(_setting)(result, Directive("save", (text,), directive.origin))
+    if not text:
+        result.settings.pop("save", None)
+        if directive is result.last["save"] and result.value("appendonly", "no").lower() == "no":
+            result.warnings.append(
+                str(
+                    directive.error(
+                        "no dump is written, but the node keeps its keys on disk, and has them after a restart. To start empty each time, put its data directory on a tmpfs"
+                    )
+                )
+            )
+
+
+def _daemonize(result: Translation, directive: Directive) -> None:
+    """Only the flag detaches: with 0.9.0, containers and services ran such files in the foreground."""
+    if YES_OR_NO(_bytes(directive)) == "no":
+        return
+    if directive.origin.startswith("--"):
+        _setting(result, directive)
+    else:
+        result.warn(
+            directive,
+            "in a file it leaves the node in the foreground. To detach, add --daemonize yes to the command",
+        )
+
+
+def _log_format(result: Translation, directive: Directive) -> None:
+    """Valkey's directive has the name of our flag."""
+    name = enum_parser("text", "json", "legacy")(_bytes(directive))
+    result.set("log-format", name.replace("legacy", "text"), directive)
+
+
+def _rename_command(result: Translation, directive: Directive) -> None:
+    if directive.values[1:] != ("",):
+        raise ValueError('commands keep their names here. To disable one, rename it to ""')
+    result.disabled_commands.append(directive.values[0])
+
+
+def _read_by_others(result: Translation, directive: Directive) -> None:
+    """``Translation.options`` reads this directive."""
 
 
 def _password(result: Translation, directive: Directive) -> None:
@@ -255,39 +358,54 @@ def _each(names: str | Iterable[str], handler: Handler) -> dict[str, Handler]:
     return dict.fromkeys(names.split() if isinstance(names, str) else names, handler)
 
 
-# Besides those that CONFIG knows: of older and newer releases, of Valkey, and of replicas.
-_MORE_NOT_NEEDED: Final = """
-appendfsync min-replicas-to-write replica-read-only replica-serve-stale-data
-client-query-buffer-limit tls-cluster tls-replication locale-collate hide-user-data-from-log
-list-max-ziplist-entries list-max-ziplist-value gopher-enabled aof-load-corrupt-tail-max-size
-primaryauth primaryuser rdb-version-check stream-idmp-duration stream-idmp-maxsize
-cluster-compatibility-sample-ratio cluster-blacklist-ttl cluster-manual-failover-timeout
-availability-zone log-timestamp-format
-commandlog-request-larger-than commandlog-large-request-max-len commandlog-reply-larger-than
-commandlog-large-reply-max-len commandlog-execution-slower-than commandlog-slow-execution-max-len
-"""
 _NO_TLS_OPTIONS: Final = _refused("a node has no such option for TLS: remove it", unless="")
 _USE_JOIN: Final = "remove it. For several nodes, give each --bootstrap-expect and --join"
 
 # A later row overrides the ``others`` of an earlier one.
 TABLE: Final = (
     Row(
-        "not needed",
-        {
-            "save": _refused("expected pairs of seconds and changes", unless=r'[\d ]*|""'),
-        },
-        _each((*SETTABLE, *FIXED, *_MORE_NOT_NEEDED.split()), _not_needed),
+        "not needed, because they tune Redis' own code, or concern only its replicas or Redis Cluster",
+        _each("appendfsync hz io-threads hash-max-listpack-entries masterauth", _not_needed),
+        _each((*SETTABLE, *FIXED, *UNLISTED.split()), _not_needed),
+    ),
+    Row(
+        "a warning at each start, which says what happens instead",
+        _each("min-replicas-to-write maxmemory-clients oom-score-adj", _not_honored),
+        _each(NOT_HONORED, _not_honored),
     ),
     Row(
         "as in Redis",
-        {"requirepass": _password, "protected-mode": _protected_mode},
         {
-            **_each(BY_REDIS_NAME.keys() - {"save"}, _setting),
+            **_each("dir maxmemory loglevel timeout", _setting),
             "bind": _bind,
             "port": _port,
-            "proto-max-bulk-len": _request_bytes,
-            "client-output-buffer-limit": _buffer_limit,
+            "requirepass": _password,
+            "protected-mode": _protected_mode,
         },
+        {
+            **_each(BY_REDIS_NAME, _setting),
+            **_each("slowlog-log-slower-than slowlog-max-len", _or_warning(_setting)),
+            "client-output-buffer-limit": _buffer_limit,
+            "log-format": _log_format,
+        },
+    ),
+    Row(
+        "renews the dump, as in Redis. Without this line, only `SAVE` and `BGSAVE` do",
+        {"save": _save},
+    ),
+    Row(
+        "[for start scripts and service managers](#start-scripts-and-systemd)",
+        {
+            "daemonize": _or_warning(_daemonize),
+            **_each("pidfile logfile syslog-enabled", _or_warning(_setting)),
+            "supervised": _not_honored,
+        },
+        _each("syslog-ident syslog-facility", _or_warning(_setting)),
+    ),
+    Row("at most 64mb: a higher value gets a warning", {"proto-max-bulk-len": _request_bytes}),
+    Row(
+        'with `""`, [disables the command](SECURITY.md#disable-a-command). A new name is refused',
+        {"rename-command": _rename_command},
     ),
     Row(
         "say which [data of Redis](#changing-the-image-keeps-the-data) the first start loads",
@@ -308,12 +426,10 @@ TABLE: Final = (
     Row(
         "[`--unix-socket`](SECURITY.md#a-socket-file). With `kv-cluster`, `kv.sock` becomes "
         "`kv-node2.sock` for node2",
-        {"unixsocket": _setting},
         {
-            "unixsocketperm": _only_with(
-                "unixsocket",
-                _refused("the socket is for its user and group: write 770", "0?(660|770)|0"),
-            ),
+            "unixsocket": _setting,
+            "unixsocketperm": _only_with("unixsocket", _unless_empty(_setting, "0")),
+            "unixsocketgroup": _read_by_others,
         },
     ),
     Row(
@@ -344,10 +460,14 @@ TABLE: Final = (
         {
             "cluster-enabled": _refused(f"there are no shards here: {_USE_JOIN}", unless="no"),
             "sentinel": _refused(f"the nodes need no Sentinel: {_USE_JOIN}"),
-            "rename-command": _refused(
-                "commands keep their names here. Forbid one instead, as in: user default on "
-                ">PASSWORD ~* &* +@all -flushall"
+            "tls-auth-clients-user": _refused(
+                "a certificate names no user here: remove it, and let clients send AUTH",
+                unless="off",
             ),
+            "import-mode": _refused("remove it: kv-cluster import needs no mode", unless="no"),
+            "rdma-port": _refused("there is no RDMA here: remove it", unless="0"),
+            "slowlog-entry-max-argc": _refused("it is 32 here: remove it", unless="32"),
+            "slowlog-entry-max-string-len": _refused("it is 128 here: remove it", unless="128"),
             "acl-pubsub-default": _refused(
                 "remove it, and give allchannels to each user", unless="resetchannels"
             ),

@@ -64,10 +64,10 @@ def flag(*args: Any, **keywords: Any) -> Any:
 
 
 def directive(
-    name: str, type: ValueType, default: str = "", scope: Scope = Scope.START, **keywords: Any
+    name: str, kind: ValueType, default: str = "", scope: Scope = Scope.START, **keywords: Any
 ) -> Any:
     """Declare a dataclass field that only a redis.conf or CONFIG SET can give."""
-    return flag(name, type, "", default, redis=name, scope=scope, **keywords)
+    return flag(name, kind, "", default, redis=name, scope=scope, **keywords)
 
 
 def rows_of(settings: type) -> tuple[Setting, ...]:

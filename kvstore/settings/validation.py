@@ -178,6 +178,7 @@ def check_files(settings: Settings) -> None:
     """Raises ConfigError if a file that a server needs at each start can't be used."""
     if settings.in_memory and not MEMORY_DIR.exists():
         raise ConfigError(f"--in-memory needs {MEMORY_DIR}, which only Linux has")
+    _check_data_dir(settings.data_dir)
     for setting in SETTINGS:
         path = getattr(settings, setting.field)
         if setting.type is FILE and path is not None and setting.name not in _FIRST_START_FILES:
@@ -189,6 +190,18 @@ def check_files(settings: Settings) -> None:
             Certificates(settings.tls)
     except (PasswordFileError, CertificateError) as error:
         raise ConfigError(str(error)) from None
+
+
+def _check_data_dir(path: Path) -> None:
+    """Raises PermissionError if the directory is another user's, as a Redis' volume or a new mount is."""
+    there = next(each for each in (path, *path.absolute().parents) if os.path.exists(each))
+    owner, me = there.stat().st_uid, os.getuid()
+    if owner != me and there.is_dir() and not os.access(there, os.W_OK | os.X_OK):
+        cure = f"chown -R {me} {path}" if there == path else f"install -d -o {me} {path}"
+        raise PermissionError(
+            f"user {me} can't write to the data directory: {there} belongs to user {owner}. As "
+            f"root, run {cure}. For a container, do that on the volume, or set fsGroup"
+        )
 
 
 def check_file(flag: str, path: Path) -> None:

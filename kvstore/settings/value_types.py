@@ -83,6 +83,12 @@ def _parse_command(text: str) -> tuple[str, ...]:
     return argv
 
 
+def _parse_file_mode(text: str) -> int:
+    if not re.fullmatch(r"0*[0-7]{1,3}", text):
+        raise ValueError("expected permissions in octal, such as 770")
+    return int(text, 8)
+
+
 def _parse_count(text: str) -> int:
     if not re.fullmatch(r"[0-9]{1,9}", text) or int(text) == 0:
         raise ValueError("expected a whole number from 1 to 999999999")
@@ -168,6 +174,8 @@ def integer(low: int = 0, high: int = INT64_MAX) -> ValueType:
 
 SWITCH: Final = ValueType("", _parse_boolean, (bool,))
 YES_NO: Final = ValueType("yes|no", _parse_boolean, (str, bool))
+TEXT: Final = ValueType("TEXT", str)
+FILE_MODE: Final = ValueType("OCTAL", _parse_file_mode, show=lambda mode: f"{mode:o}")
 NAME: Final = ValueType("NAME", parse_node_id)
 HOST: Final = ValueType("HOST", parse_host)
 BIND_HOST: Final = ValueType("HOST|*", _parse_bind_host)

@@ -22,7 +22,7 @@ VERSION_FILE = "kvstore/version.py"
 MODULES = (
     *("kvstore/failover/*.py", "kvstore/redis/*.py", "kvstore/proxy/*.py"),
     *("kvstore/protocol/__init__.py", "kvstore/protocol/inline.py"),
-    *("kvstore/protocol/limits.py", "kvstore/keepalive.py"),
+    *("kvstore/protocol/limits.py", "kvstore/keepalive.py", "kvstore/sd_notify.py"),
     *("kvstore/settings/__init__.py", "kvstore/settings/address.py"),
     "kvstore/settings/endpoints.py",
 )

@@ -16,7 +16,7 @@ from kvstore.client import KVStoreClient
 from kvstore.client.login import Login
 from kvstore.errors import KVError
 from kvstore.manager.ports import find_free_ports
-from kvstore.settings import parsing
+from kvstore.settings import bitnami, parsing
 from kvstore.settings.config import ConfigError
 from kvstore.settings.container import NO_PASSWORD
 from kvstore.settings.parsing import parse_settings
@@ -34,6 +34,7 @@ MEMBER = "--join=127.0.0.1:6379,127.0.0.1:6380 --bootstrap-expect=2"
 def in_empty_directory(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(parsing, "_address_of_hostname", lambda: "10.0.0.7")
+    monkeypatch.setattr(bitnami, "ROOT", tmp_path)
     Path("password").write_text("s3cret\n")
 
 
@@ -119,6 +120,10 @@ def test_password_variable_protects_a_member_too():
         ("", "REDIS_ARGS", "s3cret"),
         ("", "REDIS_PASSWORD_FILE", "missing"),
         ("--requirepass x", "REDIS_MASTER_PASSWORD", "s3cret"),
+        ("--requirepass x", "REDIS_TLS_ENABLED", "yes"),
+        ("--requirepass x", "REDIS_DISABLE_COMMANDS_FILE", "missing"),
+        (MEMBER, "REDIS_DISABLE_COMMANDS", "FLUSHALL"),
+        (MEMBER, "REDIS_ACLFILE", "users.acl"),
     ],
 )
 def test_variable_when_it_cannot_be_honored_then_is_refused(command, name, value):
@@ -126,6 +131,90 @@ def test_variable_when_it_cannot_be_honored_then_is_refused(command, name, value
         run(command, **{name: value})
 
     assert "s3cret" not in str(caught.value)
+
+
+def test_bitnamis_variables_become_directives_which_the_command_overrides():
+    Path("port").write_text("7001\n")
+    settings = run(
+        "/opt/bitnami/scripts/redis/run.sh --save 5 5",
+        REDIS_PASSWORD="s3cret",
+        REDIS_PORT_NUMBER_FILE="port",
+        REDIS_AOF_ENABLED="true",
+        REDIS_RDB_POLICY="900#1 60#100",
+        VALKEY_DISABLE_COMMANDS="FLUSHDB,FLUSHALL",
+        REDIS_ACLFILE="/etc/users.acl",
+        REDIS_REPLICATION_MODE="master",
+        REDIS_IO_THREADS="4",
+    )
+
+    assert (settings.port, settings.acl_file) == (7001, Path("/etc/users.acl"))
+    assert settings.save_points == ((900, 1), (60, 100), (5, 5))
+    assert settings.redis.disabled_commands == ("FLUSHDB", "FLUSHALL")
+    assert (settings.redis_files.appendonly, settings.redis.warnings) == (True, ())
+    assert run("--port 7002", REDIS_PASSWORD="x", REDIS_PORT_NUMBER="7001").port == 7002
+
+
+def test_bitnamis_variables_turn_on_tls():
+    files = {f"REDIS_TLS_{name}_FILE": f"/{name}" for name in ("CERT", "KEY", "CA")}
+
+    settings = run("", REDIS_TLS_ENABLED="yes", **files)
+
+    assert (settings.port, settings.tls_key, settings.tls_auth_clients) == (
+        6379,
+        Path("/KEY"),
+        True,
+    )
+
+
+def test_bitnamis_variable_when_it_has_no_effect_then_gets_a_warning():
+    settings = run(MEMBER, REDIS_PORT_NUMBER="7001", REDIS_REPLICATION_MODE="slave")
+
+    assert settings.port == 6379
+    assert [each.split()[0] for each in settings.redis.warnings] == [
+        "REDIS_PORT_NUMBER:",
+        "REDIS_REPLICATION_MODE",
+    ]
+
+
+@pytest.mark.parametrize(("name", "port"), [("redis.conf", 6379), ("overrides.conf", 7001)])
+def test_bitnamis_mounted_file_replaces_or_overrides_the_variables(name, port):
+    (mounted := Path("opt/bitnami/redis/mounted-etc")).mkdir(parents=True)
+    (mounted / name).write_text("maxmemory 1gb\n")
+
+    settings = run("", REDIS_PASSWORD="s3cret", REDIS_PORT_NUMBER="7001")
+
+    assert (settings.memory_bytes_max, settings.port) == (2**30, port)
+
+
+@pytest.mark.parametrize("mount", ["bitnami", "bitnami/valkey", "bitnami/valkey/data"])
+def test_bitnamis_volume_is_used_unless_the_node_has_data_already(tmp_path, monkeypatch, mount):
+    for each in ("own", "bitnami/redis/data", "bitnami/valkey/data/appendonlydir"):
+        Path(each).mkdir(parents=True)
+    argv, environ = [f"--data-dir={tmp_path}/own", *IMAGE[1:]], {"REDIS_PASSWORD": "s3cret"}
+    assert parse_settings(argv, environ).data_dir == tmp_path / "own"
+    monkeypatch.setattr(os.path, "ismount", lambda path: path == tmp_path / mount)
+
+    first = parse_settings(argv, environ)
+    Path("own/identity.json").touch()
+    upgraded = parse_settings(argv, environ)
+
+    assert (first.data_dir, first.redis_files.appendonly) == (
+        tmp_path / "bitnami/valkey/data",
+        True,
+    )
+    assert upgraded.data_dir == tmp_path / "own"
+    assert (
+        f"move all files from {upgraded.data_dir} to {first.data_dir}" in upgraded.redis.warnings[0]
+    )
+
+
+def test_daemonize_when_it_would_end_the_container_then_gets_a_warning(monkeypatch):
+    monkeypatch.setattr(os, "getppid", lambda: 1)
+
+    settings = run("--daemonize yes --requirepass s3cret")
+
+    assert not settings.is_daemon
+    assert "end the container" in settings.redis.warnings[0]
 
 
 def test_secret_when_its_directory_is_closed_then_the_error_names_that(monkeypatch):

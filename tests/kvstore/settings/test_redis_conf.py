@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import codecs
+import os
 from pathlib import Path
 
 import pytest
@@ -13,10 +14,13 @@ from kvstore.client.load_input_decoding import LoadError, open_input
 from kvstore.handlers.config_parameters import PARAMETERS
 from kvstore.settings import parsing
 from kvstore.settings.config import SETTINGS, ConfigError
+from kvstore.settings.noop_redis_settings import NOT_HONORED, SETTABLE
 from kvstore.settings.parsing import parse_settings
 from kvstore.settings.redis_directives import is_directive
+from kvstore.settings.validation import check_files
 
 DEBIANS = Path("/etc/redis/redis.conf")
+DEFAULTS = Path(__file__).with_name("defaults")
 TLS = "port 0\ntls-port 7000\ntls-cert-file c\ntls-key-file k\ntls-ca-cert-file a\n"
 
 
@@ -42,7 +46,7 @@ def test_file_makes_a_single_node_that_looks_for_no_neighbours():
 
     assert (settings.primary, settings.join, settings.advertise_host) == (True, (), "10.0.0.7")
     assert (settings.redis.password, settings.memory_bytes_max) == ("x", 2**30)
-    assert settings.redis.unneeded == ("save",)
+    assert (settings.save_points, settings.redis.warnings) == (((60, 1),), ())
     assert parse_settings(["--config", "redis.conf"], {}) == settings
 
 
@@ -78,6 +82,80 @@ def test_debians_file_is_accepted_whole():
     assert (settings.host, settings.data_dir) == ("127.0.0.1", Path("/var/lib/redis"))
 
 
+@pytest.mark.parametrize("path", sorted(DEFAULTS.glob("*.conf")), ids=lambda path: path.stem)
+def test_every_directive_of_newer_servers_is_accepted_with_its_default(path):
+    warned = {each.split(": ")[2] for each in read(path.read_bytes()).redis.warnings}
+
+    assert warned <= {"proto-max-bulk-len", "log-timestamp-format"}
+
+
+@pytest.mark.parametrize("value", ["yes", "no", "7", "-1", "1gb", '""', "word"])
+def test_directive_that_0_9_0_ignored_is_accepted_with_any_value(value):
+    names = (
+        *SETTABLE,
+        *NOT_HONORED,
+        *["daemonize", "pidfile", "logfile", "syslog-facility", "syslog-enabled"],
+    )
+    lines = [f"{name} {value}" for name in names if name != "aof-load-truncated"]
+
+    assert read("\n".join([*lines, "save 60", "commandlog-slow-execution-max-len -1"])).primary
+
+
+@pytest.mark.parametrize(
+    ("line", "cure"),
+    [
+        ("min-replicas-to-write 1", "run three nodes"),
+        ("client-query-buffer-limit 2mb", "proto-max-bulk-len"),
+        ("oom-score-adj yes", "OOMScoreAdjust"),
+        ("proto-max-bulk-len 1gb", "more than 64mb is refused"),
+        ("daemonize yes", "add --daemonize yes"),
+        ("supervised upstart", "only systemd"),
+        ("syslog-facility mail", "local7"),
+        ('save ""', "has them after a restart"),
+    ],
+)
+def test_directive_when_its_effect_is_missing_then_a_warning_names_its_line_and_cure(line, cure):
+    settings = read(f"# first\n{line}\n")
+
+    (warning,) = settings.redis.warnings
+    assert warning.startswith("redis.conf: line 2: ")
+    assert cure in warning
+    assert (settings.redis.unneeded, settings.is_daemon) == ((), False)
+
+
+@pytest.mark.parametrize(
+    ("addresses", "others"),
+    [
+        ("127.0.0.1 -::1", ("-::1",)),
+        ("127.0.0.1 10.0.0.1 10.0.0.2 -10.0.0.3", ("-127.0.0.1", "10.0.0.2", "-10.0.0.3")),
+        ("0.0.0.0 127.0.0.1 ::1", ("-::1",)),
+        ("* -::*", ()),
+    ],
+)
+def test_bind_has_further_addresses_for_clients(addresses, others):
+    assert read(f"bind {addresses}").redis.more_hosts == others
+    assert read(f"bind {addresses}", "--host=127.0.0.1").redis.more_hosts == ()
+
+
+def test_port_0_when_flags_name_a_cluster_then_is_refused():
+    assert "find each other" in refusal("bind 127.0.0.1\nport 0\nunixsocket s", "--join", "a:1")
+
+
+def test_unknown_directives_are_all_named_at_once():
+    message = refusal("one-thing 1\nport 1\nanother-thing 2")
+
+    assert ["line 1" in message, "line 2" in message, "line 3" in message] == [True, False, True]
+
+
+def test_data_directory_when_it_is_another_users_then_the_error_has_the_cure(monkeypatch):
+    settings = read("dir ./")
+    monkeypatch.setattr(os, "getuid", lambda: 4242)
+    monkeypatch.setattr(os, "access", lambda *_: False)
+
+    with pytest.raises(PermissionError, match=f"chown -R 4242 {Path.cwd()}"):
+        check_files(settings)
+
+
 def test_every_parameter_of_config_get_is_a_directive_or_a_flag():
     assert {name for name in PARAMETERS if not is_directive(name)} <= {s.name for s in SETTINGS}
 
@@ -93,6 +171,17 @@ def test_every_parameter_of_config_get_is_a_directive_or_a_flag():
         ("bind ::1 127.0.0.1", "host", "127.0.0.1"),
         ("bind 10.0.0.1", "advertise_host", "10.0.0.1"),
         ("bind 0.0.0.0", "host", "0.0.0.0"),
+        ("bind 127.0.0.1 10.0.0.1", "advertise_host", "10.0.0.1"),
+        ("port 60000", "peer_port", 50000),
+        ("port 0\nunixsocket s", "port", 0),
+        ("unixsocket s\nunixsocketperm 777", "socket_mode", 0o777),
+        ("proto-max-bulk-len 512mb", "request_bytes_max", 2**26),
+        ("save 9 1\nsave 3 10 1 100", "save_points", ((9, 1), (3, 10), (1, 100))),
+        ('save 9 1\nsave ""\nsave 3 10', "save_points", ((3, 10),)),
+        ('save 9 1\nsave ""', "save_points", ()),
+        ("commandlog-slow-execution-max-len 7", "slow_commands_max", 7),
+        ("log-format json", "log_format", "json"),
+        ("dir /usr\npidfile redis.pid", "pid_file", Path("/usr/redis.pid")),
         ("slave-announce-ip kv", "advertise_host", "kv"),
         ('notify-keyspace-events ""', "notify_keyspace_events", ""),
         ("loglevel notice", "log_level", "info"),
@@ -159,12 +248,11 @@ def test_user_directives_are_the_first_users():
         ("cluster-enabled yes", "no shards"),
         ("loadmodule json.so", "no modules"),
         ("rename-command CONFIG s3cret", "keep their names"),
-        ("bind 127.0.0.1 10.0.0.1", "one address or on all"),
         ("dir no/such", "there is no directory"),
-        ("port 0", "needs a port"),
+        ("port 0", "add unixsocket"),
         ("tls-port 7000", "add port 0"),
-        ("proto-max-bulk-len 512mb", "at most 64mb"),
-        ("unixsocketperm 700\nunixsocket s", "write 770"),
+        ("unixsocketperm 780\nunixsocket s", "octal"),
+        ("tls-auth-clients-user CN", "send AUTH"),
         ("maxmemory 1,5gb", "memory value"),
         ("maxmemory 1gb # enough", "a comment a line of its own"),
         ("maxclients many", "integer"),

@@ -1,0 +1,24 @@
+"""sd_notify: how a node or the proxy tells systemd its state. Without NOTIFY_SOCKET it does nothing."""
+
+from __future__ import annotations
+
+import logging
+import os
+import socket
+from typing import Final
+
+log = logging.getLogger(__name__)
+
+_NOTIFY_TIMEOUT_S: Final = 1.0
+
+
+def notify(state: str) -> None:
+    """Tell systemd a state, such as ``READY=1``. A failure is only logged."""
+    if not (path := os.environ.get("NOTIFY_SOCKET")):
+        return
+    try:
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
+            sock.settimeout(_NOTIFY_TIMEOUT_S)
+            sock.sendto(state.encode(), f"\0{path[1:]}" if path[0] == "@" else path)
+    except OSError as error:
+        log.warning("can't send %s to NOTIFY_SOCKET=%s: %s", state, path, error)

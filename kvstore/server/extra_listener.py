@@ -1,0 +1,35 @@
+"""A further listening socket for clients: another address of ``bind``, or the Unix socket.
+
+Each has a thread ``accept-extra``. Its clients share the connection slots of the ``TCPServer``.
+"""
+
+from __future__ import annotations
+
+import socket
+import socketserver
+from collections.abc import Callable
+
+from kvstore.server.connection_limit import LimitedTCPServer
+
+
+class ExtraListener(socketserver.TCPServer):
+    """Accepts clients on a socket that listens already. Those that connect early wait in the backlog."""
+
+    def __init__(self, listening: socket.socket, port: LimitedTCPServer) -> None:
+        super().__init__(("", 0), socketserver.BaseRequestHandler, bind_and_activate=False)
+        self.socket.close()
+        self.socket = listening
+        self._port = port
+        self.between_accepts: Callable[[], None] = lambda: None
+
+    def get_request(self) -> tuple[socket.socket, object]:
+        """Accept a client."""
+        return self._port.accept(self.socket)
+
+    def service_actions(self) -> None:
+        """Run between two accepts."""
+        self.between_accepts()
+
+    def process_request(self, request: object, client_address: object) -> None:
+        """Hand the connection to the TCP server, which assigns its slot."""
+        self._port.process_request(request, client_address)

@@ -1,0 +1,159 @@
+"""The variables, files and volume of Bitnami's images, translated into Redis' directives.
+
+Rule 1: as there, a mounted redis.conf replaces the variables, and the command line wins over both.
+Rule 2: a node that has its data in the image's own directory stays there. Before 0.10.0 it did not
+know Bitnami's volume.
+
+``kvstore/settings/container.py`` has the passwords and the extra flags, which other images share.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from kvstore.settings.config import ConfigError
+from kvstore.settings.passwords import why_unreadable
+from kvstore.settings.redis_conf import Directive, read_file
+from raft.storage.wal_format import IDENTITY_NAME
+
+ROOT = Path("/")
+PRODUCTS: Final = ("REDIS", "VALKEY", "KEYDB")
+# The directive that takes a variable's value as it is.
+_DIRECTIVES: Final = {
+    "PORT_NUMBER": "port",
+    "AOF_ENABLED": "appendonly",
+    "ACLFILE": "aclfile",
+    "IO_THREADS": "io-threads",
+    "IO_THREADS_DO_READS": "io-threads-do-reads",
+}
+_TLS_DIRECTIVES: Final = {
+    "TLS_CERT_FILE": "tls-cert-file",
+    "TLS_KEY_FILE": "tls-key-file",
+    "TLS_KEY_FILE_PASS": "tls-key-file-pass",
+    "TLS_CA_FILE": "tls-ca-cert-file",
+    "TLS_AUTH_CLIENTS": "tls-auth-clients",
+}
+# A node with flags of its own is refused with these, because they protect it.
+PROTECTIVE_DIRECTIVES: Final = ("aclfile", "rename-command", "tls-port")
+
+
+def is_yes(text: str) -> bool:
+    return text.lower() in ("yes", "true", "1")
+
+
+def variable(environ: Mapping[str, str], suffix: str) -> tuple[str, str]:
+    """The name and value of REDIS_SUFFIX or the like, also from its ``_FILE``. Raises ConfigError."""
+    for name in (f"{product}_{suffix}" for product in PRODUCTS):
+        if path := environ.get(f"{name}_FILE"):
+            try:
+                return name, os.fsdecode(Path(path).read_bytes()).strip()
+            except OSError as error:
+                why = why_unreadable(Path(path), error)
+                raise ConfigError(f"{name}_FILE: can't read {path}: {why}") from None
+        if value := environ.get(name):
+            return name, value
+    return "", ""
+
+
+@dataclass(frozen=True, slots=True)
+class Translation:
+    """What Bitnami's image would have made of this container."""
+
+    data_dir: Path  # unless a directive or flag names another
+    directives: list[Directive]
+    warnings: list[str]
+
+
+def translate(environ: Mapping[str, str], own_dir: Path, *, has_file: bool) -> Translation:
+    """``own_dir`` is the image's data directory. ``has_file``: the command names a settings file."""
+    volume = _volume(environ)
+    directives: list[Directive] = []
+    if not has_file and (conf := _mounted("mounted-etc/{}.conf") or _mounted("etc/{}.conf")):
+        directives += read_file(conf)
+    else:
+        if volume is not None and not has_file:
+            directives.append(Directive("appendonly", ("yes",), str(volume)))  # Bitnami's default
+        directives += [*_variable_directives(environ), *_tls_directives(environ)]
+        named = variable(environ, "OVERRIDES_FILE")[1]
+        overrides = Path(named) if named else _mounted("mounted-etc/overrides.conf")
+        if overrides is not None and os.path.isfile(overrides):
+            directives += read_file(overrides)
+    warnings = []
+    name, mode = variable(environ, "REPLICATION_MODE")
+    if mode not in ("", "master", "primary"):
+        warnings.append(
+            f"{name} has no effect: this node is no replica. For several nodes, give each "
+            "--bootstrap-expect and --join"
+        )
+    if os.path.exists(own_dir / IDENTITY_NAME):
+        directives = [each for each in directives if each.name != "dir"]
+        if volume not in (None, own_dir):
+            warnings.append(
+                f"this node keeps its data in {own_dir}, where it found it, and does not use {volume}. "
+                f"Unless {own_dir} is a named volume, a new container loses that data. Stop the node, "
+                f"and move all files from {own_dir} to {volume}"
+            )
+        volume = None
+    return Translation(volume or own_dir, directives, warnings)
+
+
+def _volume(environ: Mapping[str, str]) -> Path | None:
+    """Bitnami's data directory, if a variable names it or a volume holds it."""
+    if named := variable(environ, "DATA_DIR")[1]:
+        return Path(named)
+    top = ROOT / "bitnami"
+    directories = [top / product.lower() / "data" for product in PRODUCTS]
+    mounted = [each for each in directories if any(map(os.path.ismount, (each, each.parent)))]
+    if not mounted and os.path.ismount(top):
+        # A new volume gets all of them from the image, so the one with files comes first.
+        mounted = sorted(directories, key=lambda each: not any(each.glob("*")))
+    return next(iter(mounted), None)
+
+
+def _mounted(pattern: str) -> Path | None:
+    names = map(str.lower, PRODUCTS)
+    paths = (ROOT / "opt/bitnami" / name / pattern.format(name) for name in names)
+    return next(filter(os.path.isfile, paths), None)
+
+
+def _copied(environ: Mapping[str, str], directives: Mapping[str, str]) -> Iterator[Directive]:
+    for suffix, directive in directives.items():
+        name, value = variable(environ, suffix)
+        if value:
+            is_switch = directive == "appendonly"
+            yield Directive(directive, (_yes_or_no(value) if is_switch else value,), name)
+
+
+def _yes_or_no(text: str) -> str:
+    return "yes" if is_yes(text) else "no"
+
+
+def _variable_directives(environ: Mapping[str, str]) -> Iterator[Directive]:
+    yield from _copied(environ, _DIRECTIVES)
+    name, policy = variable(environ, "RDB_POLICY")
+    if policy:
+        yield Directive("save", tuple(policy.replace("#", " ").split()), name)
+    name, commands = variable(environ, "DISABLE_COMMANDS")
+    for command in commands.replace(",", " ").split():
+        if command.lower() not in ("no", "false"):
+            yield Directive("rename-command", (command, ""), name)
+    name, allows_remote = variable(environ, "ALLOW_REMOTE_CONNECTIONS")
+    if allows_remote and not is_yes(allows_remote):
+        yield Directive("bind", ("127.0.0.1", "-::1"), name)
+
+
+def _tls_directives(environ: Mapping[str, str]) -> Iterator[Directive]:
+    name, is_enabled = variable(environ, "TLS_ENABLED")
+    if is_enabled.lower() in ("", "no", "false", "0"):
+        return
+    if not is_yes(is_enabled):
+        raise ConfigError(f"{name}: expected yes or no")
+    port = variable(environ, "TLS_PORT_NUMBER")[1] or variable(environ, "TLS_PORT")[1] or "6379"
+    if port == (variable(environ, "PORT_NUMBER")[1] or "6379"):
+        yield Directive("port", ("0",), name)
+    yield Directive("tls-port", (port,), name)
+    yield from _copied(environ, _TLS_DIRECTIVES)
