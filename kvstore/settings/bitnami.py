@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from kvstore.settings import redis_directives
 from kvstore.settings.config import ConfigError
 from kvstore.settings.passwords import why_unreadable
 from kvstore.settings.redis_conf import Directive, read_file
@@ -90,7 +91,7 @@ def translate(environ: Mapping[str, str], own_dir: Path, *, has_file: bool) -> T
             "--bootstrap-expect and --join"
         )
     if os.path.exists(own_dir / IDENTITY_NAME):
-        directives = [each for each in directives if each.name != "dir"]
+        directives = [each for each in directives if _fits_existing_node(each, warnings)]
         if volume not in (None, own_dir):
             warnings.append(
                 f"this node keeps its data in {own_dir}, where it found it, and does not use {volume}. "
@@ -99,6 +100,20 @@ def translate(environ: Mapping[str, str], own_dir: Path, *, has_file: bool) -> T
             )
         volume = None
     return Translation(volume or own_dir, directives, warnings)
+
+
+def _fits_existing_node(directive: Directive, warnings: list[str]) -> bool:
+    """Whether a directive counts for a node that may have run while such files were not read.
+
+    No line about passwords, users or TLS is skipped, however wrong it is.
+    """
+    if directive.name in ("loadmodule", "replicaof", "cluster-enabled", "rename-command"):
+        try:
+            redis_directives.translate([directive], ROOT)
+        except ConfigError as error:
+            warnings.append(f"{error}. This line is skipped")
+            return False
+    return directive.name != "dir"
 
 
 def _volume(environ: Mapping[str, str]) -> Path | None:

@@ -303,6 +303,8 @@ def _log_format(result: Translation, directive: Directive) -> None:
 def _rename_command(result: Translation, directive: Directive) -> None:
     if directive.values[1:] != ("",):
         raise ValueError('commands keep their names here. To disable one, rename it to ""')
+    if directive.values[0].upper() in ("AUTH", "HELLO", "QUIT", "RESET"):
+        raise ValueError("a client may always log in and out, so this can't be disabled: remove it")
     result.disabled_commands.append(directive.values[0])
 
 
@@ -409,10 +411,10 @@ TABLE: Final = (
     ),
     Row(
         "say which [data of Redis](#changing-the-image-keeps-the-data) the first start loads",
-        {"dbfilename": _data_file_name, "appendonly": _data_file_switch},
+        {"dbfilename": _or_warning(_data_file_name), "appendonly": _or_warning(_data_file_switch)},
         {
-            **_each("appenddirname appendfilename", _data_file_name),
-            "aof-load-truncated": _data_file_switch,
+            **_each("appenddirname appendfilename", _or_warning(_data_file_name)),
+            "aof-load-truncated": _or_warning(_data_file_switch),
         },
     ),
     Row(

@@ -20,7 +20,7 @@
 {{- end }}
 {{- end }}
 {{- range .Values.users.rules }}
-{{- if and (hasPrefix "user default " .) (not (regexMatch `(?i)\son(\s|$)` (regexReplaceAll `(?i)^.*\s(off|reset)(\s|$)` . " "))) }}
+{{- if and (regexMatch `^\s*(?i:user)\s+default\s` .) (not (regexMatch `(?i)\son(\s|$)` (regexReplaceAll `(?i)^.*\s(off|reset)(\s|$)` . " "))) }}
 {{- fail "users.rules turns the user default off, but a new node refuses that, and the ServiceMonitor and the tools in the pods log in as default. Remove the line, and give auth.password to nobody" }}
 {{- end }}
 {{- end }}

@@ -208,6 +208,20 @@ def test_bitnamis_volume_is_used_unless_the_node_has_data_already(tmp_path, monk
     )
 
 
+def test_bitnamis_file_when_it_has_a_refused_line_then_stops_only_a_new_node(tmp_path):
+    Path("overrides.conf").write_text("rename-command CONFIG other\nmaxmemory 1gb\n")
+    argv = [f"--data-dir={tmp_path}", *IMAGE[1:]]
+    environ = {"REDIS_PASSWORD": "s3cret", "REDIS_OVERRIDES_FILE": "overrides.conf"}
+    with pytest.raises(ConfigError, match="line 1"):
+        parse_settings(argv, environ)
+    Path("identity.json").touch()
+
+    settings = parse_settings(argv, environ)
+
+    assert settings.memory_bytes_max == 2**30
+    assert "line 1" in settings.redis.warnings[0]
+
+
 def test_daemonize_when_it_would_end_the_container_then_gets_a_warning(monkeypatch):
     monkeypatch.setattr(os, "getppid", lambda: 1)
 

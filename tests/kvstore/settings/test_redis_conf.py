@@ -96,7 +96,7 @@ def test_directive_that_0_9_0_ignored_is_accepted_with_any_value(value):
         *NOT_HONORED,
         *["daemonize", "pidfile", "logfile", "syslog-facility", "syslog-enabled"],
     )
-    lines = [f"{name} {value}" for name in names if name != "aof-load-truncated"]
+    lines = [f"{name} {value}" for name in (*names, "appendonly", "dbfilename", "appendfilename")]
 
     assert read("\n".join([*lines, "save 60", "commandlog-slow-execution-max-len -1"])).primary
 
@@ -108,6 +108,7 @@ def test_directive_that_0_9_0_ignored_is_accepted_with_any_value(value):
         ("client-query-buffer-limit 2mb", "proto-max-bulk-len"),
         ("oom-score-adj yes", "OOMScoreAdjust"),
         ("proto-max-bulk-len 1gb", "more than 64mb is refused"),
+        ("dbfilename /data/dump.rdb", "set that with dir"),
         ("daemonize yes", "add --daemonize yes"),
         ("supervised upstart", "only systemd"),
         ("syslog-facility mail", "local7"),
@@ -252,6 +253,7 @@ def test_user_directives_are_the_first_users():
         ("port 0", "add unixsocket"),
         ("tls-port 7000", "add port 0"),
         ("unixsocketperm 780\nunixsocket s", "octal"),
+        ('rename-command hello ""', "can't be disabled"),
         ("tls-auth-clients-user CN", "send AUTH"),
         ("maxmemory 1,5gb", "memory value"),
         ("maxmemory 1gb # enough", "a comment a line of its own"),
