@@ -177,7 +177,7 @@ def _default_secret_file(data_dir: Path) -> Path:
             _create_secret_file(path)
             _check_owner(path)
         except OSError as error:
-            log.info("no cluster secret at %s: %s", path, error)
+            log.debug("no cluster secret at %s: %s", path, error)
         else:
             return path
     path = data_dir / COPY_FILE  # whoever can change this directory has the node anyway

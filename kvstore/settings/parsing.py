@@ -119,6 +119,11 @@ def parse_settings(
         is_redis = is_redis or (path.suffix != ".toml" and is_redis_conf(path))
     elif image and "host" not in flags and not {"advertise-host", *_OF_A_CLUSTER} & {*given}:
         is_redis = True  # the image's --host would leave this node without an address
+    if image and is_redis and path is not None and os.path.isdir(path):
+        # Docker makes a directory for a mounted file that is missing. Redis reads it as an empty file.
+        flags.pop("config", None)
+        warning = f"{path} is a directory, so it sets nothing. Is the file that you mount missing?"
+        return _in_container(directives, None, image, flags, environ).with_warnings(warning)
     if is_redis and path is not None:
         directives = [*redis_conf.read_file(path), *directives]
     if image:

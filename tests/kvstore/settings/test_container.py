@@ -84,6 +84,15 @@ def test_no_password_when_the_user_says_so_then_anybody_may_connect():
     assert not run("--protected-mode no").redis.is_protected
 
 
+def test_file_when_docker_has_made_a_directory_for_it_then_counts_as_empty():
+    Path("redis.conf").mkdir()
+
+    settings = run("redis-server redis.conf --requirepass s3cret")
+
+    assert (settings.config, settings.redis.password) == (None, "s3cret")
+    assert "is a directory" in settings.redis.warnings[0]
+
+
 def test_loopback_needs_no_password_but_gets_a_warning():
     (warning,) = run("--bind 127.0.0.1 -::1").redis.warnings
 
