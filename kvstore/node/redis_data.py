@@ -92,7 +92,7 @@ def _claim_store(settings: Settings, *, is_new: bool) -> None:
     if not settings.redis.is_given or owner.exists():
         return
     write_atomically(owner, os.fsencode(files.dbfilename))
-    if is_new and (others := [each for each in files.stores() if each != settings.data_dir]):
+    if is_new and (others := files.stores_of_other_names()):
         log.warning(
             "dbfilename %s gets a new store in %s, without the keys of %s. If you have only changed "
             "dbfilename, change it back: see %s",
@@ -320,7 +320,13 @@ class _Load:
         """Raises StateDbError or OSError."""
         rows_count, flush = store.dirty_count, store.begin_flush()
         header = StateHeader.of(flush, applied_term=1, membership=b"", membership_index=0)
-        state.save(header, self._reported(flush.slices(nullcontext()), rows_count), flush.chunks)
+        # A save that also upgrades the new file's format would compact it in slow, small steps.
+        state.save(header, ())
+        slices = self._reported(flush.slices(nullcontext()), rows_count)
+        try:
+            state.save(header, slices, flush.chunks, self._on_compaction_step)
+        finally:
+            self._on_compaction_step()  # within sqlite, an exception only ends the statement
         took_s = self._clock.now_s() - self._began_s
         log.info("loaded Redis' data keys=%d took=%.1f", header.keys, took_s)
         return header
@@ -332,18 +338,21 @@ class _Load:
             saved_count += len(row_slice.rows) + len(row_slice.deleted)
             self._report("saving", saved_count / max(rows_count, saved_count, 1))
 
+    def _on_compaction_step(self) -> None:
+        self._report("compacting")
+
     def _on_read(self, offset: int) -> None:
         share = (self._done_bytes + offset) / max(self._total_bytes, 1)
-        if self._is_dump:  # a log may delete keys again
+        if self._is_dump and len(self._replay.store):  # a log may delete keys again
             self._check_memory(share)
         self._report("reading", share)
 
-    def _report(self, step: str, share: float) -> None:
-        self._on_progress(f"this node is loading Redis' data ({step}: {share:.0%})")
+    def _report(self, step: str, share: float | None = None) -> None:
+        progress = step if share is None else f"{step}, {share:.0%}"
+        self._on_progress(f"this node is loading Redis' data ({progress})")
         if self._clock.now_s() - self._logged_s >= LOG_INTERVAL_S:
             self._logged_s = self._clock.now_s()
-            keys_count = len(self._replay.store)
-            log.info("%s Redis' data percent=%d keys=%d", step, 100 * share, keys_count)
+            log.info("loading Redis' data (%s) keys=%d", progress, len(self._replay.store))
 
     def _check_memory(self, share: float) -> None:
         """Raises ReplayError if the node would evict keys or refuse writes as soon as it serves."""

@@ -92,7 +92,7 @@ class Replay:
         with self._opened(path) as data:
             if not isinstance(data, mmap) or not has_rdb_magic(data[:HEADER_BYTES]):
                 raise RdbError("it is no dump of Redis" if data else "it is empty")
-            verify_checksum(data)
+            verify_checksum(data, on_chunk=lambda: self._on_progress(HEADER_BYTES))
             self._load_snapshot(data, expired_ms=self._now_ms)
 
     def load_aof(self, path: Path, *, may_be_cut_off: bool) -> None:
@@ -101,7 +101,7 @@ class Replay:
             start = 0
             if isinstance(data, mmap) and has_rdb_magic(data[:HEADER_BYTES]):
                 start = self._load_snapshot(data, expired_ms=0)
-                verify_checksum(data, start)
+                verify_checksum(data, start, lambda: self._on_progress(start))
             self._keys = self.store.keys
             commands = CommandReader(data, start)
             for argv in commands:

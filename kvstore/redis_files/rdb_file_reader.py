@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from mmap import ACCESS_READ, mmap
 from pathlib import Path
@@ -56,13 +56,16 @@ class Record(NamedTuple):
     dropped: frozenset[str] = frozenset()  # warnings about data that was dropped
 
 
-def verify_checksum(data: mmap, size_bytes: int | None = None) -> None:
+def verify_checksum(
+    data: mmap, size_bytes: int | None = None, on_chunk: Callable[[], None] = lambda: None
+) -> None:
     """Raises RdbError if the checksum of the file, or of a snapshot at its beginning, is wrong."""
     size_bytes = size_bytes or len(data)
     end = size_bytes - rdb.CHECKSUM_BYTES
     checksum = 0
     for start in range(0, end, _CHUNK_BYTES):
         checksum = crc64(data[start : min(start + _CHUNK_BYTES, end)], checksum)
+        on_chunk()
     written = int.from_bytes(data[max(end, 0) : size_bytes], "little")
     # Redis writes 0 if it is not to compute one, and before 2.6 it wrote none.
     is_wrong = written not in (0, checksum) or size_bytes > len(data)

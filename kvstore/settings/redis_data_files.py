@@ -44,18 +44,24 @@ class RedisDataFiles:
     def separate_store(self) -> Path:
         return self.data_dir / _STORES / f"{self.dbfilename}.d"
 
-    def stores(self) -> list[Path]:
-        """The stores that exist in this directory, for any ``dbfilename``."""
-        candidates = self.data_dir, *sorted((self.data_dir / _STORES).glob("*.d"))
-        return [each for each in candidates if os.path.exists(each / IDENTITY_NAME)]
+    def stores_of_other_names(self) -> list[Path]:
+        """The stores in this directory that belong to another ``dbfilename``."""
+        stores = self.data_dir, *sorted((self.data_dir / _STORES).glob("*.d"))
+        return [each for each in stores if _owner(each) not in (None, self.dbfilename)]
 
     def choose_store(self, *, may_be_shared: bool) -> Path:
         """The node's data directory. Only one that ``may_be_shared`` depends on ``dbfilename``."""
         if os.path.isdir(self.separate_store):
             return self.separate_store
-        try:
-            owner = os.fsdecode((self.data_dir / OWNER_FILE).read_bytes())
-        except OSError:
-            owner = self.dbfilename if os.path.exists(self.data_dir / IDENTITY_NAME) else DUMP_NAME
+        is_in_use = os.path.exists(self.data_dir / IDENTITY_NAME)
+        owner = _owner(self.data_dir) or (self.dbfilename if is_in_use else DUMP_NAME)
         is_foreign = may_be_shared and owner != self.dbfilename
         return self.separate_store if is_foreign else self.data_dir
+
+
+def _owner(store: Path) -> str | None:
+    """The ``dbfilename`` that a store is for, if it says so."""
+    try:
+        return os.fsdecode((store / OWNER_FILE).read_bytes())
+    except OSError:
+        return None

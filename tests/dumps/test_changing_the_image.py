@@ -9,7 +9,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
-from dataclasses import replace
+from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any, Final
 
@@ -122,7 +122,7 @@ def test_dump_that_is_copied_again_gets_one_warning(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     write(tmp_path, DUMP)
-    start_first(settings := replace(settings_of(tmp_path), save_points=((60, 1),)))
+    start_first(settings := settings_of(tmp_path, "save 60 1"))
     assert not start_again(settings, caplog)
 
     os.utime(tmp_path / "dump.rdb", (1, 1))
@@ -171,6 +171,27 @@ def test_each_dbfilename_keeps_a_store_of_its_own(
     assert (stores[0] == tmp_path) == (has_run_0_9 or names[0] == "dump.rdb")
 
 
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("step", ["saving", "compacting"])
+def test_stop_while_the_state_is_written_leaves_nothing_to_the_next_load(
+    step: str, tmp_path: Path
+) -> None:
+    def stop_at_step(text: str) -> None:
+        if step in text:
+            raise SystemExit(0)
+
+    write(tmp_path, {OLD: log_of(*(f"SET {each} {'x' * 300}" for each in range(20_000)))})
+    settings = settings_of(tmp_path, YES)
+    with closing(StateDb(tmp_path, fsync=False)) as state, pytest.raises(SystemExit):
+        load_redis_data(settings, state, REAL_CLOCK, stop_at_step)
+    write(tmp_path, {OLD: SET_A})
+
+    start_first(settings)
+
+    with closing(StateDb(tmp_path, fsync=False)) as state:
+        assert [*state.load()[1].keys] == [b"a"]
+
+
 # ---- Real processes ----
 
 
@@ -213,10 +234,9 @@ def test_dump_is_loaded_and_kept_and_a_later_one_is_loaded_as_the_error_says(
     tmp_path: Path,
 ) -> None:
     write(tmp_path, DUMP)
-    with started(tmp_path, "user ann on >secret ~* +@all") as node:
+    with started(tmp_path, "user ann on >secret ~* +@all", "save 3600 1") as node:
         client = client_of(node, username="ann", password="secret")
         assert client.incr("d") == 2
-        client.config_set("save", "3600 1")
         stop(node)
     assert [each.read_bytes() for each in tmp_path.glob("dump.rdb.*")] == [DUMP["dump.rdb"]]
     assert contents_of_dump(tmp_path / "dump.rdb") == {(0, b"d"): (b"2", 0)}
@@ -275,16 +295,19 @@ def test_dump_that_appears_while_the_node_runs_survives_its_saves(tmp_path: Path
 @pytest.mark.cluster
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
-@pytest.mark.parametrize("step", ["reading", "saving"])
 def test_load_serves_nobody_and_begins_again_if_it_is_interrupted(
-    step: str, number: int, tmp_path: Path
+    number: int, tmp_path: Path
 ) -> None:
-    count = 100_000
+    count, (http_port,) = 300_000, find_free_ports(1)
     write(tmp_path, {OLD: log_of(*(f"INCR {each}" for each in range(count)))})
-    with started(tmp_path, YES) as node:
+    with started(tmp_path, YES, flags=("--http-port", str(http_port))) as node:
         node.await_output("loading Redis' data")
         with RespConnection(("127.0.0.1", node.port)) as connection:
-            eventually(lambda: step in str(connection.ask("GET", "0")), f"it is {step}")
+            eventually(lambda: "reading" in str(connection.ask("GET", "0")), "it is reading")
+        with closing(HTTPConnection("127.0.0.1", http_port)) as http:
+            http.request("GET", "/readyz")
+            response = http.getresponse()
+            assert (response.status, b"loading Redis' data" in response.read()) == (503, True)
         assert node_problem([str(tmp_path / "redis.conf")], {}).startswith("-LOADING this node is")
         node.popen.send_signal(number)
         assert node.exit_status() == (0 if number == signal.SIGTERM else -number)
