@@ -61,7 +61,11 @@ def check_redis_files(settings: Settings, *, has_cluster: bool) -> bool:
     The data directory is locked, and its state not open yet. Raises RedisDataError, ConfigError or
     OSError.
     """
-    found = find_files(settings.redis_files)
+    files = settings.redis_files
+    found = find_files(files)
+    is_shared = files.save_dir != files.dir and (has_cluster or not settings.redis.is_single_node)
+    if is_shared and found.dump and is_written_by_this_store(found.dump):
+        found = found._replace(dump=None)  # a node that runs in the same directory has saved it
     unfinished = settings.data_dir / _UNFINISHED
     if has_cluster:
         with suppress(OSError):  # a node starts on a full disk too

@@ -270,7 +270,7 @@ def _from_redis(
     if "host" in {*variables, *flags} or not settings.port:
         translation.more_hosts = ()
     redis_dir = settings.data_dir if "data-dir" in given else directory
-    save_dir = redis_dir if is_single_node else settings.data_dir
+    save_dir = redis_dir if is_single_node and "node-id" not in given else settings.data_dir
     files = RedisDataFiles(redis_dir, save_dir, settings.data_dir, **translation.data_files)
     is_exact = settings.in_memory or "data-dir" in {*variables, *flags}
     options = replace(translation.options(files), is_given=True, is_single_node=is_single_node)

@@ -28,7 +28,7 @@ class RedisDataFiles:
     """The directives about Redis' data files, under Redis' names."""
 
     dir: Path  # in which Redis would look for them
-    save_dir: Path  # SAVE writes here. It is ``dir``, unless nodes of a cluster may share that
+    save_dir: Path  # SAVE writes here. It is ``dir``, unless several nodes may share that
     data_dir: Path  # as configured: the store is there, or in ``separate_store``
     dbfilename: str = DUMP_NAME
     appendonly: bool = False

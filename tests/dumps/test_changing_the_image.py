@@ -171,6 +171,20 @@ def test_each_dbfilename_keeps_a_store_of_its_own(
     assert (stores[0] == tmp_path) == (has_run_0_9 or names[0] == "dump.rdb")
 
 
+def test_named_node_without_a_dir_ignores_the_dump_of_its_neighbor(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    write(tmp_path, {"dump.rdb": OWN_DUMP, "redis.conf": b"bind 127.0.0.1"})
+    joining = parse_settings(["redis.conf", *IN_A_CLUSTER], {})
+    single = parse_settings(["redis.conf", "--node-id", "other"], {})
+
+    start_first(joining)
+
+    assert not start_again(joining, caplog)
+    assert single.redis_files.saved_dump == Path("data/other/dump.rdb")
+
+
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("step", ["saving", "compacting"])
 def test_stop_while_the_state_is_written_leaves_nothing_to_the_next_load(
@@ -230,7 +244,7 @@ def keys_of(node: Any) -> dict[tuple[int, bytes], object]:
 
 
 @pytest.mark.cluster
-def test_dump_is_loaded_and_kept_and_a_later_one_is_loaded_as_the_error_says(
+def test_dump_is_loaded_and_survives_the_save_at_a_stop(
     tmp_path: Path,
 ) -> None:
     write(tmp_path, DUMP)
@@ -241,14 +255,25 @@ def test_dump_is_loaded_and_kept_and_a_later_one_is_loaded_as_the_error_says(
     assert [each.read_bytes() for each in tmp_path.glob("dump.rdb.*")] == [DUMP["dump.rdb"]]
     assert contents_of_dump(tmp_path / "dump.rdb") == {(0, b"d"): (b"2", 0)}
 
-    write(tmp_path, {"dump.rdb": dump_of(b"restored")})
+
+@pytest.mark.cluster
+@pytest.mark.exhaustive
+def test_later_dump_stops_the_node_and_is_loaded_as_the_error_says(tmp_path: Path) -> None:
+    for key in (b"first", b"second"):
+        with started(tmp_path) as node:
+            client_of(node).set("own", "1")
+        restore_as_the_error_says(tmp_path, key)
+
+
+def restore_as_the_error_says(tmp_path: Path, key: bytes) -> None:
+    write(tmp_path, {"dump.rdb": dump_of(key)})
     with started(tmp_path) as node:
         assert node.exit_status() == EXIT_CONFIG
         (cure,) = re.findall("run `(.*?)`", node.output)
     subprocess.run(["sh", "-c", cure], check=True)
 
     with started(tmp_path) as node:
-        assert client_of(node).keys() == [b"restored"]
+        assert client_of(node).keys() == [key]
 
 
 @pytest.mark.cluster
