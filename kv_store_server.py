@@ -70,6 +70,7 @@ from kvstore.node.load_progress import report_load_progress
 from kvstore.node.redis_data import (
     RedisDataError,
     check_redis_files,
+    discard_unfinished_load,
     finish_load,
     load_redis_data,
 )
@@ -268,7 +269,7 @@ class Server:
         )
         # The data directory.
         self._disk = wait_for_host(self._open_directory)
-        self._has_redis_data = check_redis_files(settings, has_cluster=self._has_cluster())
+        self._has_redis_data = self._check_redis_files()
         keep_temporary_files_in(settings.data_dir)
         self._state = StateDb(
             settings.data_dir,
@@ -287,9 +288,7 @@ class Server:
         # The ports.
         self._clients = self._open_client_sockets()
         self._peers = wait_for_host(self._open_peer_port)
-        if (path := settings.unix_socket) is not None:
-            mode, group = settings.socket_mode, settings.redis.socket_group
-            wait_for_host(partial(self._clients.open_unix_socket, path, mode, group))
+        self._open_unix_socket()
         self._http: HttpServer | None = None
         if settings.http_port is not None:
             self._http = wait_for_host(lambda: HttpServer(settings, certificates, clock))
@@ -335,8 +334,12 @@ class Server:
             self._request_exit,
         )
 
-    def _has_cluster(self) -> bool:
-        return bool(self._disk.identity and self._disk.identity.cluster_id)
+    def _check_redis_files(self) -> bool:
+        """Whether this start has to load Redis' data."""
+        has_cluster = bool(self._disk.identity and self._disk.identity.cluster_id)
+        if not has_cluster:
+            discard_unfinished_load(self._settings, self._disk)
+        return check_redis_files(self._settings, has_cluster=has_cluster)
 
     def _open_directory(self) -> ReplicationLog:
         if self._settings.in_memory:
@@ -368,6 +371,11 @@ class Server:
         for each in settings.redis.more_hosts:
             wait_for_host(partial(clients.open_address, each))
         return clients
+
+    def _open_unix_socket(self) -> None:
+        if (path := self._settings.unix_socket) is not None:
+            mode, group = self._settings.socket_mode, self._settings.redis.socket_group
+            wait_for_host(partial(self._clients.open_unix_socket, path, mode, group))
 
     def _open_peer_port(self) -> PeerListener:
         return PeerListener(

@@ -166,15 +166,13 @@ def enter_cluster(
 
     The id is saved last, so no other node knows of a cluster whose creation was interrupted. The
     ``users`` are among the first entries of an empty cluster, which are written all at once.
-    With ``load``, a new cluster begins with the state that it saves, whatever the log holds.
+    With ``load``, a new cluster begins with the state that it saves.
     Raises JoinError, ConfigError, StateDbError, or what ``load`` raises.
     """
     me, settings = listener.me, listener.settings
     is_half_restored = disk.first_index > 1 or state.saved_index() > 0
     has_log = disk.last_index > 0
     found = Disk.HALF_RESTORED if is_half_restored else Disk.HALF_FOUNDED if has_log else Disk.EMPTY
-    if load and not state.saved_index():
-        found = Disk.EMPTY
     match await_decision(listener, admin_client, found, pause):
         case Join(address, cluster_id, is_earlier_restore):
             log.info("joined cluster=%s through=%s:%d", cluster_id, *address)

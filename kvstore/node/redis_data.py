@@ -29,13 +29,14 @@ from kvstore.redis_files.layout import FoundFiles, find_files
 from kvstore.redis_files.rdb_file_reader import has_keys, is_written_by_this_store
 from kvstore.service.known_files import KnownFile, KnownFiles, Origin, write_atomically
 from kvstore.settings.config import ConfigError, Settings
-from kvstore.settings.redis_data_files import DUMP_NAME, OWNER_FILE
+from kvstore.settings.redis_data_files import DUMP_NAME, KEEPS_DUMP_FILE, OWNER_FILE
 from kvstore.state.memory_budget import data_bytes_max, release_freed_memory_to_os
 from kvstore.state.state_db import StateDb
 from kvstore.state.state_schema import StateHeader
 from kvstore.state.store import KeyValueStore
 from kvstore.text import manual_links
 from raft.storage.disk import sync_directory
+from raft.storage.wal import ReplicationLog
 from raft.util.clock import Clock
 
 log = logging.getLogger(__name__)
@@ -55,6 +56,15 @@ def _names(paths: Iterable[Path]) -> str:
 # ---- Each start ----------------------------------------------------------------------------------
 
 
+def discard_unfinished_load(settings: Settings, disk: ReplicationLog) -> None:
+    """Empty a directory without a cluster id, if a load was interrupted in it. Raises OSError."""
+    if (settings.data_dir / _UNFINISHED).exists():
+        log.info("the last start was interrupted while it loaded Redis' data: that is discarded")
+        StateDb.remove(settings.data_dir)
+        disk.reset(0, 0)
+        finish_load(settings)
+
+
 def check_redis_files(settings: Settings, *, has_cluster: bool) -> bool:
     """Apply rule 3, and return whether the node has to ``load_redis_data``.
 
@@ -63,28 +73,28 @@ def check_redis_files(settings: Settings, *, has_cluster: bool) -> bool:
     """
     files = settings.redis_files
     found = find_files(files)
-    is_shared = files.save_dir != files.dir and (has_cluster or not settings.redis.is_single_node)
+    has_dir = "data-dir" in settings.origins
+    saves_apart = not has_dir and files.save_dir != files.dir
+    is_shared = saves_apart and (has_cluster or not settings.redis.is_single_node)
     if is_shared and found.dump and is_written_by_this_store(found.dump):
         found = found._replace(dump=None)  # a node that runs in the same directory has saved it
-    unfinished = settings.data_dir / _UNFINISHED
     if has_cluster:
         with suppress(OSError):  # a node starts on a full disk too
             _check_for_changes(settings, found)
             _claim_store(settings, is_new=False)
         return False
     may_load = settings.redis.is_single_node and settings.restore_from is None
-    if settings.redis.is_given and found.paths and not may_load:
+    # A cluster may be set up with the redis.conf of a Redis that still runs, and its own --data-dir.
+    is_elsewhere = has_dir and files.dir != files.data_dir
+    if settings.redis.is_given and found.paths and not (may_load or is_elsewhere):
         raise ConfigError(
             f"a Redis has left data in {_names(found.paths)}, which only a single node loads. Start "
             "one node without --join, --bootstrap-expect and --restore-from, and let the others join "
             "it. If the cluster has this data, or does not need it, move it to another directory. "
-            f"See {manual_links.CHANGING_THE_IMAGE}"
+            f"See {manual_links.REPLACING_REDIS}"
         )
     _claim_store(settings, is_new=True)
-    if may_load and unfinished.exists():
-        log.info("the last start was interrupted while it loaded Redis' data: beginning again")
-        StateDb.remove(settings.data_dir)
-    if may_load and (found.paths or unfinished.exists()):
+    if may_load and found.paths:
         return True
     _check_for_changes(settings, found)
     return False
@@ -93,15 +103,19 @@ def check_redis_files(settings: Settings, *, has_cluster: bool) -> bool:
 def _claim_store(settings: Settings, *, is_new: bool) -> None:
     """Record the ``dbfilename`` that this store is for, unless it has one."""
     files, owner = settings.redis_files, settings.data_dir / OWNER_FILE
-    if not settings.redis.is_given or owner.exists():
+    if owner.exists():
         return
-    write_atomically(owner, os.fsencode(files.dbfilename))
     if is_new and (others := files.stores_of_other_names()):
         log.warning(
-            "dbfilename %s gets a new store in %s, without the keys of %s. If you have only changed "
-            "dbfilename, change it back: see %s",
-            *(files.dbfilename, settings.data_dir, _names(others), manual_links.CHANGING_THE_IMAGE),
+            "dbfilename %s gets a new store in %s, without the keys of %s. If you want those, start "
+            "the node with their dbfilename: see %s",
+            *(files.dbfilename, settings.data_dir, _names(others), manual_links.REPLACING_REDIS),
         )
+    if not settings.redis.is_given:
+        return
+    if not is_new and files.save_dir != files.dir:
+        (settings.data_dir / KEEPS_DUMP_FILE).touch()
+    write_atomically(owner, os.fsencode(files.dbfilename))
     if not is_new and files.dbfilename != DUMP_NAME:
         log.warning(
             "the store in %s now belongs to dbfilename %s: a configuration with another name gets "
@@ -159,7 +173,13 @@ def _warn_of_stale(settings: Settings, found: FoundFiles, known: Mapping[Path, K
             _names(_aof_roots(settings, found)),
             *(settings.redis_files.saved_dump, manual_links.BACK_TO_REDIS),
         )
-    if found.dump in seen and not settings.save_points:
+    if found.dump in seen and found.dump != settings.redis_files.saved_dump:
+        log.warning(
+            "%s keeps the keys from before this node's first start, because saves write %s. Back "
+            "that up instead",
+            *(found.dump, settings.redis_files.saved_dump),
+        )
+    elif found.dump in seen and not settings.save_points:
         log.warning(
             "%s keeps the keys from before this node's first start, because no save point renews "
             "it. If you back it up, add one, such as `save 3600 1`, or send BGSAVE first",
@@ -190,12 +210,14 @@ def _cure(settings: Settings, found: FoundFiles, paths: Sequence[Path]) -> str:
             steps.append("set appendonly yes")
         elif not wants_aof and found.aof and files.appendonly:
             steps.append(f"move the older {_names(_aof_roots(settings, found))} away")
+        if wants_aof and found.dump and is_written_by_this_store(found.dump):
+            steps.append(f"move the node's own {found.dump} away")
         load = f"To load it in place of the node's keys, stop the node, {', '.join(steps)}, and start it"
     else:
         load = f"To add its keys, use {manual_links.cluster_command('import')}"
     return (
         f"{load}. To go on with the node's keys alone, move it to another directory. See "
-        f"{manual_links.CHANGING_THE_IMAGE}"
+        f"{manual_links.REPLACING_REDIS}"
     )
 
 
@@ -221,6 +243,8 @@ def load_redis_data(
         # Before the load: if a Redis still writes to the files, the next start notices that.
         known = {path: record.identify(path)._replace(origin=Origin.SEEN) for path in found.paths}
         paths = _files_to_load(settings, found)
+        if found.dump not in paths and paths:
+            _check_aof_is_current(settings, found, paths)
         load = _Load(settings, paths, clock, on_progress)
         store = load.read(found.dump)
     except (ReplayError, PermissionError, FileNotFoundError) as error:
@@ -230,10 +254,10 @@ def load_redis_data(
         raise RedisDataError(
             f"Redis' data was not loaded, and is unchanged. {error}{cure}. Then start this node "
             f"again. To start it empty, move {_names(filter(None, (found.dump, *_aof_roots(settings, found))))} "
-            f"away. See {manual_links.CHANGING_THE_IMAGE}"
+            f"away. See {manual_links.REPLACING_REDIS}"
         ) from None
     if found.dump and found.dump not in paths:
-        is_odd = is_written_by_this_store(found.dump) or (not len(store) and has_keys(found.dump))
+        is_odd = not len(store) and has_keys(found.dump)
         known[found.dump] = known[found.dump]._replace(
             origin=Origin.IGNORED if is_odd else Origin.SEEN
         )
@@ -255,8 +279,30 @@ def load_redis_data(
 
 
 def finish_load(settings: Settings) -> None:
-    """Call once the node belongs to a cluster: from then on, no start may discard its state."""
-    (settings.data_dir / _UNFINISHED).unlink(missing_ok=True)
+    """From now on, no start discards the state. Raises OSError."""
+    if (unfinished := settings.data_dir / _UNFINISHED).exists():
+        unfinished.unlink()
+        sync_directory(settings.data_dir)
+
+
+def _check_aof_is_current(settings: Settings, found: FoundFiles, paths: Sequence[Path]) -> None:
+    """Raises RedisDataError if a node has served these keys since. It would not have renewed the log."""
+    aof = _names(_aof_roots(settings, found))
+    for store in settings.redis_files.stores_of_other_names():
+        record = KnownFiles(store)
+        if all(record.identify(path).origin is Origin.SEEN for path in paths):
+            raise RedisDataError(
+                f"{aof} is out of date: the store in {store} has loaded it, under another dbfilename, "
+                f"and has the later writes. To use that store, set the dbfilename that is in "
+                f"{store / OWNER_FILE}. To start without its keys, move {aof} away. See "
+                f"{manual_links.REPLACING_REDIS}"
+            )
+    if found.dump and is_written_by_this_store(found.dump):
+        raise RedisDataError(
+            f"{aof} may be out of date: a node has saved {found.dump}, and nodes write no append-only "
+            f"file. To load the dump, move {aof} away. If a Redis has run here since that save, move "
+            f"the dump away instead. See {manual_links.REPLACING_REDIS}"
+        )
 
 
 def _files_to_load(settings: Settings, found: FoundFiles) -> list[Path]:

@@ -10,6 +10,7 @@ Rule: a save overwrites only what this node has saved. Any other dump is renamed
 from __future__ import annotations
 
 import logging
+import os
 import shutil
 import threading
 import time
@@ -177,12 +178,21 @@ class RdbSaver:
                 sync_directory(path.parent)
         finally:
             draft.unlink(missing_ok=True)
-        replaced = [each for each in record.files if each.name == path.name]
-        record.replace([*(each for each in record.files if each not in replaced), new])
+        # Redis' directory may be another one, with a dump of the same name that stays.
+        others = (
+            each
+            for each in record.files
+            if each.name != path.name
+            or not (each.origin is Origin.SAVED or (old and old.digest == each.digest))
+        )
+        record.replace([*others, new])
 
     def _set_aside(self, old: KnownFile) -> None:
         kept = self._path.with_name(f"{old.name}.kept-{old.digest[:12] or old.modified_ns}")
-        self._path.replace(kept)
+        try:
+            os.link(self._path, kept)  # so that a crash leaves a dump under the usual name
+        except OSError:  # the file system has no hard links, or it is another user's file
+            self._path.replace(kept)
         if old.origin is Origin.SEEN:
             log.info(
                 "the dump that Redis left is now %s: delete it when you no longer need it", kept
@@ -191,7 +201,7 @@ class RdbSaver:
             log.warning(
                 "%s has data that this node has neither written nor loaded, so the save has renamed "
                 "it to %s. To load it, see %s",
-                *(self._path, kept, manual_links.CHANGING_THE_IMAGE),
+                *(self._path, kept, manual_links.REPLACING_REDIS),
             )
 
     def _warn_of_field_expiry(self) -> None:

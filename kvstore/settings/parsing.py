@@ -46,7 +46,7 @@ from kvstore.settings.config import (
     Settings,
 )
 from kvstore.settings.redis_conf import Directive
-from kvstore.settings.redis_data_files import RedisDataFiles
+from kvstore.settings.redis_data_files import RedisDataFiles, keeps_its_dump
 from kvstore.settings.redis_directives import is_directive, is_redis_conf, translate
 from kvstore.settings.rows import Setting
 from kvstore.settings.toml_errors import explain_syntax_error
@@ -269,10 +269,16 @@ def _from_redis(
         settings = replace(settings, save_points=())
     if "host" in {*variables, *flags} or not settings.port:
         translation.more_hosts = ()
-    redis_dir = settings.data_dir if "data-dir" in given else directory
-    save_dir = redis_dir if is_single_node and "node-id" not in given else settings.data_dir
-    files = RedisDataFiles(redis_dir, save_dir, settings.data_dir, **translation.data_files)
     is_exact = settings.in_memory or "data-dir" in {*variables, *flags}
+    if "data-dir" in given:
+        redis_dir = save_dir = settings.data_dir
+        if is_exact and "data-dir" in translation.settings:
+            redis_dir = Path(translation.settings["data-dir"].text)
+    else:
+        is_alone = is_single_node and "node-id" not in given
+        saves_as_redis = is_alone and not keeps_its_dump(settings.data_dir)
+        redis_dir, save_dir = directory, directory if saves_as_redis else settings.data_dir
+    files = RedisDataFiles(redis_dir, save_dir, settings.data_dir, **translation.data_files)
     options = replace(translation.options(files), is_given=True, is_single_node=is_single_node)
     return replace(settings, data_dir=files.choose_store(may_be_shared=not is_exact), redis=options)
 

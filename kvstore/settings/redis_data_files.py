@@ -20,6 +20,7 @@ from raft.storage.wal_format import IDENTITY_NAME
 
 DUMP_NAME: Final = "dump.rdb"
 OWNER_FILE: Final = "dbfilename"
+KEEPS_DUMP_FILE: Final = "keeps-dump"
 _STORES: Final = "kv-stores"
 
 
@@ -57,6 +58,12 @@ class RedisDataFiles:
         owner = _owner(self.data_dir) or (self.dbfilename if is_in_use else DUMP_NAME)
         is_foreign = may_be_shared and owner != self.dbfilename
         return self.separate_store if is_foreign else self.data_dir
+
+
+def keeps_its_dump(store: Path) -> bool:
+    """Whether a store is from 0.9.0 or earlier, which saved in it even without a ``dir``."""
+    is_unclaimed = os.path.exists(store / IDENTITY_NAME) and _owner(store) is None
+    return is_unclaimed or os.path.exists(store / KEEPS_DUMP_FILE)
 
 
 def _owner(store: Path) -> str | None:

@@ -410,7 +410,7 @@ TABLE: Final = (
         {"rename-command": _rename_command},
     ),
     Row(
-        "say which [data of Redis](#changing-the-image-keeps-the-data) the first start loads",
+        "say which [data of Redis](#replace-redis-and-keep-its-keys) the first start loads",
         {"dbfilename": _or_warning(_data_file_name), "appendonly": _or_warning(_data_file_switch)},
         {
             **_each("appenddirname appendfilename", _or_warning(_data_file_name)),

@@ -71,7 +71,7 @@ SECURITY: Final = _link("SECURITY")
 MISSING: Final = _link("FROM_REDIS", "What is missing")
 IMPORT: Final = _link("FROM_REDIS", "Import your data")
 REDIS_CONF: Final = _link("FROM_REDIS", "redis.conf: the same settings here")
-CHANGING_THE_IMAGE: Final = _link("FROM_REDIS", "Changing the image keeps the data")
+REPLACING_REDIS: Final = _link("FROM_REDIS", "Replace Redis, and keep its keys")
 BACK_TO_REDIS: Final = _link("FROM_REDIS", "Go back to Redis")
 
 # The last lines of each ``--help``.

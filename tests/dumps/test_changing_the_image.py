@@ -19,10 +19,17 @@ import redis
 from kvstore.cli.container_health import node_problem
 from kvstore.data.dump import decode_dump
 from kvstore.manager.ports import find_free_ports
-from kvstore.node.redis_data import RedisDataError, check_redis_files, load_redis_data
+from kvstore.node.redis_data import (
+    RedisDataError,
+    check_redis_files,
+    discard_unfinished_load,
+    load_redis_data,
+)
 from kvstore.settings.config import EXIT_CONFIG, ConfigError, Settings
 from kvstore.settings.parsing import parse_settings
 from kvstore.state.state_db import StateDb
+from raft.core.membership import Identity, new_id
+from raft.driver.bootstrap import open_log
 from raft.util.clock import REAL_CLOCK
 from tests.dumps.make_directories import MODES, killed_afterwards, leave_directory
 from tests.dumps.make_dumps import LIBRARY
@@ -171,6 +178,44 @@ def test_each_dbfilename_keeps_a_store_of_its_own(
     assert (stores[0] == tmp_path) == (has_run_0_9 or names[0] == "dump.rdb")
 
 
+def test_store_of_0_9_without_a_dir_goes_on_saving_in_itself(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    write(tmp_path, {"redis.conf": b"bind 127.0.0.1"})
+    assert parse_settings(["redis.conf"], {}).redis_files.save_dir == Path.cwd()
+    write(tmp_path, {"data/node1/identity.json": b""})
+
+    for _ in range(2):
+        settings = parse_settings(["redis.conf"], {})
+        check_redis_files(settings, has_cluster=True)
+        assert settings.redis_files.save_dir == Path("data/node1")
+
+
+def test_log_from_before_the_switch_is_never_loaded_over_later_writes(tmp_path: Path) -> None:
+    write(tmp_path, PARTS)
+    start_first(settings_of(tmp_path, YES))
+    write(copy := tmp_path / "new/volume", PARTS | {"dump.rdb": OWN_DUMP})
+
+    with pytest.raises(RedisDataError, match="out of date: the store in"):
+        start_first(settings_of(tmp_path, YES, "dbfilename renamed.rdb"))
+    with pytest.raises(RedisDataError, match="out of date: a node has saved"):
+        start_first(settings_of(copy, YES))
+
+
+def test_new_nodes_with_a_data_dir_of_their_own_name_the_data_beside_it(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    write(tmp_path, {"queue.rdb": dump_of(b"a")})
+    start_first(settings_of(tmp_path, "dbfilename queue.rdb"))
+    flags = *IN_A_CLUSTER, "--data-dir", str(tmp_path / "a/b")
+
+    start_first(parse_settings(["--primary", "--data-dir", str(tmp_path)], {}))
+    assert re.search("without the keys of .*queue.rdb.d", caplog.text)
+    start_first(settings_of(tmp_path, "dbfilename queue.rdb", flags=flags))
+    assert "queue.rdb: this node has not loaded" in caplog.text
+
+
 def test_named_node_without_a_dir_ignores_the_dump_of_its_neighbor(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -200,6 +245,9 @@ def test_stop_while_the_state_is_written_leaves_nothing_to_the_next_load(
         load_redis_data(settings, state, REAL_CLOCK, stop_at_step)
     write(tmp_path, {OLD: SET_A})
 
+    with closing(open_log(tmp_path, 1 << 26)) as disk:
+        disk.save_identity(Identity("", new_id(), "node1"))
+        discard_unfinished_load(settings, disk)
     start_first(settings)
 
     with closing(StateDb(tmp_path, fsync=False)) as state:
@@ -227,6 +275,13 @@ def client_of(node: Any, **options: Any) -> Any:
     eventually(lambda: "serving clients" in node.output or node.popen.poll(), "it serves or exits")
     assert node.popen.poll() is None, node.output
     return redis.Redis(port=node.port, protocol=2, **options)
+
+
+def interrupt_load(directory: Path, *flags: str) -> None:
+    conf = conf_of(directory, f"port {find_free_ports(1)[0]}")
+    command = [sys.executable, "-c", DIES_BEFORE_ITS_CLUSTER_ID, conf, *flags]
+    environ = {**os.environ, "HOME": str(directory.parent)}
+    assert subprocess.run(command, cwd=ROOT, env=environ, check=False).returncode == 9
 
 
 def stop(node: Any) -> None:
@@ -349,10 +404,7 @@ def test_kill_just_before_the_cluster_has_its_id_leaves_nothing_of_that_load(
     keys: list[bytes], tmp_path: Path
 ) -> None:
     write(tmp_path, DUMP)
-    conf = conf_of(tmp_path, f"port {find_free_ports(1)[0]}")
-    command = [sys.executable, "-c", DIES_BEFORE_ITS_CLUSTER_ID, conf]
-    environ = {**os.environ, "HOME": str(tmp_path.parent)}
-    assert subprocess.run(command, cwd=ROOT, env=environ, check=False).returncode == 9
+    interrupt_load(tmp_path)
     (tmp_path / "dump.rdb").unlink()
     for key in keys:
         write(tmp_path, {"dump.rdb": dump_of(key)})
@@ -363,8 +415,12 @@ def test_kill_just_before_the_cluster_has_its_id_leaves_nothing_of_that_load(
 
 @pytest.mark.cluster
 @pytest.mark.exhaustive
-def test_node_that_joins_gets_the_loaded_keys(tmp_path: Path) -> None:
-    write(tmp_path, {"one/dump.rdb": dump_of(b"d"), "two/other": b""})
+def test_node_that_joins_gets_the_loaded_keys_in_place_of_its_unfinished_load(
+    tmp_path: Path,
+) -> None:
+    write(tmp_path, {"one/dump.rdb": dump_of(b"d"), "two/dump.rdb": dump_of(b"other")})
+    interrupt_load(tmp_path / "two", "--node-id", "node2")
+    (tmp_path / "two/dump.rdb").unlink()
     with started(tmp_path / "one") as first:
         client_of(first)
         flags = "--node-id", "node2", "--join", f"127.0.0.1:{first.port}"
@@ -372,3 +428,17 @@ def test_node_that_joins_gets_the_loaded_keys(tmp_path: Path) -> None:
             client_of(second).save()
 
     assert contents_of_dump(tmp_path / "two/dump.rdb") == {(0, b"d"): (b"1", 0)}
+
+
+@pytest.mark.cluster
+@pytest.mark.exhaustive
+def test_node_with_its_own_data_dir_loads_from_dir_and_leaves_that_alone(tmp_path: Path) -> None:
+    write(tmp_path, DUMP)
+
+    for count in (2, 3):
+        with started(tmp_path, "save 60 1", flags=("--data-dir", str(tmp_path / "own"))) as node:
+            assert client_of(node).incr("d") == count
+            stop(node)
+
+    assert "because saves write" in node.output
+    assert (tmp_path / "dump.rdb").read_bytes() == DUMP["dump.rdb"]
