@@ -2,10 +2,11 @@
 
     python -m tests.kubernetes [PYTEST'S FLAGS, such as -k drain]
 
-This runs ``scenarios.py`` in new network, mount and PID namespaces, so no process, mount or address
-outlives it. Helm, kubectl, kube-apiserver, kube-controller-manager, etcd and the image are real.
-``kubelet.py``, ``pods.py``, ``sandbox.py`` and ``containers.py`` stand in for the machines, and
-``network.py`` for DNS and kube-proxy.
+This runs the files of SCENARIOS in new network, mount and PID namespaces, so no process, mount or
+address outlives it. Helm, kubectl, kube-apiserver, kube-controller-manager, etcd and the image are
+real. ``machines.py``, ``kubelet.py``, ``pods.py``, ``sandbox.py``, ``containers.py`` and
+``memory_limit.py`` stand in for the machines, ``network.py`` for DNS and kube-proxy,
+``object_store.py`` for S3, and ``docker.py`` for Docker.
 
 The base image and podman's layers stay in $KV_TEST_CACHE, by default ~/.cache/kv-store-kubernetes.
 """
@@ -23,10 +24,12 @@ from pathlib import Path
 from tests.kubernetes import images
 from tests.support.program import ROOT
 
+SCENARIOS = ("in_place_of_redis.py", "faults.py", "scenarios.py")
 PROGRAMS = {
     "conda-forge's kubernetes-server, kubernetes-client, kubernetes-helm and etcd": (
         "kube-apiserver kube-controller-manager kubectl helm etcd"
     ),
+    "conda-forge's rclone and seaweedfs": "rclone weed",
     "Debian's podman, crun, netavark, debootstrap, iproute2, nftables, openssl, git and util-linux": (
         "podman crun debootstrap ip nft openssl git unshare nsenter setpriv"
     ),
@@ -62,7 +65,7 @@ def main():
         sys.executable,
         "-m",
         *pytest,
-        "tests/kubernetes/scenarios.py",
+        *(f"tests/kubernetes/{name}" for name in SCENARIOS),
         *sys.argv[1:],
     ]
     status = 1

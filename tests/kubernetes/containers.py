@@ -1,7 +1,8 @@
 """Stands in for a container runtime: one process tree in namespaces, on the image's files.
 
 It has the image's entry point, variables and user, its own PID 1, no capabilities, and if asked a
-read-only root. It has no cgroup, so no limit of memory or processor time, and no seccomp profile.
+read-only root. ``memory_limit.py`` limits its memory. It has no limit of processor time, and no
+seccomp profile.
 """
 
 from __future__ import annotations
@@ -9,11 +10,14 @@ from __future__ import annotations
 import os
 import re
 import shlex
+import signal
 import subprocess
 import tempfile
+import threading
 from contextlib import suppress
 from pathlib import Path
 
+from tests.kubernetes import memory_limit
 from tests.kubernetes.control_plane import wait_until
 
 
@@ -25,7 +29,8 @@ def expand(text, variables):
 class Container:
     def __init__(self, spec, image, sandbox):
         """Start it. ``sandbox`` is what the pod's containers share: see ``sandbox.py``."""
-        self._sandbox = sandbox
+        self._sandbox, self._limit = sandbox, memory_limit.limit_bytes(spec)
+        self.is_oom_killed = self._is_killed = False
         own = sandbox.variables(spec)
         variables = dict(each.split("=", 1) for each in image.config["Env"]) | own
         context = sandbox.spec.get("securityContext", {}) | spec.get("securityContext", {})
@@ -60,6 +65,15 @@ class Container:
         children = Path(f"/proc/{self._process.pid}/task/{self._process.pid}/children")
         wait_until(lambda: (scratch / "started").exists() or self.status is not None, "it starts")
         self._pid = children.read_text().strip() if self.status is None else ""
+        if self._limit:
+            threading.Thread(target=self._enforce_limit, name="memory", daemon=True).start()
+
+    def _enforce_limit(self):
+        """Kill all of its processes, as the kubelet has the kernel do under cgroup v2."""
+        proc = Path(f"/proc/{self._process.pid}/cwd/root/proc")
+        if memory_limit.await_excess(proc, self._limit, lambda: self.status is None):
+            self.is_oom_killed = True
+            self.signal(signal.SIGKILL)
 
     def _mount_steps(self, spec, image, scratch, is_read_only):
         for name in ("root", "upper", "work"):
@@ -67,6 +81,8 @@ class Container:
         yield f"mount -t overlay -o lowerdir={image.root},upperdir=upper,workdir=work overlay root"
         yield "mount -t proc proc root/proc; mount --bind /dev root/dev"
         yield "mount -t tmpfs -o size=64m shm root/dev/shm"
+        if self._limit:
+            yield from memory_limit.mount_steps(self._limit)
         for name in ("hosts", "resolv.conf"):
             yield f"touch root/etc/{name}; mount --bind ../{name} root/etc/{name}"
         for mount in spec.get("volumeMounts", ()):
@@ -83,11 +99,13 @@ class Container:
         if self._process.poll() is None:
             return None
         self._logger.wait()
-        code = self._process.returncode
+        # Some versions of unshare exit with 1 after their child's SIGKILL.
+        code = -signal.SIGKILL if self._is_killed else self._process.returncode
         return code if code >= 0 else 128 - code
 
     def signal(self, number):
         if self._pid and self.status is None:
+            self._is_killed |= number == signal.SIGKILL
             with suppress(ProcessLookupError):
                 os.kill(int(self._pid), number)
 
@@ -105,7 +123,7 @@ class Container:
 
 def _user(image, context):
     """The user's and the group's number."""
-    user = str(context.get("runAsUser", image.config["User"].partition(":")[0]))
+    user = str(context.get("runAsUser", image.config.get("User", "0").partition(":")[0]))
     rows = [line.split(":") for line in (image.root / "etc/passwd").read_text().splitlines()]
     uid, gid = next((row[2:4] for row in rows if user in (row[0], row[2])), (user, 0))
     return int(uid), int(context.get("runAsGroup", gid))

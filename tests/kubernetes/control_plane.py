@@ -16,7 +16,7 @@ from tests.kubernetes.images import run
 
 CONTROLLERS = (
     "statefulset,job,disruption,endpointslice,garbagecollector,namespace,serviceaccount,"
-    "pvc-protection"
+    "pvc-protection,nodelifecycle,taint-eviction-controller,podgc"
 )
 ETCD = "http://127.0.0.1:2379"
 PATIENCE_S = 400
@@ -45,7 +45,7 @@ class ControlPlane:
             "HOME": str(work),
             "KUBECONFIG": str(work / "kubeconfig"),
         }
-        self._processes = []
+        self._processes, self._last_command = [], ""
         self._connections = threading.local()
 
     def start(self):
@@ -123,11 +123,13 @@ class ControlPlane:
             raise OSError(f"{method} {path}: {reply}")
         return reply
 
-    def shell(self, command, stdin="", *, fails=False):
+    def shell(self, command, stdin="", *, fails=False, prelude=""):
         """What a command line with kubectl or helm prints. It must succeed, or with ``fails``, fail."""
-        say(f"$ {command}")
+        if command != self._last_command:  # a wait may repeat it
+            say(f"$ {command.strip()}")
+        self._last_command = command
         done = subprocess.run(
-            ["sh", "-ec", command],
+            ["sh", "-ec", prelude + command],
             input=stdin,
             capture_output=True,
             text=True,

@@ -1,24 +1,32 @@
-"""The pytest plugin of ``scenarios.py``. All share a control plane; each has its own namespaces."""
+"""The pytest plugin of the scenarios. All share a control plane; each has its own namespaces."""
 
 from __future__ import annotations
 
 import fcntl
 import itertools
 import os
-from contextlib import ExitStack
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
 import pytest
 
 from tests.kubernetes import images
 from tests.kubernetes.control_plane import ControlPlane, say
+from tests.kubernetes.docker import Docker
 from tests.kubernetes.kubelet import Kubelet
 from tests.kubernetes.network import IPV4, Network
+from tests.kubernetes.object_store import ObjectStore
 from tests.kubernetes.users import Application, Namespace, Release
 from tests.support.program import ROOT
 
-RELEASE_0_8_0 = "b0c9e748"
+RELEASES = {"0.8.0": "b0c9e748", "0.9.0": "87558be4"}
+RCLONE = "rclone/rclone:1.73.3"  # as deploy/s3-backups.yaml names it
 NUMBERS = itertools.count(1)
+
+
+def pytest_configure(config):
+    """A crash of the stand-ins must fail the run."""
+    config.addinivalue_line("filterwarnings", "error::pytest.PytestUnhandledThreadExceptionWarning")
 
 
 def pytest_runtest_logreport(report):
@@ -27,18 +35,39 @@ def pytest_runtest_logreport(report):
         say(report.longreprtext)
 
 
-@pytest.fixture(scope="session")
-def registry():
-    """The images by name. "kv-store:next" is another name for the working tree's."""
-    assert os.getpid() == 1, "run `make kubernetes`"
-    say("Building the images.")
-    cache = Path(os.environ["KV_TEST_CACHE"])
-    with (cache / "lock").open("w") as lock:
+@contextmanager
+def podman_lock():
+    with Path(os.environ["KV_TEST_CACHE"], "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        images.prepare_podman(cache)
-        current = images.build(images.working_tree())
-        old = images.build(images.run("git", "-C", ROOT, "archive", RELEASE_0_8_0))
-    return {"kv-store": current, "kv-store:next": current, "kv-store:0.8.0": old}
+        yield
+
+
+@pytest.fixture(scope="session")
+def image():
+    """The image of the working tree."""
+    assert os.getpid() == 1, "run `make kubernetes`"
+    say("Building the image.")
+    with podman_lock():
+        images.prepare_podman(Path(os.environ["KV_TEST_CACHE"]))
+        return images.build(images.working_tree())
+
+
+@pytest.fixture
+def docker(image, tmp_path):
+    with closing(Docker(tmp_path, image)) as engine:
+        yield engine
+
+
+@pytest.fixture(scope="session")
+def registry(image):
+    """The images by name. "kv-store:next" is another name for the working tree's."""
+    built = {"kv-store": image, "kv-store:next": image}
+    with podman_lock():
+        for version, commit in RELEASES.items():
+            source = images.run("git", "-C", ROOT, "archive", commit)
+            built[f"kv-store:{version}"] = images.build(source)
+        built[RCLONE] = images.build(images.with_program("rclone"))
+    return built
 
 
 @pytest.fixture(scope="session")
@@ -62,7 +91,7 @@ def store(cluster):
     """The namespace of the database."""
     namespace = Namespace(*cluster, f"store{next(NUMBERS)}")
     yield namespace
-    namespace.kubelet.held.clear()
+    namespace.kubelet.end_faults()
     namespace.delete()
 
 
@@ -77,6 +106,14 @@ def shop(cluster, store):
 @pytest.fixture
 def release(store):
     return Release(store)
+
+
+@pytest.fixture
+def s3(store):
+    server = ObjectStore(store.plane.work / f"s3.{store.name}", IPV4.gateway)
+    server.start()
+    yield server
+    server.stop()
 
 
 @pytest.fixture

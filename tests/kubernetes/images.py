@@ -117,6 +117,17 @@ def working_tree():
     return archive.getvalue()
 
 
+def with_program(name):
+    """A source archive for an image that has a static program of PATH as its entry point."""
+    recipe = f'FROM {BASE}\nCOPY {name} /usr/local/bin/\nENTRYPOINT ["{name}"]\n'.encode()
+    archive, entry = io.BytesIO(), tarfile.TarInfo("deploy/Dockerfile")
+    entry.size = len(recipe)
+    with tarfile.open(fileobj=archive, mode="w", dereference=True) as tar:
+        tar.addfile(entry, io.BytesIO(recipe))
+        tar.add(shutil.which(name), name)
+    return archive.getvalue()
+
+
 def build(archive):
     """The image of a source archive, mounted. Layers that have not changed come from the cache."""
     # podman would prefer the working directory's Dockerfile to the archive's.

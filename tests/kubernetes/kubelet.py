@@ -1,40 +1,46 @@
-"""Stands in for the scheduler and the kubelets of three machines: runs the API server's pods."""
+"""Stands in for the kubelets of all machines: runs the API server's pods."""
 
 from __future__ import annotations
 
 import ssl
 import threading
 import time
-from collections import Counter
 from http.server import BaseHTTPRequestHandler, HTTPServer
 
+from tests.kubernetes.machines import Machines
+from tests.kubernetes.network import Dns
 from tests.kubernetes.pods import Pod
 
-MACHINES = ("m0", "m1", "m2")
 POLL_S = 0.5
 
 
 class Kubelet:
     def __init__(self, plane, network, images):
-        self._plane, self._network, self._images = plane, network, images
+        self._plane, self.network, self._images = plane, network, images
+        self._machines = Machines(plane, network.family.gateway, self._serve_logs())
         self.held = set()  # the names of pods that can't be scheduled
         self._pods = {}  # by uid, oldest first
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name="kubelet", daemon=True)
 
     def start(self):
-        status = {
-            "addresses": [{"type": "InternalIP", "address": self._network.family.gateway}],
-            "daemonEndpoints": {"kubeletEndpoint": {"Port": self._serve_logs()}},
-        }
-        for name in MACHINES:
-            node = {"metadata": {"name": name}, "status": status}
-            self._plane.request("POST", "/api/v1/nodes", node)
         self._thread.start()
 
     def stop(self):
         self._stopping.set()
         self._thread.join()
+
+    def cut_power(self, machine):
+        """Its pods fall silent. Nobody reports that, or confirms their deletion."""
+        self._machines.dead.add(machine)
+        for pod in [*self._pods.values()]:
+            if pod.spec["nodeName"] == machine and not pod.is_over:
+                pod.lose_power()
+
+    def end_faults(self):
+        self.held.clear()
+        self.network.dns = Dns.WORKS
+        self._machines.replace_dead()
 
     def pods(self, namespace):
         """All that it has run there, oldest first."""
@@ -49,12 +55,14 @@ class Kubelet:
 
     def _run(self):
         while not self._stopping.is_set():
+            self._machines.send_heartbeats()
             listed = {pod["metadata"]["uid"]: pod for pod in self._list("/api/v1/pods")}
             for uid, pod in listed.items():
                 if "nodeName" not in pod["spec"]:
-                    self._schedule(pod, listed.values())
-                elif uid not in self._pods:
-                    self._pods[uid] = Pod(pod, self._plane, self._network, self._images)
+                    if pod["metadata"]["name"] not in self.held:
+                        self._machines.schedule(pod, listed.values())
+                elif uid not in self._pods and pod["spec"]["nodeName"] not in self._machines.dead:
+                    self._pods[uid] = Pod(pod, self._plane, self.network, self._images)
                     threading.Thread(target=self._pods[uid].run, name="pod", daemon=True).start()
             for uid, pod in self._pods.items():
                 if uid not in listed:
@@ -62,24 +70,8 @@ class Kubelet:
                 elif "deletionTimestamp" in (meta := listed[uid]["metadata"]):
                     pod.delete(meta["deletionGracePeriodSeconds"])
             slices = self._list("/apis/discovery.k8s.io/v1/endpointslices")
-            self._network.update(self._list("/api/v1/services"), slices)
+            self.network.update(self._list("/api/v1/services"), slices)
             time.sleep(POLL_S)
-
-    def _schedule(self, pod, all_pods):
-        """Bind it to the machine that has the fewest pods of its namespace, and is not cordoned."""
-        name, namespace = pod["metadata"]["name"], pod["metadata"]["namespace"]
-        if name in self.held:
-            return
-        load = Counter(
-            each["spec"].get("nodeName")
-            for each in all_pods
-            if each["metadata"]["namespace"] == namespace
-        )
-        nodes = [n for n in self._list("/api/v1/nodes") if not n["spec"].get("unschedulable")]
-        machine = min((node["metadata"]["name"] for node in nodes), key=load.__getitem__)
-        binding = {"metadata": {"name": name}, "target": {"name": machine}}
-        self._plane.request("POST", f"/api/v1/namespaces/{namespace}/pods/{name}/binding", binding)
-        pod["spec"]["nodeName"] = machine
 
     def _serve_logs(self):
         """Answer ``kubectl logs``, and Helm, which shows why a hook failed. Returns the port."""
@@ -93,9 +85,9 @@ class Kubelet:
                 self.wfile.write(log.read_bytes() if log.exists() else b"")
 
         class Server(HTTPServer):
-            address_family = self._network.family.socket_family
+            address_family = self.network.family.socket_family
 
-        server = Server((self._network.family.gateway, 0), Handler)
+        server = Server((self.network.family.gateway, 0), Handler)
         tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         tls.load_cert_chain(self._plane.certificate, self._plane.key)
         server.socket = tls.wrap_socket(server.socket, server_side=True)

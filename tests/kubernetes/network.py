@@ -6,6 +6,7 @@ Addresses and rules follow the EndpointSlices of the real controller.
 
 from __future__ import annotations
 
+import enum
 import ipaddress
 import itertools
 import socket
@@ -18,6 +19,12 @@ from dataclasses import dataclass
 from tests.kubernetes.images import run
 
 DNS_TTL_S = 5  # CoreDNS's default, for answers and denials
+
+
+class Dns(enum.Enum):
+    WORKS = enum.auto()
+    FAILS = enum.auto()  # SERVFAIL, as from a CoreDNS without its API server
+    IS_SILENT = enum.auto()  # each look-up waits for the resolver's timeouts
 
 
 @dataclass(frozen=True)
@@ -37,15 +44,15 @@ IPV6 = Family("fd00:244::1", "fd00:244::/64", "fd00:96::/112", "ip6", 28, socket
 class Network:
     def __init__(self, family):
         assert [name for _, name in socket.if_nameindex()] == ["lo"], "run `make kubernetes`"
-        self.family = family
+        self.family, self.dns = family, Dns.WORKS
         self._numbers = itertools.count(1)
         self._records, self._cache, self._rules = {}, {}, ""
         _shell(f"""ip link set lo up; ip addr replace {family.gateway} dev lo
             ip route replace blackhole {family.pods}; ip route replace {family.services} dev lo
             cd /proc/sys/net; echo 1 > ipv4/ip_forward; echo 1 > ipv6/conf/all/forwarding
             echo 0 > ipv6/conf/default/accept_dad""")
-        self._dns = socket.socket(family.socket_family, socket.SOCK_DGRAM)
-        self._dns.bind((family.gateway, 53))
+        self._socket = socket.socket(family.socket_family, socket.SOCK_DGRAM)
+        self._socket.bind((family.gateway, 53))
         threading.Thread(target=self._serve_dns, name="dns", daemon=True).start()
 
     def connect(self):
@@ -60,6 +67,10 @@ class Network:
             ip -n {name} addr add {address} dev eth0 {no_dad}
             ip -n {name} route add {gateway} dev eth0; ip -n {name} route add default via {gateway}""")
         return name, address
+
+    def unplug(self, name):
+        """Drop its packets, so that no peer learns of the end of a connection."""
+        _shell(f"ip link set {name} down")
 
     def disconnect(self, name):
         _shell(f"ip link del {name}; ip netns del {name}")
@@ -103,9 +114,10 @@ class Network:
 
     def _serve_dns(self):
         while True:
-            query, client = self._dns.recvfrom(512)
-            with suppress(OSError):  # the pod is gone
-                self._dns.sendto(self._answer(query), client)
+            query, client = self._socket.recvfrom(512)
+            if self.dns is not Dns.IS_SILENT:
+                with suppress(OSError):  # the pod is gone
+                    self._socket.sendto(self._answer(query), client)
 
     def _answer(self, query):
         """Source: RFC 1035, 4.1."""
@@ -114,6 +126,9 @@ class Network:
             labels.append(query[end + 1 : end + 1 + length].decode().lower())
             end += 1 + length
         name, (kind,) = ".".join(labels), struct.unpack_from(">H", query, end + 1)
+        question = query[12 : end + 5]
+        if self.dns is Dns.FAILS:
+            return query[:2] + struct.pack(">5H", 0x8182, 1, 0, 0, 0) + question
         if name not in self._cache or self._cache[name][0] < time.monotonic():
             self._cache[name] = time.monotonic() + DNS_TTL_S, self._records.get(name)
         addresses = self._cache[name][1]
@@ -124,7 +139,7 @@ class Network:
         ]
         flags = 0x8580 if addresses else 0x8583  # no such name
         header = query[:2] + struct.pack(">5H", flags, 1, len(answers), 0, 0)
-        return header + query[12 : end + 5] + b"".join(answers)
+        return header + question + b"".join(answers)
 
 
 def _shell(script):

@@ -4,6 +4,7 @@ Rule 1: init containers run one after the other. A sidecar must pass its startup
 Rule 2: a deleted pod's containers get preStop, then SIGTERM, and SIGKILL when the grace period ends.
 Sidecars stop after the others.
 Rule 3: a container that ends starts again, at first at once, then after 10 s, 20 s and so on.
+Rule 4: no container starts before the secrets of the pod's volumes exist.
 
 The pod's thread does all but the probes and secrets, which have threads of their own.
 """
@@ -37,6 +38,7 @@ class Slot:
         self.is_sidecar = spec.get("restartPolicy") == "Always"
         self.container = None
         self.exits = []
+        self.reason = ""  # of the last exit
         self.start_at_s = 0.0
         self.waiting = "PodInitializing"
         self.passes = {}  # by the kind of probe
@@ -57,11 +59,13 @@ class Slot:
 
     def status(self):
         state = {"running": {}} if self.container else {"waiting": {"reason": self.waiting}}
+        last = self.exits and {"terminated": {"exitCode": self.exits[-1], "reason": self.reason}}
         if self.start_at_s == math.inf:
-            state = {"terminated": {"exitCode": self.exits[-1]}}
+            state, last = last, None
         restarts = max(0, len(self.exits) - (not self.container))
         names = {"name": self.name, "image": self.spec["image"], "imageID": ""}
-        return names | {"ready": self.is_ready, "restartCount": restarts, "state": state}
+        states = {"state": state, "lastState": last or {}}
+        return names | states | {"ready": self.is_ready, "restartCount": restarts}
 
 
 class Pod:
@@ -79,6 +83,7 @@ class Pod:
         self.is_over = False
         self._kill_at_s = math.inf
         self._is_quiet = False  # once the API server has forgotten it
+        self._has_power = True
         self._reported, self._is_ready, self._ready_changed = None, False, _now()
 
     @property
@@ -91,12 +96,21 @@ class Pod:
             self._say("is deleted")
         self._kill_at_s = min(self._kill_at_s, time.monotonic() + grace_s)
 
+    def lose_power(self):
+        self._say("loses its machine")
+        self._has_power, self._is_quiet = False, True
+        self._network.unplug(self.sandbox.network_name)
+        self.delete(0)
+
     def _say(self, text):
         if not self._is_quiet:
             say(f"  {self.namespace}/{self.name} {text}")
 
     def run(self):
         self.sandbox = Sandbox(self._pod, self._plane, self._network)
+        while not (self.is_deleted or self.sandbox.update_secrets()):
+            self._report("Pending")
+            time.sleep(TICK_S)
         threading.Thread(target=self._sync_secrets, name="secrets", daemon=True).start()
         main = [slot for slot in self.slots.values() if not slot.is_init]
         while not self.is_deleted and any(slot.start_at_s < math.inf for slot in main):
@@ -114,7 +128,8 @@ class Pod:
         while not self.is_deleted:
             time.sleep(TICK_S)
         options = {"gracePeriodSeconds": 0, "preconditions": {"uid": self.uid}}
-        self._plane.request("DELETE", self._path, options)
+        if self._has_power:
+            self._plane.request("DELETE", self._path, options)
         self.is_over = True
 
     def _keep_running(self, slot):
@@ -139,9 +154,11 @@ class Pod:
             threading.Thread(target=self._probe, args=args, name=kind, daemon=True).start()
 
     def _note_exit(self, slot):
-        status, slot.container = slot.container.status, None
+        container, slot.container = slot.container, None
+        status = container.status
+        slot.reason = "OOMKilled" if container.is_oom_killed else "Error" if status else "Completed"
         if status:
-            self._say(f"has a container that exits with {status}: {slot.name}")
+            self._say(f"has a container that exits with {status} ({slot.reason}): {slot.name}")
         delay_s = min(300, 5 * 2 ** len(slot.exits)) if slot.exits else 0
         slot.exits.append(status)
         is_final = self.spec["restartPolicy"] == "Never" or (slot.is_init and not status)
@@ -157,7 +174,7 @@ class Pod:
                 self._report("Running")
                 time.sleep(TICK_S)
 
-        if pre_stop := slot.spec.get("lifecycle", {}).get("preStop"):
+        if self._has_power and (pre_stop := slot.spec.get("lifecycle", {}).get("preStop")):
             hook = container.execute(pre_stop["exec"]["command"])
             wait_while(lambda: hook.poll() is None)
             if hook.poll():
@@ -183,7 +200,7 @@ class Pod:
             "initContainerStatuses": [s.status() for s in self.slots.values() if s.is_init],
             "containerStatuses": [s.status() for s in self.slots.values() if not s.is_init],
         }
-        if status != self._reported:
+        if self._has_power and status != self._reported:
             patch = {"metadata": {"uid": self.uid}, "status": status}
             self._plane.request("PATCH", f"{self._path}/status", patch)
             self._reported = status

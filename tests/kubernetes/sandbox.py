@@ -25,7 +25,6 @@ class Sandbox:
         (self.directory / "hosts").write_text(hosts)
         (self.directory / "resolv.conf").write_text(network.resolv_conf(self.namespace))
         self.volumes = {each["name"]: self._make(each) for each in self.spec.get("volumes", ())}
-        self.update_secrets()
 
     def close(self):
         self._network.disconnect(self.network_name)
@@ -48,6 +47,8 @@ class Sandbox:
             directory = self._plane.work / "claims" / claim["metadata"]["uid"]
         if not directory.exists():
             directory.mkdir(parents=True, exist_ok=True)
+            if "emptyDir" in volume:
+                directory.chmod(0o777)
             if source:
                 (directory / "lost+found").mkdir(0o700, exist_ok=True)
             if source and (group := self.spec["securityContext"].get("fsGroup")):
@@ -56,9 +57,14 @@ class Sandbox:
         return directory
 
     def update_secrets(self):
-        """Replace all files of a changed secret at once, through a link, as the kubelet does."""
+        """Replace all files of a changed secret at once, through a link, as the kubelet does.
+
+        Returns whether all secrets exist that are not optional.
+        """
+        all_exist = True
         for volume in self.spec.get("volumes", ()):
             files = "secret" in volume and self._secret(volume["secret"]["secretName"])
+            all_exist &= files is not None or bool(volume["secret"].get("optional"))
             directory = self.volumes[volume["name"]]
             if not files or files == {f.name: f.read_bytes() for f in directory.glob("..data/*")}:
                 continue
@@ -72,6 +78,7 @@ class Sandbox:
             for key in files:
                 if not (directory / key).is_symlink():
                     (directory / key).symlink_to(f"..data/{key}")
+        return all_exist
 
     def variables(self, container):
         found = {"HOSTNAME": self.name, "HOME": "/"}
@@ -93,5 +100,5 @@ class Sandbox:
                 case {"secretKeyRef": {"name": name, "key": key}}:
                     found[each["name"]] = self._secret(name)[key].decode()
                 case _:
-                    found[each["name"]] = expand(each["value"], found)
+                    found[each["name"]] = expand(each.get("value", ""), found)
         return found

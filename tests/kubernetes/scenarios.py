@@ -1,4 +1,4 @@
-"""Each operation on the chart, and each fault, while an application in another namespace writes.
+"""Each operation on the chart, while an application in another namespace writes.
 
 ``make kubernetes`` runs these: see ``__main__.py``. The file's name keeps them out of other runs.
 The chart keeps its real timers, so most of the time goes to waiting.
@@ -6,7 +6,9 @@ The chart keeps its real timers, so most of the time goes to waiting.
 
 from __future__ import annotations
 
+import json
 import shlex
+import shutil
 import ssl
 import sys
 import uuid
@@ -17,34 +19,18 @@ import trustme
 
 from tests.kubernetes import images
 from tests.kubernetes.control_plane import wait_until
-from tests.kubernetes.fixtures import RELEASE_0_8_0
+from tests.kubernetes.fixtures import RELEASES
 from tests.kubernetes.network import IPV6
+from tests.kubernetes.steps import (
+    cli,
+    images_of,
+    manual_blocks,
+    manual_commands,
+    replace,
+    take_down,
+)
 from tests.kubernetes.users import Application, Release, sidecar_example
 from tests.support.program import ROOT
-
-# A crash of the stand-ins must fail the run.
-pytestmark = pytest.mark.filterwarnings("error::pytest.PytestUnhandledThreadExceptionWarning")
-
-
-def images_of(release):
-    return {name: pod.slots["kv"].spec["image"] for name, pod in release.nodes().items()}
-
-
-def take_down(store, pod):
-    store.kubelet.held.add(pod)
-    store.kubectl(f"delete pod {pod}")
-
-
-def replace(release, pod):
-    release.namespace.kubectl(f"delete pod {pod}")
-    wait_until(lambda: not release.namespace.pod(pod).is_deleted, f"there is a new {pod}")
-    release.await_rollout()
-
-
-def cli(store, pod, *words):
-    """The reply of that pod's node."""
-    script = 'REDISCLI_AUTH=$(cat /etc/kv-store/password) redis-cli -e "$@"'
-    return store.execute(pod, "kv", "sh", "-c", script, "sh", *words).strip()
 
 
 def logs_in(pod, **login):
@@ -115,6 +101,127 @@ def test_install_then_upgrade_and_roll_back(store, shop, release):
     assert store.secret("kv-store") == secret
     release.assert_voters(3)
     application.finish()
+
+
+def test_backups_reach_s3_and_a_new_install_restores_them(store, shop, release, s3):
+    """The manual's commands as they are, but for the bucket's address and keys, and the interval."""
+    set_up, list_backups, restore = manual_blocks("Back up to S3 and restore")
+    for example, real in {
+        "https://s3.example.com": s3.endpoint,
+        "ACCESS_KEY": s3.access_key,
+        "SECRET_KEY": s3.secret_key,
+    }.items():
+        set_up = set_up.replace(example, real)
+    store.terminal(set_up.replace("helm install", "helm install --set backups.every=10s"))
+    application = Application(shop, release)
+
+    def backups():
+        return store.terminal(list_backups).split()
+
+    def problems():
+        return json.dumps(release.status()["problems"])
+
+    wait_until(backups, "a backup is in the bucket")
+    rounds, count = application.finish(), len(backups())
+    wait_until(lambda: len(backups()) > count + 2, "a backup has the last write")
+    original = release.status()["cluster_id"]
+
+    assert "BACKUP" not in problems()
+
+    s3.stop()
+    wait_until(lambda: "BACKUP_COPY_FAILS" in problems(), "the status shows that S3 is down")
+    release.helm("uninstall kv")
+    store.kubectl("delete pvc,secret --all")
+    s3.start()
+    store.terminal(restore)
+    release.await_rollout()
+
+    release.assert_voters(3)
+    restored = release.status()["cluster_id"]
+    assert restored != original
+    for pod in release.nodes():
+        assert cli(store, pod, "LRANGE", "numbers", "0", "-1").split() == [
+            str(number + 1) for number in range(rounds)
+        ]
+
+    wait_until(lambda: restored in backups()[-1], "the new cluster's backup is in the bucket")
+    cli(store, "kv-0", "SET", "after", "restore")  # a write that no backup has yet
+    s3.stop()
+    store.kubectl("delete pvc data-kv-2 --wait=false")
+    replace(release, "kv-2")
+
+    assert cli(store, "kv-2", "GET", "after") == "restore"
+    assert release.status()["cluster_id"] == restored
+
+
+def test_release_of_0_9_0_is_upgraded_in_place(store, shop, release, tmp_path):
+    chart = images.run("git", "-C", ROOT, "archive", f"{RELEASES['0.9.0']}:deploy/helm")
+    images.run("tar", "-xC", tmp_path, stdin=chart)
+    values = {"image": "kv-store:0.9.0", "users": {"rules": ["user app on >one ~app:* +@all"]}}
+    release.helm(f"install kv {tmp_path} -f -", values)
+    release.await_rollout()
+    application = Application(shop, release)
+
+    def lasting():
+        claims = [each["metadata"]["uid"] for each in store.get("persistentvolumeclaims")["items"]]
+        address = store.get("services/kv-store")["spec"]["clusterIP"]
+        return claims, address, store.secret("kv-store"), release.status()["cluster_id"]
+
+    before = lasting()
+
+    release.upgrade("--set image=kv-store")
+    release.await_rollout()
+
+    assert {*images_of(release).values()} == {"kv-store"}
+    assert lasting() == before
+    assert logs_in(store.pod("kv-0"), username="app", password="one")
+    release.assert_voters(3)
+    assert_sentinel_and_cluster_clients_write(application, release)
+    application.finish()
+
+
+def test_subchart_with_an_assigned_user_and_a_sidecar(store, release, tmp_path):
+    """The parent has a service with the release's name. The user is one as OpenShift assigns it."""
+    user = 1000650000
+    sidecar = {
+        "name": "sidecar",
+        "image": "kv-store",
+        "command": ["tini", "--", "sleep", "infinity"],
+        "securityContext": {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}},
+        "volumeMounts": [{"name": "data", "mountPath": "/node", "readOnly": True}],
+    }
+    values = {
+        "nameOverride": "kv",
+        "podSecurityContext": {"runAsUser": user, "fsGroup": user},
+        "extraContainers": [sidecar],
+    }
+    spec = {"selector": {"app": "shop"}, "ports": [{"port": 80}]}
+    files = {
+        "Chart.yaml": {"apiVersion": "v2", "name": "shop", "version": "1.0.0"},
+        "values.yaml": {"kv-store": values},
+        "templates/service.yaml": {
+            "apiVersion": "v1",
+            "kind": "Service",
+            "metadata": {"name": "shop"},
+            "spec": spec,
+        },
+    }
+    shutil.copytree(ROOT / "deploy/helm", tmp_path / "charts/kv-store")
+    (tmp_path / "templates").mkdir()
+    for name, content in files.items():
+        (tmp_path / name).write_text(json.dumps(content))
+    subchart = Release(store, "shop-kv")
+
+    release.helm(f"install shop {tmp_path} --wait")
+    cli(store, "shop-kv-0", "SET", "key", "value")
+    release.helm(f"upgrade shop {tmp_path} --set kv-store.size=5")
+    subchart.await_rollout()
+
+    subchart.assert_voters(5)
+    assert cli(store, "shop-kv-4", "GET", "key") == "value"
+    owner = store.execute("shop-kv-0", "sidecar", "stat", "--format=%u", "/node/identity.json")
+    assert int(owner) == user
+    assert store.get("services/shop")["spec"]["selector"] == spec["selector"]
 
 
 def test_update_waits_while_a_node_is_down(store, release, application):
@@ -206,7 +313,7 @@ def test_drain_takes_one_node_at_a_time_and_a_lost_volume_is_refilled(store, rel
     first, second = (store.pod(name).spec["nodeName"] for name in ("kv-0", "kv-1"))
     store.kubelet.held.add("kv-0")
     try:
-        store.kubectl(f"drain {first}")
+        store.terminal(manual_commands("drain a machine").replace("MACHINE", first))
         wait_until(lambda: store.pod("kv-0").is_over, "kv-0 is gone")
 
         assert "disruption budget" in store.kubectl(f"drain {second} --timeout=15s", fails=True)
@@ -220,8 +327,9 @@ def test_drain_takes_one_node_at_a_time_and_a_lost_volume_is_refilled(store, rel
 
     assert not {first, second} & {pod.spec["nodeName"] for pod in release.nodes().values()}
 
-    store.kubectl("delete pvc data-kv-2 --wait=false")
-    replace(release, "kv-2")
+    store.terminal(manual_commands("volume is lost").replace("kv-1", "kv-2"))
+    wait_until(lambda: not store.pod("kv-2").is_deleted, "there is a new kv-2")
+    release.await_rollout()
 
     release.assert_voters(3)
 
@@ -333,7 +441,9 @@ def test_scheduled_backup_is_restored_as_one_cluster(store, shop, release):
 
 
 def test_manifest_is_applied_over_that_of_0_8_0(store, shop, release):
-    old = images.run("git", "-C", ROOT, "show", f"{RELEASE_0_8_0}:deploy/kubernetes.yaml").decode()
+    old = images.run(
+        "git", "-C", ROOT, "show", f"{RELEASES['0.8.0']}:deploy/kubernetes.yaml"
+    ).decode()
     store.set_secret("kv-store", {"password": "the-password", "cluster-secret": "0123456789" * 4})
     store.kubectl("apply -f -", old.replace("image: kv-store", "image: kv-store:0.8.0"))
     release.await_rollout()

@@ -9,6 +9,7 @@ from pathlib import Path
 import yaml
 
 from tests.kubernetes.control_plane import PATIENCE_S, say, wait_until
+from tests.kubernetes.machines import NEVER_DRAINED
 from tests.support.program import ROOT
 
 
@@ -32,6 +33,17 @@ class Namespace:
 
     def kubectl(self, arguments, stdin="", *, fails=False):
         return self.plane.shell(f"kubectl -n {self.name} {arguments}", stdin, fails=fails)
+
+    def terminal(self, commands):
+        """Run commands of the manual, with this as the default namespace, beside deploy/."""
+        home = self.plane.work / f"terminal.{self.name}"
+        if not home.exists():
+            home.mkdir()
+            (home / "deploy").symlink_to(ROOT / "deploy")
+        defaults = "".join(
+            f'{name}() {{ command {name} -n {self.name} "$@"; }}; ' for name in ("helm", "kubectl")
+        )
+        return self.plane.shell(commands, prelude=f"cd {home}; {defaults}")
 
     def apply(self, manifest):
         self.kubectl("apply --validate=strict -f -", json.dumps(manifest))
@@ -125,7 +137,7 @@ class Application:
         pod["spec"] |= {
             "volumes": [{"name": "login", "secret": {"secretName": "login"}}],
             "restartPolicy": "Never",
-            "nodeName": "never-drained",
+            "nodeName": NEVER_DRAINED,
         }
         namespace.apply(pod)
         self.assert_writes()
