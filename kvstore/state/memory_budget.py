@@ -37,6 +37,7 @@ _RECENT_SHARE: Final = 32
 # gets an eighth of each further byte, until the overhead is covered: at 158 MiB.
 _DATA_ONLY_BYTES_MAX: Final = 82 << 20
 _TRANSITION_SHARE: Final = 8
+_MARGIN_SHARE: Final = 4  # above the limit, for the buffers that fill only under load
 _LOG_SHARE: Final = 64  # a node that is slow to apply keeps UNAPPLIED_FACTOR times as much
 _REQUESTS_SHARE: Final = 64  # a request is in memory several times until it is applied
 _SAVE_SHARE: Final = 32
@@ -114,9 +115,9 @@ def consumer_reserve_bytes(memory_bytes_max: int) -> int:
 
 
 def peak_bytes(memory_bytes_max: int) -> int:
-    """The most memory that the process may use: while it receives a snapshot, and has the data twice."""
-    beside = _overhead_bytes(memory_bytes_max) + cache_bytes(memory_bytes_max)
-    return beside + 2 * data_bytes_max(memory_bytes_max)
+    """The most memory that the process may use under load, apart from large requests and replies."""
+    needed_bytes = data_bytes_max(memory_bytes_max) + _overhead_bytes(memory_bytes_max)
+    return max(needed_bytes, memory_bytes_max + memory_bytes_max // _MARGIN_SHARE)
 
 
 def memory_warnings(memory_bytes_max: int, host_bytes: int) -> Iterator[str]:
@@ -137,9 +138,8 @@ def memory_warnings(memory_bytes_max: int, host_bytes: int) -> Iterator[str]:
         )
     if (needed := peak_bytes(memory_bytes_max)) > host_bytes:
         yield (
-            f"with --max-memory {_mib(memory_bytes_max)}, a node can need up to {_mib(needed)} while "
-            f"it receives a snapshot. The system allows only {_mib(host_bytes)}, and may then "
-            "kill the node"
+            f"with --max-memory {_mib(memory_bytes_max)}, a node can need up to {_mib(needed)} under "
+            f"load. The system allows only {_mib(host_bytes)}, and may then kill the node"
         )
 
 

@@ -33,6 +33,7 @@ def test_container_beyond_its_memory_is_killed_and_returns(store, shop, release)
     ask = "from kvstore.state.memory_budget import *; print(process_memory_limit_bytes())"
 
     assert int(store.execute(victim, "kv", "python", "-c", ask)) == 512 << 20
+    assert "The system allows only" not in store.log(victim, "kv")
 
     hog = "import signal; held = b'x' * (512 << 20); signal.pause()"
     store.pod(victim).slots["kv"].container.execute(["python", "-c", hog]).communicate()

@@ -65,8 +65,8 @@ def test_buffers_when_there_is_no_limit_keep_their_full_size() -> None:
     assert memory_budget.requests_bytes_max(0) == 0
 
 
-def test_needed_bytes_when_a_state_arrives_counts_the_data_twice() -> None:
-    assert peak_bytes(192 * MIB) == (192 + 124 + 4) * MIB
+def test_needed_bytes_are_a_quarter_above_the_limit_as_the_manual_says() -> None:
+    assert peak_bytes(192 * MIB) == 240 * MIB
 
 
 @pytest.mark.parametrize(
@@ -74,14 +74,11 @@ def test_needed_bytes_when_a_state_arrives_counts_the_data_twice() -> None:
     [
         (0, 64, []),
         (192, 512, []),
-        (
-            192,
-            256,
-            ["need up to 320 MiB while it receives a snapshot. The system allows only 256 MiB"],
-        ),
+        (768, 1024, []),  # the Helm chart's defaults
+        (192, 200, ["need up to 240 MiB under load. The system allows only 200 MiB"]),
         (98, 512, ["limits the data to 84 MiB: the process needs about 49 MiB more"]),
         (20, 256, ["limits only the data: the process needs about 58 MiB more"]),
-        (64, 128, ["limits only the data", "need up to 190 MiB"]),
+        (64, 120, ["limits only the data", "need up to 124 MiB"]),
     ],
 )
 def test_memory_warnings_when_a_limit_does_not_fit_say_so(
