@@ -73,6 +73,7 @@ from kvstore.node.redis_data import (
     discard_unfinished_load,
     finish_load,
     load_redis_data,
+    with_default_save_points,
 )
 from kvstore.node.unjoined_listener import UnjoinedNodeListener
 from kvstore.node.user_files import UserFiles
@@ -270,6 +271,7 @@ class Server:
         # The data directory.
         self._disk = wait_for_host(self._open_directory)
         self._has_redis_data = self._check_redis_files()
+        self._settings = settings = with_default_save_points(settings)
         keep_temporary_files_in(settings.data_dir)
         self._state = StateDb(
             settings.data_dir,

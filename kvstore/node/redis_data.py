@@ -18,6 +18,7 @@ import shlex
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import nullcontext, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
@@ -42,6 +43,8 @@ from raft.util.clock import Clock
 log = logging.getLogger(__name__)
 
 _UNFINISHED: Final = "unfinished-load"  # a file: the state and the log may hold a part of a load
+_LOADED: Final = "loaded-from-redis"  # a file: the store began with Redis' data
+_REDIS_SAVE_POINTS: Final = ((3600, 1), (300, 100), (60, 10000))  # its default
 _MEMORY_STEP_BYTES: Final = 16 << 20  # to which a recommended maxmemory is rounded up
 
 
@@ -95,9 +98,23 @@ def check_redis_files(settings: Settings, *, has_cluster: bool) -> bool:
         )
     _claim_store(settings, is_new=True)
     if may_load and found.paths:
+        (settings.data_dir / _LOADED).touch()
         return True
+    (settings.data_dir / _LOADED).unlink(missing_ok=True)  # after a load that has failed
     _check_for_changes(settings, found)
     return False
+
+
+def with_default_save_points(settings: Settings) -> Settings:
+    """The settings, with Redis' default for ``save`` if the store began with Redis' data.
+
+    That Redis has renewed its dump, and a backup job may rely on it.
+    """
+    files = settings.redis_files
+    is_unset = settings.redis.is_given and not (files.has_save_directive or settings.in_memory)
+    if is_unset and (settings.data_dir / _LOADED).exists():
+        return replace(settings, save_points=_REDIS_SAVE_POINTS)
+    return settings
 
 
 def _claim_store(settings: Settings, *, is_new: bool) -> None:
@@ -141,7 +158,7 @@ def _check_for_changes(settings: Settings, found: FoundFiles) -> None:
     matters = found.dump in new or (new and files.appendonly)
     if matters and record.exists and settings.redis.is_single_node:
         raise RedisDataError(
-            f"{_names(new)}: a Redis or somebody else has written this since the node last ran, and "
+            f"a Redis or somebody else has written {_names(new)} since the node last ran, and "
             f"the node has keys of its own. {_cure(settings, found, new)}"
         )
     known |= {path: known[path]._replace(origin=Origin.IGNORED) for path in new}
@@ -179,7 +196,7 @@ def _warn_of_stale(settings: Settings, found: FoundFiles, known: Mapping[Path, K
             "that up instead",
             *(found.dump, settings.redis_files.saved_dump),
         )
-    elif found.dump in seen and not settings.save_points:
+    elif found.dump in seen and not with_default_save_points(settings).save_points:
         log.warning(
             "%s keeps the keys from before this node's first start, because no save point renews "
             "it. If you back it up, add one, such as `save 3600 1`, or send BGSAVE first",
@@ -212,12 +229,13 @@ def _cure(settings: Settings, found: FoundFiles, paths: Sequence[Path]) -> str:
             steps.append(f"move the older {_names(_aof_roots(settings, found))} away")
         if wants_aof and found.dump and is_written_by_this_store(found.dump):
             steps.append(f"move the node's own {found.dump} away")
-        load = f"To load it in place of the node's keys, stop the node, {', '.join(steps)}, and start it"
+        load = f"To replace the node's keys with that data, {', '.join(steps)}, and start the node anew"
     else:
-        load = f"To add its keys, use {manual_links.cluster_command('import')}"
+        load = f"To add that data, use {manual_links.cluster_command('import')}"
     return (
-        f"{load}. To go on with the node's keys alone, move it to another directory. See "
-        f"{manual_links.REPLACING_REDIS}"
+        f"{load}. To go on with the node's keys alone, move "
+        f"{'that file' if len(paths) == 1 else 'those files'} to another directory. See "
+        f"{manual_links.RESTORE_A_DUMP}"
     )
 
 

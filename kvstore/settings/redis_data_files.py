@@ -36,6 +36,7 @@ class RedisDataFiles:
     appenddirname: str = "appendonlydir"
     appendfilename: str = "appendonly.aof"
     aof_load_truncated: bool = True
+    has_save_directive: bool = False  # even an empty one
 
     @property
     def saved_dump(self) -> Path:

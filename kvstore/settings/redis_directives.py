@@ -263,6 +263,7 @@ def _request_bytes(result: Translation, directive: Directive) -> None:
 
 def _save(result: Translation, directive: Directive) -> None:
     """Lines add up, and an empty one removes the earlier ones."""
+    result.data_files["has_save_directive"] = True
     text = " ".join(directive.values).replace('""', "").strip()
     if not re.fullmatch(r"[\d ]*", text):
         raise ValueError("expected pairs of seconds and changes")
@@ -392,7 +393,7 @@ TABLE: Final = (
         },
     ),
     Row(
-        "renews the dump, as in Redis. Without this line, only `SAVE` and `BGSAVE` do",
+        "renews the dump, as in Redis. Without this line, only a node that has loaded Redis' files has Redis' default save points",
         {"save": _save},
     ),
     Row(

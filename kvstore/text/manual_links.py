@@ -72,6 +72,7 @@ MISSING: Final = _link("FROM_REDIS", "What is missing")
 IMPORT: Final = _link("FROM_REDIS", "Import your data")
 REDIS_CONF: Final = _link("FROM_REDIS", "redis.conf: the same settings here")
 REPLACING_REDIS: Final = _link("FROM_REDIS", "Replace Redis, and keep its keys")
+RESTORE_A_DUMP: Final = _link("FROM_REDIS", "Restore a dump, or switch a second time")
 BACK_TO_REDIS: Final = _link("FROM_REDIS", "Go back to Redis")
 
 # The last lines of each ``--help``.

@@ -24,6 +24,7 @@ from kvstore.node.redis_data import (
     check_redis_files,
     discard_unfinished_load,
     load_redis_data,
+    with_default_save_points,
 )
 from kvstore.settings.config import EXIT_CONFIG, ConfigError, Settings
 from kvstore.settings.parsing import parse_settings
@@ -93,8 +94,14 @@ def start_again(settings: Settings, caplog: pytest.LogCaptureFixture) -> str:
 
 # The files at the first start (None: 0.9.0 has run), the directives, later files, and the message.
 LATER: Final = {
-    "a dump that nothing renews": (DUMP, "", {}, "^[^ ]*dump.rdb keeps the keys from before"),
+    "a dump that nothing renews": (
+        DUMP,
+        'save ""',
+        {},
+        "^[^ ]*dump.rdb keeps the keys from before",
+    ),
     "a log that nothing renews": (PARTS, YES, {}, "^[^ ]*appendonlydir keeps the keys from before"),
+    "a dump that default save points renew": (DUMP, "", {}, "^$"),
     "a dump": ({}, "", DUMP, r"^refused: .*dump.rdb.*mkdir -p .*kv-stores/dump.rdb.d"),
     "another dump": (DUMP, "", {"dump.rdb": dump_of(b"other")}, "^refused"),
     "an older dump of this store": ({}, "", {"dump.rdb": OWN_DUMP}, "^refused"),
@@ -123,6 +130,19 @@ def test_each_later_start_names_files_whose_data_the_node_lacks(
 
     assert re.search(pattern, start_again(settings, caplog))
     assert re.search(pattern, start_again(settings, caplog))
+
+
+@pytest.mark.parametrize(
+    ("files", "directive", "count"),
+    [(DUMP, "", 3), (DUMP, "save 5 1", 1), (DUMP, 'save ""', 0), ({}, "", 0)],
+)
+def test_only_a_loaded_store_without_a_save_line_has_the_default_save_points(
+    files: dict[str, bytes], directive: str, count: int, tmp_path: Path
+) -> None:
+    write(tmp_path, files)
+    start_first(settings_of(tmp_path, directive))
+
+    assert len(with_default_save_points(settings_of(tmp_path, directive)).save_points) == count
 
 
 def test_dump_that_is_copied_again_gets_one_warning(
@@ -303,7 +323,7 @@ def test_dump_is_loaded_and_survives_the_save_at_a_stop(
     tmp_path: Path,
 ) -> None:
     write(tmp_path, DUMP)
-    with started(tmp_path, "user ann on >secret ~* +@all", "save 3600 1") as node:
+    with started(tmp_path, "user ann on >secret ~* +@all") as node:
         client = client_of(node, username="ann", password="secret")
         assert client.incr("d") == 2
         stop(node)
@@ -329,6 +349,7 @@ def restore_as_the_error_says(tmp_path: Path, key: bytes) -> None:
 
     with started(tmp_path) as node:
         assert client_of(node).keys() == [key]
+        assert "gets a new store" not in node.output
 
 
 @pytest.mark.cluster
