@@ -202,7 +202,9 @@ def _warn_of_unsafe_settings(settings: Settings) -> None:
     for text in settings.redis.warnings:
         log.warning("%s", text)
     if not (settings.redis.is_protected or settings.has_password):
-        log.warning("protected mode is off: a user without a password is open to every host")
+        log.warning(
+            "protected-mode no, or ALLOW_EMPTY_PASSWORD: a user without a password is open to every host"
+        )
     if settings.fsync == "no":
         log.warning("--fsync no: a power failure can lose writes that were answered OK")
     if settings.replication == "async":
@@ -444,14 +446,15 @@ class Server:
         # Python 3.14 it would scan each key: 0.1 s for a million.
         gc.freeze()
         self._service.machine.add_observer(SystemKeyObserver(gc.freeze))
+        settings = self._settings
         log.info(
             "serving clients=%s peers=%d node=%s member=%s",
-            Address(self._settings.host, self._settings.port),
-            self._settings.peer_port,
+            Address(settings.host, settings.port) if settings.port else settings.unix_socket,
+            settings.peer_port,
             self._node.identity.node_id,
             self._node.identity.member_id,
         )
-        daemon.announce_ready(self._settings)
+        daemon.announce_ready(settings)
         while (number := signal.sigwait((*STOP_SIGNALS, *OTHER_SIGNALS))) not in STOP_SIGNALS:
             name = signal.Signals(number).name
             log.info(
