@@ -356,7 +356,8 @@ class Server:
         keep_dropped = settings.backup_log_s != 0
         try:
             return open_log(
-                *(settings.data_dir, settings.log_bytes_max),
+                settings.data_dir,
+                settings.log_bytes_max,
                 fsync=fsync,
                 keep_dropped=keep_dropped,
                 is_witness=settings.witness,

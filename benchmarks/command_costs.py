@@ -114,7 +114,8 @@ LOADS: Final = (
     script(
         "rate limit",
         "local n = redis.call('INCR', KEYS[1]) redis.call('PEXPIRE', KEYS[1], 9000) return n",
-        *("1", "limit"),
+        "1",
+        "limit",
         is_typical=True,
     ),
     script("HGETALL 1,000", "return #redis.call('HGETALL', KEYS[1])", "1", "hash"),
@@ -122,7 +123,8 @@ LOADS: Final = (
     script(
         "cmsgpack 1 KiB",
         "return #cmsgpack.pack(cmsgpack.unpack(redis.call('GET', KEYS[1])))",
-        *("1", "packed"),
+        "1",
+        "packed",
     ),
 )
 

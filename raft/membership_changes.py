@@ -87,8 +87,12 @@ class MembershipChanger:
         node = self._node
         try:
             answer = send_admin_request(
-                *(node.identity, node.boot_id, node.config.program),
-                *((leader.host, leader.peer_port), request, self._auth),
+                node.identity,
+                node.boot_id,
+                node.config.program,
+                (leader.host, leader.peer_port),
+                request,
+                self._auth,
                 timeout_s=5 * self._timeout_s,
             )
             failure = parse_json(answer)
@@ -220,8 +224,12 @@ class MembershipChanger:
         node = self._node
         try:
             answer = send_admin_request(
-                *(node.identity, node.boot_id, node.config.program),
-                *((host, port), _ROLE_REQUEST, self._auth),
+                node.identity,
+                node.boot_id,
+                node.config.program,
+                (host, port),
+                _ROLE_REQUEST,
+                self._auth,
                 timeout_s=self._timeout_s,
             )
         except PeerAuthError as error:

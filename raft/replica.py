@@ -212,7 +212,11 @@ class Replica:
             self._reopen_log()
         assert self._disk.identity is not None
         self._node = node = RaftNode(
-            *(self._config, self._disk.identity, self._disk, self._machine, self._listener),
+            self._config,
+            self._disk.identity,
+            self._disk,
+            self._machine,
+            self._listener,
             address=self._address,
             boot_id=self._boot_id,
             on_step_down=lambda: None,

@@ -159,7 +159,9 @@ class Cluster(Generic[S]):
         """Start a node that was stopped or has crashed, with a new state and its old directory."""
         host, state = _host(number), self._make_state()
         self.replicas[number] = replica = Replica(
-            *(self._directory / host, state, f"{host}:{_PORT}"),
+            self._directory / host,
+            state,
+            f"{host}:{_PORT}",
             found=number == 0,
             name=host,
             config=self._config,

@@ -213,7 +213,8 @@ def _add_node_flags(parser: argparse.ArgumentParser) -> None:
 def _add_login_flags(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument_group("password and TLS").add_argument
     add(
-        *("-a", "--pass"),
+        "-a",
+        "--pass",
         dest="password",
         help="The password. Other users of this machine can see it: set KV_PASSWORD_FILE instead.",
     )

@@ -217,7 +217,8 @@ def _rdb_items(file: BinaryIO, position: LoadPosition) -> Iterator[_LoadItem]:
 
 def _item_from_record(record: rdb_file_reader.Record, raw: bytes) -> _LoadItem:
     line = _LoadItem(
-        *(raw, record.key),
+        raw,
+        record.key,
         database=record.database,
         notes=record.dropped,
         name=printable(record.key),

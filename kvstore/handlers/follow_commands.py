@@ -50,7 +50,10 @@ def create_watcher(
         raise migrated_error
     assert client.output_buffer is not None
     watcher = Watcher(
-        *(client.output_buffer, form, client.database, patterns),
+        client.output_buffer,
+        form,
+        client.database,
+        patterns,
         may_read=client.may_read,
         disconnect=client.socket.disconnect,
     )

@@ -86,7 +86,9 @@ def _apply_value(service: Service, name: str, value: bytes | None) -> None:
     if origin and had_effect and current_value(service, name) != own:
         log.warning(
             "%s has no effect: CONFIG SET %s holds at all nodes. To undo that: CONFIG SET %s default",
-            *(origin, name, name),
+            origin,
+            name,
+            name,
         )
     elif origin and not had_effect and value is None:
         # A starting node may warn about a value that was later undone, so the last line must be

@@ -69,8 +69,12 @@ def from_json(objects: object) -> tuple[Problem, ...]:
     try:
         return tuple(
             Problem(
-                *(str(each["code"]), str(each["severity"]), tuple(map(str, each["nodes"]))),
-                *(str(each["text"]), str(each["cure"]), str(each["section"])),
+                str(each["code"]),
+                str(each["severity"]),
+                tuple(map(str, each["nodes"])),
+                str(each["text"]),
+                str(each["cure"]),
+                str(each["section"]),
                 since=None if each["since"] is None else int(each["since"]),
             )
             for each in (objects if isinstance(objects, list) else ())

@@ -90,7 +90,11 @@ def _members_known_to(address: Address) -> tuple[MemberReport, ...]:
         if isinstance(members, list):
             return tuple(
                 MemberReport(
-                    *(m["node_id"], m["member_id"], m["host"], m["port"], m["voter"]),
+                    m["node_id"],
+                    m["member_id"],
+                    m["host"],
+                    m["port"],
+                    m["voter"],
                     snapshot=m.get("snapshot"),
                     stays_learner=bool(m.get("stays_learner")),
                     witness=bool(m.get("witness")),

@@ -89,7 +89,9 @@ def pid_file(settings: Settings) -> Iterator[None]:
     except OSError as error:
         log.warning(
             "can't write the pidfile %s: %s. Name a path where user %d may write, or remove it",
-            *(path, error.strerror, os.getuid()),
+            path,
+            error.strerror,
+            os.getuid(),
         )
     try:
         yield

@@ -126,7 +126,10 @@ def _claim_store(settings: Settings, *, is_new: bool) -> None:
         log.warning(
             "dbfilename %s gets a new store in %s, without the keys of %s. If you want those, start "
             "the node with their dbfilename: see %s",
-            *(files.dbfilename, settings.data_dir, _names(others), manual_links.REPLACING_REDIS),
+            files.dbfilename,
+            settings.data_dir,
+            _names(others),
+            manual_links.REPLACING_REDIS,
         )
     if not settings.redis.is_given:
         return
@@ -137,7 +140,8 @@ def _claim_store(settings: Settings, *, is_new: bool) -> None:
         log.warning(
             "the store in %s now belongs to dbfilename %s: a configuration with another name gets "
             "its own",
-            *(settings.data_dir, files.dbfilename),
+            settings.data_dir,
+            files.dbfilename,
         )
     old_dump = settings.data_dir / DUMP_NAME
     if not is_new and old_dump.exists() and old_dump.resolve() != files.saved_dump.resolve():
@@ -173,7 +177,8 @@ def _check_for_changes(settings: Settings, found: FoundFiles) -> None:
         log.warning(
             "%s: this was copied or touched, but the node knows its content, and does not load it "
             "again. %s",
-            *(_names(copied), _cure(settings, found, copied)),
+            _names(copied),
+            _cure(settings, found, copied),
         )
     if known or record.exists or settings.redis.is_given:
         record.replace(known.values())
@@ -188,13 +193,15 @@ def _warn_of_stale(settings: Settings, found: FoundFiles, known: Mapping[Path, K
             "append-only file. Back up %s instead, and move the former away when you no longer need "
             "it. To go back to Redis, see %s",
             _names(_aof_roots(settings, found)),
-            *(settings.redis_files.saved_dump, manual_links.BACK_TO_REDIS),
+            settings.redis_files.saved_dump,
+            manual_links.BACK_TO_REDIS,
         )
     if found.dump in seen and found.dump != settings.redis_files.saved_dump:
         log.warning(
             "%s keeps the keys from before this node's first start, because saves write %s. Back "
             "that up instead",
-            *(found.dump, settings.redis_files.saved_dump),
+            found.dump,
+            settings.redis_files.saved_dump,
         )
     elif found.dump in seen and not with_default_save_points(settings).save_points:
         log.warning(
@@ -210,7 +217,8 @@ def _warn_of_ignored(
     if ignored := [path for path, each in known.items() if each.origin is Origin.IGNORED]:
         log.warning(
             "%s: this node has not loaded this data of a Redis. %s",
-            *(_names(ignored), _cure(settings, found, ignored)),
+            _names(ignored),
+            _cure(settings, found, ignored),
         )
 
 

@@ -172,7 +172,8 @@ class UserFiles:
     def _write(self, prefix: bytes, name: str, text: bytes, level: int = USERS_LEVEL) -> bool:
         """Set a user or its record; returns whether that has changed it."""
         return self._service.proposer.update_system_key(
-            *(prefix + encode_arg(name), level),
+            prefix + encode_arg(name),
+            level,
             lambda old: None if old == text else text,
             forward_to_leader=True,
         )

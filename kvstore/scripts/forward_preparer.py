@@ -42,7 +42,9 @@ class RequestPreparer:
         """
         try:
             request, codes = decode_request(
-                *(name, text, on_done),
+                name,
+                text,
+                on_done,
                 find_user=self._find_user,
                 now_ms=self._node.cluster_clock.now_ms(),
                 began_s=self._node.clock.now_s(),

@@ -68,14 +68,7 @@ class WorkerState:
 
     def _new_database(self, number: int) -> WorkerKeyspace:
         keys = WorkerKeyspace(
-            *(
-                self._context,
-                number,
-                self.databases,
-                self._blocks,
-                self._query_server,
-                self.prefetcher,
-            )
+            self._context, number, self.databases, self._blocks, self._query_server, self.prefetcher
         )
         if self._level >= BLOCKS_LEVEL:
             keys.enable_string_blocks()

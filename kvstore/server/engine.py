@@ -100,7 +100,8 @@ class Attempt:
                     with suppress(RaftError):  # the write itself will meet the same error
                         node.propose_later(clock, lambda _: None)
             self._service.proposer.propose_later(
-                *(writes, partial(self._run, self._on_applied)),
+                writes,
+                partial(self._run, self._on_applied),
                 sets=sets,
                 tagged_sets=tagged_sets,
                 ack_before_apply=first.ack_before_apply,
@@ -167,8 +168,13 @@ class Attempt:
     def _to_script_request(self, request: Request) -> ScriptRequest:
         client, on_done = request.client, partial(self._run, self._on_script_done, request)
         return ScriptRequest(
-            *(request.enveloped_commands(), client.user, client.protocol, request.watched),
-            *(on_done, client.socket.address, client.name),
+            request.enveloped_commands(),
+            client.user,
+            client.protocol,
+            request.watched,
+            on_done,
+            client.socket.address,
+            client.name,
             steps=request.steps,
             touches=client.touches_keys,
             began_s=client.service.clock.now_s(),

@@ -112,8 +112,10 @@ class ConsumerReserve:
         if producer_bytes and memory.excess_bytes > 0:
             consumer_bytes += self._memory_end_bytes()
         return Ceilings(
-            *(producer_bytes, consumer_bytes),
-            *(disk_bytes, disk_bytes and disk_bytes + DISK_GROWTH_BYTES),
+            producer_bytes,
+            consumer_bytes,
+            disk_bytes,
+            disk_bytes and disk_bytes + DISK_GROWTH_BYTES,
         )
 
     def cron(self) -> None:

@@ -282,7 +282,8 @@ class Proposer:
         """Raise the number of databases to at least ``wanted``. Raises like ``update_system_key``."""
         if wanted > self._machine.store.databases.count:
             self.update_system_key(
-                *(DATABASE_COUNT, DATABASES_LEVEL),
+                DATABASE_COUNT,
+                DATABASES_LEVEL,
                 lambda text: b"%d" % wanted if wanted > int(text or DATABASES) else None,
             )
 
@@ -348,7 +349,10 @@ class Proposer:
             new_master, began_s, activity = due_master(), clock.now_s(), self._client_activity
             with self._machine.lock:
                 payloads = due_payloads(
-                    *(self._node, self._machine.store, self._memory.due_evictions(), new_master),
+                    self._node,
+                    self._machine.store,
+                    self._memory.due_evictions(),
+                    new_master,
                     keys_max=self._take_purge_allowance(),
                 )
             if not payloads:

@@ -201,7 +201,9 @@ class RdbSaver:
             log.warning(
                 "%s has data that this node has neither written nor loaded, so the save has renamed "
                 "it to %s. To load it, see %s",
-                *(self._path, kept, manual_links.RESTORE_A_DUMP),
+                self._path,
+                kept,
+                manual_links.RESTORE_A_DUMP,
             )
 
     def _warn_of_field_expiry(self) -> None:

@@ -130,8 +130,11 @@ class FailureDetector:
             peer.silent_ticks += ticks * peer.is_awaited
         self._update_suspicion(ticks)
         self.contact.tick(
-            *(0 if local.is_loop_late else ticks, now_ms, self.peers),
-            *(self._core.membership, self._core.leader_id),
+            0 if local.is_loop_late else ticks,
+            now_ms,
+            self.peers,
+            self._core.membership,
+            self._core.leader_id,
             down_links=local.down_links,
             is_busy=local.is_busy,
         )
@@ -220,7 +223,11 @@ class FailureDetector:
     def _report(self, to: MemberId, sent_ms: int, *, is_answer: bool) -> Ping:
         core, local = self._core, self.local
         return Ping(
-            *(core.member_id, to, core.term, sent_ms, core.log.commit_index),
+            core.member_id,
+            to,
+            core.term,
+            sent_ms,
+            core.log.commit_index,
             unreachable_bits=self.unreachable_bits,
             transfer_pause_s=self.transfer_pause_s,
             is_answer=is_answer,

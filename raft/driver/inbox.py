@@ -216,8 +216,12 @@ class Inbox:
             now_ms = self._driver.cluster_clock.now_ms()
             self._driver.post(
                 ReadIndexReply(
-                    *(request.to, request.sender, request.term, request.number),
-                    *(reader.last_index, now_ms),
+                    request.to,
+                    request.sender,
+                    request.term,
+                    request.number,
+                    reader.last_index,
+                    now_ms,
                 )
             )
 

@@ -122,7 +122,9 @@ class ChunkedWrites:
             chunks.drop_marker(self._failed_ids.popleft()) for _ in range(len(self._failed_ids))
         ]
         sent = PendingRequest(
-            *(pending.term, self._deadline_s(len(write.chunk)), self._on_chunk_done),
+            pending.term,
+            self._deadline_s(len(write.chunk)),
+            self._on_chunk_done,
             [*drops, write.chunk],
             forward_to_leader=pending.forward_to_leader,
             admitted_index=pending.admitted_index,

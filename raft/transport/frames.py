@@ -548,8 +548,14 @@ def decode_handshake(data: bytes) -> Hello | Refused:
             text = frame[_HEADER.size + _HELLO.size :]
             name, _, version_text = text[length:].partition(b"\0")
             return Hello(
-                *(cluster_id, sender, to, boot_id.hex(), lease_reads),
-                *(_printable(name), _printable(text[:length]), port),
+                cluster_id,
+                sender,
+                to,
+                boot_id.hex(),
+                lease_reads,
+                _printable(name),
+                _printable(text[:length]),
+                port,
                 *_parse_version_and_auth(version_text),
             )
         if frame_type == FrameType.REFUSED:

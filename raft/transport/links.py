@@ -137,7 +137,12 @@ class PeerLink:
         """
         self.peer = peer
         self._hello = Hello(
-            *(me.cluster_id, me.member_id, peer.member_id, boot_id, lease_reads, me.node_id),
+            me.cluster_id,
+            me.member_id,
+            peer.member_id,
+            boot_id,
+            lease_reads,
+            me.node_id,
             *address,
             own_version,
         )

@@ -51,7 +51,11 @@ def select_points(*points: str) -> Sequence[str]:
 
 
 SAVE = select_points(
-    *("save-committed", "save-rows-written", "save-begun", "save-header-written", "save-synced"),
+    "save-committed",
+    "save-rows-written",
+    "save-begun",
+    "save-header-written",
+    "save-synced",
 )
 CUT = select_points(
     "drop_before before unlink 2", "drop_before before unlink", "drop_before before fsync"
@@ -60,40 +64,70 @@ SEGMENT = select_points(
     *(f"_create_segment before {call}" for call in ("fdatasync", "pwrite", "fsync"))
 )
 APPEND = select_points(
-    *("append torn 3", "append before fdatasync 3", "append before pwrite 3"),
-    *("after ReplicationLog.append 3", "before Applier._apply 3", "after Applier._apply 3"),
+    "append torn 3",
+    "append before fdatasync 3",
+    "append before pwrite 3",
+    "after ReplicationLog.append 3",
+    "before Applier._apply 3",
+    "after Applier._apply 3",
 )
 VOTE = select_points("vote before fdatasync", "vote before pwrite", "after ReplicationLog.append")
 INSTALL = select_points(
-    *("install-renamed", "_create_segment before fdatasync", "reset before unlink"),
-    *("snapshot-received", "snapshot-synced", "install-closed", "install-synced"),
-    *("snapshot-verified", "snapshot-loading", "snapshot-loaded"),
-    *("before ReplicationLog.reset", "_create_segment before pwrite"),
-    *("before Snapshotter.on_chunk 2", "after Snapshotter.on_chunk 3"),
-    *("_create_segment before fsync", "reset before fsync", "after ReplicationLog.reset"),
+    "install-renamed",
+    "_create_segment before fdatasync",
+    "reset before unlink",
+    "snapshot-received",
+    "snapshot-synced",
+    "install-closed",
+    "install-synced",
+    "snapshot-verified",
+    "snapshot-loading",
+    "snapshot-loaded",
+    "before ReplicationLog.reset",
+    "_create_segment before pwrite",
+    "before Snapshotter.on_chunk 2",
+    "after Snapshotter.on_chunk 3",
+    "_create_segment before fsync",
+    "reset before fsync",
+    "after ReplicationLog.reset",
 )
 FOLLOW = select_points(
-    *("after ReplicationLog.append 3", "after LogWriter._write 3", "append torn 3"),
-    *("append before fdatasync 3", "before Applier._apply 3", "before Driver._on_durable 3"),
-    *("after Applier._apply 3", "before RaftCore._commit_to as secondary 3"),
+    "after ReplicationLog.append 3",
+    "after LogWriter._write 3",
+    "append torn 3",
+    "append before fdatasync 3",
+    "before Applier._apply 3",
+    "before Driver._on_durable 3",
+    "after Applier._apply 3",
+    "before RaftCore._commit_to as secondary 3",
     "after RaftCore._commit_to as secondary 3",
 )
 LEAD = select_points(
-    *("before PendingWrites.on_applied 20", "after _Connection.try_send entries 20"),
-    *(
-        "before _Connection.try_send entries 20",
-        "before Applier._apply 20",
-        "after Applier._apply 20",
-    ),
-    *("append before fdatasync 20", "after ReplicationLog.append 20"),
-    *("before RaftCore._commit_to as primary 20", "after RaftCore._commit_to as primary 20"),
+    "before PendingWrites.on_applied 20",
+    "after _Connection.try_send entries 20",
+    "before _Connection.try_send entries 20",
+    "before Applier._apply 20",
+    "after Applier._apply 20",
+    "append before fdatasync 20",
+    "after ReplicationLog.append 20",
+    "before RaftCore._commit_to as primary 20",
+    "after RaftCore._commit_to as primary 20",
 )
 RESTORE = select_points(
-    *("install-renamed", "reset before unlink", "save_identity before rename 2"),
-    *("snapshot-received", "snapshot-synced", "install-closed", "install-synced"),
+    "install-renamed",
+    "reset before unlink",
+    "save_identity before rename 2",
+    "snapshot-received",
+    "snapshot-synced",
+    "install-closed",
+    "install-synced",
     "snapshot-verified",
-    *("before ReplicationLog.reset", "_create_segment before fsync", "reset before fsync"),
-    *("after ReplicationLog.reset", "append before fdatasync", "after ReplicationLog.append"),
+    "before ReplicationLog.reset",
+    "_create_segment before fsync",
+    "reset before fsync",
+    "after ReplicationLog.reset",
+    "append before fdatasync",
+    "after ReplicationLog.append",
 )
 
 

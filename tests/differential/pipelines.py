@@ -206,7 +206,9 @@ def begin(address: Address) -> None:
     """Empty the store, and load the scripts and functions."""
     _ask(
         address,
-        *(("FLUSHALL",), ("SCRIPT", "FLUSH"), ("FUNCTION", "LOAD", "REPLACE", LIBRARY)),
+        ("FLUSHALL",),
+        ("SCRIPT", "FLUSH"),
+        ("FUNCTION", "LOAD", "REPLACE", LIBRARY),
         *(("SCRIPT", "LOAD", code) for code in SCRIPTS),
     )
 

@@ -85,7 +85,8 @@ def test_old_fields_of_a_request_name_fields_that_exist():
 def test_listener_is_wired_as_in_0_6_0():
     trust = importlib.import_module("raft.trust").Trust()
     listener = importlib.import_module("raft.listener").PeerListener(
-        *("127.0.0.1", 0),
+        "127.0.0.1",
+        0,
         boot_id="0" * 16,
         lease_reads=False,
         on_fatal=print,

@@ -63,7 +63,9 @@ class ReplicaFactory:
     ) -> tuple[raft.Replica, Words]:
         words, address = Words(), self.addresses[number]
         replica = raft.Replica(
-            *(self.directory / str(number), words, address),
+            self.directory / str(number),
+            words,
+            address,
             found=found,
             config=config,
             on_fatal=self.failures.append,

@@ -28,7 +28,9 @@ class Hosts:
 
     def start(self, name: str) -> Replica:
         self.running[name] = Replica(
-            *(self._directory / name, Keys(), f"{name}:1"),
+            self._directory / name,
+            Keys(),
+            f"{name}:1",
             found=name == "a",
             witness=name.startswith("w"),
             name=name,

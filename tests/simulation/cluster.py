@@ -345,7 +345,12 @@ class SimCluster(World):
         )
         self.clocks.fix_if_single_voter(core)
         server = self.servers[name] = SimServer(
-            *(name, core, disk, self.machines[name], tick_length, lease),
+            name,
+            core,
+            disk,
+            self.machines[name],
+            tick_length,
+            lease,
         )
         server.callers = SimRequestTracker(self, server)
         server.is_busy = self.chance(0.1)

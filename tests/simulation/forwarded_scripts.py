@@ -174,8 +174,17 @@ class SimScheduler(ScriptScheduler):
     def __init__(self, history: ScriptHistory, node: SimNode, observer: Any) -> None:
         unused = cast(Any, None)
         super().__init__(
-            *(cast(Any, node), cast(Any, node), unused, lambda writes: writes, unused),
-            *(lambda: True, unused, unused, observer, unused, ""),
+            cast(Any, node),
+            cast(Any, node),
+            unused,
+            lambda writes: writes,
+            unused,
+            lambda: True,
+            unused,
+            unused,
+            observer,
+            unused,
+            "",
         )
         self._history, self._sim_node = history, node
         self._is_running = False
@@ -238,7 +247,9 @@ class SimScripts:
         self.node = node = SimNode(history, server)
         self.scheduler = SimScheduler(history, node, observer)
         self.forwarder = ScriptForwarder(
-            *(cast(Any, node), cast(Any, node), self.scheduler.cache),
+            cast(Any, node),
+            cast(Any, node),
+            self.scheduler.cache,
             propose=node.propose_writes,
             submit=self.scheduler.submit,
             kill=ignore,
@@ -414,7 +425,12 @@ class ScriptHistory(History):
         script = [b"EVALSHA", sha_of(CODE)] if has_code else [b"EVAL", CODE]
         request = ScriptRequest(
             [(NO_ENVELOPE, [*script, b"0", call.token])],
-            *(default_user(), 2, {}, partial(self._on_done, call), "", b""),
+            default_user(),
+            2,
+            {},
+            partial(self._on_done, call),
+            "",
+            b"",
             began_s=0.0,
         )
         self.counts["logged" if level < SCRIPT_MESSAGES_LEVEL else "sent by message"] += 1

@@ -166,7 +166,10 @@ class SimRequestTracker:
         core = self._server.core
         deadline = self._cluster.now + 2 * core.config.election_ticks_max
         return PendingRequest(
-            *(core.term, deadline, on_done, payloads),
+            core.term,
+            deadline,
+            on_done,
+            payloads,
             forward_to_leader=True,
             needs_timestamp=needs_timestamp,
         )

@@ -72,7 +72,11 @@ class PromptNode(RaftNode):
     def assemble(self, disk: ReplicationLog, machine: StoreMachine, listener: PeerListener) -> None:
         """Give it the parts of a node."""
         super().__init__(
-            *(NodeConfig(), Identity("c", "m", "node1"), disk, machine, listener),
+            NodeConfig(),
+            Identity("c", "m", "node1"),
+            disk,
+            machine,
+            listener,
             address=listener.address,
             boot_id="b" * 16,
             on_step_down=lambda: None,

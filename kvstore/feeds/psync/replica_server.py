@@ -239,7 +239,10 @@ class ReplicaServer:
             stream.set_replica_offset(replica, snapshot.offset)
         log.info(
             "full sync replica=%s:%d bytes=%d offset=%d",
-            *(replica.host, replica.port, snapshot.size_bytes, snapshot.offset),
+            replica.host,
+            replica.port,
+            snapshot.size_bytes,
+            snapshot.offset,
         )
         self._warn_of_field_expiry(replica)
         replica.state = "send_bulk"
@@ -261,7 +264,8 @@ class ReplicaServer:
                 "hash fields lose their expiry in the copy for replica=%s:%d, which may be Redis "
                 "7.0: to keep it, use a replica with Redis 8 or Valkey 9. An import of the copy into "
                 "this store keeps it too",
-                *(replica.host, replica.port),
+                replica.host,
+                replica.port,
             )
 
     def _await_snapshot(

@@ -105,8 +105,11 @@ class Pods:
     def start(self, number, *flags, size=3):
         process = Process(
             self.directory,
-            *(f"--node-id=kv-{number}", f"--port={self.addresses[number].port}"),
-            *(f"--data-dir=kv-{number}", f"--bootstrap-expect={size}", *flags),
+            f"--node-id=kv-{number}",
+            f"--port={self.addresses[number].port}",
+            f"--data-dir=kv-{number}",
+            f"--bootstrap-expect={size}",
+            *flags,
             f"--cluster-secret-file={self.secret}",
             "--join=" + ",".join(map(str, self.addresses[:size])),
         )

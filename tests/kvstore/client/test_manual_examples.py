@@ -75,7 +75,7 @@ def test_every_error_code_is_documented() -> None:
 def test_every_field_of_status_is_there(node: PromptNode, server: TCPServer) -> None:
     """Those of the members too."""
     member = Member("m", "node2", "h", 1, 2, voter=True)
-    seen = MemberStatus(member, False, *(None, None, "up", None, None, None))
+    seen = MemberStatus(member, False, None, None, "up", None, None, None)
     alone = node.status()
     node.status = lambda: replace(alone, members=(seen,))  # type: ignore[method-assign]
     answer = ask(server.socket.getsockname(), "CLUSTER")

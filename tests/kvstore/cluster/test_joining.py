@@ -37,8 +37,16 @@ class Nodes:
         addresses = ",".join(f"{host}:{self.ports[other - 1]}" for other in named)
         self.processes[number] = Process(
             self.directory,
-            *("--node-id", f"node{number}", "--port", str(self.ports[number - 1])),
-            *("--data-dir", f"node{number}", "--join", addresses, *SHORT_TIMERS, *flags),
+            "--node-id",
+            f"node{number}",
+            "--port",
+            str(self.ports[number - 1]),
+            "--data-dir",
+            f"node{number}",
+            "--join",
+            addresses,
+            *SHORT_TIMERS,
+            *flags,
         )
         return self.processes[number]
 

@@ -83,7 +83,13 @@ def test_backups_when_the_witness_has_the_first_id_then_the_secondary_makes_them
     members = tuple(
         MemberStatus(
             Member(name, name, "h", 1, 2, voter=True, witness=name == "a"),
-            *(name == "b", None, None, "up", None, None, None),
+            name == "b",
+            None,
+            None,
+            "up",
+            None,
+            None,
+            None,
         )
         for name in "abc"
     )

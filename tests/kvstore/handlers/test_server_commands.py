@@ -47,7 +47,13 @@ def test_secondaries_when_one_is_gone_then_it_is_not_counted(
     members = tuple(
         MemberStatus(
             Member(str(port), f"node{port}", "127.0.0.1", port, port, voter=True),
-            *(link == "", 7, 0, link, None, None, None),
+            link == "",
+            7,
+            0,
+            link,
+            None,
+            None,
+            None,
         )
         for port, link in enumerate(("", "up", "Connection refused", "connected, but silent"), 1)
     )

@@ -122,7 +122,13 @@ def test_waitaof_at_a_secondary_without_an_answer_of_the_primary_counts_what_a_c
     members = tuple(
         MemberStatus(
             Member(name, name, "127.0.0.1", 1, 2, True, witness=kind == "witness"),
-            *(False, None, None, links.get(kind, "up"), None, None, None),
+            False,
+            None,
+            None,
+            links.get(kind, "up"),
+            None,
+            None,
+            None,
         )
         for name, kind in kinds.items()
     )

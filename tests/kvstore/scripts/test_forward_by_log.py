@@ -53,15 +53,13 @@ def test_request_when_the_last_primary_has_run_it_then_others_of_its_batch_see_n
 
     def job(name: bytes) -> ScriptRequest:
         return ScriptRequest(
-            *(
-                [(NO_ENVELOPE, INCREMENT)],
-                default_user(),
-                2,
-                {},
-                lambda end, _: ends.put(end),
-                "",
-                b"",
-            ),
+            [(NO_ENVELOPE, INCREMENT)],
+            default_user(),
+            2,
+            {},
+            lambda end, _: ends.put(end),
+            "",
+            b"",
             name=name,
             began_s=0.0,
         )
@@ -262,7 +260,8 @@ def test_request_when_somebody_monitors_its_node_then_the_primary_learns_that(le
     logged: list[Argv] = []
     begun: list[ScriptRequest] = []
     at_a_primary(
-        *({}, lambda: 0),
+        {},
+        lambda: 0,
         propose=lambda writes, _: logged.extend(argv for _, argv in writes),
         level=level,
         wants_argv=True,

@@ -63,7 +63,9 @@ class Side:
         machine = SimpleNamespace(store=self.store, local=self.store.local, add_observer=Mock())
         self.cache = ScriptCache(machine)
         self.forwarder = ScriptForwarder(
-            *(self.node, machine, self.cache),
+            self.node,
+            machine,
+            self.cache,
             propose=lambda writes, _: self.logged.extend(writes),
             submit=self.started.extend,
             kill=Mock(),

@@ -66,7 +66,9 @@ class SpeculativeRuns:
             self.cache.add_local(code)
         self.reported: set[bytes] = set()
         self._attempts = SpeculativeRunner(
-            *(cast("Any", self), self.cache, SlowLog()),
+            cast("Any", self),
+            self.cache,
+            SlowLog(),
             run=self._run,
             forward=self.forwarded.extend,
             has_sent_script=self.reported.__contains__,
@@ -103,7 +105,8 @@ class SpeculativeRuns:
                     2,
                     {(0, b"k"): 1} if watched else {},
                     lambda outcome, _: self.answered.append(outcome),
-                    *("a test", b""),
+                    "a test",
+                    b"",
                     began_s=0.0,
                 )
                 for run in runs

@@ -185,7 +185,7 @@ class ElectedNode(PromptNode):
 
     def assemble(self, disk: ReplicationLog, machine: StoreMachine, listener: PeerListener) -> None:
         super().assemble(disk, machine, listener)
-        self.cluster_clock = ClusterClock(*("a" * 16, 0, 0), steady=lambda: 0, wall=lambda: HOUR_MS)
+        self.cluster_clock = ClusterClock("a" * 16, 0, 0, steady=lambda: 0, wall=lambda: HOUR_MS)
 
     def propose_later(self, commands: Sequence[bytes], on_done: Any, **options: Any) -> None:
         if not self.cluster_clock.is_synchronized:

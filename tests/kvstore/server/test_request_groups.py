@@ -83,8 +83,17 @@ def test_requests_beside_scripts_when_none_can_run_then_they_are_done(
 
     replies = together(
         client,
-        *(("INCR", "a"), script, ("GET", "a"), script, ("INCR", "a")),
-        *(("MULTI",), script, ("EXEC",), ("MULTI",), ("INCR", "a"), ("EXEC",)),
+        ("INCR", "a"),
+        script,
+        ("GET", "a"),
+        script,
+        ("INCR", "a"),
+        ("MULTI",),
+        script,
+        ("EXEC",),
+        ("MULTI",),
+        ("INCR", "a"),
+        ("EXEC",),
     )
 
     assert [str(reply) for reply in replies] == [

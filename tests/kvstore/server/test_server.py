@@ -253,7 +253,8 @@ def test_ports_when_they_are_mapped_then_the_external_ones_are_advertised(start:
     """Clients and other nodes get the addresses where they can reach the node."""
     port, peer_port = find_free_ports(2)
     node = start(
-        *(f"--advertise-port={port}", f"--advertise-peer-port={peer_port}"),
+        f"--advertise-port={port}",
+        f"--advertise-peer-port={peer_port}",
         f"--join=127.0.0.1:{port}",
     )
     node.serves()
@@ -271,7 +272,9 @@ def test_address_when_all_have_moved_then_they_find_each_other_by_join(start: St
         join = ",".join(f"127.0.0.1:{port}" for port in after)
         nodes = [
             start(
-                *(f"--node-id={name}", f"--data-dir={name}", f"--join={join}"),
+                f"--node-id={name}",
+                f"--data-dir={name}",
+                f"--join={join}",
                 port=port,
                 founds=name == "node1",
             )

@@ -32,7 +32,7 @@ class Machine:
         self, node_number: int | None, last_stamp_ms: int = 0, *, is_sure: bool = True
     ) -> ClientIdGenerator:
         clock = ClusterClock(
-            *("m", last_stamp_ms, 0), steady=lambda: self.steady_ms, wall=lambda: self.wall_ms
+            "m", last_stamp_ms, 0, steady=lambda: self.steady_ms, wall=lambda: self.wall_ms
         )
         if is_sure:
             clock.become_authoritative(())

@@ -82,8 +82,16 @@ def test_join_when_its_own_address_is_named_then_leaves_it_out():
 def test_ports_when_they_are_mapped_then_the_reachable_ones_are_advertised():
     """A node's own entry in --join is the address that others use."""
     node = settings(
-        *("--port", "6379", "--advertise-port", "7001", "--advertise-peer-port", "7002"),
-        *("--advertise-host", "10.0.0.1", "--join", "10.0.0.1:7001,10.0.0.2:7001"),
+        "--port",
+        "6379",
+        "--advertise-port",
+        "7001",
+        "--advertise-peer-port",
+        "7002",
+        "--advertise-host",
+        "10.0.0.1",
+        "--join",
+        "10.0.0.1:7001,10.0.0.2:7001",
     )
 
     assert (node.port, node.peer_port) == (6379, 16379)
@@ -94,8 +102,12 @@ def test_ports_when_they_are_mapped_then_the_reachable_ones_are_advertised():
 def test_bootstrap_expect_when_given_then_one_command_line_does_for_all_nodes():
     """A node finds out by itself which of the addresses is its own, and takes its name from it."""
     node = settings(
-        *("--host", "0.0.0.0", "--bootstrap-expect", "3"),
-        *("--join", "192.0.2.1:6379,127.0.0.1:6379,192.0.2.3:6379"),
+        "--host",
+        "0.0.0.0",
+        "--bootstrap-expect",
+        "3",
+        "--join",
+        "192.0.2.1:6379,127.0.0.1:6379,192.0.2.3:6379",
     )
 
     assert (node.advertise_host, node.node_id) == ("127.0.0.1", "127.0.0.1-6379")

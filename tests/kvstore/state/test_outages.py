@@ -36,7 +36,9 @@ class Member:
     def start(self) -> None:
         store = self.world.store
         self.cluster_clock = ClusterClock(
-            *(self.name, store.last_stamp_ms, store.cluster_level.clock_offset_ms),
+            self.name,
+            store.last_stamp_ms,
+            store.cluster_level.clock_offset_ms,
             steady=lambda: self.world.true_ms,
             wall=lambda: self.world.true_ms - self.behind_ms,
         )

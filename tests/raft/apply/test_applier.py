@@ -80,8 +80,12 @@ class ApplierHarness:
         # The thread raft-applier reads from the disk if it finds the state machine just released.
         disk = SimpleNamespace(read=lambda first, _, size: core.entries_to_apply(first, size))
         self.applier = Applier(
-            *(self.lock, core, cast(ReplicationLog, disk), self.machine),
-            *(ClusterClock("a", 0, 0), self.clock),
+            self.lock,
+            core,
+            cast(ReplicationLog, disk),
+            self.machine,
+            ClusterClock("a", 0, 0),
+            self.clock,
             on_applied=lambda entries, results: finish_all(
                 writes.on_applied(entries, results, b"mark")
             ),

@@ -24,7 +24,9 @@ class Server:
         self.passed_ms = 0
         self.wall_ms = wall_ms
         self.clock = ClusterClock(
-            *(name, last_stamp_ms, offset_ms),
+            name,
+            last_stamp_ms,
+            offset_ms,
             steady=lambda: BOOT_MS + self.passed_ms,
             wall=lambda: self.wall_ms + self.passed_ms,
         )
@@ -226,7 +228,7 @@ def test_time_when_the_leader_stalls_between_its_clocks_then_is_not_ahead() -> N
     """Otherwise a restore to the present moment lacks a write that was answered before it."""
     readings_ms = count(step=10)  # each reading of a clock takes that long
     clock = ClusterClock(
-        *("a", 0, 0), steady=lambda: next(readings_ms), wall=lambda: UNIX_MS + next(readings_ms)
+        "a", 0, 0, steady=lambda: next(readings_ms), wall=lambda: UNIX_MS + next(readings_ms)
     )
 
     clock.become_authoritative(["a"])

@@ -167,7 +167,11 @@ def test_nobody_names_a_witness_as_the_leader() -> None:
 
 def apply_all(core: RaftCore, clock: ClusterClock, directory: Path) -> None:
     applier = Applier(
-        *(threading.Lock(), core, cast(ReplicationLog, None), WitnessMachine(directory), clock),
+        threading.Lock(),
+        core,
+        cast(ReplicationLog, None),
+        WitnessMachine(directory),
+        clock,
         REAL_CLOCK,
         on_applied=lambda entries, results: None,
         on_restored=lambda index: None,

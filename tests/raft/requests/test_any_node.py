@@ -114,7 +114,9 @@ def test_reads_when_the_leader_hands_over_and_one_needs_a_timestamp_then_each_en
 
     def read(*, needs_timestamp: bool = False) -> PendingRequest:
         reader = PendingRequest(
-            *(core.term, math.inf, ended.append),
+            core.term,
+            math.inf,
+            ended.append,
             forward_to_leader=True,
             needs_timestamp=needs_timestamp,
         )

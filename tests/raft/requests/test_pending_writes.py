@@ -29,7 +29,10 @@ def write(
     *commands: bytes, deadline_s: float = 100.0, may_follow: bool = True, admitted_index: int = 0
 ) -> PendingRequest:
     return PendingRequest(
-        *(1, deadline_s, lambda _: None, commands or (b"w",)),
+        1,
+        deadline_s,
+        lambda _: None,
+        commands or (b"w",),
         forward_to_leader=may_follow,
         admitted_index=admitted_index,
     )

@@ -68,12 +68,17 @@ DIGEST = b"digest".ljust(16)
 MESSAGES: list[Message] = [
     AppendEntries(A, B, 3, 7, 2, (Entry(8, 3, EntryKind.COMMAND, b"x" * 9),), 6, 11),
     AppendEntries(
-        *(A, B, TERM_MAX, HIGH - 2, TERM_MAX - 1),
+        A,
+        B,
+        TERM_MAX,
+        HIGH - 2,
+        TERM_MAX - 1,
         (
             Entry(HIGH - 1, TERM_MAX - 1, EntryKind.NOOP, b""),
             Entry(HIGH, TERM_MAX, EntryKind.MEMBERSHIP, Membership().encode()),
         ),
-        *(HIGH - 3, HIGH - 4),
+        HIGH - 3,
+        HIGH - 4,
     ),
     AppendEntries(A, B, 3, 7, 2, (Entry(8, 3, EntryKind.MARK, b"m" * 16),), 6, 11),
     AppendReply(

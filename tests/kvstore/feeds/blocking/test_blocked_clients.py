@@ -259,8 +259,12 @@ def test_pause_that_begins_just_after_a_request_then_it_gets_what_was_there(
 
     server.service.blocked_clients.block(
         BlockedClient(
-            *([b"BLPOP", b"q", b"0.01"], 0, lambda: None, lambda: None),
-            *(lambda result, _: ends.put(result), None),
+            [b"BLPOP", b"q", b"0.01"],
+            0,
+            lambda: None,
+            lambda: None,
+            lambda result, _: ends.put(result),
+            None,
             began_s=clock.now_s(),
         )
     )

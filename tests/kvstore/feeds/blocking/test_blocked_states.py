@@ -92,7 +92,8 @@ class Run:
         parts = {"propose": node.propose, "defer_if_closed": lambda _: False}
         self.acks = PopAcks(node, machine, owner_timeout_s=5.0, **parts)
         self.clients = BlockedClients(
-            *(node, machine),
+            node,
+            machine,
             pop_acks=self.acks,
             forward_to_leader=lambda: True,
             pause=self.pause,
@@ -108,8 +109,12 @@ class Run:
         ms = self.rng.choice((0, 10, 100))
         argv = self.rng.choice(COMMANDS).format(ms=ms, s=ms / 1000).encode().split()
         client = BlockedClient(
-            *(argv, 0, lambda: ForbiddenError("no") if self.rng.random() < 0.02 else None),
-            *(lambda: None, partial(self.on_done, len(self.started)), None),
+            argv,
+            0,
+            lambda: ForbiddenError("no") if self.rng.random() < 0.02 else None,
+            lambda: None,
+            partial(self.on_done, len(self.started)),
+            None,
             began_s=self.node.clock.now_s(),
         )
         self.started.append(client)
