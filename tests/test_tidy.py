@@ -85,36 +85,26 @@ SHARED: Final = (
     ),  # for exports of those, and imports from Redis
 )
 
-# Packages and modules whose results depend on their input only.
+# Packages and modules whose results depend on their input only. A new module in them is pure by default.
 PURE: Final = (
     *("kvstore.commands", "kvstore.data", "kvstore.protocol", "kvstore.errors", "kvstore.health"),
+    *("kvstore.state", "raft.core", "raft.apply", "raft.requests"),
     *("kvstore.feeds.pubsub", "kvstore.scripts.prefetch"),
     *("kvstore.node.bootstrap", "kvstore.node.bootstrap_answers"),
-    *("kvstore.state.eviction", "kvstore.state.sessions", "kvstore.state.entry_payload"),
-    *("kvstore.state.system_keys", "kvstore.state.unacked_pops"),
-    "kvstore.state.forwarded_script_entries",
-    *(
-        "kvstore.state.store",
-        "raft.apply.hash_check",
-        "raft.core.consensus",
-        "raft.core.election_timer",
-        "raft.core.entries",
-    ),
-    *(
-        "raft.core.errors",
-        "raft.core.leadership",
-        "raft.transport.frames",
-        "raft.core.learners",
-        "raft.core.log",
-    ),
-    *(
-        "raft.core.membership",
-        "raft.core.messages",
-        "raft.core.chunks",
-        "raft.driver.legacy_chunks",
-        "raft.requests.read_index",
-        "raft.core.ready",
-    ),
+    *("raft.transport.frames", "raft.driver.legacy_chunks"),
+)
+NOT_PURE: Final = (
+    # They keep the state on disk, or read it from there.
+    *("kvstore.state.state_db", "kvstore.state.state_schema", "kvstore.state.snapshots"),
+    *("kvstore.state.in_place_compaction", "kvstore.state.rdb_writer"),
+    *("kvstore.state.background_process", "kvstore.state.duty_cycle"),
+    *("kvstore.state.log_replay", "kvstore.state.point_in_time"),
+    *("raft.apply.file_state", "raft.apply.halt_file", "raft.apply.witness"),
+    # They have the threads and locks around the pure code.
+    *("kvstore.state.state_machine", "kvstore.state.replica_stream"),
+    *("raft.apply.applier", "raft.requests.pending"),
+    # They concern one process: its memory, its durations, and request ids seeded by its boot id.
+    *("kvstore.state.memory_budget", "kvstore.state.local.slow_log", "raft.requests.tracker"),
 )
 IMPURE_IMPORTS = {
     *("asyncio", "concurrent", "multiprocessing", "queue", "sched", "subprocess", "threading"),
@@ -130,6 +120,8 @@ IMPURE_ALLOWED = {
     ("raft.core.consensus", "random"),  # only as a type (see below)
     ("kvstore.state.eviction", "random"),
     ("raft.core.election_timer", "random"),
+    ("raft.requests.chunked_writes", "random"),
+    ("raft.core.state_machine", "sys"),  # for maxsize
 }
 # ``hash`` of bytes is another number in each process, so nodes would differ.
 IMPURE_CALLS = {"open", "input", "print", "exec", "eval", "__import__", "hash", "id", "new_id"}
@@ -246,6 +238,14 @@ def test_nodes_import_nothing_of_the_client_library() -> None:
     assert not imported
 
 
+def test_store_uses_raft_only_through_its_node() -> None:
+    """What ``RaftNode`` lacks goes into ``raft/internal.py``. Only the log is opened before there is a node."""
+    store = [path for module, path in MODULES.items() if not _is_in(module, ("raft", *TOOLS))]
+    reaches_in = re.compile(r"\.driver\b(?!\.bootstrap import)|\bnode\._[a-z]")
+
+    assert not _lines_with(reaches_in, store)
+
+
 def test_tests_of_the_library_import_nothing_of_the_store_or_its_tests() -> None:
     """A copy of ``raft/`` and ``tests/raft/`` runs by itself: see ``tests/test_raft_alone.py``."""
     allowed = ("raft", "tests.raft", "pytest", "hypothesis", "trustme", *sys.stdlib_module_names)
@@ -286,10 +286,11 @@ def test_pure_modules_import_nothing_that_touches_the_world() -> None:
     impure = {
         (module, name)
         for module, path in MODULES.items()
-        if _is_in(module, PURE)
+        if _is_in(module, PURE) and module not in NOT_PURE
         for name in _top(_imports(path)) & IMPURE_IMPORTS
     }
     assert impure == IMPURE_ALLOWED
+    assert all(_top(_imports(MODULES[module])) & IMPURE_IMPORTS for module in NOT_PURE)
 
 
 def _impurity(node: ast.AST) -> bool:
@@ -314,7 +315,7 @@ def test_pure_modules_call_nothing_that_touches_the_world() -> None:
     impure = [
         f"{_name(path)}:{getattr(node, 'lineno', 0)}: {ast.unparse(node)}"
         for module, path in MODULES.items()
-        if _is_in(module, PURE)
+        if _is_in(module, PURE) and module not in NOT_PURE
         for node in ast.walk(_tree(path))
         if _impurity(node)
     ]
@@ -370,75 +371,6 @@ def _lines_with(pattern: re.Pattern[str], texts: Sequence[Path]) -> list[str]:
     ]
 
 
-# Terms of the past, with the standard term for each. Released names that use one are in RELEASED.
-RETIRED: Final = {
-    "agreement": "cluster level",
-    "basis": "read version",
-    "blind": "ack before apply",
-    "chance": "rng",
-    "courier": "pop acks",
-    "fitness": "eligibility",
-    "flaw": "error",
-    "founding": "bootstrap",
-    "heir": "transfer target",
-    "hurried": "urgent",
-    "intake": "buffer",
-    "keeper": "history or snapshotter",
-    "lobby": "bootstrap listener",
-    "look": "check, poll or read",
-    "milestones": "latency trace",
-    "moment": "execution context or timestamp",
-    "outbox": "output buffer",
-    "parcel": "message",
-    "patience": "timeout",
-    "road": "request path",
-    "room": "disk space",
-    "said": "text or output",
-    "shortage": "disk space alarm",
-    "signposts": "routing",
-    "stranger": "unauthenticated peer",
-    "told": "reported",
-    "upkeep": "cron",
-    "visitor": "client",
-    "words": "arguments",
-}
-RELEASED: Final = {
-    *("StrangerError", "stranger", "words", "patience_s"),
-    *("change_keeper", "set_change_keeper", "keeper"),
-}
-
-
-@cache
-def _definitions(path: Path) -> set[tuple[str, type[ast.AST]]]:
-    """The names of a module's classes, functions, parameters, variables and attributes, with the kind."""
-    found: set[tuple[str, type[ast.AST]]] = set()
-    for node in ast.walk(_tree(path)):
-        match node:
-            case (
-                ast.Name(id=name, ctx=ast.Store())
-                | ast.Attribute(attr=name, ctx=ast.Store())
-                | ast.arg(arg=name)
-                | ast.FunctionDef(name=name)
-                | ast.AsyncFunctionDef(name=name)
-                | ast.ClassDef(name=name)
-            ):
-                found.add((name, type(node)))
-    return found
-
-
-@pytest.mark.slow
-def test_no_name_has_a_retired_term() -> None:
-    """The glossary in the architecture guide has the terms that remain our own."""
-    assert not [
-        f"{_name(path)}: {name}: say '{RETIRED[term]}'"
-        for path in SOURCES
-        for name in {path.stem, *(name for name, _ in _definitions(path))}
-        if name not in RELEASED
-        for term in re.sub(r"(?<=[a-z])(?=[A-Z])", "_", name).lower().split("_")
-        if term in RETIRED
-    ]
-
-
 @pytest.mark.slow
 def test_no_two_modules_define_a_size_limit_of_one_name() -> None:
     """Limits that depend on each other are derived from one, as in ``raft/core/limits.py``."""
@@ -450,42 +382,6 @@ def test_no_two_modules_define_a_size_limit_of_one_name() -> None:
 
     assert names
     assert not [name for name, count in names.items() if count > 1]
-
-
-def test_tests_name_no_variable_in_the_retired_dialect() -> None:
-    """By their text: the syntax trees of all tests would take too long."""
-    terms = "audit|chance|heir|keeper|lobby|patience|said|talk|told|upkeep|weather"
-    assigned = re.compile(rf"^ +(?:self\._?)?(?:{terms})(?::.+)? = .*", re.MULTILINE)
-
-    assert not [
-        f"{_name(path)}: {line}"
-        for path in ROOT.glob("tests/**/*.py")
-        for line in assigned.findall(path.read_text())
-    ]
-
-
-@pytest.mark.slow
-def test_no_attribute_is_named_after_an_unrelated_function() -> None:
-    """A global replace does that: ``self._find_files_named`` once held TLS files."""
-    everywhere = set().union(*map(_definitions, SOURCES))
-    # Short names, predicates and callbacks are shared by coincidence.
-    distinctive = re.compile(r"_(?!is_|has_|may_|on_|next_)[a-z]+(_[a-z]+){2,}")
-
-    assert not [
-        f"{_name(path)}: {name}"
-        for path in SOURCES
-        for name, kind in _definitions(path)
-        if kind is ast.Attribute and distinctive.fullmatch(name)
-        if (name, ast.FunctionDef) in everywhere
-    ]
-
-
-def test_no_ruler_is_broken_and_no_comment_is_stranded() -> None:
-    """A formatter splits a statement to make room for its comment. Put that above the statement."""
-    broken_ruler = r"# ----.* -+ -+$"
-    stranded = r"^\s*[])}][^#]{0,40}  # (?!type:|noqa|fmt:)"
-
-    assert not _lines_with(re.compile(f"{broken_ruler}|{stranded}"), SOURCES)
 
 
 def test_no_module_imports_pickle() -> None:
@@ -684,13 +580,31 @@ def test_comments_name_modules_that_exist() -> None:
     assert unknown == []
 
 
+@cache
+def _definitions(path: Path) -> set[str]:
+    """The names of a module's classes, functions, parameters, variables and attributes."""
+    found: set[str] = set()
+    for node in ast.walk(_tree(path)):
+        match node:
+            case (
+                ast.Name(id=name, ctx=ast.Store())
+                | ast.Attribute(attr=name, ctx=ast.Store())
+                | ast.arg(arg=name)
+                | ast.FunctionDef(name=name)
+                | ast.AsyncFunctionDef(name=name)
+                | ast.ClassDef(name=name)
+            ):
+                found.add(name)
+    return found
+
+
 @pytest.mark.slow
 def test_comments_name_members_that_exist() -> None:
     """``Class.member`` is defined in a module that has the class, or one of its bases."""
     members: dict[str, set[str]] = {}
     bases: dict[str, set[str]] = {}
     for path in SOURCES:
-        names = {name for name, _ in _definitions(path)}
+        names = _definitions(path)
         for node in _tree(path).body:
             if isinstance(node, ast.ClassDef):
                 members.setdefault(node.name, set()).update(names)

@@ -86,13 +86,15 @@ def _build_rule_target_table() -> dict[str, frozenset[str]]:
 _COVERED: Final[Mapping[str, frozenset[str]]] = _build_rule_target_table()
 _CONTAINERS: Final = frozenset(name.partition("|")[0] for name in _COVERED if "|" in name)
 # The cluster level that each newer target needs. An older member would ignore a rule with it, and
-# the whole selector around that. A new command or subcommand gets a row.
+# the whole selector around that. A new command has the level of its declaration. A new subcommand
+# gets a row.
 _TARGET_LEVELS: Final[Mapping[str, int]] = {
     **dict.fromkeys(("@array", *map(str.lower, NEWER_COMMANDS)), 8),
     **dict.fromkeys(("top", "memory|overview", "memory|scan"), 9),
     **dict.fromkeys(("once|from", "once|id", "once|nack", "once|nodes", "once|probe"), 9),
     "once|proxy": 10,
     **dict.fromkeys(("once|fence", "once|script", "once|scripts"), 11),
+    **{spec.name.lower(): spec.level for spec in registry.TABLE if spec.level >= 11},
 }
 # By convention the commands of a module have a prefix with a dot: json.get, _ft.config|get.
 _MODULE_COMMAND: Final = re.compile(r"\w+\.[\w.|-]+")

@@ -348,7 +348,7 @@ def _check_newcomer_reachable(node: RaftNode, newcomer: Member, boot_id: str) ->
         if answer is None or (answer.sender, answer.boot_id) == (newcomer.member_id, boot_id):
             # Version 0.1.0 leaves connections waiting while it joins.
             peer_version = answer.peer_version if isinstance(answer, Hello) else FIRST_VERSION
-            if peer_version.level >= (level := node.driver.machine.level):
+            if peer_version.level >= (level := node.internal.cluster_level):
                 return
             raise BusyError(
                 f"{newcomer.node_id} runs version {peer_version.version} of level {peer_version.level}, or does "
@@ -381,7 +381,7 @@ def _check_newcomer(node: RaftNode, members: Membership, newcomer: Member) -> No
             )
     if objection := members.reason_not_to_add(newcomer):
         raise BadRequestError(objection)
-    if newcomer.witness and node.driver.machine.level < WITNESS_LEVEL:
+    if newcomer.witness and node.internal.cluster_level < WITNESS_LEVEL:
         raise BusyError(NO_WITNESS_YET)
     # One node and a witness are worse than one node.
     if newcomer.witness and len(members.voters) < 2:

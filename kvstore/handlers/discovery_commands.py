@@ -214,7 +214,7 @@ class SwitchMasterNotifier:
     def cron(self) -> None:
         """Publish the events if the master has changed. Called periodically by one thread."""
         service, (changes, _) = self._service, self._seen
-        seen = service.node.driver.leader_changes, service.routing.master
+        seen = service.node.internal.leader_changes, service.routing.master
         if seen == self._seen:
             return
         status = advertised_status(service)

@@ -168,10 +168,10 @@ def _master_link_fields(
     fields |= {
         "master_link_status": "up" if primary else "down",
         "master_last_io_seconds_ago": int(heard_s),
-        "master_sync_in_progress": int(service.node.driver.snapshotter.is_receiving),
+        "master_sync_in_progress": int(service.node.internal.is_receiving_snapshot),
     }
     if primary is None:
-        fields["master_link_down_since_seconds"] = int(service.node.driver.tracker.leaderless_s)
+        fields["master_link_down_since_seconds"] = int(service.node.internal.leaderless_s)
     return fields
 
 
@@ -406,7 +406,7 @@ def _persistence_section(service: Service, status: NodeStatus) -> Section:
         "aof_last_bgrewrite_status": "ok",
         "aof_rewrites": 0,
         "aof_rewrites_consecutive_failures": 0,
-        "aof_last_write_status": "err" if service.node.driver.tracker.disk_space_alarm else "ok",
+        "aof_last_write_status": "err" if service.node.internal.disk_space_alarm else "ok",
         "aof_last_cow_size": 0,
         "module_fork_in_progress": 0,
         "module_fork_last_cow_size": 0,

@@ -123,12 +123,9 @@ def _is_committed_on_secondary(client: Client, status: NodeStatus) -> bool:
 
 def _copies_of_committed(service: Service, index: int, replicas: Set[MemberId]) -> tuple[bool, int]:
     """Whether this node has written a committed entry, and how many ``replicas`` must have synced it."""
-    driver = service.node.driver
-    with driver.lock:
-        core = driver.core
-        is_local = index <= core.log.stable_index
-        membership, is_settled = core.membership, core.membership_is_settled
-    if not is_settled:  # a majority of the former voters may have committed it
+    is_local = service.node.internal.is_stable(index)
+    membership = service.node.internal.membership_if_settled()
+    if membership is None:  # a majority of the former voters may have committed it
         return is_local, 0
     # A majority has it. Assume that this includes every voter that does not count.
     # The primary may have removed a voter since, and committed it with a majority of the others.

@@ -281,7 +281,7 @@ class HealthChecks:
         # Wait for a while: the leader that says so may be about to lose the leadership, and with it
         # the entry that removes this node.
         if (
-            self._node.driver.core.is_removed
+            self._node.internal.is_removed
             or self._service.clock.now_s() - self._unremoved_s > timeout_s
         ):
             log.error(

@@ -79,7 +79,7 @@ class ClientMover:
         """Why the move has to end; empty if it can go on."""
         if not self._service.stopping_nodes.can_others_serve():
             return "no majority would be left"
-        if self._service.node._availability() is Availability.UNAVAILABLE:
+        if self._service.node.internal.availability() is Availability.UNAVAILABLE:
             return "this node can't serve"
         return "the time is up" if now_s >= self._deadline_s else ""
 

@@ -124,7 +124,7 @@ class ClientReader:
 
     @property
     def _leader_changes(self) -> int:
-        return self._service.node.driver.leader_changes
+        return self._service.node.internal.leader_changes
 
     def _try_run_local(self, connection: Connection) -> bool:
         """Answer the connection's next commands if they can't block. False: its thread must run them."""

@@ -52,7 +52,7 @@ def record_arrival(client: Client, requests: Sequence[ParsedRequest]) -> None:
     elif isinstance(item := requests[-1], list):
         last.command = registry.full_command_name(item)
     last.at_s = client.service.clock.now_s()
-    last.leader_changes = client.service.node.driver.leader_changes
+    last.leader_changes = client.service.node.internal.leader_changes
 
 
 # The most common reply types. None of them is an error.

@@ -291,7 +291,7 @@ class RequestRunner:
         client = self._client
         if client.is_served_by_any_node:
             # The client may have retried on another node by now.
-            return client.socket.has_peer_closed() or self._node.driver.stopping
+            return client.socket.has_peer_closed() or self._node.internal.is_stopping
         return isinstance(error, NotLeaderError) and not client.may_be_served_by_any_node
 
     def cluster_level_error(self, needed: int) -> KVError | None:

@@ -308,7 +308,7 @@ class Client:
 
         It may have resent the request to another node, so this node must not execute it.
         """
-        changes = self.service.node.driver.leader_changes
+        changes = self.service.node.internal.leader_changes
         return (
             self.last_request.leader_changes != changes
             and self.is_served_by_any_node

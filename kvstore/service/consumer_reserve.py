@@ -132,7 +132,7 @@ class ConsumerReserve:
     def _disk_end_bytes(self) -> int:
         """The size of the data at which the reserve ends; 0 while the disk has space."""
         began_bytes = self._bytes_at_disk_alarm
-        if not self._node.driver.tracker.disk_space_alarm:
+        if not self._node.internal.disk_space_alarm:
             began_bytes = None
         elif began_bytes is None:
             began_bytes = self._machine.store.keys.data_bytes

@@ -124,9 +124,9 @@ class Feeds(ApplyObserver):
 
     def drain(self) -> None:
         """Before a stop, wait briefly until the published messages have left for slow peers."""
-        links, never = [*self._node.driver.links.values()], threading.Event()
+        never = threading.Event()
         deadline_s = self._clock.now_s() + DRAIN_S_MAX
-        while any(each.has_unsent for each in links) and self._clock.now_s() < deadline_s:
+        while self._node.internal.has_unsent_messages and self._clock.now_s() < deadline_s:
             self._clock.wait_until(self._clock.now_s() + _DRAIN_POLL_S, never.wait)
 
     def set_keyspace_events(self, classes: str) -> None:

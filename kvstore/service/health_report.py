@@ -98,7 +98,7 @@ def health_report(service: Service, status: NodeStatus) -> HealthReport:
 def check_health(service: Service, status: NodeStatus) -> None:
     """Check this node for the log and the other nodes. One thread calls it each second."""
     report = health_report(service, status)
-    if not service.node.driver.stopping:  # it has closed its links
+    if not service.node.internal.is_stopping:  # it has closed its links
         service.health.update(report.status, report.own, report.from_primary)
 
 

@@ -33,6 +33,7 @@ from kvstore.state.system_keys import DATABASE_COUNT
 from kvstore.version import ACL_REVISION_LEVEL, DATABASES_LEVEL, ENTRY_USER_LEVEL
 from raft.core.errors import OutdatedError, RaftError
 from raft.core.membership import MemberId
+from raft.internal import CommitProgress
 from raft.node import RaftNode
 from raft.requests.pending import PendingRequest, wait_for
 
@@ -64,29 +65,27 @@ class CommittedTerms:
     """
 
     def __init__(self, node: RaftNode) -> None:
-        self._driver = node.driver
-        self._last_index: dict[int, int] = {}  # by term; only raised, under the driver's lock
+        self._node = node
+        self._lock = threading.Lock()  # held during a refresh, so that no index is lowered
+        self._last_index: dict[int, int] = {}  # by term
 
     def add(self, term: int) -> None:
         self._last_index.setdefault(term, 0)
 
     def refresh(self) -> None:
         """Note what has been committed meanwhile. Call it more often than the log is compacted."""
-        if not self._last_index:
-            return
-        with self._driver.lock:
-            log = self._driver.core.log
-            for term in [*self._last_index]:
-                index = log.last_index_up_to_term(log.commit_index, term)
-                if index >= log.first_index - 1 and log.term_at(index) == term:
-                    self._last_index[term] = index
+        if self._last_index:
+            self._refresh()
+
+    def _refresh(self) -> CommitProgress:
+        with self._lock:
+            progress = self._node.internal.commit_progress([*self._last_index])
+            self._last_index.update(progress.last_indexes)
+            return progress
 
     def outcome(self, term: int, index: int) -> WriteOutcome:
         """What became of the entry that this node appended at that index, in that term."""
-        with self._driver.lock:  # before the refresh, which then sees at least as much
-            core = self._driver.core
-            current_term, committed_term = core.term, core.log.term_at(core.log.commit_index)
-        self.refresh()
+        current_term, committed_term, _ = self._refresh()
         if index <= self._last_index.get(term, 0):
             return "committed"
         if committed_term > term:
@@ -371,14 +370,14 @@ class Proposer:
     @property
     def _client_activity(self) -> tuple[int, int]:
         """Changes with each command at this node, and with each write at another."""
-        return self._statistics.commands_count, self._node.driver.tracker.forwarded_bytes
+        return self._statistics.commands_count, self._node.internal.forwarded_bytes
 
     def _take_purge_allowance(self) -> int:
         """How many expired keys the next batch may delete. The caller holds the store lock.
 
         Each TTL that was set since the last batch adds two, so that writers can't outrun expiry.
         """
-        term, count = self._node.driver.core.term, self._machine.local.new_expiries_count
+        term, count = self._node.term, self._machine.local.new_expiries_count
         (last_term, last_count), self._ttls_seen = self._ttls_seen, (term, count)
         if self._pause.pauses_writes:
             return 0  # as in Redis, nothing expires while CLIENT PAUSE holds writes

@@ -300,7 +300,7 @@ class Statistics:
         if now_s - began_s < SLOW_WRITE_S or now_s - self._slow_logged_s < SLOW_WRITE_S:
             return
         self._slow_logged_s = now_s
-        phases = self._node.driver.applier.latency_trace.phases(last_index, began_s, now_s)
+        phases = self._node.internal.write_phases(last_index, began_s, now_s)
         # A write that was refused, as without a primary, has no phases.
         where = "".join(f" {k}={v:.3f}" for k, v in phases._asdict().items()) if phases else ""
         name = printable(unwrap_session(first)[0]).upper()

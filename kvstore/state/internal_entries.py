@@ -33,7 +33,7 @@ ADVERTISED_MASTER: Final = b"announced master"
 
 
 class Peers(Protocol):
-    """The part of ``raft.driver.peers.Peers`` that is needed here."""
+    """The part of ``RaftNode.peers`` that is needed here."""
 
     def versions(self) -> Sequence[PeerVersion]: ...
 

@@ -92,12 +92,16 @@ def _fields(cls: type) -> dict[str, str]:
 
 
 def members(cls: type) -> dict[str, type]:
-    """The public members of a class and of its instances, each with the class that defines it."""
+    """The public members of a class and of its instances, each with the class that defines it.
+
+    What is behind ``internal`` is not offered.
+    """
     return {
         name: owner
         for owner in filter(is_ours, reversed(cls.__mro__))
         for name in (*vars(owner), *_fields(owner), *getattr(owner, "__members__", ()))
         if name.isidentifier() and (name[0] != "_" or _PROTOCOLS.fullmatch(name))
+        if name != "internal"
     }
 
 

@@ -86,7 +86,7 @@ class SimNode:
         self.identity = SimpleNamespace(member_id=server.name)
         self.clock = SimpleNamespace(now_s=lambda: history.now * TICK_S)
         self.cluster_clock = server.cluster_clock
-        self.driver = SimpleNamespace(tracker=self)
+        self.internal = self
         self.loop = SimpleNamespace(wake=lambda: None)
         self.lock = nullcontext()
         self.local = SimpleNamespace(has_blocked_clients=False)
@@ -110,10 +110,10 @@ class SimNode:
     def membership(self) -> Membership:
         return self._server.core.membership
 
-    def _writable_leader(self) -> WritableLeader | None:
+    def writable_leader(self) -> WritableLeader | None:
         return self._tracker.writable_leader()
 
-    def deadline_s(self) -> float:
+    def request_deadline_s(self) -> float:
         return self._tracker.deadline_s() * TICK_S
 
     def call_soon(self, call: Callable[[], object]) -> None:

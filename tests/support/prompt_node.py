@@ -34,6 +34,7 @@ from raft.core.entries import Entry, EntryKind
 from raft.core.errors import NoLeaderError, OutcomeUnknownError
 from raft.core.membership import Identity, Member, Membership, Snapshot
 from raft.core.ready import Role
+from raft.internal import InternalApi
 from raft.node import RaftNode
 from raft.requests.pending import PendingRequest
 from raft.requests.tracker import WritableLeader
@@ -44,6 +45,22 @@ from raft.util.clock import REAL_CLOCK, Clock
 from tests.raft.support.clock import SteppedClock, step_loop
 from tests.support.cluster import WAIT_TIMEOUT_S
 from tests.support.states import write
+
+
+class PromptInternalApi(InternalApi):
+    def __init__(self, node: PromptNode) -> None:
+        super().__init__(node.driver)
+        self._node = node
+
+    @property
+    def has_caught_up_once(self) -> bool:
+        return self._node.has_caught_up
+
+    def writable_leader(self) -> WritableLeader | None:
+        return WritableLeader(self._node.identity.member_id, self._node.term)
+
+    def availability(self) -> Availability:
+        return Availability.SERVING if self._node.is_leader else Availability.ELECTING
 
 
 class PromptNode(RaftNode):
@@ -83,15 +100,12 @@ class PromptNode(RaftNode):
             on_fatal=lambda error: None,
         )
         self.machine = machine
+        self.internal = PromptInternalApi(self)
         self.cluster_clock.become_authoritative(())
 
     @property
     def store(self) -> KeyValueStore:
         return self.machine.store
-
-    @property
-    def _has_caught_up_once(self) -> bool:
-        return self.has_caught_up
 
     def limit_log_cache(self, bytes_max: int) -> None:
         """It has no log."""
@@ -204,14 +218,8 @@ class PromptNode(RaftNode):
         """There is none, or this node would have answered."""
         return None
 
-    def _writable_leader(self) -> WritableLeader | None:
-        return WritableLeader(self.identity.member_id, self.term)
-
     def check_leading(self) -> None:
         """It leads."""
-
-    def _availability(self) -> Availability:
-        return Availability.SERVING if self.is_leader else Availability.ELECTING
 
     def status(self) -> NodeStatus:
         role = Role.LEADER if self.is_leader else Role.FOLLOWER

@@ -103,7 +103,7 @@ def _summarize(service: Service) -> Summary:
             memory_bytes_max=service.settings.memory_bytes_max,
         ),
         window_s=now_s - intervals[0].began_s,
-        is_disk_stuck=service.node.driver.disk_health.is_stuck,
+        is_disk_stuck=service.node.internal.is_disk_stuck,
         commands=[(name, calls[name], busy_s.get(name, 0.0)) for name in {*calls, *busy_s}],
         clients=_busiest_clients(samples),
         keys=_hottest_keys(samples),

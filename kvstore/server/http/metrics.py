@@ -68,7 +68,7 @@ class _Collector:
             durations.add_metric([kind], *_histogram(timer))
         yield durations
         writes = Histogram("kv_log_write_duration_seconds", "Log writes, including fsync.")
-        writes.add_metric([], *_histogram(service.node.driver.writer.write_durations))
+        writes.add_metric([], *_histogram(service.node.internal.write_durations()))
         yield writes
         for name, text, total in _counters(service):
             yield CounterMetricFamily(name, text, value=total)
@@ -174,7 +174,7 @@ def _counters(service: Service) -> Iterator[tuple[str, str, float]]:
     yield (
         "kv_leader_changes",
         "New primaries that this node has seen.",
-        service.node.driver.leader_changes,
+        service.node.internal.leader_changes,
     )
 
 

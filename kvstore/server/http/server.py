@@ -202,7 +202,7 @@ class _Router(BaseHttpHandler):
         fields["user"] = client.user.name if client.user else ""
         fields["http_port"] = service.settings.http_port
         fields["clients"] = len(service.clients)
-        fields["leader_changes"] = service.node.driver.leader_changes
+        fields["leader_changes"] = service.node.internal.leader_changes
         fields["history"] = [
             sample._asdict() for sample in list(service.statistics.history.samples)
         ]

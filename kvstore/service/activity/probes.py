@@ -32,7 +32,7 @@ class Probes:
 
     def cron(self) -> None:
         """Take the readings that are due."""
-        now_s, sync_s = self._node.clock.now_s(), self._node.driver.disk_health.sync_s
+        now_s, sync_s = self._node.clock.now_s(), self._node.internal.sync_s
         if sync_s and (not self._syncs_s or sync_s != self._syncs_s[-1][1]):
             self._syncs_s.append((now_s, sync_s))
         if now_s >= self._cpu_s[-1][0] + INTERVAL_S:

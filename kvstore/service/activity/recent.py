@@ -114,7 +114,7 @@ class RecentActivity:
             if sampler.left > 0:
                 return
             count = sum(sampler.take_weights())
-        phases = self._node.driver.applier.latency_trace.phases(last_index, began_s, ended_s)
+        phases = self._node.internal.write_phases(last_index, began_s, ended_s)
         if phases is None:
             return
         # On a secondary, a write has gone to the primary and back before its sync begins.

@@ -18,12 +18,14 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
+from kvstore.access import command_rules
 from kvstore.access.access_control import (
     AUTH_FAILURES_FREE,
     AccessControl,
     AuthThrottle,
     is_loopback,
 )
+from kvstore.access.command_rules import level_of_rule
 from kvstore.access.users import User, hash_password, replicated_user
 from kvstore.commands.registry import crc16_slot
 from kvstore.errors import ForbiddenError, WrongPasswordError
@@ -939,3 +941,10 @@ def test_reports_name_a_key_only_to_a_user_who_may_read_it(
 
     # TOP keeps only the start of a long key, which no pattern but * is sure to cover.
     assert named == [is_named, is_named, is_named and (key == "secret" or "%R~*" in rules)]
+
+
+def test_every_name_that_0_9_0_lacks_has_a_later_level() -> None:
+    """An older member would drop a whole selector that names it. The count is that of 87558be4."""
+    levels = [level_of_rule(f"+{name}") for name in command_rules._COVERED]
+
+    assert sum(level <= 10 for level in levels) == 521, "add the new name to _TARGET_LEVELS"

@@ -43,7 +43,7 @@ def test_node_when_it_refuses_sessions_then_is_unavailable(tmp_path, flags, monk
     with serving(node, tmp_path, *flags) as server:
         if flags:
             agree_on(node.store, PROGRAM.level)
-            monkeypatch.setattr(node, "_availability", lambda: Availability.SERVING)
+            monkeypatch.setattr(node.internal, "availability", lambda: Availability.SERVING)
             node.is_leader = False
         with client_of(server) as client:
             assert client.execute_command(*PROBE.split()) == ["UNAVAILABLE"]

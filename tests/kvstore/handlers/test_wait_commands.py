@@ -17,6 +17,7 @@ from kvstore.service.proposals import CommittedTerms
 from raft.core.log import RaftLog
 from raft.core.membership import Member, Membership
 from raft.core.ready import Role
+from raft.internal import InternalApi
 from raft.status import MemberStatus, NodeStatus
 from tests.kvstore.server.test_resume import Batch, Wire
 from tests.raft.support.waits import eventually
@@ -213,7 +214,9 @@ def test_async_write_when_a_failover_may_have_replaced_it_then_no_disk_is_counte
 def test_outcome_of_an_async_write_is_known_after_its_entry_was_compacted() -> None:
     log = RaftLog(4, [(1, 1), (3, 2)])
     core = SimpleNamespace(term=1, log=log)
-    terms = CommittedTerms(SimpleNamespace(driver=SimpleNamespace(lock=Lock(), core=core)))
+    terms = CommittedTerms(
+        SimpleNamespace(internal=InternalApi(SimpleNamespace(lock=Lock(), core=core)))
+    )
     terms.add(1)
     log.commit_index = 1
     assert [terms.outcome(1, index) for index in (1, 2)] == ["committed", "replicating"]

@@ -55,8 +55,8 @@ class Side:
         self.node.identity.member_id = name
         self.node.clock.now_s = lambda: self.now_s
         self.node.cluster_clock.now_ms = lambda: round(1000 * self.now_s)
-        self.node.driver.tracker.deadline_s = lambda: self.now_s + OUTAGE_S
-        self.node._writable_leader = lambda: self.leader
+        self.node.internal.request_deadline_s = lambda: self.now_s + OUTAGE_S
+        self.node.internal.writable_leader = lambda: self.leader
         self.node.peers.has_backlog.return_value = False
         self.node.call_soon = lambda call: call()
         self.node.peers.send = lambda _, data, level: self.messages.append(data)

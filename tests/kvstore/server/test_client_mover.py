@@ -23,7 +23,7 @@ from tests.kvstore.server.test_resume import Batch, Wire
 from tests.raft.support.raft_servers import membership
 from tests.raft.support.waits import eventually, in_thread
 from tests.support.cluster import WAIT_TIMEOUT_S
-from tests.support.prompt_node import PromptNode, agree_on, blocked, connect
+from tests.support.prompt_node import PromptInternalApi, PromptNode, agree_on, blocked, connect
 
 Dial = Callable[..., Wire]
 
@@ -144,7 +144,7 @@ def test_moved_connection_does_not_count_as_closed_on_purpose(server, dial):
 def test_node_when_waiting_helps_nobody_then_it_does_not(server, dial, is_cut_off, monkeypatch):
     wire = dial()
     if is_cut_off:
-        monkeypatch.setattr(PromptNode, "_availability", lambda _: Availability.UNAVAILABLE)
+        monkeypatch.setattr(PromptInternalApi, "availability", lambda _: Availability.UNAVAILABLE)
     else:
         monkeypatch.setattr(StoppingNodes, "can_others_serve", lambda _: False)
 

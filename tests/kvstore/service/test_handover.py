@@ -16,6 +16,7 @@ from kvstore.state.entry_payload import decode_argvs, encode_payload
 from kvstore.state.local.apply_observers import AppliedChanges
 from kvstore.state.state_machine import StoreMachine
 from kvstore.version import STOPPING_LEVEL
+from raft.internal import InternalApi
 from tests.kvstore.proxy.application import Application
 from tests.support.cluster import eventually
 from tests.support.prompt_node import agree_on
@@ -212,7 +213,7 @@ def test_stopping_node_waits_briefly_until_its_messages_have_left(server, slow_s
         has_unsent = property(lambda _: now_s[0] < slow_s)
 
     node = Mock(boot_id="b")
-    node.driver.links = {"p": SlowLink()}
+    node.internal = InternalApi(Mock(links={"p": SlowLink()}))
     node.clock.now_s = lambda: now_s[0]
     node.clock.wait_until = lambda until_s, _: now_s.insert(0, until_s)
 

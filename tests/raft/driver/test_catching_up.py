@@ -47,7 +47,7 @@ def test_node_when_it_never_has_applied_the_newest_entry_then_it_still_catches_u
     for each in trio.servers:
 
         def apply(entries: Sequence[Entry], each=each, real=each.machine.apply):  # type: ignore[no-untyped-def]
-            answers.append(each.node._has_caught_up_once)
+            answers.append(each.node.internal.has_caught_up_once)
             return real(entries)
 
         monkeypatch.setattr(each.machine, "apply", apply)

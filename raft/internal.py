@@ -1,0 +1,146 @@
+"""``InternalApi``: figures and checks of a node beyond ``RaftNode``'s documented interface.
+
+Rule 1: this is internal, for the server that is released together with the library.
+Unlike the rest of the library, it may change in any release.
+Rule 2: it returns values and copies, never a component of the driver.
+
+Any thread may call it, as ``node.internal``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from copy import deepcopy
+from typing import NamedTuple
+
+from raft.apply.write_latency import WritePhases
+from raft.core.membership import Membership
+from raft.driver.driver import Driver
+from raft.requests.tracker import WritableLeader
+from raft.status import Availability, availability
+from raft.util.histogram import LatencyHistogram
+
+
+class CommitProgress(NamedTuple):
+    """How far the log is committed, at one instant."""
+
+    term: int  # the current one
+    committed_term: int  # of the last committed entry
+    last_indexes: dict[
+        int, int
+    ]  # of the committed entries, for those given terms that the log still has
+
+
+class InternalApi:
+    """Figures and checks that are cheaper than ``RaftNode.status``, or not in it."""
+
+    def __init__(self, driver: Driver) -> None:
+        self._driver = driver
+
+    # ---- The node's state ----
+
+    @property
+    def leader_changes(self) -> int:
+        """How often this node has seen the leader change."""
+        return self._driver.leader_changes
+
+    @property
+    def is_stopping(self) -> bool:
+        return self._driver.stopping
+
+    @property
+    def is_removed(self) -> bool:
+        """Whether this node knows that it is no member any more."""
+        return self._driver.core.is_removed
+
+    @property
+    def has_caught_up_once(self) -> bool:
+        """Whether it has applied all that was committed before it started. It stays true."""
+        return self._driver.has_caught_up_once
+
+    @property
+    def is_receiving_snapshot(self) -> bool:
+        return self._driver.snapshotter.is_receiving
+
+    @property
+    def leaderless_s(self) -> float:
+        """For how long no leader has been known; 0 if one is."""
+        return self._driver.tracker.leaderless_s
+
+    @property
+    def cluster_level(self) -> int:
+        """The level on which the members have agreed."""
+        return self._driver.machine.level
+
+    def availability(self) -> Availability:
+        """Whether clients should stay with this node. It never waits."""
+        return availability(self._driver)
+
+    # ---- Requests that the application sends to the leader itself ----
+
+    def writable_leader(self) -> WritableLeader | None:
+        """See ``RequestTracker.writable_leader``."""
+        with self._driver.lock:
+            return self._driver.tracker.writable_leader()
+
+    def request_deadline_s(self) -> float:
+        """The deadline of a short request that starts now."""
+        return self._driver.tracker.deadline_s()
+
+    @property
+    def forwarded_bytes(self) -> int:
+        """The size of all commands that this node has accepted from followers."""
+        return self._driver.tracker.forwarded_bytes
+
+    @property
+    def has_unsent_messages(self) -> bool:
+        """Whether a link to a peer still holds output."""
+        return any(link.has_unsent for link in [*self._driver.links.values()])
+
+    # ---- The log ----
+
+    def is_stable(self, index: int) -> bool:
+        """Whether this node has written its log up to ``index``."""
+        with self._driver.lock:
+            return index <= self._driver.core.log.stable_index
+
+    def membership_if_settled(self) -> Membership | None:
+        """The latest membership, also on a follower; None while a change is in progress."""
+        with self._driver.lock:
+            core = self._driver.core
+            return core.membership if core.membership_is_settled else None
+
+    def commit_progress(self, terms: Iterable[int]) -> CommitProgress:
+        with self._driver.lock:
+            core, last_indexes = self._driver.core, {}
+            log = core.log
+            for term in terms:
+                index = log.last_index_up_to_term(log.commit_index, term)
+                if index >= log.first_index - 1 and log.term_at(index) == term:
+                    last_indexes[term] = index
+            return CommitProgress(core.term, log.term_at(log.commit_index), last_indexes)
+
+    # ---- The disk ----
+
+    @property
+    def disk_space_alarm(self) -> str:
+        """Which writes are rejected for lack of disk space; "" if none."""
+        return self._driver.tracker.disk_space_alarm
+
+    @property
+    def is_disk_stuck(self) -> bool:
+        """Whether the disk takes no writes, so that this node neither acknowledges nor votes."""
+        return self._driver.disk_health.is_stuck
+
+    @property
+    def sync_s(self) -> float:
+        """The duration of the last small write to the log, with its sync."""
+        return self._driver.disk_health.sync_s
+
+    def write_durations(self) -> LatencyHistogram:
+        """The durations of the writes to the log, with their syncs."""
+        return deepcopy(self._driver.writer.write_durations)
+
+    def write_phases(self, index: int, began_s: float, ended_s: float) -> WritePhases | None:
+        """The phases of entry ``index``; None if it is no longer traced, or predates ``began_s``."""
+        return self._driver.applier.latency_trace.phases(index, began_s, ended_s)
