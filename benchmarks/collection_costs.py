@@ -21,7 +21,6 @@ from __future__ import annotations
 import argparse
 import multiprocessing
 import statistics
-import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
@@ -38,6 +37,7 @@ from benchmarks.harness.report import add_record_option, machine_facts, print_pr
 from benchmarks.harness.systems import (
     HOST,
     KVCluster,
+    Processes,
     cpu_time_s,
     primary_of,
     processes_of,
@@ -198,16 +198,13 @@ def _redis_server() -> Iterator[tuple[redis.Redis, psutil.Process]]:
     """Run Redis on a Unix socket only, so that it can't be confused with another server."""
     with scratch_directory() as directory:
         path = directory / "redis"
-        child = subprocess.Popen(
-            ["redis-server", "--port", "0", "--unixsocket", str(path), "--save", ""],
-            stdout=subprocess.DEVNULL,
-        )
+        processes = Processes()
+        processes.spawn_redis(directory, 0, "--unixsocket", str(path))
         try:
             wait_until(path.exists, "Redis")
-            yield redis.Redis(unix_socket_path=str(path)), psutil.Process(child.pid)
+            yield redis.Redis(unix_socket_path=str(path)), processes.running()[0]
         finally:
-            child.terminate()
-            child.wait()
+            processes.stop()
 
 
 # ---- Start ---------------------------------------------------------------------------------------

@@ -148,8 +148,7 @@ def start_servers(stack: ExitStack, directory: Path) -> list[Any]:
     stack.callback(processes.stop)
     cluster.start(directory)
     (port,) = find_free_ports(1)
-    flags = "--bind", HOST, "--port", str(port), "--dir", str(directory), "--save", ""
-    processes.spawn(["redis-server", *flags], directory / "redis.log")
+    processes.spawn_redis(directory, port)
     wait_until(lambda: _is_listening(port), "Redis")
     return [redis.Redis(HOST, each) for each in (cluster.port, port)]
 

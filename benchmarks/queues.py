@@ -80,13 +80,6 @@ def _one_node_each(cluster: FailingCluster) -> Sequence[str]:
     return [producer, *[worker] * WORKERS]
 
 
-def _all_nodes(cluster: FailingCluster) -> Sequence[str]:
-    """Each client begins at the next node."""
-    urls = [f"redis://{node}" for node in cluster.nodes]
-    firsts = (number % len(urls) for number in range(1 + WORKERS))
-    return [";".join(urls[first:] + urls[:first]) for first in firsts]
-
-
 def _one_url(cluster: FailingCluster) -> Sequence[str]:
     """A URL for ``kvstore.redis``. All clients begin at the primary."""
     nodes = ",".join(map(str, cluster.addresses_for_client("kvstore.redis", 0)))
@@ -104,7 +97,6 @@ def _sentinels(cluster: FailingCluster) -> Sequence[str]:
 
 SETUPS: Final = {
     "kv": Setup("KV Store", LastNodeLeads, _one_node_each),
-    "kv-all-nodes": Setup("KV Store, at all nodes", ThisStore, _all_nodes),
     "kv-sentinel": Setup("KV Store, by Sentinel", ThisStore, _sentinels),
     "kvstore.redis": Setup(
         "KV Store, kvstore.redis", ClientsNodeLeads, _one_url, ("celery", "rq", "dramatiq")

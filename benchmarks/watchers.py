@@ -115,15 +115,8 @@ class Replica:
         primary = primary_of(cluster.manager)
         node = next(each for each in cluster.manager.nodes if each != primary)
         (port,) = find_free_ports(1)
-        directory.mkdir()
         self._processes = Processes()
-        self._processes.spawn(
-            [
-                *("redis-server", "--bind", HOST, "--port", str(port), "--dir", str(directory)),
-                *("--save", "", "--replicaof", HOST, str(node.port)),
-            ],
-            directory / "log",
-        )
+        self._processes.spawn_redis(directory, port, "--replicaof", HOST, str(node.port))
         self._primary, self._copy = redis.Redis(HOST, primary.port), redis.Redis(HOST, port)
         self._stopping = threading.Event()
         self._lags_ms: list[float] = []

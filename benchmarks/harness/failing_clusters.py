@@ -29,6 +29,7 @@ from benchmarks.harness.systems import (
     primary_of,
     processes_of,
     start_kv_cluster,
+    start_redis,
     wait_until,
 )
 from benchmarks.harness.workload import LoadError
@@ -302,8 +303,9 @@ class RedisWithSentinel(FailingCluster):
         mode = ["--sentinel"] if server in self.sentinels else []
         # In a session of its own, like KV Store's nodes: Linux shares the processors among sessions.
         # A Sentinel that competes with each client thread stalls, and then pauses for 30 s (TILT).
-        command = ["redis-server", str(file), *mode]
-        self._processes[server] = psutil.Popen(command, start_new_session=True)
+        self._processes[server] = start_redis(
+            str(file), *mode, log=directory / "log", is_own_session=True
+        )
 
     def _port_settings(self, server: Address) -> Sequence[str]:
         if (files := self.security) is None:

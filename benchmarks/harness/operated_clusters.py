@@ -68,10 +68,8 @@ def _spawn_redis(
     processes: Processes, directory: Path, port: int, source_port: int, *flags: str
 ) -> None:
     """Start a Redis, as a replica unless ``source_port`` is its own."""
-    directory.mkdir(parents=True, exist_ok=True)
     source = [] if port == source_port else ["--replicaof", HOST, str(source_port)]
-    address = ["--bind", HOST, "--port", str(port), "--dir", str(directory)]
-    processes.spawn(["redis-server", *address, "--save", "", *flags, *source], directory / "log")
+    processes.spawn_redis(directory, port, *flags, *source)
 
 
 def _is_in_sync(port: int) -> bool:

@@ -25,7 +25,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Protocol
 
@@ -160,11 +160,23 @@ def wait_until(ready: Callable[[], bool], what: str) -> None:
     raise LoadError(f"{what} did not come up within {START_S_MAX:.0f} s")
 
 
+def start_redis(*arguments: str, log: Path, is_own_session: bool = False) -> psutil.Popen:
+    """Start redis-server with these arguments."""
+    with log.open("ab") as output:
+        return psutil.Popen(
+            ["redis-server", *arguments],
+            stdin=subprocess.DEVNULL,
+            stdout=output,
+            stderr=output,
+            start_new_session=is_own_session,
+        )
+
+
 class Processes:
     """Child processes, each with a log file in its directory."""
 
     def __init__(self) -> None:
-        self._children: list[subprocess.Popen[bytes]] = []
+        self._children: list[subprocess.Popen[bytes] | psutil.Popen] = []
 
     def spawn(self, argv: Sequence[str], log: Path, cwd: Path | None = None) -> None:
         with log.open("wb") as output:
@@ -173,17 +185,24 @@ class Processes:
             )
         self._children.append(child)
 
+    def spawn_redis(self, directory: Path, port: int, *flags: str) -> None:
+        """Start a Redis without save points, whose snapshots could come in the middle of a measurement."""
+        directory.mkdir(parents=True, exist_ok=True)
+        own = "--bind", HOST, "--port", str(port), "--dir", str(directory), "--save", ""
+        self._children.append(start_redis(*own, *flags, log=directory / "redis.log"))
+
     def running(self) -> list[psutil.Process]:
         """The processes, in the order in which they were started."""
         return [psutil.Process(child.pid) for child in self._children]
 
     def stop(self) -> None:
         for child in self._children:
-            child.terminate()
+            with suppress(psutil.NoSuchProcess):
+                child.terminate()
         for child in self._children:
             try:
                 child.wait(STOP_S_MAX)
-            except subprocess.TimeoutExpired:
+            except (subprocess.TimeoutExpired, psutil.TimeoutExpired):
                 child.kill()
                 child.wait()
         self._children.clear()
@@ -573,20 +592,12 @@ class RedisReplicas:
     def start(self, directory: Path) -> None:
         self._ports = find_free_ports(NODES)
         for port in self._ports:
-            data = directory / str(port)
-            data.mkdir(parents=True)
-            replica = [] if port == self._ports[0] else ["--replicaof", HOST, str(self._ports[0])]
-            self._processes.spawn(
-                [
-                    *("redis-server", "--bind", HOST, "--port", str(port), "--dir", str(data)),
-                    *("--appendonly", "yes", "--appendfsync", self.fsync),
-                    # These switch off rewrites and snapshots, which could come in the middle of a
-                    # measurement.
-                    *("--save", "", "--auto-aof-rewrite-percentage", "0"),
-                    *("--repl-diskless-sync-delay", "0", *replica),
-                ],
-                data / "log",
-            )
+            flags = ["--appendonly", "yes", "--appendfsync", self.fsync]
+            flags += "--auto-aof-rewrite-percentage", "0"  # no rewrite during a measurement
+            flags += "--repl-diskless-sync-delay", "0"
+            if port != self._ports[0]:
+                flags += "--replicaof", HOST, str(self._ports[0])
+            self._processes.spawn_redis(directory / str(port), port, *flags)
         wait_until(self._replicas_online, "Redis")
 
     def _replicas_online(self) -> bool:

@@ -3,19 +3,18 @@
 from __future__ import annotations
 
 import socket
-import subprocess
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Final, Self
 
-from kvstore.manager.ports import find_free_ports
 from kvstore.protocol.resp import encode_request
 from kvstore.version import PROGRAM
 from raft.util.clock import REAL_CLOCK
 from tests.differential.histories import History, Request
-from tests.support.cluster import WAIT_TIMEOUT_S, eventually
+from tests.support.cluster import WAIT_TIMEOUT_S
 from tests.support.prompt_node import PromptNode, agree_on, serving
+from tests.support.real_redis import real_redis
 
 Address = tuple[str, int]
 
@@ -35,23 +34,8 @@ def our_server(directory: Path) -> Iterator[Address]:
 @contextmanager
 def redis_server(directory: Path) -> Iterator[Address]:
     """A Redis of its own. Raises FileNotFoundError where it is not installed."""
-    (port,) = find_free_ports(1)
-    options = ("--port", str(port), "--bind", "127.0.0.1", "--dir", str(directory), "--save", "")
-    with (directory / "redis.log").open("wb") as log:
-        process = subprocess.Popen(["redis-server", *options], stdout=log, stderr=log)
-    address = "127.0.0.1", port
-    try:
-        eventually(lambda: _answers(address), "redis-server answers")
-        yield address
-    finally:
-        process.kill()
-        process.wait()
-
-
-def _answers(address: Address) -> bool:
-    with suppress(OSError), Connection(address, 2):
-        return True
-    return False
+    with real_redis(directory) as port:
+        yield "127.0.0.1", port
 
 
 class Connection:

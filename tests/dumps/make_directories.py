@@ -21,9 +21,9 @@ from typing import Any, Final
 
 import redis
 
-from kvstore.manager.ports import find_free_ports
 from tests.dumps.make_dumps import EXPIRY_MS, LIBRARY
 from tests.support.cluster import eventually
+from tests.support.real_redis import real_redis
 
 MODES: Final = {
     "dump": ("--appendonly", "no"),
@@ -99,22 +99,11 @@ def write_keys_that_outlive_a_ttl(client: Any) -> None:
 @contextmanager
 def killed_afterwards(program: str, directory: Path, *flags: str) -> Iterator[Any]:
     """A client of a server that ends by SIGKILL."""
-    (port,) = find_free_ports(1)
-    own = ("--port", str(port), "--bind", "127.0.0.1", "--dir", str(directory), "--save", "")
-    process = subprocess.Popen([program, *own, "--hz", "500", *flags], stdout=subprocess.DEVNULL)
-    try:
-        eventually(lambda: _serves(port), f"{program} serves")
-        with redis.Redis(port=port, protocol=2, single_connection_client=True) as client:
-            yield client
-    finally:
-        process.kill()
-        process.wait()
-
-
-def _serves(port: int) -> bool:
-    with suppress(redis.ConnectionError), redis.Redis(port=port, retry=None) as client:
-        return bool(client.ping())
-    return False
+    with (
+        real_redis(directory, "--hz", "500", *flags, program=program) as port,
+        redis.Redis(port=port, protocol=2, single_connection_client=True) as client,
+    ):
+        yield client
 
 
 def leave_directory(program: str, directory: Path, mode: str, seed: int, count: int) -> None:

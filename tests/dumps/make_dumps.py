@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import lzma
 import re
-import subprocess
 import sys
 from collections.abc import Collection, Iterator
 from contextlib import closing, contextmanager
@@ -34,9 +33,7 @@ from kvstore.data.stream.ids import format_id
 from kvstore.errors import KVError
 from kvstore.manager.migration.key_value_record import KeyCopy
 from kvstore.manager.migration.redis_connection import RedisConnection, connect_redis
-from kvstore.manager.ports import find_free_ports
-from kvstore.progress_reports import ManagerError
-from tests.support.cluster import eventually
+from tests.support.real_redis import real_redis
 
 EXPIRY_MS: Final = 4_102_444_800_000  # in the year 2100
 _SEEN_MS: Final = 1_700_000_000_000
@@ -164,25 +161,11 @@ def _put(redis: RedisConnection, key: bytes, content: RdbValue, ends_ms: int = 0
 @contextmanager
 def running(program: str, folder: Path) -> Iterator[RedisConnection]:
     """A server of its own, without any keys."""
-    (port,) = find_free_ports(1)
-    options = ("--port", str(port), "--bind", "127.0.0.1", "--dir", str(folder), "--save", "")
-    with (folder / "log").open("wb") as log:
-        process = subprocess.Popen([program, *options, *_LIMITS], stdout=log, stderr=log)
-    try:
-        eventually(lambda: _answers(port), f"{program} answers")
-        with closing(connect_redis(f"redis://127.0.0.1:{port}", "")) as redis:
-            yield redis
-    finally:
-        process.terminate()
-        process.wait()
-
-
-def _answers(port: int) -> bool:
-    try:
-        connect_redis(f"redis://127.0.0.1:{port}", "").close()
-    except ManagerError:
-        return False
-    return True
+    with (
+        real_redis(folder, *_LIMITS, program=program) as port,
+        closing(connect_redis(f"redis://127.0.0.1:{port}", "")) as redis,
+    ):
+        yield redis
 
 
 def main() -> None:

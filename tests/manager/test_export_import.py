@@ -6,7 +6,6 @@ import itertools
 import os
 import shutil
 import socket
-import subprocess
 import threading
 import time
 from collections.abc import Iterator
@@ -26,12 +25,12 @@ from kvstore.data.dump import decode_dump, encode_dump
 from kvstore.data.rdb.serialization import ExpiringHashValue, RdbValue, canonical_form
 from kvstore.manager.migration import redis_connection, redis_import
 from kvstore.manager.migration.import_record import ImportRecord
-from kvstore.manager.ports import find_free_ports
 from kvstore.progress_reports import ManagerError
 from kvstore.settings.address import Address
 from raft.util.json_input import DEPTH_MAX
 from tests.support.cluster import SHORT_TIMERS, Cluster, eventually
 from tests.support.rdb_values import VALUES as RDB_VALUES
+from tests.support.real_redis import real_redis
 
 pytestmark = pytest.mark.cluster
 
@@ -102,21 +101,12 @@ def test_export_when_loaded_again_then_everything_is_as_it_was(
 @pytest.fixture
 def source(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[redis.Redis]:
     """A running Redis with a password, and a directory of its own for the imports from it."""
-    program = shutil.which("redis-server")
-    if program is None:
+    if not shutil.which("redis-server"):
         pytest.skip("no redis-server here")
     monkeypatch.chdir(tmp_path)
-    (port,) = find_free_ports(1)
-    flags = ["--port", str(port), "--requirepass", PASSWORD, "--save", "", "--databases", "64"]
-    process = subprocess.Popen([program, *flags], stdout=subprocess.DEVNULL)
-    try:
-        client = redis.Redis(port=port, password=PASSWORD)
-        eventually(lambda: _answers(client), "redis-server answers")
-        monkeypatch.setenv("REDISCLI_AUTH", PASSWORD)
-        yield client
-    finally:
-        process.terminate()
-        process.wait()
+    monkeypatch.setenv("REDISCLI_AUTH", PASSWORD)
+    with real_redis(tmp_path, "--requirepass", PASSWORD, "--databases", "64") as port:
+        yield redis.Redis(port=port, password=PASSWORD)
 
 
 def test_export_when_a_stream_is_large_then_it_is_loaded_in_chunks(
@@ -472,10 +462,3 @@ def test_import_when_given_lines_then_loads_them(
     path.write_text("{\n")
     with pytest.raises(ManagerError, match="left out"):
         single.manager.import_from_redis(str(path), lambda _: None)
-
-
-def _answers(client: redis.Redis) -> bool:
-    try:
-        return bool(client.ping())
-    except redis.ConnectionError:
-        return False

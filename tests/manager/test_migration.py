@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shutil
-import subprocess
 import threading
 import time
 from collections.abc import Callable, Collection, Iterator
@@ -27,11 +26,11 @@ from kvstore.manager.migration import migrate
 from kvstore.manager.migration.key_value_record import NO_KEY, KeyCopy
 from kvstore.manager.migration.preflight import PreflightReport, unreachable_target_host
 from kvstore.manager.migration.target_store import TargetStore
-from kvstore.manager.ports import find_free_ports
 from kvstore.progress_reports import ManagerError
 from kvstore.protocol.slot_map import SLOTS
 from tests.support.cluster import SHORT_TIMERS, Cluster, eventually
 from tests.support.rdb_values import VALUES
+from tests.support.real_redis import real_redis
 
 EXPIRY_MS = 4_102_444_800_000
 FRESH = {"shards": [], "keys": 2, "cluster_id": "id", "other_databases": []}
@@ -166,31 +165,21 @@ def nodes() -> Iterator[Cluster]:
 
 @pytest.fixture(scope="module")
 def shared_target(tmp_path_factory: pytest.TempPathFactory) -> Iterator[redis.RedisCluster]:
-    program = shutil.which("redis-server")
-    if program is None:
+    if not shutil.which("redis-server"):
         pytest.skip("redis-server is not installed")
-    ports = find_free_ports(2)
-    processes = []
-    try:
-        for port in ports:
-            flags = {"port": port, "bind": "127.0.0.1", "cluster-enabled": "yes", "save": ""}
-            flags["enable-debug-command"] = "local"
-            flags["dir"] = str(tmp_path_factory.mktemp("shard"))
-            args = [str(arg) for name, value in flags.items() for arg in (f"--{name}", value)]
-            processes.append(subprocess.Popen([program, *args], stdout=subprocess.DEVNULL))
-        _join(*(redis.Redis(port=port) for port in ports))
-        with redis.RedisCluster(port=ports[0], host="127.0.0.1") as client:
+    flags = "--cluster-enabled", "yes", "--enable-debug-command", "local"
+    with (
+        real_redis(tmp_path_factory.mktemp("shard"), *flags) as port,
+        real_redis(tmp_path_factory.mktemp("shard"), *flags) as other_port,
+    ):
+        _join(redis.Redis(port=port), redis.Redis(port=other_port))
+        with redis.RedisCluster(port=port, host="127.0.0.1") as client:
             yield client
-    finally:
-        for process in processes:
-            process.terminate()
-            process.wait()
 
 
 def _join(one: Any, other: Any) -> None:
     """Let each have half of the slots."""
     for client, first in ((one, 0), (other, SLOTS // 2)):
-        eventually(partial(_answers, client), "redis-server answers")
         client.execute_command("CLUSTER", "ADDSLOTSRANGE", first, first + SLOTS // 2 - 1)
     port = other.connection_pool.connection_kwargs["port"]
     one.execute_command("CLUSTER", "MEET", "127.0.0.1", port)
@@ -204,13 +193,6 @@ def _is_complete(client: Any) -> bool:
 
 def names(target: Any) -> list[str]:
     return sorted(key.decode() for key in target.keys("*", target_nodes="primaries"))
-
-
-def _answers(client: Any) -> bool:
-    try:
-        return bool(client.ping())
-    except redis.ConnectionError:
-        return False
 
 
 @pytest.fixture

@@ -1,0 +1,36 @@
+"""Starts a real Redis or Valkey for a test."""
+
+from __future__ import annotations
+
+import socket
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from kvstore.manager.ports import find_free_ports
+from tests.support.cluster import WAIT_TIMEOUT_S, eventually
+
+
+@contextmanager
+def real_redis(directory: Path, *flags: str, program: str = "redis-server") -> Iterator[int]:
+    """The port of a server that has loaded its data, saves nothing by itself, and ends by SIGKILL.
+
+    Raises FileNotFoundError where it is not installed.
+    """
+    (port,) = find_free_ports(1)
+    own = ("--port", str(port), "--bind", "127.0.0.1", "--dir", str(directory), "--save", "")
+    process = subprocess.Popen([program, *own, *flags], stdout=subprocess.DEVNULL)
+    try:
+        eventually(lambda: _serves(port), f"{program} serves")
+        yield port
+    finally:
+        process.kill()
+        process.wait()
+
+
+def _serves(port: int) -> bool:
+    with suppress(OSError), socket.create_connection(("127.0.0.1", port), WAIT_TIMEOUT_S) as sock:
+        sock.sendall(b"PING\r\n")
+        return sock.recv(100).startswith((b"+PONG", b"-NOAUTH"))
+    return False
