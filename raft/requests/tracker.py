@@ -52,7 +52,7 @@ from raft.storage.disk_health import DiskHealth
 from raft.transport.links import PeerLinks
 from raft.util.clock import Clock
 
-# To apply this many entries takes some 0.2 s.
+# To apply this many entries takes 0.2 s if each is one small command, and seconds if they are batches.
 APPLY_LAG_MAX: Final = 20_000
 FORWARDING_LAG_TICKS_MAX: Final = 30
 # Large values may travel as slowly as this, to the leader and back.

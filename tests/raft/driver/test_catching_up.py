@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 
 import pytest
 
+from raft.apply.backlog import PROMPT_ROUND_S, Backlog
 from raft.core.entries import Entry
 from raft.driver.driver import Driver, cluster_commit_index
 from tests.raft.support.raft_servers import acknowledge, append, elect, flush, log_of, server
@@ -54,3 +55,37 @@ def test_node_when_it_never_has_applied_the_newest_entry_then_it_still_catches_u
     trio.await_applied(leader.set("k", "second"))
 
     assert answers == [True] * 3
+
+
+def read_wait_s(backlog_count: int, commits_per_s: int, applies_per_s: int) -> float:
+    """The seconds that a read would wait when the backlog first counts as applied."""
+    backlog = Backlog()
+    for step in range(100_000):
+        now_s = step / 100
+        commit_index = 1 + backlog_count + int(commits_per_s * now_s)
+        applied_index = min(commit_index, 1 + int(applies_per_s * now_s))
+        backlog.update(commit_index, applied_index, now_s)
+        if backlog.is_applied:
+            return (commit_index - applied_index) / applies_per_s
+    raise AssertionError("the node never counts as caught up")
+
+
+@pytest.mark.parametrize("commits_per_s", [0, 500, 4000])
+@pytest.mark.parametrize("backlog_count", [0, 10, 19_000, 100_000])
+def test_backlog_counts_as_applied_only_when_a_read_would_be_prompt(
+    backlog_count: int, commits_per_s: int
+) -> None:
+    assert read_wait_s(backlog_count, commits_per_s, 5000) <= PROMPT_ROUND_S
+
+
+def test_backlog_when_the_load_keeps_it_from_shrinking_then_it_ends_all_the_same() -> None:
+    """Otherwise a rolling restart of a saturated cluster would never go on."""
+    assert read_wait_s(10_000, 5000, 5000) == pytest.approx(2, abs=0.01)
+
+
+def test_backlog_waits_for_the_clusters_commit_index() -> None:
+    backlog = Backlog()
+
+    backlog.update(0, 100, 0.0)
+
+    assert not backlog.is_applied
