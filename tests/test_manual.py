@@ -28,6 +28,7 @@ def texts_of_programs() -> list[str]:
     ]
 
 
+@pytest.mark.slow
 def test_every_place_in_the_manual_that_a_text_names_is_there():
     """An operator who follows a message at night must not search in vain."""
     texts = texts_of_programs()
@@ -48,6 +49,7 @@ def test_every_place_in_the_manual_that_a_text_names_is_there():
         assert not section or search(section, [name])[0].heading == section
 
 
+@pytest.mark.slow
 def test_every_message_that_the_manual_explains_is_one_that_a_program_says():
     """People search the page for the words that they see."""
     page = (ROOT / "docs/TROUBLESHOOTING.md").read_text()

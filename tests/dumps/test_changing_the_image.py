@@ -252,6 +252,7 @@ def test_named_node_without_a_dir_ignores_the_dump_of_its_neighbor(
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("step", ["saving", "compacting"])
+@pytest.mark.slow
 def test_stop_while_the_state_is_written_leaves_nothing_to_the_next_load(
     step: str, tmp_path: Path
 ) -> None:

@@ -33,6 +33,8 @@ from tests.dumps.make_dumps import EXPIRY_MS, LIBRARY
 from tests.dumps.test_servers import PROGRAMS
 from tests.support.sampling import run_seed, sample
 
+pytestmark = pytest.mark.slow
+
 HERE: Final = Path(__file__).parent
 RECORDED: Final = ("redis-6.2", "redis-7.0", "redis-8.8", "valkey-9.1")
 # By database and key: the value and its expiry. Libraries are in database -1, by their code.
@@ -101,7 +103,6 @@ def check_directory(directory: Path, mode: str) -> None:
         )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "case", sample([f"{name}/{mode}" for name in RECORDED for mode in MODES], 4, 3)
 )

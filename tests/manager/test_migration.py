@@ -357,6 +357,7 @@ def test_migration_when_a_shard_has_lost_its_data_then_its_keys_are_copied_again
     assert {key: target.get(key) for key in names(target)} == keys
 
 
+@pytest.mark.slow
 def test_mark_was_forgotten_then_it_comes_again_with_the_next_keys(target: Any) -> None:
     """Else the next command would take them for somebody else's."""
     (node, *_) = target.get_primaries()

@@ -268,6 +268,7 @@ def test_user_when_it_deletes_itself_then_gets_the_reply_before_the_connection_c
         ("(+get +once|fence)", 11),
     ],
 )
+@pytest.mark.slow
 def test_rule_when_not_all_members_know_it_then_is_refused(
     tmp_path: Path, rules: str, level: int
 ) -> None:
@@ -767,6 +768,7 @@ def test_unauthenticated_client_when_it_sends_sentinel_queries_then_is_answered(
         *("PSUBSCRIBE *", "PSUBSCRIBE +s*", "PUBSUB CHANNELS"),
     ],
 )
+@pytest.mark.slow
 def test_unauthenticated_client_when_it_sends_other_commands_then_is_refused(
     guarded: TCPServer, request_: str
 ) -> None:
@@ -925,6 +927,7 @@ def test_first_password_when_set_just_after_a_start_then_its_sender_stays_logged
     ],
 )
 @pytest.mark.parametrize("key", ["secret", "secret" + "x" * 200], ids=["short", "long"])
+@pytest.mark.slow
 def test_reports_name_a_key_only_to_a_user_who_may_read_it(
     server: TCPServer, rules: str, is_named: bool, key: str
 ) -> None:

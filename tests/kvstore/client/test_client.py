@@ -405,6 +405,7 @@ def test_node_when_it_hangs_or_is_no_store_then_no_request_is_risked_on_it(
 @pytest.mark.parametrize(
     "fault", [Fault.DROPPED, Fault.DONE_AND_DROPPED, OutcomeUnknownError("no leader")], ids=str
 )
+@pytest.mark.slow
 def test_request_when_its_answer_is_lost_then_is_sent_again_and_done_once(
     cluster: FakeCluster, client: KVStoreClient, command: str, call: Call, fault: Fault
 ) -> None:

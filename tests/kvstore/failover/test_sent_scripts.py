@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from kvstore.failover import sent_scripts
 from kvstore.failover.commands import pack
 from kvstore.failover.sent_scripts import (
@@ -27,6 +29,7 @@ def test_script_in_use_outlasts_those_that_are_never_repeated():
     assert scripts.has_forgotten
 
 
+@pytest.mark.slow
 def test_connections_share_texts_and_one_budget():
     before_bytes, connections = sent_scripts._Script.total_bytes, []
     for _ in range(100):

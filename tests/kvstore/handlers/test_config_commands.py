@@ -52,6 +52,7 @@ def test_config_when_several_are_set_and_one_is_wrong_then_none_changes(server: 
         ("lua-time-limit soon", "argument couldn't be parsed into an integer"),
     ],
 )
+@pytest.mark.slow
 def test_config_set_when_it_can_not_be_done_here_then_the_error_says_why(
     server: TCPServer, line: str, error: str
 ) -> None:
@@ -82,6 +83,7 @@ def test_config_set_when_it_can_not_be_done_here_then_the_error_says_why(
         ("client-output-buffer-limit", "normal 0 0 0 slave 0 0 0 pubsub 1000 100 5"),
     ],
 )
+@pytest.mark.slow
 def test_config_when_a_tool_sets_it_then_it_reads_the_same(
     server: TCPServer, name: str, value: str
 ) -> None:

@@ -120,6 +120,7 @@ def test_witness_does_not_redirect_a_probe(server, monkeypatch):
         ("tracker", "is_refusing", True),
     ],
 )
+@pytest.mark.slow
 def test_raft_node_when_it_refuses_requests_then_is_unavailable(
     server, node, monkeypatch, part, name, value
 ):

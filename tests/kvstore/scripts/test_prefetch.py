@@ -190,6 +190,7 @@ def test_script_that_needs_one_key_of_each_list_soon_gets_no_others() -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
+@pytest.mark.slow
 def test_no_more_is_asked_in_vain_than_twice_of_what_was_needed(seed: int) -> None:
     """Whatever scripts do, but for a few keys at the start."""
     rng = random.Random(seed)

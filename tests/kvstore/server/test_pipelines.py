@@ -105,6 +105,7 @@ PIPELINES: dict[str, dict[str, str]] = {
 
 @pytest.mark.parametrize("pieces", ["together", "apart", "cut"])
 @pytest.mark.parametrize("name", PIPELINES)
+@pytest.mark.slow
 def test_replies_when_requests_come_together_or_apart_are_the_same(
     server: TCPServer, node: PromptNode, name: str, pieces: str
 ) -> None:

@@ -116,6 +116,7 @@ CONVERSATIONS = {
 
 @pytest.mark.parametrize("name", CONVERSATIONS)
 @pytest.mark.parametrize("is_pipelined", [False, True])
+@pytest.mark.slow
 def test_commands_that_cannot_block_then_the_client_thread_sleeps_on(
     server: TCPServer, wakeups: list[str], name: str, is_pipelined: bool
 ) -> None:
@@ -356,6 +357,7 @@ LARGE_READS = {
 
 @pytest.mark.parametrize("name", LARGE_READS)
 @pytest.mark.parametrize("in_transaction", [False, True])
+@pytest.mark.slow
 def test_brief_read_when_it_is_large_then_its_thread_does_the_work(
     sock: socket.socket, node: PromptNode, wakeups: list[str], name: str, in_transaction: bool
 ) -> None:

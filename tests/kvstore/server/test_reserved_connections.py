@@ -140,6 +140,7 @@ def test_line_protocol_has_the_same_reserve(full: FullNode) -> None:
         *("ONCE HELLO", "CLUSTER SLOTS", "CLIENT TRACKING ON", "SCRIPT LOAD x", "CLIENT", "NOSUCH"),
     ],
 )
+@pytest.mark.slow
 def test_other_command_is_refused_and_nothing_after_it_runs(full: FullNode, line: str) -> None:
     wire = full.log_in()
 

@@ -39,6 +39,8 @@ from tests.support.prompt_node import (
 )
 from tests.support.states import NOW, write
 
+pytestmark = pytest.mark.slow
+
 SCRIPT = "redis.call('SET',KEYS[1],'v')"
 # The lines that a client sends, one round after the other, and the number of lines of each round's
 # replies. The last round writes the key ``k``.
@@ -261,7 +263,6 @@ def test_write_when_a_pause_has_begun_then_it_waits_and_executes_once(
     assert_written_once(node, path)
 
 
-@pytest.mark.slow
 def test_forwarded_script_when_a_pause_has_begun_then_it_waits_at_its_own_node(
     ann, server, node, before, monkeypatch
 ):
@@ -294,7 +295,6 @@ def test_paused_write_when_its_client_has_given_up_then_it_is_not_executed(ann, 
         assert not operator.exists("k")
 
 
-@pytest.mark.slow
 def test_script_when_its_user_may_no_longer_run_scripts_then_it_writes_nothing(ann, node, before):
     send_write(ann, "script", lambda: set_user(node, "ann", "~* +@all -@scripting"), before)
 

@@ -94,6 +94,7 @@ def test_connection_that_has_taken_no_job_is_refused_whole(r, node, set_full):
     ),
 )
 @pytest.mark.parametrize("is_taken_early", [False, True])
+@pytest.mark.slow
 def test_worker_can_note_its_job_and_put_it_back_and_no_more(
     r, producer, node, set_full, take, is_taken_early
 ):

@@ -59,6 +59,7 @@ def run_cron(
 @pytest.mark.parametrize("kind", ["expiry", "eviction"])
 @pytest.mark.parametrize("is_slow", [False, True])
 @pytest.mark.parametrize("clients", ["none", "here", "elsewhere"])
+@pytest.mark.slow
 def test_backlog_waits_for_the_next_run_only_if_clients_are_active(
     node: PromptNode,
     server: TCPServer,

@@ -324,6 +324,7 @@ def test_ack_below_level_9_leaves_the_state_of_version_0_7():
 
 
 @pytest.mark.parametrize("seed", range(20))
+@pytest.mark.slow
 def test_save_has_the_sessions_as_they_were_when_it_began(seed, monkeypatch):
     """Every change of a session must be announced before it is made, or a restart finds damage."""
     monkeypatch.setattr(batch_sessions, "UNDO_RECORDS_BYTES_MAX", 200)

@@ -276,6 +276,7 @@ def test_unix_timestamp_when_the_clocks_are_corrected_then_stays(
 
 
 @pytest.mark.parametrize("seed", range(20))
+@pytest.mark.slow
 def test_keys_while_clocks_jump_expire_by_the_time_that_they_were_given(seed: int) -> None:
     """Against a dict. What has expired never comes back, though Unix time may go back."""
     rng = random.Random(seed)

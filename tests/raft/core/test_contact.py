@@ -73,6 +73,7 @@ def test_server_when_cut_off_then_it_alone_knows_within_a_second(case, has_write
 @pytest.mark.parametrize("seconds", [0.5, 0.8, 1.2, 9])
 @pytest.mark.parametrize("setup", [{}, {"voters": "abcde"}, {"delay_ms": 100}], ids=str)
 @pytest.mark.parametrize("name", "ab")
+@pytest.mark.slow
 def test_server_when_frozen_then_nobody_is_cut_off(name, setup, seconds, early_failover):
     cluster = TimedCluster(**setup, clients="bc", early_failover=early_failover)
 

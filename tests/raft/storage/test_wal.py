@@ -478,6 +478,7 @@ def test_append_when_the_disk_fails_then_every_further_append_is_refused(
     ("refused", "code"), [(1, errno.ENOSPC), (2, errno.EDQUOT), (3, errno.EROFS)]
 )
 @pytest.mark.parametrize("segment_bytes_max", [4000, 7000, 1 << 20])
+@pytest.mark.slow
 def test_append_when_any_of_its_writes_finds_no_space_then_the_log_is_whole_after_a_retry(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,

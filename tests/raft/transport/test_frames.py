@@ -151,6 +151,7 @@ def test_decoder_fed_in_pieces_of_any_size_gives_the_same_messages(
 
 
 @pytest.mark.parametrize("piece_bytes", [3, 10_000])
+@pytest.mark.slow
 def test_decoder_fed_a_large_frame_holds_it_at_most_twice(piece_bytes: int) -> None:
     """Pieces are joined once, and the data is copied out once. Tiny ones take no extra memory."""
     message = entries_after(0, 0, Entry(1, 1, EntryKind.COMMAND, bytes(100_000)))

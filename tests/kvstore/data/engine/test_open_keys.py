@@ -38,6 +38,7 @@ _ON_KEYS = (
 
 
 @pytest.mark.parametrize("seed", range(3))
+@pytest.mark.slow
 def test_store_when_it_keeps_keys_open_then_equals_one_that_does_not(seed: int) -> None:
     rng, warm, cold = Random(seed), new_store(), new_store()
     cold.keys.blocks.open_name_bytes_max = -1

@@ -61,6 +61,7 @@ def close(client: RawClient) -> None:
 
 @pytest.mark.parametrize("is_settled", [False, True])
 @pytest.mark.parametrize("ending", ["reset", "unread", "kill", "stop"])
+@pytest.mark.slow
 def test_reply_that_has_arrived_then_the_element_stays_taken_however_the_connection_ends(
     clock: SteppedClock,
     server: TCPServer,
@@ -337,6 +338,7 @@ def test_delivery_of_another_node_is_requeued_when_it_is_overdue_and_that_node_s
 
 
 @pytest.mark.parametrize("meanwhile", ["nothing", "requeued", "cut off"])
+@pytest.mark.slow
 def test_node_that_hangs_just_before_the_reply_then_it_sends_only_what_was_not_requeued(
     clock: SteppedClock,
     server: TCPServer,

@@ -119,6 +119,7 @@ SCENES = {
 
 
 @pytest.mark.parametrize("scene", SCENES)
+@pytest.mark.slow
 def test_reader_when_others_write_then_gets_the_same_invalidations_as_from_redis(
     server: TCPServer, scene: str
 ) -> None:
@@ -327,6 +328,7 @@ ON = "CLIENT TRACKING ON"
         (ON, "CLIENT CACHING NO", "CLIENT CACHING NO is only valid when tracking is enabled in"),
     ],
 )
+@pytest.mark.slow
 def test_options_when_they_make_no_sense_then_refused_with_redis_errors(
     server: TCPServer, before: str, line: str, error: str
 ) -> None:

@@ -348,6 +348,7 @@ def test_database_when_the_user_may_not_select_it_then_no_route_shows_it(
         ("/command", '["SET", "k", "v"]'),
     ],
 )
+@pytest.mark.slow
 def test_route_when_it_is_forbidden_then_acl_log_has_it(
     guarded: HttpServer, path: str, body: str | None
 ) -> None:
