@@ -104,6 +104,14 @@ def test_every_alert_is_explained_in_the_manual():
         ("How much slower than Redis?", "times as"),
         ("Will it carry my load?", "INFO commandstats"),
         ("What fills the memory?", "kv-cluster memory"),
+        ("Can I put the data on NFS?", "Avoid it"),
+        ("Can I restore a VM snapshot?", "LOST_ENTRIES"),
+        ("kernel settings", "vm.overcommit_memory"),
+        ("php sessions", "session.save_path"),
+        ("How do I disable FLUSHALL?", "-flushall"),
+        ("How do I connect with ioredis?", "sentinels"),
+        ("Where are the logs?", "journalctl"),
+        ("What must I do after a restore?", "Restart every `kv-proxy`"),
     ],
 )
 def test_search_for_a_common_question_shows_its_answer_first(question: str, answer: str):

@@ -1,0 +1,110 @@
+"""The programs and PHP's settings in docs/LIBRARIES.md, run as printed while a node is down.
+
+Each is skipped without its library. ``test_examples.py`` runs the settings for Django.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from benchmarks.harness.libraries import build_go
+from tests.libraries.conftest import node_modules
+from tests.libraries.test_proxy_examples import is_installed
+from tests.offered.examples import todays_examples
+from tests.offered.terminal import HOSTS, Terminal
+
+__all__ = ["node_modules"]  # a fixture
+
+PAGE: Final = [each for each in todays_examples() if each.page == "docs/LIBRARIES.md"]
+# In the order of the page, with the command that runs a file.
+COMMANDS: Final = {
+    "redis-py": "python",
+    "ioredis": "node",
+    "node-redis": "node",
+    "phpredis": "php",
+    "redis-rb": "ruby",
+    "go-redis": "",
+}
+PROGRAMS: Final = [each.text for each in PAGE if "visits" in each.text]
+JOIN: Final = ",".join(f"{host}:6379" for host in HOSTS)
+VISIT: Final = (
+    "session_id('ann'); session_start(); echo $_SESSION['n'] = ($_SESSION['n'] ?? 0) + 1;"
+)
+
+
+def test_each_program_of_the_page_is_run_here() -> None:
+    assert len(PROGRAMS) == len(COMMANDS)
+
+
+def start_nodes(terminal: Terminal) -> None:
+    for host in HOSTS:
+        server = f"kv-store-server --host {host} --bootstrap-expect 3 --join {JOIN}"
+        terminal.start_on(host, server)
+    terminal.run(f"kv-cluster status --wait --endpoints {JOIN}")
+
+
+@pytest.fixture(scope="module")
+def without_first_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Terminal]:
+    with closing(Terminal(tmp_path_factory.mktemp("t"))) as terminal:
+        start_nodes(terminal)
+        terminal.kill(containing="--host 10.0.0.1")
+        for host in HOSTS[1:]:
+            master = f"redis-cli -h {host} SENTINEL get-master-addr-by-name mymaster"
+            terminal.run(f"until {master} | grep '10.0.0.[23]'; do sleep 0.1; done")
+        yield terminal
+
+
+@pytest.mark.cluster
+@pytest.mark.proof
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("library", COMMANDS)
+def test_sentinel_client_increments_once_while_the_first_node_is_down(
+    library: str, without_first_node: Terminal, request: pytest.FixtureRequest, tmp_path: Path
+) -> None:
+    terminal, command = without_first_node, COMMANDS[library]
+    if not is_installed("ioredis" if command == "node" else library):
+        pytest.skip(f"{library} is not installed")
+    source = PROGRAMS[[*COMMANDS].index(library)]
+    program = tmp_path / ("program.mjs" if command == "node" else "program")
+    program.write_text(source)
+    if command == "node":
+        (tmp_path / "node_modules").symlink_to(request.getfixturevalue("node_modules"))
+    elif library == "go-redis":
+        program = build_go(source, tmp_path)
+    elif "GEM_PATH" in os.environ:
+        terminal.environ["GEM_PATH"] = os.environ["GEM_PATH"]
+    terminal.run("redis-cli -h 10.0.0.2 SET visits 41")
+
+    terminal.run(f"{command} {program}")
+
+    assert terminal.run("redis-cli -h 10.0.0.2 GET visits") == "42\n"
+
+
+@pytest.mark.cluster
+@pytest.mark.proof
+@pytest.mark.exhaustive
+def test_php_session_outlives_the_node_that_the_proxy_uses(terminal: Terminal) -> None:
+    if not is_installed("phpredis"):
+        pytest.skip("phpredis is not installed")
+    (settings,) = (each.text for each in PAGE if "session.save_handler" in each.text)
+    (terminal.directory / "php.ini").write_text(settings)
+    (terminal.directory / "visit.php").write_text(f"<?php {VISIT}")
+    terminal.run("umask 077 && echo PASSWORD > password")
+    terminal.environ["KV_PASSWORD_FILE"] = str(terminal.directory / "password")
+    terminal.environ["REDISCLI_AUTH"] = "PASSWORD"
+    start_nodes(terminal)
+    terminal.start(f"exec kv-proxy --endpoints {JOIN}")
+    terminal.run("until nc -z 127.0.0.1 6379; do sleep 0.1; done")
+
+    before = terminal.run("php -c php.ini visit.php")
+    terminal.kill(containing="--host 10.0.0.1")
+    after = terminal.run("php -c php.ini visit.php")
+
+    assert (before, after) == ("1", "2")
+    assert int(terminal.run("redis-cli -h 10.0.0.2 -n 1 TTL PHPREDIS_SESSION:ann")) > 0
