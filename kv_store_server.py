@@ -66,7 +66,7 @@ from kvstore.node.joining import (
     load_or_create_identity,
     wrong_role_error,
 )
-from kvstore.node.load_progress import report_load_progress
+from kvstore.node.load_progress import loading_reply, report_load_progress
 from kvstore.node.redis_data import (
     RedisDataError,
     check_redis_files,
@@ -298,12 +298,11 @@ class Server:
             self._http = wait_for_host(lambda: HttpServer(settings, certificates, clock))
             self._http.start()
         # The cluster.
-        if not identity.cluster_id:
+        if identity.cluster_id:
+            self._report_load_to_peers(identity)
+        else:
             identity = self._enter_cluster(identity)
-            self._reopen_log()
-        finish_load(settings)
-        with report_load_progress(settings.data_dir, clock) as progress:
-            machine = StoreMachine(self._state, clock, progress)  # that of a witness stays empty
+        machine = self._load_state()
         replicated = WitnessMachine(settings.data_dir) if settings.witness else machine
         if reconcile_log(self._disk, replicated.position):
             self._reopen_log()
@@ -406,7 +405,7 @@ class Server:
         self._peers.start_accepting(identity)
         bootstrap_listener.open(*self._clients.sockets)
         try:
-            return enter_cluster(
+            identity = enter_cluster(
                 self._disk,
                 self._state,
                 bootstrap_listener,
@@ -420,6 +419,20 @@ class Server:
             raise
         finally:
             bootstrap_listener.close()
+        self._reopen_log()
+        return identity
+
+    def _load_state(self) -> StoreMachine:
+        """Load the saved keys. The machine of a witness stays empty."""
+        finish_load(self._settings)
+        with report_load_progress(self._settings.data_dir, self._clock) as progress:
+            return StoreMachine(self._state, self._clock, progress)
+
+    def _report_load_to_peers(self, identity: Identity) -> None:
+        """Tell the members that ask that this node is loading its state, until it serves them."""
+        directory = self._settings.data_dir
+        self._peers.on_admin_request = partial(loading_reply, directory, identity.member_id)
+        self._peers.start_accepting(identity)
 
     def _load_redis_data(self, listener: UnjoinedNodeListener) -> StateHeader:
         def on_progress(text: str) -> None:

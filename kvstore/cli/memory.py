@@ -32,6 +32,7 @@ _USAGE_TITLES: Final = ("keys", "memory", "share", "no TTL")
 def show_memory(operator: ClusterOperator, options: argparse.Namespace) -> None:
     """Print the report. Raises ManagerError."""
     with closing(DataNodes(operator)) as nodes, _progress_bar() as progress:
+        nodes.check_not_paused()
         report = build_report(nodes.ask, progress, time.monotonic, scans_all=options.all)
     if options.json:
         print_text(json.dumps(report, indent=2))

@@ -72,7 +72,7 @@ def print_status(status: ClusterStatus, options: argparse.Namespace) -> int:
         print_text(json.dumps(asdict(status) | verdict, indent=2))
     else:
         console = stdout_console()
-        console.print(render_status(status, console.width))
+        console.print(render_status(status, console.width), crop=False)
         here = [node for node in status.nodes if node.managed]
         if not all(node.alive for node in here):
             print_text(f"Start the nodes that are down here: {cluster_command('start')}")

@@ -100,7 +100,8 @@ def cluster(client: Client, argv: Argv) -> Reply:
 def cluster_fields(service: Service) -> dict[str, object]:
     """Return the fields of the reply to CLUSTER."""
     status = service.node.status()
-    members = [_member_fields(member) for member in status.members]
+    loading = service.health.loading_members
+    members = [_member_fields(each, loading.get(each.member.node_id)) for each in status.members]
     return _service_status_fields(service, status) | {"members": members}
 
 
@@ -120,11 +121,17 @@ def _service_status_fields(service: Service, status: NodeStatus) -> dict[str, ob
 
 
 def unjoined_fields(
-    identity: Identity, waits_for: str, settings: Settings, uptime_s: float
+    identity: Identity,
+    waits_for: str,
+    settings: Settings,
+    uptime_s: float,
+    *,
+    is_loading: bool = False,
 ) -> dict[str, object]:
     """Return the STATUS and CLUSTER fields of a node that has not joined a cluster yet."""
     status = NodeStatus(identity, waits_for, is_witness=settings.witness)
-    problem = Problem.of(Code.NOT_JOINED, waits_for, identity.node_id)
+    code = Code.CATCHING_UP if is_loading else Code.NOT_JOINED
+    problem = Problem.of(code, waits_for, identity.node_id)
     health = HealthReport(status, [replace(problem, since=int(time.time() - uptime_s))], {})
     return _status_fields(health, KeyValueStore(), settings, uptime_s) | {"members": []}
 
@@ -197,7 +204,7 @@ def applied_index_and_hash(store: KeyValueStore) -> tuple[int, int]:
     return store.applied_index, state_hash
 
 
-def _member_fields(status: MemberStatus) -> dict[str, object]:
+def _member_fields(status: MemberStatus, loading: float | None) -> dict[str, object]:
     member = status.member
     role = "WITNESS" if member.witness else "SECONDARY" if member.voter else "LEARNER"
     return {
@@ -213,6 +220,7 @@ def _member_fields(status: MemberStatus) -> dict[str, object]:
         "match_index": status.match_index,
         "lag": status.lag,
         "link": status.link,
+        "loading": None if status.link == "up" else loading,
         "round_trip_ms": status.round_trip_ms,
         "slow": status.is_slow,
         "busy": status.is_busy,

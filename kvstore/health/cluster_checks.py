@@ -3,6 +3,9 @@
 The primary of the highest term decides who belongs to the cluster and who votes. Every voter's view
 counts for the links. The tool has asked each node itself, so it knows best which ones answer, and
 whether the cluster serves. All other problems are those that the nodes report.
+
+Rule: a node is down only if neither the tool nor another node hears it. But only a node that has
+answered the tool counts toward the failures that are tolerated.
 """
 
 from __future__ import annotations
@@ -12,11 +15,13 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from kvstore.aliases import STATUS_MEMBERS
-from kvstore.health.codes import Code
+from kvstore.health.codes import NOBODY_HEARS_CURE, Code, Severity
+from kvstore.health.node_checks import loading_text
 from kvstore.health.problems import (
     Problem,
     beside_a_majority,
     headline,
+    listed,
     merge,
     tolerance_text,
     version_problems,
@@ -25,6 +30,7 @@ from kvstore.health.reports import MemberReport, NodeReport, observed_problems
 from kvstore.text import manual_links
 from raft.util.aliases import alias_members
 
+_NO_MAJORITY: Final = "no majority of the voters follows a primary"
 _NO_PRIMARY: Final = "no primary is elected"
 _NOT_JOINED: Final = "no node that answers has joined a cluster yet"
 # A voter with one of these can't take part in a commit.
@@ -65,15 +71,23 @@ class ClusterStatus:
 
     @property
     def unknown_reason(self) -> str:
-        """Why the cluster may serve although no primary has answered; "" if nothing suggests that."""
+        """Why the cluster may serve although too few nodes have answered; "" if nothing suggests it."""
+        heard = [node.node_id for node in self.nodes if node.heard_by and not node.learner]
         if self.primary:
-            return ""
+            serves = heard and not self.healthy and self.node(self.primary).serving
+            return (
+                f"{self.primary} serves, but this tool can't reach {listed(heard)}"
+                if serves
+                else ""
+            )
         overloaded = [node.node_id for node in self.nodes if node.overloaded]
         for node in self.nodes:
             if node.serving and node.primary in overloaded:
                 return (
                     f"{node.node_id} follows {node.primary}, which is too busy to answer, or hangs"
                 )
+            if node.serving and node.primary in heard:
+                return f"{node.node_id} follows {node.primary}, which this tool can't reach"
         if overloaded and not any(node.role for node in self.nodes):
             return "the nodes that run are too busy to answer, or hang"
         return ""
@@ -87,7 +101,7 @@ class ClusterStatus:
         present = sum(
             bool(node.cluster_id and node.role != "LEARNER")
             if node.role
-            else (node.overloaded or node.locked or node.loading is not None) and not node.learner
+            else _is_known_to_run(node) and not node.learner
             for node in self.nodes
         )
         return 2 * present <= (voters or len(self.nodes))
@@ -113,6 +127,13 @@ class ClusterStatus:
         """Whether nodes answer, but none of them has joined a cluster."""
         answering = [node for node in self.nodes if node.role]
         return bool(answering) and not any(node.cluster_id for node in answering)
+
+    @property
+    def empty_nodes(self) -> list[str]:
+        """The names of the members that run without their data, while there is no primary to add them."""
+        missed = {name for node in self.nodes if node.cluster_id for name in node.unreachable}
+        unjoined = (node.node_id for node in self.nodes if node.role and not node.cluster_id)
+        return [name for name in unjoined if name in missed] if self.has_lost_majority else []
 
     @property
     def stranded_reason(self) -> str:
@@ -196,18 +217,34 @@ def outage(status: ClusterStatus) -> Problem:
         return Problem.of(Code.NODE_DOWN, "no node answers at the addresses in --endpoints")
     if not status.is_known:
         if any(_absence_code(node) is Code.CERTIFICATE for node in status.nodes):
-            return Problem.of(Code.CERTIFICATE, "the nodes answer, but a certificate has expired")
+            expired = Problem.of(
+                Code.CERTIFICATE, "the nodes answer, but a certificate has expired"
+            )
+            return replace(expired, severity=Severity.CRITICAL.value)
         return Problem.of(Code.LOGIN_REFUSED, "the nodes answer, but refuse access")
     if status.awaits_bootstrap:
+        own = (each for node in status.nodes for each in observed_problems(node))
+        if loading := next((each for each in own if each.code == Code.CATCHING_UP), None):
+            return Problem.of(Code.CATCHING_UP, f"{loading.nodes[0]} is loading Redis' data")
         return Problem.of(Code.NOT_JOINED, _NOT_JOINED)
     if status.stranded_reason:
         return Problem.of(Code.STRANDED, status.stranded_reason)
-    text = status.unknown_reason or Code.NO_MAJORITY.summary
+    if status.unknown_reason:
+        is_heard = any(node.heard_by for node in status.nodes)
+        return Problem.of(Code.NOT_REACHED if is_heard else Code.NOT_SERVING, status.unknown_reason)
+    text = _NO_MAJORITY
     if status.primary and not status.node(status.primary).serving:
         text = f"{status.primary} is primary, but can't serve now"
-    # Only then may anybody be sent to disaster recovery.
-    is_lost = status.has_lost_majority and not status.unknown_reason
-    return Problem.of(Code.NO_MAJORITY if is_lost else Code.NOT_SERVING, text)
+    if not status.has_lost_majority:  # so nobody may be sent to disaster recovery
+        return Problem.of(Code.NOT_SERVING, text)
+    if empty := status.empty_nodes:
+        what = (
+            "run with empty data directories" if empty[1:] else "runs with an empty data directory"
+        )
+        text += f": {listed(empty)} {what}"
+    elif any(node.dns or "timed out" in (node.problem or "") for node in status.nodes):
+        text += ", unless it is this machine that is cut off"
+    return Problem.of(Code.NO_MAJORITY, text)
 
 
 def cluster_headline(status: ClusterStatus) -> str:
@@ -237,11 +274,18 @@ def able_voters(status: ClusterStatus) -> frozenset[str]:
 
 def _reports(status: ClusterStatus, committed: int) -> Iterator[tuple[str, Iterable[Problem]]]:
     """Yield the tool's observations, without a name, and then those of each node."""
-    found = [*_unready_nodes(status, committed, None)]
+    found = [
+        replace(each, cure=NOBODY_HEARS_CURE) if each.code == Code.NODE_DOWN else each
+        for each in _unready_nodes(status, committed, None)
+    ]
     found += [
         Problem.of(Code.LEARNER_AWAY, f"{n.node_id} is a learner, and {n.problem}", n.node_id)
         for n in status.nodes
         if n.is_unreachable_learner
+    ]
+    found += [
+        Problem.of(Code.NODE_EMPTY, f"{name} is a member, but its data directory is empty", name)
+        for name in status.empty_nodes
     ]
     found += version_problems({n.node_id: n.version for n in status.nodes if n.version})
     is_lost = False
@@ -309,7 +353,12 @@ def _absence_code(node: NodeReport) -> Code:
         return Code.CATCHING_UP
     if node.role:
         return Code.REMOVED if node.removed else Code.TWO_CLUSTERS
-    return Code.NODE_DOWN
+    return Code.NOT_REACHED if node.heard_by else Code.NODE_DOWN
+
+
+def _is_known_to_run(node: NodeReport) -> bool:
+    """Whether a node that has not reported its status has shown a sign of life."""
+    return node.overloaded or node.locked or node.loading is not None or bool(node.heard_by)
 
 
 def _unready_reason(status: ClusterStatus, node: NodeReport, committed: int) -> tuple[Code, str]:
@@ -349,7 +398,7 @@ def summarize(
     voters = sum(member.voter for member in members)
     by_id = {member.member_id: member for member in members}
     by_name = {member.node_id: member for member in members}
-    for node in nodes:
+    for node in (_with_hearsay(each, nodes) for each in nodes):
         member = by_id.get(node.member_id) if node.member_id else by_name.get(node.node_id)
         if member:
             learner = node.learner or member.stays_learner
@@ -386,6 +435,35 @@ def summarize(
         nodes=tuple(rows),
         members=tuple(members),
     )
+
+
+def _with_hearsay(node: NodeReport, nodes: Sequence[NodeReport]) -> NodeReport:
+    """The row, with what the other nodes know of a node that has not answered the tool."""
+    has_no_process = node.managed and not node.alive
+    if node.role or node.locked or node.loading is not None or has_no_process:
+        return node
+    for other in nodes:
+        if (share := other.loading_members.get(node.node_id)) is not None:
+            return replace(node, loading=share, problem=loading_text(share), overloaded=False)
+    hearer = next((other.node_id for other in nodes if _hears(other, node, nodes)), None)
+    return (
+        replace(node, heard_by=hearer, problem=f"{node.problem}, but {hearer} hears it")
+        if hearer
+        else node
+    )
+
+
+def _hears(observer: NodeReport, node: NodeReport, nodes: Sequence[NodeReport]) -> bool:
+    """Whether a member that serves has a working link to this node."""
+    if not (observer.cluster_id and observer.serving) or node.node_id not in observer.links_up:
+        return False
+    # Secondaries exchange nothing while the cluster is idle, so a frozen one seems well to them.
+    # The primary's word decides, or if the tool lacks that, whether the node accepts and hangs.
+    are_secondaries = node.node_id != observer.primary and observer.role != "PRIMARY"
+    if are_secondaries and (node.overloaded or any(each.role == "PRIMARY" for each in nodes)):
+        return False
+    missed = (each for each in observed_problems(observer) if each.code == Code.NODE_DOWN)
+    return all(node.node_id not in each.nodes for each in missed)
 
 
 def _is_voter(node: NodeReport, members: Sequence[MemberReport]) -> bool:

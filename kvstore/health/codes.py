@@ -2,6 +2,8 @@
 
 Rule 1: a released code keeps its name and meaning, because alerts and scripts select by it.
 Rule 2: the codes are in order of seriousness, so the first that applies is the headline.
+Rule 3: no cure here advises to start or kill a node, because one node can't tell a dead peer from a
+cut link.
 """
 
 from __future__ import annotations
@@ -45,94 +47,134 @@ class Code(StrEnum):
         return code
 
     # fmt: off
-    NO_MAJORITY = ("NO_MAJORITY", _CRITICAL, "no majority of the voters follows a primary",
-        "Start the missing nodes.", links.LOST_QUORUM_SECTION)
+    NO_MAJORITY = ("NO_MAJORITY", _CRITICAL, "{nodes} can't reach a majority of the voters",
+        "Bring back the missing nodes, or repair the network to them. If only this node is cut "
+        "off, the others still serve.", links.LOST_QUORUM_SECTION)
     STRANDED = ("STRANDED", _CRITICAL, "the node with the newest data is down",
-        "Start it.", links.STRANDED_SECTION)
+        "Bring back the node that the message names, with its data directory.",
+        links.STRANDED_SECTION)
+    NODE_EMPTY = ("NODE_EMPTY", _CRITICAL, "the data of {nodes} is missing",
+        "It can't join again without a majority. If its disk is only not mounted, mount it and "
+        "restart the node. If most voters have lost their data, save a survivor's with "
+        "`kv-cluster backup FILE --from-node HOST:PORT`, and restore that file.",
+        links.LOST_QUORUM_SECTION)
     NOT_JOINED = ("NOT_JOINED", _CRITICAL, "{nodes} can't join a cluster yet",
-        "Start the others, or correct `--join`.")
+        "The message says what the node waits for. If that is a node that runs, check `--join`, "
+        "and the firewall of its client port and peer port.", links.NOT_JOINED_SECTION)
     TWO_CLUSTERS = ("TWO_CLUSTERS", _CRITICAL, "there are two clusters",
-        "Rebuild the nodes of one.", links.SPLIT_BRAIN_SECTION)
+        "Choose the cluster to keep. Back up the other one, stop all its nodes, and rebuild them.",
+        links.SPLIT_BRAIN_SECTION)
     PAUSED = ("PAUSED", _CRITICAL, "requests hang, because clients are paused",
-        "Send `CLIENT UNPAUSE`; no restart ends a pause.")
+        "Send `CLIENT UNPAUSE` to any node. A restart does not end a pause.", links.PAUSE_SECTION)
     MEMORY_FULL = ("MEMORY_FULL", _CRITICAL, "writes are refused, because the memory is full",
-        "Delete keys, or raise `maxmemory`.", links.FULL_SECTION)
+        "Delete keys, or raise the limit with `CONFIG SET maxmemory SIZE`.", links.FULL_SECTION)
     DISK_FULL = ("DISK_FULL", _CRITICAL, "writes are refused, because a disk is almost full",
-        "Free disk space.", links.FULL_SECTION)
+        "Delete keys or old files, or enlarge the volume.", links.FULL_SECTION)
     CLIENTS_FULL = ("CLIENTS_FULL", _CRITICAL, "new clients are refused by {nodes}",
-        "Use `CLIENT KILL`, or raise `maxclients`.")
+        "Find the application with `kv-cluster top`, and close its connections with `CLIENT "
+        "KILL`. Or raise the limit with `CONFIG SET maxclients NUMBER`.", links.CLIENTS_SECTION)
     STATE_DIFFERS = ("STATE_DIFFERS", _CRITICAL, "the nodes' data differs",
-        "Rebuild the node that differs.", links.STATE_DIFFERS_SECTION)
+        "Rebuild the node that differs, and keep its old data directory for a bug report.",
+        links.STATE_DIFFERS_SECTION)
     HALTED = ("HALTED", _CRITICAL, "{nodes} can't apply the log",
-        "Start the version that it asks for.")
+        "Upgrade the node to the version that its message asks for.")
     DISK_STUCK = ("DISK_STUCK", _CRITICAL, "the disk of {nodes} takes no writes",
-        "Free space, or replace the disk.", links.SLOW_DISK_SECTION)
+        "Free space on that disk. If it has failed, rebuild the node on another one.",
+        links.SLOW_DISK_SECTION)
     NOT_SERVING = ("NOT_SERVING", _CRITICAL, "{nodes} can't serve requests now",
-        "Unless an election ends it, check its links.")
+        "An election ends this within seconds. If it lasts longer, check that the node can reach "
+        "the other nodes' peer ports.", links.NETWORK_SECTION)
     LOGIN_REFUSED = ("LOGIN_REFUSED", _WARNING, "this tool's login is refused by {nodes}",
-        "Set its password and TLS variables.", links.LOGIN_SECTION)
+        "Set `KV_PASSWORD_FILE` to the file with the password, and with TLS set `KV_TLS_CA` too.",
+        links.LOGIN_SECTION)
     NODE_DOWN = ("NODE_DOWN", _WARNING, "no answer from {nodes}",
-        "Start it; if it hangs, kill it first.", links.DEAD_NODE_SECTION)
+        "It may have stopped, or only the network to it may be cut. Run `kv-cluster status`, "
+        "which asks the node itself.", links.DEAD_NODE_SECTION)
     LOST_ENTRIES = ("LOST_ENTRIES", _WARNING, "acknowledged writes are missing on {nodes}",
-        "Rebuild it on a good disk.", links.REBUILD_SECTION)
+        "Its disk loses synced data, or an old copy of it was put back. Rebuild the node on a "
+        "good disk.", links.REBUILD_SECTION)
     CANT_CATCH_UP = ("CANT_CATCH_UP", _WARNING, "{nodes} can't catch up",
-        "Free its disk, or raise `--max-log` everywhere.")
+        "If its disk is full, free space there. Otherwise raise `--max-log` on all nodes.")
     LINK_CUT = ("LINK_CUT", _WARNING, "two nodes can't reach each other",
-        "Check the peer port's firewall, and certificates. Stop no other node.")
+        "Check the firewall between their peer ports, and their certificates. Stop no other node "
+        "meanwhile.", links.NETWORK_SECTION)
+    NOT_REACHED = ("NOT_REACHED", _WARNING, "this tool can't reach {nodes}",
+        "The node runs. Check its load, and the firewall between this machine and its client "
+        "port.",
+        links.NETWORK_SECTION)
     REMOVED = ("REMOVED", _WARNING, "the cluster has removed {nodes}",
-        "Stop it, or rebuild it to join again.", links.REBUILD_SECTION)
+        "Stop it. To let it join again, rebuild it with an empty data directory.",
+        links.REBUILD_SECTION)
     ADDRESS_UNKNOWN = ("ADDRESS_UNKNOWN", _WARNING, "the cluster lacks the address of {nodes}",
-        "Check `--join` and `--advertise-host`.")
+        "Check that its `--join` names a member that runs, and that the others can reach its "
+        "`--advertise-host`.")
     CATCHING_UP = ("CATCHING_UP", _WARNING, "{nodes} must still catch up",
-        "Wait. Stop no other node.")
+        "Wait: it needs no help, and a restart would delay it. Stop no other node meanwhile.")
     MEMORY_LOW = ("MEMORY_LOW", _WARNING, "the memory is almost full",
-        "Delete keys, or raise `maxmemory`.", links.MEMORY_SECTION)
+        "See what fills it with `kv-cluster memory`. Delete keys, or raise the limit with `CONFIG "
+        "SET maxmemory SIZE`.", links.MEMORY_SECTION)
     DISK_LOW = ("DISK_LOW", _WARNING, "the disk of {nodes} is filling up",
-        "Free disk space.", links.FULL_SECTION)
+        "Delete old files from that disk, or enlarge the volume.", links.FULL_SECTION)
     CLIENTS_HIGH = ("CLIENTS_HIGH", _WARNING, "the limit of clients is near on {nodes}",
-        "Look for a connection leak, or raise `maxclients`.")
+        "Look for a connection leak with `kv-cluster top`, or raise the limit with `CONFIG SET "
+        "maxclients NUMBER`.", links.CLIENTS_SECTION)
     SAVE_FAILS = ("SAVE_FAILS", _WARNING, "{nodes} can't save the state, so the log grows",
-        "Free space; it retries by itself.", links.FULL_SECTION)
+        "Free space on its disk. The node then saves again by itself.", links.FULL_SECTION)
     DISK_SLOW = ("DISK_SLOW", _WARNING, "the disk of {nodes} is slow",
-        "Keep other programs off it.", links.SLOW_DISK_SECTION)
+        "Keep other programs off that disk, or move the node to a faster one.",
+        links.SLOW_DISK_SECTION)
     NODE_SLOW = ("NODE_SLOW", _WARNING, "answers of {nodes} are late",
-        "Check its load and network.", links.SLOW_NETWORK_SECTION)
+        "Check the load of its machine, and its network for lost packets.",
+        links.SLOW_NETWORK_SECTION)
     BACKUP_FAILS = ("BACKUP_FAILS", _WARNING, "scheduled backups fail",
-        "Check `--backup-to`; it retries after a minute.")
+        "Check that the directory in `--backup-to` is writable and has space. The node tries "
+        "again after a minute.", links.BACKUPS_SECTION)
     BACKUP_COPY_FAILS = ("BACKUP_COPY_FAILS", _WARNING, "backups are not copied",
-        "Read `--backup-command`'s output in the log.")
+        "Read the output of `--backup-command` in the node's log, and try the command as the "
+        "node's user.", links.BACKUPS_SECTION)
     BACKUP_OLD = ("BACKUP_OLD", _WARNING, "backups are overdue",
-        "Check how long backups take.")
+        "Check whether the directory in `--backup-to` hangs, or a backup takes longer than "
+        "`--backup-every`.", links.BACKUPS_SECTION)
     LOG_ARCHIVE_SHORT = ("LOG_ARCHIVE_SHORT", _WARNING, "{nodes} can't keep the log for restores",
-        "Free disk space, or lower `--backup-log`.")
+        "Free space on its disk, or keep the log for a shorter time with `--backup-log`.")
     RDB_SAVE_FAILS = ("RDB_SAVE_FAILS", _WARNING, "{nodes} can't write dump.rdb",
-        "Remove the cause, and send `BGSAVE`.")
+        "Remove the cause that the message names, and send `BGSAVE` to that node.")
     CERTIFICATE = ("CERTIFICATE", _WARNING, "a certificate of {nodes} expires or is refused",
-        "Run `kv-cluster certs DIR`.")
+        "Renew it with `kv-cluster certs DIR`, and copy the new files to the node. It needs no "
+        "restart.", links.CERTIFICATE_SECTION)
     PASSWORD_FILE = ("PASSWORD_FILE", _WARNING, "{nodes} can't use the password file",
-        "Repair it; old passwords still apply.")
+        "Repair the file that the message names. Until then the old passwords apply.")
     PASSWORDS_DIFFER = ("PASSWORDS_DIFFER", _WARNING, "the passwords of {nodes} differ from other nodes'",
         "Give every node the same password file.")
     PASSWORD_COPIED = ("PASSWORD_COPIED", _WARNING, "an old password may still be valid",
-        "Send `ACL SETUSER default resetpass`; the file's passwords stay.", links.OLD_PASSWORD_SECTION)
+        "Send `ACL SETUSER default resetpass`. The passwords in the password file stay valid.",
+        links.OLD_PASSWORD_SECTION)
     ACL_FILE = ("ACL_FILE", _WARNING, "a change in the ACL file of {nodes} is not applied",
-        "Run `kv-cluster import FILE`; delete users with `ACL DELUSER`.", links.ACL_FILE_SECTION)
+        "Apply the file with `kv-cluster import FILE`, and delete users with `ACL DELUSER NAME`.",
+        links.ACL_FILE_SECTION)
     CLOCK_SKEW = ("CLOCK_SKEW", _WARNING, "the clock of {nodes} is wrong",
-        "Set it, and run NTP.")
+        "Set the clock of that machine, and keep it right with NTP.")
     PREFERRED_PRIMARY = ("PREFERRED_PRIMARY", _WARNING, "the preferred primary can't lead",
-        "Name a voter with data.")
+        "Set `--preferred-primary` on every node to the name of a voter that has the data.")
     KEYS_MOVED = ("KEYS_MOVED", _WARNING, "all keys have moved to another store",
-        "Stop this cluster once unused.")
+        "Point the applications at the other store, and then stop this cluster.")
     OTHER = ("OTHER", _WARNING, "trouble on {nodes}",
-        "Read its message: versions before 0.9.0 report no codes.")
+        "Do what the message says. It has no code because the node runs a version before 0.9.0.")
     OLD_VERSION = ("OLD_VERSION", _INFO, "an older version runs on {nodes}",
-        "Finish the upgrade.")
+        "Upgrade the remaining nodes, one at a time.")
     SATURATED = ("SATURATED", _INFO, "requests queue at {nodes}",
-        "Slow down or spread the work that it names.", links.OVERLOAD_SECTION)
+        "Slow down the client that the message names, or spread its reads over the nodes.",
+        links.OVERLOAD_SECTION)
     LEARNER_AWAY = ("LEARNER_AWAY", _INFO, "no answer from the learner {nodes}",
-        "If it is permanently gone: `kv-cluster remove NAME`.")
+        "If it is permanently gone, remove it with `kv-cluster remove NAME`.")
     # fmt: on
 
+
+# The cure of NODE_DOWN from a tool that has asked the node itself, and all others.
+NOBODY_HEARS_CURE: Final = (
+    "No node that answers hears it either. Look at its machine: if the node has stopped, start it. "
+    "If it runs, read its log and check the network, and kill it only if it hangs."
+)
 
 # Why a node, or the whole cluster, serves nothing.
 OUTAGES: Final = frozenset(

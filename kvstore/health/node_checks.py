@@ -18,6 +18,7 @@ CLIENTS_WARNING: Final = 0.9  # of --max-clients
 BACKUP_GRACE_S: Final = 60  # for a backup that is due, also after a start
 LATE_S: Final = 1.0  # by which a member may miss its heartbeat, or its answer to one
 FIRST_ANSWER_S: Final = 0.25  # to a new primary
+ALL_PAUSED: Final = "all requests are paused"  # tools recognize such a pause by these words
 _LAST_DATE_S: Final = 253_402_300_799  # the end of the year 9999
 _LATE_PRIMARY: Final = (
     "answers of the primary take over a second: check this node's network and load"
@@ -45,8 +46,8 @@ class BackupAge(NamedTuple):
     """The scheduled backups, as the node that makes them knows them."""
 
     every_s: float
-    age_s: float | None  # of the last good one; None: there is none
-    uptime_s: float
+    age_s: float  # of the last good one; the node's uptime if there is none
+    duty_s: float  # for how long it has been this node that makes them
 
 
 class NodeFacts(NamedTuple):
@@ -63,6 +64,7 @@ class NodeFacts(NamedTuple):
     backup: BackupAge | None = None
     preferred_primary: str | None = None
     moved_to: str | None = None  # the store that has all keys now
+    loading_members: Mapping[str, float] = {}  # the share of its keys that each has loaded
 
 
 def node_problems(facts: NodeFacts) -> list[Problem]:
@@ -79,12 +81,16 @@ def node_problems(facts: NodeFacts) -> list[Problem]:
         _readiness(status),
     )
     versions = {m.member.node_id: m.program.version for m in status.members if m.program}
-    return [
+    found = [
         *raft_problems(status),
         *(Problem.of(code, text, status.identity.node_id) for code, text in own if text),
-        *_member_problems(status, facts.heartbeat_s),
+        *_member_problems(facts),
         *version_problems(versions),
     ]
+    if any(each.code == Code.NO_MAJORITY for each in found):
+        # It may be this node that is cut off, so it accuses no other. That text names them.
+        found = [each for each in found if each.code not in (Code.NODE_DOWN, Code.LEARNER_AWAY)]
+    return found
 
 
 def trouble_text(problems: Iterable[Problem]) -> str:
@@ -131,16 +137,13 @@ def _clients(load: ClientLoad) -> tuple[Code, str]:
 
 def _pause_text(pause: ActivePause) -> str:
     end = datetime.fromtimestamp(min(pause.ends_ms // 1000, _LAST_DATE_S), UTC)
-    what = "writes" if pause.only_writes else "all requests"
-    return (
-        f"{what} are paused until {end:%Y-%m-%d %H:%M:%S} UTC, by {pause.origin or 'CLIENT PAUSE'}"
-    )
+    what = "writes are paused" if pause.only_writes else ALL_PAUSED
+    return f"{what} until {end:%Y-%m-%d %H:%M:%S} UTC, by {pause.origin or 'CLIENT PAUSE'}"
 
 
 def _backup_text(backup: BackupAge) -> str:
-    age_s = backup.uptime_s if backup.age_s is None else backup.age_s
-    is_old = min(age_s - 2 * backup.every_s, backup.uptime_s) > BACKUP_GRACE_S
-    return f"there has been no good backup for {format_duration(age_s)}" if is_old else ""
+    is_old = min(backup.age_s - 2 * backup.every_s, backup.duty_s) > BACKUP_GRACE_S
+    return f"there has been no good backup for {format_duration(backup.age_s)}" if is_old else ""
 
 
 def preferred_primary_warning(status: NodeStatus, name: str | None) -> str:
@@ -160,7 +163,8 @@ def _readiness(status: NodeStatus) -> tuple[Code, str]:
     return Code.NODE_SLOW if reason == _LATE_PRIMARY else Code.CATCHING_UP, reason
 
 
-def _member_problems(status: NodeStatus, heartbeat_s: float) -> Iterator[Problem]:
+def _member_problems(facts: NodeFacts) -> Iterator[Problem]:
+    status, heartbeat_s = facts.status, facts.heartbeat_s
     for name in status.left_behind:
         yield Problem.of(Code.CANT_CATCH_UP, f"{name} can't keep up with the log", name)
     for each in status.members:
@@ -168,7 +172,11 @@ def _member_problems(status: NodeStatus, heartbeat_s: float) -> Iterator[Problem
         # A new primary asks all members at once, and knows nothing of their logs until they answer.
         is_unheard = each.is_behind and not each.match_index
         is_silent = (each.silent_s or 0) > (FIRST_ANSWER_S if is_unheard else heartbeat_s + LATE_S)
-        if _is_gone(each) or (each.link and is_silent and each.snapshot is None):
+        is_missed = _is_gone(each) or (each.link and is_silent and each.snapshot is None)
+        if is_missed and name in facts.loading_members:
+            text = f"{name} {loading_text(facts.loading_members[name])}"
+            yield Problem.of(Code.CATCHING_UP, text, name)
+        elif is_missed:
             code = Code.LEARNER_AWAY if each.member.stays_learner else Code.NODE_DOWN
             why = each.link if _is_gone(each) else "connected, but silent"
             yield Problem.of(code, f"{name} does not answer {status.identity.node_id}: {why}", name)
@@ -183,6 +191,11 @@ def _member_problems(status: NodeStatus, heartbeat_s: float) -> Iterator[Problem
             yield Problem.of(Code.NODE_SLOW, text, name)
     for pair in status.cut_links:
         yield Problem.of(Code.LINK_CUT, f"{' and '.join(pair)} can't reach each other", *pair)
+
+
+def loading_text(share: float) -> str:
+    """What is said, after its name, of a node that has loaded this share of its keys."""
+    return f"is loading its data: {share:.0%}" if share else "is starting"
 
 
 def _is_gone(member: MemberStatus) -> bool:

@@ -10,9 +10,12 @@ from typing import Any, Final
 from kvstore.health.codes import OUTAGES, Code, Severity
 from kvstore.progress_reports import pluralize
 
+_CURES: Final[Mapping[str, str]] = {code: code.cure for code in Code}
+_EXPIRED: Final = "certificate: certificate has expired", "refused: certificate has expired"
 _RANKS: Final[Mapping[str, int]] = {code: rank for rank, code in enumerate(Code)}
 # A problem is left out if one of these, about the same node, says more.
 _EXPLAINED_BY: Final[Mapping[str, Sequence[Code]]] = {
+    Code.NOT_JOINED: (Code.NODE_EMPTY,),
     Code.NODE_DOWN: (Code.LINK_CUT,),
     Code.NOT_SERVING: (Code.LOST_ENTRIES, Code.CANT_CATCH_UP, Code.DISK_STUCK),
     Code.CATCHING_UP: (
@@ -37,7 +40,10 @@ class Problem:
     @classmethod
     def of(cls, code: Code, text: str, *nodes: str) -> Problem:
         """A problem with its code's severity and cure."""
-        return cls(code.value, code.severity.value, nodes, text, code.cure, code.section)
+        # A certificate that has expired, as OpenSSL puts it, keeps every client out.
+        has_expired = code is Code.CERTIFICATE and any(words in text for words in _EXPIRED)
+        severity = Severity.CRITICAL if has_expired else code.severity
+        return cls(code.value, severity.value, nodes, text, code.cure, code.section)
 
     @property
     def key(self) -> tuple[str, tuple[str, ...]]:
@@ -54,9 +60,13 @@ class Problem:
         """The problem in a few words."""
         if not self.nodes or self.code not in _RANKS:
             return self.text
-        *others, last = self.nodes
-        nodes = f"{', '.join(others)} and {last}" if others else last
-        return Code(self.code).summary.format(nodes=nodes)
+        return Code(self.code).summary.format(nodes=listed(self.nodes))
+
+
+def listed(names: Sequence[str]) -> str:
+    """Names for a sentence: "a, b and c"."""
+    *others, last = names
+    return f"{', '.join(others)} and {last}" if others else last
 
 
 def to_json(problems: Iterable[Problem]) -> list[dict[str, Any]]:
@@ -65,7 +75,10 @@ def to_json(problems: Iterable[Problem]) -> list[dict[str, Any]]:
 
 
 def from_json(objects: object) -> tuple[Problem, ...]:
-    """The problems in a node's reply; none if it has no list of them. Raises ValueError."""
+    """The problems in a node's reply; none if it has no list of them. Raises ValueError.
+
+    A known code gets this version's cure, because the sender's may be an older, worse one.
+    """
     try:
         return tuple(
             Problem(
@@ -73,7 +86,7 @@ def from_json(objects: object) -> tuple[Problem, ...]:
                 str(each["severity"]),
                 tuple(map(str, each["nodes"])),
                 str(each["text"]),
-                str(each["cure"]),
+                _CURES.get(str(each["code"]), str(each["cure"])),
                 str(each["section"]),
                 since=None if each["since"] is None else int(each["since"]),
             )

@@ -61,6 +61,10 @@ class NodeReport:
     loading: float | None = None  # the share of its saved keys that a starting node has loaded
     own_problems: tuple[Problem, ...] | None = None  # what it observes; from version 0.9.0 on
     dns: str | None = None  # why its host has no address: "unknown name", or DNS "fails"
+    # The share of their keys that starting members have loaded, as they have told this node.
+    loading_members: Mapping[str, float] = field(default_factory=dict)
+    links_up: tuple[str, ...] = ()  # the members that it is connected to
+    heard_by: str | None = None  # a node that reaches it, although it does not answer this tool
 
     @property
     def address(self) -> Address:
@@ -86,6 +90,8 @@ class NodeReport:
 
         config_set, primary = status.get("config_set"), status.get("primary")
         backup = found if isinstance(found := status.get("backup"), dict) else {}
+        members = _members_by_name(status.get("members"))
+        links = {name: str(each["link"]) for name, each in members.items() if each.get("link")}
         node_id = str(status.get("node_id"))
         if self.node_id not in ("", node_id):
             raise ValueError(f"it is {node_id}")
@@ -117,20 +123,23 @@ class NodeReport:
             voters=integer_or_none("voters"),
             unready_reason=str(status.get("unready_reason") or "") or None,
             disk=str(status.get("disk") or "") or None,
-            unreachable=_down_links(status.get("members")),
+            unreachable={name: link for name, link in links.items() if link != "up"},
+            links_up=tuple(name for name, link in links.items() if link == "up"),
+            loading_members={
+                name: share
+                for name, each in members.items()
+                if isinstance(share := each.get("loading"), float)
+            },
             backup_every_seconds=backup.get("every_seconds"),
             backup_age_seconds=backup.get("age_seconds"),
             own_problems=from_json(status["own_problems"]) if "own_problems" in status else None,
         )
 
 
-def _down_links(members: object) -> dict[str, str]:
-    """What is wrong with a node's links, by the member at the other end."""
-    return {
-        str(member.get("node_id")): str(member["link"])
-        for member in (members if isinstance(members, list) else ())
-        if isinstance(member, dict) and member.get("link") not in (None, "", "up")
-    }
+def _members_by_name(members: object) -> dict[str, dict[str, object]]:
+    """The objects in the field ``members`` of a reply to CLUSTER."""
+    found = members if isinstance(members, list) else ()
+    return {str(each.get("node_id")): each for each in found if isinstance(each, dict)}
 
 
 @dataclass(frozen=True, slots=True)

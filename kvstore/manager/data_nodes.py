@@ -8,7 +8,9 @@ from typing import Any
 from kvstore.client.pool import NodeConnection
 from kvstore.commands.registry import full_command_name
 from kvstore.errors import ForbiddenError, KVError
-from kvstore.health.reports import NodeReport
+from kvstore.health.codes import Code
+from kvstore.health.node_checks import ALL_PAUSED
+from kvstore.health.reports import NodeReport, observed_problems
 from kvstore.manager.node_client import current_login
 from kvstore.manager.remote_cluster import COMMAND_TIMEOUT_S, ClusterOperator
 from kvstore.progress_reports import ManagerError
@@ -26,6 +28,12 @@ class DataNodes:
         self._nodes = _answering_nodes(operator)  # those that have not failed
         self._connection: NodeConnection | None = None  # to the first of them
         self._failures: list[str] = []
+
+    def check_not_paused(self) -> None:
+        """Raises ManagerError if a pause holds all requests, except those that report on health."""
+        for each in (found for node in self._nodes for found in observed_problems(node)):
+            if each.code == Code.PAUSED and each.text.startswith(ALL_PAUSED):
+                raise ManagerError(f"{each.text}. Try again then, or send CLIENT UNPAUSE")
 
     def ask(self, argv: Argv) -> dict[str, Any]:
         """The JSON object that a node replies. Raises ManagerError."""

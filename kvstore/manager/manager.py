@@ -150,6 +150,13 @@ class ClusterManager(ClusterOperator):
         """The cluster as it is now, with its members on other hosts."""
         self._local.load()
         status = self._status_locked()
+        if not self.is_founded and any(node.cluster_id for node in status.nodes):
+            # This manager's nodes are only the default ones then, which need not exist.
+            members = {
+                name for node in status.nodes for name in (*node.unreachable, *node.links_up)
+            }
+            nodes = (node for node in status.nodes if node.alive or node.node_id in members)
+            status = replace(status, nodes=tuple(nodes))
         return replace(status, stranger=self._describe_foreign_cluster(status))
 
     def _describe_foreign_cluster(self, status: ClusterStatus) -> str:
@@ -160,6 +167,8 @@ class ClusterManager(ClusterOperator):
             if node.managed and node.cluster_id and node.pid is None and not is_ours:
                 here = "" if record else f"There is no cluster in {self.data_dir.absolute()}. "
                 where = data_dir_of_port_owner(node.port)
+                if not record and (where is None or where.parent == self.data_dir.resolve()):
+                    here = "This tool has started no cluster here. "  # the data may well be here
                 if where and (where.parent / RECORD_NAME).exists():
                     where = where.parent
                 its = f"with its data in {where}" if where else f"served by {port_owner(node.port)}"

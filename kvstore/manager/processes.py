@@ -20,6 +20,7 @@ from typing import Final
 
 import psutil
 
+from kvstore.health.node_checks import loading_text
 from kvstore.health.reports import NodeReport
 from kvstore.manager.acl_users import login_for
 from kvstore.manager.local_node_registry import LocalNode, node_environment, write_durably
@@ -225,8 +226,7 @@ def _start_progress(node: LocalNode, process: psutil.Process, error: Exception) 
 
 
 def _as_starting(seen: NodeReport, node: LocalNode, loading: float) -> NodeReport:
-    problem = f"is loading its data: {loading:.0%}" if loading else "is starting"
-    return replace(_with_identity(seen, node), loading=loading, problem=problem)
+    return replace(_with_identity(seen, node), loading=loading, problem=loading_text(loading))
 
 
 def _with_identity(seen: NodeReport, node: LocalNode) -> NodeReport:

@@ -325,7 +325,7 @@ class ClusterOperator:
                     f"{otherwise}. See {manual_links.MESSAGES}"
                 )
             raise ManagerError(
-                "the cluster does not serve: no majority of the voters follows a primary. Start the "
+                f"the cluster does not serve: {status.outage_reason}. Bring back the "
                 f"missing nodes ({manual_links.cluster_command('status')} lists them){otherwise}. See {manual_links.LOST_QUORUM}"
             )
         return status

@@ -5,9 +5,10 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Final, Literal
+from typing import Final, Literal, NamedTuple
 
-from rich.console import Group
+from rich.console import Console, ConsoleOptions, Group, RenderResult
+from rich.segment import Segment
 from rich.table import Table
 from rich.text import Text
 
@@ -49,8 +50,17 @@ def render_status(status: ClusterStatus, width: int) -> Group:
         *map(_text, _status_hints(status)),
         *problem_lines(each for each in status.problems if each.nodes),  # the headline has the rest
         *headline_lines(cluster_headline(status)),
-        *map(_text, _advice(status)),
+        *map(_Unwrapped, _advice(status)),
     )
+
+
+class _Unwrapped(NamedTuple):
+    """A line with a command to copy, which only the terminal may wrap."""
+
+    text: str
+
+    def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
+        yield Segment(f"{escaped(self.text)}\n")
 
 
 def _text(text: str, style: str = "") -> Text:

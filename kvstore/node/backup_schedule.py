@@ -30,14 +30,12 @@ from kvstore.health.codes import Code
 from kvstore.node.backup_command import BackupCommand
 from kvstore.node.backup_process import back_up_in_child
 from kvstore.node.log_retention import remove_expired_segments
-from kvstore.service.backup_state import BackupState
+from kvstore.service.backup_state import BackupState, backup_member, is_backup_node
 from kvstore.service.service import Service
 from kvstore.state.point_in_time import BaseBackup
 from kvstore.state.snapshots import read_header
 from kvstore.state.state_schema import StateDbError
 from raft.core.errors import StateError
-from raft.core.membership import Member
-from raft.status import NodeStatus
 from raft.storage.disk import sync_directory
 from raft.storage.large_files import freed_in_steps
 from raft.storage.log_archive import first_contiguous_index
@@ -49,26 +47,6 @@ RETRY_S: Final = 60.0
 SUFFIX: Final = ".backup"
 TIME_FORMAT: Final = "%Y%m%dT%H%M%SZ"
 CLOCK_SKEW_S: Final = 60.0  # between nodes that share a folder
-
-
-def is_backup_node(status: NodeStatus) -> bool:
-    """Whether this node makes the backups now."""
-    chosen = _backup_member(status)
-    return chosen is not None and chosen.member_id == status.identity.member_id
-
-
-def _backup_member(status: NodeStatus) -> Member | None:
-    """The member that makes the backups now: of those that this node reaches, the first follower.
-
-    Never a permanent learner: those that serve local applications may have no ``--backup-every``.
-    Nor the witness, which has no data.
-    """
-    if not status.is_serving:
-        return None
-    able = (m for m in status.members if not (m.member.stays_learner or m.member.witness))
-    there = [m for m in able if m.link in ("", "up")]
-    followers = [m for m in there if not m.is_leader] or there
-    return min((m.member for m in followers), key=lambda member: member.member_id, default=None)
 
 
 class BackupSchedule:
@@ -141,7 +119,7 @@ class BackupSchedule:
                 self._good_unix_s = None if newest is None else _made_unix_s(newest.name)
         alarm = self._command.alarm_text() if has_command else ""
         service.health.set_alarm(Code.BACKUP_COPY_FAILS, alarm)
-        member = _backup_member(service.node.status())
+        member = backup_member(service.node.status())
         service.backup_state = BackupState(
             self._settings.backup_every_s,
             None if member is None else member.node_id,

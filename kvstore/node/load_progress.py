@@ -1,7 +1,8 @@
 """Reports how much of its saved state a starting node has loaded.
 
-The node answers nobody until it has loaded all keys. So it logs its progress, and keeps it in the
-file ``load-progress`` of its data directory, where the manager reads it:
+The node answers no client until it has loaded all keys. So it logs its progress, tells it to the members
+that ask on its peer port, and keeps it in the file ``load-progress`` of its data directory, where the
+manager reads it:
 
     pid, keys loaded, keys in all
 """
@@ -10,11 +11,13 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
+from kvstore.commands.text_protocol import encode_line
+from kvstore.errors import NoPrimaryError
 from kvstore.state.state_schema import LoadProgress
 from raft.util.clock import Clock
 
@@ -59,3 +62,17 @@ def read_load_progress(directory: Path, pid: int) -> float | None:
         if writer_pid == pid:
             return loaded / total
     return None
+
+
+def loading_reply(directory: Path, member_id: str, request: bytes) -> bytes:
+    """The reply of this process to any admin request while it loads its state."""
+    error = {"status": "ERROR", "code": NoPrimaryError.code, "message": "it is loading its data"}
+    share = read_load_progress(directory, os.getpid()) or 0.0
+    return encode_line(error | {"loading": {member_id: share}})
+
+
+def share_in_reply(reply: Mapping[str, object], member_id: str) -> float | None:
+    """The share of its keys that this member has loaded; None unless it sent a ``loading_reply``."""
+    shares = reply.get("loading")
+    share = shares.get(member_id) if isinstance(shares, dict) else None
+    return share if isinstance(share, float) else None

@@ -132,8 +132,9 @@ class UnjoinedNodeListener:
         args = [arg.upper() for arg in item]
         if args in ([b"STATUS"], [b"CLUSTER"]):
             identity = Identity("", self.me.member_id, self.me.node_id)
+            uptime_s = self.clock.now_s() - self._began_s
             fields = admin_commands.unjoined_fields(
-                identity, self.waits_for, self.settings, self.clock.now_s() - self._began_s
+                identity, self.waits_for, self.settings, uptime_s, is_loading=self.is_loading
             )
             if protocol == "lines":
                 return encode_line(fields)

@@ -10,6 +10,7 @@
 8. The archived log takes too much disk space: its oldest part is removed.
 9. A ``dump.rdb`` is due under CONFIG SET save: a thread writes it.
 10. The nodes' passwords differ, or the users are not as the ACL file says: this is reported.
+11. A member has no link: it is asked whether it is loading its data.
 
 It queries other nodes through ``kvstore/node/admin_client.py``.
 """
@@ -30,6 +31,7 @@ from kvstore.health.codes import Code
 from kvstore.node.admin_client import AdminClient
 from kvstore.node.cluster_secret import PeerAuthPolicy, SecretFile
 from kvstore.node.joining import joining_member
+from kvstore.node.loading_peers import LoadingPeers
 from kvstore.node.log_retention import LogRetention
 from kvstore.node.password_checks import PasswordChecks
 from kvstore.node.user_files import UserFiles
@@ -79,6 +81,7 @@ class HealthChecks:
         self._request_exit = request_exit
         self._stopping = threading.Event()
         self._log_retention = LogRetention(service)
+        self._loading_peers = LoadingPeers(service)
         self._databases_message = ""
         self._next_certificate_check_s = 0.0  # the next time (monotonic)
         # When this was last so (monotonic):
@@ -102,6 +105,7 @@ class HealthChecks:
             self._password_checks.check()
             self._user_files.check()
             self._check_certificate()
+            self._loading_peers.check()
             self._log_retention.cron()
             self._service.rdb_saver.cron()
             if self._service.store.system_value(PEER_AUTH_REQUIRED):

@@ -1,9 +1,32 @@
-"""The state of the scheduled backups, for STATUS and the metrics."""
+"""Which node makes the scheduled backups, and their state for STATUS and the metrics."""
 
 from __future__ import annotations
 
 import time
 from typing import NamedTuple
+
+from raft.core.membership import Member
+from raft.status import NodeStatus
+
+
+def is_backup_node(status: NodeStatus) -> bool:
+    """Whether this node makes the backups now."""
+    chosen = backup_member(status)
+    return chosen is not None and chosen.member_id == status.identity.member_id
+
+
+def backup_member(status: NodeStatus) -> Member | None:
+    """The member that makes the backups now: of those that this node reaches, the first follower.
+
+    Never a permanent learner: those that serve local applications may have no ``--backup-every``.
+    Nor the witness, which has no data.
+    """
+    if not status.is_serving:
+        return None
+    able = (m for m in status.members if not (m.member.stays_learner or m.member.witness))
+    there = [m for m in able if m.link in ("", "up")]
+    followers = [m for m in there if not m.is_leader] or there
+    return min((m.member for m in followers), key=lambda member: member.member_id, default=None)
 
 
 class BackupState(NamedTuple):

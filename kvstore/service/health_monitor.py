@@ -13,7 +13,7 @@ from __future__ import annotations
 import json
 import logging
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Final, NamedTuple
 
@@ -53,6 +53,9 @@ class HealthMonitor:
         self._node = node
         self._clock = node.clock
         self.alarms: dict[Code, str] = {}  # the findings of checks on other threads; "" for none
+        # The share of its keys that each starting member has loaded, by name. Replaced as a whole.
+        self.loading_members: Mapping[str, float] = {}
+        self.backup_duty_since_s: float | None = None  # None: another node makes the backups
         self._since: dict[object, int | None] = {}  # of the last check's problems, by their key
         self._logged: dict[object, Problem] = {}
         self._peer_reports: dict[str, PeerReport] = {}  # by node name

@@ -20,6 +20,7 @@ from kvstore.health.node_checks import (
     trouble_text,
 )
 from kvstore.health.problems import Problem, beside_a_majority, headline, merge, tolerance_text
+from kvstore.service.backup_state import is_backup_node
 from kvstore.service.health_monitor import PeerReport
 from kvstore.service.service import Service
 from kvstore.state.eviction import has_candidates
@@ -74,6 +75,9 @@ class HealthReport(NamedTuple):
         """The verdict and the worst problem, in one line."""
         status, problems = self.status, self.problems
         down = {name for each in problems if each.code == Code.NODE_DOWN for name in each.nodes}
+        down |= {m.member.node_id for m in status.members if m.link not in ("", "up")} - {
+            name for each in problems if each.code == Code.LINK_CUT for name in each.nodes
+        }
         well = sum(m.member.voter and m.member.node_id not in down for m in status.members)
         # Raft gives up on a silent member some seconds later.
         tolerated = min(self.failures_tolerated, max(0, well - status.voters // 2 - 1))
@@ -97,6 +101,10 @@ def health_report(service: Service, status: NodeStatus) -> HealthReport:
 
 def check_health(service: Service, status: NodeStatus) -> None:
     """Check this node for the log and the other nodes. One thread calls it each second."""
+    if not is_backup_node(status):
+        service.health.backup_duty_since_s = None
+    elif service.health.backup_duty_since_s is None:
+        service.health.backup_duty_since_s = service.clock.now_s()
     report = health_report(service, status)
     if not service.node.internal.is_stopping:  # it has closed its links
         service.health.update(report.status, report.own, report.from_primary)
@@ -123,16 +131,21 @@ def _facts(service: Service, status: NodeStatus) -> NodeFacts:
         pause=pause and ActivePause(*pause),
         backup=_backup_age(service),
         preferred_primary=settings.preferred_primary,
+        loading_members=service.health.loading_members,
         moved_to=str(shards[0].master) if shards else None,
     )
 
 
 def _backup_age(service: Service) -> BackupAge | None:
-    """Without a shared directory, only the node that makes the backups knows the newest."""
-    state = service.backup_state
-    if state is None or state.node_id != service.node.identity.node_id:
+    """Without a shared directory, only the node that makes the backups knows the newest.
+
+    Thread ``backups`` is not asked which node that is, because it may hang.
+    """
+    state, since_s = service.backup_state, service.health.backup_duty_since_s
+    if state is None or since_s is None:
         return None
-    return BackupAge(state.every_s, state.age_s, service.statistics.uptime_s)
+    age_s = service.statistics.uptime_s if state.age_s is None else state.age_s
+    return BackupAge(state.every_s, age_s, service.clock.now_s() - since_s)
 
 
 def _client_load(service: Service) -> ClientLoad:

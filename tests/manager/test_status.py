@@ -182,7 +182,7 @@ def test_verdict_when_a_learner_is_away_then_is_healthy_and_says_how_to_remove_i
 
     assert status.flaws == ()
     assert health_summary(status).plain == "Healthy: node1 is primary; 3 nodes tolerate 1 failure."
-    assert "LEARNER_AWAY: If it is permanently gone: " in " ".join(shown(status))
+    assert "LEARNER_AWAY: If it is permanently gone, remove it " in " ".join(shown(status))
     assert status.unready_reasons(10, ["app"]) == ["app does not answer at 10.0.0.9:6379"]
 
     locked = replace(
@@ -269,7 +269,7 @@ def test_verdict_when_a_new_node_has_not_joined_then_does_not_speak_of_a_lost_ma
     assert status.flaws == ("node4 reports: waiting to join: node1 does not answer",)
     assert shown(status)[-2:] == [
         "Not healthy: no node that answers has joined a cluster yet.",
-        'What to do: docs/TROUBLESHOOTING.md ("Messages, and what to do")',
+        'What to do: docs/TROUBLESHOOTING.md ("A new node does not join")',
     ]
 
 
@@ -536,10 +536,30 @@ OVERLOADED = NodeReport("node1", 6379, overloaded=True, problem="does not answer
 @pytest.mark.parametrize(
     ("first", "second", "message", "section"),
     [
-        (OVERLOADED, {"primary": "node1"}, "Not known: node2 follows node1", manual_links.MESSAGES),
-        (OVERLOADED, {}, "Not healthy: ", manual_links.MESSAGES),
-        (down("node1"), {"primary": "node1"}, "Not healthy: ", manual_links.MESSAGES),
-        (healthy("node1", "CANDIDATE"), {}, "Not healthy: ", manual_links.MESSAGES),
+        (
+            OVERLOADED,
+            {"primary": "node1"},
+            "Not known: node2 follows node1",
+            manual_links.troubleshooting(manual_links.NETWORK_SECTION),
+        ),
+        (
+            OVERLOADED,
+            {},
+            "Not healthy: ",
+            manual_links.troubleshooting(manual_links.NETWORK_SECTION),
+        ),
+        (
+            down("node1"),
+            {"primary": "node1"},
+            "Not healthy: ",
+            manual_links.troubleshooting(manual_links.NETWORK_SECTION),
+        ),
+        (
+            healthy("node1", "CANDIDATE"),
+            {},
+            "Not healthy: ",
+            manual_links.troubleshooting(manual_links.NETWORK_SECTION),
+        ),
         (down("node1"), {}, "Not healthy: ", manual_links.LOST_QUORUM),
         (healthy("node1", cluster_id=None), {}, "Not healthy: ", manual_links.LOST_QUORUM),
     ],

@@ -18,8 +18,8 @@ from kvstore.client import KVStoreClient
 from kvstore.errors import BadRequestError, NotPrimaryError
 from kvstore.manager.ports import find_free_ports
 from kvstore.manager.status_table import health_summary
-from kvstore.node.backup_schedule import is_backup_node
 from kvstore.progress_reports import silent
+from kvstore.service.backup_state import is_backup_node
 from kvstore.settings.config import EXIT_CONFIG, ConfigError
 from kvstore.settings.parsing import parse_settings
 from kvstore.text import manual_links

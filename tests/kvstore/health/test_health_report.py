@@ -73,7 +73,7 @@ def test_follower_that_is_cut_off_accuses_nobody_else():
 def test_node_is_not_healthy_once_its_primary_has_lost_the_majority():
     report = hearing("node1", Problem.of(Code.NO_MAJORITY, "no majority answers", "node1"))
 
-    assert report.headline == "Not healthy: no majority of the voters follows a primary."
+    assert report.headline == "Not healthy: node1 can't reach a majority of the voters."
 
 
 def test_headline_does_not_count_on_a_silent_member():

@@ -29,6 +29,7 @@ import pytest
 from rich.console import Console
 
 from kvstore.cli.top_view import render_top
+from kvstore.health import node_checks
 from kvstore.health.codes import Code, Severity
 from kvstore.manager import remote_cluster
 from kvstore.manager.manager import SERVER_SCRIPT
@@ -37,7 +38,7 @@ from kvstore.manager.status_table import render_status
 from kvstore.node import backup_schedule, watchdog
 from kvstore.service import fair_queue, saturation
 from kvstore.service.activity import probes
-from kvstore.service.backup_state import BackupState
+from kvstore.service.backup_state import BackupState, is_backup_node
 from kvstore.settings.address import Address
 from kvstore.settings.passwords import PasswordFileError
 from raft.status import AlarmKind
@@ -321,12 +322,22 @@ def backups_fail(stage):
         yield
 
 
+def overdue(stage: Stage, state: BackupState) -> Iterator[None]:
+    services = [node.server._service for node in stage.cluster.nodes]
+    maker = next(each for each in services if is_backup_node(each.node.status()))
+    with patch.object(maker, "backup_state", state), patch.object(node_checks, "BACKUP_GRACE_S", 0):
+        yield
+
+
 @incident(Code.BACKUP_OLD, "no good backup for 3 h")
 def backups_overdue(stage):
-    service = stage.third.server._service
-    with patch.object(service, "backup_state", BackupState(3600, "node3", time.time() - 10800)):
-        service.statistics._started_s -= 100
-        yield
+    yield from overdue(stage, BackupState(3600, None, time.time() - 10800))
+
+
+@incident(Code.BACKUP_OLD, "no good backup for ")
+def first_backup_hangs(stage):
+    """Its thread has published nothing but the interval."""
+    yield from overdue(stage, BackupState(0.01))
 
 
 @incident(Code.CERTIFICATE, "certificate expires at")
@@ -429,7 +440,8 @@ def test_every_tool_names_a_lost_majority(start):
     stage.await_tools(lambda text: Code.NO_MAJORITY in text)
 
     shown = stage.outputs()
-    assert all("Not healthy: no majority" in shown[tool] for tool in ("STATUS", "top", "status"))
+    assert "Not healthy: no majority of the voters follows a primary." in shown["status"]
+    assert all("Not healthy: node2 can't reach a majority" in shown[t] for t in ("STATUS", "top"))
 
 
 @pytest.mark.cluster

@@ -13,7 +13,8 @@ import pytest
 from kvstore.health.codes import Code
 from kvstore.manager.backups import verify
 from kvstore.node import backup_schedule
-from kvstore.node.backup_schedule import BackupSchedule, is_backup_node
+from kvstore.node.backup_schedule import BackupSchedule
+from kvstore.service.backup_state import is_backup_node
 from kvstore.state.store import KeyValueStore
 from kvstore.version import PROGRAM
 from raft.core.membership import Identity, Member

@@ -1,0 +1,274 @@
+"""The matrix of observers and of what is true of a node: nobody says more than it knows.
+
+Rule 1: only ``kv-cluster status`` advises to start or kill a node, and only one that nobody hears.
+Rule 2: while writes commit, no observer says that the cluster is down. A node may say it of itself.
+
+The nodes are processes, apart from those that ``test_matrix.py`` stages in this one.
+"""
+
+from __future__ import annotations
+
+import re
+import shutil
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+
+import kv_store_server
+from kvstore.health.cluster_checks import cluster_headline
+from kvstore.health.codes import Code
+from kvstore.health.problems import Problem, from_json, to_json
+from kvstore.health.reports import NodeReport
+from kvstore.manager import status as collector
+from kvstore.manager.manager import SERVER_SCRIPT, ClusterManager
+from kvstore.manager.remote_cluster import ClusterOperator
+from kvstore.manager.status_table import render_status
+from kvstore.settings.address import Address
+from kvstore.testing import Cluster
+from tests.kvstore.health.test_matrix import printed, start  # noqa: F401
+from tests.raft.support.ports import find_free_ports
+from tests.support import cluster as processes
+from tests.support.cluster import ANSWER_S, eventually
+from tests.support.local_cluster import Node, local_cluster
+
+pytestmark = pytest.mark.slow
+
+STARTS_OR_KILLS = re.compile(r"\b(start|kill) (it|them|the)\b", re.IGNORECASE)
+
+
+def advisers(shown: dict[str, str]) -> set[str]:
+    """The observers that advise to start or kill a node."""
+    return {name for name, text in shown.items() if STARTS_OR_KILLS.search(" ".join(text.split()))}
+
+
+# ---- Faults of processes and of the network between them ----
+
+
+def observe(*asked) -> dict[str, str]:
+    """What ``status`` prints, and STATUS and the log of these nodes. TOP has the list of STATUS."""
+    status = ClusterOperator([Address("127.0.0.1", each.port) for each in asked]).health()
+    shown = {"status": printed(render_status(status, 200))}
+    for each in asked:
+        shown[f"STATUS at {each.name}"] = str(each._status())
+        shown[f"log of {each.name}"] = "\n".join(re.findall("problem began .*", each.log))
+    return shown
+
+
+@pytest.mark.exhaustive
+@pytest.mark.cluster
+@pytest.mark.parametrize("was_primary", [False, True])
+@pytest.mark.parametrize(
+    ("fault", "code"),
+    [("kill", Code.NODE_DOWN), ("freeze", Code.NODE_DOWN), ("partition", Code.LINK_CUT)],
+)
+def test_only_a_node_that_nobody_hears_is_to_be_started_or_killed(fault, code, was_primary):
+    with Cluster(3) as cluster:
+        primary = cluster.primary()
+        victim = next(each for each in cluster.nodes if (each is primary) == was_primary)
+        others = [each for each in cluster.nodes if each is not victim]
+        getattr(cluster, fault)(victim)
+
+        def settled() -> dict[str, str] | None:
+            is_cut = fault == "partition"
+            shown = observe(*others, *[victim] * is_cut)
+            has_noticed = not is_cut or Code.NO_MAJORITY in shown[f"log of {victim.name}"]
+            is_logged = any(Code.NODE_DOWN in shown[f"log of {each.name}"] for each in others)
+            is_named = code in shown["status"] and "Degraded: " in shown["status"]
+            return shown if has_noticed and is_logged and is_named else None
+
+        shown = eventually(settled, "all have noticed it")
+
+    assert advisers(shown) == ({"status"} if code is Code.NODE_DOWN else set())
+    assert not [name for name, text in shown.items() if "no majority of the voters follows" in text]
+    assert Code.NODE_DOWN not in shown.get(f"STATUS at {victim.name}", "")
+
+
+# ---- A node that only the tool can't reach ----
+
+
+@contextmanager
+def hidden_from_tool(*nodes: Node) -> Iterator[None]:
+    """As with a firewall before the client ports of these nodes."""
+    query = collector.query_node
+
+    def filtered(address, *args):
+        if address in [each.address for each in nodes]:
+            raise TimeoutError("timed out")
+        return query(address, *args)
+
+    with patch.object(collector, "query_node", filtered):
+        yield
+
+
+def test_node_that_only_the_tool_cannot_reach_is_not_down(start):  # noqa: F811
+    stage = start()
+    stage.await_silence()
+    first, second, third = stage.cluster.nodes
+    for hidden, verdict in [
+        ([third], "Degraded: this tool can't reach node3."),
+        ([first], "Not known: node2 follows node1, which this tool can't reach."),
+        ([first, third], "Not known: node2 follows node1, which this tool can't reach."),
+        ([second, third], "Not known: node1 serves, but this tool can't reach node2 and node3."),
+    ]:
+        with hidden_from_tool(*hidden):
+            status = ClusterOperator([Address(*n.address) for n in stage.cluster.nodes]).health()
+
+        assert cluster_headline(status).startswith(verdict)
+        assert {each.code for each in status.problems} == {Code.NOT_REACHED}
+        assert not advisers({"status": printed(render_status(status, 200))})
+        assert not status.has_lost_majority
+
+
+# ---- A node that is cut off from one other ----
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("other", ["primary", "watched"])
+def test_cut_link_is_no_dead_node(other, start):  # noqa: F811
+    stage = start()
+    pair = stage.third, getattr(stage, other)
+    with ExitStack() as stack:
+        for node, peer in (pair, pair[::-1]):
+            inbox, sender = node.server.inbox, peer.raft.identity.member_id
+
+            def deliver(messages, on_messages=inbox._handler.on_messages, sender=sender):
+                on_messages([each for each in messages if each.sender != sender])
+
+            stack.enter_context(patch.object(inbox._handler, "on_messages", deliver))
+
+        def is_named(text: str) -> bool:
+            stage.admin.call("INCR", "n")  # an idle cluster sends nothing between secondaries
+            return Code.LINK_CUT in text
+
+        stage.await_tools(is_named)
+        shown = stage.outputs()
+
+    assert not advisers(shown)
+    assert not [name for name, text in shown.items() if "Not healthy" in text]
+
+
+# ---- Nodes that run, but are no members now ----
+
+
+@contextmanager
+def loading(node: Node) -> Iterator[None]:
+    """Restart a node, and hold its load at 43 %."""
+    machine, may_go_on = kv_store_server.StoreMachine, threading.Event()
+
+    def load(state, clock, progress):
+        progress(43, 100)
+        may_go_on.wait(2 * ANSWER_S)
+        return machine(state, clock, progress)
+
+    node.stop()
+    node.server._http.server_close()
+    starter = threading.Thread(target=node.start)
+    with patch.object(kv_store_server, "StoreMachine", load):
+        starter.start()
+        try:
+            yield
+        finally:
+            may_go_on.set()
+            starter.join()
+
+
+@pytest.mark.exhaustive
+def test_node_that_loads_its_data_is_not_down(start):  # noqa: F811
+    stage = start()
+    with loading(stage.third):
+        stage.await_tools(lambda text: Code.CATCHING_UP in text and Code.NODE_DOWN not in text)
+        shown = stage.outputs()
+
+    assert not advisers(shown)
+    assert "loading 43%" in shown["status"]
+    assert "node3 is loading its data: 43%" in shown["top"]
+    stage.await_silence()
+
+
+@pytest.mark.exhaustive
+@pytest.mark.cluster
+def test_voters_that_run_with_empty_disks_are_not_to_be_started():
+    with processes.Cluster(*processes.SHORT_TIMERS) as cluster:
+        cluster.kill("node2", "node3")
+        flags = [f"--join={cluster.address('node1')}"]
+        with ExitStack() as stack:
+            for node in map(cluster.node, ("node2", "node3")):
+                shutil.rmtree(node.directory)
+                stack.enter_context(running(node.node_id, node.port, node.directory, *flags))
+            operator = ClusterOperator([cluster.address("node1")])
+
+            def settled():
+                status = operator.health()
+                codes = [(each.code, *each.nodes) for each in status.problems]
+                return {(Code.NODE_EMPTY, "node2"), (Code.NODE_EMPTY, "node3")} <= {
+                    *codes
+                } and status
+
+            status = eventually(settled, "both are known to be empty")
+
+    shown = printed(render_status(status, 200))
+    assert not advisers({"status": shown})
+    assert "node2 and node3 run with empty data directories" in cluster_headline(status)
+    assert "backup FILE --from-node" in shown
+
+
+@contextmanager
+def running(name: str, port: int, directory: Path, *flags: str) -> Iterator[None]:
+    """A node that is started by hand."""
+    own = f"--node-id={name}", f"--port={port}", f"--data-dir={directory}"
+    with subprocess.Popen([sys.executable, SERVER_SCRIPT, *own, *flags]) as process:
+        try:
+            yield
+        finally:
+            process.kill()
+
+
+@pytest.mark.exhaustive
+@pytest.mark.cluster
+def test_nodes_that_wait_for_a_third_are_not_to_be_started(tmp_path):
+    ports = find_free_ports(6)
+    addresses = [Address("127.0.0.1", port) for port in ports[:3]]
+    flags = f"--join={','.join(map(str, addresses))}", "--bootstrap-expect=3"
+    with ExitStack() as stack:
+        for at in (0, 1):
+            more = *flags, f"--peer-port={ports[3 + at]}"
+            stack.enter_context(running(f"node{at}", ports[at], tmp_path / f"node{at}", *more))
+        operator = ClusterOperator(addresses[:2])
+        eventually(lambda: all(each.role for each in operator.status().nodes), "both answer")
+        status = operator.health()
+
+    assert {each.code for each in status.problems} == {Code.NOT_JOINED}
+    assert not advisers({"cures": " ".join(each.cure for each in status.problems)})
+
+
+def test_nodes_that_never_existed_are_not_down(tmp_path):
+    """Without a cluster of its own, the manager looks at the ports of the default one."""
+    with local_cluster(tmp_path, nodes=1) as cluster:
+        manager = ClusterManager(3, cluster.nodes[0].address[1], tmp_path)
+        inspect = manager._processes.inspect
+
+        def inspect_first(node):  # the next two ports are not this test's
+            is_first = node.node_id == "node1"
+            absent = NodeReport(node.node_id, node.port, managed=True, problem="is not running")
+            return inspect(node) if is_first else absent
+
+        with patch.object(manager._processes, "inspect", inspect_first):
+            status = manager.health()
+
+    assert [each.node_id for each in status.nodes] == ["node1"]
+    assert not status.problems
+
+
+def test_node_of_an_older_version_gets_no_dead_node_killed():
+    """0.9.0 sends its own cure with each problem."""
+    [sent] = to_json([Problem.of(Code.NODE_DOWN, "node3 does not answer node1", "node3")])
+
+    [problem] = from_json([sent | {"cure": "Start it; if it hangs, kill it first."}])
+
+    assert not advisers({"top": problem.cure})
