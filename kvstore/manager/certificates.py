@@ -114,6 +114,10 @@ def _load_or_create_ca(
         certificate = _self_signed(_common_name("KV store authority"), key)
         _write_atomically(key_path, _pem_of(key))
         report(f"{certificate_path} is the certificate of a new CA.")
+        report(
+            f"Keep {key_path} in a safe place, not on a node: you need it to renew certificates "
+            "and to add machines."
+        )
     _write_atomically(
         certificate_path, certificate.public_bytes(serialization.Encoding.PEM) + former
     )

@@ -50,7 +50,8 @@ def files(directory: Path, name: str = "10.0.0.1") -> TlsFiles:
 def test_certificates_when_made_then_nodes_and_clients_trust_each_other(tmp_path: Path) -> None:
     output: list[str] = []
     certificates.write_certificates(tmp_path, ["10.0.0.1", "db2.example"], output.append)
-    assert len(output) == 4
+    assert len(output) == 5
+    assert output[1].startswith(f"Keep {tmp_path}/ca-key.pem in a safe place")
     secrets = {
         (tmp_path / name / "cluster-secret").read_text() for name in ("10.0.0.1", "db2.example")
     }
