@@ -115,7 +115,7 @@ def _find_page(typed: str) -> str | None:
 
 
 def _contents() -> str:
-    lines = ["The manual of KV Store. Begin with quickstart.", ""]
+    lines = ["The manual of KV Store. Begin with quickstart, and go on with production.", ""]
     lines += [f"  {name:<27} {next(sections(name)).heading}" for name in pages() if "/" not in name]
     files = " ".join(name for name in pages() if name.startswith("deploy/"))
     lines += [

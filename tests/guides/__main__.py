@@ -1,0 +1,46 @@
+"""Write the real output into the guides: ``python -m tests.guides [STORY ...]``, as root.
+
+Only output that differs by more than ids, times and figures is rewritten. Read the diff: a wrong
+output is recorded as faithfully as a right one.
+"""
+
+from __future__ import annotations
+
+import sys
+import tempfile
+import time
+from contextlib import closing
+from pathlib import Path
+from typing import Final
+
+from tests.guides.machines import Machines
+from tests.guides.pages import Step, comparable, record
+from tests.guides.reader import LOOKS, MOMENT, STORIES, Reader
+
+SETTLE_S: Final = 15  # for an election timeout, or a first backup and its upload
+
+
+class Recorder(Reader):
+    def take(self, step: Step) -> None:
+        status, output = self.type(step)[0]
+        shown = comparable(step.commands, step.shown)
+        if LOOKS.search(step.commands) and (
+            comparable(step.commands, output) != shown or not shown
+        ):
+            time.sleep(SETTLE_S)
+            status, output = self.type(step)[0]
+        assert status == 0, f"{step.commands}\n{output}\n{self.machines.logs()}"
+        if comparable(step.commands, output) != shown:
+            sys.stderr.write(f"{step.page.name}, {step.section}:\n{output}\n")
+            record(step, MOMENT.sub(self.moment, step.commands), output)
+
+
+if __name__ == "__main__":
+    for story in sys.argv[1:] or STORIES:
+        with (
+            tempfile.TemporaryDirectory() as directory,
+            closing(Machines(Path(directory))) as machines,
+        ):
+            recorder = Recorder(machines)
+            recorder.set_up_production()
+            STORIES[story](recorder)

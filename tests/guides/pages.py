@@ -1,0 +1,83 @@
+"""The steps of a guide: blocks of commands, the machines on which they run, and the output that the page shows.
+
+A ``bash`` block begins with a comment such as ``# On kv1, kv2 and kv3:``. A ``text`` block that follows
+it directly is what each of these machines prints. Without one, they print nothing.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from tests.support.program import ROOT
+
+PRODUCTION: Final = ROOT / "docs/PRODUCTION.md"
+DISASTER_RECOVERY: Final = ROOT / "docs/DISASTER_RECOVERY.md"
+_HEADING_OR_STEP: Final = re.compile(
+    r"^#+ (?P<heading>[^\n]+)|"
+    r"^```bash\n(?P<commands># On (?P<machines>[^:\n]+):\n.*?)^```\n(\n```text\n(?P<shown>.*?)^```\n)?",
+    re.MULTILINE | re.DOTALL,
+)
+
+_VARYING: Final = {
+    r"\d{4}-\d\d-\d\d( \d\d:[\d:.+]+\d)?|\d{8}T\d{6}Z|@\[[\d.]+\]": "TIME",
+    r"\b[0-9a-f]{16}\b": "ID",
+    r"\b(\d+[hms])+\b": "DURATION",
+    r" for DURATION:": ":",  # a problem's age, if a node knows it
+    r"\b(entry|pid) \d+": r"\1 NUMBER",
+    r"(PRIMARY|SECONDARY)( \d+){4}|CANDIDATE( \d+){3}": "ROLE",  # with term, commit, applied and lag
+    r"\S+ is primary": "NODE is primary",
+    r"does not answer [\d.]+-6379": "does not answer NODE",
+    r"timed out|[Nn]o route to host": "SILENCE",
+}
+
+
+@dataclass(frozen=True)
+class Step:
+    page: Path
+    section: str  # the nearest heading above it
+    number: int  # among the steps of its page
+    machines: tuple[str, ...]
+    commands: str
+    shown: str
+
+
+def steps(page: Path) -> list[Step]:
+    found: list[Step] = []
+    section = ""
+    for match in _HEADING_OR_STEP.finditer(page.read_text()):
+        section = match["heading"] or section
+        if match["commands"]:
+            machines = tuple(re.split(", | and ", match["machines"]))
+            shown = match["shown"] or ""
+            found.append(Step(page, section, len(found), machines, match["commands"], shown))
+    return found
+
+
+def record(step: Step, commands: str, output: str) -> None:
+    """Write a step into its page, as it was typed and with its output."""
+    text = step.page.read_text()
+    match = [each for each in _HEADING_OR_STEP.finditer(text) if each["commands"]][step.number]
+    lines = "".join(f"{line.rstrip()}\n" for line in output.strip("\n").splitlines())
+    blocks = f"```bash\n{commands}```\n" + (f"\n```text\n{lines}```\n" if lines else "")
+    step.page.write_text(text[: match.start()] + blocks + text[match.end() :])
+
+
+def comparable(commands: str, output: str) -> list[str]:
+    """The words of an output, without those that differ from run to run. Counts of keys and nodes stay."""
+    if "kv-cluster top" in commands:
+        # Its tables list whatever traffic there was. The verdict and the nodes are compared.
+        verdict, found, tables = output.partition("In the last")
+        rows = re.findall(
+            r"^(?:node \(\*primary\).*|[\d.]+-6379(?=\*? +\d+/))", tables, re.MULTILINE
+        )
+        output = "\n".join((verdict, found, *rows))
+    if "status --wait" in commands or "Healthy:" not in output:
+        # ``--wait`` may return before the first backup, and a lost node may have been the one that made them.
+        output = re.sub(r"^.*(good backup|can be restored).*\n", "", output, flags=re.MULTILINE)
+    output = " ".join(output.split())
+    for pattern, name in _VARYING.items():
+        output = re.sub(pattern, name, output)
+    return output.split()

@@ -1,0 +1,174 @@
+"""A reader who follows the guides on test machines, and the disasters that happen to them."""
+
+from __future__ import annotations
+
+import json
+import re
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from typing import Final
+
+from tests.guides.machines import ADDRESSES, Machines
+from tests.guides.pages import DISASTER_RECOVERY, PRODUCTION, Step, comparable, steps
+from tests.support.cluster import eventually
+
+NODES: Final = ("kv1", "kv2", "kv3")
+RESTORE: Final = "Restore a backup on the three nodes"
+SETTLE_TIMEOUT_S: Final = 120.0
+# These only look, and a reader who is too early looks again. All other steps get one attempt.
+LOOKS: Final = re.compile(
+    r"^(kv-cluster (status|top)|rclone lsf|promtool|.* look\.kv)", re.MULTILINE
+)
+MOMENT: Final = re.compile(r"--at '\d{4}-[^']+'")
+
+
+class Reader:
+    """Types each step as the page has it, and compares the output. Only the moment of a mistake is replaced."""
+
+    def __init__(self, machines: Machines) -> None:
+        self.machines = machines
+        self.moment = ""  # the ``--at`` that a tool has advised
+
+    def follow(self, *sections: str, first: int = 0, end: int | None = None) -> None:
+        """Run the steps of these sections, or a slice of each section's steps."""
+        all_steps = steps(PRODUCTION) + steps(DISASTER_RECOVERY)
+        for section in sections:
+            chosen = [step for step in all_steps if step.section == section][first:end]
+            assert chosen, f"no steps in {section!r}"
+            for step in chosen:
+                self.take(step)
+
+    def take(self, step: Step) -> None:
+        deadline = time.monotonic() + SETTLE_TIMEOUT_S * bool(LOOKS.search(step.commands))
+        shown = comparable(step.commands, step.shown)
+        while wrong := [
+            (status, output)
+            for status, output in self.type(step)
+            if status or comparable(step.commands, output) != shown
+        ]:
+            status, output = wrong[0]
+            assert time.monotonic() < deadline, (
+                f"{step.page.name}, {step.section}:\n{step.commands}\nexit status {status}, output:\n"
+                f"{output}\nbut the page shows:\n{step.shown}\n{self.machines.logs()}"
+            )
+            time.sleep(0.3)
+
+    def type(self, step: Step) -> list[tuple[int, str]]:
+        """The exit status and the output on each of the step's machines."""
+        commands = MOMENT.sub(self.moment, step.commands)
+        with ThreadPoolExecutor() as pool:
+            results = list(pool.map(lambda name: self.machines.run(name, commands), step.machines))
+        if advice := re.search(f"before that: ({MOMENT.pattern})", results[0][1]):
+            self.moment = advice[1]
+        return results
+
+    def set_up_production(self) -> None:
+        """Follow the numbered steps of PRODUCTION on empty machines."""
+        self.add("admin", *NODES, "app", "s3")
+        numbered = (step.section for step in steps(PRODUCTION) if step.section[0].isdigit())
+        self.follow(*dict.fromkeys(numbered))
+
+    def wait_until_no_backup_is_due(self) -> None:
+        def has_uploaded_its_backup(name: str) -> bool:
+            login = "REDISCLI_AUTH=$(cat nodes/password) redis-cli --tls --cacert certs/ca.pem"
+            status = json.loads(
+                self.machines.check("admin", f"{login} -h {ADDRESSES[name]} STATUS")
+            )
+            backup = status["backup"]
+            return backup["node_id"] == status["node_id"] and backup["age_seconds"] is not None
+
+        eventually(lambda: any(map(has_uploaded_its_backup, NODES)), "no backup is due")
+
+    def add(self, *names: str) -> None:
+        for name in names:
+            self.machines.add(name)
+
+    def lose(self, *names: str) -> None:
+        """Destroy machines. The reader comes to the others in new shells."""
+        for name in names:
+            self.machines.destroy(name)
+        self.machines.log_out()
+
+
+def _one_machine(reader: Reader) -> None:
+    reader.lose("kv2")
+    reader.follow("One machine is lost", end=2)
+    reader.add("kv2")
+    reader.follow("One machine is lost", first=2)
+
+
+def _new_address(reader: Reader) -> None:
+    reader.lose("kv2")
+    reader.follow("One machine is lost", end=1)
+    reader.add("kv4")
+    reader.follow("If the new machine has another address")
+
+
+def _majority(reader: Reader) -> None:
+    reader.follow("Check the cluster")
+    reader.lose("kv1", "kv2")
+    reader.follow("The majority is lost", end=2)
+    reader.add("kv1", "kv2")
+    reader.follow("The majority is lost", first=2)
+    reader.follow(RESTORE)
+
+
+def _survivor_alone(reader: Reader) -> None:
+    reader.lose("kv1", "kv2")
+    reader.follow("The majority is lost", end=2)
+    reader.follow("Serve from the survivor alone", end=5)
+    reader.add("kv1", "kv2")
+    reader.follow("Serve from the survivor alone", first=5)
+
+
+def _all_nodes(reader: Reader) -> None:
+    reader.lose(*NODES)
+    reader.add(*NODES)
+    reader.follow("All nodes are lost", RESTORE)
+
+
+def _all_but_the_bucket_and_the_keys(reader: Reader) -> None:
+    keys = reader.machines.check("admin", "base64 ~/kv-keys.tar.gz")
+    reader.lose("admin", "app", *NODES)
+    reader.add("admin", "app", *NODES)
+    reader.machines.check("admin", "base64 -d > ~/kv-keys.tar.gz", keys.encode())
+    reader.follow("If admin is lost too", "All nodes are lost")
+    reader.follow("5. Connect the application", end=2)
+    reader.follow(RESTORE, "7. Add monitoring")
+
+
+def _all_but_the_bucket(reader: Reader) -> None:
+    reader.lose("admin", "app", *NODES)
+    reader.add("admin", "app", *NODES)
+    reader.follow(
+        "1. Install the tools", "2. Create the certificates and secrets", "3. Write the settings"
+    )
+    reader.follow("4. Install and start the nodes", "6. Send backups off the machines", end=1)
+    reader.follow("All nodes are lost")
+    reader.follow("5. Connect the application", end=2)
+    reader.follow(RESTORE, "7. Add monitoring")
+
+
+def _flushall(reader: Reader) -> None:
+    # The page shows a search that finds the mistake at once, so no backup may come after it.
+    reader.wait_until_no_backup_is_due()
+    reader.machines.check("app", "redis-cli FLUSHALL && redis-cli SET demo:3 Edsger")
+    reader.machines.log_out()
+    reader.follow("Find the moment", "Restore some keys")
+    reader.follow("Go back with all data", RESTORE)
+
+
+def _renewal(reader: Reader) -> None:
+    reader.follow("Renew certificates", "Check the cluster")
+
+
+# What can happen after ``set_up_production``, with the reader's way back.
+STORIES: Final[dict[str, Callable[[Reader], None]]] = {
+    story.__name__.removeprefix("_"): story
+    for story in (
+        *(_renewal, _one_machine, _new_address, _majority, _survivor_alone),
+        *(_all_nodes, _all_but_the_bucket_and_the_keys, _all_but_the_bucket),
+        _flushall,
+    )
+}

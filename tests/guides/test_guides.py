@@ -1,0 +1,101 @@
+"""docs/PRODUCTION.md and docs/DISASTER_RECOVERY.md work as printed, on machines that share no directory.
+
+Every block runs on the machines that it names, with the default timers, and must print what the page
+shows, apart from ids, times, figures and which node is primary. ``python -m tests.guides`` rewrites
+the pages' output after a message has changed.
+
+The nodes, the proxy, kv-cluster, redis-cli, git, TLS, users and file permissions are real. These are stand-ins:
+
+- ``systemctl`` and ``journalctl`` read the installed unit files. They apply ExecStart, the user, the
+  environment file, state and runtime directories, sockets, ProtectSystem and ProtectHome. They restart
+  nothing by themselves, filter no system calls, and no machine reboots.
+- ``ssh`` and ``scp`` cross the network without keys.
+- ``apt-get`` installs the next two stand-ins. ``pip`` copies the source, and takes requirements from the tests' Python.
+- ``rclone`` reads its configuration, and keeps the bucket on another machine. It does not speak S3.
+- ``promtool query`` scrapes the nodes as Prometheus' user, with the installed configuration. It evaluates no alert.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from kvstore.cli.manual import pages, search
+from tests.guides.machines import ADDRESSES, Machines
+from tests.guides.pages import DISASTER_RECOVERY, PRODUCTION, Step, comparable, steps
+from tests.guides.reader import STORIES, Reader
+
+GUIDES = PRODUCTION, DISASTER_RECOVERY
+
+
+@pytest.fixture
+def reader(tmp_path: Path) -> Iterator[Reader]:
+    with closing(Machines(tmp_path)) as machines:
+        yield Reader(machines)
+
+
+@pytest.mark.cluster
+@pytest.mark.parametrize(
+    "story",
+    [
+        pytest.param(name, marks=() if name == "majority" else pytest.mark.exhaustive)
+        for name in STORIES
+    ],
+)
+def test_guides_when_followed_then_each_step_prints_what_the_page_shows(reader: Reader, story: str):
+    reader.set_up_production()
+
+    STORIES[story](reader)
+
+
+def test_every_block_of_the_guides_is_a_step_on_known_machines_or_its_output():
+    for page in GUIDES:
+        blocks = sum(1 + bool(step.shown) for step in steps(page))
+
+        assert page.read_text().count("```") == 2 * blocks
+        assert {name for step in steps(page) for name in step.machines} <= ADDRESSES.keys()
+
+
+def test_every_step_of_the_guides_is_in_a_story(monkeypatch: pytest.MonkeyPatch):
+    taken: set[Step] = set()
+    monkeypatch.setattr(Reader, "take", lambda _, step: taken.add(step))
+    monkeypatch.setattr(Reader, "wait_until_no_backup_is_due", Mock())
+
+    for story in (Reader.set_up_production, *STORIES.values()):
+        story(Reader(Mock()))
+
+    assert taken == {step for page in GUIDES for step in steps(page)}
+
+
+@pytest.mark.parametrize(
+    ("shown", "other"),
+    [
+        ("3 nodes tolerate 1 failure", "2 nodes tolerate 0 failures"),
+        (
+            "a.kv is intact: 2 keys, the state after entry 17.",
+            "a.kv is intact: 0 keys, the state after entry 17.",
+        ),
+        ("10.0.0.2-6379 SECONDARY 4 18 18 0 2", "10.0.0.2-6379 SECONDARY 4 18 18 0 0"),
+        ("10.0.0.2-6379 SECONDARY 4 18 18 0 2", "10.0.0.2-6379 no answer"),
+        ("The last good backup is 5s old.\nHealthy:", "Healthy:"),
+    ],
+)
+def test_comparison_when_a_result_differs_then_it_notices(shown: str, other: str):
+    assert comparable("kv-cluster status", shown) != comparable("kv-cluster status", other)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("question", "page"),
+    [
+        ("set up production on three machines", "production"),
+        ("rehearse a restore", "production"),
+        ("all nodes are lost", "disaster_recovery"),
+    ],
+)
+def test_search_of_the_manual_finds_the_guides(question: str, page: str):
+    assert search(question, list(pages()))[0].page == page
