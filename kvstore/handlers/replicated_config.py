@@ -117,7 +117,7 @@ def set_cluster_wide(service: Service, new: Mapping[str, bytes | None]) -> bool:
     except NoLeaderError as error:
         raise NoLeaderError(
             f"{error.reason or 'no primary is known'}. Nothing was changed: CONFIG SET is for all nodes, so it "
-            "needs a majority of them. Start the missing nodes, then try again"
+            "needs a majority of them. Bring back the missing nodes, then try again"
         ) from None
     if not is_new:  # this node may still have a local value from when a member ran an older version
         apply_changes(service, new)

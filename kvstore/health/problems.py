@@ -11,7 +11,8 @@ from kvstore.health.codes import OUTAGES, Code, Severity
 from kvstore.progress_reports import pluralize
 
 _CURES: Final[Mapping[str, str]] = {code: code.cure for code in Code}
-_EXPIRED: Final = "certificate: certificate has expired", "refused: certificate has expired"
+# OpenSSL's words for a certificate in use that no client accepts.
+_INVALID: Final = re.compile(r"(certificate|refused): certificate (has expired|is not yet valid)")
 _RANKS: Final[Mapping[str, int]] = {code: rank for rank, code in enumerate(Code)}
 # A problem is left out if one of these, about the same node, says more.
 _EXPLAINED_BY: Final[Mapping[str, Sequence[Code]]] = {
@@ -40,9 +41,8 @@ class Problem:
     @classmethod
     def of(cls, code: Code, text: str, *nodes: str) -> Problem:
         """A problem with its code's severity and cure."""
-        # A certificate that has expired, as OpenSSL puts it, keeps every client out.
-        has_expired = code is Code.CERTIFICATE and any(words in text for words in _EXPIRED)
-        severity = Severity.CRITICAL if has_expired else code.severity
+        keeps_clients_out = code is Code.CERTIFICATE and _INVALID.search(text)
+        severity = Severity.CRITICAL if keeps_clients_out else code.severity
         return cls(code.value, severity.value, nodes, text, code.cure, code.section)
 
     @property

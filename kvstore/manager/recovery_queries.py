@@ -81,7 +81,7 @@ def _last_committed_entry(cluster_id: str, addresses: Sequence[Address]) -> tupl
         has_majority = 2 * sum(node.role is not None for node in status.nodes) > len(status.nodes)
         if not has_majority or time.monotonic() > deadline:
             raise ManagerError(
-                "no majority of its nodes follows a primary. Start the missing nodes, or save all that a "
+                "no majority of its nodes follows a primary. Bring back the missing nodes, or save all that a "
                 f"survivor has: {cluster_command('backup', 'FILE', '--to')} --from-node HOST:PORT"
             )
         time.sleep(POLL_S)

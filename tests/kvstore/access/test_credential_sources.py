@@ -17,8 +17,10 @@ from typing import NamedTuple
 import pytest
 
 from kvstore.errors import KVError
+from kvstore.health.codes import Code
 from kvstore.manager.manager import SERVER_SCRIPT
 from kvstore.protocol.replies import OK
+from tests.kvstore.health.stage import cure_command, provokes
 from tests.support.cluster import eventually
 from tests.support.older_server import older_program
 from tests.support.restarted_node import RestartedNode
@@ -162,9 +164,11 @@ def test_password_when_0_9_0_has_copied_it_then_the_upgrade_removes_the_copy(
     play_second(node, cell, "old")
 
 
-@pytest.mark.parametrize(
-    "cure", seeded_sample(["ACL SETUSER default resetpass", "ACL SETUSER default >old"], 2)
-)
+RESET = " ".join(cure_command(Code.PASSWORD_COPIED, "ACL SETUSER default resetpass"))
+
+
+@provokes(Code.PASSWORD_COPIED)
+@pytest.mark.parametrize("cure", seeded_sample([RESET, "ACL SETUSER default >old"], 2))
 def test_copy_when_it_has_left_its_file_before_the_upgrade_then_is_a_problem_until_decided(
     node: RestartedNode, released: Path, cure: str
 ) -> None:

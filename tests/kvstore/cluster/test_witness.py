@@ -16,6 +16,7 @@ import redis
 from cluster_manager import ClusterManager, ManagerError
 from kvstore.client import KVStoreClient
 from kvstore.errors import BadRequestError, NotPrimaryError
+from kvstore.health.codes import Code
 from kvstore.manager.ports import find_free_ports
 from kvstore.manager.status_table import health_summary
 from kvstore.progress_reports import silent
@@ -25,6 +26,7 @@ from kvstore.settings.parsing import parse_settings
 from kvstore.text import manual_links
 from raft.core.membership import Identity, Member
 from raft.status import MemberStatus, NodeStatus
+from tests.kvstore.health.stage import provokes
 from tests.support.cluster import SHORT_TIMERS, Cluster, Process
 
 WITNESS = "node3"
@@ -348,9 +350,11 @@ def strand_node2(cluster: Cluster) -> None:
     assert advice in str(ask(cluster, WITNESS, "SENTINEL", "CKQUORUM", "mymaster"))
 
 
+@provokes(Code.STRANDED)
 @pytest.mark.cluster
 def test_two_of_three_when_they_are_not_enough_then_say_what_to_start(cluster: Cluster) -> None:
     strand_node2(cluster)
+    assert cluster.manager.health().problems[0].code == Code.STRANDED
 
     cluster.heal()
 

@@ -424,7 +424,7 @@ def test_config_when_there_is_no_primary_then_get_answers_and_set_says_what_to_d
         error = client.ask("CONFIG", "SET", "hz", "40")
         assert isinstance(error, KVError)
         assert "Nothing was changed" in str(error)
-        assert "Start the missing nodes" in str(error)
+        assert "Bring back the missing nodes" in str(error)
         assert client.ask("CONFIG", "SET", "maxclients", "5000") == OK
 
 

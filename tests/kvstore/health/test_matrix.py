@@ -9,45 +9,42 @@ from __future__ import annotations
 
 import errno
 import json
-import logging
 import math
 import re
 import shutil
-import socketserver
 import threading
 import time
-import urllib.request
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
-from io import StringIO
-from pathlib import Path
+from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 from unittest.mock import Mock, PropertyMock, patch
 
 import pytest
-from rich.console import Console
 
-from kvstore.cli.top_view import render_top
+from cluster_manager import main
+from kvstore.cli.memory import show_memory
 from kvstore.health import node_checks
 from kvstore.health.codes import Code, Severity
-from kvstore.manager import remote_cluster
 from kvstore.manager.manager import SERVER_SCRIPT
 from kvstore.manager.remote_cluster import ClusterOperator, quorum_risk
 from kvstore.manager.status_table import render_status
-from kvstore.node import backup_schedule, watchdog
+from kvstore.node import backup_command, backup_schedule, log_retention
+from kvstore.progress_reports import ManagerError
 from kvstore.service import fair_queue, saturation
-from kvstore.service.activity import probes
 from kvstore.service.backup_state import BackupState, is_backup_node
 from kvstore.settings.address import Address
 from kvstore.settings.passwords import PasswordFileError
-from raft.status import AlarmKind
+from raft import status as raft_status
+from raft.core.errors import NewerProgramNeededError
 from raft.storage.disk import RecoverableDiskError
-from tests.raft.support.ports import find_free_ports
-from tests.support.cluster import ANSWER_S, SHORT_TIMERS, Cluster
-from tests.support.local_cluster import Client, LocalCluster, Node, local_cluster
+from raft.transport.tls import Certificates
+from tests.kvstore.health.stage import Stage, cure_command, printed, provokes
+from tests.raft.support.certificates import make_certificates
+from tests.support.cluster import SHORT_TIMERS, Cluster
+from tests.support.local_cluster import Client, Node, local_cluster
 from tests.support.older_server import older_program
-from tests.support.program import ROOT
 
 pytestmark = pytest.mark.slow
 
@@ -55,105 +52,18 @@ MIB = 1 << 20
 NO_SPACE = OSError(errno.ENOSPC, "No space left on device")
 
 
-class Stage:
-    """Three nodes, and all the tools that look at the second."""
-
-    def __init__(self, cluster: LocalCluster, log: pytest.LogCaptureFixture, *flags: str) -> None:
-        self.cluster, self._log = cluster, log
-        self._http_ports = find_free_ports(3)
-        for number, port in enumerate(self._http_ports):
-            cluster.nodes.append(Node(cluster, number, [f"--http-port={port}", *flags]))
-            cluster.nodes[-1].start()
-            cluster.settle()
-        self.primary, self.watched, self.third = cluster.nodes
-        self.admin = self.primary.connect()
-
-    def fetch(self, path: str) -> str:
-        url = f"http://127.0.0.1:{self._http_ports[1]}{path}"
-        with urllib.request.urlopen(url, timeout=ANSWER_S) as answer:
-            return answer.read().decode()
-
-    def health(self):
-        return ClusterOperator([Address(*self.watched.address)]).health()
-
-    def outputs(self) -> dict[str, str]:
-        """What each tool prints."""
-        status = self.watched.status()
-        return {
-            "STATUS": json.dumps([status["headline"], status["problems"]]),
-            "page": json.dumps(json.loads(self.fetch("/status.json"))["problems"]),
-            "top": printed(render_top(json.loads(self.watched.call("TOP")), 200)),
-            "status": printed(render_status(self.health(), 200)),
-            "metrics": "\n".join(
-                re.findall(r"^kv_problem\{.*", self.fetch("/metrics"), re.MULTILINE)
-            ),
-            "log": "\n".join(self._open_log_lines()),
-        }
-
-    def _open_log_lines(self) -> list[str]:
-        """The lines of the problems that have begun on any node, and not ended."""
-        lines: list[tuple[str, str]] = []
-        for message in self._log.messages:
-            if found := re.match(r"problem (began|ended) (code=\w+ nodes=[\w,]*)", message):
-                if found[1] == "began":
-                    lines.append((found[2], message))
-                else:
-                    lines.remove(next(each for each in lines if each[0] == found[2]))
-        return [message for _, message in lines]
-
-    def await_tools(self, is_right: Callable[[str], object], *, without: str = "") -> None:
-        wrong = {}
-
-        def are_right() -> bool:
-            nonlocal wrong
-            shown = self.outputs().items()
-            wrong = {tool: text for tool, text in shown if tool != without and not is_right(text)}
-            return not wrong
-
-        try:
-            self.cluster.eventually(are_right, "all tools agree")
-        except AssertionError:
-            pytest.fail(json.dumps(wrong, indent=2))
-
-    def await_silence(self) -> None:
-        self.await_tools(lambda text: not any(code in text for code in Code))
-        assert self.health().failures_tolerated == 1
-
-
-def printed(view: object) -> str:
-    text = StringIO()
-    Console(file=text, width=200).print(view)
-    return text.getvalue()
-
-
-@pytest.fixture
-def start(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> Iterator[Callable[..., Stage]]:
-    caplog.set_level(logging.INFO, "kvstore.service.health_monitor")
-    with ExitStack() as stack:
-        stack.enter_context(patch.object(probes, "INTERVAL_S", 0.05))
-        stack.enter_context(patch.object(watchdog, "INTERVAL_S", 0.05))
-        stack.enter_context(patch.object(watchdog, "OTHER_CLUSTERS_INTERVAL_S", 0.05))
-        stack.enter_context(patch.object(watchdog, "CERTIFICATE_INTERVAL_S", 0.05))
-        stack.enter_context(patch.object(backup_schedule, "RETRY_S", 0.05))
-        stack.enter_context(patch.object(backup_schedule, "POLL_INTERVAL_S", 0.05))
-        stack.enter_context(
-            patch.object(socketserver.BaseServer.serve_forever, "__defaults__", (0.02,))
-        )
-        stack.enter_context(patch.object(remote_cluster, "LAG_S", 0.2))
-        cluster = stack.enter_context(local_cluster(tmp_path, nodes=0))
-        yield lambda *flags: Stage(cluster, caplog, *flags)
-
-
 # ---- The incidents ----
 
 INCIDENTS: dict[str, tuple] = {}
+CASES: list[object] = []
 
 
-def incident(code: Code, words: str, *flags: str):
+def incident(code: Code, words: str, *flags: str, is_exhaustive: bool = False):
     """Register an incident. Each tool that has sentences must show ``words``."""
 
     def register(play):
         INCIDENTS[play.__name__] = code, words, flags, contextmanager(play)
+        CASES.append(pytest.param(play.__name__, marks=[pytest.mark.exhaustive] * is_exhaustive))
         return play
 
     return register
@@ -164,17 +74,19 @@ def filling(stage: Stage, share: float) -> Iterator[None]:
     limit = stage.primary.server._service.memory
     stage.admin.call("SET", "big", b"x" * int(share * -limit.excess_bytes))
     yield
-    stage.admin.call("DEL", "big")
 
 
 @incident(Code.MEMORY_LOW, "% of --max-memory")
 def memory_nearly_full(stage):
     yield from filling(stage, 0.85)
+    stage.run_tool(cure_command(Code.MEMORY_LOW, "kv-cluster memory"))
+    stage.admin.call(*cure_command(Code.MEMORY_LOW, "CONFIG SET maxmemory SIZE", SIZE="1gb"))
 
 
 @incident(Code.MEMORY_FULL, "--max-memory is reached")
 def memory_full(stage):
     yield from filling(stage, 1.01)
+    stage.admin.call(*cure_command(Code.MEMORY_FULL, "CONFIG SET maxmemory SIZE", SIZE="1gb"))
 
 
 @contextmanager
@@ -224,7 +136,12 @@ def pausing(stage: Stage, mode: str) -> Iterator[None]:
     yield
     assert stage.fetch("/readyz") == "ready\n", "no other node would serve better"
     assert stage.watched.call("COMMAND", "DOCS", "GET"), "the prompt of redis-cli begins with it"
-    stage.admin.call("CLIENT", "UNPAUSE")
+    if mode == "ALL":
+        with pytest.raises(ManagerError, match=r"all requests are paused until .* CLIENT UNPAUSE"):
+            show_memory(ClusterOperator([Address(*stage.watched.address)]), Mock())
+    else:
+        stage.run_tool(["kv-cluster", "memory"])
+    stage.third.call(*cure_command(Code.PAUSED, "CLIENT UNPAUSE"))
 
 
 @incident(
@@ -240,20 +157,29 @@ def all_paused(stage):
 
 
 def crowding(node: Node, count: int) -> Iterator[None]:
-    with ExitStack() as stack:
-        for _ in range(count):
-            stack.enter_context(Client(node.address)).call("PING")
-        yield
+    for _ in range(count):
+        node.connect().call("PING")
+    yield
 
 
 @incident(Code.CLIENTS_HIGH, r"127.0.0.1 has 4\d connections", "--max-clients=50")
 def clients_near_the_limit(stage):
     yield from crowding(stage.third, 45)
+    stage.run_tool([*cure_command(Code.CLIENTS_HIGH, "kv-cluster top"), "--once"])
+    stage.third.call(*cure_command(Code.CLIENTS_HIGH, "CONFIG SET maxclients NUMBER", NUMBER=99))
 
 
 @incident(Code.CLIENTS_FULL, r"127.0.0.1 has 2\d connections", "--max-clients=20")
 def clients_at_the_limit(stage):
     yield from crowding(stage.watched, 20)
+    stage.run_tool([*cure_command(Code.CLIENTS_FULL, "kv-cluster top"), "--once"])
+    stage.watched.call(*cure_command(Code.CLIENTS_FULL, "CLIENT KILL"), "TYPE", "normal")
+
+
+@incident(Code.CLIENTS_FULL, "it is full of clients", "--max-clients=20", is_exhaustive=True)
+def clients_at_a_limit_that_is_too_low(stage):
+    yield from crowding(stage.third, 20)
+    stage.third.call(*cure_command(Code.CLIENTS_FULL, "CONFIG SET maxclients NUMBER", NUMBER=99))
 
 
 @incident(Code.SATURATED, "INCR from 127.0.0.1 named import")
@@ -273,11 +199,18 @@ def batch_job_waits_for_its_turn(stage):
     assert [job.read() for _ in range(100)][-1] == 100
 
 
+def end_process(node: Node) -> None:
+    """Crash a node. Its HTTP port closes, and the problems in its log are no longer open."""
+    node.crash()
+    node.server._http.server_close()
+    node.server._service.health._log_changes({})
+
+
 @incident(Code.NODE_DOWN, "node3 does not answer")
 def node_dead(stage):
-    stage.third.crash()
-    stage.third.server._http.server_close()  # as the end of its process would
+    end_process(stage.third)
     yield
+    stage.run_tool(cure_command(Code.NODE_DOWN, "kv-cluster status"))
     stage.third.start()
 
 
@@ -312,7 +245,7 @@ def rdb_saves_fail(stage):
     stage.third.ask("SAVE")
     yield
     shutil.rmtree(stage.third.directory / "dump.rdb")
-    stage.third.call("SAVE")
+    stage.third.call(*cure_command(Code.RDB_SAVE_FAILS, "BGSAVE"))
 
 
 @incident(Code.BACKUP_FAILS, "no backup could be made", "--backup-every=1s")
@@ -381,7 +314,17 @@ def acl_file_edited(stage):
     files = stage.third.server._user_files
     files._settings = replace(files._settings, acl_file=path)
     yield
-    stage.admin.call("ACL", "SETUSER", "app", "on", ">new", "~*", "+get")
+    stage.run_tool(cure_command(Code.ACL_FILE, "kv-cluster import FILE", FILE=path))
+
+
+@incident(Code.ACL_FILE, r"says: app \(its line was removed", is_exhaustive=True)
+def acl_file_shortened(stage):
+    for _ in acl_file_edited(stage):
+        stage.await_tools(lambda text: Code.ACL_FILE in text)
+    stage.await_silence()
+    (stage.cluster.directory / "users.acl").write_text("")
+    yield
+    stage.admin.call(*cure_command(Code.ACL_FILE, "ACL DELUSER NAME", NAME="app"))
 
 
 @incident(Code.CLOCK_SKEW, "60 s ahead")
@@ -414,7 +357,102 @@ def preferred_primary_unknown(stage):
         yield
 
 
-@pytest.mark.parametrize("name", INCIDENTS)
+@incident(
+    Code.BACKUP_COPY_FAILS,
+    "--backup-command .*is retried",
+    "--backup-every=1s",
+    "--backup-command=true {}",
+    is_exhaustive=True,
+)
+def backups_are_not_copied(stage):
+    with patch.object(backup_command, "run_supervised", return_value=("has failed", "")):
+        yield
+
+
+@incident(Code.LOG_ARCHIVE_SHORT, "can't be shortened", is_exhaustive=True)
+def log_archive_unreadable(stage):
+    ranges = log_retention.archived_ranges
+
+    def failing(directory):
+        if directory == stage.third.directory:
+            raise PermissionError(errno.EACCES, "Permission denied")
+        return ranges(directory)
+
+    with patch.object(log_retention, "archived_ranges", failing):
+        yield
+
+
+@incident(Code.KEYS_MOVED, "all keys have moved to 127.0.0.1:", is_exhaustive=True)
+def keys_moved(stage):
+    stop = stage.admin.call("HANDOVER", "STOP", "10000")
+    shards = [[0, 16383, [["127.0.0.1", stage.cluster.ports[3], ""]]]]
+    stage.admin.call("HANDOVER", "FINISH", stop, json.dumps(shards))
+    yield
+    stage.admin.call("HANDOVER", "RETURN")
+
+
+@incident(Code.ADDRESS_UNKNOWN, "does not know the address of this node", is_exhaustive=True)
+def new_address_reaches_nobody(stage):
+    checks = stage.third.server._health_checks
+    moved = replace(checks._settings, advertise_port=stage.cluster.ports[3])
+    with patch.multiple(
+        checks, _settings=moved, _admin_client=Mock(**{"request.return_value": None})
+    ):
+        yield
+
+
+@incident(Code.NODE_SLOW, "node3 is slow", is_exhaustive=True)
+def node_slow(stage):
+    """``tests/raft/core`` has the round trips that the detector finds slow."""
+    detector = stage.primary.raft.driver.core.detector
+
+    class Accusing(type(detector)):
+        slow_peers = PropertyMock(return_value=frozenset([stage.third.raft.identity.member_id]))
+
+    right, detector.__class__ = detector.__class__, Accusing
+    yield
+    detector.__class__ = right
+
+
+@incident(Code.LEARNER_AWAY, "node4", is_exhaustive=True)
+def learner_gone(stage):
+    stage.cluster.add_node("--learner").crash()
+    yield
+    stage.run_tool(cure_command(Code.LEARNER_AWAY, "kv-cluster remove NAME", NAME="node4"))
+
+
+@incident(Code.STATE_DIFFERS, "differs", is_exhaustive=True)
+def memory_of_one_node_is_bad(stage):
+    with stage.third.misapplying(b"right", b"wrong"):
+        stage.admin.call("SET", "k", "right")
+        stage.cluster.eventually(lambda: stage.third.raft.halt_reason, "the node halts")
+    yield
+    end_process(stage.third)
+    shutil.rmtree(stage.third.directory)
+    stage.third.start()
+
+
+@incident(Code.HALTED, "needs version 99", is_exhaustive=True)
+def entry_needs_a_newer_version(stage):
+    error = NewerProgramNeededError("this entry needs version 99")
+    with patch.object(stage.third.raft.driver.machine, "apply", side_effect=error):
+        stage.admin.call("SET", "k", "v")
+        yield
+        end_process(stage.third)
+    stage.third.start()
+
+
+@incident(Code.NOT_SERVING, "node3", is_exhaustive=True)
+def node_has_no_primary(stage):
+    with patch.object(
+        raft_status,
+        "stall_reason",
+        lambda driver: "it is stalled" * (driver is stage.third.raft.driver),
+    ):
+        yield
+
+
+@pytest.mark.parametrize("name", CASES)
 def test_every_tool_names_the_problem_until_it_is_cured(name, start):
     code, words, flags, play = INCIDENTS[name]
     stage = start(*flags)
@@ -432,6 +470,7 @@ def test_every_tool_names_the_problem_until_it_is_cured(name, start):
     stage.await_silence()
 
 
+@provokes(Code.NO_MAJORITY)
 def test_every_tool_names_a_lost_majority(start):
     stage = start()
     stage.primary.crash()
@@ -444,6 +483,7 @@ def test_every_tool_names_a_lost_majority(start):
     assert all("Not healthy: node2 can't reach a majority" in shown[t] for t in ("STATUS", "top"))
 
 
+@provokes(Code.OLD_VERSION)
 @pytest.mark.cluster
 def test_member_of_an_older_version_is_named(tmp_path):
     """It gets and sends no reports, and would not understand who has paused the clients."""
@@ -482,6 +522,7 @@ def test_cluster_whose_frozen_node_has_woken_shows_nothing():
         cluster.eventually(is_silent, "no tool shows a problem")
 
 
+@provokes(Code.LOGIN_REFUSED)
 def test_tool_whose_login_is_refused_names_that_and_no_outage(start):
     stage = start()
     stage.admin.call("ACL", "SETUSER", "default", ">secret")
@@ -493,6 +534,7 @@ def test_tool_whose_login_is_refused_names_that_and_no_outage(start):
     stage.await_silence()
 
 
+@provokes(Code.LOST_ENTRIES)
 def test_node_says_what_the_primary_knows_about_it(start):
     stage = start()
     progress = stage.primary.raft.driver.core.leadership.progress
@@ -502,6 +544,52 @@ def test_node_says_what_the_primary_knows_about_it(start):
 
     assert "node3 has lost entries" in stage.third.status()["trouble"]
     assert stage.watched.status()["trouble"] is None
+
+
+@pytest.mark.exhaustive
+def test_expired_certificate_is_critical_until_it_is_renewed(start, tmp_path):
+    """The tools of this test speak no TLS, so only the node's check sees the certificate."""
+    stage, certs = start(), tmp_path / "certs"
+    renew = cure_command(Code.CERTIFICATE, "kv-cluster certs DIR", DIR=certs)[1:]
+    (folder := certs / "localhost").mkdir(parents=True)
+    now = datetime.now(UTC)
+    files = make_certificates(folder, now - timedelta(days=9), now - timedelta(days=1))
+    checks = stage.third.server._health_checks
+
+    class WithCertificates:
+        certificates = Certificates(files)
+        __getattr__ = checks._service.__getattribute__
+
+    checks._service = WithCertificates()
+    stage.await_tools(lambda text: Code.CERTIFICATE in text)
+    assert 'severity="critical"' in stage.outputs()["metrics"]
+
+    assert main(renew) == 0
+    stage.await_silence()
+
+
+@provokes(Code.REMOVED)
+@pytest.mark.exhaustive
+def test_node_that_has_missed_its_removal_is_named(start):
+    stage = start()
+    stage.cluster.cut_off = stage.third.raft.identity.member_id
+    stage.admin.call("MEMBER", "REMOVE", "node3")
+
+    status = ClusterOperator([Address(*each.address) for each in stage.cluster.nodes]).health()
+
+    assert (Code.REMOVED, ("node3",)) in [each.key for each in status.problems]
+
+
+@provokes(Code.OTHER)
+@pytest.mark.exhaustive
+@pytest.mark.cluster
+def test_trouble_of_a_version_without_codes_is_shown(tmp_path):
+    flags = *SHORT_TIMERS, "--preferred-primary=node9"
+    with Cluster(*flags, server_script=older_program(tmp_path, "0.8.0")) as cluster:
+        [problem] = cluster.manager.health().problems
+
+    assert (problem.code, len(problem.nodes)) == (Code.OTHER, 3)
+    assert "node9 is no member" in problem.text
 
 
 def test_cluster_under_load_shows_nothing(start):
@@ -542,21 +630,3 @@ def test_tools_stay_out_of_their_own_reports(start):
     assert [(each["host"], each["connections"]) for each in report["connections"]] == [
         ("127.0.0.1", 2)
     ]
-
-
-def test_each_alarm_of_raft_has_a_code():
-    assert {kind.name for kind in AlarmKind} <= set(Code)
-
-
-def test_each_flaw_has_an_alert():
-    rules = re.findall(r"kv_problem\{(.*?)\}", (ROOT / "deploy/alerts.yml").read_text())
-
-    def matches(rule: str, code: Code) -> bool:
-        labels = {"code": code, "severity": code.severity}
-        return all(
-            bool(re.fullmatch(pattern, labels[label])) == (operator != "!~")
-            for label, operator, pattern in re.findall(r'(\w+)(=~|!~|=)"(.*?)"', rule)
-        )
-
-    alerted = {code for code in Code if any(matches(rule, code) for rule in rules)}
-    assert alerted == {code for code in Code if code.severity is not Severity.INFO}

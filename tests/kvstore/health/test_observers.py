@@ -3,11 +3,12 @@
 Rule 1: only ``kv-cluster status`` advises to start or kill a node, and only one that nobody hears.
 Rule 2: while writes commit, no observer says that the cluster is down. A node may say it of itself.
 
-The nodes are processes, apart from those that ``test_matrix.py`` stages in this one.
+The nodes are processes, apart from those of a ``Stage``.
 """
 
 from __future__ import annotations
 
+import json
 import re
 import shutil
 import subprocess
@@ -21,7 +22,9 @@ from unittest.mock import patch
 import pytest
 
 import kv_store_server
-from kvstore.health.cluster_checks import cluster_headline
+from cluster_manager import main
+from kvstore.handlers.admin_commands import unjoined_fields
+from kvstore.health.cluster_checks import cluster_headline, summarize
 from kvstore.health.codes import Code
 from kvstore.health.problems import Problem, from_json, to_json
 from kvstore.health.reports import NodeReport
@@ -30,8 +33,10 @@ from kvstore.manager.manager import SERVER_SCRIPT, ClusterManager
 from kvstore.manager.remote_cluster import ClusterOperator
 from kvstore.manager.status_table import render_status
 from kvstore.settings.address import Address
+from kvstore.settings.parsing import parse_settings
 from kvstore.testing import Cluster
-from tests.kvstore.health.test_matrix import printed, start  # noqa: F401
+from raft.core.membership import Identity
+from tests.kvstore.health.stage import cure_command, printed, provokes
 from tests.raft.support.ports import find_free_ports
 from tests.support import cluster as processes
 from tests.support.cluster import ANSWER_S, eventually
@@ -106,7 +111,8 @@ def hidden_from_tool(*nodes: Node) -> Iterator[None]:
         yield
 
 
-def test_node_that_only_the_tool_cannot_reach_is_not_down(start):  # noqa: F811
+@provokes(Code.NOT_REACHED)
+def test_node_that_only_the_tool_cannot_reach_is_not_down(start):
     stage = start()
     stage.await_silence()
     first, second, third = stage.cluster.nodes
@@ -128,9 +134,10 @@ def test_node_that_only_the_tool_cannot_reach_is_not_down(start):  # noqa: F811
 # ---- A node that is cut off from one other ----
 
 
+@provokes(Code.LINK_CUT)
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("other", ["primary", "watched"])
-def test_cut_link_is_no_dead_node(other, start):  # noqa: F811
+def test_cut_link_is_no_dead_node(other, start):
     stage = start()
     pair = stage.third, getattr(stage, other)
     with ExitStack() as stack:
@@ -178,8 +185,9 @@ def loading(node: Node) -> Iterator[None]:
             starter.join()
 
 
+@provokes(Code.CATCHING_UP)
 @pytest.mark.exhaustive
-def test_node_that_loads_its_data_is_not_down(start):  # noqa: F811
+def test_node_that_loads_its_data_is_not_down(start):
     stage = start()
     with loading(stage.third):
         stage.await_tools(lambda text: Code.CATCHING_UP in text and Code.NODE_DOWN not in text)
@@ -191,9 +199,10 @@ def test_node_that_loads_its_data_is_not_down(start):  # noqa: F811
     stage.await_silence()
 
 
+@provokes(Code.NODE_EMPTY)
 @pytest.mark.exhaustive
 @pytest.mark.cluster
-def test_voters_that_run_with_empty_disks_are_not_to_be_started():
+def test_voters_that_run_with_empty_disks_are_not_to_be_started(tmp_path):
     with processes.Cluster(*processes.SHORT_TIMERS) as cluster:
         cluster.kill("node2", "node3")
         flags = [f"--join={cluster.address('node1')}"]
@@ -211,11 +220,17 @@ def test_voters_that_run_with_empty_disks_are_not_to_be_started():
                 } and status
 
             status = eventually(settled, "both are known to be empty")
+            rescue = cure_command(
+                Code.NODE_EMPTY,
+                "kv-cluster backup FILE --from-node HOST:PORT",
+                FILE=tmp_path / "rescued.kv",
+                HOST_PORT=cluster.address("node1"),
+            )
+            assert main(rescue[1:]) == 0
 
     shown = printed(render_status(status, 200))
     assert not advisers({"status": shown})
     assert "node2 and node3 run with empty data directories" in cluster_headline(status)
-    assert "backup FILE --from-node" in shown
 
 
 @contextmanager
@@ -229,6 +244,7 @@ def running(name: str, port: int, directory: Path, *flags: str) -> Iterator[None
             process.kill()
 
 
+@provokes(Code.NOT_JOINED)
 @pytest.mark.exhaustive
 @pytest.mark.cluster
 def test_nodes_that_wait_for_a_third_are_not_to_be_started(tmp_path):
@@ -245,6 +261,17 @@ def test_nodes_that_wait_for_a_third_are_not_to_be_started(tmp_path):
 
     assert {each.code for each in status.problems} == {Code.NOT_JOINED}
     assert not advisers({"cures": " ".join(each.cure for each in status.problems)})
+
+
+def test_node_that_loads_the_data_of_redis_waits_for_nobody():
+    identity, text = Identity("", "m", "node1"), "this node is loading Redis' data"
+    fields = unjoined_fields(identity, text, parse_settings([], {}), 0.0, is_loading=True)
+    row = NodeReport("", 6379).with_status_reply(json.loads(json.dumps(fields)))
+
+    status = summarize([row], None, ()).with_flaws(0)
+
+    assert cluster_headline(status) == "Not healthy: node1 is loading Redis' data."
+    assert {each.code for each in status.problems} == {Code.CATCHING_UP}
 
 
 def test_nodes_that_never_existed_are_not_down(tmp_path):

@@ -1,0 +1,37 @@
+"""The fixture that starts a ``Stage``, whose nodes check their health often."""
+
+from __future__ import annotations
+
+import logging
+import socketserver
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+
+from kvstore.manager import remote_cluster
+from kvstore.node import backup_schedule, log_retention, watchdog
+from kvstore.service.activity import probes
+from tests.kvstore.health.stage import Stage
+from tests.support.local_cluster import local_cluster
+
+
+@pytest.fixture
+def start(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> Iterator[Callable[..., Stage]]:
+    caplog.set_level(logging.INFO, "kvstore.service.health_monitor")
+    with ExitStack() as stack:
+        stack.enter_context(patch.object(probes, "INTERVAL_S", 0.05))
+        stack.enter_context(patch.object(watchdog, "INTERVAL_S", 0.05))
+        stack.enter_context(patch.object(watchdog, "OTHER_CLUSTERS_INTERVAL_S", 0.05))
+        stack.enter_context(patch.object(watchdog, "CERTIFICATE_INTERVAL_S", 0.05))
+        stack.enter_context(patch.object(backup_schedule, "RETRY_S", 0.05))
+        stack.enter_context(patch.object(backup_schedule, "POLL_INTERVAL_S", 0.05))
+        stack.enter_context(
+            patch.object(socketserver.BaseServer.serve_forever, "__defaults__", (0.02,))
+        )
+        stack.enter_context(patch.object(log_retention, "INTERVAL_S", 0.05))
+        stack.enter_context(patch.object(remote_cluster, "LAG_S", 0.2))
+        cluster = stack.enter_context(local_cluster(tmp_path, nodes=0))
+        yield lambda *flags: Stage(cluster, caplog, *flags)

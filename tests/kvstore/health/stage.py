@@ -1,0 +1,111 @@
+"""``Stage``: three nodes in this process, and all the tools that report on their health."""
+
+from __future__ import annotations
+
+import json
+import re
+import urllib.request
+from collections.abc import Callable, Sequence
+from io import StringIO
+from typing import TypeVar
+
+import pytest
+from rich.console import Console
+
+from cluster_manager import main
+from kvstore.cli.top_view import render_top
+from kvstore.health.codes import Code
+from kvstore.manager.remote_cluster import ClusterOperator
+from kvstore.manager.status_table import render_status
+from kvstore.settings.address import Address
+from tests.raft.support.ports import find_free_ports
+from tests.support.cluster import ANSWER_S
+from tests.support.local_cluster import LocalCluster, Node
+
+T = TypeVar("T")
+
+
+def provokes(*codes: Code) -> Callable[[T], T]:
+    """Declare which problems a test provokes. ``test_coverage.py`` reads that from the source."""
+    return lambda test: test
+
+
+def cure_command(code: Code, command: str, **values: object) -> list[str]:
+    """The words of a command that this code's cure names, with values for its placeholders."""
+    assert f"`{command}`" in code.cure
+    return [str(values.get(word.replace(":", "_"), word)) for word in command.split()]
+
+
+class Stage:
+    """Three nodes, and all the tools that look at the second."""
+
+    def __init__(self, cluster: LocalCluster, log: pytest.LogCaptureFixture, *flags: str) -> None:
+        self.cluster, self._log = cluster, log
+        self._http_ports = find_free_ports(3)
+        for number, port in enumerate(self._http_ports):
+            cluster.nodes.append(Node(cluster, number, [f"--http-port={port}", *flags]))
+            cluster.nodes[-1].start()
+            cluster.settle()
+        self.primary, self.watched, self.third = cluster.nodes
+        self.admin = self.primary.connect()
+
+    def fetch(self, path: str) -> str:
+        url = f"http://127.0.0.1:{self._http_ports[1]}{path}"
+        with urllib.request.urlopen(url, timeout=ANSWER_S) as answer:
+            return answer.read().decode()
+
+    def health(self):
+        return ClusterOperator([Address(*self.watched.address)]).health()
+
+    def run_tool(self, words: Sequence[str]) -> None:
+        """Run a command line of kv-cluster, which must succeed."""
+        assert main([*words[1:], "--endpoints", str(Address(*self.watched.address))]) == 0
+
+    def outputs(self) -> dict[str, str]:
+        """What each tool prints."""
+        status = self.watched.status()
+        return {
+            "STATUS": json.dumps([status["headline"], status["problems"]]),
+            "page": json.dumps(json.loads(self.fetch("/status.json"))["problems"]),
+            "top": printed(render_top(json.loads(self.watched.call("TOP")), 200)),
+            "status": printed(render_status(self.health(), 200)),
+            "metrics": "\n".join(
+                re.findall(r"^kv_problem\{.*", self.fetch("/metrics"), re.MULTILINE)
+            ),
+            "log": "\n".join(self._open_log_lines()),
+        }
+
+    def _open_log_lines(self) -> list[str]:
+        """The lines of the problems that have begun on any node, and not ended."""
+        lines: list[tuple[str, str]] = []
+        for message in self._log.messages:
+            if found := re.match(r"problem (began|ended) (code=\w+ nodes=[\w,]*)", message):
+                if found[1] == "began":
+                    lines.append((found[2], message))
+                else:
+                    lines.remove(next(each for each in lines if each[0] == found[2]))
+        return [message for _, message in lines]
+
+    def await_tools(self, is_right: Callable[[str], object], *, without: str = "") -> None:
+        wrong = {}
+
+        def are_right() -> bool:
+            nonlocal wrong
+            shown = self.outputs().items()
+            wrong = {tool: text for tool, text in shown if tool != without and not is_right(text)}
+            return not wrong
+
+        try:
+            self.cluster.eventually(are_right, "all tools agree")
+        except AssertionError:
+            pytest.fail(json.dumps(wrong, indent=2))
+
+    def await_silence(self) -> None:
+        self.await_tools(lambda text: not any(code in text for code in Code))
+        assert self.health().failures_tolerated == 1
+
+
+def printed(view: object) -> str:
+    text = StringIO()
+    Console(file=text, width=200).print(view)
+    return text.getvalue()

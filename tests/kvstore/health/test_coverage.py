@@ -1,0 +1,60 @@
+"""Each problem code has an incident, an alert, and a test that runs the commands of its cure."""
+
+from __future__ import annotations
+
+import re
+
+from kvstore.health.codes import Code, Severity
+from raft.status import AlarmKind
+from tests.support.program import ROOT
+
+# Where tests declare what they provoke, and run cures.
+FILES = (
+    "tests/kvstore/health/test_matrix.py",
+    "tests/kvstore/health/test_observers.py",
+    "tests/kvstore/access/test_credential_sources.py",
+    "tests/kvstore/cluster/test_witness.py",
+)
+
+
+def sources() -> str:
+    return "".join((ROOT / name).read_text() for name in FILES)
+
+
+def test_each_code_has_an_incident():
+    """Add an ``@incident`` to ``test_matrix.py``, or mark a test with ``@provokes``."""
+    declared = re.findall(
+        r"^@(?:incident|provokes)\(\s*((?:Code\.\w+(?:, )?)+)", sources(), re.MULTILINE
+    )
+
+    assert set(re.findall(r"Code\.(\w+)", " ".join(declared))) == set(Code)
+
+
+def test_each_command_in_a_cure_is_run():
+    """Let the code's incident run ``cure_command(code, command)``."""
+    commands = {
+        (code.value, text)
+        for code in Code
+        for text in re.findall(r"`(.+?)`", code.cure)
+        if not text.startswith(("--", "KV_"))  # flags and variables
+    }
+
+    assert commands == set(re.findall(r'cure_command\(\s*Code\.(\w+),\s*"(.+?)"', sources()))
+
+
+def test_each_alarm_of_raft_has_a_code():
+    assert {kind.name for kind in AlarmKind} <= set(Code)
+
+
+def test_each_flaw_has_an_alert():
+    rules = re.findall(r"kv_problem\{(.*?)\}", (ROOT / "deploy/alerts.yml").read_text())
+
+    def matches(rule: str, code: Code) -> bool:
+        labels = {"code": code, "severity": code.severity}
+        return all(
+            bool(re.fullmatch(pattern, labels[label])) == (operator != "!~")
+            for label, operator, pattern in re.findall(r'(\w+)(=~|!~|=)"(.*?)"', rule)
+        )
+
+    alerted = {code for code in Code if any(matches(rule, code) for rule in rules)}
+    assert alerted == {code for code in Code if code.severity is not Severity.INFO}
