@@ -204,7 +204,7 @@ def applied_index_and_hash(store: KeyValueStore) -> tuple[int, int]:
     return store.applied_index, state_hash
 
 
-def _member_fields(status: MemberStatus, loading: float | None) -> dict[str, object]:
+def _member_fields(status: MemberStatus, loading: float | None = None) -> dict[str, object]:
     member = status.member
     role = "WITNESS" if member.witness else "SECONDARY" if member.voter else "LEARNER"
     return {
