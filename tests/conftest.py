@@ -43,6 +43,7 @@ GRACE_S = 60.0
 LONGEST = (
     "tests/offered/test_examples.py",
     "tests/test_on_a_mac.py",
+    "tests/guides/test_guides.py",
     "tests/chaos/test_chaos.py",
     "tests/mutants/test_mutants.py",
     "tests/chaos/test_early_failover.py",
