@@ -13,8 +13,10 @@ import math
 from typing import Final
 
 PROMPT_ROUND_S: Final = 0.25
-# A round that takes this share of the one before gains nothing: the node is as late as its load makes it.
-STEADY_SHARE: Final = 0.9
+# A round that takes this share of the shortest so far gains nothing. After some in a row, the node is as
+# late as its load makes it, and to wait on would only hold up a rolling restart.
+GAINLESS_SHARE: Final = 0.97
+GAINLESS_ROUNDS_MAX: Final = 3
 
 
 class Backlog:
@@ -24,7 +26,8 @@ class Backlog:
         self.is_applied = False  # it stays true
         self._target_index = 0  # of the current round; 0: none has begun
         self._began_s = 0.0
-        self._last_round_s = math.inf
+        self._shortest_round_s = math.inf
+        self._gainless_count = 0
 
     def update(self, commit_index: int, applied_index: int, now_s: float) -> None:
         """``commit_index`` is the cluster's, or 0 while this node does not know it."""
@@ -32,7 +35,10 @@ class Backlog:
             return
         if self._target_index:
             round_s = now_s - self._began_s
-            self.is_applied = not PROMPT_ROUND_S < round_s < STEADY_SHARE * self._last_round_s
-            self._last_round_s = round_s
+            has_gained = round_s < GAINLESS_SHARE * self._shortest_round_s
+            self._gainless_count = 0 if has_gained else self._gainless_count + 1
+            self._shortest_round_s = min(self._shortest_round_s, round_s)
+            is_steady = self._gainless_count == GAINLESS_ROUNDS_MAX
+            self.is_applied = round_s <= PROMPT_ROUND_S or is_steady
         self.is_applied |= applied_index >= commit_index
         self._target_index, self._began_s = commit_index, now_s

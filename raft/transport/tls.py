@@ -286,11 +286,11 @@ class Certificates:
 
         Human-readable; "" if all is well. ``now_s`` is a Unix time.
         """
+        issuer, found = None, []
         try:
             self._refresh()
-        except CertificateError as error:
-            return f"the old certificate is still in use: {error}"
-        issuer, found = None, []
+        except CertificateError as error:  # and the old one may expire
+            found.append(f"the old certificate is still in use: {error}")
         to_caller, to_callee = ssl.MemoryBIO(), ssl.MemoryBIO()
         caller = self.client_context().wrap_bio(to_caller, to_callee)
         callee = self.server_context().wrap_bio(to_callee, to_caller, server_side=True)

@@ -70,7 +70,7 @@ def read_wait_s(backlog_count: int, commits_per_s: int, applies_per_s: int) -> f
     raise AssertionError("the node never counts as caught up")
 
 
-@pytest.mark.parametrize("commits_per_s", [0, 500, 4000])
+@pytest.mark.parametrize("commits_per_s", [0, 500, 4000, 4600])
 @pytest.mark.parametrize("backlog_count", [0, 10, 19_000, 100_000])
 def test_backlog_counts_as_applied_only_when_a_read_would_be_prompt(
     backlog_count: int, commits_per_s: int
@@ -81,6 +81,15 @@ def test_backlog_counts_as_applied_only_when_a_read_would_be_prompt(
 def test_backlog_when_the_load_keeps_it_from_shrinking_then_it_ends_all_the_same() -> None:
     """Otherwise a rolling restart of a saturated cluster would never go on."""
     assert read_wait_s(10_000, 5000, 5000) == pytest.approx(2, abs=0.01)
+
+
+def test_backlog_when_one_round_is_slow_by_chance_then_it_goes_on() -> None:
+    backlog = Backlog()
+
+    for round_number, now_s in enumerate((0.0, 4.0, 9.0, 11.0)):
+        backlog.update(1000 * (round_number + 1), 1000 * round_number, now_s)
+
+    assert not backlog.is_applied
 
 
 def test_backlog_waits_for_the_clusters_commit_index() -> None:

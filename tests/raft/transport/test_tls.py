@@ -347,3 +347,17 @@ def test_node_when_it_dials_another_then_it_gets_no_ticket(files: TlsFiles) -> N
     session, *_ = _connect(certificates.server_context(), certificates.client_context())
 
     assert session is None or not session.has_ticket
+
+
+def test_certificate_when_its_renewal_has_failed_then_its_expiry_is_still_reported(
+    tmp_path: Path,
+) -> None:
+    now = datetime.now(UTC)
+    files = make_certificates(tmp_path, now - timedelta(days=9), now - timedelta(days=1))
+    certificates = Certificates(files)
+    files.key.unlink()
+
+    alarm = certificates.alarm(time.time())
+
+    assert "still in use" in alarm
+    assert "certificate has expired" in alarm
