@@ -81,9 +81,12 @@ class Deadline:
         return self._clock() > self._at_s
 
     def extend_on_progress(self, status: ClusterStatus) -> None:
-        """Restart the timeout if a node has loaded more of its state, or received more of one."""
+        """Restart the timeout if a node has loaded or received more of a state, or has less left to apply."""
         for node in status.nodes:
-            for phase, share in (("loading", node.loading), ("installing", node.installing)):
+            backlog = (node.commit_index or 0) - (node.applied_index or 0)
+            applying = 1 / backlog if node.unready_reason and backlog > 0 else None
+            shares = {"loading": node.loading, "installing": node.installing, "applying": applying}
+            for phase, share in shares.items():
                 if share is not None and share > self._shares.get((node.node_id, phase), 0.0):
                     self._shares[node.node_id, phase] = share
                     self._at_s = self._clock() + self._timeout_s

@@ -66,5 +66,19 @@ def test_deadline_runs_from_the_last_progress() -> None:
     assert deadline.has_passed
 
 
+@pytest.mark.parametrize(("backlogs", "has_passed"), [((9, 5, 2), False), ((9, 9, 12), True)])
+def test_deadline_runs_from_the_shortest_backlog(
+    backlogs: tuple[int, ...], has_passed: bool
+) -> None:
+    clock = SteppedClock()
+    deadline = Deadline(clock.now_s, 60)
+    for backlog in backlogs:
+        clock.skip(50)
+        node = NodeReport("node1", 1, commit_index=backlog, applied_index=0, unready_reason="late")
+        deadline.extend_on_progress(summarize([node], None, ()))
+
+    assert deadline.has_passed is has_passed
+
+
 def test_node_that_is_loading_is_not_lost() -> None:
     assert not loading(0.5).has_lost_majority
