@@ -104,6 +104,7 @@ def killed_afterwards(program: str, directory: Path, *flags: str) -> Iterator[An
         redis.Redis(port=port, protocol=2, single_connection_client=True) as client,
     ):
         yield client
+    (directory / "redis.log").unlink()  # the directory is recorded
 
 
 def leave_directory(program: str, directory: Path, mode: str, seed: int, count: int) -> None:

@@ -16,11 +16,12 @@ from tests.support.cluster import WAIT_TIMEOUT_S, eventually
 def real_redis(directory: Path, *flags: str, program: str = "redis-server") -> Iterator[int]:
     """The port of a server that has loaded its data, saves nothing by itself, and ends by SIGKILL.
 
-    Raises FileNotFoundError where it is not installed.
+    Its log is ``redis.log`` in the directory. Raises FileNotFoundError where it is not installed.
     """
     (port,) = find_free_ports(1)
     own = ("--port", str(port), "--bind", "127.0.0.1", "--dir", str(directory), "--save", "")
-    process = subprocess.Popen([program, *own, *flags], stdout=subprocess.DEVNULL)
+    with (directory / "redis.log").open("wb") as log:
+        process = subprocess.Popen([program, *own, *flags], stdout=log, stderr=log)
     try:
         eventually(lambda: _serves(port), f"{program} serves")
         yield port
