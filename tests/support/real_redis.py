@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import socket
 import subprocess
 from collections.abc import Iterator
@@ -20,8 +21,9 @@ def real_redis(directory: Path, *flags: str, program: str = "redis-server") -> I
     """
     (port,) = find_free_ports(1)
     own = ("--port", str(port), "--bind", "127.0.0.1", "--dir", str(directory), "--save", "")
+    path = shutil.which(program) or program  # DEBUG RESTART does not search for it
     with (directory / "redis.log").open("wb") as log:
-        process = subprocess.Popen([program, *own, *flags], stdout=log, stderr=log)
+        process = subprocess.Popen([path, *own, *flags], stdout=log, stderr=log)
     try:
         eventually(lambda: _serves(port), f"{program} serves")
         yield port
