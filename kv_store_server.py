@@ -188,8 +188,7 @@ def main(argv: Sequence[str] | None = None, environ: Mapping[str, str] | None = 
         log.info("these directives of Redis are not needed: %s", " ".join(settings.redis.unneeded))
     for name in kubernetes_service_variables(environ):
         log.info("ignored %s=%s: Kubernetes sets it for a service", name, environ[name])
-    with daemon.pid_file(settings):
-        exit_status = _run(settings)
+    exit_status = _run(settings)
     if exit_status in (EXIT_CONFIG, EXIT_REMOVED):
         # Only a parent learns the exit status. This is for programs that watch a node they have
         # not started.
@@ -237,7 +236,9 @@ def _run(settings: Settings) -> int:
     except OSError as error:
         log.error("can't start: %s", _explain_os_error(error, settings.data_dir))
         return EXIT_FAULT
-    return server.run()
+    # Only now: a second start that fails must not replace the file of the node that runs.
+    with daemon.pid_file(settings):
+        return server.run()
 
 
 class Server:

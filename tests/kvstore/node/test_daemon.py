@@ -85,6 +85,14 @@ def test_daemon_when_it_cannot_start_then_its_command_says_why_and_fails(home):
     assert "can't read" in done.stderr
 
 
+def test_daemon_when_it_cannot_start_then_leaves_the_pid_file_of_another_alone(home):
+    (home / "pid").write_text("1\n")
+
+    done = start_daemon(home, "bind 127.0.0.1\naclfile missing.acl")
+
+    assert (done.returncode, (home / "pid").read_text()) == (2, "1\n")
+
+
 def test_port_0_serves_only_the_socket_and_tells_systemd_and_stdout(home):
     conf = home / "redis.conf"
     conf.write_text(f"dir {home}\nport 0\nunixsocket s\nunixsocketperm 700\nsupervised systemd\n")
