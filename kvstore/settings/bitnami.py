@@ -73,17 +73,22 @@ def translate(environ: Mapping[str, str], own_dir: Path, *, has_file: bool) -> T
     """``own_dir`` is the image's data directory. ``has_file``: the command names a settings file."""
     volume = _volume(environ)
     directives: list[Directive] = []
+    variables = [*_variable_directives(environ), *_tls_directives(environ)]
+    warnings = []
     if not has_file and (conf := _mounted("mounted-etc/{}.conf") or _mounted("etc/{}.conf")):
         directives += read_file(conf)
+        warnings += [
+            f"{name} has no effect beside {conf}, as in Bitnami's image: put it into that file"
+            for name in dict.fromkeys(each.origin for each in variables)
+        ]
     else:
         if volume is not None and not has_file:
             directives.append(Directive("appendonly", ("yes",), str(volume)))  # Bitnami's default
-        directives += [*_variable_directives(environ), *_tls_directives(environ)]
+        directives += variables
         named = variable(environ, "OVERRIDES_FILE")[1]
         overrides = Path(named) if named else _mounted("mounted-etc/overrides.conf")
         if overrides is not None and os.path.isfile(overrides):
             directives += read_file(overrides)
-    warnings = []
     name, mode = variable(environ, "REPLICATION_MODE")
     if mode not in ("", "master", "primary"):
         warnings.append(

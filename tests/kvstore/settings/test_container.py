@@ -193,6 +193,7 @@ def test_bitnamis_mounted_file_replaces_or_overrides_the_variables(name, port):
     settings = run("", REDIS_PASSWORD="s3cret", REDIS_PORT_NUMBER="7001")
 
     assert (settings.memory_bytes_max, settings.port) == (2**30, port)
+    assert ("REDIS_PORT_NUMBER has no effect" in str(settings.redis.warnings)) is (port == 6379)
 
 
 @pytest.mark.parametrize("mount", ["bitnami", "bitnami/valkey", "bitnami/valkey/data"])
