@@ -283,14 +283,14 @@ def test_thread_that_dies_notifies_the_application(tmp_path: Path, during: str) 
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
-def test_core_when_it_contradicts_itself_then_the_process_ends(tmp_path: Path) -> None:
+def test_core_when_it_contradicts_itself_then_the_process_ends(tmp_path, monkeypatch) -> None:
     """A node with a bug, or with bad memory, ends before it misleads the others."""
     trio = Trio(tmp_path, QUICK, count=1).start()
     server = trio.leader()
     core = server.driver.core
 
-    with server.driver.lock:
-        core.log.commit_index = core.log.last_index + 1
+    # Only the check of the invariants objects to this. Another thread could trip over a wrong index first.
+    monkeypatch.setattr(type(core.log), "last_term", core.term + 1)
 
     eventually(lambda: server.fatal, "the process is told to end")
     assert isinstance(server.fatal[0], AssertionError)
