@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import gc
 import os
+import re
 import sys
 import threading
 import time
 from collections import Counter, defaultdict
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -33,6 +34,10 @@ sys.dont_write_bytecode = False
 # The README's command installs only what its own tests need. These are proofs.
 if find_spec("django") is None:
     collect_ignore = ["kvstore/django/test_tasks.py", "libraries/test_python.py"]
+
+# The markers that the README's command selects, as in pyproject.toml, and how a module begins that has none of its tests.
+README_MARKERS = "acceptance or not (slow or proof or cluster)"
+ONLY_PROOFS = re.compile(rb"^pytestmark = \[?\s*pytest\.mark\.(slow|proof|cluster)\b", re.MULTILINE)
 
 # The time for processes to end after a signal. Only a module that leaves one running waits this
 # long.
@@ -203,6 +208,25 @@ def pytest_report_header() -> str:
     return f"seed of samples and random tests: {SEED_VARIABLE}={run_seed()}"
 
 
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Spare each worker of the README's command the import of modules whose tests it would all deselect."""
+    if config.option.markexpr != README_MARKERS or not collection_path.match("test_*.py"):
+        return None
+    source = collection_path.read_bytes()
+    return True if ONLY_PROOFS.search(source) and b"mark.acceptance" not in source else None
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Keep the collected tests out of garbage collection, which would take a fifth of the time."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
 @pytest.hookimpl(tryfirst=True)  # before -m selects
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     left_out = {*ROTATING} - {*ROTATING[run_seed() % 3 :: 3]}
@@ -211,11 +235,6 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.exhaustive)  # a fast test runs all the same
     ranks = {file: rank for rank, file in enumerate(LONGEST)}
     items.sort(key=lambda item: ranks.get(item.nodeid.partition("::")[0], len(ranks)))
-
-
-def pytest_collection_finish() -> None:
-    """Keep the collected tests out of garbage collection, which would take a tenth of the time."""
-    gc.freeze()
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
