@@ -624,10 +624,10 @@ class Leadership:
     def is_keeping_up(self, member_id: MemberId) -> bool:
         """Whether this follower has all that was committed one or two election timeouts ago."""
         progress = self.progress[member_id]
-        is_sent_log = progress.state is not ProgressState.SNAPSHOT
+        receives_entries = progress.state is not ProgressState.SNAPSHOT
         # Between two attempts to send a snapshot, its state is PROBE.
         needed_index = max(self._earlier_commits[0], self.log.first_index - 1)
-        return is_sent_log and progress.match_index >= needed_index
+        return receives_entries and progress.match_index >= needed_index
 
     @property
     def full_voters(self) -> list[MemberId]:

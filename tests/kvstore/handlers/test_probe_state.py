@@ -134,3 +134,17 @@ def test_raft_node_when_it_refuses_requests_then_is_unavailable(
     monkeypatch.setattr(type(getattr(driver, part)), name, property(lambda _: value), raising=False)
 
     assert availability(driver) is Availability.UNAVAILABLE
+
+
+@pytest.mark.slow
+def test_follower_is_unavailable_until_it_has_applied_its_backlog(server, node, monkeypatch):
+    """After a snapshot, a proxy that moved there would wait for seconds."""
+    driver = node.driver
+    monkeypatch.setattr(type(driver), "has_caught_up_once", True)
+    driver.core.leader_id = "another"
+    driver.core.leaders_commit_index = driver.applied_index + 1
+    assert availability(driver) is Availability.UNAVAILABLE
+
+    driver.backlog.is_applied = True
+
+    assert availability(driver) is Availability.SERVING
