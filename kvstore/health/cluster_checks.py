@@ -137,13 +137,15 @@ class ClusterStatus:
 
     @property
     def stranded_reason(self) -> str:
-        """Why the witness and the other nodes that run are not enough, and what to start; else ""."""
+        """Why the witness and the other nodes that run are not enough, and what to do; else ""."""
         alarms = (node.trouble or "" for node in self.nodes if node.cluster_id and not self.primary)
         alarm = next((text for text in alarms if manual_links.STRANDED_SECTION in text), "")
         why = alarm.partition(manual_links.STRANDED_SECTION)[0].rpartition(". See ")[0]
-        wanted = why.rpartition(": start ")[2].split()
-        is_empty = any(n.node_id in wanted and n.role and not n.cluster_id for n in self.nodes)
-        return f"{why} with its old data directory. It runs with an empty one" if is_empty else why
+        lack, _, names = why.rpartition(": start ")
+        running = [node for node in self.nodes if node.node_id in names.split() and node.role]
+        if cut_off := next((node.node_id for node in running if node.cluster_id), None):
+            return f"{lack}. {cut_off} runs: check the network between it and the other nodes"
+        return f"{why} with its old data directory. It runs with an empty one" if running else why
 
     @property
     def committed(self) -> int:

@@ -50,7 +50,7 @@ class Code(StrEnum):
     NO_MAJORITY = ("NO_MAJORITY", _CRITICAL, "{nodes} can't reach a majority of the voters",
         "Bring back the missing nodes, or repair the network to them. If only this node is cut "
         "off, the others still serve.", links.LOST_QUORUM_SECTION)
-    STRANDED = ("STRANDED", _CRITICAL, "the node with the newest data is down",
+    STRANDED = ("STRANDED", _CRITICAL, "the witness can't reach the node with the newest data",
         "Bring back the node that the message names, with its data directory.",
         links.STRANDED_SECTION)
     NODE_EMPTY = ("NODE_EMPTY", _CRITICAL, "the data of {nodes} is missing",

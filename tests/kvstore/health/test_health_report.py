@@ -6,11 +6,14 @@ from dataclasses import replace
 
 import pytest
 
+from kvstore.health.cluster_checks import ClusterStatus
 from kvstore.health.codes import Code
 from kvstore.health.node_checks import NodeFacts, node_problems
 from kvstore.health.problems import Problem
+from kvstore.health.reports import NodeReport
 from kvstore.service.health_monitor import PeerReport
 from kvstore.service.health_report import HealthReport
+from kvstore.text import manual_links
 from raft.status import Alarm, AlarmKind
 from tests.kvstore.handlers.test_advertised_master import as_learner, member, status_of
 
@@ -55,6 +58,25 @@ def with_third(third):
 )
 def test_problem_is_derived_from_the_facts(facts, code):
     assert [each.code for each in node_problems(facts)] == [code] * bool(code)
+
+
+@pytest.mark.parametrize(
+    ("role", "cluster_id", "advice"),
+    [
+        (None, None, ": start node1"),
+        ("secondary", None, ": start node1 with its old data directory. It runs with an empty one"),
+        ("secondary", "c", ". node1 runs: check the network between it and the other nodes"),
+    ],
+)
+def test_stranded_cluster_is_told_to_start_only_a_node_that_does_not_run(role, cluster_id, advice):
+    lack = "node2 lacks writes that the witness no longer has in its log"
+    trouble = f"{lack}: start node1. See {manual_links.STRANDED}"
+    nodes = (
+        NodeReport("node1", 1, role=role, cluster_id=cluster_id),
+        NodeReport("node2", 2, role="secondary", cluster_id="c", trouble=trouble),
+    )
+
+    assert ClusterStatus(False, None, 0, "c", nodes, ()).stranded_reason == lack + advice
 
 
 def hearing(name, *problems):
