@@ -28,7 +28,7 @@ from kvstore.node.redis_replay import Replay, ReplayError
 from kvstore.redis_files.aof_reader import AofError
 from kvstore.redis_files.layout import FoundFiles, find_files
 from kvstore.redis_files.rdb_file_reader import has_keys, is_written_by_this_store
-from kvstore.service.known_files import KnownFile, KnownFiles, Origin, write_atomically
+from kvstore.service.known_files import KnownFile, KnownFiles, Origin
 from kvstore.settings.config import ConfigError, Settings
 from kvstore.settings.redis_data_files import DUMP_NAME, KEEPS_DUMP_FILE, OWNER_FILE
 from kvstore.state.memory_budget import data_bytes_max, release_freed_memory_to_os
@@ -36,7 +36,7 @@ from kvstore.state.state_db import StateDb
 from kvstore.state.state_schema import StateHeader
 from kvstore.state.store import KeyValueStore
 from kvstore.text import manual_links
-from raft.storage.disk import sync_directory
+from raft.storage.disk import sync_directory, write_atomically
 from raft.storage.wal import ReplicationLog
 from raft.util.clock import Clock
 
@@ -186,7 +186,7 @@ def _check_for_changes(settings: Settings, found: FoundFiles) -> None:
 
 def _warn_of_stale(settings: Settings, found: FoundFiles, known: Mapping[Path, KnownFile]) -> None:
     """Name the files from before the switch that nothing renews. A backup job may still copy them."""
-    seen = {path for path, each in known.items() if each.origin is Origin.SEEN}
+    seen = {path for path, each in known.items() if each.origin is Origin.ORIGINAL}
     if not seen.isdisjoint(found.aof):
         log.warning(
             "%s keeps the keys from before this node's first start, because a node writes no "
@@ -267,7 +267,9 @@ def load_redis_data(
     found, record = find_files(settings.redis_files), KnownFiles(settings.data_dir)
     try:
         # Before the load: if a Redis still writes to the files, the next start notices that.
-        known = {path: record.identify(path)._replace(origin=Origin.SEEN) for path in found.paths}
+        known = {
+            path: record.identify(path)._replace(origin=Origin.ORIGINAL) for path in found.paths
+        }
         paths = _files_to_load(settings, found)
         if found.dump not in paths and paths:
             _check_aof_is_current(settings, found, paths)
@@ -285,7 +287,7 @@ def load_redis_data(
     if found.dump and found.dump not in paths:
         is_odd = not len(store) and has_keys(found.dump)
         known[found.dump] = known[found.dump]._replace(
-            origin=Origin.IGNORED if is_odd else Origin.SEEN
+            origin=Origin.IGNORED if is_odd else Origin.ORIGINAL
         )
         log.info(
             "with appendonly yes, Redis does not load %s, and neither does this node", found.dump
@@ -316,7 +318,7 @@ def _check_aof_is_current(settings: Settings, found: FoundFiles, paths: Sequence
     aof = _names(_aof_roots(settings, found))
     for store in settings.redis_files.stores_of_other_names():
         record = KnownFiles(store)
-        if all(record.identify(path).origin is Origin.SEEN for path in paths):
+        if all(record.identify(path).origin is Origin.ORIGINAL for path in paths):
             raise RedisDataError(
                 f"{aof} is out of date: the store in {store} has loaded it, under another dbfilename, "
                 f"and has the later writes. To use that store, set the dbfilename that is in "

@@ -17,7 +17,7 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from raft.storage.disk import sync_directory, write_new_file
+from raft.storage.disk import write_atomically
 
 _RECORD_NAME: Final = "redis-files.json"
 
@@ -26,7 +26,7 @@ class Origin(StrEnum):
     """What a file is to this node."""
 
     SAVED = "saved"  # the node wrote it, and may overwrite it
-    SEEN = "seen"  # it was there when the first start loaded Redis' data
+    ORIGINAL = "seen"  # it was there when the first start loaded Redis' data
     IGNORED = "ignored"  # the node lacks its data, and says so at each start
     NEW = "new"  # it is not in the record
 
@@ -74,11 +74,3 @@ class KnownFiles:
             return
         write_atomically(self._path, json.dumps(files).encode())
         self.files, self.exists = files, True
-
-
-def write_atomically(path: Path, content: bytes) -> None:
-    """Replace a small file durably: a crash leaves the old content or the new. Raises OSError."""
-    draft = path.with_name(f"{path.name}.tmp")
-    write_new_file(draft, [content])
-    draft.replace(path)
-    sync_directory(path.parent)

@@ -193,7 +193,7 @@ class RdbSaver:
             os.link(self._path, kept)  # so that a crash leaves a dump under the usual name
         except OSError:  # the file system has no hard links, or it is another user's file
             self._path.replace(kept)
-        if old.origin is Origin.SEEN:
+        if old.origin is Origin.ORIGINAL:
             log.info(
                 "the dump that Redis left is now %s: delete it when you no longer need it", kept
             )

@@ -61,7 +61,7 @@ def variable(environ: Mapping[str, str], suffix: str) -> tuple[str, str]:
 
 
 @dataclass(frozen=True, slots=True)
-class Translation:
+class BitnamiSettings:
     """What Bitnami's image would have made of this container."""
 
     data_dir: Path  # unless a directive or flag names another
@@ -69,8 +69,11 @@ class Translation:
     warnings: list[str]
 
 
-def translate(environ: Mapping[str, str], own_dir: Path, *, has_file: bool) -> Translation:
-    """``own_dir`` is the image's data directory. ``has_file``: the command names a settings file."""
+def translate(environ: Mapping[str, str], own_dir: Path, *, has_file: bool) -> BitnamiSettings:
+    """Translate Bitnami's variables, mounted files and volume. Raises ConfigError.
+
+    ``own_dir`` is the image's data directory. ``has_file`` says whether the command names a settings file.
+    """
     volume = _volume(environ)
     directives: list[Directive] = []
     variables = [*_variable_directives(environ), *_tls_directives(environ)]
@@ -96,7 +99,7 @@ def translate(environ: Mapping[str, str], own_dir: Path, *, has_file: bool) -> T
             "--bootstrap-expect and --join"
         )
     if os.path.exists(own_dir / IDENTITY_NAME):
-        directives = [each for each in directives if _fits_existing_node(each, warnings)]
+        directives = [each for each in directives if _applies_after_upgrade(each, warnings)]
         if volume not in (None, own_dir):
             warnings.append(
                 f"this node keeps its data in {own_dir}, where it found it, and does not use {volume}. "
@@ -104,10 +107,10 @@ def translate(environ: Mapping[str, str], own_dir: Path, *, has_file: bool) -> T
                 f"and move all files from {own_dir} to {volume}"
             )
         volume = None
-    return Translation(volume or own_dir, directives, warnings)
+    return BitnamiSettings(volume or own_dir, directives, warnings)
 
 
-def _fits_existing_node(directive: Directive, warnings: list[str]) -> bool:
+def _applies_after_upgrade(directive: Directive, warnings: list[str]) -> bool:
     """Whether a directive counts for a node that may have run while such files were not read.
 
     No line about passwords, users or TLS is skipped, however wrong it is.
@@ -140,7 +143,10 @@ def _mounted(pattern: str) -> Path | None:
     return next(filter(os.path.isfile, paths), None)
 
 
-def _copied(environ: Mapping[str, str], directives: Mapping[str, str]) -> Iterator[Directive]:
+def _plain_directives(
+    environ: Mapping[str, str], directives: Mapping[str, str]
+) -> Iterator[Directive]:
+    """The directives that take a variable's value as it is. ``directives`` has them by its suffix."""
     for suffix, directive in directives.items():
         name, value = variable(environ, suffix)
         if value:
@@ -153,7 +159,7 @@ def _yes_or_no(text: str) -> str:
 
 
 def _variable_directives(environ: Mapping[str, str]) -> Iterator[Directive]:
-    yield from _copied(environ, _DIRECTIVES)
+    yield from _plain_directives(environ, _DIRECTIVES)
     name, policy = variable(environ, "RDB_POLICY")
     if policy:
         yield Directive("save", tuple(policy.replace("#", " ").split()), name)
@@ -176,4 +182,4 @@ def _tls_directives(environ: Mapping[str, str]) -> Iterator[Directive]:
     if port == (variable(environ, "PORT_NUMBER")[1] or "6379"):
         yield Directive("port", ("0",), name)
     yield Directive("tls-port", (port,), name)
-    yield from _copied(environ, _TLS_DIRECTIVES)
+    yield from _plain_directives(environ, _TLS_DIRECTIVES)

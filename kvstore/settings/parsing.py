@@ -46,7 +46,7 @@ from kvstore.settings.config import (
     Settings,
 )
 from kvstore.settings.redis_conf import Directive
-from kvstore.settings.redis_data_files import RedisDataFiles, keeps_its_dump
+from kvstore.settings.redis_data_files import RedisDataFiles, saves_in_data_dir
 from kvstore.settings.redis_directives import is_directive, is_redis_conf, translate
 from kvstore.settings.rows import Setting
 from kvstore.settings.toml_errors import explain_syntax_error
@@ -249,15 +249,7 @@ def _from_redis(
     given = {"host": RawValue("*", "bind"), **image, **translation.settings}
     given |= {**variables, **typed, **flags}
     if is_single_node := not _OF_A_CLUSTER & {*given}:
-        # Without --join it would look for a cluster at the neighbouring ports.
-        given = {"primary": RawValue("true", SINGLE_NODE), **given}
-        given["join"] = RawValue(",", SINGLE_NODE)
-        if given["host"].text in ("*", *EVERY_INTERFACE):
-            given.setdefault("advertise-host", RawValue(_address_of_hostname(), "the host's name"))
-        port = given["port"].text if "port" in given else ""
-        # Test tools choose such ports.
-        if port.isdecimal() and PORT_MAX - PEER_PORT_OFFSET < float(port) <= PORT_MAX:
-            given.setdefault("peer-port", RawValue(str(int(port) - PEER_PORT_OFFSET), "--port"))
+        given = _as_single_node(given)
     if "tls-cert" not in given and "tls-auth-clients" in translation.settings:
         del given["tls-auth-clients"]  # Redis accepts it without TLS
         translation.unneeded.append("tls-auth-clients")
@@ -276,11 +268,24 @@ def _from_redis(
             redis_dir = Path(translation.settings["data-dir"].text)
     else:
         is_alone = is_single_node and "node-id" not in given
-        saves_as_redis = is_alone and not keeps_its_dump(settings.data_dir)
+        saves_as_redis = is_alone and not saves_in_data_dir(settings.data_dir)
         redis_dir, save_dir = directory, directory if saves_as_redis else settings.data_dir
     files = RedisDataFiles(redis_dir, save_dir, settings.data_dir, **translation.data_files)
     options = replace(translation.options(files), is_given=True, is_single_node=is_single_node)
     return replace(settings, data_dir=files.choose_store(may_be_shared=not is_exact), redis=options)
+
+
+def _as_single_node(given: Mapping[str, RawValue]) -> dict[str, RawValue]:
+    """Add the settings that make a node in place of Redis a cluster of its own."""
+    # Without --join it would look for a cluster at the neighbouring ports.
+    given = {"primary": RawValue("true", SINGLE_NODE), **given, "join": RawValue(",", SINGLE_NODE)}
+    if given["host"].text in ("*", *EVERY_INTERFACE):
+        given.setdefault("advertise-host", RawValue(_address_of_hostname(), "the host's name"))
+    port = given["port"].text if "port" in given else ""
+    # Test tools choose such ports.
+    if port.isdecimal() and PORT_MAX - PEER_PORT_OFFSET < float(port) <= PORT_MAX:
+        given.setdefault("peer-port", RawValue(str(int(port) - PEER_PORT_OFFSET), "--port"))
+    return given
 
 
 def _without_port(settings: Settings, *, is_single_node: bool) -> Settings:

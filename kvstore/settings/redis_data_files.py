@@ -61,7 +61,7 @@ class RedisDataFiles:
         return self.separate_store if is_foreign else self.data_dir
 
 
-def keeps_its_dump(store: Path) -> bool:
+def saves_in_data_dir(store: Path) -> bool:
     """Whether a store is from 0.9.0 or earlier, which saved in it even without a ``dir``."""
     is_unclaimed = os.path.exists(store / IDENTITY_NAME) and _owner(store) is None
     return is_unclaimed or os.path.exists(store / KEEPS_DUMP_FILE)

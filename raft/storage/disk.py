@@ -146,6 +146,14 @@ def write_new_file(path: Path, chunks: Iterable[bytes]) -> None:
         sync(file.fileno())
 
 
+def write_atomically(path: Path, content: bytes) -> None:
+    """Replace a small file durably: a crash leaves the old content or the new. Raises OSError."""
+    draft = path.with_name(f"{path.name}.tmp")
+    write_new_file(draft, [content])
+    draft.replace(path)
+    sync_directory(path.parent)
+
+
 def sync_directory(directory: Path, fsync: Callable[[int], None] = sync) -> None:
     """Make the directory's names durable after one was created, renamed or removed.
 
