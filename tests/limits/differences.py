@@ -105,6 +105,7 @@ DIFFERENCES: Final = (
             "SCRIPT FLUSH",
             "CLIENT PAUSE .*",
             "HANDOVER STOP 1",
+            "ONCE FENCE .*",
         ),
         REFUSED,
         "it holds for the whole cluster, so it needs an entry in the log",
