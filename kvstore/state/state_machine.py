@@ -74,6 +74,9 @@ SAVE_COPIES: Final = 2  # a save has its rows in sqlite's -wal and in the state 
 # On a disk that is filling up, a save is due when it would take this share of the free space. At
 # twice as much, entries wait for it: even deletions change blocks, which have to be written.
 SAVE_FREE_SHARE_MAX: Final = 1 / 8
+# A save that has failed is repeated once the data has shrunk to this share, and entries wait for it.
+# Only a save frees the space of deleted keys, and with the writes that follow them it might never fit.
+SAVE_RETRY_SHARE: Final = 7 / 8
 
 
 def commands_in(data: bytes) -> Sequence[Argv]:
@@ -135,7 +138,7 @@ class StoreMachine(StateMachine):
         self._flush: Flush | None = None  # of the save in progress
         self._saved_bytes = self.store.memory_bytes  # of the data at the last save that succeeded
         self._free_bytes = sys.maxsize  # on the disk, when ``bytes_free`` was last called
-        self._has_save_failed = False
+        self._failed_save_bytes: int | None = None  # of the data, if the last save has failed
         self._slice_saved = threading.Condition()  # notified when that save has freed old values
 
     # ---- By one thread at a time ----
@@ -214,7 +217,7 @@ class StoreMachine(StateMachine):
         finally:
             with self.lock:
                 store.end_flush(saved=saved)
-                self._flush, self._has_save_failed = None, not saved
+                self._flush, self._failed_save_bytes = None, None if saved else size_bytes
             with self._slice_saved:
                 self._slice_saved.notify()
 
@@ -241,12 +244,21 @@ class StoreMachine(StateMachine):
         The log and the unsaved rows grow meanwhile.
         """
         needed_bytes = DISK_WARNING_BYTES + self._file.used_bytes + self._next_save_bytes
-        return self._free_bytes >= needed_bytes and not (self._is_save_behind or self.wants_save)
+        return self._free_bytes >= needed_bytes and not (
+            self._is_save_behind or self._is_save_large
+        )
 
     def _may_pause_save(self, saved_count: int) -> bool:
         """Whether the save in progress is well ahead of the writes, and within its memory."""
         is_ahead = SAVE_LEAD_FACTOR * self.store.dirty_count <= saved_count
-        return is_ahead and not (self._is_save_behind or self.wants_save)
+        return is_ahead and not (self._is_save_behind or self._is_save_large)
+
+    @property
+    def _is_save_large(self) -> bool:
+        """Whether the unsaved changes take too much of the memory, or of the free disk space."""
+        if self.store.dirty_count * DIRTY_ROW_BYTES > self.save_bytes_max:
+            return True
+        return self._free_share_to_save > SAVE_FREE_SHARE_MAX
 
     @property
     def _is_save_behind(self) -> bool:
@@ -265,7 +277,9 @@ class StoreMachine(StateMachine):
     @property
     def _is_save_overdue(self) -> bool:
         """Whether the next save might not fit on the disk if more were applied first."""
-        return self._free_share_to_save > 2 * SAVE_FREE_SHARE_MAX and not self._has_save_failed
+        if (failed_bytes := self._failed_save_bytes) is None:
+            return self._free_share_to_save > 2 * SAVE_FREE_SHARE_MAX
+        return self.store.memory_bytes < SAVE_RETRY_SHARE * failed_bytes
 
     def throttle(self, entries: Sequence[Entry]) -> None:
         if self._is_save_overdue:
@@ -296,7 +310,7 @@ class StoreMachine(StateMachine):
         store = load()
         with self._loading_lock:
             store.attach(self.local)
-            self.store, self._saved_bytes = store, store.memory_bytes
+            self.store, self._saved_bytes, self._failed_save_bytes = store, store.memory_bytes, None
             self.local.touch_all_watches()
             store.restart_observers()
             self.is_loading = False
@@ -358,9 +372,7 @@ class StoreMachine(StateMachine):
 
     @property
     def wants_save(self) -> bool:
-        if self.store.dirty_count * DIRTY_ROW_BYTES > self.save_bytes_max:
-            return True
-        return self._free_share_to_save > SAVE_FREE_SHARE_MAX
+        return self._is_save_large if self._failed_save_bytes is None else self._is_save_overdue
 
     def hash_at(self, index: int) -> int | None:
         with self.metadata_lock():

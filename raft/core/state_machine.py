@@ -73,7 +73,10 @@ class StateMachine(Protocol):
 
     @property
     def wants_save(self) -> bool:
-        """Whether unsaved changes take so much memory or disk that a save should come early."""
+        """Whether unsaved changes take so much memory or disk that a save should come early.
+
+        It is asked twice a second, also after a save has failed.
+        """
         return False
 
     def hash_at(self, index: int) -> int | None:

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -17,6 +18,7 @@ from kvstore.state.snapshots import load_state_from_db_file
 from kvstore.state.state_machine import SAVE_COPIES, StoreMachine
 from kvstore.state.store import KeyValueStore
 from kvstore.version import PROGRAM
+from raft.core.membership import Membership, Snapshot
 from tests.support.states import (
     copy_directory,
     flush,
@@ -153,3 +155,32 @@ def test_free_space_when_data_is_not_saved_yet_then_its_space_is_spoken_for(
         assert machine.bytes_free() <= FREE_BYTES - SAVE_COPIES * 60_000
         assert machine.wants_save
         assert machine.is_busy(0), "entries wait for the save"
+
+
+@pytest.mark.parametrize("deletion", DELETIONS)
+def test_save_when_it_has_failed_then_comes_again_between_a_deletion_and_the_next_writes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, deletion: str
+) -> None:
+    """With those writes it might never fit, and the deleted keys would keep their space."""
+    report_free(monkeypatch, FREE_BYTES)
+    with open_db(tmp_path) as db:
+        machine = StoreMachine(db)
+
+        def save() -> None:
+            machine.begin_save(Snapshot(machine.store.applied_index, 1, Membership(), 0))()
+
+        for key in KEYS:
+            write(machine.store, b"SET", key, bytes(200))
+        machine.bytes_free()
+        with monkeypatch.context() as patch, pytest.raises(OSError, match="full"):
+            patch.setattr(db, "save", Mock(side_effect=OSError(errno.ENOSPC, "full")))
+            save()
+        assert not machine.wants_save
+        assert not machine.is_busy(0), "the deletions must get through"
+
+        DELETIONS[deletion](machine.store)
+
+        assert machine.wants_save
+        assert machine.is_busy(0)
+        save()
+        assert not machine.is_busy(0)
