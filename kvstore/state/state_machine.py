@@ -138,7 +138,7 @@ class StoreMachine(StateMachine):
         self._flush: Flush | None = None  # of the save in progress
         self._saved_bytes = self.store.memory_bytes  # of the data at the last save that succeeded
         self._free_bytes = sys.maxsize  # on the disk, when ``bytes_free`` was last called
-        self._failed_save_bytes: int | None = None  # of the data, if the last save has failed
+        self._bytes_at_failed_save: int | None = None  # of the data; None if the last one succeeded
         self._slice_saved = threading.Condition()  # notified when that save has freed old values
 
     # ---- By one thread at a time ----
@@ -217,7 +217,7 @@ class StoreMachine(StateMachine):
         finally:
             with self.lock:
                 store.end_flush(saved=saved)
-                self._flush, self._failed_save_bytes = None, None if saved else size_bytes
+                self._flush, self._bytes_at_failed_save = None, None if saved else size_bytes
             with self._slice_saved:
                 self._slice_saved.notify()
 
@@ -244,21 +244,12 @@ class StoreMachine(StateMachine):
         The log and the unsaved rows grow meanwhile.
         """
         needed_bytes = DISK_WARNING_BYTES + self._file.used_bytes + self._next_save_bytes
-        return self._free_bytes >= needed_bytes and not (
-            self._is_save_behind or self._is_save_large
-        )
+        return self._free_bytes >= needed_bytes and not (self._is_save_behind or self.wants_save)
 
     def _may_pause_save(self, saved_count: int) -> bool:
         """Whether the save in progress is well ahead of the writes, and within its memory."""
         is_ahead = SAVE_LEAD_FACTOR * self.store.dirty_count <= saved_count
-        return is_ahead and not (self._is_save_behind or self._is_save_large)
-
-    @property
-    def _is_save_large(self) -> bool:
-        """Whether the unsaved changes take too much of the memory, or of the free disk space."""
-        if self.store.dirty_count * DIRTY_ROW_BYTES > self.save_bytes_max:
-            return True
-        return self._free_share_to_save > SAVE_FREE_SHARE_MAX
+        return is_ahead and not (self._is_save_behind or self.wants_save)
 
     @property
     def _is_save_behind(self) -> bool:
@@ -277,9 +268,9 @@ class StoreMachine(StateMachine):
     @property
     def _is_save_overdue(self) -> bool:
         """Whether the next save might not fit on the disk if more were applied first."""
-        if (failed_bytes := self._failed_save_bytes) is None:
+        if self._bytes_at_failed_save is None:
             return self._free_share_to_save > 2 * SAVE_FREE_SHARE_MAX
-        return self.store.memory_bytes < SAVE_RETRY_SHARE * failed_bytes
+        return self.wants_save_retry
 
     def throttle(self, entries: Sequence[Entry]) -> None:
         if self._is_save_overdue:
@@ -310,7 +301,8 @@ class StoreMachine(StateMachine):
         store = load()
         with self._loading_lock:
             store.attach(self.local)
-            self.store, self._saved_bytes, self._failed_save_bytes = store, store.memory_bytes, None
+            self.store, self._saved_bytes = store, store.memory_bytes
+            self._bytes_at_failed_save = None
             self.local.touch_all_watches()
             store.restart_observers()
             self.is_loading = False
@@ -372,7 +364,14 @@ class StoreMachine(StateMachine):
 
     @property
     def wants_save(self) -> bool:
-        return self._is_save_large if self._failed_save_bytes is None else self._is_save_overdue
+        if self.store.dirty_count * DIRTY_ROW_BYTES > self.save_bytes_max:
+            return True
+        return self._free_share_to_save > SAVE_FREE_SHARE_MAX
+
+    @property
+    def wants_save_retry(self) -> bool:
+        size_bytes = self._bytes_at_failed_save
+        return size_bytes is not None and self.store.memory_bytes < SAVE_RETRY_SHARE * size_bytes
 
     def hash_at(self, index: int) -> int | None:
         with self.metadata_lock():

@@ -73,9 +73,15 @@ class StateMachine(Protocol):
 
     @property
     def wants_save(self) -> bool:
-        """Whether unsaved changes take so much memory or disk that a save should come early.
+        """Whether unsaved changes take so much memory or disk that a save should come early."""
+        return False
 
-        It is asked twice a second, also after a save has failed.
+    @property
+    def wants_save_retry(self) -> bool:
+        """Whether a save that has failed should be repeated now, because it may succeed this time.
+
+        After a failure it is asked twice a second, in place of ``wants_save``. Otherwise the next try
+        comes within a minute.
         """
         return False
 

@@ -436,7 +436,7 @@ class Snapshotter:
         self.transfer_tasks.put(None)
 
     def _is_save_due(self) -> bool:
-        if self._machine.wants_save:
+        if self._machine.wants_save_retry if self.alarm else self._machine.wants_save:
             return True
         log_bytes = self._save_share * self._affordable_log_bytes() / 2
         # Chunks would only move from the log into the state, and be gone soon after.

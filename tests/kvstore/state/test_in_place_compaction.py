@@ -175,12 +175,12 @@ def test_save_when_it_has_failed_then_comes_again_between_a_deletion_and_the_nex
         with monkeypatch.context() as patch, pytest.raises(OSError, match="full"):
             patch.setattr(db, "save", Mock(side_effect=OSError(errno.ENOSPC, "full")))
             save()
-        assert not machine.wants_save
+        assert not machine.wants_save_retry
         assert not machine.is_busy(0), "the deletions must get through"
 
         DELETIONS[deletion](machine.store)
 
-        assert machine.wants_save
+        assert machine.wants_save_retry
         assert machine.is_busy(0)
         save()
         assert not machine.is_busy(0)

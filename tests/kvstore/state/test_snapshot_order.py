@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from itertools import pairwise
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -156,6 +157,24 @@ def test_save_when_the_state_can_not_be_saved_then_the_log_stays_whole(
         assert host.did[1:] == ["log dropped"]
         assert log.first_index > 1
         assert state(db.load()[1]) == state(host.machine.store)
+
+
+@pytest.mark.parametrize("wants_retry", [False, True])
+def test_save_when_it_has_failed_then_is_repeated_at_once_only_on_request(
+    tmp_path: Path, log: ReplicationLog, monkeypatch: pytest.MonkeyPatch, wants_retry: bool
+) -> None:
+    """``wants_save`` stays true while saves fail, and must not make them come twice a second."""
+    monkeypatch.setattr(StoreMachine, "wants_save", True)
+    monkeypatch.setattr(StoreMachine, "wants_save_retry", wants_retry)
+    with open_db(tmp_path) as db:
+        snapshotter, host = snapshotter_of(log, db)
+        write(host.machine.store, b"SET", b"key", b"value")
+        assert snapshotter._is_save_due()
+        monkeypatch.setattr(db, "save", Mock(side_effect=OSError("no space")))
+
+        snapshotter.save()
+
+        assert snapshotter._is_save_due() == wants_retry
 
 
 def chunks(db: StateDb, store: KeyValueStore, *cuts: int, transfer: int = 1) -> list[SnapshotChunk]:
