@@ -28,7 +28,7 @@ from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from kvstore.progress_reports import ManagerError, Report
-from raft.storage.disk import write_new_file
+from raft.storage.disk import write_atomically
 
 AUTHORITY_DAYS: Final = 3650
 CERTIFICATE_DAYS: Final = 397  # some clients refuse longer ones
@@ -44,7 +44,7 @@ def write_certificates(directory: Path, hosts: Sequence[str], report: Report = p
     certificate, key = _load_or_create_ca(directory, report)
     secret = directory / "cluster-secret"
     if not secret.exists():
-        _write_atomically(secret, f"{secrets.token_hex(32)}\n".encode())
+        write_atomically(secret, f"{secrets.token_hex(32)}\n".encode())
     here = ("localhost", "127.0.0.1", "::1")
     there = sorted(path.parent.name for path in directory.glob("*/node.pem"))
     for name in (*(hosts or there or ["localhost"]), CLIENT):
@@ -55,11 +55,11 @@ def write_certificates(directory: Path, hosts: Sequence[str], report: Report = p
             own.append(socket.gethostname())
         signed, signed_key = _issue_certificate(name, own, certificate, key)
         stem = "client" if name == CLIENT else "node"
-        _write_atomically(folder / f"{stem}-key.pem", _pem_of(signed_key))
-        _write_atomically(folder / f"{stem}.pem", signed.public_bytes(serialization.Encoding.PEM))
-        _write_atomically(folder / "ca.pem", (directory / "ca.pem").read_bytes())
+        write_atomically(folder / f"{stem}-key.pem", _pem_of(signed_key))
+        write_atomically(folder / f"{stem}.pem", signed.public_bytes(serialization.Encoding.PEM))
+        write_atomically(folder / "ca.pem", (directory / "ca.pem").read_bytes())
         if name != CLIENT:
-            _write_atomically(folder / "cluster-secret", secret.read_bytes())
+            write_atomically(folder / "cluster-secret", secret.read_bytes())
         until = signed.not_valid_after_utc.date()
         report(f"{folder} holds the certificate of {name}, valid until {until}.")
 
@@ -112,13 +112,13 @@ def _load_or_create_ca(
     else:
         key = ec.generate_private_key(ec.SECP256R1())
         certificate = _self_signed(_common_name("KV store authority"), key)
-        _write_atomically(key_path, _pem_of(key))
+        write_atomically(key_path, _pem_of(key))
         report(f"{certificate_path} is the certificate of a new CA.")
         report(
             f"Keep {key_path} in a safe place, not on a node: you need it to renew certificates "
             "and to add machines."
         )
-    _write_atomically(
+    write_atomically(
         certificate_path, certificate.public_bytes(serialization.Encoding.PEM) + former
     )
     return certificate, key
@@ -204,10 +204,3 @@ def _pem_of(key: PrivateKeyTypes) -> bytes:
         serialization.PrivateFormat.PKCS8,
         serialization.NoEncryption(),
     )
-
-
-def _write_atomically(path: Path, data: bytes) -> None:
-    """Write atomically, as a node may read the file at any time. Only its owner may read it."""
-    draft = path.with_name(f"{path.name}.new")
-    write_new_file(draft, [data])
-    draft.replace(path)
