@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import os
+import random
 import re
 import sys
 import threading
@@ -35,8 +36,7 @@ sys.dont_write_bytecode = False
 if find_spec("django") is None:
     collect_ignore = ["kvstore/django/test_tasks.py", "libraries/test_python.py"]
 
-# The markers that the README's command selects, as in pyproject.toml, and how a module begins that has none of its tests.
-README_MARKERS = "acceptance or not (slow or proof or cluster)"
+# How a module begins that has none of the tests of the README's command.
 ONLY_PROOFS = re.compile(rb"^pytestmark = \[?\s*pytest\.mark\.(slow|proof|cluster)\b", re.MULTILINE)
 
 # The time for processes to end after a signal. Only a module that leaves one running waits this
@@ -210,7 +210,8 @@ def pytest_report_header() -> str:
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     """Spare each worker of the README's command the import of modules whose tests it would all deselect."""
-    if config.option.markexpr != README_MARKERS or not collection_path.match("test_*.py"):
+    has_default_markers = config.option.markexpr in config.getini("addopts")
+    if not has_default_markers or not collection_path.match("test_*.py"):
         return None
     source = collection_path.read_bytes()
     return True if ONLY_PROOFS.search(source) and b"mark.acceptance" not in source else None
@@ -227,8 +228,26 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.enable()
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(
+    collector: pytest.Collector,
+) -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
+    """Let each worker import the modules in another order, so that only one of them compiles each."""
+    report = yield
+    if isinstance(collector, pytest.Directory) and (worker := _worker_id(collector.config)):
+        random.Random(worker).shuffle(report.result)
+    return report
+
+
+def _worker_id(config: pytest.Config) -> str:
+    """The name of this process among those of pytest-xdist; "" if it is none of them."""
+    return getattr(config, "workerinput", {}).get("workerid", "")
+
+
 @pytest.hookimpl(tryfirst=True)  # before -m selects
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if _worker_id(config):
+        items.sort(key=lambda item: item.path)  # all workers must have the same order
     left_out = {*ROTATING} - {*ROTATING[run_seed() % 3 :: 3]}
     for item in items:
         if {item.nodeid.partition("::")[0], item.nodeid.partition("[")[0]} & left_out:

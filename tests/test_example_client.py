@@ -490,6 +490,7 @@ USEFUL = COMMANDS.keys() - NO_USE
 
 
 # A dump can't be typed.
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(USEFUL - {"RESTORE", "RESTORE-ASKING"}))
 def test_help_when_its_usage_is_typed_then_that_is_the_request(name: str) -> None:
     """Each command that HELP offers works at the prompt, with all its options."""
@@ -532,6 +533,7 @@ def test_line_when_parsed_then_is_what_a_node_would_read(line: str, args: list[s
     assert parse_line(line) == [os.fsencode(arg) for arg in args]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "args"),
     [

@@ -198,6 +198,7 @@ def test_manifest_has_a_line_for_every_root_file_and_top_folder() -> None:
     assert not tops - {*rows}, "docs/FILE_MANIFEST.md is old: run `make tables`"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.relative_to(ROOT).as_posix())
 def test_links_of_a_page_lead_somewhere(page: Path) -> None:
     """To a file of this tree, and to a heading in it."""

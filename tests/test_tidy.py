@@ -196,6 +196,7 @@ def test_imports_point_downwards() -> None:
     assert not upwards
 
 
+@pytest.mark.slow
 def test_modules_import_each_other_without_a_cycle() -> None:
     """Imports for type checking count too."""
     graph = {module: _imports(path) & set(MODULES) for module, path in MODULES.items()}
@@ -203,6 +204,7 @@ def test_modules_import_each_other_without_a_cycle() -> None:
     TopologicalSorter(graph).prepare()  # raises CycleError, which names the cycle
 
 
+@pytest.mark.slow
 def test_packages_import_each_other_without_a_cycle() -> None:
     graph: dict[Path, set[Path]] = {}
     for module, path in MODULES.items():
@@ -213,6 +215,7 @@ def test_packages_import_each_other_without_a_cycle() -> None:
     TopologicalSorter(graph).prepare()
 
 
+@pytest.mark.slow
 def test_tools_import_nothing_that_runs_in_a_node() -> None:
     """The manager and the client reach nodes only as any program can."""
     inside = [
@@ -225,6 +228,7 @@ def test_tools_import_nothing_that_runs_in_a_node() -> None:
     assert not inside
 
 
+@pytest.mark.slow
 def test_nodes_import_nothing_of_the_client_library() -> None:
     """What both need, such as the RDB format, belongs in a package below both."""
     for_clients = (*TOOLS, "kvstore.client")
@@ -281,6 +285,7 @@ def test_library_does_not_speak_of_the_store() -> None:
 # ---- Purity ------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_pure_modules_import_nothing_that_touches_the_world() -> None:
     """The same input gives the same output on every node, and in every simulated run."""
     impure = {
@@ -350,6 +355,7 @@ def _modules_of_a_node_with(pattern: str) -> set[str]:
     }
 
 
+@pytest.mark.slow
 def test_node_reads_time_from_its_clock() -> None:
     """Otherwise a test could only race that timer. See ``raft/util/clock.py``."""
     reads = r"\btime\.(monotonic|perf_counter|thread_time|clock_gettime)|from time import|\bClock\("
@@ -384,6 +390,7 @@ def test_no_two_modules_define_a_size_limit_of_one_name() -> None:
     assert not [name for name, count in names.items() if count > 1]
 
 
+@pytest.mark.slow
 def test_no_module_imports_pickle() -> None:
     """Bytes from a socket or a disk must never run as code."""
     unsafe = re.compile(r"^\s*(import|from) (pickle|marshal|shelve|dill)\b")
@@ -430,6 +437,7 @@ ASKS_FIRST: Final = {
 }
 
 
+@pytest.mark.slow
 def test_program_needs_no_call_that_some_pythons_lack() -> None:
     """Those for macOS lack many. Others lack some, as they were built on an old system: conda-forge's."""
     mac = ast.parse((ROOT / "tests/support/mac/sitecustomize.py").read_text())
@@ -468,6 +476,7 @@ def test_no_text_holds_a_marker_for_work_left_undone() -> None:
     assert not [line for line in _lines_with(marker, TEXTS) if "FIX001" not in line]
 
 
+@pytest.mark.slow
 def test_no_text_names_a_path_of_one_machine() -> None:
     """All texts hold on any machine."""
     machine_path = re.compile(r"(?<![\w.~$})-])/(work|root|home|tmp|Users)\b")
@@ -546,6 +555,7 @@ def test_packages_in_the_guide_are_the_packages_of_the_code() -> None:
     ]
 
 
+@pytest.mark.slow
 def test_testing_guide_names_tests_and_code_that_exist() -> None:
     """Each test and each name of the code in the guide, and in the list of traps, can be found."""
     pages = ("docs/TESTING_GUIDE.md", "docs/RAFT_TRAPS.md", "CONTRIBUTING.md")

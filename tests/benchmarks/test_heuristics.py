@@ -10,6 +10,7 @@ from benchmarks.harness.workload import LoadError
 from benchmarks.heuristics import HEURISTICS, ROOT, source_without
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("heuristic", HEURISTICS, ids=lambda each: each.name)
 def test_edit_gives_other_valid_code(heuristic):
     original = ast.dump(ast.parse((ROOT / heuristic.path).read_text()))

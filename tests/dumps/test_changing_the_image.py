@@ -116,6 +116,7 @@ LATER: Final = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", LATER)
 def test_each_later_start_names_files_whose_data_the_node_lacks(
     case: str, tmp_path: Path, caplog: pytest.LogCaptureFixture

@@ -148,6 +148,7 @@ def test_leadership_is_not_offered_to_a_node_that_has_halted(
     assert leader.node.transfer_leadership().member_id == right.member.member_id
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("index", [0, 1])
 def test_leadership_goes_to_the_node_that_answers_hash_checks(
     make_trio: Callable[..., Trio], index: int

@@ -356,6 +356,7 @@ def test_node_of_another_cluster_is_not_let_in(factory: ReplicaFactory) -> None:
     assert len(first.status().members) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("known", [(), (b"other",)])
 def test_new_node_is_not_taken_by_a_cluster_that_lacks_its_secret(
     factory: ReplicaFactory, known: tuple[bytes, ...]
@@ -427,6 +428,7 @@ def test_wrong_argument_is_refused_before_anything_is_written(
 # ---- Faults ------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
 @pytest.mark.parametrize("where", ["log", "apply", "save"])
 def test_fault_ends_the_node_and_not_the_process(

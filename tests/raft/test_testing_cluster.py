@@ -56,6 +56,7 @@ def count(cluster: Cluster[Counter], number: int) -> int:
     return eventually(read, "it reads")[0]
 
 
+@pytest.mark.slow
 def test_every_node_takes_commands_and_reads(cluster: Cluster[Counter]) -> None:
     """A read sees what any node has answered. An exception of the state reaches the one who asked."""
     for number, replica in cluster.replicas.items():

@@ -312,6 +312,7 @@ def test_denial_when_it_is_in_a_transaction_then_the_log_says_so(server: TCPServ
     assert [entry["context"] for entry in acl(server, "LOG")] == ["multi", "toplevel"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("request_", "rule"),
     [
@@ -614,6 +615,7 @@ def test_request_when_it_is_large_then_only_users_may_send_it(guarded: TCPServer
         assert sock.recv(100) == b"+OK\r\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("speaks_tls", [False, True])
 def test_unauthenticated_clients_when_many_are_idle_then_users_can_still_connect(
     tmp_path: Path, speaks_tls: bool

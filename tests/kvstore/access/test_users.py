@@ -127,6 +127,7 @@ def test_command_when_several_rules_cover_it_then_the_last_one_decides(
     assert (denial(user(f"~* {rules}"), request_) is None) is is_allowed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rule", ["~t{}:*", "&t{}:*", "+get|{}", "(~{})", ">{}"])
 def test_rules_when_there_are_ten_times_as_many_then_so_is_the_work(rule: str) -> None:
     def steps(count: int) -> int:
@@ -150,6 +151,7 @@ def test_rules_when_there_are_ten_times_as_many_then_so_is_the_work(rule: str) -
     assert steps(300) < 12 * steps(30)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rule", ["~{:0100}", "&{:0100}", "+get|{:0100}", "(~{:0100})", ">{}"])
 def test_rules_when_they_exceed_the_limit_then_the_rest_is_not_read(rule: str) -> None:
     rules = (rule.format(number).encode() for number in range(2000))

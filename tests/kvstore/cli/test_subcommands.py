@@ -152,6 +152,7 @@ def test_variable_names_the_cluster_unless_a_flag_does(line: str, hosts, monkeyp
     assert [address.host for address in parsed(line).get("endpoints", ())] == hosts
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "line",
     [

@@ -52,6 +52,7 @@ def test_prefix_ends_before_the_first_id(name: str, prefix: str) -> None:
     assert prefix_of(name) == prefix
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("form", "prefix"),
     [

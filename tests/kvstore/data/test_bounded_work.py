@@ -76,6 +76,7 @@ def store(monkeypatch: pytest.MonkeyPatch) -> KeyValueStore:
     return store
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("other_keys", [0, 2000])  # SORT copies all keys, or those that it needs
 @pytest.mark.parametrize(
     "line",
@@ -150,6 +151,7 @@ def test_every_read_of_several_values_is_tried_with_small_ones() -> None:
     assert names - {*_OF_SMALL_VALUES} == {"MGET", "EXISTS", "TOUCH", "SORT_RO"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "line",
     [

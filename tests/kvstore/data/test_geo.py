@@ -109,6 +109,7 @@ def test_search_that_reads_measures_only_the_points_whose_distances_it_shows() -
     assert measure.call_count == 5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", sample(range(20), 10))
 def test_estimates_change_no_reply(seed: int) -> None:
     """Points are mirrored around the centre, so they tie but for the last bits. One is on the edge."""

@@ -67,6 +67,7 @@ def test_elements_added_together_or_merged_make_the_same_bytes(size: int) -> Non
     assert count(store, b"first", b"second") == count(store, b"merged")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("values_max", [3, 32, 51])
 def test_registers_keep_their_highest_value(values_max: int) -> None:
     """In both encodings, and from one to the other."""

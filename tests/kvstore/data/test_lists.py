@@ -25,6 +25,7 @@ def positions(
     return [i for i, each in numbered if each == value][abs(rank) - 1 :][: count or None]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_lists_of_any_length_hold_what_those_of_python_do(seed: int) -> None:
     rng = random.Random(seed)

@@ -91,6 +91,7 @@ _WRITES = (
 _ARGS = {"key": "aabc", "score": range(99), "member": range(999), "count": range(9)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_restarted_node_makes_the_same_of_all_writes(tmp_path: Path, seed: int) -> None:
     """What a command does may depend on nothing that is not on the disk."""

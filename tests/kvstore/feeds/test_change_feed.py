@@ -171,6 +171,7 @@ def test_revision_when_it_is_not_known_then_the_error_says_what_to_do(
         assert "read the keys again" in str(reply)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rest", ["since", "SINCE x", "SINCE -1", "SINCE 5 j", "SINCE 5 SINCE 6"])
 def test_since_when_it_is_not_complete_or_not_at_the_end_then_it_is_no_pattern(
     server: TCPServer, writer: RespConnection, rest: str

@@ -202,6 +202,7 @@ def test_config_when_a_timeout_is_set_then_idle_clients_end_and_listeners_stay(
         assert client.publish("a", "b") == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "value"),
     [

@@ -42,6 +42,7 @@ def titles(client: redis.Redis, *sections: str) -> list[str]:
 # ---- Sections ------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("asked", "shown"),
     [
@@ -162,6 +163,7 @@ def test_latencystats_when_most_are_fast_then_only_the_last_percentile_is_slow(
     assert row == {"p50": 128, "p99": 128, "p99.9": 131072}
 
 
+@pytest.mark.slow
 def test_avg_ttl_when_keys_expire_then_it_is_their_mean(client: redis.Redis) -> None:
     for number in range(200):
         client.set(f"short{number}", "", ex=1000)

@@ -37,6 +37,7 @@ def test_probe_when_paused_and_not_logged_in_then_the_loop_answers(server, node,
     monkeypatch.undo()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flags", [[], ["--secondaries", "refuse"]], ids=["level", "redirects"])
 def test_node_when_it_refuses_sessions_then_is_unavailable(tmp_path, flags, monkeypatch):
     node = PromptNode()

@@ -428,6 +428,7 @@ def test_config_when_there_is_no_primary_then_get_answers_and_set_says_what_to_d
         assert client.ask("CONFIG", "SET", "maxclients", "5000") == OK
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("before", "after", "pattern", "stays"),
     [

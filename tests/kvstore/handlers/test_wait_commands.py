@@ -26,6 +26,7 @@ from tests.support.older_server import older_program
 from tests.support.prompt_node import PromptNode, serving
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "error"),
     [
@@ -93,6 +94,7 @@ def test_wait_at_a_secondary_when_the_primary_has_max_clients_then_all_nodes_cou
     assert replies == [[1, 1], [1, 2], 1, 2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("others", "changes", "expected"),
     [

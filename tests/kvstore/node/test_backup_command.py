@@ -137,6 +137,7 @@ def test_command_when_another_node_takes_over_then_this_one_stops(
     assert node.service.backup_state.node_id == "a"
 
 
+@pytest.mark.slow
 def test_command_while_it_runs_then_backups_go_on_and_its_file_stays(
     tmp_path: Path, run: Mock
 ) -> None:

@@ -129,6 +129,7 @@ def test_backup_when_the_node_dies_at_it_then_the_next_one_takes_the_place_of_th
     assert back_up.call_args.args[0] == tmp_path / "kv-a.partial"
 
 
+@pytest.mark.slow
 def test_schedules_when_two_clusters_share_a_folder_then_each_counts_and_removes_its_own(
     tmp_path: Path,
 ) -> None:

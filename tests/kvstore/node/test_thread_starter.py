@@ -67,6 +67,7 @@ def _reply(sock: socket.socket, request: bytes) -> bytes:
     return sock.recv(100)
 
 
+@pytest.mark.slow
 def test_burst_is_served_before_its_threads_start_and_then_each_connection_has_one(
     server: TCPServer, burst: Burst, may_start: threading.Event
 ) -> None:

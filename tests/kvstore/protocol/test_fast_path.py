@@ -188,6 +188,7 @@ def counts(store: KeyValueStore) -> Counter[str]:
     return Counter(hits=store.context.local.hits, misses=store.context.local.misses)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(16))
 def test_gets_when_done_together_then_the_replies_are_those_of_one_by_one(seed: int) -> None:
     """Whatever the keys hold, and if some have expired: then only their own requests are left."""

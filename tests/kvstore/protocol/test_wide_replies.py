@@ -143,6 +143,7 @@ def assert_like_reference(reply: Reply) -> None:
         assert resp.encode_short_replies([(reply, 0)] * 2, protocol) in (b"", expected * 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("element", ELEMENTS)
 def test_reply_when_of_any_shape_then_is_like_the_reference(element: str) -> None:
     rng = random.Random(element)
@@ -184,6 +185,7 @@ def count_python_calls(function: Callable[[], object]) -> int:
     return events.count("call")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("protocol", [2, 3])
 @pytest.mark.parametrize("aggregate", AGGREGATES)
 @pytest.mark.parametrize(

@@ -184,6 +184,7 @@ def test_node_that_is_known_to_be_silent_is_not_chosen():
     simulate(story)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", ["abc", "acb", "bac", "bca", "cab", "cba"])
 def test_rolling_restart_moves_a_proxy_twice_at_most(order):
     async def story():

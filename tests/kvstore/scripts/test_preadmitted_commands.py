@@ -86,6 +86,7 @@ def some_calls(rng: random.Random) -> list[Argv]:
     return calls
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "conditions",
     [

@@ -55,6 +55,7 @@ class Script:
         return self
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "reply, elements",
     [

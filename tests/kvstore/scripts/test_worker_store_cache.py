@@ -355,6 +355,7 @@ def test_scripts_that_go_through_much_ask_seldom(commands: Sequence[str]) -> Non
     assert 0 < turns.questions_count < 20
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "pop",
     ["LPOP {}", "RPOP {}", "RPOPLPUSH {} x", "LMOVE {} x LEFT RIGHT", "ZPOPMIN {}", "ZPOPMAX {}"],

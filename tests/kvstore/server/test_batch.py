@@ -233,6 +233,7 @@ def test_other_writes_when_sets_never_stop_then_they_are_not_starved(
     assert len(node.entries) <= before + 3  # the first SET, the others, INCR
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("odd", [b"\r\n", b"*3\r\n$3\r\nSET\r\n$1\r\na\r\n$1\r\nx", b"x" * 5000])
 def test_value_when_it_is_odd_then_it_is_set_as_it_is_and_others_are_not_harmed(
     server: TCPServer, node: HoldingNode, clients: Sequence[socket.socket], odd: bytes

@@ -155,6 +155,7 @@ def test_node_when_waiting_helps_nobody_then_it_does_not(server, dial, is_cut_of
         socket.create_connection(wire.sock.getpeername(), WAIT_TIMEOUT_S)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("voters", "running", "stopping", "can_serve"),
     [

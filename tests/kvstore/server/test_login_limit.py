@@ -105,6 +105,7 @@ def test_reset_brings_the_limit_back(guarded: TCPServer) -> None:
         assert replies.readline() == TOO_LARGE
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_accepted", [True, False])
 @pytest.mark.parametrize("name", LARGE)
 def test_result_does_not_depend_on_where_the_network_cuts(name: str, is_accepted: bool) -> None:

@@ -131,6 +131,7 @@ def test_replies_when_requests_come_together_or_apart_are_the_same(
             assert read_one(node.store, [b"GET", b"a"], 0) == b"1"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("level", [STEPS_LEVEL, PROGRAM.level])
 def test_reads_between_writes_share_their_entry(
     server: TCPServer, node: PromptNode, level: int
@@ -365,6 +366,7 @@ def test_reads_between_writes_when_the_outcome_is_unknown_then_no_write_is_propo
     assert sum(data.count(b"INCR") for data in node.entries) == 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "lines",
     [

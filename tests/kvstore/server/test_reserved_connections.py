@@ -190,6 +190,7 @@ def test_client_that_sends_nothing_is_refused(
         assert full.connect().replies.read() == REFUSAL
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sent", [(), ("AUTH pw",), ("AUTH pw", "ROLE")], ids=len)
 def test_idle_connections_give_way_to_new_ones_and_stay_few(
     full: FullNode, sent: tuple[str, ...]

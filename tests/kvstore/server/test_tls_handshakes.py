@@ -144,6 +144,7 @@ def test_handshake_when_its_client_has_left_then_it_does_not_begin(server, files
     assert not begun
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sent_bytes", [0, 20, None], ids=["nothing", "a part", "its hello"])
 def test_client_when_it_stalls_in_the_handshake_then_is_closed(server, files, clock, sent_bytes):
     with dial(server) as sock:

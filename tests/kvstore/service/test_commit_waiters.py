@@ -21,6 +21,7 @@ def expect_commits(server: TCPServer, node: PromptNode, monkeypatch: pytest.Monk
     return mock
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "request_line",
     [
@@ -50,6 +51,7 @@ def test_client_that_waits_subscribes_its_node_until_it_leaves(
     eventually(lambda: not is_renewed(), "the renewals end")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("events", "request_line"),
     [

@@ -169,6 +169,7 @@ def test_script_that_adds_before_it_pops_is_refused_whole(r, node, set_full, she
     assert r.eval("redis.call('LPOP', 'queue') return redis.call('INCR', 'beats')", 0) == 1
 
 
+@pytest.mark.slow
 def test_reserve_is_bounded(r, node, set_full, resource):
     r.rpush("small", *range(200))
     fill(r, node, "LPUSH", "queue")

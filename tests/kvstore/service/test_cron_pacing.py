@@ -141,6 +141,7 @@ def test_databases_share_one_batch_of_expired_keys(
     assert run_cron(node, server) == [PURGE_KEYS_MAX] * 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_new_primary", [False, True])
 def test_batch_of_expired_keys_grows_with_the_ttls_that_were_set_since_the_last_one(
     node: PromptNode,

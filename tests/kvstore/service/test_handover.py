@@ -95,6 +95,7 @@ def test_ticket_ends_the_messages_and_the_next_connection_gets_the_rest(dial, re
     assert rest_of(old) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cause", ["gap", "full", "snapshot", "expired", "lag", "permission"])
 def test_ticket_is_refused_if_a_message_may_be_missing_or_forbidden(
     server, dial, release, from_peer, clock, monkeypatch, cause
@@ -140,6 +141,7 @@ def test_node_that_lags_waits_for_the_messages_before_the_ticket_and_leaves_them
     assert rest_of(new) == [[b"message", b"a", b"2"]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ticket", ["", ";;", "b;log=x;:YQ==", "b;log=1;q:YQ==", "b;log=1;:?"])
 def test_malformed_ticket_is_an_error(dial, ticket):
     assert dial().ask(f"ONCE FROM ticket/{ticket}").startswith("ERR invalid ticket")

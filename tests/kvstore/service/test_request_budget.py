@@ -158,6 +158,7 @@ def test_request_of_several_reads_when_the_lane_is_full_waits_alone(
         eventually(lambda: not lane._holders, "the writer has released its bytes")
 
 
+@pytest.mark.slow
 def test_long_list_when_the_lane_of_replies_is_full_waits(
     server: TCPServer, node: PromptNode
 ) -> None:

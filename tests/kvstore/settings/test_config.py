@@ -367,6 +367,7 @@ def test_file_when_it_is_not_toml_then_names_line_cause_and_remedy(toml, line, c
     assert "s3cret" not in message
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("setting", SETTINGS, ids=lambda setting: setting.name)
 def test_file_when_any_value_lacks_quotes_then_is_explained(toml, setting):
     assert "line 1: without quotes" in refusal(toml(f"{setting.name} = ?"))

@@ -100,6 +100,7 @@ def run(reader: str, text: str) -> None:
     proxy.main([f"--endpoints={text}"] * (reader == "F"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("text", "meaning", "released", "added"), TABLE)
 def test_each_reader_takes_what_it_took_with_the_same_meaning(
     monkeypatch, capsys, caplog, text, meaning, released, added
@@ -122,6 +123,7 @@ def test_each_reader_takes_what_it_took_with_the_same_meaning(
     assert "s3cret" not in capsys.readouterr().err + caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reader", "TCHV")
 @pytest.mark.parametrize("scheme", ["redis", "rediss"])
 @pytest.mark.parametrize("names", ["", "CA", "CA CERT", "CA CERT KEY", "CA KEY", "CERT KEY", "KEY"])

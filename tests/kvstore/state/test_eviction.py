@@ -95,6 +95,7 @@ def test_lfu_when_some_keys_are_read_often_then_others_go() -> None:
     assert len([number for number in evicted(store, evictor, 300) if number < 200]) <= 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("policy", ["volatile-ttl", "allkeys-lfu"])
 def test_keys_worth_keeping_when_others_come_and_go_then_stay(policy: MemoryPolicy) -> None:
     """The others are newer than every key that was there when eviction began."""

@@ -86,6 +86,7 @@ def test_apply_log_when_nothing_is_left_to_apply_then_the_state_is_the_same(
     assert state(loaded(backup, tmp_path)) == state(store)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "second", [entry(6, "SET b 2"), entry(5, "SET b 2", TERM - 1), entry(4, "SET b 2")]
 )

@@ -95,6 +95,7 @@ class World:
         return read_one(self.store, line.encode().split(), self.store.last_stamp_ms)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(30))
 def test_expiries_and_locks_when_power_fails_repeatedly_then_both_keep_their_time(
     seed: int,

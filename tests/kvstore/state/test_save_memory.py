@@ -134,6 +134,7 @@ def test_save_when_many_rows_are_dirty_is_due_early(machine: StoreMachine) -> No
     assert snapshotter._is_save_due()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("writes_count", "step_s", "pauses_s"),
     [
@@ -161,6 +162,7 @@ def test_save_pauses_for_twice_as_long_as_it_works_while_it_is_ahead_of_the_writ
     assert [call.args[0] for call in time.sleep.call_args_list] == pytest.approx(pauses_s)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("work", ["compaction", "snapshot"])
 @pytest.mark.parametrize("situation", ["writes", "idle", "disk fills up", "memory fills up"])
 def test_copy_of_the_state_file_pauses_beside_writes_unless_the_next_save_is_urgent(

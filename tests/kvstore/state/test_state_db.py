@@ -293,6 +293,7 @@ def test_save_when_a_large_value_is_among_many_small_ones_then_only_these_are_ap
     assert state(load(tmp_path)) == state(store)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_save_when_values_change_between_small_and_large_then_the_newest_is_loaded(
     tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch
@@ -314,6 +315,7 @@ def test_save_when_values_change_between_small_and_large_then_the_newest_is_load
             assert db.used_bytes < 250_000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("level", [4, PROGRAM.level], ids=["inline", "in blocks"])
 def test_save_when_clients_replace_values_that_it_has_written_then_it_keeps_no_copies(
     tmp_path: Path, failpoints: Failpoints, monkeypatch: pytest.MonkeyPatch, level: int

@@ -316,6 +316,7 @@ def tampered(path: Path, change: str) -> None:
     snapshots.SnapshotReader(state_schema.StateHeader(), fd).close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "reason"),
     [

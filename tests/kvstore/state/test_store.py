@@ -451,6 +451,7 @@ def test_apply_when_the_payload_is_no_write_raises(node: Node, data: bytes) -> N
     assert node.store.applied_index == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     [command.name for command in COMMANDS.values() if "write" in command.flags],

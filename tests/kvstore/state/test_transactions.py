@@ -335,6 +335,7 @@ def test_transaction_when_it_is_too_large_then_the_client_gets_an_error_at_once(
     assert one("EXISTS a") == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("line", "reply"),
     [

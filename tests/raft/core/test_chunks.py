@@ -108,6 +108,7 @@ def test_write_beyond_the_limit_is_refused_until_there_is_space(
     assert results == [ChunkOutcome.KEPT, ChunkOutcome.REFUSED, None, ChunkOutcome.KEPT]
 
 
+@pytest.mark.slow
 @given(data=st.data())
 def test_result_depends_neither_on_batches_nor_on_a_restart(data: st.DataObject) -> None:
     """Chunks of two writes come in any order, also twice, with drops between them."""

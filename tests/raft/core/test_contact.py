@@ -53,6 +53,7 @@ CUTS: dict[str, tuple[dict[str, Any], Callable[[TimedCluster], object], str]] = 
 }
 
 
+@pytest.mark.slow
 @EITHER_MODE
 @pytest.mark.parametrize("has_writes", [False, True])
 @pytest.mark.parametrize("case", CUTS)

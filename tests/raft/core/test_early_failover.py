@@ -235,6 +235,7 @@ def test_leaders_when_each_stalls_in_turn_then_the_leadership_settles() -> None:
 # ---- Pings ---------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("frozen", ["a", "c"])
 @pytest.mark.parametrize("clients", ["b", ""])
 def test_round_trips_when_they_span_a_freeze_then_do_not_measure_the_link(

@@ -148,6 +148,7 @@ def test_committed_entry_is_never_truncated(index: int) -> None:
 # ---- Against a model ---------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_log_equals_a_plain_list_whatever_is_done_to_it(seed: int) -> None:
     """Random appends, commits, truncations, writes, trims and compactions, against a list."""

@@ -386,6 +386,7 @@ def window(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(leadership, "INFLIGHT_MESSAGES_MAX", 4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", SCENARIOS, ids=lambda path: path.stem)
 def test_scenario_gives_its_trace(path: Path) -> None:
     """Under each sentence stands exactly what happens, in order."""

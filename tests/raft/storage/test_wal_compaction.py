@@ -238,6 +238,7 @@ def _outcomes(
     raise AssertionError("it never came to an end")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("power_loss", [False, True])
 def test_drop_before_when_stopped_at_any_call_then_no_other_entry_is_lost(
     tmp_path: Path, power_loss: bool

@@ -365,6 +365,7 @@ def test_link_that_is_down_drops_what_is_posted(peers: Peers, heard: Recorder) -
     heard.wait_for_messages(vote(2))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("further", [[], [vote(1)]])
 def test_post_into_a_full_socket_does_not_wait_and_leaves_every_frame_whole(
     peers: Peers, heard: Recorder, further: list[Message]

@@ -183,6 +183,7 @@ def test_certificate_when_an_editor_has_put_a_mark_before_it_then_it_is_read(
         Certificates(files)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "content"),
     [
@@ -219,6 +220,7 @@ def test_certificate_when_a_file_is_broken_then_the_one_from_before_is_used(
     assert not certificates.alarm(time.time())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("lasts", "age", "trouble"),
     [
@@ -254,6 +256,7 @@ def _key_as(
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "mistake", "cause"),
     [

@@ -386,6 +386,7 @@ def test_long_draws_release_the_store_lock(
 _AT_ONCE = {b"SUNION", b"SORT", b"ZUNION", b"ZINTER", b"HMGET", b"SMISMEMBER"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("protocol", [2, 3])
 @pytest.mark.parametrize(
     "request_line",

@@ -79,6 +79,7 @@ def contents(store):
     return {key: canonical_form(export_value(keys, keys.peek(key))) for key in keys}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("line", [*STORES, *MORE_STORES])
 @pytest.mark.parametrize("has_small_blocks", [False, True])
 def test_result_in_batches_is_that_of_one_step(line, has_small_blocks):

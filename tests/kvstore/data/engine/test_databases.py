@@ -152,6 +152,7 @@ def test_nonexistent_database_is_refused_on_every_request_path(
     assert node.store.applied_index == last
 
 
+@pytest.mark.slow
 def test_script_then_it_selects_and_writes_in_all_of_them(server: TCPServer) -> None:
     pytest.importorskip("lupa")
     client = selecting(server, 0)

@@ -32,6 +32,7 @@ def contents(sampler: KeySampler, random: Random) -> list[bytes]:
     return sorted(found)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("only_expiring", [False, True])
 def test_sampler_follows_every_change(only_expiring: bool) -> None:
     store, random = KeyValueStore(), Random(1)
@@ -54,6 +55,7 @@ def sampler_of(count: int, *, only_expiring: bool) -> KeySampler:
     return KeySampler(table, only_expiring=only_expiring)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("only_expiring", [False, True])
 def test_draws_from_a_sharded_table_then_reach_its_keys_evenly(only_expiring: bool) -> None:
     sampler, random = sampler_of(UNSHARDED_KEYS_MAX + 1, only_expiring=only_expiring), Random(1)
@@ -64,6 +66,7 @@ def test_draws_from_a_sharded_table_then_reach_its_keys_evenly(only_expiring: bo
     assert max(counts.values()) < 20
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("only_expiring", [False, True])
 def test_draws_when_a_batch_takes_all_keys_then_each_needs_few_tries(only_expiring: bool) -> None:
     sampler = sampler_of(2000, only_expiring=only_expiring)

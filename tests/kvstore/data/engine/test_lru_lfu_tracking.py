@@ -337,6 +337,7 @@ def test_uses_while_a_member_is_older_then_nothing_is_sent_and_no_key_looks_idle
     assert node.idle_s(b"b") == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("counts", [False, True])
 def test_accesses_when_memory_is_limited_then_the_oldest_are_forgotten(counts: bool) -> None:
     node = Node(counts=counts)

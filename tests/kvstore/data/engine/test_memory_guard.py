@@ -165,6 +165,7 @@ def test_command_that_creates_little_is_done_whatever_its_source(
     assert not isinstance(replies[0], Exception)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("line", "bytes_max"),
     [

@@ -50,6 +50,7 @@ def assert_equal(table: KeyTable, model: dict[bytes, Row]) -> None:
     assert max(map(len, table.expiries._names)) <= CHUNK_MAX
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_table_when_it_grows_shrinks_and_is_reloaded_then_equals_a_dict(seed: int) -> None:
     rng, table, model = Random(seed), KeyTable(), dict[bytes, Row]()
@@ -131,6 +132,7 @@ def test_flush_when_a_save_is_in_flight_then_its_keys_are_not_freed() -> None:
     assert [row[-1] for batch in save.slices(nullcontext()) for row in batch.rows] == [b"new"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_saves_when_large_databases_are_swapped_meanwhile_then_have_the_state_of_their_start(
     seed: int,

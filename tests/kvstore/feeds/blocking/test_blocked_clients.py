@@ -101,6 +101,7 @@ def test_each_command_then_it_gets_what_comes(
     client.expect(reply)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "reply"),
     [
@@ -575,6 +576,7 @@ def hold_write(server: TCPServer, *lines: str) -> RawClient:
     return client
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("line", "push", "reply"),
     [
@@ -598,6 +600,7 @@ def test_push_that_is_in_flight_then_the_pop_follows_it_at_once(
     assert blocked(server) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("commands", "is_early", "key"),
     [

@@ -130,6 +130,7 @@ def test_replica_that_reconnects_gets_a_partial_resync(
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", ["id", "offset", "nonsense"])
 def test_replica_gets_another_full_sync_when_it_knows_what_this_stream_never_had(
     server: TCPServer, files: list[Path], change: str
@@ -154,6 +155,7 @@ def test_one_file_serves_all_replicas_that_come_within_a_minute(
     assert len(files) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("says_more", [True, False], ids=["redis-cli 7", "redis-cli 6"])
 def test_backup_by_redis_cli_has_all_that_was_answered_before_it_asked(
     server: TCPServer,

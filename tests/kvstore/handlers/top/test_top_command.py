@@ -72,6 +72,7 @@ def test_top_after_resetstat_then_it_begins_anew(client, clock):
     assert "old" not in str(report)
 
 
+@pytest.mark.slow
 def test_hot_keys_when_one_has_a_third_of_the_requests_then_only_it_stands_out(client):
     """It is every third request, so a fixed gap between samples could miss it altogether."""
     send(client, [("GET", "hot" if n % 3 == 0 else f"cold:{n}") for n in range(15_000)])
@@ -83,6 +84,7 @@ def test_hot_keys_when_one_has_a_third_of_the_requests_then_only_it_stands_out(c
     assert 18 < row["percent"] < 49  # a third, within 4.5 standard deviations
 
 
+@pytest.mark.slow
 def test_hot_keys_when_a_command_names_many_then_its_first_ones_count_in_full(client):
     send(client, [("MGET", "hot", *(f"cold:{n}:{m}" for m in range(50))) for n in range(500)])
     client.ping()
@@ -194,6 +196,7 @@ def test_top_when_the_user_may_do_everything_then_nothing_is_hidden(client, secr
     assert report["blocked"][0]["key"] == "secret:jobs"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keys", ["~app:*", "%R~app:*", "(+get ~app:*)"])
 def test_top_when_the_user_may_read_some_keys_then_no_other_is_named(server, client, secrets, keys):
     report = top_of(server, client, "+@all", "%W~secret:*", keys)
@@ -207,6 +210,7 @@ def test_top_when_the_user_may_read_some_keys_then_no_other_is_named(server, cli
     assert [(row["key"], row["clients"]) for row in report["blocked"]] == [(None, 1)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("denied", "hidden"),
     [

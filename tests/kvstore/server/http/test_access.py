@@ -331,6 +331,7 @@ IN_DATABASE_1 = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("path", "body"), IN_DATABASE_1)
 def test_database_when_the_user_may_not_select_it_then_no_route_shows_it(
     guarded: HttpServer, path: str, body: str | None

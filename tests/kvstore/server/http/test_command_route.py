@@ -203,6 +203,7 @@ def test_request_when_the_client_has_sent_more_than_is_read_then_it_gets_the_ans
     assert value(sock) == "OK"
 
 
+@pytest.mark.slow
 def test_body_when_the_client_asks_whether_to_send_it_then_it_may(port: HttpServer) -> None:
     with socket.create_connection(port.socket.getsockname(), timeout=WAIT_TIMEOUT_S) as sock:
         sock.sendall(
