@@ -623,6 +623,7 @@ def test_unauthenticated_clients_when_many_are_idle_then_users_can_still_connect
     passwords = tmp_path / "passwords"
     passwords.write_text("pw\n")
     flags = ("--password-file", str(passwords), "--max-clients", "5")
+    before = client_threads()
     with serving(PromptNode(), tmp_path, *flags) as server, ExitStack() as stack:
         user = client(server, password="pw")
         if speaks_tls:
@@ -635,13 +636,14 @@ def test_unauthenticated_clients_when_many_are_idle_then_users_can_still_connect
         for _ in range(20):
             stack.enter_context(connect_to(server))
         assert user.ping()
-        eventually(lambda: len(client_threads()) <= 5, "those that were cut off are gone")
+        eventually(lambda: len(client_threads() - before) <= 5, "those that were cut off are gone")
 
 
 def test_unauthenticated_clients_when_many_guess_passwords_then_connection_limit_holds(
     server: TCPServer,
 ) -> None:
     """Each guess waits for long. Whoever is cut off then must not wait on, and nobody is cut twice."""
+    before = client_threads()
     server.service.apply_settings(replace(server.service.settings, max_clients=5))
     acl(server, "SETUSER", "default", ">pw")
     with connect_to(server) as user, ExitStack() as stack:
@@ -652,11 +654,12 @@ def test_unauthenticated_clients_when_many_guess_passwords_then_connection_limit
             stack.enter_context(connect_to(server)).sendall(guess)
         user.sendall(encode_request([b"PING"]))
         assert user.recv(100) == b"+PONG\r\n"
-        eventually(lambda: len(client_threads()) <= 5, "those that were cut off are gone")
+        eventually(lambda: len(client_threads() - before) <= 5, "those that were cut off are gone")
 
 
-def client_threads() -> list[str]:
-    return [thread.name for thread in threading.enumerate() if thread.name.startswith("client-")]
+def client_threads() -> set[threading.Thread]:
+    """The client threads of this process, including those that earlier tests have left."""
+    return {thread for thread in threading.enumerate() if thread.name.startswith("client-")}
 
 
 # ---- TLS -----------------------------------------------------------------------------------------
