@@ -46,6 +46,8 @@ from raft.storage.disk_health import RECOVERY_FACTOR, warning_bytes
 from raft.storage.large_files import WRITE_STEP_BYTES, freed_in_steps, written_back_in_steps
 from raft.util.libc import write_back
 
+SAVE_COPIES: Final = 2  # a save has its rows in sqlite's -wal and in the state file at once
+_PAGES_MAX: Final = 2**30 - 1  # the limit that every version of sqlite takes
 # A state file is compacted when changes have made it this many times larger, and larger than this.
 _COMPACT_FACTOR: Final = 1.5
 _COMPACT_BYTES_MIN: Final = 4 << 20
@@ -169,6 +171,7 @@ class StateDb:
             # A statement keeps a copy of the pages that it overwrites: by default in a temporary
             # file. Only an upgrade of the first format is too long to keep that in memory.
             connection.execute(f"PRAGMA temp_store = {'MEMORY' if has_changes else 'DEFAULT'}")
+            self._limit_growth(connection)
             snapshots.failpoint("save-begun")
             try:
                 with state_schema.transaction(connection):
@@ -323,11 +326,13 @@ class StateDb:
         def checkpoint() -> int:
             wal_bytes = self._wal_bytes()
             self._checkpoint()
+            self._limit_growth(connection)
             snapshots.failpoint("compaction-step")
             return wal_bytes
 
         connection = self._connection
         self._limit_cache(connection, self.cache_bytes)
+        self._limit_growth(connection)
         # sqlite would keep a statement's temporary file open, and so its space, until the node stops.
         connection.execute("PRAGMA temp_store = MEMORY")
         wanted_bytes = self._wanted_bytes()
@@ -366,6 +371,17 @@ class StateDb:
             if self._is_open:
                 self._connection.execute("PRAGMA shrink_memory")
             release_freed_memory_to_os()
+
+    def _limit_growth(self, connection: sqlite3.Connection) -> None:
+        """Make a transaction fail if its new pages do not fit into both the -wal and the file.
+
+        If it committed, its checkpoint would take the last byte of the disk and never end.
+        """
+        pages, page_bytes = connection.execute(
+            "SELECT * FROM pragma_page_count, pragma_page_size"
+        ).fetchone()
+        pages += shutil.disk_usage(self._directory).free // (SAVE_COPIES * page_bytes)
+        connection.execute(f"PRAGMA max_page_count = {min(pages, _PAGES_MAX)}")
 
     def _limit_cache(self, connection: sqlite3.Connection, bytes_max: int) -> None:
         connection.execute(f"PRAGMA cache_size = -{min(self.cache_bytes, bytes_max) >> 10}")

@@ -19,8 +19,9 @@ from raft.apply.write_latency import LatencyTrace
 from raft.core.consensus import RaftCore
 from raft.core.entries import Entry, EntryKind
 from raft.core.errors import NewerProgramNeededError, StateError
-from raft.core.limits import APPEND_BYTES_MAX, STEP_BYTES_MAX, STEP_ITEM_BYTES_MAX, STEP_S_MAX
+from raft.core.limits import STEP_BYTES_MAX, STEP_ITEM_BYTES_MAX, STEP_S_MAX
 from raft.core.state_machine import StateMachine
+from raft.storage.disk_health import DiskHealth
 from raft.storage.wal import ReplicationLog
 from raft.util.clock import Clock
 
@@ -35,6 +36,7 @@ class Applier:
         lock: threading.Lock,
         core: RaftCore,
         disk: ReplicationLog,
+        disk_health: DiskHealth,
         machine: StateMachine,
         cluster_clock: ClusterClock,
         clock: Clock,
@@ -42,8 +44,9 @@ class Applier:
         on_applied: Callable[[Sequence[Entry], Sequence[object]], None],
         on_restored: Callable[[int], None],
         on_halt: Callable[[str], None],
+        on_save_overdue: Callable[[], None],
     ) -> None:
-        """The callbacks run with the lock held.
+        """The callbacks run with the lock held, except ``on_save_overdue``.
 
         ``on_applied(entries, results)`` follows each apply, ``on_restored(index)`` a snapshot that
         replaced entries, and ``on_halt(why)`` means that this node can apply nothing more.
@@ -53,11 +56,13 @@ class Applier:
         self._lock = lock
         self._core = core
         self._disk = disk
+        self._disk_health = disk_health
         self._machine = machine
         self._cluster_clock = cluster_clock
         self._on_applied = on_applied
         self._on_restored = on_restored
         self._on_halt = on_halt
+        self._on_save_overdue = on_save_overdue
         self.applied_index = machine.position.index
         self.latency_trace = LatencyTrace(clock)
         self.halt_reason = ""  # why no more entries can be applied; "" while they can
@@ -92,12 +97,13 @@ class Applier:
 
     def apply_committed(self, *, may_take_long: bool = False) -> None:
         """Apply the committed entries, unless another thread is applying: it will pick them up."""
-        if self.applied_index == self._core.log.commit_index or self._is_taken:
-            return  # the common case
-        until_s = self._clock.now_s() + STEP_S_MAX
-        is_busy = not may_take_long and self._machine.is_busy(STEP_S_MAX)
-        bytes_max = APPEND_BYTES_MAX if may_take_long else STEP_BYTES_MAX
-        while True:
+        until_s = 0.0
+        while self.applied_index < self._core.log.commit_index and not self._is_taken:
+            until_s = until_s or self._clock.now_s() + STEP_S_MAX
+            if may_take_long:
+                self._await_overdue_save()
+            is_busy = not may_take_long and self._machine.is_busy(STEP_S_MAX)
+            bytes_max = self._disk_health.apply_bytes_max if may_take_long else STEP_BYTES_MAX
             with self._lock:
                 if self._is_taken or self._stopping or self.halt_reason:
                     return
@@ -239,10 +245,17 @@ class Applier:
                     if not self._unfinished:
                         self._work_available.wait(max(0.0, self._next_cron_s - self._clock.now_s()))
             if on_disk:
-                entries = self._disk.read(first, last, APPEND_BYTES_MAX)
+                entries = self._disk.read(first, last, self._disk_health.apply_bytes_max)
                 self._machine.throttle(entries)
                 self._apply(entries)
             self._run_cron_if_due()
+
+    def _await_overdue_save(self) -> None:
+        """Wait for a save that holds up entries. It can begin only while nobody owns the machine."""
+        machine = self._machine
+        if (machine.wants_save or machine.wants_save_retry) and machine.is_busy(0):
+            self._on_save_overdue()
+            machine.throttle(())
 
     def _run_cron_if_due(self) -> None:
         if self._clock.now_s() >= self._next_cron_s:

@@ -67,7 +67,8 @@ class StateMachine(Protocol):
     def throttle(self, entries: Sequence[Entry]) -> None:
         """Wait briefly before ``entries`` are applied, if a save has to catch up.
 
-        Only ``raft-applier`` calls it. ``is_busy`` keeps the event loop from applying meanwhile.
+        Only ``raft-applier`` calls it. ``is_busy`` keeps the event loop from applying meanwhile. While
+        a busy machine wants a save, a call without entries comes first, during which that save can begin.
         """
         return
 

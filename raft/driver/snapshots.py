@@ -181,6 +181,7 @@ class Snapshotter:
         self._snapshot_bytes = 0  # the size of the last snapshot that was sent
         self._behind_s: dict[MemberId, float] = {}  # when it was last seen that they can't keep up
         self._incoming: _IncomingTransfer | None = None
+        self._is_woken = False  # state-flusher does not sleep before its next check
         self._stopping = False
         # Tasks that snapshot-transfer runs in order; None stops it.
         self.transfer_tasks: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
@@ -208,6 +209,12 @@ class Snapshotter:
                 self._finished += self._outgoing.values()
                 self._outgoing.clear()
                 self._due.notify()
+
+    def wake(self) -> None:
+        """Have state-flusher check at once whether a save is due, or after the save in progress."""
+        with self._lock:
+            self._is_woken = True
+            self._due.notify()
 
     def request_snapshot(self, member_id: MemberId, match_index: int) -> None:
         """Schedule a snapshot for this follower, whose log matches up to ``match_index``."""
@@ -398,8 +405,10 @@ class Snapshotter:
         while not self._stopping:
             self._check_log_files_exist()
             with self._lock:
-                if not (self._startable_transfers_locked() or self._finished or self.is_installing):
+                has_work = self._is_woken or self._finished or self.is_installing
+                if not (has_work or self._startable_transfers_locked()):
                     self._due.wait(POLL_S)
+                self._is_woken = False
                 over, self._finished = self._finished, []
                 wanted = self._startable_transfers_locked()
             for outgoing in over:
@@ -574,7 +583,7 @@ class Snapshotter:
         with self._saving:
             installed = self._host.install(snapshot, incoming.writer.install)
             if installed:
-                self._saved_index = snapshot.index
+                self._saved_index, self.alarm = snapshot.index, ""
         self.install_alarm = ""
         if installed:
             log.info("installed a snapshot index=%d", snapshot.index)

@@ -17,7 +17,7 @@ from kvstore.errors import KVError, NoSpaceError
 from raft.driver.snapshots import FULL_DISK_SAVE_INTERVAL_S
 from raft.util.clock import RealDeadline
 from tests.crash_points.test_disk_faults import MIB, alarm, small_disk
-from tests.support.cluster import SHORT_TIMERS, Cluster, RespConnection
+from tests.support.cluster import ENDLESS_TIMERS, SHORT_TIMERS, Cluster, RespConnection
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 
@@ -25,6 +25,7 @@ DISK_BYTES: Final = 16 * MIB
 LARGE: Final = "x" * 50_000
 SMALL: Final = "x" * 200
 GROUP: Final = 250  # small values in a request
+OWN_DISK_FULL: Final = "the disk is almost full"
 
 Request = Sequence[str]
 
@@ -92,8 +93,8 @@ IN_CI: Final = {("flushall-large", 1), ("del-older-half", 3)}
 
 
 @contextmanager
-def cluster_on_small_disks(nodes: int) -> Iterator[Cluster]:
-    with Cluster(*SHORT_TIMERS, nodes=nodes) as cluster, ExitStack() as stack:
+def cluster_on_small_disks(nodes: int, timers: Sequence[str] = SHORT_TIMERS) -> Iterator[Cluster]:
+    with Cluster(*timers, nodes=nodes) as cluster, ExitStack() as stack:
         for node_id in cluster.node_ids:
             cluster.kill(node_id)
             stack.enter_context(small_disk(cluster.node(node_id).directory, DISK_BYTES))
@@ -121,6 +122,25 @@ def fill_until_refused(connection: RespConnection, request: Callable[[int], Requ
     return count
 
 
+def refill(cluster: Cluster, connection: RespConnection) -> None:
+    """Write a tenth of the disk, as soon as it is accepted."""
+    for number in range(DISK_BYTES // 10 // len(LARGE)):
+        cluster.eventually(
+            lambda key=f"new{number}": connection.ask("SET", key, LARGE) == "OK",
+            f"write {number} is accepted",
+        )
+
+
+def await_recovery(cluster: Cluster) -> object:
+    """Wait until all nodes have the same state, and no disk is full. Returns the state's hash."""
+    state_hash = cluster.await_in_sync()["state_hash"]
+    cluster.eventually(
+        lambda: not any("full" in alarm(cluster, each) for each in cluster.node_ids),
+        "no disk is full",
+    )
+    return state_hash
+
+
 @pytest.mark.parametrize(
     ("name", "nodes"),
     [
@@ -139,17 +159,31 @@ def test_disk_when_data_has_filled_it_then_deleting_the_data_frees_it(
         for request in case.delete(count):
             assert not isinstance(reply := connection.ask(*request), KVError), reply
 
-        for number in range(DISK_BYTES // 10 // len(LARGE)):
-            cluster.eventually(
-                lambda key=f"new{number}": connection.ask("SET", key, LARGE) == "OK",
-                f"write {number} is accepted",
-            )
-        cluster.eventually(
-            lambda: not any("full" in alarm(cluster, each) for each in cluster.node_ids),
-            "no disk is full",
-        )
-        state_hash = cluster.await_in_sync()["state_hash"]
+        refill(cluster, connection)
+        state_hash = await_recovery(cluster)
         cluster.kill(*cluster.node_ids)
         cluster.start(*cluster.node_ids)
         cluster.primary()
         assert cluster.await_in_sync()["state_hash"] == state_hash
+
+
+def test_secondary_when_it_gets_a_deletion_together_with_the_next_writes_then_it_recovers() -> None:
+    """Its disk has no space to save both at once. The others have saved between them."""
+    with cluster_on_small_disks(3, ENDLESS_TIMERS) as cluster:
+        with cluster.resp(cluster.node_ids[-1]) as connection:
+            deleted = [f"k{n}" for n in range(fill_until_refused(connection, large_string) // 2)]
+        cluster.await_in_sync()
+        late, *_ = cluster.eventually(
+            lambda: [
+                each for each in cluster.secondaries() if OWN_DISK_FULL in alarm(cluster, each)
+            ],
+            "a secondary's disk is almost full",
+        )
+
+        cluster.suspend(late)
+        with cluster.resp(cluster.others(late)[0]) as connection:
+            assert connection.ask("DEL", *deleted) == len(deleted)
+            refill(cluster, connection)
+        cluster.resume(late)
+
+        await_recovery(cluster)

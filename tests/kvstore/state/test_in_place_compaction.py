@@ -14,12 +14,16 @@ from unittest.mock import Mock
 import pytest
 
 from kvstore.state import snapshots, state_db
+from kvstore.state.entry_payload import encode_payload
 from kvstore.state.snapshots import load_state_from_db_file
-from kvstore.state.state_machine import SAVE_COPIES, StoreMachine
+from kvstore.state.state_db import SAVE_COPIES
+from kvstore.state.state_machine import StoreMachine
 from kvstore.state.store import KeyValueStore
 from kvstore.version import PROGRAM
+from raft.core.entries import Entry, EntryKind
 from raft.core.membership import Membership, Snapshot
 from tests.support.states import (
+    NOW,
     copy_directory,
     flush,
     load,
@@ -52,6 +56,15 @@ def saved_store(directory: Path) -> KeyValueStore:
         flush(store, db)
         db._install_compacted()
     return store
+
+
+def apply(machine: StoreMachine, *argv: bytes) -> None:
+    index = machine.store.applied_index + 1
+    machine.apply([Entry(index, 1, EntryKind.COMMAND, encode_payload(NOW, argv))])
+
+
+def save(machine: StoreMachine) -> None:
+    machine.begin_save(Snapshot(machine.store.applied_index, 1, Membership(), 0))()
 
 
 def size_of(directory: Path) -> int:
@@ -157,6 +170,55 @@ def test_free_space_when_data_is_not_saved_yet_then_its_space_is_spoken_for(
         assert machine.is_busy(0), "entries wait for the save"
 
 
+@pytest.mark.parametrize(
+    "commands",
+    [
+        pytest.param([(b"DEL", b"old"), (b"SET", b"new", bytes(60_000))], id="deleted-and-added"),
+        pytest.param([(b"DEL", b"old"), (b"COPY", b"large", b"new")], id="deleted-and-copied"),
+        pytest.param([(b"SET", b"large", b"x" * 60_000)], id="overwritten"),
+    ],
+)
+def test_save_when_much_was_written_but_the_data_has_not_grown_then_entries_wait_for_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, commands: list[tuple[bytes, ...]]
+) -> None:
+    """A save needs space for the new rows before it frees that of the old ones."""
+    report_free(monkeypatch, FREE_BYTES)
+    with open_db(tmp_path) as db:
+        machine = StoreMachine(db)
+        apply(machine, b"MSET", b"old", bytes(70_000), b"large", bytes(60_000))
+        save(machine)
+        before_bytes = machine.store.memory_bytes
+
+        for argv in commands:
+            assert not machine.is_busy(0)
+            apply(machine, *argv)
+
+        assert machine.store.memory_bytes <= before_bytes
+        assert machine.wants_save
+        assert machine.is_busy(0)
+        save(machine)
+        assert not machine.wants_save
+
+
+def test_save_when_its_checkpoint_would_not_fit_then_it_is_rolled_back_and_a_deletion_cures_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Committed, it would hold all the free space for ever, and the log could take no deletion."""
+    report_free(monkeypatch, FREE_BYTES)
+    with open_db(tmp_path) as db:
+        machine, before_bytes = StoreMachine(db), size_of(tmp_path)
+        apply(machine, b"SET", b"large", bytes(FREE_BYTES * 3 // 4))
+
+        with pytest.raises(OSError, match="full"):
+            save(machine)
+
+        assert size_of(tmp_path) == before_bytes
+        assert not (tmp_path / "state.db-wal").stat().st_size
+        apply(machine, b"DEL", b"large")
+        save(machine)
+        assert state(db.load()[1]) == state(machine.store)
+
+
 @pytest.mark.parametrize("deletion", DELETIONS)
 def test_save_when_it_has_failed_then_comes_again_between_a_deletion_and_the_next_writes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, deletion: str
@@ -165,16 +227,12 @@ def test_save_when_it_has_failed_then_comes_again_between_a_deletion_and_the_nex
     report_free(monkeypatch, FREE_BYTES)
     with open_db(tmp_path) as db:
         machine = StoreMachine(db)
-
-        def save() -> None:
-            machine.begin_save(Snapshot(machine.store.applied_index, 1, Membership(), 0))()
-
         for key in KEYS:
             write(machine.store, b"SET", key, bytes(200))
         machine.bytes_free()
         with monkeypatch.context() as patch, pytest.raises(OSError, match="full"):
             patch.setattr(db, "save", Mock(side_effect=OSError(errno.ENOSPC, "full")))
-            save()
+            save(machine)
         assert not machine.wants_save_retry
         assert not machine.is_busy(0), "the deletions must get through"
 
@@ -182,5 +240,5 @@ def test_save_when_it_has_failed_then_comes_again_between_a_deletion_and_the_nex
 
         assert machine.wants_save_retry
         assert machine.is_busy(0)
-        save()
+        save(machine)
         assert not machine.is_busy(0)

@@ -193,6 +193,26 @@ def chunks(db: StateDb, store: KeyValueStore, *cuts: int, transfer: int = 1) -> 
 MORE, REFUSED, INSTALLED = SnapshotOutcome.MORE, SnapshotOutcome.REFUSED, SnapshotOutcome.INSTALLED
 
 
+def test_install_when_the_last_save_has_failed_then_its_alarm_ends(
+    tmp_path: Path, log: ReplicationLog, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The installed state is saved. With the alarm, an overdue save would wait for its interval."""
+    sent = KeyValueStore()
+    write_lines(sent, "SET a 1", "SET b 2")
+    with open_db(tmp_path) as db:
+        snapshotter, host = snapshotter_of(log, db)
+        [whole] = chunks(db, sent)
+        write(host.machine.store, b"SET", b"a", b"1")
+        monkeypatch.setattr(db, "save", Mock(side_effect=OSError("no space")))
+        snapshotter.save()
+        assert snapshotter.alarm
+
+        snapshotter.on_chunk(whole)
+        snapshotter._install_received()
+
+    assert not snapshotter.alarm
+
+
 def test_chunk_of_another_transfer_while_one_is_installed_gets_no_answer_yet(
     tmp_path: Path, log: ReplicationLog
 ) -> None:

@@ -14,12 +14,13 @@ import pytest
 from raft.apply.applier import Applier
 from raft.apply.cluster_clock import ClusterClock
 from raft.core.entries import Entry
-from raft.core.limits import STEP_ITEM_BYTES_MAX
+from raft.core.limits import APPEND_BYTES_MAX, STEP_BYTES_MAX, STEP_ITEM_BYTES_MAX
 from raft.core.membership import Membership, Snapshot
 from raft.core.state_machine import SnapshotReader, SnapshotWriter, StateMachine
 from raft.driver.cron import INTERVAL_S
 from raft.requests.pending import PendingRequest
 from raft.requests.pending_writes import PendingWrites
+from raft.storage.disk_health import DiskHealth
 from raft.storage.wal import ReplicationLog
 from tests.raft.support.clock import SteppedClock
 from tests.raft.support.raft_servers import flush, lead, server
@@ -79,10 +80,13 @@ class ApplierHarness:
         self.clock = SteppedClock()
         # The thread raft-applier reads from the disk if it finds the state machine just released.
         disk = SimpleNamespace(read=lambda first, _, size: core.entries_to_apply(first, size))
+        self.disk_health = SimpleNamespace(apply_bytes_max=APPEND_BYTES_MAX)
+        self.save_is_overdue = threading.Event()
         self.applier = Applier(
             self.lock,
             core,
             cast(ReplicationLog, disk),
+            cast(DiskHealth, self.disk_health),
             self.machine,
             ClusterClock("a", 0, 0),
             self.clock,
@@ -91,6 +95,7 @@ class ApplierHarness:
             ),
             on_restored=lambda _: None,
             on_halt=lambda _: None,
+            on_save_overdue=self.save_is_overdue.set,
         )
         self.polled = threading.Event()  # the thread raft-applier has polled for work
         self.thread = threading.Thread(target=self.applier.run, args=(self._poll,))
@@ -201,8 +206,8 @@ def test_applier_when_it_has_a_backlog_then_cron_and_throttle_run_between_batche
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Cron evicts and expires keys, which is most urgent under load."""
-    monkeypatch.setattr("raft.apply.applier.APPEND_BYTES_MAX", 1)
     applying, calls = ApplierHarness(1, 1, 1), list[str]()
+    applying.disk_health.apply_bytes_max = 1
     applying.machine.on_apply = lambda: calls.append("apply")
     monkeypatch.setattr(applying.machine, "throttle", lambda _: calls.append("throttle"))
 
@@ -215,3 +220,30 @@ def test_applier_when_it_has_a_backlog_then_cron_and_throttle_run_between_batche
         assert applying.ended.wait(WAIT_TIMEOUT_S)
 
     assert calls[:6] == ["throttle", "apply", "cron"] * 2
+
+
+@pytest.mark.parametrize("begins_in_loop", [False, True])
+@pytest.mark.parametrize("wish", ["wants_save", "wants_save_retry"])
+def test_applier_when_a_save_becomes_overdue_then_it_can_begin_before_the_next_batch(
+    monkeypatch: pytest.MonkeyPatch, wish: str, begins_in_loop: bool
+) -> None:
+    """With that batch, the save might not fit on the disk."""
+    applying, saved = ApplierHarness(1, 1, data=bytes(STEP_BYTES_MAX)), threading.Event()
+    applier, machine = applying.applier, applying.machine
+    applying.disk_health.apply_bytes_max = STEP_BYTES_MAX
+
+    def is_overdue(*_: object) -> bool:
+        return applier.applied_index >= applying.first and not saved.is_set()
+
+    monkeypatch.setattr(SteppedMachine, wish, property(is_overdue))
+    monkeypatch.setattr(machine, "is_busy", is_overdue)
+    monkeypatch.setattr(machine, "throttle", lambda _: is_overdue() and saved.wait(WAIT_TIMEOUT_S))
+    if begins_in_loop:
+        applier.apply_committed()
+
+    with applying.running():
+        assert applying.save_is_overdue.wait(WAIT_TIMEOUT_S)
+        with applier.exclusive():
+            assert applier.applied_index == applying.first
+        saved.set()
+        assert applying.ended.wait(WAIT_TIMEOUT_S)
