@@ -232,7 +232,7 @@ def pytest_collection() -> Generator[None, object, object]:
 def pytest_make_collect_report(
     collector: pytest.Collector,
 ) -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
-    """Let each worker import the modules in another order, so that only one of them compiles each."""
+    """Let each worker import the modules in another order, so that few are compiled twice."""
     report = yield
     if isinstance(collector, pytest.Directory) and (worker := _worker_id(collector.config)):
         random.Random(worker).shuffle(report.result)

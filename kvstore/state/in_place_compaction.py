@@ -11,8 +11,10 @@ anywhere, and the next save goes on with it.
 
 from __future__ import annotations
 
+import errno
 import sqlite3
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from functools import partial
 from typing import Final
 
@@ -40,15 +42,18 @@ class InPlaceCompaction:
         connection: sqlite3.Connection,
         free_bytes: Callable[[], int],
         wanted_bytes: int,
+        transaction: Callable[[], AbstractContextManager[None]],
         checkpoint: Callable[[], int],
     ) -> None:
         """The file shrinks only while the disk has less than ``wanted_bytes`` free.
 
-        ``checkpoint`` empties the -wal, and returns the size that it had.
+        A ``transaction`` raises OSError if it does not fit. ``checkpoint`` empties the -wal, and
+        returns the size that it had.
         """
         self._connection = connection
         self._free_bytes = free_bytes
         self._wanted_bytes = wanted_bytes
+        self._transaction = transaction
         self._checkpoint = checkpoint
         self.can_shrink = self._number("PRAGMA auto_vacuum") > 0  # not a file of 0.9.0 or before
 
@@ -99,10 +104,10 @@ class InPlaceCompaction:
             )
             last = self._number(f"SELECT ifnull(max(id), {end}) FROM ({rowids} LIMIT {count})")
             try:
-                with state_schema.transaction(self._connection):
+                with self._transaction():
                     step(first, last)
-            except sqlite3.OperationalError as error:
-                if error.sqlite_errorcode != sqlite3.SQLITE_FULL or count == 1:
+            except OSError as error:
+                if error.errno != errno.ENOSPC or count == 1:
                     raise
                 self._checkpoint()
                 count //= _STEP_GROWTH_MAX

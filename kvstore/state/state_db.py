@@ -46,8 +46,6 @@ from raft.storage.disk_health import RECOVERY_FACTOR, warning_bytes
 from raft.storage.large_files import WRITE_STEP_BYTES, freed_in_steps, written_back_in_steps
 from raft.util.libc import write_back
 
-SAVE_COPIES: Final = 2  # a save has its rows in sqlite's -wal and in the state file at once
-_PAGES_MAX: Final = 2**30 - 1  # the limit that every version of sqlite takes
 # A state file is compacted when changes have made it this many times larger, and larger than this.
 _COMPACT_FACTOR: Final = 1.5
 _COMPACT_BYTES_MIN: Final = 4 << 20
@@ -55,6 +53,8 @@ _COMPACT_BYTES_MIN: Final = 4 << 20
 _FREE_COPIES_MIN: Final = 2
 # sqlite's cache for work that needs few pages twice. A larger one would only cost page faults.
 _SMALL_CACHE_BYTES: Final = 2 << 20
+# A transaction's cache is at most this fraction of the free space, which its commit then needs.
+_CACHE_FREE_SPACE_DIVISOR: Final = 16
 # A snapshot's cache is at most this fraction of the state, so that a backup adds little memory.
 _SNAPSHOT_CACHE_SHARE: Final = 16
 # A copy may pause after this many steps of sqlite's virtual machine, which take about a millisecond.
@@ -167,14 +167,15 @@ class StateDb:
             assert header.applied_index >= saved, (header.applied_index, saved)
             has_changes = state_schema.has_change_table(connection)
             in_place = not has_changes or self._is_short_of_space()
-            self._limit_cache(connection, _SMALL_CACHE_BYTES if has_changes else self.cache_bytes)
+            self._limit_write_cache(_SMALL_CACHE_BYTES if has_changes else self.cache_bytes)
             # A statement keeps a copy of the pages that it overwrites: by default in a temporary
-            # file. Only an upgrade of the first format is too long to keep that in memory.
-            connection.execute(f"PRAGMA temp_store = {'MEMORY' if has_changes else 'DEFAULT'}")
-            self._limit_growth(connection)
+            # file, which sqlite then uses, with all its space, until the connection closes. Only an
+            # upgrade of a large file of the first format is too long to keep that in memory.
+            is_short = has_changes or self.used_bytes <= _SMALL_CACHE_BYTES
+            connection.execute(f"PRAGMA temp_store = {'MEMORY' if is_short else 'DEFAULT'}")
             snapshots.failpoint("save-begun")
             try:
-                with state_schema.transaction(connection):
+                with self._transaction():
                     self._write(header, slices, chunks, in_place=in_place)
             except BaseException:
                 # The -wal would keep all the space that it took. The log needs that on a full disk.
@@ -326,17 +327,17 @@ class StateDb:
         def checkpoint() -> int:
             wal_bytes = self._wal_bytes()
             self._checkpoint()
-            self._limit_growth(connection)
             snapshots.failpoint("compaction-step")
             return wal_bytes
 
         connection = self._connection
-        self._limit_cache(connection, self.cache_bytes)
-        self._limit_growth(connection)
+        self._limit_write_cache(self.cache_bytes)
         # sqlite would keep a statement's temporary file open, and so its space, until the node stops.
         connection.execute("PRAGMA temp_store = MEMORY")
         wanted_bytes = self._wanted_bytes()
-        compaction = InPlaceCompaction(connection, self.bytes_free, wanted_bytes, checkpoint)
+        compaction = InPlaceCompaction(
+            connection, self.bytes_free, wanted_bytes, self._transaction, checkpoint
+        )
         try:
             compaction.run()
         except BaseException:
@@ -372,16 +373,31 @@ class StateDb:
                 self._connection.execute("PRAGMA shrink_memory")
             release_freed_memory_to_os()
 
-    def _limit_growth(self, connection: sqlite3.Connection) -> None:
-        """Make a transaction fail if its new pages do not fit into both the -wal and the file.
+    @contextmanager
+    def _transaction(self) -> Iterator[None]:
+        """A transaction that is rolled back, with OSError, if its checkpoint would not fit.
 
-        If it committed, its checkpoint would take the last byte of the disk and never end.
+        That checkpoint would take the last byte of the disk and never end, and the log could take
+        no deletion any more.
         """
-        pages, page_bytes = connection.execute(
-            "SELECT * FROM pragma_page_count, pragma_page_size"
-        ).fetchone()
-        pages += shutil.disk_usage(self._directory).free // (SAVE_COPIES * page_bytes)
-        connection.execute(f"PRAGMA max_page_count = {min(pages, _PAGES_MAX)}")
+        with (
+            state_schema.translate_sqlite_errors(self._path),
+            state_schema.transaction(self._connection),
+        ):
+            yield
+            size_bytes, cache_kib = self._connection.execute(
+                "SELECT page_count * page_size, -cache_size "
+                "FROM pragma_page_count, pragma_page_size, pragma_cache_size"
+            ).fetchone()
+            growth_bytes = size_bytes - self._path.stat().st_size
+            # The commit writes what is in the cache. As much again is left for the log.
+            needed_bytes = growth_bytes + 2 * (cache_kib << 10)
+            if growth_bytes > 0 and needed_bytes > shutil.disk_usage(self._directory).free:
+                raise OSError(errno.ENOSPC, "the disk is too full for this save", str(self._path))
+
+    def _limit_write_cache(self, bytes_max: int) -> None:
+        share_bytes = shutil.disk_usage(self._directory).free // _CACHE_FREE_SPACE_DIVISOR
+        self._limit_cache(self._connection, min(bytes_max, share_bytes))
 
     def _limit_cache(self, connection: sqlite3.Connection, bytes_max: int) -> None:
         connection.execute(f"PRAGMA cache_size = -{min(self.cache_bytes, bytes_max) >> 10}")

@@ -40,7 +40,7 @@ from kvstore.state.memory_budget import release_freed_memory_to_os
 from kvstore.state.migration import MIGRATION_KEY
 from kvstore.state.pause import PAUSE_KEY
 from kvstore.state.snapshots import SnapshotReader, SnapshotWriter, StateCopy
-from kvstore.state.state_db import SAVE_COPIES, StateDb
+from kvstore.state.state_db import StateDb
 from kvstore.state.state_schema import LoadProgress, StateHeader
 from kvstore.state.store import Flush, KeyValueStore, Result
 from kvstore.state.system_keys import SETTINGS, USER
@@ -70,6 +70,7 @@ THROTTLE_S_MAX: Final = 0.5  # for one call of ``apply``
 # A save pauses for clients only while it has saved this many rows for each that has changed since
 # it began.
 SAVE_LEAD_FACTOR: Final = 2
+SAVE_COPIES: Final = 2  # a save has its rows in sqlite's -wal and in the state file at once
 # On a disk that is filling up, a save is due when it would take this share of the free space. At
 # twice as much, entries wait for it: even deletions change blocks, which have to be written.
 SAVE_FREE_SHARE_MAX: Final = 1 / 8
@@ -137,9 +138,10 @@ class StoreMachine(StateMachine):
         self._flush: Flush | None = None  # of the save in progress
         self._saved_bytes = self.store.memory_bytes  # of the data at the last save that succeeded
         self._free_bytes = file.bytes_free()  # on the disk, at the last check or save
-        # What entries have written and is not saved, on a disk that is filling up. Deletions do not
-        # reduce it: a save frees their space only after it has written the rest.
-        self._written_bytes = 0
+        # On a disk that is filling up: the space that it takes to save what entries have written.
+        # Deletions do not reduce it, because a save frees their space last.
+        self._unsaved_bytes = 0
+        self._counted_bytes = self._saved_bytes  # of the data, when that was last updated
         self._bytes_at_failed_save: int | None = None  # of the data; None if the last one succeeded
         self._slice_saved = threading.Condition()  # notified when that save has freed old values
 
@@ -150,10 +152,7 @@ class StoreMachine(StateMachine):
         local = self.local
         with self.lock:
             self.store.context.events = local.changes.events if local.collects_events else None
-            if self._free_bytes >= DISK_WARNING_BYTES:
-                applied = self._apply_locked(entries)
-            else:
-                applied = self._apply_and_count_locked(entries)
+            applied = self._apply_locked(entries)
         if applied:
             local.changes.term = entries[len(applied) - 1].term
         self._report(local.take_changes())
@@ -167,18 +166,13 @@ class StoreMachine(StateMachine):
         """The index of the last entry that is applied, if only in part. For observers."""
         return self.store.applied_index + (self._in_progress is not None)
 
-    def _apply_and_count_locked(self, entries: Sequence[Entry]) -> list[Sequence[Result]]:
-        """Apply entries, and count their size or the growth of the data, whichever is more."""
-        before_bytes = self.store.memory_bytes
-        applied = self._apply_locked(entries)
-        entries_bytes = sum(len(entry.data) for entry in entries[: len(applied)])
-        self._written_bytes += max(entries_bytes, self.store.memory_bytes - before_bytes)
-        return applied
-
     def _apply_locked(self, entries: Sequence[Entry]) -> list[Sequence[Result]]:
         applied: list[Sequence[Result]] = []
         until_s = self.clock.now_s() + STEP_S_MAX
-        for index, _, kind, data in entries:
+        is_disk_low = self._free_bytes < DISK_WARNING_BYTES
+        for index, _, kind, data in (
+            self._until_save_is_overdue(entries) if is_disk_low else entries
+        ):
             if kind is not EntryKind.COMMAND:
                 self.store.skip(index)
                 applied.append(())
@@ -211,14 +205,25 @@ class StoreMachine(StateMachine):
                 break  # the next entries may cause the first events that somebody subscribes to
         return applied
 
+    def _until_save_is_overdue(self, entries: Sequence[Entry]) -> Iterator[Entry]:
+        """Yield entries to apply while the next save fits, and count the space that it needs."""
+        for entry in entries:
+            yield entry
+            before_bytes, self._counted_bytes = self._counted_bytes, self.store.memory_bytes
+            added_bytes = self._counted_bytes - before_bytes
+            # An entry that adds nothing may overwrite about as much as it holds.
+            self._unsaved_bytes += max(SAVE_COPIES * added_bytes, len(entry.data))
+            if self._is_save_overdue:
+                return
+
     def begin_save(self, position: Snapshot) -> Callable[[], None]:
         assert self._in_progress is None, "half of an entry must not be saved"
         with self.lock:
             flush = self._flush = self.store.begin_flush()
-            size_bytes, written_bytes = self.store.memory_bytes, self._written_bytes
+            size_bytes = self._counted_bytes = self.store.memory_bytes
         membership = position.membership.encode()
         header = StateHeader.of(flush, position.term, membership, position.membership_index)
-        return partial(self._save, self.store, header, flush, size_bytes, written_bytes)
+        return partial(self._save, self.store, header, flush, size_bytes, self._unsaved_bytes)
 
     def _save(
         self,
@@ -226,7 +231,7 @@ class StoreMachine(StateMachine):
         header: StateHeader,
         flush: Flush,
         size_bytes: int,
-        written_bytes: int,
+        unsaved_bytes: int,
     ) -> None:
         saved = False
         try:
@@ -236,7 +241,7 @@ class StoreMachine(StateMachine):
         finally:
             with self.lock:
                 store.end_flush(saved=saved)
-                self._written_bytes -= written_bytes if saved else 0
+                self._unsaved_bytes -= unsaved_bytes if saved else 0
                 self._flush, self._bytes_at_failed_save = None, None if saved else size_bytes
             with self._slice_saved:
                 self._slice_saved.notify()
@@ -282,10 +287,10 @@ class StoreMachine(StateMachine):
         """The share of the free disk space that the next save needs; 0 if the disk has plenty."""
         if self._free_bytes >= DISK_WARNING_BYTES:
             return 0.0
-        blocks_bytes = self.store.keys.blocks.dirty.count * BLOCK_BYTES_MAX
-        written_bytes = min(self._written_bytes, self.store.memory_bytes)  # a row is saved once
-        needed_bytes = max(self._next_save_bytes, SAVE_COPIES * max(blocks_bytes, written_bytes))
-        return needed_bytes / max(1, self._free_bytes)
+        blocks_bytes = SAVE_COPIES * self.store.keys.blocks.dirty.count * BLOCK_BYTES_MAX
+        # However often the data was overwritten, a save writes no more than all of it.
+        unsaved_bytes = min(self._unsaved_bytes, SAVE_COPIES * self.store.memory_bytes)
+        return max(self._next_save_bytes, blocks_bytes, unsaved_bytes) / max(1, self._free_bytes)
 
     @property
     def _is_save_overdue(self) -> bool:
@@ -324,7 +329,8 @@ class StoreMachine(StateMachine):
         with self._loading_lock:
             store.attach(self.local)
             self.store, self._saved_bytes = store, store.memory_bytes
-            self._written_bytes, self._bytes_at_failed_save = 0, None
+            self._unsaved_bytes, self._counted_bytes = 0, self._saved_bytes
+            self._bytes_at_failed_save = None
             self.local.touch_all_watches()
             store.restart_observers()
             self.is_loading = False

@@ -19,9 +19,8 @@ from raft.apply.write_latency import LatencyTrace
 from raft.core.consensus import RaftCore
 from raft.core.entries import Entry, EntryKind
 from raft.core.errors import NewerProgramNeededError, StateError
-from raft.core.limits import STEP_BYTES_MAX, STEP_ITEM_BYTES_MAX, STEP_S_MAX
+from raft.core.limits import APPEND_BYTES_MAX, STEP_BYTES_MAX, STEP_ITEM_BYTES_MAX, STEP_S_MAX
 from raft.core.state_machine import StateMachine
-from raft.storage.disk_health import DiskHealth
 from raft.storage.wal import ReplicationLog
 from raft.util.clock import Clock
 
@@ -36,7 +35,6 @@ class Applier:
         lock: threading.Lock,
         core: RaftCore,
         disk: ReplicationLog,
-        disk_health: DiskHealth,
         machine: StateMachine,
         cluster_clock: ClusterClock,
         clock: Clock,
@@ -56,7 +54,6 @@ class Applier:
         self._lock = lock
         self._core = core
         self._disk = disk
-        self._disk_health = disk_health
         self._machine = machine
         self._cluster_clock = cluster_clock
         self._on_applied = on_applied
@@ -97,13 +94,12 @@ class Applier:
 
     def apply_committed(self, *, may_take_long: bool = False) -> None:
         """Apply the committed entries, unless another thread is applying: it will pick them up."""
-        until_s = 0.0
+        until_s, bytes_max = 0.0, APPEND_BYTES_MAX if may_take_long else STEP_BYTES_MAX
         while self.applied_index < self._core.log.commit_index and not self._is_taken:
             until_s = until_s or self._clock.now_s() + STEP_S_MAX
             if may_take_long:
                 self._await_overdue_save()
             is_busy = not may_take_long and self._machine.is_busy(STEP_S_MAX)
-            bytes_max = self._disk_health.apply_bytes_max if may_take_long else STEP_BYTES_MAX
             with self._lock:
                 if self._is_taken or self._stopping or self.halt_reason:
                     return
@@ -245,7 +241,7 @@ class Applier:
                     if not self._unfinished:
                         self._work_available.wait(max(0.0, self._next_cron_s - self._clock.now_s()))
             if on_disk:
-                entries = self._disk.read(first, last, self._disk_health.apply_bytes_max)
+                entries = self._disk.read(first, last, APPEND_BYTES_MAX)
                 self._machine.throttle(entries)
                 self._apply(entries)
             self._run_cron_if_due()

@@ -67,8 +67,11 @@ class StateMachine(Protocol):
     def throttle(self, entries: Sequence[Entry]) -> None:
         """Wait briefly before ``entries`` are applied, if a save has to catch up.
 
-        Only ``raft-applier`` calls it. ``is_busy`` keeps the event loop from applying meanwhile. While
-        a busy machine wants a save, a call without entries comes first, during which that save can begin.
+        Only ``raft-applier`` calls it. ``is_busy`` keeps the event loop from applying meanwhile.
+
+        Before each batch that thread also asks ``wants_save`` and ``wants_save_retry``. If one is true
+        and the machine is busy, a call without entries comes first, during which the save can begin.
+        Other threads may use the machine meanwhile, so all of these must be cheap and thread-safe.
         """
         return
 
@@ -81,8 +84,8 @@ class StateMachine(Protocol):
     def wants_save_retry(self) -> bool:
         """Whether a save that has failed should be repeated now, because it may succeed this time.
 
-        After a failure it is asked twice a second, in place of ``wants_save``. Otherwise the next try
-        comes within a minute.
+        After a failure it decides in place of ``wants_save``, at least twice a second. Otherwise the
+        next try comes within a minute.
         """
         return False
 

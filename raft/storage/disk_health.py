@@ -11,7 +11,6 @@ from collections.abc import Sequence
 from typing import Final
 
 from raft.core.entries import Entry
-from raft.core.limits import APPEND_BYTES_MAX, STEP_BYTES_MAX
 from raft.core.messages import DiskSpace
 from raft.core.state_machine import StateMachine
 from raft.storage.disk import RECOVERABLE_DISK_ERRORS, RecoverableDiskError
@@ -33,9 +32,6 @@ DISK_FLOOR_SHARE: Final = 1 / 32
 # Hysteresis: a low disk recovers only at this many times the reserve. Otherwise two nodes at the
 # limit would pass the leadership back and forth.
 RECOVERY_FACTOR: Final = 1.25
-# No save comes between entries that are applied together, so they take at most this fraction of
-# the free space.
-APPLY_FREE_SPACE_DIVISOR: Final = 64
 # A disk is slow if this many small writes in a row took this long, until it has been idle for a
 # while. Large writes are slow anywhere.
 SLOW_WRITES_MIN: Final = 3
@@ -84,12 +80,6 @@ class DiskHealth:
     def is_bad(self) -> bool:
         """Whether the disk is slow, stuck or almost full."""
         return self.is_stuck or self.is_slow or self.disk_space is not DiskSpace.PLENTY
-
-    @property
-    def apply_bytes_max(self) -> int:
-        """How many bytes of entries may be applied together."""
-        share_bytes = self._free_bytes // APPLY_FREE_SPACE_DIVISOR
-        return min(APPEND_BYTES_MAX, max(STEP_BYTES_MAX, share_bytes))
 
     @property
     def hang_cause(self) -> str:

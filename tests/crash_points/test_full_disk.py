@@ -6,9 +6,11 @@ The nodes have small disks of their own, which needs root: see ``test_disk_fault
 from __future__ import annotations
 
 import itertools
+import shutil
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
 from typing import Final, NamedTuple
 
 import pytest
@@ -122,13 +124,26 @@ def fill_until_refused(connection: RespConnection, request: Callable[[int], Requ
     return count
 
 
-def refill(cluster: Cluster, connection: RespConnection) -> None:
-    """Write a tenth of the disk, as soon as it is accepted."""
+def refill(
+    cluster: Cluster, connection: RespConnection, source: str = "", prefix: str = "new"
+) -> None:
+    """Write a tenth of the disk as soon as that is accepted: with a ``source``, copies of that key."""
     for number in range(DISK_BYTES // 10 // len(LARGE)):
+        key = f"{prefix}{number}"
+        request = ("COPY", source, key) if source else ("SET", key, LARGE)
         cluster.eventually(
-            lambda key=f"new{number}": connection.ask("SET", key, LARGE) == "OK",
+            lambda request=request: connection.ask(*request) in ("OK", 1),
             f"write {number} is accepted",
         )
+
+
+def unnamed_bytes(directory: Path) -> int:
+    """The space on a node's disk that is taken by deleted files which are still open."""
+    used_bytes = shutil.disk_usage(directory).used
+    for path in directory.iterdir():
+        with suppress(FileNotFoundError):
+            used_bytes -= path.stat().st_size
+    return used_bytes
 
 
 def await_recovery(cluster: Cluster) -> object:
@@ -137,6 +152,10 @@ def await_recovery(cluster: Cluster) -> object:
     cluster.eventually(
         lambda: not any("full" in alarm(cluster, each) for each in cluster.node_ids),
         "no disk is full",
+    )
+    directories = [cluster.node(each).directory for each in cluster.node_ids]
+    cluster.eventually(
+        lambda: max(map(unnamed_bytes, directories)) < MIB // 4, "no temporary file holds space"
     )
     return state_hash
 
@@ -167,11 +186,14 @@ def test_disk_when_data_has_filled_it_then_deleting_the_data_frees_it(
         assert cluster.await_in_sync()["state_hash"] == state_hash
 
 
-def test_secondary_when_it_gets_a_deletion_together_with_the_next_writes_then_it_recovers() -> None:
+@pytest.mark.parametrize("source", ["", "k0"], ids=["SET", "COPY"])
+def test_secondary_when_it_gets_a_deletion_together_with_the_next_writes_then_it_recovers(
+    source: str,
+) -> None:
     """Its disk has no space to save both at once. The others have saved between them."""
     with cluster_on_small_disks(3, ENDLESS_TIMERS) as cluster:
         with cluster.resp(cluster.node_ids[-1]) as connection:
-            deleted = [f"k{n}" for n in range(fill_until_refused(connection, large_string) // 2)]
+            count = fill_until_refused(connection, large_string)
         cluster.await_in_sync()
         late, *_ = cluster.eventually(
             lambda: [
@@ -182,8 +204,10 @@ def test_secondary_when_it_gets_a_deletion_together_with_the_next_writes_then_it
 
         cluster.suspend(late)
         with cluster.resp(cluster.others(late)[0]) as connection:
-            assert connection.ask("DEL", *deleted) == len(deleted)
-            refill(cluster, connection)
+            assert connection.ask("DEL", *(f"k{n + 1}" for n in range(count // 2))) == count // 2
+            refill(cluster, connection, source)
+            if source:  # copies take no space in the log, so it needs more of them
+                refill(cluster, connection, source, "more")
         cluster.resume(late)
 
         await_recovery(cluster)

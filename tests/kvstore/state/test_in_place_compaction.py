@@ -16,12 +16,12 @@ import pytest
 from kvstore.state import snapshots, state_db
 from kvstore.state.entry_payload import encode_payload
 from kvstore.state.snapshots import load_state_from_db_file
-from kvstore.state.state_db import SAVE_COPIES
-from kvstore.state.state_machine import StoreMachine
+from kvstore.state.state_machine import SAVE_COPIES, StoreMachine
 from kvstore.state.store import KeyValueStore
 from kvstore.version import PROGRAM
 from raft.core.entries import Entry, EntryKind
 from raft.core.membership import Membership, Snapshot
+from tests.raft.support.clock import SteppedClock
 from tests.support.states import (
     NOW,
     copy_directory,
@@ -58,9 +58,13 @@ def saved_store(directory: Path) -> KeyValueStore:
     return store
 
 
-def apply(machine: StoreMachine, *argv: bytes) -> None:
-    index = machine.store.applied_index + 1
-    machine.apply([Entry(index, 1, EntryKind.COMMAND, encode_payload(NOW, argv))])
+def apply(machine: StoreMachine, *commands: tuple[bytes, ...]) -> int:
+    """Pass one batch, with an entry for each command. Returns how many were applied."""
+    entries = [
+        Entry(index, 1, EntryKind.COMMAND, encode_payload(NOW, argv))
+        for index, argv in enumerate(commands, machine.store.applied_index + 1)
+    ]
+    return len(machine.apply(entries))
 
 
 def save(machine: StoreMachine) -> None:
@@ -171,50 +175,57 @@ def test_free_space_when_data_is_not_saved_yet_then_its_space_is_spoken_for(
 
 
 @pytest.mark.parametrize(
-    "commands",
+    "command",
     [
-        pytest.param([(b"DEL", b"old"), (b"SET", b"new", bytes(60_000))], id="deleted-and-added"),
-        pytest.param([(b"DEL", b"old"), (b"COPY", b"large", b"new")], id="deleted-and-copied"),
-        pytest.param([(b"SET", b"large", b"x" * 60_000)], id="overwritten"),
+        pytest.param(lambda key: (b"SET", key, bytes(20_000)), id="added"),
+        pytest.param(lambda key: (b"COPY", b"large", key), id="copied"),
+        pytest.param(lambda _: (b"SET", b"large", b"x" * 20_000), id="overwritten"),
     ],
 )
-def test_save_when_much_was_written_but_the_data_has_not_grown_then_entries_wait_for_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, commands: list[tuple[bytes, ...]]
+def test_batch_when_a_deletion_offsets_its_writes_then_it_ends_while_the_save_still_fits(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: Callable[[bytes], tuple[bytes, ...]]
 ) -> None:
     """A save needs space for the new rows before it frees that of the old ones."""
-    report_free(monkeypatch, FREE_BYTES)
     with open_db(tmp_path) as db:
-        machine = StoreMachine(db)
-        apply(machine, b"MSET", b"old", bytes(70_000), b"large", bytes(60_000))
+        machine = StoreMachine(db, SteppedClock())
+        apply(machine, (b"MSET", b"old", bytes(FREE_BYTES), b"large", bytes(20_000)))
+        apply(machine, (b"SET", b"kept", bytes(FREE_BYTES)))
         save(machine)
-        before_bytes = machine.store.memory_bytes
+        report_free(monkeypatch, FREE_BYTES)
+        machine.bytes_free()
 
-        for argv in commands:
-            assert not machine.is_busy(0)
-            apply(machine, *argv)
+        count = apply(machine, (b"DEL", b"old"), *map(command, KEYS[:15]))
 
-        assert machine.store.memory_bytes <= before_bytes
+        assert 3 <= count <= 7
         assert machine.wants_save
         assert machine.is_busy(0)
         save(machine)
         assert not machine.wants_save
 
 
+@pytest.mark.parametrize(("added", "overwritten"), [(6, 0), (3, 3)])
 def test_save_when_its_checkpoint_would_not_fit_then_it_is_rolled_back_and_a_deletion_cures_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, added: int, overwritten: int
 ) -> None:
     """Committed, it would hold all the free space for ever, and the log could take no deletion."""
-    report_free(monkeypatch, FREE_BYTES)
+    wal, value_bytes = tmp_path / "state.db-wal", FREE_BYTES // 8
     with open_db(tmp_path) as db:
-        machine, before_bytes = StoreMachine(db), size_of(tmp_path)
-        apply(machine, b"SET", b"large", bytes(FREE_BYTES * 3 // 4))
+        machine = StoreMachine(db)
+        for key in KEYS[:3]:
+            write(machine.store, b"SET", key, bytes(value_bytes))
+        save(machine)
+        before_bytes = size_of(tmp_path)
+        for key in KEYS[3 - overwritten : 3 + added]:
+            write(machine.store, b"SET", key, b"x" * value_bytes)
+        monkeypatch.setattr(
+            shutil, "disk_usage", lambda _: SimpleNamespace(free=FREE_BYTES - wal.stat().st_size)
+        )
 
-        with pytest.raises(OSError, match="full"):
+        with pytest.raises(OSError, match="too full"):
             save(machine)
 
-        assert size_of(tmp_path) == before_bytes
-        assert not (tmp_path / "state.db-wal").stat().st_size
-        apply(machine, b"DEL", b"large")
+        assert (size_of(tmp_path), wal.stat().st_size) == (before_bytes, 0)
+        write(machine.store, b"DEL", *KEYS[3:])
         save(machine)
         assert state(db.load()[1]) == state(machine.store)
 

@@ -664,26 +664,29 @@ def test_install_when_no_more_files_can_be_opened_then_it_is_done_and_used_later
 # ---- Disks that fail ---------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("number", [errno.ENOSPC, errno.EROFS], ids=errno.errorcode.get)
+@pytest.mark.parametrize(
+    ("pragma", "undo", "number"),
+    [
+        ("max_page_count = 1", "max_page_count = 1000000", errno.ENOSPC),
+        ("query_only = ON", "query_only = OFF", errno.EROFS),
+    ],
+)
 def test_save_when_the_disk_takes_no_more_then_it_says_so_and_later_goes_on(
-    tmp_path: Path, store: KeyValueStore, monkeypatch: pytest.MonkeyPatch, number: int
+    tmp_path: Path, store: KeyValueStore, pragma: str, undo: str, number: int
 ) -> None:
     """A full disk costs nothing but time: the old state stays, and the next flush has it all."""
     with open_db(tmp_path) as db:
         flush(store, db)
         old = state(store)
         write(store, b"SET", b"long", b"x" * 100_000)
-        with monkeypatch.context() as patch, pytest.raises(OSError, match=r"state\.db") as caught:
-            if number == errno.ENOSPC:
-                patch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=0))
-            else:
-                db._connection.execute("PRAGMA query_only = ON")
+        db._connection.execute(f"PRAGMA {pragma}")
+        with pytest.raises(OSError, match=r"state\.db") as caught:
             flush(store, db)
         store.end_flush(saved=False)
         assert caught.value.errno == number
         assert state(load(copy_directory(tmp_path, tmp_path / "copy"))) == old
         write_lines(store, "SET a 9")
-        db._connection.execute("PRAGMA query_only = OFF")
+        db._connection.execute(f"PRAGMA {undo}")
         flush(store, db)
 
     assert state(load(tmp_path)) == state(store)

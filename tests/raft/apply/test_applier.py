@@ -14,13 +14,12 @@ import pytest
 from raft.apply.applier import Applier
 from raft.apply.cluster_clock import ClusterClock
 from raft.core.entries import Entry
-from raft.core.limits import APPEND_BYTES_MAX, STEP_BYTES_MAX, STEP_ITEM_BYTES_MAX
+from raft.core.limits import STEP_BYTES_MAX, STEP_ITEM_BYTES_MAX
 from raft.core.membership import Membership, Snapshot
 from raft.core.state_machine import SnapshotReader, SnapshotWriter, StateMachine
 from raft.driver.cron import INTERVAL_S
 from raft.requests.pending import PendingRequest
 from raft.requests.pending_writes import PendingWrites
-from raft.storage.disk_health import DiskHealth
 from raft.storage.wal import ReplicationLog
 from tests.raft.support.clock import SteppedClock
 from tests.raft.support.raft_servers import flush, lead, server
@@ -80,13 +79,11 @@ class ApplierHarness:
         self.clock = SteppedClock()
         # The thread raft-applier reads from the disk if it finds the state machine just released.
         disk = SimpleNamespace(read=lambda first, _, size: core.entries_to_apply(first, size))
-        self.disk_health = SimpleNamespace(apply_bytes_max=APPEND_BYTES_MAX)
         self.save_is_overdue = threading.Event()
         self.applier = Applier(
             self.lock,
             core,
             cast(ReplicationLog, disk),
-            cast(DiskHealth, self.disk_health),
             self.machine,
             ClusterClock("a", 0, 0),
             self.clock,
@@ -207,7 +204,7 @@ def test_applier_when_it_has_a_backlog_then_cron_and_throttle_run_between_batche
 ) -> None:
     """Cron evicts and expires keys, which is most urgent under load."""
     applying, calls = ApplierHarness(1, 1, 1), list[str]()
-    applying.disk_health.apply_bytes_max = 1
+    monkeypatch.setattr("raft.apply.applier.APPEND_BYTES_MAX", 1)
     applying.machine.on_apply = lambda: calls.append("apply")
     monkeypatch.setattr(applying.machine, "throttle", lambda _: calls.append("throttle"))
 
@@ -230,7 +227,7 @@ def test_applier_when_a_save_becomes_overdue_then_it_can_begin_before_the_next_b
     """With that batch, the save might not fit on the disk."""
     applying, saved = ApplierHarness(1, 1, data=bytes(STEP_BYTES_MAX)), threading.Event()
     applier, machine = applying.applier, applying.machine
-    applying.disk_health.apply_bytes_max = STEP_BYTES_MAX
+    monkeypatch.setattr("raft.apply.applier.APPEND_BYTES_MAX", STEP_BYTES_MAX)
 
     def is_overdue(*_: object) -> bool:
         return applier.applied_index >= applying.first and not saved.is_set()

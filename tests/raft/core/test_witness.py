@@ -5,7 +5,6 @@ from __future__ import annotations
 import threading
 from functools import partial
 from pathlib import Path
-from types import SimpleNamespace
 from typing import cast
 
 import pytest
@@ -17,7 +16,6 @@ from raft.apply.witness import POSITION_BYTES_MAX, WitnessMachine
 from raft.core.consensus import RaftCore
 from raft.core.entries import Entry, EntryKind
 from raft.core.errors import BusyError, NoLeaderError
-from raft.core.limits import APPEND_BYTES_MAX
 from raft.core.membership import Identity, Membership
 from raft.core.messages import (
     AppendReply,
@@ -32,7 +30,6 @@ from raft.core.messages import (
 from raft.core.ready import Role
 from raft.driver.bootstrap import open_log
 from raft.status import failures_tolerated, outage_reason, stranded_voters
-from raft.storage.disk_health import DiskHealth
 from raft.storage.wal import ReplicationLog
 from raft.storage.wal_format import WitnessRoleMismatchError
 from raft.util.clock import REAL_CLOCK
@@ -173,7 +170,6 @@ def apply_all(core: RaftCore, clock: ClusterClock, directory: Path) -> None:
         threading.Lock(),
         core,
         cast(ReplicationLog, None),
-        cast(DiskHealth, SimpleNamespace(apply_bytes_max=APPEND_BYTES_MAX)),
         WitnessMachine(directory),
         clock,
         REAL_CLOCK,

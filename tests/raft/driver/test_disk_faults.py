@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 
 import pytest
 
+import raft.apply.applier
 from raft.core.entries import Entry, HardState
 from raft.core.errors import NoSpaceError, NotLeaderError, OutcomeUnknownError
 from raft.core.limits import STEP_ITEM_BYTES_MAX, STEP_S_MAX
@@ -18,7 +19,7 @@ from raft.core.messages import AppendEntries, DiskSpace
 from raft.core.ready import Ready, Role
 from raft.driver import bootstrap
 from raft.storage.disk import RecoverableDiskError
-from raft.storage.disk_health import DISK_FLOOR_BYTES, DiskHealth
+from raft.storage.disk_health import DISK_FLOOR_BYTES
 from raft.storage.wal import ReplicationLog
 from tests.raft.support.keys import command
 from tests.raft.support.trio import Server, Trio
@@ -268,7 +269,7 @@ def test_follower_when_it_applies_from_disk_then_only_what_its_disk_holds(
     monkeypatch.setattr(
         bootstrap, "RaftLog", lambda last, runs, _, **base: RaftLog(last, runs, (), **base)
     )
-    monkeypatch.setattr(DiskHealth, "apply_bytes_max", 1)  # one entry at a time
+    monkeypatch.setattr(raft.apply.applier, "APPEND_BYTES_MAX", 1)  # one entry at a time
     has_read = threading.Event()
     append, read = ReplicationLog.append, ReplicationLog.read
     beyond: list[int] = []
