@@ -48,7 +48,7 @@ from tests.dumps.test_replay import (
     write,
 )
 from tests.dumps.test_servers import PROGRAMS
-from tests.support.cluster import SHORT_TIMERS, Process, RespConnection, eventually
+from tests.support.cluster import SHORT_TIMERS, WAIT_TIMEOUT_S, Process, RespConnection, eventually
 from tests.support.program import ROOT
 
 OWN_DUMP: Final = b"REDIS0010\xfe\0\0\1k\1v\xff" + bytes(8)  # as SAVE writes it
@@ -296,7 +296,7 @@ def started(directory: Path, *directives: str, flags: tuple[str, ...] = ()) -> I
 def client_of(node: Any, **options: Any) -> Any:
     eventually(lambda: "serving clients" in node.output or node.popen.poll(), "it serves or exits")
     assert node.popen.poll() is None, node.output
-    return redis.Redis(port=node.port, protocol=2, **options)
+    return redis.Redis(port=node.port, protocol=2, socket_timeout=WAIT_TIMEOUT_S, **options)
 
 
 def interrupt_load(directory: Path, *flags: str) -> None:

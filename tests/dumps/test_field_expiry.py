@@ -11,6 +11,7 @@ import redis
 from kvstore.manager.ports import find_free_ports
 from tests.dumps.make_dumps import running
 from tests.dumps.test_servers import PROGRAMS
+from tests.raft.support.waits import WAIT_TIMEOUT_S
 from tests.support.cluster import eventually
 from tests.support.single_node import SingleNode
 
@@ -27,7 +28,7 @@ def test_field_expiry_is_saved_and_replicated(
     node = SingleNode(tmp_path, find_free_ports(1)[0])
     try:
         node.serves()
-        here: Any = redis.Redis(port=node.address[1])
+        here: Any = redis.Redis(port=node.address[1], socket_timeout=WAIT_TIMEOUT_S)
         here.hset("h", mapping={"copied": 1, "streamed": 2, "lasting": 3})
         here.hpexpireat("h", _EXPIRY_MS, "copied")
         here.save()

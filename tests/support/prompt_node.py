@@ -291,7 +291,9 @@ def connect(server: TCPServer) -> socket.socket:
 def client_of(server: TCPServer) -> redis.Redis:
     """A client of redis-py that sends nothing twice."""
     _, port = server.socket.getsockname()
-    return redis.Redis(port=port, decode_responses=True, retry=Retry(NoBackoff(), 0))
+    return redis.Redis(
+        port=port, decode_responses=True, socket_timeout=WAIT_TIMEOUT_S, retry=Retry(NoBackoff(), 0)
+    )
 
 
 def blocked(server: TCPServer) -> int:
