@@ -171,8 +171,8 @@ class StateDb:
             # A statement keeps a copy of the pages that it overwrites: by default in a temporary
             # file, which sqlite then uses, with all its space, until the connection closes. Only an
             # upgrade of a large file of the first format is too long to keep that in memory.
-            is_short = has_changes or self.used_bytes <= _SMALL_CACHE_BYTES
-            connection.execute(f"PRAGMA temp_store = {'MEMORY' if is_short else 'DEFAULT'}")
+            fits_in_memory = has_changes or self.used_bytes <= _SMALL_CACHE_BYTES
+            connection.execute(f"PRAGMA temp_store = {'MEMORY' if fits_in_memory else 'DEFAULT'}")
             snapshots.failpoint("save-begun")
             try:
                 with self._transaction():
