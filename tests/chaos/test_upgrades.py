@@ -61,7 +61,7 @@ def await_answers(cluster: ChaosCluster, plain: PlainClients, count: int = 20) -
 
 @pytest.mark.cluster
 @pytest.mark.proof
-@pytest.mark.parametrize("version", sample(["0.9.0", "0.8.0", "0.7.0", "0.4.0"], every=4))
+@pytest.mark.parametrize("version", sample(["0.10.0", "0.9.0", "0.8.0", "0.7.0", "0.4.0"], every=5))
 def test_upgrade_when_clients_write_then_nothing_is_lost_and_in_the_end_every_node_serves(
     tmp_path: Path, version: str
 ) -> None:

@@ -5,6 +5,7 @@
 
 A cluster of one node is sent ``FIRST``. When its state is saved, it is sent ``LAST``, writes a
 backup, and is killed. So there is a saved state, and behind it a log that was never closed.
+From 83ae68c7 on, the state has a range tombstone too.
 """
 
 from __future__ import annotations
@@ -25,6 +26,28 @@ PORT: Final = 7391
 BACKUP: Final = "monday.kv"
 SAVE_S: Final = 65  # nodes save a state that is a minute old
 
+# A range tombstone is written only on a disk that is filling up, and lasts until the compaction that
+# follows the save. With this module, the file stays as a crash between the two leaves it.
+SITECUSTOMIZE: Final = """
+try:
+    from kvstore.state import in_place_compaction, state_db, state_schema
+except ImportError:  # before 83ae68c7
+    pass
+else:
+    compact = state_db.StateDb._compact_in_place
+    state_db.StateDb._is_short_of_space = lambda db: True
+    state_db.StateDb._compact_in_place = lambda db: (
+        state_schema.cleared_databases(db._connection) or compact(db)
+    )
+"""
+FLUSHED: Final = """
+SELECT 5
+MSET flushed 1 again old
+SAVE
+FLUSHDB
+SET again new
+SELECT 0
+"""
 FIRST: Final = """
 SET city {"name": "Berlin",  "rent": 19.90}
 SET umlaut Grüße
@@ -82,6 +105,10 @@ ACL SETUSER ops on nopass +top +memory|overview
 LEVEL_10: Final = """
 ACL SETUSER sidecar on nopass +once|proxy
 """
+# Before 83ae68c7 the rules are refused.
+LEVEL_11: Final = """
+ACL SETUSER library on nopass +once|fence +once|script +once|scripts
+"""
 BATCH_SESSION: Final = b"68"
 SCRIPT: Final = b"return 'loaded'"
 # In Redis' protocol, as it has more than one line.
@@ -101,16 +128,19 @@ SET session {session}
 def main(program: str, commit: str) -> None:
     with tempfile.TemporaryDirectory() as folder:
         data = Path(folder, "data")
+        Path(folder, "sitecustomize.py").write_text(SITECUSTOMIZE)
 
         def manage(*arguments: str) -> None:
             command = [sys.executable, f"{program}/cluster_manager.py", f"--data-dir={data}"]
             environ = {**os.environ, "HOME": folder, "KV_DATABASES": "20"}
+            environ["PYTHONPATH"] = os.pathsep.join((folder, os.path.abspath(program)))
             subprocess.run([*command, *arguments], env=environ, check=True)
 
         manage("--action=start", "--nodes=1", f"--base-port={PORT}")
         try:
+            send_lines(FLUSHED)
             session = send_lines(
-                FIRST + NEWER + COLLECTIONS + LEVEL_7 + LEVEL_8 + LEVEL_9 + LEVEL_10
+                FIRST + NEWER + COLLECTIONS + LEVEL_7 + LEVEL_8 + LEVEL_9 + LEVEL_10 + LEVEL_11
             )
             send(b"FUNCTION", b"LOAD", LIBRARY)
             send(b"SCRIPT", b"LOAD", SCRIPT)

@@ -6,8 +6,8 @@
 Nodes compare these hashes, also while a cluster is upgraded. So every later program has to come to the
 same ones, down to which elements of a collection share a block.
 
-This script imports the modules of 0.9.0 and later. For 0.8.0, use its version in commit 87558be4, for 0.7.0
-that in b0c9e748, and for older releases that in 0b26ef2a.
+This script imports the modules of 0.10.0 and later. For 0.9.0, use its version in commit 83ae68c7, for 0.8.0
+that in 87558be4, for 0.7.0 that in b0c9e748, and for older releases that in 0b26ef2a.
 """
 
 from __future__ import annotations
@@ -227,14 +227,48 @@ def record_stale_admissions(store: Any, propose: Propose) -> None:
     write(store.acl_revision)
 
 
-def record_refusals(store: Any, propose: Propose) -> int:
-    """Entries that are refused when they are applied. Returns the time of the last one."""
+def record_upgrade(store: Any, propose: Propose) -> None:
+    """A cluster of level 10, in which a command has changed ``default``, rises to the program's level."""
+    from kvstore.state.system_keys import FILE_USER, PEER_AUTH_REQUIRED
+    from kvstore.version import PROGRAM
+
+    def set_system(name: bytes, text: bytes) -> None:
+        propose([b"SYSTEM", name, b"%d" % store.system_version(name), text])
+
+    set_system(USER + b"default", b"on nopass ~* +@all")
+    set_system(PEER_AUTH_REQUIRED, b"yes")
+    set_system(USER + b"default", b"on #%b ~* +@all" % (b"5e" * 32))
+    propose([b"LEVEL", b"%d" % PROGRAM.level, PROGRAM.version.encode()])
+    for rules in (b"on nopass +once|fence +once|script +once|scripts", b""):
+        set_system(USER + b"library", rules)
+        set_system(FILE_USER + b"library", rules)
+
+
+def record_replies(store: Any, propose: Propose) -> None:
+    """The outcome of a script that has published, and reads in a batch, one too large to be kept."""
+    from kvstore.protocol.batch_tag import PRECEDES_WRITE
+    from kvstore.scripts.forward_encoding import HAS_PUBLISHED
+    from kvstore.state.entry_payload import BatchTag, Envelope
+    from kvstore.state.forwarded_script_entries import encode_script_reply, encode_script_result
+
+    replies = [b":1", HAS_PUBLISHED]
+    propose([b"INCR", b"n"], encode_script_reply(b"name", replies, b"", has_written=True))
+    propose([b"JOB", b"name", b"text"])
+    propose(encode_script_result(b"name", replies))
+    batch = store.last_stamp_ms * 10**6
+    propose([b"SET", b"brief", b"1", b"PX", b"1"])
+    for position, line in enumerate((b"GET n", b"MGET bitt brief", b"INCR n")):
+        tag = BatchTag(97, batch, 0, position, PRECEDES_WRITE if position < 2 else 0)
+        propose(line.split(), envelope=Envelope(batch_tag=tag))
+
+
+def record_refusals(store: Any, propose: Propose) -> None:
+    """Entries that are refused when they are applied."""
     fill(propose)
     record_refusals_among_other_writes(store, propose)
     record_exact_limits(store, propose)
     propose([b"DEL", b"many", b"ranks"])
     record_stale_admissions(store, propose)
-    return int(store.last_stamp_ms)
 
 
 def proposer(store: Any, apply: Callable[..., list[Any]]) -> Propose:
@@ -305,9 +339,12 @@ def main(program: str, commit: str) -> None:
         lines.extend(RECORD.pack(len(payload), state_hash) + payload)
         return results
 
-    level = [b"LEVEL", b"%d" % PROGRAM.level, PROGRAM.version.encode()]
-    apply(encode_batch(now_ms, [(NO_ENVELOPE, level)], 1))
-    now_ms = record_refusals(store, proposer(store, apply))
+    apply(encode_batch(now_ms, [(NO_ENVELOPE, [b"LEVEL", b"10", b"0.9.0"])], 1))
+    propose = proposer(store, apply)
+    record_upgrade(store, propose)
+    record_refusals(store, propose)
+    record_replies(store, propose)
+    now_ms = store.last_stamp_ms
     for argv in growing(rng):
         now_ms += rng.randrange(50)
         apply(encode_batch(now_ms, [(NO_ENVELOPE, [*argv])], PROGRAM.level))

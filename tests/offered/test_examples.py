@@ -42,6 +42,7 @@ NOT_RUN: Final = {
     r"^docs/(ARCHITECTURE_VISUAL_GUIDE|TESTING_GUIDE|BENCHMARKS)": "for those who change the code",
     r"-m pytest|pip install (-q )?\.\n": "tests/test_readme.py and tests/test_packaging.py install",
     r"^deploy/|systemctl|docker |kubectl|@reboot": "needs systemd, cron or a container engine",
+    r"^docs/QUICKSTART.md text\n": "the output of a command",
     r"^\S+ javascript": "needs npm; tests/libraries has ioredis",
     r"prometheus-redis-exporter": "another program; tests/kvstore/handlers/test_info.py has its fields",
     r"^\S+ \n( *\+-| machine |data/cluster|identity\.json)": "a picture, or a list of files",
@@ -139,11 +140,7 @@ PRINTS: Final = {
     r'r.get\("greeting"\)': r"hello (59|60)\n",
     r"--demo failover": r"kill -9 of node\d, the primary",
 }
-_OLDEST, *_BETWEEN, _NEWEST = RELEASED
-READMES: Final = (
-    *seeded_sample((_OLDEST, _NEWEST), every=2),
-    *(pytest.param(version, marks=pytest.mark.exhaustive) for version in _BETWEEN),
-)
+READMES: Final = sample(reversed(RELEASED), every=len(RELEASED))
 
 
 @pytest.mark.cluster
@@ -553,6 +550,15 @@ def test_socket_file_answers(terminal: Terminal) -> None:
 
 # ---- raft/README.md ------------------------------------------------------------------------------
 
+# Together they have all released examples but the counter, which runs for each release.
+RAFT_READMES: Final = ("0.10.0", "0.9.0")
+
+
+def test_examples_of_the_library_are_all_in_the_releases_that_run() -> None:
+    run = {each.text for version in RAFT_READMES for each in on_page(version, "raft/README.md")}
+
+    assert all("class Counter" in text or "counter.py" in text for text in {*group("raft")} - run)
+
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("version", sample([*RELEASED][:0:-1], every=len(RELEASED)))
@@ -583,10 +589,11 @@ def test_counter_of_the_library_counts_on_after_a_kill(terminal: Terminal, versi
 
 
 @pytest.mark.cluster
-def test_other_examples_of_the_library_run(terminal: Terminal) -> None:
-    examples = group("raft")
+@pytest.mark.parametrize("version", sample(RAFT_READMES, every=len(RAFT_READMES)))
+def test_other_examples_of_the_library_run(terminal: Terminal, version: str) -> None:
+    examples = {each.text for each in on_page(version, "raft/README.md")} & {*group("raft")}
     counter, once, tls, certificates, test = (
-        [text for text in examples if part in text][-1]
+        next(text for text in examples if part in text)
         for part in (
             "class Counter",
             "def apply(self, command: bytes) -> int:\n",
@@ -595,7 +602,7 @@ def test_other_examples_of_the_library_run(terminal: Terminal) -> None:
             "def test_",
         )
     )
-    others = {*examples} - {once, tls, certificates, test}
+    others = examples - {once, tls, certificates, test}
     assert all("class Counter" in text or "counter.py" in text for text in others)
     terminal.environ["RAFT_SECRET"] = "ours"
     terminal.run(certificates)

@@ -31,7 +31,7 @@ def level_of(command: CommandSpec, option: str) -> int:
     return min(required_cluster_level([*map(str.encode, argv)]) for argv in with_option)
 
 
-@pytest.mark.parametrize("level", [6, 7, 8, 9, 10])
+@pytest.mark.parametrize("level", [6, 7, 8, 9, 10, 11])
 def test_write_that_a_released_level_does_not_know_needs_a_higher_level(level: int) -> None:
     known = known_at(level)
     writes = [each for each in (*COMMANDS.values(), *INTERNAL_TABLE) if "write" in each.flags]

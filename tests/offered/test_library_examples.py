@@ -16,7 +16,7 @@ import pytest
 from benchmarks.harness.libraries import build_go
 from tests.libraries.conftest import node_modules
 from tests.libraries.test_proxy_examples import is_installed
-from tests.offered.examples import todays_examples
+from tests.offered.examples import all_examples, todays_examples
 from tests.offered.terminal import HOSTS, Terminal
 
 __all__ = ["node_modules"]  # a fixture
@@ -40,6 +40,20 @@ VISIT: Final = (
 
 def test_each_program_of_the_page_is_run_here() -> None:
     assert len(PROGRAMS) == len(COMMANDS)
+
+
+@pytest.mark.slow
+def test_programs_and_settings_of_a_release_are_among_those_that_run_here() -> None:
+    """When one changes on the page, run its released text here too."""
+    released = {
+        each.text
+        for each in all_examples()
+        if each.page == "docs/LIBRARIES.md"
+        and ("visits" in each.text or "session.save_handler" in each.text)
+    }
+
+    assert released
+    assert released <= {each.text for each in PAGE}
 
 
 def start_nodes(terminal: Terminal) -> None:

@@ -12,11 +12,13 @@ import inspect
 import json
 import re
 import shlex
+import sqlite3
 import subprocess
 import sys
 import tarfile
 import time
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from functools import reduce
 from importlib.util import find_spec
 from itertools import islice
@@ -37,14 +39,20 @@ from kvstore.proxy import command_line as proxy_command_line
 from kvstore.settings.address import Address
 from kvstore.settings.config import ConfigError
 from kvstore.settings.parsing import parse_settings
+from kvstore.state.state_schema import cleared_databases
 from tests.offered.make_data import BACKUP, BATCH_SESSION, PORT, SCRIPT
-from tests.raft.support.released import extract
+from tests.raft.support.released import RELEASED, extract
 from tests.support.clocked_server import CLOCKED_SERVER, clock_file
 from tests.support.cluster import SHORT_TIMERS, Cluster, LineConnection, RespConnection, ask
 from tests.support.program import ROOT
 
 HERE: Final = Path(__file__).parent
-COMMITS: Final = ("4b0cb43", "e7266ee", "de6a4be", "db8d712", "71388c47", "b0c9e748", "87558be4")
+COMMITS: Final = tuple(release.commit for release in RELEASED.values())
+# The data of 0.10.0 has all that is in that of 0.9.0.
+SAMPLED_COMMITS: Final = [
+    pytest.param(each, marks=pytest.mark.exhaustive if each == "87558be4" else ())
+    for each in COMMITS
+]
 
 
 class Offer(NamedTuple):
@@ -190,7 +198,7 @@ def unpack(commit: str, directory: Path) -> float:
         return max(member.mtime for member in packed)
 
 
-@pytest.fixture(scope="module", params=COMMITS)
+@pytest.fixture(scope="module", params=SAMPLED_COMMITS)
 def earlier(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[tuple[str, Address]]:
@@ -339,7 +347,37 @@ def test_rule_for_the_proxy_of_an_earlier_version_is_there(earlier: tuple[str, A
 
 
 @pytest.mark.cluster
-@pytest.mark.parametrize("commit", COMMITS)
+def test_rules_for_libraries_of_an_earlier_version_are_there(earlier: tuple[str, Address]) -> None:
+    commit, address = earlier
+    if commit in COMMITS[:7]:
+        pytest.skip("it had none")
+    with RespConnection(address) as connection:
+        assert b"-@all +once|fence +once|script +once|scripts" in cast(
+            list[bytes], connection.ask("ACL", "GETUSER", "library")
+        )
+
+
+def test_data_of_level_11_has_rows_under_a_range_tombstone(tmp_path: Path) -> None:
+    unpack("83ae68c7", tmp_path)
+    with closing(sqlite3.connect(tmp_path / "node1" / "state.db")) as connection:
+        assert cleared_databases(connection) == [5]
+        assert connection.execute("SELECT count(*) FROM key WHERE database = 5").fetchone() == (2,)
+
+
+@pytest.mark.cluster
+def test_keys_under_a_range_tombstone_of_an_earlier_version_stay_deleted(
+    earlier: tuple[str, Address],
+) -> None:
+    commit, address = earlier
+    if commit in COMMITS[:7]:
+        pytest.skip("it had none")
+    with RespConnection(address) as connection:
+        connection.ask("SELECT", "5")
+        assert connection.ask("MGET", "flushed", "again") == [None, b"new"]
+
+
+@pytest.mark.cluster
+@pytest.mark.parametrize("commit", SAMPLED_COMMITS)
 def test_backup_of_an_earlier_version_can_be_restored(commit: str, tmp_path: Path) -> None:
     unpack(commit, tmp_path)
     manager = ClusterManager(1, None, tmp_path / "restored")

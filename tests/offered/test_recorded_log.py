@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator
+from itertools import islice
 from pathlib import Path
 from typing import Final
 
@@ -23,6 +24,11 @@ from tests.offered.make_log import GUARDED, recorded
 
 HERE: Final = Path(__file__).parent
 LOGS: Final = sorted(HERE.glob("*.log.xz"))
+# The log of 0.10.0 has all kinds of entries that are in that of 0.9.0.
+SAMPLED_LOGS: Final = [
+    pytest.param(log, marks=pytest.mark.exhaustive if log.name == "87558be4.log.xz" else ())
+    for log in LOGS
+]
 # A FILL_FACTOR above 1 would change nothing: blocks have a limit too.
 OTHERS: Final = {"FILL_FACTOR": 0.9, "MAP_FILL_FACTOR": 0.9}
 
@@ -37,7 +43,7 @@ def differing_entries(log: Path) -> Iterator[int]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("log", LOGS, ids=lambda log: log.name)
+@pytest.mark.parametrize("log", SAMPLED_LOGS, ids=lambda log: log.name)
 def test_log_of_an_earlier_version_gives_the_same_state(log: Path) -> None:
     assert next(differing_entries(log), None) is None
 
@@ -72,6 +78,17 @@ def test_log_of_level_10_shows_a_change_of_what_that_level_added(
     monkeypatch.setattr(module, name, getattr(module, name) * 2)
 
     assert next(differing_entries(HERE / "87558be4.log.xz"), None) is not None
+
+
+def test_log_of_level_11_shows_whether_the_upgrade_keeps_the_old_default_user(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(store_module, "PASSWORD_SOURCES_LEVEL", 12)
+    log = HERE / "83ae68c7.log.xz"
+
+    payload, _ = next(islice(recorded(log), next(differing_entries(log)) - 1, None))
+
+    assert [argv for _, argv in decode_payload(payload)[1]] == [[b"LEVEL", b"11", b"0.10.0"]]
 
 
 @pytest.mark.proof

@@ -75,10 +75,10 @@ def modules_on(terminal: Terminal, host: str) -> set[str]:
 @pytest.mark.parametrize(
     ("version", "is_finished"),
     [
-        ("0.9.0", False),
+        ("0.10.0", False),
         *(
             pytest.param(each, True, marks=pytest.mark.exhaustive)
-            for each in ("0.8.0", "0.7.0", "0.6.0")
+            for each in ("0.9.0", "0.8.0", "0.7.0", "0.6.0")
         ),
     ],
 )
@@ -88,7 +88,7 @@ def test_upgrade_is_rolled_back_with_the_commands_of_the_manual(
     commit, old_level = RELEASED[version]
     upgrade, finish, rollback = (e.text for e in todays_examples() if e.text.startswith("deploy"))
     function = upgrade[: upgrade.rindex("deploy HEAD")]
-    rollback = rollback.replace(RELEASED["0.9.0"].commit, commit)
+    rollback = rollback.replace(RELEASED["0.10.0"].commit, commit)
     count = 0
 
     def statuses() -> list[dict[str, object]]:

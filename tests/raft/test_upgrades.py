@@ -104,7 +104,7 @@ def nodes(tmp_path: Path) -> Iterator[Nodes]:
         nodes.kill(number)
 
 
-@pytest.mark.parametrize("version", sampled(["0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0"]))
+@pytest.mark.parametrize("version", sampled([*RELEASED][1:]))
 def test_cluster_of_a_released_version_is_upgraded_while_it_serves(
     nodes: Nodes, tmp_path: Path, version: str
 ) -> None:

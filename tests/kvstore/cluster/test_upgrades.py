@@ -23,7 +23,6 @@ from tests.support.cluster import SHORT_TIMERS, Cluster
 from tests.support.older_server import older_program
 from tests.support.program import copy_program
 
-OLDER = [version for version, release in RELEASED.items() if release.level < PROGRAM.level]
 LONG = "long " * 20_000  # which older versions keep whole
 VOTE_S = 60.0  # a newcomer needs two seconds for it
 
@@ -176,7 +175,7 @@ class Writers:
                 assert found >= value
 
 
-@pytest.mark.parametrize("version", sampled(OLDER))
+@pytest.mark.parametrize("version", sampled(RELEASED))
 def test_cluster_of_an_older_version_is_upgraded_one_node_after_the_other(
     tmp_path: Path, version: str
 ) -> None:
@@ -209,8 +208,17 @@ def test_cluster_of_an_older_version_is_upgraded_one_node_after_the_other(
         cluster.await_in_sync()
         writers.check()
 
-        if version != "0.1.0":  # which can't say it
-            back = cluster.secondaries()[0]
+        back = cluster.secondaries()[0]
+        if RELEASED[version].level == PROGRAM.level:  # so a node can still go back
+            restart(cluster, back, older)
+            with writers:
+                writers.await_more()
+            cluster.await_in_sync()
+            writers.check()
+            assert cluster.ask(back, "STATUS")["version"] == version
+            with cluster.resp(back) as connection:
+                assert connection.ask("GET", "long") == f"{LONG}end".encode()
+        elif version != "0.1.0":  # which can't say it
             cluster.run_program(older)
             cluster.kill(back)
             cluster.start(back)
@@ -220,7 +228,7 @@ def test_cluster_of_an_older_version_is_upgraded_one_node_after_the_other(
             )
 
 
-@pytest.mark.parametrize("version", sampled(["0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0"]))
+@pytest.mark.parametrize("version", sampled([*RELEASED][2:]))
 def test_pipeline_of_scripts_and_transactions_is_done_in_clusters_of_two_versions(
     tmp_path: Path, version: str
 ) -> None:

@@ -8,7 +8,7 @@ import shutil
 import subprocess
 import tarfile
 import tempfile
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -25,8 +25,8 @@ class Release(NamedTuple):
 
     @property
     def protocol(self) -> int:
-        """Its protocol, which was its level until 0.8.0 added a level alone."""
-        return self.level if self.level <= 8 else self.level - 1
+        """Its protocol, which was its level until 0.8.0. That and 0.10.0 added a level alone."""
+        return {9: 8, 10: 9, 11: 9}[self.level] if self.level > 8 else self.level
 
 
 RELEASED: Final = {
@@ -37,17 +37,18 @@ RELEASED: Final = {
     "0.7.0": Release("71388c47", 8),
     "0.8.0": Release("b0c9e748", 9),
     "0.9.0": Release("87558be4", 10),
+    "0.10.0": Release("83ae68c7", 11),
 }
 # CI has no time for every release. These are closest to their successors.
-_EXHAUSTIVE: Final = ("0.6.0", "0.7.0", "0.8.0")
+_EXHAUSTIVE: Final = ("0.6.0", "0.7.0", "0.8.0", "0.9.0")
 # Compiling a release takes five times as long as starting its server.
 _CACHE: Final = ROOT / ".pytest_cache" / "releases"
 
 
-def sampled(versions: Iterable[str]) -> list[object]:
+def sampled(versions: Iterable[str], exhaustive: Container[str] = _EXHAUSTIVE) -> list[object]:
     """Return pytest parameters for these versions, some of them marked ``exhaustive``."""
     return [
-        pytest.param(each, marks=pytest.mark.exhaustive if each in _EXHAUSTIVE else ())
+        pytest.param(each, marks=pytest.mark.exhaustive if each in exhaustive else ())
         for each in versions
     ]
 

@@ -24,7 +24,7 @@ from raft.core.messages import (
 from raft.requests.forwarding import ForwardingState
 from raft.transport.frames import encode_message
 from raft.transport.links import PeerLink
-from tests.raft.support.released import RELEASED, older_tree
+from tests.raft.support.released import RELEASED, older_tree, sampled
 from tests.raft.support.trio import ENDLESS, Trio
 from tests.raft.support.waits import eventually
 from tests.raft.transport.test_frames import CLUSTER, MESSAGES, A, B
@@ -78,9 +78,9 @@ def with_current_names(text: str) -> str:
     return re.sub(r"\w+(?=[=(.:])", lambda name: RENAMED.get(name[0], name[0]), text)
 
 
-def as_released(message: Message) -> str:
-    """A message as a released version prints it. That takes a ping's last flag for padding."""
-    if not isinstance(message, Ping):
+def as_released(message: Message, version: str) -> str:
+    """A message as a released version prints it. Before 0.10.0 a ping's last flag is padding."""
+    if not isinstance(message, Ping) or RELEASED[version].level >= 11:
         return str(message)
     padded = message._replace(padding=b"\x01" * message.hears_leader + message.padding)
     return re.sub(r", hears_leader=\w+", "", str(padded))
@@ -103,7 +103,7 @@ def test_every_message_has_the_level_that_brought_it() -> None:
 
 
 @pytest.mark.proof
-@pytest.mark.parametrize("version", RELEASED)
+@pytest.mark.parametrize("version", sampled(RELEASED, exhaustive=["0.9.0"]))
 def test_released_version_reads_the_messages_of_its_level(tmp_path: Path, version: str) -> None:
     """As the same values; and none of the others."""
     directory = older_tree(tmp_path, version)
@@ -122,7 +122,7 @@ def test_released_version_reads_the_messages_of_its_level(tmp_path: Path, versio
 
     program = PeerVersion(1, version, protocol=RELEASED[version].protocol)
     lines = with_current_names(read.stdout).splitlines()
-    assert lines == [as_released(m) if program.supports(m) else "" for m in messages]
+    assert lines == [as_released(m, version) if program.supports(m) else "" for m in messages]
 
 
 @pytest.mark.slow
