@@ -1,0 +1,225 @@
+"""The product's programs on simulated machines: nodes, ``kv-proxy`` and ``kv-cluster``, from their ``main``."""
+
+from __future__ import annotations
+
+import json
+import signal
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import NamedTuple, Self
+
+import cluster_manager
+import kv_store_server
+from kvstore.proxy import command_line as proxy_command_line
+from tests.whole_system.connections import NO_LOGIN, Address, Connection, Error, Login
+from tests.whole_system.history import history
+from tests.whole_system.kernel.disks import Disk
+from tests.whole_system.kernel.network import LOOPBACK, network
+from tests.whole_system.kernel.processes import Program, own_program
+from tests.whole_system.kernel.scheduler import Machine
+
+PORT, HTTP_PORT, PROXY_PORT = 6379, 8080, 7379
+# Machines in the first network count as one host for the product, so they need no password.
+LOCAL_SUBNET, REMOTE_SUBNET = "127.0.1.", "192.0.2."
+LARGE_DISK_BYTES = 4 << 30
+WAIT_S = 60.0
+
+
+def add_machine(name: str, subnet: str = LOCAL_SUBNET, slowdown: float = 1.0) -> Machine:
+    return network.add_machine(name, f"{subnet}{len(network.machines)}", slowdown)
+
+
+def poll_until(condition: Callable, timeout_s: float = WAIT_S, pause_s: float = 0.1):
+    """The first true value of ``condition()``, or None after the timeout. An OSError counts as false."""
+    deadline_s = time.monotonic() + timeout_s
+    while True:
+        with suppress(OSError):
+            if value := condition():
+                return value
+        if time.monotonic() >= deadline_s:
+            return None
+        time.sleep(pause_s)
+
+
+def eventually(condition: Callable, what: str, timeout_s: float = WAIT_S):
+    """Like ``poll_until``, but the timeout ends the run as a failure."""
+    value = poll_until(condition, timeout_s)
+    return value or history.abort("liveness", f"after {timeout_s:g} s it is not true that {what}")
+
+
+class Node:
+    """A machine with a disk, and the server that runs on it."""
+
+    def __init__(self, cluster: Cluster, name: str, machine: Machine, flags: Sequence[str]) -> None:
+        self.cluster, self.name, self.machine, self.flags = cluster, name, machine, [*flags]
+        self.disk = Disk(machine, cluster.disk_bytes)
+        self.data_dir = self.disk.path / "data"
+        self.address: Address = machine.address, PORT
+        self.program: Program | None = None
+        self.write_file("secret", f"{cluster.name:s<64}")
+
+    def __repr__(self) -> str:
+        return self.machine.name
+
+    @property
+    def is_running(self) -> bool:
+        return self.program is not None and self.program.returncode is None
+
+    @property
+    def is_witness(self) -> bool:
+        return "--witness" in self.flags
+
+    def write_file(self, name: str, text: str) -> Path:
+        """Replace a file on this machine. A flag names it as ``{disk}/NAME``."""
+        path = self.disk.path / name
+        path.write_text(text)
+        path.chmod(0o600)
+        return path
+
+    def launch_server(self, name: str) -> Program:
+        """Run this node's command, whether or not it runs already."""
+        argv = [f"--node-id={self.name}", f"--host={self.address[0]}", "--data-dir={disk}/data"]
+        argv += ["--cluster-secret-file={disk}/secret", f"--join={self.cluster.endpoints}"]
+        argv = [each.replace("{disk}", str(self.disk.path)) for each in argv + self.flags]
+        return Program(self.machine, name, lambda: kv_store_server.main(argv))
+
+    def start(self) -> None:
+        assert not self.is_running, f"{self} runs already"
+        self.program = self.launch_server(self.machine.name)
+        self.program.at_exit.append(lambda: self.disk.replace(keeps_files=True))
+
+    def kill(self) -> None:
+        self.program.kill()
+
+    def stop(self) -> None:
+        """Send SIGTERM, and wait for the exit."""
+        self.program.send_signal(signal.SIGTERM)
+        if self.program.wait(WAIT_S) is None:
+            history.abort("liveness", f"{self} still runs {WAIT_S:g} s after SIGTERM")
+
+    @contextmanager
+    def frozen(self) -> Iterator[None]:
+        """Stop all processes of the machine. Its kernel still accepts connections and data."""
+        with frozen(self.machine):
+            yield
+
+    def cut_off(self):
+        """A context in which no packet passes between this node and the others. Clients reach it."""
+        others = [each.machine for each in self.cluster.nodes if each is not self]
+        return network.cut(
+            *((self.machine, m) for m in others), *((m, self.machine) for m in others)
+        )
+
+    def connect(self, timeout_s: float | None = 30.0) -> Connection:
+        return Connection(self.address, self.cluster.login, timeout_s)
+
+    def call(self, *args: object):
+        """The reply to one command, on a new connection."""
+        with self.connect() as connection:
+            return connection.call(*args)
+
+    def status(self, timeout_s: float = 2.0) -> dict:
+        """The reply to ``STATUS``. Raises OSError, also for an error reply."""
+        with self.connect(timeout_s) as connection:
+            reply = connection.call("STATUS")
+        if isinstance(reply, Error):
+            raise ConnectionError(reply)
+        return json.loads(reply)
+
+
+@contextmanager
+def frozen(machine: Machine) -> Iterator[None]:
+    processes = [*machine.processes]
+    for process in processes:
+        process.freeze()
+    try:
+        yield
+    finally:
+        for process in processes:
+            process.thaw()
+
+
+class ToolResult(NamedTuple):
+    status: int
+    output: str
+
+
+class Cluster:
+    """Nodes, each on a machine of its own."""
+
+    def __init__(
+        self,
+        name: str = "node",
+        subnet: str = LOCAL_SUBNET,
+        disk_bytes: int = LARGE_DISK_BYTES,
+        slowdown: float = 1.0,
+    ) -> None:
+        """``name`` begins the names of its machines."""
+        self.name, self.subnet, self.disk_bytes, self.slowdown = name, subnet, disk_bytes, slowdown
+        self.nodes: list[Node] = []
+        self.login: Login = NO_LOGIN  # of an administrator
+
+    @classmethod
+    def found(cls, *flags: str, count: int = 3) -> Self:
+        """Start a new cluster with these flags, and wait until all its nodes are ready."""
+        cluster = cls()
+        for _ in range(count):
+            cluster.add_node(f"--bootstrap-expect={count}", *flags)
+        for node in cluster.nodes:
+            node.start()
+        cluster.await_ready()
+        return cluster
+
+    def add_node(self, *flags: str) -> Node:
+        """Add a machine for a node, which does not run yet."""
+        number = len(self.nodes) + 1
+        machine = add_machine(f"{self.name}{number}", self.subnet, self.slowdown)
+        self.nodes.append(Node(self, f"node{number}", machine, flags))
+        return self.nodes[-1]
+
+    @property
+    def endpoints(self) -> str:
+        return ",".join("{}:{}".format(*node.address) for node in self.nodes)
+
+    @property
+    def data_nodes(self) -> list[Node]:
+        return [node for node in self.nodes if not node.is_witness]
+
+    def find_primary(self) -> Node | None:
+        """The node that says that it is the primary, in the highest term."""
+        terms = {}
+        for node in self.data_nodes:
+            with suppress(OSError):
+                if (status := node.status(0.5))["role"] == "PRIMARY":
+                    terms[node] = status["term"]
+        return max(terms, key=terms.get, default=None)
+
+    def primary(self) -> Node:
+        return eventually(self.find_primary, "there is a primary")
+
+    def secondaries(self) -> list[Node]:
+        primary = self.primary()
+        return [node for node in self.data_nodes if node is not primary]
+
+    def await_ready(self) -> None:
+        for node in self.nodes:
+            eventually(lambda node=node: node.status()["ready"], f"{node} is ready")
+
+    def start_proxy(self, machine: Machine, *flags: str, endpoints: str = "") -> Program:
+        """Start ``kv-proxy``, which that machine's clients reach at ``PROXY_ADDRESS``."""
+        argv = [f"--endpoints={endpoints or self.endpoints}", f"--port={PROXY_PORT}", *flags]
+        return Program(machine, f"{machine.name}/proxy", lambda: proxy_command_line.main(argv))
+
+    def run_tool(self, *args: object, machine: Machine | None = None) -> ToolResult:
+        """Run ``kv-cluster`` with the administrator's login, by default on the caller's machine."""
+        environ: Mapping[str, str] = {"KV_ENDPOINTS": self.endpoints}
+        if self.login.password:
+            environ |= {"KV_USER": self.login.user, "KV_PASSWORD": self.login.password}
+        machine, argv = machine or own_program().machine, [*map(str, args)]
+        tool = Program(machine, "kv-cluster", lambda: cluster_manager.main(argv), environ)
+        return ToolResult(tool.wait(), tool.output.getvalue())
+
+
+PROXY_ADDRESS = LOOPBACK, PROXY_PORT

@@ -1,0 +1,127 @@
+"""A bare RESP connection for simulated clients. It shares no code with the product, and hides nothing."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple, Self
+
+Address = tuple[str, int]
+
+
+class Error(str):
+    """An error reply."""
+
+    @property
+    def code(self) -> str:
+        return self.partition(" ")[0]
+
+
+class Push(list):
+    """A push message of RESP3."""
+
+
+class Login(NamedTuple):
+    user: str = "default"
+    password: str | None = None
+
+    def __str__(self) -> str:
+        return f"{self.user} with {self.password!r}" if self.password else "no login"
+
+
+NO_LOGIN = Login()
+
+
+class LoginRefusedError(ConnectionError):
+    """The server has answered a login with an error."""
+
+
+def encode(args: Iterable[object]) -> bytes:
+    parts = [each if isinstance(each, bytes) else str(each).encode() for each in args]
+    return b"*%d\r\n" % len(parts) + b"".join(b"$%d\r\n%b\r\n" % (len(p), p) for p in parts)
+
+
+class _IncompleteError(Exception):
+    pass
+
+
+class Connection:
+    """Its methods raise OSError, such as TimeoutError. A read that has timed out can be repeated.
+
+    Error replies are returned. A simple string is a ``str``, a bulk string is ``bytes``, and a map is
+    a flat list, as in RESP2.
+    """
+
+    def __init__(
+        self, address: Address | str, login: Login = NO_LOGIN, timeout_s: float | None = 30.0
+    ) -> None:
+        if isinstance(address, str):
+            self.sock = socket.socket(socket.AF_UNIX)
+            self.sock.connect(address)
+        else:
+            self.sock = socket.create_connection(address, timeout_s)
+        self.sock.settimeout(timeout_s)
+        self.pushes: list[Push] = []  # those that ``call`` has passed over
+        self._buffer, self._at = bytearray(), 0
+        try:
+            if login.password and isinstance(reply := self.call("AUTH", *login), Error):
+                raise LoginRefusedError(reply)
+        except OSError:
+            self.close()
+            raise
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        self.sock.close()
+
+    def send(self, *args: object) -> None:
+        self.sock.sendall(encode(args))
+
+    def call(self, *args: object):
+        return self.pipeline([args])[0]
+
+    def pipeline(self, commands: Sequence[Sequence[object]]) -> list:
+        """Send the commands at once, and return their replies."""
+        self.sock.sendall(b"".join(map(encode, commands)))
+        replies = []
+        while len(replies) < len(commands):
+            reply = self.read()
+            (self.pushes if isinstance(reply, Push) else replies).append(reply)
+        return replies
+
+    def read(self):
+        """The next reply or push message."""
+        while True:
+            self._at = 0
+            try:
+                reply = self._parse()
+            except _IncompleteError:
+                if not (data := self.sock.recv(max(4096, len(self._buffer)))):
+                    raise ConnectionError("closed by the server") from None
+                self._buffer += data
+            else:
+                del self._buffer[: self._at]
+                return reply
+
+    def _take(self, end: int) -> bytes:
+        if not 0 <= end <= len(self._buffer) - 2:
+            raise _IncompleteError
+        data, self._at = bytes(self._buffer[self._at : end]), end + 2
+        return data
+
+    def _parse(self):
+        line = self._take(self._buffer.find(b"\r\n", self._at))
+        kind, text = line[:1], line[1:].decode(errors="replace")
+        if kind == b"_" or (kind in b"$*" and text == "-1"):
+            return None
+        if kind in b"$=":
+            return self._take(self._at + int(text))
+        if kind in b"*~%>":
+            items = [self._parse() for _ in range(int(text) * (2 if kind == b"%" else 1))]
+            return Push(items) if kind == b">" else items
+        return {b"+": str, b"-": Error, b":": int, b"(": int, b",": float, b"#": str}[kind](text)

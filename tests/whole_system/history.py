@@ -1,0 +1,102 @@
+"""What has happened in a simulated run: its events, its log lines, and the checks that have failed."""
+
+from __future__ import annotations
+
+import logging
+import os
+import re
+from collections import Counter
+from collections.abc import Callable
+from typing import NamedTuple, NoReturn
+
+from tests.whole_system.kernel.instrumentation import short_path
+from tests.whole_system.kernel.scheduler import BOOT_S, kernel
+
+SCREEN_LINES = 22
+LINE_CHARS = 150
+# The log lines that belong into a short history, besides warnings and errors.
+_TELLING = re.compile(r"role=LEADER|problem (began|ended)|^moved |snapshot")
+
+
+class Event(NamedTuple):
+    time_s: float
+    source: str  # a process
+    text: str
+    rank: int  # 0: a step of the test; 1: what a client saw, or a telling log line; 2: any other
+
+    def __str__(self) -> str:
+        return f"{self.time_s:8.3f} {self.source:10} {self.text}"
+
+
+class Failure(NamedTuple):
+    check: str  # its name, such as "linearizability"
+    text: str
+    time_s: float
+
+    def __str__(self) -> str:
+        return f"{self.check}, at {self.time_s:.3f} s: {self.text}"
+
+
+class History(logging.Handler):
+    """The one record of a run. It is also the log handler of all simulated processes."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.events: list[Event] = []
+        self.failures: list[Failure] = []
+        self.log_line_counts: Counter[str] = Counter()  # by process name
+        self.is_printed = False  # each event, as it happens
+        self.ends_run: Callable[[Failure], bool] = lambda failure: True
+        self.end_run: Callable[[], None] = lambda: None
+
+    def createLock(self) -> None:  # noqa: N802
+        self.lock = None  # logging a line must not let another thread run
+
+    def handle(self, record: logging.LogRecord) -> None:
+        text = self.format(record)
+        self.log_line_counts[kernel.task.process.name if kernel.task else ""] += 1
+        self.note(text, 1 if record.levelno >= logging.WARNING or _TELLING.search(text) else 2)
+        if record.exc_info or "a thread died" in text:
+            self.fail("crash", short_path(text))
+
+    def note(self, text: str, rank: int = 0) -> None:
+        """Record an event of the running process."""
+        source = kernel.task.process.name if kernel.task else "kernel"
+        event = Event(kernel.now_s - BOOT_S, source, short_path(text), rank)
+        self.events.append(event)
+        if self.is_printed:
+            os.write(1, f"{event}\n".encode(errors="backslashreplace"))
+
+    def fail(self, check: str, text: str) -> None:
+        """Record that a check has failed. That may end the run."""
+        failure = Failure(check, text, kernel.now_s - BOOT_S)
+        self.failures.append(failure)
+        self.note(f"FAILED {check}: {text}", 2)
+        if self.ends_run(failure):
+            self.end_run()
+
+    def abort(self, check: str, text: str) -> NoReturn:
+        """Record a failure after which no other check makes sense, and end the run."""
+        self.fail(check, text)
+        self.end_run()
+        raise AssertionError("the run has not ended")
+
+    def log_of(self, name: str) -> list[str]:
+        """The lines that all processes of this name have logged."""
+        return [event.text for event in self.events if event.source == name]
+
+    def summarize(self, until_s: float) -> list[str]:
+        """A screen of the events until this time: the test's own steps, and the latest of the rest."""
+        seen: set[tuple[str, str]] = set()
+        events = []
+        for event in reversed(self.events):  # of those that differ only in numbers, the last one
+            kind = event.source, re.sub(r"\d+", "", event.text)
+            if event.time_s <= until_s and event.rank < 2 and (not event.rank or kind not in seen):
+                seen.add(kind)
+                events.append(event)
+        steps = [each for each in events if not each.rank][: SCREEN_LINES * 2 // 3]
+        others = [each for each in events if each.rank][: SCREEN_LINES - len(steps)]
+        return [str(each).partition("\n")[0][:LINE_CHARS] for each in sorted(steps + others)]
+
+
+history = History()

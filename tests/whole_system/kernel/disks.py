@@ -1,0 +1,190 @@
+"""The disks of simulated machines: each is a small tmpfs, so it fills up for SQLite too.
+
+They are mounted in a mount namespace of this run, under a path that is the same in each run, and
+vanish with it. The run also gets an empty network namespace: nothing in it can reach a real socket.
+A sync takes simulated time, but nothing that was written is lost: ``tests/crash_points`` does that.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import os
+import posix
+import shutil
+import stat
+from pathlib import Path
+
+from tests.whole_system.kernel.descriptors import fail
+from tests.whole_system.kernel.scheduler import (
+    BYTE_S,
+    SYSTEM_CALL_S,
+    Machine,
+    kernel,
+    offer_core,
+    sleep,
+    wall_time,
+)
+
+MOUNT_ROOT = Path("/dev/shm")
+USER_ID = 1000
+# A file with a later time has got it from the real clock. The simulated one stays far before this.
+_REAL_TIME_S_MIN = 1_750_000_000
+_NEW_NAMESPACES = 0x10000000 | 0x20000 | 0x40000000  # CLONE_NEWUSER, CLONE_NEWNS, CLONE_NEWNET
+_MS_REMOUNT, _MS_REC, _MS_PRIVATE = 32, 1 << 14, 1 << 18
+_libc = ctypes.CDLL(None, use_errno=True)
+_disks: dict[int, Disk] = {}  # by device number
+
+
+class NamespaceError(Exception):
+    """This system does not let a process have its own mounts."""
+
+
+def enter_namespaces() -> None:
+    """Give this process its own users, mounts and network. Raises NamespaceError."""
+    uid, gid = posix.getuid(), posix.getgid()
+    try:
+        _check(_libc.unshare(_NEW_NAMESPACES))
+        Path("/proc/self/setgroups").write_text("deny")
+        Path("/proc/self/uid_map").write_text(f"{USER_ID} {uid} 1")
+        Path("/proc/self/gid_map").write_text(f"{USER_ID} {gid} 1")
+        _check(_libc.mount(None, b"/", None, ctypes.c_ulong(_MS_REC | _MS_PRIVATE), None))
+        _mount(MOUNT_ROOT, 1 << 30)
+    except OSError as error:
+        raise NamespaceError(
+            f"the simulator needs a user namespace for its disks ({error.strerror}). Check that "
+            "`unshare -Urmn true` works; on Ubuntu, set kernel.apparmor_restrict_unprivileged_userns=0"
+        ) from error
+    if (cgroups := Path("/sys/fs/cgroup")).exists():
+        _mount(cgroups, 4096)  # nodes would heed the real machine's limits
+    os.chdir(MOUNT_ROOT)
+
+
+def _check(result: int) -> None:
+    if result < 0:
+        fail(ctypes.get_errno())
+
+
+def _mount(path: Path, size_bytes: int, flags: int = 0) -> None:
+    options = f"size={size_bytes},mode=755".encode()
+    _check(_libc.mount(b"tmpfs", bytes(path), b"tmpfs", ctypes.c_ulong(flags), options))
+
+
+class Disk:
+    """One machine's file system."""
+
+    def __init__(self, machine: Machine, size_bytes: int, sync_s: float = 1e-3) -> None:
+        self.path = MOUNT_ROOT / machine.name
+        self.size_bytes = size_bytes
+        self.sync_s = sync_s  # on average
+        self.is_stuck = False  # then no sync ends
+        self.failing_sync_count = 0  # so many of the next syncs fail with EIO
+        self.path.mkdir()
+        self._mount_empty()
+        machine.disk = self
+
+    def _mount_empty(self) -> None:
+        _mount(self.path, self.size_bytes)
+        self.device = posix.stat(self.path).st_dev
+        _disks[self.device] = self
+
+    @property
+    def free_bytes(self) -> int:
+        return shutil.disk_usage(self.path).free
+
+    def resize(self, size_bytes: int) -> None:
+        _mount(self.path, size_bytes, _MS_REMOUNT)
+        self.size_bytes = size_bytes
+
+    def replace(self, *, keeps_files: bool) -> None:
+        """Mount a new file system in place of this one, with copies of the files or empty.
+
+        A killed process has closed nothing, and SQLite's connections can't be dropped without their
+        writing. So they keep the old files, with their locks, which nobody else sees any more.
+        """
+        old = posix.open(self.path, os.O_RDONLY)
+        self._mount_empty()
+        if keeps_files:
+            _copy_directory(Path(f"/proc/self/fd/{old}"), self.path, {})
+        posix.close(old)
+
+    def count_open_files(self) -> int:
+        """How many descriptors refer to this disk."""
+        names = os.listdir("/proc/self/fd")
+        paths = (f"/proc/self/fd/{name}" for name in names)
+        return sum(
+            os.path.exists(path) and posix.stat(path).st_dev == self.device for path in paths
+        )
+
+
+def _copy_directory(source: Path, target: Path, copies: dict[int, Path]) -> None:
+    """Copy a tree with its hard links, holes, modes and times."""
+    for name in sorted(os.listdir(source)):
+        old, new = source / name, target / name
+        status = _with_simulated_time(posix.stat, old)
+        if status.st_ino in copies:
+            os.link(copies[status.st_ino], new)
+            continue
+        if stat.S_ISDIR(status.st_mode):
+            new.mkdir()
+            _copy_directory(old, new, copies)
+        elif stat.S_ISSOCK(status.st_mode):
+            os.mknod(new, status.st_mode)
+        else:
+            _copy_file(old, new, status.st_size)
+            copies[status.st_ino] = new
+        new.chmod(stat.S_IMODE(status.st_mode))
+        os.utime(new, ns=(status.st_mtime_ns, status.st_mtime_ns))
+
+
+def _copy_file(old: Path, new: Path, size_bytes: int) -> None:
+    with old.open("rb", buffering=0) as source, new.open("wb", buffering=0) as target:
+        target.truncate(size_bytes)
+        end = 0
+        while True:
+            try:
+                start = os.lseek(source.fileno(), end, os.SEEK_DATA)
+            except OSError:  # only a hole is left
+                return
+            end = os.lseek(source.fileno(), start, os.SEEK_HOLE)
+            posix.pwrite(target.fileno(), os.pread(source.fileno(), end - start, start), start)
+
+
+# ---- System calls ------------------------------------------------------------------------------
+
+
+def _with_simulated_time(real_stat, file, **options) -> os.stat_result:
+    """A file's status. If it was written since it last had a simulated time, it gets the present one."""
+    status = real_stat(file, **options)
+    if status.st_mtime > _REAL_TIME_S_MIN and status.st_dev in _disks:
+        now_ns = int(wall_time() * 1e9)
+        os.utime(file, ns=(now_ns, now_ns), **options)
+        return real_stat(file, **options)
+    return status
+
+
+def stat_path(path, **options) -> os.stat_result:
+    return _with_simulated_time(posix.stat, path, **options)
+
+
+def stat_fd(fd: int) -> os.stat_result:
+    return _with_simulated_time(posix.fstat, fd)
+
+
+def sync(fd: int) -> None:
+    """Stands in for ``fsync`` and ``fdatasync``."""
+    disk = _disks.get(stat_fd(fd).st_dev)
+    if disk is None:
+        return
+    sleep(disk.sync_s * (0.5 + kernel.random.random()))
+    while disk.is_stuck:
+        sleep(0.05)
+    if disk.failing_sync_count:
+        disk.failing_sync_count -= 1
+        fail(errno.EIO)
+
+
+def write_at(fd: int, data: bytes, offset: int) -> int:
+    """Stands in for ``pwrite``."""
+    offer_core(SYSTEM_CALL_S + len(data) * BYTE_S)
+    return posix.pwrite(fd, data, offset)

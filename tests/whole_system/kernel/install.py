@@ -1,0 +1,295 @@
+"""Puts the simulated kernel under Python's standard library, and then imports the product on it.
+
+The product has no branch for the simulator. ``_replace_seams`` lists the few of its functions that
+go around the standard library, or that would act on the real process that all simulated ones share.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import builtins
+import datetime
+import fcntl
+import gc
+import importlib
+import io
+import logging
+import os
+import posix
+import queue
+import random
+import resource
+import select
+import selectors
+import signal
+import socket
+import ssl  # noqa: F401  # its classes must derive from the real socket
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable
+
+from lupa import lua51
+
+from tests.whole_system.kernel import descriptors, disks, processes, sockets, threads
+from tests.whole_system.kernel.descriptors import FIRST_FD, RawFile, own_table
+from tests.whole_system.kernel.instrumentation import (
+    CHECK_LOCK,
+    COUNT_CALL,
+    PRODUCT,
+    ROOT,
+    instrument_imports,
+)
+from tests.whole_system.kernel.processes import find_program, own_program
+from tests.whole_system.kernel.scheduler import (
+    kernel,
+    monotonic,
+    offer_core,
+    process_cpu_s,
+    sleep,
+    thread_cpu_s,
+    wall_time,
+)
+
+# These need packages or a terminal that no simulated program has.
+_NOT_IMPORTED = ("kvstore.django", "kvstore.testing", "kvstore.cli.manual_build", "raft.testing")
+_NOT_IMPORTED += ("kvstore.redis.celery", "kvstore.redis.rq", "kvstore.client.repl", "raft.build")
+_NOT_IMPORTED += ("kvstore.client.command_line", "kvstore.client.prompt_transaction")
+
+LUA_STEP_S = 200e-6  # for 10,000 instructions
+_COUNT_LUA_INSTRUCTIONS = b"""
+local charge, sethook = ..., debug.sethook
+local function count() charge() end
+function debug.sethook(hook, ...)
+  if hook then sethook(hook, ...) else sethook(count, "", 10000) end
+end
+debug.sethook()
+"""
+
+_LuaRuntime = lua51.LuaRuntime
+_entropy = random.Random(0)
+_real_open, _real_seed = io.open, random.Random.seed
+
+
+def install(main_module: str) -> None:
+    """Make this real process a simulation for good, and import the product and the test's module."""
+    gc.disable()
+    threading._active[threads.get_ident()] = threading.main_thread()  # a fork looks for it there
+    for target, members in _stand_ins().items():
+        for name, value in members.items():
+            setattr(target, name, value)
+    instrument_imports()
+    _replace_seams()
+    _import_product()
+    importlib.import_module(main_module)
+    _hash_objects_by_age()
+    gc.collect()
+    _real_freeze()
+
+
+def reseed(seed: int) -> None:
+    """Derive all randomness of the kernel and of its programs from ``seed``."""
+    kernel.random.seed(f"kernel {seed}")
+    _entropy.seed(f"entropy {seed}")
+    random.seed(f"programs {seed}")
+    kernel.calls.clear()  # those of the imports
+
+
+def _do_nothing(*args: object, **options: object) -> None:
+    pass
+
+
+_real_freeze = gc.freeze
+
+
+class _Datetime(datetime.datetime):
+    @classmethod
+    def now(cls, tz: datetime.tzinfo | None = None) -> _Datetime:
+        return cls.fromtimestamp(wall_time(), tz)
+
+
+def _read_clock(clock: int) -> float:
+    if clock < 0:  # the processor time of a process: see clock_getcpuclockid(3)
+        return find_program(~(clock >> 3)).cpu_s
+    return wall_time() if clock == time.CLOCK_REALTIME else monotonic()
+
+
+def _by_descriptor(real: Callable, simulated: Callable) -> Callable:
+    """A system call that is real for a file on a disk, and simulated for all other descriptors."""
+
+    def call(fd, *args, **options):
+        is_simulated = isinstance(fd, int) and fd >= FIRST_FD
+        return (simulated if is_simulated else real)(fd, *args, **options)
+
+    return call
+
+
+def _set_blocking(fd: int, is_blocking: bool) -> None:
+    own_table().get(fd).is_blocking = is_blocking
+
+
+def _new_lua_runtime(**options: object):
+    """A Lua whose instructions take time, as the calls of Python's functions do."""
+    runtime = _LuaRuntime(**options)
+    runtime.execute(_COUNT_LUA_INSTRUCTIONS, lambda: offer_core(LUA_STEP_S))
+    return runtime
+
+
+def _stand_ins() -> dict[object, dict[str, object]]:
+    open_file = _by_descriptor(_real_open, lambda fd, *args, **options: RawFile(fd))
+    return {
+        builtins: {
+            COUNT_CALL: kernel.calls.append,
+            CHECK_LOCK: threads.check_lock_is_held,
+            "open": open_file,
+        },
+        time: {
+            "monotonic": monotonic,
+            "perf_counter": monotonic,
+            "monotonic_ns": lambda: int(monotonic() * 1e9),
+            "time": wall_time,
+            "time_ns": lambda: int(wall_time() * 1e9),
+            "clock_gettime": _read_clock,
+            "clock_gettime_ns": lambda clock: int(_read_clock(clock) * 1e9),
+            "thread_time": thread_cpu_s,
+            "process_time": process_cpu_s,
+            "sleep": sleep,
+        },
+        datetime: {"datetime": _Datetime},
+        threading: {
+            "Thread": threads.Thread,
+            "Lock": threads.Lock,
+            "RLock": threads.RLock,
+            "Condition": threads.Condition,
+            "local": threads.Local,
+            "current_thread": threads.current_thread,
+            "get_ident": threads.get_ident,
+            "enumerate": threads.list_threads,
+            "active_count": lambda: len(own_program().tasks),
+            "stack_size": _do_nothing,
+            "_time": monotonic,
+        },
+        queue: {"SimpleQueue": queue._PySimpleQueue, "time": monotonic},
+        socket: {
+            "socket": sockets.Socket,
+            "socketpair": sockets.open_socket_pair,
+            "getaddrinfo": sockets.get_address_info,
+            "gethostbyname": sockets.resolve,
+            "gethostname": lambda: own_program().machine.name,
+            "getfqdn": lambda name="": name,
+            "has_dualstack_ipv6": lambda: False,
+        },
+        fcntl: {"ioctl": sockets.ask_socket},
+        select: {
+            "poll": descriptors.Poll,
+            "epoll": descriptors.Epoll,
+            "select": descriptors.select_fds,
+        },
+        selectors.PollSelector: {"_selector_cls": descriptors.Poll},
+        selectors.EpollSelector: {"_selector_cls": descriptors.Epoll},
+        asyncio.SelectorEventLoop: {"add_signal_handler": processes.set_loop_signal_handler},
+        os: {
+            "read": _by_descriptor(posix.read, descriptors.read_fd),
+            "write": _by_descriptor(posix.write, descriptors.write_fd),
+            "close": _by_descriptor(posix.close, lambda fd: own_table().close(fd)),
+            "set_blocking": _by_descriptor(posix.set_blocking, _set_blocking),
+            "pipe": descriptors.open_pipe,
+            "eventfd": descriptors.open_eventfd,
+            "pwrite": disks.write_at,
+            "fsync": disks.sync,
+            "fdatasync": disks.sync,
+            "sync": _do_nothing,
+            "stat": disks.stat_path,
+            "fstat": disks.stat_fd,
+            "urandom": _entropy.randbytes,
+            "cpu_count": lambda: 2,
+            "getpid": lambda: own_program().pid if kernel.task else 1,
+            "getppid": lambda: own_program().parent.pid,
+            "kill": lambda pid, number: find_program(pid).send_signal(number),
+            "_exit": lambda status: own_program().exit(status),
+        },
+        signal: {
+            "pthread_sigmask": processes.change_signal_mask,
+            "sigwait": processes.wait_for_signal,
+            "sigpending": lambda: {*own_program().pending_signals},
+            "signal": processes.set_signal_handler,
+            "setitimer": _do_nothing,
+        },
+        subprocess: {"Popen": processes.Popen},
+        resource: {
+            "getrlimit": lambda kind: (resource.RLIM_INFINITY, resource.RLIM_INFINITY),
+            "setrlimit": _do_nothing,
+            "getrusage": lambda who: resource.struct_rusage((process_cpu_s(), 0.0, *[0] * 14)),
+        },
+        lua51: {"LuaRuntime": _new_lua_runtime},
+        gc: {"freeze": _do_nothing},
+        logging: {"basicConfig": _do_nothing, "shutdown": _do_nothing},
+        random: {"_urandom": _entropy.randbytes},
+        random.Random: {
+            "seed": lambda self, a=None: _real_seed(self, _entropy.random() if a is None else a)
+        },
+    }
+
+
+def _replace_seams() -> None:
+    """Replace members of the product's modules, each before other modules import it by name."""
+
+    def read_no_file(path: str) -> bytes:
+        raise FileNotFoundError(path)
+
+    seams = {
+        # Calls through ctypes. The product has fallbacks for systems that lack them.
+        "raft.util.libc": {
+            **dict.fromkeys(("_libc_send", "_libc_recv", "_libc_write")),
+            "file_system_type": lambda path: 0,
+        },
+        # These would read or change the real process.
+        "kvstore.state.state_schema": {"keep_temporary_files_in": _do_nothing},
+        "kvstore.state.background_process": {"_lower_priority": _do_nothing},
+        "kvstore.state.memory_budget": {"physical_memory_bytes": lambda: 16 << 30},
+        "kvstore.service.resident_memory": {"read_proc_file": read_no_file},
+        "kvstore.scripts.worker_process": {"_set_resource_limits": _do_nothing},
+        "kvstore.node.host_checks": {"_process_listening_on": _do_nothing},
+        "kvstore.node.log_output": {"configure_logging": _do_nothing},
+    }
+    for module, members in seams.items():
+        namespace = vars(importlib.import_module(module))
+        assert members.keys() <= namespace.keys(), f"a seam in {module} has been renamed"
+        namespace.update(members)
+    for module, name in (
+        ("kvstore.manager.node_client", "_login"),
+        ("kvstore.manager.node_client", "_secret"),
+        ("kvstore.text.manual_links", "_uses_action_flag"),
+    ):
+        kernel.keep_for_each_process(importlib.import_module(module), name)
+
+
+def _import_product() -> None:
+    """Import all of it now: the calls of a late import would cost time in one run, not in another."""
+    paths = [path for name in PRODUCT for path in sorted((ROOT / name).rglob("*.py"))]
+    modules = [".".join(path.relative_to(ROOT).with_suffix("").parts) for path in paths]
+    for module in [*modules, "kv_store_server", "cluster_manager"]:
+        if not module.startswith(_NOT_IMPORTED):
+            importlib.import_module(module.removesuffix(".__init__"))
+
+
+def _hash_objects_by_age() -> None:
+    """Hash objects by a serial number: a set iterates by hash, and addresses differ between runs."""
+    slotted: dict[int, tuple[int, object]] = {}  # keeps them alive, so that no address is reused
+
+    def hash_with_dict(self: object) -> int:
+        try:
+            return self._serial_number
+        except AttributeError:
+            return vars(self).setdefault("_serial_number", next(kernel.numbers))
+
+    def hash_with_slots(self: object) -> int:
+        return (slotted.get(id(self)) or slotted.setdefault(id(self), (len(slotted), self)))[0]
+
+    for name, module in [*sys.modules.items()]:
+        if name.partition(".")[0] in (*PRODUCT, "redis", "concurrent", "tests"):
+            for each in vars(module).values():
+                is_own_class = isinstance(each, type) and each.__module__ == name
+                if is_own_class and each.__hash__ is object.__hash__ and "kernel" not in name:
+                    each.__hash__ = hash_with_dict if each.__dictoffset__ else hash_with_slots

@@ -1,0 +1,67 @@
+"""The simulated network between machines: addresses, delays, lost packets, and cut links."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+from tests.whole_system.kernel.scheduler import Machine, kernel
+
+Address = tuple[str, int]
+
+LOOPBACK = "127.0.0.1"
+LOCAL_DELAY_S = 10e-6
+
+
+class Network:
+    """Decides whether a packet arrives, and when."""
+
+    def __init__(self) -> None:
+        self.machines: dict[str, Machine] = {}  # by address
+        # Addresses that lead to another one for each connection, as a Kubernetes service does.
+        self.balancers: dict[Address, Callable[[], Address]] = {}
+        self.delay_s = 200e-6  # one way, on average
+        self.buffer_bytes = 256 << 10  # of each socket, in each direction
+        self.listen_queue_max = 4096  # net.core.somaxconn
+        self.extra_delay_s: Counter[Machine] = Counter()  # of all packets from and to a machine
+        self.loss_chance: Counter[Machine] = Counter()
+        self._cuts: Counter[tuple[Machine, Machine | None]] = Counter()  # None: all others
+
+    def add_machine(self, name: str, address: str, slowdown: float = 1.0) -> Machine:
+        self.machines[address] = machine = Machine(name, address, slowdown)
+        return machine
+
+    @contextmanager
+    def cut(self, *links: tuple[Machine, Machine | None]) -> Iterator[None]:
+        """Drop the packets from the first machine of each pair to the second.
+
+        With None as the second, drop all packets between the first and any other.
+        """
+        self._cuts.update(links)
+        try:
+            yield
+        finally:
+            self._cuts -= Counter(links)
+
+    def delivers(self, source: Machine, target: Machine) -> bool:
+        """Whether a packet that is sent now arrives."""
+        if source is target:
+            return True
+        if (cuts := self._cuts) and any(
+            link in cuts for link in ((source, target), (source, None), (target, None))
+        ):
+            return False
+        chance = self.loss_chance and self.loss_chance[source] + self.loss_chance[target]
+        return not chance or kernel.random.random() >= chance
+
+    def pick_delay_s(self, source: Machine, target: Machine) -> float:
+        if source is target:
+            return LOCAL_DELAY_S
+        delay_s = self.delay_s
+        if extra_s := self.extra_delay_s:
+            delay_s += extra_s[source] + extra_s[target]
+        return delay_s * (0.5 + kernel.random.random())
+
+
+network = Network()

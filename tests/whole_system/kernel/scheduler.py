@@ -1,0 +1,312 @@
+"""The simulated kernel's scheduler: time, machines, processes and threads, all decided by one seed.
+
+Each thread is a greenlet, and one runs at a time. There is one kernel in a real process.
+
+Rule 1: time passes only here. ``kernel.now_s`` is the time of the event that runs.
+Rule 2: each process has one core, as with Python's interpreter lock. Work costs time: each call of
+a function of the product, each system call, each byte. No other thread of the process runs meanwhile.
+Rule 3: a thread can lose the core only in a system call, at a lock, or when it waits.
+Rule 4: a killed thread never runs again, so it executes no ``finally``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import hashlib
+import os
+import struct
+import sys
+from collections.abc import Callable, Iterable
+from heapq import heappop, heappush
+from itertools import count
+from random import Random
+
+from greenlet import greenlet
+
+# What work costs on a machine whose ``slowdown`` is 1. A lone SET then takes a node about as much
+# processor time as on a real core of 3 GHz.
+CALL_S = 0.6e-6
+SYSTEM_CALL_S = 4e-6
+SWITCH_S = 8e-6
+BYTE_S = 1e-9
+TIME_SLICE_S = 300e-6
+
+BOOT_S = 1000.0  # the monotonic clock at the start
+EPOCH_S = 1_704_067_200  # Unix time at the start: 2024-01-01
+_EVENTS_BETWEEN_COLLECTIONS = 200_000
+_pack_switch = struct.Struct("dq").pack
+
+Watchers = dict["Task", None]  # the threads that wait for something; a dict keeps their order
+
+
+class DeadlockError(Exception):
+    """All threads wait, and no timer is set."""
+
+
+class Machine:
+    """A host: an address, a processor, a wall clock, and the processes that run on it."""
+
+    def __init__(self, name: str, address: str, slowdown: float = 1.0) -> None:
+        self.name, self.address = name, address
+        self.slowdown = slowdown  # how many times longer work takes; 0: it takes no time
+        self.wall_offset_s = 0.0
+        self.processes: list[Process] = []
+        self.disk = None  # a ``Disk``, if it has one of its own
+
+
+class Task(greenlet):
+    """The greenlet of one thread."""
+
+    def __init__(self, run: Callable[[], None], process: Process, thread: object) -> None:
+        super().__init__(run, kernel.hub)
+        self.process, self.thread, self.number = process, thread, next(kernel.numbers)
+        self.is_waiting = True
+        self.wait_count = 0  # tells a timeout of this wait from that of an earlier one
+        self.cpu_s = 0.0
+        self.held_locks: list = []
+        self.event_loop = None  # asyncio keeps the running loop for each real thread
+
+    def wake(self) -> None:
+        """End this thread's wait, if it waits."""
+        if self.is_waiting:
+            self.is_waiting = False
+            self.wait_count += 1
+            self.process.runnable.append(self)
+            self.process.schedule()
+
+    def time_out(self, wait_count: int) -> None:
+        if wait_count == self.wait_count:
+            self.wake()
+
+
+class Process:
+    """Threads that share a core, file descriptors and signals."""
+
+    def __init__(self, machine: Machine, name: str, parent: Process | None = None) -> None:
+        self.machine, self.name, self.parent = machine, name, parent
+        self.pid = 1000 + next(kernel.numbers)
+        self.returncode: int | None = None
+        self.tasks: dict[Task, None] = {}
+        self.runnable: list[Task] = []
+        self.exit_watchers: Watchers = {}
+        self.at_exit: list[Callable[[], None]] = []
+        self.cpu_s = 0.0
+        # This process's own values of ``kernel.process_variables``, while another process runs.
+        self.variables = [default for _, _, default in kernel.process_variables]
+        self._freeze_count = 0
+        self._busy_until_s = 0.0
+        self._is_scheduled = False
+        machine.processes.append(self)
+
+    @property
+    def is_frozen(self) -> bool:
+        return self._freeze_count > 0
+
+    def freeze(self) -> None:
+        """Stop all threads, as SIGSTOP does. The clocks go on."""
+        self._freeze_count += 1
+
+    def thaw(self) -> None:
+        self._freeze_count -= 1
+        self.schedule()
+
+    def exit(self, returncode: int) -> None:
+        """End the process at once. It does not return to a thread of this process."""
+        if self.returncode is None:
+            self.returncode = returncode
+            self.machine.processes.remove(self)
+            kernel.killed.extend(self.tasks)
+            for step in self.at_exit:
+                step()
+            wake_all(self.exit_watchers)
+        if kernel.task is not None and kernel.task.process is self:
+            kernel.hub.switch()
+
+    def wait(self, timeout_s: float | None = None) -> int | None:
+        """Wait for the exit status. None after the timeout."""
+        wait_until(lambda: self.returncode is not None, [self.exit_watchers], timeout_s)
+        return self.returncode
+
+    def schedule(self) -> None:
+        if self.runnable and not self._is_scheduled:
+            self._is_scheduled = True
+            kernel.call_at(max(kernel.now_s, self._busy_until_s), self._run_one_thread)
+
+    def _run_one_thread(self) -> None:
+        if self._freeze_count or self.returncode is not None:
+            self._is_scheduled = False
+            return
+        runnable = self.runnable
+        task = runnable.pop(int(kernel.random.random() * len(runnable)))
+        took_s = kernel.run_task(task)
+        task.cpu_s += took_s
+        self.cpu_s += took_s
+        self._busy_until_s = kernel.now_s + took_s
+        self._is_scheduled = False
+        self.schedule()
+
+
+class Kernel:
+    """The queue of events, the running thread, and the trace of all that has happened."""
+
+    def __init__(self) -> None:
+        self.hub = greenlet.getcurrent()  # runs the events
+        self.random = Random(0)
+        self.numbers = count(1)
+        self.now_s = BOOT_S
+        self.task: Task | None = None
+        self.killed: list[Task] = []  # kept, or greenlet would unwind them
+        self.trace = hashlib.blake2b(digest_size=8)
+        # The chances that a thread loses its core at a lock or a system call: briefly, or for long.
+        self.preemption_chance = 0.03
+        self.stall_chance = 0.0
+        # Globals of which each process has its own value: namespace, name, first value.
+        self.process_variables: list[tuple[dict, str, object]] = []
+        self.calls: list[str] = []  # of the product's functions, since ``work_s`` last counted them
+        self.reached: set[str] = set()
+        self.work_s = 0.0  # of the running thread, since it got the core
+        # Gets each bug that the kernel sees: the name of the check, and what happened.
+        self.on_bug: Callable[[str, str], None] = lambda check, text: None
+        self._events: list[tuple[float, int, Callable[..., None], tuple]] = []
+        self._variables_owner: Process | None = None
+
+    def call_at(self, time_s: float, call: Callable[..., None], *args: object) -> None:
+        heappush(self._events, (time_s, next(self.numbers), call, args))
+
+    def call_later(self, delay_s: float, call: Callable[..., None], *args: object) -> None:
+        self.call_at(monotonic() + delay_s, call, *args)
+
+    def run_until_exit(self, process: Process) -> None:
+        """Run all processes until this one has exited. Raises DeadlockError."""
+        events = self._events
+        while process.returncode is None:
+            for _ in range(_EVENTS_BETWEEN_COLLECTIONS):
+                if not events:
+                    raise DeadlockError("all threads wait, and no timer is set")
+                self.now_s, _, call, args = heappop(events)
+                call(*args)
+                if process.returncode is not None:
+                    return
+            gc.collect()  # only here, so that finalizers run at the same step of each replay
+
+    def run_task(self, task: Task) -> float:
+        """Let a thread run until it gives up the core. Returns how long that has taken."""
+        self.trace.update(_pack_switch(self.now_s, task.number))
+        if task.process is not self._variables_owner:
+            self._switch_variables(task.process)
+        self.task, self.work_s = task, SWITCH_S
+        asyncio._set_running_loop(task.event_loop)
+        task.switch()
+        task.event_loop = asyncio._get_running_loop()
+        self.count_calls()
+        self.task = None
+        return self.work_s * task.process.machine.slowdown
+
+    def count_calls(self) -> None:
+        if calls := self.calls:
+            self.work_s += len(calls) * CALL_S
+            self.reached.update(calls)
+            calls.clear()
+
+    def _switch_variables(self, process: Process) -> None:
+        saved = self._variables_owner.variables if self._variables_owner else None
+        for index, (namespace, name, _) in enumerate(self.process_variables):
+            if saved is not None:
+                saved[index] = namespace[name]
+            namespace[name] = process.variables[index]
+        self._variables_owner = process
+
+    def keep_for_each_process(self, module: object, name: str) -> None:
+        """Give each later process its own value of a module's global."""
+        self.process_variables.append((vars(module), name, getattr(module, name)))
+
+
+kernel = Kernel()
+for _module, _name in (sys, "argv"), (sys, "stdin"), (sys, "stdout"), (sys, "stderr"):
+    kernel.keep_for_each_process(_module, _name)
+kernel.keep_for_each_process(os, "environ")
+
+
+# ---- Called by simulated threads ---------------------------------------------------------------
+
+
+def monotonic() -> float:
+    """The time for the running thread, which includes the work that it has done."""
+    task = kernel.task
+    if task is None:
+        return kernel.now_s
+    kernel.work_s += CALL_S / 8  # so that a loop that only reads the clock ends
+    work_s = kernel.work_s + len(kernel.calls) * CALL_S
+    return kernel.now_s + work_s * task.process.machine.slowdown
+
+
+def wall_time() -> float:
+    """Unix time, as the running thread's machine has it."""
+    offset_s = kernel.task.process.machine.wall_offset_s if kernel.task else 0.0
+    return monotonic() - BOOT_S + EPOCH_S + offset_s
+
+
+def thread_cpu_s() -> float:
+    return kernel.task.cpu_s + monotonic() - kernel.now_s if kernel.task else 0.0
+
+
+def process_cpu_s() -> float:
+    return kernel.task.process.cpu_s + monotonic() - kernel.now_s if kernel.task else 0.0
+
+
+def offer_core(work_s: float = SYSTEM_CALL_S) -> None:
+    """Charge the running thread for work, and perhaps let another one run first."""
+    task = kernel.task
+    if task is None:
+        return
+    kernel.work_s += work_s
+    draw = kernel.random.random()
+    if draw < kernel.stall_chance:
+        sleep(kernel.random.uniform(0.01, 0.15))
+    elif kernel.work_s + len(kernel.calls) * CALL_S > TIME_SLICE_S or (
+        draw < kernel.preemption_chance and task.process.runnable
+    ):
+        task.process.runnable.append(task)
+        kernel.hub.switch()
+
+
+def wait(deadline_s: float | None) -> None:
+    """Give up the core until ``Task.wake``, or until the deadline."""
+    task = kernel.task
+    assert task is not None, "only a simulated thread can wait"
+    task.is_waiting = True
+    if deadline_s is not None:
+        kernel.call_at(deadline_s, task.time_out, task.wait_count)
+    kernel.hub.switch()
+
+
+def wait_until(condition: Callable, watched: Iterable[Watchers], timeout_s: float | None = None):
+    """Wait until ``condition()`` is true, which is checked after ``wake_all`` of any of ``watched``.
+
+    Returns its last value.
+    """
+    if (value := condition()) or (timeout_s is not None and timeout_s <= 0):
+        return value
+    task = kernel.task
+    deadline_s = None if timeout_s is None else monotonic() + timeout_s
+    for watchers in watched:
+        watchers[task] = None
+    while True:
+        wait(deadline_s)
+        if (value := condition()) or (deadline_s is not None and kernel.now_s >= deadline_s):
+            break
+    for watchers in watched:
+        watchers.pop(task, None)
+    return value
+
+
+def wake_all(watchers: Watchers) -> None:
+    for task in watchers:
+        task.wake()
+
+
+def sleep(duration_s: float) -> None:
+    if duration_s < 0:
+        raise ValueError("sleep length must be non-negative")
+    wait_until(bool, (), max(duration_s, 1e-6))

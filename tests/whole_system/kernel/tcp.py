@@ -1,0 +1,373 @@
+"""TCP as a program sees it on Linux: buffers, the listen queue, resets, retransmissions, keepalives.
+
+There are no segments. A sender hands over all that the receiver has room for, and learns at once
+that it has arrived, unless the way back is cut. ``test_kernel.py`` holds this model against Linux.
+"""
+
+from __future__ import annotations
+
+import errno
+import socket
+from collections import deque
+from enum import IntEnum
+from select import POLLERR, POLLHUP, POLLIN, POLLOUT, POLLRDHUP
+
+from tests.whole_system.kernel.descriptors import File, fail
+from tests.whole_system.kernel.network import LOOPBACK, Address, network
+from tests.whole_system.kernel.scheduler import Machine, kernel
+
+ANY_HOST = "0.0.0.0"
+RETRANSMISSION_S_MIN, RETRANSMISSION_S_MAX = 0.2, 120.0
+RETRANSMISSIONS_MAX = 15  # net.ipv4.tcp_retries2
+SYN_RETRANSMISSIONS_MAX = 6  # net.ipv4.tcp_syn_retries
+WINDOW_STEP_BYTES = 64 << 10  # a closed window opens when the receiver has room for this much
+
+_KEEPALIVE = socket.SOL_SOCKET, socket.SO_KEEPALIVE
+_LINGER = socket.SOL_SOCKET, socket.SO_LINGER
+_KEEP_IDLE = socket.IPPROTO_TCP, socket.TCP_KEEPIDLE
+_KEEP_INTERVAL = socket.IPPROTO_TCP, socket.TCP_KEEPINTVL
+_KEEP_COUNT = socket.IPPROTO_TCP, socket.TCP_KEEPCNT
+_USER_TIMEOUT = socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT
+_DEFAULT_OPTIONS = {_KEEP_IDLE: 7200, _KEEP_INTERVAL: 75, _KEEP_COUNT: 9}
+_RESET_ON_CLOSE = (1).to_bytes(4, "little") + bytes(4)
+
+_listeners: dict[tuple[Machine, int], TcpSocket] = {}
+
+
+class State(IntEnum):
+    """The states of linux/tcp.h that programs tell apart."""
+
+    ESTABLISHED = 1
+    SYN_SENT = 2
+    FIN_WAIT = 5
+    CLOSED = 7
+    CLOSE_WAIT = 8
+    LISTEN = 10
+
+
+class TcpSocket(File):
+    """A listening socket, or one end of a connection."""
+
+    def __init__(self, machine: Machine) -> None:
+        super().__init__()
+        self.machine = machine
+        self.state = State.CLOSED
+        self.options: dict[tuple[int, int], int | bytes] = dict(_DEFAULT_OPTIONS)
+        self.address: Address = (ANY_HOST, 0)
+        self.peer_address: Address | None = None
+        self.error = 0
+        self.inbox = bytearray()
+        self.outbox = bytearray()  # not yet acknowledged
+        self.retransmission_count = self.probe_count = 0  # since the peer last answered
+        self._peer: TcpSocket | None = None
+        self._listen_queue: deque[TcpSocket] = deque()
+        self._listen_queue_max = 0
+        self._delivered_bytes = 0  # of the outbox: the peer has them, but its answer was lost
+        self._is_read_shut = self._is_write_shut = self._has_got_fin = self._is_fin_acked = False
+        self._is_orphan = False  # the program has closed it
+        self._is_sending = self._is_window_closed = False
+        self._heard_s = self._stuck_since_s = 0.0
+        self._timer_number = self._keepalive_number = 0  # an event with an older number is void
+
+    # ---- Called by the program ----
+
+    def events(self) -> int:
+        if self.state is State.LISTEN:
+            return POLLIN if self._listen_queue else 0
+        if self.state is State.SYN_SENT:
+            return 0
+        found = POLLIN if self.inbox else 0
+        if self._is_read_shut:
+            found |= POLLIN | POLLRDHUP
+        # Linux wakes a writer only when a third of the buffer is free.
+        if self._is_write_shut or 3 * len(self.outbox) <= 2 * network.buffer_bytes:
+            found |= POLLOUT
+        if self.state is State.CLOSED or (self._is_read_shut and self._is_write_shut):
+            found |= POLLHUP
+        return found | POLLERR if self.error else found
+
+    def bind(self, address: Address) -> None:
+        host, port = address
+        if host not in (ANY_HOST, LOOPBACK, self.machine.address):
+            fail(errno.EADDRNOTAVAIL)
+        if (self.machine, port) in _listeners:
+            fail(errno.EADDRINUSE)
+        self.address = host, port or _pick_port()
+
+    def listen(self, backlog: int) -> None:
+        if _listeners.setdefault((self.machine, self.address[1]), self) is not self:
+            fail(errno.EADDRINUSE)
+        self.state, self._listen_queue_max = State.LISTEN, min(backlog, network.listen_queue_max)
+
+    def accept(self) -> TcpSocket:
+        if self.state is not State.LISTEN:
+            fail(errno.EINVAL)
+        return self._listen_queue.popleft() if self._listen_queue else fail(errno.EAGAIN)
+
+    def connect(self, address: Address) -> None:
+        """Send the SYN. Raises BlockingIOError, as a socket that does not block."""
+        host, port = network.balancers[address]() if address in network.balancers else address
+        target = self.machine if host in (LOOPBACK, ANY_HOST) else network.machines.get(host)
+        self.address = LOOPBACK if host == LOOPBACK else self.machine.address, _pick_port()
+        self.state, self.peer_address = State.SYN_SENT, address
+        delay_s = network.pick_delay_s(self.machine, target or self.machine)
+        kernel.call_later(2 * delay_s, self._on_syn_arrival, target, (host, port), 0)
+        fail(errno.EINPROGRESS)
+
+    def read(self, size: int, *, is_peek: bool = False) -> bytes:
+        if not (inbox := self.inbox):
+            if self.error and not self._has_got_fin:
+                fail(self.take_error())
+            if self._is_read_shut:
+                return b""
+            is_connected = self.state not in (State.CLOSED, State.LISTEN)
+            fail(errno.EAGAIN if is_connected else errno.ENOTCONN)
+        data = bytes(inbox[:size])
+        if not is_peek:
+            del inbox[:size]
+            if self._peer._is_window_closed and self._window_bytes():
+                self._peer._is_window_closed = self._peer._is_sending = False
+                self._peer._send_soon()
+        return data
+
+    def write(self, data: bytes | memoryview) -> int:
+        if self.error:
+            fail(self.take_error())
+        if self._is_write_shut or self.state in (State.CLOSED, State.LISTEN):
+            fail(errno.EPIPE)
+        part = data[: network.buffer_bytes - len(self.outbox)]
+        if self.state is State.SYN_SENT or (data and not part):
+            fail(errno.EAGAIN)
+        self.outbox += part
+        self._send_soon()
+        return len(part)
+
+    def shutdown(self, how: int) -> None:
+        if self.state is State.CLOSED:
+            fail(errno.ENOTCONN)
+        if self.state in (State.LISTEN, State.SYN_SENT):
+            self.abort(0)
+            return
+        self._is_read_shut |= how != socket.SHUT_WR
+        if how != socket.SHUT_RD and not self._is_write_shut:
+            self._is_write_shut, self.state = True, State.FIN_WAIT
+            self._send_soon()
+        self.notify()
+
+    def close(self) -> None:
+        self._is_orphan = True
+        if self.inbox or self.options.get(_LINGER) == _RESET_ON_CLOSE:
+            self._reset_peer()
+            self.abort(0)
+        elif self.state is not State.CLOSED:
+            self.shutdown(socket.SHUT_RDWR)
+
+    def set_option(self, level: int, name: int, value: int | bytes) -> None:
+        self.options[level, name] = value
+        if (level, name) in (_KEEPALIVE, _KEEP_IDLE):
+            self._start_keepalive()
+
+    def take_error(self) -> int:
+        error, self.error = self.error, 0
+        return error
+
+    def unacked_bytes(self) -> int:
+        """SIOCOUTQ. A FIN counts as a byte."""
+        has_fin = self.state is State.FIN_WAIT and not self._is_fin_acked
+        return len(self.outbox) + has_fin
+
+    def unsent_bytes(self) -> int:
+        """SIOCOUTQNSD."""
+        return len(self.outbox) - self._delivered_bytes if self._is_window_closed else 0
+
+    def abort(self, error: int) -> None:
+        """End the connection at this side, without a packet."""
+        if self.state is State.LISTEN:
+            del _listeners[self.machine, self.address[1]]
+            for waiting in self._listen_queue:
+                waiting._reset_peer()
+                waiting.abort(0)
+            self._listen_queue.clear()
+        self.state, self.error = State.CLOSED, error
+        self._is_read_shut = self._is_write_shut = True
+        self.notify()
+
+    # ---- Connecting ----
+
+    def _on_syn_arrival(self, target: Machine | None, address: Address, attempt: int) -> None:
+        if self.state is not State.SYN_SENT:
+            return
+        if target is not None and _is_connected(self.machine, target):
+            listener = _listeners.get((target, address[1]))
+            if listener is None or listener.address[0] not in (ANY_HOST, address[0]):
+                self.abort(errno.ECONNREFUSED)
+                return
+            if len(listener._listen_queue) <= listener._listen_queue_max:  # else it drops the SYN
+                self._establish(listener, address)
+                return
+        if attempt < SYN_RETRANSMISSIONS_MAX:
+            kernel.call_later(2**attempt, self._on_syn_arrival, target, address, attempt + 1)
+        else:
+            self.abort(errno.ETIMEDOUT)
+
+    def _establish(self, listener: TcpSocket, address: Address) -> None:
+        peer = TcpSocket(listener.machine)
+        peer.address, peer.peer_address = address, self.address
+        peer.options.update(listener.options)
+        self._peer, peer._peer = peer, self
+        for end in self, peer:
+            end.state, end._heard_s = State.ESTABLISHED, kernel.now_s
+            end._start_keepalive()
+        listener._listen_queue.append(peer)
+        listener.notify()
+        self.notify()
+
+    # ---- Sending ----
+
+    def _send_soon(self) -> None:
+        if not self._is_sending:
+            self._is_sending = True
+            self._set_timer(network.pick_delay_s(self.machine, self._peer.machine))
+
+    def _set_timer(self, delay_s: float) -> None:
+        self._timer_number += 1
+        kernel.call_later(delay_s, self._transmit, self._timer_number)
+
+    def _transmit(self, timer_number: int) -> None:
+        """A packet with the outbox, or a probe of a closed window, reaches the peer or is lost."""
+        if timer_number != self._timer_number or self.state is State.CLOSED:
+            return
+        peer, is_progress = self._peer, False
+        is_answered = network.delivers(self.machine, peer.machine)
+        if is_answered:
+            peer._receive_from(self)
+            is_answered = network.delivers(peer.machine, self.machine)
+        if is_answered and peer.state is State.CLOSED and not self._is_all_delivered():
+            self._on_reset()
+            return
+        if is_answered:
+            is_progress = self._delivered_bytes > 0 or not self.outbox
+            self._on_acknowledgment()
+        else:
+            self.retransmission_count += 1
+        if is_progress:
+            self._stuck_since_s = 0.0
+        if self.unacked_bytes():
+            self._is_window_closed = is_answered
+            self._retransmit_later()
+        else:
+            self._is_sending = self._is_window_closed = False
+
+    def _is_all_delivered(self) -> bool:
+        has_data = len(self.outbox) > self._delivered_bytes
+        return not has_data and self._peer._has_got_fin == self._is_write_shut
+
+    def _receive_from(self, sender: TcpSocket) -> None:
+        if self.state is State.CLOSED:
+            return
+        at = sender._delivered_bytes
+        data = sender.outbox[at : at + self._window_bytes()]
+        if data and self._is_read_shut and self._is_write_shut:  # nobody will read it
+            self.abort(errno.ECONNRESET)
+            return
+        kernel.trace.update(data)
+        self.inbox += data
+        sender._delivered_bytes += len(data)
+        self._heard_s, self.probe_count = kernel.now_s, 0
+        if sender._is_write_shut and sender._delivered_bytes == len(sender.outbox):
+            self._has_got_fin = self._is_read_shut = True
+            if self.state is State.ESTABLISHED:
+                self.state = State.CLOSE_WAIT
+            elif self._is_fin_acked:
+                self.state = State.CLOSED
+        self.notify()
+
+    def _window_bytes(self) -> int:
+        free_bytes = network.buffer_bytes - len(self.inbox)
+        return free_bytes if free_bytes >= min(WINDOW_STEP_BYTES, network.buffer_bytes // 2) else 0
+
+    def _on_acknowledgment(self) -> None:
+        del self.outbox[: self._delivered_bytes]
+        self._delivered_bytes = self.retransmission_count = self.probe_count = 0
+        self._heard_s = kernel.now_s
+        self._is_fin_acked = self._peer._has_got_fin
+        if self._is_fin_acked and self._has_got_fin:
+            self.state = State.CLOSED
+        if self.watchers or self.epolls:
+            self.notify()
+
+    def _retransmit_later(self) -> None:
+        """Back off, and give up as Linux does. TCP_USER_TIMEOUT also counts a closed window."""
+        self._stuck_since_s = self._stuck_since_s or kernel.now_s
+        stuck_s = kernel.now_s - self._stuck_since_s
+        delay_s = min(stuck_s + RETRANSMISSION_S_MIN, RETRANSMISSION_S_MAX)
+        if timeout_s := self.options.get(_USER_TIMEOUT, 0) / 1000:
+            is_over, delay_s = stuck_s >= timeout_s, min(delay_s, timeout_s - stuck_s + 1e-6)
+        else:
+            is_over = self.retransmission_count > RETRANSMISSIONS_MAX
+        if is_over:
+            self.abort(errno.ETIMEDOUT)
+        else:
+            self._set_timer(delay_s)
+
+    # ---- Resets and keepalives ----
+
+    def _reset_peer(self) -> None:
+        """Send a reset, after what is on its way. Nobody repeats one that is lost."""
+        peer = self._peer
+        if peer and self.state is not State.CLOSED and network.delivers(self.machine, peer.machine):
+            delay_s = network.pick_delay_s(self.machine, peer.machine)
+            kernel.call_later(delay_s, self._deliver_reset, not self.retransmission_count)
+
+    def _deliver_reset(self, is_after_data: bool) -> None:
+        if is_after_data:
+            self._is_write_shut = False  # so that no FIN comes with the data
+            self._peer._receive_from(self)
+            self._is_write_shut = True
+        self._peer._on_reset()
+
+    def _on_reset(self) -> None:
+        if self.state is not State.CLOSED:
+            self.abort(errno.EPIPE if self.state is State.CLOSE_WAIT else errno.ECONNRESET)
+
+    def _start_keepalive(self) -> None:
+        self._keepalive_number += 1
+        if self.options.get(_KEEPALIVE) and self._peer is not None:
+            idle_s = max(0.0, self._heard_s + self.options[_KEEP_IDLE] - kernel.now_s)
+            kernel.call_later(idle_s, self._keep_alive, self._keepalive_number)
+
+    def _keep_alive(self, keepalive_number: int) -> None:
+        if keepalive_number != self._keepalive_number or self.state is State.CLOSED:
+            return
+        if self._is_orphan:
+            return
+        options, silent_s = self.options, kernel.now_s - self._heard_s
+        delay_s = options[_KEEP_IDLE] - (0 if self._is_sending else silent_s)
+        if delay_s <= 1e-6:
+            if timeout_ms := options.get(_USER_TIMEOUT):
+                is_over = self.probe_count > 0 and silent_s >= timeout_ms / 1000
+            else:
+                is_over = self.probe_count >= options[_KEEP_COUNT]
+            if is_over:
+                self._reset_peer()
+                self.abort(errno.ETIMEDOUT)
+                return
+            self._probe()
+            delay_s = options[_KEEP_INTERVAL if self.probe_count else _KEEP_IDLE]
+        kernel.call_later(delay_s, self._keep_alive, keepalive_number)
+
+    def _probe(self) -> None:
+        if not _is_connected(self.machine, self._peer.machine):
+            self.probe_count += 1
+        elif self._peer.state is State.CLOSED:
+            self._on_reset()
+        else:
+            self._heard_s, self.probe_count = kernel.now_s, 0
+
+
+def _is_connected(one: Machine, other: Machine) -> bool:
+    return network.delivers(one, other) and network.delivers(other, one)
+
+
+def _pick_port() -> int:
+    return 32768 + next(kernel.numbers) % 28000

@@ -1,0 +1,131 @@
+"""Unix stream sockets of the simulated kernel. What is sent arrives at once."""
+
+from __future__ import annotations
+
+import errno
+import os
+import socket
+import stat
+from collections import deque
+from select import POLLERR, POLLHUP, POLLIN, POLLOUT, POLLRDHUP
+
+from tests.whole_system.kernel.descriptors import File, fail
+from tests.whole_system.kernel.scheduler import Machine, kernel
+
+BUFFER_BYTES = 208 << 10  # net.core.wmem_default
+
+_listeners: dict[tuple[int, int], UnixSocket] = {}  # by the device and inode of the socket's file
+
+
+class UnixSocket(File):
+    """A listening socket, or one end of a connection."""
+
+    def __init__(self, machine: Machine) -> None:
+        super().__init__()
+        self.machine = machine
+        self.options: dict[tuple[int, int], int | bytes] = {}
+        self.address = ""
+        self.peer_address: str | None = None
+        self.error = 0
+        self.inbox = bytearray()
+        self._peer: UnixSocket | None = None
+        self._listen_queue: deque[UnixSocket] | None = None
+        self._is_read_shut = self._is_write_shut = False
+
+    def pair_with(self, peer: UnixSocket) -> None:
+        self._peer, peer._peer = peer, self
+        self.peer_address, peer.peer_address = peer.address, self.address
+
+    def events(self) -> int:
+        found = POLLIN if self.inbox or self._listen_queue else 0
+        if self._is_read_shut:
+            found |= POLLIN | POLLRDHUP | (POLLHUP if self._is_write_shut else 0)
+        if self._peer is not None and 4 * len(self._peer.inbox) <= BUFFER_BYTES:
+            found |= POLLOUT
+        return found | POLLERR if self.error else found
+
+    def bind(self, path: str) -> None:
+        try:
+            os.mknod(path, stat.S_IFSOCK | 0o777)
+        except FileExistsError:
+            fail(errno.EADDRINUSE)
+        self.address = os.fsdecode(path)
+        _listeners[_identify(path)] = self
+
+    def listen(self, backlog: int) -> None:
+        self._listen_queue = self._listen_queue or deque()
+
+    def accept(self) -> UnixSocket:
+        if self._listen_queue:
+            return self._listen_queue.popleft()
+        fail(errno.EINVAL if self._listen_queue is None or self._is_read_shut else errno.EAGAIN)
+
+    def connect(self, path: str) -> None:
+        listener = _listeners.get(_identify(path))
+        if listener is None or listener._listen_queue is None or listener._is_read_shut:
+            fail(errno.ECONNREFUSED)
+        peer = UnixSocket(listener.machine)
+        peer.address = listener.address
+        self.pair_with(peer)
+        listener._listen_queue.append(peer)
+        listener.notify()
+
+    def read(self, size: int, *, is_peek: bool = False) -> bytes:
+        if not self.inbox:
+            if self.error:
+                fail(self.take_error())
+            return b"" if self._is_read_shut else fail(errno.EAGAIN if self._peer else errno.EINVAL)
+        data = bytes(self.inbox[:size])
+        if not is_peek:
+            del self.inbox[:size]
+            self._peer.notify()
+        return data
+
+    def write(self, data: bytes | memoryview) -> int:
+        peer = self._peer or fail(errno.ENOTCONN)
+        if self._is_write_shut:
+            fail(errno.EPIPE)
+        part = data[: BUFFER_BYTES - len(peer.inbox)]
+        if data and not part:
+            fail(errno.EAGAIN)
+        kernel.trace.update(part)
+        peer.inbox += part
+        peer.notify()
+        return len(part)
+
+    def shutdown(self, how: int) -> None:
+        self._is_read_shut |= how != socket.SHUT_WR
+        self._is_write_shut |= how != socket.SHUT_RD
+        self.notify()
+        if (peer := self._peer) is not None:
+            peer._is_write_shut |= how != socket.SHUT_WR
+            peer._is_read_shut |= how != socket.SHUT_RD
+            peer.notify()
+
+    def close(self) -> None:
+        if self.inbox:
+            self.inbox.clear()
+            self._peer.error = errno.ECONNRESET
+        self.shutdown(socket.SHUT_RDWR)
+        while self._listen_queue:
+            waiting = self._listen_queue.popleft()
+            waiting._peer.error = errno.ECONNRESET
+            waiting.close()
+
+    def set_option(self, level: int, name: int, value: int | bytes) -> None:
+        if level != socket.SOL_SOCKET:
+            fail(errno.EOPNOTSUPP)
+        self.options[level, name] = value
+
+    def take_error(self) -> int:
+        error, self.error = self.error, 0
+        return error
+
+    def unacked_bytes(self) -> int:
+        """SIOCOUTQ: what the peer has not read."""
+        return len(self._peer.inbox) if self._peer else 0
+
+
+def _identify(path: str) -> tuple[int, int]:
+    status = os.stat(path)
+    return status.st_dev, status.st_ino

@@ -1,0 +1,121 @@
+"""Runs a test of pytest on the simulated kernel, where no timer can race it.
+
+    from tests.whole_system.simulated import simulated, simulator  # noqa: F401
+
+    @simulated
+    def test_write_survives_a_kill():
+        cluster = Cluster.found()
+        ...
+
+The kernel replaces Python's threads and sockets for good, so a server process imports the test's
+module on it, and forks for each test. A test's parameters must be values of JSON, such as names, and it can have no
+other fixtures. ``KV_TEST_SEED`` picks the interleaving, and ``KV_TEST_LOG=1`` with ``-n 0 -s``
+prints all log lines.
+"""
+
+from __future__ import annotations
+
+import functools
+import importlib
+import inspect
+import json
+import os
+import posix
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).resolve().parents[2]
+
+
+class Simulator:
+    """A server that runs the functions of one module, each in a new simulation."""
+
+    def __init__(self, module: str) -> None:
+        results, its_end = os.pipe()
+        self._server = subprocess.Popen(
+            [sys.executable, "-m", __name__, module, str(its_end)],
+            cwd=ROOT,
+            stdin=subprocess.PIPE,
+            pass_fds=[its_end],
+        )
+        os.close(its_end)
+        self._results = os.fdopen(results, "rb")
+
+    def run(self, function: Callable, *args: object, seed: int | None = None, **options: object):
+        """Call a function of the module there, and return its value. Fails the test if it fails."""
+        from tests.support.sampling import SEED_VARIABLE, run_seed
+
+        seed = run_seed() if seed is None else seed
+        request = json.dumps([function.__qualname__, args, options, seed])
+        self._server.stdin.write(f"{request}\n".encode())
+        self._server.stdin.flush()
+        outcome, value = json.loads(self._results.readline() or '["failed", "see stderr"]')
+        if outcome == "skipped":
+            pytest.skip(value)
+        if outcome == "failed":
+            pytest.fail(f"{value}\n{SEED_VARIABLE}={seed} replays this.", pytrace=False)
+        return value
+
+    def close(self) -> None:
+        self._server.communicate()
+        self._results.close()
+
+
+@pytest.fixture(scope="module")
+def simulator(request: pytest.FixtureRequest) -> Iterator[Simulator]:
+    if sys.platform != "linux":
+        pytest.skip("the simulator needs Linux")
+    pytest.importorskip("greenlet")
+    server = Simulator(".".join(request.path.relative_to(ROOT).with_suffix("").parts))
+    yield server
+    server.close()
+
+
+def simulated(test: Callable) -> Callable:
+    """Decorate a test, so that it runs as the first process of a simulation."""
+
+    @functools.wraps(test)
+    def run_there(simulator: Simulator, **parameters: object) -> None:
+        simulator.run(test, **parameters)
+
+    fixture = inspect.Parameter("simulator", inspect.Parameter.POSITIONAL_OR_KEYWORD)
+    parameters = [fixture, *inspect.signature(test).parameters.values()]
+    run_there.__signature__ = inspect.Signature(parameters)
+    return run_there
+
+
+# ---- The server process ------------------------------------------------------------------------
+
+
+def _serve(module_name: str, results_fd: int) -> None:
+    from tests.whole_system import runs
+    from tests.whole_system.history import history
+    from tests.whole_system.kernel import disks, install
+
+    runs.restart_with_fixed_hashes()
+    install.install(module_name)
+    module = importlib.import_module(module_name)
+    history.is_printed = bool(os.environ.get("KV_TEST_LOG"))
+    for line in sys.stdin:
+        name, args, options, seed = json.loads(line)
+        function = inspect.unwrap(functools.reduce(getattr, name.split("."), module))
+        job = runs.Job(functools.partial(function, *args, **options), seed)
+        try:
+            (result,) = runs.run_jobs([job])
+            report = "\n".join([*result.summary, *map(str, result.failures)])
+            outcome = ("failed", report) if result.failures else ("passed", result.value)
+        except disks.NamespaceError as error:
+            outcome = "skipped", str(error)
+        posix.write(results_fd, f"{json.dumps(outcome)}\n".encode())
+
+
+if __name__ == "__main__":
+    try:
+        _serve(sys.argv[1], int(sys.argv[2]))
+    except BaseException:  # noqa: BLE001
+        sys.excepthook(*sys.exc_info())
+    posix._exit(0)  # Python's own shutdown would wait for threads by simulated locks
