@@ -10,9 +10,10 @@ import errno
 import io
 import os
 import select
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from heapq import heappop, heappush
-from select import POLLERR, POLLHUP, POLLIN, POLLNVAL, POLLOUT, POLLPRI
+from select import PIPE_BUF, POLLERR, POLLHUP, POLLIN, POLLNVAL, POLLOUT, POLLPRI
 from typing import NoReturn
 
 from tests.whole_system.kernel.scheduler import (
@@ -28,6 +29,9 @@ from tests.whole_system.kernel.scheduler import (
 FIRST_FD = 4096
 PIPE_BYTES = 64 << 10
 
+_DEFAULT_EVENTS = POLLIN | POLLPRI | POLLOUT
+_ALWAYS_REPORTED = POLLERR | POLLHUP
+
 
 def fail(code: int) -> NoReturn:
     raise OSError(code, os.strerror(code))
@@ -37,7 +41,7 @@ class File:
     """What a descriptor refers to. ``read`` and ``write`` never wait: they raise BlockingIOError."""
 
     def __init__(self) -> None:
-        self.fd_count = 0
+        self.fd_count = 0  # descriptors, and system calls that wait for it
         self.is_blocking = True
         self.watchers: Watchers = {}
         self.epolls: dict[tuple[Epoll, int], None] = {}  # each with the number that it has there
@@ -63,13 +67,18 @@ class File:
 
     def call_when_ready(self, events: int, timeout_s: float | None, call: Callable, *args: object):
         """Repeat a call for as long as it would block. Raises BlockingIOError after the timeout."""
-        wanted = events | POLLERR | POLLHUP
-        while True:
-            try:
-                return call(*args)
-            except BlockingIOError:
-                if not wait_until(lambda: self.events() & wanted, [self.watchers], timeout_s):
-                    raise
+        with suppress(BlockingIOError):
+            return call(*args)
+        with own_table().keeping_open(self):
+            while self.wait_for(events, timeout_s):
+                with suppress(BlockingIOError):
+                    return call(*args)
+        fail(errno.EAGAIN)
+
+    def wait_for(self, events: int, timeout_s: float | None) -> bool:
+        """Wait for one of the events, an error or a hangup. False after the timeout."""
+        wanted = events | _ALWAYS_REPORTED
+        return bool(wait_until(lambda: self.events() & wanted, [self.watchers], timeout_s))
 
 
 class FileTable:
@@ -78,6 +87,7 @@ class FileTable:
     def __init__(self) -> None:
         self.files: dict[int, File] = {}
         self._free: list[int] = []
+        self._kept_open: list[File] = []
 
     def add(self, file: File) -> int:
         fd = heappop(self._free) if self._free else FIRST_FD + len(self.files)
@@ -92,15 +102,34 @@ class FileTable:
         file = self.get(fd)
         del self.files[fd]
         heappush(self._free, fd)
-        file.fd_count -= 1
-        if not file.fd_count:
-            for epoll, its_fd in [*file.epolls]:
-                epoll.forget(its_fd)
-            file.close()
+        _release(file)
 
     def close_all(self) -> None:
         for fd in [*self.files]:
             self.close(fd)
+        while self._kept_open:
+            _release(self._kept_open.pop())
+
+    @contextmanager
+    def keeping_open(self, *files: File) -> Iterator[None]:
+        """A system call holds its files, so a close by another thread does not wake it."""
+        self._kept_open += files
+        for file in files:
+            file.fd_count += 1
+        try:
+            yield
+        finally:
+            for file in files:
+                self._kept_open.remove(file)
+                _release(file)
+
+
+def _release(file: File) -> None:
+    file.fd_count -= 1
+    if not file.fd_count:
+        for epoll, fd in [*file.epolls]:
+            epoll.forget(fd)
+        file.close()
 
 
 def own_table() -> FileTable:
@@ -123,7 +152,13 @@ def read_fd(fd: int, size: int) -> bytes:
 def write_fd(fd: int, data: bytes | memoryview) -> int:
     offer_core(SYSTEM_CALL_S + len(data) * BYTE_S)
     file = own_table().get(fd)
-    return file.call_when_ready(POLLOUT, None if file.is_blocking else 0, file.write, data)
+    if not file.is_blocking:
+        return file.write(data)
+    written = file.call_when_ready(POLLOUT, None, file.write, data)
+    with suppress(BrokenPipeError):  # then the count tells how far it got
+        while written < len(data):
+            written += file.call_when_ready(POLLOUT, None, file.write, memoryview(data)[written:])
+    return written
 
 
 class RawFile(io.RawIOBase):
@@ -191,14 +226,14 @@ class PipeWriter(File):
         self._reader = reader
 
     def events(self) -> int:
-        has_room = len(self._reader.buffer) < PIPE_BYTES
+        has_room = len(self._reader.buffer) <= PIPE_BYTES - PIPE_BUF
         return (POLLOUT if has_room else 0) | (0 if self._reader.fd_count else POLLERR)
 
     def write(self, data: bytes | memoryview) -> int:
         if not self._reader.fd_count:
             fail(errno.EPIPE)
         part = data[: PIPE_BYTES - len(self._reader.buffer)]
-        if data and not part:
+        if len(part) < min(len(data), PIPE_BUF):  # a short write is atomic
             fail(errno.EAGAIN)
         self._reader.buffer += part
         self._reader.notify()
@@ -239,9 +274,6 @@ def open_eventfd(value: int, flags: int = 0) -> int:
 
 # ---- Waiting for several -----------------------------------------------------------------------
 
-_DEFAULT_EVENTS = POLLIN | POLLPRI | POLLOUT
-_ALWAYS_REPORTED = POLLERR | POLLHUP
-
 
 class Poll:
     """Stands in for ``select.poll``."""
@@ -265,8 +297,12 @@ class Poll:
             found = ((fd, files[fd].events() & m if fd in files else POLLNVAL) for fd, m in masks)
             return [each for each in found if each[1]]
 
-        watched = [files[fd].watchers for fd, _ in masks if fd in files]
-        return wait_until(find_ready, watched, _timeout_s(timeout_ms, 1000))
+        if (ready := find_ready()) or timeout_ms == 0:
+            return ready
+        watched = [files[fd] for fd, _ in masks]
+        with own_table().keeping_open(*watched):
+            watchers = [file.watchers for file in watched]
+            return wait_until(find_ready, watchers, _timeout_s(timeout_ms, 1000))
 
 
 class Epoll(File):
@@ -283,9 +319,11 @@ class Epoll(File):
         return self._fd
 
     def register(self, file: object, events: int = _DEFAULT_EVENTS) -> None:
-        if (fd := fd_of(file)) in self._registered:
+        target = self._table.get(fd := fd_of(file))
+        if (self, fd) in target.epolls:
             fail(errno.EEXIST)
-        target = self._table.get(fd)
+        if fd in self._registered:  # an earlier file of this number, which is open elsewhere
+            self.forget(fd)
         self._registered[fd] = target, events | _ALWAYS_REPORTED
         target.epolls[self, fd] = None
         kernel.work_s += SYSTEM_CALL_S
@@ -296,8 +334,8 @@ class Epoll(File):
         self.register(file, events)
 
     def unregister(self, file: object) -> None:
-        self._table.get(fd := fd_of(file))
-        if fd not in self._registered:
+        fd = fd_of(file)
+        if (self, fd) not in self._table.get(fd).epolls:
             fail(errno.ENOENT)
         self.forget(fd)
 

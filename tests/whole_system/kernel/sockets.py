@@ -7,7 +7,7 @@ import socket
 import struct
 import termios
 from contextlib import suppress
-from select import POLLERR, POLLHUP, POLLIN, POLLOUT
+from select import POLLIN, POLLOUT
 
 from tests.whole_system.kernel.descriptors import File, fail, fd_of, own_table
 from tests.whole_system.kernel.network import LOOPBACK, Address, network
@@ -18,7 +18,6 @@ from tests.whole_system.kernel.scheduler import (
     kernel,
     monotonic,
     offer_core,
-    wait_until,
 )
 from tests.whole_system.kernel.tcp import ANY_HOST, State, TcpSocket
 from tests.whole_system.kernel.unix_sockets import UnixSocket
@@ -100,9 +99,6 @@ class Socket:
             raise ValueError("Timeout value out of range")
         self._file.is_blocking, self._timeout_s = timeout_s is None, timeout_s
 
-    def getblocking(self) -> bool:
-        return self._timeout_s != 0
-
     def setblocking(self, is_blocking: bool) -> None:
         self.settimeout(None if is_blocking else 0.0)
 
@@ -148,11 +144,10 @@ class Socket:
         file = self._file
         try:
             file.connect(self._resolve(address))
-        except BlockingIOError:
-            if self._timeout_s == 0:
+        except BlockingIOError as error:
+            if self._timeout_s == 0 or error.errno != errno.EINPROGRESS:
                 raise
-            ended = POLLOUT | POLLERR | POLLHUP
-            if not wait_until(lambda: file.events() & ended, [file.watchers], self._timeout_s):
+            if not file.wait_for(POLLOUT, self._timeout_s):
                 raise TimeoutError("timed out") from None
             if file.error:
                 fail(file.take_error())
@@ -199,8 +194,7 @@ class Socket:
     def _call(self, file: File, events: int, flags: int, call, *args):
         """Make a call that may have to wait, under Python's timeout or the kernel's."""
         if self._timeout_s:  # Python polls first, so it waits in spite of MSG_DONTWAIT
-            wanted = events | POLLERR | POLLHUP
-            if wait_until(lambda: file.events() & wanted, [file.watchers], self._timeout_s):
+            if file.events() & events or self._poll(file, events):
                 with suppress(BlockingIOError):
                     return file.call_when_ready(events, self._timeout_s, call, *args)
             raise TimeoutError("timed out")
@@ -210,7 +204,14 @@ class Socket:
         seconds, microseconds = struct.unpack("ll", option) if option else (0, 0)
         return file.call_when_ready(events, seconds + microseconds / 1e6 or None, call, *args)
 
+    def _poll(self, file: File, events: int) -> bool:
+        with self._table.keeping_open(file):
+            is_ready = file.wait_for(events, self._timeout_s)
+        return is_ready if self._fd >= 0 else fail(errno.EBADF)  # another thread has closed it
+
     def recv(self, size: int, flags: int = 0) -> bytes:
+        if not size:
+            return b""
         offer_core()
         file, flags = self._file, int(flags)
         if flags & _PEEK:

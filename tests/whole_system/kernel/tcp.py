@@ -106,6 +106,8 @@ class TcpSocket(File):
 
     def connect(self, address: Address) -> None:
         """Send the SYN. Raises BlockingIOError, as a socket that does not block."""
+        if self.state is not State.CLOSED:
+            fail(errno.EALREADY if self.state is State.SYN_SENT else errno.EISCONN)
         host, port = network.balancers[address]() if address in network.balancers else address
         target = self.machine if host in (LOOPBACK, ANY_HOST) else network.machines.get(host)
         self.address = LOOPBACK if host == LOOPBACK else self.machine.address, _pick_port()
@@ -126,8 +128,7 @@ class TcpSocket(File):
         if not is_peek:
             del inbox[:size]
             if self._peer._is_window_closed and self._window_bytes():
-                self._peer._is_window_closed = self._peer._is_sending = False
-                self._peer._send_soon()
+                self._peer._on_open_window()
         return data
 
     def write(self, data: bytes | memoryview) -> int:
@@ -145,7 +146,12 @@ class TcpSocket(File):
     def shutdown(self, how: int) -> None:
         if self.state is State.CLOSED:
             fail(errno.ENOTCONN)
-        if self.state in (State.LISTEN, State.SYN_SENT):
+        if self.state is State.LISTEN:
+            if how != socket.SHUT_WR:
+                self.abort(0)
+                self._is_read_shut = self._is_write_shut = False
+            return
+        if self.state is State.SYN_SENT:
             self.abort(0)
             return
         self._is_read_shut |= how != socket.SHUT_WR
@@ -253,7 +259,7 @@ class TcpSocket(File):
         if is_progress:
             self._stuck_since_s = 0.0
         if self.unacked_bytes():
-            self._is_window_closed = is_answered
+            self._is_window_closed |= is_answered
             self._retransmit_later()
         else:
             self._is_sending = self._is_window_closed = False
@@ -286,6 +292,14 @@ class TcpSocket(File):
         free_bytes = network.buffer_bytes - len(self.inbox)
         return free_bytes if free_bytes >= min(WINDOW_STEP_BYTES, network.buffer_bytes // 2) else 0
 
+    def _on_open_window(self) -> None:
+        peer = self._peer
+        if self.state is not State.CLOSED:
+            self._is_window_closed = self._is_sending = False
+            self._send_soon()
+        elif _is_connected(self.machine, peer.machine):
+            kernel.call_later(2 * network.pick_delay_s(self.machine, peer.machine), peer._on_reset)
+
     def _on_acknowledgment(self) -> None:
         del self.outbox[: self._delivered_bytes]
         self._delivered_bytes = self.retransmission_count = self.probe_count = 0
@@ -317,7 +331,8 @@ class TcpSocket(File):
         peer = self._peer
         if peer and self.state is not State.CLOSED and network.delivers(self.machine, peer.machine):
             delay_s = network.pick_delay_s(self.machine, peer.machine)
-            kernel.call_later(delay_s, self._deliver_reset, not self.retransmission_count)
+            is_after_data = not self.retransmission_count and not self._is_window_closed
+            kernel.call_later(delay_s, self._deliver_reset, is_after_data)
 
     def _deliver_reset(self, is_after_data: bool) -> None:
         if is_after_data:
@@ -357,9 +372,10 @@ class TcpSocket(File):
         kernel.call_later(delay_s, self._keep_alive, keepalive_number)
 
     def _probe(self) -> None:
+        self.probe_count += 1  # a reset does not clear it
         if not _is_connected(self.machine, self._peer.machine):
-            self.probe_count += 1
-        elif self._peer.state is State.CLOSED:
+            return
+        if self._peer.state is State.CLOSED:
             self._on_reset()
         else:
             self._heard_s, self.probe_count = kernel.now_s, 0

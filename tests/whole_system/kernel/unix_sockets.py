@@ -7,10 +7,12 @@ import os
 import socket
 import stat
 from collections import deque
+from collections.abc import Callable
 from select import POLLERR, POLLHUP, POLLIN, POLLOUT, POLLRDHUP
 
 from tests.whole_system.kernel.descriptors import File, fail
-from tests.whole_system.kernel.scheduler import Machine, kernel
+from tests.whole_system.kernel.network import network
+from tests.whole_system.kernel.scheduler import Machine, kernel, wait_until
 
 BUFFER_BYTES = 208 << 10  # net.core.wmem_default
 
@@ -30,6 +32,7 @@ class UnixSocket(File):
         self.inbox = bytearray()
         self._peer: UnixSocket | None = None
         self._listen_queue: deque[UnixSocket] | None = None
+        self._listen_queue_max = 0
         self._is_read_shut = self._is_write_shut = False
 
     def pair_with(self, peer: UnixSocket) -> None:
@@ -37,6 +40,8 @@ class UnixSocket(File):
         self.peer_address, peer.peer_address = peer.address, self.address
 
     def events(self) -> int:
+        if self._peer is None and self._listen_queue is None:
+            return POLLOUT | POLLHUP
         found = POLLIN if self.inbox or self._listen_queue else 0
         if self._is_read_shut:
             found |= POLLIN | POLLRDHUP | (POLLHUP if self._is_write_shut else 0)
@@ -54,21 +59,40 @@ class UnixSocket(File):
 
     def listen(self, backlog: int) -> None:
         self._listen_queue = self._listen_queue or deque()
+        self._listen_queue_max = min(backlog, network.listen_queue_max)
 
     def accept(self) -> UnixSocket:
         if self._listen_queue:
+            self.notify()  # those who wait to connect
             return self._listen_queue.popleft()
         fail(errno.EINVAL if self._listen_queue is None or self._is_read_shut else errno.EAGAIN)
 
     def connect(self, path: str) -> None:
         listener = _listeners.get(_identify(path))
-        if listener is None or listener._listen_queue is None or listener._is_read_shut:
+        if listener is None or listener._listen_queue is None:
+            fail(errno.ECONNREFUSED)
+        if not wait_until(
+            listener._can_answer, [listener.watchers], None if self.is_blocking else 0
+        ):
+            fail(errno.EAGAIN)
+        if listener._is_read_shut:
             fail(errno.ECONNREFUSED)
         peer = UnixSocket(listener.machine)
         peer.address = listener.address
         self.pair_with(peer)
         listener._listen_queue.append(peer)
         listener.notify()
+
+    def _can_answer(self) -> bool:
+        return self._is_read_shut or len(self._listen_queue) <= self._listen_queue_max
+
+    def call_when_ready(self, events: int, timeout_s: float | None, call: Callable, *args: object):
+        """A writer gets a reset only if that comes while it waits. Later it gets EPIPE."""
+        had_error = self.error
+        try:
+            return super().call_when_ready(events, timeout_s, call, *args)
+        except BrokenPipeError:
+            fail(errno.EPIPE if had_error or not self.error else self.take_error())
 
     def read(self, size: int, *, is_peek: bool = False) -> bytes:
         if not self.inbox:

@@ -1,0 +1,246 @@
+"""What only the simulated kernel has: the cost of work, kills, freezes, seeds, and its lock checks."""
+
+from __future__ import annotations
+
+import re
+import socket
+import sys
+import threading
+import time
+from types import SimpleNamespace
+
+import pytest
+
+from tests.whole_system.simulated import ROOT, simulated, simulator  # noqa: F401
+
+if sys.platform != "linux":
+    pytest.skip("the simulator needs Linux", allow_module_level=True)
+pytest.importorskip("greenlet")
+
+from raft.driver.driver import Driver
+from raft.transport.sockets import plain_host
+from tests.whole_system.history import history
+from tests.whole_system.kernel.instrumentation import PRODUCT
+from tests.whole_system.kernel.network import network
+from tests.whole_system.kernel.processes import Program
+from tests.whole_system.kernel.scheduler import CALL_S, kernel
+from tests.whole_system.kernel.threads import Lock
+
+pytestmark = pytest.mark.proof
+
+CALL_COUNT = 100_000
+WORK_S = CALL_COUNT * CALL_S
+ADDRESS = "127.0.1.1", 7000
+
+
+def start(main, slowdown: float = 1.0) -> Program:
+    """Run a program on a new machine. The first one has ``ADDRESS``."""
+    number = len(network.machines)
+    return Program(network.add_machine(f"host{number}", f"127.0.1.{number}", slowdown), "p", main)
+
+
+def work() -> None:
+    for _ in range(CALL_COUNT):
+        plain_host("")
+
+
+def longest_pause_s() -> float:
+    """Sleep for a millisecond again and again, and return the longest that it has taken."""
+    longest_s = 0.0
+    for _ in range(50):
+        began_s = time.monotonic()
+        time.sleep(0.001)
+        longest_s = max(longest_s, time.monotonic() - began_s)
+    return longest_s
+
+
+def echo() -> None:
+    with socket.create_server(ADDRESS) as listener, listener.accept()[0] as sock:
+        while data := sock.recv(99):
+            sock.sendall(data)
+
+
+def collect_failures() -> list:
+    """From now on the kernel's reports go to this list, and do not fail the test."""
+    failures = []
+    kernel.on_bug = lambda check, text: failures.append((check, text))
+    return failures
+
+
+# ---- The processor -----------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("slowdown", [0, 1, 5])
+@simulated
+def test_work_takes_time_in_proportion_to_the_slowdown(slowdown):
+    times_s = []
+
+    def main() -> None:
+        began_s = time.monotonic()
+        work()
+        times_s.extend([time.monotonic() - began_s, time.process_time()])
+
+    start(main, slowdown).wait()
+
+    assert times_s == pytest.approx([slowdown * WORK_S] * 2, rel=0.01)
+
+
+@simulated
+def test_work_delays_the_threads_of_its_process_and_no_other_process():
+    pauses_s = {}
+
+    def main() -> None:
+        threading.Thread(target=lambda: time.sleep(0.01) or work()).start()
+        pauses_s["same"] = longest_pause_s()
+
+    busy = start(main)
+    Program(busy.machine, "other", lambda: pauses_s.update(other=longest_pause_s())).wait()
+    busy.wait()
+
+    assert pauses_s["same"] >= WORK_S
+    assert pauses_s["other"] < 0.002
+
+
+# ---- Kills and freezes -------------------------------------------------------------------------
+
+
+@simulated
+def test_killed_thread_runs_no_finally_but_its_socket_is_closed():
+    steps = []
+
+    def main() -> None:
+        try:
+            steps.append("try")
+            echo()
+        finally:
+            steps.append("finally")
+
+    program = start(main)
+    time.sleep(1)
+    with socket.create_connection(ADDRESS) as sock:
+        time.sleep(1)
+        program.kill()
+
+        assert sock.recv(1) == b""
+    time.sleep(1)
+    assert (program.wait(), steps) == (-9, ["try"])
+
+
+@simulated
+def test_frozen_process_answers_only_after_the_thaw_although_its_kernel_takes_the_request():
+    program = start(echo)
+    time.sleep(1)
+    program.freeze()
+    with socket.create_connection(ADDRESS, timeout=60) as sock:
+        sock.sendall(b"ping")
+
+        with pytest.raises(TimeoutError):
+            sock.recv(99)
+        program.thaw()
+        assert sock.recv(99) == b"ping"
+
+
+# ---- Seeds -------------------------------------------------------------------------------------
+
+
+def race() -> tuple[list[int], str]:
+    """The order in which some threads get a lock, and the trace of the run."""
+    order, lock, go = [], threading.Lock(), threading.Event()
+
+    def take_turns(number: int) -> None:
+        go.wait()
+        for _ in range(20):
+            with lock:
+                order.append(number)
+
+    threads = [threading.Thread(target=take_turns, args=(number,)) for number in range(8)]
+    for thread in threads:
+        thread.start()
+    go.set()
+    for thread in threads:
+        thread.join()
+    return order, kernel.trace.hexdigest()
+
+
+def test_seed_decides_the_interleaving_and_the_trace(simulator):  # noqa: F811
+    first, other, again = (simulator.run(race, seed=seed) for seed in (1, 2, 1))
+
+    assert again == first
+    assert other[0] != first[0]
+    assert other[1] != first[1]
+
+
+# ---- Locks -------------------------------------------------------------------------------------
+
+
+@simulated
+def test_inverted_lock_order_is_reported_without_a_deadlock():
+    """Also through a third lock, and for another lock from the same line."""
+    failures = collect_failures()
+    for outer, inner in ("a.py:1", "b.py:2"), ("b.py:2", "c.py:3"), ("a.py:1", "c.py:3"):
+        with Lock(outer), Lock(inner):
+            assert not failures
+
+    with Lock("c.py:3"), Lock("a.py:1"):
+        ((check, text),) = failures
+
+    assert check == "lock order"
+    assert "the lock of a.py:1 under that of c.py:3" in text
+    assert "the lock of b.py:2 under that of a.py:1" in text
+
+
+@simulated
+def test_inverted_order_with_a_timeout_is_not_reported():
+    first, second = Lock("a.py:1"), Lock("b.py:2")
+    with first, second:
+        pass
+
+    with second:
+        assert first.acquire(timeout=1)
+    assert not history.failures
+
+
+def invert_locks() -> None:
+    for outer, inner in ("a.py:1", "b.py:2"), ("b.py:2", "a.py:1"):
+        with Lock(outer), Lock(inner):
+            pass
+
+
+def test_report_of_the_kernel_fails_the_test_and_names_the_seed(simulator):  # noqa: F811
+    with pytest.raises(pytest.fail.Exception, match=r"(?s)lock order.*SEED=7 replays"):
+        simulator.run(invert_locks, seed=7)
+
+
+@simulated
+def test_locked_method_is_reported_unless_its_own_thread_holds_the_lock():
+    failures = collect_failures()
+    core = SimpleNamespace(membership=SimpleNamespace(voters=()))
+    core.detector = SimpleNamespace(is_silent=None)
+    driver = SimpleNamespace(lock=Lock(), core=core, hash_check=SimpleNamespace(prompt_members=()))
+    other = threading.Thread(target=Driver.lagging_voters_locked, args=(driver,))
+
+    with driver.lock:
+        Driver.lagging_voters_locked(driver)
+        assert not failures
+        other.start()
+        other.join()
+    Driver.lagging_voters_locked(driver)
+
+    assert [check for check, _ in failures] == ["lock", "lock"]
+    assert "Driver.lagging_voters_locked without its lock" in failures[0][1]
+
+
+# ---- The product -------------------------------------------------------------------------------
+
+
+def test_product_knows_nothing_of_the_simulator():
+    """The word greenlet may stand in its comments: the client library supports gevent."""
+    telltale = re.compile(
+        r"(import|from) greenlet|[\"']greenlet|simulat|whole_system", re.IGNORECASE
+    )
+    paths = [
+        p for name in PRODUCT for p in [*ROOT.glob(f"{name}.py"), *(ROOT / name).rglob("*.py")]
+    ]
+
+    assert len(paths) > len(PRODUCT)
+    assert [path for path in paths if telltale.search(path.read_text())] == []
