@@ -15,10 +15,6 @@ A number says how often it comes there: ``append torn 3`` is the third time.
 KV_TEST_DISK names a directory. While it has a file with the process id as its name, the log's
 writes wait. If it has a file ``PID.fails``, the next sync fails with EIO, and the file is removed.
 
-KV_TEST_HOLD names a directory. While it has a file with the name of a failpoint, a thread that comes
-there waits, and says so by a file ``NAME.reached``. While it has a file ``PID.loses-entries``, the node
-drops every append but heartbeats.
-
 Rule 1: the product knows nothing of this. It is patched before the server starts.
 Rule 2: a step that does not exist is refused at the start, or a test could pass because nothing
 died.
@@ -49,7 +45,6 @@ from raft.core.messages import AppendEntries  # noqa: E402
 from raft.core.ready import Role  # noqa: E402
 from raft.driver import snapshots  # noqa: E402
 from raft.driver.driver import Driver  # noqa: E402
-from raft.driver.inbox import Inbox  # noqa: E402
 from raft.driver.log_writer import LogWriter  # noqa: E402
 from raft.requests.pending_writes import PendingWrites  # noqa: E402
 from raft.storage import wal  # noqa: E402
@@ -60,7 +55,6 @@ from raft.transport.links import _Connection  # noqa: E402
 
 VARIABLE = "KV_TEST_FAILPOINT"
 DISK = "KV_TEST_DISK"
-HOLD = "KV_TEST_HOLD"
 TORN = "append torn"
 # The log's operations in which each call to the disk is a step. ``vote`` is an append with a vote.
 OPERATIONS = ("append", "vote", "drop_before", "reset", "save_identity", "_create_segment")
@@ -235,28 +229,7 @@ def inject_disk_faults(directory: Path) -> None:
     vars(wal)["disk_ops_for"] = lambda _directory: troubled
 
 
-def hold(directory: Path, name: str) -> None:
-    while (directory / name).exists():
-        (directory / f"{name}.reached").touch()
-        time.sleep(0.01)
-
-
-def install_lost_entries(directory: Path) -> None:
-    """Drop the appends that have entries, while the directory has the file that says so."""
-    on_messages, file = Inbox.on_messages, directory / f"{os.getpid()}.loses-entries"
-
-    def without_entries(inbox: Inbox, messages: Any) -> None:
-        if file.exists():
-            messages = [m for m in messages if not (isinstance(m, AppendEntries) and m.entries)]
-        on_messages(inbox, messages)
-
-    Inbox.on_messages = without_entries
-
-
 if __name__ == "__main__":
-    if directory := os.environ.get(HOLD):
-        state_snapshots.failpoint = functools.partial(hold, Path(directory))
-        install_lost_entries(Path(directory))
     if directory := os.environ.get(DISK):
         inject_disk_faults(Path(directory))
     if text := os.environ.get(VARIABLE):

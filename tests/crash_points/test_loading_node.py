@@ -1,82 +1,107 @@
-"""What a node shows between dropping its keys and having loaded a snapshot."""
+"""What a node shows between dropping its keys and having loaded a snapshot. It runs on the simulator."""
 
 from __future__ import annotations
 
-from contextlib import ExitStack
-from pathlib import Path
+import threading
+from collections.abc import Sequence
+from unittest.mock import patch
 
 import pytest
 
 from kvstore.errors import ForbiddenError, NoPrimaryError, WrongPasswordError
-from tests.crash_points.failpoint_server import HOLD
-from tests.crash_points.test_crash_points import SERVER, SMALL_LOG, Writes
-from tests.support.cluster import SHORT_TIMERS, WAIT_TIMEOUT_S, Cluster, RespConnection
+from kvstore.state import snapshots
+from raft.core.messages import AppendEntries, Message
+from raft.driver.inbox import Inbox
+from tests.crash_points.test_crash_points import SMALL_LOG, Writes
+from tests.support.cluster import RespConnection
+from tests.support.lock_order import exempt_guarded_locks
+from tests.whole_system.cluster import Cluster, Node, eventually
+from tests.whole_system.kernel.processes import own_program
+from tests.whole_system.simulated import simulated, simulator  # noqa: F401
 
-pytestmark = [pytest.mark.cluster, pytest.mark.proof]
-
-STEP = "snapshot-loading"
+pytestmark = pytest.mark.proof
 
 
-def test_node_while_it_loads_a_snapshot_then_it_is_neither_empty_nor_open_nor_silent(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def losing_entries(node: Node):
+    """A context in which the node drops every append but heartbeats."""
+    on_messages = Inbox.on_messages
+
+    def without_entries(inbox: Inbox, messages: Sequence[Message]) -> None:
+        if own_program() is node.program:
+            messages = [m for m in messages if not (isinstance(m, AppendEntries) and m.entries)]
+        on_messages(inbox, messages)
+
+    return patch.object(Inbox, "on_messages", without_entries)
+
+
+def await_in_sync(cluster: Cluster) -> dict:
+    """Wait until the nodes have applied the same index, and return the status of one."""
+
+    def caught_up() -> list[dict] | None:
+        statuses = [node.status() for node in cluster.nodes]
+        return statuses if len({each["applied_index"] for each in statuses}) == 1 else None
+
+    statuses = eventually(caught_up, "all nodes have applied the same index")
+    assert len({each["state_hash"] for each in statuses}) == 1
+    return statuses[0]
+
+
+@simulated
+def test_node_while_it_loads_a_snapshot_then_it_is_neither_empty_nor_open_nor_silent() -> None:
     """Its clients were there before, and go on afterwards."""
-    monkeypatch.setenv(HOLD, str(tmp_path))
-    flags = *SHORT_TIMERS, *SMALL_LOG, "--replica-reads", "stale"
-    with Cluster(*flags, server_script=SERVER) as cluster, ExitStack() as stack:
-        primary, victim = cluster.primary(), cluster.secondaries()[0]
+    is_loading, may_load = threading.Event(), threading.Event()
 
-        def connect(node_id: str = victim) -> RespConnection:
-            return stack.enter_context(RespConnection(cluster.address(node_id), WAIT_TIMEOUT_S))
+    def hold_the_load(step: str) -> None:
+        if step == "snapshot-loading":
+            is_loading.set()
+            may_load.wait()
 
-        writer, reader, worker, consumer = connect(primary), connect(), connect(), connect()
-        assert writer.ask("SET", "old", "1") == "OK"
-        assert writer.ask("XGROUP", "CREATE", "stream", "group", "$", "MKSTREAM") == "OK"
-        assert writer.ask("ACL", "SETUSER", "guest", "on", ">right", "+ping") == "OK"
-        assert writer.ask("ACL", "SETUSER", "default", "-keys") == "OK"
-        assert reader.ask("READONLY") == "OK"
-        worker.send("BLPOP", "jobs", "0")
-        consumer.send("XREADGROUP", "GROUP", "group", "me", "BLOCK", "0", "STREAMS", "stream", ">")
-        cluster.eventually(
-            lambda: b"blocked_clients:2" in bytes(reader.ask("INFO", "clients")), "both wait"
-        )
-        before = cluster.await_in_sync()
+    snapshots.failpoint = hold_the_load
+    exempt_guarded_locks()
+    cluster = Cluster.found(*SMALL_LOG, "--replica-reads=stale")
+    primary, (victim, bystander) = cluster.primary(), cluster.secondaries()
+    writer = RespConnection(primary.address)
+    reader, worker, consumer = (RespConnection(victim.address) for _ in range(3))
+    assert writer.ask("SET", "old", "1") == "OK"
+    assert writer.ask("XGROUP", "CREATE", "stream", "group", "$", "MKSTREAM") == "OK"
+    assert writer.ask("ACL", "SETUSER", "guest", "on", ">right", "+ping") == "OK"
+    assert writer.ask("ACL", "SETUSER", "default", "-keys") == "OK"
+    assert reader.ask("READONLY") == "OK"
+    worker.send("BLPOP", "jobs", "0")
+    consumer.send("XREADGROUP", "GROUP", "group", "me", "BLOCK", "0", "STREAMS", "stream", ">")
+    eventually(lambda: b"blocked_clients:2" in bytes(reader.ask("INFO", "clients")), "both wait")
+    before, writes = await_in_sync(cluster), Writes()
 
-        (tmp_path / STEP).touch()
-        writes, reached = Writes(), tmp_path / f"{STEP}.reached"
+    # Or the frozen node would catch up from what its socket has held.
+    with losing_entries(victim):
+        with victim.frozen():
+            last_index = primary.status()["applied_index"]
 
-        # Or the frozen node would catch up from what its socket has held.
-        (deaf := tmp_path / f"{cluster.process(victim).pid}.loses-entries").touch()
-        cluster.suspend(victim)
-        last_index = cluster.ask(primary, "STATUS")["applied_index"]
+            def has_cut_its_log(node: Node) -> bool:
+                return node.status()["first_index"] > last_index + 1
 
-        def has_cut_its_log(node_id: str) -> bool:
-            return cluster.ask(node_id, "STATUS")["first_index"] > last_index + 1
+            eventually(
+                lambda: writes.write(writer) and all(map(has_cut_its_log, (primary, bystander))),
+                "the others have cut their logs",
+            )
+        eventually(is_loading.is_set, "it has dropped its keys")
 
-        cluster.eventually(
-            lambda: writes.write(writer) and all(map(has_cut_its_log, cluster.others(victim))),
-            "the others have cut their logs",
-        )
-        cluster.resume(victim)
-        cluster.eventually(reached.exists, "it has dropped its keys")
-        deaf.unlink()
+    status = victim.status()
+    assert not status["ready"] and status["keys"] >= before["keys"]
+    assert b"loading:1" in bytes(reader.ask("INFO", "everything"))
+    for read in (("GET", "old"), ("DBSIZE",), ("SCAN", "0"), ("EXISTS", "stream")):
+        assert isinstance(reader.ask(*read), NoPrimaryError), read
+    stranger = RespConnection(victim.address)
+    assert isinstance(stranger.ask("KEYS", "*"), ForbiddenError)
+    assert isinstance(stranger.ask("AUTH", "guest", "wrong"), WrongPasswordError)
+    assert stranger.ask("AUTH", "guest", "right") == "OK"
+    assert writer.ask("RPUSH", "jobs", "job") == 1
+    assert writer.ask("XADD", "stream", "1-1", "f", "v") == b"1-1"
+    may_load.set()
 
-        status = cluster.ask(victim, "STATUS")
-        assert not status["ready"] and status["keys"] >= before["keys"]
-        assert b"loading:1" in bytes(reader.ask("INFO", "everything"))
-        for read in (("GET", "old"), ("DBSIZE",), ("SCAN", "0"), ("EXISTS", "stream")):
-            assert isinstance(reader.ask(*read), NoPrimaryError), read
-        stranger = connect()
-        assert isinstance(stranger.ask("KEYS", "*"), ForbiddenError)
-        assert isinstance(stranger.ask("AUTH", "guest", "wrong"), WrongPasswordError)
-        assert stranger.ask("AUTH", "guest", "right") == "OK"
-        assert writer.ask("RPUSH", "jobs", "job") == 1
-        assert writer.ask("XADD", "stream", "1-1", "f", "v") == b"1-1"
-        (tmp_path / STEP).unlink()
-
-        assert next(worker.replies()) == [b"jobs", b"job"]
-        assert next(consumer.replies()) == [[b"stream", [[b"1-1", [b"f", b"v"]]]]]
-        cluster.eventually(lambda: cluster.ask(victim, "STATUS")["ready"], "it is ready")
-        cluster.await_in_sync()
-        assert reader.ask("GET", "old") == b"1"
-        writes.check(reader.ask)
+    assert next(worker.replies()) == [b"jobs", b"job"]
+    assert next(consumer.replies()) == [[b"stream", [[b"1-1", [b"f", b"v"]]]]]
+    eventually(lambda: victim.status()["ready"], "it is ready")
+    await_in_sync(cluster)
+    assert reader.ask("GET", "old") == b"1"
+    writes.check(reader.ask)
