@@ -18,8 +18,8 @@ from unittest.mock import patch
 from kvstore.errors import KVError
 from kvstore.server import retrying_runner
 from raft.core.messages import HashReport
+from tests.disturbances.stage import Proxy
 from tests.support.local_cluster import Client, LocalCluster, Node
-from tests.support.proxy import ProxyProcess
 
 PASSWORD: Final = "a-long-password"
 
@@ -44,9 +44,7 @@ class Row:
     places: ClassVar[tuple[str, ...]] = ("primary", "secondary")
     stops_writes: ClassVar = False
 
-    def __init__(
-        self, cluster: LocalCluster, node: Node, proxy: ProxyProcess | None = None
-    ) -> None:
+    def __init__(self, cluster: LocalCluster, node: Node, proxy: Proxy | None = None) -> None:
         """With a ``proxy``, the client connects to that, and the proxy begins at the node."""
         self.cluster, self.node, self.proxy = cluster, node, proxy
         self.client = self.connect()

@@ -6,14 +6,14 @@ with its clients behind kv-proxy, except for the rows in ``NOT_THROUGH_PROXY``.
 
     python -m pytest -n 0 -m "" tests/disturbances -k "Follow and snapshot"
 
-The nodes are those of ``tests/support/local_cluster.py``: a crash saves nothing, but loses no unsynced
+Each column of a group is one simulation: see ``stage.py``. A crash saves nothing, but loses no unsynced
 data. Messages that are published during a disturbance are not checked, because pub/sub stores none.
 """
 
 from __future__ import annotations
 
 import zlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from typing import ClassVar
 
 import pytest
@@ -21,27 +21,25 @@ import pytest
 from tests.disturbances import rows
 from tests.disturbances.disturbances import DISTURBANCES, Scene, create_keys
 from tests.disturbances.rows import NOT_THROUGH_PROXY, Row
-from tests.support.local_cluster import local_cluster
-from tests.support.proxy import ProxyProcess
+from tests.disturbances.stage import Proxy, simulated_cluster
 from tests.support.sampling import run_seed, sample
+from tests.support.simulated_cells import failure_of, report
+from tests.whole_system.simulated import Simulator, simulator  # noqa: F401
 
 pytestmark = pytest.mark.proof
 
 
-@pytest.fixture(scope="class")
-def disturbed(
-    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[Mapping[str, Row]]:
-    """The rows of the class by their names, after a disturbance."""
-    with local_cluster(tmp_path_factory.mktemp("cluster")) as cluster:
+def run_column(group_name: str, column_name: str) -> dict[str, str]:
+    """In the simulation: disturb the rows of a group, and return the failure of each by its name."""
+    group: type[Group] = globals()[group_name]
+    disturb = next(each for each in DISTURBANCES if each.__name__ == column_name)
+    with simulated_cluster() as cluster:
         primary, secondary, bystander = cluster.nodes
         create_keys(primary)
         by_role = {"primary": primary, "secondary": secondary}
-        cells = request.cls.cells()
-        proxies = {
-            at: cluster.closing.enter_context(ProxyProcess(["{}:{}".format(*by_role[at].address)]))
-            for at in {at for _, at in cells.values() if request.cls.is_through_proxy}
-        }
+        cells = group.cells()
+        places = {at for _, at in cells.values() if group.is_through_proxy}
+        proxies = {at: Proxy(by_role[at]) for at in places}
         begun = {
             name: row(cluster, by_role[at], proxies.get(at)) for name, (row, at) in cells.items()
         }
@@ -55,9 +53,15 @@ def disturbed(
                 row.meanwhile(other)
 
         takes_writes = not any(row.stops_writes for row in begun.values())
-        request.param(Scene(cluster, primary, secondary, bystander, takes_writes, meanwhile))
+        disturb(Scene(cluster, primary, secondary, bystander, takes_writes, meanwhile))
         cluster.settle()
-        yield begun
+        return {name: failure_of(row.check) for name, row in begun.items()}
+
+
+@pytest.fixture(scope="class")
+def disturbed(request: pytest.FixtureRequest, simulator: Simulator) -> Mapping[str, str]:  # noqa: F811
+    """The failures of the rows of the class by their names, after a disturbance."""
+    return simulator.run(run_column, request.cls.__name__, request.param.__name__)
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
@@ -86,10 +90,10 @@ class Group:
         }
 
     def test_it_holds_or_the_client_sees_an_error(
-        self, disturbed: Mapping[str, Row], row: str
+        self, disturbed: Mapping[str, str], row: str
     ) -> None:
         """Promise G16."""
-        disturbed[row].check()
+        report(disturbed[row])
 
 
 class TestSideBySide(Group):

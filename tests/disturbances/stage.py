@@ -1,0 +1,62 @@
+"""The nodes and proxies of these tests, on the simulator.
+
+The nodes are those of ``tests/support/local_cluster.py``, because the rows and columns decide when a
+node times out, and which messages it loses. They share one simulated process. Each proxy has its own.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from kvstore.proxy import command_line
+from tests.support.local_cluster import Client, LocalCluster, Node, local_cluster
+from tests.support.lock_order import exempt_guarded_locks
+from tests.support.proxy import PATIENT
+from tests.whole_system.cluster import LARGE_DISK_BYTES, PROXY_PORT, eventually
+from tests.whole_system.kernel.disks import Disk
+from tests.whole_system.kernel.network import LOOPBACK
+from tests.whole_system.kernel.processes import Program, own_program
+
+
+@contextmanager
+def simulated_cluster() -> Iterator[LocalCluster]:
+    """Three nodes in this process. The first is the primary."""
+    exempt_guarded_locks()
+    machine = own_program().machine
+    machine.slowdown = 1.0
+    with local_cluster(Disk(machine, LARGE_DISK_BYTES).path) as cluster:
+        yield cluster
+
+
+class Proxy:
+    """A ``kv-proxy`` that begins at a node. Its cluster fails in the end if it has logged an error."""
+
+    def __init__(self, node: Node) -> None:
+        port = PROXY_PORT + node.cluster.nodes.index(node)
+        argv = ["--endpoints={}:{}".format(*node.address), f"--port={port}", *PATIENT]
+        self.address = LOOPBACK, port
+        self.program = Program(
+            own_program().machine, f"proxy-{node}", lambda: command_line.main(argv)
+        )
+        self._errors: list[str] = []
+        handler = logging.Handler(logging.ERROR)
+        handler.emit = self._note_error
+        logging.root.addHandler(handler)
+        node.cluster.closing.callback(self._close)
+        eventually(lambda: Client(self.address), "the proxy listens").close()
+
+    def _note_error(self, record: logging.LogRecord) -> None:
+        if own_program() is self.program:
+            self._errors.append(record.getMessage())
+
+    def _close(self) -> None:
+        self.program.kill()
+        assert not self._errors, self._errors
+
+    @contextmanager
+    def suspended(self) -> Iterator[None]:
+        self.program.freeze()
+        yield
+        self.program.thaw()

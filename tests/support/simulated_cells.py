@@ -1,0 +1,25 @@
+"""Runs many cells of a matrix in one simulation, and reports each as a test of its own."""
+
+from __future__ import annotations
+
+import traceback
+from collections.abc import Callable
+
+import pytest
+
+from tests.support.sampling import SEED_VARIABLE, run_seed
+
+
+def failure_of(check: Callable[[], object]) -> str:
+    """In the simulation: call ``check``, and return its traceback, or "" if it passes."""
+    try:
+        check()
+    except Exception:  # noqa: BLE001
+        return traceback.format_exc()
+    return ""
+
+
+def report(failure: str) -> None:
+    """In pytest: fail the test with a result of ``failure_of``, unless that is empty."""
+    if failure:
+        pytest.fail(f"{failure}{SEED_VARIABLE}={run_seed()} replays this.", pytrace=False)
