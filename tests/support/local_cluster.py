@@ -34,7 +34,6 @@ from raft.driver import snapshots
 from raft.node import RaftNode
 from raft.transport import links
 from raft.transport.listener import PeerHandler, PeerListener
-from raft.util.clock import REAL_CLOCK, Clock
 from tests.raft.support.ports import find_free_ports
 from tests.support.cluster import ANSWER_S, RespConnection, eventually
 
@@ -121,7 +120,7 @@ class _Server(kv_store_server.Server):
 
     def __init__(self, node: Node) -> None:
         self._owner = node
-        super().__init__(parse_settings(node.flags, {}), node.cluster.clock)
+        super().__init__(parse_settings(node.flags, {}))
 
     def _open_peer_port(self) -> PeerListener:
         peers = super()._open_peer_port()
@@ -275,11 +274,8 @@ class Node:
 class LocalCluster:
     """The nodes of a test, and their network. ``local_cluster`` starts one."""
 
-    def __init__(
-        self, directory: Path, flags: Sequence[str], closing: ExitStack, clock: Clock
-    ) -> None:
+    def __init__(self, directory: Path, flags: Sequence[str], closing: ExitStack) -> None:
         self.directory = directory
-        self.clock = clock  # of all nodes
         self.closing = closing
         self.ports = find_free_ports(2 * NODES_MAX)
         self.secret_file = directory / "secret"
@@ -375,9 +371,7 @@ class LocalCluster:
 
 
 @contextmanager
-def local_cluster(
-    directory: Path, *flags: str, nodes: int = 3, clock: Clock = REAL_CLOCK
-) -> Iterator[LocalCluster]:
+def local_cluster(directory: Path, *flags: str, nodes: int = 3) -> Iterator[LocalCluster]:
     """A cluster whose first node is the primary. Fails in the end if a thread of a node has died."""
     signals = SimpleNamespace(sigwait=_sigwait, sigpending=set)
     with ExitStack() as stack:
@@ -387,7 +381,7 @@ def local_cluster(
         stack.enter_context(patch.object(listener, "POLL_INTERVAL_S", 0.02))
         stack.enter_context(patch.object(links, "BACKOFF_S_MAX", links.BACKOFF_S_MIN))
         stack.enter_context(patch.object(snapshots, "RETRY_S", 0.0))
-        cluster = LocalCluster(directory, flags, ExitStack(), clock)
+        cluster = LocalCluster(directory, flags, ExitStack())
         stack.callback(cluster.crash_all)
         stack.enter_context(cluster.closing)
         for _ in range(nodes):

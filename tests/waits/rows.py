@@ -14,8 +14,9 @@ from typing import Any, ClassVar, Final
 
 from kvstore.errors import KVError
 from tests.support.cluster import ANSWER_S
-from tests.support.local_cluster import Client, Node
-from tests.waits.stepped_cluster import Cost, SteppedCluster
+from tests.support.local_cluster import Client
+from tests.waits.idle_cluster import Cost, IdleCluster
+from tests.whole_system.cluster import HTTP_PORT, Node
 
 NO_COMMIT: Final = Cost(entries=0, commits=0)
 ONE_COMMIT: Final = Cost(entries=1, commits=1)
@@ -30,7 +31,7 @@ class Row:
     cost: ClassVar = ONE_COMMIT  # at the primary
     may_poll: ClassVar = False
 
-    def __init__(self, cluster: SteppedCluster, closing: ExitStack, node: Node) -> None:
+    def __init__(self, cluster: IdleCluster, closing: ExitStack, node: Node) -> None:
         self.cluster, self.node, self.closing = cluster, node, closing
         self.number = next(_numbers)
         self.key = f"key:{self.number}:"
@@ -188,8 +189,9 @@ class Publish(Row):
 
 class HttpWrite(Row):
     def finish(self) -> None:
-        port = self.node.server._settings.http_port
-        with closing(HTTPConnection("127.0.0.1", port, timeout=ANSWER_S)) as connection:
+        with closing(
+            HTTPConnection(self.node.address[0], HTTP_PORT, timeout=ANSWER_S)
+        ) as connection:
             body = json.dumps(["INCR", self.key])
             connection.request("POST", "/command", body, {"Content-Type": "application/json"})
             assert b"1" in connection.getresponse().read()
@@ -250,7 +252,7 @@ class WakeUp(Row):
     write: ClassVar = "SET KEY 1"
 
     def __init__(
-        self, cluster: SteppedCluster, closing: ExitStack, node: Node, writer_node: Node
+        self, cluster: IdleCluster, closing: ExitStack, node: Node, writer_node: Node
     ) -> None:
         super().__init__(cluster, closing, node)
         self.writer = self.connect(writer_node)
@@ -307,7 +309,10 @@ class ChangeFeed(WakeUp):
 
 class RedisReplica(WakeUp):
     def begin(self) -> None:
-        stream = self.node.server._service.redis_replicas._ensure_stream()  # without a full sync
+        # Without a full sync.
+        stream = self.cluster.run_at(
+            self.node, lambda server: server._service.redis_replicas._ensure_stream()
+        )
         self.client.send("PSYNC", stream.id, str(stream._end.offset + 1))
         assert self.client.sock.recv(len("+CONTINUE")) == b"+CONTINUE"
 

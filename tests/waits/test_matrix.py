@@ -1,28 +1,34 @@
 """No client waits for a timer, and a request takes as many commits at any node as at the primary.
 
-Each row of ``rows.py`` runs at each kind of node, while the clock stands still. A client that waits
-for a timer fails with a timeout. A new row is a class there. ``make proofs`` runs each row in a fifth
-of its cells, and this runs all:
+Each row of ``rows.py`` runs at each kind of node, in a simulation where only timers take time: see
+``idle_cluster.py``. A new row is a class in ``rows.py``. ``make proofs`` runs each row in a fifth of
+its cells, and this runs all:
 
     python -m pytest -n 0 -m "" tests/waits
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
+from functools import partial
 from itertools import product
 from typing import Final, NamedTuple
 
 import pytest
 
-from tests.support.sampling import seeded_sample
+from tests.support.sampling import seeded_sample, selected_values
+from tests.support.simulated_cells import failure_of, report
+from tests.waits.idle_cluster import PLACES, Cost, IdleCluster, instantly
 from tests.waits.rows import REQUESTS, TWO_COMMITS, WAKE_UPS, BlockedPop, Row
-from tests.waits.stepped_cluster import PLACES, Cost, SteppedCluster, stepped_cluster
+from tests.whole_system.simulated import Simulator, simulator  # noqa: F401
 
 pytestmark = pytest.mark.proof
 
 SAMPLE_EVERY: Final = 5
+SIMULATION_CELLS_MAX: Final = (
+    90  # a cell takes over half a minute, and a simulation an hour at most
+)
 # When a row finishes: right after it has begun at an idle node, or a long time after.
 MOMENTS: Final = ("at_once", "long_after")
 # Where the client waits, and where the other one writes.
@@ -55,24 +61,40 @@ CELLS: Final = [
 ]
 
 
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SteppedCluster]:
-    with stepped_cluster(tmp_path_factory.mktemp("cluster")) as started:
-        yield started
-
-
-@pytest.mark.parametrize("cell", seeded_sample(CELLS, SAMPLE_EVERY), ids=str)
-def test_client_is_served_while_the_clock_stands_still(cluster: SteppedCluster, cell: Cell) -> None:
+def check(cluster: IdleCluster, cell: Cell) -> None:
     with ExitStack() as closing:
-        row = cell.row(cluster, closing, *(cluster.nodes[place] for place in cell.places))
-        if cell.moment == "long_after":
-            row.begin()
+        with instantly("the preparation"):
+            row = cell.row(cluster, closing, *(cluster.nodes[place] for place in cell.places))
+            if cell.moment == "long_after":
+                row.begin()
         cluster.idle()
         cluster.begin_delay()
         if cell.moment == "at_once":
-            row.begin()
+            with instantly("the preparation"):
+                row.begin()
 
         cost = cluster.cost_of(row.finish, may_poll=row.may_poll)
-        row.end()
+        with instantly("the next request"):
+            row.end()
 
-    assert cost == cell.wanted_cost
+    assert cost == cell.wanted_cost, f"{cost} is not {cell.wanted_cost}"
+
+
+def run_cells(names: Sequence[str]) -> dict[str, str]:
+    """In the simulation: check these cells on one cluster, and return the failure of each."""
+    cluster, cells = IdleCluster(), {str(cell): cell for cell in CELLS}
+    return {name: failure_of(partial(check, cluster, cells[name])) for name in names}
+
+
+@pytest.fixture(scope="module")
+def failures(request: pytest.FixtureRequest, simulator: Simulator) -> Mapping[str, str]:  # noqa: F811
+    """The failure of each selected cell, by its name."""
+    names, found = [*map(str, selected_values(request, "cell"))], {}
+    for first in range(0, len(names), SIMULATION_CELLS_MAX):
+        found |= simulator.run(run_cells, names[first : first + SIMULATION_CELLS_MAX])
+    return found
+
+
+@pytest.mark.parametrize("cell", seeded_sample(CELLS, SAMPLE_EVERY), ids=str)
+def test_client_is_served_without_a_timer(failures: Mapping[str, str], cell: Cell) -> None:
+    report(failures[str(cell)])
