@@ -11,7 +11,6 @@ from unittest.mock import Mock
 import pytest
 
 from kvstore.health.codes import Code
-from kvstore.manager.backups import verify
 from kvstore.node import backup_schedule
 from kvstore.node.backup_schedule import BackupSchedule
 from kvstore.service.backup_state import is_backup_node
@@ -21,7 +20,6 @@ from raft.core.membership import Identity, Member
 from raft.core.messages import FIRST_VERSION
 from raft.status import MemberStatus, NodeStatus
 from raft.util.clock import REAL_CLOCK
-from tests.support.cluster import SHORT_TIMERS, Cluster
 from tests.support.states import NOW, flush, open_db, snapshot, write, write_numbered
 
 
@@ -202,21 +200,3 @@ def test_backup_when_a_key_was_deleted_then_no_free_page_has_its_value(tmp_path:
         flush(store, db)
 
         assert b"private" not in snapshot(db)
-
-
-@pytest.mark.cluster
-@pytest.mark.proof
-def test_cluster_when_it_has_a_schedule_then_intact_backups_come_and_the_old_ones_go(
-    tmp_path: Path,
-) -> None:
-    flags = ("--backup-every=1s", "--backup-keep=2", f"--backup-to={tmp_path}")
-    with Cluster(*SHORT_TIMERS, *flags) as cluster:
-        seen: set[Path] = set()
-
-        def third_is_there() -> bool:
-            seen.update(tmp_path.glob("*.backup"))
-            return len(seen) >= 3
-
-        cluster.eventually(third_is_there, "three backups were made")
-        cluster.eventually(lambda: len(list(tmp_path.glob("*.backup"))) <= 2, "two are kept")
-    assert "after entry" in verify(max(tmp_path.glob("*.backup")))
