@@ -176,16 +176,19 @@ class EventLoop:
             self._release_loop_resources()
 
     def _release_loop_resources(self) -> None:
-        with self._dispatch_lock, self._wakeup_lock:
-            if not self._is_closed:
-                for callback in [*self._callbacks.values()]:
-                    callback()  # its connection may have been shut down without it noticing yet
-                self.on_iteration()
-                self._callbacks.clear()
+        with self._dispatch_lock:
+            if self._is_closed:
+                return
+            for callback in [*self._callbacks.values()]:
+                callback()  # its connection may have been shut down without it noticing yet
+            self.on_iteration()
+            self._callbacks.clear()
+            # Only now: the calls above take locks under which other threads call ``wake``.
+            with self._wakeup_lock:
                 self._is_closed = True
                 for fd in {self._wakeup_read_fd, self._wakeup_write_fd}:
                     os.close(fd)
-                self._epoll.close()
+            self._epoll.close()
 
     # ---- Thread raft-loop ----------------------------------------------------------------------
 

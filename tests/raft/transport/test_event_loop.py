@@ -236,3 +236,21 @@ def test_callback_when_it_holds_the_loop_then_is_logged_by_name_without_its_argu
         loop.poll_now()
 
     assert caplog.messages == ["slow step=SteppedClock.skip took=0.250"]
+
+
+def test_close_when_its_last_iteration_waits_for_a_thread_that_wakes_it_then_both_end(
+    loop: EventLoop,
+) -> None:
+    """That thread holds the core's lock, and has seen the loop sleep just before it ended."""
+    waker = threading.Thread(target=loop._write_wakeup, daemon=True)
+    has_ended = []
+
+    def wait_for_the_waker() -> None:
+        waker.start()
+        waker.join(WAIT_TIMEOUT_S)
+        has_ended.append(not waker.is_alive())
+
+    loop.on_iteration = wait_for_the_waker
+    loop.close()
+
+    assert has_ended == [True]
