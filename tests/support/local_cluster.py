@@ -200,7 +200,8 @@ class Node:
         self.raft.transfer_leadership = lambda target: None
         service = self.server._service
         for client in list(service.clients.values()):
-            client.socket.disconnect()
+            # It may yet answer a proxy, which would not resume what was closed on purpose.
+            client.socket.disconnect(on_purpose=False)
         self.server._clients.await_clients = service.pop_acks.drain = lambda: None
         self.stop()
 
