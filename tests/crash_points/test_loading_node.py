@@ -13,9 +13,9 @@ from kvstore.state import snapshots
 from raft.core.messages import AppendEntries, Message
 from raft.driver.inbox import Inbox
 from tests.crash_points.test_crash_points import SMALL_LOG, Writes
-from tests.support.cluster import RespConnection
-from tests.support.lock_order import exempt_guarded_locks
-from tests.whole_system.cluster import Cluster, Node, eventually
+from tests.support.lock_order import exempt_loading_lock
+from tests.support.simulated_trio import Trio
+from tests.whole_system.cluster import Node, eventually
 from tests.whole_system.kernel.processes import own_program
 from tests.whole_system.simulated import simulated, simulator  # noqa: F401
 
@@ -34,18 +34,6 @@ def losing_entries(node: Node):
     return patch.object(Inbox, "on_messages", without_entries)
 
 
-def await_in_sync(cluster: Cluster) -> dict:
-    """Wait until the nodes have applied the same index, and return the status of one."""
-
-    def caught_up() -> list[dict] | None:
-        statuses = [node.status() for node in cluster.nodes]
-        return statuses if len({each["applied_index"] for each in statuses}) == 1 else None
-
-    statuses = eventually(caught_up, "all nodes have applied the same index")
-    assert len({each["state_hash"] for each in statuses}) == 1
-    return statuses[0]
-
-
 @simulated
 def test_node_while_it_loads_a_snapshot_then_it_is_neither_empty_nor_open_nor_silent() -> None:
     """Its clients were there before, and go on afterwards."""
@@ -57,11 +45,11 @@ def test_node_while_it_loads_a_snapshot_then_it_is_neither_empty_nor_open_nor_si
             may_load.wait()
 
     snapshots.failpoint = hold_the_load
-    exempt_guarded_locks()
-    cluster = Cluster.found(*SMALL_LOG, "--replica-reads=stale")
-    primary, (victim, bystander) = cluster.primary(), cluster.secondaries()
-    writer = RespConnection(primary.address)
-    reader, worker, consumer = (RespConnection(victim.address) for _ in range(3))
+    exempt_loading_lock()
+    trio = Trio(*SMALL_LOG, "--replica-reads=stale")
+    primary, (victim, bystander) = trio.primary(), trio.secondaries()
+    writer = trio.resp(primary)
+    reader, worker, consumer = (trio.resp(victim) for _ in range(3))
     assert writer.ask("SET", "old", "1") == "OK"
     assert writer.ask("XGROUP", "CREATE", "stream", "group", "$", "MKSTREAM") == "OK"
     assert writer.ask("ACL", "SETUSER", "guest", "on", ">right", "+ping") == "OK"
@@ -70,7 +58,7 @@ def test_node_while_it_loads_a_snapshot_then_it_is_neither_empty_nor_open_nor_si
     worker.send("BLPOP", "jobs", "0")
     consumer.send("XREADGROUP", "GROUP", "group", "me", "BLOCK", "0", "STREAMS", "stream", ">")
     eventually(lambda: b"blocked_clients:2" in bytes(reader.ask("INFO", "clients")), "both wait")
-    before, writes = await_in_sync(cluster), Writes()
+    before, writes = trio.await_in_sync(), Writes()
 
     # Or the frozen node would catch up from what its socket has held.
     with losing_entries(victim):
@@ -91,7 +79,7 @@ def test_node_while_it_loads_a_snapshot_then_it_is_neither_empty_nor_open_nor_si
     assert b"loading:1" in bytes(reader.ask("INFO", "everything"))
     for read in (("GET", "old"), ("DBSIZE",), ("SCAN", "0"), ("EXISTS", "stream")):
         assert isinstance(reader.ask(*read), NoPrimaryError), read
-    stranger = RespConnection(victim.address)
+    stranger = trio.resp(victim)
     assert isinstance(stranger.ask("KEYS", "*"), ForbiddenError)
     assert isinstance(stranger.ask("AUTH", "guest", "wrong"), WrongPasswordError)
     assert stranger.ask("AUTH", "guest", "right") == "OK"
@@ -102,6 +90,6 @@ def test_node_while_it_loads_a_snapshot_then_it_is_neither_empty_nor_open_nor_si
     assert next(worker.replies()) == [b"jobs", b"job"]
     assert next(consumer.replies()) == [[b"stream", [[b"1-1", [b"f", b"v"]]]]]
     eventually(lambda: victim.status()["ready"], "it is ready")
-    await_in_sync(cluster)
+    trio.await_in_sync()
     assert reader.ask("GET", "old") == b"1"
     writes.check(reader.ask)

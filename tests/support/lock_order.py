@@ -1,26 +1,20 @@
-"""Exceptions to the simulator's check of the lock order, for nodes that load a snapshot or stop."""
+"""An exception to the simulator's check of the lock order, for tests in which a node loads a snapshot."""
 
 from __future__ import annotations
 
 from kvstore.state.state_machine import StoreMachine
-from raft.transport.event_loop import EventLoop
 
 
-def exempt_guarded_locks() -> None:
-    """Leave out two locks of each later node. They are taken in both orders, but never at one time."""
-    # ``replace_store`` takes it under the store lock only while ``is_loading``, and ``metadata_lock``
-    # takes the store lock under it only otherwise.
-    _exempt(StoreMachine, "_loading_lock")
-    # ``wake`` takes it under the driver's lock only while the loop's thread sleeps, and ``close`` takes
-    # the driver's lock under it only after that thread has ended.
-    _exempt(EventLoop, "_wakeup_lock")
+def exempt_loading_lock() -> None:
+    """Leave the loading lock of each later node out of the check.
 
+    ``replace_store`` takes it under the store lock, and ``metadata_lock`` takes them in the other
+    order. They can't deadlock: the first happens only while ``is_loading``, and the second never then.
+    """
+    init = StoreMachine.__init__
 
-def _exempt(owner: type, lock_name: str) -> None:
-    init = owner.__init__
+    def init_and_exempt(machine: StoreMachine, *args: object, **options: object) -> None:
+        init(machine, *args, **options)
+        machine._loading_lock._line = ""
 
-    def init_and_exempt(self: object, *args: object, **options: object) -> None:
-        init(self, *args, **options)
-        getattr(self, lock_name)._line = ""
-
-    owner.__init__ = init_and_exempt
+    StoreMachine.__init__ = init_and_exempt

@@ -2,37 +2,32 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
 import pytest
 
 from kvstore.errors import NoPrimaryError, NotPrimaryError
-from tests.support.cluster import SHORT_TIMERS, Cluster, RespConnection
+from tests.support.cluster import RespConnection, eventually
+from tests.support.simulated_trio import Trio
+from tests.whole_system.cluster import Node
+from tests.whole_system.simulated import simulated, simulator  # noqa: F401
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
-
-
-@pytest.fixture
-def stale_trio() -> Iterator[Cluster]:
-    with Cluster(*SHORT_TIMERS, "--replica-reads", "stale") as cluster:
-        yield cluster
+pytestmark = pytest.mark.proof
 
 
-def reader(trio: Cluster, node_id: str) -> RespConnection:
-    connection = trio.resp(node_id)
+def reader(trio: Trio, node: Node) -> RespConnection:
+    connection = trio.resp(node)
     assert connection.ask("READONLY") == "OK"
     return connection
 
 
-def test_readonly_when_given_then_this_connection_reads_until_readwrite(
-    refusing_trio: Cluster,
-) -> None:
+@simulated
+def test_readonly_when_given_then_this_connection_reads_until_readwrite() -> None:
     """READONLY is for reads only, and for one connection only."""
-    primary = refusing_trio.primary()
-    refusing_trio.ask(primary, "SET k ok")
-    secondary = refusing_trio.others(primary)[0]
+    trio = Trio("--secondaries=refuse")
+    primary = trio.primary()
+    trio.ask(primary, "SET k ok")
+    secondary = trio.others(primary)[0]
 
-    with reader(refusing_trio, secondary) as connection, refusing_trio.resp(secondary) as other:
+    with reader(trio, secondary) as connection, trio.resp(secondary) as other:
         assert connection.ask("GET", "k") == b"ok"
         assert isinstance(connection.ask("SET", "k", "no"), NotPrimaryError)
         assert isinstance(other.ask("GET", "k"), NotPrimaryError)
@@ -40,12 +35,12 @@ def test_readonly_when_given_then_this_connection_reads_until_readwrite(
         assert isinstance(connection.ask("GET", "k"), NotPrimaryError)
 
 
-def test_readonly_when_a_client_waits_for_a_stream_then_it_gets_what_comes(
-    refusing_trio: Cluster,
-) -> None:
-    primary = refusing_trio.primary()
-    secondary = refusing_trio.others(primary)[0]
-    with reader(refusing_trio, secondary) as connection, refusing_trio.resp(primary) as writer:
+@simulated
+def test_readonly_when_a_client_waits_for_a_stream_then_it_gets_what_comes() -> None:
+    trio = Trio("--secondaries=refuse")
+    primary = trio.primary()
+    secondary = trio.others(primary)[0]
+    with reader(trio, secondary) as connection, trio.resp(primary) as writer:
         writer.ask("XADD", "awaited", "1-1", "f", "v")
 
         connection.send("XREAD", "BLOCK", "0", "STREAMS", "awaited", "1-1")
@@ -54,8 +49,10 @@ def test_readonly_when_a_client_waits_for_a_stream_then_it_gets_what_comes(
         assert next(connection.replies()) == [[b"awaited", [[b"2-1", [b"f", b"v"]]]]]
 
 
-def test_secondary_when_read_right_after_a_write_then_shows_it(trio: Cluster) -> None:
+@simulated
+def test_secondary_when_read_right_after_a_write_then_shows_it() -> None:
     """Reads are as fresh as on the primary, a failover included."""
+    trio = Trio()
     for _ in range(2):
         primary = trio.primary()
         first, second = trio.others(primary)
@@ -70,41 +67,46 @@ def test_secondary_when_read_right_after_a_write_then_shows_it(trio: Cluster) ->
         trio.ask(primary, "FAILOVER")
 
 
-def test_secondary_when_a_key_expires_then_it_is_gone_there_and_everywhere(trio: Cluster) -> None:
+@simulated
+def test_secondary_when_a_key_expires_then_it_is_gone_there_and_everywhere() -> None:
     """A secondary may say so only when no later primary can show the key again (promise G5)."""
+    trio = Trio()
     primary = trio.primary()
     first, second = trio.others(primary)
     with trio.resp(primary) as writer, reader(trio, first) as one, reader(trio, second) as other:
         for _ in range(20):
             writer.ask("SET", "short", "1", "PX", "50")
-            trio.eventually(lambda: one.ask("GET", "short") is None, "it expires")
+            eventually(lambda: one.ask("GET", "short") is None, "it expires")
             assert other.ask("GET", "short") is None
             assert writer.ask("GET", "short") is None
 
 
-def test_secondary_when_the_majority_is_lost_then_refuses_fresh_reads(trio: Cluster) -> None:
+@simulated
+def test_secondary_when_the_majority_is_lost_then_refuses_fresh_reads() -> None:
     """Nobody can say whether what it has is the latest."""
+    trio = Trio()
     alone = trio.secondaries()[0]
     trio.leave_alone(alone)
 
     with reader(trio, alone) as connection:
-        trio.eventually(
+        eventually(
             lambda: isinstance(connection.ask("GET", "k"), NoPrimaryError), "it has seen the deaths"
         )
 
 
-def test_stale_reads_when_the_majority_is_lost_then_save_the_data(stale_trio: Cluster) -> None:
+@simulated
+def test_stale_reads_when_the_majority_is_lost_then_save_the_data() -> None:
     """Nobody can delete what has expired. It is not shown, and does not hide the rest."""
-    trio = stale_trio
-    with trio.client() as client:
-        client.set("keep", 1)
-        client.set("short", 1, ttl_s=0.2)
+    trio = Trio("--replica-reads=stale")
+    with trio.resp(trio.primary()) as writer:
+        assert writer.ask("SET", "keep", "1") == "OK"
+        assert writer.ask("SET", "short", "1", "PX", "200") == "OK"
     alone = trio.secondaries()[0]
     trio.await_in_sync()
     trio.leave_alone(alone)
 
     with reader(trio, alone) as connection:
-        trio.eventually(lambda: connection.ask("GET", "short") is None, "it is due")
+        eventually(lambda: connection.ask("GET", "short") is None, "it is due")
         assert connection.ask("MGET", "keep", "short") == [b"1", None]
         assert connection.ask("EXISTS", "keep", "short") == 1
         assert connection.ask("TTL", "short") == -2
