@@ -13,7 +13,6 @@ from kvstore.state import snapshots
 from raft.core.messages import AppendEntries, Message
 from raft.driver.inbox import Inbox
 from tests.crash_points.test_crash_points import SMALL_LOG, Writes
-from tests.support.lock_order import exempt_loading_lock
 from tests.support.simulated_trio import Trio
 from tests.whole_system.cluster import Node, eventually
 from tests.whole_system.kernel.processes import own_program
@@ -45,7 +44,6 @@ def test_node_while_it_loads_a_snapshot_then_it_is_neither_empty_nor_open_nor_si
             may_load.wait()
 
     snapshots.failpoint = hold_the_load
-    exempt_loading_lock()
     trio = Trio(*SMALL_LOG, "--replica-reads=stale")
     primary, (victim, bystander) = trio.primary(), trio.secondaries()
     writer = trio.resp(primary)

@@ -12,7 +12,6 @@ from contextlib import contextmanager
 
 from kvstore.proxy import command_line
 from tests.support.local_cluster import Client, LocalCluster, Node, local_cluster
-from tests.support.lock_order import exempt_loading_lock
 from tests.support.proxy import PATIENT
 from tests.whole_system.cluster import LARGE_DISK_BYTES, PROXY_PORT, eventually
 from tests.whole_system.kernel.disks import Disk
@@ -23,7 +22,6 @@ from tests.whole_system.kernel.processes import Program, own_program
 @contextmanager
 def simulated_cluster() -> Iterator[LocalCluster]:
     """Three nodes in this process. The first is the primary."""
-    exempt_loading_lock()
     machine = own_program().machine
     machine.slowdown = 1.0
     with local_cluster(Disk(machine, LARGE_DISK_BYTES).path) as cluster:

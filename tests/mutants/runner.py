@@ -57,20 +57,9 @@ class Verdict(NamedTuple):
 # ---- The tree ----------------------------------------------------------------------------------
 
 
-def mutated_source(mutant: Mutant, tree: Path) -> str:
-    """The mutant's file in ``tree``, with its change. Raises ValueError unless it fits there."""
-    source = (tree / mutant.file).read_text()
-    count = source.count(mutant.old)
-    if count != 1:
-        raise ValueError(f"its text stands {count} times in {mutant.file}")
-    if mutant.new == mutant.old:
-        raise ValueError("it changes nothing")
-    return source.replace(mutant.old, mutant.new)
-
-
 def apply(mutant: Mutant, tree: Path) -> None:
     """Change the source in ``tree``. Raises ValueError or SyntaxError unless the mutant fits there."""
-    path, changed = tree / mutant.file, mutated_source(mutant, tree)
+    path, changed = tree / mutant.file, mutant.mutate_source(tree)
     ast.parse(changed, filename=mutant.file)
     path.unlink()  # it may be a link to the file of another tree
     path.write_text(changed)

@@ -7,6 +7,7 @@ longer fit.
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Final, NamedTuple
 
 
@@ -23,6 +24,16 @@ class Mutant(NamedTuple):
     # the core may make it another one, which ``make mutants`` prints. A mistake that few histories
     # show needs a test.
     seed: int | None = None
+
+    def mutate_source(self, tree: Path) -> str:
+        """The text of its file in ``tree``, with its change. Raises ValueError unless it fits there."""
+        source = (tree / self.file).read_text()
+        count = source.count(self.old)
+        if count != 1:
+            raise ValueError(f"its text stands {count} times in {self.file}")
+        if self.new == self.old:
+            raise ValueError("it changes nothing")
+        return source.replace(self.old, self.new)
 
 
 # Judged by ``tests/chaos/test_chaos.py``, on real nodes.

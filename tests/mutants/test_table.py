@@ -7,7 +7,6 @@ import re
 
 import pytest
 
-from tests.mutants.runner import mutated_source
 from tests.mutants.table import MUTANTS, READS_WITHOUT_A_LEASE
 from tests.support.program import ROOT
 
@@ -17,7 +16,7 @@ def test_every_mutant_still_fits_the_source() -> None:
     misfits = []
     for mutant in (*MUTANTS, READS_WITHOUT_A_LEASE):
         try:
-            mutated_source(mutant, ROOT)
+            mutant.mutate_source(ROOT)
         except (OSError, ValueError) as error:
             misfits.append(f"{mutant.name}: {error}")
 
@@ -27,7 +26,7 @@ def test_every_mutant_still_fits_the_source() -> None:
 @pytest.mark.slow
 def test_every_mutant_is_valid_python() -> None:
     for mutant in (*MUTANTS, READS_WITHOUT_A_LEASE):
-        ast.parse(mutated_source(mutant, ROOT), filename=mutant.name)
+        ast.parse(mutant.mutate_source(ROOT), filename=mutant.name)
 
 
 def test_every_mutant_has_its_own_name_and_names_tests_that_exist() -> None:

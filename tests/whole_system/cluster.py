@@ -12,6 +12,8 @@ from typing import NamedTuple, Self
 
 import cluster_manager
 import kv_store_server
+from kvstore.client import login
+from kvstore.manager import node_client
 from kvstore.proxy import command_line as proxy_command_line
 from tests.whole_system.connections import NO_LOGIN, Address, Connection, Error, Login
 from tests.whole_system.history import history
@@ -88,7 +90,12 @@ class Node:
     def start(self) -> None:
         assert not self.is_running, f"{self} runs already"
         self.program = self.launch_server(self.machine.name)
-        self.program.at_exit.append(lambda: self.disk.replace(keeps_files=True))
+        self.program.at_exit.append(self._on_exit)
+
+    def _on_exit(self) -> None:
+        self.disk.replace(keeps_files=True)
+        if (status := self.program.returncode) > 0:
+            history.note(f"{self} exits with {status} {self.program.output.getvalue().strip()}", 1)
 
     def kill(self) -> None:
         self.program.kill()
@@ -113,7 +120,9 @@ class Node:
         )
 
     def connect(self, timeout_s: float | None = 30.0) -> Connection:
-        return Connection(self.address, self.cluster.login, timeout_s)
+        has_password = any(flag.startswith("--password-file") for flag in self.flags)
+        login = NO_LOGIN if self.is_witness and not has_password else self.cluster.login
+        return Connection(self.address, login, timeout_s)
 
     def call(self, *args: object):
         """The reply to one command, on a new connection."""
@@ -212,13 +221,18 @@ class Cluster:
         argv = [f"--endpoints={endpoints or self.endpoints}", f"--port={PROXY_PORT}", *flags]
         return Program(machine, f"{machine.name}/proxy", lambda: proxy_command_line.main(argv))
 
-    def run_tool(self, *args: object, machine: Machine | None = None) -> ToolResult:
-        """Run ``kv-cluster`` with the administrator's login, by default on the caller's machine."""
+    def run_tool(self, *args: object) -> ToolResult:
+        """Run ``kv-cluster`` with the administrator's login, on the caller's machine."""
         environ: Mapping[str, str] = {"KV_ENDPOINTS": self.endpoints}
         if self.login.password:
             environ |= {"KV_USER": self.login.user, "KV_PASSWORD": self.login.password}
-        machine, argv = machine or own_program().machine, [*map(str, args)]
-        tool = Program(machine, "kv-cluster", lambda: cluster_manager.main(argv), environ)
+        argv = [*map(str, args)]
+
+        def main() -> int:
+            node_client.use_login(login.Login.from_environment())  # as its import does
+            return cluster_manager.main(argv)
+
+        tool = Program(own_program().machine, "kv-cluster", main, environ)
         return ToolResult(tool.wait(), tool.output.getvalue())
 
 

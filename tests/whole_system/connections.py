@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import socket
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple, Self
@@ -101,12 +102,25 @@ class Connection:
             try:
                 reply = self._parse()
             except _IncompleteError:
-                if not (data := self.sock.recv(max(4096, len(self._buffer)))):
-                    raise ConnectionError("closed by the server") from None
-                self._buffer += data
+                self._receive()
             else:
                 del self._buffer[: self._at]
                 return reply
+
+    def read_file(self) -> bytes:
+        """The RDB file of a full sync. It is a bulk string without the last line break, after empty lines."""
+        while not (head := re.match(rb"\n*\$(\d+)\r\n", self._buffer)):
+            self._receive()
+        start, end = head.end(), head.end() + int(head[1])
+        while len(self._buffer) < end:
+            self._receive()
+        data, self._buffer = bytes(self._buffer[start:end]), self._buffer[end:]
+        return data
+
+    def _receive(self) -> None:
+        if not (data := self.sock.recv(max(4096, len(self._buffer)))):
+            raise ConnectionError("closed by the server")
+        self._buffer += data
 
     def _take(self, end: int) -> bytes:
         if not 0 <= end <= len(self._buffer) - 2:
@@ -115,7 +129,7 @@ class Connection:
         return data
 
     def _parse(self):
-        line = self._take(self._buffer.find(b"\r\n", self._at))
+        line = self._take(self._buffer.find(b"\r\n", self._at)).lstrip(b"\n")
         kind, text = line[:1], line[1:].decode(errors="replace")
         if kind == b"_" or (kind in b"$*" and text == "-1"):
             return None

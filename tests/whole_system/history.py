@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import logging
+import math
 import os
 import re
-from collections import Counter
 from collections.abc import Callable
 from typing import NamedTuple, NoReturn
 
@@ -23,6 +23,7 @@ class Event(NamedTuple):
     source: str  # a process
     text: str
     rank: int  # 0: a step of the test; 1: what a client saw, or a telling log line; 2: any other
+    is_logged: bool = False
 
     def __str__(self) -> str:
         return f"{self.time_s:8.3f} {self.source:10} {self.text}"
@@ -44,9 +45,9 @@ class History(logging.Handler):
         super().__init__()
         self.events: list[Event] = []
         self.failures: list[Failure] = []
-        self.log_line_counts: Counter[str] = Counter()  # by process name
         self.is_printed = False  # each event, as it happens
         self.ends_run: Callable[[Failure], bool] = lambda failure: True
+        self.describe_context: Callable[[], str] = str  # for the end of a failure's text
         self.end_run: Callable[[], None] = lambda: None
 
     def createLock(self) -> None:  # noqa: N802
@@ -54,22 +55,27 @@ class History(logging.Handler):
 
     def handle(self, record: logging.LogRecord) -> None:
         text = self.format(record)
-        self.log_line_counts[kernel.task.process.name if kernel.task else ""] += 1
-        self.note(text, 1 if record.levelno >= logging.WARNING or _TELLING.search(text) else 2)
+        is_telling = record.levelno >= logging.WARNING or _TELLING.search(text)
+        self.note(text, 1 if is_telling else 2, is_logged=True)
         if record.exc_info or "a thread died" in text:
             self.fail("crash", short_path(text))
 
-    def note(self, text: str, rank: int = 0) -> None:
+    @property
+    def now_s(self) -> float:
+        """The time since the start of the run. It is the same for all processes."""
+        return kernel.now_s - BOOT_S
+
+    def note(self, text: str, rank: int = 0, *, is_logged: bool = False) -> None:
         """Record an event of the running process."""
         source = kernel.task.process.name if kernel.task else "kernel"
-        event = Event(kernel.now_s - BOOT_S, source, short_path(text), rank)
+        event = Event(self.now_s, source, short_path(text), rank, is_logged)
         self.events.append(event)
         if self.is_printed:
             os.write(1, f"{event}\n".encode(errors="backslashreplace"))
 
-    def fail(self, check: str, text: str) -> None:
-        """Record that a check has failed. That may end the run."""
-        failure = Failure(check, text, kernel.now_s - BOOT_S)
+    def fail(self, check: str, text: str, time_s: float = math.inf) -> None:
+        """Record that a check has failed, now or at an earlier time. That may end the run."""
+        failure = Failure(check, text + self.describe_context(), min(time_s, self.now_s))
         self.failures.append(failure)
         self.note(f"FAILED {check}: {text}", 2)
         if self.ends_run(failure):
@@ -83,7 +89,7 @@ class History(logging.Handler):
 
     def log_of(self, name: str) -> list[str]:
         """The lines that all processes of this name have logged."""
-        return [event.text for event in self.events if event.source == name]
+        return [event.text for event in self.events if event.source == name and event.is_logged]
 
     def summarize(self, until_s: float) -> list[str]:
         """A screen of the events until this time: the test's own steps, and the latest of the rest."""
@@ -95,7 +101,9 @@ class History(logging.Handler):
                 seen.add(kind)
                 events.append(event)
         steps = [each for each in events if not each.rank][: SCREEN_LINES * 2 // 3]
-        others = [each for each in events if each.rank][: SCREEN_LINES - len(steps)]
+        began_s = min((each.time_s for each in steps), default=0.0)
+        others = [each for each in events if each.rank and each.time_s >= began_s]
+        del others[SCREEN_LINES - len(steps) :]
         return [str(each).partition("\n")[0][:LINE_CHARS] for each in sorted(steps + others)]
 
 

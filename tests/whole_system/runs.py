@@ -14,6 +14,7 @@ import posix
 import sys
 import traceback
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from itertools import islice
 from time import process_time as real_process_time
 from typing import NamedTuple, NoReturn
@@ -32,12 +33,13 @@ TEST_ADDRESS = "127.0.1.250"
 class Job(NamedTuple):
     main: Callable[[], object]
     seed: int
+    name: int = 0  # its result has this too
 
 
 class Result(NamedTuple):
     """How a run has ended."""
 
-    seed: int
+    name: int
     value: object  # what ``main`` has returned, by way of JSON
     failures: list[Failure]
     summary: list[str]  # of the history until the last failure
@@ -54,10 +56,21 @@ def restart_with_fixed_hashes() -> None:
         os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], os.environ | fixed)
 
 
-def exit_now(status: int) -> NoReturn:
-    """End this real process. Python's own shutdown would wait for threads by simulated locks."""
-    sys.stdout.flush()
-    posix._exit(status)
+def run_and_exit(main: Callable[[], int | None]) -> NoReturn:
+    """End this real process after ``main``. Python's own shutdown would wait by simulated locks."""
+    status = 1
+    try:
+        status = main() or 0
+    except SystemExit as error:
+        status = error.code
+    except BrokenPipeError:
+        pass
+    except BaseException:  # noqa: BLE001
+        traceback.print_exc()
+    finally:
+        with suppress(OSError):
+            sys.stdout.flush()
+        posix._exit(status)
 
 
 def run_jobs(jobs: Iterable[Job], parallel_count: int = 1) -> Iterator[Result]:
@@ -85,7 +98,7 @@ def _read_result(job: Job, result_fd: int, status: int) -> Result:
     posix.close(result_fd)
     if not data:
         text = f"its real process has ended with {posix.waitstatus_to_exitcode(status)}: see stderr"
-        return Result(job.seed, None, [Failure("simulator", text, 0)], [], "none", 0, 0, [])
+        return Result(job.name, None, [Failure("simulator", text, 0)], [], "none", 0, 0, [])
     if isinstance(fields := json.loads(data), str):
         raise disks.NamespaceError(fields)
     result = Result(*fields)
@@ -125,7 +138,7 @@ def _simulate(job: Job) -> Result:
         _give_up(first, str(error))
     failures = history.failures
     return Result(
-        job.seed,
+        job.name,
         values[0] if values else None,
         failures,
         history.summarize(failures[-1].time_s) if failures else [],

@@ -114,8 +114,6 @@ def _serve(module_name: str, results_fd: int) -> None:
 
 
 if __name__ == "__main__":
-    try:
-        _serve(sys.argv[1], int(sys.argv[2]))
-    except BaseException:  # noqa: BLE001
-        sys.excepthook(*sys.exc_info())
-    posix._exit(0)  # Python's own shutdown would wait for threads by simulated locks
+    from tests.whole_system.runs import run_and_exit
+
+    run_and_exit(lambda: _serve(sys.argv[1], int(sys.argv[2])))

@@ -108,13 +108,11 @@ class Disk:
             _copy_directory(Path(f"/proc/self/fd/{old}"), self.path, {})
         posix.close(old)
 
-    def count_open_files(self) -> int:
-        """How many descriptors refer to this disk."""
-        names = os.listdir("/proc/self/fd")
-        paths = (f"/proc/self/fd/{name}" for name in names)
-        return sum(
-            os.path.exists(path) and posix.stat(path).st_dev == self.device for path in paths
-        )
+    def list_open_files(self) -> list[str]:
+        """The path for each descriptor that refers to this disk."""
+        links = (f"/proc/self/fd/{name}" for name in os.listdir("/proc/self/fd"))
+        own = (each for each in links if os.path.exists(each))
+        return [os.readlink(each) for each in own if posix.stat(each).st_dev == self.device]
 
 
 def _copy_directory(source: Path, target: Path, copies: dict[int, Path]) -> None:

@@ -6,6 +6,7 @@ go around the standard library, or that would act on the real process that all s
 
 from __future__ import annotations
 
+import _thread
 import asyncio
 import builtins
 import datetime
@@ -28,6 +29,7 @@ import subprocess
 import sys
 import threading
 import time
+from collections import UserDict, defaultdict
 from collections.abc import Callable
 
 from lupa import lua51
@@ -37,6 +39,7 @@ from tests.whole_system.kernel.descriptors import FIRST_FD, RawFile, own_table
 from tests.whole_system.kernel.instrumentation import (
     CHECK_LOCK,
     COUNT_CALL,
+    FIX_HASH,
     PRODUCT,
     ROOT,
     instrument_imports,
@@ -83,7 +86,7 @@ def install(main_module: str) -> None:
     _replace_seams()
     _import_product()
     importlib.import_module(main_module)
-    _hash_objects_by_age()
+    _hash_by_age(sys.modules["redis.connection"].AbstractConnection)  # a pool has a set of them
     gc.collect()
     _real_freeze()
 
@@ -138,9 +141,12 @@ def _new_lua_runtime(**options: object):
 
 def _stand_ins() -> dict[object, dict[str, object]]:
     open_file = _by_descriptor(_real_open, lambda fd, *args, **options: RawFile(fd))
+    environ = _ProcessDict()
+    environ.update(os.environ)  # for the real process
     return {
         builtins: {
             COUNT_CALL: kernel.calls.append,
+            FIX_HASH: _hash_by_age,
             CHECK_LOCK: threads.check_lock_is_held,
             "open": open_file,
         },
@@ -170,6 +176,7 @@ def _stand_ins() -> dict[object, dict[str, object]]:
             "stack_size": _do_nothing,
             "_time": monotonic,
         },
+        _thread: {"start_new_thread": threads.start_bare_thread},
         queue: {"SimpleQueue": queue._PySimpleQueue, "time": monotonic},
         socket: {
             "socket": sockets.Socket,
@@ -190,6 +197,7 @@ def _stand_ins() -> dict[object, dict[str, object]]:
         selectors.EpollSelector: {"_selector_cls": descriptors.Epoll},
         asyncio.SelectorEventLoop: {"add_signal_handler": processes.set_loop_signal_handler},
         os: {
+            "environ": environ,
             "read": _by_descriptor(posix.read, descriptors.read_fd),
             "write": _by_descriptor(posix.write, descriptors.write_fd),
             "close": _by_descriptor(posix.close, lambda fd: own_table().close(fd)),
@@ -232,6 +240,21 @@ def _stand_ins() -> dict[object, dict[str, object]]:
     }
 
 
+class _ProcessDict(UserDict):
+    """A dictionary with other items in each process."""
+
+    def __init__(self) -> None:
+        self._by_pid: dict[int, dict] = defaultdict(dict)
+
+    @property
+    def data(self) -> dict:
+        return self._by_pid[kernel.task.process.pid if kernel.task else 0]
+
+
+def _new_process_dicts(*names: str) -> dict[str, _ProcessDict]:
+    return {name: _ProcessDict() for name in names}
+
+
 def _replace_seams() -> None:
     """Replace members of the product's modules, each before other modules import it by name."""
 
@@ -252,6 +275,10 @@ def _replace_seams() -> None:
         "kvstore.scripts.worker_process": {"_set_resource_limits": _do_nothing},
         "kvstore.node.host_checks": {"_process_listening_on": _do_nothing},
         "kvstore.node.log_output": {"configure_logging": _do_nothing},
+        # What a client process knows about the nodes.
+        "kvstore.failover.nodes": _new_process_dicts("_nodes", "_clusters", "_abandoned"),
+        "kvstore.redis.discovery": _new_process_dicts("_clusters"),
+        "kvstore.manager.node_client": _new_process_dicts("_logins"),
     }
     for module, members in seams.items():
         namespace = vars(importlib.import_module(module))
@@ -274,22 +301,22 @@ def _import_product() -> None:
             importlib.import_module(module.removesuffix(".__init__"))
 
 
-def _hash_objects_by_age() -> None:
-    """Hash objects by a serial number: a set iterates by hash, and addresses differ between runs."""
-    slotted: dict[int, tuple[int, object]] = {}  # keeps them alive, so that no address is reused
+# ---- Hashes ------------------------------------------------------------------------------------
 
-    def hash_with_dict(self: object) -> int:
-        try:
-            return self._serial_number
-        except AttributeError:
+_slotted: dict[int, tuple[int, object]] = {}  # keeps them alive, so that no address is reused
+
+
+def _serial_number(self: object) -> int:
+    try:
+        return self._serial_number
+    except AttributeError:
+        if hasattr(self, "__dict__"):
             return vars(self).setdefault("_serial_number", next(kernel.numbers))
+        return _slotted.setdefault(id(self), (len(_slotted), self))[0]
 
-    def hash_with_slots(self: object) -> int:
-        return (slotted.get(id(self)) or slotted.setdefault(id(self), (len(slotted), self)))[0]
 
-    for name, module in [*sys.modules.items()]:
-        if name.partition(".")[0] in (*PRODUCT, "redis", "concurrent", "tests"):
-            for each in vars(module).values():
-                is_own_class = isinstance(each, type) and each.__module__ == name
-                if is_own_class and each.__hash__ is object.__hash__ and "kernel" not in name:
-                    each.__hash__ = hash_with_dict if each.__dictoffset__ else hash_with_slots
+def _hash_by_age(cls: type) -> type:
+    """Hash a class's objects by a serial number: sets iterate by hash, and addresses differ in a replay."""
+    hashes = [vars(base)["__hash__"] for base in cls.__mro__[:-1] if "__hash__" in vars(base)]
+    cls.__hash__ = next((each for each in hashes if each is not _serial_number), _serial_number)
+    return cls

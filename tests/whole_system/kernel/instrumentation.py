@@ -1,8 +1,9 @@
 """Imports the product with a counter at the top of each function, as a coverage tool does.
 
 The counter is what work costs on the simulated processor, and tells which functions a run has
-reached. A function whose name ends in ``_locked`` also checks that its caller holds the lock. No
-file of the product changes: the code is cached beside Python's own, under another name.
+reached. A function whose name ends in ``_locked`` also checks that its caller holds the lock, and
+each class gets a hash that does not depend on addresses. No file of the product changes: the code
+is cached beside Python's own, under another name.
 """
 
 from __future__ import annotations
@@ -18,13 +19,16 @@ from zlib import crc32
 ROOT = Path(__file__).resolve().parents[3]
 PRODUCT = ("kvstore", "raft", "kv_store_server", "cluster_manager")
 # The names of the builtins that the inserted lines call.
-COUNT_CALL, CHECK_LOCK = "__count_call__", "__check_lock__"
+COUNT_CALL, CHECK_LOCK, FIX_HASH = "__count_call__", "__check_lock__", "__fix_hash__"
 
 _PRODUCT_PATHS = tuple(str(ROOT / name) for name in PRODUCT)
 _FILE_LOCK_USERS = ("kvstore/manager/manager.py",)  # there, ``_locked`` means a file's lock
 _CACHE_SUFFIX = f".counted-{crc32(Path(__file__).read_bytes()):x}.pyc"
 
 Function = ast.FunctionDef | ast.AsyncFunctionDef
+
+# Deliberate bugs: a file's source by its path from the root, in place of what the disk has.
+replaced_sources: dict[str, str] = {}
 
 
 def is_product_file(path: str) -> bool:
@@ -59,10 +63,21 @@ def _instrument(source: bytes, path: str) -> CodeType:
             node.lineno = node.end_lineno = function.lineno
         at = 0 if ast.get_docstring(function) is None else 1
         function.body[at:at] = inserted
+    for node in ast.walk(tree):
+        if isinstance(node, ast.ClassDef):
+            node.decorator_list.insert(0, ast.copy_location(ast.Name(FIX_HASH, ast.Load()), node))
     return compile(tree, path, "exec", dont_inherit=True)
 
 
 class _Loader(SourceFileLoader):
+    def get_code(self, fullname: str) -> CodeType | None:
+        source = replaced_sources.get(short_path(self.path))
+        return (
+            super().get_code(fullname)
+            if source is None
+            else _instrument(source.encode(), self.path)
+        )
+
     def source_to_code(self, data: bytes, path: str, **options: object) -> CodeType:
         return _instrument(data, path)
 

@@ -71,7 +71,8 @@ class Program(Process):
         Thread(target=self._run_main, args=(main,), name="main", daemon=False).start_in(self)
 
     def _run_main(self, main: Callable[[], int | None]) -> None:
-        sys.argv, os.environ = self.argv, self._environ
+        sys.argv = self.argv
+        os.environ.update(self._environ)
         vars(sys).update(self.streams)
         try:
             status = main()
@@ -104,7 +105,8 @@ class Program(Process):
         if self.returncode is not None:
             return
         if number in self.blocked_signals:
-            self.pending_signals.append(number)
+            if number not in self.pending_signals:
+                self.pending_signals.append(number)
             wake_all(self.signal_watchers)
         elif number in self.signal_handlers:
             Thread(target=self.signal_handlers[number], name="signal", daemon=True).start_in(self)

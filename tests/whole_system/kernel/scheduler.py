@@ -14,7 +14,6 @@ from __future__ import annotations
 import asyncio
 import gc
 import hashlib
-import os
 import struct
 import sys
 from collections.abc import Callable, Iterable
@@ -225,7 +224,6 @@ class Kernel:
 kernel = Kernel()
 for _module, _name in (sys, "argv"), (sys, "stdin"), (sys, "stdout"), (sys, "stderr"):
     kernel.keep_for_each_process(_module, _name)
-kernel.keep_for_each_process(os, "environ")
 
 
 # ---- Called by simulated threads ---------------------------------------------------------------
@@ -274,7 +272,6 @@ def offer_core(work_s: float = SYSTEM_CALL_S) -> None:
 def wait(deadline_s: float | None) -> None:
     """Give up the core until ``Task.wake``, or until the deadline."""
     task = kernel.task
-    assert task is not None, "only a simulated thread can wait"
     task.is_waiting = True
     if deadline_s is not None:
         kernel.call_at(deadline_s, task.time_out, task.wait_count)
@@ -289,6 +286,7 @@ def wait_until(condition: Callable, watched: Iterable[Watchers], timeout_s: floa
     if (value := condition()) or (timeout_s is not None and timeout_s <= 0):
         return value
     task = kernel.task
+    assert task is not None, "only a simulated thread can wait"
     deadline_s = None if timeout_s is None else monotonic() + timeout_s
     for watchers in watched:
         watchers[task] = None

@@ -1,0 +1,247 @@
+"""Trouble leaves no trace (G18): a cluster that has recovered is compared with a new one.
+
+The new cluster has the same machines, settings and files, and its data is a backup of the used one.
+"""
+
+from __future__ import annotations
+
+import re
+import threading
+import time
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+from tests.whole_system.clients import Client
+from tests.whole_system.cluster import Cluster, Node, eventually, poll_until
+from tests.whole_system.connections import Connection, Error, LoginRefusedError
+from tests.whole_system.cures import STANDING_PROBLEMS
+from tests.whole_system.history import history
+from tests.whole_system.kernel.processes import Program
+from tests.whole_system.site import Site
+
+_SCRIPT = "return redis.call('INCR', KEYS[1])"
+# Each begins and ends without its keys, so that its replies are the same everywhere.
+REPLY_PROBE = (
+    *("SET p 1", "INCR p", "APPEND p 0", "GET p", "EXPIRE p 1000", "PERSIST p", "TYPE p", "DEL p"),
+    *(
+        "RPUSH p a b",
+        "BLPOP p 1",
+        "LPOP p",
+        "EXISTS p",
+        "PUBLISH p x",
+        "ACL WHOAMI",
+        "CLIENT GETNAME",
+    ),
+)
+NODE_PROBE = (*REPLY_PROBE, "ACL LIST", "FUNCTION LIST", "CONFIG GET maxmemory* slowlog* timeout")
+# A name, the number of connections, and the pipelines that each sends.
+COST_PROBES = (
+    ("lone writes", 1, [[("SET", "probe", 1)]] * 5),
+    ("lone reads", 1, [[("GET", "probe")]] * 5),
+    ("transactions", 1, [[("MULTI",), ("INCR", "probe"), ("EXEC",)]] * 3),
+    ("pipelines of writes", 3, [[("INCR", "probe")] * 30]),
+    ("pipelines of scripts", 3, [[("EVAL", _SCRIPT, 1, "probe")] * 20]),
+)
+COST_FACTOR_MAX = 3.0
+SPARE_COUNT = 4  # of commits, threads, sockets or files
+LINES_MAX, LINES_WINDOW_S = 100, 10.0  # of one kind, in one process
+
+
+class Cost(NamedTuple):
+    commits: int
+    time_s: float
+
+
+def check_equal_hashes(cluster: Cluster) -> None:
+    def read_states() -> set[tuple[int, str]]:
+        statuses = [node.status() for node in cluster.data_nodes]
+        return {(status["applied_index"], status["state_hash"]) for status in statuses}
+
+    if not poll_until(lambda: len(read_states()) == 1, 20, 0.3):
+        history.fail(
+            "equal data", f"the nodes' indexes and hashes stay different: {sorted(read_states())}"
+        )
+
+
+def check_used_connection(client: Client, program: Program) -> None:
+    """A client's connection gives the replies of a new one."""
+
+    def compare() -> None:
+        # It may only now find that it was closed. With --secondaries refuse, it looks for the primary.
+        fresh = client.copy_settings()
+        for each in client, fresh:
+            eventually(
+                lambda each=each: each.call("GET", "p").is_done, f"a client {each} is served"
+            )
+        found, expected = (
+            [each.call(*line.split()).value for line in REPLY_PROBE] for each in (client, fresh)
+        )
+        if found != expected:
+            history.fail(
+                "recovery", f"a used connection {client} answers {found}, and a new one {expected}"
+            )
+
+    thread = threading.Thread(target=compare, daemon=True)
+    thread.start_in(program)
+    thread.join()
+
+
+def check_log_rates() -> None:
+    """No kind of line comes faster than people can read."""
+    times_s: dict[tuple[str, str], list[float]] = defaultdict(list)
+    for event in history.events:
+        if event.is_logged:
+            times_s[event.source, re.sub(r"=\S+|\d+", "", event.text)].append(event.time_s)
+    for (source, kind), its_times_s in times_s.items():
+        for first_s, last_s in zip(its_times_s, its_times_s[LINES_MAX:], strict=False):
+            if last_s - first_s < LINES_WINDOW_S:
+                history.fail(
+                    "log",
+                    f"{source} logs {LINES_MAX} times in {last_s - first_s:.1f} s: {kind}",
+                    last_s,
+                )
+                break
+
+
+def compare_with_new_cluster(site: Site) -> None:
+    """Call this when no application runs any more. It stops the used cluster."""
+    used = site.cluster
+    used.primary().call("UNLINK", "filler", "spike", "probe")
+    backup = site.back_up(used, "used.kv")
+    answers, costs, resources = _ask(site, used), _measure_costs(used), _count_resources(used)
+    for node in used.data_nodes:
+        if (reply := node.call("SAVE")) != "OK" and not site.setup.has_small_disk:
+            history.fail("recovery", f"SAVE at {node} gives {reply}")
+    for node in used.nodes:
+        node.stop()
+        if node.program.returncode:
+            history.fail("exit", f"{node} has exited with {node.program.returncode} after SIGTERM")
+
+    new = site.found_cluster("new", "--restore-from", site.setup.node_flags, backup)
+    for (name, role, question), (answer, new_answer) in _pair(answers, _ask(site, new)):
+        if answer != new_answer:
+            history.fail(
+                "recovery",
+                f"{question}: the used {role} {name} gives {_show(answer, new_answer)}, and a new one {_show(new_answer, answer)}",
+            )
+    for (name, role, probe), (cost, new_cost) in _pair(costs, _measure_costs(new)):
+        has_more_commits = cost.commits > COST_FACTOR_MAX * new_cost.commits + SPARE_COUNT
+        if has_more_commits or cost.time_s > COST_FACTOR_MAX * new_cost.time_s + 0.02:
+            history.fail(
+                "cost",
+                f"{probe} take {_show_cost(cost)} at the used {role} {name}, and {_show_cost(new_cost)} at a new one",
+            )
+    for (name, role, kind), (count, new_count) in _pair(resources, _count_resources(new)):
+        if count > new_count + SPARE_COUNT:
+            history.fail(
+                "leak", f"the used {role} {name} has {count} {kind}, and a new one {new_count}"
+            )
+
+
+Findings = dict[tuple[Node, str, str], object]  # by node, its role, and what was asked
+
+
+def _pair(used: Findings, new: Findings) -> Iterator[tuple[tuple, tuple]]:
+    """Each finding at a used node, with that of a new node in the same role; 0 if that has none."""
+    by_role = {key[1:]: value for key, value in new.items()}
+    for key, value in used.items():
+        yield key, (value, by_role.get(key[1:], 0))
+
+
+def _roles(cluster: Cluster) -> Iterator[tuple[Node, str]]:
+    """The nodes that serve clients. A learner is not compared with a secondary, which may commit."""
+    primary = cluster.primary()
+    for node in cluster.data_nodes:
+        yield (
+            node,
+            "primary"
+            if node is primary
+            else "learner"
+            if "--learner" in node.flags
+            else "secondary",
+        )
+
+
+def _show(value: object, other: object) -> str:
+    if isinstance(value, list) and isinstance(other, list):
+        value = [each for each in value if each not in other]
+    return repr(value)[:200]
+
+
+def _show_cost(cost: Cost) -> str:
+    return f"{cost.commits} commits and {cost.time_s * 1000:.0f} ms"
+
+
+def _ask(site: Site, cluster: Cluster) -> Findings:
+    """Replies, logins, problems and data."""
+    findings: Findings = {}
+    for node, role in _roles(cluster):
+        with node.connect() as connection:
+            for line in NODE_PROBE:
+                reply = connection.call(*line.split())
+                findings[node, role, line] = reply.code if isinstance(reply, Error) else reply
+            if role == "primary":
+                keys = sorted(connection.call("KEYS", "*"))
+                dumps = connection.pipeline([("DUMP", key) for key in keys])
+                data = [
+                    (key, hash(dump))
+                    for key, dump in zip(keys, dumps, strict=True)
+                    if b"spike" not in key
+                ]
+                findings[node, role, "the data"] = data
+        for login in [*site.users.admin_logins, *site.users.other_logins]:
+            try:
+                with Connection(node.address, login) as connection:
+                    reply = connection.call("ACL", "WHOAMI")
+            except LoginRefusedError as error:
+                reply = error.args[0]
+            findings[node, role, str(login)] = reply.code if isinstance(reply, Error) else reply
+        codes = {problem["code"] for problem in node.status()["problems"]}
+        findings[node, role, "the problems"] = sorted(codes.difference(STANDING_PROBLEMS))
+    return findings
+
+
+def _measure_costs(cluster: Cluster) -> Findings:
+    """The best of three attempts at each probe: a save or a backup may come between."""
+    primary, findings = cluster.primary(), {}
+    primary.call("EVAL", "return 1", 0)  # which starts the script worker
+    for node, role in _roles(cluster):
+        for name, count, pipelines in COST_PROBES:
+            attempts = [_measure(primary, node, count, pipelines) for _ in range(3)]
+            findings[node, role, name] = Cost(*map(min, zip(*attempts, strict=True)))
+    return findings
+
+
+def _measure(primary: Node, node: Node, count: int, pipelines: Sequence) -> Cost:
+    def send_all(connection: Connection) -> None:
+        with connection:
+            for commands in pipelines:
+                connection.pipeline(commands)
+
+    threads = [threading.Thread(target=send_all, args=(node.connect(),)) for _ in range(count)]
+    index, began_s = primary.status()["commit_index"], history.now_s
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    time_s = history.now_s - began_s
+    return Cost(primary.status()["commit_index"] - index, time_s)
+
+
+def _count_resources(cluster: Cluster) -> Findings:
+    """Threads, sockets and files. Idle threads that wait for the next client have a limit of their own."""
+    time.sleep(2)
+    findings: Findings = {}
+    for node, role in _roles(cluster):
+        names = (re.sub(r"-(node)?\d+$", "", task.thread.name) for task in node.program.tasks)
+        counts = Counter(f"threads {name}" for name in names if name != "client-idle")
+        counts["sockets"] = len(node.program.fds.files)
+        open_files = node.disk.list_open_files()
+        counts["open files beside the log"] = sum(not name.endswith(".seg") for name in open_files)
+        counts["child processes"] = len(node.machine.processes) - 1
+        counts["files beside the log"] = sum(
+            path.is_file() and not path.name.startswith("log-") for path in node.data_dir.rglob("*")
+        )
+        findings |= {(node, role, kind): count for kind, count in counts.items()}
+    return findings

@@ -1,0 +1,171 @@
+"""The operator: asks ``kv-cluster status``, and follows the cure that it prints for each problem (G15).
+
+The operator knows nothing of the faults. A cure is followed only if its printed text still says
+what is done here, and the operator does nothing that no problem asks for.
+"""
+
+from __future__ import annotations
+
+import json
+import shutil
+import time
+from collections.abc import Callable
+from contextlib import suppress
+
+from tests.whole_system.cluster import Node, poll_until
+from tests.whole_system.connections import Error
+from tests.whole_system.faults.storage import FLOOD_PREFIX
+from tests.whole_system.history import history
+from tests.whole_system.site import Site
+
+EXIT_REMOVED = 79
+RECOVERY_S_MAX = 75.0  # a failed backup is repeated after a minute
+FREED_WITHIN_S = 25.0  # "The state file shrinks within seconds."
+# These describe the settings and the hardware, or a time that has passed, and not a fault.
+STANDING_PROBLEMS = (
+    "DISK_LOW",
+    "LOG_ARCHIVE_SHORT",
+    "MEMORY_LOW",
+    "PREFERRED_PRIMARY",
+    "SATURATED",
+)
+# While these last, the cluster serves and tolerates a failure as usual.
+FADING_PROBLEMS = ("DISK_SLOW", "NODE_SLOW", "CLOCK_SKEW", "BACKUP_FAILS", "BACKUP_OLD")
+
+
+class Operator:
+    def __init__(self, site: Site) -> None:
+        self._site, self._cluster = site, site.cluster
+        self._problems: list[dict] = []
+        # For each problem: words of its printed cure, and what they tell the operator to do.
+        self._cures: dict[str, tuple[str, Callable[[dict], None]]] = {
+            "NODE_DOWN": ("start it", self._start_stopped_nodes),
+            "LEARNER_AWAY": ("", self._start_stopped_nodes),
+            "NO_MAJORITY": ("", self._start_stopped_nodes),
+            "STRANDED": ("", self._start_stopped_nodes),
+            "REMOVED": ("rebuild it", self._rebuild_named_nodes),
+            "LOST_ENTRIES": ("Rebuild the node", self._rebuild_named_nodes),
+            "PAUSED": ("CLIENT UNPAUSE", lambda problem: self._call("CLIENT", "UNPAUSE")),
+            "DISK_FULL": ("Delete keys", self._delete_keys),
+            "MEMORY_FULL": ("Delete keys", self._delete_keys),
+            "PASSWORDS_DIFFER": ("same password file", self._copy_users_file),
+            "ACL_FILE": ("kv-cluster import FILE", self._import_users_file),
+            "LOGIN_REFUSED": ("KV_PASSWORD_FILE", self._find_login),
+        }
+
+    def recover(self, is_served: Callable[[], str], ignored: tuple[str, ...]) -> None:
+        """Follow cures until no problem but the ignored ones is left, and ``is_served`` names no workload."""
+
+        def has_recovered() -> bool:
+            self._follow_cures(ignored)
+            return not self._problems and not self._find_unready() and not is_served()
+
+        if not poll_until(has_recovered, RECOVERY_S_MAX, 2):
+            found = [f"{each['code']}: {each['text']}" for each in self._problems[:2]]
+            left = "; ".join([*filter(None, [is_served()]), *found] or [self._find_unready()])
+            history.abort("recovery", f"{RECOVERY_S_MAX:g} s after the faults: {left}")
+        self._delete_rest_of_flood()
+        self._site.damaged_nodes.clear()
+
+    def _follow_cures(self, ignored: tuple[str, ...]) -> None:
+        status = json.loads(self._cluster.run_tool("status", "--json").output)
+        self._problems = [each for each in status["problems"] if each["code"] not in ignored]
+        for problem in self._problems:
+            words, cure = self._cures.get(problem["code"], ("", None))
+            if cure is not None and words in problem["cure"]:
+                with suppress(OSError):
+                    cure(problem)
+        # Nobody misses a node that the cluster has removed, but its machine is still there.
+        if any(node.program.returncode == EXIT_REMOVED for node in self._cluster.nodes):
+            self._start_stopped_nodes({})
+
+    def _find_unready(self) -> str:
+        for node in self._cluster.nodes:
+            try:
+                if not (status := node.status())["ready"]:
+                    return (
+                        f"{node} is not ready, and no problem is named: {status['unready_reason']}"
+                    )
+            except OSError as error:
+                return f"{node} gives {error!r}, and no problem is named"
+        return ""
+
+    def _call(self, *args: object):
+        return (self._cluster.find_primary() or self._cluster.data_nodes[0]).call(*args)
+
+    # ---- The cures ----
+
+    def _start_stopped_nodes(self, problem: dict) -> None:
+        """Start each, after a look at the end of its log."""
+        for node in self._cluster.nodes:
+            if node.is_running:
+                continue
+            status, log = node.program.returncode, history.log_of(node.machine.name)
+            if status > 0 and node not in self._site.damaged_nodes:
+                history.abort(
+                    "exit",
+                    f"{node} has exited with {status}: {log[-1]}",
+                )
+            if status == EXIT_REMOVED or (status > 0 and "Rebuild a node" in log[-1]):
+                self._rebuild(node)
+            else:
+                history.note(f"the operator starts {node}")
+                node.start()
+
+    def _rebuild(self, node: Node) -> None:
+        history.note(f"the operator rebuilds {node}")
+        if node.is_running:
+            node.stop()
+        shutil.rmtree(node.data_dir, ignore_errors=True)
+        node.start()
+
+    def _rebuild_named_nodes(self, problem: dict) -> None:
+        for node in self._cluster.nodes:
+            if node.name in problem["nodes"]:
+                if node not in self._site.damaged_nodes:
+                    history.abort("status", f"{problem['code']} without a cause: {problem['text']}")
+                self._rebuild(node)
+
+    def _delete_keys(self, problem: dict) -> None:
+        """Delete a third of the keys that may go. That must be enough."""
+        keys = self._call("KEYS", f"{FLOOD_PREFIX}*")
+        if isinstance(keys, Error) or not keys:
+            return
+        history.note(f"the operator deletes {len(keys) // 3} of {len(keys)} large values")
+        poll_until(lambda: not isinstance(self._call("DEL", *keys[::3]), Error), FREED_WITHIN_S, 1)
+        if not poll_until(lambda: self._call("SET", "probe", 1) == "OK", FREED_WITHIN_S, 1):
+            codes = " ".join(each["code"] for each in self._cluster.primary().status()["problems"])
+            text = f"deleting a third of the large values does not end {problem['code']}: {codes}"
+            history.abort("cure", text)
+
+    def _delete_rest_of_flood(self) -> None:
+        if keys := self._call("KEYS", f"{FLOOD_PREFIX}*"):
+            self._call("DEL", *keys)
+            time.sleep(5)
+
+    def _copy_users_file(self, problem: dict) -> None:
+        history.note(f"the operator copies {self._site.users.file_name} to all machines")
+        for node in self._cluster.nodes:
+            self._site.users.copy_file_to(node)
+
+    def _import_users_file(self, problem: dict) -> None:
+        users, node = self._site.users, self._cluster.nodes[0]
+        self._copy_users_file(problem)
+        result = self._cluster.run_tool("import", node.disk.path / users.file_name)
+        history.note(f"kv-cluster import {users.file_name}: {result.output.strip()}")
+        self._find_login(problem)
+        for name in users.removed_names:
+            if name not in users.rules:
+                self._call("ACL", "DELUSER", name)
+        time.sleep(2)
+
+    def _find_login(self, problem: dict) -> None:
+        """Try the logins that were written down. At each node, one must work."""
+        users = self._site.users
+        for node in self._cluster.data_nodes:
+            if (login := users.find_admin_login(node)) is None:
+                tried = ", or ".join(map(str, users.admin_logins))
+                history.abort(
+                    "login", f"{node} admits no administrator: {tried} ({users.file_name})"
+                )
+            users.adopt_login(self._cluster, login)

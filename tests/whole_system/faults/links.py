@@ -1,0 +1,116 @@
+"""Faults of the network, and of clients that misbehave on it."""
+
+from __future__ import annotations
+
+import socket
+import struct
+import time
+from contextlib import ExitStack, suppress
+
+from tests.whole_system.connections import encode
+from tests.whole_system.faults.base import BRIEF_S, Strike, fault, has_peers
+from tests.whole_system.kernel.network import network
+from tests.whole_system.trouble import Severity
+
+
+@fault("F4", Severity.FAILURE, 3, needs=has_peers)
+def partition(strike: Strike):
+    node = strike.pick_victim()
+    if strike.rng.random() < 0.6:
+        strike.tell(f"{node} is cut off from the other nodes")
+        cut = node.cut_off()
+    else:
+        strike.tell(f"{node} is cut off from all machines")
+        strike.incident.drops_resets = True
+        cut = network.cut((node.machine, None))
+    with cut:
+        yield
+
+
+@fault("F4", Severity.FAILURE, 1.5, needs=has_peers)
+def cut_link(strike: Strike):
+    one = strike.pick_victim()
+    other = strike.pick_victim([node for node in strike.site.cluster.nodes if node is not one])
+    strike.tell(f"packets from {one} to {other} are lost")
+    with network.cut((one.machine, other.machine)):
+        yield
+
+
+@fault("F5", Severity.OUTAGE, 1.5)
+def bad_network(strike: Strike):
+    node = strike.pick_victim()
+    delay_s, loss = strike.rng.choice(((0.075, 0), (1.0, 0), (0, 0.2), (0.02, 0.4)))
+    strike.tell(f"the packets of {node} take {delay_s:g} s longer, and {loss:.0%} are lost")
+    strike.incident.drops_resets = loss > 0
+    network.extra_delay_s[node.machine] += delay_s
+    network.loss_chance[node.machine] += loss
+    yield
+    del network.extra_delay_s[node.machine], network.loss_chance[node.machine]
+
+
+@fault(
+    "F6",
+    Severity.FAILURE,
+    2,
+    lasts_s=BRIEF_S,
+    needs=lambda s: has_peers(s) and s.has("--max-log=1M"),
+)
+def lag_beyond_the_log(strike: Strike):
+    """The node will need a snapshot. It may be killed while it gets that."""
+    cluster = strike.site.cluster
+    node = strike.pick_victim([each for each in cluster.nodes if each is not strike.primary])
+    strike.tell(f"{node} is cut off until the log has moved on")
+    with node.cut_off():
+        time.sleep(9)  # the primary keeps its log for a follower that it has heard lately
+        for _ in range(30):
+            with suppress(OSError):
+                (strike.primary or node).call("SET", "filler", strike.rng.randbytes(100_000))
+            time.sleep(0.1)
+        yield
+    if strike.rng.random() < 0.4:
+        time.sleep(strike.rng.uniform(0, 1.5))
+        strike.tell(f"kill -9 {node}")
+        node.kill()
+
+
+@fault("F14", Severity.NONE, 1, lasts_s=BRIEF_S)
+def rude_clients(strike: Strike):
+    """They send garbage or half a request, read nothing, or leave with a reset before their reply."""
+    node, rng = strike.rng.choice(strike.site.cluster.nodes), strike.rng
+    strike.tell(f"rude clients come to {node}")
+    requests = (
+        rng.randbytes(300),
+        b"*2\r\n$3\r\nGET",
+        b"*1\r\n$999999999999\r\n",
+        b"",
+        b"GET / HTTP/1.1\r\n",
+    )
+    requests += encode(["BLPOP", "rude", 0]), encode(["INCR", "rude:count"]), encode(["INFO"]) * 40
+    requests += encode(["MULTI"]) + encode(["INCR", "rude:count"]), encode(["EVAL", "return 1", 0])
+    with ExitStack() as stack:
+        for request in requests:
+            with suppress(OSError):
+                sock = stack.enter_context(node.connect(2)).sock
+                sock.setsockopt(
+                    socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", rng.random() < 0.5, 0)
+                )
+                sock.sendall(request)
+                if rng.random() < 0.5:
+                    sock.close()
+        yield
+
+
+@fault("F14", Severity.NONE, 0.7, lasts_s=BRIEF_S)
+def misconfigured_client(strike: Strike):
+    """It repeats what it may not do: it names a key that is not its user's, or a wrong password."""
+    node = strike.rng.choice(strike.site.cluster.data_nodes)
+    command = strike.rng.choice(
+        (("GET", "secret"), ("GET", "secret"), ("NOTHING",), ("SELECT", 99))
+    )
+    strike.tell(f"a client repeats a refused {command[0]} at {node}")
+    with suppress(OSError), node.connect() as connection:
+        connection.call("ACL", "SETUSER", "limited", "on", ">limited", "~own:*", "+get")
+        connection.call("AUTH", "limited", "limited")
+        for _ in range(20):
+            connection.pipeline([command] * 10)
+    yield

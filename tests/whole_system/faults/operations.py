@@ -1,0 +1,113 @@
+"""What operators do to a running cluster, on purpose or by mistake."""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+
+from tests.whole_system.cluster import Node, poll_until
+from tests.whole_system.faults.base import BRIEF_S, Strike, fault, has_peers
+from tests.whole_system.history import history
+from tests.whole_system.trouble import Severity
+
+
+def _restart(strike: Strike, node: Node) -> None:
+    """Restart a node, and wait for it as a careful operator does: not for ever."""
+    node.stop()
+    node.start()
+    poll_until(lambda: node.status()["ready"], 15, 0.3)
+
+
+@fault("F16", Severity.PLANNED, 4, lasts_s=BRIEF_S)
+def planned_stop(strike: Strike):
+    node = strike.pick_victim()
+    strike.tell(f"{node} gets SIGTERM")
+    node.stop()
+    yield
+
+
+@fault("F16", Severity.PLANNED, 2, lasts_s=(0.1,), comes_alone=True)
+def rolling_restart(strike: Strike):
+    strike.tell("a rolling restart")
+    for node in strike.pick_all():
+        strike.site.hurry_clients()
+        _restart(strike, node)
+    yield
+
+
+@fault("F13", Severity.PLANNED, 2, lasts_s=BRIEF_S, needs=has_peers)
+def failovers(strike: Strike):
+    for _ in range(strike.rng.randint(1, 3)):
+        target = strike.rng.choice(strike.site.cluster.data_nodes)
+        strike.tell(f"kv-cluster failover {target.name}")
+        strike.site.hurry_clients()
+        strike.site.cluster.run_tool("failover", target.name, "--timeout=10")
+    yield
+
+
+@fault(
+    "F12",
+    Severity.FAILURE,
+    1,
+    lasts_s=BRIEF_S,
+    needs=lambda s: s.topology not in ("one node", "two nodes and a witness"),
+    comes_alone=True,
+)
+def removal(strike: Strike):
+    """The node exits. Its machine then comes back as a new member."""
+    node = strike.pick_victim()
+    strike.tell(f"kv-cluster remove {node}")
+    strike.site.damaged_nodes.add(node)
+    if (result := strike.site.cluster.run_tool("remove", node.name, "--force")).status:
+        history.fail("availability", f"kv-cluster remove fails: {result.output.strip()}")
+    node.program.wait(15)
+    yield
+
+
+@fault("F28", Severity.NONE, 0.7, lasts_s=(0.1,), comes_alone=True)
+def second_start(strike: Strike):
+    node = strike.rng.choice(strike.site.cluster.nodes)
+    strike.tell(f"the command of {node} is run a second time")
+    if (status := node.launch_server(f"{node}/again").wait(30)) != 1:
+        history.fail(
+            "status", f"a second server on the directory of {node} has ended with {status}"
+        )
+    yield
+
+
+@fault(
+    "F28",
+    Severity.OUTAGE,
+    3,
+    lasts_s=BRIEF_S,
+    needs=lambda s: s.user_source != "no password",
+    comes_alone=True,
+)
+def edit_of_the_users(strike: Strike):
+    """The operator copies the edited file to all machines but perhaps one, and may restart them."""
+    users, rng = strike.site.users, strike.rng
+    edit, nodes, restarts = users.edit(rng), strike.pick_all(), rng.random() < 0.6
+    forgotten = [nodes.pop()] if len(nodes) > 1 and rng.random() < 0.3 else []
+    strike.tell(
+        f"the operator {edit} in {users.file_name}"
+        + ", and restarts" * restarts
+        + "".join(f", but forgets {node}" for node in forgotten)
+    )
+    for node in nodes:
+        users.copy_file_to(node)
+        if restarts:
+            _restart(strike, node)
+    time.sleep(3)  # nodes look at their files each second
+    yield
+
+
+@fault("F28", Severity.OUTAGE, 0.7, lasts_s=(3.0,))
+def forgotten_pause(strike: Strike):
+    node, mode = (
+        strike.rng.choice(strike.site.cluster.data_nodes),
+        strike.rng.choice(("WRITE", "ALL")),
+    )
+    strike.tell(f"CLIENT PAUSE {mode} for an hour, at {node}")
+    with suppress(OSError):
+        node.call("CLIENT", "PAUSE", 3_600_000, mode)
+    yield

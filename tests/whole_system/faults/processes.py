@@ -1,0 +1,100 @@
+"""Faults of processes and machines: crashes, hangs, stalls and clocks."""
+
+from __future__ import annotations
+
+import signal
+from contextlib import ExitStack
+
+from tests.whole_system.cluster import frozen
+from tests.whole_system.faults.base import BRIEF_S, Strike, fault
+from tests.whole_system.kernel.network import network
+from tests.whole_system.trouble import Severity
+
+
+@fault("F1", Severity.FAILURE, 4)
+def kill(strike: Strike):
+    node = strike.pick_victim()
+    strike.tell(f"kill -9 {node}")
+    node.kill()
+    yield
+
+
+@fault("F1 F16", Severity.OUTAGE, 1.5, lasts_s=BRIEF_S)
+def end_of_all_nodes(strike: Strike):
+    number = strike.rng.choice((signal.SIGKILL, signal.SIGTERM))
+    strike.tell(f"all nodes get {number.name}")
+    for node in strike.pick_all():
+        node.kill() if number == signal.SIGKILL else node.stop()
+    yield
+
+
+@fault("F2", Severity.FAILURE, 1)
+def power_cut(strike: Strike):
+    """No connection is closed. The disk keeps all, though: ``tests/crash_points`` drops what was not synced."""
+    node = strike.pick_victim()
+    strike.tell(f"the machine of {node} loses power")
+    strike.incident.drops_resets = True
+    with network.cut((node.machine, None)):
+        for process in [*node.machine.processes]:
+            for file in process.fds.files.values():
+                getattr(file, "abort", lambda error: None)(0)
+            process.kill()
+        yield
+
+
+@fault("F3", Severity.FAILURE, 5)
+def hang(strike: Strike):
+    node = strike.pick_victim()
+    strike.tell(f"{node} hangs")
+    with node.frozen():
+        yield
+
+
+@fault("F25", Severity.OUTAGE, 2, lasts_s=(2.0, 4.0, 7.0))
+def stall_of_all_nodes(strike: Strike):
+    strike.tell("all nodes stall")
+    with ExitStack() as stack:
+        for node in strike.pick_all():
+            stack.enter_context(node.frozen())
+        yield
+
+
+@fault("F1", Severity.OUTAGE, 0.7, lasts_s=BRIEF_S)
+def end_of_a_child_process(strike: Strike):
+    """The kernel kills a script worker or a backup's process for lack of memory. A script then fails."""
+    node = strike.pick_victim()
+    strike.tell(f"the child processes of {node} are killed")
+    for process in [each for each in node.machine.processes if each.parent]:
+        process.kill()
+    yield
+
+
+@fault("F9 F20", Severity.NONE, 1)
+def wrong_clock(strike: Strike):
+    node, offset_s = strike.pick_victim(), strike.rng.choice((-3600, -60, 60, 3600))
+    strike.tell(f"the clock of {node} jumps by {offset_s} s")
+    node.machine.wall_offset_s += offset_s
+    yield
+    node.machine.wall_offset_s -= offset_s
+
+
+@fault("F26", Severity.OUTAGE, 1.5, lasts_s=(10.0, 70.0, 70.0), comes_alone=True)
+def pause_of_an_application(strike: Strike):
+    """Its virtual machine stands still, or its network is down."""
+    app, stands_still = strike.rng.choice(strike.site.apps), strike.rng.random() < 0.5
+    strike.tell(f"the machine {app.name} {'stands still' if stands_still else 'has no network'}")
+    with network.cut((app, None)), ExitStack() as stack:
+        if stands_still:
+            stack.enter_context(frozen(app))
+        yield
+
+
+@fault("F14", Severity.OUTAGE, 1, lasts_s=BRIEF_S)
+def restart_of_a_proxy(strike: Strike):
+    app = strike.rng.choice(strike.site.apps)
+    strike.tell(f"the proxy of {app.name} is stopped")
+    strike.site.proxies[app].send_signal(signal.SIGTERM)
+    strike.site.proxies[app].wait()
+    yield
+    if strike.site.proxies[app].returncode is not None:
+        strike.site.start_proxy(app)

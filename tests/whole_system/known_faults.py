@@ -1,0 +1,90 @@
+"""Faults of the product that the simulator finds, and that are not mended yet.
+
+A failure that matches a row is an expected one: the seed's line names it, and the run does not
+count as failed. ``test_known_faults.py`` fails once a row's seed no longer shows its fault. Then
+delete the row.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import NamedTuple
+
+from tests.whole_system.history import Failure
+
+
+class KnownFault(NamedTuple):
+    name: str
+    pattern: str  # of "check: text"
+    replay: str  # the arguments of a shrunk run that shows it
+    ends_run: bool = False  # because all later checks would fail too
+
+
+KNOWN_FAULTS = (
+    KnownFault(
+        "retry storm outlasts its cause",
+        r"^recovery: .* most requests of the crowd still fail",
+        "",
+        ends_run=True,
+    ),
+    KnownFault(
+        "one second timeout writes twice in a hang",
+        r"^at most once: .*\(timeout 1 s\).* was sent again and took effect twice",
+        "",
+    ),
+    KnownFault(
+        "balanced address hides a hung node",
+        r"^(availability|silence): .* and a balancer .*(during|after): .*(hang|partition|power|pause-of)",
+        "",
+    ),
+    KnownFault(
+        "paused machine leaves workers deaf",
+        r"^silence: .* at node\d waits without an error.*pause-of-an-application",
+        "",
+    ),
+    KnownFault("slow subscriber is cut off", r"^close: a slow subscriber", ""),
+    KnownFault(
+        "planned stop closes changing subscribers",
+        r"^close: a changing subscriber through kv-proxy",
+        "",
+    ),
+    KnownFault(
+        "check misses a write that lands later",
+        r"^at most once: .* took effect after its client had checked",
+        "",
+    ),
+    KnownFault(
+        "one slow script throttles a secondary",
+        r"^cost: pipelines of scripts .* at the used (secondary|learner)",
+        "",
+    ),
+    KnownFault(
+        "own backups fill the disk",
+        r"(NOSPACE|DISK_FULL|BACKUP_FAILS|SAVE_FAILS|No space).*backups take up to [2-9]\d%",
+        "",
+        ends_run=True,
+    ),
+    KnownFault(
+        "point in time recovery ends silently",
+        r"^status: no problem is named, but .* can't be restored: .*not covered.*disks of \d{2,3} MiB",
+        "",
+    ),
+    KnownFault(
+        "ttls on a full disk block the cure",
+        r"^cure: deleting a third .* does not end DISK_FULL: .*SAVE_FAILS",
+        "",
+        ends_run=True,
+    ),
+    KnownFault(
+        "acl file password locks everybody out",
+        r"^login: .* admits no administrator: no login, or default with",
+        "",
+        ends_run=True,
+    ),
+    KnownFault("refused keys flood the log", r"^log: .*(NOPERM|no permission|refused)", ""),
+)
+
+
+def find_known_fault(failure: Failure) -> KnownFault | None:
+    text = f"{failure.check}: {failure.text}"
+    return next((each for each in KNOWN_FAULTS if re.search(each.pattern, text)), None)

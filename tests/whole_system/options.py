@@ -1,0 +1,82 @@
+"""The simulator's command line. It is parsed before the product is imported."""
+
+from __future__ import annotations
+
+import argparse
+import os
+
+from tests.mutants.table import MUTANTS
+
+COMMAND = "python -m tests.whole_system"
+DESCRIPTION = """\
+Runs the whole program on a simulated kernel: nodes, proxies and clients, while faults strike. The
+seed picks the settings, the clients and the faults, and always gives the same run."""
+EPILOG = f"""\
+examples:
+  {COMMAND} --seed 1 --count 8           eight seeds, on all cores
+  {COMMAND} --count 8 --only jobs,kill   workers, while nodes are killed
+  {COMMAND} --seed 5 --log               all that happens in one run
+
+A seed takes about half a minute. It is "known" if it shows only faults that
+tests/whole_system/known_faults.py lists. docs/TESTING_GUIDE.md says more.
+Exit status: 0 if no seed has failed, 1 if one has, 2 if the simulator can't run here."""
+
+
+def _parse_numbers(text: str) -> list[int]:
+    return [int(each) for each in text.split(",")]
+
+
+def parse_options() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(
+        COMMAND, None, DESCRIPTION, EPILOG, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    add = parser.add_argument
+    add("--seed", type=int, default=1, metavar="N", help="the first seed (default: 1)")
+    add("--count", type=int, default=1, metavar="M", help="how many seeds (default: 1)")
+    add(
+        "--jobs",
+        type=int,
+        default=len(os.sched_getaffinity(0)),
+        metavar="N",
+        help="how many at a time (default: one for each core)",
+    )
+    add(
+        "--only",
+        type=lambda text: text.split(","),
+        default=(),
+        metavar="NAME,...",
+        help="seeds with these kinds of workload or fault, such as jobs,kill",
+    )
+    add(
+        "--parts",
+        type=_parse_numbers,
+        metavar="N,...",
+        help="only these workloads and faults of the seed",
+    )
+    add(
+        "--interleaving",
+        type=int,
+        default=0,
+        metavar="N",
+        help="the same plan, with other orders of threads and packets",
+    )
+    add("--log", action="store_true", help="print every event and log line")
+    add("--strict", action="store_true", help="count known faults as failures")
+    add("--mutant", metavar="NAME", help="plant this bug of tests/mutants/table.py")
+    add("-x", "--exit-first", action="store_true", help="stop at the first seed that fails")
+    add("--no-shrink", action="store_true", help="print a failure as it was found")
+    add(
+        "--reach",
+        choices=("counts", "names"),
+        nargs="?",
+        const="counts",
+        help="count the functions that were called; 'names' lists the others",
+    )
+    options = parser.parse_args()
+    if options.count < 1 or options.jobs < 1:
+        parser.error("--count and --jobs must be at least 1")
+    if options.log and options.count > 1:
+        parser.error("--log is for one seed: leave out --count")
+    if options.mutant not in (None, *(mutant.name for mutant in MUTANTS)):
+        parser.error(f"--mutant: tests/mutants/table.py has no {options.mutant!r}")
+    return options

@@ -1,0 +1,169 @@
+"""One run of the whole system: the seed's plan, and its three phases.
+
+First the faults strike while the workloads run. Then the faults stop, and the operator follows the
+printed cures. Last, the workloads check what they have seen, and the cluster is compared with a new one.
+
+Each seed leaves out most kinds of workload and fault, so that the others go deep ("swarm testing").
+Each workload and each fault is a numbered *part* with random numbers of its own, so a run can leave
+out parts, and the others stay as they were. That is how a failure is shrunk.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection
+from random import Random
+from typing import NamedTuple, Self
+
+from tests.whole_system.checks import recovery
+from tests.whole_system.checks.status import StatusMonitor
+from tests.whole_system.cures import FADING_PROBLEMS, STANDING_PROBLEMS, Operator
+from tests.whole_system.faults import links, operations, processes, storage  # noqa: F401
+from tests.whole_system.faults.base import FAULTS, Fault, Strike, has_peers
+from tests.whole_system.history import history
+from tests.whole_system.kernel.scheduler import kernel
+from tests.whole_system.setups import Setup
+from tests.whole_system.site import Site
+from tests.whole_system.trouble import Severity
+from tests.whole_system.workloads.background import Crowd, Reports, Sessions
+from tests.whole_system.workloads.base import SILENCE_S_MAX, Workload
+from tests.whole_system.workloads.commands import KeyCommands, Questions
+from tests.whole_system.workloads.counters import Counters, Transfers
+from tests.whole_system.workloads.jobs import Jobs
+from tests.whole_system.workloads.mirrors import Caches, Replicas, StreamReaders, Watchers
+from tests.whole_system.workloads.orders import Orders
+from tests.whole_system.workloads.registers import Registers
+from tests.whole_system.workloads.subscribers import Replies, Subscribers
+
+WORKLOADS = (
+    *(Sessions, Registers, Orders, Jobs, Subscribers, Replies, Watchers, StreamReaders, Caches),
+    *(KeyCommands, Questions, Reports, Crowd, Replicas, Counters, Transfers),
+)
+OVERLAP_CHANCE = 0.2  # that a fault strikes while the one before it lasts
+SETTLE_S = 3.0  # after the cluster has recovered, for its clients to find that out
+
+
+def name_of(part: type[Workload] | Fault) -> str:
+    return part.name if isinstance(part, Fault) else part.__name__.lower()
+
+
+class Plan(NamedTuple):
+    seed: int
+    setup: Setup
+    parts: dict[int, type[Workload] | Fault]  # by number
+
+    @classmethod
+    def pick(cls, seed: int, only: Collection[str] = ()) -> Self:
+        """If ``only`` names workloads, the plan has just those. If it names faults, it draws from those."""
+        rng = Random(f"plan {seed}")
+        setup = Setup.pick(rng)
+        workloads = [each for each in WORKLOADS if rng.random() < each.chance and each.fits(setup)]
+        workloads = [w for w in WORKLOADS if name_of(w) in only and w.fits(setup)] or workloads
+        possible = [each for each in FAULTS if each.needs(setup)]
+        possible = [each for each in possible if each.name in only] or possible
+        kinds = rng.choices(possible, [each.weight for each in possible], k=rng.randint(1, 5))
+        faults = rng.choices(kinds, k=rng.randint(3, 8))
+        return cls(seed, setup, dict(enumerate([*workloads, *faults], 1)))
+
+    def with_parts(self, numbers: Collection[int]) -> Self:
+        return self._replace(parts={n: part for n, part in self.parts.items() if n in numbers})
+
+    def random_of(self, part_number: int) -> Random:
+        return Random(f"part {part_number} of {self.seed}")
+
+    def __str__(self) -> str:
+        names = (f"{number} {name_of(part)}" for number, part in self.parts.items())
+        return f"{self.setup}\nparts: {', '.join(names)}"
+
+
+def play(plan: Plan) -> None:
+    """The first process of the simulation."""
+    site = Site(plan.setup, plan.random_of(0))
+    for app in site.apps:
+        site.start_proxy(app)
+    workloads = [
+        kind(site, plan.random_of(number), name_of(kind))
+        for number, kind in plan.parts.items()
+        if not isinstance(kind, Fault)
+    ]
+    for workload in workloads:
+        workload.start()
+    monitor = StatusMonitor(site)
+    kernel.stall_chance = plan.setup.stall_chance
+    _Nemesis(plan, site, workloads).strike_all()
+    kernel.stall_chance = 0
+
+    for workload in workloads:
+        workload.is_running = False
+    for workload in workloads:
+        if not workload.await_end():
+            history.abort("silence", f"a request of {workload.name} has waited {SILENCE_S_MAX:g} s")
+    monitor.is_running = False
+    _check(site, workloads, monitor)
+
+
+def _check(site: Site, workloads: list[Workload], monitor: StatusMonitor) -> None:
+    for workload in workloads:
+        workload.check()
+    recovery.check_equal_hashes(site.cluster)
+    monitor.check_backups()
+    for workload in workloads:
+        for client, program in workload.used_clients.items():
+            recovery.check_used_connection(client, program)
+    for app in site.apps:
+        for process in [*app.processes]:
+            process.kill()
+    recovery.check_log_rates()
+    recovery.compare_with_new_cluster(site)
+
+
+class _Nemesis:
+    """Lets the plan's faults strike one after the other, or one during another."""
+
+    def __init__(self, plan: Plan, site: Site, workloads: list[Workload]) -> None:
+        self._site, self._workloads, self._operator = site, workloads, Operator(site)
+        self._waiting = [
+            (part, plan.random_of(n)) for n, part in plan.parts.items() if isinstance(part, Fault)
+        ]
+
+    def strike_all(self) -> None:
+        time.sleep(3)
+        while self._waiting:
+            self._strike_next()
+            self._recover(STANDING_PROBLEMS + FADING_PROBLEMS)
+        self._recover(STANDING_PROBLEMS)
+        time.sleep(5)
+
+    def _strike_next(self) -> None:
+        fault, rng = self._waiting.pop(0)
+        site, duration_s, overlaps = (
+            self._site,
+            rng.choice(fault.durations_s),
+            rng.random() < OVERLAP_CHANCE,
+        )
+        time.sleep(rng.uniform(0, 4))
+        primary = site.cluster.find_primary()
+        site.hurry_clients()
+        is_tolerated = has_peers(site.setup) or fault.severity is Severity.NONE
+        incident = site.trouble.begin(
+            fault.name, fault.severity if is_tolerated else Severity.OUTAGE
+        )
+        with fault.strike(Strike(site, rng, incident, primary)):
+            if (
+                overlaps
+                and self._waiting
+                and not (fault.comes_alone or self._waiting[0][0].comes_alone)
+            ):
+                self._strike_next()
+            time.sleep(duration_s)
+            site.hurry_clients()
+        history.note(f"the fault has ended: {fault.name}", 1)
+
+    def _recover(self, ignored: tuple[str, ...]) -> None:
+        def name_unserved() -> str:
+            names = [each.name for each in self._workloads if not each.is_served()]
+            return f"most requests of the {names[0]} still fail" if names else ""
+
+        self._operator.recover(name_unserved, ignored)
+        time.sleep(SETTLE_S)
+        self._site.trouble.end_all()

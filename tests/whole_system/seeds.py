@@ -1,0 +1,142 @@
+"""Runs the seeds that the command line names, and shrinks and explains a failure."""
+
+from __future__ import annotations
+
+import argparse
+import re
+from collections import Counter
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+from tests.whole_system.history import Failure, history
+from tests.whole_system.kernel.disks import NamespaceError
+from tests.whole_system.known_faults import find_known_fault
+from tests.whole_system.options import COMMAND
+from tests.whole_system.reach import describe_reach
+from tests.whole_system.runs import Job, Result, run_jobs
+from tests.whole_system.scenario import FAULTS, WORKLOADS, Plan, name_of, play
+
+SHRINK_RUNS_MAX = 24
+
+
+class Run(NamedTuple):
+    """All that decides a run."""
+
+    plan: Plan
+    only: Sequence[str] = ()
+    interleaving: int = 0
+
+    def to_job(self, name: int, ends_run: Callable[[Failure], bool]) -> Job:
+        def main() -> None:
+            history.ends_run = ends_run
+            play(self.plan)
+
+        return Job(main, self.plan.seed + (self.interleaving << 32), name)
+
+    def __str__(self) -> str:
+        text = f"--seed {self.plan.seed}"
+        text += f" --only {','.join(self.only)}" if self.only else ""
+        if self.plan.parts != Plan.pick(self.plan.seed, self.only).parts:
+            text += f" --parts {','.join(map(str, self.plan.parts)) or 0}"
+        return f"{text} --interleaving {self.interleaving}" if self.interleaving else text
+
+
+def main(options: argparse.Namespace) -> int:
+    """Returns the exit status."""
+    names = [name_of(each) for each in (*WORKLOADS, *FAULTS)]
+    if unknown := [name for name in options.only if name not in names]:
+        print(f"{COMMAND}: --only: there is no {unknown[0]!r}. Choose from: {', '.join(names)}")
+        return 2
+    history.is_printed = options.log
+    try:
+        return _run_seeds(options)
+    except NamespaceError as error:
+        print(f"{COMMAND}: {error}")
+        return 2
+    except KeyboardInterrupt:
+        return 130
+
+
+def _run_seeds(options: argparse.Namespace) -> int:
+    def is_new(failure: Failure) -> bool:
+        return options.strict or find_known_fault(failure) is None
+
+    def ends_run(failure: Failure) -> bool:
+        return is_new(failure) or find_known_fault(failure).ends_run
+
+    def pick_run(seed: int) -> Run:
+        plan = Plan.pick(seed, options.only)
+        plan = plan if options.parts is None else plan.with_parts(options.parts)
+        return Run(plan, options.only, options.interleaving)
+
+    seeds = range(options.seed, options.seed + options.count)
+    if options.log:
+        print(pick_run(options.seed).plan, flush=True)
+    counts, reached, failed = Counter(), set(), []
+    results = run_jobs((pick_run(seed).to_job(seed, ends_run) for seed in seeds), options.jobs)
+    for result in results:
+        run = pick_run(result.name)
+        verdict = "known" if result.failures else "passed"
+        verdict = "FAILED" if any(map(is_new, result.failures)) else verdict
+        counts[verdict] += 1
+        reached.update(result.reached)
+        failed += [(run, result)] * (verdict == "FAILED")
+        _print_result(run, result, verdict)
+        if failed and options.exit_first:
+            results.close()
+    if options.reach:
+        print(*describe_reach(reached, names_the_rest=options.reach == "names"), sep="\n")
+    if failed:
+        history.is_printed = False
+        run, result = min(failed, key=lambda each: each[1].cpu_s)
+        if not (options.no_shrink or options.log or options.parts):
+            run, result = _shrink(run, result, ends_run, options.jobs)
+        flags = " --strict" * options.strict + (
+            f" --mutant {options.mutant}" if options.mutant else ""
+        )
+        print(f"\n{run.plan}", *result.summary, f"FAILED {result.failures[-1]}", sep="\n")
+        print(f"Replay it, with all log lines: {COMMAND} {run}{flags} --log")
+    print(f"seeds: {counts['passed']} passed, {counts['known']} known, {counts['FAILED']} failed")
+    return 1 if failed else 0
+
+
+def _print_result(run: Run, result: Result, verdict: str) -> None:
+    times = f"simulated={result.simulated_s:.0f}s cpu={result.cpu_s:.0f}s"
+    lines = {"": f"seed={run.plan.seed} {verdict} trace={result.trace} {times}"}
+    for failure in result.failures:
+        name = known.name if (known := find_known_fault(failure)) else "new"
+        lines.setdefault(name, f"    [{name}] {str(failure).replace(chr(10), ' ')[:400]}")
+    print(*lines.values(), sep="\n", flush=True)
+
+
+def _kind_of(failure: Failure) -> tuple[str, str]:
+    """What a shrunk run's failure must have in common with the first: its check and its first word."""
+    return failure.check, re.sub(r"\d+", "", failure.text).split()[0]
+
+
+def _shrink(run: Run, result: Result, ends_run: Callable, job_count: int) -> tuple[Run, Result]:
+    """Leave out ever smaller groups of parts for as long as the run fails in the same way."""
+    kind, runs_left = _kind_of(result.failures[-1]), SHRINK_RUNS_MAX
+    print(
+        f"Shrinking seed {run.plan.seed}, in {runs_left} runs at most (--no-shrink skips that):",
+        flush=True,
+    )
+    size, at = max(1, len(run.plan.parts) // 2), 0
+    while runs_left > 0 and (size > 1 or at < len(run.plan.parts)):
+        numbers = [*run.plan.parts][::-1]  # the last faults are the least likely to matter
+        if at >= len(numbers):
+            size, at = size // 2, 0
+        starts = range(at, len(numbers), size)[: min(job_count, runs_left)]
+        tries = [
+            run._replace(plan=run.plan.with_parts(numbers[:i] + numbers[i + size :]))
+            for i in starts
+        ]
+        jobs = [each.to_job(index, ends_run) for index, each in enumerate(tries)]
+        results = sorted(run_jobs(jobs, job_count), key=lambda each: each.name)
+        runs_left, at = runs_left - len(tries), starts[-1] + size
+        for start, smaller, its in zip(starts, tries, results, strict=True):
+            if its.failures and _kind_of(its.failures[-1]) == kind:
+                run, result, at = smaller, its, start
+                print(f"    it still fails with {run}", flush=True)
+                break
+    return run, result

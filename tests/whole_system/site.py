@@ -1,0 +1,133 @@
+"""A simulated site: a cluster as a ``Setup`` describes it, and the machines of its applications."""
+
+from __future__ import annotations
+
+import shutil
+import threading
+import time
+from pathlib import Path
+from random import Random
+
+from tests.whole_system.cluster import (
+    LOCAL_SUBNET,
+    PORT,
+    PROXY_ADDRESS,
+    REMOTE_SUBNET,
+    Cluster,
+    Node,
+    add_machine,
+    eventually,
+)
+from tests.whole_system.connections import Address, Connection
+from tests.whole_system.history import history
+from tests.whole_system.kernel.disks import MOUNT_ROOT
+from tests.whole_system.kernel.network import network
+from tests.whole_system.kernel.processes import Program
+from tests.whole_system.kernel.scheduler import Machine
+from tests.whole_system.setups import Setup
+from tests.whole_system.trouble import Trouble
+from tests.whole_system.users import USERS_BY_SOURCE
+
+APP_MACHINE_COUNT = 2
+PROXY_HTTP_PORT = 9090
+RUSH_S = 0.015
+
+
+class Site:
+    """What the workloads, the faults and the checks of a run share."""
+
+    def __init__(self, setup: Setup, rng: Random) -> None:
+        self.setup, self._rng = setup, rng
+        self.users = USERS_BY_SOURCE[setup.user_source]()
+        self.trouble = Trouble()
+        self.rush = threading.Event()  # while it is set, clients hardly pause between requests
+        self.damaged_nodes: set[Node] = set()  # whose files or disk a fault has broken
+        self.proxies: dict[Machine, Program] = {}
+        self._subnet = LOCAL_SUBNET if self.users.needs_local_clients else REMOTE_SUBNET
+        self.apps = [
+            add_machine(f"app{number + 1}", self._subnet, setup.slowdown)
+            for number in range(APP_MACHINE_COUNT)
+        ]
+        self._balancer = f"{self._subnet}200", PORT
+        network.delay_s, network.buffer_bytes = setup.delay_s, setup.buffer_bytes
+        network.balancers[self._balancer] = self._pick_balanced_node
+        self.cluster = self._found_first_cluster()
+        history.describe_context = self._describe_full_disk
+
+    def _found_first_cluster(self) -> Cluster:
+        if self.setup.founding != "--restore-from":
+            return self.found_cluster("node", self.setup.founding, self.setup.node_flags)
+        old = self.found_cluster("old", "--primary", [[]])
+        backup = self.back_up(old, "old.kv")
+        old.nodes[0].stop()
+        return self.found_cluster("node", "--restore-from", self.setup.node_flags, backup)
+
+    def found_cluster(
+        self, name: str, founding: str, node_flags: list[list[str]], backup: Path | None = None
+    ) -> Cluster:
+        """Start a new cluster with the setup's flags and the users' present file."""
+        setup = self.setup
+        cluster = Cluster(name, self._subnet, setup.disk_bytes, setup.slowdown)
+        cluster.login = self.users.login
+        voter_count = sum(not flags for flags in node_flags)
+        for own_flags in node_flags:
+            node = cluster.add_node(*own_flags, *setup.flags, *filter(None, [self.users.flag]))
+            node.disk.sync_s = setup.sync_s
+            self.users.copy_file_to(node)
+            if founding == "--primary":
+                node.flags += ["--primary"] * (len(cluster.nodes) == 1)
+            elif not own_flags:
+                node.flags.append(f"--bootstrap-expect={voter_count}")
+        if backup is not None:
+            cluster.nodes[0].flags.append(
+                f"--restore-from={shutil.copy(backup, f'{backup}.{name}')}"
+            )
+        for node in self._rng.sample(cluster.nodes, len(cluster.nodes)):
+            node.start()
+        cluster.await_ready()
+        return cluster
+
+    @staticmethod
+    def back_up(cluster: Cluster, name: str) -> Path:
+        """Make a backup with ``kv-cluster``, and verify it."""
+        path = MOUNT_ROOT / name
+        for action in "backup", "verify":
+            if (result := cluster.run_tool(action, path)).status:
+                history.abort("recovery", f"kv-cluster {action} fails: {result.output.strip()}")
+        return path
+
+    def start_proxy(self, app: Machine) -> None:
+        endpoints = "{}:{}".format(*self._balancer) if self.setup.is_balanced else ""
+        flag = f"--http-port={PROXY_HTTP_PORT}"
+        self.proxies[app] = self.cluster.start_proxy(app, flag, endpoints=endpoints)
+
+        def listens() -> bool:
+            Connection(PROXY_ADDRESS).close()
+            return True
+
+        Program(app, app.name, lambda: not eventually(listens, "the proxy listens")).wait()
+
+    def hurry_clients(self) -> None:
+        """Let the clients hardly pause for a moment, and return in its middle: with requests in flight."""
+        half_s = RUSH_S * self.setup.slowdown + 4 * (self.setup.sync_s + self.setup.delay_s)
+        self.rush.set()
+        time.sleep(half_s * self._rng.uniform(0.3, 1))
+        threading.Thread(target=lambda: time.sleep(half_s) or self.rush.clear()).start()
+
+    def _describe_full_disk(self) -> str:
+        """What fills the fullest disk, if that is half full: it may explain a failure."""
+        disk = min((node.disk for node in self.cluster.nodes), key=lambda each: each.free_bytes)
+        if 2 * disk.free_bytes > disk.size_bytes:
+            return ""
+        shares = (
+            sum(path.stat().st_size for path in node.disk.path.glob("backups/*")) / disk.size_bytes
+            for node in self.cluster.nodes
+        )
+        free_mib = disk.free_bytes >> 20
+        return f" [{disk.path.name} has {free_mib} MiB free; backups take up to {max(shares):.0%}]"
+
+    def _pick_balanced_node(self) -> Address:
+        """Any node that runs, as a Kubernetes service does once its probes have seen a failure."""
+        nodes = self.cluster.data_nodes
+        alive = [node for node in nodes if node.is_running and not node.program.is_frozen]
+        return self._rng.choice(alive or nodes).address

@@ -1,0 +1,113 @@
+"""Applications that shape the load: large sessions, slow reports, and a crowd of impatient clients."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections import deque
+
+from tests.whole_system.clients import Client, Route
+from tests.whole_system.connections import Error
+from tests.whole_system.history import history
+from tests.whole_system.setups import Setup
+from tests.whole_system.workloads.base import Workload
+
+SESSION_BYTES = 20_000
+
+
+class Sessions(Workload):
+    """The setup's data. Overwriting it fills the log, so that nodes save, and some need snapshots."""
+
+    chance = 1.0
+
+    @classmethod
+    def fits(cls, setup: Setup) -> bool:
+        return setup.data_bytes > 0
+
+    def start(self) -> None:
+        self._keys = [
+            f"{self.name}:{n}" for n in range(self.site.setup.data_bytes // SESSION_BYTES)
+        ]
+        for at in range(0, len(self._keys), 10):
+            self.call(
+                "MSET", *(x for key in self._keys[at : at + 10] for x in (key, self._new_value()))
+            )
+            time.sleep(0.05)
+        self.spawn(self._run)
+
+    def _new_value(self) -> bytes:
+        return self.rng.randbytes(SESSION_BYTES)
+
+    def _run(self, client: Client) -> None:
+        while self.is_running:
+            time.sleep(self.rng.uniform(0, 2))
+            keys = self.rng.sample(self._keys, 3)
+            client.pipeline(
+                [("GET", keys[0]), *(("SET", key, self._new_value()) for key in keys[1:])]
+            )
+
+    def check(self) -> None:
+        if (count := self.call("EXISTS", *self._keys)) != len(self._keys):
+            history.fail("durability", f"{count} of {len(self._keys)} sessions are left")
+
+
+class Reports(Workload):
+    """Now and then, a script that computes for a good part of a second."""
+
+    chance = 0.2
+
+    def start(self) -> None:
+        self.spawn(self._run)
+
+    def _run(self, client: Client) -> None:
+        script = "local sum = 0 for i = 1, ARGV[1] do sum = sum + i end return redis.call('SET', KEYS[1], sum)"
+        while self.is_running:
+            client.call("EVAL", script, 1, self.name, int(8e6 / self.site.setup.slowdown))
+            time.sleep(self.rng.uniform(5, 20))
+
+
+class Crowd(Workload):
+    """Many clients with a short timeout, which connect again at once. Their retries must not prolong an outage (G17).
+
+    Their number is that of 300 clients for a real core, which they keep a tenth busy. So only slow
+    processors have a crowd that is cheap to simulate.
+    """
+
+    chance = 0.7
+    TIMEOUT_S, THINK_S, WINDOW_S = 0.25, 8.0, 5.0
+
+    @classmethod
+    def fits(cls, setup: Setup) -> bool:
+        return setup.slowdown >= 10 and not setup.has("--secondaries")
+
+    def start(self) -> None:
+        self._results: deque[tuple[float, bool]] = deque(maxlen=200)
+        self._size = int(900 / self.site.setup.slowdown)
+        self._node = self.rng.choice(self.site.cluster.data_nodes)
+        self.spawn(self._run_all, [Route.NODE])
+
+    def _run_all(self, client: Client) -> None:
+        for _ in range(self._size):
+            threading.Thread(target=self._run, daemon=True).start()
+
+    def _run(self) -> None:
+        connection = None
+        time.sleep(self.rng.uniform(0, self.THINK_S))
+        while self.is_running:
+            try:
+                connection = connection or self._node.connect(self.TIMEOUT_S)
+                is_served = not isinstance(connection.call("INCR", self.name), Error)
+            except OSError:
+                is_served = False
+            self._results.append((history.now_s, is_served))
+            if is_served:
+                time.sleep(self.rng.uniform(0, self.THINK_S))
+            else:
+                connection = connection and connection.close()
+                time.sleep(self.TIMEOUT_S / 2)
+
+    def is_served(self) -> bool:
+        recent = [
+            is_served for at_s, is_served in self._results if at_s > history.now_s - self.WINDOW_S
+        ]
+        return 2 * sum(recent) >= len(recent)

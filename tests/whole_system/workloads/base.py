@@ -1,0 +1,102 @@
+"""What all workloads have in common. A workload is an application, together with its own checks."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Sequence
+from random import Random
+
+from tests.whole_system.clients import Client, Route
+from tests.whole_system.history import history
+from tests.whole_system.kernel.processes import Program
+from tests.whole_system.setups import Setup
+from tests.whole_system.site import Site
+
+ALL_ROUTES = Route.NODE, Route.NODE, Route.SENTINEL, *[Route.PROXY] * 3, *[Route.LIBRARY] * 2
+BARE_ROUTES = Route.NODE, Route.PROXY  # for clients without redis-py
+HIDING_ROUTES = Route.PROXY, Route.LIBRARY
+# After the last fault, nobody may wait for longer than TCP's longest retransmission timeout.
+SILENCE_S_MAX = 130.0
+
+
+class Workload:
+    """Each of its clients is a process on one of the applications' machines."""
+
+    chance = 0.45  # that a seed has it
+
+    def __init__(self, site: Site, rng: Random, name: str) -> None:
+        self.site, self.rng = site, rng
+        self.name = name  # also begins the names of its keys
+        self.pause_s = rng.choice((1.5, 3.0, 6.0))  # on average, between a client's requests
+        self.is_running = True
+        self.clients: dict[Client, Program] = {}
+        self._has_ended: dict[Client, threading.Event] = {}  # for those that do not listen
+
+    @classmethod
+    def fits(cls, setup: Setup) -> bool:
+        return True
+
+    def start(self) -> None:
+        """Start the clients, with ``spawn``."""
+        raise NotImplementedError
+
+    def is_served(self) -> bool:
+        """Whether the clients get along as they did before the faults."""
+        return True
+
+    def check(self) -> None:
+        """Report what was promised and did not happen. The faults and the requests are over."""
+
+    def spawn(
+        self,
+        main: Callable[[Client], None],
+        routes: Sequence[Route] = ALL_ROUTES,
+        timeout_s: float | None = None,
+        *,
+        listens: bool = False,
+    ) -> Client:
+        """Run ``main`` in a new process. Unless it ``listens``, it returns once ``is_running`` is false."""
+        route = self.rng.choice(routes)
+        if timeout_s is None and not listens and not route.hides_failures:
+            timeout_s = 10.0  # or it would wait for ever at a machine that has lost power
+        client = Client(self.site, Random(self.rng.random()), route, timeout_s)
+        if not listens:
+            self._has_ended[client] = threading.Event()
+
+        def run() -> None:
+            main(client)
+            self._has_ended[client].set()
+            threading.Event().wait()  # its connection stays open, for ``used_clients``
+
+        self.clients[client] = Program(self.rng.choice(self.site.apps), self.name, run)
+        return client
+
+    @property
+    def used_clients(self) -> dict[Client, Program]:
+        """Those that have a connection of redis-py, and do not listen on it."""
+        return {each: self.clients[each] for each in self._has_ended if each.is_connected}
+
+    def think(self) -> bool:
+        """Pause between two requests, but hardly when a fault is about to strike. False at the end."""
+        self.site.rush.wait(self.rng.uniform(0, 2 * self.pause_s))
+        time.sleep(self.rng.uniform(0, 0.004 * self.site.setup.slowdown))
+        return self.is_running
+
+    def await_end(self) -> bool:
+        """Wait for the last requests; listeners go on. False if one gets no answer."""
+        return all(event.wait(SILENCE_S_MAX) for event in self._has_ended.values())
+
+    def report_silence(self, who: str, client: Client, although: str) -> None:
+        """Report a client that waits for ever, unless only a keepalive of its own could have told it."""
+        incidents = self.site.trouble.incidents
+        if client.route is Route.NODE and any(incident.drops_resets for incident in incidents):
+            return
+        faults = self.site.trouble.name_faults()
+        history.fail(
+            "silence", f"{who} {client} waits without an error, though {although} (after: {faults})"
+        )
+
+    def call(self, *args: object):
+        """The reply to a command of the check itself."""
+        return self.site.cluster.primary().call(*args)

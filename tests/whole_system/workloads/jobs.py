@@ -1,0 +1,116 @@
+"""A queue of jobs with blocked workers. Each accepted job is handed out (G12), and no worker goes deaf (G16)."""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from contextlib import suppress
+from functools import partial
+
+from tests.whole_system.clients import FAILOVER_S_MAX, Client, Outcome, Route
+from tests.whole_system.cluster import poll_until
+from tests.whole_system.connections import Error
+from tests.whole_system.history import history
+from tests.whole_system.workloads.base import BARE_ROUTES, SILENCE_S_MAX, Workload
+
+WORKER_ROUTES = Route.NODE, Route.NODE, Route.PROXY, Route.PROXY, Route.LIBRARY
+
+
+class Jobs(Workload):
+    """Each worker waits at a queue of its own and, unless it moves its jobs, at a shared one."""
+
+    def start(self) -> None:
+        self._command = self.rng.choice(("BLPOP", "BRPOP", "BLMOVE", "BLMPOP", "BZPOPMIN"))
+        self._sent: dict[bytes, tuple[float, Outcome]] = {}
+        self._takers: dict[bytes, list[Client]] = defaultdict(list)
+        self._workers: dict[str, Client] = {}  # by their own queues
+        for number in range(self.rng.randint(2, 4)):
+            queue = f"{self.name}:{number}"
+            self._workers[queue] = self.spawn(
+                partial(self._work, queue), WORKER_ROUTES, listens=True
+            )
+        self.spawn(self._produce)
+        if self._command != "BLMOVE" and self.rng.random() < 0.5:
+            self.spawn(self._come_and_go, BARE_ROUTES)
+
+    def _push(self, queue: str) -> tuple[bytes, tuple]:
+        job = f"{queue}/{len(self._sent)}".encode()
+        self._sent[job] = history.now_s, Outcome.UNKNOWN
+        return job, ("ZADD", queue, 0, job) if self._command == "BZPOPMIN" else (
+            "RPUSH",
+            queue,
+            job,
+        )
+
+    def _produce(self, client: Client) -> None:
+        shared = [] if self._command == "BLMOVE" else [self.name] * 3
+        while self.think():
+            job, command = self._push(self.rng.choice([*self._workers, *shared]))
+            self._sent[job] = history.now_s, client.call(*command).outcome
+
+    def _work(self, queue: str, client: Client) -> None:
+        timeout_s = self.rng.choice((0, 0, 0, 5))
+        args = {
+            "BLMOVE": (queue, f"{self.name}:taken", "LEFT", "RIGHT", timeout_s),
+            "BLMPOP": (timeout_s, 2, queue, self.name, "LEFT"),
+        }.get(self._command, (queue, self.name, timeout_s))
+        while True:
+            began_s = history.now_s
+            answer = client.call(self._command, *args, may_block=True)
+            if not answer.is_done:
+                time.sleep(0.5)
+            elif answer.value:
+                self._on_job(client, answer.value, began_s)
+
+    def _come_and_go(self, client: Client) -> None:
+        """A worker that soon leaves. It takes what has reached its machine, and the rest must go back."""
+        args = (0, 1, self.name, "LEFT") if self._command == "BLMPOP" else (self.name, 0)
+        while self.think():
+            began_s = history.now_s
+            with suppress(OSError), client.connect_bare() as connection:
+                connection.send(self._command, *args)
+                connection.sock.settimeout(self.rng.choice((0.002, 0.02, 1)))
+                if not isinstance(reply := connection.read(), Error | None):
+                    self._on_job(client, reply, began_s)
+
+    def _on_job(self, client: Client, reply: list | bytes, asked_s: float) -> None:
+        job = reply if self._command == "BLMOVE" else reply[1]
+        job = job[0] if self._command == "BLMPOP" else job
+        self._takers[job].append(client)
+        due_s, outcome = self._sent[job]
+        waited_s = history.now_s - max(due_s, asked_s)
+        if waited_s > FAILOVER_S_MAX and outcome is Outcome.DONE and not client.is_excused(due_s):
+            client.report(
+                "silence", f"a worker {client} waited {waited_s:.0f} s beside its job", due_s
+            )
+
+    def check(self) -> None:
+        last_jobs = {}
+        for queue, client in self._workers.items():
+            job, command = self._push(queue)
+            self.call(*command)
+            last_jobs[job] = client
+        poll_until(lambda: all(self._takers[job] for job in last_jobs), SILENCE_S_MAX, 1)
+        deaf = [client for job, client in last_jobs.items() if not self._takers[job]]
+        for client in deaf:
+            self.report_silence("a worker", client, "its job waits")
+        if not deaf:
+            time.sleep(2)
+            self._check_each_job()
+
+    def _check_each_job(self) -> None:
+        moved = self.call("LRANGE", f"{self.name}:taken", 0, -1)
+        for job, (sent_s, outcome) in self._sent.items():
+            takers, name = self._takers[job], f"the job {job.decode()}, sent at {sent_s:.3f} s,"
+            if outcome is Outcome.DONE and not takers and job not in moved:
+                history.fail(
+                    "durability", f"{name} reached no worker of {self._command}", sent_s + 1
+                )
+            elif outcome is Outcome.REFUSED and takers:
+                history.fail(
+                    "at most once", f"{name} was refused, and reached a worker", sent_s + 1
+                )
+            elif len(takers) > 1 and not takers[0].is_excused(sent_s - 1):
+                history.fail(
+                    "at most once", f"{name} went to a worker {takers[0]}, and then to another"
+                )

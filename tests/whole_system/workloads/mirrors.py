@@ -1,0 +1,236 @@
+"""Clients that keep a copy of a counter: watchers, stream readers, replicas and client-side caches (G16)."""
+
+from __future__ import annotations
+
+import time
+from functools import partial
+
+from kvstore.errors import ChangesGoneError, KVError
+from tests.whole_system.clients import Client, Route
+from tests.whole_system.cluster import poll_until
+from tests.whole_system.connections import Connection, Error, encode
+from tests.whole_system.history import history
+from tests.whole_system.setups import Setup
+from tests.whole_system.trouble import Severity
+from tests.whole_system.workloads.base import BARE_ROUTES, SILENCE_S_MAX, Workload
+from tests.whole_system.workloads.subscribers import check_close
+
+STALE_S_MAX = 5.0  # without a fault
+
+
+class Mirrors(Workload):
+    """One client increments a counter. In the end, all listeners must have its last value."""
+
+    listener = ""
+
+    def start(self) -> None:
+        self.values: dict[Client, int] = {}
+        self.written_s: dict[int, float] = {}  # when the counter was known to have each value
+        self.call(*self.increment())
+        self.spawn(self._write)
+        self.start_listeners()
+
+    def start_listeners(self) -> None:
+        raise NotImplementedError
+
+    def increment(self) -> tuple:
+        return "INCR", self.name
+
+    def add_listener(self, listen, routes=BARE_ROUTES) -> None:
+        self.values[self.spawn(listen, routes, listens=True)] = 0
+
+    def _write(self, client: Client) -> None:
+        while self.think():
+            if (answer := client.call(*self.increment())).is_done:
+                self.written_s[answer.value] = history.now_s
+
+    def take_next_value(self, client: Client, value: int) -> None:
+        """For a listener that must get each value. With 0 it begins anew."""
+        if self.values[client] not in (0, value - 1):
+            history.fail(
+                "order", f"{self.listener} {client} got {value} after {self.values[client]}"
+            )
+        self.values[client] = value
+
+    def keep_listening(self, listen, client: Client, mode: str = "") -> None:
+        """Connect again and again. ``listen`` yields whenever its connection has shown that it works."""
+        while True:
+            since_s = None
+            try:
+                with client.connect_bare() as connection:
+                    for _ in listen(client, connection):
+                        since_s = history.now_s
+            except OSError as error:
+                if since_s is not None:
+                    check_close(
+                        client, f"{self.listener} {mode}".strip(), error, since_s - 1, Severity.NONE
+                    )
+                time.sleep(0.5)
+
+    def check(self) -> None:
+        last = self.call(*self.increment())
+        poll_until(lambda: min(self.values.values()) >= last, SILENCE_S_MAX, 1)
+        for client, value in self.values.items():
+            if value != last:
+                self.report_silence(self.listener, client, f"it has {value} in place of {last}")
+
+
+def _require(reply):
+    if isinstance(reply, Error):
+        raise ConnectionError(reply)
+    return reply
+
+
+class Watchers(Mirrors):
+    """``FOLLOW`` gives each change once and in order, also after a reconnect with ``SINCE``."""
+
+    chance, listener = 0.3, "a watcher"
+
+    def start_listeners(self) -> None:
+        self._revisions: dict[Client, int] = {}
+        for _ in range(2):
+            self.add_listener(partial(self.keep_listening, self._follow))
+        self.add_listener(self._watch, [Route.LIBRARY])
+
+    def _follow(self, client: Client, connection: Connection):
+        connection.send("FOLLOW", self.name, "SINCE", self._revisions.get(client, 0))
+        while not isinstance(message := connection.read(), Error):
+            if message[0] == b"changes":
+                for value in message[5::4]:
+                    self.take_next_value(client, int(value))
+                self._revisions[client] = message[1] or self._revisions.get(client, 0)
+            yield
+        if message.code != "GONE":
+            raise ConnectionError(message)
+        self._revisions[client] = self.values[client] = 0  # it is told, and reads all again
+
+    def _watch(self, client: Client) -> None:
+        while True:
+            self.values[client] = 0
+            try:
+                with client.open_own_client() as kv:
+                    for change in kv.watch(self.name, since=0):
+                        self.take_next_value(client, change.value)
+            except KVError as error:
+                history.note(f"KVStoreClient.watch raised {error!r}", 1)
+                is_told_to_reread = (
+                    isinstance(error, ChangesGoneError) and self.site.trouble.incidents
+                )
+                if not (is_told_to_reread or client.is_excused(history.now_s - 15)):
+                    history.fail("availability", f"KVStoreClient.watch raised {error!r}")
+                time.sleep(0.5)
+
+
+class StreamReaders(Mirrors):
+    """A blocked ``XREAD`` gets each entry in order."""
+
+    chance, listener = 0.2, "a reader of a stream"
+
+    def increment(self) -> tuple:
+        script = """local id = redis.call('XLEN', KEYS[1]) + 1
+        redis.call('XADD', KEYS[1], id, 'field', id) return id"""
+        return "EVAL", script, 1, self.name
+
+    def start_listeners(self) -> None:
+        for _ in range(2):
+            self.add_listener(self._read, (*BARE_ROUTES, Route.LIBRARY))
+
+    def _read(self, client: Client) -> None:
+        while True:
+            args = "XREAD", "BLOCK", 0, "STREAMS", self.name, self.values[client]
+            if not (answer := client.call(*args, may_block=True)).is_done:
+                time.sleep(0.5)
+                continue
+            ((_, entries),) = answer.value.items() if client.protocol == 3 else answer.value
+            for _, (_, value) in entries:
+                self.take_next_value(client, int(value))
+
+
+class Replicas(Mirrors):
+    """A Redis replica gets each write once and in order, and continues at any node by its offset."""
+
+    chance, listener = 0.2, "a Redis replica"
+
+    @classmethod
+    def fits(cls, setup: Setup) -> bool:
+        return not setup.has_small_disk  # a full sync needs 64 MiB to spare
+
+    def increment(self) -> tuple:
+        script = "local value = redis.call('INCR', KEYS[1]) redis.call('SET', KEYS[2], value) return value"
+        return "EVAL", script, 2, self.name, f"{self.name}:copy"
+
+    def start_listeners(self) -> None:
+        self._stream_id, self._offset = "?", -2
+        self.add_listener(partial(self.keep_listening, self._replicate), [Route.NODE])
+
+    def check(self) -> None:
+        """A full sync does not tell this replica the value, so the counter goes on until it knows one."""
+        poll_until(lambda: self.call(*self.increment()) and all(self.values.values()), 30, 1)
+        super().check()
+
+    def _replicate(self, client: Client, connection: Connection):
+        connection.pipeline([("REPLCONF", "listening-port", 6379), ("REPLCONF", "capa", "psync2")])
+        kind, *position = _require(
+            connection.call("PSYNC", self._stream_id, self._offset + 1)
+        ).split()
+        if kind == "FULLRESYNC":
+            self._stream_id, self._offset, self.values[client] = "?", -2, 0
+            assert connection.read_file().startswith(b"REDIS")
+            self._stream_id, self._offset = position[0], int(position[1])
+        while True:
+            command = _require(connection.read())
+            self._offset += len(encode(command))
+            connection.send("REPLCONF", "ACK", self._offset)
+            if command[:2] == [b"SET", f"{self.name}:copy".encode()]:
+                self.take_next_value(client, int(command[2]))
+            yield
+
+
+class Caches(Mirrors):
+    """A cached value is invalidated soon after it changes, or its connection is closed."""
+
+    chance, listener = 0.35, "a client-side cache"
+
+    def start_listeners(self) -> None:
+        for _ in range(3):
+            mode = self.rng.choice(
+                ("", "", f"BCAST PREFIX {self.name}", "OPTIN", "NOLOOP", "REDIRECT")
+            )
+            self.add_listener(
+                partial(self.keep_listening, partial(self._cache, mode.split()), mode=mode)
+            )
+
+    def _cache(self, mode: list[str], client: Client, connection: Connection):
+        _require(connection.call("HELLO", 3))
+        reader = connection
+        if mode == ["REDIRECT"]:  # the other connection may be at another node
+            reader = Client(self.site, self.rng, client.route, 30.0).connect_bare()
+            _require(reader.call("HELLO", 3))
+            mode = ["REDIRECT", _require(connection.call("CLIENT", "ID"))]
+        with reader:
+            _require(reader.call("CLIENT", "TRACKING", "ON", *mode))
+            while True:
+                reads = [("CLIENT", "CACHING", "YES")] * (mode == ["OPTIN"]) + [("GET", self.name)]
+                value = self.values[client] = int(_require(reader.pipeline(reads)[-1]))
+                yield
+                self._await_invalidation(client, connection, reader, value)
+
+    def _await_invalidation(
+        self, client: Client, connection: Connection, reader: Connection, value: int
+    ) -> None:
+        """Use the cached value until a push message comes, and look now and then whether it is stale."""
+        cached_s = history.now_s
+        connection.sock.settimeout(1)
+        while True:
+            try:
+                connection.read()
+                break
+            except TimeoutError:
+                if reader is not connection:
+                    _require(reader.call("PING"))
+            changed_s = max(cached_s, self.written_s.get(value + 1, history.now_s))
+            worst = self.site.trouble.worst(changed_s - 1)
+            if history.now_s - changed_s > STALE_S_MAX and worst is Severity.NONE:
+                history.fail("silence", f"a client-side cache {client} still has {value}")
+                break
+        connection.sock.settimeout(None)

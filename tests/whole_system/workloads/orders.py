@@ -1,0 +1,135 @@
+"""Clients that append unique orders to a list, on every request path. Each must be there at most once (G4).
+
+A client whose timeout has passed gives up, sends the order again, or first looks whether it is there.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections import defaultdict
+from dataclasses import dataclass, field
+from functools import partial
+
+from tests.whole_system.clients import Answer, Client, Outcome
+from tests.whole_system.history import history
+from tests.whole_system.trouble import Severity
+from tests.whole_system.workloads.base import Workload
+
+_SCRIPT = "return redis.call('RPUSH', KEYS[1], ARGV[1])"
+_LIBRARY = """#!lua name={0}
+redis.register_function('{0}', function(keys, args) return redis.call('RPUSH', keys[1], args[1]) end)"""
+PATHS = "alone", "alone", "in a pipeline", "in MULTI", "in a script", "in a function", "in scripts"
+# A timeout, and what the client does after it. The second is that of redis-rb and of Rails.
+HABITS = (None, "gives up"), (1.0, "resends"), (0.8, "checks"), (3.0, "gives up")
+
+
+@dataclass
+class Order:
+    name: bytes
+    client: Client
+    path: str
+    sent_s: float
+    ended_s: float = math.inf
+    outcomes: list[Outcome] = field(default_factory=list)  # of each attempt
+    position: int = 0  # by the reply, counted from 1
+    was_absent: bool = False  # when its client looked, after an unknown outcome
+
+    def __str__(self) -> str:
+        outcomes = " and ".join(outcome.name.lower() for outcome in self.outcomes)
+        return f"{self.name.decode()}, sent at {self.sent_s:.3f} s {self.path} {self.client} ({outcomes}),"
+
+
+class Orders(Workload):
+    chance = 0.75
+
+    def start(self) -> None:
+        self._orders: list[Order] = []
+        self.call("FUNCTION", "LOAD", _LIBRARY.format(self.name))
+        self._paths = self.rng.sample(PATHS, 3)
+        for _ in range(self.rng.randint(3, 6)):
+            timeout_s, habit = self.rng.choice(HABITS)
+            self.spawn(partial(self._run, habit), timeout_s=timeout_s)
+
+    def _run(self, habit: str, client: Client) -> None:
+        while self.think():
+            path, first = self.rng.choice(self._paths), len(self._orders)
+            count = (
+                self.rng.randint(2, 4) if path in ("in a pipeline", "in MULTI", "in scripts") else 1
+            )
+            names = [b"order-%d" % (first + each) for each in range(count)]
+            orders = [Order(name, client, path, history.now_s) for name in names]
+            self._orders += orders
+            if not self._send(orders) and habit == "resends":
+                self._send(orders)
+            elif habit == "checks" and Outcome.UNKNOWN in orders[0].outcomes:
+                self._look_for(orders[0])
+
+    def _send(self, orders: list[Order]) -> bool:
+        """False if some outcome is unknown."""
+        client, path = orders[0].client, orders[0].path
+        prefix = {
+            "in a script": ("EVAL", _SCRIPT, 1),
+            "in scripts": ("EVAL", _SCRIPT, 1),
+            "in a function": ("FCALL", self.name, 1),
+        }.get(path, ("RPUSH",))
+        commands = [(*prefix, self.name, order.name) for order in orders]
+        if path == "in a pipeline":  # a read between writes must see exactly those before it
+            commands.insert(1, ("LLEN", self.name))
+        answers = client.pipeline(commands, is_transaction=path == "in MULTI")
+        if path == "in a pipeline":
+            self._check_length_between(orders[0], answers[0], answers.pop(1), answers[1])
+        for order, answer in zip(orders, answers, strict=True):
+            order.outcomes.append(answer.outcome)
+            order.position, order.ended_s = answer.value if answer.is_done else 0, history.now_s
+        return all(answer.outcome is not Outcome.UNKNOWN for answer in answers)
+
+    @staticmethod
+    def _check_length_between(order: Order, *answers: Answer) -> None:
+        before, length, after = (answer.value for answer in answers)
+        if all(answer.is_done for answer in answers) and not before <= length < after:
+            history.fail(
+                "order", f"after {order} got {before}, LLEN gave {length}, and the next {after}"
+            )
+
+    def _look_for(self, order: Order) -> None:
+        """Do what docs/REDIS_PY.md advises. If it is absent, the application tells its user so."""
+        while not (answer := order.client.call("LPOS", self.name, order.name)).is_done:
+            time.sleep(0.2)
+        order.was_absent = answer.value is None
+        time.sleep(self.rng.uniform(0, 15))
+
+    def check(self) -> None:
+        positions: dict[bytes, list[int]] = defaultdict(list)
+        for position, name in enumerate(self.call("LRANGE", self.name, 0, -1), 1):
+            positions[name].append(position)
+        last_positions: dict[Client, int] = defaultdict(int)
+        for order in self._orders:
+            if wrong := self._find_wrong(
+                order, positions[order.name], last_positions[order.client]
+            ):
+                history.fail(wrong[0], f"{order} {wrong[1]}", order.ended_s)
+            if order.client.route.hides_failures and len(order.outcomes) == 1:
+                last_positions[order.client] = max(
+                    [last_positions[order.client], *positions[order.name]]
+                )
+
+    def _find_wrong(self, order: Order, positions: list[int], last: int) -> tuple[str, str] | None:
+        """The check that an order fails, and how. ``last`` is the highest position of its client's earlier ones."""
+        client, count = order.client, len(positions)
+        if order.position and order.position not in positions:
+            return "durability", f"was told position {order.position}, but is at {positions}"
+        if count > sum(outcome is not Outcome.REFUSED for outcome in order.outcomes):
+            return "at most once", f"is in the list {count} times"
+        if not client.route.hides_failures:
+            return None
+        if count > 1 and self.site.trouble.worst(order.sent_s, order.ended_s) < Severity.OUTAGE:
+            return (
+                "at most once",
+                "was sent again and took effect twice, though only one machine failed",
+            )
+        if count and order.was_absent:
+            return "at most once", "took effect after its client had checked that it had not"
+        if order.position and order.position < last:
+            return "order", "was overtaken by an earlier write that its client had given up"
+        return None

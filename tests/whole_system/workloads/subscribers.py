@@ -1,0 +1,199 @@
+"""Publishers and subscribers. Each subscriber gets each message once and in order, or has a reason not to (G16).
+
+The reasons are those of docs/COMMANDS.md ("Pub/sub") and docs/PROXY.md ("Subscribers").
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from contextlib import closing
+from functools import partial
+from itertools import count
+
+import redis
+
+from tests.whole_system.clients import Client, Route
+from tests.whole_system.cluster import poll_until
+from tests.whole_system.connections import Error
+from tests.whole_system.history import history
+from tests.whole_system.trouble import Severity
+from tests.whole_system.workloads.base import BARE_ROUTES, HIDING_ROUTES, SILENCE_S_MAX, Workload
+
+LARGE_BYTES = 4000
+SLOW_PAUSE_S, SLOW_FOR_S = 10.0, 80.0  # a slow subscriber takes so long for a large message
+DELIVERY_S_MAX = 5.0
+_COMMANDS = ("SUBSCRIBE", "PUBLISH"), ("PSUBSCRIBE", "PUBLISH"), ("SSUBSCRIBE", "SPUBLISH")
+
+
+def may_miss_messages(client: Client, began_s: float, ended_s: float) -> bool:
+    hidden = Severity.PLANNED if client.route.hides_failures else Severity.NONE
+    return client.site.trouble.worst(began_s, ended_s) > hidden
+
+
+def check_close(
+    client: Client, what: str, error: Exception, since_s: float, hidden: Severity
+) -> None:
+    """Report the end of a listening connection, unless its node may have failed or lost the primary.
+
+    Behind the proxy it must outlast faults up to the severity ``hidden``.
+    """
+    history.note(f"{what} {client} got {error!r}", 1)
+    incidents = client.site.trouble.between(since_s)
+    needs_other_nodes = "REDIRECT" in what or client.site.setup.has("--secondaries")
+    if client.route is Route.NODE and not needs_other_nodes:
+        is_excused = any(
+            client.node in i.victims or i.severity is Severity.OUTAGE for i in incidents
+        )
+    else:
+        hidden = hidden if client.route.hides_failures else Severity.NONE
+        is_excused = any(incident.severity > hidden for incident in incidents)
+    if not is_excused:
+        history.fail(
+            "close", f"{what} {client} was closed for no reason that the manual names: {error}"
+        )
+
+
+class Subscribers(Workload):
+    """One publisher, sometimes with a burst, and subscribers of which some read slowly."""
+
+    chance = 0.55
+
+    def start(self) -> None:
+        self._subscribe, self._publish = self.rng.choice(_COMMANDS)
+        self._published: list[tuple[float, float] | None] = []  # when; None if that has failed
+        self._newest: dict[Client, int] = {}  # the last message that each subscriber has read
+        self._slow_until_s = 0.0
+        self._publisher = self.spawn(self._publish_all, (Route.NODE, *HIDING_ROUTES))
+        for _ in range(self.rng.randint(2, 4)):
+            is_slow = self.rng.random() < 0.35
+            routes = BARE_ROUTES if is_slow else (*BARE_ROUTES, Route.LIBRARY)
+            self._newest[self.spawn(partial(self._listen, is_slow), routes, listens=True)] = -1
+
+    def _publish_all(self, client: Client) -> None:
+        burst_at = self.rng.choice((None, 1, 1, 10))
+        for step in count():
+            if not self.think():
+                return
+            if step == burst_at:  # more than all buffers on the way hold, and far below the limit
+                history.note("a burst of messages", 1)
+                self._slow_until_s = history.now_s + SLOW_FOR_S
+                for _ in range(
+                    (5 * self.site.setup.buffer_bytes + (256 << 10)) // LARGE_BYTES // 25
+                ):
+                    self._send(client, 25, LARGE_BYTES)
+            self._send(client, 1, 0)
+
+    def _send(self, client: Client, count: int, size_bytes: int) -> None:
+        first, began_s = len(self._published), history.now_s
+        texts = [f"{first + each} ".ljust(size_bytes) for each in range(count)]
+        self._published += [None] * count
+        for at, answer in enumerate(
+            client.pipeline([(self._publish, self.name, t) for t in texts])
+        ):
+            self._published[first + at] = (began_s, history.now_s) if answer.is_done else None
+
+    def _listen(self, is_slow: bool, client: Client) -> None:
+        what = "a slow subscriber" if is_slow else "a subscriber"
+        read = self._read_by_library if client.route is Route.LIBRARY else self._read_bare
+        while True:
+            subscribed_s, last, since_s = None, -1, history.now_s
+            try:
+                for text in read(client):
+                    if text is None:  # a confirmation
+                        subscribed_s = history.now_s if subscribed_s is None else subscribed_s
+                        continue
+                    number = int(text)
+                    self._check_sequence(client, subscribed_s, last, number)
+                    last = self._newest[client] = max(last, number)
+                    since_s = (self._published[number] or [since_s])[0]
+                    if is_slow and len(text) >= LARGE_BYTES:
+                        time.sleep(max(0, min(SLOW_PAUSE_S, self._slow_until_s - history.now_s)))
+            except (OSError, redis.RedisError) as error:
+                if subscribed_s is not None:
+                    check_close(client, what, error, since_s, Severity.PLANNED)
+                time.sleep(0.5)
+
+    def _read_bare(self, client: Client) -> Iterator[bytes | None]:
+        with client.connect_bare() as connection:
+            connection.call("HELLO", client.protocol)
+            connection.send(self._subscribe, self.name)
+            while not isinstance(message := connection.read(), Error):
+                yield message[-1] if message[0].endswith(b"message") else None
+            raise ConnectionError(message)
+
+    def _read_by_library(self, client: Client) -> Iterator[bytes | None]:
+        with closing(client.open_redis().pubsub()) as pubsub:
+            getattr(pubsub, self._subscribe.lower())(self.name)
+            for message in pubsub.listen():
+                yield message["data"] if message["type"].endswith("message") else None
+
+    def _check_sequence(self, client: Client, subscribed_s: float, last: int, number: int) -> None:
+        for other in range(last + 1, number) if number > last else [number]:
+            times = self._published[other]
+            if times is None or times[0] < subscribed_s:
+                continue
+            span = times[0] - 1, times[1] + DELIVERY_S_MAX
+            if not (may_miss_messages(client, *span) or may_miss_messages(self._publisher, *span)):
+                wrong = "missed" if number > last else f"got, after message {last},"
+                history.fail(
+                    "silence", f"a subscriber {client} {wrong} message {other} of {times[0]:.3f} s"
+                )
+                return
+
+    def check(self) -> None:
+        time.sleep(max(0.0, self._slow_until_s - history.now_s))
+        first = len(self._published)
+
+        def have_all_heard() -> bool:
+            self._published.append(None)
+            self.call(self._publish, self.name, len(self._published) - 1)
+            return min(self._newest.values()) >= first
+
+        poll_until(have_all_heard, SILENCE_S_MAX, 2)
+        for client, newest in self._newest.items():
+            if newest < first:
+                self.report_silence("a subscriber", client, "messages are published")
+
+
+class Replies(Workload):
+    """Clients that subscribe for one answer and unsubscribe again, as Celery does for a result."""
+
+    chance = 0.3
+
+    def start(self) -> None:
+        self._channels = count()
+        for _ in range(self.rng.randint(4, 8)):
+            self.spawn(self._run, (Route.NODE, Route.PROXY, Route.PROXY, Route.PROXY), 30.0)
+
+    def _run(self, client: Client) -> None:
+        sender = Client(self.site, self.rng, Route.PROXY)
+        while self.is_running:
+            since_s = None
+            try:
+                with client.connect_bare() as connection:
+                    while self.think():
+                        began_s = history.now_s
+                        self._ask(client, connection, sender)
+                        since_s = began_s
+            except OSError as error:
+                if since_s is not None and not isinstance(error, TimeoutError):
+                    check_close(client, "a changing subscriber", error, since_s, Severity.PLANNED)
+                time.sleep(0.5)
+
+    def _ask(self, client: Client, connection, sender: Client) -> None:
+        channel, began_s = f"{self.name}:{next(self._channels)}", history.now_s
+        if isinstance(reply := connection.call("SUBSCRIBE", channel), Error):
+            raise ConnectionError(reply)
+        if sender.call("PUBLISH", channel, "done").is_done:
+            connection.sock.settimeout(DELIVERY_S_MAX)
+            try:
+                connection.read()
+            except TimeoutError:
+                if not may_miss_messages(client, began_s - 1, history.now_s):
+                    history.fail("silence", f"a changing subscriber {client} missed its message")
+            connection.sock.settimeout(client.timeout_s)
+        connection.send("UNSUBSCRIBE", channel)
+        while (reply := connection.read())[0] != b"unsubscribe":
+            if isinstance(reply, Error):
+                raise ConnectionError(reply)
