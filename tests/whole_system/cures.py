@@ -20,6 +20,7 @@ from tests.whole_system.site import Site
 
 EXIT_REMOVED = 79
 RECOVERY_S_MAX = 75.0  # a failed backup is repeated after a minute
+SERVED_WITHIN_S = 30.0  # after the operator's last step
 FREED_WITHIN_S = 25.0  # "The state file shrinks within seconds."
 # These describe the settings and the hardware, or a time that has passed, and not a fault.
 STANDING_PROBLEMS = (
@@ -37,6 +38,7 @@ class Operator:
     def __init__(self, site: Site) -> None:
         self._site, self._cluster = site, site.cluster
         self._problems: list[dict] = []
+        self._acted_s = 0.0
         # For each problem: words of its printed cure, and what they tell the operator to do.
         self._cures: dict[str, tuple[str, Callable[[dict], None]]] = {
             "NODE_DOWN": ("start it", self._start_stopped_nodes),
@@ -45,7 +47,7 @@ class Operator:
             "STRANDED": ("", self._start_stopped_nodes),
             "REMOVED": ("rebuild it", self._rebuild_named_nodes),
             "LOST_ENTRIES": ("Rebuild the node", self._rebuild_named_nodes),
-            "PAUSED": ("CLIENT UNPAUSE", lambda problem: self._call("CLIENT", "UNPAUSE")),
+            "PAUSED": ("CLIENT UNPAUSE", self._unpause),
             "DISK_FULL": ("Delete keys", self._delete_keys),
             "MEMORY_FULL": ("Delete keys", self._delete_keys),
             "PASSWORDS_DIFFER": ("same password file", self._copy_users_file),
@@ -53,17 +55,20 @@ class Operator:
             "LOGIN_REFUSED": ("KV_PASSWORD_FILE", self._find_login),
         }
 
-    def recover(self, is_served: Callable[[], str], ignored: tuple[str, ...]) -> None:
-        """Follow cures until no problem but the ignored ones is left, and ``is_served`` names no workload."""
-
-        def has_recovered() -> bool:
+    def recover(self, name_unserved: Callable[[], str], ignored: tuple[str, ...]) -> None:
+        """Follow cures until no problem but the ignored ones is left, and all workloads are served."""
+        began_s = self._acted_s = history.now_s
+        while True:
             self._follow_cures(ignored)
-            return not self._problems and not self._find_unready() and not is_served()
-
-        if not poll_until(has_recovered, RECOVERY_S_MAX, 2):
-            found = [f"{each['code']}: {each['text']}" for each in self._problems[:2]]
-            left = "; ".join([*filter(None, [is_served()]), *found] or [self._find_unready()])
-            history.abort("recovery", f"{RECOVERY_S_MAX:g} s after the faults: {left}")
+            unserved = name_unserved()
+            left = [f"{each['code']}: {each['text']}" for each in self._problems[:2]]
+            if not (left := [*filter(None, [unserved]), *left] or self._list_unready()):
+                break
+            is_overdue = unserved and history.now_s - self._acted_s > SERVED_WITHIN_S
+            if is_overdue or history.now_s - began_s > RECOVERY_S_MAX:
+                waited_s = history.now_s - began_s
+                history.abort("recovery", f"{waited_s:.0f} s after the faults: {'; '.join(left)}")
+            time.sleep(2)
         self._delete_rest_of_flood()
         self._site.damaged_nodes.clear()
 
@@ -79,16 +84,19 @@ class Operator:
         if any(node.program.returncode == EXIT_REMOVED for node in self._cluster.nodes):
             self._start_stopped_nodes({})
 
-    def _find_unready(self) -> str:
+    def _list_unready(self) -> list[str]:
+        found = []
         for node in self._cluster.nodes:
             try:
-                if not (status := node.status())["ready"]:
-                    return (
-                        f"{node} is not ready, and no problem is named: {status['unready_reason']}"
-                    )
+                reason = node.status()["unready_reason"]
             except OSError as error:
-                return f"{node} gives {error!r}, and no problem is named"
-        return ""
+                reason = repr(error)
+            found += [f"no problem is named, but {node} is not ready: {reason}"] * bool(reason)
+        return found
+
+    def _act(self, text: str) -> None:
+        history.note(f"the operator {text}")
+        self._acted_s = history.now_s
 
     def _call(self, *args: object):
         return (self._cluster.find_primary() or self._cluster.data_nodes[0]).call(*args)
@@ -109,11 +117,11 @@ class Operator:
             if status == EXIT_REMOVED or (status > 0 and "Rebuild a node" in log[-1]):
                 self._rebuild(node)
             else:
-                history.note(f"the operator starts {node}")
+                self._act(f"starts {node}")
                 node.start()
 
     def _rebuild(self, node: Node) -> None:
-        history.note(f"the operator rebuilds {node}")
+        self._act(f"rebuilds {node}")
         if node.is_running:
             node.stop()
         shutil.rmtree(node.data_dir, ignore_errors=True)
@@ -126,12 +134,16 @@ class Operator:
                     history.abort("status", f"{problem['code']} without a cause: {problem['text']}")
                 self._rebuild(node)
 
+    def _unpause(self, problem: dict) -> None:
+        self._act("sends CLIENT UNPAUSE")
+        self._call("CLIENT", "UNPAUSE")
+
     def _delete_keys(self, problem: dict) -> None:
         """Delete a third of the keys that may go. That must be enough."""
         keys = self._call("KEYS", f"{FLOOD_PREFIX}*")
         if isinstance(keys, Error) or not keys:
             return
-        history.note(f"the operator deletes {len(keys) // 3} of {len(keys)} large values")
+        self._act(f"deletes {len(keys) // 3} of {len(keys)} large values")
         poll_until(lambda: not isinstance(self._call("DEL", *keys[::3]), Error), FREED_WITHIN_S, 1)
         if not poll_until(lambda: self._call("SET", "probe", 1) == "OK", FREED_WITHIN_S, 1):
             codes = " ".join(each["code"] for each in self._cluster.primary().status()["problems"])
@@ -144,7 +156,7 @@ class Operator:
             time.sleep(5)
 
     def _copy_users_file(self, problem: dict) -> None:
-        history.note(f"the operator copies {self._site.users.file_name} to all machines")
+        self._act(f"copies {self._site.users.file_name} to all machines")
         for node in self._cluster.nodes:
             self._site.users.copy_file_to(node)
 
@@ -152,7 +164,7 @@ class Operator:
         users, node = self._site.users, self._cluster.nodes[0]
         self._copy_users_file(problem)
         result = self._cluster.run_tool("import", node.disk.path / users.file_name)
-        history.note(f"kv-cluster import {users.file_name}: {result.output.strip()}")
+        self._act(f"imports {users.file_name}: {result.output.strip()}")
         self._find_login(problem)
         for name in users.removed_names:
             if name not in users.rules:

@@ -69,8 +69,8 @@ class Reports(Workload):
 class Crowd(Workload):
     """Many clients with a short timeout, which connect again at once. Their retries must not prolong an outage (G17).
 
-    Their number is that of 300 clients for a real core, which they keep a tenth busy. So only slow
-    processors have a crowd that is cheap to simulate.
+    Their requests keep a node a seventh busy. That takes over a thousand clients at a core of normal
+    speed, so only slow processors have a crowd that is cheap to simulate.
     """
 
     chance = 0.7
@@ -82,7 +82,7 @@ class Crowd(Workload):
 
     def start(self) -> None:
         self._results: deque[tuple[float, bool]] = deque(maxlen=200)
-        self._size = int(900 / self.site.setup.slowdown)
+        self._size = int(1200 / self.site.setup.slowdown)
         self._node = self.rng.choice(self.site.cluster.data_nodes)
         self.spawn(self._run_all, [Route.NODE])
 
@@ -104,7 +104,7 @@ class Crowd(Workload):
                 time.sleep(self.rng.uniform(0, self.THINK_S))
             else:
                 connection = connection and connection.close()
-                time.sleep(self.TIMEOUT_S / 2)
+                time.sleep(0.01)
 
     def is_served(self) -> bool:
         recent = [
