@@ -6,7 +6,7 @@ PYTHON ?= $(if $(wildcard .venv/bin/python),.venv/bin/python,python3)
 endif
 
 .DEFAULT_GOAL := help
-.PHONY: help check check-format check-lint check-types tables manifest test proofs exhaustive races sim bench load costs growth failover site clients proxy queues operations soak mutants fuzz chaos chaos-smoke crash-points power-loss kubernetes
+.PHONY: help check check-format check-lint check-types tables manifest test proofs exhaustive races sim whole-system bench load costs growth failover site clients proxy queues operations soak mutants fuzz chaos chaos-smoke crash-points power-loss kubernetes
 
 help:  ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1\t\2/p' $(firstword $(MAKEFILE_LIST)) | expand -t 20
@@ -69,6 +69,10 @@ kubernetes:  ## the Helm chart's life cycle under a real control plane, as root;
 
 sim:  ## 1,000 simulated clusters on all cores, and which branches of the core they reached
 	$(PYTHON) -m tests.simulation.batch
+
+COUNT ?= 20
+whole-system:  ## the whole program on a simulated kernel: COUNT=20 seeds from SEED=1 on
+	$(PYTHON) -m tests.whole_system --seed $(SEED) --count $(COUNT)
 
 bench:  ## compare this cluster with etcd and Redis: SET and GET, then what applications send
 	$(PYTHON) -m benchmarks.compare --record

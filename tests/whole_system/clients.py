@@ -63,6 +63,8 @@ class Client:
         self.node: Node | None = None  # for Route.NODE
         self._redis: redis.Redis | None = None
         self._login = site.users.login
+        self.has_called = False
+        self.heard_s = 0.0  # when a listener has last got what was due to it
         self._worked_s = history.now_s  # when the last call began that has succeeded
 
     def __str__(self) -> str:
@@ -74,10 +76,6 @@ class Client:
     @property
     def is_impatient(self) -> bool:
         return self.timeout_s is not None and self.timeout_s <= SHORT_TIMEOUT_S
-
-    @property
-    def is_connected(self) -> bool:
-        return self._redis is not None
 
     def copy_settings(self) -> Client:
         """A client like this one that has never been used."""
@@ -142,7 +140,7 @@ class Client:
         self, commands: Sequence[Sequence], *, is_transaction: bool = False, may_block: bool = False
     ) -> list[Answer]:
         """Send the commands at once. An error or a delay that no fault excuses is a failure."""
-        began_s = history.now_s
+        began_s, self.has_called = history.now_s, True
         try:
             if len(commands) == 1 and not is_transaction:
                 replies = [self.redis.execute_command(*commands[0])]

@@ -21,6 +21,7 @@ from tests.whole_system.kernel.disks import Disk
 from tests.whole_system.kernel.network import LOOPBACK, network
 from tests.whole_system.kernel.processes import Program, own_program
 from tests.whole_system.kernel.scheduler import Machine
+from tests.whole_system.kernel.tcp import TcpSocket
 
 PORT, HTTP_PORT, PROXY_PORT = 6379, 8080, 7379
 # Machines in the first network count as one host for the product, so they need no password.
@@ -93,18 +94,34 @@ class Node:
         self.program.at_exit.append(self._on_exit)
 
     def _on_exit(self) -> None:
-        self.disk.replace(keeps_files=True)
+        self.disk.replace()
         if (status := self.program.returncode) > 0:
             history.note(f"{self} exits with {status} {self.program.output.getvalue().strip()}", 1)
 
     def kill(self) -> None:
         self.program.kill()
 
-    def stop(self) -> None:
-        """Send SIGTERM, and wait for the exit."""
+    def lose_power(self) -> None:
+        """End all processes without a packet. The caller keeps the machine off the network."""
+        if "--fsync=no" not in self.flags:
+            self.disk.lose_unsynced_writes()
+        for process in [*self.machine.processes]:
+            for file in process.fds.files.values():
+                if isinstance(file, TcpSocket):
+                    file.abort(0)
+            process.kill()
+
+    def stop(self, *, may_fail: bool = False) -> None:
+        """Send SIGTERM, and wait for the exit. One that ``may_fail`` is killed if it takes long."""
+        was_running = self.is_running
         self.program.send_signal(signal.SIGTERM)
-        if self.program.wait(WAIT_S) is None:
+        status = self.program.wait(10 if may_fail else WAIT_S)
+        if may_fail:
+            self.kill()
+        elif status is None:
             history.abort("liveness", f"{self} still runs {WAIT_S:g} s after SIGTERM")
+        elif status > 0 and was_running:
+            history.fail("exit", f"{self} has exited with {status} after SIGTERM")
 
     @contextmanager
     def frozen(self) -> Iterator[None]:

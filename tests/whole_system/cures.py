@@ -1,7 +1,8 @@
 """The operator: asks ``kv-cluster status``, and follows the cure that it prints for each problem (G15).
 
 The operator knows nothing of the faults. A cure is followed only if its printed text still says
-what is done here, and the operator does nothing that no problem asks for.
+what is done here. Unasked, the operator only brings back a removed node's machine, and deletes
+what is left of a flood of data once the cluster has recovered.
 """
 
 from __future__ import annotations
@@ -23,15 +24,10 @@ RECOVERY_S_MAX = 75.0  # a failed backup is repeated after a minute
 SERVED_WITHIN_S = 30.0  # after the operator's last step
 FREED_WITHIN_S = 25.0  # "The state file shrinks within seconds."
 # These describe the settings and the hardware, or a time that has passed, and not a fault.
-STANDING_PROBLEMS = (
-    "DISK_LOW",
-    "LOG_ARCHIVE_SHORT",
-    "MEMORY_LOW",
-    "PREFERRED_PRIMARY",
-    "SATURATED",
-)
-# While these last, the cluster serves and tolerates a failure as usual.
+STANDING_PROBLEMS = "DISK_LOW", "LOG_ARCHIVE_SHORT"
+# While these last, the cluster serves and tolerates a failure as usual. They must end by themselves.
 FADING_PROBLEMS = ("DISK_SLOW", "NODE_SLOW", "CLOCK_SKEW", "BACKUP_FAILS", "BACKUP_OLD")
+FADING_PROBLEMS += ("MEMORY_LOW", "PREFERRED_PRIMARY", "SATURATED")
 
 
 class Operator:
@@ -41,10 +37,10 @@ class Operator:
         self._acted_s = 0.0
         # For each problem: words of its printed cure, and what they tell the operator to do.
         self._cures: dict[str, tuple[str, Callable[[dict], None]]] = {
-            "NODE_DOWN": ("start it", self._start_stopped_nodes),
-            "LEARNER_AWAY": ("", self._start_stopped_nodes),
-            "NO_MAJORITY": ("", self._start_stopped_nodes),
-            "STRANDED": ("", self._start_stopped_nodes),
+            "NODE_DOWN": ("start it", self._start_named_nodes),
+            "LEARNER_AWAY": ("If it is permanently gone", self._start_named_nodes),  # it is not
+            "NO_MAJORITY": ("Bring back the missing nodes", self._start_missing_nodes),
+            "STRANDED": ("Bring back the node", self._start_missing_nodes),
             "REMOVED": ("rebuild it", self._rebuild_named_nodes),
             "LOST_ENTRIES": ("Rebuild the node", self._rebuild_named_nodes),
             "PAUSED": ("CLIENT UNPAUSE", self._unpause),
@@ -81,8 +77,9 @@ class Operator:
                 with suppress(OSError):
                     cure(problem)
         # Nobody misses a node that the cluster has removed, but its machine is still there.
-        if any(node.program.returncode == EXIT_REMOVED for node in self._cluster.nodes):
-            self._start_stopped_nodes({})
+        self._start(
+            [node for node in self._cluster.nodes if node.program.returncode == EXIT_REMOVED]
+        )
 
     def _list_unready(self) -> list[str]:
         found = []
@@ -103,9 +100,20 @@ class Operator:
 
     # ---- The cures ----
 
-    def _start_stopped_nodes(self, problem: dict) -> None:
-        """Start each, after a look at the end of its log."""
-        for node in self._cluster.nodes:
+    def _start_named_nodes(self, problem: dict) -> None:
+        """If no node answers, ``status`` knows only their addresses."""
+        names = problem["nodes"]
+        nodes = self._cluster.nodes
+        self._start(
+            [each for each in nodes if each.name in names or "{}:{}".format(*each.address) in names]
+        )
+
+    def _start_missing_nodes(self, problem: dict) -> None:
+        self._start(self._cluster.nodes)
+
+    def _start(self, nodes: list[Node]) -> None:
+        """Start those that have stopped, after a look at the end of their logs."""
+        for node in nodes:
             if node.is_running:
                 continue
             status, log = node.program.returncode, history.log_of(node.machine.name)
@@ -123,7 +131,7 @@ class Operator:
     def _rebuild(self, node: Node) -> None:
         self._act(f"rebuilds {node}")
         if node.is_running:
-            node.stop()
+            node.stop(may_fail=True)
         shutil.rmtree(node.data_dir, ignore_errors=True)
         node.start()
 

@@ -48,6 +48,7 @@ class History(logging.Handler):
         self.is_printed = False  # each event, as it happens
         self.ends_run: Callable[[Failure], bool] = lambda failure: True
         self.describe_context: Callable[[], str] = str  # for the end of a failure's text
+        self.last_checks: list[Callable[[], None]] = []  # made also if the run ends early
         self.end_run: Callable[[], None] = lambda: None
 
     def createLock(self) -> None:  # noqa: N802
@@ -79,7 +80,12 @@ class History(logging.Handler):
         self.failures.append(failure)
         self.note(f"FAILED {check}: {text}", 2)
         if self.ends_run(failure):
+            self.run_last_checks()
             self.end_run()
+
+    def run_last_checks(self) -> None:
+        while self.last_checks:
+            self.last_checks.pop()()
 
     def abort(self, check: str, text: str) -> NoReturn:
         """Record a failure after which no other check makes sense, and end the run."""

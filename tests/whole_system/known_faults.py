@@ -10,8 +10,6 @@ from __future__ import annotations
 import re
 from typing import NamedTuple
 
-from tests.whole_system.history import Failure
-
 
 class KnownFault(NamedTuple):
     name: str
@@ -19,6 +17,9 @@ class KnownFault(NamedTuple):
     replay: str  # the arguments of a shrunk run that shows it
     ends_run: bool = False  # because all later checks would fail too
 
+
+# The faults during which a machine, or the way to it, says nothing.
+_SILENCE = r"(during|after): .*(hang|stall|partition|cut|slow-disk|bad-network|lag|pause-of)"
 
 KNOWN_FAULTS = (
     KnownFault(
@@ -29,12 +30,12 @@ KNOWN_FAULTS = (
     ),
     KnownFault(
         "one second timeout writes twice in a hang",
-        r"^at most once: .*\(timeout 1 s\).* was sent again and took effect twice",
+        rf"^at most once: .*timeout 1 s.* was sent again and took effect twice .{_SILENCE}",
         "",
     ),
     KnownFault(
         "balanced address hides a hung node",
-        r"^(availability|silence): .* and a balancer .*(during|after): .*(hang|partition|power|pause-of)",
+        rf"^(availability|silence): .* and a balancer .*{_SILENCE}",
         "",
     ),
     KnownFault(
@@ -42,15 +43,19 @@ KNOWN_FAULTS = (
         r"^silence: .* at node\d waits without an error.*pause-of-an-application",
         "",
     ),
-    KnownFault("slow subscriber is cut off", r"^close: a slow subscriber", ""),
+    KnownFault(
+        "slow subscriber is cut off",
+        r"^close: a slow subscriber .* ([6-9]\d|\d{3}) s behind",
+        "",
+    ),
     KnownFault(
         "planned stop closes changing subscribers",
-        r"^close: a changing subscriber through kv-proxy",
+        r"^close: a changing subscriber through kv-proxy .*during: (planned-stop|rolling-restart)",
         "",
     ),
     KnownFault(
         "check misses a write that lands later",
-        r"^at most once: .* took effect after its client had checked",
+        rf"^at most once: .* took effect after its client had checked .*{_SILENCE}",
         "",
     ),
     KnownFault(
@@ -60,7 +65,8 @@ KNOWN_FAULTS = (
     ),
     KnownFault(
         "own backups fill the disk",
-        r"(NOSPACE|DISK_FULL|BACKUP_FAILS|SAVE_FAILS|No space).*backups take up to [2-9]\d%",
+        r"^(recovery|availability|cure): .*(NOSPACE|DISK_FULL|DISK_STUCK|BACKUP_FAILS).*"
+        r"backups take up to [3-9]\d%",
         "",
         ends_run=True,
     ),
@@ -81,10 +87,11 @@ KNOWN_FAULTS = (
         "",
         ends_run=True,
     ),
-    KnownFault("refused keys flood the log", r"^log: .*(NOPERM|no permission|refused)", ""),
+    KnownFault("refused keys flood the log", r"^log: .* s: refused user from key", ""),
 )
 
 
-def find_known_fault(failure: Failure) -> KnownFault | None:
-    text = f"{failure.check}: {failure.text}"
-    return next((each for each in KNOWN_FAULTS if re.search(each.pattern, text)), None)
+def find_known_fault(check: str, text: str) -> KnownFault | None:
+    return next(
+        (each for each in KNOWN_FAULTS if re.search(each.pattern, f"{check}: {text}")), None
+    )

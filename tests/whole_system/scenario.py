@@ -89,6 +89,7 @@ def play(plan: Plan) -> None:
     for workload in workloads:
         workload.start()
     monitor = StatusMonitor(site)
+    history.last_checks = [workload.check_history for workload in workloads]
     kernel.stall_chance = plan.setup.stall_chance
     _Nemesis(plan, site, workloads).strike_all()
     kernel.stall_chance = 0
@@ -105,6 +106,7 @@ def play(plan: Plan) -> None:
 def _check(site: Site, workloads: list[Workload], monitor: StatusMonitor) -> None:
     for workload in workloads:
         workload.check()
+    history.run_last_checks()
     recovery.check_equal_hashes(site.cluster)
     monitor.check_backups()
     for workload in workloads:
@@ -141,14 +143,14 @@ class _Nemesis:
             rng.choice(fault.durations_s),
             rng.random() < OVERLAP_CHANCE,
         )
-        time.sleep(rng.uniform(0, 4))
-        primary = site.cluster.find_primary()
+        time.sleep(rng.uniform(0, 2) if site.trouble.is_ongoing else rng.choice((0.5, 2, 3, 12)))
+        primary, is_nested = site.cluster.find_primary(), site.trouble.is_ongoing
         site.hurry_clients()
         is_tolerated = has_peers(site.setup) or fault.severity is Severity.NONE
         incident = site.trouble.begin(
             fault.name, fault.severity if is_tolerated else Severity.OUTAGE
         )
-        with fault.strike(Strike(site, rng, incident, primary)):
+        with fault.strike(Strike(site, rng, incident, primary, is_nested)):
             if (
                 overlaps
                 and self._waiting

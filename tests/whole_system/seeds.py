@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import argparse
-import re
 from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from tests.whole_system.history import Failure, history
 from tests.whole_system.kernel.disks import NamespaceError
-from tests.whole_system.known_faults import find_known_fault
+from tests.whole_system.known_faults import KnownFault, find_known_fault
 from tests.whole_system.options import COMMAND
 from tests.whole_system.reach import describe_reach
 from tests.whole_system.runs import Job, Result, run_jobs
@@ -27,9 +26,10 @@ class Run(NamedTuple):
     interleaving: int = 0
 
     def to_job(self, name: int, ends_run: Callable[[Failure], bool]) -> Job:
-        def main() -> None:
+        def main() -> str:
             history.ends_run = ends_run
             play(self.plan)
+            return "played to its end"
 
         return Job(main, self.plan.seed + (self.interleaving << 32), name)
 
@@ -59,10 +59,10 @@ def main(options: argparse.Namespace) -> int:
 
 def _run_seeds(options: argparse.Namespace) -> int:
     def is_new(failure: Failure) -> bool:
-        return options.strict or find_known_fault(failure) is None
+        return options.strict or find_known_fault(failure.check, failure.text) is None
 
     def ends_run(failure: Failure) -> bool:
-        return is_new(failure) or find_known_fault(failure).ends_run
+        return is_new(failure) or find_known_fault(failure.check, failure.text).ends_run
 
     def pick_run(seed: int) -> Run:
         plan = Plan.pick(seed, options.only)
@@ -103,15 +103,17 @@ def _run_seeds(options: argparse.Namespace) -> int:
 def _print_result(run: Run, result: Result, verdict: str) -> None:
     times = f"simulated={result.simulated_s:.0f}s cpu={result.cpu_s:.0f}s"
     lines = {"": f"seed={run.plan.seed} {verdict} trace={result.trace} {times}"}
+    lines[""] += " (cut short)" if result.value is None else ""
     for failure in result.failures:
-        name = known.name if (known := find_known_fault(failure)) else "new"
+        known = find_known_fault(failure.check, failure.text)
+        name = known.name if known else "new"
         lines.setdefault(name, f"    [{name}] {str(failure).replace(chr(10), ' ')[:400]}")
     print(*lines.values(), sep="\n", flush=True)
 
 
-def _kind_of(failure: Failure) -> tuple[str, str]:
-    """What a shrunk run's failure must have in common with the first: its check and its first word."""
-    return failure.check, re.sub(r"\d+", "", failure.text).split()[0]
+def _kind_of(failure: Failure) -> tuple[str, KnownFault | None]:
+    """What a shrunk run's failure must have in common with the first."""
+    return failure.check, find_known_fault(failure.check, failure.text)
 
 
 def _shrink(run: Run, result: Result, ends_run: Callable, job_count: int) -> tuple[Run, Result]:

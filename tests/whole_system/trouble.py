@@ -57,8 +57,11 @@ class Trouble:
     def between(self, began_s: float, ended_s: float = math.inf) -> list[Incident]:
         return [i for i in self.incidents if i.began_s <= ended_s and began_s <= i.ended_s]
 
-    def name_faults(self, since_s: float = 0.0) -> str:
-        return ", ".join(dict.fromkeys(each.name for each in self.between(since_s))) or "no fault"
+    def name_faults(self, began_s: float, ended_s: float = math.inf) -> str:
+        return (
+            ", ".join(dict.fromkeys(each.name for each in self.between(began_s, ended_s)))
+            or "no fault"
+        )
 
     def worst(self, began_s: float, ended_s: float = math.inf) -> Severity:
         """The highest severity at any time in this span; by default until now."""

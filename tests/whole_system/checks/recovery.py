@@ -111,12 +111,12 @@ def compare_with_new_cluster(site: Site) -> None:
     backup = site.back_up(used, "used.kv")
     answers, costs, resources = _ask(site, used), _measure_costs(used), _count_resources(used)
     for node in used.data_nodes:
-        if (reply := node.call("SAVE")) != "OK" and not site.setup.has_small_disk:
+        reply = node.call("SAVE")
+        # An RDB file needs 64 MiB to spare, which no small disk has.
+        if reply != "OK" and not (site.setup.has_small_disk and "free disk space" in reply):
             history.fail("recovery", f"SAVE at {node} gives {reply}")
     for node in used.nodes:
         node.stop()
-        if node.program.returncode:
-            history.fail("exit", f"{node} has exited with {node.program.returncode} after SIGTERM")
 
     new = site.found_cluster("new", "--restore-from", site.setup.node_flags, backup)
     for (name, role, question), (answer, new_answer) in _pair(answers, _ask(site, new)):
@@ -182,14 +182,10 @@ def _ask(site: Site, cluster: Cluster) -> Findings:
                 reply = connection.call(*line.split())
                 findings[node, role, line] = reply.code if isinstance(reply, Error) else reply
             if role == "primary":
-                keys = sorted(connection.call("KEYS", "*"))
-                dumps = connection.pipeline([("DUMP", key) for key in keys])
-                data = [
-                    (key, hash(dump))
-                    for key, dump in zip(keys, dumps, strict=True)
-                    if b"spike" not in key
+                findings[node, role, "the data"] = [
+                    *_digest_keys(connection, 0),
+                    *_digest_keys(connection, 1),
                 ]
-                findings[node, role, "the data"] = data
         for login in [*site.users.admin_logins, *site.users.other_logins]:
             try:
                 with Connection(node.address, login) as connection:
@@ -200,6 +196,14 @@ def _ask(site: Site, cluster: Cluster) -> Findings:
         codes = {problem["code"] for problem in node.status()["problems"]}
         findings[node, role, "the problems"] = sorted(codes.difference(STANDING_PROBLEMS))
     return findings
+
+
+def _digest_keys(connection: Connection, database: int) -> list[tuple[bytes, int]]:
+    """The name and a hash of each key that does not expire."""
+    keys = sorted(connection.pipeline([("SELECT", database), ("KEYS", "*")])[1])
+    replies = connection.pipeline([(command, key) for key in keys for command in ("TTL", "DUMP")])
+    rows = zip(keys, replies[::2], replies[1::2], strict=True)
+    return [(key, hash(dump)) for key, ttl, dump in rows if ttl == -1]
 
 
 def _measure_costs(cluster: Cluster) -> Findings:
@@ -217,7 +221,9 @@ def _measure(primary: Node, node: Node, count: int, pipelines: Sequence) -> Cost
     def send_all(connection: Connection) -> None:
         with connection:
             for commands in pipelines:
-                connection.pipeline(commands)
+                errors = [each for each in connection.pipeline(commands) if isinstance(each, Error)]
+                if errors and not any(flag.startswith("--secondaries") for flag in node.flags):
+                    history.fail("recovery", f"{commands[0][0]} at {node} gives {errors[0]}")
 
     threads = [threading.Thread(target=send_all, args=(node.connect(),)) for _ in range(count)]
     index, began_s = primary.status()["commit_index"], history.now_s

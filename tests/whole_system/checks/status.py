@@ -10,6 +10,7 @@ from datetime import UTC, datetime
 
 from tests.whole_system.cluster import Node
 from tests.whole_system.connections import Error
+from tests.whole_system.cures import STANDING_PROBLEMS
 from tests.whole_system.history import history
 from tests.whole_system.kernel.scheduler import EPOCH_S
 from tests.whole_system.site import Site
@@ -17,6 +18,8 @@ from tests.whole_system.site import Site
 PAUSE_S = 3.0
 UNNOTICED_S_MAX = 20.0  # an idle cluster takes an election timeout to miss a node
 CLOCK_KEY = "clock"
+# These problems account neither for a dead node nor for a refused write.
+_EXPLAIN_NOTHING = (*STANDING_PROBLEMS, "MEMORY_LOW", "CLOCK_SKEW", "BACKUP_FAILS", "BACKUP_OLD")
 
 
 class StatusMonitor:
@@ -33,29 +36,39 @@ class StatusMonitor:
         wrong_since_s = math.inf
         while time.sleep(PAUSE_S) or self.is_running:
             broken = ""
-            with suppress(OSError):
-                if not node.status()["problems"]:
-                    broken = self._find_broken_promise(node)
+            with suppress(OSError):  # a node that gives no status promises nothing
+                broken = self._find_unnamed_problem(node)
             wrong_since_s = min(wrong_since_s, history.now_s) if broken else math.inf
             if history.now_s - wrong_since_s > UNNOTICED_S_MAX:
                 history.fail(
-                    "status", f"for {UNNOTICED_S_MAX:g} s {node} has named no problem, but {broken}"
+                    "status",
+                    f"for {UNNOTICED_S_MAX:g} s {node} has not named this problem: {broken}",
                 )
                 return
 
-    def _find_broken_promise(self, node: Node) -> str:
+    def _find_unnamed_problem(self, node: Node) -> str:
+        problems = [
+            each for each in node.status()["problems"] if each["code"] not in _EXPLAIN_NOTHING
+        ]
+        refusal = self._write_clock(node)
+        if problems:
+            return ""
         for other in self._site.cluster.nodes:
             is_gone = not other.is_running or other.program.is_frozen
             if is_gone and other is not node and "--learner" not in other.flags:
                 return f"{other} is down"
+        return refusal and f"a write there gets {refusal}"
+
+    def _write_clock(self, node: Node) -> str:
+        """Append the time to a list. Returns why that has failed, if it has."""
         began_s = history.now_s
         try:
             with node.connect(PAUSE_S) as connection:
                 reply = connection.call("RPUSH", CLOCK_KEY, began_s)
-        except TimeoutError:
-            return "a write there gets no reply"
+        except OSError as error:
+            return repr(error)
         if isinstance(reply, Error):
-            return "" if reply.code == "MOVED" else f"a write there gets {reply}"
+            return "" if reply.code == "MOVED" else reply
         self._clock_values.append((began_s, history.now_s))
         return ""
 

@@ -27,6 +27,7 @@ class Strike:
     rng: Random
     incident: Incident
     primary: Node | None  # just before it
+    overlaps: bool  # another fault has not ended
 
     def pick_victim(self, nodes: list[Node] | None = None) -> Node:
         """Any of these nodes, but most often the primary."""

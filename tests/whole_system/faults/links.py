@@ -6,6 +6,7 @@ import socket
 import struct
 import time
 from contextlib import ExitStack, suppress
+from itertools import permutations
 
 from tests.whole_system.connections import encode
 from tests.whole_system.faults.base import BRIEF_S, Strike, fault, has_peers
@@ -33,6 +34,15 @@ def cut_link(strike: Strike):
     other = strike.pick_victim([node for node in strike.site.cluster.nodes if node is not one])
     strike.tell(f"packets from {one} to {other} are lost")
     with network.cut((one.machine, other.machine)):
+        yield
+
+
+@fault("F4", Severity.OUTAGE, 1, needs=has_peers)
+def cut_links(strike: Strike):
+    """Any shape of a partition: a split, a chain, a ring, in one direction or both."""
+    links = [pair for pair in permutations(strike.pick_all(), 2) if strike.rng.random() < 0.4]
+    strike.tell(f"packets are lost on the links {links}")
+    with network.cut(*((one.machine, other.machine) for one, other in links)):
         yield
 
 

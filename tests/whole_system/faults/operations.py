@@ -22,7 +22,7 @@ def _restart(strike: Strike, node: Node) -> None:
 def planned_stop(strike: Strike):
     node = strike.pick_victim()
     strike.tell(f"{node} gets SIGTERM")
-    node.stop()
+    node.stop(may_fail=strike.overlaps)
     yield
 
 

@@ -24,21 +24,22 @@ def end_of_all_nodes(strike: Strike):
     number = strike.rng.choice((signal.SIGKILL, signal.SIGTERM))
     strike.tell(f"all nodes get {number.name}")
     for node in strike.pick_all():
-        node.kill() if number == signal.SIGKILL else node.stop()
+        node.kill() if number == signal.SIGKILL else node.stop(may_fail=strike.overlaps)
     yield
 
 
-@fault("F2", Severity.FAILURE, 1)
+@fault("F2", Severity.FAILURE, 2)
 def power_cut(strike: Strike):
-    """No connection is closed. The disk keeps all, though: ``tests/crash_points`` drops what was not synced."""
-    node = strike.pick_victim()
-    strike.tell(f"the machine of {node} loses power")
+    """No connection is closed, and the log loses what was not synced."""
+    is_everywhere = strike.rng.random() < 0.4
+    nodes = strike.pick_all() if is_everywhere else [strike.pick_victim()]
+    strike.tell(f"the power fails at {nodes}")
     strike.incident.drops_resets = True
-    with network.cut((node.machine, None)):
-        for process in [*node.machine.processes]:
-            for file in process.fds.files.values():
-                getattr(file, "abort", lambda error: None)(0)
-            process.kill()
+    if is_everywhere:
+        strike.incident.severity = Severity.OUTAGE
+    with network.cut(*((node.machine, None) for node in nodes)):
+        for node in nodes:
+            node.lose_power()
         yield
 
 

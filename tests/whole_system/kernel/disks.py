@@ -2,7 +2,7 @@
 
 They are mounted in a mount namespace of this run, under a path that is the same in each run, and
 vanish with it. The run also gets an empty network namespace: nothing in it can reach a real socket.
-A sync takes simulated time, but nothing that was written is lost: ``tests/crash_points`` does that.
+A sync takes simulated time. A power cut can undo what ``pwrite`` has written since, as to the log.
 """
 
 from __future__ import annotations
@@ -79,6 +79,9 @@ class Disk:
         self.sync_s = sync_s  # on average
         self.is_stuck = False  # then no sync ends
         self.failing_sync_count = 0  # so many of the next syncs fail with EIO
+        self.unsynced: dict[
+            int, list[tuple[int, bytes]]
+        ] = {}  # by inode: where, and what was there
         self.path.mkdir()
         self._mount_empty()
         machine.disk = self
@@ -96,16 +99,26 @@ class Disk:
         _mount(self.path, size_bytes, _MS_REMOUNT)
         self.size_bytes = size_bytes
 
-    def replace(self, *, keeps_files: bool) -> None:
-        """Mount a new file system in place of this one, with copies of the files or empty.
+    def lose_unsynced_writes(self) -> None:
+        """Undo the latest of each file's ``pwrite`` calls that no sync has followed, or all of them."""
+        for path in sorted(self.path.rglob("*")):
+            writes = self.unsynced.get(posix.stat(path).st_ino, [])
+            kept_count = kernel.random.choice((0, kernel.random.randint(0, len(writes))))
+            for offset, before in reversed(writes[kept_count:]):
+                with path.open("r+b") as file:
+                    file.seek(offset)
+                    file.write(before[: max(0, posix.stat(path).st_size - offset)])
+
+    def replace(self) -> None:
+        """Mount a new file system in place of this one, with copies of the files.
 
         A killed process has closed nothing, and SQLite's connections can't be dropped without their
         writing. So they keep the old files, with their locks, which nobody else sees any more.
         """
         old = posix.open(self.path, os.O_RDONLY)
         self._mount_empty()
-        if keeps_files:
-            _copy_directory(Path(f"/proc/self/fd/{old}"), self.path, {})
+        self.unsynced.clear()
+        _copy_directory(Path(f"/proc/self/fd/{old}"), self.path, {})
         posix.close(old)
 
     def list_open_files(self) -> list[str]:
@@ -171,18 +184,28 @@ def stat_fd(fd: int) -> os.stat_result:
 
 def sync(fd: int) -> None:
     """Stands in for ``fsync`` and ``fdatasync``."""
-    disk = _disks.get(stat_fd(fd).st_dev)
-    if disk is None:
+    status = stat_fd(fd)
+    if (disk := _disks.get(status.st_dev)) is None:
         return
+    writes = disk.unsynced.setdefault(status.st_ino, [])
+    covered_count = len(writes)
     sleep(disk.sync_s * (0.5 + kernel.random.random()))
     while disk.is_stuck:
         sleep(0.05)
     if disk.failing_sync_count:
         disk.failing_sync_count -= 1
         fail(errno.EIO)
+    del writes[:covered_count]
 
 
 def write_at(fd: int, data: bytes, offset: int) -> int:
     """Stands in for ``pwrite``."""
     offer_core(SYSTEM_CALL_S + len(data) * BYTE_S)
+    status = posix.fstat(fd)
+    if (disk := _disks.get(status.st_dev)) is not None:
+        with open(
+            f"/proc/self/fd/{fd}", "rb", buffering=0
+        ) as file:  # ``fd`` may be only for writing
+            before = posix.pread(file.fileno(), len(data), offset).ljust(len(data), b"\0")
+        disk.unsynced.setdefault(status.st_ino, []).append((offset, before))
     return posix.pwrite(fd, data, offset)

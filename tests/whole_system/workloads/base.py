@@ -48,6 +48,9 @@ class Workload:
     def check(self) -> None:
         """Report what was promised and did not happen. The faults and the requests are over."""
 
+    def check_history(self) -> None:
+        """Like ``check``, for what needs no cluster. It is also called if the run ends early."""
+
     def spawn(
         self,
         main: Callable[[Client], None],
@@ -75,7 +78,7 @@ class Workload:
     @property
     def used_clients(self) -> dict[Client, Program]:
         """Those that have a connection of redis-py, and do not listen on it."""
-        return {each: self.clients[each] for each in self._has_ended if each.is_connected}
+        return {each: self.clients[each] for each in self._has_ended if each.has_called}
 
     def think(self) -> bool:
         """Pause between two requests, but hardly when a fault is about to strike. False at the end."""
@@ -90,9 +93,9 @@ class Workload:
     def report_silence(self, who: str, client: Client, although: str) -> None:
         """Report a client that waits for ever, unless only a keepalive of its own could have told it."""
         incidents = self.site.trouble.incidents
-        if client.route is Route.NODE and any(incident.drops_resets for incident in incidents):
+        if any(each.drops_resets and client.node in each.victims for each in incidents):
             return
-        faults = self.site.trouble.name_faults()
+        faults = self.site.trouble.name_faults(client.heard_s)
         history.fail(
             "silence", f"{who} {client} waits without an error, though {although} (after: {faults})"
         )

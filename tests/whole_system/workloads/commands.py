@@ -28,6 +28,7 @@ from tests.whole_system.workloads.base import BARE_ROUTES, Workload
 DATABASE = 1  # the other workloads have their keys in database 0
 _OTHER_DATABASES = {b"FLUSHALL", b"SWAPDB", b"MOVE", b"COPY", b"SESSION", b"ONCE"}
 _LARGE_RESULTS = {b"SETRANGE", b"SETBIT", b"BITFIELD"}  # they would fill a small disk
+_UNAVAILABLE = "CLUSTERDOWN", "LOADING", "NOSPACE", "TRYAGAIN", "BUSY"
 _CALL = "return redis.pcall(unpack(ARGV))"
 HTTP_PATHS = "/", "/livez", "/readyz", "/readyz?primary", "/metrics", "/status", "/top", "/history"
 HTTP_PATHS += "/keys?database=1", "/memory", "/troubleshooting", "/backup", "/nothing"
@@ -85,6 +86,17 @@ class _Asking(Workload):
                     )
                 time.sleep(0.5)
 
+    def send(self, client: Client, connection: Connection, commands: Sequence) -> None:
+        """Any reply may be an error, but without a fault none says that the node can't serve."""
+        began_s = history.now_s
+        for reply in connection.pipeline(commands):
+            if (
+                isinstance(reply, Error)
+                and reply.code in _UNAVAILABLE
+                and not client.is_excused(began_s)
+            ):
+                client.report("availability", f"a client {client} raised {reply}", began_s)
+
     def ask_node_by_http(self, path: str, body: object = None) -> None:
         """The node may be down, whatever this client's route hides."""
         node, began_s = self.rng.choice(self.site.cluster.nodes), history.now_s
@@ -135,7 +147,7 @@ class KeyCommands(_Asking):
             case "plain":  # which takes the fast path
                 verb = self.rng.choice((["SET", "value"], ["GET"]))
                 commands = [(verb[0], f"plain:{n}", *verb[1:]) for n in range(40)]
-        connection.pipeline(commands)
+        self.send(client, connection, commands)
 
 
 # Beside the commands that HELP teaches. None of them changes what other workloads rely on.
@@ -178,7 +190,7 @@ class Questions(_Asking):
 
     def ask(self, client: Client, connection: Connection) -> None:
         self.last = self.rng.sample(self._commands, 2)
-        connection.pipeline(self.last)
+        self.send(client, connection, self.last)
 
     def _use_other_paths(self, client: Client) -> None:
         while self.is_running:

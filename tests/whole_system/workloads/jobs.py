@@ -76,8 +76,12 @@ class Jobs(Workload):
     def _on_job(self, client: Client, reply: list | bytes, asked_s: float) -> None:
         job = reply if self._command == "BLMOVE" else reply[1]
         job = job[0] if self._command == "BLMPOP" else job
-        self._takers[job].append(client)
         due_s, outcome = self._sent[job]
+        if self._takers[job] and not self._takers[job][0].is_excused(due_s - 1):
+            text = f"the job {job.decode()} went to a worker {self._takers[job][0]}, and then to another"
+            client.report("at most once", text, due_s - 1)
+        self._takers[job].append(client)
+        client.heard_s = history.now_s
         waited_s = history.now_s - max(due_s, asked_s)
         if waited_s > FAILOVER_S_MAX and outcome is Outcome.DONE and not client.is_excused(due_s):
             client.report(
@@ -109,8 +113,4 @@ class Jobs(Workload):
             elif outcome is Outcome.REFUSED and takers:
                 history.fail(
                     "at most once", f"{name} was refused, and reached a worker", sent_s + 1
-                )
-            elif len(takers) > 1 and not takers[0].is_excused(sent_s - 1):
-                history.fail(
-                    "at most once", f"{name} went to a worker {takers[0]}, and then to another"
                 )

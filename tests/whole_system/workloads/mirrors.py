@@ -50,7 +50,7 @@ class Mirrors(Workload):
             history.fail(
                 "order", f"{self.listener} {client} got {value} after {self.values[client]}"
             )
-        self.values[client] = value
+        self.values[client], client.heard_s = value, history.now_s
 
     def keep_listening(self, listen, client: Client, mode: str = "") -> None:
         """Connect again and again. ``listen`` yields whenever its connection has shown that it works."""
@@ -212,6 +212,7 @@ class Caches(Mirrors):
             while True:
                 reads = [("CLIENT", "CACHING", "YES")] * (mode == ["OPTIN"]) + [("GET", self.name)]
                 value = self.values[client] = int(_require(reader.pipeline(reads)[-1]))
+                client.heard_s = history.now_s
                 yield
                 self._await_invalidation(client, connection, reader, value)
 
@@ -228,6 +229,8 @@ class Caches(Mirrors):
             except TimeoutError:
                 if reader is not connection:
                     _require(reader.call("PING"))
+                    if reader.pushes:
+                        raise ConnectionError(reader.pushes[0][0].decode()) from None
             changed_s = max(cached_s, self.written_s.get(value + 1, history.now_s))
             worst = self.site.trouble.worst(changed_s - 1)
             if history.now_s - changed_s > STALE_S_MAX and worst is Severity.NONE:

@@ -123,13 +123,17 @@ class Orders(Workload):
             return "at most once", f"is in the list {count} times"
         if not client.route.hides_failures:
             return None
-        if count > 1 and self.site.trouble.worst(order.sent_s, order.ended_s) < Severity.OUTAGE:
+        trouble = self.site.trouble
+        during = f"(during: {trouble.name_faults(order.sent_s, order.ended_s)})"
+        # A slow processor alone can take longer than the client waits.
+        least = Severity.FAILURE if self.site.setup.slowdown > 4 else Severity.PLANNED
+        if count > 1 and least <= trouble.worst(order.sent_s, order.ended_s) < Severity.OUTAGE:
+            return "at most once", f"was sent again and took effect twice {during}"
+        if count and order.was_absent:
             return (
                 "at most once",
-                "was sent again and took effect twice, though only one machine failed",
+                f"took effect after its client had checked that it had not {during}",
             )
-        if count and order.was_absent:
-            return "at most once", "took effect after its client had checked that it had not"
         if order.position and order.position < last:
             return "order", "was overtaken by an earlier write that its client had given up"
         return None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from itertools import count
 
 from tests.support.linearizability import Kind, Operation, Outcome, check_registers
@@ -10,7 +11,8 @@ from tests.whole_system.clients import Client
 from tests.whole_system.history import history
 from tests.whole_system.workloads.base import Workload
 
-OPERATIONS_PER_KEY = 60
+OPERATIONS_PER_KEY, UNKNOWNS_PER_KEY = 60, 3
+_READ = "return redis.call('GET', KEYS[1])"
 _SWAP = """if redis.call('GET', KEYS[1]) ~= ARGV[1] then return 0 end
 redis.call('SET', KEYS[1], ARGV[2]) return 1"""
 
@@ -19,52 +21,75 @@ class Registers(Workload):
     chance = 0.6
 
     def start(self) -> None:
-        self._operations: list[Operation] = []
-        self._numbers = count()
+        self._operations: dict[int, Operation] = {}  # by serial number; unknown while in flight
+        self._serials = count()
+        self._key_number = self._key_operation_count = self._key_unknown_count = 0
         for _ in range(self.rng.randint(3, 5)):
             self.spawn(self._run, timeout_s=self.rng.choice((None, None, 1.0)))
 
+    def _pick_key(self) -> str:
+        """The present key. A new one follows before its history gets too hard to check."""
+        if (
+            self._key_operation_count >= OPERATIONS_PER_KEY
+            or self._key_unknown_count >= UNKNOWNS_PER_KEY
+        ):
+            self._key_number += 1
+            self._key_operation_count = self._key_unknown_count = 0
+        self._key_operation_count += 1
+        return f"{self.name}:{self._key_number}"
+
     def _run(self, client: Client) -> None:
-        number, last_seen = [*self.clients].index(client), "none"
+        number, seen = [*self.clients].index(client), "none"
         while self.think():
-            serial = next(self._numbers)
-            key, value = f"{self.name}:{serial // OPERATIONS_PER_KEY}", f"v{serial}"
-            kind, args = self.rng.choice(
+            serial, key = next(self._serials), self._pick_key()
+            value = f"v{serial}"
+            kind, args, argument, expected = self.rng.choice(
                 (
-                    *[(Kind.READ, ("GET", key))] * 4,
-                    (Kind.READ, ("EVAL_RO", "return redis.call('GET', KEYS[1])", 1, key)),
-                    *[(Kind.WRITE, ("SET", key, value))] * 3,
-                    (Kind.CAS, ("SET", key, value, "IFEQ", last_seen)),
-                    (Kind.CAS, ("EVAL", _SWAP, 1, key, last_seen, value)),
-                    (Kind.DELETE, ("DEL", key)),
+                    *[(Kind.READ, ("GET", key), None, None)] * 4,
+                    (Kind.READ, ("EVAL_RO", _READ, 1, key), None, None),
+                    *[(Kind.WRITE, ("SET", key, value), value, None)] * 3,
+                    (Kind.CAS, ("SET", key, value, "IFEQ", seen), value, seen),
+                    (Kind.CAS, ("EVAL", _SWAP, 1, key, seen, value), value, seen),
+                    (Kind.DELETE, ("DEL", key), None, None),
                 )
             )
-            called_s = history.now_s
+            self._operations[serial] = Operation(
+                number, kind, key, history.now_s, None, argument, None, expected
+            )
             answer = client.call(*args)
-            if answer.outcome is clients.Outcome.REFUSED:
-                continue
-            result = None
-            if answer.is_done and kind is not Kind.WRITE:
-                result = (
-                    answer.value and answer.value.decode()
-                    if kind is Kind.READ
-                    else bool(answer.value)
-                )
-            ended_s = history.now_s if answer.is_done else None
-            argument = value if kind in (Kind.WRITE, Kind.CAS) else None
-            expected = last_seen if kind is Kind.CAS else None
-            self._operations.append(
-                Operation(number, kind, key, called_s, ended_s, argument, result, expected)
-            )
-            last_seen = result if isinstance(result, str) else last_seen
+            if answer.is_done:
+                result = self._finish(serial, answer.value)
+                seen = result if isinstance(result, str) else seen
+            elif answer.outcome is clients.Outcome.REFUSED or kind is Kind.READ:
+                del self._operations[serial]
+            else:
+                self._key_unknown_count += 1
+
+    def _finish(self, serial: int, reply: object) -> str | bool | None:
+        """Record an operation's reply, and return it as the checker has it."""
+        operation = self._operations[serial]
+        if operation.kind is Kind.READ:
+            result = reply and reply.decode()
+        else:
+            result = None if operation.kind is Kind.WRITE else bool(reply)
+        self._operations[serial] = replace(operation, ended_at=history.now_s, result=result)
+        return result
 
     def check(self) -> None:
-        for key in sorted({operation.key for operation in self._operations}):
-            called_s, value = history.now_s, self.call("GET", key)
-            result = value and value.decode()
-            self._operations.append(
-                Operation(-1, Kind.READ, key, called_s, history.now_s, None, result)
-            )
-        for key, verdict in check_registers(self._operations).items():
+        with self.site.cluster.primary().connect() as connection:
+            for number in range(self._key_number + 1):
+                serial, key = next(self._serials), f"{self.name}:{number}"
+                self._operations[serial] = Operation(-1, Kind.READ, key, history.now_s, None)
+                self._finish(serial, connection.call("GET", key))
+
+    def check_history(self) -> None:
+        for key, verdict in check_registers(self._operations.values()).items():
             if verdict.outcome is not Outcome.LINEARIZABLE:
-                history.fail("linearizability", f"{key} is {verdict.outcome}: {verdict.reason}")
+                ends_s = [
+                    each.ended_at or 0
+                    for each in self._operations.values()
+                    if each.key == key and each.client >= 0
+                ]
+                history.fail(
+                    "linearizability", f"{key} is {verdict.outcome}: {verdict.reason}", max(ends_s)
+                )

@@ -49,9 +49,8 @@ def check_close(
         hidden = hidden if client.route.hides_failures else Severity.NONE
         is_excused = any(incident.severity > hidden for incident in incidents)
     if not is_excused:
-        history.fail(
-            "close", f"{what} {client} was closed for no reason that the manual names: {error}"
-        )
+        text = f"{what} {client} was closed for no reason that the manual names: {error}"
+        client.report("close", f"{text}, {history.now_s - since_s:.0f} s behind", since_s)
 
 
 class Subscribers(Workload):
@@ -106,6 +105,7 @@ class Subscribers(Workload):
                     number = int(text)
                     self._check_sequence(client, subscribed_s, last, number)
                     last = self._newest[client] = max(last, number)
+                    client.heard_s = history.now_s
                     since_s = (self._published[number] or [since_s])[0]
                     if is_slow and len(text) >= LARGE_BYTES:
                         time.sleep(max(0, min(SLOW_PAUSE_S, self._slow_until_s - history.now_s)))
@@ -129,6 +129,8 @@ class Subscribers(Workload):
                 yield message["data"] if message["type"].endswith("message") else None
 
     def _check_sequence(self, client: Client, subscribed_s: float, last: int, number: int) -> None:
+        if number == last and not self._publisher.route.hides_failures:  # it sends nothing twice
+            history.fail("at most once", f"a subscriber {client} got message {number} twice")
         for other in range(last + 1, number) if number > last else [number]:
             times = self._published[other]
             if times is None or times[0] < subscribed_s:
