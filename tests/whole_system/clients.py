@@ -77,6 +77,11 @@ class Client:
     def is_impatient(self) -> bool:
         return self.timeout_s is not None and self.timeout_s <= SHORT_TIMEOUT_S
 
+    @property
+    def has_old_login(self) -> bool:
+        """Whether the operator has changed the password since it connected. A move then closes it."""
+        return self._login != self.site.users.login
+
     def copy_settings(self) -> Client:
         """A client like this one that has never been used."""
         fresh = Client(self.site, self._rng, self.route, self.timeout_s)
@@ -91,7 +96,8 @@ class Client:
 
     def connect_bare(self) -> Connection:
         """A connection without redis-py, at a node or through the proxy. Raises OSError."""
-        connection = Connection(self._pick_address(), self.site.users.login, self.timeout_s or 30)
+        self._login = self.site.users.login
+        connection = Connection(self._pick_address(), self._login, self.timeout_s or 30)
         connection.sock.settimeout(self.timeout_s)
         return connection
 
@@ -129,7 +135,7 @@ class Client:
 
     @property
     def redis(self) -> redis.Redis:
-        if self._redis is None or self._login != self.site.users.login:
+        if self._redis is None or self.has_old_login:
             self._redis = self.open_redis()
         return self._redis
 
@@ -181,7 +187,7 @@ class Client:
     def is_excused(self, since_s: float) -> bool:
         """Whether there has been a fault since then that this client's route need not hide."""
         hidden = Severity.FAILURE if self.route.hides_failures else Severity.NONE
-        return self.site.trouble.worst(since_s) > hidden
+        return self.has_old_login or self.site.trouble.worst(since_s) > hidden
 
 
 def _outcome_of(reply: object, *, is_whole: bool) -> Outcome:

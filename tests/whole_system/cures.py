@@ -46,6 +46,8 @@ class Operator:
             "PAUSED": ("CLIENT UNPAUSE", self._unpause),
             "DISK_FULL": ("Delete keys", self._delete_keys),
             "MEMORY_FULL": ("Delete keys", self._delete_keys),
+            "SAVE_FAILS": ("Free space on its disk", self._enlarge_disks),
+            "DISK_STUCK": ("Free space on that disk", self._enlarge_disks),
             "PASSWORDS_DIFFER": ("same password file", self._copy_users_file),
             "ACL_FILE": ("kv-cluster import FILE", self._import_users_file),
             "LOGIN_REFUSED": ("KV_PASSWORD_FILE", self._find_login),
@@ -157,6 +159,16 @@ class Operator:
             codes = " ".join(each["code"] for each in self._cluster.primary().status()["problems"])
             text = f"deleting a third of the large values does not end {problem['code']}: {codes}"
             history.abort("cure", text)
+
+    def _enlarge_disks(self, problem: dict) -> None:
+        """Only while the cluster has more data than its disks were made for."""
+        is_refusing = any(each["code"] == "DISK_FULL" for each in self._problems)
+        if is_refusing or not self._call("KEYS", f"{FLOOD_PREFIX}*"):
+            return
+        for node in self._cluster.nodes:
+            if node.name in problem["nodes"] and node.disk.size_bytes == self._cluster.disk_bytes:
+                self._act(f"doubles the disk of {node}")
+                node.disk.resize(2 * node.disk.size_bytes)
 
     def _delete_rest_of_flood(self) -> None:
         if keys := self._call("KEYS", f"{FLOOD_PREFIX}*"):

@@ -14,7 +14,7 @@ from typing import NamedTuple
 class KnownFault(NamedTuple):
     name: str
     pattern: str  # of "check: text"
-    replay: str  # the arguments of a shrunk run that shows it
+    replay: str  # the arguments of a short run that shows it
     ends_run: bool = False  # because all later checks would fail too
 
 
@@ -25,69 +25,73 @@ KNOWN_FAULTS = (
     KnownFault(
         "retry storm outlasts its cause",
         r"^recovery: .* most requests of the crowd still fail",
-        "",
+        "--seed 11 --only crowd,stall-of-all-nodes --parts 1,2",
         ends_run=True,
     ),
     KnownFault(
         "one second timeout writes twice in a hang",
         rf"^at most once: .*timeout 1 s.* was sent again and took effect twice .{_SILENCE}",
-        "",
+        "--seed 36 --only orders,hang --parts 1,2,3",
     ),
     KnownFault(
         "balanced address hides a hung node",
         rf"^(availability|silence): .* and a balancer .*{_SILENCE}",
-        "",
+        "--seed 25 --only jobs,orders,hang --parts 1,2,3,4",
     ),
     KnownFault(
         "paused machine leaves workers deaf",
         r"^silence: .* at node\d waits without an error.*pause-of-an-application",
-        "",
+        "--seed 37 --only jobs,pause-of-an-application --parts 1,2",
     ),
     KnownFault(
         "slow subscriber is cut off",
         r"^close: a slow subscriber .* ([6-9]\d|\d{3}) s behind",
-        "",
-    ),
-    KnownFault(
-        "planned stop closes changing subscribers",
-        r"^close: a changing subscriber through kv-proxy .*during: (planned-stop|rolling-restart)",
-        "",
+        "--seed 34 --only subscribers,second-start --parts 1,2",
     ),
     KnownFault(
         "check misses a write that lands later",
-        rf"^at most once: .* took effect after its client had checked .*{_SILENCE}",
-        "",
+        rf"^at most once: .* with kvstore.redis .* after its client had checked .*{_SILENCE}",
+        "--seed 3361 --only orders,hang --parts 1,2,3,4",
+    ),
+    KnownFault(
+        "check through the proxy misses a write that lands later",
+        rf"^at most once: .* through kv-proxy .* after its client had checked .*{_SILENCE}",
+        "--seed 905 --only orders,hang --parts 1,2,3,4",
     ),
     KnownFault(
         "one slow script throttles a secondary",
         r"^cost: pipelines of scripts .* at the used (secondary|learner)",
-        "",
+        "--seed 35 --only reports,failovers --parts 1,2",
     ),
     KnownFault(
         "own backups fill the disk",
         r"^(recovery|availability|cure): .*(NOSPACE|DISK_FULL|DISK_STUCK|BACKUP_FAILS).*"
         r"backups take up to [3-9]\d%",
-        "",
+        "--seed 438 --only sessions,second-start --parts 1,2,3,4",
         ends_run=True,
     ),
     KnownFault(
         "point in time recovery ends silently",
         r"^status: no problem is named, but .* can't be restored: .*not covered.*disks of \d{2,3} MiB",
-        "",
+        "--seed 2867 --only sessions,second-start --parts 1,2,3,4",
     ),
     KnownFault(
         "ttls on a full disk block the cure",
         r"^cure: deleting a third .* does not end DISK_FULL: .*SAVE_FAILS",
-        "",
+        "--seed 37 --only sessions,flood-of-data --parts 1,2",
         ends_run=True,
     ),
     KnownFault(
         "acl file password locks everybody out",
         r"^login: .* admits no administrator: no login, or default with",
-        "",
+        "--seed 10 --only reports,edit-of-the-users --parts 1,2,3",
         ends_run=True,
     ),
-    KnownFault("refused keys flood the log", r"^log: .* s: refused user from key", ""),
+    KnownFault(
+        "refused keys flood the log",
+        r"^log: .* s: refused user from key",
+        "--seed 10 --only reports,misconfigured-client --parts 1,2",
+    ),
 )
 
 

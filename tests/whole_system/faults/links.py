@@ -112,15 +112,12 @@ def rude_clients(strike: Strike):
 
 @fault("F14", Severity.NONE, 0.7, lasts_s=BRIEF_S)
 def misconfigured_client(strike: Strike):
-    """It repeats what it may not do: it names a key that is not its user's, or a wrong password."""
+    """It repeats what it may not do: it sends commands, or names keys, that are not its user's."""
     node = strike.rng.choice(strike.site.cluster.data_nodes)
-    command = strike.rng.choice(
-        (("GET", "secret"), ("GET", "secret"), ("NOTHING",), ("SELECT", 99))
-    )
-    strike.tell(f"a client repeats a refused {command[0]} at {node}")
+    command = strike.rng.choice(("GET", "GET", "NOTHING", "SELECT"))
+    strike.tell(f"a client repeats a refused {command} at {node}")
     with suppress(OSError), node.connect() as connection:
         connection.call("ACL", "SETUSER", "limited", "on", ">limited", "~own:*", "+get")
         connection.call("AUTH", "limited", "limited")
-        for _ in range(20):
-            connection.pipeline([command] * 10)
+        connection.pipeline([(command, f"secret:{number}") for number in range(150)])
     yield

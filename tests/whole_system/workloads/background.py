@@ -73,7 +73,7 @@ class Crowd(Workload):
     speed, so only slow processors have a crowd that is cheap to simulate.
     """
 
-    chance = 0.7
+    chance = 0.35
     TIMEOUT_S, THINK_S, WINDOW_S = 0.25, 8.0, 5.0
 
     @classmethod

@@ -30,7 +30,8 @@ class Jobs(Workload):
                 partial(self._work, queue), WORKER_ROUTES, listens=True
             )
         self.spawn(self._produce)
-        if self._command != "BLMOVE" and self.rng.random() < 0.5:
+        self._slow_queue = f"{self.name}:slow"  # its jobs wait for workers that come and go
+        for _ in range(self.rng.randint(0, 2) if self._command != "BLMOVE" else 0):
             self.spawn(self._come_and_go, BARE_ROUTES)
 
     def _push(self, queue: str) -> tuple[bytes, tuple]:
@@ -43,7 +44,7 @@ class Jobs(Workload):
         )
 
     def _produce(self, client: Client) -> None:
-        shared = [] if self._command == "BLMOVE" else [self.name] * 3
+        shared = [] if self._command == "BLMOVE" else [self.name, self._slow_queue] * 2
         while self.think():
             job, command = self._push(self.rng.choice([*self._workers, *shared]))
             self._sent[job] = history.now_s, client.call(*command).outcome
@@ -64,12 +65,16 @@ class Jobs(Workload):
 
     def _come_and_go(self, client: Client) -> None:
         """A worker that soon leaves. It takes what has reached its machine, and the rest must go back."""
-        args = (0, 1, self.name, "LEFT") if self._command == "BLMPOP" else (self.name, 0)
+        args = (
+            (0, 1, self._slow_queue, "LEFT") if self._command == "BLMPOP" else (self._slow_queue, 0)
+        )
+        setup = self.site.setup
+        commit_s = setup.sync_s + 3 * setup.delay_s + 0.0005 * setup.slowdown
         while self.think():
             began_s = history.now_s
             with suppress(OSError), client.connect_bare() as connection:
                 connection.send(self._command, *args)
-                connection.sock.settimeout(self.rng.choice((0.002, 0.02, 1)))
+                connection.sock.settimeout(self.rng.uniform(0, 3 * commit_s))
                 if not isinstance(reply := connection.read(), Error | None):
                     self._on_job(client, reply, began_s)
 
@@ -103,10 +108,13 @@ class Jobs(Workload):
             self._check_each_job()
 
     def _check_each_job(self) -> None:
-        moved = self.call("LRANGE", f"{self.name}:taken", 0, -1)
+        kept = self.call("LRANGE", f"{self.name}:taken", 0, -1)
+        kept += self.call(
+            "ZRANGE" if self._command == "BZPOPMIN" else "LRANGE", self._slow_queue, 0, -1
+        )
         for job, (sent_s, outcome) in self._sent.items():
             takers, name = self._takers[job], f"the job {job.decode()}, sent at {sent_s:.3f} s,"
-            if outcome is Outcome.DONE and not takers and job not in moved:
+            if outcome is Outcome.DONE and not takers and job not in kept:
                 history.fail(
                     "durability", f"{name} reached no worker of {self._command}", sent_s + 1
                 )

@@ -40,15 +40,16 @@ def check_close(
     """
     history.note(f"{what} {client} got {error!r}", 1)
     incidents = client.site.trouble.between(since_s)
-    needs_other_nodes = "REDIRECT" in what or client.site.setup.has("--secondaries")
-    if client.route is Route.NODE and not needs_other_nodes:
+    if "REDIRECT" in what or client.site.setup.has("--secondaries"):  # other nodes matter too
+        is_excused = any(incident.severity > Severity.NONE for incident in incidents)
+    elif client.route is Route.NODE:
         is_excused = any(
             client.node in i.victims or i.severity is Severity.OUTAGE for i in incidents
         )
     else:
         hidden = hidden if client.route.hides_failures else Severity.NONE
         is_excused = any(incident.severity > hidden for incident in incidents)
-    if not is_excused:
+    if not (is_excused or client.has_old_login):
         text = f"{what} {client} was closed for no reason that the manual names: {error}"
         client.report("close", f"{text}, {history.now_s - since_s:.0f} s behind", since_s)
 
@@ -162,6 +163,7 @@ class Replies(Workload):
     """Clients that subscribe for one answer and unsubscribe again, as Celery does for a result."""
 
     chance = 0.3
+    BUSY_ROUNDS = 12  # after a fault has struck: a node moves its clients one by one
 
     def start(self) -> None:
         self._channels = count()
@@ -177,6 +179,9 @@ class Replies(Workload):
                     while self.think():
                         began_s = history.now_s
                         self._ask(client, connection, sender)
+                        for _ in range(self.BUSY_ROUNDS * self.site.rush.is_set()):
+                            time.sleep(self.rng.uniform(0, 0.003 * self.site.setup.slowdown))
+                            self._ask(client, connection, sender)
                         since_s = began_s
             except OSError as error:
                 if since_s is not None and not isinstance(error, TimeoutError):
