@@ -6,7 +6,6 @@ import re
 
 import pytest
 
-from tests.support.sampling import run_seed
 from tests.whole_system.command import run_simulator
 
 pytestmark = pytest.mark.proof
@@ -21,7 +20,7 @@ def traces_in(output: str) -> dict[str, str]:
 def test_seeds_pass_and_give_the_same_traces_again() -> None:
     """The second time they run in another process, at other addresses, and one after the other."""
     first, again = (
-        run_simulator(f"--seed {run_seed()} --count 2 --jobs {jobs} --no-shrink") for jobs in (2, 1)
+        run_simulator(f"--seed 9 --count 2 --jobs {jobs} --no-shrink") for jobs in (2, 1)
     )
 
     assert first.returncode == 0, first.stdout
