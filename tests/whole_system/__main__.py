@@ -8,17 +8,15 @@ if sys.platform != "linux" or not all(map(find_spec, ("greenlet", "lupa", "redis
     print("The simulator needs Linux, and: pip install -r requirements-dev.txt", file=sys.stderr)
     sys.exit(2)
 
-from tests.mutants.table import MUTANTS
 from tests.whole_system import runs
 from tests.whole_system.kernel import install, instrumentation
-from tests.whole_system.options import parse_options
+from tests.whole_system.options import MUTANTS_BY_NAME, parse_options
 
 SEEDS_MODULE = "tests.whole_system.seeds"
 
 options = parse_options()
 runs.restart_with_fixed_hashes()
-for mutant in MUTANTS:
-    if mutant.name == options.mutant:
-        instrumentation.replaced_sources[mutant.file] = mutant.mutate_source(instrumentation.ROOT)
+if mutant := MUTANTS_BY_NAME.get(options.mutant):
+    instrumentation.replaced_sources[mutant.file] = mutant.mutate_source(instrumentation.ROOT)
 install.install(SEEDS_MODULE)
 runs.run_and_exit(lambda: importlib.import_module(SEEDS_MODULE).main(options))

@@ -5,7 +5,9 @@ from __future__ import annotations
 import argparse
 import os
 
-from tests.mutants.table import MUTANTS
+from tests.mutants.table import MUTANTS, READS_WITHOUT_A_LEASE
+
+MUTANTS_BY_NAME = {each.name: each for each in (*MUTANTS, READS_WITHOUT_A_LEASE)}
 
 COMMAND = "python -m tests.whole_system"
 DESCRIPTION = """\
@@ -77,6 +79,6 @@ def parse_options() -> argparse.Namespace:
         parser.error("--count and --jobs must be at least 1")
     if options.log and options.count > 1:
         parser.error("--log is for one seed: leave out --count")
-    if options.mutant not in (None, *(mutant.name for mutant in MUTANTS)):
+    if options.mutant not in (None, *MUTANTS_BY_NAME):
         parser.error(f"--mutant: tests/mutants/table.py has no {options.mutant!r}")
     return options

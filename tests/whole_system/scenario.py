@@ -1,7 +1,7 @@
 """One run of the whole system: the seed's plan, and its three phases.
 
-First the faults strike while the workloads run. Then the faults stop, and the operator follows the
-printed cures. Last, the workloads check what they have seen, and the cluster is compared with a new one.
+The faults strike while the workloads run, and after each the operator follows the printed cures.
+Then the workloads check what they have seen. Last, the cluster is compared with a new one.
 
 Each seed leaves out most kinds of workload and fault, so that the others go deep ("swarm testing").
 Each workload and each fault is a numbered *part* with random numbers of its own, so a run can leave
@@ -18,7 +18,7 @@ from typing import NamedTuple, Self
 from tests.whole_system.checks import recovery
 from tests.whole_system.checks.status import StatusMonitor
 from tests.whole_system.cures import FADING_PROBLEMS, STANDING_PROBLEMS, Operator
-from tests.whole_system.faults import links, operations, processes, storage  # noqa: F401
+from tests.whole_system.faults import links, operations, processes, storage  # noqa: F401  # FAULTS
 from tests.whole_system.faults.base import FAULTS, Fault, Strike, has_peers
 from tests.whole_system.history import history
 from tests.whole_system.kernel.scheduler import kernel
@@ -138,11 +138,8 @@ class _Nemesis:
 
     def _strike_next(self) -> None:
         fault, rng = self._waiting.pop(0)
-        site, duration_s, overlaps = (
-            self._site,
-            rng.choice(fault.durations_s),
-            rng.random() < OVERLAP_CHANCE,
-        )
+        site, duration_s = self._site, rng.choice(fault.durations_s)
+        is_joined = rng.random() < OVERLAP_CHANCE and self._may_overlap_next(fault)
         time.sleep(rng.uniform(0, 2) if site.trouble.is_ongoing else rng.choice((0.5, 2, 3, 12)))
         primary, is_nested = site.cluster.find_primary(), site.trouble.is_ongoing
         site.hurry_clients()
@@ -151,15 +148,14 @@ class _Nemesis:
             fault.name, fault.severity if is_tolerated else Severity.OUTAGE
         )
         with fault.strike(Strike(site, rng, incident, primary, is_nested)):
-            if (
-                overlaps
-                and self._waiting
-                and not (fault.comes_alone or self._waiting[0][0].comes_alone)
-            ):
+            if is_joined:
                 self._strike_next()
             time.sleep(duration_s)
             site.hurry_clients()
         history.note(f"the fault has ended: {fault.name}", 1)
+
+    def _may_overlap_next(self, fault: Fault) -> bool:
+        return bool(self._waiting) and not (fault.comes_alone or self._waiting[0][0].comes_alone)
 
     def _recover(self, ignored: tuple[str, ...]) -> None:
         def name_unserved() -> str:

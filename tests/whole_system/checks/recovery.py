@@ -24,15 +24,8 @@ _SCRIPT = "return redis.call('INCR', KEYS[1])"
 # Each begins and ends without its keys, so that its replies are the same everywhere.
 REPLY_PROBE = (
     *("SET p 1", "INCR p", "APPEND p 0", "GET p", "EXPIRE p 1000", "PERSIST p", "TYPE p", "DEL p"),
-    *(
-        "RPUSH p a b",
-        "BLPOP p 1",
-        "LPOP p",
-        "EXISTS p",
-        "PUBLISH p x",
-        "ACL WHOAMI",
-        "CLIENT GETNAME",
-    ),
+    *("RPUSH p a b", "BLPOP p 1", "LPOP p", "EXISTS p"),
+    *("PUBLISH p x", "ACL WHOAMI", "CLIENT GETNAME"),
 )
 NODE_PROBE = (*REPLY_PROBE, "ACL LIST", "FUNCTION LIST", "CONFIG GET maxmemory* slowlog* timeout")
 # A name, the number of connections, and the pipelines that each sends.
@@ -43,7 +36,7 @@ COST_PROBES = (
     ("pipelines of writes", 3, [[("INCR", "probe")] * 30]),
     ("pipelines of scripts", 3, [[("EVAL", _SCRIPT, 1, "probe")] * 20]),
 )
-COST_FACTOR_MAX = 3.0
+COST_FACTOR_MAX, SPARE_S = 3.0, 0.02
 SPARE_COUNT = 4  # of commits, threads, sockets or files
 LINES_MAX, LINES_WINDOW_S = 100, 10.0  # of one kind, in one process
 
@@ -51,6 +44,15 @@ LINES_MAX, LINES_WINDOW_S = 100, 10.0  # of one kind, in one process
 class Cost(NamedTuple):
     commits: int
     time_s: float
+
+    def exceeds(self, usual: Cost) -> bool:
+        return (
+            self.commits > COST_FACTOR_MAX * usual.commits + SPARE_COUNT
+            or self.time_s > COST_FACTOR_MAX * usual.time_s + SPARE_S
+        )
+
+    def __str__(self) -> str:
+        return f"{self.commits} commits and {self.time_s * 1000:.0f} ms"
 
 
 def check_equal_hashes(cluster: Cluster) -> None:
@@ -119,58 +121,42 @@ def compare_with_new_cluster(site: Site) -> None:
         node.stop()
 
     new = site.found_cluster("new", "--restore-from", site.setup.node_flags, backup)
-    for (name, role, question), (answer, new_answer) in _pair(answers, _ask(site, new)):
+    for who, question, answer, new_answer in _pair(answers, _ask(site, new)):
         if answer != new_answer:
-            history.fail(
-                "recovery",
-                f"{question}: the used {role} {name} gives {_show(answer, new_answer)}, and a new one {_show(new_answer, answer)}",
-            )
-    for (name, role, probe), (cost, new_cost) in _pair(costs, _measure_costs(new)):
-        has_more_commits = cost.commits > COST_FACTOR_MAX * new_cost.commits + SPARE_COUNT
-        if has_more_commits or cost.time_s > COST_FACTOR_MAX * new_cost.time_s + 0.02:
-            history.fail(
-                "cost",
-                f"{probe} take {_show_cost(cost)} at the used {role} {name}, and {_show_cost(new_cost)} at a new one",
-            )
-    for (name, role, kind), (count, new_count) in _pair(resources, _count_resources(new)):
+            used_text, new_text = _show(answer, new_answer), _show(new_answer, answer)
+            history.fail("recovery", f"{question}: {who} gives {used_text}, a new one {new_text}")
+    for who, probe, cost, new_cost in _pair(costs, _measure_costs(new)):
+        if cost.exceeds(new_cost):
+            history.fail("cost", f"{probe} take {cost} at {who}, and {new_cost} at a new one")
+    for who, kind, count, new_count in _pair(resources, _count_resources(new)):
         if count > new_count + SPARE_COUNT:
-            history.fail(
-                "leak", f"the used {role} {name} has {count} {kind}, and a new one {new_count}"
-            )
+            history.fail("leak", f"{who} has {count} {kind}, and a new one {new_count}")
 
 
 Findings = dict[tuple[Node, str, str], object]  # by node, its role, and what was asked
 
 
-def _pair(used: Findings, new: Findings) -> Iterator[tuple[tuple, tuple]]:
+def _pair(used: Findings, new: Findings) -> Iterator[tuple[str, str, object, object]]:
     """Each finding at a used node, with that of a new node in the same role; 0 if that has none."""
     by_role = {key[1:]: value for key, value in new.items()}
-    for key, value in used.items():
-        yield key, (value, by_role.get(key[1:], 0))
+    for (node, role, asked), value in used.items():
+        yield f"the used {role} {node}", asked, value, by_role.get((role, asked), 0)
 
 
 def _roles(cluster: Cluster) -> Iterator[tuple[Node, str]]:
     """The nodes that serve clients. A learner is not compared with a secondary, which may commit."""
     primary = cluster.primary()
     for node in cluster.data_nodes:
-        yield (
-            node,
-            "primary"
-            if node is primary
-            else "learner"
-            if "--learner" in node.flags
-            else "secondary",
-        )
+        if "--learner" in node.flags:
+            yield node, "learner"
+        else:
+            yield node, "primary" if node is primary else "secondary"
 
 
 def _show(value: object, other: object) -> str:
     if isinstance(value, list) and isinstance(other, list):
         value = [each for each in value if each not in other]
     return repr(value)[:200]
-
-
-def _show_cost(cost: Cost) -> str:
-    return f"{cost.commits} commits and {cost.time_s * 1000:.0f} ms"
 
 
 def _ask(site: Site, cluster: Cluster) -> Findings:

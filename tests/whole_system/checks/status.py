@@ -73,7 +73,7 @@ class StatusMonitor:
         return ""
 
     def check_backups(self) -> None:
-        """The newest backup is recent, and any moment since the oldest can be restored, or a problem says why not."""
+        """Unless a problem says why not, a backup is recent, and a past moment can be restored."""
         setup, cluster = self._site.setup, self._site.cluster
         problems = [
             each["code"] for node in cluster.data_nodes for each in node.status()["problems"]
@@ -119,9 +119,9 @@ class StatusMonitor:
             for began_s, ended_s in self._clock_values
             if ended_s < moment_s - 0.5 and began_s not in restored
         ]
-        late = [began_s for began_s in restored if began_s > moment_s + 0.5]
-        if lost or (late and "were not there then" not in result.output.replace("0 that were", "")):
-            history.fail(
-                "durability",
-                f"the restore of {moment_s:.3f} s lacks the writes of {lost[:3]}, and has {late[:3]}",
-            )
+        # A key that did not exist at that moment is left as it is.
+        existed = any(ended_s < moment_s - 0.5 for _, ended_s in self._clock_values)
+        late = [began_s for began_s in restored if existed and began_s > moment_s + 0.5]
+        if lost or late:
+            text = f"the restore of {moment_s:.3f} s lacks the writes of {lost[:3]}"
+            history.fail("durability", f"{text}, and has those of {late[:3]}")

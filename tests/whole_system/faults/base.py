@@ -44,17 +44,15 @@ class Strike:
         return self.rng.sample(nodes, len(nodes))
 
     def tell(self, text: str) -> None:
-        for node in sorted(self.incident.victims, key=str):
-            text = (
-                text.replace(f"{node}", f"{node} (the primary)") if node is self.primary else text
-            )
+        """Put the fault into the history, with the primary marked."""
+        if self.primary is not None:
+            text = text.replace(f"{self.primary}", f"{self.primary} (the primary)")
         history.note(text)
 
 
 @dataclass(frozen=True)
 class Fault:
     name: str
-    numbers: str  # in the fault model
     severity: Severity  # in a cluster that tolerates a failure, and has no other fault
     strike: Callable  # a context manager that takes a ``Strike``
     weight: float
@@ -67,7 +65,6 @@ FAULTS: list[Fault] = []
 
 
 def fault(
-    numbers: str,
     severity: Severity,
     weight: float = 1,
     *,
@@ -80,9 +77,7 @@ def fault(
     def declare(strike: Callable[[Strike], Iterator[None]]) -> None:
         name = strike.__name__.replace("_", "-")
         FAULTS.append(
-            Fault(
-                name, numbers, severity, contextmanager(strike), weight, lasts_s, needs, comes_alone
-            )
+            Fault(name, severity, contextmanager(strike), weight, lasts_s, needs, comes_alone)
         )
 
     return declare

@@ -14,7 +14,7 @@ from tests.whole_system.kernel.network import network
 from tests.whole_system.trouble import Severity
 
 
-@fault("F4", Severity.FAILURE, 3, needs=has_peers)
+@fault(Severity.FAILURE, 3, needs=has_peers)
 def partition(strike: Strike):
     node = strike.pick_victim()
     if strike.rng.random() < 0.6:
@@ -28,7 +28,7 @@ def partition(strike: Strike):
         yield
 
 
-@fault("F4", Severity.FAILURE, 1.5, needs=has_peers)
+@fault(Severity.FAILURE, 1.5, needs=has_peers)
 def cut_link(strike: Strike):
     one = strike.pick_victim()
     other = strike.pick_victim([node for node in strike.site.cluster.nodes if node is not one])
@@ -37,7 +37,7 @@ def cut_link(strike: Strike):
         yield
 
 
-@fault("F4", Severity.OUTAGE, 1, needs=has_peers)
+@fault(Severity.OUTAGE, 1, needs=has_peers)
 def cut_links(strike: Strike):
     """Any shape of a partition: a split, a chain, a ring, in one direction or both."""
     links = [pair for pair in permutations(strike.pick_all(), 2) if strike.rng.random() < 0.4]
@@ -46,7 +46,7 @@ def cut_links(strike: Strike):
         yield
 
 
-@fault("F5", Severity.OUTAGE, 1.5)
+@fault(Severity.OUTAGE, 1.5)
 def bad_network(strike: Strike):
     node = strike.pick_victim()
     delay_s, loss = strike.rng.choice(((0.075, 0), (1.0, 0), (0, 0.2), (0.02, 0.4)))
@@ -59,7 +59,6 @@ def bad_network(strike: Strike):
 
 
 @fault(
-    "F6",
     Severity.FAILURE,
     2,
     lasts_s=BRIEF_S,
@@ -83,7 +82,7 @@ def lag_beyond_the_log(strike: Strike):
         node.kill()
 
 
-@fault("F14", Severity.NONE, 1, lasts_s=BRIEF_S)
+@fault(Severity.NONE, 1, lasts_s=BRIEF_S)
 def rude_clients(strike: Strike):
     """They send garbage or half a request, read nothing, or leave with a reset before their reply."""
     node, rng = strike.rng.choice(strike.site.cluster.nodes), strike.rng
@@ -110,7 +109,7 @@ def rude_clients(strike: Strike):
         yield
 
 
-@fault("F14", Severity.NONE, 0.7, lasts_s=BRIEF_S)
+@fault(Severity.NONE, 0.7, lasts_s=BRIEF_S)
 def misconfigured_client(strike: Strike):
     """It repeats what it may not do: it sends commands, or names keys, that are not its user's."""
     node = strike.rng.choice(strike.site.cluster.data_nodes)

@@ -18,7 +18,7 @@ def _restart(strike: Strike, node: Node) -> None:
     poll_until(lambda: node.status()["ready"], 15, 0.3)
 
 
-@fault("F16", Severity.PLANNED, 4, lasts_s=BRIEF_S)
+@fault(Severity.PLANNED, 4, lasts_s=BRIEF_S)
 def planned_stop(strike: Strike):
     node = strike.pick_victim()
     strike.tell(f"{node} gets SIGTERM")
@@ -26,7 +26,7 @@ def planned_stop(strike: Strike):
     yield
 
 
-@fault("F16", Severity.PLANNED, 2, lasts_s=(0.1,), comes_alone=True)
+@fault(Severity.PLANNED, 2, lasts_s=(0.1,), comes_alone=True)
 def rolling_restart(strike: Strike):
     strike.tell("a rolling restart")
     for node in strike.pick_all():
@@ -35,18 +35,17 @@ def rolling_restart(strike: Strike):
     yield
 
 
-@fault("F13", Severity.PLANNED, 2, lasts_s=BRIEF_S, needs=has_peers)
+@fault(Severity.PLANNED, 2, lasts_s=BRIEF_S, needs=has_peers)
 def failovers(strike: Strike):
     for _ in range(strike.rng.randint(1, 3)):
         target = strike.rng.choice(strike.site.cluster.data_nodes)
-        strike.tell(f"kv-cluster failover {target.name}")
+        strike.tell(f"a failover to {target}")
         strike.site.hurry_clients()
         strike.site.cluster.run_tool("failover", target.name, "--timeout=10")
     yield
 
 
 @fault(
-    "F12",
     Severity.FAILURE,
     1,
     lasts_s=BRIEF_S,
@@ -56,7 +55,7 @@ def failovers(strike: Strike):
 def removal(strike: Strike):
     """The node exits. Its machine then comes back as a new member."""
     node = strike.pick_victim()
-    strike.tell(f"kv-cluster remove {node}")
+    strike.tell(f"the operator removes {node}")
     strike.site.damaged_nodes.add(node)
     if (result := strike.site.cluster.run_tool("remove", node.name, "--force")).status:
         history.fail("availability", f"kv-cluster remove fails: {result.output.strip()}")
@@ -64,7 +63,7 @@ def removal(strike: Strike):
     yield
 
 
-@fault("F28", Severity.NONE, 0.7, lasts_s=(0.1,), comes_alone=True)
+@fault(Severity.NONE, 0.7, lasts_s=(0.1,), comes_alone=True)
 def second_start(strike: Strike):
     node = strike.rng.choice(strike.site.cluster.nodes)
     strike.tell(f"the command of {node} is run a second time")
@@ -76,7 +75,6 @@ def second_start(strike: Strike):
 
 
 @fault(
-    "F28",
     Severity.OUTAGE,
     3,
     lasts_s=BRIEF_S,
@@ -101,7 +99,7 @@ def edit_of_the_users(strike: Strike):
     yield
 
 
-@fault("F28", Severity.OUTAGE, 0.7, lasts_s=(3.0,))
+@fault(Severity.OUTAGE, 0.7, lasts_s=(3.0,))
 def forgotten_pause(strike: Strike):
     node, mode = (
         strike.rng.choice(strike.site.cluster.data_nodes),

@@ -11,7 +11,7 @@ from tests.whole_system.kernel.network import network
 from tests.whole_system.trouble import Severity
 
 
-@fault("F1", Severity.FAILURE, 4)
+@fault(Severity.FAILURE, 4)
 def kill(strike: Strike):
     node = strike.pick_victim()
     strike.tell(f"kill -9 {node}")
@@ -19,7 +19,7 @@ def kill(strike: Strike):
     yield
 
 
-@fault("F1 F16", Severity.OUTAGE, 1.5, lasts_s=BRIEF_S)
+@fault(Severity.OUTAGE, 1.5, lasts_s=BRIEF_S)
 def end_of_all_nodes(strike: Strike):
     number = strike.rng.choice((signal.SIGKILL, signal.SIGTERM))
     strike.tell(f"all nodes get {number.name}")
@@ -28,7 +28,7 @@ def end_of_all_nodes(strike: Strike):
     yield
 
 
-@fault("F2", Severity.FAILURE, 2)
+@fault(Severity.FAILURE, 2)
 def power_cut(strike: Strike):
     """No connection is closed, and the log loses what was not synced."""
     is_everywhere = strike.rng.random() < 0.4
@@ -43,7 +43,7 @@ def power_cut(strike: Strike):
         yield
 
 
-@fault("F3", Severity.FAILURE, 5)
+@fault(Severity.FAILURE, 5)
 def hang(strike: Strike):
     node = strike.pick_victim()
     strike.tell(f"{node} hangs")
@@ -51,7 +51,7 @@ def hang(strike: Strike):
         yield
 
 
-@fault("F25", Severity.OUTAGE, 2, lasts_s=(2.0, 4.0, 7.0))
+@fault(Severity.OUTAGE, 2, lasts_s=(2.0, 4.0, 7.0))
 def stall_of_all_nodes(strike: Strike):
     strike.tell("all nodes stall")
     with ExitStack() as stack:
@@ -60,7 +60,7 @@ def stall_of_all_nodes(strike: Strike):
         yield
 
 
-@fault("F1", Severity.OUTAGE, 0.7, lasts_s=BRIEF_S)
+@fault(Severity.OUTAGE, 0.7, lasts_s=BRIEF_S)
 def end_of_a_child_process(strike: Strike):
     """The kernel kills a script worker or a backup's process for lack of memory. A script then fails."""
     node = strike.pick_victim()
@@ -70,7 +70,7 @@ def end_of_a_child_process(strike: Strike):
     yield
 
 
-@fault("F9 F20", Severity.NONE, 1)
+@fault(Severity.NONE, 1)
 def wrong_clock(strike: Strike):
     node, offset_s = strike.pick_victim(), strike.rng.choice((-3600, -60, 60, 3600))
     strike.tell(f"the clock of {node} jumps by {offset_s} s")
@@ -79,7 +79,7 @@ def wrong_clock(strike: Strike):
     node.machine.wall_offset_s -= offset_s
 
 
-@fault("F26", Severity.OUTAGE, 1.5, lasts_s=(10.0, 70.0, 70.0), comes_alone=True)
+@fault(Severity.OUTAGE, 1.5, lasts_s=(10.0, 70.0, 70.0), comes_alone=True)
 def pause_of_an_application(strike: Strike):
     """Its virtual machine stands still, or its network is down."""
     app, stands_still = strike.rng.choice(strike.site.apps), strike.rng.random() < 0.5
@@ -90,7 +90,7 @@ def pause_of_an_application(strike: Strike):
         yield
 
 
-@fault("F14", Severity.OUTAGE, 1, lasts_s=BRIEF_S)
+@fault(Severity.OUTAGE, 1, lasts_s=BRIEF_S)
 def restart_of_a_proxy(strike: Strike):
     app = strike.rng.choice(strike.site.apps)
     strike.tell(f"the proxy of {app.name} is stopped")

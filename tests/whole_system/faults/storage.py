@@ -15,7 +15,7 @@ from tests.whole_system.trouble import Severity
 FLOOD_PREFIX = "flood:"  # the keys that the operator may delete
 
 
-@fault("F7", Severity.FAILURE, 1.5, needs=lambda setup: not setup.has("--fsync"))
+@fault(Severity.FAILURE, 1.5, needs=lambda setup: not setup.has("--fsync"))
 def slow_disk(strike: Strike):
     node, sync_s = strike.pick_victim(), strike.rng.choice((0.3, 2.0, 0, 0))
     strike.tell(f"a sync at {node} takes {f'{sync_s:g} s' if sync_s else 'for ever'}")
@@ -24,7 +24,7 @@ def slow_disk(strike: Strike):
     node.disk.sync_s, node.disk.is_stuck = strike.site.setup.sync_s, False
 
 
-@fault("F7", Severity.FAILURE, 0.7, lasts_s=(3.0,), needs=lambda setup: not setup.has("--fsync"))
+@fault(Severity.FAILURE, 0.7, lasts_s=(3.0,), needs=lambda setup: not setup.has("--fsync"))
 def failed_sync(strike: Strike):
     node = strike.pick_victim()
     strike.tell(f"the next sync at {node} fails")
@@ -34,7 +34,7 @@ def failed_sync(strike: Strike):
     node.disk.failing_sync_count = 0
 
 
-@fault("F8 F11 F23", Severity.FAILURE, 1.5, lasts_s=BRIEF_S, needs=has_peers, comes_alone=True)
+@fault(Severity.FAILURE, 1.5, lasts_s=BRIEF_S, needs=has_peers, comes_alone=True)
 def lost_files(strike: Strike):
     node, how = strike.pick_victim(), strike.rng.choice(("a flipped bit", "a new disk", "rm -r"))
     strike.tell(f"{node} loses data, by {how}")
@@ -53,7 +53,7 @@ def lost_files(strike: Strike):
         history.fail("status", f"{node} runs on without its files")
 
 
-@fault("F15 F23", Severity.OUTAGE, 2, needs=lambda setup: setup.has_small_disk)
+@fault(Severity.OUTAGE, 2, needs=lambda setup: setup.has_small_disk)
 def other_files_fill_a_disk(strike: Strike):
     nodes = strike.pick_all() if strike.rng.random() < 0.3 else [strike.pick_victim()]
     left_bytes = strike.rng.choice((0, 1 << 20, 3 << 20))
@@ -68,7 +68,6 @@ def other_files_fill_a_disk(strike: Strike):
 
 
 @fault(
-    "F15 F27",
     Severity.OUTAGE,
     4,
     lasts_s=BRIEF_S,
@@ -100,7 +99,7 @@ def flood_of_data(strike: Strike):
     yield
 
 
-@fault("F21 F27", Severity.OUTAGE, 1, lasts_s=BRIEF_S, needs=lambda setup: not setup.has_small_disk)
+@fault(Severity.OUTAGE, 1, lasts_s=BRIEF_S, needs=lambda setup: not setup.has_small_disk)
 def spike_of_sizes(strike: Strike):
     """Many small keys that soon expire, and then a value that goes into the log in chunks."""
     node = strike.rng.choice(strike.site.cluster.data_nodes)
