@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import NamedTuple, NoReturn
 
 from tests.whole_system.kernel.instrumentation import short_path
+from tests.whole_system.kernel.network import network
 from tests.whole_system.kernel.scheduler import BOOT_S, kernel
 
 SCREEN_LINES = 22
@@ -35,7 +36,7 @@ class Failure(NamedTuple):
     time_s: float
 
     def __str__(self) -> str:
-        return f"{self.check}, at {self.time_s:.3f} s: {self.text}"
+        return f'check "{self.check}", at {self.time_s:.3f} s: {self.text}'
 
 
 class History(logging.Handler):
@@ -110,7 +111,13 @@ class History(logging.Handler):
         began_s = min((each.time_s for each in steps), default=0.0)
         others = [each for each in events if each.rank and each.time_s >= began_s]
         del others[SCREEN_LINES - len(steps) :]
-        return [str(each).partition("\n")[0][:LINE_CHARS] for each in sorted(steps + others)]
+        lines = (str(each).partition("\n")[0] for each in sorted(steps + others))
+        return [re.sub(r"\d+(\.\d+){3}", _name_machine, line)[:LINE_CHARS] for line in lines]
+
+
+def _name_machine(address: re.Match[str]) -> str:
+    machine = network.machines.get(address[0])
+    return address[0] if machine is None else machine.name
 
 
 history = History()

@@ -53,7 +53,7 @@ def parse_options() -> argparse.Namespace:
         "--parts",
         type=_parse_numbers,
         metavar="N,...",
-        help="only these workloads and faults of the seed",
+        help="only these workloads and faults of the seed; 0 for none",
     )
     add(
         "--interleaving",

@@ -47,6 +47,12 @@ def main(options: argparse.Namespace) -> int:
     if unknown := [name for name in options.only if name not in names]:
         print(f"{COMMAND}: --only: there is no {unknown[0]!r}. Choose from: {', '.join(names)}")
         return 2
+    plan = Plan.pick(options.seed, options.only)
+    if missing := [number for number in options.parts or () if number and number not in plan.parts]:
+        print(
+            f"{COMMAND}: --parts: seed {plan.seed} has no part {missing[0]}. Its plan is:\n{plan}"
+        )
+        return 2
     history.is_printed = options.log
     try:
         return _run_seeds(options)
@@ -54,6 +60,7 @@ def main(options: argparse.Namespace) -> int:
         print(f"{COMMAND}: {error}")
         return 2
     except KeyboardInterrupt:
+        print(f"\n{COMMAND}: interrupted")
         return 130
 
 

@@ -111,6 +111,6 @@ class Setup:
     def __str__(self) -> str:
         return (
             f"{self.topology}, founded by {self.founding}, with {self.user_source}; "
-            f"{self.data_bytes // MIB} MiB of data on {self.disk_bytes // MIB} MiB, "
-            f"processors {self.slowdown:g} times slower\n{' '.join(self.flags)}"
+            f"disks of {self.disk_bytes // MIB} MiB, {self.data_bytes // MIB} MiB of sessions, "
+            f"processors at {1 / self.slowdown:.0%} speed\n{' '.join(self.flags)}"
         )

@@ -31,5 +31,5 @@ def test_mutant_is_caught(name: str) -> None:
     done = run_simulator(f"{search} --mutant {name} --count 30 --jobs 1 --exit-first --no-shrink")
 
     assert done.returncode == 1, done.stdout
-    assert re.search(rf"^FAILED {check}, at ", done.stdout, re.MULTILINE), done.stdout
+    assert re.search(rf'^FAILED check "{check}", at ', done.stdout, re.MULTILINE), done.stdout
     assert f"--mutant {name} --log" in done.stdout

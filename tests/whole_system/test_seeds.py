@@ -55,7 +55,7 @@ def test_planted_bug_gives_a_shrunk_history_of_one_screen_and_the_command_that_r
     assert done.returncode == replay.returncode == 1
     assert len(report) <= SCREEN_LINES
     assert re.fullmatch(r"parts: \d+ orders(, \d+ kill){1,2}", report[2])
-    assert report[-3].startswith("FAILED at most once")
+    assert report[-3].startswith('FAILED check "at most once"')
     assert report[-3] in replay.stdout
 
 
@@ -65,3 +65,11 @@ def test_unknown_kind_of_part_is_refused_with_the_kinds_that_exist() -> None:
     assert done.returncode == 2
     assert "there is no 'job'" in done.stdout
     assert "jobs" in done.stdout
+
+
+def test_part_that_the_seed_lacks_is_refused() -> None:
+    """Or a mistyped replay would pass, like a bug that is fixed."""
+    done = run_simulator("--seed 1 --parts 99")
+
+    assert done.returncode == 2
+    assert "seed 1 has no part 99" in done.stdout

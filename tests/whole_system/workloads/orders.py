@@ -37,7 +37,7 @@ class Order:
 
     def __str__(self) -> str:
         outcomes = " and ".join(outcome.name.lower() for outcome in self.outcomes)
-        return f"{self.name.decode()}, sent at {self.sent_s:.3f} s {self.path} {self.client} ({outcomes}),"
+        return f"{self.name.decode()}, sent at {self.sent_s:.3f} s {self.path} {self.client} (outcome: {outcomes}),"
 
 
 class Orders(Workload):
@@ -76,6 +76,7 @@ class Orders(Workload):
         commands = [(*prefix, self.name, order.name) for order in orders]
         if path == "in a pipeline":  # a read between writes must see exactly those before it
             commands.insert(1, ("LLEN", self.name))
+        history.note(f"sends {b' '.join(each.name for each in orders).decode()} {path} {client}", 2)
         answers = client.pipeline(commands, is_transaction=path == "in MULTI")
         if path == "in a pipeline":
             self._check_length_between(orders[0], answers[0], answers.pop(1), answers[1])
