@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import time
+from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from itertools import count
 
 from tests.support.linearizability import Kind, Operation, Outcome, check_registers
 from tests.whole_system import clients
-from tests.whole_system.clients import Client
+from tests.whole_system.clients import Client, Route
+from tests.whole_system.cluster import Node
+from tests.whole_system.connections import Error
 from tests.whole_system.history import history
 from tests.whole_system.workloads.base import Workload
 
@@ -26,6 +31,21 @@ class Registers(Workload):
         self._key_number = self._key_operation_count = self._key_unknown_count = 0
         for _ in range(self.rng.randint(3, 5)):
             self.spawn(self._run, timeout_s=self.rng.choice((None, None, 1.0)))
+        for node in self.site.cluster.data_nodes:
+            self.spawn(partial(self._read_at, node), [Route.NODE])
+
+    def _read_at(self, node: Node, client: Client) -> None:
+        """Look for stale reads. A client that also writes would be stuck at a node that is cut off."""
+        while self.is_running:
+            time.sleep(self.rng.uniform(0, 1))
+            if not self.site.trouble.is_ongoing:
+                continue
+            serial, key = next(self._serials), f"{self.name}:{self._key_number}"
+            with suppress(OSError), node.connect(1) as connection:
+                operation = Operation(-1, Kind.READ, key, history.now_s, None)
+                if not isinstance(reply := connection.call("GET", key), Error):
+                    self._operations[serial] = operation
+                    self._finish(serial, reply)
 
     def _pick_key(self) -> str:
         """The present key. A new one follows before its history gets too hard to check."""
