@@ -49,6 +49,11 @@ KNOWN_FAULTS = (
         "--seed 34 --only subscribers,second-start --parts 1,2",
     ),
     KnownFault(
+        "planned stop closes changing subscribers",
+        r"^close: a changing subscriber through kv-proxy .*during: (planned-stop|rolling-restart)",
+        "--seed 11 --parts 1,2,3,4,5,6,7,8,9,10,11",
+    ),
+    KnownFault(
         "check misses a write that lands later",
         rf"^at most once: .* with kvstore.redis .* after its client had checked .*{_SILENCE}",
         "--seed 3361 --only orders,hang --parts 1,2,3,4",

@@ -16,6 +16,9 @@ SEARCHES = {
     "resent-without-resume": ("--seed 1 --only orders,kill", "at most once"),
     "session-serial-ignored": ("--seed 2 --only counters,kill", "at most once"),
     "sessions-not-saved": ("--seed 17 --only counters,planned-stop", "exit"),
+    "session-answers-not-saved": ("--seed 18 --only counters,planned-stop", "exit"),
+    "fence-ends-nothing": ("--seed 35 --only orders,hang", "order"),
+    "reads-without-a-lease": ("--seed 18 --only registers,partition", "linearizability"),
     "watch-forgotten": ("--seed 5 --only transfers,kill", "atomicity"),
     "unread-element-lost": ("--seed 17 --only jobs,kill", "durability"),
     "undelivered-element-dropped": ("--seed 17 --only jobs,kill", "durability"),
@@ -33,3 +36,12 @@ def test_mutant_is_caught(name: str) -> None:
     assert done.returncode == 1, done.stdout
     assert re.search(rf'^FAILED check "{check}", at ', done.stdout, re.MULTILINE), done.stdout
     assert f"--mutant {name} --log" in done.stdout
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("search", sorted({search for search, _ in SEARCHES.values()}))
+def test_first_seed_of_a_search_passes_without_a_mutant(search: str) -> None:
+    """A false alarm would catch any mutant."""
+    done = run_simulator(f"{search} --no-shrink")
+
+    assert done.returncode == 0, done.stdout

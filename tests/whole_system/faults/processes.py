@@ -84,6 +84,7 @@ def pause_of_an_application(strike: Strike):
     """Its virtual machine stands still, or its network is down."""
     app, stands_still = strike.rng.choice(strike.site.apps), strike.rng.random() < 0.5
     strike.tell(f"the machine {app.name} {'stands still' if stands_still else 'has no network'}")
+    strike.incident.drops_resets = True
     with network.cut((app, None)), ExitStack() as stack:
         if stands_still:
             stack.enter_context(frozen(app))

@@ -31,8 +31,8 @@ class Jobs(Workload):
             )
         self.spawn(self._produce)
         self._slow_queue = f"{self.name}:slow"  # its jobs wait for workers that come and go
-        for _ in range(self.rng.randint(0, 2) if self._command != "BLMOVE" else 0):
-            self.spawn(self._come_and_go, BARE_ROUTES)
+        count = self.rng.randint(0, 2) if self._command != "BLMOVE" else 0
+        self._leavers = [self.spawn(self._come_and_go, BARE_ROUTES) for _ in range(count)]
 
     def _push(self, queue: str) -> tuple[bytes, tuple]:
         job = f"{queue}/{len(self._sent)}".encode()
@@ -107,6 +107,14 @@ class Jobs(Workload):
             time.sleep(2)
             self._check_each_job()
 
+    def _may_have_met_a_reset(self, job: bytes, sent_s: float) -> bool:
+        """Whether a job may have gone to a worker whose close was lost: see docs/QUEUES.md."""
+        was_cut = any(
+            each.drops_resets for each in self.site.trouble.between(sent_s - SILENCE_S_MAX)
+        )
+        has_plain_leaver = any(each.route is Route.NODE for each in self._leavers)
+        return was_cut and has_plain_leaver and job.startswith(self._slow_queue.encode())
+
     def _check_each_job(self) -> None:
         kept = self.call("LRANGE", f"{self.name}:taken", 0, -1)
         kept += self.call(
@@ -114,7 +122,8 @@ class Jobs(Workload):
         )
         for job, (sent_s, outcome) in self._sent.items():
             takers, name = self._takers[job], f"the job {job.decode()}, sent at {sent_s:.3f} s,"
-            if outcome is Outcome.DONE and not takers and job not in kept:
+            is_lost = outcome is Outcome.DONE and not takers and job not in kept
+            if is_lost and not self._may_have_met_a_reset(job, sent_s):
                 history.fail(
                     "durability", f"{name} reached no worker of {self._command}", sent_s + 1
                 )
