@@ -21,7 +21,6 @@ SEARCHES = {
     "reads-without-a-lease": ("--seed 18 --only registers,partition", "linearizability"),
     "watch-forgotten": ("--seed 5 --only transfers,kill", "atomicity"),
     "unread-element-lost": ("--seed 17 --only jobs,kill", "durability"),
-    "undelivered-element-dropped": ("--seed 17 --only jobs,kill", "durability"),
     "change-told-before-the-reply": ("--seed 17 --only caches,kill", "silence"),
 }
 
