@@ -225,10 +225,6 @@ class Cluster:
     def primary(self) -> Node:
         return eventually(self.find_primary, "there is a primary")
 
-    def secondaries(self) -> list[Node]:
-        primary = self.primary()
-        return [node for node in self.data_nodes if node is not primary]
-
     def await_ready(self) -> None:
         for node in self.nodes:
             eventually(lambda node=node: node.status()["ready"], f"{node} is ready")
