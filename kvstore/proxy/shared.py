@@ -116,9 +116,9 @@ class Shared:
         """Log one line for each move, however many connections take part in it."""
         if self.node is None:
             log.info("using node=%s", node)
+        elif node is not self.cluster.node_in_use:
+            return  # it has failed since, or only this connection has gone there
         elif node is not self.node:
-            if node is not self.cluster.node_in_use:
-                return  # it has failed since, or only this connection has gone there
             self.counters.moves += 1
             reason = self.last_failure or "it is no member now"
             log.warning("moved from=%s to=%s reason=%r", self.node, node, str(reason))
