@@ -12,7 +12,8 @@
 10. The nodes' passwords differ, or the users are not as the ACL file says: this is reported.
 11. A member has no link: it is asked whether it is loading its data.
 
-It queries other nodes through ``kvstore/node/admin_client.py``.
+It queries other nodes through ``kvstore/node/admin_client.py``. In a partition each query waits for
+its timeout, so what must be punctual belongs in ``kvstore/server/cron.py``.
 """
 
 from __future__ import annotations
@@ -275,11 +276,9 @@ class HealthChecks:
             self._heard_s = self._unremoved_s = self._service.clock.now_s()
         timeout_s = self._settings.election_timeout_max_s
         silent_s = self._service.clock.now_s() - self._heard_s
-        # An election may have to be repeated. Other requests wait for two of these times as well.
-        is_cut_off = silent_s > 2 * timeout_s
+        is_cut_off = silent_s > 2 * timeout_s  # an election may have to be repeated
         if silent_s > timeout_s:
             self._discover_moved_members()
-            self._service.disconnect_waiting_clients(is_sure=is_cut_off)
         if not is_cut_off or not self._primary_reports_removal():
             self._unremoved_s = self._service.clock.now_s()
         # Wait for a while: the leader that says so may be about to lose the leadership, and with it

@@ -48,6 +48,7 @@ class ServerCron:
             service.node.loop, service.fair_queue, self._current_work
         )
         self._was_halted = False  # at the last tick
+        self._had_primary_s = service.clock.now_s()  # when this node last had one, as a member
         self._idle_checked_s = 0.0  # when idle clients were last checked
         self._checked_status: NodeStatus | None = None  # each second brings a new one
         self._stopped = threading.Event()
@@ -77,6 +78,7 @@ class ServerCron:
         if is_halted and not self._was_halted:
             self._close_clients()  # another node can answer them
         self._was_halted = is_halted
+        self._disconnect_clients_if_cut_off()
         self._close_idle_clients()
         self._stop_idle_threads()
         service.cron()
@@ -96,6 +98,15 @@ class ServerCron:
                 if client.name:
                     who += f" named {printable(client.name)}"
                 yield Work(who, client.last_request.command, turn.cost_s if turn else COMMAND_S)
+
+    def _disconnect_clients_if_cut_off(self) -> None:
+        service, node = self._service, self._service.node
+        now_s, timeout_s = service.clock.now_s(), service.settings.election_timeout_max_s
+        if node.has_leader and node.membership.get(node.identity.member_id) is not None:
+            self._had_primary_s = now_s
+        elif (silent_s := now_s - self._had_primary_s) > timeout_s:
+            # An election may have to be repeated. Other requests wait for two of these times as well.
+            service.disconnect_waiting_clients(is_sure=silent_s > 2 * timeout_s)
 
     def _close_idle_clients(self) -> None:
         limit_s, now_s = self._service.settings.idle_s_max, self._service.clock.now_s()

@@ -1,0 +1,38 @@
+"""A node that has lost the others lets its waiting clients go in time, although its packets get no answer."""
+
+from __future__ import annotations
+
+import time
+
+import pytest
+
+from tests.whole_system.cluster import Cluster
+from tests.whole_system.simulated import simulated, simulator  # noqa: F401
+
+pytestmark = pytest.mark.proof
+
+ELECTION_TIMEOUT_S_MAX = 8.0
+LATE_S = 0.3
+
+
+@simulated
+def test_caches_subscribers_and_workers_are_told_within_the_times_of_the_manual() -> None:
+    cluster = Cluster.found()
+    node = next(each for each in cluster.nodes if each is not cluster.primary())
+    cache, subscriber, worker = (node.connect(60) for _ in range(3))
+    cache.pipeline([("HELLO", 3), ("CLIENT", "TRACKING", "ON"), ("GET", "price")])
+    subscriber.call("SUBSCRIBE", "news")
+    worker.send("BLPOP", "jobs", 0)
+    time.sleep(1)
+
+    with node.cut_off():
+        began_s = time.monotonic()
+        assert cache.read() == [b"invalidate", None]
+        with pytest.raises(ConnectionError):
+            subscriber.read()
+        told_s = time.monotonic()
+        with pytest.raises(ConnectionError):
+            worker.read()
+
+    assert ELECTION_TIMEOUT_S_MAX < told_s - began_s < 2 * ELECTION_TIMEOUT_S_MAX + LATE_S
+    assert time.monotonic() - told_s == pytest.approx(ELECTION_TIMEOUT_S_MAX, abs=LATE_S)
