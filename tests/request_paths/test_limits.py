@@ -96,27 +96,27 @@ def test_request_when_clients_are_paused_then_it_waits(
 def test_key_that_is_read_on_this_path_is_not_evicted(
     nodes: Nodes, request_path: BasicPath
 ) -> None:
-    """A secondary reports key accesses only now and then, so it may take more than one read."""
-    filler, reads = "f" * 1000, 1
+    """Eviction tells accesses apart by their times, and learns of them a moment later."""
+    keys, unread = [fresh() for _ in range(5)], [fresh() for _ in range(300)]
+    other_node = nodes.secondary if request_path.node_id == nodes.primary else nodes.primary
 
     def used_bytes() -> int:
         return int(nodes.info("memory", nodes.primary)["used_memory"])
 
-    def survive() -> bool:
-        nonlocal reads
+    def idle_s(key: str) -> int:
+        return int(nodes.ask("OBJECT", "IDLETIME", key, at=other_node))
+
+    with nodes.setting("maxmemory-policy", "allkeys-lru"):
         nodes.ask("FLUSHALL")
-        keys = [fresh() for _ in range(5)]
         for key in keys:
-            request_path.fill(key, filler)
-        nodes.ask("MSET", *(arg for _ in range(300) for arg in (fresh(), filler)))
-        nodes.ask("SET", fresh(), "1")  # accesses are told apart by the writes between them
-        for key in keys * reads:
+            request_path.fill(key, "f" * 1000)
+        nodes.ask("MSET", *(arg for key in unread for arg in (key, "f" * 1000)))
+        soon(lambda: idle_s(unread[0]), "the keys are idle")
+        for key in keys:
             request_path.execute(*request_path.reading(key))
-        reads *= 2
+        soon(lambda: idle_s(unread[0]) > max(map(idle_s, keys)), "the reads are known")
         limit = used_bytes() // 2
         with nodes.setting("maxmemory", str(limit)):
             soon(lambda: used_bytes() <= limit, "keys are evicted")
-        return len(keys) == int(nodes.ask("EXISTS", *keys))
 
-    with nodes.setting("maxmemory-policy", "allkeys-lru"):
-        soon(survive, "what is read stays")
+    assert nodes.ask("EXISTS", *keys) == len(keys)
