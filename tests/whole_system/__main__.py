@@ -9,7 +9,7 @@ if sys.platform != "linux" or not all(map(find_spec, ("greenlet", "lupa", "redis
     sys.exit(2)
 
 from tests.whole_system import runs
-from tests.whole_system.kernel import install, instrumentation
+from tests.whole_system.kernel import install, instrumentation, releases
 from tests.whole_system.options import MUTANTS_BY_NAME, parse_options
 
 SEEDS_MODULE = "tests.whole_system.seeds"
@@ -18,5 +18,6 @@ options = parse_options()
 runs.restart_with_fixed_hashes()
 if mutant := MUTANTS_BY_NAME.get(options.mutant):
     instrumentation.replaced_sources[mutant.file] = mutant.mutate_source(instrumentation.ROOT)
+releases.unpack_releases()
 install.install(SEEDS_MODULE)
 runs.run_and_exit(lambda: importlib.import_module(SEEDS_MODULE).main(options))

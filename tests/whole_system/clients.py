@@ -91,8 +91,12 @@ class Client:
     def _pick_address(self) -> tuple[str, int]:
         if self.route is Route.PROXY:
             return PROXY_ADDRESS
-        self.node = self._rng.choice(self.site.cluster.data_nodes)
+        self.node = self._rng.choice(self._list_own(self.site.cluster.data_nodes))
         return self.node.address
+
+    def _list_own(self, nodes: list[Node]) -> list[Node]:
+        """Those to which it may connect. Only our own clients can tell a node of another cluster."""
+        return [node for node in nodes if self.route.hides_failures or not node.has_stranger]
 
     def connect_bare(self) -> Connection:
         """A connection without redis-py, at a node or through the proxy. Raises OSError."""
@@ -104,7 +108,7 @@ class Client:
     def open_redis(self) -> redis.Redis:
         """A new redis-py client, which gives replies as they came and repeats nothing."""
         login = self._login = self.site.users.login
-        addresses = [node.address for node in self.site.cluster.nodes]
+        addresses = [node.address for node in self._list_own(self.site.cluster.nodes)]
         options = {
             "username": login.password and login.user,
             "password": login.password,
@@ -135,7 +139,8 @@ class Client:
 
     @property
     def redis(self) -> redis.Redis:
-        if self._redis is None or self.has_old_login:
+        nodes = self.site.cluster.nodes
+        if self._redis is None or self.has_old_login or self._list_own(nodes) != nodes:
             self._redis = self.open_redis()
         return self._redis
 

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import errno
+import importlib
 import json
+import os
 import signal
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -11,7 +14,6 @@ from pathlib import Path
 from typing import NamedTuple, Self
 
 import cluster_manager
-import kv_store_server
 from kvstore.client import login
 from kvstore.manager import node_client
 from kvstore.proxy import command_line as proxy_command_line
@@ -20,6 +22,7 @@ from tests.whole_system.history import history
 from tests.whole_system.kernel.disks import Disk
 from tests.whole_system.kernel.network import LOOPBACK, network
 from tests.whole_system.kernel.processes import Program, own_program
+from tests.whole_system.kernel.releases import name_in_release
 from tests.whole_system.kernel.scheduler import Machine
 from tests.whole_system.kernel.tcp import TcpSocket
 
@@ -61,6 +64,8 @@ class Node:
         self.data_dir = self.disk.path / "data"
         self.address: Address = machine.address, PORT
         self.program: Program | None = None
+        self.release = ""  # the version that it runs, if not the present one
+        self._stranger: Program | None = None
         self.write_file("secret", f"{cluster.name:s<64}")
 
     def __repr__(self) -> str:
@@ -85,8 +90,25 @@ class Node:
         """Run this node's command, whether or not it runs already."""
         argv = [f"--node-id={self.name}", f"--host={self.address[0]}", "--data-dir={disk}/data"]
         argv += ["--cluster-secret-file={disk}/secret", f"--join={self.cluster.endpoints}"]
-        argv = [each.replace("{disk}", str(self.disk.path)) for each in argv + self.flags]
-        return Program(self.machine, name, lambda: kv_store_server.main(argv))
+        return self._launch(name, argv + self.flags)
+
+    def launch_stranger(self, flags: list[str]) -> Program:
+        """Run a server of another cluster at this node's address."""
+        self._stranger = self._launch("stranger", flags)
+        self._stranger.at_exit.append(self.disk.replace)
+        return self._stranger
+
+    @property
+    def has_stranger(self) -> bool:
+        """Plain clients stay away meanwhile: nothing promises them which cluster they reach."""
+        return self._stranger is not None and self._stranger.returncode is None
+
+    def _launch(self, name: str, flags: list[str]) -> Program:
+        argv = [each.replace("{disk}", str(self.disk.path)) for each in flags]
+        server = importlib.import_module(name_in_release("kv_store_server", self.release))
+        program = Program(self.machine, name, lambda: server.main(argv))
+        program.release = self.release
+        return program
 
     def start(self) -> None:
         assert not self.is_running, f"{self} runs already"
@@ -123,6 +145,12 @@ class Node:
         elif status > 0 and was_running:
             history.fail("exit", f"{self} has exited with {status} after SIGTERM")
 
+    def restart(self, *, may_fail: bool = False) -> None:
+        """Stop and start it, and wait for it as a careful operator does: not for ever."""
+        self.stop(may_fail=may_fail)
+        self.start()
+        poll_until(lambda: self.status()["ready"], 15, 0.3)
+
     @contextmanager
     def frozen(self) -> Iterator[None]:
         """Stop all processes of the machine. Its kernel still accepts connections and data."""
@@ -137,6 +165,8 @@ class Node:
         )
 
     def connect(self, timeout_s: float | None = 30.0) -> Connection:
+        if self.has_stranger:
+            raise ConnectionRefusedError(errno.ECONNREFUSED, os.strerror(errno.ECONNREFUSED))
         has_password = any(flag.startswith("--password-file") for flag in self.flags)
         login = NO_LOGIN if self.is_witness and not has_password else self.cluster.login
         return Connection(self.address, login, timeout_s)

@@ -37,6 +37,13 @@ class LoginRefusedError(ConnectionError):
     """The server has answered a login with an error."""
 
 
+def require(reply):
+    """The reply. Raises ConnectionError if it is an error, for a client that then begins anew."""
+    if isinstance(reply, Error):
+        raise ConnectionError(reply)
+    return reply
+
+
 def encode(args: Iterable[object]) -> bytes:
     parts = [each if isinstance(each, bytes) else str(each).encode() for each in args]
     return b"*%d\r\n" % len(parts) + b"".join(b"$%d\r\n%b\r\n" % (len(p), p) for p in parts)

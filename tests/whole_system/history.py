@@ -17,6 +17,8 @@ SCREEN_LINES = 22
 LINE_CHARS = 150
 # The log lines that belong into a short history, besides warnings and errors.
 _TELLING = re.compile(r"role=LEADER|problem (began|ended)|^moved |snapshot")
+# No simulated fault is a reason for these.
+_HALT = re.compile(r"problem began code=(HALTED|STATE_DIFFERS) ")
 
 
 class Event(NamedTuple):
@@ -61,6 +63,8 @@ class History(logging.Handler):
         self.note(text, 1 if is_telling else 2, is_logged=True)
         if record.exc_info or "a thread died" in text:
             self.fail("crash", short_path(text))
+        elif _HALT.match(text):
+            self.fail("halt", text)
 
     @property
     def now_s(self) -> float:

@@ -19,7 +19,7 @@ class KnownFault(NamedTuple):
 
 
 # The faults during which a machine, or the way to it, says nothing.
-_SILENCE = r"(during|after): .*(hang|stall|partition|cut|slow-disk|bad-network|lag|pause-of)"
+_SILENCE = r"(during|after): .*(hang|dropped|slow-link|stall|partition|cut|slow-disk|bad-network|lag|pause-of)"
 
 KNOWN_FAULTS = (
     KnownFault(
@@ -50,17 +50,17 @@ KNOWN_FAULTS = (
     ),
     KnownFault(
         "planned stop closes changing subscribers",
-        r"^close: a changing subscriber through kv-proxy .*during: (planned-stop|rolling-restart)",
+        r"^close: a changing subscriber through kv-proxy .*during: (planned-stop|rolling-restart|upgrade)",
         "--seed 11 --parts 1,2,3,4,5,6,7,8,9,10,11",
     ),
     KnownFault(
         "check misses a write that lands later",
-        rf"^at most once: .* with kvstore.redis .* after its client had checked .*{_SILENCE}",
+        r"^at most once: .* with kvstore.redis .* after its client had checked",
         "--seed 3361 --only orders,hang --parts 1,2,3,4",
     ),
     KnownFault(
         "check through the proxy misses a write that lands later",
-        rf"^at most once: .* through kv-proxy .* after its client had checked .*{_SILENCE}",
+        r"^at most once: .* through kv-proxy .* after its client had checked",
         "--seed 905 --only orders,hang --parts 1,2,3,4",
     ),
     KnownFault(

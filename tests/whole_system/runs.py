@@ -137,6 +137,9 @@ def _simulate(job: Job) -> Result:
     except DeadlockError as error:
         _give_up(first, str(error))
     failures = history.failures
+    if not (values or failures):
+        text = f"the test has exited with {first.returncode}: {first.output.getvalue()}"
+        failures.append(Failure("simulator", text, history.now_s))
     return Result(
         job.name,
         values[0] if values else None,

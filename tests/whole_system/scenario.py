@@ -18,9 +18,11 @@ from typing import NamedTuple, Self
 from tests.whole_system.checks import recovery
 from tests.whole_system.checks.status import StatusMonitor
 from tests.whole_system.cures import FADING_PROBLEMS, STANDING_PROBLEMS, Operator
-from tests.whole_system.faults import links, operations, processes, storage  # noqa: F401  # FAULTS
+from tests.whole_system.faults import links, operations, processes, steps, storage  # noqa: F401
 from tests.whole_system.faults.base import FAULTS, Fault, Strike, has_peers
+from tests.whole_system.faults.identities import UPGRADE
 from tests.whole_system.history import history
+from tests.whole_system.kernel import install, releases
 from tests.whole_system.kernel.scheduler import kernel
 from tests.whole_system.setups import Setup
 from tests.whole_system.site import Site
@@ -28,7 +30,9 @@ from tests.whole_system.trouble import Severity
 from tests.whole_system.workloads.background import Crowd, Reports, Sessions
 from tests.whole_system.workloads.base import SILENCE_S_MAX, Workload
 from tests.whole_system.workloads.commands import KeyCommands, Questions
+from tests.whole_system.workloads.copies import Copies
 from tests.whole_system.workloads.counters import Counters, Transfers
+from tests.whole_system.workloads.handoffs import Handoffs
 from tests.whole_system.workloads.jobs import Jobs
 from tests.whole_system.workloads.mirrors import Caches, Replicas, StreamReaders, Watchers
 from tests.whole_system.workloads.orders import Orders
@@ -37,7 +41,7 @@ from tests.whole_system.workloads.subscribers import Replies, Subscribers
 
 WORKLOADS = (
     *(Sessions, Registers, Orders, Jobs, Subscribers, Replies, Watchers, StreamReaders, Caches),
-    *(KeyCommands, Questions, Reports, Crowd, Replicas, Counters, Transfers),
+    *(KeyCommands, Questions, Reports, Crowd, Replicas, Counters, Transfers, Copies, Handoffs),
 )
 OVERLAP_CHANCE = 0.2  # that a fault strikes while the one before it lasts
 SETTLE_S = 3.0  # after the cluster has recovered, for its clients to find that out
@@ -63,6 +67,8 @@ class Plan(NamedTuple):
         possible = [each for each in possible if each.name in only] or possible
         kinds = rng.choices(possible, [each.weight for each in possible], k=rng.randint(1, 5))
         faults = rng.choices(kinds, k=rng.randint(3, 8))
+        upgrades = [each for each in faults if each.name == UPGRADE]
+        faults = upgrades[:1] + [each for each in faults if each.name != UPGRADE]
         return cls(seed, setup, dict(enumerate([*workloads, *faults], 1)))
 
     def with_parts(self, numbers: Collection[int]) -> Self:
@@ -78,7 +84,10 @@ class Plan(NamedTuple):
 
 def play(plan: Plan) -> None:
     """The first process of the simulation."""
-    site = Site(plan.setup, plan.random_of(0))
+    release = ""
+    if releases.trees and UPGRADE in map(name_of, plan.parts.values()):
+        install.import_release(release := plan.random_of(-1).choice(releases.VERSIONS))
+    site = Site(plan.setup, plan.random_of(0), release)
     for app in site.apps:
         site.start_proxy(app)
     workloads = [
@@ -164,4 +173,5 @@ class _Nemesis:
 
         self._operator.recover(name_unserved, ignored)
         time.sleep(SETTLE_S)
+        recovery.check_hashes_at_equal_indexes(self._site.cluster)
         self._site.trouble.end_all()

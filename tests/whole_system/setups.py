@@ -105,6 +105,11 @@ class Setup:
     def has_small_disk(self) -> bool:
         return self.disk_bytes < MODEST_DISK_BYTES
 
+    @property
+    def listen_queue_max(self) -> int:
+        """The machines with the smallest buffers also have the limit of Linux before 5.4."""
+        return 128 if self.buffer_bytes <= 64 << 10 else 4096
+
     def has(self, flag: str) -> bool:
         return any(each.startswith(flag) for each in self.flags)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import signal
 import threading
 import time
 from pathlib import Path
@@ -24,7 +25,7 @@ from tests.whole_system.kernel.disks import MOUNT_ROOT
 from tests.whole_system.kernel.network import network
 from tests.whole_system.kernel.processes import Program
 from tests.whole_system.kernel.scheduler import Machine
-from tests.whole_system.setups import Setup
+from tests.whole_system.setups import FOUNDINGS, Setup
 from tests.whole_system.trouble import Trouble
 from tests.whole_system.users import USERS_BY_SOURCE
 
@@ -36,8 +37,9 @@ RUSH_S = 0.015
 class Site:
     """What the workloads, the faults and the checks of a run share."""
 
-    def __init__(self, setup: Setup, rng: Random) -> None:
-        self.setup, self._rng = setup, rng
+    def __init__(self, setup: Setup, rng: Random, release: str = "") -> None:
+        """``release`` is the version that founds the cluster, if not the present one."""
+        self.setup, self._rng, self._release = setup, rng, release
         self.users = USERS_BY_SOURCE[setup.user_source]()
         self.trouble = Trouble()
         self.rush = threading.Event()  # while it is set, clients hardly pause between requests
@@ -50,8 +52,10 @@ class Site:
         ]
         self._balancer = f"{self._subnet}200", PORT
         network.delay_s, network.buffer_bytes = setup.delay_s, setup.buffer_bytes
+        network.listen_queue_max = setup.listen_queue_max
         network.balancers[self._balancer] = self._pick_balanced_node
         self.cluster = self._found_first_cluster()
+        self._release = ""
         history.describe_context = self._describe_full_disk
 
     def _found_first_cluster(self) -> Cluster:
@@ -69,23 +73,27 @@ class Site:
         setup = self.setup
         cluster = Cluster(name, self._subnet, setup.disk_bytes, setup.slowdown)
         cluster.login = self.users.login
-        voter_count = sum(not flags for flags in node_flags)
         for own_flags in node_flags:
             node = cluster.add_node(*own_flags, *setup.flags, *filter(None, [self.users.flag]))
-            node.disk.sync_s = setup.sync_s
+            node.disk.sync_s, node.release = setup.sync_s, self._release
             self.users.copy_file_to(node)
-            if founding == "--primary":
-                node.flags += ["--primary"] * (len(cluster.nodes) == 1)
-            elif not own_flags:
-                node.flags.append(f"--bootstrap-expect={voter_count}")
-        if backup is not None:
-            cluster.nodes[0].flags.append(
-                f"--restore-from={shutil.copy(backup, f'{backup}.{name}')}"
-            )
+        self.bootstrap(cluster, founding, backup)
+        return cluster
+
+    def bootstrap(self, cluster: Cluster, founding: str, backup: Path | None) -> None:
+        """Start nodes that have no data as a new cluster, and wait for them."""
+        voters = [n for n in cluster.nodes if not (n.is_witness or "--learner" in n.flags)]
+        for node in voters:
+            node.flags = [flag for flag in node.flags if not flag.startswith(FOUNDINGS)]
+            if founding != "--primary":
+                node.flags.append(f"--bootstrap-expect={len(voters)}")
+        if founding == "--primary":
+            voters[0].flags.append(founding)
+        elif backup is not None:
+            voters[0].flags.append(f"{founding}={shutil.copy(backup, f'{backup}.{cluster.name}')}")
         for node in self._rng.sample(cluster.nodes, len(cluster.nodes)):
             node.start()
         cluster.await_ready()
-        return cluster
 
     @staticmethod
     def back_up(cluster: Cluster, name: str) -> Path:
@@ -106,6 +114,10 @@ class Site:
             return True
 
         Program(app, app.name, lambda: not eventually(listens, "the proxy listens")).wait()
+
+    def stop_proxy(self, app: Machine) -> None:
+        self.proxies[app].send_signal(signal.SIGTERM)
+        self.proxies[app].wait()
 
     def hurry_clients(self) -> None:
         """Let the clients hardly pause for a moment, and return in its middle: with requests in flight."""

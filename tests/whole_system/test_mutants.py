@@ -13,15 +13,47 @@ pytestmark = pytest.mark.proof
 
 # For each mutant of tests/mutants/table.py: where the search begins, and the check that must fail.
 SEARCHES = {
-    "resent-without-resume": ("--seed 1 --only orders,kill", "at most once"),
-    "session-serial-ignored": ("--seed 2 --only counters,kill", "at most once"),
-    "sessions-not-saved": ("--seed 17 --only counters,planned-stop", "exit"),
-    "session-answers-not-saved": ("--seed 18 --only counters,planned-stop", "exit"),
-    "fence-ends-nothing": ("--seed 35 --only orders,hang", "order"),
+    # Exactly once
+    "resent-without-resume": ("--seed 17 --only orders,dropped-connections", "at most once"),
+    "fence-ends-nothing": ("--seed 17 --only orders,dropped-connections", "at most once"),
+    "fenced-script-applied": ("--seed 17 --only orders,dropped-connections", "at most once"),
+    "forwarded-script-runs-twice": ("--seed 17 --only orders,bad-network", "at most once"),
+    "batch-command-repeated": ("--seed 17 --only copies,second-start", "at most once"),
+    "fenced-sets-applied": ("--seed 17 --only copies,second-start", "at most once"),
+    "read-before-a-write-not-kept": ("--seed 17 --only copies,second-start", "at most once"),
+    "session-serial-ignored": ("--seed 17 --only copies,second-start", "at most once"),
+    "session-revived": ("--seed 17 --only copies,second-start", "at most once"),
+    "session-forgotten-serial": ("--seed 17 --only copies,second-start", "at most once"),
+    "session-error-not-kept": ("--seed 17 --only copies,second-start", "at most once"),
+    "floor-stays": ("--seed 17 --only copies,restore-under-clients", "at most once"),
+    # Order and isolation
     "reads-without-a-lease": ("--seed 18 --only registers,partition", "linearizability"),
     "watch-forgotten": ("--seed 5 --only transfers,kill", "atomicity"),
-    "unread-element-lost": ("--seed 17 --only jobs,kill", "durability"),
+    "script-on-another-state": ("--seed 17 --only reports,second-start", "atomicity"),
+    "results-of-another-client": ("--seed 17 --only orders,second-start", "durability|order"),
+    "failure-spreads": ("--seed 18 --only keycommands,orders,second-start", "availability"),
+    "acl-revision-not-compared": ("--seed 17 --only reports,revocation", "order"),
+    "revisions-repeat": ("--seed 17 --only reports,restore-under-clients", "order"),
+    "level-of-the-primary": ("--seed 35 --only orders,upgrade", "halt"),
+    # Blocking pops and caches
+    "wait-begun-too-early": ("--seed 17 --only handoffs,partition", "linearizability"),
+    "element-seen-on-its-way": ("--seed 17 --only handoffs,second-start", "order"),
+    "unread-element-lost": ("--seed 17 --only jobs,second-start", "durability"),
+    "unknown-delivery-kept": ("--seed 17 --only jobs,second-start", "durability"),
+    "undelivered-element-dropped": ("--seed 36 --only jobs,jitter", "durability"),
+    "requeued-element-passed-on": ("--seed 17 --only jobs,dropped-connections", "at most once"),
+    "requeued-pop-acknowledged": ("--seed 17 --only copies,second-start", "at most once"),
+    "nack-requeues-twice": ("--seed 17 --only copies,second-start", "at most once"),
     "change-told-before-the-reply": ("--seed 17 --only caches,kill", "silence"),
+    "cache-kept-without-a-primary": ("--seed 18 --only caches,partition", "silence"),
+    # What a node saves
+    "sessions-not-saved": ("--seed 17 --only counters,planned-stop", "exit"),
+    "session-answers-not-saved": ("--seed 18 --only counters,planned-stop", "exit"),
+    "floor-not-saved": ("--seed 17 --only copies,restore-under-clients", "recovery"),
+    "pause-not-loaded": ("--seed 17 --only reports,forgotten-pause", "halt|order"),
+    "parts-not-saved": ("--seed 44 --only reports,large-value-on-a-slow-link", "halt|equal data"),
+    "flush-forgets-sets": ("--seed 35 --only reports,crash-at-a-step", "exit|recovery"),
+    "flush-sees-later-writes": ("--seed 36 --only orders,backup-under-load", "recovery"),
 }
 
 
@@ -33,7 +65,7 @@ def test_mutant_is_caught(name: str) -> None:
     done = run_simulator(f"{search} --mutant {name} --count 30 --jobs 1 --exit-first --no-shrink")
 
     assert done.returncode == 1, done.stdout
-    assert re.search(rf'^FAILED check "{check}", at ', done.stdout, re.MULTILINE), done.stdout
+    assert re.search(rf'^FAILED check "({check})", at ', done.stdout, re.MULTILINE), done.stdout
     assert f"--mutant {name} --log" in done.stdout
 
 

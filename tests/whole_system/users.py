@@ -11,6 +11,15 @@ from tests.whole_system.connections import NO_LOGIN, Connection, Error, Login, L
 EVERYTHING = "~* &* +@all"
 
 
+def ask_who_am_i(node: Node, login: Login) -> bytes | Error:
+    """The user that a login gets at a node, or its refusal. Raises OSError."""
+    try:
+        with Connection(node.address, login, 2) as connection:
+            return connection.call("ACL", "WHOAMI")
+    except LoginRefusedError as error:
+        return error.args[0]
+
+
 class Users:
     """No file, and so no password. The subclasses have a file."""
 
@@ -37,11 +46,7 @@ class Users:
     def find_admin_login(self, node: Node) -> Login | None:
         """The newest written login that lets an administrator in. Raises OSError if the node can't tell."""
         for login in reversed(self.admin_logins):
-            try:
-                with Connection(node.address, login, 2) as connection:
-                    reply = connection.call("ACL", "WHOAMI")
-            except LoginRefusedError as error:
-                reply = error.args[0]
+            reply = ask_who_am_i(node, login)
             if not isinstance(reply, Error):
                 return login
             if (

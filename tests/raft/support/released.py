@@ -55,10 +55,15 @@ def sampled(versions: Iterable[str], exhaustive: Container[str] = _EXHAUSTIVE) -
 
 def older_tree(directory: Path, version: str) -> Path:
     """A copy of an older version's files in ``directory``. Skips the test without the git history."""
+    return shutil.copytree(cached_tree(version), directory, dirs_exist_ok=True)
+
+
+def cached_tree(version: str) -> Path:
+    """Like ``older_tree``, but the one copy that all tests share. Nobody may change it."""
     cached = _CACHE / RELEASED[version].commit
     if not cached.exists():
         _unpack(version, cached)
-    return shutil.copytree(cached, directory, dirs_exist_ok=True)
+    return cached
 
 
 def _unpack(version: str, to: Path) -> None:

@@ -10,15 +10,17 @@ import threading
 import time
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from typing import NamedTuple
 
 from tests.whole_system.clients import Client
 from tests.whole_system.cluster import Cluster, Node, eventually, poll_until
-from tests.whole_system.connections import Connection, Error, LoginRefusedError
+from tests.whole_system.connections import Connection, Error
 from tests.whole_system.cures import STANDING_PROBLEMS
 from tests.whole_system.history import history
 from tests.whole_system.kernel.processes import Program
 from tests.whole_system.site import Site
+from tests.whole_system.users import ask_who_am_i
 
 _SCRIPT = "return redis.call('INCR', KEYS[1])"
 # Each begins and ends without its keys, so that its replies are the same everywhere.
@@ -64,6 +66,20 @@ def check_equal_hashes(cluster: Cluster) -> None:
         history.fail(
             "equal data", f"the nodes' indexes and hashes stay different: {sorted(read_states())}"
         )
+
+
+def check_hashes_at_equal_indexes(cluster: Cluster) -> None:
+    """For a cluster under load. By the end of the run, a snapshot may have hidden a difference."""
+    hashes = defaultdict(set)
+    for node in cluster.data_nodes:
+        with suppress(OSError):
+            status = node.status()
+            hashes[status["applied_index"]].add(status["state_hash"])
+    for index, its_hashes in hashes.items():
+        if len(its_hashes) > 1:
+            history.fail(
+                "equal data", f"at index {index}, nodes have the hashes {sorted(its_hashes)}"
+            )
 
 
 def check_used_connection(client: Client, program: Program) -> None:
@@ -173,11 +189,7 @@ def _ask(site: Site, cluster: Cluster) -> Findings:
                     *_digest_keys(connection, 1),
                 ]
         for login in [*site.users.admin_logins, *site.users.other_logins]:
-            try:
-                with Connection(node.address, login) as connection:
-                    reply = connection.call("ACL", "WHOAMI")
-            except LoginRefusedError as error:
-                reply = error.args[0]
+            reply = ask_who_am_i(node, login)
             findings[node, role, str(login)] = reply.code if isinstance(reply, Error) else reply
         codes = {problem["code"] for problem in node.status()["problems"]}
         findings[node, role, "the problems"] = sorted(codes.difference(STANDING_PROBLEMS))

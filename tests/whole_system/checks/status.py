@@ -11,6 +11,7 @@ from datetime import UTC, datetime
 from tests.whole_system.cluster import Node
 from tests.whole_system.connections import Error
 from tests.whole_system.cures import STANDING_PROBLEMS
+from tests.whole_system.faults.identities import RESTORE
 from tests.whole_system.history import history
 from tests.whole_system.kernel.scheduler import EPOCH_S
 from tests.whole_system.site import Site
@@ -89,7 +90,11 @@ class StatusMonitor:
             return
         if min(ages_s, default=math.inf) > 2 * setup.backup_every_s + UNNOTICED_S_MAX:
             history.fail("status", f"no problem is named, but the backups have the ages {ages_s}")
-        elif "LOG_ARCHIVE_SHORT" not in problems and not faults & {"lost-files", "removal"}:
+        elif "LOG_ARCHIVE_SHORT" not in problems and not faults & {
+            "lost-files",
+            "removal",
+            RESTORE,
+        }:
             promised_s = min(max(ages_s), setup.backup_every_s * (setup.backup_keep - 1))
             self._check_restore(history.now_s - max(promised_s - 3, 1))
 

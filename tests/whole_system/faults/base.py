@@ -5,6 +5,7 @@ What a fault leaves behind, such as a dead node or a full disk, is for the opera
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -37,11 +38,20 @@ class Strike:
         self.incident.victims.add(victim)
         return victim
 
+    def pick_secondary(self) -> Node:
+        return self.pick_victim([n for n in self.site.cluster.nodes if n is not self.primary])
+
     def pick_all(self) -> list[Node]:
         """All nodes, in a random order."""
         nodes = self.site.cluster.nodes
         self.incident.victims.update(nodes)
         return self.rng.sample(nodes, len(nodes))
+
+    def keep_clients_busy(self) -> None:
+        """Let them hurry again and again, for about two seconds."""
+        for _ in range(12):
+            self.site.hurry_clients()
+            time.sleep(self.rng.uniform(0, 0.3))
 
     def tell(self, text: str) -> None:
         """Put the fault into the history, with the primary marked."""

@@ -2,16 +2,23 @@
 
 from __future__ import annotations
 
+import signal
 import socket
 import struct
 import time
-from contextlib import ExitStack, suppress
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from itertools import permutations
 
+from tests.whole_system.cluster import Node
 from tests.whole_system.connections import encode
 from tests.whole_system.faults.base import BRIEF_S, Strike, fault, has_peers
+from tests.whole_system.history import history
 from tests.whole_system.kernel.network import network
+from tests.whole_system.kernel.scheduler import Machine, kernel
 from tests.whole_system.trouble import Severity
+
+DROPPED = "dropped-connections"
 
 
 @fault(Severity.FAILURE, 3, needs=has_peers)
@@ -65,9 +72,13 @@ def bad_network(strike: Strike):
     needs=lambda s: has_peers(s) and s.has("--max-log=1M"),
 )
 def lag_beyond_the_log(strike: Strike):
-    """The node will need a snapshot. It may be killed while it gets that."""
-    cluster = strike.site.cluster
-    node = strike.pick_victim([each for each in cluster.nodes if each is not strike.primary])
+    with cut_off_until_the_log_has_moved_on(strike, strike.pick_secondary()):
+        yield
+
+
+@contextmanager
+def cut_off_until_the_log_has_moved_on(strike: Strike, node: Node) -> Iterator[None]:
+    """Afterwards the node needs a snapshot."""
     strike.tell(f"{node} is cut off until the log has moved on")
     with node.cut_off():
         time.sleep(9)  # the primary keeps its log for a follower that it has heard lately
@@ -76,10 +87,51 @@ def lag_beyond_the_log(strike: Strike):
                 (strike.primary or node).call("SET", "filler", strike.rng.randbytes(100_000))
             time.sleep(0.1)
         yield
-    if strike.rng.random() < 0.4:
-        time.sleep(strike.rng.uniform(0, 1.5))
-        strike.tell(f"kill -9 {node}")
-        node.kill()
+
+
+@fault(Severity.OUTAGE, 1, lasts_s=(4.0,), needs=lambda s: not s.has_small_disk, comes_alone=True)
+def large_value_on_a_slow_link(strike: Strike):
+    """It takes as long as 60 MiB at 100 Mbit/s. A secondary may stop with a part of it."""
+    node, size_bytes = strike.pick_victim(), 3 << 20
+    strike.tell(f"the link of {node} takes 5 s for the next value")
+    primary = strike.site.cluster.primary()
+    if has_peers(strike.site.setup) and strike.rng.random() < 0.5:
+        stopping = strike.pick_secondary() if node is primary else node
+        strike.tell(f"{stopping} gets SIGTERM meanwhile")
+        kernel.call_later(strike.rng.uniform(1, 4), stopping.program.send_signal, signal.SIGTERM)
+    with network.throttle(node.machine, size_bytes / 5), primary.connect(60) as connection:
+        reply = connection.call("SET", "filler", strike.rng.randbytes(size_bytes))
+    if reply != "OK" and not reply.startswith("MOVED"):
+        history.fail("availability", f"a large value on a slow link gets {reply}")
+    yield
+
+
+@fault(Severity.FAILURE, 4, lasts_s=(0.1,))
+def dropped_connections(strike: Strike):
+    """Each is a small failover for its client, so this tries many of their races in a second."""
+    site, rng = strike.site, strike.rng
+    nodes = {node.machine for node in strike.pick_all()}
+    kinds = rng.choice((["clients"], ["clients"], ["nodes"], ["clients", "nodes"]))
+    chance = rng.choice((0.04, 0.12))
+
+    def drops_connection(*ends: Machine) -> bool:
+        if nodes.issuperset(ends):
+            return "nodes" in kinds and ends[0] is not ends[1] and rng.random() < chance / 3
+        apps = [app for app in site.apps if app in ends and not nodes.isdisjoint(ends)]
+        if not (apps and "clients" in kinds and rng.random() < chance):
+            return False
+        if rng.random() < 0.1:  # the gateway restarts, so that its clients come back late
+            network.cut_briefly(apps[0], 0.1)
+        return True
+
+    strike.tell(f"a gateway drops busy connections of {' and '.join(kinds)}")
+    strike.incident.drops_resets = True
+    if "nodes" in kinds:
+        strike.incident.severity = Severity.OUTAGE
+    network.drops_connection = drops_connection
+    strike.keep_clients_busy()
+    network.drops_connection = None
+    yield
 
 
 @fault(Severity.NONE, 1, lasts_s=BRIEF_S)

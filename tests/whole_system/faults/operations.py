@@ -2,20 +2,15 @@
 
 from __future__ import annotations
 
+import threading
 import time
 from contextlib import suppress
 
-from tests.whole_system.cluster import Node, poll_until
+from tests.whole_system.cluster import Node
+from tests.whole_system.connections import Connection, Error, Login
 from tests.whole_system.faults.base import BRIEF_S, Strike, fault, has_peers
 from tests.whole_system.history import history
 from tests.whole_system.trouble import Severity
-
-
-def _restart(strike: Strike, node: Node) -> None:
-    """Restart a node, and wait for it as a careful operator does: not for ever."""
-    node.stop()
-    node.start()
-    poll_until(lambda: node.status()["ready"], 15, 0.3)
 
 
 @fault(Severity.PLANNED, 4, lasts_s=BRIEF_S)
@@ -31,7 +26,7 @@ def rolling_restart(strike: Strike):
     strike.tell("a rolling restart")
     for node in strike.pick_all():
         strike.site.hurry_clients()
-        _restart(strike, node)
+        node.restart()
     yield
 
 
@@ -60,6 +55,16 @@ def removal(strike: Strike):
     if (result := strike.site.cluster.run_tool("remove", node.name, "--force")).status:
         history.fail("availability", f"kv-cluster remove fails: {result.output.strip()}")
     node.program.wait(15)
+    yield
+
+
+@fault(Severity.NONE, 1, lasts_s=(0.1,), comes_alone=True)
+def backup_under_load(strike: Strike):
+    """Its verification also shows whether a node saves a state that changes meanwhile."""
+    strike.tell("a backup, while the clients hurry")
+    strike.site.rush.set()
+    strike.site.back_up(strike.site.cluster, "under-load.kv").unlink()
+    strike.site.rush.clear()
     yield
 
 
@@ -94,18 +99,49 @@ def edit_of_the_users(strike: Strike):
     for node in nodes:
         users.copy_file_to(node)
         if restarts:
-            _restart(strike, node)
+            node.restart()
     time.sleep(3)  # nodes look at their files each second
     yield
 
 
 @fault(Severity.OUTAGE, 0.7, lasts_s=(3.0,))
 def forgotten_pause(strike: Strike):
-    node, mode = (
-        strike.rng.choice(strike.site.cluster.data_nodes),
-        strike.rng.choice(("WRITE", "ALL")),
-    )
+    """It must hold at every node, also after a restart."""
+    nodes, mode = strike.site.cluster.data_nodes, strike.rng.choice(("WRITE", "ALL"))
+    node, is_paused = strike.rng.choice(nodes), False
     strike.tell(f"CLIENT PAUSE {mode} for an hour, at {node}")
     with suppress(OSError):
-        node.call("CLIENT", "PAUSE", 3_600_000, mode)
+        is_paused = node.call("CLIENT", "PAUSE", 3_600_000, mode) == "OK"
+    if not strike.overlaps and strike.rng.random() < 0.5:
+        strike.tell(f"{(node := strike.pick_victim(nodes))} is restarted")
+        node.restart()
+    yield
+    for node in nodes * is_paused:
+        with suppress(OSError), node.connect(1) as connection:
+            if connection.call("SET", "probe", 1) == "OK":
+                history.fail("order", f"{node} takes a write during CLIENT PAUSE {mode}")
+
+
+@fault(Severity.NONE, 1, lasts_s=(0.1,), needs=lambda setup: not setup.has("--secondaries"))
+def revocation(strike: Strike):
+    """A user writes at every node, and loses that right. No write may follow the reply to the change."""
+    nodes, login = strike.site.cluster.data_nodes, Login("revoked", "revoked")
+
+    def write(node: Node) -> None:
+        with suppress(OSError), Connection(node.address, login, 5) as connection:
+            while not isinstance(connection.call("INCR", "revoked"), Error):
+                pass
+
+    strike.tell("the operator takes a right from a user who writes")
+    with suppress(OSError), strike.rng.choice(nodes).connect(5) as admin:
+        admin.call("ACL", "SETUSER", login.user, "on", f">{login.password}", "~revoked", "+incr")
+        time.sleep(0.2)
+        for node in nodes * 2:
+            threading.Thread(target=write, args=(node,), daemon=True).start()
+        time.sleep(strike.rng.uniform(0.02, 0.04) * strike.site.setup.slowdown)
+        reply, count = admin.pipeline([("ACL", "SETUSER", login.user, "-incr"), ("GET", "revoked")])
+        time.sleep(1)
+        counts = count, admin.call("GET", "revoked")
+        if reply == "OK" and Error not in map(type, counts) and counts[0] != counts[1]:
+            history.fail("order", f"a user has written after it lost the right to: {counts}")
     yield

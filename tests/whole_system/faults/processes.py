@@ -60,6 +60,20 @@ def stall_of_all_nodes(strike: Strike):
         yield
 
 
+@fault(Severity.OUTAGE, 2, lasts_s=(0.1,))
+def jitter(strike: Strike):
+    """Their threads often lose the core for a tenth of a second, which widens every race."""
+    programs = [node.program for node in strike.pick_all()], [*strike.site.proxies.values()]
+    which = strike.rng.randrange(2)
+    strike.tell(f"the threads of all {('nodes', 'proxies')[which]} stall again and again")
+    for program in programs[which]:
+        program.stall_chance = strike.rng.choice((0.003, 0.03) if which else (0.0003, 0.003))
+    strike.keep_clients_busy()
+    yield
+    for program in programs[which]:
+        program.stall_chance = 0
+
+
 @fault(Severity.OUTAGE, 0.7, lasts_s=BRIEF_S)
 def end_of_a_child_process(strike: Strike):
     """The kernel kills a script worker or a backup's process for lack of memory. A script then fails."""
@@ -95,8 +109,7 @@ def pause_of_an_application(strike: Strike):
 def restart_of_a_proxy(strike: Strike):
     app = strike.rng.choice(strike.site.apps)
     strike.tell(f"the proxy of {app.name} is stopped")
-    strike.site.proxies[app].send_signal(signal.SIGTERM)
-    strike.site.proxies[app].wait()
+    strike.site.stop_proxy(app)
     yield
     if strike.site.proxies[app].returncode is not None:
         strike.site.start_proxy(app)

@@ -2,7 +2,8 @@
 
 They are mounted in a mount namespace of this run, under a path that is the same in each run, and
 vanish with it. The run also gets an empty network namespace: nothing in it can reach a real socket.
-A sync takes simulated time. A power cut can undo what ``pwrite`` has written since, as to the log.
+A sync and a statement of SQLite take simulated time.
+A power cut can undo what ``pwrite`` has written since, as to the log.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ import errno
 import os
 import posix
 import shutil
+import sqlite3
 import stat
 from pathlib import Path
 
@@ -23,11 +25,13 @@ from tests.whole_system.kernel.scheduler import (
     kernel,
     offer_core,
     sleep,
+    take_step,
     wall_time,
 )
 
 MOUNT_ROOT = Path("/dev/shm")
 USER_ID = 1000
+STATEMENT_S = 100e-6
 # A file with a later time has got it from the real clock. The simulated one stays far before this.
 _REAL_TIME_S_MIN = 1_750_000_000
 _NEW_NAMESPACES = 0x10000000 | 0x20000 | 0x40000000  # CLONE_NEWUSER, CLONE_NEWNS, CLONE_NEWNET
@@ -189,6 +193,7 @@ def sync(fd: int) -> None:
         return
     writes = disk.unsynced.setdefault(status.st_ino, [])
     covered_count = len(writes)
+    take_step()
     sleep(disk.sync_s * (0.5 + kernel.random.random()))
     while disk.is_stuck:
         sleep(0.05)
@@ -209,3 +214,22 @@ def write_at(fd: int, data: bytes, offset: int) -> int:
             before = posix.pread(file.fileno(), len(data), offset).ljust(len(data), b"\0")
         disk.unsynced.setdefault(status.st_ino, []).append((offset, before))
     return posix.pwrite(fd, data, offset)
+
+
+class SqliteConnection(sqlite3.Connection):
+    """Other threads run during a statement, as they do while SQLite has released Python's lock."""
+
+    def execute(self, sql: str, *args: object) -> sqlite3.Cursor:
+        self._take_time(sql)
+        return super().execute(sql, *args)
+
+    def executemany(self, sql: str, *args: object) -> sqlite3.Cursor:
+        self._take_time(sql)
+        return super().executemany(sql, *args)
+
+    @staticmethod
+    def _take_time(sql: str) -> None:
+        machine = kernel.task.process.machine
+        take_step()
+        sync_s = machine.disk.sync_s if machine.disk and sql == "COMMIT" else 0
+        sleep(STATEMENT_S * machine.slowdown + sync_s)

@@ -24,6 +24,7 @@ import select
 import selectors
 import signal
 import socket
+import sqlite3
 import ssl  # noqa: F401  # its classes must derive from the real socket
 import subprocess
 import sys
@@ -31,10 +32,12 @@ import threading
 import time
 from collections import UserDict, defaultdict
 from collections.abc import Callable
+from functools import partial
+from pathlib import Path
 
 from lupa import lua51
 
-from tests.whole_system.kernel import descriptors, disks, processes, sockets, threads
+from tests.whole_system.kernel import descriptors, disks, processes, releases, sockets, threads
 from tests.whole_system.kernel.descriptors import FIRST_FD, RawFile, own_table
 from tests.whole_system.kernel.instrumentation import (
     CHECK_LOCK,
@@ -45,6 +48,7 @@ from tests.whole_system.kernel.instrumentation import (
     instrument_imports,
 )
 from tests.whole_system.kernel.processes import find_program, own_program
+from tests.whole_system.kernel.releases import name_in_release
 from tests.whole_system.kernel.scheduler import (
     kernel,
     monotonic,
@@ -84,11 +88,19 @@ def install(main_module: str) -> None:
             setattr(target, name, value)
     instrument_imports()
     _replace_seams()
-    _import_product()
+    _separate_clients()
+    _import_product(ROOT)
     importlib.import_module(main_module)
     _hash_by_age(sys.modules["redis.connection"].AbstractConnection)  # a pool has a set of them
     gc.collect()
     _real_freeze()
+
+
+def import_release(version: str) -> None:
+    """Import the server of a released version too. ``Program`` can then run it."""
+    releases.ReleaseFinder(version).install()
+    _replace_seams(version)
+    _import_product(releases.trees[version], version)
 
 
 def reseed(seed: int) -> None:
@@ -224,6 +236,7 @@ def _stand_ins() -> dict[object, dict[str, object]]:
             "signal": processes.set_signal_handler,
             "setitimer": _do_nothing,
         },
+        sqlite3: {"connect": partial(sqlite3.connect, factory=disks.SqliteConnection)},
         subprocess: {"Popen": processes.Popen},
         resource: {
             "getrlimit": lambda kind: (resource.RLIM_INFINITY, resource.RLIM_INFINITY),
@@ -251,11 +264,7 @@ class _ProcessDict(UserDict):
         return self._by_pid[kernel.task.process.pid if kernel.task else 0]
 
 
-def _new_process_dicts(*names: str) -> dict[str, _ProcessDict]:
-    return {name: _ProcessDict() for name in names}
-
-
-def _replace_seams() -> None:
+def _replace_seams(version: str = "") -> None:
     """Replace members of the product's modules, each before other modules import it by name."""
 
     def read_no_file(path: str) -> bytes:
@@ -275,15 +284,25 @@ def _replace_seams() -> None:
         "kvstore.scripts.worker_process": {"_set_resource_limits": _do_nothing},
         "kvstore.node.host_checks": {"_process_listening_on": _do_nothing},
         "kvstore.node.log_output": {"configure_logging": _do_nothing},
-        # What a client process knows about the nodes.
-        "kvstore.failover.nodes": _new_process_dicts("_nodes", "_clusters", "_abandoned"),
-        "kvstore.redis.discovery": _new_process_dicts("_clusters"),
-        "kvstore.manager.node_client": _new_process_dicts("_logins"),
     }
     for module, members in seams.items():
-        namespace = vars(importlib.import_module(module))
-        assert members.keys() <= namespace.keys(), f"a seam in {module} has been renamed"
-        namespace.update(members)
+        _replace_members(name_in_release(module, version), members)
+
+
+def _replace_members(module: str, members: dict[str, object]) -> None:
+    namespace = vars(importlib.import_module(module))
+    assert members.keys() <= namespace.keys(), f"a seam in {module} has been renamed"
+    namespace.update(members)
+
+
+def _separate_clients() -> None:
+    """Give each client process its own knowledge of the nodes."""
+    for module, *names in (
+        ("kvstore.failover.nodes", "_nodes", "_clusters", "_abandoned"),
+        ("kvstore.redis.discovery", "_clusters"),
+        ("kvstore.manager.node_client", "_logins"),
+    ):
+        _replace_members(module, {name: _ProcessDict() for name in names})
     for module, name in (
         ("kvstore.manager.node_client", "_login"),
         ("kvstore.manager.node_client", "_secret"),
@@ -292,13 +311,13 @@ def _replace_seams() -> None:
         kernel.keep_for_each_process(importlib.import_module(module), name)
 
 
-def _import_product() -> None:
+def _import_product(tree: Path, version: str = "") -> None:
     """Import all of it now: the calls of a late import would cost time in one run, not in another."""
-    paths = [path for name in PRODUCT for path in sorted((ROOT / name).rglob("*.py"))]
-    modules = [".".join(path.relative_to(ROOT).with_suffix("").parts) for path in paths]
+    paths = [path for name in PRODUCT for path in sorted((tree / name).rglob("*.py"))]
+    modules = [".".join(path.relative_to(tree).with_suffix("").parts) for path in paths]
     for module in [*modules, "kv_store_server", "cluster_manager"]:
-        if not module.startswith(_NOT_IMPORTED):
-            importlib.import_module(module.removesuffix(".__init__"))
+        if not (module.startswith(_NOT_IMPORTED) or module.endswith("__main__")):
+            importlib.import_module(name_in_release(module.removesuffix(".__init__"), version))
 
 
 # ---- Hashes ------------------------------------------------------------------------------------

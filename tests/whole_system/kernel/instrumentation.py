@@ -69,7 +69,7 @@ def _instrument(source: bytes, path: str) -> CodeType:
     return compile(tree, path, "exec", dont_inherit=True)
 
 
-class _Loader(SourceFileLoader):
+class InstrumentingLoader(SourceFileLoader):
     def get_code(self, fullname: str) -> CodeType | None:
         source = replaced_sources.get(short_path(self.path))
         return (
@@ -95,7 +95,7 @@ class _Finder:
             return None
         spec = PathFinder.find_spec(name, path or [str(ROOT)])
         if spec is not None and spec.origin is not None:
-            spec.loader = _Loader(name, spec.origin)
+            spec.loader = InstrumentingLoader(name, spec.origin)
         return spec
 
 

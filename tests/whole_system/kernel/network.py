@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -26,6 +27,10 @@ class Network:
         self.listen_queue_max = 4096  # net.core.somaxconn
         self.extra_delay_s: Counter[Machine] = Counter()  # of all packets from and to a machine
         self.loss_chance: Counter[Machine] = Counter()
+        # Asked for each packet with data. True: a gateway on its way drops the connection.
+        self.drops_connection: Callable[[Machine, Machine], bool] | None = None
+        self.unassigned: set[Machine] = set()  # those that do not have their address yet
+        self._bytes_per_s: dict[Machine, float] = {}
         self._cuts: Counter[tuple[Machine, Machine | None]] = Counter()  # None: all others
 
     def add_machine(self, name: str, address: str, slowdown: float = 1.0) -> Machine:
@@ -44,6 +49,28 @@ class Network:
         finally:
             self._cuts -= Counter(links)
 
+    def cut_briefly(self, machine: Machine, duration_s: float) -> None:
+        """Cut a machine off from all others. The caller does not wait for the end."""
+        self._cuts[machine, None] += 1
+        kernel.call_later(duration_s, self._cuts.__isub__, Counter([(machine, None)]))
+
+    @contextmanager
+    def throttle(self, machine: Machine, bytes_per_s: float) -> Iterator[None]:
+        """Limit the speed of each connection of a machine, but for what the test itself sends."""
+        self._bytes_per_s[machine] = bytes_per_s
+        try:
+            yield
+        finally:
+            self._bytes_per_s.pop(machine, None)
+
+    @contextmanager
+    def unassign(self, machine: Machine) -> Iterator[None]:
+        """Take a machine's address away: no packet passes, and no program can listen on it."""
+        self.unassigned.add(machine)
+        with self.cut((machine, None)):
+            yield
+        self.unassigned.remove(machine)
+
     def delivers(self, source: Machine, target: Machine) -> bool:
         """Whether a packet that is sent now arrives."""
         if source is target:
@@ -54,6 +81,12 @@ class Network:
             return False
         chance = self.loss_chance and self.loss_chance[source] + self.loss_chance[target]
         return not chance or kernel.random.random() >= chance
+
+    def transfer_s(self, source: Machine, target: Machine, size_bytes: int) -> float:
+        """How much longer this many bytes take, because a machine is throttled."""
+        if not (rates := self._bytes_per_s) or source is target or not source.slowdown:
+            return 0.0
+        return size_bytes / min(rates.get(source, math.inf), rates.get(target, math.inf))
 
     def pick_delay_s(self, source: Machine, target: Machine) -> float:
         if source is target:

@@ -21,6 +21,7 @@ from tests.whole_system.kernel.descriptors import (
     own_table,
 )
 from tests.whole_system.kernel.disks import MOUNT_ROOT
+from tests.whole_system.kernel.releases import name_in_release
 from tests.whole_system.kernel.scheduler import (
     Machine,
     Process,
@@ -56,6 +57,7 @@ class Program(Process):
         parent: Program | None = None,
     ) -> None:
         super().__init__(machine, name, parent)
+        self.release = ""  # the version whose modules its children run, if not the present one
         self.fds = FileTable()
         self.inherited_real_fds: list[int] = []
         self.output = io.StringIO()
@@ -192,7 +194,8 @@ class Popen:
         if args[1:2] != ["-m"]:
             fail(errno.ENOENT)
         offer_core(1e-3)
-        module, parent = importlib.import_module(args[2]), own_program()
+        parent = own_program()
+        module = importlib.import_module(name_in_release(args[2], parent.release))
 
         def main() -> int | None:
             sleep(PYTHON_START_S)

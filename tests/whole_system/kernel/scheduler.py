@@ -52,6 +52,7 @@ class Machine:
         self.wall_offset_s = 0.0
         self.processes: list[Process] = []
         self.disk = None  # a ``Disk``, if it has one of its own
+        self.on_step: Callable[[], None] | None = None  # see ``failpoints.py``
 
 
 class Task(greenlet):
@@ -91,6 +92,7 @@ class Process:
         self.exit_watchers: Watchers = {}
         self.at_exit: list[Callable[[], None]] = []
         self.cpu_s = 0.0
+        self.stall_chance = 0.0  # on top of the kernel's
         # This process's own values of ``kernel.process_variables``, while another process runs.
         self.variables = [default for _, _, default in kernel.process_variables]
         self._freeze_count = 0
@@ -253,14 +255,21 @@ def process_cpu_s() -> float:
     return kernel.task.process.cpu_s + monotonic() - kernel.now_s if kernel.task else 0.0
 
 
+def take_step() -> None:
+    """Let a failpoint stop the running thread here."""
+    if kernel.task is not None and (on_step := kernel.task.process.machine.on_step):
+        on_step()
+
+
 def offer_core(work_s: float = SYSTEM_CALL_S) -> None:
     """Charge the running thread for work, and perhaps let another one run first."""
     task = kernel.task
     if task is None:
         return
+    take_step()
     kernel.work_s += work_s
     draw = kernel.random.random()
-    if draw < kernel.stall_chance:
+    if draw < kernel.stall_chance + task.process.stall_chance:
         sleep(kernel.random.uniform(0.01, 0.15))
     elif kernel.work_s + len(kernel.calls) * CALL_S > TIME_SLICE_S or (
         draw < kernel.preemption_chance and task.process.runnable

@@ -21,6 +21,7 @@ RETRANSMISSION_S_MIN, RETRANSMISSION_S_MAX = 0.2, 120.0
 RETRANSMISSIONS_MAX = 15  # net.ipv4.tcp_retries2
 SYN_RETRANSMISSIONS_MAX = 6  # net.ipv4.tcp_syn_retries
 WINDOW_STEP_BYTES = 64 << 10  # a closed window opens when the receiver has room for this much
+GATEWAY_DELAYS_S = 0.002, 0.02, 0.2  # of what a gateway has buffered when it drops a connection
 
 _KEEPALIVE = socket.SOL_SOCKET, socket.SO_KEEPALIVE
 _LINGER = socket.SOL_SOCKET, socket.SO_LINGER
@@ -63,6 +64,7 @@ class TcpSocket(File):
         self._listen_queue: deque[TcpSocket] = deque()
         self._listen_queue_max = 0
         self._delivered_bytes = 0  # of the outbox: the peer has them, but its answer was lost
+        self._waited_bytes = 0  # of the outbox: they have had their time on a throttled link
         self._is_read_shut = self._is_write_shut = self._has_got_fin = self._is_fin_acked = False
         self._is_orphan = False  # the program has closed it
         self._is_sending = self._is_window_closed = False
@@ -88,7 +90,8 @@ class TcpSocket(File):
 
     def bind(self, address: Address) -> None:
         host, port = address
-        if host not in (ANY_HOST, LOOPBACK, self.machine.address):
+        own_host = None if self.machine in network.unassigned else self.machine.address
+        if host not in (ANY_HOST, LOOPBACK, own_host):
             fail(errno.EADDRNOTAVAIL)
         if (self.machine, port) in _listeners:
             fail(errno.EADDRINUSE)
@@ -243,7 +246,14 @@ class TcpSocket(File):
         """A packet with the outbox, or a probe of a closed window, reaches the peer or is lost."""
         if timer_number != self._timer_number or self.state is State.CLOSED:
             return
-        peer, is_progress = self._peer, False
+        peer, is_progress, drops = self._peer, False, network.drops_connection
+        new_bytes, self._waited_bytes = len(self.outbox) - self._waited_bytes, len(self.outbox)
+        if transfer_s := network.transfer_s(self.machine, peer.machine, new_bytes):
+            self._set_timer(transfer_s)
+            return
+        if drops and self.outbox and drops(self.machine, peer.machine):
+            self._drop_at_gateway()
+            return
         is_answered = network.delivers(self.machine, peer.machine)
         if is_answered:
             peer._receive_from(self)
@@ -304,6 +314,7 @@ class TcpSocket(File):
 
     def _on_acknowledgment(self) -> None:
         del self.outbox[: self._delivered_bytes]
+        self._waited_bytes = len(self.outbox)
         self._delivered_bytes = self.retransmission_count = self.probe_count = 0
         self._heard_s = kernel.now_s
         self._is_fin_acked = self._peer._has_got_fin
@@ -335,6 +346,19 @@ class TcpSocket(File):
             delay_s = network.pick_delay_s(self.machine, peer.machine)
             is_after_data = not self.retransmission_count and not self._is_window_closed
             kernel.call_later(delay_s, self._deliver_reset, is_after_data)
+
+    def _drop_at_gateway(self) -> None:
+        """Reset this end now, and the peer later. Before that, the peer may still get the data."""
+        data = self.outbox[self._delivered_bytes :] if kernel.random.random() < 0.5 else b""
+        delay_s = kernel.random.choice(GATEWAY_DELAYS_S) * kernel.random.random()
+        self.abort(errno.ECONNRESET)
+        kernel.call_later(delay_s, self._peer._receive_late, data)
+        kernel.call_later(delay_s * (1 + kernel.random.random()), self._peer._on_reset)
+
+    def _receive_late(self, data: bytes) -> None:
+        if self.state is State.ESTABLISHED:
+            self.inbox += data
+            self.notify()
 
     def _deliver_reset(self, is_after_data: bool) -> None:
         if is_after_data:

@@ -52,18 +52,34 @@ class Sessions(Workload):
 
 
 class Reports(Workload):
-    """Now and then, a script that computes for a good part of a second."""
+    """Now and then, a script counts that computes for a good part of a second. Another client counts too."""
 
     chance = 0.2
+    _SCRIPT = """local count, sum = redis.call('GET', KEYS[1]) or 0, 0
+    for i = 1, ARGV[1] do sum = sum + i end
+    redis.call('SET', KEYS[1], count + 1) return count + 1"""
 
     def start(self) -> None:
-        self.spawn(self._run)
+        self._counts: set[int] = set()
+        self.spawn(self._report)
+        self.spawn(self._increment)
 
-    def _run(self, client: Client) -> None:
-        script = "local sum = 0 for i = 1, ARGV[1] do sum = sum + i end return redis.call('SET', KEYS[1], sum)"
+    def _report(self, client: Client) -> None:
         while self.is_running:
-            client.call("EVAL", script, 1, self.name, int(8e6 / self.site.setup.slowdown))
+            step_count = int(8e6 / self.site.setup.slowdown)
+            self._count(client, "EVAL", self._SCRIPT, 1, self.name, step_count)
             time.sleep(self.rng.uniform(5, 20))
+
+    def _increment(self, client: Client) -> None:
+        while self.is_running:
+            time.sleep(self.rng.uniform(0, 2))
+            self._count(client, "INCR", self.name)
+
+    def _count(self, client: Client, *args: object) -> None:
+        if (answer := client.call(*args)).is_done:
+            if answer.value in self._counts:
+                history.fail("atomicity", f"two clients have counted {answer.value}")
+            self._counts.add(answer.value)
 
 
 class Crowd(Workload):

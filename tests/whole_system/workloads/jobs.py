@@ -10,6 +10,7 @@ from functools import partial
 from tests.whole_system.clients import FAILOVER_S_MAX, Client, Outcome, Route
 from tests.whole_system.cluster import poll_until
 from tests.whole_system.connections import Error
+from tests.whole_system.faults.links import DROPPED
 from tests.whole_system.history import history
 from tests.whole_system.workloads.base import BARE_ROUTES, SILENCE_S_MAX, Workload
 
@@ -29,9 +30,10 @@ class Jobs(Workload):
             self._workers[queue] = self.spawn(
                 partial(self._work, queue), WORKER_ROUTES, listens=True
             )
-        self.spawn(self._produce)
+        for _ in range(2):
+            self.spawn(self._produce)
         self._slow_queue = f"{self.name}:slow"  # its jobs wait for workers that come and go
-        count = self.rng.randint(0, 2) if self._command != "BLMOVE" else 0
+        count = self.rng.randint(1, 3) if self._command != "BLMOVE" else 0
         self._leavers = [self.spawn(self._come_and_go, BARE_ROUTES) for _ in range(count)]
 
     def _push(self, queue: str) -> tuple[bytes, tuple]:
@@ -74,7 +76,9 @@ class Jobs(Workload):
             began_s = history.now_s
             with suppress(OSError), client.connect_bare() as connection:
                 connection.send(self._command, *args)
-                connection.sock.settimeout(self.rng.uniform(0, 3 * commit_s))
+                connection.sock.settimeout(
+                    self.rng.uniform(0, self.rng.choice((3 * commit_s, 0.05)))
+                )
                 if not isinstance(reply := connection.read(), Error | None):
                     self._on_job(client, reply, began_s)
 
@@ -82,7 +86,7 @@ class Jobs(Workload):
         job = reply if self._command == "BLMOVE" else reply[1]
         job = job[0] if self._command == "BLMPOP" else job
         due_s, outcome = self._sent[job]
-        if self._takers[job] and not self._takers[job][0].is_excused(due_s - 1):
+        if self._takers[job] and not self._may_go_twice(job, client):
             text = f"the job {job.decode()} went to a worker {self._takers[job][0]}, and then to another"
             client.report("at most once", text, due_s - 1)
         self._takers[job].append(client)
@@ -92,6 +96,17 @@ class Jobs(Workload):
             client.report(
                 "silence", f"a worker {client} waited {waited_s:.0f} s beside its job", due_s
             )
+
+    def _may_go_twice(self, job: bytes, second: Client) -> bool:
+        """Only if a plain worker has got it just before a failure (docs/QUEUES.md).
+
+        That worker is the first to get it, unless the network or its own machine has delayed the reply.
+        """
+        first, since_s = self._takers[job][0], self._sent[job][0] - 1
+        if first.route is Route.NODE and first.is_excused(since_s):
+            return True
+        incidents = self.site.trouble.between(since_s)
+        return second.route is Route.NODE and any(each.drops_resets for each in incidents)
 
     def check(self) -> None:
         last_jobs = {}
@@ -108,12 +123,16 @@ class Jobs(Workload):
             self._check_each_job()
 
     def _may_have_met_a_reset(self, job: bytes, sent_s: float) -> bool:
-        """Whether a job may have gone to a worker whose close was lost: see docs/QUEUES.md."""
-        was_cut = any(
-            each.drops_resets for each in self.site.trouble.between(sent_s - SILENCE_S_MAX)
+        """Whether a job may have gone to a plain worker whose connection was gone: see docs/QUEUES.md."""
+        queue = job.decode().partition("/")[0]
+        if queue == self._slow_queue:
+            workers, incidents = self._leavers, self.site.trouble.between(sent_s - SILENCE_S_MAX)
+        else:
+            workers = [w for own, w in self._workers.items() if queue in (own, self.name)]
+            incidents = [i for i in self.site.trouble.between(sent_s) if i.name == DROPPED]
+        return any(each.drops_resets for each in incidents) and any(
+            each.route is Route.NODE for each in workers
         )
-        has_plain_leaver = any(each.route is Route.NODE for each in self._leavers)
-        return was_cut and has_plain_leaver and job.startswith(self._slow_queue.encode())
 
     def _check_each_job(self) -> None:
         kept = self.call("LRANGE", f"{self.name}:taken", 0, -1)

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import math
 import time
 from functools import partial
 
 from kvstore.errors import ChangesGoneError, KVError
 from tests.whole_system.clients import Client, Route
 from tests.whole_system.cluster import poll_until
-from tests.whole_system.connections import Connection, Error, encode
+from tests.whole_system.connections import Connection, Error, encode, require
 from tests.whole_system.history import history
 from tests.whole_system.setups import Setup
 from tests.whole_system.trouble import Severity
@@ -16,6 +17,7 @@ from tests.whole_system.workloads.base import BARE_ROUTES, SILENCE_S_MAX, Worklo
 from tests.whole_system.workloads.subscribers import check_close
 
 STALE_S_MAX = 5.0  # without a fault
+STALE_IN_A_FAILURE_S_MAX = 16.0 + 1.0  # docs/COMMANDS.md; and a cache looks once a second
 
 
 class Mirrors(Workload):
@@ -73,12 +75,6 @@ class Mirrors(Workload):
         for client, value in self.values.items():
             if value != last:
                 self.report_silence(self.listener, client, f"it has {value} in place of {last}")
-
-
-def _require(reply):
-    if isinstance(reply, Error):
-        raise ConnectionError(reply)
-    return reply
 
 
 class Watchers(Mirrors):
@@ -170,7 +166,7 @@ class Replicas(Mirrors):
 
     def _replicate(self, client: Client, connection: Connection):
         connection.pipeline([("REPLCONF", "listening-port", 6379), ("REPLCONF", "capa", "psync2")])
-        kind, *position = _require(
+        kind, *position = require(
             connection.call("PSYNC", self._stream_id, self._offset + 1)
         ).split()
         if kind == "FULLRESYNC":
@@ -178,7 +174,7 @@ class Replicas(Mirrors):
             assert connection.read_file().startswith(b"REDIS")
             self._stream_id, self._offset = position[0], int(position[1])
         while True:
-            command = _require(connection.read())
+            command = require(connection.read())
             self._offset += len(encode(command))
             connection.send("REPLCONF", "ACK", self._offset)
             if command[:2] == [b"SET", f"{self.name}:copy".encode()]:
@@ -194,24 +190,24 @@ class Caches(Mirrors):
     def start_listeners(self) -> None:
         for _ in range(3):
             mode = self.rng.choice(
-                ("", "", f"BCAST PREFIX {self.name}", "OPTIN", "NOLOOP", "REDIRECT")
+                ("", "REDIRECT", f"BCAST PREFIX {self.name}", "OPTIN", "NOLOOP", "REDIRECT")
             )
             self.add_listener(
                 partial(self.keep_listening, partial(self._cache, mode.split()), mode=mode)
             )
 
     def _cache(self, mode: list[str], client: Client, connection: Connection):
-        _require(connection.call("HELLO", 3))
+        require(connection.call("HELLO", 3))
         reader = connection
         if mode == ["REDIRECT"]:  # the other connection may be at another node
             reader = Client(self.site, self.rng, client.route, 30.0).connect_bare()
-            _require(reader.call("HELLO", 3))
-            mode = ["REDIRECT", _require(connection.call("CLIENT", "ID"))]
+            require(reader.call("HELLO", 3))
+            mode = ["REDIRECT", require(connection.call("CLIENT", "ID"))]
         with reader:
-            _require(reader.call("CLIENT", "TRACKING", "ON", *mode))
+            require(reader.call("CLIENT", "TRACKING", "ON", *mode))
             while True:
                 reads = [("CLIENT", "CACHING", "YES")] * (mode == ["OPTIN"]) + [("GET", self.name)]
-                value = self.values[client] = int(_require(reader.pipeline(reads)[-1]))
+                value = self.values[client] = int(require(reader.pipeline(reads)[-1]))
                 client.heard_s = history.now_s
                 yield
                 self._await_invalidation(client, connection, reader, value)
@@ -228,12 +224,23 @@ class Caches(Mirrors):
                 break
             except TimeoutError:
                 if reader is not connection:
-                    _require(reader.call("PING"))
+                    require(reader.call("PING"))
                     if reader.pushes:
                         raise ConnectionError(reader.pushes[0][0].decode()) from None
             changed_s = max(cached_s, self.written_s.get(value + 1, history.now_s))
-            worst = self.site.trouble.worst(changed_s - 1)
-            if history.now_s - changed_s > STALE_S_MAX and worst is Severity.NONE:
-                history.fail("silence", f"a client-side cache {client} still has {value}")
+            if history.now_s - changed_s > self._find_stale_s_max(client, changed_s - 1):
+                text = f"a client-side cache {client} still has {value}"
+                client.report("silence", text, changed_s - 1)
                 break
         connection.sock.settimeout(None)
+
+    def _find_stale_s_max(self, client: Client, since_s: float) -> float:
+        """How long a cached value may outlive its change, in the faults since then."""
+        incidents, worst = self.site.trouble.between(since_s), self.site.trouble.worst(since_s)
+        is_node_mute = any(
+            client.node in each.victims and (each.drops_resets or "hang" in each.name)
+            for each in incidents
+        )
+        if is_node_mute or worst is Severity.OUTAGE:
+            return math.inf
+        return STALE_S_MAX if worst is Severity.NONE else STALE_IN_A_FAILURE_S_MAX

@@ -74,24 +74,25 @@ class Orders(Workload):
             "in a function": ("FCALL", self.name, 1),
         }.get(path, ("RPUSH",))
         commands = [(*prefix, self.name, order.name) for order in orders]
-        if path == "in a pipeline":  # a read between writes must see exactly those before it
+        has_reads = path in ("in a pipeline", "in scripts")
+        if has_reads:  # a read must see the writes before it, and none after it
             commands.insert(1, ("LLEN", self.name))
+            commands.insert(0, ("LLEN", self.name))
         history.note(f"sends {b' '.join(each.name for each in orders).decode()} {path} {client}", 2)
         answers = client.pipeline(commands, is_transaction=path == "in MULTI")
-        if path == "in a pipeline":
-            self._check_length_between(orders[0], answers[0], answers.pop(1), answers[1])
+        if has_reads:
+            self._check_lengths(orders[0], answers[:4])
+            del answers[2], answers[0]
         for order, answer in zip(orders, answers, strict=True):
             order.outcomes.append(answer.outcome)
             order.position, order.ended_s = answer.value if answer.is_done else 0, history.now_s
         return all(answer.outcome is not Outcome.UNKNOWN for answer in answers)
 
     @staticmethod
-    def _check_length_between(order: Order, *answers: Answer) -> None:
-        before, length, after = (answer.value for answer in answers)
-        if all(answer.is_done for answer in answers) and not before <= length < after:
-            history.fail(
-                "order", f"after {order} got {before}, LLEN gave {length}, and the next {after}"
-            )
+    def _check_lengths(order: Order, answers: list[Answer]) -> None:
+        values = first, pushed, second, pushed_again = [answer.value for answer in answers]
+        if all(each.is_done for each in answers) and not first < pushed <= second < pushed_again:
+            history.fail("order", f"LLEN, {order} LLEN and the next order got {values}")
 
     def _look_for(self, order: Order) -> None:
         """Do what docs/REDIS_PY.md advises. If it is absent, the application tells its user so."""

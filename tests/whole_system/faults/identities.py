@@ -1,0 +1,99 @@
+"""Faults in which a node is not what its address was known for: another version, cluster or host."""
+
+from __future__ import annotations
+
+import shutil
+import time
+from contextlib import suppress
+
+from tests.whole_system.cluster import Node, add_machine
+from tests.whole_system.connections import Connection
+from tests.whole_system.faults.base import BRIEF_S, Strike, fault, has_peers
+from tests.whole_system.history import history
+from tests.whole_system.kernel.network import network
+from tests.whole_system.trouble import Severity
+
+UPGRADE, RESTORE = "upgrade", "restore-under-clients"
+
+
+@fault(Severity.PLANNED, 3, lasts_s=(1.0, 5.0))
+def upgrade(strike: Strike):
+    """A plan has this first, or not at all. Its cluster is then founded by a released version."""
+    site, nodes = strike.site, strike.pick_all()
+    first_count = strike.rng.randint(1, max(1, len(nodes) - 1))
+    if nodes[0].release == "0.9.0":  # which hands over no subscribers
+        strike.incident.severity = max(strike.incident.severity, Severity.FAILURE)
+    for count, node in enumerate(nodes, 1):
+        strike.tell(f"{node} is upgraded from {node.release or 'the same version'}")
+        site.hurry_clients()
+        node.release = ""
+        node.restart(may_fail=site.trouble.worst(history.now_s) is Severity.OUTAGE)
+        if count == first_count:
+            if has_peers(site.setup) and strike.rng.random() < 0.7:
+                strike.tell(f"a failover to {node}")
+                site.cluster.run_tool("failover", node.name, "--timeout=10")
+            yield
+
+
+@fault(Severity.OUTAGE, 1.5, lasts_s=BRIEF_S, comes_alone=True)
+def restore_under_clients(strike: Strike):
+    """The applications are cut off first, so the backup has all that they were told. They run on."""
+    site = strike.site
+    strike.tell("the cluster is backed up, deleted and restored")
+    strike.incident.drops_resets = True
+    with network.cut(*((app, None) for app in site.apps)):
+        time.sleep(2)
+        backup = site.back_up(site.cluster, f"restored-{history.now_s:.0f}.kv")
+        with site.cluster.primary().connect() as connection:  # lost, but not their revisions
+            connection.pipeline([("SET", "probe", 1)] * 50)
+        revision = site.cluster.primary().status()["revision"]
+        for node in strike.pick_all():
+            node.kill()
+            shutil.rmtree(node.data_dir)
+        site.bootstrap(site.cluster, "--restore-from", backup)
+    if (restored := site.cluster.primary().status()["revision"]) < revision:
+        history.fail("order", f"a restore has set the revision back from {revision} to {restored}")
+    yield
+    for app in site.apps:  # as docs/DISASTER_RECOVERY.md says
+        site.stop_proxy(app)
+        site.start_proxy(app)
+
+
+@fault(Severity.FAILURE, 1, lasts_s=(3.0, 9.0), needs=has_peers, comes_alone=True)
+def address_of_another_cluster(strike: Strike):
+    """A cloud gives a dead node's address to a new cluster with the same users. It must get no write."""
+    site, node = strike.site, strike.pick_victim()
+    strike.tell(f"kill -9 {node}; a node of another cluster gets its address")
+    node.kill()
+    flags = ["--primary", "--data-dir={disk}/stranger", *filter(None, [site.users.flag])]
+    stranger = node.launch_stranger([f"--host={node.address[0]}", "--max-log=1MiB", *flags])
+    yield
+    with suppress(OSError), Connection(node.address, site.cluster.login) as connection:
+        if (keys := connection.call("KEYS", "*")) and isinstance(keys, list):
+            history.fail("durability", f"the other cluster has got the keys {keys[:5]}")
+    stranger.kill()
+    shutil.rmtree(node.disk.path / "stranger", ignore_errors=True)
+
+
+@fault(Severity.FAILURE, 0.7, lasts_s=(2.0, 9.0), comes_alone=True)
+def boot_before_the_address(strike: Strike):
+    node = strike.pick_victim()
+    strike.tell(f"{node} reboots, and starts before its machine has its address")
+    strike.incident.drops_resets = True
+    node.stop()
+    with network.unassign(node.machine):
+        node.start()
+        yield
+
+
+@fault(Severity.NONE, 0.7, lasts_s=(3.0, 9.0), comes_alone=True)
+def newcomer_that_cannot_be_dialled(strike: Strike):
+    cluster = strike.site.cluster
+    name = f"newcomer{history.now_s:.0f}"
+    strike.tell(f"{name} joins, and advertises an address that leads nowhere")
+    flags = [f"--advertise-host={cluster.subnet}199", *filter(None, [strike.site.users.flag])]
+    node = Node(cluster, name, add_machine(name, cluster.subnet), ["--max-log=1MiB", *flags])
+    strike.site.users.copy_file_to(node)
+    node.start()
+    yield
+    node.kill()

@@ -1,0 +1,73 @@
+"""Imports released versions of the product beside the present one, for clusters that are upgraded.
+
+Their packages get a suffix, as in ``kvstore_0_10_0``. Their source is unchanged: each of their
+modules has an ``__import__`` of its own, which adds the suffix.
+"""
+
+from __future__ import annotations
+
+import builtins
+import sys
+from contextlib import suppress
+from importlib.machinery import ModuleSpec, PathFinder
+from pathlib import Path
+from types import ModuleType
+
+import pytest
+
+from tests.raft.support.released import RELEASED, cached_tree
+from tests.whole_system.kernel.instrumentation import PRODUCT, InstrumentingLoader
+
+VERSIONS = [*RELEASED][-2:]
+
+trees: dict[str, Path] = {}  # by version; empty without the repository's history
+
+
+def unpack_releases() -> None:
+    """Fill ``trees``. Call this while processes are still real."""
+    with suppress(pytest.skip.Exception):
+        trees.update({version: cached_tree(version) for version in VERSIONS})
+
+
+def name_in_release(module: str, version: str) -> str:
+    """The name by which a module is imported from that release. "" is the present version."""
+    package, dot, rest = module.partition(".")
+    if not version or package not in PRODUCT:
+        return module
+    return f"{package}_{version.replace('.', '_')}{dot}{rest}"
+
+
+class ReleaseFinder:
+    """Finds the modules of one release, for ``sys.meta_path``."""
+
+    def __init__(self, version: str) -> None:
+        self._tree = trees[version]
+        self._packages = {name_in_release(name, version): name for name in PRODUCT}
+
+        def import_own(name: str, *args: object) -> ModuleType:
+            return builtins.__import__(name_in_release(name, version), *args)
+
+        self._builtins = vars(builtins) | {"__import__": import_own}
+
+    def find_spec(self, name: str, path=None, target=None) -> ModuleSpec | None:
+        if name.partition(".")[0] not in self._packages:
+            return None
+        found = PathFinder.find_spec(self._packages.get(name, name), path or [str(self._tree)])
+        if found is None:
+            return None
+        loader = _Loader(name, found.origin)
+        loader.builtins = self._builtins
+        spec = ModuleSpec(name, loader, origin=found.origin)
+        spec.submodule_search_locations, spec.has_location = found.submodule_search_locations, True
+        return spec
+
+    def install(self) -> None:
+        sys.meta_path.insert(0, self)
+
+
+class _Loader(InstrumentingLoader):
+    builtins: dict[str, object]
+
+    def exec_module(self, module: ModuleType) -> None:
+        module.__builtins__ = self.builtins
+        super().exec_module(module)

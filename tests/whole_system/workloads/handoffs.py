@@ -1,0 +1,56 @@
+"""One element at a time goes from a push to a blocking pop, in the order that Redis would give (G2)."""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+from functools import partial
+from itertools import count
+
+from tests.whole_system.clients import Client
+from tests.whole_system.cluster import Node
+from tests.whole_system.connections import require
+from tests.whole_system.history import history
+from tests.whole_system.setups import Setup
+from tests.whole_system.workloads.base import HIDING_ROUTES, Workload
+
+_PUSH = "return redis.call('RPUSH', KEYS[1], 1)"
+
+
+class Handoffs(Workload):
+    chance = 0.2
+
+    @classmethod
+    def fits(cls, setup: Setup) -> bool:
+        return not setup.has("--secondaries")
+
+    def start(self) -> None:
+        self._numbers = count()
+        for node in self.site.cluster.data_nodes:
+            self.spawn(partial(self._run, node), HIDING_ROUTES)
+
+    def _run(self, node: Node, client: Client) -> None:
+        while self.is_running:
+            time.sleep(self.rng.uniform(0, 1 if self.site.trouble.is_ongoing else 3))
+            hand_off = self.rng.choice((self._pop_after_a_push, self._look_after_a_push))
+            with suppress(OSError):
+                hand_off(node, client, f"{self.name}:{next(self._numbers)}")
+
+    @staticmethod
+    def _pop_after_a_push(node: Node, client: Client, key: str) -> None:
+        """However short its timeout is, the pop gets an element that another node has acknowledged."""
+        with node.connect(1) as worker:
+            if client.call("RPUSH", key, 1).is_done and worker.call("BLPOP", key, 0.001) is None:
+                history.fail("linearizability", f"BLPOP at {node} has missed an element")
+
+    def _look_after_a_push(self, node: Node, client: Client, key: str) -> None:
+        """A worker that waits has the element before the next command at its node can see it."""
+        began_s = history.now_s
+        with node.connect(1) as worker, node.connect(1) as producer:
+            worker.send("BLPOP", key, 0)
+            time.sleep(0.3)
+            require(producer.call(*self.rng.choice((("RPUSH", key, 1), ("EVAL", _PUSH, 1, key)))))
+            length = require(producer.call("LLEN", key))
+            require(worker.read())
+        if length and not (self.site.trouble.between(began_s) or self.site.setup.stall_chance):
+            history.fail("order", f"LLEN at {node} sees an element for which a worker has waited")
