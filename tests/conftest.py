@@ -97,7 +97,7 @@ ROTATING = (
     "tests/chaos/test_early_failover.py::test_primary_when_silent_and_one_voter_is_older_then_the_others_replace_it_early",
     "tests/kvstore/state/test_store.py::test_memory_when_a_million_keys_are_held_is_bounded_and_well_estimated",
     "tests/kvstore/state/test_sessions.py",
-    "tests/kvstore/cluster/test_cluster_time.py",
+    "tests/test_client_package.py",
     "tests/kvstore/testing/test_cluster.py",
     "tests/kvstore/data/engine/test_bulk_load.py",
     "tests/kvstore/state/test_state_db.py",
@@ -129,10 +129,7 @@ ROTATING = (
     "tests/kvstore/proxy/test_failures.py",
     "tests/kvstore/cluster/test_security.py",
     "tests/kvstore/proxy/test_feedback_loop.py",
-    "tests/test_client_package.py",
     "tests/test_raft_alone.py",
-    "tests/kvstore/cluster/test_tracking.py",
-    "tests/kvstore/cluster/test_any_node.py",
 )
 
 
