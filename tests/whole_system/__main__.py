@@ -19,5 +19,11 @@ runs.restart_with_fixed_hashes()
 if mutant := MUTANTS_BY_NAME.get(options.mutant):
     instrumentation.replaced_sources[mutant.file] = mutant.mutate_source(instrumentation.ROOT)
 releases.unpack_releases()
-install.install(SEEDS_MODULE)
-runs.run_and_exit(lambda: importlib.import_module(SEEDS_MODULE).main(options))
+
+
+def main() -> int:
+    install.install(SEEDS_MODULE)
+    return importlib.import_module(SEEDS_MODULE).main(options)
+
+
+runs.run_and_exit(main)

@@ -62,6 +62,7 @@ class Client:
         self.protocol, self.has_keepalive = rng.choice((2, 3)), rng.random() < 0.3
         self.node: Node | None = None  # for Route.NODE
         self._redis: redis.Redis | None = None
+        self._nodes: list[Node] = []  # those that it could use when it opened that
         self._login = site.users.login
         self.has_called = False
         self.heard_s = 0.0  # when a listener has last got what was due to it
@@ -139,9 +140,9 @@ class Client:
 
     @property
     def redis(self) -> redis.Redis:
-        nodes = self.site.cluster.nodes
-        if self._redis is None or self.has_old_login or self._list_own(nodes) != nodes:
-            self._redis = self.open_redis()
+        nodes = self._list_own(self.site.cluster.nodes)
+        if self._redis is None or self.has_old_login or nodes != self._nodes:
+            self._redis, self._nodes = self.open_redis(), nodes
         return self._redis
 
     def call(self, *args: object, may_block: bool = False) -> Answer:

@@ -18,8 +18,11 @@ class KnownFault(NamedTuple):
     ends_run: bool = False  # because all later checks would fail too
 
 
-# The faults during which a machine, or the way to it, says nothing.
-_SILENCE = r"(during|after): .*(hang|dropped|slow-link|stall|partition|cut|slow-disk|bad-network|lag|pause-of)"
+# The faults during which a request can wait for a second or more.
+_DELAY = (
+    r"(during|after): .*(hang|stall|partition|cut|slow-|bad-network|lag|pause-of"
+    r"|dropped|jitter|crash-|boot-)"
+)
 
 KNOWN_FAULTS = (
     KnownFault(
@@ -30,12 +33,12 @@ KNOWN_FAULTS = (
     ),
     KnownFault(
         "one second timeout writes twice in a hang",
-        rf"^at most once: .*timeout 1 s.* was sent again and took effect twice .{_SILENCE}",
+        rf"^at most once: .*timeout 1 s.* was sent again and took effect twice .{_DELAY}",
         "--seed 36 --only orders,hang --parts 1,2,3",
     ),
     KnownFault(
         "balanced address hides a hung node",
-        rf"^(availability|silence): .* and a balancer .*{_SILENCE}",
+        rf"^(availability|silence): .* and a balancer .*{_DELAY}",
         "--seed 25 --only jobs,orders,hang --parts 1,2,3,4",
     ),
     KnownFault(
@@ -51,16 +54,16 @@ KNOWN_FAULTS = (
     KnownFault(
         "planned stop closes changing subscribers",
         r"^close: a changing subscriber through kv-proxy .*during: (planned-stop|rolling-restart|upgrade)",
-        "--seed 11 --parts 1,2,3,4,5,6,7,8,9,10,11",
+        "--seed 13 --only subscribers,replies,rolling-restart --parts 1,2,3",
     ),
     KnownFault(
         "check misses a write that lands later",
-        r"^at most once: .* with kvstore.redis .* after its client had checked",
-        "--seed 3361 --only orders,hang --parts 1,2,3,4",
+        rf"^at most once: .* with kvstore.redis .* after its client had checked .*{_DELAY}",
+        "--seed 3361 --only orders,large-value-on-a-slow-link --parts 1,2,3",
     ),
     KnownFault(
         "check through the proxy misses a write that lands later",
-        r"^at most once: .* through kv-proxy .* after its client had checked",
+        rf"^at most once: .* through kv-proxy .* after its client had checked .*{_DELAY}",
         "--seed 905 --only orders,hang --parts 1,2,3,4",
     ),
     KnownFault(

@@ -45,7 +45,9 @@ def main(options: argparse.Namespace) -> int:
     """Returns the exit status."""
     names = [name_of(each) for each in (*WORKLOADS, *FAULTS)]
     if unknown := [name for name in options.only if name not in names]:
-        print(f"{COMMAND}: --only: there is no {unknown[0]!r}. Choose from: {', '.join(names)}")
+        print(f"{COMMAND}: --only: there is no {unknown[0]!r}. Choose from these.")
+        print(f"Workloads: {', '.join(map(name_of, WORKLOADS))}")
+        print(f"Faults: {', '.join(map(name_of, FAULTS))}")
         return 2
     plan = Plan.pick(options.seed, options.only)
     if missing := [number for number in options.parts or () if number and number not in plan.parts]:
@@ -98,6 +100,7 @@ def _run_seeds(options: argparse.Namespace) -> int:
         run, result = min(failed, key=lambda each: each[1].cpu_s)
         if not (options.no_shrink or options.log or options.parts):
             run, result = _shrink(run, result, ends_run, options.jobs)
+            print("This is the smallest run that has failed in the same way:")
         flags = " --strict" * options.strict + (
             f" --mutant {options.mutant}" if options.mutant else ""
         )

@@ -59,7 +59,7 @@ def older_tree(directory: Path, version: str) -> Path:
 
 
 def cached_tree(version: str) -> Path:
-    """Like ``older_tree``, but the one copy that all tests share. Nobody may change it."""
+    """Like ``older_tree``, but the one copy that all tests share. Nobody may change its source."""
     cached = _CACHE / RELEASED[version].commit
     if not cached.exists():
         _unpack(version, cached)

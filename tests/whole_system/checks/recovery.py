@@ -10,7 +10,6 @@ import threading
 import time
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
 from typing import NamedTuple
 
 from tests.whole_system.clients import Client
@@ -70,16 +69,18 @@ def check_equal_hashes(cluster: Cluster) -> None:
 
 def check_hashes_at_equal_indexes(cluster: Cluster) -> None:
     """For a cluster under load. By the end of the run, a snapshot may have hidden a difference."""
-    hashes = defaultdict(set)
-    for node in cluster.data_nodes:
-        with suppress(OSError):
+    hashes: dict[int, dict[Node, str]] = defaultdict(dict)  # by index
+
+    def read_all_at_one_index() -> bool:
+        for node in cluster.data_nodes:
             status = node.status()
-            hashes[status["applied_index"]].add(status["state_hash"])
-    for index, its_hashes in hashes.items():
-        if len(its_hashes) > 1:
-            history.fail(
-                "equal data", f"at index {index}, nodes have the hashes {sorted(its_hashes)}"
-            )
+            hashes[status["applied_index"]][node] = status["state_hash"]
+        return len(cluster.data_nodes) in map(len, hashes.values())
+
+    poll_until(read_all_at_one_index, 2, 0.2)
+    for index, by_node in hashes.items():
+        if len({*by_node.values()}) > 1:
+            history.fail("equal data", f"at index {index}, the hashes are {by_node}")
 
 
 def check_used_connection(client: Client, program: Program) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import shutil
 import time
-from contextlib import suppress
 
 from tests.whole_system.cluster import Node, add_machine
 from tests.whole_system.connections import Connection
@@ -68,9 +67,10 @@ def address_of_another_cluster(strike: Strike):
     flags = ["--primary", "--data-dir={disk}/stranger", *filter(None, [site.users.flag])]
     stranger = node.launch_stranger([f"--host={node.address[0]}", "--max-log=1MiB", *flags])
     yield
-    with suppress(OSError), Connection(node.address, site.cluster.login) as connection:
-        if (keys := connection.call("KEYS", "*")) and isinstance(keys, list):
-            history.fail("durability", f"the other cluster has got the keys {keys[:5]}")
+    with Connection(node.address, site.cluster.login) as connection:
+        keys = connection.call("KEYS", "*")
+    if keys != []:
+        history.fail("durability", f"KEYS at the other cluster gives {keys!r:.200}")
     stranger.kill()
     shutil.rmtree(node.disk.path / "stranger", ignore_errors=True)
 

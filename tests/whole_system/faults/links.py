@@ -89,21 +89,27 @@ def cut_off_until_the_log_has_moved_on(strike: Strike, node: Node) -> Iterator[N
         yield
 
 
-@fault(Severity.OUTAGE, 1, lasts_s=(4.0,), needs=lambda s: not s.has_small_disk, comes_alone=True)
+@fault(
+    Severity.OUTAGE,
+    1,
+    lasts_s=(5.0,),
+    needs=lambda s: has_peers(s) and not s.has_small_disk,
+    comes_alone=True,
+)
 def large_value_on_a_slow_link(strike: Strike):
     """It takes as long as 60 MiB at 100 Mbit/s. A secondary may stop with a part of it."""
     node, size_bytes = strike.pick_victim(), 3 << 20
     strike.tell(f"the link of {node} takes 5 s for the next value")
     primary = strike.site.cluster.primary()
-    if has_peers(strike.site.setup) and strike.rng.random() < 0.5:
+    if strike.rng.random() < 0.5:
         stopping = strike.pick_secondary() if node is primary else node
         strike.tell(f"{stopping} gets SIGTERM meanwhile")
         kernel.call_later(strike.rng.uniform(1, 4), stopping.program.send_signal, signal.SIGTERM)
     with network.throttle(node.machine, size_bytes / 5), primary.connect(60) as connection:
         reply = connection.call("SET", "filler", strike.rng.randbytes(size_bytes))
-    if reply != "OK" and not reply.startswith("MOVED"):
-        history.fail("availability", f"a large value on a slow link gets {reply}")
-    yield
+        if reply != "OK" and not reply.startswith("MOVED"):
+            history.fail("availability", f"a large value on a slow link gets {reply}")
+        yield
 
 
 @fault(Severity.FAILURE, 4, lasts_s=(0.1,))
@@ -125,7 +131,6 @@ def dropped_connections(strike: Strike):
         return True
 
     strike.tell(f"a gateway drops busy connections of {' and '.join(kinds)}")
-    strike.incident.drops_resets = True
     if "nodes" in kinds:
         strike.incident.severity = Severity.OUTAGE
     network.drops_connection = drops_connection

@@ -126,10 +126,13 @@ def forgotten_pause(strike: Strike):
 def revocation(strike: Strike):
     """A user writes at every node, and loses that right. No write may follow the reply to the change."""
     nodes, login = strike.site.cluster.data_nodes, Login("revoked", "revoked")
+    until_s = history.now_s + 2  # also if another fault keeps the change from being made
 
     def write(node: Node) -> None:
         with suppress(OSError), Connection(node.address, login, 5) as connection:
-            while not isinstance(connection.call("INCR", "revoked"), Error):
+            while history.now_s < until_s and not isinstance(
+                connection.call("INCR", "revoked"), Error
+            ):
                 pass
 
     strike.tell("the operator takes a right from a user who writes")

@@ -14,8 +14,7 @@ from tests.whole_system.kernel.failpoints import Failpoint
 from tests.whole_system.kernel.network import network
 from tests.whole_system.trouble import Severity
 
-USUAL_STEPS_S = 0.3  # the time in which a failpoint learns what a node always does
-STEP_S_MAX = 4.0
+STEP_S_MAX = 2.0
 
 
 def _serve_requests(strike: Strike, node: Node) -> None:
@@ -47,12 +46,10 @@ def _stop(strike: Strike, node: Node) -> None:
 
 def _await_step(strike: Strike, node: Node, work, stack: ExitStack) -> str:
     """Have the work done, and hold the node at one of its steps until ``stack`` ends. Says where."""
-    failpoint = Failpoint(node.machine)
-    time.sleep(USUAL_STEPS_S)
-    failpoint.arm(1 / strike.rng.choice((5, 20, 60, 200)))
+    failpoint = Failpoint(node.machine, 1 / strike.rng.choice((20, 50, 120)))
     threading.Thread(target=work, args=(strike, node), daemon=True).start()
     place = stack.enter_context(failpoint.reached(STEP_S_MAX))
-    return f" in {place}" if place else ""
+    return f" in {place}" if place else " at no particular step"
 
 
 def _crash(strike: Strike, node: Node, work):

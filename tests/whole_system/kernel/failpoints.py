@@ -1,8 +1,8 @@
 """Stops a process at a step of its work, so that a fault can strike exactly there.
 
 A *step* is a place in the product from which a thread makes a system call or takes a lock. At a
-random moment, a process nearly always waits or does what it does most often. Here a step that it
-takes once, such as saving its vote, is as likely as one that it takes a thousand times.
+random moment, a process nearly always waits or does what it does most often. Here each step gets
+one draw, whether it is taken once, as in saving a vote, or a thousand times.
 """
 
 from __future__ import annotations
@@ -20,19 +20,15 @@ CALLER_COUNT = 3  # that tell two steps apart
 
 
 class Failpoint:
-    """Watches the processes of one machine. The steps that they take before ``arm`` do not count."""
+    """Watches the processes of one machine, and stops one at a step that is new to it."""
 
-    def __init__(self, machine: Machine) -> None:
-        self._machine = machine
+    def __init__(self, machine: Machine, chance: float) -> None:
+        """The smaller the chance of each step, the later the failpoint is reached, if at all."""
+        self._machine, self._chance = machine, chance
         self._seen: set[tuple] = set()
-        self._chance = 0.0
         self._place = ""
         self._watchers: Watchers = {}
         machine.on_step = self._on_step
-
-    def arm(self, chance: float) -> None:
-        """From now on, each new step is the one with this chance."""
-        self._chance = chance
 
     @contextmanager
     def reached(self, timeout_s: float) -> Iterator[str]:

@@ -52,7 +52,7 @@ class Sessions(Workload):
 
 
 class Reports(Workload):
-    """Now and then, a script counts that computes for a good part of a second. Another client counts too."""
+    """Now and then, a script reads a counter, computes for long, and increments it. So does a fast client."""
 
     chance = 0.2
     _SCRIPT = """local count, sum = redis.call('GET', KEYS[1]) or 0, 0

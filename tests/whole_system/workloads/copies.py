@@ -151,7 +151,9 @@ class Copies(Workload):
 
     @staticmethod
     def _check_copy(connection: Connection, request: tuple, reply: object) -> None:
-        if (again := connection.call(*request)) != reply and not isinstance(again, Error):
+        """It gets the first reply, unless the session has forgotten that or the node can't serve."""
+        again = connection.call(*request)
+        if again != reply and (not isinstance(again, Error) or "not an integer" in again):
             history.fail("at most once", f"{request} got {reply!r}, and its copy {again!r}")
 
     def check(self) -> None:

@@ -52,5 +52,8 @@ class Handoffs(Workload):
             require(producer.call(*self.rng.choice((("RPUSH", key, 1), ("EVAL", _PUSH, 1, key)))))
             length = require(producer.call("LLEN", key))
             require(worker.read())
-        if length and not (self.site.trouble.between(began_s) or self.site.setup.stall_chance):
+        setup = self.site.setup  # on a slow machine, the worker may not have waited yet
+        if length and not (
+            self.site.trouble.between(began_s) or setup.stall_chance or setup.slowdown > 4
+        ):
             history.fail("order", f"LLEN at {node} sees an element for which a worker has waited")

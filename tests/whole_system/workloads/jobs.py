@@ -12,9 +12,14 @@ from tests.whole_system.cluster import poll_until
 from tests.whole_system.connections import Error
 from tests.whole_system.faults.links import DROPPED
 from tests.whole_system.history import history
+from tests.whole_system.trouble import Incident
 from tests.whole_system.workloads.base import BARE_ROUTES, SILENCE_S_MAX, Workload
 
 WORKER_ROUTES = Route.NODE, Route.NODE, Route.PROXY, Route.PROXY, Route.LIBRARY
+
+
+def _may_lose_replies(incident: Incident) -> bool:
+    return incident.drops_resets or incident.name == DROPPED
 
 
 class Jobs(Workload):
@@ -106,7 +111,7 @@ class Jobs(Workload):
         if first.route is Route.NODE and first.is_excused(since_s):
             return True
         incidents = self.site.trouble.between(since_s)
-        return second.route is Route.NODE and any(each.drops_resets for each in incidents)
+        return second.route is Route.NODE and any(map(_may_lose_replies, incidents))
 
     def check(self) -> None:
         last_jobs = {}
@@ -130,7 +135,7 @@ class Jobs(Workload):
         else:
             workers = [w for own, w in self._workers.items() if queue in (own, self.name)]
             incidents = [i for i in self.site.trouble.between(sent_s) if i.name == DROPPED]
-        return any(each.drops_resets for each in incidents) and any(
+        return any(map(_may_lose_replies, incidents)) and any(
             each.route is Route.NODE for each in workers
         )
 

@@ -238,7 +238,7 @@ class Caches(Mirrors):
         """How long a cached value may outlive its change, in the faults since then."""
         incidents, worst = self.site.trouble.between(since_s), self.site.trouble.worst(since_s)
         is_node_mute = any(
-            client.node in each.victims and (each.drops_resets or "hang" in each.name)
+            client.node in each.victims and (each.drops_resets or each.name.startswith("hang"))
             for each in incidents
         )
         if is_node_mute or worst is Severity.OUTAGE:

@@ -19,7 +19,15 @@ from tests.whole_system.workloads.base import Workload
 _SCRIPT = "return redis.call('RPUSH', KEYS[1], ARGV[1])"
 _LIBRARY = """#!lua name={0}
 redis.register_function('{0}', function(keys, args) return redis.call('RPUSH', keys[1], args[1]) end)"""
-PATHS = "alone", "alone", "in a pipeline", "in MULTI", "in a script", "in a function", "in scripts"
+PATHS = (
+    "alone",
+    "alone",
+    "in a pipeline",
+    "in MULTI",
+    "in a script",
+    "in a function",
+    "in a pipeline of scripts",
+)
 # A timeout, and what the client does after it. The second is that of redis-rb and of Rails.
 HABITS = (None, "gives up"), (1.0, "resends"), (0.8, "checks"), (3.0, "gives up")
 
@@ -55,7 +63,9 @@ class Orders(Workload):
         while self.think():
             path, first = self.rng.choice(self._paths), len(self._orders)
             count = (
-                self.rng.randint(2, 4) if path in ("in a pipeline", "in MULTI", "in scripts") else 1
+                self.rng.randint(2, 4)
+                if path in ("in a pipeline", "in MULTI", "in a pipeline of scripts")
+                else 1
             )
             names = [b"order-%d" % (first + each) for each in range(count)]
             orders = [Order(name, client, path, history.now_s) for name in names]
@@ -70,11 +80,11 @@ class Orders(Workload):
         client, path = orders[0].client, orders[0].path
         prefix = {
             "in a script": ("EVAL", _SCRIPT, 1),
-            "in scripts": ("EVAL", _SCRIPT, 1),
+            "in a pipeline of scripts": ("EVAL", _SCRIPT, 1),
             "in a function": ("FCALL", self.name, 1),
         }.get(path, ("RPUSH",))
         commands = [(*prefix, self.name, order.name) for order in orders]
-        has_reads = path in ("in a pipeline", "in scripts")
+        has_reads = path in ("in a pipeline", "in a pipeline of scripts")
         if has_reads:  # a read must see the writes before it, and none after it
             commands.insert(1, ("LLEN", self.name))
             commands.insert(0, ("LLEN", self.name))
