@@ -6,7 +6,7 @@ import shutil
 import time
 
 from tests.whole_system.cluster import Node, add_machine
-from tests.whole_system.connections import Connection
+from tests.whole_system.connections import Connection, require
 from tests.whole_system.faults.base import BRIEF_S, Strike, fault, has_peers
 from tests.whole_system.history import history
 from tests.whole_system.kernel.network import network
@@ -34,6 +34,13 @@ def upgrade(strike: Strike):
             yield
 
 
+def _write_and_get_revision(node: Node, write_count: int) -> int:
+    with node.connect() as connection:
+        connection.pipeline([("SET", "probe", 1)] * write_count)
+        connection.send("FOLLOW", "probe")
+        return require(connection.read())[1]
+
+
 @fault(Severity.OUTAGE, 1.5, lasts_s=BRIEF_S, comes_alone=True)
 def restore_under_clients(strike: Strike):
     """The applications are cut off first, so the backup has all that they were told. They run on."""
@@ -43,15 +50,13 @@ def restore_under_clients(strike: Strike):
     with network.cut(*((app, None) for app in site.apps)):
         time.sleep(2)
         backup = site.back_up(site.cluster, f"restored-{history.now_s:.0f}.kv")
-        with site.cluster.primary().connect() as connection:  # lost, but not their revisions
-            connection.pipeline([("SET", "probe", 1)] * 50)
-        revision = site.cluster.primary().status()["revision"]
+        lost_revision = _write_and_get_revision(site.cluster.primary(), 50)
         for node in strike.pick_all():
             node.kill()
             shutil.rmtree(node.data_dir)
         site.bootstrap(site.cluster, "--restore-from", backup)
-    if (restored := site.cluster.primary().status()["revision"]) < revision:
-        history.fail("order", f"a restore has set the revision back from {revision} to {restored}")
+    if (revision := _write_and_get_revision(site.cluster.primary(), 1)) <= lost_revision:
+        history.fail("order", f"after a restore, the revision {revision} follows {lost_revision}")
     yield
     for app in site.apps:  # as docs/DISASTER_RECOVERY.md says
         site.stop_proxy(app)

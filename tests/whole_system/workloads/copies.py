@@ -58,8 +58,11 @@ class Copies(Workload):
 
     def _run(self, take_turns, client: Client) -> None:
         while self.think():
+            node = self.rng.choice(self.site.cluster.data_nodes)
+            # At one node, a request and a copy can share an entry of the log.
+            connect = self.rng.choice((client.connect_bare, node.connect))
             with suppress(OSError), ExitStack() as stack:
-                take_turns(lambda: stack.enter_context(client.connect_bare()))
+                take_turns(lambda connect=connect: stack.enter_context(connect()))
 
     def _pick_recent(self, requests: Sequence):
         return self.rng.choice(requests[-self.rng.choice((1, 4, len(requests))) :])
@@ -73,59 +76,91 @@ class Copies(Workload):
         return connection
 
     def _send_batches(self, connect) -> None:
-        first, second = (self._begin_session_mode(connect()) for _ in range(2))
+        def connect_for_batches() -> Connection:
+            return self._begin_session_mode(connect())
+
+        first, second = connect_for_batches(), connect_for_batches()
         for _ in range(TURN_COUNT):
-            session, number = self.rng.choice(self._batches), next(self._numbers)
-            key, is_set = f"{self.name}:{session.id}", self.rng.random() < 0.6
-            args = ("SET", key, number) if is_set else ("RPUSH", self.name, number)
-            self._sent_batches.append((session, session.pack(args)))
-            copied_session, copy = self._pick_recent(self._sent_batches)
-            first.sock.sendall(self._sent_batches[-1][1])
-            second.sock.sendall(copy)
-            if first.read() == "OK":
-                self._values[key] = number
-            is_refused = isinstance(second.read(), Error)
-            self._check_value(first, f"{self.name}:{copied_session.id}")
+            take_turn = self.rng.choice((*[self._copy] * 3, self._resume, self._race, self._pop))
+            if take_turn(first, second):
+                first, second = connect_for_batches(), connect_for_batches()
             if not self.think():
                 return
-            if is_refused:  # which ends its connection
-                second = self._begin_session_mode(connect())
-            self._resume(first, second)
-        self._pop(connect, first)
+
+    # Each of these turns returns whether it may have ended a connection.
+
+    def _copy(self, first: Connection, second: Connection) -> bool:
+        """Send a new batch, and at the same moment a copy of it or of an earlier one."""
+        session, number = self.rng.choice(self._batches), next(self._numbers)
+        key, is_set = f"{self.name}:{session.id}", self.rng.random() < 0.6
+        args = ("SET", key, number) if is_set else ("RPUSH", self.name, number)
+        self._sent_batches.append((session, session.pack(args)))
+        copied_session, copy = self._pick_recent(self._sent_batches)
+        first.sock.sendall(self._sent_batches[-1][1])
+        second.sock.sendall(copy)
+        if first.read() == "OK":
+            self._values[key] = number
+        is_refused = isinstance(second.read(), Error)
+        self._check_value(first, f"{self.name}:{copied_session.id}")
+        return is_refused
 
     def _check_value(self, connection: Connection, key: str) -> None:
         if (value := int(require(connection.call("GET", key)) or 0)) < self._values.get(key, 0):
             history.fail("at most once", f"a copy has set {self._values[key]} back to {value}")
 
-    def _resume(self, first: Connection, second: Connection) -> None:
-        """A batch that is resumed as if its replies were lost gets the same replies."""
-        session, key = self.rng.choice(self._batches), f"{self.name}:count"
-        kinds = ("GET", key), ("DBSIZE",), ("INCR", key), ("EVAL", _INCREMENT, 1, key)
-        commands = [*self.rng.choices(kinds, k=3), self.rng.choice(kinds[2:])]
-        first.sock.sendall(session.pack(*commands))
-        replies = [require(first.read()) for _ in commands]
+    def _pack_twice(self, session: _BatchSession, commands: Sequence) -> tuple[bytes, bytes]:
+        """A new batch, and its second attempt."""
+        batch = session.pack(*commands)
         header = "ONCE", "RESUME", session.id, session.batch, 1, 0, len(commands)
-        _, *again = outcome = second.pipeline([header, *commands])
-        is_unavailable = any(isinstance(each, Error) and each.code != "ERR" for each in outcome)
+        return batch, b"".join(map(encode, (header, *commands)))
+
+    def _resume(self, first: Connection, second: Connection) -> bool:
+        """A batch that is resumed as if its replies were lost gets the same replies."""
+        key = f"{self.name}:count"
+        writes = ("INCR", key), ("EVAL", _INCREMENT, 1, key)
+        commands = self.rng.choices((("GET", key), ("DBSIZE",), *writes), k=3)
+        commands.append(self.rng.choice(writes))
+        batch, second_attempt = self._pack_twice(self.rng.choice(self._batches), commands)
+        first.sock.sendall(batch)
+        replies = [require(first.read()) for _ in commands]
+        second.sock.sendall(second_attempt)
+        require(second.read())
+        again = [second.read() for _ in commands]
+        is_unavailable = any(isinstance(each, Error) and each.code != "ERR" for each in again)
         if again != replies and not is_unavailable:
             history.fail("at most once", f"a batch got {replies}, and {again} when it was resumed")
+        return is_unavailable
 
-    def _pop(self, connect, connection: Connection) -> None:
+    def _race(self, first: Connection, second: Connection) -> bool:
+        """Both attempts at a batch are on their way at once."""
+        session, key = self.rng.choice(self._batches), f"{self.name}:race:{next(self._numbers)}"
+        command = self.rng.choice((("INCR", key), ("EVAL", _INCREMENT, 1, key)))
+        batch, second_attempt = self._pack_twice(session, [command])
+        second.sock.sendall(second_attempt)
+        first.sock.sendall(batch)
+        first.read()
+        require(second.read())
+        require(second.read())
+        if (total := session.call(second, "GETDEL", key)) != b"1":
+            history.fail("at most once", f"two attempts at one {command[0]} have counted {total}")
+        return True
+
+    def _pop(self, first: Connection, second: Connection) -> bool:
         """Pop an element, and acknowledge it early or late. It is the client's, or in its list once."""
         key, (session, other, _) = f"{self.name}:list:{next(self._numbers)}", self._batches
-        session.call(connection, "RPUSH", key, "element")
-        session.call(connection, "BLPOP", key, 0)
+        session.call(first, "RPUSH", key, "element")
+        session.call(first, "BLPOP", key, 0)
         numbers = session.id, session.batch
-        if self.rng.random() < 0.5:
-            connection.close()
+        if is_late := self.rng.random() < 0.5:
+            first.close()
             time.sleep(self.rng.uniform(0, 1))
-            connection = self._begin_session_mode(connect())
-        is_ours = session.call(connection, "ONCE", "ACK", *numbers)
+        is_ours = session.call(second if is_late else first, "ONCE", "ACK", *numbers)
         for _ in range(self.rng.randint(0, 2)):
-            is_ours -= other.call(connection, "ONCE", "NACK", *numbers)
-        if (length := require(connection.call("LLEN", key))) + is_ours != 1 or is_ours < 0:
+            is_ours -= other.call(second, "ONCE", "NACK", *numbers)
+        if (length := require(second.call("LLEN", key))) + is_ours != 1 or is_ours < 0:
             text = f"after ONCE ACK and NACK, a client has {is_ours} and its list {length} elements"
             history.fail("at most once", text)
+        return is_late
 
     # ---- SESSION ----
 

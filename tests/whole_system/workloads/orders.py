@@ -101,7 +101,7 @@ class Orders(Workload):
     @staticmethod
     def _check_lengths(order: Order, answers: list[Answer]) -> None:
         values = first, pushed, second, pushed_again = [answer.value for answer in answers]
-        if all(each.is_done for each in answers) and not first < pushed <= second < pushed_again:
+        if {*map(type, values)} == {int} and not first < pushed <= second < pushed_again:
             history.fail("order", f"LLEN, {order} LLEN and the next order got {values}")
 
     def _look_for(self, order: Order) -> None:
