@@ -58,12 +58,12 @@ KNOWN_FAULTS = (
     ),
     KnownFault(
         "check misses a write that lands later",
-        rf"^at most once: .* with kvstore.redis .* after its client had checked .*{_DELAY}",
+        r"^at most once: .* with kvstore.redis .* after its client had checked .*; (FAILURE|OUTAGE)",
         "--seed 3361 --only orders,large-value-on-a-slow-link --parts 1,2,3",
     ),
     KnownFault(
         "check through the proxy misses a write that lands later",
-        rf"^at most once: .* through kv-proxy .* after its client had checked .*{_DELAY}",
+        r"^at most once: .* through kv-proxy .* after its client had checked .*; (FAILURE|OUTAGE)",
         "--seed 905 --only orders,hang --parts 1,2,3,4",
     ),
     KnownFault(

@@ -15,7 +15,7 @@ from tests.whole_system.trouble import Severity
 UPGRADE, RESTORE = "upgrade", "restore-under-clients"
 
 
-@fault(Severity.PLANNED, 3, lasts_s=(1.0, 5.0))
+@fault(Severity.PLANNED, 2, lasts_s=(1.0, 5.0))
 def upgrade(strike: Strike):
     """A plan has this first, or not at all. Its cluster is then founded by a released version."""
     site, nodes = strike.site, strike.pick_all()

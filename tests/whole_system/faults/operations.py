@@ -13,7 +13,7 @@ from tests.whole_system.history import history
 from tests.whole_system.trouble import Severity
 
 
-@fault(Severity.PLANNED, 4, lasts_s=BRIEF_S)
+@fault(Severity.PLANNED, 5, lasts_s=BRIEF_S)
 def planned_stop(strike: Strike):
     node = strike.pick_victim()
     strike.tell(f"{node} gets SIGTERM")
@@ -81,7 +81,7 @@ def second_start(strike: Strike):
 
 @fault(
     Severity.OUTAGE,
-    3,
+    7,
     lasts_s=BRIEF_S,
     needs=lambda s: s.user_source != "no password",
     comes_alone=True,

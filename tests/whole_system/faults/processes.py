@@ -93,7 +93,7 @@ def wrong_clock(strike: Strike):
     node.machine.wall_offset_s -= offset_s
 
 
-@fault(Severity.OUTAGE, 1.5, lasts_s=(10.0, 70.0, 70.0), comes_alone=True)
+@fault(Severity.OUTAGE, 4, lasts_s=(10.0, 70.0, 70.0), comes_alone=True)
 def pause_of_an_application(strike: Strike):
     """Its virtual machine stands still, or its network is down."""
     app, stands_still = strike.rng.choice(strike.site.apps), strike.rng.random() < 0.5

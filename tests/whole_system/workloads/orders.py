@@ -136,10 +136,11 @@ class Orders(Workload):
         if not client.route.hides_failures:
             return None
         trouble = self.site.trouble
-        during = f"(during: {trouble.name_faults(order.sent_s, order.ended_s)})"
+        worst = trouble.worst(order.sent_s, order.ended_s)
+        during = f"(during: {trouble.name_faults(order.sent_s, order.ended_s)}; {worst.name})"
         # A slow processor alone can take longer than the client waits.
         least = Severity.FAILURE if self.site.setup.slowdown > 4 else Severity.PLANNED
-        if count > 1 and least <= trouble.worst(order.sent_s, order.ended_s) < Severity.OUTAGE:
+        if count > 1 and least <= worst < Severity.OUTAGE:
             return "at most once", f"was sent again and took effect twice {during}"
         if count and order.was_absent:
             return (
