@@ -132,6 +132,8 @@ class Connection(RedisPyConnection, redis.Connection):
         return reply
 
     def can_read(self, timeout: float | None = 0) -> bool:
+        if self._skips_check():
+            return False
         if not (self.awaits_reply or self._session.is_streaming) or self._is_direct():
             return bool(super().can_read(timeout))  # type: ignore[arg-type]
         deadline = Deadline.after(timeout, is_poll=True)

@@ -115,6 +115,7 @@ class RedisPyConnection(FailoverConnection):
         self._connector: object = None  # the thread or task that is connecting
         self._closes = 0  # by the caller, who may be another thread
         self._closed_in_write = False  # the last time
+        self._checked_closes = -1  # ``_closes`` when a pool last checked the connection
         self._callbacks: list[Any] = []
         options = {name: value for name, value in options.items() if name not in OWN_OPTIONS}
         make_probe = partial(self._probe_class, **login, protocol=2)
@@ -163,6 +164,16 @@ class RedisPyConnection(FailoverConnection):
 
     def _is_connector(self) -> bool:
         return self._connector is not None and self._connector == self._io_caller()
+
+    def _skips_check(self) -> bool:
+        """Whether a pool's check is the first since it has connected, and so must not find a close.
+
+        A stopping node may close a new connection at once. The pool would raise at the second such
+        close, while a request moves to another node.
+        """
+        is_first, self._checked_closes = self._checked_closes != self._closes, self._closes
+        is_idle = not (self.awaits_reply or self._session.is_streaming)
+        return is_first and is_idle and self._is_ready and not self._session.state.is_tracking
 
     def _is_subscriber(self) -> bool:
         """Whether this is an open connection that gets messages instead of counted replies."""

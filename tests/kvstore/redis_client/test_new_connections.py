@@ -1,0 +1,49 @@
+"""A call survives a node that closes new connections before the pool has checked them, as at a stop."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+
+import pytest
+
+import kvstore.redis
+import kvstore.redis.asyncio
+from tests.whole_system.cluster import Cluster
+from tests.whole_system.simulated import simulated, simulator  # noqa: F401
+
+pytestmark = pytest.mark.proof
+
+CLOSE_COUNT = 2  # redis-py's pool connects again after the first
+
+
+@pytest.mark.parametrize("kind", ["sync", "asyncio"])
+@simulated
+def test_write_when_two_new_connections_are_closed_then_it_is_done_once(kind: str) -> None:
+    cluster = Cluster.found()
+    url, closes = f"redis://{cluster.endpoints}/0", []
+
+    def close_all() -> None:
+        if len(closes) < CLOSE_COUNT:
+            closes.append(cluster.primary().call("CLIENT", "KILL", "TYPE", "normal"))
+
+    class Closed(kvstore.redis.Connection):
+        def connect(self) -> None:
+            super().connect()
+            close_all()
+            time.sleep(0.1)
+
+    class AsyncClosed(kvstore.redis.asyncio.Connection):
+        async def connect(self) -> None:
+            await super().connect()
+            close_all()
+            await asyncio.sleep(0.1)
+
+    if kind == "sync":
+        count = kvstore.redis.Redis.from_url(url, connection_class=Closed).incr("n")
+    else:
+        client = kvstore.redis.asyncio.Redis.from_url(url, connection_class=AsyncClosed)
+        count = asyncio.run(client.incr("n"))
+
+    assert closes[0] == 1
+    assert (count, cluster.primary().call("GET", "n")) == (1, b"1")
