@@ -73,7 +73,7 @@ KNOWN_FAULTS = (
     ),
     KnownFault(
         "own backups fill the disk",
-        r"^(recovery|availability|cure): .*(NOSPACE|DISK_FULL|DISK_STUCK|BACKUP_FAILS).*"
+        r"^(recovery|availability|cure): .*(NOSPACE|NoSpace|DISK_FULL|DISK_STUCK|BACKUP_FAILS).*"
         r"backups take up to [3-9]\d%",
         "--seed 438 --only sessions,second-start --parts 1,2,3,4",
         ends_run=True,

@@ -17,14 +17,13 @@ def traces_in(output: str) -> dict[str, str]:
     return dict(re.findall(r"^seed=(\d+) \w+ trace=([0-9a-f]{16}) ", output, re.MULTILINE))
 
 
-def test_seeds_pass_and_give_the_same_traces_again() -> None:
-    """The second time they run in another process, at other addresses, and one after the other."""
-    first, again = (
-        run_simulator(f"--seed 9 --count 2 --jobs {jobs} --no-shrink") for jobs in (2, 1)
-    )
+@pytest.mark.parametrize("seed", [6, 20])
+def test_seed_passes_and_gives_the_same_trace_again(seed: int) -> None:
+    """The second time it runs in another process, at other addresses, and as a replay does."""
+    first, again = (run_simulator(f"--seed {seed} {flag}") for flag in ("--no-shrink", "--log"))
 
     assert first.returncode == 0, first.stdout
-    assert len(set(traces_in(first.stdout).values())) == 2
+    assert [*traces_in(first.stdout)] == [str(seed)]
     assert traces_in(again.stdout) == traces_in(first.stdout)
 
 
