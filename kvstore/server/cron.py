@@ -48,7 +48,7 @@ class ServerCron:
             service.node.loop, service.fair_queue, self._current_work
         )
         self._was_halted = False  # at the last tick
-        self._had_primary_s = service.clock.now_s()  # when this node last had one, as a member
+        self._had_primary_s = service.clock.now_s()  # when this node last had one
         self._idle_checked_s = 0.0  # when idle clients were last checked
         self._checked_status: NodeStatus | None = None  # each second brings a new one
         self._stopped = threading.Event()
@@ -100,9 +100,9 @@ class ServerCron:
                 yield Work(who, client.last_request.command, turn.cost_s if turn else COMMAND_S)
 
     def _disconnect_clients_if_cut_off(self) -> None:
-        service, node = self._service, self._service.node
+        service = self._service
         now_s, timeout_s = service.clock.now_s(), service.settings.election_timeout_max_s
-        if node.has_leader and node.membership.get(node.identity.member_id) is not None:
+        if service.node.has_leader:
             self._had_primary_s = now_s
         elif (silent_s := now_s - self._had_primary_s) > timeout_s:
             # An election may have to be repeated. Other requests wait for two of these times as well.
