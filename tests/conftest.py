@@ -36,6 +36,7 @@ sys.dont_write_bytecode = False
 if find_spec("django") is None:
     collect_ignore = ["kvstore/django/test_tasks.py", "libraries/test_python.py"]
 
+FAST_MARKERS = "not (slow or proof or cluster)"
 # How a module begins that has none of the tests of the README's command.
 ONLY_PROOFS = re.compile(rb"^pytestmark = \[?\s*pytest\.mark\.(slow|proof|cluster)\b", re.MULTILINE)
 
@@ -204,9 +205,9 @@ def pytest_report_header() -> str:
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Spare each worker of the README's command the import of modules whose tests it would all deselect."""
-    has_default_markers = config.option.markexpr in config.getini("addopts")
-    if not has_default_markers or not collection_path.match("test_*.py"):
+    """Spare a run of the fast tests the modules that have none. It may lack their packages, too."""
+    only_fast = config.option.markexpr.removeprefix("acceptance or ") == FAST_MARKERS
+    if not only_fast or not collection_path.match("test_*.py"):
         return None
     source = collection_path.read_bytes()
     return True if ONLY_PROOFS.search(source) and b"mark.acceptance" not in source else None
