@@ -588,6 +588,7 @@ def node_config(settings: Settings) -> NodeConfig:
         log_bytes_max=settings.log_bytes_max,
         program=PROGRAM,
         early_failover=settings.early_failover,
+        silence_timeout_min_s=settings.silence_timeout_min_s,
         preferred_leader=settings.preferred_primary or "",
         refuse_when_stalled=True,
     )

@@ -316,11 +316,19 @@ class Settings:
     early_failover: bool = flag(
         "early-failover",
         types.YES_NO,
-        "Whether a primary is replaced before the election timeout while there are requests: after "
+        "Whether a primary is replaced before the election timeout while there are requests: within "
         "about a second if it is silent, after some seconds if it is slow or misses a link. The same "
         "on every node.",
         "yes",
         redis="early-failover",
+    )
+    silence_timeout_min_s: float = flag(
+        "min-silence-timeout",
+        types.SECONDS,
+        "The shortest silence after which a primary is replaced. It applies while the nodes answer "
+        "promptly; after delays, they wait for up to a second. The same on every node.",
+        "0.3",
+        redis="min-silence-timeout",
     )
     preferred_primary: str | None = flag(
         "preferred-primary",

@@ -33,8 +33,11 @@ class NodeConfig:
 
     ``program``: the entries that the state machine understands (see ``StateMachine.level``).
 
-    ``early_failover``: while there are requests, a leader that is silent is replaced after about a
+    ``early_failover``: while there are requests, a leader that is silent is replaced within about a
     second, and one that is slow or misses a link after some seconds.
+
+    ``silence_timeout_min_s``: the shortest wait for a silent leader. It applies where the nodes
+    answer promptly. After delays the wait grows to a second, and on a distant link beyond that.
 
     ``preferred_leader``: the id of the node that should lead whenever it is healthy.
 
@@ -52,6 +55,7 @@ class NodeConfig:
     early_failover: bool = True
     preferred_leader: str = ""
     refuse_when_stalled: bool = False
+    silence_timeout_min_s: float = 0.3
 
     def in_ticks(self) -> RaftConfig:
         """Convert to the core's config. Raises ValueError if the timeouts are inconsistent."""
@@ -61,4 +65,5 @@ class NodeConfig:
             election_ticks_max=round(self.election_timeout_max_s / TICK_S),
             early_failover=self.early_failover,
             preferred_leader=self.preferred_leader,
+            suspicion_ticks_min=max(1, round(self.silence_timeout_min_s / TICK_S)),
         )

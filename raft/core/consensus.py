@@ -217,7 +217,6 @@ class RaftCore:
         elif self._ignored_term != self.term and self.detector.leader_id is not None:
             self._ignored_term = self._given_up_term = self.term
             self._log_events.append("a majority gets no answer from the leader: electing another")
-            self.detector.on_leader_given_up()
             self.on_leader_died(self.detector.leader_id)
 
     def _count_lagging_ticks(self, ticks: int) -> None:

@@ -11,6 +11,8 @@ unanswered pings. So one cut link starts no election.
 Rule 3: peers are compared with each other, and with their own past. A server that is slow itself
 finds all peers late, and accuses none.
 Rule 4: a busy leader is not sick, because the next one would be as slow.
+Rule 5: the wait for a silent peer follows the delays that were measured, as in an accrual detector
+(Hayashibara et al., SRDS 2004). A hang is no such delay, so it does not lengthen the next wait.
 
 No I/O. ``raft/core/transfer_policy.py`` decides what a leader does about the findings.
 """
@@ -44,7 +46,7 @@ PADDING: Final = bytes(1500)
 SILENT_TICKS: Final = 200  # a peer that answers nothing for this long counts as unreachable
 ROUND_TRIPS_MIN: Final = 10  # a leader is not suspected sooner than this many
 LONGEST_ROUND_TRIPS_MIN: Final = 4  # nor a busy one sooner than this many of its longest
-CALM_MS: Final = 600_000  # without a needless election, after which the timeout is halved again
+NOISE_FACTOR: Final = 2  # nor any sooner than this many of its longest delays, and a ping interval
 LINK_EVIDENCE_MS: Final = 3000  # before a link counts as working, or as cut
 # A peer is slow if it was late in this many seconds of the window, and another one was not.
 LATE_SECONDS_MIN: Final = 4
@@ -100,10 +102,6 @@ class FailureDetector:
         self._doubt_ticks = 0  # since that leader last answered, or was seen to commit
         self._seen_commit_index = 0
         self.suspects_leader = False
-        # The timeout is doubled this often. The leader that was given up last, and until when it
-        # can prove that needless.
-        self._backoff, self._backoff_ms = 0, 0
-        self._given_up: tuple[MemberId, int] | None = None
         # The findings, as of the last ping.
         self.slow_peers: frozenset[MemberId] = frozenset()
         self.network_delay_ms = 0  # to the leader, or from it to the nearest voter
@@ -186,10 +184,6 @@ class FailureDetector:
             return [self._report(ping.sender, ping.sent_ms, is_answer=True)]
         if ping.sender == self.leader_id and self.is_from_leader(ping):
             self._doubt_ticks, self.suspects_leader = 0, False
-        if self._given_up is not None and self._given_up[0] == ping.sender:
-            if now_ms <= self._given_up[1]:  # the usual timeout would have kept this leader
-                self._backoff, self._backoff_ms = self._backoff + 1, now_ms
-            self._given_up = None
         return []
 
     def on_connected(self, member_id: MemberId) -> list[Ping]:
@@ -269,8 +263,6 @@ class FailureDetector:
         if self._term != core.term or (core.leader_id or self.leader_id) != self.leader_id:
             self._term, self.leader_id = core.term, core.leader_id
             self._doubt_ticks, self._finds_leader_slow = 0, False
-        if self._backoff and self.now_ms - self._backoff_ms >= CALM_MS:
-            self._backoff, self._backoff_ms = self._backoff - 1, self.now_ms
         # A leader that commits has a majority, even if its answers are queued behind entries.
         has_committed = core.leaders_commit_index != self._seen_commit_index
         self._seen_commit_index = core.leaders_commit_index
@@ -281,20 +273,26 @@ class FailureDetector:
             self._doubt_ticks += ticks
         self.suspects_leader = (
             leader is not None
-            and self._doubt_ticks >= core.config.suspicion_ticks
+            and self._doubt_ticks >= self._silence_ticks(leader)
             and self._doubt_ticks >= self._suspicion_ticks(leader)
         )
 
+    def _silence_ticks(self, peer: PeerHealth) -> float:
+        """How long a peer may be silent at least, going by its noise (rule 5)."""
+        config = self._core.config
+        noise_ms = math.inf if self.local.is_loop_late else peer.noise_ms
+        ticks = min(PING_TICKS + NOISE_FACTOR * noise_ms / config.tick_ms, config.suspicion_ticks)
+        return max(ticks, config.suspicion_ticks_min)
+
     def _suspicion_ticks(self, leader: PeerHealth) -> float:
-        """How long this leader may be silent. At most until the election timer takes over."""
+        """How long this leader may be silent, going by its distance and its work."""
         config, report = self._core.config, leader.report
         if report is not None and report.is_in_long_work:
             return config.election_ticks_min
         wait_ms = ROUND_TRIPS_MIN * (leader.median_ms or 0)
         if report is not None and report.is_busy:
             wait_ms = max(wait_ms, LONGEST_ROUND_TRIPS_MIN * leader.longest_ms)
-        ticks = max(config.suspicion_ticks << self._backoff, wait_ms / config.tick_ms)
-        return min(ticks, config.election_ticks_min)
+        return min(wait_ms / config.tick_ms, config.election_ticks_min)
 
     @property
     def majority_suspects_leader(self) -> bool:
@@ -305,20 +303,16 @@ class FailureDetector:
         others = (report.sender for report in self.reports() if report.suspects_leader)
         return core.membership.has_quorum((core.member_id, *others))
 
-    def on_leader_given_up(self) -> None:
-        """Watch whether the suspected leader answers within the election timeout after all."""
-        config = self._core.config
-        is_at_limit = config.suspicion_ticks << self._backoff >= config.election_ticks_min
-        if self.leader_id is not None and not is_at_limit:
-            left_ms = (config.election_ticks_min - self._doubt_ticks) * config.tick_ms
-            self._given_up = self.leader_id, self.now_ms + left_ms
-
     @property
     def is_cut_off(self) -> bool:
         """Whether so many voters are silent that they may be electing another leader."""
         core = self._core
-        limit = core.config.suspicion_ticks
-        silent = {each for each, peer in self.peers.items() if peer.silent_ticks >= limit}
+        silent = {
+            each
+            for each, peer in self.peers.items()
+            if peer.silent_ticks >= core.config.suspicion_ticks_min
+            and peer.silent_ticks >= self._silence_ticks(peer)
+        }
         return bool(silent) and not core.membership.has_quorum({*core.membership.voters} - silent)
 
     # ---- Slow peers and cut links ----

@@ -5,7 +5,8 @@ trips need a finer clock, whose milliseconds the caller passes in. Used by
 ``raft/core/failure_detector.py``.
 
 A round trip that spans a stall of either server (SIGSTOP, a paused VM) says nothing about the link.
-It counts as late and towards the longest, but not towards the median or the shortest.
+It counts as late and towards the longest, but not towards the median or the shortest. It counts as
+*noise*, unless the stall was so long that it was a failure.
 """
 
 from __future__ import annotations
@@ -25,6 +26,10 @@ PROMPT_MS: Final = 500  # a link with a slower answer is not known to work
 STALL_MS: Final = 500  # a longer gap between ticks, or between awaited answers, is a stall
 STALL_TICKS: Final = 50  # the same, as silence
 RECOVERY_MS: Final = 500  # after a stall, a server is still reading what has queued up
+HANG_MS: Final = 1000  # a longer stall is a failure
+HANG_TICKS: Final = 100  # the same, as silence
+NOISE_SAMPLES_MIN: Final = 10  # before the noise is known
+NOISE_DECAY: Final = 0.5 ** (1 / 1200)  # for each sample: it halves in two minutes of pings
 REPORT_MS_MAX: Final = 1000  # an older report is stale
 
 
@@ -46,6 +51,8 @@ class PeerHealth:
         # The shortest round trips of the previous and the present BASELINE_SAMPLES.
         self._shortest_ms = [math.inf, math.inf]
         self._samples_count = 0
+        self._noise_ms = 0.0  # the longest round trip, which decays
+        self._hang_ended_ms = -math.inf
         self.sick_ms = -math.inf  # when it was last slow, or had a bad disk
 
     def on_report(self, ping: Ping, now_ms: int, awake_since_ms: float = -math.inf) -> None:
@@ -60,6 +67,7 @@ class PeerHealth:
         ends_stall = (
             min(took_ms, now_ms - self._answered_ms) > STALL_MS or self.silent_ticks > STALL_TICKS
         )
+        self._record_noise(ping.sent_ms, now_ms, awake_since_ms)
         self.silent_ticks, self.unheard_ticks, self.is_awaited = 0, 0, False
         if max(took_ms, now_ms - self._answered_ms) > PROMPT_MS:
             self._prompt_since_ms = now_ms
@@ -77,6 +85,13 @@ class PeerHealth:
         if not self._samples_count % BASELINE_SAMPLES:
             self._shortest_ms = [self._shortest_ms[1], math.inf]
         self._shortest_ms[1] = min(self._shortest_ms[1], took_ms)
+
+    def _record_noise(self, sent_ms: int, now_ms: int, awake_since_ms: float) -> None:
+        """Count a round trip as noise, unless a hang or this server's own stall explains it."""
+        if now_ms - sent_ms > HANG_MS or self.silent_ticks > HANG_TICKS:
+            self._hang_ended_ms = now_ms
+        elif sent_ms >= max(self._hang_ended_ms, awake_since_ms) + RECOVERY_MS:
+            self._noise_ms = max(self._noise_ms * NOISE_DECAY, now_ms - sent_ms)
 
     def expire(self, now_ms: int) -> None:
         """Drop the round trips that have left the window."""
@@ -96,6 +111,11 @@ class PeerHealth:
         """Whether it has answered every ping promptly for this long."""
         is_answering = self.has_answered(PROMPT_MS, now_ms)
         return is_answering and self._prompt_since_ms <= now_ms - duration_ms
+
+    @property
+    def noise_ms(self) -> float:
+        """The longest recent delay of a peer that had not failed. Infinite until it is known."""
+        return self._noise_ms if self._samples_count >= NOISE_SAMPLES_MIN else math.inf
 
     @property
     def baseline_ms(self) -> int:

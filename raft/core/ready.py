@@ -27,7 +27,7 @@ class RaftConfig:
     # In both cases a server that has voted waits this long for the outcome.
     vote_ticks: int = 50
     # raft/core/failure_detector.py and raft/core/transfer_policy.py explain these. A follower
-    # suspects a leader that has not answered for this long.
+    # suspects a leader that has not answered for this long, or sooner if it used to answer promptly.
     early_failover: bool = True
     suspicion_ticks: int = 100
     preferred_leader: str = ""  # a node id
@@ -48,6 +48,8 @@ class RaftConfig:
     # unless it is meant to stay a learner.
     learner_ticks_max: int = 6000
     catch_up_ticks_max: int = 60_000
+    # No leader is suspected sooner, even if this is more than ``suspicion_ticks``.
+    suspicion_ticks_min: int = 30
 
     def __post_init__(self) -> None:
         if not 0 < self.heartbeat_ticks < self.election_ticks_min <= self.election_ticks_max:

@@ -122,6 +122,7 @@ def _config(rng: random.Random, *, reads_by_lease: bool) -> RaftConfig:
         vote_ticks=6,
         early_failover=rng.random() < 0.8,
         suspicion_ticks=5,
+        suspicion_ticks_min=3,
         preferred_leader=rng.choice(("", "", "", "a", "c")),
         tick_ms=DETECTOR_TICK_MS,
         own_transfer_ticks=5,

@@ -148,7 +148,7 @@ def test_leader_when_it_was_always_distant_then_stays() -> None:
 
 def test_leader_when_it_stalls_twice_then_stays() -> None:
     """One stall is one late second, however many pings it holds up."""
-    cluster = TimedCluster()
+    cluster = TimedCluster(suspicion_ticks_min=100)
 
     for _ in range(2):
         cluster.freeze("a", 0.8)

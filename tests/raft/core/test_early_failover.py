@@ -1,4 +1,4 @@
-"""The failure detector: a silent leader is replaced after a second, and a working one is not.
+"""The failure detector: a silent leader is replaced within a second, and a working one is not.
 
 Times are those of ``tests/raft/support/timed_cluster.py``: simulated, with the default timers.
 """
@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from raft.core.failure_detector import CALM_MS, PADDING, failures_tolerated_despite
+from raft.core.failure_detector import PADDING, failures_tolerated_despite
 from raft.core.messages import Ping
 from raft.core.peer_health import PeerHealth
 from tests.raft.support.raft_servers import membership
@@ -17,6 +17,15 @@ from tests.raft.support.timed_cluster import TimedCluster
 
 # The election timer can't end sooner after a fault: its minimum, less a heartbeat interval.
 TIMER_S_MIN = 3
+
+
+def stall_unnoticed(cluster: TimedCluster, seconds: float) -> None:
+    """Let the followers measure a stall of the leader, which they don't hold against it."""
+    cluster.report("a", is_in_long_work=True)
+    cluster.run(0.2)
+    cluster.freeze("a", seconds)
+    cluster.report("a", is_in_long_work=False)
+    cluster.run(1)
 
 
 # ---- A silent leader -----------------------------------------------------------------------------
@@ -35,13 +44,13 @@ TIMER_S_MIN = 3
     ],
     ids=str,
 )
-def test_leader_when_silent_then_is_replaced_after_a_second(setup: dict[str, Any]) -> None:
+def test_leader_when_silent_then_is_replaced_after_a_third_of_a_second(setup: dict[str, Any]) -> None:
     """Requests on one server are enough: the others join in its pings."""
     cluster = TimedCluster(**setup)
 
     cluster.cut("a")
 
-    assert 0.9 <= cluster.seconds_until_replaced() <= 1.5
+    assert 0.3 <= cluster.seconds_until_replaced() <= 0.7
     assert cluster.term == 2
 
 
@@ -99,7 +108,7 @@ def test_leader_when_a_majority_is_silent_then_knows_that_it_is_cut_off() -> Non
 
     cluster.cut("c")
 
-    assert 0.9 <= cluster.seconds_until(lambda: cluster["a"].detector.is_cut_off) <= 1.2
+    assert 0.3 <= cluster.seconds_until(lambda: cluster["a"].detector.is_cut_off) <= 0.5
 
 
 # ---- No needless election ------------------------------------------------------------------------
@@ -148,8 +157,7 @@ def test_long_work_when_announced_then_causes_no_election(working: str) -> None:
 def test_leader_when_busy_then_may_stall_for_longer_than_it_did_before(is_busy: bool) -> None:
     cluster = TimedCluster()
     cluster.report("a", is_busy=is_busy)
-    cluster.freeze("a", 0.7)
-    cluster.run(1)
+    stall_unnoticed(cluster, 0.7)
 
     cluster.freeze("a", 2)
 
@@ -170,8 +178,8 @@ def test_leader_when_it_commits_then_is_not_suspected(monkeypatch: pytest.Monkey
 def test_leader_when_a_long_message_of_it_is_arriving_then_is_not_suspected() -> None:
     cluster = TimedCluster()
 
-    for _ in range(5):
-        cluster.freeze("a", 0.5)
+    for _ in range(12):
+        cluster.freeze("a", 0.2)
         cluster["b"].on_partial_message("a")
 
     assert cluster.is_undisturbed
@@ -200,36 +208,80 @@ def test_network_delay_when_it_grows_then_is_noticed_unless_load_explains_it(is_
 
 
 @pytest.mark.parametrize(
-    ("silent_s", "calm_s", "timeout_s"),
-    [(2, 0, 2), (2, CALM_MS // 1000 - 10, 2), (2, CALM_MS // 1000, 1), (6, 0, 1)],
+    ("stall_s", "calm_s", "wait_s"),
+    [
+        (0.1, 0, 0.5),
+        (0.2, 0, 0.7),
+        (0.8, 0, 1.0),
+        pytest.param(0.3, 120, 0.5, marks=pytest.mark.slow),
+        (3.5, 0, 0.3),
+    ],
 )
-def test_timeout_when_an_election_was_needless_then_is_doubled_until_it_has_been_calm(
-    silent_s: int, calm_s: int, timeout_s: int
+def test_wait_follows_the_leaders_recent_delays_but_not_its_hangs(
+    stall_s: float, calm_s: int, wait_s: float
 ) -> None:
-    """An election was needless if the election timer would have kept the old leader."""
+    """A stall also holds up the ping that was sent 0.1 s before it."""
+    cluster = TimedCluster()
+    stall_unnoticed(cluster, stall_s)
+    cluster.run(calm_s)
+
+    cluster.cut("a")
+
+    assert wait_s <= cluster.seconds_until(lambda: bool(cluster.events)) <= wait_s + 0.25
+
+
+def test_wait_when_no_delay_was_measured_yet_then_is_a_second() -> None:
+    cluster = TimedCluster(clients="")
+    cluster.clients = "b"
+    cluster.run(0.3)
+
+    cluster.cut("a")
+
+    assert 1 <= cluster.seconds_until_replaced() <= 1.5
+
+
+@pytest.mark.parametrize("wait_s", [0.7, 2])
+def test_wait_is_never_shorter_than_the_operator_has_set(wait_s: float) -> None:
+    cluster = TimedCluster(suspicion_ticks_min=round(100 * wait_s))
+
+    cluster.cut("a")
+
+    assert wait_s <= cluster.seconds_until_replaced() <= wait_s + 0.4
+
+
+def test_followers_whose_own_loops_are_late_wait_for_a_second() -> None:
+    """The leader's answers may be waiting to be read."""
+    cluster = TimedCluster()
+    for name in "bc":
+        cluster.report(name, is_loop_late=True)
+
+    cluster.freeze("a", 0.8)
+
+    assert cluster.is_undisturbed
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("hang_s", [1.5, 3.5, 6])
+def test_leaders_when_each_hangs_in_turn_then_each_is_replaced_as_soon(hang_s: float) -> None:
     cluster = TimedCluster(clients="abc")
-    cluster.freeze("a", silent_s)
-    cluster.run(1)
-    cluster.skip(calm_s)
-    cluster.run(1)
-    assert cluster.leader == "b"
 
-    cluster.cut("b")
-
-    assert timeout_s - 0.1 <= cluster.seconds_until_replaced() <= timeout_s + 0.5
+    for _ in range(5):
+        cluster.frozen = cluster.leader or ""
+        assert cluster.seconds_until_replaced() <= 0.7
+        cluster.freeze(cluster.frozen, hang_s)
+        cluster.run(2)
 
 
 @pytest.mark.slow
 def test_leaders_when_each_stalls_in_turn_then_the_leadership_settles() -> None:
+    """No server is deposed twice for the same noise."""
     cluster = TimedCluster(clients="abc")
-    terms = []
 
-    for _ in range(6):
-        cluster.freeze(cluster.leader or "", 1.7)
+    for _ in range(8):
+        cluster.freeze(cluster.leader or "", 0.7)
         cluster.run(1)
-        terms.append(cluster.term)
 
-    assert terms == [2] * 6
+    assert cluster.term <= 4
 
 
 # ---- Pings ---------------------------------------------------------------------------------------
