@@ -1,28 +1,74 @@
-"""TCP keepalive for blocked clients, at a node and at ``kv-proxy``: is the worker's host still there?
+"""Whether a client is still there, by what TCP knows. A node and ``kv-proxy`` have the same rules.
+
+Rule 1: as with Redis, a client is gone when it closes, or when its host answers nothing for twice
+``tcp-keepalive``. A host that answers is never gone, however slowly its program reads.
+Rule 2: the host of a blocked client is probed each second. While it is *silent* it gets no job, but
+it keeps its connection: its machine may only be paused.
 
 A machine that reboots closes no connection, and neither does a NAT that forgets one. The next packet
 is answered with a reset, which does not tell whether that packet was read. So it has to be a probe,
-and not a job. Probes that get no answer end nothing sooner: a network may be down for a while.
+and not a job.
 """
 
 from __future__ import annotations
 
+import math
 import socket
+import struct
 import sys
 from contextlib import suppress
-from typing import Final
+from typing import Final, NamedTuple
 
+KEEPALIVE_S: Final = 300  # Redis' default
 PROBE_INTERVAL_S: Final = 1  # the least that the kernel takes
-_PROBES_MAX: Final = 60  # counts only without TCP_USER_TIMEOUT
+SILENT_PROBES_MIN: Final = 2  # the answer to one may be on its way
+PROMPT_S: Final = 0.1  # a client that closes sooner after its request has not timed out
+_PROBES_MAX: Final = 120  # Linux takes 127 at most
 _KEEP_IDLE: Final = getattr(socket, "TCP_KEEPIDLE", 0x10)  # macOS calls it TCP_KEEPALIVE
+_TCP_INFO: Final = struct.Struct("=BxBB48xII")  # see tcp_info in linux/tcp.h
+_CLOSE, _CLOSE_WAIT = 7, 8  # the states after a reset, and after a FIN
 
 
-def probe_often(sock: socket.socket) -> None:
-    """From now on, probe the other host each second while the connection is idle."""
+class _TcpInfo(NamedTuple):
+    """What Linux tells of a connection. The times are since the last packet of that kind."""
+
+    state: int = 0
+    retransmissions: int = 0
+    probes: int = 0
+    data_ms: int = 0
+    acknowledgment_ms: int = 0  # a FIN has one too
+
+
+def _read_tcp_info(sock: socket.socket) -> _TcpInfo:
+    """All zeros for a Unix socket, and on other systems."""
+    if sys.platform == "linux" and hasattr(socket, "TCP_INFO"):
+        with suppress(OSError):
+            info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+            return _TcpInfo._make(_TCP_INFO.unpack(info))
+    return _TcpInfo()
+
+
+def keep_alive(sock: socket.socket, timeout_s: int) -> None:
+    """End an idle connection once the other host has answered nothing for this long (rule 1)."""
+    _set_probes(sock, max(1, timeout_s // 2), max(1, timeout_s // 6), 3)
+
+
+def probe_often(sock: socket.socket, timeout_s: int) -> None:
+    """Like ``keep_alive``, but probe each second while the connection is idle (rule 2)."""
+    if hasattr(socket, "TCP_USER_TIMEOUT"):  # which replaces the count of probes
+        with suppress(OSError):
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 1000 * timeout_s)
+        _set_probes(sock, PROBE_INTERVAL_S, PROBE_INTERVAL_S, _PROBES_MAX)
+    else:
+        interval_s = math.ceil(timeout_s / _PROBES_MAX)
+        _set_probes(sock, PROBE_INTERVAL_S, interval_s, timeout_s // interval_s)
+
+
+def _set_probes(sock: socket.socket, idle_s: int, interval_s: int, count: int) -> None:
     with suppress(OSError):  # it is closed, or a Unix socket
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, _PROBES_MAX)
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, PROBE_INTERVAL_S)
-        sock.setsockopt(socket.IPPROTO_TCP, _KEEP_IDLE, PROBE_INTERVAL_S)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, count)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, interval_s)
+        sock.setsockopt(socket.IPPROTO_TCP, _KEEP_IDLE, idle_s)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
 
 
@@ -31,9 +77,23 @@ def unanswered_count(sock: socket.socket) -> int:
 
     It is known also after the connection has ended, but only on Linux: elsewhere it is 0.
     """
-    if sys.platform == "linux" and hasattr(socket, "TCP_INFO"):
-        with suppress(OSError):
-            # See tcp_info in linux/tcp.h.
-            _, _, retransmits, probes = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 4)
-            return retransmits + probes
-    return 0
+    info = _read_tcp_info(sock)
+    return info.retransmissions + info.probes
+
+
+def is_silent(sock: socket.socket) -> bool:
+    """Whether a host that is probed often has stopped answering, for now or for good."""
+    info = _read_tcp_info(sock)
+    # Linux counts probes in one byte, which wraps around.
+    has_wrapped = min(info.acknowledgment_ms, info.data_ms) > 250 * 1000 * PROBE_INTERVAL_S
+    return has_wrapped or info.retransmissions + info.probes >= SILENT_PROBES_MIN
+
+
+def has_timed_out(sock: socket.socket) -> bool:
+    """Whether the client has waited after its last bytes, and then closed. Only Linux tells.
+
+    A client that sends and closes without waiting, as ``echo SET k v | nc`` does, has not.
+    """
+    info = _read_tcp_info(sock)
+    closed_ms = info.acknowledgment_ms if info.state == _CLOSE_WAIT else 0
+    return info.state in (_CLOSE, _CLOSE_WAIT) and info.data_ms - closed_ms >= 1000 * PROMPT_S

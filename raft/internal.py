@@ -45,6 +45,10 @@ class InternalApi:
         return self._driver.leader_changes
 
     @property
+    def commit_index(self) -> int:
+        return self._driver.core.log.commit_index
+
+    @property
     def is_stopping(self) -> bool:
         return self._driver.stopping
 

@@ -111,7 +111,7 @@ class AclSocket(Protocol):
     def is_untrusted_remote(self) -> bool: ...
     @property
     def origin(self) -> str: ...
-    def disconnect(self, *, on_purpose: bool = True) -> None: ...
+    def disconnect(self, reason: str, *, on_purpose: bool = True) -> None: ...
     def sleep_while_connected(self, duration_s: float) -> bool: ...
 
 
@@ -377,7 +377,7 @@ class AccessControl:
                 client.user = None if is_revoked else user
                 # A client that deletes its own user still gets the reply.
                 if client.user is None and not client.close_after_reply:
-                    client.socket.disconnect()
+                    client.socket.disconnect("its user or its password was removed")
         # Outside the lock, because this compiles the users' channel patterns.
         for client in clients:
             if client.user is not None:
@@ -392,8 +392,7 @@ class AccessControl:
         if not client.is_unrestricted and any(
             self.refusal(client, argv) for argv in client.subscription_commands()
         ):
-            log.info("closed a subscriber that lost its permission from=%s", client.socket.origin)
-            client.socket.disconnect()
+            client.socket.disconnect("it has lost the permission for a subscription")
 
     # ---- Requests ----
 

@@ -4,7 +4,8 @@ It has two drivers, ``kvstore.redis`` and ``kvstore.proxy``, and needs only the 
 
 In reading order: ``session.py`` cuts requests into batches, ``connection_state.py`` records what to
 restore, and ``nodes.py`` chooses a node. ``link.py`` waits for a node's replies. It asks
-``detector.py`` whether the node has failed, and ``silence.py`` tells a slow request from a dead connection.
+``detector.py`` whether the node has failed, ``delays.py`` says how long that takes, and ``silence.py`` tells
+a slow request from a dead connection.
 ``connection.py`` searches for the next node, in the order of ``handshakes.py``, until ``outage.py`` says
 to give up. ``discovery.py`` keeps the list of nodes current. ``tls_sessions.py`` is for both drivers.
 ``tickets.py`` lets a subscriber continue after a planned stop.

@@ -22,14 +22,9 @@ STATEFUL: Final = _names(
 STREAMING: Final = _names(
     "SUBSCRIBE PSUBSCRIBE SSUBSCRIBE UNSUBSCRIBE PUNSUBSCRIBE SUNSUBSCRIBE MONITOR FOLLOW"
 )
-# Commands that never write, so they need no batch header and are simply sent again. A command that
-# is missing here is still safe: it only costs a header.
-REPEATABLE: Final = (
-    (STATEFUL - {b"EXEC"})
-    | STREAMING
-    | _names(
-        """
-    PING ECHO INFO TIME DBSIZE KEYS SCAN RANDOMKEY EXISTS TYPE TTL PTTL EXPIRETIME PEXPIRETIME DUMP
+_KEY_READS: Final = _names(
+    """
+    DBSIZE KEYS SCAN RANDOMKEY EXISTS TYPE TTL PTTL EXPIRETIME PEXPIRETIME DUMP
     GET MGET STRLEN GETRANGE GETBIT BITCOUNT BITPOS
     HGET HMGET HGETALL HKEYS HVALS HLEN HEXISTS HSTRLEN HRANDFIELD HSCAN
     LINDEX LLEN LPOS LRANGE
@@ -38,10 +33,21 @@ REPEATABLE: Final = (
     ZRANGE ZRANGEBYLEX ZRANGEBYSCORE ZREVRANGE ZREVRANGEBYLEX ZREVRANGEBYSCORE
     GEODIST GEOHASH GEOPOS GEOSEARCH XINFO XLEN XPENDING XRANGE XREAD XREVRANGE
     """
-    )
 )
-# Commands that change no key, so that their order with an abandoned write does not matter.
+# Commands that never write, so they need no batch header and are simply sent again. A command that
+# is missing here is still safe: it only costs a header.
+REPEATABLE: Final = (STATEFUL - {b"EXEC"}) | STREAMING | _KEY_READS | _names("PING ECHO INFO TIME")
+# Commands that change no key.
 NON_WRITING: Final = REPEATABLE | _names("ACL COMMAND CONFIG FUNCTION PUBSUB QUIT SCRIPT")
+# They see none either, so their order with an abandoned write does not matter.
+KEYLESS: Final = NON_WRITING - _KEY_READS
+# Commands with an effect that no session covers: ONCE RESUME may execute them a second time.
+UNPROTECTED: Final = _names(
+    """
+    PUBLISH SPUBLISH ACL CONFIG FUNCTION BGREWRITEAOF BGSAVE SAVE CLUSTER FAILOVER HANDOVER MEMBER
+    SENTINEL
+    """
+)
 # The cluster requeues the element of these unless the client acknowledges it.
 BLOCKING_POPS: Final = _names("BLPOP BRPOP BLMOVE BRPOPLPUSH BLMPOP BZPOPMIN BZPOPMAX BZMPOP")
 _STREAM_READS: Final = _names("XREAD XREADGROUP")

@@ -112,9 +112,8 @@ class FailoverConnection(Link):
         try:
             await self._await_turn(outage, deadline)
             await self._await_answer(outage, deadline)
-            node = self._node = self._cluster.best_node(outage.rounds)
-            self._epoch = node.epoch
-            outage.cluster_ids.pop(node, None)
+            self._use_node(self._cluster.best_node(outage.rounds))
+            outage.cluster_ids.pop(self._node, None)
             return await self._try(outage, self._connect_and_restore(outage, deadline))
         except BaseException:
             if self._turn is not None:
@@ -242,6 +241,7 @@ class FailoverConnection(Link):
             requests.append(pack(b"ONCE", b"FROM", session.writer_token))
         if isinstance(cluster, DiscoveringCluster):
             requests.append(NODES)
+        began_s = now_s()
         try:
             replies = await self._ask(b"".join(requests), deadline, len(requests))
         except Exception as error:
@@ -257,8 +257,9 @@ class FailoverConnection(Link):
         if not isinstance(token, ReplyError):  # a node before 0.8.0 has none
             self._take_token(token.encode() if isinstance(token, str) else token, outage)
         session.on_hello(int(hello))
+        self._node.detector.delays.record_round_trip(now_s() - began_s)
         if isinstance(cluster, DiscoveringCluster):
-            cluster.on_connect(self._node, replies[-1])
+            self._own_address = cluster.on_connect(self._node, replies[-1])
         return None
 
     def _take_token(self, token: bytes, outage: Outage) -> None:

@@ -33,6 +33,7 @@ class ConnectionState:
         self.watch_failed = False  # a failover has found a watched key changed
         self.transaction: list[Request] = []  # MULTI and the queued requests
         self.is_tracking = False  # CLIENT TRACKING ON
+        self.is_readonly = False  # READONLY
 
     @property
     def settings(self) -> list[bytes]:
@@ -85,11 +86,12 @@ class ConnectionState:
                 self._unwatch()
                 self.logins, self._others, self.transaction = [], {}, []
                 self.database = self.initial_database = 0
-                self._was_reset, self.is_tracking = True, False
+                self._was_reset, self.is_tracking, self.is_readonly = True, False, False
             case b"AUTH":
                 self.logins = [data]
             case b"READONLY" | b"READWRITE":
                 self._set((name,), data)
+                self.is_readonly = name == b"READONLY"
             case b"HELLO":
                 self._apply_hello(unpack(data))
             case b"CLIENT":

@@ -7,6 +7,9 @@ Rule 1: a busy node is not a dead one. Any byte from it, on any connection, show
 Rule 2: connections report what they see. Only a verdict of the detector makes them leave a node.
 Rule 3: a question is answered even if its connection has given up.
 Rule 4: time in which this process did not run is no evidence against a node.
+Rule 5: while a request waits, a node is *suspected* as soon as it is silent for longer than its
+delays explain (``delays.py``). Only connections that can be resumed leave it then. The others wait
+for the verdict, which takes the full timeout.
 
 Threads share it without a lock, which a fork or a signal handler's exception could leave held.
 """
@@ -22,6 +25,7 @@ from typing import Any, Final, Protocol, TypeVar
 
 from kvstore.failover.clock import TIMER_ERROR_S, now_s, ran_late
 from kvstore.failover.commands import READ, pack
+from kvstore.failover.delays import Delays
 from kvstore.failover.errors import (
     TOO_MANY_CLIENTS,
     LinkError,
@@ -47,7 +51,7 @@ class ProbedNode(Protocol):
 
     failed_s: float
 
-    def drop_connections(self) -> None: ...
+    def drop_connections(self, *, is_certain: bool = True) -> None: ...
 
 
 class ProbeConnection(Protocol):
@@ -63,6 +67,10 @@ class Prober(Protocol):
 
     @property
     def silence_s(self) -> float: ...
+
+    @property
+    def is_adaptive(self) -> bool:
+        """Whether a node may be suspected before ``silence_s`` has passed twice (rule 5)."""
 
     def start(self, run: Callable[[], Coroutine[Any, Any, None]]) -> None:
         """Run this in a thread or a task of its own (rule 3)."""
@@ -92,6 +100,8 @@ class Detector:
         self.verdict: LinkError | None = None  # the last one that made the connections leave
         self.has_restarted = False  # it serves again after a planned stop
         self.has_stopped = False  # it has said that it stops, and has not served since
+        self.delays = Delays()
+        self._early_question: Silence | None = None  # the last one of ``ask_early``
         self._silent_s = -math.inf  # when a wait for a prompt reply last ran out
         self._silent_verdicts = 0  # since it last answered in time
         self._questions: dict[Silence, Prober] = {}
@@ -124,6 +134,14 @@ class Detector:
         silence.on_asked()
         self._questions[silence] = self._owner = prober
         self._start(prober)
+
+    def ask_early(self, prober: Prober, waiting_since_s: float) -> None:
+        """Probe the node for a request that waits, if nothing has come from it for a while (rule 5)."""
+        quiet_since_s = max(self.heard_s, waiting_since_s)
+        is_due = now_s() - quiet_since_s + TIMER_ERROR_S >= self.delays.probe_after_s
+        if is_due and not (self._early_question in self._questions or self.is_silent):
+            self._early_question = Silence(quiet_since_s, prober.silence_s, is_urgent=True)
+            self.ask(prober, self._early_question)
 
     def on_timeout(self, prober: Prober, started_s: float) -> None:
         """A connection has given up a prompt reply. New ones avoid the node until it is heard."""
@@ -260,6 +278,19 @@ class Detector:
         )
         self._fail(prober, failure, drops=is_silent or has_waiters)
 
+    def _suspect_if_due(self, prober: Prober) -> None:
+        """After a probe's short timeout: move what can be resumed, if a request waits (rule 5)."""
+        question = self._early_question
+        if question is None or question not in self._questions:
+            return
+        quiet_s = now_s() - max(self.heard_s, question.started_s)
+        if quiet_s + TIMER_ERROR_S >= 2 * self.delays.timeout_s:
+            self._silent_s = now_s()
+            self.verdict = SilenceError(f"the node is silent for {quiet_s:.1f} s")
+            self.on_refusal()
+            self._node.drop_connections(is_certain=False)
+            prober.on_verdict(self._node, self.verdict)
+
     def _fail(self, prober: Prober, failure: LinkError, *, drops: bool) -> None:
         self.on_refusal()
         if drops:
@@ -320,7 +351,7 @@ class Detector:
         while True:
             began_s = now_s()
             try:
-                result = await step(wait_s)
+                result = await self._watch(prober, step, wait_s, can_go_on=can_go_on)
             except SilenceError:
                 rest_s = self._rest_s(timeout_s)
                 if wait_s < _TIMEOUTS_MAX * timeout_s and ran_late(began_s, wait_s):
@@ -332,10 +363,33 @@ class Detector:
                 else:
                     wait_s = min(rest_s, timeout_s) if can_go_on else max(rest_s, timeout_s)
             else:
+                # Not the end of a hang, nor the handshakes of a node that answers.
+                if not self._silent_verdicts and (can_go_on or self.is_silent):
+                    self.delays.record_probe(now_s() - started_s)
                 if can_go_on:  # a kernel accepts connections for a frozen process too
                     self.heard_s = now_s()
                     self._silent_verdicts *= self.heard_s - started_s > prober.silence_s
                 return result
+
+    async def _watch(
+        self,
+        prober: Prober,
+        step: Callable[[float], Awaitable[T]],
+        wait_s: float,
+        *,
+        can_go_on: bool,
+    ) -> T:
+        """Await a step for ``wait_s``, and suspect the node meanwhile if that is due."""
+        until_s, short_s = now_s() + wait_s, self.delays.timeout_s
+        is_due = prober.is_adaptive and (can_go_on or self._early_question in self._questions)
+        while is_due and not self.is_silent and (began_s := now_s()) + short_s < until_s:
+            with suppress(SilenceError):
+                return await step(short_s)
+            if ran_late(began_s, short_s):
+                break
+            self._suspect_if_due(prober)
+            is_due = can_go_on
+        return await step(max(until_s - now_s(), TIMER_ERROR_S))
 
     def _rest_s(self, timeout_s: float) -> float:
         """The time until a connection has waited, and the node has been quiet, for two timeouts."""

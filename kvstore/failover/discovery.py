@@ -2,6 +2,8 @@
 
 Rule 1: only a node that has accepted the login and can serve is believed.
 Rule 2: a learned address is not used if it is out of reach from here, or leads to another cluster.
+Rule 3: a given address that leads to several nodes is a load balancer's. No probe can judge a node
+through it, so it serves only to learn the nodes' own addresses, once one of those has answered.
 
 Each connection asks when it connects. A ``Refresher`` asks every second, since an idle, blocked or
 subscribed connection can't. Each update is a single assignment, as in ``nodes.py``.
@@ -33,20 +35,35 @@ class DiscoveringCluster(Cluster):
         self.learned: list[Node] = []
         # Whether a learned node has ever answered. Absent until the refresher has tried it.
         self.is_reachable: dict[Node, bool] = {}
+        self._leads_to: dict[Node, Node] = {}  # the own address of the node at each given one
         self._last_learned: tuple[Node, Any] | None = None  # most connections get the same reply
 
     def is_known(self, node: Node) -> bool:
         return node in self.given or self.is_reachable.get(node, False)
 
-    def on_connect(self, node: Node, reply: Any) -> None:
-        """Take a new connection's reply to ``NODES``. A node before 0.8.0 gives an error reply."""
+    def on_connect(self, node: Node, reply: Any) -> Node:
+        """Take a new connection's reply to ``NODES``, and return the node's own address.
+
+        A node before 0.8.0 gives an error reply.
+        """
         if not isinstance(reply, Exception) and (node, reply) != self._last_learned:
             self.learn(node, reply)
+        return self._leads_to.get(node, node)
+
+    def on_misrouted(self, node: Node) -> None:
+        if node in self._leads_to and node not in self.balancers:
+            log.info("using the nodes' own addresses, since %s leads to several nodes", node)
+            self.balancers |= {node}
+            self._update_nodes()
 
     def learn(self, source: Node, reply: Any) -> None:
         """Replace the learned nodes by those in a reply to ``NODES``."""
         named = self.parse(source, reply)
         self._last_learned = source, reply
+        if named and source in self.given and source not in named:
+            previous, self._leads_to[source] = self._leads_to.get(source, named[0]), named[0]
+            if previous is not named[0] and previous in named:
+                self.on_misrouted(source)
         # The source names itself first. If it was given under another name, that address is the
         # least likely to help when it fails. Otherwise the order stays.
         if source in self.given:
@@ -70,7 +87,9 @@ class DiscoveringCluster(Cluster):
         self._update_nodes()
 
     def _update_nodes(self) -> None:
-        self.nodes = self.given + [n for n in self.learned if self.is_reachable.get(n, True)]
+        unused = self.balancers if any(self.is_reachable.copy().values()) else ()
+        given = [each for each in self.given if each not in unused]
+        self.nodes = given + [n for n in self.learned if self.is_reachable.get(n, True)]
 
 
 def _may_dial(host: str, source_host: str) -> bool:

@@ -3,7 +3,8 @@
 When the node is silent, the link asks the failure detector why: see ``detector.py`` and ``silence.py``.
 
 Rule 1: no request has a timeout of its own. Only a step of the handshake can time out.
-Rule 2: a link never judges its node. It obeys the detector's verdict.
+Rule 2: a link never judges its node. It obeys the detector's verdict, and also its suspicion if a move
+is safe.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from kvstore.failover.clock import TIMER_ERROR_S, now_s
+from kvstore.failover.delays import SILENCE_S_MIN
 from kvstore.failover.detector import Prober
 from kvstore.failover.errors import (
     DeadConnectionError,
@@ -21,7 +23,7 @@ from kvstore.failover.errors import (
     SilenceError,
     VerdictError,
 )
-from kvstore.failover.nodes import Cluster
+from kvstore.failover.nodes import Cluster, Node
 from kvstore.failover.outage import Deadline, Outage
 from kvstore.failover.session import Session
 from kvstore.failover.silence import Silence
@@ -43,6 +45,12 @@ class FailoverOptions:
     keeps_watches: bool = True
     connect_timeout_s: float | None = None
     accepts_rebuilt_cluster: bool = False  # see ``Cluster.is_replaced_by``
+    is_adaptive: bool = False  # ``silence_s`` is only the longest wait: see ``delays.py``
+
+    @property
+    def first_wait_s(self) -> float:
+        """How long a reply is awaited before the detector hears of that."""
+        return min(SILENCE_S_MIN, self.silence_s) if self.is_adaptive else self.silence_s
 
 
 class Link:
@@ -54,13 +62,21 @@ class Link:
         """``others`` are for the next base class."""
         self._cluster, self._session, self._options = cluster, session, options
         self._node = cluster.node_in_use
-        self._epoch: object = None  # the node's epoch when this connected
+        self._own_address = self._node  # of that node, if it was reached through a load balancer
+        # The node's epochs when this connected.
+        self._epoch: object = None
+        self._verdict_epoch: object = None
         self._is_ready = False  # connected, and with its state restored
         self._unsent: bytes | memoryview = b""
         self._heard_s = 0.0  # when a byte last went either way
         self._silence: Silence | None = None  # from the first timeout until a byte arrives
         self._outage: Outage | None = None
         super().__init__(**others)
+
+    def _use_node(self, node: Node) -> None:
+        """Obey what the detector finds of this node from now on."""
+        self._node = self._own_address = node
+        self._epoch, self._verdict_epoch = node.epoch, node.verdict_epoch
 
     def _forget_link(self) -> None:
         """Reset what belongs to the connection that the driver is closing."""
@@ -70,6 +86,10 @@ class Link:
     def _is_listening(self) -> bool:
         """Whether a move would lose messages, so that only this connection's own failure causes one."""
         return self._session.is_streaming
+
+    def _is_safe_to_move(self) -> bool:
+        """Whether a mere suspicion is reason enough to leave the node."""
+        return self._session.is_safe_to_move and not self._session.state.is_tracking
 
     def _has_partial_frame(self) -> bool:
         """Whether a message has begun to arrive, so that its rest is due like a reply."""
@@ -146,10 +166,23 @@ class Link:
         """How long to wait for bytes before ``_on_silence`` is due."""
         silence = self._silence
         if silence is None:
-            return self._options.silence_s
-        if silence.is_pending:
+            return self._options.first_wait_s if self._is_hurried else self._options.silence_s
+        if silence.is_pending or self._is_hurried:
             return self._options.silence_s / _POLLS_PER_TIMEOUT
         return max(silence.question_due_s - now_s(), TIMEOUT_MIN_S)
+
+    @property
+    def _is_hurried(self) -> bool:
+        """Whether it awaits a prompt reply, and could go to another node for that."""
+        is_prompt = not (self._is_ready and self._session.is_blocked)
+        return self._options.is_adaptive and is_prompt and len(self._cluster.nodes) > 1
+
+    def _ask_early(self, waiting_since_s: float) -> None:
+        """Have the detector find a failure before this connection's own question is due."""
+        if self._node in self._cluster.balancers and self._own_address in self._cluster.nodes:
+            self._use_node(self._own_address)
+        if self._is_hurried:
+            self._node.detector.ask_early(self._io_prober(), waiting_since_s)
 
     def _on_silence(self, deadline: Deadline) -> None:
         """Return if it is worth waiting on. Raises if the node or the connection has failed."""
@@ -181,6 +214,9 @@ class Link:
         """Raise the failure that the detector has found, or else ask it again if that is due."""
         if silence.node_failure is not None or self._is_outdated():
             raise VerdictError(str(silence.node_failure or self._node.detector.verdict or "forked"))
+        if silence.is_misrouted:
+            self._cluster.on_misrouted(self._node)
+        self._ask_early(silence.started_s)
         waited_s = now_s() - silence.started_s + TIMER_ERROR_S
         if not (self._is_ready or silence.token) and waited_s >= self._step_timeout_s():
             raise SilenceError(f"{self._node}: no answer")
@@ -194,8 +230,11 @@ class Link:
             self._node.detector.ask(self._io_prober(), silence)
 
     def _is_outdated(self) -> bool:
-        """Whether there was a verdict since this connected. A listener goes by its own question."""
-        return self._epoch is not self._node.epoch and not self._is_listening()
+        """Whether the detector has told it to leave. A listener goes by its own question."""
+        node = self._node
+        if self._epoch is node.epoch or self._is_listening():
+            return False
+        return self._verdict_epoch is not node.verdict_epoch or self._is_safe_to_move()
 
     def _step_timeout_s(self) -> float:
         """Grows with each handshake that has timed out at this node: it may be busy, or far away."""

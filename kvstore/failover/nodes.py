@@ -36,8 +36,9 @@ class Node:
     host: str
     port: int
     failed_s: float = float("-inf")  # when it last refused a connection, or got a verdict
-    # Replaced by a verdict. A connection from an earlier epoch reconnects before it sends.
+    # Replaced by a suspicion or a verdict. A connection from an earlier epoch reconnects before it sends.
     epoch: object = field(default_factory=object)
+    verdict_epoch: object = field(default_factory=object)  # replaced only by a verdict
     detector: Detector = field(init=False)
 
     def __post_init__(self) -> None:
@@ -46,7 +47,10 @@ class Node:
     def __str__(self) -> str:
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
-    def drop_connections(self) -> None:
+    def drop_connections(self, *, is_certain: bool = True) -> None:
+        """Make the connections leave. Unless ``is_certain``, only those that can be resumed."""
+        if is_certain:
+            self.verdict_epoch = object()
         self.epoch = object()
 
 
@@ -65,6 +69,7 @@ class Cluster:
     def __init__(self, nodes: list[Node]) -> None:
         self.given = nodes
         self.nodes = nodes  # in order of preference; discovery replaces the list
+        self.balancers: frozenset[Node] = frozenset()  # given addresses that lead to any node
         self.id: str | None = None  # as the first node that was reached has said
         self.has_sessions: bool | None = None  # as of the last connection; None before the first
         self.has_warned = False
@@ -107,6 +112,9 @@ class Cluster:
     def is_known(self, node: Node) -> bool:
         """Whether the address is known to lead to this cluster, so that its refusal counts."""
         return node in self.given
+
+    def on_misrouted(self, node: Node) -> None:
+        """Two connections to this address have reached different nodes."""
 
     def check_id(self, node: Node, cluster_id: str) -> None:
         """Raise a LinkError if a node names another cluster than the first one did."""

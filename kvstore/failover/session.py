@@ -5,8 +5,8 @@ Rule 2: a request is kept until its reply is read, so that another node can resu
 Rule 3: the caller gets a popped element only after the cluster has committed its acknowledgment.
 If the caller does not get it after all, the driver returns it: see ``Pop``.
 Rule 4: the timeout of a blocking request does not start again when the request is sent again.
-Rule 5: a write that was abandoned in flight is fenced before this process sends another. Otherwise
-a node that hung could execute it when it wakes, and undo later writes.
+Rule 5: a write that was abandoned in flight is fenced before this process writes or reads a key.
+Otherwise a node that hung could execute it when it wakes, and undo a later write or disprove a read.
 """
 
 from __future__ import annotations
@@ -17,15 +17,18 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from itertools import chain
 from typing import Any, Final
 
 from kvstore.failover.clock import now_ns, now_s
 from kvstore.failover.commands import (
     BLOCKING,
     BLOCKING_POPS,
+    KEYLESS,
     NON_WRITING,
     REPEATABLE,
     STATEFUL,
+    UNPROTECTED,
     Request,
     is_unrepeatable_admin_command,
     may_block,
@@ -191,9 +194,19 @@ class Session:
         return self.batch_count - (self._has_header and len(self.in_flight) == self._batch_size)
 
     @property
-    def has_queued_write(self) -> bool:
-        """Whether a queued request must wait until the abandoned writes are fenced."""
-        return self.is_logged_in and any(name not in NON_WRITING for name, _ in self.queued)
+    def needs_fence(self) -> bool:
+        """Whether a queued request must wait until the abandoned writes are fenced.
+
+        After READONLY, reads may be stale anyway, and are answered even without a majority.
+        """
+        exempt = NON_WRITING if self.state.is_readonly else KEYLESS
+        return self.is_logged_in and any(name not in exempt for name, _ in self.queued)
+
+    @property
+    def is_safe_to_move(self) -> bool:
+        """Whether a move would neither repeat nor lose anything, even if the node has not failed."""
+        requests = chain(self.in_flight, self.state.transaction)
+        return not (self.scripts.has_forgotten or any(name in UNPROTECTED for name, _ in requests))
 
     @property
     def is_blocked(self) -> bool:
@@ -237,7 +250,7 @@ class Session:
             return self.take_queued()
         if self.in_flight:
             return b""
-        if self._cluster.abandoned and not self.is_fenced and self.has_queued_write:
+        if self._cluster.abandoned and not self.is_fenced and self.needs_fence:
             self._fencing = self._cluster.abandoned.copy()  # another thread may have emptied it
             if self._fencing:
                 return self._fence()
@@ -321,6 +334,10 @@ class Session:
     def _on_fence_reply(self, fence: Request, reply: Any) -> Any:
         # A node before version 0.10.0 can't fence. Its clients have never had this guarantee.
         if isinstance(reply, Exception) and not is_unknown_subcommand(str(reply)):
+            # A full disk refuses the fence, but no read.
+            if not self.state.transaction and all(name in NON_WRITING for name, _ in self.queued):
+                self.is_fenced = True
+                return PENDING
             self.in_flight.appendleft(fence)
             raise RefusedError(f"an abandoned write could not be fenced: {reply}")
         for session_id in self._fencing:

@@ -39,6 +39,7 @@ class Silence:
         self.is_answered = False  # at least once
         self.node_failure: LinkError | None = None  # the probe has not reached the node
         self.has_report = False
+        self.is_misrouted = False  # a load balancer has led a probe to another node
         self.is_dead = False
         self.is_closed_on_purpose = False  # the node says that only to a proxy
         self._changed_s = self.started_s
@@ -65,7 +66,8 @@ class Silence:
 
     def add(self, report: list[int] | bytes | None, asked_s: float) -> None:
         """Take this connection's item of a reply to ONCE PROBE."""
-        if report is None:  # a load balancer has led the probe to another node
+        if report is None:
+            self.is_misrouted = True
             return
         self.has_report = True
         if isinstance(report, bytes):

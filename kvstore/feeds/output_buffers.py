@@ -6,7 +6,7 @@ REPLIES_WAITING_BYTES_MAX, clients that have read nothing for a while are discon
 first. Redis closes such clients too (client-output-buffer-limit).
 Rule 3: a client may send all its requests before it reads a reply (``DuplexSocket``).
 Rule 4: no thread waits to send a push (``OutputBuffer``). The client is disconnected if too many
-are queued.
+are queued, but never for the time that it takes.
 
 Used by ``kvstore/server/connection.py``. ``kvstore/server/listener.py`` enforces the global limit.
 """
@@ -28,6 +28,7 @@ from typing import Final, Protocol
 from kvstore.feeds.client_sockets import send_nonblocking_without_gil, sleep_unless_disconnected
 from kvstore.protocol.replies import REPLIES_BYTES_MAX, ChunkedBytes, Encoded, reply_size_bytes
 from kvstore.settings.buffer_limits import BufferLimit
+from kvstore.throttled_log import ThrottledLog
 from raft.transport.sockets import SocketReader, send_nonblocking, shutdown_socket
 from raft.util.clock import Clock
 
@@ -160,6 +161,7 @@ class ReplySender:
     ) -> None:
         self._bytes_max = bytes_max
         self.clock = clock
+        self.log = ThrottledLog(log, clock.now_s)
         # Guards the fields below. Held for memory work only.
         self._lock = threading.Lock()
         self._waiting: set[_PendingSend] = set()
@@ -220,7 +222,7 @@ class ReplySender:
                 sharers[id(buffer)] -= 1
                 if not sharers[id(buffer)]:
                     held_bytes -= len(buffer)
-            log.warning("a client that does not read is cut off: too many replies wait")
+            self.log.warning("a client that does not read is cut off: too many replies wait")
             slowest.disconnect()
 
 
@@ -373,7 +375,7 @@ class OutputBuffer:
         else:
             is_over |= self._replies.clock.now_s() - self._over_soft_limit_since_s > limit.soft_s
         if is_over and not self._is_closed:
-            log.warning(
+            self._replies.log.warning(
                 "a subscriber that does not read is cut off: %d bytes of messages wait%s, more than %s allows",
                 self._waiting_bytes,
                 self._address and f" for {self._address}",
@@ -468,7 +470,7 @@ class OutputBuffer:
             try:
                 for group in coalesce_replies(waiting):
                     self._replies.send(self._sock, group, partial(shutdown_socket, self._sock))
-            except OSError as error:  # the client is gone, was disconnected, or stalled
+            except OSError as error:  # the client is gone, or was disconnected
                 with self._lock:
                     self._fail_locked(error)
                     self._waiting.clear()

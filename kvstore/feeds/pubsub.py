@@ -275,7 +275,7 @@ class PubSub:
                 if _may_match(kind, name, prefix)
             ]
             for subscriber in chain.from_iterable(found):
-                subscriber.socket.disconnect()
+                subscriber.socket.disconnect("it may have missed keyspace events")
 
     # ---- Moving a subscriber: see ``kvstore/service/handover.py`` ----
 

@@ -128,6 +128,7 @@ def _local_kill(service: Service, args: Argv) -> Sequence[bytes]:
     return [b"%d" % _disconnect_clients(_clients_matching_filters(service, args))]
 
 
+_KILLED: Final = "CLIENT KILL has named it"
 _KILL_QUERY: Final = ClusterQuery("KILL", _local_kill)
 
 
@@ -135,9 +136,10 @@ def _disconnect_clients(victims: Sequence[Client], caller: Client | None = None)
     """Disconnect the clients, and return their number."""
     for each in victims:
         if each is caller:
-            each.close_after_reply = each.socket.is_closed_on_purpose = True  # after this reply
+            each.socket.record_close(_KILLED)
+            each.close_after_reply = True
         else:
-            each.socket.disconnect()
+            each.socket.disconnect(_KILLED)
     return len(victims)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Final
 
 from kvstore.commands.follow_messages import MessageFormat
@@ -55,7 +56,7 @@ def create_watcher(
         client.database,
         patterns,
         may_read=client.may_read,
-        disconnect=client.socket.disconnect,
+        disconnect=partial(client.socket.disconnect, "its feed of changes has ended"),
     )
     return watcher, service.feeds.changes.start_revision(since)
 

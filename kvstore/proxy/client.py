@@ -1,7 +1,7 @@
 """``Client``: an application's connection to the proxy.
 
 Its bytes wait in ``_input``, then as requests in ``_backlog``, then in the session of its
-``Upstream``. ``_advance`` moves them on after each event.
+``Upstream``. ``_advance`` moves them on after each event. ``client_states.py`` has its states.
 
 Rule 1: while the application does not read, neither does the proxy read from the node.
 Rule 2: most libraries send a whole pipeline before they read a reply. So the proxy then reads ahead,
@@ -9,10 +9,12 @@ within a budget for all clients. It also does while the node is silent, to see i
 Otherwise it reads only as fast as the node answers.
 Rule 3: a request is buffered only up to the size that the node would accept from this client.
 Rule 4: a client that has closed its side still gets the replies that are due. But nothing blocks or
-is resumed on its behalf: it may have timed out, and sent the requests again. Later writes of
-other clients wait for its own: see ``write_barrier.py``.
+is resumed on its behalf: it may have timed out, and sent the requests again. Other clients'
+requests wait for its writes: see ``write_barrier.py``.
 Rule 5: when the proxy gives up or stops, it answers the whole pipeline. After a close in the middle, a
 library would send all of it again.
+Rule 6: ``kvstore/keepalive.py`` says when a client is gone. One that stalls in the middle of a request
+or a reply has STALL_S, as at a node. Messages have no such limit.
 """
 
 from __future__ import annotations
@@ -31,8 +33,16 @@ from typing import Final
 from kvstore.failover.clock import now_s
 from kvstore.failover.commands import Request, may_block
 from kvstore.failover.session import Pop, is_lasting_write
-from kvstore.keepalive import probe_often
+from kvstore.keepalive import (
+    KEEPALIVE_S,
+    PROBE_INTERVAL_S,
+    PROMPT_S,
+    is_silent,
+    keep_alive,
+    probe_often,
+)
 from kvstore.protocol.limits import SESSION_BATCH_FULL_BYTES, UNAUTHENTICATED_BYTES_MAX
+from kvstore.proxy.client_states import DRAINING, ENDING, FINISHED, OPEN, TRANSITIONS
 from kvstore.proxy.node_socket import limit_reads
 from kvstore.proxy.ordered_writer import OrderedWriter
 from kvstore.proxy.pops import Deliveries, requeue, unacknowledged_bytes
@@ -44,12 +54,11 @@ from kvstore.proxy.upstream import Upstream
 
 INPUT_BYTES_MAX: Final = 128 * 1024  # that wait unparsed, unless it reads ahead
 READ_AHEAD_BYTES_MAX: Final = 128 * 1024 * 1024  # one client may take as much as it leaves free
-STALL_S: Final = 60.0  # in mid-request or with a reply unread, as at a node
+STALL_S: Final = 60.0
+DEAD_HOST_S: Final = 2 * KEEPALIVE_S
 LINGER_S: Final = 2.0  # for the last replies to be read, or the last requests to find a node
 PIPELINE_END_S: Final = 5.0  # for the rest of a pipeline to arrive, if the connection has to end
-_PROMPT_S: Final = 0.1  # a client that closes its side sooner has not timed out
 _CHUNK_BYTES: Final = 64  # what a chunk of input, or a request, takes beside its data
-_KEEPALIVE_S: Final = 20
 _NAME: Final = itemgetter(0)  # of a request
 
 
@@ -69,13 +78,12 @@ class Client(asyncio.Protocol):
         # A request may take the fast path, and a reply leaves nothing else to do.
         self._is_ordinary = False
         self._is_output_full = False  # the socket does not take all that was written
-        self._is_input_ended = False  # by the application, a missed message, or SIGTERM
-        self._ending_s: float | None = None  # since when its pipeline is the last (rule 5)
+        self._state = OPEN
+        self._ending_s = 0.0  # when it left that state
         self._is_at_eof = False
         self._written_at_eof = 0, 0  # at the last check, and in how many checks that has grown
-        self._is_probed = False  # since it first blocked
+        self._host_checked_s: float | None = None  # None until it first blocks
         self._refusal: tuple[bytes, float] | None = None  # for each request, until when (rule 5)
-        self._is_finished = False  # all that is left is to close the socket
         self._progress: tuple[int, float] | None = None  # a count of bytes, and since when
         self._received_bytes = 0
         transport.set_protocol(self)
@@ -84,11 +92,17 @@ class Client(asyncio.Protocol):
         self._socket = transport.get_extra_info("socket")
         remote_address = _remote_address(transport)
         if remote_address:
-            _detect_dead_host(self._socket)
+            keep_alive(self._socket, DEAD_HOST_S)
         self.upstream = Upstream(self._shared, self, remote_address)
         self._special = SpecialRequests(self._shared, self.upstream)
         self._writer = OrderedWriter(self._shared, self.upstream, self._finish)
         self._shared.upstreams.add(self.upstream)
+
+    def _transition(self, event: str) -> None:
+        """Change the state as TRANSITIONS says."""
+        following = TRANSITIONS[event].get(self._state)
+        assert following is not None, f"{event} in state {self._state.name}"
+        self._state, self._is_ordinary = following, False
 
     # ---- Requests ----
 
@@ -104,7 +118,7 @@ class Client(asyncio.Protocol):
                 self._shared.counters.requests += len(requests)
                 upstream.send(requests)
                 return
-        if not self._is_input_ended:
+        if self._state < DRAINING:
             self._settle_pops()
             self._input.append(data)
             self._count_input(len(data) + _CHUNK_BYTES)
@@ -118,19 +132,20 @@ class Client(asyncio.Protocol):
 
     def _advance(self) -> None:
         """Send the requests that may go now, and close if none can follow."""
-        while not (self._is_finished or self._is_output_full) and self._step():
+        while not (self._state is FINISHED or self._is_output_full) and self._step():
             pass
-        self._is_ordinary = not (
-            self._has_unsent_input() or self._must_send_alone() or self._refusal or self._ending_s
-        ) and not (self._is_input_ended or self._is_output_full or self._deliveries)
-        if self._is_finished:
+        is_held = self._must_send_alone() or self._refusal or self._is_output_full
+        has_rest = self._has_unsent_input() or self._deliveries
+        self._is_ordinary = self._state is OPEN and not (is_held or has_rest)
+        if self._state is FINISHED:
             return
         is_done = self._is_between_replies() and not (self._backlog or self._is_output_full)
-        if is_done and self._ending_s and not self._has_unsent_input():
-            self._is_input_ended = True
+        if is_done and self._state is ENDING and not self._has_unsent_input():
+            self._transition("last_request")
         if is_done and (error := self._protocol_error()) is not None:
+            self._log_close("it has violated the protocol")
             self._finish(encode_error(f"ERR {error}") if error else b"")
-        elif self._is_input_ended and ((is_done and not self._input) or self._is_only_waiting()):
+        elif self._state is DRAINING and ((is_done and not self._input) or self._is_only_waiting()):
             self._finish()
         else:
             self._regulate_reading()
@@ -211,11 +226,11 @@ class Client(asyncio.Protocol):
         limit_bytes = INPUT_BYTES_MAX
         upstream = self.upstream
         is_stuck = self._is_output_full or (
-            upstream.session.awaits_reply and self._waited_s(now_s()) >= _PROMPT_S
+            upstream.session.awaits_reply and self._waited_s(now_s()) >= PROMPT_S
         )
         if is_stuck and upstream.session.is_logged_in:
             limit_bytes = max(limit_bytes, READ_AHEAD_BYTES_MAX - self._shared.input_bytes)
-        if self._input_bytes >= limit_bytes and not self._is_input_ended:
+        if self._input_bytes >= limit_bytes and self._state < DRAINING:
             self._transport.pause_reading()
         elif not self._is_at_eof:
             self._transport.resume_reading()
@@ -251,7 +266,7 @@ class Client(asyncio.Protocol):
         self._is_output_full, self._is_ordinary = True, False
         self.upstream.set_reading(False)
         self._writer.on_reading()
-        if not self._is_finished:
+        if self._state is not FINISHED:
             self._regulate_reading()
 
     def resume_writing(self) -> None:
@@ -271,21 +286,54 @@ class Client(asyncio.Protocol):
     def end_input(self) -> None:
         """Take no further pipeline, and close when the requests that have arrived are answered."""
         time_s = now_s()
-        self._ending_s, self._is_ordinary = self._ending_s or time_s, False
+        if self._state is OPEN:
+            self._transition("end")
+            self._ending_s = time_s
         has_write = self.upstream.relay.has_sent_write or self._has_unanswered_write()
         # With no input left, the next part of a pipeline may still be on its way.
-        wait_s = PIPELINE_END_S if self._has_unsent_input() else _PROMPT_S
+        wait_s = PIPELINE_END_S if self._has_unsent_input() else PROMPT_S
         goes_on = has_write and time_s < self._ending_s + wait_s
-        self._is_input_ended |= self._is_at_eof or not goes_on
+        if self._state is ENDING and (self._is_at_eof or not goes_on):
+            self._transition("last_request")
         self._advance()
 
     on_messages_missed = end_input
 
     def stop(self) -> None:
-        """Like ``end_input``, but close as soon as the application's host has the replies."""
+        """Like ``end_input``, but close as soon as the application's host has the replies.
+
+        A listener that is behind is not waited for: it would miss the later messages anyway.
+        """
+        is_behind = self._is_output_full or bool(self._undelivered_bytes())
+        is_overdue = self._state is not OPEN and now_s() >= self._ending_s + PROMPT_S
+        if is_behind and is_overdue and self._only_listens:
+            self._log_close("kv-proxy stops, and it is behind with its messages")
+            self._transport.abort()  # no reset: its host still gets what the kernel has
+            return
         self.end_input()
-        if self._is_finished and not self._undelivered_bytes():
+        self._close_if_delivered()
+
+    def _close_if_delivered(self) -> None:
+        if self._state is FINISHED and not self._undelivered_bytes():
             self._transport.close()
+
+    @property
+    def _only_listens(self) -> bool:
+        """Whether all that it has yet to read are messages, as far as the proxy knows."""
+        is_owed = self.upstream.session.is_in_write or self._deliveries
+        return self.upstream.relay.is_listening and not is_owed
+
+    @property
+    def is_slow_to_stop(self) -> bool:
+        """Whether it has waited for a node for a while, or is behind with its replies."""
+        session = self.upstream.session
+        is_waiting = session.awaits_reply and self._waited_s(now_s()) >= PROMPT_S
+        if self._only_listens or (is_waiting and self._is_blocked()):
+            return False
+        return is_waiting or self._is_output_full or self._state is not OPEN
+
+    def _log_close(self, reason: str) -> None:
+        self._shared.log_close(self.upstream.session, reason)
 
     def eof_received(self) -> bool:
         self._is_at_eof = True
@@ -294,7 +342,7 @@ class Client(asyncio.Protocol):
         upstream.may_resume = False
         self._written_at_eof = self._deliveries.written_bytes, 0
         waited_s = self._waited_s(now_s())
-        has_waited = waited_s >= _PROMPT_S
+        has_waited = waited_s >= PROMPT_S
         if self._writer.held_s is None:
             has_waited |= bool(upstream.session.in_flight)
             has_waited &= upstream.session.awaits_reply and not upstream.is_ready
@@ -302,7 +350,7 @@ class Client(asyncio.Protocol):
             self._writer.on_left(waited_s)
         if self._deliveries:
             self.abort()
-        elif self._is_finished:
+        elif self._state is FINISHED:
             self._transport.close()
         elif has_waited:  # it has timed out
             self._finish()
@@ -337,10 +385,10 @@ class Client(asyncio.Protocol):
 
     def _finish(self, last_replies: bytes = b"") -> None:
         """Let go of the node and all requests, and close once the replies are sent."""
-        if self._is_finished:
+        if self._state is FINISHED:
             return
-        self._is_finished = self._is_input_ended = True
-        self._progress, self._is_ordinary = None, False
+        self._transition("finish")
+        self._progress = None
         self._write(last_replies)
         if self._refusal is None:
             self._close_upstream()
@@ -366,6 +414,8 @@ class Client(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._settle_pops(exc)
+        if isinstance(exc, TimeoutError):
+            self._log_close(f"its host has answered nothing for {DEAD_HOST_S} s")
         if exc is not None and self._has_unanswered_write():
             self._writer.on_left(self._waited_s(now_s()))
         self._finish()
@@ -375,34 +425,54 @@ class Client(asyncio.Protocol):
     # ---- For the watchdog ----
 
     def check(self, time_s: float) -> None:
-        """Close the connection if it has waited too long for the application (rule 4, and stalls)."""
+        """Close the connection if it has waited too long for the application (rules 4 and 6)."""
         upstream = self.upstream
-        if self._ending_s is not None and not self._is_input_ended:
+        if self._state is ENDING:
             self.end_input()
         if self._is_at_eof:
             self._check_is_reading()
-        elif self._input and not self._is_finished:
+        elif self._input and self._state is not FINISHED:
             self._regulate_reading()
         if self._refusal is None:
             self._writer.check(time_s)
         elif time_s >= self._refusal[1] and not self._is_output_full:
             self._finish()
-        if not self._is_probed and any(map(may_block, upstream.session.in_flight)):
-            self._is_probed = True
-            _detect_dead_host(self._socket)
-            probe_often(self._socket)
-        if self._is_input_ended and not self._is_finished and not self._is_output_full:
+        if any(map(may_block, upstream.session.in_flight)):
+            self._check_blocked_host(time_s)
+        if self._state is DRAINING and not self._is_output_full:
             is_waiting = self._is_blocked() if upstream.is_ready else self._is_at_eof
             limit_s = self._shared.options.silence_s if upstream.is_ready else LINGER_S
             if is_waiting and upstream.silent_s(time_s) >= limit_s:
                 self._finish()
-        if not (self._is_finished or self._is_output_full or self._scanner.has_rest):
+        self._check_stall(time_s)
+
+    def _check_blocked_host(self, time_s: float) -> None:
+        """Keep a worker out of its queue while its host is silent, so that others get the jobs."""
+        if self._host_checked_s is None:
+            probe_often(self._socket, DEAD_HOST_S)
+        elif time_s < self._host_checked_s + PROBE_INTERVAL_S / 2:
+            return
+        self._host_checked_s = time_s
+        if self._state is OPEN and is_silent(self._socket):
+            self.upstream.suspend()
+        else:
+            self.upstream.connect()
+
+    def _check_stall(self, time_s: float) -> None:
+        """Rule 6."""
+        if not (self._state is FINISHED or self._is_output_full or self._scanner.has_rest):
             self._progress = None
-        elif self._stalled_s(time_s) >= STALL_S:
-            self._shared.warn("closed a client that stalled for %d s", STALL_S)
+        elif self._stalled_s(time_s) >= STALL_S and not self._is_slow_listener:
+            self._log_close(
+                f"it has stalled for {STALL_S:.0f} s in the middle of a request or a reply"
+            )
             self.abort()
-        elif self._is_finished and self._stalled_s(time_s) >= LINGER_S:
-            self.stop()
+        elif self._state is FINISHED and self._stalled_s(time_s) >= LINGER_S:
+            self._close_if_delivered()
+
+    @property
+    def _is_slow_listener(self) -> bool:
+        return self._is_output_full and self._state is OPEN and self.upstream.relay.is_listening
 
     def _check_is_reading(self) -> None:
         """Tell a half-close from a close, after which the second write to the socket fails."""
@@ -421,7 +491,7 @@ class Client(asyncio.Protocol):
 
     def _stalled_s(self, time_s: float) -> float:
         """For how long no byte has passed, although it is the application's turn."""
-        is_own_turn = self._is_finished or self._is_output_full
+        is_own_turn = self._state is FINISHED or self._is_output_full
         if not is_own_turn and (self._input or self.upstream.session.awaits_reply):
             self._progress = None
             return 0.0
@@ -443,18 +513,3 @@ def _remote_address(transport: asyncio.BaseTransport) -> str:
     if there[0] == here[0] or address.is_loopback:
         return ""
     return f"[{address}]:{there[1]}" if address.version == 6 else f"{address}:{there[1]}"
-
-
-def _detect_dead_host(sock: socket.socket) -> None:
-    """End the connection within about STALL_S if the application's host stops answering."""
-    options = {
-        "TCP_KEEPIDLE": _KEEPALIVE_S,
-        "TCP_KEEPINTVL": _KEEPALIVE_S,
-        "TCP_KEEPCNT": 2,
-        "TCP_USER_TIMEOUT": int(STALL_S * 1000),
-    }
-    with suppress(OSError):
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        for name, value in options.items():
-            if hasattr(socket, name):
-                sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)

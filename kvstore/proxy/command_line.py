@@ -16,6 +16,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
+from kvstore.failover.delays import SILENCE_S_MIN
 from kvstore.failover.discovery import DiscoveringCluster
 from kvstore.failover.link import FAILOVER_TIMEOUT_S, FailoverOptions
 from kvstore.failover.nodes import shared_node
@@ -72,8 +73,11 @@ def _parser() -> argparse.ArgumentParser:
     add("--tls-ca", "FILE", "use TLS, and trust this authority", "KV_TLS_CA", type=Path)
     add("--tls-cert", "FILE", "a client certificate for the nodes", "KV_TLS_CERT", type=Path)
     add("--tls-key", "FILE", "its key", "KV_TLS_KEY", type=Path)
-    text = "probe a node after this much silence, and leave it after as much again"
-    add("--silence-timeout", "SECONDS", text, type=_seconds, default=SILENCE_TIMEOUT_S)
+    text = (
+        "probe a node after this much silence, and leave it after as much again (default:"
+        f" {SILENCE_S_MIN} to {SILENCE_TIMEOUT_S}, by the node's measured delays)"
+    )
+    add("--silence-timeout", "SECONDS", text, type=_seconds)
     text = "how long a request waits for a node before it gets an error"
     add("--failover-timeout", "SECONDS", text, type=_seconds, default=FAILOVER_TIMEOUT_S)
     group = parser.add_argument_group("the application")
@@ -155,7 +159,11 @@ def main(argv: Sequence[str] | None = None) -> int:
         connector = Connector(files)
     except ValueError as error:
         return _fail(error)
-    options = FailoverOptions(args.silence_timeout, args.failover_timeout)
+    options = FailoverOptions(
+        args.silence_timeout or SILENCE_TIMEOUT_S,
+        args.failover_timeout,
+        is_adaptive=args.silence_timeout is None,
+    )
     try:
         asyncio.run(_run(Shared(cluster, options, connector), args, inherited))
     except ListenError as error:

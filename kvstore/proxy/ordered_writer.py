@@ -13,7 +13,7 @@ from kvstore.proxy.upstream import Upstream
 
 
 class OrderedWriter:
-    """Makes a connection's writes wait for those of clients that have left, and the reverse."""
+    """Makes a connection's reads and writes wait for the writes of clients that have left, and the reverse."""
 
     __slots__ = ("_end", "_has_left", "_passed_at", "_shared", "_upstream", "held_s")
 
@@ -37,7 +37,7 @@ class OrderedWriter:
         barrier, session = self._shared.barrier, self._upstream.session
         if self._passed_at == session.batch_count:
             barrier.notify()
-        elif barrier.is_closed and self.held_s is None and session.has_queued_write:
+        elif barrier.is_closed and self.held_s is None and session.needs_fence:
             self.held_s = now_s() if barrier.hold(self) else None
         return self.held_s is not None
 

@@ -35,6 +35,7 @@ class Relay:
     def __init__(self, session: Session) -> None:
         self._session = session
         self.subscriptions: Subscriptions | None = None  # from the first subscribing request
+        self.is_redirect_target = False  # it gets another connection's invalidations
         self.drops_replies = False  # after CLIENT REPLY OFF or SKIP
         # The pop whose element ``take`` has returned, until the caller clears it.
         self.pop: Pop | None = None
@@ -47,7 +48,11 @@ class Relay:
     def is_listening(self) -> bool:
         """Whether the node may send messages at any time."""
         is_subscriber = self.subscriptions is not None and self.subscriptions.is_listening
-        return is_subscriber or self._session.state.is_tracking
+        return is_subscriber or self._gets_invalidations
+
+    @property
+    def _gets_invalidations(self) -> bool:
+        return self._session.state.is_tracking or self.is_redirect_target
 
     @property
     def has_sent_write(self) -> bool:
@@ -64,7 +69,7 @@ class Relay:
     def only_subscribes(self) -> bool:
         """Whether it gets pub/sub messages, and no other feed."""
         found = self.subscriptions
-        return found is not None and found.only_subscribes and not self._session.state.is_tracking
+        return found is not None and found.only_subscribes and not self._gets_invalidations
 
     def expect(self, request: Request, edit_reply: ReplyEditor | None) -> None:
         """Prepare for the reply to a request that is alone in flight."""
@@ -153,7 +158,7 @@ class Relay:
     def forget_feeds(self) -> bool:
         """End the feeds of a lost connection. Returns whether the replies that are due can follow."""
         subscriptions, session = self.subscriptions, self._session
-        session.state.is_tracking = False
+        session.state.is_tracking = self.is_redirect_target = False
         if subscriptions is None or not subscriptions.is_listening:
             return not self.long_frame_head  # a first SUBSCRIBE is simply sent again
         self.subscriptions = None

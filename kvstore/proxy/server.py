@@ -1,7 +1,8 @@
 """``Proxy``: accepts applications' connections, and stops without dropping a request in flight.
 
 A socket that was inherited from systemd outlives the process: what still waits in its queue is for the
-next one.
+next one. Those connections wait until this process has gone, so it goes on accepting for as long as a
+slow client keeps it.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from typing import Final, cast
 
 from kvstore.failover.clock import now_s
 from kvstore.failover.errors import TOO_MANY_CLIENTS, GaveUpError
+from kvstore.keepalive import has_timed_out
 from kvstore.proxy.client import Client
 from kvstore.proxy.monitor import Monitor
 from kvstore.proxy.reply_scanner import encode_error
@@ -54,6 +56,7 @@ class Proxy:
         self.monitor = Monitor(shared)
         self.watchdog = Watchdog(shared, self.clients)
         self.is_stopping = False
+        self._has_successor = False  # a listening socket was inherited
         self._servers: list[asyncio.Server] = []
         self._socket_file: tuple[Path, os.stat_result] | None = None
 
@@ -85,6 +88,7 @@ class Proxy:
     async def adopt(self, sock: socket.socket) -> None:
         """Accept clients on a listening socket that systemd has passed."""
         # Not ``create_unix_server``, which removes the file at the end since Python 3.13.
+        self._has_successor = True
         loop = asyncio.get_running_loop()
         self._servers.append(
             await loop.create_server(self.new_connection, sock=sock, backlog=BACKLOG)
@@ -95,7 +99,10 @@ class Proxy:
 
     def _admit(self, transport: asyncio.Transport) -> None:
         shared = self.shared
-        if len(self.clients) < self.clients_max:
+        if has_timed_out(transport.get_extra_info("socket")):  # it may have sent its writes again
+            shared.warn("dropped the requests of a client that timed out before it was accepted")
+            transport.abort()
+        elif len(self.clients) < self.clients_max:
             shared.counters.connections += 1
             self.clients[Client(shared, transport, self._forget)] = now_s()
         else:
@@ -117,9 +124,12 @@ class Proxy:
                 task.cancel()
 
     async def _drain(self) -> None:
-        await self._stop_accepting()
+        until_s = now_s() + DRAIN_S - _LAST_REPLIES_S
         log.info("stopping clients=%d", len(self.clients))
-        if await self._stop_clients(DRAIN_S - _LAST_REPLIES_S):
+        if self._has_successor and self.shared.is_ready:  # else new clients would be slow too
+            await self._stop_slow_clients(until_s - 2 * NEW_CLIENT_S)
+        await self._stop_accepting()
+        if await self._stop_clients(until_s - now_s()):
             return
         log.warning(
             "giving up on clients=%d requeues_and_fences=%d",
@@ -132,6 +142,15 @@ class Proxy:
         await self._stop_clients(_LAST_REPLIES_S)
         for client in [*self.clients]:
             client.abort()
+
+    async def _stop_slow_clients(self, until_s: float) -> None:
+        """Stop the clients that would hold up the exit, and serve all others meanwhile."""
+        while now_s() < until_s and (
+            slow := [each for each in self.clients if each.is_slow_to_stop]
+        ):
+            for client in slow:
+                client.stop()
+            await asyncio.sleep(_DRAIN_POLL_S)
 
     async def _stop_clients(self, timeout_s: float) -> bool:
         """Close each client when it has its replies. Returns whether all is done in time."""

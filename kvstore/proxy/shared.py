@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, field
 from typing import Any, Final, Protocol
@@ -17,11 +16,11 @@ from kvstore.failover.nodes import Node
 from kvstore.failover.session import Session
 from kvstore.proxy.node_socket import Connector, NodeSocket
 from kvstore.proxy.write_barrier import WriteBarrier
+from kvstore.throttled_log import ThrottledLog
 
 log = logging.getLogger(__name__)
 
 REQUEST_BYTES_MAX: Final = 64 * 1024 * 1024  # the default of a node's --max-request-bytes
-WARNING_INTERVAL_S: Final = 10.0
 
 
 @dataclass(slots=True)
@@ -54,6 +53,15 @@ class WatchedUpstream(Protocol):
     def check(self, time_s: float) -> None: ...
 
 
+class NamedUpstream(Protocol):
+    """What a connection uses of another one's ``Upstream``, whose client id it has named."""
+
+    @property
+    def client_id(self) -> bytes: ...
+
+    def become_redirect_target(self) -> None: ...
+
+
 @dataclass(eq=False)
 class Shared:
     """The state of the proxy beyond one connection. Only the event loop's thread uses it."""
@@ -69,13 +77,13 @@ class Shared:
     input_bytes: int = 0  # that wait unparsed, of all clients
     upstreams: set[WatchedUpstream] = field(default_factory=set)  # the open ones
     # The connections that have sent CLIENT ID, by the reply: see ``special_requests.py``.
-    client_ids: dict[bytes, Callable[[], bytes]] = field(default_factory=dict)
+    client_ids: dict[bytes, NamedUpstream] = field(default_factory=dict)
     watchdog_is_due: asyncio.Event = field(default_factory=asyncio.Event)
     tasks: set[asyncio.Task[None]] = field(default_factory=set)
     cleanups: set[asyncio.Task[None]] = field(default_factory=set)  # those that SIGTERM waits for
-    _warned_s: dict[str, float] = field(default_factory=dict)  # by the message's format
 
     def __post_init__(self) -> None:
+        self.warn = ThrottledLog(log, now_s).warning  # for what many connections may have
         self.prober = TaskProber(self)
         self.barrier = WriteBarrier(self.cluster, self.start_cleanup)
 
@@ -97,11 +105,9 @@ class Shared:
         self.cleanups.add(task)
         task.add_done_callback(self.cleanups.discard)
 
-    def warn(self, text: str, *values: object) -> None:
-        """Log a warning that many connections may have, at most once in WARNING_INTERVAL_S."""
-        if now_s() >= self._warned_s.get(text, -math.inf) + WARNING_INTERVAL_S:
-            self._warned_s[text] = now_s()
-            log.warning(text, *values)
+    def log_close(self, session: Session, reason: str) -> None:
+        """Log that the proxy closes an application's connection. ``reason`` is a fixed text."""
+        self.warn(f"closed a client: {reason} client=%.80r", session.state.label or "unnamed")
 
     def on_gave_up(self, error: Exception, *, unknown_count: int, failed_count: int) -> None:
         self.counters.unknown_requests += unknown_count
@@ -114,7 +120,7 @@ class Shared:
 
     def on_connected(self, node: Node) -> None:
         """Log one line for each move, however many connections take part in it."""
-        if self.node is None:
+        if self.node is None or (self.node in self.cluster.balancers and node is not self.node):
             log.info("using node=%s", node)
         elif node is not self.cluster.node_in_use:
             return  # it has failed since, or only this connection has gone there
@@ -130,7 +136,7 @@ class TaskProber:
 
     def __init__(self, shared: Shared) -> None:
         self._shared = shared
-        self.silence_s = shared.options.silence_s
+        self.silence_s, self.is_adaptive = shared.options.silence_s, shared.options.is_adaptive
 
     def start(self, run: Callable[[], Coroutine[Any, Any, None]]) -> None:
         self._shared.start(run())

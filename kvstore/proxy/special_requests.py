@@ -127,12 +127,14 @@ class SpecialRequests:
         known_id, upstream = reply[1:-2], self._upstream
         if reply.startswith(b":") and known_id not in self._known_ids:
             self._known_ids.append(known_id)
-            self._shared.client_ids[known_id] = lambda: upstream.client_id
+            self._shared.client_ids[known_id] = upstream
         return self._unless_dropped(reply)
 
     def _with_current_ids(self, arguments: list[bytes], before_id: bytes) -> bytes:
         for at in range(2, len(arguments)):
-            current_id = self._shared.client_ids.get(arguments[at])
-            if current_id is not None and arguments[at - 1].upper() == before_id:
-                arguments[at] = current_id() or arguments[at]
+            named = self._shared.client_ids.get(arguments[at])
+            if named is not None and arguments[at - 1].upper() == before_id:
+                arguments[at] = named.client_id or arguments[at]
+                if before_id == b"REDIRECT":
+                    named.become_redirect_target()
         return pack(*arguments)

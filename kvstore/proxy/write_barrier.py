@@ -1,8 +1,9 @@
-"""``WriteBarrier``: holds back writes until those of the clients that have left are settled.
+"""``WriteBarrier``: holds back reads and writes until the writes of the clients that have left are settled.
 
 A library that times out closes its connection, and goes on with another. A *leaver* is a client that
 has closed its side before a write was answered. A write is *settled* when it is answered, or fenced so
-that no node will ever execute it.
+that no node will ever execute it. A connection that reads keys waits like a *writer*: it may be checking
+whether the leaver's write has happened.
 
 Rule 1: a leaver may only have half-closed its connection. So its writes go on, and it is dropped only
 if it gets no reply for --silence-timeout while another write waits.

@@ -69,6 +69,7 @@ from kvstore.redis.requests import PackedRequests, command_name
 _CONNECT_POLL_S: Final = 0.01
 _ABANDONED_S_MIN: Final = 0.02  # a healthy node may take that long
 _BUSY_FACTOR: Final = 4  # for the timeout of a handshake
+_HANDSHAKE_FACTOR: Final = 3  # for a first attempt: the detector's two timeouts, and one for TLS
 _CHECKED: Final = STREAMING | {b"CLIENT"}
 
 
@@ -119,10 +120,10 @@ class RedisPyConnection(FailoverConnection):
         self._callbacks: list[Any] = []
         options = {name: value for name, value in options.items() if name not in OWN_OPTIONS}
         make_probe = partial(self._probe_class, **login, protocol=2)
-        self._prober = ThreadProber(make_probe, session, failover.silence_s)
+        self._prober = ThreadProber(make_probe, session, failover)
         super().__init__(cluster, session, failover, host=host, port=port, **options)
         self._plain_timeouts_s = self.socket_timeout, self.socket_connect_timeout
-        self._first_wait_s = min(failover.silence_s, self._reply_timeout_s or failover.silence_s)
+        self._first_wait_s = min(failover.first_wait_s, self._reply_timeout_s or math.inf)
 
     @property
     def awaits_reply(self) -> bool:
@@ -450,6 +451,8 @@ class RedisPyConnection(FailoverConnection):
             await self._io_connect()
         else:
             timeout_s = self._step_timeout_s() * (_BUSY_FACTOR if self._may_queue(outage) else 1)
+            if self._is_hurried and outage.last_failure is None:  # nothing else would end a hang
+                timeout_s = min(timeout_s, _HANDSHAKE_FACTOR * self._node.detector.delays.timeout_s)
             await self._connect_within(max(deadline.limit(timeout_s), TIMEOUT_MIN_S))
         self._io_set_timeout(self._first_wait_s)
 

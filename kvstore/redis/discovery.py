@@ -42,8 +42,7 @@ class RefreshedCluster(DiscoveringCluster):
         self.has_connected = False
         self._has_warned_of_version = False
 
-    def on_connect(self, node: Node, reply: Any) -> None:
-        super().on_connect(node, reply)
+    def on_connect(self, node: Node, reply: Any) -> Node:
         if isinstance(reply, Exception) and not self._has_warned_of_version:
             self._has_warned_of_version = True
             text = (
@@ -53,6 +52,7 @@ class RefreshedCluster(DiscoveringCluster):
             warnings.warn(text, RuntimeWarning, stacklevel=1)
         self.has_connected = True
         self.start_refresher()
+        return super().on_connect(node, reply)
 
     def start_refresher(self, *, waits: bool = False) -> None:
         """Start the thread, unless it is running or not needed."""

@@ -37,6 +37,7 @@ def failover_options(options: dict[str, Any]) -> FailoverOptions:
         keeps_watches=_boolean(options, "keep_watches", default=True),
         connect_timeout_s=options.get("socket_connect_timeout"),
         accepts_rebuilt_cluster=True,
+        is_adaptive="silence_timeout" not in options,
     )
 
 

@@ -14,6 +14,7 @@ from contextlib import contextmanager, suppress
 from typing import Any
 
 from kvstore.failover.errors import LinkError, RefusedError
+from kvstore.failover.link import FailoverOptions
 from kvstore.failover.nodes import Node
 from kvstore.failover.session import Session
 from kvstore.redis.blocking import complete
@@ -65,10 +66,10 @@ class ThreadProber:
     """Probes with the TLS options and the login of one connection."""
 
     def __init__(
-        self, make_connection: Callable[..., Any], session: Session, silence_s: float
+        self, make_connection: Callable[..., Any], session: Session, options: FailoverOptions
     ) -> None:
         self._make_connection, self._session = make_connection, session
-        self.silence_s = silence_s
+        self.silence_s, self.is_adaptive = options.silence_s, options.is_adaptive
 
     def start(self, run: Callable[[], Coroutine[Any, Any, None]]) -> None:
         try:

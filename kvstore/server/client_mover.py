@@ -9,6 +9,7 @@ close on purpose. It waits for that: a client whose probe fails leaves at once, 
 Rule 3: a subscriber gets a ticket instead (``kvstore/service/handover.py``), and closes the
 connection itself. A close by the node could destroy messages that are still on their way.
 Rule 4: it takes MOVE_S_MAX at most, and ends as soon as waiting helps nobody.
+Rule 5: a subscription either gets a ticket, or is refused and so begins at the next node.
 
 See docs/adr/0055. Runs on the thread ``main``.
 """
@@ -115,12 +116,24 @@ class ClientMover:
                 if not (is_prepared and self._handover.release(client)):
                     postponed.append(connection)
                     continue
-            else:
-                connection.stop_reading()
+            elif not self._try_end(connection):
+                postponed.append(connection)
+                continue
             self._moved.add(client)
             count -= 1
         self._due += reversed(postponed)
         self._service.pause.wake()
+
+    def _try_end(self, connection: Connection) -> bool:
+        """End a connection, unless it is about to subscribe. From then on it can't (rule 5)."""
+        client, tracking = connection.client, self._service.feeds.tracking
+        with tracking.lock:
+            is_tracking = client.cache is not None or tracking.is_target(client)
+            if client.output_buffer is not None and not is_tracking:
+                return False
+            client.is_draining = True
+        connection.stop_reading()
+        return True
 
     def _is_leaving(self, client: Client) -> bool:
         """Whether a moved client may still lack its last replies, or its ticket."""

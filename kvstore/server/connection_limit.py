@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import errno
 import logging
-import math
 import socket
 import socketserver
 import ssl
@@ -23,6 +22,7 @@ from kvstore.errors import ProtocolError
 from kvstore.node.thread_limit import TaskLimit
 from kvstore.service.client import Client
 from kvstore.settings.fd_limit import is_reserved_fd
+from kvstore.throttled_log import ThrottledLog
 from raft.transport.sockets import LISTEN_BACKLOG, bind, plain_host, shutdown_socket
 from raft.transport.tls import TlsSocket
 from raft.util.clock import Clock
@@ -35,7 +35,6 @@ SLOTS_MAX: Final = 64
 PROBING_SHARE_MAX: Final = 0.25
 EVICTION_WAIT_S: Final = 1.0  # the thread of an evicted connection exits within milliseconds
 ACCEPT_PAUSE_S: Final = 0.1
-WARNING_INTERVAL_S: Final = 10.0
 
 
 def log_connection_error(client_address: object, error: BaseException | None) -> None:
@@ -109,7 +108,7 @@ class LimitedTCPServer(socketserver.ThreadingTCPServer):
         self.socket.close()  # socketserver's own socket is IPv4 only
         self.socket = bound
         self._task_limit = TaskLimit(clock=clock)
-        self._warned_s = -math.inf  # when a lack of files or threads was last logged
+        self._log = ThrottledLog(log, clock.now_s)
         # Guards the following fields, and is notified when a slot is freed.
         self._slot_freed = threading.Condition()
         self._slots: dict[object, ConnectionSlot] = {}  # by accepted socket
@@ -144,29 +143,21 @@ class LimitedTCPServer(socketserver.ThreadingTCPServer):
             return accept_client(listening)
         except OSError as error:
             if error.errno in (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM):
-                self._warn_throttled("can't accept a client: %s", error.strerror)
+                self._log.warning("can't accept a client: %s", error.strerror)
                 time.sleep(ACCEPT_PAUSE_S)
             raise  # socketserver then goes on to the next client
-
-    def _warn_throttled(self, text: str, *values: object) -> None:
-        """Log a warning at most once per WARNING_INTERVAL_S."""
-        if self.clock.now_s() > self._warned_s + WARNING_INTERVAL_S:
-            self._warned_s = self.clock.now_s()
-            log.warning(text, *values)
 
     def process_request(self, request: object, client_address: object) -> None:
         """Give a new connection a slot and a thread, or refuse it."""
         assert isinstance(request, socket.socket)
         if is_reserved_fd(request.fileno()):
-            self._warn_throttled(
-                "connection refused: the last open files are for the log (ulimit -n)"
-            )
+            self._log.warning("connection refused: the last open files are for the log (ulimit -n)")
             self.refuse(request, TOO_MANY_CLIENTS)
             return
         has_thread = self.has_thread_left()
         if not self._acquire_slot(request, has_thread=has_thread):
             if not has_thread:
-                self._warn_throttled(
+                self._log.warning(
                     "connection refused: the last threads are reserved for the node. Raise the task "
                     "limit (--pids-limit of a container, TasksMax of systemd, ulimit -u)"
                 )
@@ -176,7 +167,7 @@ class LimitedTCPServer(socketserver.ThreadingTCPServer):
         try:
             self.start_serving(request, client_address)
         except RuntimeError as error:
-            self._warn_throttled("connection refused client=%s: %s", client_address, error)
+            self._log.warning("connection refused client=%s: %s", client_address, error)
             self.refuse(request, "the server has no thread left for another client")
 
     def has_thread_left(self) -> bool:
@@ -221,6 +212,9 @@ class LimitedTCPServer(socketserver.ThreadingTCPServer):
 
     def _evict(self, request: object) -> bool:
         """Disconnect a connection. Returns whether its slot was freed in time."""
+        self._log.log(
+            logging.INFO, "closed a client: it has not logged in, and all slots are taken"
+        )
         self._slots[request].disconnect()
         return self._slot_freed.wait_for(lambda: request not in self._slots, EVICTION_WAIT_S)
 

@@ -118,5 +118,5 @@ class ServerCron:
             idle_s = now_s - connection.client.last_request.at_s
             connection.disconnect_if_stalled(now_s)
             if connection.state is ConnectionState.IDLE and 0 < limit_s < idle_s:
-                connection.client.socket.is_closed_on_purpose = True
+                connection.client.socket.record_close("it was idle for the setting timeout")
                 connection.stop_reading()

@@ -216,7 +216,7 @@ class Attempt:
             began_s=client.service.clock.now_s(),
             is_silent=client.socket.is_silent,
         )
-        client.socket.start_probing()
+        client.socket.start_probing(client.service.settings.dead_peer_timeout_s)
         client.update_blocked_index()
         client.feed_monitors([argv])
         request.was_monitored = True

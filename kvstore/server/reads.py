@@ -10,7 +10,9 @@ from kvstore.data.engine.execution_context import ExpiredKeysError
 from kvstore.errors import KVError, NoPrimaryError, StaleAdmissionError
 from kvstore.protocol.fast_path import FastPathGets
 from kvstore.protocol.replies import Argv
+from kvstore.server.reply_encoding import LoadingError
 from kvstore.server.request import Request, Watch
+from kvstore.state.state_machine import LOADING_TEXT
 from kvstore.state.store import KeyValueStore, Result
 from raft.core.limits import STEP_S_MAX
 from raft.requests.pending import PendingRequest
@@ -18,7 +20,6 @@ from raft.requests.pending import PendingRequest
 FAST_GET_S_MAX: Final = 0.001  # an upper bound for a fast-path GET, which therefore needs no timing
 LOOKUP_KEYS_MAX: Final = 4096  # keys per bulk lookup: about 2 ms
 READ_COST_FACTOR: Final = 3  # to encode and send a reply takes about twice as long as to read it
-_LOADING: Final = "this node is loading a snapshot: use another node, or try again"
 _acl_revision_of: Final = attrgetter("acl_revision")
 
 
@@ -40,9 +41,8 @@ def execute_reads(
         now_ms = 0  # only keys that the log has expired count as gone, which is permanent
     may_wait = not (is_on_loop or machine.is_loading)
     if not (machine.lock.acquire() if may_wait else machine.try_lock(STEP_S_MAX)):
-        return (
-            NoPrimaryError(_LOADING) if machine.is_loading else ReadAgainError("the store is busy")
-        )
+        loading = LoadingError if barrier is None else NoPrimaryError  # no cluster is down for it
+        return loading(LOADING_TEXT) if machine.is_loading else ReadAgainError("the store is busy")
     try:
         if barrier is not None and service.node.is_outdated(barrier):
             return ReadAgainError("another node may have led since the read barrier")

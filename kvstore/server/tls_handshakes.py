@@ -26,6 +26,7 @@ from typing import Final
 
 from kvstore.server.connection_limit import ConnectionSlot, log_connection_error
 from kvstore.service.service import Service
+from kvstore.throttled_log import ThrottledLog
 from raft.core.limits import STEP_S_MAX
 from raft.transport.sockets import describe_error, is_closed_by_peer
 from raft.transport.tls import HELLO_BYTE, TlsSocket
@@ -37,7 +38,6 @@ TLS_HANDSHAKE_S: Final = 10.0
 TURN_S_MIN: Final = 0.002
 TURN_S_MAX: Final = STEP_S_MAX / 2
 TURN_STEPS_MAX: Final = 64
-WARNING_INTERVAL_S: Final = 1.0  # so that unauthenticated clients can't fill the disk with warnings
 
 
 @dataclass(eq=False, slots=True)
@@ -63,7 +63,7 @@ class TlsHandshakes:
         self._new: deque[Handshake] = deque()
         self._begun: deque[Handshake] = deque()
         self._waiting_since_s = 0.0  # the end of the last turn, or when the queues were last empty
-        self._warned_s = -math.inf
+        self._log = ThrottledLog(log, service.clock.now_s)
 
     # ---- Any thread ----
 
@@ -77,6 +77,8 @@ class TlsHandshakes:
         """End the handshakes whose time is up by ``now_s``. Called periodically."""
         for handshake in self._unfinished.copy():
             if handshake.deadline_s <= now_s:
+                text = "closed a client: it has not finished its TLS handshake from=%s"
+                self._log.log(logging.INFO, text, handshake.address)
                 handshake.slot.disconnect()
 
     def start_tls(self, slot: ConnectionSlot) -> TlsSocket:
@@ -90,10 +92,8 @@ class TlsHandshakes:
 
     def log_failure(self, slot: ConnectionSlot, address: str, error: OSError) -> None:
         """Warn of a handshake that has begun and failed."""
-        now_s = self._clock.now_s()
-        if isinstance(slot.sock, TlsSocket) and now_s - self._warned_s > WARNING_INTERVAL_S:
-            self._warned_s = now_s
-            log.warning("no TLS with client=%s: %s", address, describe_error(error))
+        if isinstance(slot.sock, TlsSocket):
+            self._log.warning("no TLS with client=%s: %s", address, describe_error(error))
 
     def _await_client(self, handshake: Handshake) -> None:
         self._loop.register(handshake.slot.sock.fileno(), partial(self._on_readable, handshake))

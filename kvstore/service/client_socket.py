@@ -2,34 +2,36 @@
 
 from __future__ import annotations
 
+import logging
 import socket
 from collections.abc import Callable
 from functools import cached_property
-from typing import Final
 
+from kvstore import keepalive
 from kvstore.access.access_control import is_loopback
 from kvstore.feeds.client_sockets import sleep_unless_disconnected
-from kvstore.keepalive import probe_often, unanswered_count
 from kvstore.settings.address import Address
+from kvstore.throttled_log import ThrottledLog
 from raft.transport.event_loop import EventLoop
 from raft.transport.poll import HANGUP
 from raft.transport.sockets import has_hung_up, is_closed_by_peer, plain_host, shutdown_socket
 from raft.transport.tls import TlsSocket
 
-SILENT_PROBES_MIN: Final = 2  # the answer to one may be on its way
-
 
 class ClientSocket:
     """A client's socket: where it comes from, and whether it is still connected."""
 
-    def __init__(self, sock: socket.socket, address: str, loop: EventLoop) -> None:
+    def __init__(
+        self, sock: socket.socket, address: str, loop: EventLoop, log: ThrottledLog
+    ) -> None:
         self.sock = sock
         self.address = address  # the client's, even behind a proxy that has named it
         self._peer_address = address
         self.is_closed_on_purpose = False  # so that a proxy must not continue it at another node
         # Whether the client presented a verified certificate, which the TLS settings may require.
         self.has_certificate = isinstance(sock, TlsSocket) and sock.has_certificate
-        self._loop = loop
+        self._loop, self._log = loop, log
+        self._has_logged_close = False
         self._is_probed = False
 
     # ---- Address ----
@@ -83,10 +85,29 @@ class ClientSocket:
 
     # ---- Connection status ----
 
-    def disconnect(self, *, on_purpose: bool = True) -> None:
-        """Shut the connection down. Not ``on_purpose``: so that the client goes on at another node."""
-        self.is_closed_on_purpose |= on_purpose
+    def configure(self, timeout_s: int) -> None:
+        """Send without delay, and give up on a host that is silent for this long. Raises OSError."""
+        if not self.is_unix_socket:
+            self.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            keepalive.keep_alive(self.sock, timeout_s)
+
+    def disconnect(self, reason: str, *, on_purpose: bool = True) -> None:
+        """Shut the connection down, and log why. The arguments are those of ``record_close``."""
+        self.record_close(reason, on_purpose=on_purpose)
         shutdown_socket(self.sock)
+
+    def disconnect_for_unread_replies(self) -> None:
+        self.disconnect("it does not read, and too many replies wait")
+
+    def record_close(self, reason: str, *, on_purpose: bool = True) -> None:
+        """Log the first reason for which this node ends the connection. It must be a fixed text.
+
+        Unless that is ``on_purpose``, a proxy continues the connection at another node.
+        """
+        self.is_closed_on_purpose |= on_purpose
+        if not self._has_logged_close:
+            self._has_logged_close = True
+            self._log.log(logging.INFO, f"closed a client: {reason} from=%s", self.origin)
 
     def sleep_while_connected(self, duration_s: float) -> bool:
         """Sleep for ``duration_s``. Returns False if the connection ends meanwhile."""
@@ -103,15 +124,15 @@ class ClientSocket:
         """Whether the client has closed or half-closed the connection."""
         return is_closed_by_peer(self.sock)
 
-    def start_probing(self) -> None:
+    def start_probing(self, timeout_s: int) -> None:
         """Notice within seconds if the client's host vanishes. It stays on: a worker blocks again."""
         if not self._is_probed:
             self._is_probed = True
-            probe_often(self.sock)
+            keepalive.probe_often(self.sock, timeout_s)
 
     def is_silent(self) -> bool:
         """Whether the client's host has stopped answering, for now or for good."""
-        return unanswered_count(self.sock) >= SILENT_PROBES_MIN
+        return keepalive.is_silent(self.sock)
 
     def watch_disconnect(self, call: Callable[[], None]) -> None:
         """Have the event loop call ``call`` once no more input will arrive, until ``unwatch_disconnect``.

@@ -10,6 +10,8 @@ Rule 2: a request needs a *turn*, unless it is short. The turns in flight add up
 most. The client that has had the least service gets the next one.
 Rule 3: nothing is refused, and nobody waits for a request that is stuck. A turn expires, and all
 turns are granted at once while the node has no primary.
+Rule 4: no estimate outlives its cause. A client is charged no more than its turn has lasted, and the
+cost of its reads fades with each turn that does not measure it anew.
 
 Any thread may call the methods. ``start`` callbacks run without the lock, and must not block.
 """
@@ -119,6 +121,7 @@ class FairQueue:
         """
         size_s = min(max(cost_s, THREAD_S * is_on_thread), self.quantum_s)
         turn = flow.turn = Turn(flow, cost_s, size_s, start)
+        flow.read_s /= 2  # reads in a transaction or between writes are not measured
         with self._lock:
             start_s = max(self._virtual_s, flow.finish_s)
             is_first = not self._waiting or start_s < self._waiting[0][0]
@@ -136,8 +139,11 @@ class FairQueue:
         if (turn := flow.turn) is None:
             return
         flow.turn = None
+        took_s = self._clock.now_s() - turn.granted_s
         with self._lock:
             self._release_locked(turn)
+            if took_s >= 0:  # else it was never granted
+                flow.finish_s -= max(0.0, self._charge_s(turn) - took_s)
         if self._waiting:
             self._grant_due()
 
@@ -157,6 +163,9 @@ class FairQueue:
         self._is_closed = True
         self._grant_due()
 
+    def _charge_s(self, turn: Turn) -> float:
+        return min(turn.cost_s, EXPIRY_QUANTA * self.quantum_s)
+
     def _grant_due(self) -> None:
         due = []
         with self._lock:
@@ -174,7 +183,7 @@ class FairQueue:
         return is_within_depth or not self._in_flight or self._is_closed or not self._has_leader()
 
     def _grant_locked(self, start_s: float, turn: Turn) -> None:
-        charge_s = min(turn.cost_s, EXPIRY_QUANTA * self.quantum_s)
+        charge_s = self._charge_s(turn)
         self._virtual_s = max(self._virtual_s, start_s)
         turn.flow.finish_s = self._virtual_s + charge_s
         # Each turn advances the virtual time a little, as in WF2Q+. Otherwise new connections, which

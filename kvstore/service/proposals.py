@@ -118,6 +118,7 @@ class Proposer:
         self._statistics = statistics
         # The term and the store's count of TTLs, when the last batch of cron work was built.
         self._ttls_seen = (-1, 0)
+        self._confirmed = (-1, 0.0)  # the term of the last ``try_catch_up``, and when it began
         self._backlog_keys = PURGE_KEYS_MAX  # for the next batch
         self._forward_to_leader = forward_to_leader
 
@@ -329,11 +330,29 @@ class Proposer:
 
     def try_catch_up_later(self, on_done: Callable[[], None]) -> None:
         """Call ``on_done`` once this node has caught up or failed to. The caller keeps the time."""
-        if self._node.has_leader:
+        node, began_s = self._node, self._node.clock.now_s()
+
+        def on_barrier(barrier: PendingRequest) -> None:
+            if barrier.error is None:
+                self._confirmed = barrier.term, began_s
+            on_done()
+
+        if node.has_leader:
             with suppress(RaftError):
-                self._node.read_later(lambda _: on_done(), forward_to_leader=True)
+                node.read_later(on_barrier, forward_to_leader=True)
                 return
         on_done()
+
+    @property
+    def is_up_to_date(self) -> bool:
+        """Whether ``try_catch_up`` would add nothing: this is the primary, as a majority has just confirmed.
+
+        No other node is elected within CATCH_UP_TIMEOUT_S of that, unless this one hands over.
+        """
+        node, (term, confirmed_s) = self._node, self._confirmed
+        is_recent = term == node.term and node.clock.now_s() < confirmed_s + CATCH_UP_TIMEOUT_S
+        is_applied = self._machine.store.applied_index >= node.internal.commit_index
+        return is_recent and is_applied and node.is_leader
 
     def cron_payloads(self, due_master: Callable[[], MemberId | None]) -> Iterator[Sequence[bytes]]:
         """Yield the due cron entries in batches. Take the next batch once the previous one is applied.

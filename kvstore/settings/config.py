@@ -13,6 +13,7 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Final, Literal, get_args
 
+from kvstore.keepalive import KEEPALIVE_S
 from kvstore.protocol.arguments import DATABASES, DATABASES_MAX
 from kvstore.settings import value_types as types
 from kvstore.settings.address import Address
@@ -530,7 +531,7 @@ class Settings:
     # For clients without subscriptions; 0: none.
     idle_s_max: int = directive("timeout", _SECONDS, "0", Scope.CLUSTER)
     # The idle time before TCP keepalive probes; 0: hours.
-    keepalive_s: int = directive("tcp-keepalive", _SECONDS, "30", Scope.CLUSTER)
+    keepalive_s: int = directive("tcp-keepalive", _SECONDS, str(KEEPALIVE_S), Scope.CLUSTER)
     buffer_limits: BufferLimits = directive(
         "client-output-buffer-limit",
         types.BUFFER_LIMITS,

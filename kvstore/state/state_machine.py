@@ -77,6 +77,7 @@ SAVE_FREE_SHARE_MAX: Final = 1 / 8
 # A save that has failed is repeated once the data has shrunk to this share, and entries wait for it.
 # Only a save frees the space of deleted keys, and with the writes that follow them it might never fit.
 SAVE_RETRY_SHARE: Final = 7 / 8
+LOADING_TEXT: Final = "this node is loading a snapshot: use another node, or try again"
 
 
 def commands_in(data: bytes) -> Sequence[Argv]:

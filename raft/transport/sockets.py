@@ -146,21 +146,20 @@ class _Tcp:
 TCP: Final[Transport] = _Tcp()
 
 
-def configure_socket(sock: socket.socket, silence_s: float, unread_s: float = 0) -> None:
-    """Set TCP_NODELAY, and time out once the other host is silent for ``dead_peer_timeout_s``.
+def configure_socket(sock: socket.socket, silence_s: float) -> None:
+    """Set TCP_NODELAY, and time out once the other host is silent for ``silence_s``.
 
-    To Linux a host that reads nothing is silent too. It has ``unread_s`` if that is longer.
+    To Linux a host that reads nothing is silent too.
     """
     if sock.family == socket.AF_UNIX:
         return  # nothing is delayed there, and the other side's end is always noticed
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     # TCP retransmits at growing intervals, up to two minutes. After a partition the connection
     # would stay mute long after the network has healed, so drop it and dial again.
-    user_timeout_s = max(silence_s, unread_s)
     if hasattr(socket, "TCP_USER_TIMEOUT"):
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(user_timeout_s * 1000))
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(silence_s * 1000))
     elif not IS_LINUX:
-        sock.setsockopt(socket.IPPROTO_TCP, _DROP_TIME, math.ceil(user_timeout_s))
+        sock.setsockopt(socket.IPPROTO_TCP, _DROP_TIME, math.ceil(silence_s))
     # A machine that loses power closes nothing, and neither does a router that forgets a
     # connection. If we send nothing ourselves, only keepalive shows that the other side is gone.
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)

@@ -8,7 +8,7 @@ from unittest.mock import patch
 
 import pytest
 
-from kvstore.errors import ForbiddenError, NoPrimaryError, WrongPasswordError
+from kvstore.errors import ForbiddenError, WrongPasswordError
 from kvstore.state import snapshots
 from raft.core.messages import AppendEntries, Message
 from raft.driver.inbox import Inbox
@@ -76,7 +76,11 @@ def test_node_while_it_loads_a_snapshot_then_it_is_neither_empty_nor_open_nor_si
     assert not status["ready"] and status["keys"] >= before["keys"]
     assert b"loading:1" in bytes(reader.ask("INFO", "everything"))
     for read in (("GET", "old"), ("DBSIZE",), ("SCAN", "0"), ("EXISTS", "stream")):
-        assert isinstance(reader.ask(*read), NoPrimaryError), read
+        assert "is loading a snapshot" in str(reader.ask(*read)), read
+    with victim.connect() as plain:
+        assert plain.pipeline([("READONLY",), ("GET", "old")])[1].code == "LOADING"
+    with victim.connect(timeout_s=1) as impatient:
+        assert impatient.call("BLPOP", "other", 0.2).code == "LOADING"
     stranger = trio.resp(victim)
     assert isinstance(stranger.ask("KEYS", "*"), ForbiddenError)
     assert isinstance(stranger.ask("AUTH", "guest", "wrong"), WrongPasswordError)

@@ -201,7 +201,7 @@ class Node:
         service = self.server._service
         for client in list(service.clients.values()):
             # It may yet answer a proxy, which would not resume what was closed on purpose.
-            client.socket.disconnect(on_purpose=False)
+            client.socket.disconnect("it has crashed", on_purpose=False)
         self.server._clients.await_clients = service.pop_acks.drain = lambda: None
         self.stop()
 

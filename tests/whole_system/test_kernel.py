@@ -35,6 +35,7 @@ from socket import IPPROTO_TCP, MSG_DONTWAIT, MSG_PEEK, SHUT_RD, SHUT_RDWR, SHUT
 
 import pytest
 
+from kvstore.keepalive import PROMPT_S, has_timed_out
 from tests.whole_system.simulated import ROOT, simulator  # noqa: F401
 
 if sys.platform != "linux":
@@ -580,6 +581,21 @@ def user_timeout_ends_a_connection_whose_window_stays_closed(stack):
     fill(ours)
     ours.setsockopt(IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 300)
     yield from (state(ours, POLLHUP), attempt(ours.send, b"x"), state(theirs), drain(theirs)[1])
+
+
+@sees(False, False, True)
+def tcp_info_tells_a_client_that_has_waited_before_its_close(stack):
+    (prompt, first), (patient, second) = remote_pair(stack), remote_pair(stack)
+    prompt.send(b"request", socket.MSG_MORE if not IS_SIMULATED else 0)  # with its FIN
+    prompt.shutdown(SHUT_WR)
+    patient.send(b"request")
+    poll(second, POLLIN, DEADLINE_S)
+    poll(patient, POLLIN, 2 * PROMPT_S)  # its timeout
+    yield has_timed_out(second)
+    patient.close()
+    for sock in first, second:
+        poll(sock, POLLRDHUP, DEADLINE_S)
+        yield has_timed_out(sock)
 
 
 # ---- Lost packets ------------------------------------------------------------------------------

@@ -41,7 +41,7 @@ from kvstore.commands.blocking_conditions import ms_until_claimable, wait_target
 from kvstore.commands.registry import keys_of, lookup
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.engine.local_key_state import LocalKeyState
-from kvstore.errors import KVError, StaleAdmissionError, from_raft
+from kvstore.errors import KVError, NoPrimaryError, StaleAdmissionError, from_raft
 from kvstore.feeds.blocking.blocked_client import BlockedClient
 from kvstore.feeds.blocking.blocked_states import (
     AFTER_BARRIER,
@@ -63,6 +63,7 @@ from kvstore.protocol.replies import NULL_ARRAY, Argv, LazyReply
 from kvstore.state.entry_payload import IN_DATABASE, Write, with_batch_tag
 from kvstore.state.local.apply_observers import AppliedChanges, ApplyObserver
 from kvstore.state.state_machine import (
+    LOADING_TEXT,
     STALE_ATTEMPTS_MAX,
     StoreMachine,
     needs_new_admission,
@@ -276,6 +277,8 @@ class BlockedClients(ApplyObserver):
             self._fire_claim_timers(now_s)
         if self._recheck_silent_at_s <= now_s:
             self._recheck_silent()
+        if self._machine.is_loading:
+            self._refuse_timed_out()
         has_work = self._ready_keys or self._unchecked
         if has_work and (
             now_s < self._retry_at_s or self._pause.pauses_all or not self._check_ready_keys()
@@ -332,6 +335,12 @@ class BlockedClients(ApplyObserver):
             client = heapq.heappop(self._deadlines)[2]()
             if client is not None and client.state not in CANCELLED:
                 self._cancel(client, (NULL_ARRAY, 0))
+
+    def _refuse_timed_out(self) -> None:
+        """End the clients whose time is up, but whose keys can't be checked during a load (rule 3)."""
+        for client in self._unchecked:
+            if client.state in CANCELLED and client.state in AT_REST:
+                self._finish(client, (NoPrimaryError(LOADING_TEXT), 0))
 
     def _cancel(self, client: BlockedClient, result: Result | None) -> None:
         client.transition("cancel")

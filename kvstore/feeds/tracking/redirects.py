@@ -46,7 +46,7 @@ _ENDED: Final = b"REDIRECTIONS-ENDED"
 class Disconnectable(Protocol):
     """A client socket that can be closed."""
 
-    def disconnect(self) -> None: ...
+    def disconnect(self, reason: str) -> None: ...
 
 
 class RedirectTarget(InvalidationReceiver, Protocol):
@@ -202,8 +202,7 @@ class Redirects:
             if is_outgoing:
                 self._lost.append(target_id)
             elif redirection is not None and (target := self._find_target(target_id)) is not None:
-                log.warning("a client is cut off: it may have missed redirected invalidations")
-                target.socket.disconnect()
+                target.socket.disconnect("it may have missed redirected invalidations")
 
     # ---- Thread raft-loop ----
 

@@ -27,12 +27,11 @@ from kvstore.access.access_control import is_loopback
 from kvstore.commands import registry
 from kvstore.errors import AccessError
 from kvstore.handlers import witness_commands
-from kvstore.server.connection import RECEIVE_BYTES, STALL_S
+from kvstore.server.connection import RECEIVE_BYTES
 from kvstore.server.connection_limit import TOO_MANY_CLIENTS, ConnectionSlot
 from kvstore.service.client import Client
 from kvstore.service.service import Service
 from kvstore.settings.config import Settings
-from raft.transport.sockets import configure_socket
 from raft.util.clock import RealDeadline
 
 log = logging.getLogger(__name__)
@@ -192,7 +191,7 @@ class BaseHttpHandler(BaseHTTPRequestHandler):
             raise HttpError(HTTPStatus.SERVICE_UNAVAILABLE, TOO_MANY_CLIENTS)
         try:
             service.statistics.connections_count += 1
-            configure_socket(self.connection, service.settings.dead_peer_timeout_s, STALL_S)
+            client.socket.configure(service.settings.dead_peer_timeout_s)
             service.access.on_users_changed([client])  # the ACL may have changed since the login
             yield
         finally:

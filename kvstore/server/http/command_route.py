@@ -153,4 +153,4 @@ def _send_reply(request: BaseHttpHandler, client: Client, reply: Encoded) -> Non
     client.unacked_pops.confirm(client.delivery)
     request.send_head(HTTPStatus.OK, size_bytes, "application/json")
     sock = DuplexSocket(request.connection, replies, STALL_S, lambda: False)
-    replies.send(_RespToJsonSocket(sock), reply, client.socket.disconnect)
+    replies.send(_RespToJsonSocket(sock), reply, client.socket.disconnect_for_unread_replies)

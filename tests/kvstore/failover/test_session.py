@@ -195,9 +195,9 @@ def test_write_waits_for_the_fence_of_one_that_was_abandoned(line, is_fenced):
     abandoned = session_with(line, cluster=cluster)
     header = requests_in(abandoned.next_batch())[0]
     abandoned.close()
-    reader, writer = (session_with(each, cluster=cluster) for each in ("GET n", "BLPOP q 0"))
+    pinger, writer = (session_with(each, cluster=cluster) for each in ("PING", "BLPOP q 0"))
 
-    assert sent(reader.next_batch()) == [b"GET"]
+    assert sent(pinger.next_batch()) == [b"PING"]
     if is_fenced:
         ((*name, session_id, batch),) = requests_in(writer.next_batch())
         assert (name, int(session_id), int(batch)) == ([b"ONCE", b"FENCE"], *map(int, header[2:4]))
@@ -205,6 +205,29 @@ def test_write_waits_for_the_fence_of_one_that_was_abandoned(line, is_fenced):
         assert writer.on_reply(b"OK") is PENDING
     assert sent(writer.next_batch()) == [b"BATCH", b"BLPOP"]
     assert not cluster.abandoned
+
+
+@pytest.mark.parametrize("reply", [b"OK", ReplyError("NOSPACE the disk is full")], ids=str)
+def test_read_waits_for_the_fence_but_goes_on_if_that_is_refused(reply):
+    session = session_with("GET n")
+    session._cluster.abandoned[1] = 2
+
+    assert sent(session.next_batch()) == [b"FENCE"]
+    assert session.on_reply(reply) is PENDING
+    assert sent(session.next_batch()) == [b"GET"]
+    assert bool(session._cluster.abandoned) is isinstance(reply, ReplyError)
+
+
+def test_read_after_readonly_waits_for_no_fence():
+    """It may be stale anyway, and must work without a majority."""
+    session = session_with("READONLY")
+    session.next_batch()
+    session.on_reply(b"OK")
+    session._cluster.abandoned[1] = 2
+
+    session.submit([request("GET n")])
+
+    assert sent(session.next_batch()) == [b"GET"]
 
 
 def test_transaction_that_an_old_node_has_aborted_at_a_fence_is_reopened():

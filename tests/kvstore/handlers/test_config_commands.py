@@ -8,7 +8,6 @@ import socket
 import pytest
 import redis
 
-from kvstore.server.connection import STALL_S
 from kvstore.server.listener import TCPServer
 from kvstore.version import PROGRAM
 from tests.raft.support.clock import SteppedClock
@@ -182,7 +181,7 @@ def test_config_when_clients_are_often_asked_for_a_sign_of_life_then_they_may_re
             for option in (socket.TCP_KEEPIDLE, socket.TCP_USER_TIMEOUT)
         )
         assert idle_s <= 5
-        assert read_ms == 1000 * STALL_S
+        assert read_ms == 0  # no limit
 
 
 def test_config_when_a_timeout_is_set_then_idle_clients_end_and_listeners_stay(

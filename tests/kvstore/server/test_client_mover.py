@@ -69,6 +69,28 @@ def staying_count(server: TCPServer) -> int:
     return sum(not each.client.is_draining for each in server._connections.copy())
 
 
+def test_subscription_that_follows_the_move_is_refused_so_that_it_begins_elsewhere(server, dial):
+    wire = dial()
+    (connection,) = server._connections.copy()
+    connection.client.is_draining = True  # as the mover does, just before it stops reading
+
+    assert wire.ask("SUBSCRIBE news") == ["-RESUME"]
+    assert not connection.client.is_subscribed
+
+
+def test_connection_that_is_about_to_subscribe_is_not_closed(server, dial):
+    dial()
+    (connection,) = server._connections.copy()
+    connection.client.open_output_buffer()
+    mover = mover_of(server)
+
+    assert mover.step()
+    assert staying_count(server) == 1
+    connection.client.update_output_buffer()  # its subscription was refused
+    await_end(mover)
+    assert staying_count(server) == 0
+
+
 def test_only_active_and_blocked_session_connections_are_moved(server, dial, clock):
     idle, waiting = dial(), dial()
     Batch(waiting, "BLPOP q 0").send(waiting)

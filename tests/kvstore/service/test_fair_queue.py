@@ -23,8 +23,10 @@ class Node:
             self.running.append(flow)
         return flow
 
-    def finish(self):
+    def finish(self, took_s=None):
+        """End the oldest turn, which has taken as long as was estimated."""
         flow = self.running.popleft()
+        self.clock.skip(flow.turn.cost_s if took_s is None else took_s)
         self.queue.end_turn(flow)
         return flow
 
@@ -80,6 +82,25 @@ def test_clients_get_equal_time_whatever_their_requests_cost_and_the_depth_holds
 
     assert len(served_s) == 20
     assert min(served_s.values()) > 0.85 * max(served_s.values())
+
+
+def test_client_whose_estimate_was_too_high_is_charged_what_its_turn_took(node):
+    flow = node.send(Flow(), 10 * QUANTUM_S)
+
+    node.finish(took_s=QUANTUM_S)
+
+    assert flow.finish_s == pytest.approx(QUANTUM_S)
+
+
+def test_cost_of_a_slow_read_fades_in_turns_that_do_not_measure_reads(node):
+    flow = Flow()
+    flow.read_s = 1.0
+
+    for _ in range(15):
+        node.send(flow)
+        node.finish()
+
+    assert flow.read_s < QUANTUM_S / 100
 
 
 def test_client_that_was_idle_has_saved_no_credit(node):

@@ -44,7 +44,9 @@ def stall_unnoticed(cluster: TimedCluster, seconds: float) -> None:
     ],
     ids=str,
 )
-def test_leader_when_silent_then_is_replaced_after_a_third_of_a_second(setup: dict[str, Any]) -> None:
+def test_leader_when_silent_then_is_replaced_after_a_third_of_a_second(
+    setup: dict[str, Any],
+) -> None:
     """Requests on one server are enough: the others join in its pings."""
     cluster = TimedCluster(**setup)
 

@@ -27,7 +27,7 @@ def _fail_over(strike: Strike, node: Node) -> None:
     nodes = [each for each in strike.site.cluster.data_nodes if each is not strike.primary]
     with suppress(OSError):
         strike.site.hurry_clients()
-        strike.primary.call("FAILOVER", "TO", *strike.rng.choice(nodes).address)
+        strike.primary.call("FAILOVER", "TO", strike.rng.choice(nodes).name)
 
 
 def _fill_the_log(strike: Strike, node: Node) -> None:

@@ -113,8 +113,7 @@ class Socket:
         if level == socket.IPPROTO_TCP and self.family == socket.AF_UNIX:
             fail(errno.EOPNOTSUPP)
         if (level, name) == (socket.IPPROTO_TCP, socket.TCP_INFO):
-            info = bytes((file.state, 0, min(file.retransmission_count, 255), file.probe_count))
-            return info.ljust(size, b"\0")[:size]
+            return file.info().ljust(size, b"\0")[:size]
         return file.options.get((level, name), 0)
 
     def getsockname(self) -> Address | str:

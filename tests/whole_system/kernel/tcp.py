@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import errno
 import socket
+import struct
 from collections import deque
 from enum import IntEnum
 from select import POLLERR, POLLHUP, POLLIN, POLLOUT, POLLRDHUP
@@ -68,7 +69,7 @@ class TcpSocket(File):
         self._is_read_shut = self._is_write_shut = self._has_got_fin = self._is_fin_acked = False
         self._is_orphan = False  # the program has closed it
         self._is_sending = self._is_window_closed = False
-        self._heard_s = self._stuck_since_s = 0.0
+        self._heard_s = self._got_data_s = self._stuck_since_s = 0.0
         self._timer_number = self._keepalive_number = 0  # an event with an older number is void
 
     # ---- Called by the program ----
@@ -180,6 +181,12 @@ class TcpSocket(File):
         error, self.error = self.error, 0
         return error
 
+    def info(self) -> bytes:
+        """TCP_INFO, as far as the product reads it."""
+        counts = min(self.retransmission_count, 255), self.probe_count % 256
+        ages_ms = (int(1000 * (kernel.now_s - at_s)) for at_s in (self._got_data_s, self._heard_s))
+        return struct.pack("=BxBB48xII", self.state, *counts, *ages_ms)
+
     def unacked_bytes(self) -> int:
         """SIOCOUTQ. A FIN counts as a byte."""
         has_fin = self.state is State.FIN_WAIT and not self._is_fin_acked
@@ -225,7 +232,7 @@ class TcpSocket(File):
         peer.options.update(listener.options)
         self._peer, peer._peer = peer, self
         for end in self, peer:
-            end.state, end._heard_s = State.ESTABLISHED, kernel.now_s
+            end.state, end._heard_s, end._got_data_s = State.ESTABLISHED, kernel.now_s, kernel.now_s
             end._start_keepalive()
         listener._listen_queue.append(peer)
         listener.notify()
@@ -291,6 +298,8 @@ class TcpSocket(File):
         kernel.trace.update(data)
         self.inbox += data
         sender._delivered_bytes += len(data)
+        if data:
+            self._got_data_s = kernel.now_s
         self._heard_s, self.probe_count = kernel.now_s, 0
         if sender._is_write_shut and sender._delivered_bytes == len(sender.outbox):
             self._has_got_fin = self._is_read_shut = True

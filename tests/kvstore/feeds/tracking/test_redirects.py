@@ -34,7 +34,7 @@ class Listener:
     def push(self, message: bytes) -> None:
         self.heard.append(message)
 
-    def disconnect(self) -> None:
+    def disconnect(self, reason: str) -> None:
         self.is_cut_off = True
 
 

@@ -1,0 +1,176 @@
+"""A hang is found within a third of a second, and only what can be resumed moves that early.
+
+These run on the simulator, whose times are exact.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable
+from itertools import cycle
+
+import pytest
+import redis
+
+import kvstore.redis
+from tests.whole_system.cluster import PORT, PROXY_ADDRESS, Cluster, Node, eventually
+from tests.whole_system.connections import Connection
+from tests.whole_system.history import history
+from tests.whole_system.kernel.network import network
+from tests.whole_system.kernel.processes import own_program
+from tests.whole_system.simulated import simulated, simulator  # noqa: F401
+
+pytestmark = pytest.mark.proof
+
+HANG_S = 3.5
+
+
+def start_proxy(cluster: Cluster, *flags: str, endpoints: str = "") -> None:
+    cluster.start_proxy(own_program().machine, *flags, endpoints=endpoints)
+    eventually(lambda: Connection(PROXY_ADDRESS), "the proxy listens").close()
+
+
+def hang(node: Node, duration_s: float) -> threading.Thread:
+    """Freeze a node now, and thaw it in the background."""
+
+    def run() -> None:
+        with node.frozen():
+            time.sleep(duration_s)
+
+    thread = threading.Thread(target=run)
+    thread.start()
+    time.sleep(0.001)
+    return thread
+
+
+def seconds_of(call: Callable[[], object]) -> float:
+    began_s = time.monotonic()
+    call()
+    return time.monotonic() - began_s
+
+
+def node_of(cluster: Cluster, info: dict) -> Node:
+    """The node that has given this reply to INFO."""
+    run_id = info["run_id"].encode()
+    return next(each for each in cluster.nodes if run_id in each.call("INFO", "server"))
+
+
+def moves() -> list[str]:
+    return [each.text for each in history.events if each.text.startswith("moved ")]
+
+
+@pytest.mark.parametrize("driver", ["proxy", "library"])
+@simulated
+def test_write_when_primaries_hang_in_turn_then_each_time_it_waits_under_a_second(driver) -> None:
+    """The application is at the primary, so both failure detectors have to be quick."""
+    cluster = Cluster.found()
+    if driver == "proxy":
+        start_proxy(cluster)
+        client = redis.Redis(*PROXY_ADDRESS, socket_timeout=None)
+    else:
+        client = kvstore.redis.Redis.from_url(f"redis://{cluster.endpoints}")
+
+    for count in range(1, 4):
+        node = node_of(cluster, client.info())
+        if node is not (primary := cluster.primary()):
+            primary.call("FAILOVER", "TO", node.name)
+            eventually(lambda node=node: cluster.primary() is node, "its node is the primary")
+        client.get("n")
+        time.sleep(2)  # the nodes measure their delays
+
+        thawed = hang(node, HANG_S)
+        assert seconds_of(lambda: client.incr("n")) < 0.7
+        thawed.join()
+        cluster.await_ready()
+        assert client.get("n") == b"%d" % count
+
+
+@simulated
+def test_stall_moves_no_subscriber_and_repeats_no_message() -> None:
+    cluster = Cluster.found("--early-failover=no")
+    start_proxy(cluster)
+    subscriber, publisher, counter = (Connection(PROXY_ADDRESS) for _ in range(3))
+    subscriber.call("SUBSCRIBE", "news")
+    publisher.call("PING")
+    counter.call("INCR", "n")
+
+    hang(cluster.nodes[0], 0.7)
+    publisher.send("PUBLISH", "news", "first")
+    assert counter.call("INCR", "n") == 2
+
+    assert publisher.read() == 1
+    assert len(moves()) == 1
+    assert publisher.call("PUBLISH", "news", "second") in (0, 1)  # it has moved by now
+    assert [subscriber.read()[2] for _ in range(2)] == [b"first", b"second"]
+
+
+@pytest.mark.parametrize("cause", ["noise", "option"])
+@simulated
+def test_stall_moves_nobody_if_delays_or_the_operator_have_lengthened_the_wait(cause) -> None:
+    cluster = Cluster.found("--early-failover=no")
+    start_proxy(cluster, *["--silence-timeout=0.5"] * (cause == "option"))
+    client = Connection(PROXY_ADDRESS)
+    client.call("PING")
+    for _ in range(20 * (cause == "noise")):  # these hold up probes, but no request
+        hang(cluster.nodes[0], 0.27).join()
+        time.sleep(0.02)
+
+    hang(cluster.nodes[0], 0.55)
+
+    assert client.call("INCR", "n") == 1
+    assert moves() == []
+
+
+@simulated
+def test_proxy_behind_a_load_balancer_leaves_a_node_that_hangs() -> None:
+    cluster = Cluster.found()
+    nodes, balancer = cycle(cluster.nodes), ("127.0.1.200", PORT)
+    network.balancers[balancer] = lambda: next(nodes).address
+    start_proxy(cluster, endpoints="{}:{}".format(*balancer))
+    workers = [Connection(PROXY_ADDRESS, timeout_s=3) for _ in cluster.nodes]
+    for worker in workers:
+        worker.send("BLPOP", "jobs", 0)
+    time.sleep(2)
+
+    with cluster.primary().frozen():
+        assert Connection(PROXY_ADDRESS, timeout_s=3).call("RPUSH", "jobs", 1, 2, 3) == 3
+        assert sorted(worker.read()[1] for worker in workers) == [b"1", b"2", b"3"]
+
+
+@simulated
+def test_connection_that_gets_the_invalidations_of_another_stays_with_it_or_ends() -> None:
+    cluster = Cluster.found("--early-failover=no")
+    start_proxy(cluster)
+    target, cache, other = (Connection(PROXY_ADDRESS, timeout_s=5) for _ in range(3))
+    target.call("HELLO", 3)
+    assert cache.call("CLIENT", "TRACKING", "ON", "REDIRECT", target.call("CLIENT", "ID")) == "OK"
+    cache.call("GET", "price")
+    other.call("PING")
+
+    hang(cluster.nodes[0], 0.7)
+    assert other.call("SET", "price", 1) == "OK"
+
+    assert len(moves()) == 1
+    assert target.read() == [b"invalidate", [b"price"]]
+    cluster.nodes[0].kill()
+    with pytest.raises(ConnectionError):
+        target.read()
+
+
+@simulated
+def test_write_that_has_timed_out_is_visible_to_the_next_read_or_never_happens() -> None:
+    cluster = Cluster.found()
+    nodes = sorted(cluster.nodes, key=lambda each: each is cluster.primary())
+    url = "redis://" + ",".join("{}:{}".format(*each.address) for each in nodes)
+    impatient, patient = (kvstore.redis.Redis.from_url(url, socket_timeout=s) for s in (0.1, 10))
+    impatient.ping()
+
+    thawed = hang(nodes[0], HANG_S)
+    with pytest.raises(redis.TimeoutError):
+        impatient.incr("orders")
+    checked = patient.get("orders")
+    thawed.join()
+    time.sleep(1)
+
+    assert patient.get("orders") == checked

@@ -1,0 +1,27 @@
+"""A command's mean time, by which the fair queue estimates it, does not outlive its cause."""
+
+from __future__ import annotations
+
+from kvstore.state.local.command_times import LONG_MEAN_S, MEAN_AGE_S, CommandTimes
+
+
+def test_mean_after_one_slow_call_is_short_again_within_thirty_quick_ones():
+    times = CommandTimes()
+
+    for took_s in (4.0, *[0.0001] * 30):
+        times.update_mean(b"EVAL", took_s)
+
+    assert times.means_s[b"EVAL"] < LONG_MEAN_S
+
+
+def test_mean_without_calls_is_dropped_unless_the_next_call_may_be_running():
+    times = CommandTimes()
+    for name, took_s in (b"SET", 0.001), (b"ZADD", 0.001), (b"EVAL", 3 * MEAN_AGE_S):
+        times.update_mean(name, took_s)
+    times.expire_means(0)
+
+    times.update_mean(b"ZADD", 0.002)
+    times.expire_means(MEAN_AGE_S)
+    assert [*times.means_s] == [b"ZADD", b"EVAL"]
+    times.expire_means(6 * MEAN_AGE_S)
+    assert times.means_s == {}
