@@ -1,7 +1,7 @@
 """Whether a client is still there, by what TCP knows. A node and ``kv-proxy`` have the same rules.
 
 Rule 1: as with Redis, a client is gone when it closes, or when its host answers nothing for twice
-``tcp-keepalive``. A host that answers is never gone, however slowly its program reads.
+``tcp-keepalive``; with data on its way, for as long as the kernel retransmits. A host that answers is never gone, however slowly its program reads.
 Rule 2: the host of a blocked client is probed each second. While it is *silent* it gets no job, but
 it keeps its connection: its machine may only be paused.
 
@@ -25,7 +25,7 @@ SILENT_PROBES_MIN: Final = 2  # the answer to one may be on its way
 PROMPT_S: Final = 0.1  # a client that closes sooner after its request has not timed out
 _PROBES_MAX: Final = 120  # Linux takes 127 at most
 _KEEP_IDLE: Final = getattr(socket, "TCP_KEEPIDLE", 0x10)  # macOS calls it TCP_KEEPALIVE
-_TCP_INFO: Final = struct.Struct("=BxBB48xII")  # see tcp_info in linux/tcp.h
+_TCP_INFO: Final = struct.Struct("=BxBB40xI4xII")  # see tcp_info in linux/tcp.h
 _CLOSE, _CLOSE_WAIT = 7, 8  # the states after a reset, and after a FIN
 
 
@@ -35,6 +35,7 @@ class _TcpInfo(NamedTuple):
     state: int = 0
     retransmissions: int = 0
     probes: int = 0
+    sent_ms: int = 0
     data_ms: int = 0
     acknowledgment_ms: int = 0  # a FIN has one too
 
@@ -64,6 +65,14 @@ def probe_often(sock: socket.socket, timeout_s: int) -> None:
         _set_probes(sock, PROBE_INTERVAL_S, interval_s, timeout_s // interval_s)
 
 
+def probe_seldom(sock: socket.socket, timeout_s: int) -> None:
+    """Undo ``probe_often`` for a subscriber: to TCP_USER_TIMEOUT, a slow reader is silent too."""
+    if hasattr(socket, "TCP_USER_TIMEOUT"):
+        with suppress(OSError):
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 0)
+    keep_alive(sock, timeout_s)
+
+
 def _set_probes(sock: socket.socket, idle_s: int, interval_s: int, count: int) -> None:
     with suppress(OSError):  # it is closed, or a Unix socket
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, count)
@@ -90,10 +99,12 @@ def is_silent(sock: socket.socket) -> bool:
 
 
 def has_timed_out(sock: socket.socket) -> bool:
-    """Whether the client has waited after its last bytes, and then closed. Only Linux tells.
+    """Whether the client has waited in vain after its last bytes, and then closed. Only Linux tells.
 
     A client that sends and closes without waiting, as ``echo SET k v | nc`` does, has not.
     """
     info = _read_tcp_info(sock)
-    closed_ms = info.acknowledgment_ms if info.state == _CLOSE_WAIT else 0
-    return info.state in (_CLOSE, _CLOSE_WAIT) and info.data_ms - closed_ms >= 1000 * PROMPT_S
+    if info.state != _CLOSE_WAIT:
+        return info.state == _CLOSE and info.data_ms >= 1000 * PROMPT_S
+    # One that has taken replies may have closed only its own direction.
+    return info.sent_ms >= info.data_ms >= info.acknowledgment_ms + 1000 * PROMPT_S

@@ -58,6 +58,7 @@ SHARED: Final = (
         "kvstore.redis_files",
         "kvstore.text",
         "kvstore.keepalive",
+        "kvstore.listen_queues",
         "kvstore.throttled_log",
         "kvstore.sd_notify",
         "kvstore.progress_reports",

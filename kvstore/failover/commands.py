@@ -42,12 +42,13 @@ NON_WRITING: Final = REPEATABLE | _names("ACL COMMAND CONFIG FUNCTION PUBSUB QUI
 # They see none either, so their order with an abandoned write does not matter.
 KEYLESS: Final = NON_WRITING - _KEY_READS
 # Commands with an effect that no session covers: ONCE RESUME may execute them a second time.
-UNPROTECTED: Final = _names(
+_UNPROTECTED: Final = _names(
     """
     PUBLISH SPUBLISH ACL CONFIG FUNCTION BGREWRITEAOF BGSAVE SAVE CLUSTER FAILOVER HANDOVER MEMBER
     SENTINEL
     """
 )
+_UNPROTECTED_SUBCOMMANDS: Final = _names("FLUSH KILL PAUSE UNBLOCK")  # of CLIENT and SCRIPT
 # The cluster requeues the element of these unless the client acknowledges it.
 BLOCKING_POPS: Final = _names("BLPOP BRPOP BLMOVE BRPOPLPUSH BLMPOP BZPOPMIN BZPOPMAX BZMPOP")
 _STREAM_READS: Final = _names("XREAD XREADGROUP")
@@ -63,6 +64,14 @@ def is_unrepeatable_admin_command(request: Request) -> bool:
     subcommand, *options = [argument.upper() for argument in unpack(data)[1:]] or [b""]
     is_addition = subcommand in (b"LOAD", b"RESTORE") and not {b"REPLACE", b"FLUSH"} & {*options}
     return subcommand in (b"DELETE", b"DELUSER") or (name == b"FUNCTION" and is_addition)
+
+
+def is_harmed_by_a_move(request: Request) -> bool:
+    """Whether a request in flight may take effect twice, or skip entries, if it is resumed."""
+    name, data = request
+    if name in (b"CLIENT", b"SCRIPT"):
+        return b"".join(parse_request(data, 0, 2)[0][1:]).upper() in _UNPROTECTED_SUBCOMMANDS
+    return name in _UNPROTECTED or (name == b"XREAD" and b"$" in unpack(data))
 
 
 def may_block(request: Request) -> bool:

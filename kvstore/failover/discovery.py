@@ -3,7 +3,7 @@
 Rule 1: only a node that has accepted the login and can serve is believed.
 Rule 2: a learned address is not used if it is out of reach from here, or leads to another cluster.
 Rule 3: a given address that leads to several nodes is a load balancer's. No probe can judge a node
-through it, so it serves only to learn the nodes' own addresses, once one of those has answered.
+through it, so it is the last choice once one of the nodes' own addresses has answered.
 
 Each connection asks when it connects. A ``Refresher`` asks every second, since an idle, blocked or
 subscribed connection can't. Each update is a single assignment, as in ``nodes.py``.
@@ -36,6 +36,7 @@ class DiscoveringCluster(Cluster):
         # Whether a learned node has ever answered. Absent until the refresher has tried it.
         self.is_reachable: dict[Node, bool] = {}
         self._leads_to: dict[Node, Node] = {}  # the own address of the node at each given one
+        self._misrouting: frozenset[Node] = frozenset()
         self._last_learned: tuple[Node, Any] | None = None  # most connections get the same reply
 
     def is_known(self, node: Node) -> bool:
@@ -51,9 +52,9 @@ class DiscoveringCluster(Cluster):
         return self._leads_to.get(node, node)
 
     def on_misrouted(self, node: Node) -> None:
-        if node in self._leads_to and node not in self.balancers:
+        if node in self._leads_to and node not in self._misrouting:
             log.info("using the nodes' own addresses, since %s leads to several nodes", node)
-            self.balancers |= {node}
+            self._misrouting |= {node}
             self._update_nodes()
 
     def learn(self, source: Node, reply: Any) -> None:
@@ -87,9 +88,10 @@ class DiscoveringCluster(Cluster):
         self._update_nodes()
 
     def _update_nodes(self) -> None:
-        unused = self.balancers if any(self.is_reachable.copy().values()) else ()
-        given = [each for each in self.given if each not in unused]
-        self.nodes = given + [n for n in self.learned if self.is_reachable.get(n, True)]
+        balancers = self._misrouting if any(self.is_reachable.copy().values()) else frozenset()
+        if balancers != self.balancers:
+            self.balancers, self._chosen = balancers, None
+        self.nodes = self.given + [n for n in self.learned if self.is_reachable.get(n, True)]
 
 
 def _may_dial(host: str, source_host: str) -> bool:

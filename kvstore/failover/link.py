@@ -89,7 +89,9 @@ class Link:
 
     def _is_safe_to_move(self) -> bool:
         """Whether a mere suspicion is reason enough to leave the node."""
-        return self._session.is_safe_to_move and not self._session.state.is_tracking
+        state = self._session.state
+        loses_watches = bool(state.watches) and not self._options.keeps_watches
+        return self._session.is_safe_to_move and not (state.is_tracking or loses_watches)
 
     def _has_partial_frame(self) -> bool:
         """Whether a message has begun to arrive, so that its rest is due like a reply."""

@@ -69,7 +69,7 @@ class Cluster:
     def __init__(self, nodes: list[Node]) -> None:
         self.given = nodes
         self.nodes = nodes  # in order of preference; discovery replaces the list
-        self.balancers: frozenset[Node] = frozenset()  # given addresses that lead to any node
+        self.balancers: frozenset[Node] = frozenset()  # given addresses that are the last choice
         self.id: str | None = None  # as the first node that was reached has said
         self.has_sessions: bool | None = None  # as of the last connection; None before the first
         self.has_warned = False
@@ -94,7 +94,7 @@ class Cluster:
         """
         chosen = self._chosen
         if chosen is None or chosen[0].failed_s != chosen[1] or chosen[0] not in self.nodes:
-            node = min(self.nodes, key=lambda each: (each.detector.is_silent, *_preference(each)))
+            node = min(self.nodes, key=lambda each: (each.detector.is_silent, *self._rank(each)))
             chosen = self._chosen = node, node.failed_s
         return chosen[0]
 
@@ -105,9 +105,12 @@ class Cluster:
             self.nodes,
             key=lambda each: (
                 *(each.detector.is_silent, rounds(each), each is not in_use),
-                *_preference(each),
+                *self._rank(each),
             ),
         )
+
+    def _rank(self, node: Node) -> tuple[bool, bool, float]:
+        return node in self.balancers, not node.detector.has_restarted, node.failed_s
 
     def is_known(self, node: Node) -> bool:
         """Whether the address is known to lead to this cluster, so that its refusal counts."""
@@ -134,10 +137,6 @@ class Cluster:
         """
         count = sum(answers.get(node) == cluster_id for node in self.given)
         return 2 * count >= len(self.given) and set(answers.values()) == {cluster_id}
-
-
-def _preference(node: Node) -> tuple[bool, float]:
-    return not node.detector.has_restarted, node.failed_s
 
 
 def cluster_id_of(token: bytes) -> str:

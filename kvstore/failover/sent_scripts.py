@@ -106,6 +106,18 @@ class SentScripts:
             self.has_forgotten = True
 
 
+def may_publish(request: Request) -> bool:
+    """Whether a request runs a script that names PUBLISH, as far as this process has sent its text.
+
+    If such a script writes nothing, no session keeps it from running twice.
+    """
+    name, data = request
+    if name in _BY_SHA:
+        script = _Script.by_sha.get(_first_argument(data))
+        return script is not None and b"publish" in script.text.lower()
+    return name in (b"EVAL", b"EVAL_RO") and b"publish" in _first_argument(data)
+
+
 def _first_argument(request: bytes) -> bytes:
-    """A request's SHA-1 or subcommand, in lower case; empty if it has no argument."""
+    """A request's script, SHA-1 or subcommand, in lower case; empty if it has no argument."""
     return b"".join(parse_request(request, 0, 2)[0][1:]).lower()

@@ -28,8 +28,8 @@ from kvstore.failover.commands import (
     NON_WRITING,
     REPEATABLE,
     STATEFUL,
-    UNPROTECTED,
     Request,
+    is_harmed_by_a_move,
     is_unrepeatable_admin_command,
     may_block,
     pack,
@@ -45,7 +45,7 @@ from kvstore.failover.errors import (
     is_unknown_subcommand,
 )
 from kvstore.failover.nodes import Cluster, IdleSession
-from kvstore.failover.sent_scripts import SCRIPTING, SentScripts
+from kvstore.failover.sent_scripts import SCRIPTING, SentScripts, may_publish
 from kvstore.protocol.limits import (
     SESSION_BATCH_ATTEMPTS_MAX,
     SESSION_BATCH_FULL_BYTES,
@@ -100,6 +100,7 @@ class Session:
         self._pid = os.getpid()
         self._clock_offset_ns = 0  # the cluster's time minus ``now_ns``
         self.batch_count = 0  # batches with a header, ever
+        self.sent_count = 0  # batches with or without one, but no fences
         self.token = b""  # the node's name for the connection; nodes before 0.8.0 give none
         self.writer_token = b""  # that of the last connection that has sent a write
         self.is_logged_in = True  # if not, the node executes nothing, and takes no header
@@ -206,7 +207,8 @@ class Session:
     def is_safe_to_move(self) -> bool:
         """Whether a move would neither repeat nor lose anything, even if the node has not failed."""
         requests = chain(self.in_flight, self.state.transaction)
-        return not (self.scripts.has_forgotten or any(name in UNPROTECTED for name, _ in requests))
+        is_harmed = any(is_harmed_by_a_move(each) or may_publish(each) for each in requests)
+        return not (is_harmed or self.scripts.has_forgotten)
 
     @property
     def is_blocked(self) -> bool:
@@ -260,6 +262,7 @@ class Session:
         else:
             pieces, may_write = _take_batch(self.queued, self.in_flight)
         self._batch_size, self._attempt = len(pieces), 0
+        self.sent_count += bool(pieces)
         self._has_header = may_write and self.is_logged_in
         if pieces and self.in_flight[-1][0] in BLOCKING:
             pieces[-1] = self._with_rest_of_timeout(self.in_flight[-1])
@@ -334,7 +337,7 @@ class Session:
     def _on_fence_reply(self, fence: Request, reply: Any) -> Any:
         # A node before version 0.10.0 can't fence. Its clients have never had this guarantee.
         if isinstance(reply, Exception) and not is_unknown_subcommand(str(reply)):
-            # A full disk refuses the fence, but no read.
+            # A full disk or an ACL may refuse the fence, and allow reads.
             if not self.state.transaction and all(name in NON_WRITING for name, _ in self.queued):
                 self.is_fenced = True
                 return PENDING

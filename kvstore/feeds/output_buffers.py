@@ -13,7 +13,9 @@ Used by ``kvstore/server/connection.py``. ``kvstore/server/listener.py`` enforce
 
 from __future__ import annotations
 
+import errno
 import logging
+import math
 import select
 import socket
 import sys
@@ -345,6 +347,7 @@ class OutputBuffer:
         self._waiting: deque[Encoded] = deque()
         self._waiting_bytes = 0
         self._added_count = self._sent_count = 0  # items queued, and sent from the queue
+        self._sent_s = 0.0  # when ``output-drain`` last sent a chunk
         self._awaited_count = 0  # ``_added_count`` after the latest replies
         self._over_soft_limit_since_s: float | None = None
         self._is_closed = self._was_reset = False
@@ -383,19 +386,30 @@ class OutputBuffer:
             )
             self._close_locked()
 
-    def send(self, replies: Encoded, while_waiting: Callable[[], None] = lambda: None) -> None:
+    def send(
+        self,
+        replies: Encoded,
+        while_waiting: Callable[[], None] = lambda: None,
+        stall_s: float = math.inf,
+    ) -> None:
         """Send replies after everything queued, and wait until they are sent. Raises OSError.
 
         The failure of a later push raises nothing: the client may have read these replies.
-        ``while_waiting`` is called periodically during a slow send. It must not block.
+        ``while_waiting`` is called periodically during a slow send. It must not block. A client that
+        takes no chunk for ``stall_s`` is disconnected.
         """
         with self._lock:
             self._add_locked(replies)
             is_refused = self._is_closed
             mine = self._awaited_count = self._added_count
+            began_s = self._replies.clock.now_s()
             while self._waiting and self._sent_count < mine:
-                if not self._progress.wait(READ_AHEAD_POLL_S):
-                    while_waiting()
+                if self._progress.wait(READ_AHEAD_POLL_S):
+                    continue
+                while_waiting()
+                if self._replies.clock.now_s() > max(began_s, self._sent_s) + stall_s:
+                    self._close_locked()
+                    raise BlockingIOError(errno.EAGAIN, "the client does not read its replies")
             if is_refused or self._sent_count < mine:
                 raise ConnectionError("the client is cut off")
 
@@ -461,6 +475,11 @@ class OutputBuffer:
 
     # ---- Thread output-drain ----
 
+    def sendall(self, data: bytes | memoryview, /) -> None:
+        """Send one chunk for ``ReplySender``, however long that takes."""
+        self._sock.sendall(data)
+        self._sent_s = self._replies.clock.now_s()
+
     def _send_backlog(self) -> None:
         while True:
             with self._lock:
@@ -469,7 +488,7 @@ class OutputBuffer:
                 waiting = tuple(islice(self._waiting, count if count > 0 else None))
             try:
                 for group in coalesce_replies(waiting):
-                    self._replies.send(self._sock, group, partial(shutdown_socket, self._sock))
+                    self._replies.send(self, group, partial(shutdown_socket, self._sock))
             except OSError as error:  # the client is gone, or was disconnected
                 with self._lock:
                     self._fail_locked(error)

@@ -37,9 +37,11 @@ from kvstore.keepalive import (
     KEEPALIVE_S,
     PROBE_INTERVAL_S,
     PROMPT_S,
+    has_timed_out,
     is_silent,
     keep_alive,
     probe_often,
+    probe_seldom,
 )
 from kvstore.protocol.limits import SESSION_BATCH_FULL_BYTES, UNAUTHENTICATED_BYTES_MAX
 from kvstore.proxy.client_states import DRAINING, ENDING, FINISHED, OPEN, TRANSITIONS
@@ -330,7 +332,7 @@ class Client(asyncio.Protocol):
         is_waiting = session.awaits_reply and self._waited_s(now_s()) >= PROMPT_S
         if self._only_listens or (is_waiting and self._is_blocked()):
             return False
-        return is_waiting or self._is_output_full or self._state is not OPEN
+        return is_waiting or self._is_output_full
 
     def _log_close(self, reason: str) -> None:
         self._shared.log_close(self.upstream.session, reason)
@@ -348,6 +350,8 @@ class Client(asyncio.Protocol):
             has_waited &= upstream.session.awaits_reply and not upstream.is_ready
         if self._has_unanswered_write() and not self._is_output_full:
             self._writer.on_left(waited_s)
+        if has_waited or (not upstream.session.is_blocked and has_timed_out(self._socket)):
+            self._shared.listen_queues.on_timed_out(now_s())
         if self._deliveries:
             self.abort()
         elif self._state is FINISHED:
@@ -439,6 +443,9 @@ class Client(asyncio.Protocol):
             self._finish()
         if any(map(may_block, upstream.session.in_flight)):
             self._check_blocked_host(time_s)
+        elif self._host_checked_s is not None and upstream.relay.is_subscriber:
+            self._host_checked_s = None
+            probe_seldom(self._socket, DEAD_HOST_S)
         if self._state is DRAINING and not self._is_output_full:
             is_waiting = self._is_blocked() if upstream.is_ready else self._is_at_eof
             limit_s = self._shared.options.silence_s if upstream.is_ready else LINGER_S
@@ -462,7 +469,7 @@ class Client(asyncio.Protocol):
         """Rule 6."""
         if not (self._state is FINISHED or self._is_output_full or self._scanner.has_rest):
             self._progress = None
-        elif self._stalled_s(time_s) >= STALL_S and not self._is_slow_listener:
+        elif self._stalled_s(time_s) >= STALL_S and not self._is_slow_subscriber:
             self._log_close(
                 f"it has stalled for {STALL_S:.0f} s in the middle of a request or a reply"
             )
@@ -471,8 +478,8 @@ class Client(asyncio.Protocol):
             self._close_if_delivered()
 
     @property
-    def _is_slow_listener(self) -> bool:
-        return self._is_output_full and self._state is OPEN and self.upstream.relay.is_listening
+    def _is_slow_subscriber(self) -> bool:
+        return self._is_output_full and self._state is OPEN and self.upstream.relay.is_subscriber
 
     def _check_is_reading(self) -> None:
         """Tell a half-close from a close, after which the second write to the socket fails."""

@@ -22,20 +22,20 @@ class OrderedWriter:
         self._shared, self._upstream = shared, upstream
         self._end: Callable[[], None] | None = end  # until it is closed
         self.held_s: float | None = None  # since when the barrier holds it
-        self._passed_at = -1  # the session's ``batch_count`` when it last passed
+        self._passed_at = -1  # the session's ``sent_count`` when it last passed
         self._has_left = False
 
     @property
     def is_at_barrier(self) -> bool:
         """Whether its queued write has yet to be sent. A later request must not pass with it."""
         session = self._upstream.session
-        is_passing = self._passed_at == session.batch_count and bool(session.queued)
+        is_passing = self._passed_at == session.sent_count and bool(session.queued)
         return is_passing or self.held_s is not None
 
     def must_wait(self) -> bool:
         """Whether the next batch is held. If so, it is sent when it has passed the barrier."""
         barrier, session = self._shared.barrier, self._upstream.session
-        if self._passed_at == session.batch_count:
+        if self._passed_at == session.sent_count:
             barrier.notify()
         elif barrier.is_closed and self.held_s is None and session.needs_fence:
             self.held_s = now_s() if barrier.hold(self) else None
@@ -83,7 +83,7 @@ class OrderedWriter:
     def pass_barrier(self, *, is_fenced: bool) -> None:
         """Send the batch. Unless ``is_fenced``, the session first sends a fence."""
         session = self._upstream.session
-        self.held_s, self._passed_at, session.is_fenced = None, session.batch_count, is_fenced
+        self.held_s, self._passed_at, session.is_fenced = None, session.sent_count, is_fenced
         self._upstream.send([])
 
     def end_if_silent(self) -> None:

@@ -47,8 +47,12 @@ class Relay:
     @property
     def is_listening(self) -> bool:
         """Whether the node may send messages at any time."""
-        is_subscriber = self.subscriptions is not None and self.subscriptions.is_listening
-        return is_subscriber or self._gets_invalidations
+        return self.is_subscriber or self._gets_invalidations
+
+    @property
+    def is_subscriber(self) -> bool:
+        """Whether it listens to pub/sub, MONITOR or FOLLOW."""
+        return self.subscriptions is not None and self.subscriptions.is_listening
 
     @property
     def _gets_invalidations(self) -> bool:

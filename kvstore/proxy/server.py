@@ -25,12 +25,11 @@ from kvstore.keepalive import has_timed_out
 from kvstore.proxy.client import Client
 from kvstore.proxy.monitor import Monitor
 from kvstore.proxy.reply_scanner import encode_error
-from kvstore.proxy.shared import Shared
+from kvstore.proxy.shared import BACKLOG, Shared
 from kvstore.proxy.watchdog import Watchdog
 
 log = logging.getLogger(__name__)
 
-BACKLOG: Final = 4096
 SOCKET_MODE: Final = 0o660  # as a node's: the group of the directory says who may connect
 DRAIN_S: Final = 10.0
 # A stop leaves a connection alone until it is this old, so that one that was opened for a single
@@ -57,7 +56,7 @@ class Proxy:
         self.watchdog = Watchdog(shared, self.clients)
         self.is_stopping = False
         self._has_successor = False  # a listening socket was inherited
-        self._servers: list[asyncio.Server] = []
+        self._servers = shared.servers
         self._socket_file: tuple[Path, os.stat_result] | None = None
 
     async def listen(self, host: str, port: int) -> int:
@@ -101,6 +100,7 @@ class Proxy:
         shared = self.shared
         if has_timed_out(transport.get_extra_info("socket")):  # it may have sent its writes again
             shared.warn("dropped the requests of a client that timed out before it was accepted")
+            shared.listen_queues.on_timed_out(now_s())
             transport.abort()
         elif len(self.clients) < self.clients_max:
             shared.counters.connections += 1
@@ -144,10 +144,9 @@ class Proxy:
             client.abort()
 
     async def _stop_slow_clients(self, until_s: float) -> None:
-        """Stop the clients that would hold up the exit, and serve all others meanwhile."""
-        while now_s() < until_s and (
-            slow := [each for each in self.clients if each.is_slow_to_stop]
-        ):
+        """Stop the clients that are slow already, and serve all others meanwhile."""
+        slow = [each for each in self.clients if each.is_slow_to_stop]
+        while now_s() < until_s and (slow := [each for each in slow if each in self.clients]):
             for client in slow:
                 client.stop()
             await asyncio.sleep(_DRAIN_POLL_S)

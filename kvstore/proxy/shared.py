@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Coroutine
+import socket
+from collections.abc import Callable, Coroutine, Iterator
 from dataclasses import dataclass, field
 from typing import Any, Final, Protocol
 
@@ -14,12 +15,14 @@ from kvstore.failover.errors import LinkError
 from kvstore.failover.link import FailoverOptions
 from kvstore.failover.nodes import Node
 from kvstore.failover.session import Session
+from kvstore.listen_queues import ListenQueues
 from kvstore.proxy.node_socket import Connector, NodeSocket
 from kvstore.proxy.write_barrier import WriteBarrier
 from kvstore.throttled_log import ThrottledLog
 
 log = logging.getLogger(__name__)
 
+BACKLOG: Final = 4096
 REQUEST_BYTES_MAX: Final = 64 * 1024 * 1024  # the default of a node's --max-request-bytes
 
 
@@ -78,14 +81,22 @@ class Shared:
     upstreams: set[WatchedUpstream] = field(default_factory=set)  # the open ones
     # The connections that have sent CLIENT ID, by the reply: see ``special_requests.py``.
     client_ids: dict[bytes, NamedUpstream] = field(default_factory=dict)
+    servers: list[asyncio.Server] = field(default_factory=list)  # that accept applications
     watchdog_is_due: asyncio.Event = field(default_factory=asyncio.Event)
     tasks: set[asyncio.Task[None]] = field(default_factory=set)
     cleanups: set[asyncio.Task[None]] = field(default_factory=set)  # those that SIGTERM waits for
 
     def __post_init__(self) -> None:
         self.warn = ThrottledLog(log, now_s).warning  # for what many connections may have
+        self.listen_queues = ListenQueues(self._listening_sockets, BACKLOG)
         self.prober = TaskProber(self)
         self.barrier = WriteBarrier(self.cluster, self.start_cleanup)
+
+    def _listening_sockets(self) -> Iterator[socket.socket]:
+        for server in self.servers:
+            for each in server.sockets:
+                with each.dup() as sock:  # asyncio's wrapper has no ``listen``
+                    yield sock
 
     def borrowed_login(self) -> list[bytes]:
         """The login of some connected client, if there is one. The proxy has none of its own."""

@@ -43,6 +43,7 @@ class Watchdog:
         shared, time_s = self._shared, now_s()
         for client in [*self._clients]:
             client.check(time_s)
+        shared.listen_queues.cron(time_s)
         self._read_ahead()
         upstreams = [*shared.upstreams]
         if has_verdict:  # the request that has waited longest gets the first turn

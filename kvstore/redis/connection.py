@@ -254,8 +254,7 @@ class RedisPyConnection(FailoverConnection):
 
     async def _send_rest(self) -> None:
         # A subscriber is moved by its reader, which may be another thread.
-        is_outdated = self._epoch is not self._node.epoch and not self._session.is_streaming
-        if is_outdated and not (self._session.in_flight or self._session.state.is_tracking):
+        if self._is_outdated() and not (self._session.in_flight or self._session.state.is_tracking):
             self._is_ready = False
         await self._run(None, Deadline.after(self._reply_timeout_s))
 

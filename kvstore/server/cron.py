@@ -35,13 +35,13 @@ class ServerCron:
         service: Service,
         connections: Callable[[], Iterable[Connection]],
         close_clients: Callable[[], None],
-        stop_idle_threads: Callable[[], None],
+        run_listener_tasks: Callable[[], None],
         handshakes: TlsHandshakes,
     ) -> None:
         self._service = service
         self._connections = connections
         self._close_clients = close_clients
-        self._stop_idle_threads = stop_idle_threads
+        self._run_listener_tasks = run_listener_tasks
         self._handshakes = handshakes
         self._switch_notifier = SwitchMasterNotifier(service)
         self._saturation = SaturationMonitor(
@@ -80,7 +80,7 @@ class ServerCron:
         self._was_halted = is_halted
         self._disconnect_clients_if_cut_off()
         self._close_idle_clients()
-        self._stop_idle_threads()
+        self._run_listener_tasks()
         service.cron()
         self._switch_notifier.cron()
         service.health.set_alarm(Code.SATURATED, self._saturation.cron())

@@ -17,6 +17,7 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 
+from kvstore.listen_queues import ListenQueues
 from kvstore.node.client_pacers import ClientPacers
 from kvstore.protocol.would_block import CatchUpNeededError
 from kvstore.server.batch import Batch
@@ -33,11 +34,11 @@ from raft.transport.sockets import SocketReader
 class ClientReader:
     """Reads client sockets on the event loop, and routes the commands that arrive."""
 
-    def __init__(self, service: Service) -> None:
-        self._service = service
+    def __init__(self, service: Service, listen_queues: ListenQueues) -> None:
+        self._service, self.listen_queues = service, listen_queues
         self._loop = service.node.loop
         self.pacers = ClientPacers(self._loop)
-        self.handshakes = TlsHandshakes(service)
+        self.handshakes = TlsHandshakes(service, listen_queues)
         self._feeds = service.feeds
         self._receiver = SocketReader(RECEIVE_BYTES)
         self._batch = Batch(service)

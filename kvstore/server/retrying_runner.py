@@ -33,6 +33,7 @@ from kvstore.server.engine import Attempt, track_reads
 from kvstore.server.reads import ReadAgainError
 from kvstore.server.request import Request, Transaction
 from kvstore.server.request_cost import is_short
+from kvstore.server.timed_out_clients import refuse_if_abandoned
 from kvstore.service.client import Client
 from kvstore.state.state_machine import STALE_ATTEMPTS_MAX
 from kvstore.version import USERS_LEVEL
@@ -95,6 +96,7 @@ class RequestRunner:
             start = partial(granted.put, None)
             if not queue.try_take(client.flow, request.cost_s, start, is_on_thread=True):
                 granted.get()
+                refuse_if_abandoned(request)
                 if client.disconnected_while_waiting:
                     self._refusal = NoPrimaryError()
         try:
@@ -109,7 +111,7 @@ class RequestRunner:
             track_reads(request)
         is_async = self._service.settings.replication == "async"
         request.ack_before_apply = is_async and request.can_ack_before_apply()
-        error, attempt = self._prepare(request), partial(self._attempt, request)
+        error, attempt = request.error or self._prepare(request), partial(self._attempt, request)
         stale_revisions: list[int] = []  # the ACL revision of each attempt that was refused
         while error is None:
             error = self.run_with_retry(attempt, needs_primary=not request.is_local)

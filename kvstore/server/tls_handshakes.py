@@ -24,6 +24,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
+from kvstore.listen_queues import ListenQueues
 from kvstore.server.connection_limit import ConnectionSlot, log_connection_error
 from kvstore.service.service import Service
 from kvstore.throttled_log import ThrottledLog
@@ -55,8 +56,8 @@ class Handshake:
 class TlsHandshakes:
     """The handshakes in progress."""
 
-    def __init__(self, service: Service) -> None:
-        self._service = service
+    def __init__(self, service: Service, listen_queues: ListenQueues) -> None:
+        self._service, self._listen_queues = service, listen_queues
         self._loop, self._clock = service.node.loop, service.clock
         self._unfinished: set[Handshake] = set()  # any thread may add
         # Those whose client has sent something. Owner: raft-loop.
@@ -130,6 +131,8 @@ class TlsHandshakes:
             then = self._advance(handshake)
         except OSError as error:
             self.log_failure(handshake.slot, handshake.address, error)
+            if isinstance(error, ConnectionError | ssl.SSLEOFError):
+                self._listen_queues.on_timed_out(self._clock.now_s())
             then = handshake.on_failed
         except Exception as error:  # noqa: BLE001  # a bug, which ends this connection only
             log_connection_error(handshake.address, error)

@@ -130,6 +130,11 @@ class ClientSocket:
             self._is_probed = True
             keepalive.probe_often(self.sock, timeout_s)
 
+    def stop_probing(self, timeout_s: int) -> None:
+        if self._is_probed:
+            self._is_probed = False
+            keepalive.probe_seldom(self.sock, timeout_s)
+
     def is_silent(self) -> bool:
         """Whether the client's host has stopped answering, for now or for good."""
         return keepalive.is_silent(self.sock)

@@ -98,7 +98,7 @@ class FailureDetector:
         self.transfer_pause_s = 0
         # The present term's leader, even while the core has given it up.
         self.leader_id: MemberId | None = None
-        self._term = 0
+        self._term = self._led_since_ms = 0
         self._doubt_ticks = 0  # since that leader last answered, or was seen to commit
         self._seen_commit_index = 0
         self.suspects_leader = False
@@ -262,7 +262,7 @@ class FailureDetector:
         core = self._core
         if self._term != core.term or (core.leader_id or self.leader_id) != self.leader_id:
             self._term, self.leader_id = core.term, core.leader_id
-            self._doubt_ticks, self._finds_leader_slow = 0, False
+            self._doubt_ticks, self._finds_leader_slow, self._led_since_ms = 0, False, self.now_ms
         # A leader that commits has a majority, even if its answers are queued behind entries.
         has_committed = core.leaders_commit_index != self._seen_commit_index
         self._seen_commit_index = core.leaders_commit_index
@@ -289,9 +289,11 @@ class FailureDetector:
         config, report = self._core.config, leader.report
         if report is not None and report.is_in_long_work:
             return config.election_ticks_min
-        wait_ms = ROUND_TRIPS_MIN * (leader.median_ms or 0)
+        wait_ms: float = ROUND_TRIPS_MIN * (leader.median_ms or 0)
         if report is not None and report.is_busy:
-            wait_ms = max(wait_ms, LONGEST_ROUND_TRIPS_MIN * leader.longest_ms)
+            # A stall that it has survived as the leader is load. An earlier one may have been a hang.
+            longest_ms = leader.longest_since_ms(max(self._led_since_ms, self._awake_since_ms))
+            wait_ms = max(wait_ms, LONGEST_ROUND_TRIPS_MIN * longest_ms)
         return min(wait_ms / config.tick_ms, config.election_ticks_min)
 
     @property

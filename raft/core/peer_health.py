@@ -139,6 +139,11 @@ class PeerHealth:
         """The longest round trip in the window."""
         return max((took_ms for _, took_ms in self._round_trips), default=0)
 
+    def longest_since_ms(self, since_ms: float) -> float:
+        """Like ``longest_ms``, but without the hangs that began before this time."""
+        later = (took_ms for at, took_ms in self._round_trips if at - took_ms >= since_ms)
+        return max(min(self.longest_ms, self._noise_ms), *later, 0)
+
     def late_seconds(self, usual_ms: int, now_ms: int) -> set[int]:
         """The seconds, counted back from now, in which a late answer arrived.
 

@@ -583,7 +583,7 @@ def user_timeout_ends_a_connection_whose_window_stays_closed(stack):
     yield from (state(ours, POLLHUP), attempt(ours.send, b"x"), state(theirs), drain(theirs)[1])
 
 
-@sees(False, False, True)
+@sees(False, False, True, False)
 def tcp_info_tells_a_client_that_has_waited_before_its_close(stack):
     (prompt, first), (patient, second) = remote_pair(stack), remote_pair(stack)
     prompt.send(b"request", socket.MSG_MORE if not IS_SIMULATED else 0)  # with its FIN
@@ -592,10 +592,12 @@ def tcp_info_tells_a_client_that_has_waited_before_its_close(stack):
     poll(second, POLLIN, DEADLINE_S)
     poll(patient, POLLIN, 2 * PROMPT_S)  # its timeout
     yield has_timed_out(second)
-    patient.close()
+    patient.shutdown(SHUT_WR)
     for sock in first, second:
         poll(sock, POLLRDHUP, DEADLINE_S)
         yield has_timed_out(sock)
+    second.send(b"reply")
+    yield has_timed_out(second)
 
 
 # ---- Lost packets ------------------------------------------------------------------------------
@@ -702,6 +704,7 @@ def keepalive_finds_a_peer_that_has_forgotten_the_connection(stack):
         reset(theirs)
         keep_alive(ours, probes_max=60)
         until(lambda: unanswered_count(ours))
+        poll(ours, POLLIN, 5 * SHORT_S)  # Linux counts a probe before its answer is dropped
         lost_count = unanswered_count(ours)
     yield from (attempt(ours.recv, 1), unanswered_count(ours) > lost_count)
 

@@ -183,6 +183,29 @@ def test_only_the_last_login_is_replayed_and_it_comes_first(lines, replayed):
     assert session.state.settings == [request(line)[1] for line in replayed]
 
 
+@pytest.mark.parametrize(
+    ("line", "is_safe"),
+    [
+        *(
+            (line, True)
+            for line in ("INCR n", "EVAL return 0", "CLIENT SETNAME me", "XREAD STREAMS s 0")
+        ),
+        *(
+            (line, False)
+            for line in ("PUBLISH c m", "EVAL redis.call('PUBLISH') 0", "CLIENT kill id 1")
+        ),
+        *((line, False) for line in ("XREAD BLOCK 0 STREAMS s $", "ACL DELUSER u")),
+    ],
+)
+def test_suspicion_moves_a_request_only_if_a_resume_neither_repeats_nor_skips_anything(
+    line, is_safe
+):
+    session = session_with(line)
+    session.next_batch()
+
+    assert session.is_safe_to_move is is_safe
+
+
 # ---- Abandoned writes ----
 
 

@@ -14,7 +14,15 @@ import pytest
 import redis
 
 import kvstore.redis
-from tests.whole_system.cluster import PORT, PROXY_ADDRESS, Cluster, Node, eventually
+from tests.whole_system.cluster import (
+    PORT,
+    PROXY_ADDRESS,
+    PROXY_PORT,
+    Cluster,
+    Node,
+    add_machine,
+    eventually,
+)
 from tests.whole_system.connections import Connection
 from tests.whole_system.history import history
 from tests.whole_system.kernel.network import network
@@ -156,6 +164,26 @@ def test_connection_that_gets_the_invalidations_of_another_stays_with_it_or_ends
     cluster.nodes[0].kill()
     with pytest.raises(ConnectionError):
         target.read()
+
+
+@simulated
+def test_read_that_has_waited_for_a_leaver_does_not_exempt_the_next_write_from_waiting() -> None:
+    cluster = Cluster.found()
+    address = (machine := add_machine("proxy")).address, PROXY_PORT
+    cluster.start_proxy(machine, f"--host={machine.address}")
+    client, *leavers = (eventually(lambda: Connection(address), "it listens") for _ in range(3))
+    for each in client, *leavers:
+        each.call("PING")
+
+    for leaver, request in zip(leavers, [("GET", "k"), ("SET", "k", "later")], strict=True):
+        with network.throttle(machine, 1e6):  # the leaver's long write is slow
+            leaver.send("SET", "k", "x" * 50_000)
+            leaver.close()
+            time.sleep(0.01)
+            client.call(*request)
+        time.sleep(1)
+
+    assert client.call("GET", "k") == b"later"
 
 
 @simulated

@@ -8,12 +8,15 @@ from __future__ import annotations
 import re
 import socket
 import time
+from contextlib import suppress
 
 import pytest
 
 from kvstore.keepalive import KEEPALIVE_S
+from kvstore.listen_queues import SHORT_BACKLOG
+from kvstore.service.fair_queue import FairQueue
 from tests.whole_system.cluster import PROXY_PORT, Cluster, Node, add_machine, eventually
-from tests.whole_system.connections import Address, Connection, Error
+from tests.whole_system.connections import Address, Connection, Error, encode
 from tests.whole_system.history import history
 from tests.whole_system.kernel.network import network
 from tests.whole_system.kernel.processes import Program
@@ -94,6 +97,61 @@ def test_subscriber_that_is_behind_for_minutes_gets_every_message(way) -> None:
     time.sleep(130)
 
     assert [subscriber.read()[2] for _ in messages] == messages
+
+
+@simulated
+def test_cache_that_does_not_read_its_reply_is_closed_like_any_client() -> None:
+    network.buffer_bytes = 64 << 10
+    node, _, _ = serve("node")
+    cache = node.connect()
+    cache.pipeline([("HELLO", 3), ("CLIENT", "TRACKING", "ON"), ("SET", "k", "x" * 1_000_000)])
+
+    cache.send("GET", "k")
+
+    assert "stalled for 60 s" in eventually(closes, "it is closed", 62)[0]
+
+
+@simulated
+def test_listen_queue_is_short_while_clients_time_out_in_it_and_then_long_again() -> None:
+    node, address, _ = serve("node")
+
+    def count_connections() -> int:
+        """Of a hundred clients that write and time out while the node hangs, how many get in."""
+        clients = []
+        with node.frozen(), suppress(TimeoutError):
+            while len(clients) < 100:
+                clients.append(Connection(address, timeout_s=0.01))
+                clients[-1].send("INCR", "n")
+            time.sleep(0.2)
+            for each in clients:
+                each.close()
+        time.sleep(0.1)
+        return len(clients)
+
+    counts = [count_connections(), count_connections()]
+    time.sleep(2)
+
+    assert [*counts, count_connections()] == [100, SHORT_BACKLOG + 1, 100]
+    assert node.call("GET", "n") == b"%d" % (201 + SHORT_BACKLOG)
+
+
+@pytest.mark.parametrize("command", ["HGETALL", "SORT"])  # on the event loop, and on a thread
+@simulated
+def test_read_that_waits_for_its_turn_is_refused_if_its_client_has_timed_out(command) -> None:
+    _, address, _ = serve("node")
+    clients = timed_out, patient = Connection(address), Connection(address)
+    fits = FairQueue._fits_locked
+    FairQueue._fits_locked = lambda *_: False
+
+    for each in clients:
+        each.sock.sendall(encode([command, "k"]) * 50)
+    time.sleep(0.2)
+    timed_out.sock.shutdown(socket.SHUT_WR)
+    time.sleep(0.01)
+    FairQueue._fits_locked = fits
+
+    assert patient.read() == []
+    assert timed_out.read().code == "BUSY"
 
 
 @simulated

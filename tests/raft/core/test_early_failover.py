@@ -263,9 +263,14 @@ def test_followers_whose_own_loops_are_late_wait_for_a_second() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("is_busy", [False, True])
 @pytest.mark.parametrize("hang_s", [1.5, 3.5, 6])
-def test_leaders_when_each_hangs_in_turn_then_each_is_replaced_as_soon(hang_s: float) -> None:
+def test_leaders_when_each_hangs_in_turn_then_each_is_replaced_as_soon(
+    hang_s: float, is_busy: bool
+) -> None:
     cluster = TimedCluster(clients="abc")
+    for name in "abc":
+        cluster.report(name, is_busy=is_busy)
 
     for _ in range(5):
         cluster.frozen = cluster.leader or ""

@@ -69,7 +69,7 @@ class TcpSocket(File):
         self._is_read_shut = self._is_write_shut = self._has_got_fin = self._is_fin_acked = False
         self._is_orphan = False  # the program has closed it
         self._is_sending = self._is_window_closed = False
-        self._heard_s = self._got_data_s = self._stuck_since_s = 0.0
+        self._heard_s = self._got_data_s = self._sent_s = self._stuck_since_s = 0.0
         self._timer_number = self._keepalive_number = 0  # an event with an older number is void
 
     # ---- Called by the program ----
@@ -144,6 +144,7 @@ class TcpSocket(File):
         if self.state is State.SYN_SENT or (data and not part):
             fail(errno.EAGAIN)
         self.outbox += part
+        self._sent_s = kernel.now_s
         self._send_soon()
         return len(part)
 
@@ -184,8 +185,11 @@ class TcpSocket(File):
     def info(self) -> bytes:
         """TCP_INFO, as far as the product reads it."""
         counts = min(self.retransmission_count, 255), self.probe_count % 256
-        ages_ms = (int(1000 * (kernel.now_s - at_s)) for at_s in (self._got_data_s, self._heard_s))
-        return struct.pack("=BxBB48xII", self.state, *counts, *ages_ms)
+        ages_ms = (
+            int(1000 * (kernel.now_s - at_s))
+            for at_s in (self._sent_s, self._got_data_s, self._heard_s)
+        )
+        return struct.pack("=BxBB40xI4xII", self.state, *counts, *ages_ms)
 
     def unacked_bytes(self) -> int:
         """SIOCOUTQ. A FIN counts as a byte."""
@@ -233,6 +237,7 @@ class TcpSocket(File):
         self._peer, peer._peer = peer, self
         for end in self, peer:
             end.state, end._heard_s, end._got_data_s = State.ESTABLISHED, kernel.now_s, kernel.now_s
+            end._sent_s = kernel.now_s
             end._start_keepalive()
         listener._listen_queue.append(peer)
         listener.notify()

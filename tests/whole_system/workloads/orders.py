@@ -6,6 +6,7 @@ A client whose timeout has passed gives up, sends the order again, or first look
 from __future__ import annotations
 
 import math
+import re
 import time
 from collections import defaultdict
 from dataclasses import dataclass, field
@@ -30,6 +31,11 @@ PATHS = (
 )
 # A timeout, and what the client does after it. The second is that of redis-rb and of Rails.
 HABITS = (None, "gives up"), (1.0, "resends"), (0.8, "checks"), (3.0, "gives up")
+# These take seconds to find, or come again and again.
+SLOW_FAULTS = re.compile(
+    r"stall|partition|cut|slow-|bad-network|lag|pause-of|dropped|jitter|crash-|boot-"
+)
+SLOW_FAILOVER_FLAGS = ("--early-failover=no", "--read-mode=lease", "--secondaries=refuse")
 
 
 @dataclass
@@ -126,6 +132,12 @@ class Orders(Workload):
                     [last_positions[order.client], *positions[order.name]]
                 )
 
+    def _may_be_late(self, order: Order) -> bool:
+        """Whether the manual lets a request wait for a second during the faults that an order has met."""
+        setup, faults = self.site.setup, self.site.trouble.name_faults(order.sent_s, order.ended_s)
+        is_prompt = setup.slowdown == 1 and not any(map(setup.has, SLOW_FAILOVER_FLAGS))
+        return bool(SLOW_FAULTS.search(faults)) or ("hang" in faults and not is_prompt)
+
     def _find_wrong(self, order: Order, positions: list[int], last: int) -> tuple[str, str] | None:
         """The check that an order fails, and how. ``last`` is the highest position of its client's earlier ones."""
         client, count = order.client, len(positions)
@@ -140,7 +152,7 @@ class Orders(Workload):
         during = f"(during: {trouble.name_faults(order.sent_s, order.ended_s)}; {worst.name})"
         # A slow processor alone can take longer than the client waits.
         least = Severity.FAILURE if self.site.setup.slowdown > 4 else Severity.PLANNED
-        if count > 1 and least <= worst < Severity.OUTAGE:
+        if count > 1 and least <= worst < Severity.OUTAGE and not self._may_be_late(order):
             return "at most once", f"was sent again and took effect twice {during}"
         if count and order.was_absent:
             return (

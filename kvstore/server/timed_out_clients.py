@@ -1,10 +1,10 @@
-"""Finds the connections whose clients have timed out before they got past their handshake.
+"""What a node spares itself for clients that have timed out (G17).
 
 After a stall, the listen queue is full of them. To serve them would take so long that the next
-clients time out too, and the node would never recover (G17).
+clients time out too, and the node would never recover.
 
-Only a handshake is dropped, because it changes nothing but its own connection. Any other command
-executes, as in Redis: its client may have closed only its own direction.
+A handshake is dropped, because it changes nothing but its own connection. A read that has waited for
+its turn is refused. Any other command executes, as in Redis: ``kvstore/listen_queues.py`` limits those.
 """
 
 from __future__ import annotations
@@ -14,8 +14,10 @@ from collections.abc import Sequence
 from typing import Final
 
 from kvstore.commands.request_parser import RequestParser
+from kvstore.errors import BusyError
 from kvstore.keepalive import has_timed_out
 from kvstore.protocol.parser import ParsedRequest
+from kvstore.server.request import Request
 from raft.transport.tls import HELLO_BYTE
 
 PEEK_BYTES_MAX: Final = 1024
@@ -26,15 +28,20 @@ _SUBCOMMANDS: Final = (
 )
 
 
+def refuse_if_abandoned(request: Request) -> bool:
+    """Give a read that has waited for its turn an error if its client has timed out meanwhile."""
+    if request.kind == "read" and has_timed_out(request.client.socket.sock):
+        request.error = BusyError("this node is overloaded, and the client has closed its side")
+    return request.error is not None
+
+
 def is_abandoned_handshake(sock: socket.socket, unanswered: Sequence[ParsedRequest]) -> bool:
     """Whether these last requests of a connection are a handshake whose client has timed out."""
     return bool(unanswered) and all(map(_is_handshake, unanswered)) and has_timed_out(sock)
 
 
-def is_abandoned_connection(sock: socket.socket) -> bool:
-    """Like ``is_abandoned_handshake``, for a connection that was just accepted. It reads nothing."""
-    if not has_timed_out(sock):
-        return False
+def has_sent_only_a_handshake(sock: socket.socket) -> bool:
+    """Whether a connection that was just accepted, and has ended, has no other request. It reads nothing."""
     try:
         data = sock.recv(PEEK_BYTES_MAX, socket.MSG_PEEK | socket.MSG_DONTWAIT)
     except OSError:
