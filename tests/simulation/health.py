@@ -46,7 +46,6 @@ def short_times() -> Iterator[None]:
             JOINED_TICKS=6,
             SILENT_TICKS=8,
             ROUND_TRIPS_MIN=4,
-            CALM_MS=10_000,
             LINK_EVIDENCE_MS=1000,
             LATE_SECONDS_MIN=2,
             COMPLAINT_WINDOW_S=3,

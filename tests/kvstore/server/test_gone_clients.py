@@ -47,8 +47,10 @@ def accepted_count(client: Connection) -> int:
 
 
 @EITHER_WAY
+@pytest.mark.parametrize("pause_s", [70, pytest.param(KEEPALIVE_S, marks=pytest.mark.exhaustive)])
 @simulated
-def test_worker_whose_machine_is_paused_gets_no_job_until_it_goes_on(way) -> None:
+def test_worker_whose_machine_is_paused_gets_no_job_until_it_goes_on(way, pause_s) -> None:
+    """In the longer pause, Linux' count of probes wraps around."""
     node, address, _ = serve(way)
     machine, jobs = add_machine("paused"), []
     Program(
@@ -61,7 +63,7 @@ def test_worker_whose_machine_is_paused_gets_no_job_until_it_goes_on(way) -> Non
     with network.cut((machine, None)):
         time.sleep(4)
         node.call("RPUSH", "q", "job")
-        for _ in range(KEEPALIVE_S // 10):  # Linux' count of probes wraps around meanwhile
+        for _ in range(pause_s // 10):
             time.sleep(10)
             assert node.call("LLEN", "q") == 1
 
