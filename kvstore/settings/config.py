@@ -326,8 +326,8 @@ class Settings:
     silence_timeout_min_s: float = flag(
         "min-silence-timeout",
         types.SECONDS,
-        "The shortest silence after which a primary is replaced. It applies while the nodes answer "
-        "promptly; after delays, they wait for up to a second. The same on every node.",
+        "The shortest silence after which a primary is replaced. If that is less than a second, the "
+        "wait grows towards one after the nodes have answered late. The same on every node.",
         "0.3",
         redis="min-silence-timeout",
     )
