@@ -1816,7 +1816,7 @@ MUTANTS: Final = (
         "tests/simulation/request_tracker.py",
         "        self.boot = cluster.rng.getrandbits(64)\n",
         "        self.boot = sum(server.name.encode())\n",
-        seed=28,
+        seed=50,
     ),
     Mutant(
         "half-done-again",
