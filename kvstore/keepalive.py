@@ -1,7 +1,8 @@
 """Whether a client is still there, by what TCP knows. A node and ``kv-proxy`` have the same rules.
 
 Rule 1: as with Redis, a client is gone when it closes, or when its host answers nothing for twice
-``tcp-keepalive``; with data on its way, for as long as the kernel retransmits. A host that answers is never gone, however slowly its program reads.
+``tcp-keepalive``; with data on its way, for as long as the kernel retransmits. A host that answers
+is never gone, however slowly its program reads.
 Rule 2: the host of a blocked client is probed each second. While it is *silent* it gets no job, but
 it keeps its connection: its machine may only be paused.
 

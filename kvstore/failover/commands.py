@@ -48,7 +48,7 @@ _UNPROTECTED: Final = _names(
     SENTINEL
     """
 )
-_UNPROTECTED_SUBCOMMANDS: Final = _names("FLUSH KILL PAUSE UNBLOCK")  # of CLIENT and SCRIPT
+_UNPROTECTED_SUBCOMMANDS: Final = _names("flush kill pause unblock")  # of CLIENT and SCRIPT
 # The cluster requeues the element of these unless the client acknowledges it.
 BLOCKING_POPS: Final = _names("BLPOP BRPOP BLMOVE BRPOPLPUSH BLMPOP BZPOPMIN BZPOPMAX BZMPOP")
 _STREAM_READS: Final = _names("XREAD XREADGROUP")
@@ -70,7 +70,7 @@ def is_harmed_by_a_move(request: Request) -> bool:
     """Whether a request in flight may take effect twice, or skip entries, if it is resumed."""
     name, data = request
     if name in (b"CLIENT", b"SCRIPT"):
-        return b"".join(parse_request(data, 0, 2)[0][1:]).upper() in _UNPROTECTED_SUBCOMMANDS
+        return first_argument(data) in _UNPROTECTED_SUBCOMMANDS
     return name in _UNPROTECTED or (name == b"XREAD" and b"$" in unpack(data))
 
 
@@ -121,6 +121,11 @@ READ: Final = pack(b"EXISTS", b"")  # any node that can serve answers it
 def unpack(request: bytes) -> list[bytes]:
     """The arguments of one packed request."""
     return parse_request(request, 0)[0]
+
+
+def first_argument(request: bytes) -> bytes:
+    """A request's script, SHA-1 or subcommand, in lower case; empty if it has no argument."""
+    return b"".join(parse_request(request, 0, 2)[0][1:]).lower()
 
 
 def parse_request(data: bytes, start: int, count_max: int = sys.maxsize) -> tuple[list[bytes], int]:

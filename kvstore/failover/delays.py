@@ -29,7 +29,7 @@ class Delays:
         self._noise = 0.0, 0.0  # the longest recent delay, and when it ended
 
     def record_round_trip(self, took_s: float) -> None:
-        """Count an answer that may have waited for more than the node, so that only the shortest matters."""
+        """Record a handshake's round trip. The shortest one is the node's distance."""
         self._round_trip_s = min(self._round_trip_s, took_s)
 
     def record_probe(self, took_s: float) -> None:

@@ -351,7 +351,7 @@ class Detector:
         while True:
             began_s = now_s()
             try:
-                result = await self._watch(prober, step, wait_s, can_go_on=can_go_on)
+                result = await self._wait_and_suspect(prober, step, wait_s, can_go_on=can_go_on)
             except SilenceError:
                 rest_s = self._rest_s(timeout_s)
                 if wait_s < _TIMEOUTS_MAX * timeout_s and ran_late(began_s, wait_s):
@@ -371,7 +371,7 @@ class Detector:
                     self._silent_verdicts *= self.heard_s - started_s > prober.silence_s
                 return result
 
-    async def _watch(
+    async def _wait_and_suspect(
         self,
         prober: Prober,
         step: Callable[[float], Awaitable[T]],

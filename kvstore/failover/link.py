@@ -168,14 +168,16 @@ class Link:
         """How long to wait for bytes before ``_on_silence`` is due."""
         silence = self._silence
         if silence is None:
-            return self._options.first_wait_s if self._is_hurried else self._options.silence_s
-        if silence.is_pending or self._is_hurried:
+            return (
+                self._options.first_wait_s if self._may_fail_over_early else self._options.silence_s
+            )
+        if silence.is_pending or self._may_fail_over_early:
             return self._options.silence_s / _POLLS_PER_TIMEOUT
         return max(silence.question_due_s - now_s(), TIMEOUT_MIN_S)
 
     @property
-    def _is_hurried(self) -> bool:
-        """Whether it awaits a prompt reply, and could go to another node for that."""
+    def _may_fail_over_early(self) -> bool:
+        """Whether this connection awaits a prompt reply, and could go to another node for that."""
         is_prompt = not (self._is_ready and self._session.is_blocked)
         return self._options.is_adaptive and is_prompt and len(self._cluster.nodes) > 1
 
@@ -183,7 +185,7 @@ class Link:
         """Have the detector find a failure before this connection's own question is due."""
         if self._node in self._cluster.balancers and self._own_address in self._cluster.nodes:
             self._use_node(self._own_address)
-        if self._is_hurried:
+        if self._may_fail_over_early:
             self._node.detector.ask_early(self._io_prober(), waiting_since_s)
 
     def _on_silence(self, deadline: Deadline) -> None:

@@ -17,7 +17,7 @@ from collections.abc import Iterable
 from typing import ClassVar, Final
 from weakref import WeakValueDictionary
 
-from kvstore.failover.commands import Request, parse_request
+from kvstore.failover.commands import Request, first_argument, parse_request
 
 CONNECTION_SCRIPTS_MAX: Final = 500  # as many as Redis 7.4 keeps for all of them
 CONNECTION_SCRIPTS_BYTES_MAX: Final = 4 * 1024 * 1024
@@ -61,16 +61,16 @@ class SentScripts:
         """Note the script that a request of SCRIPTING sends or uses."""
         name, data = request
         if name in _BY_SHA:
-            if self._scripts and (sha := _first_argument(data)) in self._scripts:
+            if self._scripts and (sha := first_argument(data)) in self._scripts:
                 self._scripts.move_to_end(sha)
         elif name != b"SCRIPT":
             self._add(*parse_request(data, 0, 2)[0][1:])
-        elif _first_argument(data) == b"load":  # within MULTI, it is not replicated
+        elif first_argument(data) == b"load":  # within MULTI, it is not replicated
             self._add(*parse_request(data, 0, 3)[0][2:])
 
     def on_success(self, script_request: Request, in_flight: Iterable[Request]) -> None:
         """After SCRIPT FLUSH, keep only the scripts of the requests that follow it."""
-        if _first_argument(script_request[1]) == b"flush":
+        if first_argument(script_request[1]) == b"flush":
             self._scripts.clear()
             self._size_bytes, self.has_forgotten, self.is_incomplete = 0, False, False
             for request in in_flight:
@@ -80,8 +80,7 @@ class SentScripts:
     def may_miss(self, requests: Iterable[Request]) -> bool:
         """Whether one of these requests may get NOSCRIPT for a script that was sent."""
         return self.is_incomplete and any(
-            name in _BY_SHA and _first_argument(data) not in self._scripts
-            for name, data in requests
+            name in _BY_SHA and first_argument(data) not in self._scripts for name, data in requests
         )
 
     def _add(self, text: bytes | None = None) -> None:
@@ -113,11 +112,6 @@ def may_publish(request: Request) -> bool:
     """
     name, data = request
     if name in _BY_SHA:
-        script = _Script.by_sha.get(_first_argument(data))
+        script = _Script.by_sha.get(first_argument(data))
         return script is not None and b"publish" in script.text.lower()
-    return name in (b"EVAL", b"EVAL_RO") and b"publish" in _first_argument(data)
-
-
-def _first_argument(request: bytes) -> bytes:
-    """A request's script, SHA-1 or subcommand, in lower case; empty if it has no argument."""
-    return b"".join(parse_request(request, 0, 2)[0][1:]).lower()
+    return name in (b"EVAL", b"EVAL_RO") and b"publish" in first_argument(data)

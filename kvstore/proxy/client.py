@@ -466,7 +466,7 @@ class Client(asyncio.Protocol):
             self.upstream.connect()
 
     def _check_stall(self, time_s: float) -> None:
-        """Rule 6."""
+        """Close a client that has stalled in the middle of a request or a reply (rule 6)."""
         if not (self._state is FINISHED or self._is_output_full or self._scanner.has_rest):
             self._progress = None
         elif self._stalled_s(time_s) >= STALL_S and not self._is_slow_subscriber:

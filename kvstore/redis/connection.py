@@ -450,7 +450,9 @@ class RedisPyConnection(FailoverConnection):
             await self._io_connect()
         else:
             timeout_s = self._step_timeout_s() * (_BUSY_FACTOR if self._may_queue(outage) else 1)
-            if self._is_hurried and outage.last_failure is None:  # nothing else would end a hang
+            if (
+                self._may_fail_over_early and outage.last_failure is None
+            ):  # nothing else would end a hang
                 timeout_s = min(timeout_s, _HANDSHAKE_FACTOR * self._node.detector.delays.timeout_s)
             await self._connect_within(max(deadline.limit(timeout_s), TIMEOUT_MIN_S))
         self._io_set_timeout(self._first_wait_s)

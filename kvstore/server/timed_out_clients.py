@@ -1,4 +1,4 @@
-"""What a node spares itself for clients that have timed out (G17).
+"""Load shedding for clients that have timed out and closed their connections (G17).
 
 After a stall, the listen queue is full of them. To serve them would take so long that the next
 clients time out too, and the node would never recover.

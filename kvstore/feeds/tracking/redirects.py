@@ -12,7 +12,6 @@ Rule 3: the tracking clients' node tells them that the redirect is broken.
 
 from __future__ import annotations
 
-import logging
 import secrets
 import threading
 from collections import defaultdict, deque
@@ -31,8 +30,6 @@ from kvstore.version import CLUSTER_QUERIES_LEVEL
 from raft.core.limits import APPEND_BYTES_MAX
 from raft.core.membership import MemberId
 from raft.node import RaftNode
-
-log = logging.getLogger(__name__)
 
 HEARTBEAT_S: Final = 0.2  # the minimum interval
 HEARTBEAT_GAP_S_MAX: Final = 1.0  # a longer one means that this node was suspended

@@ -64,8 +64,8 @@ def test_server_when_cut_off_then_it_alone_knows_within_a_second(case, has_write
 
     cut(cluster)
 
-    # An election meanwhile shifts the ticks, so the time is rounded to a ping interval.
-    waited_s = round(cluster.seconds_until(lambda: cut_off(cluster) == names), 1)
+    # An election meanwhile shifts the ticks, which costs one tick of 0.01 s.
+    waited_s = round(cluster.seconds_until(lambda: cut_off(cluster) == names) - 0.01, 2)
     assert waited_s <= 0.8 + 0.2 * len(names[1:])
     assert ever_cut_off(cluster, 1.5) == {*names}
     cluster.cuts.clear()
