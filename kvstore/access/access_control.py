@@ -119,9 +119,11 @@ class AclClient(Protocol):
     """The part of a client used here: see ``kvstore/service/client.py``."""
 
     user: User | None
-    close_after_reply: bool  # it gets the reply to its last request, and no other
-    is_on_loop: bool  # its current command must not wait
 
+    @property
+    def is_closing(self) -> bool: ...  # it gets the reply to its last request, and no other
+    @property
+    def is_on_loop(self) -> bool: ...  # its current command must not wait
     @property
     def is_unrestricted(self) -> bool: ...
     @property
@@ -376,7 +378,7 @@ class AccessControl:
                 is_revoked = is_replay and user is not None and _admits_fewer(user, client.user)
                 client.user = None if is_revoked else user
                 # A client that deletes its own user still gets the reply.
-                if client.user is None and not client.close_after_reply:
+                if client.user is None and not client.is_closing:
                     client.socket.disconnect("its user or its password was removed")
         # Outside the lock, because this compiles the users' channel patterns.
         for client in clients:

@@ -152,7 +152,8 @@ def repair_user(service: Service, argv: Argv, host: str) -> None:
 def _delete_users(client: Client, argv: Argv) -> Reply:
     if DEFAULT_USER.encode() in argv[2:]:
         raise BadRequestError("The 'default' user cannot be removed")
-    client.close_after_reply |= client.user is not None and encode_arg(client.user.name) in argv[2:]
+    if client.user is not None and encode_arg(client.user.name) in argv[2:]:
+        client.close_after_reply()
     count = 0
     for name in argv[2:]:
         if _update_user(client.service, name, lambda _: None):

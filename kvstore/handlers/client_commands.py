@@ -137,7 +137,7 @@ def _disconnect_clients(victims: Sequence[Client], caller: Client | None = None)
     for each in victims:
         if each is caller:
             each.socket.record_close(_KILLED)
-            each.close_after_reply = True
+            each.close_after_reply()
         else:
             each.socket.disconnect(_KILLED)
     return len(victims)
@@ -254,7 +254,5 @@ def _unblock(service: Service, number: int, how: bytes) -> int:
         reply = UnblockedError(UNBLOCKED) if how == b"ERROR" else NULL_ARRAY
         service.blocked_clients.unblock(blocked, (reply, 0))
         return _UNBLOCKED
-    if target.blocked_by != "WAIT" or target.unblocked_with:
-        return _NOT_BLOCKED
-    target.unblocked_with = how.decode()
-    return _UNBLOCKED
+    event = "fail_wait" if how == b"ERROR" else "time_out_wait"
+    return _UNBLOCKED if target.transition(event) else _NOT_BLOCKED

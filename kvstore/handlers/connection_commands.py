@@ -29,8 +29,8 @@ from kvstore.protocol.replies import (
     SimpleString,
     Verbatim,
 )
-from kvstore.protocol.would_block import WouldBlockError
 from kvstore.service.client import Client
+from kvstore.service.client_states import IN_EXEC
 
 # redis-py and Jedis enable client-side caching only from this version on (docs/adr/0025).
 HELLO_VERSION: Final = b"7.4.0"
@@ -57,8 +57,7 @@ def select(client: Client, argv: Argv) -> Reply:
     if service.settings.witness:
         return OK  # clients send it before they ask for the master
     if service.store.databases.count <= number < service.settings.databases:
-        if client.is_on_loop:
-            raise WouldBlockError
+        client.require_thread()
         # The periodic health checks would do this soon anyway.
         service.proposer.add_databases(service.settings.databases)
     client.database = service.store.databases.check(number)
@@ -66,7 +65,7 @@ def select(client: Client, argv: Argv) -> Reply:
 
 
 def quit_(client: Client, argv: Argv) -> Reply:
-    client.close_after_reply = True
+    client.close_after_reply()
     return OK
 
 
@@ -197,7 +196,7 @@ def _client_reply(client: Client, argv: Argv) -> Reply:
     mode = argv[2].upper()
     if mode not in _REPLIES_TO_SKIP:
         raise syntax_error()
-    if client.is_in_exec and mode != b"ON":  # it would swallow the reply to EXEC
+    if client.command_state is IN_EXEC and mode != b"ON":  # it would swallow the reply to EXEC
         raise BadRequestError(
             f"CLIENT REPLY {mode.decode()} is not allowed inside a transaction: send it before MULTI"
         )

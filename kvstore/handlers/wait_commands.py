@@ -25,6 +25,7 @@ from kvstore.protocol.arguments import parse_int, parse_timeout_ms
 from kvstore.protocol.keyless_command_checks import parse_waitaof
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.service.client import Client
+from kvstore.service.client_states import IN_EXEC, WAIT_FAILED, WAIT_TIMED_OUT
 from kvstore.service.cluster_query import ClusterQuery
 from kvstore.service.service import Service
 from kvstore.version import MATCH_INDEXES_LEVEL
@@ -60,22 +61,22 @@ def _wait_for_counts(
 ) -> Sequence[int]:
     """Poll ``count`` until each number reaches ``wanted``, or the wait ends."""
     _cover_inherited_writes(client)
-    if client.is_in_exec:  # as in Redis, nothing waits within a transaction
+    if client.command_state is IN_EXEC:  # as in Redis, nothing waits within a transaction
         return count()
     # In Redis 0 means no timeout; here it means an hour. As in Redis, the wait ends when the client
     # disconnects, so that abandoned threads don't pile up.
     deadline_s = client.service.clock.now_s() + (timeout_ms / 1000 if timeout_ms else WAIT_S_MAX)
-    client.unblocked_with, client.blocked_by = "", "WAIT"
+    client.transition("wait")
     client.update_blocked_index()
     try:
         pause_s = 0.001
         while True:
             counts = count()
-            if client.unblocked_with == "ERROR":
+            if client.command_state is WAIT_FAILED:
                 raise UnblockedError(UNBLOCKED)
             is_enough = all(got >= needed for got, needed in zip(counts, wanted, strict=True))
             is_over = (
-                client.unblocked_with == "TIMEOUT" or client.service.clock.now_s() >= deadline_s
+                client.command_state is WAIT_TIMED_OUT or client.service.clock.now_s() >= deadline_s
             )
             if is_enough or is_over or client.socket.is_read_closed():
                 return counts
@@ -83,7 +84,7 @@ def _wait_for_counts(
             time.sleep(pause_s)
             pause_s = min(1.2 * pause_s, 0.05)
     finally:
-        client.blocked_by = ""
+        client.transition("finish")
         client.update_blocked_index()
 
 
@@ -106,7 +107,7 @@ def _count_synced(client: Client, wanted: int) -> Sequence[int]:
     status, service = _status_or_require_primary(client), client.service
     replicas, is_local, sure = _connected_replicas(status), False, 0
     if _is_committed_on_secondary(client, status):
-        is_local, sure = _copies_of_committed(service, client.last_write_index, replicas)
+        is_local, sure = _copies_of_committed(service, client.writes.last_index, replicas)
         if wanted <= sure:
             return int(is_local and _fsyncs_before_ack(service)), sure
     holders = _members_with_write(client, status)
@@ -117,7 +118,7 @@ def _count_synced(client: Client, wanted: int) -> Sequence[int]:
 
 def _is_committed_on_secondary(client: Client, status: NodeStatus) -> bool:
     """Whether this is a secondary that knows all of the client's writes to be committed."""
-    is_committed = client.last_write_index <= status.commit_index and not _may_be_lost(client)
+    is_committed = client.writes.last_index <= status.commit_index and not _may_be_lost(client)
     return status.role is not Role.LEADER and is_committed
 
 
@@ -154,13 +155,13 @@ def _connected_replicas(status: NodeStatus) -> set[MemberId]:
 def _may_be_lost(client: Client) -> bool:
     """Whether a new primary may have replaced any write that was answered before its commit."""
     is_in_doubt = False
-    for term, index in [*client.async_writes.items()]:
+    for term, index in [*client.writes.uncommitted.items()]:
         outcome = client.service.committed_terms.outcome(term, index)
         is_in_doubt |= outcome == "in doubt"
-        client.has_lost_write |= outcome == "lost"
+        client.writes.has_lost |= outcome == "lost"
         if outcome in ("committed", "lost"):
-            del client.async_writes[term]
-    return is_in_doubt or client.has_lost_write
+            del client.writes.uncommitted[term]
+    return is_in_doubt or client.writes.has_lost
 
 
 def _cover_inherited_writes(client: Client) -> None:
@@ -168,11 +169,11 @@ def _cover_inherited_writes(client: Client) -> None:
 
     These were in batches, so they were committed before their replies.
     """
-    if client.has_inherited_writes:
+    if client.writes.has_inherited:
         service = client.service
         service.node.read_barrier(forward_to_leader=client.is_served_by_any_node)
-        client.last_write_index = max(client.last_write_index, service.store.applied_index)
-        client.has_inherited_writes = False
+        client.writes.last_index = max(client.writes.last_index, service.store.applied_index)
+        client.writes.has_inherited = False
 
 
 # ---- Which nodes have the write ----
@@ -184,7 +185,7 @@ def _members_with_write(client: Client, status: NodeStatus) -> set[MemberId]:
     progress = _match_indexes(status) if is_primary else _query_primary(client.service, status)
     if _may_be_lost(client):  # checked last: the primary may have changed meanwhile
         return set()
-    return {member for member, match in progress.items() if match >= client.last_write_index}
+    return {member for member, match in progress.items() if match >= client.writes.last_index}
 
 
 def _match_indexes(status: NodeStatus) -> dict[MemberId, int]:

@@ -23,6 +23,7 @@ from typing import Final
 
 from kvstore.server.connection import Connection
 from kvstore.service.client import Client
+from kvstore.service.client_states import OPEN
 from kvstore.service.service import Service
 from raft.status import Availability
 
@@ -95,7 +96,7 @@ class ClientMover:
         self._due, self._next_scan_s = sorted(found, key=_urgency), now_s + SCAN_INTERVAL_S
 
     def _should_move(self, client: Client, now_s: float) -> bool:
-        if client.session_mode is None or client.is_draining or client.is_probing:
+        if client.session_mode is None or client.state is not OPEN or client.is_probing:
             return False
         if client in self._moved:
             return False
@@ -131,7 +132,7 @@ class ClientMover:
             is_tracking = client.cache is not None or tracking.is_target(client)
             if client.output_buffer is not None and not is_tracking:
                 return False
-            client.is_draining = True
+            client.drain()
         connection.stop_reading()
         return True
 
@@ -141,7 +142,9 @@ class ClientMover:
             return False
         # A proxy leaves as soon as it has the ticket. A library may not be reading just now.
         output = client.output_buffer
-        return client.is_draining or client.is_proxied or not (output is None or output.is_empty)
+        return (
+            client.state is not OPEN or client.is_proxied or not (output is None or output.is_empty)
+        )
 
 
 def _only_subscribes(client: Client) -> bool:

@@ -45,15 +45,18 @@ class Attempt:
         self,
         requests: list[Request],
         on_done: Callable[[Sequence[Request], int], None],
-        run: Callable[..., None] = operator.call,
+        *,
+        run_on_thread: Callable[..., None] | None = None,
     ) -> None:
         """``on_done`` gets requests that have their results or a ``failure``, and their log index.
 
-        ``run(step, *args)`` executes each later step: at once, or else on the client's thread.
+        ``run_on_thread(step, *args)`` hands each later step to the client's thread. A batch has
+        none, and its steps run at once.
         """
-        self._requests, self._on_done, self._run = requests, on_done, run
+        self._requests, self._on_done = requests, on_done
+        self._run: Callable[..., None] = run_on_thread or operator.call
         self._service = requests[0].client.service
-        self._is_batched = run is operator.call
+        self._is_batched = run_on_thread is None
 
     def start(self) -> None:
         match self._requests[0].kind:
@@ -228,7 +231,7 @@ class Attempt:
         assert blocked is not None
         client.finish_blocking()
         if result is None or client.unacked_pops.requeue_if_disconnected(blocked.delivery):
-            client.close_after_reply = True  # it has left, so nothing more is executed
+            client.close_after_reply()  # it has left, so nothing more is executed
         else:
             if not blocked.wait_entries:  # it never blocked, so it is timed like any other command
                 request.kind = "read" if blocked.is_reading else "write"

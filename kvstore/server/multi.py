@@ -22,7 +22,7 @@ from kvstore.protocol.replies import (
     SimpleString,
     without_traceback,
 )
-from kvstore.protocol.would_block import CatchUpNeededError, WouldBlockError
+from kvstore.protocol.would_block import WouldBlockError
 from kvstore.server import admission, request_stats
 from kvstore.server.reply_encoding import is_resumable
 from kvstore.server.request import QueuedTransaction
@@ -138,18 +138,15 @@ class TransactionHandler:
 
     def _exec(self, argv: Argv, caller: TransactionExecutor) -> Reply:
         client, watched = self._client, self._client.watched
-        if client.is_on_loop:  # which runs EXEC only as a request: see ``exec_request``
-            raise (
-                CatchUpNeededError(may_time_out=False) if self._awaits_catch_up else WouldBlockError
-            )
         if client.queue is None:
             raise BadRequestError("EXEC without MULTI")
+        if client.is_on_loop:  # which runs EXEC only as a request: see ``exec_request``
+            self._catch_up()
+            raise WouldBlockError
         try:
             request = self._build_request(client.queue, argv, caller)
             if request.watched and request.kind != "read":
-                # The client may have read a watched key on any node, so apply everything it could
-                # have seen before checking for changes.
-                if error := self._runner.run_with_retry(self._service.proposer.catch_up):
+                if error := self._runner.run_with_retry(self._catch_up):
                     raise error
                 request.watch_failed = watched.is_touched
             if (request.argvs or request.watched) and not request.watch_failed:
@@ -163,12 +160,10 @@ class TransactionHandler:
         finally:
             client.end_transaction()
 
-    @property
-    def _awaits_catch_up(self) -> bool:
-        client = self._client
-        return (
-            client.queue is not None and bool(client.watched.versions) and not client.has_caught_up
-        )
+    def _catch_up(self) -> None:
+        """Apply the changes of watched keys that the client may have seen on any node."""
+        if self._client.watched.versions:
+            self._client.pass_barrier(self._service.proposer.barrier)
 
     def exec_request(self, argv: Argv, caller: TransactionExecutor) -> QueuedTransaction | None:
         """Return the admitted EXEC as a request for a batch, or None if it is not ready for one.
@@ -177,7 +172,10 @@ class TransactionHandler:
         """
         client, queue = self._client, self._client.queue
         assert queue is not None
-        if self._awaits_catch_up or client.watched.is_touched or client.cache is not None:
+        must_catch_up = client.watched.versions and (
+            client.passed_barrier is not self._service.proposer.barrier
+        )
+        if must_catch_up or client.watched.is_touched or client.cache is not None:
             return None
         specs = (each.command for each in queue.commands if not isinstance(each, KVError))
         if not all(spec.is_for_store or "in_batch" in spec.flags for spec in specs):
@@ -261,11 +259,11 @@ class TransactionHandler:
     ) -> Reply:
         """Run the queue's local commands, and merge their replies with those of the store commands."""
         client, cache = self._client, self._client.cache
-        client.is_in_exec = True
+        client.transition("run_queue")
         try:
             exec_replies = [self._reply_to(queued, replies, caller) for queued in queue.commands]
         finally:
-            client.is_in_exec = False
+            client.transition("finish")
         # CLIENT TRACKING ON takes effect after the reads of the same transaction.
         if client.cache not in (cache, None):
             self._service.feeds.tracking.invalidate_cache(client.cache)

@@ -5,7 +5,8 @@ It reads the socket of each client whose thread is asleep, and takes the receive
 1. A request for the store joins a batch (``kvstore/server/batch.py``).
 2. A command that can't block, such as PING, PUBLISH or a step of a transaction, runs at once
    (``Executor.execute_on_loop``). The flag ``on_loop`` of its spec says so.
-3. AUTH, and EXEC after WATCH, first wait until this node has caught up. Then 1 or 2 follows.
+3. AUTH, and EXEC after WATCH, first pass a barrier (``kvstore/service/barriers.py``). Then 1 or 2
+   follows.
 4. Anything else goes to the client's thread, with the commands after it.
 
 Everything here runs on the thread ``raft-loop``, and must not block.
@@ -13,22 +14,30 @@ Everything here runs on the thread ``raft-loop``, and must not block.
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable
 from functools import partial
+from typing import NamedTuple
 
 from kvstore.listen_queues import ListenQueues
 from kvstore.node.client_pacers import ClientPacers
-from kvstore.protocol.would_block import CatchUpNeededError
 from kvstore.server.batch import Batch
 from kvstore.server.connection import RECEIVE_BYTES, Connection
 from kvstore.server.tls_handshakes import TlsHandshakes
-from kvstore.service.proposals import CATCH_UP_TIMEOUT_S
+from kvstore.service.barriers import Barrier, BarrierNeededError
 from kvstore.service.service import Service
 from raft.core.errors import RaftError
-from raft.requests.pending import PendingRequest
 from raft.transport.event_loop import earliest_timeout
 from raft.transport.sockets import SocketReader
+
+
+class _Waiting(NamedTuple):
+    """The connections behind a barrier that has started."""
+
+    barrier: Barrier
+    connections: list[Connection]
+    deadline_s: float
 
 
 class ClientReader:
@@ -45,10 +54,9 @@ class ClientReader:
         self._blocked_clients, self._pop_acks = service.blocked_clients, service.pop_acks
         # Calls for the next iteration, just before its batch starts. Any thread may append.
         self._deferred: deque[Callable[[], None]] = deque()
-        # The logins that arrived in this iteration. They share a read barrier.
-        self._new_logins: list[Connection] = []
-        # The logins of earlier iterations, with their deadlines, oldest first.
-        self._waiting_logins: deque[tuple[float, list[Connection]]] = deque()
+        # The connections that have reached a barrier in this iteration, and share it.
+        self._new_barriers: dict[Barrier, list[Connection]] = {}
+        self._timed_barriers: deque[_Waiting] = deque()  # of earlier iterations, oldest first
         service.node.call_each_iteration(self._before_sleep)
 
     # ---- Any thread ----
@@ -59,10 +67,10 @@ class ClientReader:
 
     def resume(self, connection: Connection) -> None:
         """Go on with the rest of a pipeline, whose first request has been answered."""
-        self._defer(partial(self._resume, connection))
+        self._defer(self._resume, connection)
 
-    def _defer(self, call: Callable[[], None]) -> None:
-        self._deferred.append(call)
+    def _defer(self, call: Callable[..., None], *args: object) -> None:
+        self._deferred.append(partial(call, *args))
         self._loop.schedule_iteration()
 
     # ---- Thread raft-loop ----
@@ -77,8 +85,8 @@ class ClientReader:
         if self._deferred:
             for _ in range(len(self._deferred)):
                 self._deferred.popleft()()
-        if self._new_logins or self._waiting_logins:
-            next_s = earliest_timeout(next_s, self._advance_logins())
+        if self._new_barriers or self._timed_barriers:
+            next_s = earliest_timeout(next_s, self._advance_barriers())
 
         # Send what was published so far, and answer the publishers.
         flush_s = self._feeds.before_sleep()
@@ -105,15 +113,15 @@ class ClientReader:
         else:
             connection.leave_loop()
 
-    def _resume(self, connection: Connection, *, has_caught_up: bool = False) -> None:
+    def _resume(self, connection: Connection, passed_barrier: Barrier | None = None) -> None:
         if not connection.end_batch():
             return
         client = connection.client
-        client.has_caught_up = has_caught_up
+        client.passed_barrier = passed_barrier
         try:
             # After a failover, the client's thread decides whether the rest may still run.
             is_same_leader = client.last_request.leader_changes == self._leader_changes
-            may_run = is_same_leader and not client.close_after_reply
+            may_run = is_same_leader and not client.is_closing
             if may_run and (self._batch.try_add(connection, ()) or self._try_run_local(connection)):
                 return
         except Exception as error:  # noqa: BLE001  # a bug, which ends this connection only
@@ -121,7 +129,7 @@ class ClientReader:
         else:
             connection.leave_loop()
         finally:
-            client.has_caught_up = False
+            client.passed_barrier = None
 
     @property
     def _leader_changes(self) -> int:
@@ -131,8 +139,10 @@ class ClientReader:
         """Answer the connection's next commands if they can't block. False: its thread must run them."""
         try:
             replies = connection.execute_on_loop()
-        except CatchUpNeededError as needed:
-            return self._try_catch_up(connection, may_time_out=needed.may_time_out)
+        except BarrierNeededError as needed:
+            connection.transition("begin_batch")
+            self._new_barriers.setdefault(needed.barrier, []).append(connection)
+            return True  # continues in ``_advance_barriers``
         if not replies:
             return False
         connection.transition("begin_batch")
@@ -143,45 +153,29 @@ class ClientReader:
             connection.send_batch_reply(replies)
         return True
 
-    # ---- Catching up before a command ----
+    # ---- Barriers before a command ----
 
-    def _try_catch_up(self, connection: Connection, *, may_time_out: bool) -> bool:
-        """Start catching up. Continues in ``_resume``. False if there is no leader to ask."""
+    def _advance_barriers(self) -> float | None:
+        """Start the new barriers, and let overdue commands go on without theirs.
 
-        def on_done(pending: PendingRequest) -> None:
-            if pending.error is None:
-                self._defer(partial(self._resume, connection, has_caught_up=True))
+        Returns the seconds until the next deadline.
+        """
+        now_s, timed = self._service.clock.now_s(), self._timed_barriers
+        while timed and (not timed[0].connections or timed[0].deadline_s <= now_s):
+            self._on_passed(timed.popleft(), None)
+        new, self._new_barriers = self._new_barriers, {}
+        for barrier, connections in new.items():
+            waiting = _Waiting(barrier, connections, now_s + barrier.timeout_s)
+            if barrier.timeout_s < math.inf:
+                timed.append(waiting)
+            barrier.start(partial(self._defer, self._on_passed, waiting))
+        return timed[0].deadline_s - now_s if timed else None
+
+    def _on_passed(self, waiting: _Waiting, error: RaftError | None) -> None:
+        """Resume the connections, and forget them: both the barrier and its deadline end up here."""
+        due, waiting.connections[:] = waiting.connections[:], []
+        for connection in due:
+            if error is None:
+                self._resume(connection, waiting.barrier)
             else:
                 connection.retry_on_client_thread(())
-
-        connection.transition("begin_batch")
-        if may_time_out:
-            self._new_logins.append(connection)
-            return True
-        try:
-            self._service.proposer.catch_up_later(on_done)
-        except RaftError:
-            connection.end_batch()
-            return False
-        return True
-
-    def _advance_logins(self) -> float | None:
-        """Start a read barrier for the new logins, and let overdue ones go on without theirs.
-
-        Returns the seconds until the next deadline. See ``Proposer.try_catch_up``.
-        """
-        now_s, waiting = self._service.clock.now_s(), self._waiting_logins
-        while waiting and (not waiting[0][1] or waiting[0][0] <= now_s):
-            self._resume_logins(waiting.popleft()[1])
-        if logins := self._new_logins:
-            self._new_logins = []
-            waiting.append((now_s + CATCH_UP_TIMEOUT_S, logins))
-            resume = partial(self._defer, partial(self._resume_logins, logins))
-            self._service.proposer.try_catch_up_later(resume)
-        return waiting[0][0] - now_s if waiting else None
-
-    def _resume_logins(self, logins: list[Connection]) -> None:
-        """Resume the logins and empty the list: both the barrier and the deadline end up here."""
-        due, logins[:] = logins[:], []
-        for connection in due:
-            self._resume(connection, has_caught_up=True)

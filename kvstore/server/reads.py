@@ -46,53 +46,68 @@ def execute_reads(
     try:
         if barrier is not None and service.node.is_outdated(barrier):
             return ReadAgainError("another node may have led since the read barrier")
-        store, is_stale, slow_s = machine.store, barrier is None, machine.slow_log.slower_than_s
-        if service.pause.pauses_all or (
-            min(map(_acl_revision_of, requests)) < store.acl_revision
-            and any(store._has_user_changed(r.client.user_name, r.acl_revision) for r in requests)
-        ):
+        if _is_admission_stale(requests):
             return StaleAdmissionError()
-        until_s = clock.now_s() + STEP_S_MAX
-        remaining = (
-            _read_fast_path_gets(store, requests, now_ms, lambda: clock.now_s() > until_s)
-            if slow_s >= FAST_GET_S_MAX
-            else requests
-        )
-        now_s = clock.now_s()
-        for request in remaining:
-            results: list[Result] = []
-            began_s, commands = now_s, request.read_commands()
-            is_quick = len(commands) == 1 or (
-                type(commands) is FastPathGets and slow_s >= FAST_GET_S_MAX
+        until_s, remaining = clock.now_s() + STEP_S_MAX, requests
+        if machine.slow_log.slower_than_s >= FAST_GET_S_MAX:
+            remaining = _read_fast_path_gets(
+                machine.store, requests, now_ms, lambda: clock.now_s() > until_s
             )
-            reads = commands if is_quick else _timed_commands(request, commands, until_s)
-            try:
-                store.read_commands(
-                    reads,
-                    now_ms,
-                    results,
-                    database=request.database,
-                    stale=is_stale,
-                    is_on_loop=is_on_loop,
-                )
-            except ExpiredKeysError:
-                if len(requests) == 1 and not results:
-                    request.has_expired_key = True
-                    return ReadAgainError("a key seems expired, which only the log can confirm")
-            if results:
-                request.set_results(results)
-            now_s = clock.now_s()
-            request.client.flow.read_s = READ_COST_FACTOR * (now_s - began_s) / (len(results) or 1)
-            if is_quick:
-                argv = (request.argvs if type(request) is Watch else commands)[0]
-                machine.slow_log.command_times.totals_s[argv[0]] += now_s - began_s
-                if now_s - began_s >= slow_s and len(commands) == 1:
-                    _log_if_slow(request, argv, now_s - began_s)
-            if now_s > until_s:
+        for request in remaining:
+            is_read = _read(
+                request, now_ms, until_s, is_stale=barrier is None, is_on_loop=is_on_loop
+            )
+            if not is_read and len(requests) == 1:
+                request.has_expired_key = True
+                return ReadAgainError("a key seems expired, which only the log can confirm")
+            if clock.now_s() > until_s:
                 break
     finally:
         machine.lock.release()
     return None
+
+
+def _is_admission_stale(requests: Sequence[Request]) -> bool:
+    """Whether clients have been paused, or a request's user has changed, since their admission."""
+    service = requests[0].client.service
+    store = service.machine.store
+    return service.pause.pauses_all or (
+        min(map(_acl_revision_of, requests)) < store.acl_revision
+        and any(store._has_user_changed(r.client.user_name, r.acl_revision) for r in requests)
+    )
+
+
+def _read(
+    request: Request, now_ms: int, until_s: float, *, is_stale: bool, is_on_loop: bool
+) -> bool:
+    """Execute and time a request's commands until ``until_s``. False if the first met an expired key."""
+    machine, clock = request.client.service.machine, request.client.service.clock
+    results: list[Result] = []
+    began_s, commands, is_done = clock.now_s(), request.read_commands(), True
+    is_timed_as_one = len(commands) == 1 or (
+        type(commands) is FastPathGets and machine.slow_log.slower_than_s >= FAST_GET_S_MAX
+    )
+    try:
+        machine.store.read_commands(
+            commands if is_timed_as_one else _timed_commands(request, commands, until_s),
+            now_ms,
+            results,
+            database=request.database,
+            stale=is_stale,
+            is_on_loop=is_on_loop,
+        )
+    except ExpiredKeysError:
+        is_done = bool(results)
+    if results:
+        request.set_results(results)
+    took_s = clock.now_s() - began_s
+    request.client.flow.read_s = READ_COST_FACTOR * took_s / (len(results) or 1)
+    if is_timed_as_one:
+        argv = (request.argvs if type(request) is Watch else commands)[0]
+        machine.slow_log.command_times.totals_s[argv[0]] += took_s
+        if len(commands) == 1:
+            _log_if_slow(request, argv, took_s)
+    return is_done
 
 
 def _read_fast_path_gets(

@@ -86,9 +86,9 @@ def is_resumable(reply: Reply) -> bool:
 def _end_batch_if_resumable(client: Client, error: KVError) -> KVError:
     """Replace a temporary error with RESUME, and close: the rest of the batch must not overtake."""
     if error.resp_code == BatchExpiredError.resp_code:
-        client.close_after_reply = True
+        client.close_after_reply()
     elif is_resumable(error):
-        client.close_after_reply = True
+        client.close_after_reply()
         return ResumeError(f"{error} (continue with ONCE RESUME)")
     return error
 

@@ -184,14 +184,15 @@ class ReservedConnection(Connection):
             if slot.try_promote():
                 super()._answer(items[position:])
                 return
-            if self.client.close_after_reply:
+            if self.client.is_closing:
                 return
             if not self._allows(item):
                 slot.refuse()
             with slot.answering() as may_run:
                 if not may_run:
                     # As after a protocol error, the rest is drained so that the error can be read.
-                    self._parser.broken = self.client.close_after_reply = True
+                    self._parser.broken = True
+                    self.client.close_after_reply()
                     return
                 super()._answer([item])
 

@@ -85,7 +85,7 @@ class Replay:
     ) -> Iterator[Encoded]:
         """Yield the reply to each (position, item) before ``done_count``."""
         for position, item in items:
-            if client.close_after_reply:
+            if client.is_closing:
                 return
             name = b"" if isinstance(item, KVError) else item[0].upper()
             if name == b"EXEC" and client.queue is not None:
@@ -113,7 +113,7 @@ class Replay:
         now_ms = service.node.cluster_clock.now_ms()
         with service.machine.lock, (store := service.store).viewed_at(now_ms):
             digest = versions_digest(store.context, store.databases[client.database], read)
-        if digest == self._read_versions[position] or client.close_after_reply:
+        if digest == self._read_versions[position] or client.is_closing:
             return reply
         return [encode(client, [], ReplyLostError(_EXECUTED))]
 

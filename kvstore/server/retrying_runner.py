@@ -27,7 +27,6 @@ from kvstore.errors import (
     from_raft,
 )
 from kvstore.protocol.replies import without_traceback
-from kvstore.protocol.would_block import WouldBlockError
 from kvstore.server import admission, request_stats
 from kvstore.server.engine import Attempt, track_reads
 from kvstore.server.reads import ReadAgainError
@@ -35,6 +34,7 @@ from kvstore.server.request import Request, Transaction
 from kvstore.server.request_cost import is_short
 from kvstore.server.timed_out_clients import refuse_if_abandoned
 from kvstore.service.client import Client
+from kvstore.service.client_states import OPEN
 from kvstore.state.state_machine import STALE_ATTEMPTS_MAX
 from kvstore.version import USERS_LEVEL
 from raft.core.errors import AskAgainError, NoLeaderError, NotLeaderError, RaftError
@@ -80,7 +80,7 @@ class RequestRunner:
         """
         if self._is_mid_pipeline:
             self._is_mid_pipeline = False
-        elif self._refusal is None or not self._client.is_draining:
+        elif self._refusal is None or self._client.state is OPEN:
             self._held_until_s = self._refusal = None
 
     def refuse_rest_of_pipeline(self, error: KVError) -> None:
@@ -97,8 +97,6 @@ class RequestRunner:
             if not queue.try_take(client.flow, request.cost_s, start, is_on_thread=True):
                 granted.get()
                 refuse_if_abandoned(request)
-                if client.disconnected_while_waiting:
-                    self._refusal = NoPrimaryError()
         try:
             yield
         finally:
@@ -132,7 +130,7 @@ class RequestRunner:
         elif error is not None:
             request.error = error
         if request.error is None:
-            last_index = self._client.last_write_index
+            last_index = self._client.writes.last_index
             if request.client.is_recorded:
                 request_stats.record_completion(self._service, [request], began_s, last_index)
 
@@ -174,7 +172,7 @@ class RequestRunner:
             steps.put(partial(step, *args))
 
         kind = request.kind
-        attempt = Attempt([request], lambda *outcome: done.append(outcome), run)
+        attempt = Attempt([request], lambda *outcome: done.append(outcome), run_on_thread=run)
         if kind == "wait" and not (client.is_served_by_any_node or request.is_local):
             self._node.check_leading()
         if kind == "read" and not request.is_local:
@@ -216,22 +214,24 @@ class RequestRunner:
         if not pause.wait_if_paused(writes=writes, wait_s=0.0):
             return None
         self._service.fair_queue.end_turn(client.flow)
-        client.blocked_by = "PAUSE"
+        client.transition("pause")
         client.update_blocked_index()
         is_ending = False
         while not is_ending and pause.wait_if_paused(
-            writes=writes, wait_s=PAUSE_POLL_S, gives_up=lambda: client.is_draining
+            writes=writes, wait_s=PAUSE_POLL_S, gives_up=lambda: client.state is not OPEN
         ):
-            is_ending = pause.is_active and (client.is_draining or client.socket.is_read_closed())
-        client.blocked_by = ""
+            is_ending = pause.is_active and (
+                client.state is not OPEN or client.socket.is_read_closed()
+            )
+        client.transition("finish")
         client.update_blocked_index()
-        if is_ending and client.is_draining:
+        if is_ending and client.state is not OPEN:
             return NoPrimaryError("clients are paused, and this node is closing its connections")
         # An operator may have killed the connection meanwhile to cancel this command.
         # And a Redis client that has closed it may have sent the command again.
         has_given_up = client.wire_protocol == "resp" and client.socket.has_peer_closed()
         if is_ending or has_given_up or not client.socket.sleep_while_connected(0):
-            client.close_after_reply = True
+            client.close_after_reply()
             return NoPrimaryError("the connection has ended during a pause")
         return None
 
@@ -260,7 +260,7 @@ class RequestRunner:
             except (NoLeaderError, NotLeaderError) as error:
                 if self._is_final_error(error):
                     refusal = from_raft(error)
-                    self._refusal = refusal if self._client.is_draining else None
+                    self._refusal = refusal if self._client.state is not OPEN else None
                     return refusal
                 if not self._wait_for_primary(error):
                     self._refusal = from_raft(error)
@@ -274,8 +274,7 @@ class RequestRunner:
 
     def _wait_for_primary(self, error: RaftError) -> bool:
         """Wait until another attempt makes sense. Returns False if the pipeline's time is up."""
-        if self._client.is_on_loop:
-            raise WouldBlockError
+        self._client.require_thread()
         if isinstance(error, AskAgainError):
             return True  # the attempt waited, and there is a primary now
         if self._node.stall_reason:
@@ -300,8 +299,7 @@ class RequestRunner:
         """Return an error if the cluster level is below ``needed``, even after catching up."""
         if self._machine.store.cluster_level.level >= needed:
             return None
-        if self._client.is_on_loop:
-            raise WouldBlockError
+        self._client.require_thread()
         # A node that has just started may not have applied the level yet.
         if error := self.run_with_retry(self._service.proposer.catch_up):
             return error

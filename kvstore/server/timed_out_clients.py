@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from kvstore.commands.request_parser import RequestParser
-from kvstore.errors import BusyError
+from kvstore.errors import BusyError, NoPrimaryError
 from kvstore.keepalive import has_timed_out
 from kvstore.protocol.parser import ParsedRequest
 from kvstore.server.request import Request
@@ -29,8 +29,10 @@ _SUBCOMMANDS: Final = (
 
 
 def refuse_if_abandoned(request: Request) -> bool:
-    """Give a read that has waited for its turn an error if its client has timed out meanwhile."""
-    if request.kind == "read" and has_timed_out(request.client.socket.sock):
+    """Give a request that has waited, for its turn or a primary, an error if its client has left."""
+    if request.client.disconnected_while_waiting:
+        request.error = NoPrimaryError()
+    elif request.kind == "read" and has_timed_out(request.client.socket.sock):
         request.error = BusyError("this node is overloaded, and the client has closed its side")
     return request.error is not None
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+import threading
 import weakref
 from collections.abc import Callable, Iterable, Mapping
 from typing import cast
@@ -21,8 +22,19 @@ from kvstore.protocol.arguments import encode_arg
 from kvstore.protocol.parser import Parser
 from kvstore.protocol.replies import Argv
 from kvstore.protocol.resp import encode_request
+from kvstore.protocol.would_block import WouldBlockError
+from kvstore.service.barriers import Barrier, BarrierNeededError
 from kvstore.service.batch_session import BatchSessionMode
 from kvstore.service.client_socket import ClientSocket
+from kvstore.service.client_states import (
+    CLOSING,
+    DRAINING,
+    ON_LOOP,
+    ON_THREAD,
+    OPEN,
+    PAUSED,
+    TRANSITIONS,
+)
 from kvstore.service.consumer_reserve import ReserveClaim
 from kvstore.service.fair_queue import Flow
 from kvstore.service.service import Service
@@ -54,6 +66,19 @@ class Activity:
         self.pushed_s: float | None = None  # when it was last given a push message
         self.received_bytes = 0
         self.sent_bytes = 0  # counted when they are produced, which may be long before they leave
+
+
+class WriteHistory:
+    """What WAIT must know about a client's writes."""
+
+    __slots__ = ("has_inherited", "has_lost", "last_index", "uncommitted")
+
+    def __init__(self) -> None:
+        self.last_index = 0  # in the log
+        # By term, the index of its last write that was acknowledged before the commit.
+        self.uncommitted: dict[int, int] = {}
+        self.has_lost = False  # WAIT has found a lost write, and none has followed
+        self.has_inherited = False  # those of an earlier connection, at an unknown index
 
 
 class ReplicationState:
@@ -93,23 +118,15 @@ class Client:
         self.queue: CommandQueue | None = None  # the commands queued since MULTI
         self.watched = WatchedKeys()  # for its next EXEC
         self.session_mode: BatchSessionMode | None = None  # set by ONCE HELLO
-        self.close_after_reply = False  # as after QUIT: later commands are not answered
-        self.is_draining = False  # the node has stopped reading, and answers what it has received
-        # The event loop runs its current command, which raises WouldBlockError instead of waiting.
-        self.is_on_loop = False
-        self.has_caught_up = False  # the event loop has answered a CatchUpNeededError
-        self.last_write_index = 0  # in the log, for WAIT
-        # By term, the index of its last write that was acknowledged before the commit.
-        self.async_writes: dict[int, int] = {}
-        self.has_lost_write = False  # WAIT has found one, and it has not written since
-        self.has_inherited_writes = False  # from an earlier connection, at an unknown index
-        self.is_in_exec = False  # its queued commands are being executed
+        self.state = OPEN
+        self.command_state = ON_THREAD
+        self._state_lock = threading.Lock()  # guards changes of both
+        self.passed_barrier: Barrier | None = None  # by the event loop, for the next command
+        self.writes = WriteHistory()
         self.replies_to_skip: float = 0  # CLIENT REPLY SKIP or OFF
         self.last_request = LastRequest(self.began_s)
         self.flow = Flow()
         self.activity = activity = Activity()
-        self.blocked_by = ""  # "PAUSE" or "WAIT", while blocked on that
-        self.unblocked_with = ""  # "TIMEOUT" or "ERROR": CLIENT UNBLOCK ended its WAIT
         self.blocked: BlockedClient | None = None  # set during a blocking command
         self.delivery: Delivery | None = None  # the popped element in the reply that is being sent
         self.watcher: Watcher | None = None  # set by FOLLOW
@@ -128,6 +145,48 @@ class Client:
         self.wake_for_pushes: Callable[[], None] = lambda: None
         # Its CLIENT TRACKING state: see ``kvstore/feeds/tracking/tracker.py``.
         self.cache: ClientCache | None = None
+
+    # ---- States: see ``client_states.py`` ----
+
+    def drain(self) -> None:
+        """Mark the client as DRAINING, unless it is further along. Any thread."""
+        with self._state_lock:
+            self.state = max(self.state, DRAINING)
+
+    def close_after_reply(self) -> None:
+        """Answer no command after the current one."""
+        with self._state_lock:
+            self.state = CLOSING
+
+    @property
+    def is_closing(self) -> bool:
+        return self.state is CLOSING
+
+    def transition(self, event: str) -> bool:
+        """Change ``command_state`` as TRANSITIONS says. False if the event has no effect. Any thread."""
+        with self._state_lock:
+            following = TRANSITIONS[event].get(self.command_state)
+            self.command_state = following or self.command_state
+        return following is not None
+
+    @property
+    def is_on_loop(self) -> bool:
+        return self.command_state is ON_LOOP
+
+    def require_thread(self) -> None:
+        """Raise WouldBlockError on the event loop. Call it before a command waits or has an effect."""
+        if self.command_state is ON_LOOP:
+            raise WouldBlockError
+
+    def pass_barrier(self, barrier: Barrier) -> None:
+        """Wait for the barrier. Raises a RaftError, or BarrierNeededError on the event loop."""
+        if barrier is self.passed_barrier:
+            return
+        if self.command_state is ON_LOOP:
+            raise BarrierNeededError(barrier)
+        barrier.wait(self.service.clock)
+
+    # ---- Users, transactions and subscriptions ----
 
     def refresh_user(self) -> None:
         """Bring ``user`` and ``acl_revision`` up to date. Call it just before a request's admission."""
@@ -168,7 +227,7 @@ class Client:
     @property
     def is_blocked(self) -> bool:
         """Whether it is in a blocking command, WAIT or CLIENT PAUSE."""
-        return bool(self.blocked_by or self.blocked)
+        return self.command_state >= PAUSED or self.blocked is not None
 
     def update_blocked_index(self) -> None:
         """Update ``Service.blocked``, which lets INFO count blocked clients without a scan.
@@ -176,7 +235,7 @@ class Client:
         Other clients must not wait for the memory that a blocked client has reserved.
         """
         if self.is_blocked:
-            self.service.request_budget.on_idle(self, keeps=self.blocked_by == "PAUSE")
+            self.service.request_budget.on_idle(self, keeps=self.command_state is PAUSED)
             self.service.blocked[self.id] = self
             self.service.commit_waiters.renew()
         else:
@@ -283,7 +342,7 @@ class Client:
     def record_write(self, index: int) -> None:
         """Record the log index of its latest write. 0 means that it wrote nothing."""
         if index:
-            self.last_write_index, self.has_lost_write = index, False
+            self.writes.last_index, self.writes.has_lost = index, False
 
     @property
     def allows_stale_reads(self) -> bool:
@@ -294,7 +353,7 @@ class Client:
         """``record_write`` for a proposal, which may have been answered before its commit."""
         self.record_write(pending.last_index)
         if pending.ack_before_apply and pending.error is None:
-            self.async_writes[pending.term] = pending.last_index
+            self.writes.uncommitted[pending.term] = pending.last_index
             self.service.committed_terms.add(pending.term)
 
     def finish_blocking(self) -> None:

@@ -11,13 +11,13 @@ from kvstore.access.access_control import AclClient
 from kvstore.feeds.blocking.blocked_client import BlockedClient
 from kvstore.feeds.output_buffers import OutputBuffer
 from kvstore.feeds.tracking.redirects import RedirectTarget
+from kvstore.service.barriers import Barrier
 
 
 class ConnectedClient(AclClient, RedirectTarget, Protocol):
     """A client in ``Service.clients``. See ``kvstore/service/client.py`` for its fields."""
 
-    has_caught_up: bool
-
+    def pass_barrier(self, barrier: Barrier) -> None: ...
     @property
     def blocked(self) -> BlockedClient | None: ...
     @property

@@ -7,6 +7,7 @@ import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
+from functools import partial
 from typing import Final, Literal
 
 from kvstore.errors import BusyError, KVError, NotYetKnownError
@@ -14,6 +15,7 @@ from kvstore.protocol.arguments import DATABASES
 from kvstore.protocol.batch_tag import BatchTag
 from kvstore.protocol.fast_path import FastPathSets
 from kvstore.protocol.replies import Argv, Reply, without_traceback
+from kvstore.service.barriers import Barrier, OnPassed
 from kvstore.service.client_pause import ClientPause
 from kvstore.service.memory_limit import MemoryLimit
 from kvstore.service.stats import Statistics
@@ -121,6 +123,8 @@ class Proposer:
         self._confirmed = (-1, 0.0)  # the term of the last ``try_catch_up``, and when it began
         self._backlog_keys = PURGE_KEYS_MAX  # for the next batch
         self._forward_to_leader = forward_to_leader
+        self.barrier = Barrier(self._catch_up_later)  # see ``catch_up``
+        self.brief_barrier = Barrier(self._try_catch_up_later, CATCH_UP_TIMEOUT_S)
 
     @staticmethod
     def with_envelopes(commands: Iterable[Argv], database: int) -> list[Write]:
@@ -297,12 +301,8 @@ class Proposer:
 
     def catch_up(self, forward_to_leader: bool | None = None) -> None:
         """Wait until everything that any client could have seen is applied here. Raises a RaftError."""
-        try:
-            self._node.wait_until_applied()
-        except RaftError:
-            if not (self._forward_to_leader() if forward_to_leader is None else forward_to_leader):
-                raise
-            self._node.read_barrier(forward_to_leader=True)
+        start = partial(self._catch_up_later, forward_to_leader=forward_to_leader)
+        Barrier(start).wait(self._node.clock)
 
     def catch_up_for_change(self, forward_to_leader: bool | None = None) -> None:
         """Catch up, and check the running command's admission again, before it changes the state.
@@ -314,34 +314,37 @@ class Proposer:
             RECHECK_ADMISSION.set(None)  # the command's own changes must not stop it half way
             recheck()
 
-    def catch_up_later(self, on_done: Callable[[PendingRequest], None]) -> None:
-        """Non-blocking ``catch_up``. Continues in ``on_done``, or raises a RaftError."""
-        if self._node.is_leader:
-            self._node.call_when_applied(on_done)
-        else:
-            self._node.read_later(on_done, forward_to_leader=self._forward_to_leader())
+    def _catch_up_later(self, on_passed: OnPassed, forward_to_leader: bool | None = None) -> None:
+        def on_done(pending: PendingRequest) -> None:
+            on_passed(pending.error)
+
+        if forward_to_leader is None:
+            forward_to_leader = self._forward_to_leader()
+        try:
+            if self._node.is_leader:
+                self._node.call_when_applied(on_done)
+            else:
+                self._node.read_later(on_done, forward_to_leader=forward_to_leader)
+        except RaftError as error:
+            on_passed(without_traceback(error))
 
     def try_catch_up(self) -> None:
         """Like ``catch_up``, but give up silently after CATCH_UP_TIMEOUT_S."""
-        done = threading.Event()
-        self.try_catch_up_later(done.set)
-        clock = self._node.clock
-        clock.wait_until(clock.now_s() + CATCH_UP_TIMEOUT_S, done.wait)
+        self.brief_barrier.wait(self._node.clock)
 
-    def try_catch_up_later(self, on_done: Callable[[], None]) -> None:
-        """Call ``on_done`` once this node has caught up or failed to. The caller keeps the time."""
+    def _try_catch_up_later(self, on_passed: OnPassed) -> None:
         node, began_s = self._node, self._node.clock.now_s()
 
-        def on_barrier(barrier: PendingRequest) -> None:
+        def on_done(barrier: PendingRequest) -> None:
             if barrier.error is None:
                 self._confirmed = barrier.term, began_s
-            on_done()
+            on_passed(None)
 
         if node.has_leader:
             with suppress(RaftError):
-                node.read_later(on_barrier, forward_to_leader=True)
+                node.read_later(on_done, forward_to_leader=True)
                 return
-        on_done()
+        on_passed(None)
 
     @property
     def is_up_to_date(self) -> bool:

@@ -20,6 +20,7 @@ from kvstore.protocol.arguments import decode_arg
 from kvstore.protocol.replies import Argv
 from kvstore.service.activity.recent import TOOL_COMMANDS, WINDOW_S, Interval, RequestSample
 from kvstore.service.client import Client
+from kvstore.service.client_states import PAUSED
 from kvstore.service.cluster_query import ClusterQuery
 from kvstore.service.service import Service
 from kvstore.state.entry_payload import decode_argvs, encode_argvs
@@ -182,7 +183,8 @@ def _blocked_clients(
 ) -> list[tuple[str, int, str | None, int, float]]:
     waits_s: defaultdict[tuple[str, int, str | None], list[float]] = defaultdict(list)
     for client in clients:
-        command, key = client.blocked_by, None
+        state, key = client.command_state, None
+        command = "PAUSE" if state is PAUSED else "WAIT" if state > PAUSED else ""
         if (blocked := client.blocked) is not None and not command:
             spec = registry.lookup(blocked.argv)
             command = spec.name

@@ -33,6 +33,7 @@ from kvstore.protocol.resp import encode_request
 from kvstore.server.engine import Attempt
 from kvstore.server.listener import TCPServer
 from kvstore.server.request import Request
+from kvstore.service.barriers import Barrier
 from kvstore.service.client import Client
 from kvstore.service.client_socket import ClientSocket
 from kvstore.settings.config import RedisOptions
@@ -174,11 +175,11 @@ def test_login_refreshes_users_whether_the_password_is_right_or_wrong(
     acl(server, "SETUSER", "ann", "on", ">pw", "~*", "+@all")
     asked: list[str] = []
 
-    def catch_up(on_done: Callable[[], None]) -> None:
+    def catch_up(on_passed) -> None:
         asked.append("news")
-        on_done()
+        on_passed(None)
 
-    monkeypatch.setattr(server.service.proposer, "try_catch_up_later", catch_up)
+    monkeypatch.setattr(server.service.proposer, "brief_barrier", Barrier(catch_up))
 
     assert client(server).execute_command("AUTH", "ann", "pw")  # type: ignore[no-untyped-call]
     with pytest.raises(redis.AuthenticationError):

@@ -147,7 +147,7 @@ def test_pause_when_it_is_for_all_then_the_cluster_goes_on(server: TCPServer) ->
         reader.sock = socket.create_connection(server.socket.getsockname(), timeout=WAIT_TIMEOUT_S)
         reader.file = reader.sock.makefile("rb")
         reader.send_lines("PING")
-        eventually(lambda: any(c.blocked_by for c in list(server.service.clients.values())), "wait")
+        eventually(lambda: any(c.is_blocked for c in list(server.service.clients.values())), "wait")
         assert b"node1" in operator.execute_command("STATUS").encode()
         assert answer_admin_request(server.service, b"STATUS")
 

@@ -150,7 +150,7 @@ def test_waitaof_at_a_secondary_without_an_answer_of_the_primary_counts_what_a_c
     with RespConnection(server.socket.getsockname()) as connection:
         client_id = connection.ask("CLIENT", "ID")
         assert isinstance(client_id, int)
-        server.service.clients[client_id].last_write_index = 5
+        server.service.clients[client_id].writes.last_index = 5
 
         assert connection.ask("WAITAOF", "0", "0", "0") == expected
 
@@ -208,7 +208,7 @@ def test_async_write_when_a_failover_may_have_replaced_it_then_no_disk_is_counte
         client_id = connection.ask("CLIENT", "ID")
         assert isinstance(client_id, int)
         client = server.service.clients[client_id]
-        client.last_write_index, client.async_writes = 5, {node.term + term: 5}
+        client.writes.last_index, client.writes.uncommitted = 5, {node.term + term: 5}
 
         assert connection.ask("WAITAOF", "0", "0", "0") == [is_counted, 0]
 

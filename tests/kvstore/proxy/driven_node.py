@@ -136,7 +136,7 @@ class NodeConnection(asyncio.Protocol):
                 self._is_blocked = is_pop and reply == b""
         self._transport.write(b"".join(output + self._pushes.messages))
         self._pushes.messages.clear()
-        if self._client.close_after_reply:
+        if self._client.is_closing:
             self._transport.close()
 
     def _begin(self) -> None:

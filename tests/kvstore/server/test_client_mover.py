@@ -14,6 +14,7 @@ import pytest
 from kvstore.redis import Redis
 from kvstore.server.client_mover import ACTIVE_S, MOVE_S_MAX, STEP_S, ClientMover
 from kvstore.server.listener import TCPServer
+from kvstore.service.client_states import OPEN
 from kvstore.service.service import Service
 from kvstore.service.stopping_nodes import StoppingNodes
 from kvstore.testing import Cluster
@@ -66,13 +67,13 @@ def is_open(wire: Wire) -> bool:
 
 
 def staying_count(server: TCPServer) -> int:
-    return sum(not each.client.is_draining for each in server._connections.copy())
+    return sum(each.client.state is OPEN for each in server._connections.copy())
 
 
 def test_subscription_that_follows_the_move_is_refused_so_that_it_begins_elsewhere(server, dial):
     wire = dial()
     (connection,) = server._connections.copy()
-    connection.client.is_draining = True  # as the mover does, just before it stops reading
+    connection.client.drain()  # as the mover does, just before it stops reading
 
     assert wire.ask("SUBSCRIBE news") == ["-RESUME"]
     assert not connection.client.is_subscribed

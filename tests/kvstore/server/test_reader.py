@@ -19,6 +19,7 @@ from kvstore.server.client_threads import IDLE_S_MAX, ClientThread, ClientThread
 from kvstore.server.connection import Connection
 from kvstore.server.connection_states import ConnectionState
 from kvstore.server.listener import TCPServer
+from kvstore.service.client_states import OPEN
 from kvstore.service.feeds import Feeds
 from kvstore.service.proposals import CATCH_UP_TIMEOUT_S
 from kvstore.state.store import READ_MAX
@@ -511,7 +512,7 @@ def test_idle_timeout_when_a_request_is_arriving_then_the_client_is_not_idle(
     server.cron._idle_checked_s = 0.0
     server.cron._close_idle_clients()
 
-    assert not found.client.is_draining
+    assert found.client.state is OPEN
     sock.sendall(request[500:])
     assert sock.recv(100) == b"+OK\r\n"
 

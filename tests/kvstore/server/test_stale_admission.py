@@ -380,7 +380,7 @@ CHANGES = [
 def test_change_of_the_cluster_when_its_permission_was_revoked_then_it_is_refused(
     ann, server, node, before, line
 ):
-    before(lambda: set_user(node, "ann", "+auth +echo"), "wait_until_applied")
+    before(lambda: set_user(node, "ann", "+auth +echo"), "call_when_applied")
     ann.send_lines(line)
 
     assert replies_to(ann).startswith("-NOPERM")
@@ -390,7 +390,7 @@ def test_change_of_the_cluster_when_its_permission_was_revoked_then_it_is_refuse
 
 @pytest.mark.parametrize("line", ["SCRIPT FLUSH", "SCRIPT LOAD return(1)", "FUNCTION FLUSH"])
 def test_change_of_the_cluster_when_a_pause_has_begun_then_it_is_refused(ann, node, before, line):
-    before(lambda: pause(node, only_writes=False), "wait_until_applied")
+    before(lambda: pause(node, only_writes=False), "call_when_applied")
     ann.send_lines(line)
 
     assert b"clients are paused" in ann.file.readline()

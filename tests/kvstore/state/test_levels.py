@@ -436,12 +436,14 @@ def test_write_when_the_node_has_just_started_then_waits_for_what_was_agreed_on(
     """Until its log is applied, it does not know what all members know."""
     waits: list[int] = []
 
-    def apply_log() -> int:
+    call_when_applied = node.call_when_applied
+
+    def apply_log(on_done) -> None:
         waits.append(1)
         agree_on(node.store, PROGRAM.level)
-        return 1
+        call_when_applied(on_done)
 
-    monkeypatch.setattr(node, "wait_until_applied", apply_log)
+    monkeypatch.setattr(node, "call_when_applied", apply_log)
     client = RawClient(server)
 
     for line, reply in NEW_WRITES:
@@ -477,10 +479,10 @@ def test_write_when_the_node_does_not_lead_then_the_client_is_redirected(
 ) -> None:
     """A secondary that has just started must not report an upgrade when there is none."""
 
-    def refuse() -> int:
+    def refuse(_) -> None:
         raise NotLeaderError(Member("m" * 16, "node2", "10.0.0.2", 6379, 16379, voter=True))
 
-    monkeypatch.setattr(node, "wait_until_applied", refuse)
+    monkeypatch.setattr(node, "call_when_applied", refuse)
     server.service.apply_settings(replace(server.service.settings, secondaries="refuse"))
     client = RawClient(server)
 
