@@ -97,8 +97,8 @@ HEURISTICS: Final = (
     ),
     Heuristic(
         "pacing of saves",
-        "kvstore/state/duty_cycle.py",
-        {"and may_pause():": "and False:"},
+        "kvstore/state/background_work.py",
+        {"and self._can_wait():": "and False:"},
         [loads.STEADY],
     ),
 )

@@ -145,6 +145,10 @@ class InternalApi:
         """The durations of the writes to the log, with their syncs."""
         return deepcopy(self._driver.writer.write_durations)
 
+    def forget_write_phases(self) -> None:
+        """Free what ``write_phases`` knows of past writes."""
+        self._driver.applier.latency_trace.clear()
+
     def write_phases(self, index: int, began_s: float, ended_s: float) -> WritePhases | None:
         """The phases of entry ``index``; None if it is no longer traced, or predates ``began_s``."""
         return self._driver.applier.latency_trace.phases(index, began_s, ended_s)

@@ -131,6 +131,7 @@ ROTATING = (
     "tests/kvstore/cluster/test_security.py",
     "tests/kvstore/proxy/test_feedback_loop.py",
     "tests/test_raft_alone.py",
+    "tests/kvstore/node/test_small_disks.py",
 )
 
 

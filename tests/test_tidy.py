@@ -59,7 +59,7 @@ SHARED: Final = (
         "kvstore.text",
         "kvstore.keepalive",
         "kvstore.listen_queues",
-        "kvstore.throttled_log",
+        "kvstore.log_limit",
         "kvstore.sd_notify",
         "kvstore.progress_reports",
         "kvstore.startup",
@@ -99,11 +99,15 @@ NOT_PURE: Final = (
     # They keep the state on disk, or read it from there.
     *("kvstore.state.state_db", "kvstore.state.state_schema", "kvstore.state.snapshots"),
     *("kvstore.state.in_place_compaction", "kvstore.state.rdb_writer"),
-    *("kvstore.state.background_process", "kvstore.state.duty_cycle"),
+    *(
+        "kvstore.state.background_process",
+        "kvstore.state.background_work",
+        "kvstore.state.data_disk",
+    ),
     *("kvstore.state.log_replay", "kvstore.state.point_in_time"),
     *("raft.apply.file_state", "raft.apply.halt_file", "raft.apply.witness"),
     # They have the threads and locks around the pure code.
-    *("kvstore.state.state_machine", "kvstore.state.replica_stream"),
+    *("kvstore.state.state_machine", "kvstore.state.replica_stream", "kvstore.state.saves"),
     *("raft.apply.applier", "raft.requests.pending"),
     # They concern one process: its memory, its durations, and request ids seeded by its boot id.
     *("kvstore.state.memory_budget", "kvstore.state.local.slow_log", "raft.requests.tracker"),
@@ -116,6 +120,7 @@ IMPURE_IMPORTS = {
 }
 IMPURE_ALLOWED = {
     ("kvstore.health.node_checks", "datetime"),  # to format a given time
+    ("kvstore.state.disk_budget", "pathlib"),  # only as a type
     ("raft.core.membership", "secrets"),  # for new_id(), which no pure module may call (see below)
     ("raft.driver.legacy_chunks", "io"),  # for BytesIO, which returns its content without a copy
     ("kvstore.state.entry_payload", "io"),  # for BytesIO, which cuts bytes into pieces in C
@@ -340,6 +345,7 @@ READS_REAL_TIME: Final = {
 }
 # Those that name ``REAL_CLOCK``, as the default of a parameter or a field.
 DEFAULTS_TO_REAL_CLOCK: Final = {
+    *("kvstore.node.log_output", "kvstore.state.state_db"),  # they come before the node
     *("kv_store_server", "raft.replica"),  # the two ways to start a node
     *("raft.transport.listener", "kvstore.server.listener"),  # released constructors
     *("raft.apply.file_state", "kvstore.state.state_machine"),  # they load a state without a node

@@ -21,7 +21,8 @@ maxMemoryPolicy: noeviction
 # Further requests and limits, such as {limits: {cpu: 2}}. They take precedence over cpu and memory.
 resources: {}
 
-# Each node's volume. Kubernetes does not let an upgrade change these.
+# Each node's volume. Kubernetes does not let an upgrade change these. The size is enough for the
+# default memory and eight backups: see "The size of a disk" in docs/CLUSTERING.md.
 storage:
   size: 8Gi
   className: ""  # the cluster's default

@@ -30,7 +30,6 @@ from typing import Final, Protocol
 from kvstore.feeds.client_sockets import send_nonblocking_without_gil, sleep_unless_disconnected
 from kvstore.protocol.replies import REPLIES_BYTES_MAX, ChunkedBytes, Encoded, reply_size_bytes
 from kvstore.settings.buffer_limits import BufferLimit
-from kvstore.throttled_log import ThrottledLog
 from raft.transport.sockets import SocketReader, send_nonblocking, shutdown_socket
 from raft.util.clock import Clock
 
@@ -163,7 +162,6 @@ class ReplySender:
     ) -> None:
         self._bytes_max = bytes_max
         self.clock = clock
-        self.log = ThrottledLog(log, clock.now_s)
         # Guards the fields below. Held for memory work only.
         self._lock = threading.Lock()
         self._waiting: set[_PendingSend] = set()
@@ -224,7 +222,7 @@ class ReplySender:
                 sharers[id(buffer)] -= 1
                 if not sharers[id(buffer)]:
                     held_bytes -= len(buffer)
-            self.log.warning("a client that does not read is cut off: too many replies wait")
+            log.warning("a client that does not read is cut off: too many replies wait")
             slowest.disconnect()
 
 
@@ -378,7 +376,7 @@ class OutputBuffer:
         else:
             is_over |= self._replies.clock.now_s() - self._over_soft_limit_since_s > limit.soft_s
         if is_over and not self._is_closed:
-            self._replies.log.warning(
+            log.warning(
                 "a subscriber that does not read is cut off: %d bytes of messages wait%s, more than %s allows",
                 self._waiting_bytes,
                 self._address and f" for {self._address}",

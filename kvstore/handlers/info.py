@@ -229,7 +229,7 @@ def memory_section(service: Service) -> Mapping[str, object]:
         "mem_total_replication_buffers": backlog_bytes,  # replicas share the backlog
         "mem_clients_slaves": 0,
         "mem_cluster_links": 0,
-        "active_defrag_running": 0,
+        "active_defrag_running": int(service.defragmenter.is_running),
         "lazyfree_pending_objects": 0,
         "lazyfreed_objects": 0,
     }
@@ -458,7 +458,7 @@ def _stats_section(service: Service) -> Section:
     }
 
 
-# This server does not fork to save, defragment memory, use I/O threads, and so on.
+# This server does not fork to save, count what it defragments, use I/O threads, and so on.
 _ALWAYS_ZERO: Final = (
     *("latest_fork_usec", "total_forks", "migrate_cached_sockets", "slave_expires_tracked_keys"),
     *("active_defrag_hits", "active_defrag_misses"),

@@ -107,6 +107,11 @@ def _read_permission(client: Client, database: int) -> Callable[[bytes], bool] |
     return (user if user.can_use_database(database) else NO_PERMISSIONS_USER).can_read_key
 
 
+def _purge(client: Client, argv: Argv) -> Reply:
+    client.service.defragmenter.run()
+    return OK
+
+
 memory: Final[SubcommandTable[Client]] = SubcommandTable(
     "MEMORY",
     Subcommand("DOCTOR", 2, "Says whether there is enough memory.", _diagnose),
@@ -122,7 +127,7 @@ memory: Final[SubcommandTable[Client]] = SubcommandTable(
         "Shows this node's memory beside its limit, and the cluster's hits and evictions.",
         lambda client, _: json.dumps(overview(client.service)).encode(),
     ),
-    Subcommand("PURGE", 2, "Does nothing.", lambda client, _: OK),
+    Subcommand("PURGE", 2, "Defragments this node's memory, and returns what is free.", _purge),
     Subcommand(
         "SCAN <database> <cursor> [LARGE|SMALL <bytes>]",
         -4,

@@ -113,6 +113,9 @@ class Code(StrEnum):
     MEMORY_LOW = ("MEMORY_LOW", _WARNING, "the memory is almost full",
         "See what fills it with `kv-cluster memory`. Delete keys, or raise the limit with `CONFIG "
         "SET maxmemory SIZE`.", links.MEMORY_SECTION)
+    MEMORY_EXCEEDED = ("MEMORY_EXCEEDED", _WARNING, "{nodes} takes more memory than its limit allows",
+        "Look for large requests and replies with `CLIENT LIST`. If there are none, give the node "
+        "more memory, or lower `--max-memory`.", links.MEMORY_SECTION)
     DISK_LOW = ("DISK_LOW", _WARNING, "the disk of {nodes} is filling up",
         "Delete old files from that disk, or enlarge the volume.", links.FULL_SECTION)
     CLIENTS_HIGH = ("CLIENTS_HIGH", _WARNING, "the limit of clients is near on {nodes}",
@@ -136,7 +139,11 @@ class Code(StrEnum):
         "Check whether the directory in `--backup-to` hangs, or a backup takes longer than "
         "`--backup-every`.", links.BACKUPS_SECTION)
     LOG_ARCHIVE_SHORT = ("LOG_ARCHIVE_SHORT", _WARNING, "{nodes} can't keep the log for restores",
-        "Free space on its disk, or keep the log for a shorter time with `--backup-log`.")
+        "Enlarge its disk to the size in the message, or keep the log for a shorter time with "
+        "`--backup-log`. The problem ends when no restore needs the deleted log.")
+    BACKUPS_FEW = ("BACKUPS_FEW", _WARNING, "{nodes} can't keep all backups",
+        "Enlarge the disk to the size in the message, move the backups with `--backup-to`, or lower "
+        "`--backup-keep`.", links.BACKUPS_SECTION)
     RDB_SAVE_FAILS = ("RDB_SAVE_FAILS", _WARNING, "{nodes} can't write dump.rdb",
         "Remove the cause that the message names, and send `BGSAVE` to that node.")
     CERTIFICATE = ("CERTIFICATE", _WARNING, "a certificate of {nodes} expires or is refused",

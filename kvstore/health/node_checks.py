@@ -56,8 +56,8 @@ class NodeFacts(NamedTuple):
     status: NodeStatus
     alarms: Mapping[Code, str] = {}  # the findings of checks that need I/O; "" for none
     heartbeat_s: float = 2.0
-    data_bytes: int = 0
-    data_bytes_max: int = 0  # 0: no limit, or keys are evicted to keep it
+    data_bytes: int = 0  # without what may be evicted
+    data_bytes_max: int = 0  # 0: no limit
     was_memory_full: bool = False  # in the last seconds
     clients: ClientLoad = ClientLoad()
     pause: ActivePause | None = None

@@ -25,7 +25,7 @@ from kvstore.state.background_process import in_background, start_module
 from kvstore.state.snapshots import SnapshotReader, StateCopy, verify_backup
 from kvstore.state.state_schema import StateDbError, keep_temporary_files_in
 from raft.core.errors import StateError
-from raft.storage.disk import write_new_file
+from raft.storage.disk import sync, write_new_file
 from raft.storage.large_files import await_freed
 
 _POLL_S: Final = 0.1
@@ -33,15 +33,21 @@ _HAS_COPY: Final = b"\0"  # in the child's output
 
 
 def back_up_in_child(
-    path: Path, pause_saves: AbstractContextManager[StateCopy], stopping: threading.Event
+    path: Path,
+    pause_saves: AbstractContextManager[StateCopy],
+    stopping: threading.Event,
+    *,
+    is_on_data_disk: bool = False,
 ) -> None:
     """Write the saved state to ``path``, sync it, and verify it. Gives up once ``stopping`` is set.
 
+    Another disk may be slow, so the state is first copied beside the data, unless ``is_on_data_disk``.
     Raises StateError with the child's reason, or OSError if it can't be started.
     """
     with ExitStack() as stack:
         with pause_saves as copy:
-            paths = (str(each.absolute()) for each in (path, copy.source, copy.target))
+            target = path if is_on_data_disk else copy.target
+            paths = (str(each.absolute()) for each in (path, copy.source, target))
             args = *paths, str(copy.cache_bytes), str(os.getpid())
             child = start_module(__name__, args, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
             pieces = _read_output(stack.enter_context(child), stopping)
@@ -80,7 +86,10 @@ def _back_up(path: Path, copy: StateCopy) -> None:
     header, fd = copy.write()
     os.write(sys.stdout.fileno(), _HAS_COPY)
     with closing(SnapshotReader(header, fd)) as reader:
-        write_new_file(path, reader.chunks())
+        if copy.target == path:
+            sync(fd)
+        else:
+            write_new_file(path, reader.chunks())
     try:
         verify_backup(path)
     except StateDbError as error:

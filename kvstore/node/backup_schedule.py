@@ -1,17 +1,14 @@
 """Scheduled backups: ``--backup-every``.
 
 All nodes have the same settings, and one of them makes the backup: a secondary, so that the primary
-is left to its clients. A child process (``kvstore/node/backup_process.py``) writes each file, and
-checks it from its first byte to its last before it gets its name. The name has the cluster's id, so
-that several clusters can share a folder.
+is left to its clients. A child process (``backup_process.py``) writes each file, and checks it from
+its first byte to its last before it gets its name. It begins only if the disk's budget has room.
 
-Rule: a clock that was wrong earlier must not stop backups, or get the newest ones deleted. So dates in the
-future are ignored, and backups are ordered by their log index, which only grows.
+Rule: a clock that was wrong earlier must not stop backups. So dates in the future are ignored.
 
-Between backups every node archives its log for point-in-time recovery
-(``kvstore/node/log_retention.py``). So nothing is missing when another node takes over the backups.
-
-``kvstore/node/backup_command.py`` copies the newest backup off the machine.
+Between backups every node archives its log for point-in-time recovery (``log_retention.py``). So
+nothing is missing when another node takes over the backups. ``backup_folder.py`` says which backups
+are kept, and ``backup_command.py`` copies the newest one off the machine.
 
 Thread ``backups``.
 """
@@ -21,49 +18,55 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from contextlib import suppress
-from datetime import UTC, datetime
+from collections.abc import Sequence
+from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 from typing import Final
 
 from kvstore.health.codes import Code
+from kvstore.node import log_retention
 from kvstore.node.backup_command import BackupCommand
+from kvstore.node.backup_folder import Backup, BackupFolder, find_superseded, named_unix_s
 from kvstore.node.backup_process import back_up_in_child
-from kvstore.node.log_retention import remove_expired_segments
-from kvstore.service.backup_state import BackupState, backup_member, is_backup_node
+from kvstore.service.backup_state import ANNOUNCEMENT_S, BackupState, backup_member, is_backup_node
 from kvstore.service.service import Service
-from kvstore.state.point_in_time import BaseBackup
-from kvstore.state.snapshots import read_header
-from kvstore.state.state_schema import StateDbError
+from kvstore.state.data_disk import NoRoomError, delete_backup_for_space
+from kvstore.state.disk_budget import Disk, File, Purpose, Reclaimable, required_disk_bytes
+from kvstore.text.units import format_bytes
 from raft.core.errors import StateError
-from raft.storage.disk import sync_directory
-from raft.storage.large_files import freed_in_steps
+from raft.storage.disk import bytes_free, bytes_total, is_same_disk, sync_directory
+from raft.storage.large_files import await_freed, freed_in_steps
 from raft.storage.log_archive import first_contiguous_index
 
 log = logging.getLogger(__name__)
 
 POLL_INTERVAL_S: Final = 5.0
 RETRY_S: Final = 60.0
-SUFFIX: Final = ".backup"
-TIME_FORMAT: Final = "%Y%m%dT%H%M%SZ"
 CLOCK_SKEW_S: Final = 60.0  # between nodes that share a folder
 
 
 class BackupSchedule:
-    """Makes a backup whenever the newest one is too old."""
+    """Makes a backup whenever the newest one is too old, and deletes what has expired."""
 
     def __init__(self, service: Service) -> None:
         self._service = service
         self._settings = service.settings
+        self._disk = service.machine.disk
         self._stopping = threading.Event()
         self._failed_s = -RETRY_S
         self._made_s = float("-inf")  # when this node made the last one (monotonic)
-        self._bases: dict[Path, BaseBackup] = {}  # cached backup headers
+        self._folder = BackupFolder(service)
+        self._backups: Sequence[Backup] = ()  # as last listed, the oldest first
+        self._is_on_data_disk = False
         self._command = BackupCommand(service)
         self._good_unix_s: float | None = None  # as in ``BackupState``
+        self._disk.list_old_backups = lambda: self._old_files() if self._is_on_data_disk else ()
 
     def start(self) -> None:
         """Start the thread, if there is a schedule."""
+        if self._settings.backup_log_s == 0:
+            with suppress(OSError):  # the budget deletes it when it needs the space
+                log_retention.remove_archive(self._disk)
         if self._settings.backup_every_s:
             # Before the thread looks at the folder: if that hangs, the alerts must still fire.
             self._service.backup_state = BackupState(self._settings.backup_every_s)
@@ -72,18 +75,38 @@ class BackupSchedule:
     def stop(self) -> None:
         self._stopping.set()
 
+    def _old_files(self) -> list[File]:
+        """The backups that may go for lack of space: all but the newest good one. Any thread."""
+        older = self._backups[:-1] if any(each.is_good for each in self._backups) else self._backups
+        return [each.file for each in older if each.file.path != self._command.in_use]
+
     # ---- Thread backups ----
 
     def _run(self) -> None:
+        with suppress(OSError):  # ``back_up_if_due`` reports a folder that is out of reach
+            self._draft.unlink(missing_ok=True)
+            self._list_backups()
         self.update_state()
         while not self._stopping.wait(POLL_INTERVAL_S):
             if self._service.clock.now_s() - self._failed_s >= RETRY_S:
                 self.back_up_if_due()
-                # If the backups can't be reached, ``back_up_if_due`` has reported it.
-                with suppress(OSError):
-                    self.trim_log_archive()
+            with suppress(OSError):
+                self.remove_expired()
+            with suppress(OSError):
+                self.check_retention()
             self.copy_if_due()
             self.update_state()
+
+    @property
+    def _draft(self) -> Path:
+        """The same for each attempt: a node that dies at it again and again would fill the disk."""
+        return self._settings.backup_to / f"kv-{self._service.node.identity.member_id}.partial"
+
+    def _list_backups(self) -> None:
+        """Look at the folder, and tell the other nodes what it has. Raises OSError."""
+        self._backups = self._folder.list_backups()
+        self._is_on_data_disk = is_same_disk(self._settings.backup_to, self._settings.data_dir)
+        self._service.peer_backups.announce([each.known for each in self._backups if each.is_good])
 
     def back_up_if_due(self) -> None:
         """Make a backup if this node should make one now. If that fails, STATUS says so."""
@@ -97,6 +120,127 @@ class BackupSchedule:
             self._service.health.set_alarm(Code.BACKUP_FAILS, f"no backup could be made: {error}")
         else:
             self._service.health.set_alarm(Code.BACKUP_FAILS, "")  # another node may have made it
+
+    def is_due(self) -> bool:
+        """Whether the newest backup is old enough. Another node may have made it."""
+        every_s, now_s = self._settings.backup_every_s, time.time()
+        # The clock of a folder on another machine may be ahead, even by more than that.
+        if self._service.clock.now_s() - self._made_s < every_s:
+            return False
+        with suppress(FileNotFoundError):  # the budget has just deleted one
+            paths = self._folder.list_paths()
+            return all(abs(now_s - path.stat().st_mtime) >= every_s for path in paths)
+        return False
+
+    def make_backup(self) -> Path:
+        """Write a backup now, and remove those that are too many. Raises OSError or StateError."""
+        directory, draft = self._settings.backup_to, self._draft
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        draft.unlink(missing_ok=True)
+        self._list_backups()
+        path = self._folder.new_path()
+        self._service.node.save_state()
+        try:
+            with self._make_room():
+                pause = self._service.machine.pause_saves()
+                back_up_in_child(
+                    draft, pause, self._stopping, is_on_data_disk=self._is_on_data_disk
+                )
+            draft.replace(path)
+            sync_directory(directory)
+        finally:
+            draft.unlink(missing_ok=True)
+        self._made_s = self._service.clock.now_s()
+        self._list_backups()
+        others = [each for each in self._backups if each.file.path != path]
+        self._delete_backups(others[: max(0, len(others) + 1 - self._settings.backup_keep)])
+        return path
+
+    def _make_room(self) -> AbstractContextManager[None]:
+        """Make room for the backup. On another disk it also needs a copy beside the data."""
+        size_bytes, old = self._disk.measure().state_bytes, self._old_files()
+        surplus = old[: max(0, len(self._backups) + 1 - self._settings.backup_keep)]
+        if self._is_on_data_disk:
+            return self._disk.grant(size_bytes, Purpose.BACKUP, surplus)
+        await_freed()
+        disk, files = self._measure_own_disk(), Reclaimable(surplus, (), old[len(surplus) :])
+        if missing_bytes := disk.missing_bytes(files, size_bytes, Purpose.BACKUP):
+            raise NoRoomError(size_bytes, missing_bytes)
+        with self._disk.grant(
+            size_bytes, Purpose.BACKUP
+        ):  # no backup is deleted unless this has room too
+            for file in disk.choose_deletions(files, size_bytes):
+                delete_backup_for_space(file.path, is_surplus=file in surplus)
+        return self._disk.grant(size_bytes, Purpose.BACKUP)
+
+    def _measure_own_disk(self) -> Disk:
+        return Disk(bytes_total(self._settings.backup_to), bytes_free(self._settings.backup_to))
+
+    # ---- Retention ----
+
+    def remove_expired(self) -> None:
+        """Delete the backups and the log that no restore needs, and update STATUS. Raises OSError."""
+        self._list_backups()
+        keep, others = self._settings.backup_keep, self._service.peer_backups.list_recent()
+        oldest_unix_s = time.time() - keep * self._settings.backup_every_s
+        self._delete_backups(find_superseded(self._backups, others, keep, oldest_unix_s))
+        if self._settings.backup_log_s == 0:
+            return
+        own = [each.known for each in self._backups if each.is_good]
+        known = [*own, *self._service.peer_backups.list_all()]
+        if known or self._service.statistics.uptime_s > ANNOUNCEMENT_S:
+            log_retention.remove_expired_segments(self._service, known)
+        first_index = first_contiguous_index(self._settings.data_dir)
+        usable = (each.unix_ms for each in own if each.applied_index + 1 >= first_index)
+        self._service.restorable_since_ms = min(usable, default=None)
+
+    def _delete_backups(self, backups: Sequence[Backup]) -> None:
+        for each in backups:
+            if each.file.path != self._command.in_use:  # which goes with the next backup
+                with freed_in_steps(each.file.path):
+                    each.file.path.unlink(missing_ok=True)
+                    sync_directory(self._settings.backup_to)
+        if backups:
+            self._list_backups()
+
+    def check_retention(self) -> None:
+        """Name the problem if the disk keeps less than the settings promise. Raises OSError."""
+        health, settings = self._service.health, self._settings
+        size_bytes = max((each.file.size_bytes for each in self._backups), default=0)
+        size_bytes = max(size_bytes, self._disk.last.state_bytes)
+        # Any node may have to make the backups.
+        count = settings.backup_keep if self._is_on_data_disk else 0
+        archive_text = backups_text = ""
+        is_short = self._lacks_room_for_backups()
+        if is_short or self._disk.archive_cut is not None:
+            archive_bytes = log_retention.promised_archive_bytes(self._disk, settings)
+            enough = required_disk_bytes(size_bytes, settings.log_bytes_max, count, archive_bytes)
+            advice = f"A disk with {format_bytes(enough)} for this node alone would be enough"
+            if self._disk.archive_cut is not None:
+                archive_text = f"log that restores need was deleted for lack of space. {advice}"
+            if is_short and not self._is_on_data_disk:
+                enough = (settings.backup_keep + 1) * size_bytes
+                advice = f"{format_bytes(enough)} for the backups alone would be enough"
+            if is_short:
+                kept = f"{len(self._backups)} of the {settings.backup_keep} backups"
+                backups_text = f"the disk has room for only {kept} in --backup-keep. {advice}"
+        health.set_alarm(Code.LOG_ARCHIVE_SHORT, archive_text)
+        health.set_alarm(Code.BACKUPS_FEW, backups_text)
+
+    def _lacks_room_for_backups(self) -> bool:
+        """Whether fewer than promised are kept, and the next one would not add to them."""
+        is_few = 0 < len(self._backups) < self._settings.backup_keep
+        if not (is_few and is_backup_node(self._service.node.status())):
+            return False
+        await_freed()
+        disk = self._disk.measure()
+        if not self._is_on_data_disk:
+            own = self._measure_own_disk()
+            return own.missing_bytes(Reclaimable(), disk.state_bytes, Purpose.BACKUP) > 0
+        files = Reclaimable(archive=self._disk.list_reclaimable().archive)
+        return disk.missing_bytes(files, disk.state_bytes, Purpose.BACKUP) > 0
+
+    # ---- The copy off the machine, and STATUS ----
 
     def copy_if_due(self) -> None:
         """Start ``--backup-command`` for the newest backup, if that is this node's task."""
@@ -127,85 +271,12 @@ class BackupSchedule:
             bool(alarm or service.health.alarms.get(Code.BACKUP_FAILS)),
         )
 
-    def trim_log_archive(self) -> None:
-        """Drop the archived log that no restore needs, and update STATUS. Raises OSError."""
-        if self._settings.backup_log_s == 0:
-            return
-        bases: dict[Path, BaseBackup] = {}
-        for path in self._list_backups():
-            with suppress(StateDbError):  # it was removed just now, or is damaged
-                bases[path] = self._bases.get(path) or BaseBackup.of(path, read_header(path))
-        self._bases = bases
-        remove_expired_segments(self._service, list(bases.values()))
-        first_index = first_contiguous_index(self._settings.data_dir)
-        usable = (b.unix_ms for b in bases.values() if b.applied_index + 1 >= first_index)
-        self._service.restorable_since_ms = min(usable, default=None)
-
-    def is_due(self) -> bool:
-        """Whether the newest backup is old enough. Another node may have made it."""
-        every_s, now_s = self._settings.backup_every_s, time.time()
-        # The clock of a folder on another machine may be ahead, even by more than that.
-        if self._service.clock.now_s() - self._made_s < every_s:
-            return False
-        return all(abs(now_s - path.stat().st_mtime) >= every_s for path in self._list_backups())
-
     def _newest_backup(self) -> Path | None:
-        dated = (path for path in self._list_backups() if _made_unix_s(path.name) is not None)
+        dated = (path for path in self._folder.list_paths() if _made_unix_s(path.name) is not None)
         return max(dated, default=None)
-
-    def _list_backups(self) -> list[Path]:
-        """The backups of this cluster that are there, the oldest first."""
-        return sorted(filter(self._is_ours, self._settings.backup_to.glob(f"kv-*{SUFFIX}")))
-
-    def _is_ours(self, path: Path) -> bool:
-        _, _, owner = path.stem.removeprefix("kv-").partition("-")
-        if owner:
-            return owner == self._service.node.identity.cluster_id
-        # Older names have no owner. But a backup lists its members, and nobody is in two clusters.
-        try:
-            membership = read_header(path).membership
-        except (OSError, StateDbError):
-            return False  # another user's, most likely: it must not be removed
-        members = self._service.node.status().members
-        return any(each.member.member_id.encode() in membership for each in members)
-
-    def make_backup(self) -> Path:
-        """Write a backup now, and remove those that are too many. Raises OSError or StateError."""
-        directory = self._settings.backup_to
-        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        owner, member_id, _ = self._service.node.identity
-        path = directory / f"kv-{datetime.now(UTC):{TIME_FORMAT}}-{owner}{SUFFIX}"
-        # The same for each attempt: a node that dies at it again and again would fill the disk.
-        draft = directory / f"kv-{member_id}.partial"
-        self._service.node.save_state()
-        try:
-            back_up_in_child(draft, self._service.machine.pause_saves(), self._stopping)
-            draft.replace(path)
-            sync_directory(directory)
-        finally:
-            draft.unlink(missing_ok=True)
-        self._made_s = self._service.clock.now_s()
-        others = sorted((each for each in self._list_backups() if each != path), key=_last_index)
-        for old in others[: max(0, len(others) + 1 - self._settings.backup_keep)]:
-            if old != self._command.in_use:  # which goes with the next backup
-                with freed_in_steps(old):
-                    old.unlink(missing_ok=True)
-                    sync_directory(directory)
-        return path
 
 
 def _made_unix_s(name: str) -> float | None:
-    """When a backup was made, by its file name; None if that has no date, or one in the future."""
-    date = name.removeprefix("kv-").removesuffix(SUFFIX).partition("-")[0]
-    try:
-        unix_s = datetime.strptime(date, TIME_FORMAT).replace(tzinfo=UTC).timestamp()
-    except ValueError:
-        return None
-    return unix_s if unix_s <= time.time() + CLOCK_SKEW_S else None
-
-
-def _last_index(path: Path) -> int:
-    """The last entry of the log in a backup; 0 if this node can't read that."""
-    with suppress(OSError, StateDbError):
-        return read_header(path).applied_index
-    return 0
+    """Like ``named_unix_s``, but None for a date in the future."""
+    unix_s = named_unix_s(name)
+    return unix_s if unix_s is not None and unix_s <= time.time() + CLOCK_SKEW_S else None

@@ -18,10 +18,12 @@ from datetime import UTC, datetime
 from functools import partial
 from logging.handlers import QueueHandler
 from pathlib import Path
-from queue import Full, Queue
+from queue import Empty, Full, Queue
 from typing import Final
 
+from kvstore.log_limit import INTERVAL_S, LogLimit
 from kvstore.settings.config import LOG_LEVELS, Settings
+from raft.util.clock import REAL_CLOCK
 
 log = logging.getLogger(__name__)
 
@@ -92,6 +94,8 @@ class LogQueue(QueueHandler):
         self._fd = fd
         self._others = others
         self._lost_count = 0  # guarded by the handler's lock
+        self._limit = LogLimit(REAL_CLOCK.now_s)
+        self.addFilter(self._limit)
         threading.Thread(target=self._run, name="stderr-writer", daemon=True).start()
 
     def prepare(self, record: logging.LogRecord) -> logging.LogRecord:
@@ -123,8 +127,10 @@ class LogQueue(QueueHandler):
 
     def _run(self) -> None:
         while True:
-            self._write(self._records.get())
-            self._records.task_done()
+            with suppress(Empty):
+                self._write(self._records.get(timeout=INTERVAL_S))
+                self._records.task_done()
+            self._limit.flush(self)
 
     def _write(self, record: logging.LogRecord) -> None:
         try:

@@ -7,7 +7,7 @@
 5. The node was removed from the cluster while it was down: the process exits.
 6. The log says that peers must authenticate from now on: the secret is recorded with the data.
 7. --databases asks for more databases than there are: the increase is proposed.
-8. The archived log takes too much disk space: its oldest part is removed.
+8. The archived log or old backups take space that the node needs: the oldest are deleted.
 9. A ``dump.rdb`` is due under CONFIG SET save: a thread writes it.
 10. The nodes' passwords differ, or the users are not as the ACL file says: this is reported.
 11. A member has no link: it is asked whether it is loading its data.
@@ -33,7 +33,6 @@ from kvstore.node.admin_client import AdminClient
 from kvstore.node.cluster_secret import PeerAuthPolicy, SecretFile
 from kvstore.node.joining import joining_member
 from kvstore.node.loading_peers import LoadingPeers
-from kvstore.node.log_retention import LogRetention
 from kvstore.node.password_checks import PasswordChecks
 from kvstore.node.user_files import UserFiles
 from kvstore.service.service import Service
@@ -81,7 +80,6 @@ class HealthChecks:
         self._password_checks = PasswordChecks(service, secret.secrets)
         self._request_exit = request_exit
         self._stopping = threading.Event()
-        self._log_retention = LogRetention(service)
         self._loading_peers = LoadingPeers(service)
         self._databases_message = ""
         self._next_certificate_check_s = 0.0  # the next time (monotonic)
@@ -107,7 +105,7 @@ class HealthChecks:
             self._user_files.check()
             self._check_certificate()
             self._loading_peers.check()
-            self._log_retention.cron()
+            self._files.disk.reclaim()
             self._service.rdb_saver.cron()
             if self._service.store.system_value(PEER_AUTH_REQUIRED):
                 self._auth_policy.require()

@@ -10,16 +10,19 @@ import os
 import signal
 import socket
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Final
 
+from kvstore.failover.clock import now_s
 from kvstore.failover.delays import SILENCE_S_MIN
 from kvstore.failover.discovery import DiscoveringCluster
 from kvstore.failover.link import FAILOVER_TIMEOUT_S, FailoverOptions
 from kvstore.failover.nodes import shared_node
+from kvstore.log_limit import INTERVAL_S, LogLimit
 from kvstore.proxy.health import HealthServer
 from kvstore.proxy.node_socket import Connector, TlsFiles
 from kvstore.proxy.server import ListenError, Proxy
@@ -140,7 +143,10 @@ def main(argv: Sequence[str] | None = None) -> int:
     """Run the proxy until a signal, and return the exit status."""
     parser = _parser()
     args = parser.parse_args(argv)
-    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
+    handler, limit = logging.StreamHandler(), LogLimit(now_s)
+    handler.addFilter(limit)
+    text = "%(asctime)s %(levelname)s %(message)s"
+    logging.basicConfig(level=logging.INFO, format=text, handlers=[handler])
     try:
         cluster, files = _read_cluster(args)
         inherited = inherited_sockets()
@@ -165,7 +171,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         is_adaptive=args.silence_timeout is None,
     )
     try:
-        asyncio.run(_run(Shared(cluster, options, connector), args, inherited))
+        shared = Shared(cluster, options, connector)
+        asyncio.run(_run(shared, args, inherited, partial(limit.flush, handler)))
     except ListenError as error:
         return _fail(error)
     return 0
@@ -182,8 +189,17 @@ def _place(sock: socket.socket) -> int | Path:
     return name[1] if isinstance(name, tuple) else Path(os.fsdecode(name).replace("\0", "@"))
 
 
-async def _run(shared: Shared, args: argparse.Namespace, inherited: list[socket.socket]) -> None:
+async def _run(
+    shared: Shared,
+    args: argparse.Namespace,
+    inherited: list[socket.socket],
+    flush_log: Callable[[], None],
+) -> None:
     proxy, stop, loop = Proxy(shared), asyncio.Event(), asyncio.get_running_loop()
+
+    def flush_periodically() -> None:
+        flush_log()
+        loop.call_later(INTERVAL_S, flush_periodically)
 
     def on_signal() -> None:
         if stop.is_set():
@@ -191,6 +207,7 @@ async def _run(shared: Shared, args: argparse.Namespace, inherited: list[socket.
         stop.set()
         notify("STOPPING=1")
 
+    flush_periodically()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, on_signal)
     for number in OTHER_SIGNALS:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from functools import partial
 
@@ -10,6 +11,8 @@ from kvstore.failover.errors import GaveUpError
 from kvstore.proxy import own_requests
 from kvstore.proxy.shared import Shared
 from kvstore.proxy.upstream import Upstream
+
+log = logging.getLogger(__name__)
 
 
 class OrderedWriter:
@@ -49,7 +52,7 @@ class OrderedWriter:
         if not self._has_left:
             self._has_left = True
             self._shared.counters.abandoning_clients += 1
-            self._shared.warn(
+            log.warning(
                 "a client left with a write in flight: if its library has timed out, raise the"
                 " timeout, or it may write twice client=%.80r node_silent_s=%.1f total=%d",
                 self._upstream.session.state.label or "unnamed",

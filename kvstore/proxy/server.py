@@ -99,7 +99,7 @@ class Proxy:
     def _admit(self, transport: asyncio.Transport) -> None:
         shared = self.shared
         if has_timed_out(transport.get_extra_info("socket")):  # it may have sent its writes again
-            shared.warn("dropped the requests of a client that timed out before it was accepted")
+            log.warning("dropped the requests of a client that timed out before it was accepted")
             shared.listen_queues.on_timed_out(now_s())
             transport.abort()
         elif len(self.clients) < self.clients_max:
@@ -107,7 +107,7 @@ class Proxy:
             self.clients[Client(shared, transport, self._forget)] = now_s()
         else:
             shared.counters.refused_connections += 1
-            shared.warn("refused a client: %d are connected (see ulimit -n)", len(self.clients))
+            log.warning("refused a client: %d are connected (see ulimit -n)", len(self.clients))
             transport.write(encode_error(f"ERR {TOO_MANY_CLIENTS}"))
             transport.close()
 

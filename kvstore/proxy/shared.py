@@ -9,7 +9,6 @@ from collections.abc import Callable, Coroutine, Iterator
 from dataclasses import dataclass, field
 from typing import Any, Final, Protocol
 
-from kvstore.failover.clock import now_s
 from kvstore.failover.discovery import DiscoveringCluster
 from kvstore.failover.errors import LinkError
 from kvstore.failover.link import FailoverOptions
@@ -18,7 +17,6 @@ from kvstore.failover.session import Session
 from kvstore.listen_queues import ListenQueues
 from kvstore.proxy.node_socket import Connector, NodeSocket
 from kvstore.proxy.write_barrier import WriteBarrier
-from kvstore.throttled_log import ThrottledLog
 
 log = logging.getLogger(__name__)
 
@@ -87,7 +85,6 @@ class Shared:
     cleanups: set[asyncio.Task[None]] = field(default_factory=set)  # those that SIGTERM waits for
 
     def __post_init__(self) -> None:
-        self.warn = ThrottledLog(log, now_s).warning  # for what many connections may have
         self.listen_queues = ListenQueues(self._listening_sockets, BACKLOG)
         self.prober = TaskProber(self)
         self.barrier = WriteBarrier(self.cluster, self.start_cleanup)
@@ -118,12 +115,13 @@ class Shared:
 
     def log_close(self, session: Session, reason: str) -> None:
         """Log that the proxy closes an application's connection. ``reason`` is a fixed text."""
-        self.warn(f"closed a client: {reason} client=%.80r", session.state.label or "unnamed")
+        text = f"closed a client: {reason} client=%.80r"  # each reason has its own rate limit
+        log.warning(text, session.state.label or "unnamed")
 
     def on_gave_up(self, error: Exception, *, unknown_count: int, failed_count: int) -> None:
         self.counters.unknown_requests += unknown_count
         self.counters.failed_requests += failed_count
-        self.warn("gave up on a connection reason=%r", str(error))
+        log.warning("gave up on a connection reason=%r", str(error))
 
     def on_failure(self, node: Node, failure: LinkError) -> None:
         if node is self.node and self.last_failure is None:

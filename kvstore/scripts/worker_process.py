@@ -140,7 +140,10 @@ class ScriptWorker:
                         self._cpu_time_s() - cpu_s > script_s_max
                         or took_s > _WALL_TIME_FACTOR * script_s_max
                     ):
-                        self.kill(f"the script took more than {script_s_max:g} s")
+                        self.kill(
+                            f"the script took more than {script_s_max:g} s "
+                            "(CONFIG SET busy-reply-threshold MILLISECONDS allows more)"
+                        )
                     else:
                         on_wait(0.0 if step == _NO_STEP else took_s)
                 if message:

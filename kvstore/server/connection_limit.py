@@ -22,7 +22,6 @@ from kvstore.errors import ProtocolError
 from kvstore.node.thread_limit import TaskLimit
 from kvstore.service.client import Client
 from kvstore.settings.fd_limit import is_reserved_fd
-from kvstore.throttled_log import ThrottledLog
 from raft.transport.sockets import LISTEN_BACKLOG, bind, plain_host, shutdown_socket
 from raft.transport.tls import TlsSocket
 from raft.util.clock import Clock
@@ -108,7 +107,6 @@ class LimitedTCPServer(socketserver.ThreadingTCPServer):
         self.socket.close()  # socketserver's own socket is IPv4 only
         self.socket = bound
         self._task_limit = TaskLimit(clock=clock)
-        self._log = ThrottledLog(log, clock.now_s)
         # Guards the following fields, and is notified when a slot is freed.
         self._slot_freed = threading.Condition()
         self._slots: dict[object, ConnectionSlot] = {}  # by accepted socket
@@ -143,7 +141,7 @@ class LimitedTCPServer(socketserver.ThreadingTCPServer):
             return accept_client(listening)
         except OSError as error:
             if error.errno in (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM):
-                self._log.warning("can't accept a client: %s", error.strerror)
+                log.warning("can't accept a client: %s", error.strerror)
                 time.sleep(ACCEPT_PAUSE_S)
             raise  # socketserver then goes on to the next client
 
@@ -151,13 +149,13 @@ class LimitedTCPServer(socketserver.ThreadingTCPServer):
         """Give a new connection a slot and a thread, or refuse it."""
         assert isinstance(request, socket.socket)
         if is_reserved_fd(request.fileno()):
-            self._log.warning("connection refused: the last open files are for the log (ulimit -n)")
+            log.warning("connection refused: the last open files are for the log (ulimit -n)")
             self.refuse(request, TOO_MANY_CLIENTS)
             return
         has_thread = self.has_thread_left()
         if not self._acquire_slot(request, has_thread=has_thread):
             if not has_thread:
-                self._log.warning(
+                log.warning(
                     "connection refused: the last threads are reserved for the node. Raise the task "
                     "limit (--pids-limit of a container, TasksMax of systemd, ulimit -u)"
                 )
@@ -167,7 +165,7 @@ class LimitedTCPServer(socketserver.ThreadingTCPServer):
         try:
             self.start_serving(request, client_address)
         except RuntimeError as error:
-            self._log.warning("connection refused client=%s: %s", client_address, error)
+            log.warning("connection refused client=%s: %s", client_address, error)
             self.refuse(request, "the server has no thread left for another client")
 
     def has_thread_left(self) -> bool:
@@ -212,9 +210,7 @@ class LimitedTCPServer(socketserver.ThreadingTCPServer):
 
     def _evict(self, request: object) -> bool:
         """Disconnect a connection. Returns whether its slot was freed in time."""
-        self._log.log(
-            logging.INFO, "closed a client: it has not logged in, and all slots are taken"
-        )
+        log.info("closed a client: it has not logged in, and all slots are taken")
         self._slots[request].disconnect()
         return self._slot_freed.wait_for(lambda: request not in self._slots, EVICTION_WAIT_S)
 

@@ -65,6 +65,7 @@ class ServerCron:
         self._stopped.set()
         if self._thread is not None:
             self._thread.join()
+        self._service.machine.background.share = 1.0  # the last save has no clients to yield to
 
     def _run(self) -> None:
         while not self._stopped.wait(INTERVAL_S):

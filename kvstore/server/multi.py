@@ -205,7 +205,8 @@ class TransactionHandler:
             client, queue.store_commands(), exec_argv, partial(self._reply, caller)
         )
         # Memory or disk may have run out since they were queued.
-        if error := admission.check_queued(client, [*request.commands_with_specs()]):
+        error = admission.check_queued(client, [*request.commands_with_specs()])
+        if error := error or self._service.rewrite_error(request.commands_with_databases()):
             raise ExecAbortError.because_of(error)
         return request
 

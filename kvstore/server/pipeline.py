@@ -32,6 +32,7 @@ from kvstore.server.request import (
 from kvstore.server.request_cost import command_cost_s, request_cost_s
 from kvstore.service.client import Client
 from kvstore.service.proposals import with_session_id
+from kvstore.state.rewrites import is_swap
 from kvstore.state.transactions import CommandQueue
 from kvstore.version import STEPS_LEVEL
 
@@ -137,7 +138,9 @@ class _RequestBuilder:
         self._split_points = client.service.blocked_clients.pipeline_splitter(client.database)
         self._next_spec: CommandSpec | KVError = first
         self._count = 0  # items consumed so far
-        self._commands_left = REQUEST_COMMANDS_MAX  # until REQUEST_COMMANDS_MAX
+        # Each write that uses the consumer reserve must be counted before the next is admitted.
+        uses_reserve = client.reserve_claim.writes_left and client.service.write_rejection()
+        self._commands_left = 1 if uses_reserve else REQUEST_COMMANDS_MAX
         self._size_bytes = 0
         self._cost_s = 0.0
         self._quantum_s = client.service.fair_queue.quantum_for(client.flow)
@@ -215,6 +218,8 @@ class _RequestBuilder:
             return False
         if spec.name == "MULTI":
             return self._consume_transaction()
+        if self._count and is_swap(spec, item):
+            return False  # only the first command is sure to have had a full admission
         traits = _grouping_traits_of(spec)
         if (
             traits.kind is None
@@ -281,6 +286,8 @@ class _RequestBuilder:
             return False
         sent = cast("Sequence[Argv]", self._items[self._count : at + 1])
         transaction = PipelinedTransaction(client, queue.store_commands(), sent)
+        if client.service.rewrite_error(transaction.commands_with_databases()):
+            return False
         traits = _GroupingTraits(
             transaction.kind, is_long and transaction.kind == "read", excludes_scripts
         )

@@ -27,7 +27,6 @@ from typing import Final
 from kvstore.listen_queues import ListenQueues
 from kvstore.server.connection_limit import ConnectionSlot, log_connection_error
 from kvstore.service.service import Service
-from kvstore.throttled_log import ThrottledLog
 from raft.core.limits import STEP_S_MAX
 from raft.transport.sockets import describe_error, is_closed_by_peer
 from raft.transport.tls import HELLO_BYTE, TlsSocket
@@ -64,7 +63,6 @@ class TlsHandshakes:
         self._new: deque[Handshake] = deque()
         self._begun: deque[Handshake] = deque()
         self._waiting_since_s = 0.0  # the end of the last turn, or when the queues were last empty
-        self._log = ThrottledLog(log, service.clock.now_s)
 
     # ---- Any thread ----
 
@@ -79,7 +77,7 @@ class TlsHandshakes:
         for handshake in self._unfinished.copy():
             if handshake.deadline_s <= now_s:
                 text = "closed a client: it has not finished its TLS handshake from=%s"
-                self._log.log(logging.INFO, text, handshake.address)
+                log.info(text, handshake.address)
                 handshake.slot.disconnect()
 
     def start_tls(self, slot: ConnectionSlot) -> TlsSocket:
@@ -94,7 +92,7 @@ class TlsHandshakes:
     def log_failure(self, slot: ConnectionSlot, address: str, error: OSError) -> None:
         """Warn of a handshake that has begun and failed."""
         if isinstance(slot.sock, TlsSocket):
-            self._log.warning("no TLS with client=%s: %s", address, describe_error(error))
+            log.warning("no TLS with client=%s: %s", address, describe_error(error))
 
     def _await_client(self, handshake: Handshake) -> None:
         self._loop.register(handshake.slot.sock.fileno(), partial(self._on_readable, handshake))

@@ -1,12 +1,18 @@
-"""Which node makes the scheduled backups, and their state for STATUS and the metrics."""
+"""Which node makes the scheduled backups, which ones the nodes have, and their state for STATUS."""
 
 from __future__ import annotations
 
 import time
-from typing import NamedTuple
+from collections.abc import Sequence
+from typing import Final, NamedTuple
 
+from kvstore.state.entry_payload import encode_payload
 from raft.core.membership import Member
+from raft.node import RaftNode
 from raft.status import NodeStatus
+
+BACKUPS_MESSAGE: Final = b"BACKUPS"  # the app message type
+ANNOUNCEMENT_S: Final = 30.0  # how long one holds
 
 
 def is_backup_node(status: NodeStatus) -> bool:
@@ -27,6 +33,44 @@ def backup_member(status: NodeStatus) -> Member | None:
     there = [m for m in able if m.link in ("", "up")]
     followers = [m for m in there if not m.is_leader] or there
     return min((m.member for m in followers), key=lambda member: member.member_id, default=None)
+
+
+class KnownBackup(NamedTuple):
+    """A scheduled backup of any node. They sort from the oldest to the newest."""
+
+    applied_index: int  # of its last entry
+    name: str
+    unix_ms: int  # when that entry was written
+
+
+class PeerBackups:
+    """The backups that the other nodes have, in folders that this node may not see. Any thread."""
+
+    def __init__(self, node: RaftNode) -> None:
+        self._node = node
+        self._lists: dict[bytes, tuple[float, list[KnownBackup]]] = {}  # by member, with its time
+
+    def announce(self, backups: Sequence[KnownBackup]) -> None:
+        """Tell the other nodes of this node's backups. Call it every few seconds."""
+        if backups:
+            me = self._node.identity.member_id.encode()
+            rows = (f"{index} {name} {unix_ms}".encode() for index, name, unix_ms in backups)
+            self._node.peers.broadcast(encode_payload(0, (BACKUPS_MESSAGE, me, *rows)))
+
+    def on_message(self, member_id: bytes, *rows: bytes) -> None:
+        fields = (row.decode().split() for row in rows)
+        backups = [KnownBackup(int(index), name, int(unix_ms)) for index, name, unix_ms in fields]
+        self._lists[member_id] = self._node.clock.now_s(), backups
+
+    def list_all(self) -> list[KnownBackup]:
+        """The backups that any node has had last. The log must stay for them while it is silent."""
+        return [each for _, backups in self._lists.copy().values() for each in backups]
+
+    def list_recent(self) -> list[KnownBackup]:
+        """The backups of the nodes that were heard lately. Those of a silent node may be lost."""
+        oldest_s = self._node.clock.now_s() - ANNOUNCEMENT_S
+        lists = self._lists.copy().values()
+        return [each for heard_s, backups in lists if heard_s > oldest_s for each in backups]
 
 
 class BackupState(NamedTuple):

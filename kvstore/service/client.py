@@ -98,7 +98,7 @@ class Client:
     def __init__(self, service: Service, sock: socket.socket, address: str) -> None:
         self.service = service
         self.id = service.client_ids.next()
-        self.socket = ClientSocket(sock, address, service.node.loop, service.client_log)
+        self.socket = ClientSocket(sock, address, service.node.loop)
         # None until authenticated. See ``kvstore/access/access_control.py``.
         self.user: User | None = None
         # ``user`` is at least as new as this. Only ``refresh_user`` changes it.

@@ -11,26 +11,25 @@ from kvstore import keepalive
 from kvstore.access.access_control import is_loopback
 from kvstore.feeds.client_sockets import sleep_unless_disconnected
 from kvstore.settings.address import Address
-from kvstore.throttled_log import ThrottledLog
 from raft.transport.event_loop import EventLoop
 from raft.transport.poll import HANGUP
 from raft.transport.sockets import has_hung_up, is_closed_by_peer, plain_host, shutdown_socket
 from raft.transport.tls import TlsSocket
 
+log = logging.getLogger(__name__)
+
 
 class ClientSocket:
     """A client's socket: where it comes from, and whether it is still connected."""
 
-    def __init__(
-        self, sock: socket.socket, address: str, loop: EventLoop, log: ThrottledLog
-    ) -> None:
+    def __init__(self, sock: socket.socket, address: str, loop: EventLoop) -> None:
         self.sock = sock
         self.address = address  # the client's, even behind a proxy that has named it
         self._peer_address = address
         self.is_closed_on_purpose = False  # so that a proxy must not continue it at another node
         # Whether the client presented a verified certificate, which the TLS settings may require.
         self.has_certificate = isinstance(sock, TlsSocket) and sock.has_certificate
-        self._loop, self._log = loop, log
+        self._loop = loop
         self._has_logged_close = False
         self._is_probed = False
 
@@ -107,7 +106,8 @@ class ClientSocket:
         self.is_closed_on_purpose |= on_purpose
         if not self._has_logged_close:
             self._has_logged_close = True
-            self._log.log(logging.INFO, f"closed a client: {reason} from=%s", self.origin)
+            text = f"closed a client: {reason} from=%s"  # each reason has its own rate limit
+            log.info(text, self.origin)
 
     def sleep_while_connected(self, duration_s: float) -> bool:
         """Sleep for ``duration_s``. Returns False if the connection ends meanwhile."""

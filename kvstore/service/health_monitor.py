@@ -97,11 +97,14 @@ class HealthMonitor:
             if key not in self._logged:
                 level = logging.WARNING if each.degrades else logging.INFO
                 level = logging.ERROR if each.code in _ERRORS else level
-                log.log(level, "problem began %s: %s. %s", _fields(each), each.text, each.cure)
+                # The code is in the format, so that each problem has its own rate limit.
+                text = f"problem began code={each.code} nodes=%s: %s. %s"
+                log.log(level, text, ",".join(each.nodes), each.text, each.cure)
         for key, each in self._logged.items():
             if key not in current:
                 seconds = int(time.time()) - (each.since or 0)
-                log.info("problem ended %s seconds=%d", _fields(each), seconds)
+                text = f"problem ended code={each.code} nodes=%s seconds=%d"
+                log.info(text, ",".join(each.nodes), seconds)
         self._logged = current
 
     def _send_report(self, status: NodeStatus, problems: Sequence[Problem]) -> None:
@@ -111,7 +114,3 @@ class HealthMonitor:
         message = encode_payload(0, args)
         for each in status.members:  # a broadcast would leave out the witness
             self._node.peers.send(each.member.member_id, message, level=HEALTH_REPORTS_LEVEL)
-
-
-def _fields(problem: Problem) -> str:
-    return f"code={problem.code} nodes={','.join(problem.nodes)}"

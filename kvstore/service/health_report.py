@@ -111,22 +111,21 @@ def check_health(service: Service, status: NodeStatus) -> None:
 
 
 def _facts(service: Service, status: NodeStatus) -> NodeFacts:
-    settings, store, pause = service.settings, service.store, service.pause.current
+    settings, pause = service.settings, service.pause.current
     error, shards = service.rdb_saver.last_error, service.routing.other_shards
     saves = {
         Code.RDB_SAVE_FAILS: error
         and f"{service.settings.redis_files.dbfilename} was not written: {error}"
     }
-    # A cache is full most of the time.
-    evicts = has_candidates(settings.memory_policy, store.databases)
-    limit = 0 if evicts else data_bytes_max(settings.memory_bytes_max)
     return NodeFacts(
         status=status,
         alarms=service.health.alarms | saves,
         heartbeat_s=settings.heartbeat_interval_s,
-        data_bytes=limit + service.memory.excess_bytes,
-        data_bytes_max=limit,
-        was_memory_full=service.clock.now_s() < service.statistics.memory_full_s + FULL_FOR_S,
+        data_bytes=service.memory.unevictable_bytes,
+        data_bytes_max=data_bytes_max(settings.memory_bytes_max),
+        # A cache is at its limit most of the time.
+        was_memory_full=service.clock.now_s() < service.statistics.memory_full_s + FULL_FOR_S
+        and not has_candidates(settings.memory_policy, service.store.databases),
         clients=_client_load(service),
         pause=pause and ActivePause(*pause),
         backup=_backup_age(service),

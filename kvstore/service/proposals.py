@@ -44,10 +44,6 @@ SESSION_ID_MAX: Final = 2**53 - 1  # JavaScript, and other readers of JSON, hold
 # Client libraries send AUTH and CONFIG GET on every connect, which must not wait for a dead
 # primary.
 CATCH_UP_TIMEOUT_S: Final = 0.1
-# A batch of cron work is committed like a client's write. If it takes longer than this, so do they.
-CRON_LATENCY_S_MAX: Final = 0.025
-# Of a backlog of expired keys, a batch takes at least so many. Each fast one adds as many.
-PURGE_STEP_KEYS: Final = PURGE_KEYS_MAX // 20
 # Enough to keep up with the fastest writers, in one batch for each run of the cron.
 PURGE_BATCH_KEYS_MAX: Final = 32 * PURGE_KEYS_MAX
 # How often a change of a system key may lose to another. Each of so many clients at once succeeds.
@@ -121,7 +117,6 @@ class Proposer:
         # The term and the store's count of TTLs, when the last batch of cron work was built.
         self._ttls_seen = (-1, 0)
         self._confirmed = (-1, 0.0)  # the term of the last ``try_catch_up``, and when it began
-        self._backlog_keys = PURGE_KEYS_MAX  # for the next batch
         self._forward_to_leader = forward_to_leader
         self.barrier = Barrier(self._catch_up_later)  # see ``catch_up``
         self.brief_barrier = Barrier(self._try_catch_up_later, CATCH_UP_TIMEOUT_S)
@@ -242,11 +237,14 @@ class Proposer:
             store.cache_decoded_sets(group)
         if writes := self._memory.with_evictions(writes, sets_bytes):
             memory_limit = self._memory.command_bytes_max(level)
-            entries = pack_into_entries(now_ms, writes, level, acl_revision, memory_limit, user)
-            for payload, its_writes in entries:
-                if now_ms:
-                    store.cache_decoded(payload, now_ms, its_writes)
-                payloads.append(payload)
+            count = self._machine.disk.last.entry_commands_max
+            for at in range(0, len(writes), count):
+                for payload, its_writes in pack_into_entries(
+                    now_ms, writes[at : at + count], level, acl_revision, memory_limit, user
+                ):
+                    if now_ms:
+                        store.cache_decoded(payload, now_ms, its_writes)
+                    payloads.append(payload)
         return payloads
 
     def update_system_key(
@@ -315,18 +313,16 @@ class Proposer:
             recheck()
 
     def _catch_up_later(self, on_passed: OnPassed, forward_to_leader: bool | None = None) -> None:
-        def on_done(pending: PendingRequest) -> None:
-            on_passed(pending.error)
-
         if forward_to_leader is None:
             forward_to_leader = self._forward_to_leader()
-        try:
-            if self._node.is_leader:
-                self._node.call_when_applied(on_done)
-            else:
-                self._node.read_later(on_done, forward_to_leader=forward_to_leader)
-        except RaftError as error:
-            on_passed(without_traceback(error))
+
+        def on_applied(error: RaftError | None) -> None:
+            if error is None or not forward_to_leader:
+                on_passed(error)
+            else:  # this node does not lead, or no longer
+                _start(partial(self._node.read_later, forward_to_leader=True), on_passed)
+
+        _start(self._node.call_when_applied, on_applied)
 
     def try_catch_up(self) -> None:
         """Like ``catch_up``, but give up silently after CATCH_UP_TIMEOUT_S."""
@@ -361,13 +357,13 @@ class Proposer:
         """Yield the due cron entries in batches. Take the next batch once the previous one is applied.
 
         Work that becomes due meanwhile waits for the next call, which keeps entries few. So does
-        the rest of a backlog if clients are active, and its batches shrink while they are slow.
+        the rest of a backlog if clients are active.
         ``due_master`` returns the master to advertise.
         """
-        began_ms, clock = self._node.cluster_clock.now_ms(), self._node.clock
+        began_ms = self._node.cluster_clock.now_ms()
         has_more = True
         while has_more:
-            new_master, began_s, activity = due_master(), clock.now_s(), self._client_activity
+            new_master, activity = due_master(), self._client_activity
             with self._machine.lock:
                 payloads = due_payloads(
                     self._node,
@@ -379,12 +375,7 @@ class Proposer:
             if not payloads:
                 return
             yield payloads
-            has_clients = activity != self._client_activity
-            if has_clients and clock.now_s() - began_s > CRON_LATENCY_S_MAX:
-                self._backlog_keys = max(self._backlog_keys // 2, PURGE_STEP_KEYS)
-            else:
-                self._backlog_keys = min(self._backlog_keys + PURGE_STEP_KEYS, PURGE_KEYS_MAX)
-            if has_clients and not self._memory.overflow_bytes:
+            if activity != self._client_activity and not self._memory.overflow_bytes:
                 return
             with self._machine.lock:
                 has_more = self._machine.store.has_expired_keys(began_ms) or self._memory.may_evict
@@ -397,14 +388,24 @@ class Proposer:
     def _take_purge_allowance(self) -> int:
         """How many expired keys the next batch may delete. The caller holds the store lock.
 
-        Each TTL that was set since the last batch adds two, so that writers can't outrun expiry.
+        A backlog gets the share of background work. Each TTL that was set since the last batch
+        adds two, so that writers can't outrun expiry.
         """
         term, count = self._node.term, self._machine.local.new_expiries_count
         (last_term, last_count), self._ttls_seen = self._ttls_seen, (term, count)
         if self._pause.pauses_writes:
             return 0  # as in Redis, nothing expires while CLIENT PAUSE holds writes
         new_count = count - last_count if term == last_term else 0
-        return min(self._backlog_keys + 2 * new_count, PURGE_BATCH_KEYS_MAX)
+        backlog_count = round(self._machine.background.share * PURGE_KEYS_MAX)
+        return min(backlog_count + 2 * new_count, PURGE_BATCH_KEYS_MAX)
+
+
+def _start(begin: Callable[[Callable[[PendingRequest], None]], None], on_done: OnPassed) -> None:
+    """Start one of Raft's asynchronous requests. ``on_done`` also gets the error of a refusal."""
+    try:
+        begin(lambda pending: on_done(pending.error))
+    except RaftError as error:
+        on_done(without_traceback(error))
 
 
 def with_session_id(argv: Argv) -> Argv:

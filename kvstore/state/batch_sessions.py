@@ -266,7 +266,7 @@ class BatchSessions:
         self._with_replies[session_id] = session
         while self._replies_bytes > min(ALL_REPLIES_BYTES_MAX, bytes_max):
             oldest = next(iter(self._with_replies.values()))
-            self._dirty.touch(FLOOR_ROW + oldest.id)
+            self._touch(oldest.id)
             self._discard_replies(oldest)
 
     def keep_versions(self, tag: BatchTag, versions_digest: Callable[[], bytes | None]) -> None:
@@ -284,7 +284,7 @@ class BatchSessions:
         self, session_id: int, batch: int, attempt: int, done_count: int, now_ms: int
     ) -> BatchSession:
         """Move a session forward, or open it."""
-        self._dirty.touch(FLOOR_ROW + session_id)
+        self._touch(session_id)
         session = self._sessions.get(session_id)
         if session is None:
             if len(self._sessions) >= BATCH_SESSIONS_MAX:
@@ -336,7 +336,7 @@ class BatchSessions:
         others_bytes_max = min(UNDO_RECORDS_BYTES_MAX, bytes_max or math.inf) - len(record)
         while self._with_undo_record and self._undo_records_bytes > others_bytes_max:
             self._discard_undo_record(next(iter(self._with_undo_record.values())))
-        self._dirty.touch(FLOOR_ROW + session_id)
+        self._touch(session_id)
         session.undo_record = record
         self._with_undo_record[session_id] = session
         self._undo_records_bytes += len(record)
@@ -349,11 +349,16 @@ class BatchSessions:
         return session.undo_record if session and session.settled_pop == batch else b""
 
     def _discard_undo_record(self, session: BatchSession) -> None:
-        self._dirty.touch(FLOOR_ROW + session.id)
+        self._touch(session.id)
         self._with_undo_record.pop(session.id, None)
         self._undo_records_bytes -= len(session.undo_record)
         session.undo_record = b""
         self._update_hash(session)
+
+    def _touch(self, session_id: int) -> None:
+        if self._dirty.touch(FLOOR_ROW + session_id) and (session := self.get(session_id)):
+            kept_bytes = session.replies_bytes + len(session.undo_record)
+            self._dirty.count_dirty(SESSION_OVERHEAD_BYTES + kept_bytes)
 
     def _update_hash(self, session: BatchSession) -> None:
         new_hash = session.compute_hash()
@@ -369,7 +374,7 @@ class BatchSessions:
         return next(iter(self._sessions.values()))
 
     def _drop(self, session: BatchSession) -> None:
-        self._dirty.touch(FLOOR_ROW + session.id)
+        self._touch(session.id)
         self._discard_replies(session)
         if session.undo_record:
             self._discard_undo_record(session)

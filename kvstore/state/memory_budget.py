@@ -2,7 +2,7 @@
 
 As in Redis, ``--max-memory`` covers the whole process. The data is counted, and the maximum
 overhead is added. The resident size would be no help: memory freed by deletes stays with the
-process, so a node that evicted by it would delete everything.
+process until it is defragmented, so a node that evicted by it would delete everything.
 
 Buffers that fill only under load get a share of the limit each. Together they fit into the margin
 that the manual allows above the limit (docs/adr/0036).
@@ -102,6 +102,11 @@ def data_bytes_max(memory_bytes_max: int) -> int:
     beyond_bytes = max(0, memory_bytes_max - _DATA_ONLY_BYTES_MAX)
     least_bytes = memory_bytes_max - beyond_bytes + beyond_bytes // _TRANSITION_SHARE
     return max(memory_bytes_max - _overhead_bytes(memory_bytes_max), least_bytes)
+
+
+def covers_process(memory_bytes_max: int) -> bool:
+    """Whether this ``--max-memory`` has room for all of a node's overhead beside the data."""
+    return data_bytes_max(memory_bytes_max) + _overhead_bytes(memory_bytes_max) <= memory_bytes_max
 
 
 def command_margin_bytes(memory_bytes_max: int) -> int:

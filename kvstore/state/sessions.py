@@ -258,7 +258,7 @@ class ClientSessions:
     def close(self, session_id: int) -> None:
         """Forget a session and all its answers. Raises NoSessionError."""
         session = self._find(session_id)
-        self.dirty.touch(session_id)
+        self._touch(session)
         del self._sessions[session_id]
         self.hash -= session.hash + session.answers_hash
         self.memory_bytes -= SESSION_OVERHEAD_BYTES + session.answers_bytes
@@ -302,7 +302,7 @@ class ClientSessions:
         """Cache the reply to a write that was just executed at this log position."""
         session_id, serial, first_unanswered = session_tag
         session = self._sessions[session_id]
-        self.dirty.touch(session_id)
+        self._touch(session)
         old_bytes, old_hash = session.answers_bytes, session.answers_hash
         if first_unanswered > session.last_serial:  # the usual case: the client has all answers
             session.answers.clear()
@@ -352,9 +352,18 @@ class ClientSessions:
         session = self._sessions.get(session_id)
         return None if session is None else (session_id, session.to_row())
 
+    @property
+    def rows_bytes(self) -> int:
+        """The memory of these sessions and of the batch sessions."""
+        return self.memory_bytes + self.batches.memory_bytes
+
+    def _touch(self, session: ClientSession) -> None:
+        if self.dirty.touch(session.id):
+            self.dirty.count_dirty(SESSION_OVERHEAD_BYTES + session.answers_bytes)
+
     def begin_flush(self) -> TableFlush[int]:
         """See ``kvstore/data/engine/dirty_rows.py``."""
-        return self.dirty.begin_flush(self.row)
+        return self.dirty.begin_flush(self.row, self.rows_bytes)
 
     def load(self, rows: Iterable[SessionRow]) -> None:
         """Fill an empty table with the rows that ``row`` returned.
@@ -374,6 +383,7 @@ class ClientSessions:
             self.memory_bytes += SESSION_OVERHEAD_BYTES + session.answers_bytes
         if found:
             self.expires_ms = self._oldest().used_ms + SESSION_TTL_MS
+        self.dirty.clean_bytes = self.rows_bytes
 
     def recompute_hash(self) -> int:
         """Recompute ``hash`` from the answers themselves, to verify it."""

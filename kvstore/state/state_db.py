@@ -25,7 +25,6 @@ from __future__ import annotations
 
 import errno
 import os
-import shutil
 import sqlite3
 import threading
 from collections.abc import Callable, Iterable, Iterator
@@ -35,22 +34,24 @@ from typing import Final
 
 from kvstore.data.engine.dirty_rows import RowSlice
 from kvstore.state import snapshots, state_schema
+from kvstore.state.background_work import Compactions
+from kvstore.state.data_disk import DataDisk
+from kvstore.state.disk_budget import Disk, Purpose
 from kvstore.state.in_place_compaction import InPlaceCompaction
 from kvstore.state.memory_budget import CACHE_BYTES_MAX, release_freed_memory_to_os
 from kvstore.state.snapshots import SnapshotReader, SnapshotWriter, StateCopy
 from kvstore.state.state_schema import LoadProgress, StateDbError, StateHeader
 from kvstore.state.store import KeyValueStore
 from kvstore.version import RANGE_TOMBSTONES_LEVEL
-from raft.storage.disk import DirectorySyncHandle, bytes_total, file_size_rlimit, is_gone, sync
-from raft.storage.disk_health import RECOVERY_FACTOR, warning_bytes
+from raft.storage.disk import DirectorySyncHandle, bytes_free, is_gone, sync
 from raft.storage.large_files import WRITE_STEP_BYTES, freed_in_steps, written_back_in_steps
+from raft.util.clock import REAL_CLOCK
 from raft.util.libc import write_back
 
 # A state file is compacted when changes have made it this many times larger, and larger than this.
 _COMPACT_FACTOR: Final = 1.5
 _COMPACT_BYTES_MIN: Final = 4 << 20
-# Changes are appended only while the disk has space for this many copies of the state.
-_FREE_COPIES_MIN: Final = 2
+_OVERDUE_FACTOR: Final = 2.0  # from here on it does not wait for another node's compaction
 # sqlite's cache for work that needs few pages twice. A larger one would only cost page faults.
 _SMALL_CACHE_BYTES: Final = 2 << 20
 # A transaction's cache is at most this fraction of the free space, which its commit then needs.
@@ -78,6 +79,8 @@ class StateDb:
         self.cache_bytes = cache_bytes  # a new value counts from the next save on
         self.used_bytes = 0  # of the file, without the pages that are free
         self._compacted_bytes = 0  # the same without the changes
+        self.disk = DataDisk(directory, self._add_to_measurement)
+        self.compactions = Compactions(REAL_CLOCK)  # a node sets its own
         self._synchronous = f"PRAGMA synchronous = {'NORMAL' if fsync else 'OFF'}"
         # Guards the connection. It is held for seconds, while the disk works. ``save`` also takes
         # the store's lock meanwhile, to get rows. So never call this class with the store's lock
@@ -94,6 +97,7 @@ class StateDb:
         self._is_open = False
         with state_schema.translate_sqlite_errors(self._path):
             self._open()
+        self.disk.measure()
 
     @staticmethod
     def remove(directory: Path) -> None:
@@ -113,12 +117,13 @@ class StateDb:
             return state_schema.load(connection, self._path, progress=progress)
 
     def bytes_free(self) -> int:
-        """How much the state's file may still grow, on its disk and under ``ulimit -f``.
+        """How much the state's file may still grow, on its disk and under ``ulimit -f``."""
+        return self.disk.measure().free_bytes
 
-        What a save in progress has in the -wal counts as free.
-        """
-        allowed_bytes = max(0, file_size_rlimit() - self.used_bytes)
-        return min(allowed_bytes, shutil.disk_usage(self._directory).free + self._wal_bytes())
+    def _add_to_measurement(self, disk: Disk) -> Disk:
+        """What a save in progress has in the -wal counts as free: its rows count as unsaved."""
+        free_bytes = disk.free_bytes + self._wal_bytes()
+        return disk._replace(free_bytes=free_bytes, state_bytes=self.used_bytes)
 
     def _wal_bytes(self) -> int:
         try:
@@ -151,10 +156,11 @@ class StateDb:
         slices: Iterable[RowSlice],
         chunks: Iterable[bytes] = (),
         pause: Callable[[], None] | None = None,
+        on_saved: Callable[[], None] = lambda: None,
     ) -> None:
         """Save these rows, and all ``chunks`` of long commands, in one transaction.
 
-        They are on the disk when this returns. If the file is then compacted by a copy, ``pause``
+        They are on the disk when ``on_saved`` is called. If the file is then compacted, ``pause``
         is called often, and may sleep.
 
         Raises OSError, StateDbError, and whatever ``slices`` raises. Then the old state is still
@@ -185,14 +191,17 @@ class StateDb:
             snapshots.failpoint("save-committed")
             self._checkpoint()
             snapshots.failpoint("save-synced")
+            on_saved()
             if in_place and state_schema.has_change_table(connection):
-                self._compact_in_place()
+                self._compact_in_place(pause)
                 self._compacted_bytes = self.used_bytes
                 return
             has_shrunk = self.used_bytes < self._compacted_bytes  # as after a FLUSHALL
             if has_shrunk or not state_schema.change_count(connection):
                 self._compacted_bytes = self.used_bytes
-            elif self.used_bytes > max(_COMPACT_FACTOR * self._compacted_bytes, _COMPACT_BYTES_MIN):
+                return
+            factor = _OVERDUE_FACTOR if self.compactions.is_another_running else _COMPACT_FACTOR
+            if self.used_bytes > max(factor * self._compacted_bytes, _COMPACT_BYTES_MIN):
                 self._install_compacted(pause)
 
     def open_snapshot(self, pause: Callable[[], None] | None = None) -> SnapshotReader:
@@ -202,7 +211,7 @@ class StateDb:
         -wal would grow with every save meanwhile.
         """
         path = self._directory / "outgoing.db"
-        with self._locked() as connection:
+        with self._locked() as connection, self.disk.grant(self.used_bytes, Purpose.SNAPSHOT):
             header = state_schema.read_header(
                 connection, self._path, state_schema.DAMAGED_STATE_ADVICE
             )
@@ -315,26 +324,24 @@ class StateDb:
 
     def _is_short_of_space(self) -> bool:
         """Whether the disk is filling up, or has no space for a copy of the state."""
-        return self.bytes_free() < max(_FREE_COPIES_MIN * self.used_bytes, self._wanted_bytes())
+        return not self.disk.measure().has_room_to_compact
 
-    def _wanted_bytes(self) -> int:
-        """With less free space than this, the file gives up all that it does not need."""
-        return int(RECOVERY_FACTOR * warning_bytes(bytes_total(self._directory)))
-
-    def _compact_in_place(self) -> None:
+    def _compact_in_place(self, pause: Callable[[], None] | None) -> None:
         """Merge the changes. If the disk is filling up, shrink the file too."""
 
         def checkpoint() -> int:
             wal_bytes = self._wal_bytes()
             self._checkpoint()
             snapshots.failpoint("compaction-step")
+            if pause is not None:
+                pause()
             return wal_bytes
 
         connection = self._connection
         self._limit_write_cache(self.cache_bytes)
         # sqlite would keep a statement's temporary file open, and so its space, until the node stops.
         connection.execute("PRAGMA temp_store = MEMORY")
-        wanted_bytes = self._wanted_bytes()
+        wanted_bytes = self.disk.last.spare_bytes
         compaction = InPlaceCompaction(
             connection, self.bytes_free, wanted_bytes, self._transaction, checkpoint
         )
@@ -344,7 +351,7 @@ class StateDb:
             with suppress(sqlite3.Error, OSError):  # as in ``save``
                 self._checkpoint()
             raise
-        copy_fits = _FREE_COPIES_MIN * self.used_bytes < self.bytes_free() < wanted_bytes
+        copy_fits = 2 * self.used_bytes < self.bytes_free() < wanted_bytes
         if copy_fits and not compaction.can_shrink:
             self._install_compacted()  # the copy can
 
@@ -352,7 +359,8 @@ class StateDb:
         """Replace the state file by a compacted copy."""
         path = self._directory / "new.db"
         try:
-            self._write_copy(path, self.cache_bytes, pause)
+            with self.disk.grant(self.used_bytes, Purpose.SNAPSHOT), self.compactions.running():
+                self._write_copy(path, self.cache_bytes, pause)
             with path.open("rb") as file:
                 if self._fsync:
                     write_back(file.fileno(), snapshots.SYNC_BYTES)
@@ -392,11 +400,11 @@ class StateDb:
             growth_bytes = size_bytes - self._path.stat().st_size
             # The commit writes what is in the cache. As much again is left for the log.
             needed_bytes = growth_bytes + 2 * (cache_kib << 10)
-            if growth_bytes > 0 and needed_bytes > shutil.disk_usage(self._directory).free:
+            if growth_bytes > 0 and needed_bytes > bytes_free(self._directory):
                 raise OSError(errno.ENOSPC, "the disk is too full for this save", str(self._path))
 
     def _limit_write_cache(self, bytes_max: int) -> None:
-        share_bytes = shutil.disk_usage(self._directory).free // _CACHE_FREE_SPACE_DIVISOR
+        share_bytes = bytes_free(self._directory) // _CACHE_FREE_SPACE_DIVISOR
         self._limit_cache(self._connection, min(bytes_max, share_bytes))
 
     def _limit_cache(self, connection: sqlite3.Connection, bytes_max: int) -> None:

@@ -14,7 +14,6 @@ from __future__ import annotations
 import itertools
 import logging
 import re
-import sys
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
@@ -25,13 +24,12 @@ from pathlib import Path
 from typing import Final
 from weakref import finalize
 
-from kvstore.data.engine.block_constants import BLOCK_BYTES_MAX
-from kvstore.data.engine.dirty_rows import RowSlice
 from kvstore.data.engine.local_key_state import WatchedKeys
 from kvstore.data.engine.lru_lfu_tracking import KeyAccessTracker
 from kvstore.errors import StaleAdmissionError, from_raft
 from kvstore.protocol.replies import OK, Argv
-from kvstore.state.duty_cycle import DutyCycle
+from kvstore.state.background_work import BackgroundWork, Compactions
+from kvstore.state.disk_budget import SAVE_COPIES
 from kvstore.state.entry_payload import decode_payload, encode_payload, with_timestamp
 from kvstore.state.internal_entries import purge_request
 from kvstore.state.local.apply_observers import AppliedChanges, ApplyObserver, notify_observers
@@ -39,6 +37,7 @@ from kvstore.state.local.local_state import LocalState
 from kvstore.state.memory_budget import release_freed_memory_to_os
 from kvstore.state.migration import MIGRATION_KEY
 from kvstore.state.pause import PAUSE_KEY
+from kvstore.state.saves import Saves
 from kvstore.state.snapshots import SnapshotReader, SnapshotWriter, StateCopy
 from kvstore.state.state_db import StateDb
 from kvstore.state.state_schema import LoadProgress, StateHeader
@@ -53,7 +52,6 @@ from raft.core.limits import STEP_S_MAX
 from raft.core.membership import Membership, Snapshot
 from raft.core.state_machine import StateMachine
 from raft.requests.pending import PendingRequest
-from raft.storage.disk_health import DISK_WARNING_BYTES
 from raft.util.clock import REAL_CLOCK, Clock
 
 log = logging.getLogger(__name__)
@@ -62,21 +60,6 @@ log = logging.getLogger(__name__)
 _REFUSING_COMMAND: Final = re.compile(b"SYSTEM(?:%b|%b|%b)" % (MIGRATION_KEY, PAUSE_KEY, USER))
 # After so many attempts that end in StaleAdmissionError, the client gets that error.
 STALE_ATTEMPTS_MAX: Final = 250
-DIRTY_ROW_BYTES: Final = 100  # its place among the dirty rows, and its name if it was deleted
-# Entries are applied at this rate while a save holds too many old values. They never stop: writes
-# would time out.
-THROTTLED_BYTES_PER_S: Final = 2 << 20
-THROTTLE_S_MAX: Final = 0.5  # for one call of ``apply``
-# A save pauses for clients only while it has saved this many rows for each that has changed since
-# it began.
-SAVE_LEAD_FACTOR: Final = 2
-SAVE_COPIES: Final = 2  # a save has its rows in sqlite's -wal and in the state file at once
-# On a disk that is filling up, a save is due when it would take this share of the free space. At
-# twice as much, entries wait for it: even deletions change blocks, which have to be written.
-SAVE_FREE_SHARE_MAX: Final = 1 / 8
-# A save that has failed is repeated once the data has shrunk to this share, and entries wait for it.
-# Only a save frees the space of deleted keys, and with the writes that follow them it might never fit.
-SAVE_RETRY_SHARE: Final = 7 / 8
 LOADING_TEXT: Final = "this node is loading a snapshot: use another node, or try again"
 
 
@@ -135,16 +118,11 @@ class StoreMachine(StateMachine):
         self.slow_log.clock = clock
         self._in_progress: _EntryInProgress | None = None
         self._unwatched: deque[WatchedKeys] = deque()  # until the lock is free
-        self.save_bytes_max = sys.maxsize  # see ``memory_budget.save_bytes_max``
-        self._flush: Flush | None = None  # of the save in progress
-        self._saved_bytes = self.store.memory_bytes  # of the data at the last save that succeeded
-        self._free_bytes = file.bytes_free()  # on the disk, at the last check or save
-        # On a disk that is filling up: the space that it takes to save what entries have written.
-        # Deletions do not reduce it, because a save frees their space last.
-        self._unsaved_bytes = 0
-        self._counted_bytes = self._saved_bytes  # of the data, when that was last updated
-        self._bytes_at_failed_save: int | None = None  # of the data; None if the last one succeeded
-        self._slice_saved = threading.Condition()  # notified when that save has freed old values
+        self.background = BackgroundWork(clock)
+        self.compactions = file.compactions = Compactions(clock)
+        self.disk = file.disk
+        self.disk.count_unsaved = lambda: self.store.unsaved_bytes
+        self.saves = Saves(lambda: self.store, self.disk, self.background)
 
     # ---- By one thread at a time ----
 
@@ -170,10 +148,8 @@ class StoreMachine(StateMachine):
     def _apply_locked(self, entries: Sequence[Entry]) -> list[Sequence[Result]]:
         applied: list[Sequence[Result]] = []
         until_s = self.clock.now_s() + STEP_S_MAX
-        is_disk_low = self._free_bytes < DISK_WARNING_BYTES
-        for index, _, kind, data in (
-            self._until_save_is_overdue(entries) if is_disk_low else entries
-        ):
+        is_tight = self.disk.last.is_tight
+        for index, _, kind, data in self.saves.until_overdue(entries) if is_tight else entries:
             if kind is not EntryKind.COMMAND:
                 self.store.skip(index)
                 applied.append(())
@@ -206,110 +182,40 @@ class StoreMachine(StateMachine):
                 break  # the next entries may cause the first events that somebody subscribes to
         return applied
 
-    def _until_save_is_overdue(self, entries: Sequence[Entry]) -> Iterator[Entry]:
-        """Yield entries to apply while the next save fits, and count the space that it needs."""
-        for entry in entries:
-            yield entry
-            before_bytes, self._counted_bytes = self._counted_bytes, self.store.memory_bytes
-            added_bytes = self._counted_bytes - before_bytes
-            # An entry that adds nothing may overwrite about as much as it holds.
-            self._unsaved_bytes += max(SAVE_COPIES * added_bytes, len(entry.data))
-            if self._is_save_overdue:
-                return
-
     def begin_save(self, position: Snapshot) -> Callable[[], None]:
         assert self._in_progress is None, "half of an entry must not be saved"
         with self.lock:
-            flush = self._flush = self.store.begin_flush()
-            size_bytes = self._counted_bytes = self.store.memory_bytes
+            flush, size_bytes = self.store.begin_flush(), self.store.memory_bytes
+            self.saves.on_begun(flush)
         membership = position.membership.encode()
         header = StateHeader.of(flush, position.term, membership, position.membership_index)
-        return partial(self._save, self.store, header, flush, size_bytes, self._unsaved_bytes)
+        return partial(self._save, self.store, header, flush, size_bytes)
 
     def _save(
-        self,
-        store: KeyValueStore,
-        header: StateHeader,
-        flush: Flush,
-        size_bytes: int,
-        unsaved_bytes: int,
+        self, store: KeyValueStore, header: StateHeader, flush: Flush, size_bytes: int
     ) -> None:
-        saved = False
-        try:
-            self._file.save(header, self._paced_slices(flush), flush.chunks, self._copy_pauses())
-            saved, self._saved_bytes = True, size_bytes
-            self._free_bytes = self._file.bytes_free()
-        finally:
+        is_saved = False
+
+        def on_saved() -> None:  # entries need not wait for a compaction too
+            nonlocal is_saved
+            is_saved = True
             with self.lock:
-                store.end_flush(saved=saved)
-                self._unsaved_bytes -= unsaved_bytes if saved else 0
-                self._flush, self._bytes_at_failed_save = None, None if saved else size_bytes
-            with self._slice_saved:
-                self._slice_saved.notify()
+                store.end_flush(saved=True)
+            self.saves.on_ended()
 
-    def _paced_slices(self, flush: Flush) -> Iterator[RowSlice]:
-        """Yield the rows of a save, with pauses while entries are being applied."""
-        saved_count, cycle = 0, self._new_duty_cycle()
-        for row_slice in flush.slices(self.lock):
-            yield row_slice
-            with self._slice_saved:
-                self._slice_saved.notify()
-            saved_count += len(row_slice.rows) + len(row_slice.deleted)
-            cycle.pause_if_due(partial(self._may_pause_save, saved_count))
-
-    def _new_duty_cycle(self) -> DutyCycle:
-        return DutyCycle(self.clock, lambda: self.store.applied_index)
-
-    def _copy_pauses(self) -> Callable[[], None]:
-        """Return the function that pauses this thread's copy of the state file."""
-        return partial(self._new_duty_cycle().pause_if_due, self._may_pause_copy)
-
-    def _may_pause_copy(self) -> bool:
-        """Whether memory and disk can wait for the next save, which a copy holds up.
-
-        The log and the unsaved rows grow meanwhile.
-        """
-        needed_bytes = DISK_WARNING_BYTES + self._file.used_bytes + self._next_save_bytes
-        return self._free_bytes >= needed_bytes and not (self._is_save_behind or self.wants_save)
-
-    def _may_pause_save(self, saved_count: int) -> bool:
-        """Whether the save in progress is well ahead of the writes, and within its memory."""
-        is_ahead = SAVE_LEAD_FACTOR * self.store.dirty_count <= saved_count
-        return is_ahead and not (self._is_save_behind or self.wants_save)
-
-    @property
-    def _is_save_behind(self) -> bool:
-        """Whether the save in progress holds too many values that were overwritten or deleted."""
-        flush = self._flush
-        return flush is not None and sum(t.copied_bytes for t in flush.keys) > self.save_bytes_max
-
-    @property
-    def _free_share_to_save(self) -> float:
-        """The share of the free disk space that the next save needs; 0 if the disk has plenty."""
-        if self._free_bytes >= DISK_WARNING_BYTES:
-            return 0.0
-        blocks_bytes = SAVE_COPIES * self.store.keys.blocks.dirty.count * BLOCK_BYTES_MAX
-        # However often the data was overwritten, a save writes no more than all of it.
-        unsaved_bytes = min(self._unsaved_bytes, SAVE_COPIES * self.store.memory_bytes)
-        return max(self._next_save_bytes, blocks_bytes, unsaved_bytes) / max(1, self._free_bytes)
-
-    @property
-    def _is_save_overdue(self) -> bool:
-        """Whether the next save might not fit on the disk if more were applied first."""
-        if self._bytes_at_failed_save is None:
-            return self._free_share_to_save > 2 * SAVE_FREE_SHARE_MAX
-        return self.wants_save_retry
+        try:
+            self.disk.reclaim()
+            slices = self.saves.pace(flush.slices(self.lock))
+            self._file.save(header, slices, flush.chunks, self.saves.pace_copy(), on_saved)
+            self.disk.measure()
+        finally:
+            if not is_saved:
+                with self.lock:
+                    store.end_flush(saved=False)
+                self.saves.on_ended(size_bytes)
 
     def throttle(self, entries: Sequence[Entry]) -> None:
-        if self._is_save_overdue:
-            with self._slice_saved:
-                self._slice_saved.wait_for(lambda: not self._is_save_overdue, THROTTLE_S_MAX)
-        if self._is_save_behind:
-            wait_s = sum(len(entry.data) for entry in entries) / THROTTLED_BYTES_PER_S
-            with self._slice_saved:
-                self._slice_saved.wait_for(
-                    lambda: not self._is_save_behind, min(wait_s, THROTTLE_S_MAX)
-                )
+        self.saves.throttle(entries)
 
     def replace_store(self, load: Callable[[], KeyValueStore]) -> None:
         """Drop the keys, and switch to the store that ``load`` returns. The file has its state.
@@ -329,9 +235,8 @@ class StoreMachine(StateMachine):
         store = load()
         with self._loading_lock:
             store.attach(self.local)
-            self.store, self._saved_bytes = store, store.memory_bytes
-            self._unsaved_bytes, self._counted_bytes = 0, self._saved_bytes
-            self._bytes_at_failed_save = None
+            self.store = store
+            self.saves.on_ended()
             self.local.touch_all_watches()
             store.restart_observers()
             self.is_loading = False
@@ -384,7 +289,7 @@ class StoreMachine(StateMachine):
         return self.store.parts
 
     def is_busy(self, wait_s: float) -> bool:
-        if self._is_save_behind or self._is_save_overdue:
+        if self.saves.is_behind or self.saves.is_overdue:
             return True
         is_free = self.try_lock(wait_s)
         if is_free:
@@ -393,14 +298,11 @@ class StoreMachine(StateMachine):
 
     @property
     def wants_save(self) -> bool:
-        if self.store.dirty_count * DIRTY_ROW_BYTES > self.save_bytes_max:
-            return True
-        return self._free_share_to_save > SAVE_FREE_SHARE_MAX
+        return self.saves.is_due
 
     @property
     def wants_save_retry(self) -> bool:
-        size_bytes = self._bytes_at_failed_save
-        return size_bytes is not None and self.store.memory_bytes < SAVE_RETRY_SHARE * size_bytes
+        return self.saves.is_retry_due
 
     def hash_at(self, index: int) -> int | None:
         with self.metadata_lock():
@@ -476,13 +378,15 @@ class StoreMachine(StateMachine):
         )
 
     def bytes_free(self) -> int:
-        """The free space, less what it takes to save the data that was added since the last save."""
-        self._free_bytes = self._file.bytes_free()
-        return max(0, self._free_bytes - self._next_save_bytes)
+        """The free space, less what it takes to save the rows that have changed.
 
-    @property
-    def _next_save_bytes(self) -> int:
-        return SAVE_COPIES * max(0, self.store.memory_bytes - self._saved_bytes)
+        Raft refuses writes by this figure. So if writes have outrun ``DataDisk.reclaim``, they wait for it.
+        """
+        disk = self.disk.measure()
+        if disk.is_almost_full:
+            self.disk.reclaim()
+            disk = self.disk.measure()
+        return max(0, disk.free_bytes - SAVE_COPIES * disk.unsaved_bytes)
 
     def set_cache_bytes(self, cache_bytes: int) -> None:
         """Keep at most so much of the saved state in memory, from the next save on."""
@@ -493,7 +397,7 @@ class StoreMachine(StateMachine):
         return self._file.used_bytes
 
     def open_snapshot(self) -> SnapshotReader:
-        return self._file.open_snapshot(self._copy_pauses())
+        return self._file.open_snapshot(self.saves.pace_copy())
 
     def pause_saves(self) -> AbstractContextManager[StateCopy]:
         """See ``StateDb.pause_saves``."""

@@ -24,7 +24,7 @@ MODULES = (
     *("kvstore/protocol/__init__.py", "kvstore/protocol/inline.py"),
     *("kvstore/protocol/limits.py", "kvstore/keepalive.py", "kvstore/sd_notify.py"),
     *("kvstore/settings/__init__.py", "kvstore/settings/address.py"),
-    *("kvstore/settings/endpoints.py", "kvstore/throttled_log.py", "kvstore/listen_queues.py"),
+    *("kvstore/settings/endpoints.py", "kvstore/log_limit.py", "kvstore/listen_queues.py"),
 )
 
 

@@ -30,10 +30,14 @@ class LatencyTrace:
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
+        self._writing = -1, math.inf, math.inf  # the write that began last
+        self.clear()
+
+    def clear(self) -> None:
+        """Forget the past events."""
         # The last index of each event; then when its write began and ended, or when it was applied.
         self._written: deque[tuple[int, float, float]] = deque(maxlen=TRACED_EVENTS_MAX)
         self._committed: deque[tuple[int, float]] = deque(maxlen=TRACED_EVENTS_MAX)
-        self._writing = -1, math.inf, math.inf  # the write that began last
 
     def record_write_began(self, index: int) -> None:
         """The entries up to this one are about to be written."""

@@ -39,3 +39,6 @@ WINDOW_BYTES_MAX: Final = 2 * PIPELINED_BYTES_MAX
 APP_MESSAGES_BYTES_MAX: Final = 16 * APPEND_BYTES_MAX
 
 assert LOG_CHUNK_BYTES < STEP_ITEM_BYTES_MAX < CHUNK_THRESHOLD_BYTES  # the loop applies chunks
+PINNED_FACTOR: Final = (
+    4  # for a follower that lags, the log on disk may grow to this many times its size
+)

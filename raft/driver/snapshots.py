@@ -29,6 +29,7 @@ from typing import Final, Protocol
 
 from raft.apply import witness
 from raft.core.errors import StateError
+from raft.core.limits import PINNED_FACTOR
 from raft.core.membership import MemberId, Membership, Snapshot
 from raft.core.messages import Message, SnapshotChunk, SnapshotOutcome, SnapshotReply
 from raft.core.state_machine import SnapshotReader, SnapshotWriter, StateMachine
@@ -56,10 +57,9 @@ RETRY_S: Final = 5.0
 # behind it, the follower what it has received.
 TRANSFER_TIMEOUT_S: Final = 120.0
 # The log retains what a live follower needs next, also while it receives a snapshot; otherwise it
-# would soon need another. For this the log may grow to this many times its usual size or, with
-# enough free disk, this many times the last snapshot or PINNED_BYTES_MIN: two large commands fill a
+# would soon need another. For this the log may grow to PINNED_FACTOR times its usual size or, with
+# enough free disk, as many times the last snapshot or PINNED_BYTES_MIN: two large commands fill a
 # short log, and a large snapshot takes long to send.
-PINNED_FACTOR: Final = 4
 PINNED_BYTES_MIN: Final = 64 * 1024 * 1024
 PINNED_AFTER_S: Final = 10.0  # for a follower that has just installed a snapshot
 # Each is a copy of the state on this node's disk.

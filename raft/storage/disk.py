@@ -12,6 +12,7 @@ import fcntl
 import logging
 import os
 import resource
+import shutil
 import sys
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
@@ -199,6 +200,10 @@ def log_once(level: int, text: str) -> None:
 # ---- Inspecting a disk -------------------------------------------------------------------------
 
 
+# For a file system that reports no size, as ramfs does. Only a failed write shows its limit.
+_SIZELESS_BYTES: Final = 1 << 50
+
+
 def file_size_rlimit() -> int:
     """How large this process may make a file (``ulimit -f``)."""
     limit, _ = resource.getrlimit(resource.RLIMIT_FSIZE)
@@ -209,7 +214,18 @@ def bytes_total(directory: Path) -> int:
     """The most that this process could ever keep in the directory, which need not exist yet."""
     status = os.statvfs(_nearest_existing_dir(directory))
     # The limit of a file's size counts too, because a node may keep most of its data in one file.
-    return min(status.f_blocks * status.f_frsize, file_size_rlimit())
+    return min(status.f_blocks * status.f_frsize or _SIZELESS_BYTES, file_size_rlimit())
+
+
+def bytes_free(directory: Path) -> int:
+    """How many bytes the directory's file system has left for this process."""
+    usage = shutil.disk_usage(directory)
+    return usage.free if usage.total else _SIZELESS_BYTES
+
+
+def is_same_disk(first: Path, second: Path) -> bool:
+    """Whether two directories, which need not exist yet, are on one file system."""
+    return _nearest_existing_dir(first).stat().st_dev == _nearest_existing_dir(second).stat().st_dev
 
 
 def _nearest_existing_dir(directory: Path) -> Path:

@@ -45,6 +45,16 @@ def warning_bytes(total_bytes: int) -> int:
     return min(DISK_WARNING_BYTES, int(total_bytes * DISK_WARNING_SHARE))
 
 
+def reserve_bytes(total_bytes: int) -> int:
+    """The free space below which a disk of this size is almost full."""
+    return min(DISK_RESERVE_BYTES, int(total_bytes * DISK_RESERVE_SHARE))
+
+
+def floor_bytes(total_bytes: int) -> int:
+    """The free space below which nothing is written to a disk of this size."""
+    return min(DISK_FLOOR_BYTES, int(total_bytes * DISK_FLOOR_SHARE))
+
+
 class DiskHealth:
     """The observed health of this node's disk."""
 
@@ -118,12 +128,13 @@ class DiskHealth:
         before = self._severity
         total_bytes = self._disk.bytes_total()
         self._warning_bytes = warning_bytes(total_bytes)
+        state_free_bytes = self._machine.bytes_free()  # first, because it may free some
         log_free_bytes = self._disk.bytes_free()
-        self._free_bytes = free_bytes = min(log_free_bytes, self._machine.bytes_free())
+        self._free_bytes = free_bytes = min(log_free_bytes, state_free_bytes)
         factor = 1 if self.disk_space is DiskSpace.PLENTY else RECOVERY_FACTOR
-        if free_bytes >= factor * min(DISK_RESERVE_BYTES, total_bytes * DISK_RESERVE_SHARE):
+        if free_bytes >= factor * reserve_bytes(total_bytes):
             self.disk_space = DiskSpace.PLENTY
-        elif log_free_bytes >= min(DISK_FLOOR_BYTES, total_bytes * DISK_FLOOR_SHARE):
+        elif log_free_bytes >= floor_bytes(total_bytes):
             self.disk_space = DiskSpace.LOW  # even if the state can't grow: deletions shrink it
         else:
             self.disk_space = DiskSpace.NONE

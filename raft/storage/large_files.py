@@ -124,7 +124,7 @@ def close_in_steps(fd: int) -> None:
 def await_freed() -> None:
     """Wait until all files are freed. The exit of the process would free the rest at once."""
     for thread in threading.enumerate():
-        if thread.name == "file-free":
+        if thread.name == "file-free" and thread.is_alive():  # else it has yet to start
             thread.join()
 
 

@@ -50,6 +50,7 @@ from raft.storage.disk import (
     DirectorySyncHandle,
     DiskOps,
     RecoverableDiskError,
+    bytes_free,
     bytes_total,
     disk_ops_for,
     is_gone,
@@ -425,8 +426,7 @@ class ReplicationLog:
 
     def bytes_free(self) -> int:
         """How many bytes the directory's file system has left for this process."""
-        status = os.statvfs(self._directory)
-        return status.f_bavail * status.f_frsize
+        return bytes_free(self._directory)
 
     def bytes_total(self) -> int:
         """How many bytes the directory could hold at most."""

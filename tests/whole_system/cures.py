@@ -24,7 +24,7 @@ RECOVERY_S_MAX = 75.0  # a failed backup is repeated after a minute
 SERVED_WITHIN_S = 30.0  # after the operator's last step
 FREED_WITHIN_S = 25.0  # "The state file shrinks within seconds."
 # These describe the settings and the hardware, or a time that has passed, and not a fault.
-STANDING_PROBLEMS = "DISK_LOW", "LOG_ARCHIVE_SHORT"
+STANDING_PROBLEMS = "DISK_LOW", "LOG_ARCHIVE_SHORT", "BACKUPS_FEW"
 # While these last, the cluster serves and tolerates a failure as usual. They must end by themselves.
 FADING_PROBLEMS = ("DISK_SLOW", "NODE_SLOW", "CLOCK_SKEW", "BACKUP_FAILS", "BACKUP_OLD")
 FADING_PROBLEMS += ("MEMORY_LOW", "PREFERRED_PRIMARY", "SATURATED")

@@ -6,6 +6,7 @@ import logging
 import math
 import os
 import re
+from collections import defaultdict
 from collections.abc import Callable
 from typing import NamedTuple, NoReturn
 
@@ -41,6 +42,12 @@ class Failure(NamedTuple):
         return f'check "{self.check}", at {self.time_s:.3f} s: {self.text}'
 
 
+def _new_log_limit() -> logging.Filter:
+    from kvstore.log_limit import LogLimit  # not before the simulated kernel is installed
+
+    return LogLimit(lambda: kernel.now_s)
+
+
 class History(logging.Handler):
     """The one record of a run. It is also the log handler of all simulated processes."""
 
@@ -48,6 +55,7 @@ class History(logging.Handler):
         super().__init__()
         self.events: list[Event] = []
         self.failures: list[Failure] = []
+        self._limits: dict[int, logging.Filter] = defaultdict(_new_log_limit)  # by process
         self.is_printed = False  # each event, as it happens
         self.ends_run: Callable[[Failure], bool] = lambda failure: True
         self.describe_context: Callable[[], str] = str  # for the end of a failure's text
@@ -58,6 +66,8 @@ class History(logging.Handler):
         self.lock = None  # logging a line must not let another thread run
 
     def handle(self, record: logging.LogRecord) -> None:
+        if not self._limits[kernel.task.process.pid if kernel.task else 0].filter(record):
+            return
         text = self.format(record)
         is_telling = record.levelno >= logging.WARNING or _TELLING.search(text)
         self.note(text, 1 if is_telling else 2, is_logged=True)

@@ -20,33 +20,10 @@ class KnownFault(NamedTuple):
 
 KNOWN_FAULTS = (
     KnownFault(
-        "own backups fill the disk",
-        r"^(recovery|availability|cure): .*(NOSPACE|NoSpace|DISK_FULL|DISK_STUCK|BACKUP_FAILS).*"
-        r"backups take up to [3-9]\d%",
-        "--seed 438 --only sessions,second-start --parts 1,2,3,4",
-        ends_run=True,
-    ),
-    KnownFault(
-        "point in time recovery ends silently",
-        r"^status: no problem is named, but .* can't be restored: .*not covered.*disks of \d{2,3} MiB",
-        "--seed 2867 --only sessions,second-start --parts 1,2,3,4",
-    ),
-    KnownFault(
-        "ttls on a full disk block the cure",
-        r"^cure: deleting a third .* does not end DISK_FULL: .*SAVE_FAILS",
-        "--seed 37 --only sessions,flood-of-data --parts 1,2",
-        ends_run=True,
-    ),
-    KnownFault(
         "acl file password locks everybody out",
         r"^login: .* admits no administrator: no login, or default with",
         "--seed 10 --only reports,edit-of-the-users --parts 1,2,3",
         ends_run=True,
-    ),
-    KnownFault(
-        "refused keys flood the log",
-        r"^log: .* s: refused user from key",
-        "--seed 10 --only reports,misconfigured-client --parts 1,2",
     ),
 )
 

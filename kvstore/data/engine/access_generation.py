@@ -13,6 +13,8 @@ from contextlib import suppress
 from itertools import chain, islice
 from typing import Final
 
+from kvstore.data.table.moved_objects import Originals, move_int
+
 SHARDS: Final = 64
 
 
@@ -46,6 +48,15 @@ class AccessGeneration:
 
     def forget(self, fingerprint: int) -> None:
         self._shards[fingerprint % SHARDS].pop(fingerprint, None)
+
+    def defragment(self) -> Iterator[Originals]:
+        """Move the fingerprints, a shard in each step."""
+        for number, shard in enumerate(self._shards):
+            before = shard.copy()
+            moved = dict(zip(map(move_int, before), before.values(), strict=True))
+            self._shards[number] = moved
+            moved.update(shard.copy().items() - before.items())  # what came meanwhile
+            yield tuple(before)
 
     def take(self, count: int) -> dict[int, int]:
         """Remove and return ``count`` entries, or all that are left."""

@@ -17,6 +17,7 @@ of a block. The caller holds the store lock.
 from __future__ import annotations
 
 import heapq
+import itertools
 import struct
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -33,6 +34,7 @@ from kvstore.data.engine.memory_constants import BLOCK_OVERHEAD_BYTES
 from kvstore.data.engine.memory_guard import MemoryGuard
 from kvstore.data.engine.open_keys import OPEN_NAME_BYTES_MAX, OpenKey
 from kvstore.data.table.lazy_free import LazyFree, release
+from kvstore.data.table.moved_objects import Originals, in_arenas, move_bytes, move_int
 from kvstore.protocol.replies import ChunkedList, Reply
 
 _T = TypeVar("_T")
@@ -57,6 +59,7 @@ _MANY_BLOCKS: Final = 30
 _ONE_BY_ONE_MAX: Final = 200  # below this, deleting blocks one by one beats rebuilding the list
 _LAZY_BLOCKS_MIN: Final = 1000  # a collection with fewer is freed at once, in under a millisecond
 _RECENT_HASHES_MAX: Final = 500
+_MOVED_BLOCKS: Final = 500  # in one step of defragmentation
 
 
 # A block's boundary, key and element count.
@@ -89,6 +92,21 @@ class ValueBlocks:
         copy = ValueBlocks(self.id)
         copy.blocks, copy.memory_bytes = self.blocks.copy(), self.memory_bytes
         return copy
+
+    def moved(self) -> ValueBlocks:
+        """An equal value whose own objects are in new memory. It shares the blocks."""
+        copy = self.copy()
+        copy.id, copy.hash = move_int(self.id), move_int(self.hash)
+        copy.memory_bytes = move_int(self.memory_bytes)
+        return copy
+
+    def move_blocks(self, start: int, stop: int) -> Originals:
+        """Move all of a string in the first slice: it has few chunks, and they stay where they are."""
+        if start:
+            return ()
+        old = self.blocks
+        self.blocks = dict(zip(map(move_bytes, old), map(move_bytes, old.values()), strict=True))
+        return (*old, *in_arenas(old.values()))
 
 
 class BlockDirectory(ValueBlocks):
@@ -123,6 +141,17 @@ class BlockDirectory(ValueBlocks):
         copy.boundaries, copy.keys, copy.counts = self.boundaries[:], self.keys[:], self.counts[:]
         copy.count, copy.by_age = self.count, self.by_age[:]
         return copy
+
+    def move_blocks(self, start: int, stop: int) -> Originals:
+        """Move the blocks with indexes in [start, stop), with their keys and boundaries."""
+        keys, boundaries = self.keys[start:stop], self.boundaries[start:stop]
+        blocks = [*map(self.blocks.pop, keys)]
+        self.boundaries[start:stop] = map(move_bytes, boundaries)
+        self.keys[start:stop] = moved = [*map(move_bytes, keys)]
+        self.blocks.update(zip(moved, map(move_bytes, blocks), strict=True))
+        for key in moved:
+            self.by_age[bisect_left(self.by_age, key)] = key
+        return (*keys, *boundaries, *in_arenas(blocks))
 
     def block_index(self, name: bytes) -> int:
         """The index of the block for a name. The first block also takes names below its boundary."""
@@ -293,8 +322,9 @@ class Blocks:
 
     def write(self, rows: ValueBlocks, key: bytes, block: bytes) -> None:
         """Add a block to those of a value, or replace it."""
-        self.dirty.touch(key)
         old, recent = rows.blocks.get(key), self._recent_hashes
+        if self.dirty.touch(key) and old is not None:
+            self.dirty.count_dirty(BLOCK_OVERHEAD_BYTES + len(old))
         if old is None:
             recent.pop(key, None)  # of an earlier block with this key
             change, size_bytes = _hash(key, block), BLOCK_OVERHEAD_BYTES + len(block)
@@ -317,7 +347,7 @@ class Blocks:
 
     def rewrite_all(self, directory: BlockDirectory, blocks: Mapping[bytes, bytes]) -> None:
         """Like ``write`` for many blocks that exist, by key. Makes no call for each."""
-        self.dirty.touch_all([*blocks])
+        self.dirty.count_dirty(memory_bytes_of(directory.blocks, self.dirty.touch_all([*blocks])))
         old, new = [*map(directory.blocks.__getitem__, blocks)], blocks.values()
         starts = [*map(crc32, blocks)]
         change = sum(map(crc32, new, starts)) - sum(map(crc32, old, starts))
@@ -527,7 +557,7 @@ class Blocks:
     def remove(self, directory: BlockDirectory, start: int, stop: int) -> None:
         """Delete the blocks with indexes in [start, stop)."""
         keys = directory.keys[start:stop]
-        self.dirty.touch_all(keys)
+        self.dirty.count_dirty(memory_bytes_of(directory.blocks, self.dirty.touch_all(keys)))
         blocks = [*map(directory.blocks.pop, keys)]
         size_bytes = sum(map(len, blocks)) + len(blocks) * BLOCK_OVERHEAD_BYTES
         change = sum(map(crc32, blocks, map(crc32, keys)))  # ``_hash``, without its call
@@ -537,12 +567,43 @@ class Blocks:
         self.hash -= change
         directory.delete(start, stop)
 
+    # ---- Defragmentation ----
+
+    def defragment(self) -> Iterator[Originals]:
+        """Move all values in steps. Between them the lock may be free, and values come and go."""
+        originals: list[object] = []
+        for number in [*self._rows]:
+            for start in itertools.count(0, _MOVED_BLOCKS):
+                if not (moved := self._move_blocks(number, start)):
+                    break
+                originals += moved
+                if len(originals) >= 2 * _MOVED_BLOCKS:
+                    yield tuple(originals)
+                    originals = []
+        yield tuple(originals)
+
+    def _move_blocks(self, number: int, start: int) -> Originals:
+        """Move a slice of a value's blocks. Returns nothing if it has none from ``start`` on."""
+        rows = self._rows.get(number)
+        if rows is None or start >= len(rows.blocks):
+            return ()
+        self.open_keys.clear()
+        self._recent_hashes.clear()
+        if len(rows.blocks) > _MOVED_BLOCKS:
+            return rows.move_blocks(start, start + _MOVED_BLOCKS)
+        del self._rows[number]
+        moved = rows.moved()
+        self._rows[moved.id] = moved
+        originals = moved.move_blocks(0, _MOVED_BLOCKS)
+        rows.blocks = {}  # its large blocks need not be kept
+        return (rows, *originals)
+
     # ---- Persistence ----
 
     def begin_flush(self) -> TableFlush[bytes]:
         """Start a flush of the dirty blocks: see ``kvstore/data/engine/dirty_rows.py``."""
         lost: dict[int, Mapping[bytes, bytes]] = {}
-        return self.dirty.begin_flush(partial(_row, self._rows, lost), lost)
+        return self.dirty.begin_flush(partial(_row, self._rows, lost), self.memory_bytes, lost)
 
     def load(self, rows: Iterable[KeyRow]) -> None:
         """Fill an empty table with what a flush has handed out. Raises ValueError for other rows."""
@@ -559,6 +620,7 @@ class Blocks:
                 self._rows[number] = ValueBlocks(number, blocks)
         self.hash = sum(rows.hash for rows in self._rows.values())
         self.memory_bytes = sum(rows.memory_bytes for rows in self._rows.values())
+        self.dirty.clean_bytes = self.memory_bytes
 
     def recompute_hash(self) -> int:
         """Compute ``hash`` from scratch, for hash checks."""

@@ -4,9 +4,11 @@ The keyspace and the client sessions each own a ``DirtyTracker``, and report eve
 before they change it. Everything else that must be notified of changes hooks in here too, so that
 there is one list.
 
-Rule: a flush sees the state as it was when the flush began, whatever is applied meanwhile. A row
+Rule 1: a flush sees the state as it was when the flush began, whatever is applied meanwhile. A row
 that changes before it is flushed is copied first (copy-on-write), and the copy is freed when it is
 handed out.
+Rule 2: ``unsaved_bytes`` covers what the next flush hands out. It is the table's memory, less that of
+the rows that are *clean*. So the owner reports a row's size only once, when it becomes dirty.
 
 The caller holds the store lock for all of this.
 """
@@ -17,12 +19,14 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from enum import StrEnum
-from itertools import chain, islice
+from itertools import chain, filterfalse, islice
 from typing import Final, Generic, NamedTuple, TypeVar, cast
 from zlib import crc32
 
+from kvstore.data.engine.memory_constants import BLOCK_OVERHEAD_BYTES
 from kvstore.data.engine.value_types import Value
 from kvstore.data.table.key_table import SHARD_SHIFT, KeyTable
+from kvstore.data.table.moved_objects import Originals, move_bytes
 
 KeyRow = tuple[bytes, int, int, Value]  # key, version, expiry (0: none), value
 SessionRow = tuple[int, bytes]  # session id, everything else about the session
@@ -54,7 +58,9 @@ COPIED_CHANGES_MAX: Final = 5000
 SLICE_BYTES_MAX: Final = 1 << 20
 # A dropped value with more rows is kept for a flush without checking whether that needs any.
 _CHECKED_ROWS_MAX: Final = 256
+_MOVED_KEYS_MAX: Final = 100_000  # more take too long, and a save comes for them soon
 _COPY_OVERHEAD_BYTES: Final = 200  # of a copied row
+ROW_BYTES: Final = 48  # on the disk, also if it is deleted: its numbers, and the key of a block
 
 
 class ScriptWorkerRowTracker:
@@ -129,6 +135,11 @@ class DirtyTracker(Generic[_K]):
         # Keys of rows that were deleted together, and never come back.
         self._dropped: list[Sequence[_K]] = []
         self._flush: TableFlush[_K] | None = None
+        self.clean_bytes = 0  # the memory of the other rows, or less
+        self._names_bytes = (
+            0  # what tombstones and indexes take beyond ROW_BYTES for each of ``count``
+        )
+        self._flushed = 0, 0, 0  # of the flush in progress: its memory, names and count
         self.cached_rows: ScriptWorkerRowTracker | None = None  # None: nobody has a copy
         # The keys that clients wait for, and which of them have changed, with the number of their
         # database. Both belong to ``LocalKeyState``.
@@ -146,8 +157,22 @@ class DirtyTracker(Generic[_K]):
         """The keys of the rows that changed one by one, since all were last cleared or flushed."""
         return self._keys.keys()
 
-    def touch(self, key: _K) -> None:
-        """The row of ``key`` is about to change."""
+    def unsaved_bytes(self, memory_bytes: int) -> int:
+        """The size of the rows that no flush has saved, given the table's memory. Any thread."""
+        flushed_bytes, names_bytes, count = self._flushed
+        rows_bytes = self._dirty_bytes(memory_bytes) + flushed_bytes
+        return rows_bytes + self._names_bytes + names_bytes + ROW_BYTES * (self.count + count)
+
+    def _dirty_bytes(self, memory_bytes: int) -> int:
+        return min(memory_bytes, max(0, memory_bytes - self.clean_bytes))
+
+    def count_dirty(self, memory_bytes: int, names_bytes: int = 0) -> None:
+        """Record what rows took when ``touch`` found them clean, and the length of their names."""
+        self.clean_bytes -= memory_bytes
+        self._names_bytes += names_bytes
+
+    def touch(self, key: _K) -> bool:
+        """The row of ``key`` is about to change. If it was clean, ``count_dirty`` must follow."""
         if self.modified is not None:
             assert isinstance(key, bytes)
             self.modified.keys[self.database, key] = None
@@ -158,7 +183,10 @@ class DirtyTracker(Generic[_K]):
         if self.cached_rows is not None:
             assert isinstance(key, bytes)
             self.cached_rows.touch(key)
+        if key in self._keys:
+            return False
         self._keys[key] = None
+        return True
 
     def record_expired(self, key: _K) -> None:
         """A command has met a key that has expired, and is about to delete it."""
@@ -189,14 +217,19 @@ class DirtyTracker(Generic[_K]):
         if key in self.awaited:
             self.woken[self.database, key] = None
 
-    def touch_all(self, keys: Collection[_K]) -> None:
-        """``touch`` many keys, but tell no observer: the fast path does that, and blocks have none."""
+    def touch_all(self, keys: Collection[_K]) -> dict[_K, None]:
+        """``touch`` many keys, but tell no observer: the fast path does that, and blocks have none.
+
+        Returns those that were clean.
+        """
         if self._flush is not None:
             for key in keys:
                 self._flush.preserve(key)
         if self.cached_rows is not None:
             self.cached_rows.touch_all(keys)  # type: ignore[arg-type]  # as in ``touch``
-        self._keys.update(dict.fromkeys(keys))
+        clean = dict.fromkeys(filterfalse(self._keys.__contains__, keys))
+        self._keys.update(clean)
+        return clean
 
     def mark_new_rows_dirty(self, keys: Iterable[_K]) -> None:
         """Mark the rows of a new value as dirty. No row had their id before."""
@@ -214,13 +247,17 @@ class DirtyTracker(Generic[_K]):
         if self.cached_rows is not None:
             self.cached_rows.touch_all(keys)  # type: ignore[arg-type]  # as in ``touch``
         self._dropped.append(keys)
+        if len(rows) <= _CHECKED_ROWS_MAX:
+            dirty = [len(rows[key]) for key in rows if key in self._keys]
+            size_bytes -= sum(dirty) + BLOCK_OVERHEAD_BYTES * len(dirty)
+        self.count_dirty(size_bytes, ROW_BYTES * len(keys))
 
     def clear(self, old: Collection[_K]) -> None:
         """Record that all rows, with the keys ``old``, were deleted. A running flush still has them."""
         if self.modified is not None:
             self.modified.emptied[self.database] = old  # type: ignore[assignment]  # as in ``touch``
         self._keys, self._dropped, self._replacement = {}, [], None
-        self._cleared = True
+        self._cleared, self.clean_bytes, self._names_bytes = True, 0, 0
         # Iterate over a copy: another thread may unblock clients meanwhile.
         self.woken.update(((self.database, key), None) for key in [*self.awaited])
         if self.cached_rows is not None:
@@ -234,6 +271,14 @@ class DirtyTracker(Generic[_K]):
         else:
             self.mark_new_rows_dirty(new)
 
+    def defragment(self: DirtyTracker[bytes]) -> Originals:
+        """Move the names of the dirty rows: those of deleted keys lie in the holes that these left."""
+        old = self._keys
+        if len(old) > _MOVED_KEYS_MAX:
+            return ()
+        self._keys = dict(zip(map(move_bytes, old), old.values(), strict=True))
+        return tuple(old)
+
     def swap_flushes(self, other: DirtyTracker[_K]) -> None:
         """Let running flushes follow their rows, which two tables have exchanged."""
         self._flush, other._flush = other._flush, self._flush
@@ -241,6 +286,7 @@ class DirtyTracker(Generic[_K]):
     def begin_flush(
         self,
         row: Callable[[_K], KeyRow | SessionRow | None],
+        memory_bytes: int,
         lost: dict[int, Mapping[_K, bytes]] | None = None,
     ) -> TableFlush[_K]:
         """Start a flush of all dirty rows. ``row`` returns the current row of a key.
@@ -254,8 +300,9 @@ class DirtyTracker(Generic[_K]):
         else:
             flush = cast("TableFlush[_K]", _WholeTableFlush(self.table_number, self._replacement))
         self._flush = flush
+        self._flushed = self._dirty_bytes(memory_bytes), self._names_bytes, self.count
         self._keys, self._dropped, self._replacement = {}, [], None
-        self._cleared = False
+        self._cleared, self.clean_bytes, self._names_bytes = False, memory_bytes, 0
         return flush
 
     def end_flush(self, flush: TableFlush[_K] | None, *, saved: bool) -> None:
@@ -263,11 +310,12 @@ class DirtyTracker(Generic[_K]):
 
         If it was not saved, the next one includes its changes.
         """
-        self._flush = None
+        (flushed_bytes, names_bytes, _), self._flushed, self._flush = self._flushed, (0, 0, 0), None
         # After a clear, what changed before it no longer matters.
         if flush is None or saved or self._cleared:
             return
         self._cleared = flush.clear
+        self.count_dirty(flushed_bytes, names_bytes)
         if isinstance(flush, _WholeTableFlush):
             self._replacement = flush.source
             return

@@ -32,6 +32,7 @@ from zlib import crc32
 from kvstore.data.engine.access_archive import AccessArchive
 from kvstore.data.engine.access_generation import AccessGeneration
 from kvstore.data.engine.revision_times import JUST_NOW, RevisionTimes
+from kvstore.data.table.moved_objects import Originals
 from kvstore.errors import BadRequestError
 
 FINGERPRINTS_MIN: Final = 100_000
@@ -95,6 +96,11 @@ class KeyAccessTracker:
     def invalidate(self) -> None:
         """Stop relying on the accesses that were recorded so far."""
         self.since_ms = self._began_ms = JUST_NOW
+
+    def defragment(self) -> Iterator[Originals]:
+        """Move the records in steps. Any thread."""
+        yield from self._older.defragment()
+        yield from self._recent.defragment()
 
     # ---- Recording ----
 

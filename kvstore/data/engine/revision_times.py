@@ -7,6 +7,7 @@ sampling interval. It is never too early.
 
 from __future__ import annotations
 
+from array import array
 from bisect import bisect_left
 from collections.abc import Iterable
 from itertools import pairwise
@@ -22,7 +23,7 @@ class RevisionTimes:
 
     def __init__(self) -> None:
         # Revisions, and their times. Invariant: both grow from one point to the next.
-        self._points: tuple[list[int], list[int]] = [], []
+        self._points: tuple[array[int], array[int]] = array("q"), array("q")
 
     def record(self, revision: int, now_ms: int) -> None:
         """Record that the store had reached ``revision`` at ``now_ms``."""
@@ -54,4 +55,4 @@ class RevisionTimes:
             if time_ms < next_ms and error_ms * _ERROR_SHARE > age_ms:
                 kept.append((revision, time_ms))
         kept.reverse()
-        self._points = [revision for revision, _ in kept], [time_ms for _, time_ms in kept]
+        self._points = array("q", [at for at, _ in kept]), array("q", [ms for _, ms in kept])

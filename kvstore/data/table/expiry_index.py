@@ -15,6 +15,8 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import chain
 from typing import Any, Final
 
+from kvstore.data.table.moved_objects import Originals, move_bytes, move_int
+
 # Each change copies the tuple of a chunk, so they are short.
 CHUNK_MAX: Final = 64
 _CHUNK_MIN: Final = CHUNK_MAX // 4  # a shorter one joins its neighbour
@@ -82,6 +84,28 @@ class ExpiryIndex:
         if len(expiries) < _CHUNK_MIN and self._bound_names:
             self._merge(max(chunk - 1, 0))
         return names[at]
+
+    def replace_name(self, expiry: int, name: bytes) -> None:
+        """Let an entry that is there have this equal object as its name."""
+        chunk = self._chunk_of(expiry, name)
+        names = self._names[chunk]
+        at = names.index(name, bisect_left(self._expiries[chunk], expiry))
+        self._names[chunk] = (*names[:at], name, *names[at + 1 :])
+
+    def defragment(self, first: int, count: int, *, moves_names: bool) -> Originals:
+        """Move some chunks. Returns nothing if there are none from ``first`` on."""
+        originals: list[object] = []
+        for chunk in range(first, min(first + count, len(self._names))):
+            names, expiries = self._names[chunk], self._expiries[chunk]
+            self._names[chunk] = tuple([*map(move_bytes, names)] if moves_names else [*names])
+            self._expiries[chunk] = expiries[:]
+            originals += names, expiries
+            if chunk:
+                name, expiry = self._bound_names[chunk - 1], self._bound_expiries[chunk - 1]
+                self._bound_names[chunk - 1] = move_bytes(name)
+                self._bound_expiries[chunk - 1] = move_int(expiry)
+                originals += name, expiry
+        return tuple(originals)
 
     def _split(self, chunk: int) -> None:
         names, expiries = [*self._names[chunk]], self._expiries[chunk]

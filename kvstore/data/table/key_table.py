@@ -18,6 +18,7 @@ from typing import Any, Final
 from zlib import crc32
 
 from kvstore.data.table.expiry_index import ExpiryIndex
+from kvstore.data.table.moved_objects import Originals, in_arenas, move_bytes
 from kvstore.data.table.records import (
     EMBEDDED_BYTES_MAX,
     EXPIRES,
@@ -257,6 +258,26 @@ class KeyTable:
             shards[crc32(key) >> SHARD_SHIFT][key] = record
         self.shard_at[:] = self.shards = shards
         self._scan_order = None
+
+    def defragment_shard(self, number: int) -> Originals:
+        """Move the keys and values of one of ``shards``, and keep their order."""
+        old, span = self.shards[number], SHARDS // len(self.shards)
+        new = dict(zip(map(move_bytes, old), map(move_bytes, old.values()), strict=True))
+        shared: defaultdict[int, list[bytes]] = defaultdict(list)
+        for key, record in new.items():  # the indexes have the same object as a key's name
+            if record[0] & EXPIRES:
+                self.expiries.replace_name(unpack_expiring_header(record)[1], key)
+            if record[0] & SHARED:
+                shared[crc32(key) >> SHARD_SHIFT].append(key)
+            elif record[0] & TEXT and key in self.keys_with_blocks:
+                del self.keys_with_blocks[key]
+                self.keys_with_blocks[key] = None
+        for at in range(number * span, (number + 1) * span):
+            if (values := self._shared.get(at)) is not None:
+                self._shared[at] = {key: move_bytes(values[key]) for key in shared[at]}
+        self.shard_at[number * span : (number + 1) * span] = [new] * span
+        self.shards[number], self._scan_order = new, None
+        return (*in_arenas(old), *in_arenas(old.values()))
 
     def load(
         self,

@@ -42,7 +42,6 @@ from kvstore.protocol.replies import Argv, Reply
 from kvstore.state.entry_payload import IN_DATABASE, NO_ENVELOPE, Write
 from kvstore.state.state_machine import StoreMachine
 from kvstore.state.unacked_pops import DeliveryOwner, batch_suffix, delivery_name, delivery_owner
-from kvstore.throttled_log import ThrottledLog
 from raft.core.errors import AskAgainError, RaftError
 from raft.node import RaftNode
 from raft.requests.pending import PendingRequest
@@ -94,7 +93,7 @@ class PopAcks:
         The primary requeues a delivery after ``owner_timeout_s``, if it has not heard from its node
         for as long.
         """
-        self._clock, self._log = node.clock, ThrottledLog(log, node.clock.now_s)
+        self._clock = node.clock
         self._node = node
         self._machine = machine
         self._propose = propose
@@ -262,7 +261,7 @@ class PopAcks:
         lost = [name for name in names if self._is_orphaned(name)]
         if lost:
             text = "requeuing elements that clients may not have received: count=%d"
-            self._log.log(logging.INFO, text, len(lost))
+            log.info(text, len(lost))
         if overdue and self._node.is_leader:
             lost += self._of_silent_nodes(overdue)
         if lost:

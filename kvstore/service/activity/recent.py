@@ -10,9 +10,10 @@ from __future__ import annotations
 
 import random
 from collections import Counter, deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
+from kvstore.data.table.moved_objects import Originals, move_bytes
 from kvstore.service.activity.probes import Probes
 from kvstore.service.activity.sampler import Sampler
 from raft.apply.write_latency import WritePhases
@@ -103,6 +104,16 @@ class RecentActivity:
         self.probes.cron()
         if self._clock.now_s() >= self.current.began_s + INTERVAL_S:
             self._intervals.append(self._begin_interval())
+
+    def defragment(self) -> Iterator[Originals]:
+        """Move the samples, whose keys lie among the data. Others may append meanwhile."""
+        self._node.internal.forget_write_phases()
+        for interval in self.intervals:
+            originals = interval.samples[:]
+            interval.samples[: len(originals)] = [
+                each._replace(keys=(*map(move_bytes, each.keys),)) for each in originals
+            ]
+            yield tuple(originals)
 
     # ---- Recording ----
 

@@ -9,12 +9,13 @@ from __future__ import annotations
 import threading
 import time
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from operator import sub
 from typing import Final
 
 from kvstore.commands.registry import unwrap_session
+from kvstore.data.table.moved_objects import Originals, move_bytes
 from kvstore.protocol.replies import Argv
 from kvstore.state.local.command_times import CommandTimes
 from raft.util.clock import REAL_CLOCK
@@ -81,6 +82,12 @@ class SlowLog:
     def resize(self, entries_max: int) -> None:
         """Set the maximum number of entries."""
         self.entries = deque(self.entries, entries_max)
+
+    def defragment(self) -> Iterator[Originals]:
+        """Move the arguments of each entry."""
+        for entry in self.entries.copy():
+            originals, entry.args = entry.args, [*map(move_bytes, entry.args)]
+            yield (originals,)
 
     def record(
         self,

@@ -12,7 +12,7 @@ from unittest.mock import patch
 import pytest
 
 from kvstore.manager import remote_cluster
-from kvstore.node import backup_schedule, log_retention, watchdog
+from kvstore.node import backup_schedule, watchdog
 from kvstore.service.activity import probes
 from tests.kvstore.health.stage import Stage
 from tests.support.local_cluster import local_cluster
@@ -31,7 +31,6 @@ def start(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> Iterator[Callable
         stack.enter_context(
             patch.object(socketserver.BaseServer.serve_forever, "__defaults__", (0.02,))
         )
-        stack.enter_context(patch.object(log_retention, "INTERVAL_S", 0.05))
         stack.enter_context(patch.object(remote_cluster, "LAG_S", 0.2))
         cluster = stack.enter_context(local_cluster(tmp_path, nodes=0))
         yield lambda *flags: Stage(cluster, caplog, *flags)

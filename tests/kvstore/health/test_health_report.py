@@ -12,10 +12,12 @@ from kvstore.health.node_checks import NodeFacts, node_problems
 from kvstore.health.problems import Problem
 from kvstore.health.reports import NodeReport
 from kvstore.service.health_monitor import PeerReport
-from kvstore.service.health_report import HealthReport
+from kvstore.service.health_report import HealthReport, health_report
 from kvstore.text import manual_links
+from kvstore.version import PROGRAM
 from raft.status import Alarm, AlarmKind
 from tests.kvstore.handlers.test_advertised_master import as_learner, member, status_of
+from tests.support.prompt_node import agree_on, client_of
 
 # node1 leads, and node2 reports.
 READY = replace(status_of(me=2), is_voter=True, has_caught_up=True, voters=3, failures_tolerated=1)
@@ -102,3 +104,17 @@ def test_headline_does_not_count_on_a_silent_member():
     report = HealthReport(READY, node_problems(with_third(replace(member(3), silent_s=4))), {})
 
     assert report.headline.endswith("2 of 3 nodes tolerate 0 failures.")
+
+
+@pytest.mark.parametrize(("ttl_s", "codes"), [(None, [Code.MEMORY_LOW]), (999, [])])
+def test_keys_that_can_be_evicted_hide_no_others(server, node, clock, ttl_s, codes):
+    agree_on(node.store, PROGRAM.level)
+    with client_of(server) as client:
+        client.config_set("maxmemory", 100_000, "maxmemory-policy", "volatile-lru")
+        client.set("page", "x", ex=999)
+        client.set("large", bytes(90_000), ex=ttl_s)
+    server.service.memory.cron()
+
+    problems = health_report(server.service, node.status()).own
+
+    assert [each.code for each in problems if "MEMORY" in each.code] == codes

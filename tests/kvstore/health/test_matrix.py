@@ -30,12 +30,14 @@ from kvstore.health.codes import Code, Severity
 from kvstore.manager.manager import SERVER_SCRIPT
 from kvstore.manager.remote_cluster import ClusterOperator, quorum_risk
 from kvstore.manager.status_table import render_status
-from kvstore.node import backup_command, backup_schedule, log_retention
+from kvstore.node import backup_command, backup_schedule
 from kvstore.progress_reports import ManagerError
 from kvstore.service import fair_queue, saturation
 from kvstore.service.backup_state import BackupState, is_backup_node
 from kvstore.settings.address import Address
 from kvstore.settings.passwords import PasswordFileError
+from kvstore.state.data_disk import ArchiveCut
+from kvstore.state.disk_budget import Disk
 from raft import status as raft_status
 from raft.core.errors import NewerProgramNeededError
 from raft.storage.disk import RecoverableDiskError
@@ -369,17 +371,25 @@ def backups_are_not_copied(stage):
         yield
 
 
-@incident(Code.LOG_ARCHIVE_SHORT, "can't be shortened", is_exhaustive=True)
-def log_archive_unreadable(stage):
-    ranges = log_retention.archived_ranges
-
-    def failing(directory):
-        if directory == stage.third.directory:
-            raise PermissionError(errno.EACCES, "Permission denied")
-        return ranges(directory)
-
-    with patch.object(log_retention, "archived_ranges", failing):
+@incident(Code.LOG_ARCHIVE_SHORT, "would be enough", "--backup-every=1h", is_exhaustive=True)
+def log_archive_cut(stage):
+    disk = stage.third.server._service.machine.disk
+    with patch.object(disk, "archive_cut", ArchiveCut(1 << 60, 1 << 20, 0)):
         yield
+
+
+@incident(Code.BACKUPS_FEW, "would be enough", "--backup-every=1h", is_exhaustive=True)
+def backups_few(stage):
+    with patch.object(Disk, "missing_bytes", return_value=1):
+        yield
+
+
+@incident(Code.MEMORY_EXCEEDED, "defragmentation frees no more", is_exhaustive=True)
+def memory_exceeded(stage):
+    stage.admin.call("CONFIG", "SET", "maxmemory", "100gb")
+    with patch.object(stage.third.server._service.defragmenter, "_measure", lambda: 200 << 30):
+        yield
+        assert b"tot-mem=" in stage.admin.call(*cure_command(Code.MEMORY_EXCEEDED, "CLIENT LIST"))
 
 
 @incident(Code.KEYS_MOVED, "all keys have moved to 127.0.0.1:", is_exhaustive=True)

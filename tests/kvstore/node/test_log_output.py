@@ -18,6 +18,7 @@ from pathlib import Path
 
 import pytest
 
+from kvstore.log_limit import BURST_LINES
 from kvstore.manager.manager import SERVER_SCRIPT
 from kvstore.manager.ports import find_free_ports
 from kvstore.node.log_output import FLUSH_S, RECORDS_MAX, LogQueue, formatter_for
@@ -129,6 +130,7 @@ def test_lines_when_nobody_reads_them_then_nobody_waits_and_their_loss_is_report
     pipe: Pipe, queue: LogQueue, logger: logging.Logger
 ) -> None:
     """The timer of Raft logs too: it must never wait for a disk or a reader."""
+    queue.filters.clear()  # many kinds of lines together could fill the queue
     pipe.fill()
     logger.warning("number 0")
     eventually(queue._records.empty, "stderr-writer has taken it, and waits for the pipe")
@@ -148,6 +150,16 @@ def test_lines_when_nobody_reads_them_then_nobody_waits_and_their_loss_is_report
     assert f"{5 * RECORDS_MAX - len(kept)} lines" in reported
     assert len(kept) == RECORDS_MAX + 1
     assert last == "the next"
+
+
+def test_line_that_is_repeated_does_not_fill_the_log(
+    pipe: Pipe, queue: LogQueue, logger: logging.Logger
+) -> None:
+    for number in range(RECORDS_MAX):
+        logger.warning("number %d", number)
+    queue.flush()
+
+    assert len(pipe.read().splitlines()) == BURST_LINES
 
 
 @pytest.mark.slow

@@ -8,10 +8,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from kvstore.health.codes import Code
-from kvstore.node.log_retention import FREE_BYTES_MIN, LogRetention, remove_expired_segments
-from kvstore.state.point_in_time import BaseBackup
-from raft.storage.log_archive import archived_ranges
+from kvstore.node.log_retention import remove_archive, remove_expired_segments
+from kvstore.service.backup_state import KnownBackup
+from kvstore.state.data_disk import DataDisk
 from tests.raft.support.clock import SteppedClock
 
 NOW_S = 1_700_000_000
@@ -21,7 +20,7 @@ SIZE_BYTES = 1000
 class RetainingNode:
     """A node with five kept segments, one for each of the last hours."""
 
-    def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def __init__(self, directory: Path) -> None:
         self.directory = directory
         for hour in range(1, 6):
             path = directory / f"log-{hour:08x}-{hour:016x}-{hour + 1:016x}.kept"
@@ -35,8 +34,6 @@ class RetainingNode:
         self.service = Mock(
             clock=SteppedClock(), settings=settings, node=Mock(cluster_clock=self.clock)
         )
-        self.free_bytes = 10**12
-        monkeypatch.setattr("shutil.disk_usage", lambda _: Mock(free=self.free_bytes))
 
     def left(self) -> list[int]:
         """The segments that are kept."""
@@ -45,14 +42,14 @@ class RetainingNode:
 
     def remove_old(self, *backups: tuple[int, int]) -> list[int]:
         """What is left, with backups of so many entries that are so many hours old."""
-        bases = [BaseBackup(index, 1000 * (NOW_S - 3600 * hours)) for index, hours in backups]
+        bases = [KnownBackup(index, "", 1000 * (NOW_S - 3600 * hours)) for index, hours in backups]
         remove_expired_segments(self.service, bases)
         return self.left()
 
 
 @pytest.fixture
-def retaining(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> RetainingNode:
-    return RetainingNode(tmp_path, monkeypatch)
+def retaining(tmp_path: Path) -> RetainingNode:
+    return RetainingNode(tmp_path)
 
 
 def test_kept_log_when_nothing_is_said_then_as_long_as_the_backups(
@@ -98,32 +95,5 @@ def test_kept_log_when_the_node_has_just_started_then_its_own_clock_removes_noth
 
 
 def test_kept_log_when_it_is_turned_off_then_nothing_stays(retaining: RetainingNode) -> None:
-    retaining.service.settings.backup_log_s = 0.0
-    LogRetention(retaining.service).cron()
+    remove_archive(DataDisk(retaining.directory, lambda measured: measured))
     assert retaining.left() == []
-
-
-def test_kept_log_when_the_disk_gets_full_then_leaves_as_much_as_it_takes(
-    retaining: RetainingNode,
-) -> None:
-    """That raises an alarm only if a retention time is configured."""
-    retaining.free_bytes = FREE_BYTES_MIN + 2 * SIZE_BYTES
-    LogRetention(retaining.service).cron()
-    assert retaining.left() == [3, 4, 5]
-    retaining.service.health.set_alarm.assert_called_with(Code.LOG_ARCHIVE_SHORT, "")
-    retaining.service.settings.backup_log_s = 86400.0
-    retaining.free_bytes = FREE_BYTES_MIN
-    LogRetention(retaining.service).cron()
-    assert retaining.left() == [5]
-    assert "--backup-log" in retaining.service.health.set_alarm.call_args.args[1]
-
-
-def test_kept_log_when_a_segment_goes_during_the_check_then_there_is_no_alarm(
-    retaining: RetainingNode, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Another thread removes what is too old."""
-    stretches = archived_ranges(retaining.directory)
-    monkeypatch.setattr("kvstore.node.log_retention.archived_ranges", lambda _: stretches)
-    stretches[0].path.unlink()
-    LogRetention(retaining.service).cron()
-    assert not [call for call in retaining.service.health.set_alarm.mock_calls if call.args[1]]

@@ -360,7 +360,9 @@ def test_script_that_takes_too_long_is_killed(connect: Connect, server: TCPServe
     code = "return string.find(string.rep('a', 10000), string.rep('a*', 20) .. 'b')"
     client = connect()
 
-    with pytest.raises(redis.ResponseError, match=r"took more than 0.2 s. Nothing"):
+    with pytest.raises(
+        redis.ResponseError, match=r"took more than 0.2 s .*busy-reply-threshold.*. Nothing"
+    ):
         client.eval(code, 0)
 
     assert client.eval("return 1", 0) == 1
@@ -428,7 +430,7 @@ def test_script_that_asks_for_keys_without_end_is_killed_too(
         )
         eventually(lambda: server.service.scripts._is_busy, "it takes long")
         assert client.set("b", 2)
-        with pytest.raises(redis.ResponseError, match=r"took more than 1 s. Nothing"):
+        with pytest.raises(redis.ResponseError, match=r"took more than 1 s .*. Nothing"):
             endless.result()
 
 

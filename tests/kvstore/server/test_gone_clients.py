@@ -14,6 +14,7 @@ import pytest
 
 from kvstore.keepalive import KEEPALIVE_S
 from kvstore.listen_queues import SHORT_BACKLOG
+from kvstore.log_limit import BURST_LINES
 from kvstore.service.fair_queue import FairQueue
 from tests.whole_system.cluster import PROXY_PORT, Cluster, Node, add_machine, eventually
 from tests.whole_system.connections import Address, Connection, Error, encode
@@ -206,14 +207,15 @@ def test_proxy_drops_a_write_that_timed_out_in_its_queue_but_not_one_that_was_on
 def test_closes_are_logged_at_a_bounded_rate(way) -> None:
     _, address, _ = serve(way)
 
-    for pause_s in (0, 0, 0, 11):
+    for pause_s in (*[0] * (BURST_LINES + 2), 11):
         time.sleep(pause_s)
         with Connection(address) as client:
             client.sock.sendall(b"*1\r\n$x\r\n")
             assert isinstance(client.read(), Error)
         time.sleep(0.1)
 
-    first, second = closes()
+    first, *others, second = closes()
+    assert len(others) == BURST_LINES - 1
     assert "violated the protocol" in first
     assert second.endswith("similar_lines_omitted=2")
 

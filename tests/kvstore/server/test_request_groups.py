@@ -172,7 +172,8 @@ def test_script_that_never_ends_then_it_alone_fails(
         [reply for reply in replies if isinstance(reply, redis.ResponseError)],
     )
     assert done == [1, 2, [3, 4], failed, 5, 6, [7, 8], "8"]
-    assert "took more than 0.2 s. Nothing of it was done" in str(failed)
+    assert "took more than 0.2 s" in str(failed)
+    assert "Nothing of it was done" in str(failed)
 
 
 def runs(server: TCPServer, name: str) -> bool:

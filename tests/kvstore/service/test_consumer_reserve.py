@@ -300,3 +300,18 @@ def test_memory_check_when_a_worker_frees_memory_meanwhile_then_finds_room(r, no
 
     with patch.object(machine, "try_lock", pop_and_lock):
         assert not server.service.memory.is_out_of_memory
+
+
+@pytest.mark.parametrize("has_pop_in_pipeline", [False, True])
+def test_pipeline_after_a_pop_gets_two_writes(r, node, set_full, has_pop_in_pipeline):
+    r.rpush("jobs", "small")
+    fill(r, node, "LPUSH", "queue")
+    set_full()
+    pipeline = r.pipeline(transaction=False)
+    (pipeline if has_pop_in_pipeline else r).lpop("jobs")
+    for _ in range(20):
+        pipeline.rpush("jobs", "new")
+
+    pipeline.execute(raise_on_error=False)
+
+    assert r.llen("jobs") == 2

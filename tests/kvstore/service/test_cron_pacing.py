@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from functools import partial
 
 import pytest
 import redis
 
 from kvstore.server.listener import TCPServer
-from kvstore.service.proposals import CRON_LATENCY_S_MAX
 from kvstore.state.eviction import BACKLOG_KEYS_MAX
 from kvstore.state.internal_entries import PURGE_KEYS_MAX
 from kvstore.state.state_machine import commands_in
@@ -19,7 +17,6 @@ from tests.support.prompt_node import PromptNode, agree_on, client_of
 from tests.support.states import write
 
 KEYS = 2000
-SLOW_S = 2 * CRON_LATENCY_S_MAX
 
 
 @pytest.fixture
@@ -57,7 +54,6 @@ def run_cron(
 
 
 @pytest.mark.parametrize("kind", ["expiry", "eviction"])
-@pytest.mark.parametrize("is_slow", [False, True])
 @pytest.mark.parametrize("clients", ["none", "here", "elsewhere"])
 @pytest.mark.slow
 def test_backlog_waits_for_the_next_run_only_if_clients_are_active(
@@ -67,14 +63,12 @@ def test_backlog_waits_for_the_next_run_only_if_clients_are_active(
     clock: SteppedClock,
     *,
     kind: str,
-    is_slow: bool,
     clients: str,
 ) -> None:
     batch_keys = make_backlog(kind, client, clock)
     step_loop(server.service.node.loop)  # requests are counted after their replies
 
     def meanwhile() -> None:
-        clock.skip(SLOW_S * is_slow)
         if clients == "here":
             server.service.statistics.record_success("GET")
         node.driver.tracker.forwarded_bytes += clients == "elsewhere"
@@ -84,18 +78,17 @@ def test_backlog_waits_for_the_next_run_only_if_clients_are_active(
     assert counts == [batch_keys] * (KEYS // batch_keys if clients == "none" else 1)
 
 
-def test_batches_of_expired_keys_shrink_while_clients_wait_and_then_grow_again(
+def test_batch_of_expired_keys_has_the_share_of_background_work(
     node: PromptNode, server: TCPServer, client: redis.Redis, clock: SteppedClock
 ) -> None:
     make_backlog("expiry", client, clock)
 
-    def meanwhile(took_s: float) -> None:
-        clock.skip(took_s)
+    def meanwhile() -> None:
         node.driver.tracker.forwarded_bytes += 1
 
-    runs = [run_cron(node, server, partial(meanwhile, each)) for each in [SLOW_S] * 6 + [0] * 3]
-
-    assert runs == [[500], [250], [125], [62], [31], [25], [25], [50], [75]]
+    for share in (0.1, 1, 0.5):
+        server.service.machine.background.share = share
+        assert run_cron(node, server, meanwhile) == [share * PURGE_KEYS_MAX]
 
 
 def test_write_when_the_limit_was_lowered_then_evicts_only_for_what_writes_have_added(
@@ -120,7 +113,6 @@ def test_overflow_of_forwarded_writes_is_evicted_although_clients_wait(
         write(node.store, b"SET", b"%d" % number, b"v" * 4000)
 
     def meanwhile() -> None:
-        clock.skip(SLOW_S)
         node.driver.tracker.forwarded_bytes += 1
 
     assert len(run_cron(node, server, meanwhile)) > 1

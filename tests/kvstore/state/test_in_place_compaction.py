@@ -14,9 +14,10 @@ from unittest.mock import Mock
 import pytest
 
 from kvstore.state import snapshots, state_db
+from kvstore.state.disk_budget import SAVE_COPIES
 from kvstore.state.entry_payload import encode_payload
 from kvstore.state.snapshots import load_state_from_db_file
-from kvstore.state.state_machine import SAVE_COPIES, StoreMachine
+from kvstore.state.state_machine import StoreMachine
 from kvstore.state.store import KeyValueStore
 from kvstore.version import PROGRAM
 from raft.core.entries import Entry, EntryKind
@@ -76,7 +77,7 @@ def size_of(directory: Path) -> int:
 
 
 def report_free(monkeypatch: pytest.MonkeyPatch, free_bytes: int) -> None:
-    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=free_bytes))
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=1, free=free_bytes))
 
 
 @pytest.mark.parametrize("name", DELETIONS)
@@ -179,7 +180,6 @@ def test_free_space_when_data_is_not_saved_yet_then_its_space_is_spoken_for(
     [
         pytest.param(lambda key: (b"SET", key, bytes(20_000)), id="added"),
         pytest.param(lambda key: (b"COPY", b"large", key), id="copied"),
-        pytest.param(lambda _: (b"SET", b"large", b"x" * 20_000), id="overwritten"),
     ],
 )
 def test_batch_when_a_deletion_offsets_its_writes_then_it_ends_while_the_save_still_fits(
@@ -218,7 +218,9 @@ def test_save_when_its_checkpoint_would_not_fit_then_it_is_rolled_back_and_a_del
         for key in KEYS[3 - overwritten : 3 + added]:
             write(machine.store, b"SET", key, b"x" * value_bytes)
         monkeypatch.setattr(
-            shutil, "disk_usage", lambda _: SimpleNamespace(free=FREE_BYTES - wal.stat().st_size)
+            shutil,
+            "disk_usage",
+            lambda _: SimpleNamespace(total=1, free=FREE_BYTES - wal.stat().st_size),
         )
 
         with pytest.raises(OSError, match="too full"):

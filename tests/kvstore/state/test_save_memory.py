@@ -11,7 +11,7 @@ from unittest import mock
 import pytest
 
 from kvstore.data.engine.dirty_rows import SLICE_BYTES_MAX
-from kvstore.state import duty_cycle, state_db, state_machine, state_schema
+from kvstore.state import background_work, saves, state_db, state_schema
 from kvstore.state.entry_payload import encode_payload
 from kvstore.state.state_db import StateDb
 from kvstore.state.state_machine import StoreMachine
@@ -104,12 +104,12 @@ def test_batches_of_a_save_when_values_are_large_have_few_rows(machine: StoreMac
 def test_applying_when_a_save_holds_too_many_old_values_is_throttled(
     machine: StoreMachine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    machine.save_bytes_max = 100_000
+    machine.saves.memory_bytes_max = 100_000
     set_all(machine.store, 10, bytes(50_000))
     save = machine.begin_save(Snapshot(machine.store.applied_index, 1, Membership(), 0))
-    entries = [Entry(1, 1, EntryKind.COMMAND, bytes(state_machine.THROTTLED_BYTES_PER_S // 8))]
+    entries = [Entry(1, 1, EntryKind.COMMAND, bytes(saves.THROTTLED_BYTES_PER_S // 8))]
     wait = mock.Mock()
-    monkeypatch.setattr(machine._slice_saved, "wait_for", wait)
+    monkeypatch.setattr(machine.saves._progress, "wait_for", wait)
     assert not machine.is_busy(0)
 
     set_all(machine.store, 3, b"new")
@@ -123,7 +123,7 @@ def test_applying_when_a_save_holds_too_many_old_values_is_throttled(
 
 
 def test_save_when_many_rows_are_dirty_is_due_early(machine: StoreMachine) -> None:
-    machine.save_bytes_max = (machine.store.dirty_count + 10) * state_machine.DIRTY_ROW_BYTES
+    machine.saves.memory_bytes_max = (machine.store.dirty_count + 10) * saves.DIRTY_ROW_BYTES
     disk = mock.Mock(size_bytes=0, bytes_free=lambda: 1 << 40)
     host = mock.Mock(is_disk_almost_full=False)
     snapshotter = Snapshotter("a", disk, machine, host, 1 << 20, REAL_CLOCK)
@@ -136,30 +136,46 @@ def test_save_when_many_rows_are_dirty_is_due_early(machine: StoreMachine) -> No
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("writes_count", "step_s", "pauses_s"),
-    [
-        (0, 0.01, []),
-        (1, 0.01, [0.02] * 3),
-        (FLUSH_ROWS_MAX // 3, 0.02, [0.04] * 3),
-        (2 * FLUSH_ROWS_MAX // 3, 0.01, []),
-    ],
-    ids=["idle", "few writes", "busy processor", "growing backlog"],
+    ("writes_count", "pauses_count"), [(FLUSH_ROWS_MAX // 3, 3), (2 * FLUSH_ROWS_MAX // 3, 0)]
 )
-def test_save_pauses_for_twice_as_long_as_it_works_while_it_is_ahead_of_the_writes(
-    machine: StoreMachine, writes_count: int, step_s: float, pauses_s: list[float]
+def test_save_pauses_only_while_it_is_ahead_of_the_writes(
+    machine: StoreMachine, writes_count: int, pauses_count: int
 ) -> None:
     store, steps = machine.store, []
     set_all(store, 3 * FLUSH_ROWS_MAX, b"v")
-    machine.clock = Clock(lambda: step_s * len(steps), thread_cpu_s=lambda: 0.01 * len(steps))
+    machine.background.share = 0.5
+    machine.background.clock = Clock(lambda: len(steps), thread_cpu_s=lambda: len(steps))
 
-    with mock.patch.object(duty_cycle, "time") as time:
-        for batch in machine._paced_slices(store.begin_flush()):
+    with mock.patch.object(background_work, "time") as time:
+        for batch in machine.saves.pace(store.begin_flush().slices(LOCK)):
             if len(batch.rows) == FLUSH_ROWS_MAX:
                 steps.append(batch)
                 for number in range(writes_count):
                     apply(store, b"SET", b"%d:%d" % (len(steps), number), b"v")
 
-    assert [call.args[0] for call in time.sleep.call_args_list] == pytest.approx(pauses_s)
+    assert time.sleep.call_count == pauses_count
+
+
+@pytest.mark.slow
+def test_compaction_waits_for_that_of_another_node_unless_it_is_overdue(
+    machine: StoreMachine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(state_db, "_COMPACT_BYTES_MIN", 0)
+
+    def count_saves_until_compaction() -> int:
+        for count in range(1, 100):
+            set_all(machine.store, 1000 if machine.file_bytes() < 100_000 else 100, bytes(400))
+            before_bytes = machine.file_bytes()
+            machine.begin_save(Snapshot(machine.store.applied_index, 1, Membership(), 0))()
+            if machine.file_bytes() < before_bytes:
+                return count
+        pytest.fail("it is never compacted")
+
+    count_saves_until_compaction()
+    usual_count = count_saves_until_compaction()
+    monkeypatch.setattr(background_work.Compactions, "is_another_running", True)
+
+    assert 1.5 * usual_count <= count_saves_until_compaction() <= 2.5 * usual_count
 
 
 @pytest.mark.slow
@@ -174,7 +190,7 @@ def test_copy_of_the_state_file_pauses_beside_writes_unless_the_next_save_is_urg
     monkeypatch.setattr(state_db, "_COMPACT_FACTOR", 0)
     monkeypatch.setattr(machine._file, "_is_short_of_space", lambda: False)
     readings = itertools.count()
-    machine.clock = Clock(thread_cpu_s=lambda: next(readings))  # every check ends a step
+    machine.background.clock = Clock(readings.__next__, thread_cpu_s=readings.__next__)  # steps end
 
     def save() -> None:
         machine.begin_save(Snapshot(store.applied_index, 1, Membership(), 0))()
@@ -185,19 +201,21 @@ def test_copy_of_the_state_file_pauses_beside_writes_unless_the_next_save_is_urg
 
     def copy_beside_writes(*args: object) -> None:
         write()
+        time.sleep.reset_mock()  # the save has paused too
         time.sleep.side_effect = write
         if situation == "disk fills up":
-            machine._free_bytes = DISK_WARNING_BYTES
+            machine.disk.last = machine.disk.last._replace(free_bytes=DISK_WARNING_BYTES)
         if situation == "memory fills up":
-            machine.save_bytes_max = 0
+            machine.saves.memory_bytes_max = 0
         copy(*args)
 
     save()  # which upgrades the file's format
     set_all(store, 1000, bytes(100))
     if work == "snapshot":
         save()
+    machine.background.share = 1 if situation == "idle" else 0.5
     with (
-        mock.patch.object(duty_cycle, "time") as time,
+        mock.patch.object(background_work, "time") as time,
         mock.patch.object(state_schema, "write_compacted_copy", wraps=copy_beside_writes) as copied,
     ):
         save() if work == "compaction" else machine.open_snapshot().close()

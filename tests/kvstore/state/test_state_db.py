@@ -515,7 +515,7 @@ def test_save_when_there_is_no_space_for_a_copy_then_it_leaves_no_changes_to_be_
         flush(store, db)
         write_lines(store, "SET a 5", "DEL b")
         flush(store, db)
-        monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=50_000))
+        monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=1, free=50_000))
         for number in range(20):
             write(store, b"SET", b"a", b"%02d," % number * 650)
             flush(store, db)

@@ -131,8 +131,8 @@ def compare_with_new_cluster(site: Site) -> None:
     answers, costs, resources = _ask(site, used), _measure_costs(used), _count_resources(used)
     for node in used.data_nodes:
         reply = node.call("SAVE")
-        # An RDB file needs 64 MiB to spare, which no small disk has.
-        if reply != "OK" and not (site.setup.has_small_disk and "free disk space" in reply):
+        # A dump needs twice the data more than a small disk has.
+        if reply != "OK" and not (site.setup.has_small_disk and "too little free space" in reply):
             history.fail("recovery", f"SAVE at {node} gives {reply}")
     for node in used.nodes:
         node.stop()

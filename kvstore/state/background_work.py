@@ -1,0 +1,105 @@
+"""``BackgroundWork``: the share of its time that a node gives to work that no client waits for.
+
+Saves, copies of the state, expiry and defragmentation all go by this one share. It is what the
+clients have left: it falls with the event loop's idle time, and to its minimum while requests queue.
+Work that memory or disk can't wait for does not pause.
+
+A lower priority would not do for a thread: one that holds the GIL must not wait for a processor.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Final
+
+from raft.util.clock import Clock
+
+SHARE_MIN: Final = 0.1  # so nothing starves
+# Steps are measured in processor time, so they take longer when clients need the processor too.
+STEP_S: Final = 0.002
+PAUSE_S_MAX: Final = 0.1
+_PAUSE_S_MIN: Final = 0.0005
+COMPACTION_NOTICE_S: Final = 2.0  # another node's notice holds for so long, and is repeated
+
+
+def background_share(idle_share: float, *, do_clients_queue: bool) -> float:
+    """The share of background work, given that of the event loop's idle time.
+
+    It falls faster than that, because a queue grows ever faster as a server nears its capacity.
+    """
+    return SHARE_MIN if do_clients_queue else max(SHARE_MIN, min(1.0, idle_share) ** 2)
+
+
+class BackgroundWork:
+    """One node's share for background work. The cron updates it, and any thread may read it."""
+
+    def __init__(self, clock: Clock) -> None:
+        self.clock = clock
+        self.share = 1.0
+        self.longest_request_s = 0.0  # since the last update; not locked, as one is enough
+        self._updated_s, self._busy_s = clock.now_s(), 0.0
+
+    def update(self, busy_s: float, prompt_s: float) -> None:
+        """Set the share. ``busy_s`` is the event loop's total; a request over ``prompt_s`` has queued."""
+        now_s = self.clock.now_s()
+        if now_s > self._updated_s:
+            idle_share = max(0.0, 1 - (busy_s - self._busy_s) / (now_s - self._updated_s))
+            do_clients_queue = self.longest_request_s > prompt_s
+            self.share = background_share(idle_share, do_clients_queue=do_clients_queue)
+        self._updated_s, self._busy_s, self.longest_request_s = now_s, busy_s, 0.0
+
+
+class Compactions:
+    """Lets nodes take turns at compacting their state files, so that a majority stays prompt."""
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self.notify_others: Callable[[], None] = lambda: None  # continues in their ``on_notice``
+        self._is_running = False
+        self._noticed_s = -math.inf
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """Tell the other nodes, during the block, that this one is compacting."""
+        self._is_running = True
+        try:
+            self.notify_others()
+            yield
+        finally:
+            self._is_running = False
+
+    def cron(self) -> None:
+        if self._is_running:
+            self.notify_others()
+
+    def on_notice(self) -> None:
+        self._noticed_s = self._clock.now_s()
+
+    @property
+    def is_another_running(self) -> bool:
+        return self._clock.now_s() < self._noticed_s + COMPACTION_NOTICE_S
+
+
+class DutyCycle:
+    """Pauses the thread that has created it, so that its work keeps to the share."""
+
+    def __init__(self, work: BackgroundWork, can_wait: Callable[[], bool]) -> None:
+        self._work, self._can_wait = work, can_wait
+        self._begin_step()
+
+    def _begin_step(self) -> None:
+        clock = self._work.clock
+        self._began_s, self._began_cpu_s = clock.now_s(), clock.thread_cpu_s()
+
+    def pause_if_due(self) -> None:
+        """Pause if a step has ended. Call it often."""
+        clock = self._work.clock
+        if clock.thread_cpu_s() - self._began_cpu_s < STEP_S:
+            return
+        pause_s = (clock.now_s() - self._began_s) * (1 / self._work.share - 1)
+        if pause_s >= _PAUSE_S_MIN and self._can_wait():
+            time.sleep(min(pause_s, PAUSE_S_MAX))
+        self._begin_step()
