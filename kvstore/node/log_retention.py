@@ -35,6 +35,8 @@ def remove_expired_segments(service: Service, backups: Sequence[KnownBackup]) ->
     if not clock.is_synchronized:
         return
     oldest_ms = clock.now_ms() + clock.agreed_offset_ms - int(1000 * retention_s(settings))
+    newest = sorted({*backups})[-settings.backup_keep :]  # a silent node's older ones do not count
+    backups = [each for each in backups if each in newest or each.unix_ms > oldest_ms]
     oldest = min(backups, key=lambda base: base.unix_ms, default=None)
     before = (base for base in backups if base.unix_ms <= oldest_ms)
     needed = max(before, key=lambda base: base.unix_ms, default=oldest)

@@ -52,10 +52,9 @@ class PeerBackups:
 
     def announce(self, backups: Sequence[KnownBackup]) -> None:
         """Tell the other nodes of this node's backups. Call it every few seconds."""
-        if backups:
-            me = self._node.identity.member_id.encode()
-            rows = (f"{index} {name} {unix_ms}".encode() for index, name, unix_ms in backups)
-            self._node.peers.broadcast(encode_payload(0, (BACKUPS_MESSAGE, me, *rows)))
+        me = self._node.identity.member_id.encode()
+        rows = (f"{index} {name} {unix_ms}".encode() for index, name, unix_ms in backups)
+        self._node.peers.broadcast(encode_payload(0, (BACKUPS_MESSAGE, me, *rows)))
 
     def on_message(self, member_id: bytes, *rows: bytes) -> None:
         fields = (row.decode().split() for row in rows)

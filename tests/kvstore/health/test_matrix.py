@@ -378,7 +378,7 @@ def log_archive_cut(stage):
         yield
 
 
-@incident(Code.BACKUPS_FEW, "would be enough", "--backup-every=1h", is_exhaustive=True)
+@incident(Code.BACKUPS_FEW, "has room for only", "--backup-every=1h", is_exhaustive=True)
 def backups_few(stage):
     with patch.object(Disk, "missing_bytes", return_value=1):
         yield

@@ -60,6 +60,13 @@ def test_kept_log_when_nothing_is_said_then_as_long_as_the_backups(
     assert retaining.remove_old((3, 2), (5, 0)) == [3, 4, 5]
 
 
+def test_kept_log_when_a_dead_node_had_an_old_backup_then_that_keeps_nothing(
+    retaining: RetainingNode,
+) -> None:
+    retaining.service.settings.backup_keep = 2
+    assert retaining.remove_old((0, 30), (4, 1), (5, 0)) == [3, 4, 5]
+
+
 def test_kept_log_when_a_time_is_set_then_older_segments_go(retaining: RetainingNode) -> None:
     """But for those that follow the backup with which the oldest restore begins."""
     retaining.service.settings.backup_log_s = 5400.0
