@@ -144,7 +144,11 @@ class BackupSchedule:
             with self._make_room():
                 pause = self._service.machine.pause_saves()
                 back_up_in_child(
-                    draft, pause, self._stopping, is_on_data_disk=self._is_on_data_disk
+                    draft,
+                    pause,
+                    self._stopping,
+                    is_on_data_disk=self._is_on_data_disk,
+                    share=self._service.machine.saves.copy_share,
                 )
             draft.replace(path)
             sync_directory(directory)

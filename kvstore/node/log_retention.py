@@ -42,12 +42,14 @@ def remove_expired_segments(service: Service, backups: Sequence[KnownBackup]) ->
     needed = max(before, key=lambda base: base.unix_ms, default=oldest)
     if needed is not None:
         service.machine.disk.forget_cut(needed.applied_index + 1)
-    for segment_range in archived_ranges(settings.data_dir):
-        is_needed = needed is not None and segment_range.end > needed.applied_index + 1
-        # The date of a file is from this host's clock, which may have been wrong.
-        written_ms = min([segment_range.written_ms(), *([needed.unix_ms] if needed else [])])
-        if is_needed or written_ms >= oldest_ms:
-            return
+    ranges = archived_ranges(settings.data_dir)
+    unneeded = [each for each in ranges if needed is None or each.end <= needed.applied_index + 1]
+    # The date of a file is from this host's clock, which may have been ahead. So all segments go that
+    # precede an expired one, or an expired backup.
+    is_before_period = needed is not None and needed.unix_ms < oldest_ms
+    while unneeded and not is_before_period and unneeded[-1].written_ms() >= oldest_ms:
+        unneeded.pop()
+    for segment_range in unneeded:
         segment_range.path.unlink(missing_ok=True)
 
 

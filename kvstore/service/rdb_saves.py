@@ -153,7 +153,7 @@ class RdbSaver:
         """Write and install the file. Returns its revision."""
         reader = self._open_snapshot()
         try:
-            with temporary_rdb(reader, self._machine.disk, Dialect.REDIS_7_0) as path:
+            with temporary_rdb(reader, self._machine, Dialect.REDIS_7_0) as path:
                 self._install(path)
             self._warn_of_field_expiry()
             return reader.header.revision

@@ -1,10 +1,12 @@
 """``BackgroundWork``: the share of its time that a node gives to work that no client waits for.
 
-Saves, copies of the state, expiry and defragmentation all go by this one share. It is what the
-clients have left: it falls with the event loop's idle time, and to its minimum while requests queue.
+Saves, copies of the state, backups, expiry and defragmentation all go by this one share. It is what the
+clients have left: it falls with the event loop's idle time. It is at its minimum while requests queue
+at any node, because those wait for the other nodes too.
 Work that memory or disk can't wait for does not pause.
 
-A lower priority would not do for a thread: one that holds the GIL must not wait for a processor.
+A lower priority would not do. It has no effect on the disk or under a container's CPU quota, and a
+thread that holds the GIL must not wait for a processor.
 """
 
 from __future__ import annotations
@@ -18,10 +20,12 @@ from typing import Final
 from raft.util.clock import Clock
 
 SHARE_MIN: Final = 0.1  # so nothing starves
-# Steps are measured in processor time, so they take longer when clients need the processor too.
-STEP_S: Final = 0.002
+STEP_S: Final = (
+    0.002  # its waits for the processor and the disk count, because clients wait for these too
+)
 PAUSE_S_MAX: Final = 0.1
 _PAUSE_S_MIN: Final = 0.0005
+QUEUE_NOTICE_S: Final = 0.5  # so long holds a node's notice that requests queue there
 COMPACTION_NOTICE_S: Final = 2.0  # another node's notice holds for so long, and is repeated
 
 
@@ -41,6 +45,8 @@ class BackgroundWork:
         self.share = 1.0
         self.longest_request_s = 0.0  # since the last update; not locked, as one is enough
         self._updated_s, self._busy_s = clock.now_s(), 0.0
+        self.notify_others: Callable[[], None] = lambda: None  # continues in their ``on_notice``
+        self._notified_s = self._noticed_s = -math.inf
 
     def update(self, busy_s: float, prompt_s: float) -> None:
         """Set the share. ``busy_s`` is the event loop's total; a request over ``prompt_s`` has queued."""
@@ -48,8 +54,16 @@ class BackgroundWork:
         if now_s > self._updated_s:
             idle_share = max(0.0, 1 - (busy_s - self._busy_s) / (now_s - self._updated_s))
             do_clients_queue = self.longest_request_s > prompt_s
+            if do_clients_queue and now_s >= self._notified_s + QUEUE_NOTICE_S / 2:
+                self._notified_s = now_s
+                self.notify_others()
+            do_clients_queue |= now_s < self._noticed_s + QUEUE_NOTICE_S
             self.share = background_share(idle_share, do_clients_queue=do_clients_queue)
         self._updated_s, self._busy_s, self.longest_request_s = now_s, busy_s, 0.0
+
+    def on_notice(self) -> None:
+        """Record that requests queue at another node."""
+        self._noticed_s = self.clock.now_s()
 
 
 class Compactions:
@@ -88,18 +102,14 @@ class DutyCycle:
 
     def __init__(self, work: BackgroundWork, can_wait: Callable[[], bool]) -> None:
         self._work, self._can_wait = work, can_wait
-        self._begin_step()
-
-    def _begin_step(self) -> None:
-        clock = self._work.clock
-        self._began_s, self._began_cpu_s = clock.now_s(), clock.thread_cpu_s()
+        self._began_s = work.clock.now_s()  # of this step
 
     def pause_if_due(self) -> None:
         """Pause if a step has ended. Call it often."""
-        clock = self._work.clock
-        if clock.thread_cpu_s() - self._began_cpu_s < STEP_S:
+        took_s = self._work.clock.now_s() - self._began_s
+        if took_s < STEP_S:
             return
-        pause_s = (clock.now_s() - self._began_s) * (1 / self._work.share - 1)
+        pause_s = took_s * (1 / self._work.share - 1)
         if pause_s >= _PAUSE_S_MIN and self._can_wait():
             time.sleep(min(pause_s, PAUSE_S_MAX))
-        self._begin_step()
+        self._began_s = self._work.clock.now_s()

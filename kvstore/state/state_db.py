@@ -220,7 +220,7 @@ class StateDb:
         try:
             if self._fsync:  # otherwise the kernel writes it all at once, some seconds later
                 write_back(fd, WRITE_STEP_BYTES)
-            return SnapshotReader(header, fd)
+            return SnapshotReader(header, fd, pause)
         except BaseException:
             os.close(fd)
             raise

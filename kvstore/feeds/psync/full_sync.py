@@ -24,12 +24,13 @@ from weakref import finalize
 from kvstore.data.dump import VERSION
 from kvstore.data.rdb.file_format import END, MAGIC
 from kvstore.state import rdb_writer
-from kvstore.state.data_disk import DataDisk
+from kvstore.state.background_process import ChildPacer
 from kvstore.state.disk_budget import Purpose
 from kvstore.state.function_libraries import decode_libraries, libraries_to_rdb_records
 from kvstore.state.rdb_writer import Dialect
 from kvstore.state.replica_stream import ReplicaStream
 from kvstore.state.snapshots import SnapshotReader
+from kvstore.state.state_machine import StoreMachine
 from raft.core.errors import StateError
 from raft.storage.large_files import close_in_steps
 from raft.util.clock import Clock
@@ -53,18 +54,21 @@ class FullSyncError(Exception):
 
 
 @contextmanager
-def temporary_rdb(reader: SnapshotReader, disk: DataDisk, dialect: Dialect) -> Iterator[Path]:
+def temporary_rdb(
+    reader: SnapshotReader, machine: StoreMachine, dialect: Dialect
+) -> Iterator[Path]:
     """Convert a saved state to a temporary RDB file, which is deleted afterwards unless it was moved.
 
     Raises OSError or FullSyncError.
     """
     # The subprocess copies the state and writes as much again.
     with (
-        disk.grant(2 * reader.size_bytes, Purpose.DUMP),
-        TemporaryDirectory(dir=disk.directory, prefix=FOLDER) as folder,
+        machine.disk.grant(2 * reader.size_bytes, Purpose.DUMP),
+        TemporaryDirectory(dir=machine.disk.directory, prefix=FOLDER) as folder,
     ):
         path = Path(folder) / "dump.rdb"
-        if rdb_writer.start_rdb_writer(reader, path, dialect).wait():
+        child = rdb_writer.start_rdb_writer(reader, path, dialect)
+        if ChildPacer(child, machine.saves.copy_share).wait():
             raise FullSyncError("the copy could not be written; the node's log says why")
         yield path
 
@@ -93,14 +97,14 @@ class RdbSnapshot:
         self.error = ""
         self._fd: int | None = None
 
-    def create(self, open_snapshot: Callable[[], SnapshotReader], disk: DataDisk) -> None:
+    def create(self, open_snapshot: Callable[[], SnapshotReader], machine: StoreMachine) -> None:
         """Write the file. Raises OSError, StateError or FullSyncError."""
         reader = open_snapshot()
         try:
             stream = reader.header.stream
             if stream is None:
                 raise FullSyncError("the stream for replicas has just ended")
-            with temporary_rdb(reader, disk, self.dialect) as path:
+            with temporary_rdb(reader, machine, self.dialect) as path:
                 self._fd = os.open(path, os.O_RDONLY)
                 # It stays open while any replica needs it. The event loop may be the last to let go.
                 finalize(self, close_in_steps, self._fd).atexit = False
@@ -140,17 +144,17 @@ class RdbSnapshots:
     """Creates RDB snapshots on demand, and caches the latest."""
 
     def __init__(
-        self, open_snapshot: Callable[[], SnapshotReader], disk: DataDisk, clock: Clock
+        self, open_snapshot: Callable[[], SnapshotReader], machine: StoreMachine, clock: Clock
     ) -> None:
         """``open_snapshot`` saves the state first. The files are in ``directory``, unlinked."""
         self._clock = clock
         self._open_snapshot = open_snapshot
-        self._disk = disk
+        self._machine = machine
         self._lock = threading.Lock()
         self._last: RdbSnapshot | None = None
         self.count = 0  # snapshots started
         # Folders are left over if the node was killed during a snapshot.
-        for folder in disk.directory.glob(f"{FOLDER}*"):
+        for folder in machine.disk.directory.glob(f"{FOLDER}*"):
             shutil.rmtree(folder, ignore_errors=True)
 
     def get(self, stream: ReplicaStream | None, min_number: int, dialect: Dialect) -> RdbSnapshot:
@@ -196,7 +200,7 @@ class RdbSnapshots:
     def _create_snapshot(self, snapshot: RdbSnapshot) -> None:
         began_s = self._clock.now_s()
         try:
-            snapshot.create(self._open_snapshot, self._disk)
+            snapshot.create(self._open_snapshot, self._machine)
             took_s = self._clock.now_s() - began_s
             log.info("full sync snapshot written bytes=%d took=%.1f", snapshot.size_bytes, took_s)
         except (OSError, StateError, FullSyncError) as error:

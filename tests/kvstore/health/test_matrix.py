@@ -37,7 +37,6 @@ from kvstore.service.backup_state import BackupState, is_backup_node
 from kvstore.settings.address import Address
 from kvstore.settings.passwords import PasswordFileError
 from kvstore.state.data_disk import ArchiveCut
-from kvstore.state.disk_budget import Disk
 from raft import status as raft_status
 from raft.core.errors import NewerProgramNeededError
 from raft.storage.disk import RecoverableDiskError
@@ -380,7 +379,8 @@ def log_archive_cut(stage):
 
 @incident(Code.BACKUPS_FEW, "has room for only", "--backup-every=1h", is_exhaustive=True)
 def backups_few(stage):
-    with patch.object(Disk, "missing_bytes", return_value=1):
+    schedule = stage.third.server._backups
+    with patch.object(schedule, "_lacks_room_for_backups", return_value=True):
         yield
 
 

@@ -112,7 +112,7 @@ class Program(Process):
             wake_all(self.signal_watchers)
         elif number in self.signal_handlers:
             Thread(target=self.signal_handlers[number], name="signal", daemon=True).start_in(self)
-        else:
+        elif number != signal.SIGURG:  # which is ignored by default
             self.exit(-number)
 
     def inherit(self, fd: int) -> int:
