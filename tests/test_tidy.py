@@ -73,6 +73,7 @@ SHARED: Final = (
         "kvstore.state.snapshots",
         "kvstore.state.state_schema",
         "kvstore.state.log_replay",
+        "kvstore.state.background_process",
     ),  # for backups
     *(
         "kvstore.state.point_in_time",
@@ -340,6 +341,7 @@ def test_pure_modules_call_nothing_that_touches_the_world() -> None:
 READS_REAL_TIME: Final = {
     "raft.util.clock",  # the default of ``Clock``, and ``RealDeadline``
     "kvstore.node.child_process",  # runs as a supervisor process, with the standard library alone
+    "kvstore.state.background_process",  # a child process pauses
     "kvstore.scripts.runner",  # runs in the script worker, a process without a node
     "kvstore.scripts.worker_process",  # kills that process once it has used up its processor time
 }

@@ -7,8 +7,11 @@ form.
 
 from __future__ import annotations
 
+import os
 import socket
 import ssl
+import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -23,9 +26,10 @@ from kvstore.manager.node_client import (
 )
 from kvstore.progress_reports import ManagerError, Report, pluralize
 from kvstore.settings.address import Address
+from kvstore.state.background_process import in_background, start_module
 from kvstore.state.log_replay import apply_log
-from kvstore.state.snapshots import verify_backup
-from kvstore.state.state_schema import StateDbError
+from kvstore.state.snapshots import read_header, verify_backup
+from kvstore.state.state_schema import StateDbError, StateHeader
 from kvstore.text.manual_links import cluster_command
 from raft.core.errors import NewerProgramNeededError
 from raft.storage.disk import create_owner_only_file, sync, sync_directory
@@ -35,6 +39,7 @@ IDLE_TIMEOUT_S: Final = 60.0
 # While it answers other requests, it gets this many idle timeouts for that.
 COPY_TIMEOUTS_MAX: Final = 30
 COPY_BYTES: Final = 1024**2
+BACKGROUND_BYTES_MIN: Final = 16 * 1024**2
 
 
 def verify(path: Path) -> str:
@@ -53,6 +58,20 @@ def verify(path: Path) -> str:
         raise ManagerError(str(error)) from error
     except OSError as error:
         raise ManagerError(str(error)) from error
+    return _describe(header)
+
+
+def _verify_in_background(path: Path) -> str:
+    """``verify`` at a low priority if that takes long: a node may share this machine. Raises OSError too."""
+    if path.stat().st_size >= BACKGROUND_BYTES_MIN:
+        args = str(path.absolute()), str(os.getpid())
+        with start_module(__name__, args, stderr=subprocess.DEVNULL) as child:
+            if child.wait() == 0:
+                return _describe(read_header(path))
+    return verify(path)  # which also says what the child has found
+
+
+def _describe(header: StateHeader) -> str:
     return f"{pluralize(header.keys, 'key')}, the state after entry {header.applied_index}"
 
 
@@ -71,7 +90,7 @@ def receive_backup(source: Address, path: Path, progress: Report, *, whole: bool
             with log.open("rb") as file:
                 apply_log(partial, _read_chunks(file))
         progress("checking what has arrived")
-        found = verify(partial)
+        found = _verify_in_background(partial)
         partial.replace(path)
         sync_directory(path.parent)
     except (
@@ -140,3 +159,8 @@ def _read_exactly(stream: BinaryIO, count: int) -> bytes:
 
 def _format_mib(count: object) -> str:
     return f"{count / 1024**2:.1f} MiB" if isinstance(count, int) else "an unknown size"
+
+
+if __name__ == "__main__":  # the child of ``_verify_in_background``
+    with in_background(int(sys.argv[2])):
+        verify_backup(Path(sys.argv[1]))

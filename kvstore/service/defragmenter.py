@@ -15,6 +15,7 @@ It runs on the thread ``defragmenter``, or for MEMORY PURGE on a client's thread
 from __future__ import annotations
 
 import logging
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -127,14 +128,16 @@ class Defragmenter:
     def _move_all(self, *, keeps_originals: bool) -> None:
         cycle = DutyCycle(self._machine.background, self._can_wait)
         kept: list[Originals] = []
+        kept_max = sys.maxsize if keeps_originals else 0
         limit_bytes = (1 + _KEPT_SHARE) * self._measure()
         others = self._activity, self._machine.slow_log, self._machine.key_access
         for originals in chain(*(each.defragment() for each in others), self._move_data()):
-            if keeps_originals:
-                kept.append(originals)
-                if self._measure() > limit_bytes:
-                    _free(kept, cycle)
-                    limit_bytes = (1 + _KEPT_SHARE) * self._measure()
+            kept.append(originals)
+            if kept_max and self._measure() > limit_bytes:  # the fullest arenas have no more room
+                kept_max = len(kept) // 2
+                limit_bytes = (1 + _KEPT_SHARE) * self._measure()
+            if len(kept) > kept_max:
+                _free(kept, cycle)
             cycle.pause_if_due()
         _free(kept, cycle)
         memory_budget.release_freed_memory_to_os()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Iterator
+from contextlib import nullcontext
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -46,6 +47,26 @@ def test_node_that_copies_for_several_timeouts_is_waited_for(
 
     assert (tmp_path / "backup").read_bytes() == state
     assert lines.count(f"{SOURCE} is still copying its state") == 4
+
+
+@pytest.mark.parametrize("is_damaged", [False, True])
+def test_large_backup_is_verified_by_a_child_and_its_damage_is_named(
+    node: socket.socket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_damaged: bool
+) -> None:
+    with open_db(tmp_path) as db:
+        state = snapshot(db)
+    if is_damaged:
+        state = bytes(len(state))
+    node.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4 * len(state))
+    node.sendall(b'{"status": "OK"}\n' + len(state).to_bytes(4, "big") + state + bytes(4))
+    monkeypatch.setattr(backups, "BACKGROUND_BYTES_MIN", 0)
+    monkeypatch.setattr(backups, "verify", verify_here := Mock(wraps=backups.verify))
+
+    with pytest.raises(ManagerError, match="backup") if is_damaged else nullcontext():
+        receive_backup(SOURCE, tmp_path / "backup", print, whole=False)
+
+    assert verify_here.called == is_damaged
+    assert (tmp_path / "backup").exists() != is_damaged
 
 
 @pytest.mark.parametrize(

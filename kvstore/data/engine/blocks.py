@@ -59,7 +59,7 @@ _MANY_BLOCKS: Final = 30
 _ONE_BY_ONE_MAX: Final = 200  # below this, deleting blocks one by one beats rebuilding the list
 _LAZY_BLOCKS_MIN: Final = 1000  # a collection with fewer is freed at once, in under a millisecond
 _RECENT_HASHES_MAX: Final = 500
-_MOVED_BLOCKS: Final = 500  # in one step of defragmentation
+_MOVED_BLOCKS: Final = 200  # in one step of defragmentation
 
 
 # A block's boundary, key and element count.

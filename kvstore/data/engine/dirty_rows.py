@@ -58,7 +58,7 @@ COPIED_CHANGES_MAX: Final = 5000
 SLICE_BYTES_MAX: Final = 1 << 20
 # A dropped value with more rows is kept for a flush without checking whether that needs any.
 _CHECKED_ROWS_MAX: Final = 256
-_MOVED_KEYS_MAX: Final = 100_000  # more take too long, and a save comes for them soon
+_MOVED_KEYS_MAX: Final = 50_000  # more take too long, and a save comes for them soon
 _COPY_OVERHEAD_BYTES: Final = 200  # of a copied row
 ROW_BYTES: Final = 48  # on the disk, also if it is deleted: its numbers, and the key of a block
 

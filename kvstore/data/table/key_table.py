@@ -39,6 +39,7 @@ _SHARD_BITS: Final = 9
 SHARDS: Final = 1 << _SHARD_BITS
 SHARD_SHIFT: Final = POSITION_BITS - _SHARD_BITS
 UNSHARDED_KEYS_MAX: Final = 8192  # to distribute them takes 2 ms
+_MOVED_KEYS: Final = 100  # in the indexes, by one step of defragmentation
 _PROBES_MAX: Final = 16_000  # by one ``external_page``: about 2 ms
 
 Row = tuple[bytes, int, int, bytes | str]  # key, version, expiry (0: none), value
@@ -259,25 +260,33 @@ class KeyTable:
         self.shard_at[:] = self.shards = shards
         self._scan_order = None
 
-    def defragment_shard(self, number: int) -> Originals:
-        """Move the keys and values of one of ``shards``, and keep their order."""
+    def defragment_shard(self, number: int) -> Iterator[Originals]:
+        """Move the keys and values of one of ``shards`` in steps, and keep their order."""
         old, span = self.shards[number], SHARDS // len(self.shards)
-        new = dict(zip(map(move_bytes, old), map(move_bytes, old.values()), strict=True))
-        shared: defaultdict[int, list[bytes]] = defaultdict(list)
-        for key, record in new.items():  # the indexes have the same object as a key's name
+        names = [*map(move_bytes, old)]
+        new = dict(zip(names, map(move_bytes, old.values()), strict=True))
+        self.shard_at[number * span : (number + 1) * span] = [new] * span
+        self.shards[number], self._scan_order = new, None
+        yield (*in_arenas(old), *in_arenas(old.values()))
+        del old, new
+        for start in range(0, len(names), _MOVED_KEYS):
+            self._move_indexed(names[start : start + _MOVED_KEYS])
+            yield ()
+
+    def _move_indexed(self, names: Sequence[bytes]) -> None:
+        """Let the indexes have these objects as the names of their keys, and move SHARED values."""
+        originals = []  # until the end, or each copy would take the place of the last original
+        for key in names:
+            number = crc32(key) >> SHARD_SHIFT
+            if (record := self.shard_at[number].get(key)) is None:
+                continue
             if record[0] & EXPIRES:
                 self.expiries.replace_name(unpack_expiring_header(record)[1], key)
             if record[0] & SHARED:
-                shared[crc32(key) >> SHARD_SHIFT].append(key)
-            elif record[0] & TEXT and key in self.keys_with_blocks:
-                del self.keys_with_blocks[key]
-                self.keys_with_blocks[key] = None
-        for at in range(number * span, (number + 1) * span):
-            if (values := self._shared.get(at)) is not None:
-                self._shared[at] = {key: move_bytes(values[key]) for key in shared[at]}
-        self.shard_at[number * span : (number + 1) * span] = [new] * span
-        self.shards[number], self._scan_order = new, None
-        return (*in_arenas(old), *in_arenas(old.values()))
+                originals.append(self._shared[number].pop(key))
+                self._shared[number][key] = move_bytes(originals[-1])
+            elif key in self.keys_with_blocks:
+                self.keys_with_blocks[key] = self.keys_with_blocks.pop(key)
 
     def load(
         self,

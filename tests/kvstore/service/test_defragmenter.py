@@ -56,7 +56,7 @@ def test_steps_between_any_writes_change_no_reply_no_hash_and_no_save(monkeypatc
                 payload = encode_batch(NOW + 100 * number, [command], PROGRAM.level)
                 moved, unmoved = (repr(apply_one(store, payload)) for store in stores)
                 assert moved == unmoved, command
-                for _ in range(rng.randrange(60 if is_sharded else 4)):
+                for _ in range(rng.randrange(80 if is_sharded else 4)):
                     next(steps)
             assert list_flushed(flushes[0]) == list_flushed(flushes[1])
             for store in stores:
