@@ -34,7 +34,7 @@ def test_ipv4_client_when_an_ipv6_socket_accepts_it_then_both_addresses_are_plai
         with socket.create_connection(("127.0.0.1", port)) as client:
             sock, address = accept_client(listening)
             with sock:
-                seen = ClientSocket(sock, "", None, None)
+                seen = ClientSocket(sock, "", None)
 
                 assert address == client.getsockname()
                 assert seen.local_address == f"127.0.0.1:{port}"
