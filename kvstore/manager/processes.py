@@ -3,6 +3,7 @@
 Rule 1: a process is recognized by its pid *and* its start time, never by its name.
 Rule 2: nodes outlive the manager that starts them: each gets a session of its own, writes its
 output to a file, and has a pid file by which any manager finds it again.
+Rule 3: a process that has a node's directory and its port is that node, whoever has started it.
 """
 
 from __future__ import annotations
@@ -56,6 +57,7 @@ class NodeProcesses:
         self._stop_timeout_s = stop_timeout_s
         # All by node id. Children are the processes started here: only their exit status is known.
         self._children: dict[str, psutil.Popen] = {}
+        self._adopted: dict[str, psutil.Process] = {}  # by rule 3
         self._log_offsets: dict[str, int] = {}  # where the output of the last start begins
         # Kept: CPU is measured between two calls of ``inspect``.
         self._watched: dict[str, psutil.Process] = {}
@@ -84,21 +86,25 @@ class NodeProcesses:
         child = self._children.get(node.node_id)
         if child is not None and child.poll() is None:
             return child
-        try:
-            fields = json.loads(node.pid_file.read_bytes())
-            process = psutil.Process(fields["pid"])
-            # A process that has exited and is not reaped yet has no command line.
-            is_node = (
-                matches_pid_file(process, fields)
-                and f"--node-id={node.node_id}" in process.cmdline()
-            )
-        except (OSError, ValueError, KeyError, TypeError, psutil.Error):
-            return None
-        if not is_node:
-            return None
-        # Ours has exited, and another manager started this one.
-        self._children.pop(node.node_id, None)
+        process = _process_in_pid_file(node) or self._find_started_by_hand(node)
+        if process is not None:  # ours has exited, and somebody else started this one
+            self._children.pop(node.node_id, None)
         return process
+
+    def _find_started_by_hand(self, node: LocalNode) -> psutil.Process | None:
+        lock = node.directory / "lock"
+        with suppress(OSError, ValueError, psutil.Error):
+            # One that is stopping has closed its port and its files.
+            if (known := self._adopted.get(node.node_id)) and _is_alive(known):
+                return known
+            process = psutil.Process(int(lock.read_bytes()))
+            if str(lock.resolve()) in (each.path for each in process.open_files()) and any(
+                each.status == psutil.CONN_LISTEN and each.laddr.port == node.port
+                for each in process.net_connections("tcp")
+            ):
+                self._adopted[node.node_id] = process
+                return process
+        return None
 
     def exit_status(self, node: LocalNode) -> int | None:
         """The exit status of the node's process; None if it is not known.
@@ -195,8 +201,9 @@ class NodeProcesses:
                     cpu_percent=known.cpu_percent() or known.cpu_percent(interval=CPU_SAMPLE_S),
                     problem="does not answer",
                 )
-                # As its own flags say: the cluster may be about to get others.
-                use_login(login_for(_settings_of(*process.cmdline()[2:])), node.local_address)
+                if process is not self._adopted.get(node.node_id):
+                    # As its own flags say: the cluster may be about to get others.
+                    use_login(login_for(_settings_of(*process.cmdline()[2:])), node.local_address)
             # Its port is open already, but a query would only time out.
             if (loading := read_load_progress(node.directory, process.pid)) is not None:
                 return _as_starting(seen, node, loading)
@@ -259,6 +266,22 @@ def describe_exit(status: int | None) -> str:
 
 
 # ---- Which process a pid file means --------------------------------------------------------------
+
+
+def _process_in_pid_file(node: LocalNode) -> psutil.Process | None:
+    with suppress(OSError, ValueError, KeyError, TypeError, psutil.Error):
+        fields = json.loads(node.pid_file.read_bytes())
+        process = psutil.Process(fields["pid"])
+        # A process that has exited and is not reaped yet has no command line.
+        if matches_pid_file(process, fields) and f"--node-id={node.node_id}" in process.cmdline():
+            return process
+    return None
+
+
+def _is_alive(process: psutil.Process) -> bool:
+    with suppress(psutil.Error):
+        return process.is_running() and bool(process.cmdline())
+    return False
 
 
 def process_start_time(process: psutil.Process) -> dict[str, object]:
