@@ -8,12 +8,14 @@ LABEL org.opencontainers.image.title="KV Store" \
 # The group 0 is what a user without a name gets, so older volumes and secrets may rely on it.
 # A new volume takes its owner from the directory that it covers.
 # Debian's redis.conf has its data in /var/lib/redis. Bitnami's volumes are used if one is mounted.
+# Under `sh -c`, dash would stay the node's parent, and a stop would kill the node. bash replaces itself.
 RUN apt-get update && apt-get install --yes --no-install-recommends redis-tools tini && \
     rm -rf /var/lib/apt/lists/* && \
     useradd --uid 1000 --gid 0 --home-dir / --no-create-home kv-store && \
     install -d -o 1000 -m 700 /data /etc/kv-store && \
     install -d -o 1000 -m 770 /bitnami /bitnami/redis /bitnami/redis/data /bitnami/valkey /bitnami/valkey/data && \
-    rm -rf /var/lib/redis && ln -s /data /var/lib/redis
+    rm -rf /var/lib/redis && ln -s /data /var/lib/redis && \
+    ln -sf bash /bin/sh
 # Only what pip needs: a clone may hold data and passwords as well.
 COPY *.py pyproject.toml requirements.txt README.md CHANGELOG.md LICENSE /src/
 COPY kvstore /src/kvstore

@@ -7,8 +7,9 @@ backups:
 
 # The node runs rclone itself, so a failed upload shows in its status, metrics and alerts.
 # The node also tries again, so rclone need not: by default it would for many minutes, in silence.
+# Without --s3-no-check-bucket, rclone needs the right to create buckets.
 extraArgs:
-  - --backup-command=/rclone/rclone copy --retries=1 --low-level-retries=3 {} s3:kv-backups
+  - --backup-command=/rclone/rclone copy --s3-no-check-bucket --retries=1 --low-level-retries=3 {} s3:kv-backups
 extraEnv:
   - {name: RCLONE_CONFIG, value: /etc/rclone/rclone.conf}
 extraVolumeMounts:

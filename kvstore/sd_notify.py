@@ -10,6 +10,7 @@ from typing import Final
 log = logging.getLogger(__name__)
 
 _NOTIFY_TIMEOUT_S: Final = 1.0
+_EXTENSION_US: Final = 90_000_000  # as much as systemd allows for a start by default
 
 
 def notify(state: str) -> None:
@@ -22,3 +23,8 @@ def notify(state: str) -> None:
             sock.sendto(state.encode(), f"\0{path[1:]}" if path[0] == "@" else path)
     except OSError as error:
         log.warning("can't send %s to NOTIFY_SOCKET=%s: %s", state, path, error)
+
+
+def extend_start_timeout(progress: str) -> None:
+    """Tell systemd that a start is advancing, so that it keeps waiting."""
+    notify(f"EXTEND_TIMEOUT_USEC={_EXTENSION_US}\nSTATUS={progress}")

@@ -148,6 +148,8 @@ def test_manifest_is_generated_from_the_chart():
         ({"enabled": False}, "a condition"),
         ({"fullnameOverride": "a.b"}, "a letter, then"),
         ({"resources": {"limits": {"memory": "256Mi"}}}, "at least 512Mi"),
+        ({"resources": {"requests": {"memory": "2Gi"}}}, "raise resources.limits.memory"),
+        ({"resources": {"requests": {"cpu": 1}, "limits": {"cpu": "500m"}}}, "above its limit"),
     ],
 )
 def test_values_that_can_not_work_are_refused_with_the_reason(values, reason):
@@ -155,6 +157,14 @@ def test_values_that_can_not_work_are_refused_with_the_reason(values, reason):
 
     assert done.returncode == 1
     assert re.search(reason, done.stderr), done.stderr
+
+
+@pytest.mark.parametrize(("limit", "request_"), [("500m", "500m"), (0.5, 0.5), (2, "1")])
+def test_default_request_is_lowered_to_a_limit(limit, request_):
+    documents = render({"resources": {"limits": {"cpu": limit}}})
+
+    nodes = [c for pod in pod_specs(documents) for c in pod["containers"] if c["name"] == "kv"]
+    assert [each["resources"]["requests"]["cpu"] for each in nodes] == [request_]
 
 
 @BOTH

@@ -18,6 +18,7 @@ from typing import Final
 
 from kvstore.commands.text_protocol import encode_line
 from kvstore.errors import NoPrimaryError
+from kvstore.sd_notify import extend_start_timeout
 from kvstore.state.state_schema import LoadProgress
 from raft.util.clock import Clock
 
@@ -42,6 +43,7 @@ def report_load_progress(directory: Path, clock: Clock) -> Iterator[LoadProgress
             logged_s = clock.now_s()
             percent = 100 * loaded // max(total, 1)
             log.info("loading the state percent=%d keys=%d total=%d", percent, loaded, total)
+            extend_start_timeout(f"loading the state ({percent}%)")
 
     def remove() -> None:
         with suppress(OSError):

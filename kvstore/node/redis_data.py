@@ -27,7 +27,8 @@ from kvstore.node.load_progress import LOG_INTERVAL_S
 from kvstore.node.redis_replay import Replay, ReplayError
 from kvstore.redis_files.aof_reader import AofError
 from kvstore.redis_files.layout import FoundFiles, find_files
-from kvstore.redis_files.rdb_file_reader import has_keys, is_written_by_this_store
+from kvstore.redis_files.rdb_file_reader import has_keys, is_aborted_copy, is_written_by_this_store
+from kvstore.sd_notify import extend_start_timeout
 from kvstore.service.known_files import KnownFile, KnownFiles, Origin
 from kvstore.settings.config import ConfigError, Settings
 from kvstore.settings.redis_data_files import DUMP_NAME, KEEPS_DUMP_FILE, OWNER_FILE
@@ -158,6 +159,10 @@ def _check_for_changes(settings: Settings, found: FoundFiles) -> None:
     if not record.exists:  # earlier versions saved without a record
         own = [path for path in paths if path not in found.aof and is_written_by_this_store(path)]
         known |= {path: known[path]._replace(origin=Origin.SAVED) for path in own}
+    for path in known.keys() - {*found.aof}:
+        if known[path].origin is Origin.NEW and is_aborted_copy(path):
+            log.warning("%s is incomplete, and so no backup: make it again. It is not loaded", path)
+            del known[path]
     new = [path for path, each in known.items() if each.origin is Origin.NEW]
     matters = found.dump in new or (new and files.appendonly)
     if matters and record.exists and settings.redis.is_single_node:
@@ -175,8 +180,8 @@ def _check_for_changes(settings: Settings, found: FoundFiles) -> None:
     ]
     if copied:
         log.warning(
-            "%s: this was copied or touched, but the node knows its content, and does not load it "
-            "again. %s",
+            "%s: this was copied or touched, or `redis-cli --rdb` wrote it. The node knows its content, "
+            "and does not load it again. %s",
             _names(copied),
             _cure(settings, found, copied),
         )
@@ -223,7 +228,7 @@ def _warn_of_ignored(
 
 
 def _cure(settings: Settings, found: FoundFiles, paths: Sequence[Path]) -> str:
-    """How to load these files after all, and how to dismiss them."""
+    """How to dismiss these files, and then, as that may discard keys, how to load them after all."""
     files = settings.redis_files
     if settings.redis.is_single_node:
         store = shlex.quote(str(files.separate_store))
@@ -241,8 +246,8 @@ def _cure(settings: Settings, found: FoundFiles, paths: Sequence[Path]) -> str:
     else:
         load = f"To add that data, use {manual_links.cluster_command('import')}"
     return (
-        f"{load}. To go on with the node's keys alone, move "
-        f"{'that file' if len(paths) == 1 else 'those files'} to another directory. See "
+        "To go on with the node's keys alone, move "
+        f"{'that file' if len(paths) == 1 else 'those files'} to another directory. {load}. See "
         f"{manual_links.RESTORE_A_DUMP}"
     )
 
@@ -381,6 +386,7 @@ class _Load:
 
     def read(self, dump: Path | None) -> KeyValueStore:
         """Raises ReplayError or OSError."""
+        extend_start_timeout("loading Redis' data")
         for path in self._paths:
             log.info("loading Redis' data path=%s bytes=%d", path, path.stat().st_size)
             self._is_dump = path == dump
@@ -431,6 +437,7 @@ class _Load:
         if self._clock.now_s() - self._logged_s >= LOG_INTERVAL_S:
             self._logged_s = self._clock.now_s()
             log.info("loading Redis' data (%s) keys=%d", progress, len(self._replay.store))
+            extend_start_timeout(f"loading Redis' data ({progress})")
 
     def _check_memory(self, share: float) -> None:
         """Raises ReplayError if the node would evict keys or refuse writes as soon as it serves."""

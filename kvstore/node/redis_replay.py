@@ -225,8 +225,8 @@ class Replay:
                 self._change_libraries(argv[1].upper(), argv[2:])
             elif name in _PRODUCER_COMMANDS:
                 self._warn_once(NO_PRODUCER_IDS)
-            elif name == b"XADD":
-                self._add_stream_entry(argv)
+            elif name in (b"XADD", b"XTRIM"):
+                self._add_or_trim_entries(name, argv)
             elif name != b"SCRIPT":  # Redis 6 logs SCRIPT LOAD, but a restart may empty that cache
                 self._execute(name, argv)
         except (KVError, RdbError) as error:
@@ -251,20 +251,24 @@ class Replay:
             self._set_time(self._now_ms, unix_ms=0)
         function(self._keys, argv)
 
-    def _add_stream_entry(self, argv: Argv) -> None:
-        """XADD, without its IDMP option. Redis logs a duplicate too, but leaves its id as ``*``."""
+    def _add_or_trim_entries(self, name: bytes, argv: Argv) -> None:
+        """XADD or XTRIM, without the options that only matter to the first execution.
+
+        Redis logs a duplicate of IDMP too, but leaves its id as ``*``. It logs an approximate trim as
+        the exact one that it came to, and leaves its LIMIT in.
+        """
         at, options, has_producer = 2, list[bytes](), False
         while at < len(argv) and (option := argv[at].upper()) in _XADD_OPTION_ARGS:
             end = at + 1 + _XADD_OPTION_ARGS[option]
             if option.startswith(b"IDMP"):
                 self._warn_once(NO_PRODUCER_IDS)
                 has_producer = True
-            else:
+            elif option != b"LIMIT":
                 end += any(arg in (b"=", b"~") for arg in argv[at + 1 : end])
                 options += argv[at:end]
             at = end
         if not (has_producer and b"*" in argv[at : at + 1]):
-            self._execute(b"XADD", [*argv[:2], *options, *argv[at:]])
+            self._execute(name, [*argv[:2], *options, *argv[at:]])
 
     def _restore(self, argv: Argv) -> None:
         """RESTORE, without the limit on a dump's size that protects a running cluster."""

@@ -7,6 +7,7 @@ so it may be larger than memory. Only one value at a time has to fit.
 from __future__ import annotations
 
 import json
+import os
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -79,6 +80,16 @@ def is_written_by_this_store(path: Path) -> bool:
         header, first = file.read(rdb.HEADER_BYTES), file.read(2 + len(rdb.FIELD_EXPIRY))
         has_version = first[:1] == bytes((rdb.AUX,)) and first[2:] != rdb.FIELD_EXPIRY
         return header == b"REDIS0010" and not has_version
+    return False
+
+
+def is_aborted_copy(path: Path) -> bool:
+    """Whether a file is empty, or the mere beginning of a node's dump, as ``redis-cli --rdb`` may leave."""
+    trailer = bytes((rdb.END,)) + bytes(8)
+    with suppress(OSError), path.open("rb") as file:
+        size_bytes = file.seek(0, os.SEEK_END)
+        file.seek(max(0, size_bytes - len(trailer)))
+        return not size_bytes or (is_written_by_this_store(path) and file.read() != trailer)
     return False
 
 

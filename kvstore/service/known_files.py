@@ -40,6 +40,11 @@ class KnownFile(NamedTuple):
     digest: str  # empty if the file can't be read
     origin: Origin
 
+    @property
+    def is_sent_copy(self) -> bool:
+        """Whether this is a dump that the node has sent to a client, which may store it anywhere."""
+        return not self.modified_ns and self.origin is Origin.SAVED
+
 
 class KnownFiles:
     """The record in one data directory, as it was last read or written."""

@@ -4,7 +4,8 @@ The node reads such a file only at its first start, because its log has every wr
 a new file, which replaces the old one once it is complete and synced. After a failure, the old file
 and LASTSAVE are unchanged.
 
-Rule: a save overwrites only what this node has saved. Any other dump is renamed, and stays.
+Rule: a save overwrites only what this node has saved, or has last sent to ``redis-cli --rdb``. Any
+other dump is renamed, and stays.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from typing import Final
 
 from kvstore.errors import BadRequestError
 from kvstore.feeds.psync.full_sync import FullSyncError, temporary_rdb
+from kvstore.redis_files.rdb_file_reader import is_aborted_copy
 from kvstore.service.known_files import KnownFile, KnownFiles, Origin
 from kvstore.state.rdb_writer import Dialect
 from kvstore.state.snapshots import SnapshotReader
@@ -57,6 +59,8 @@ class RdbSaver:
         self._data_dir = data_dir
         # Guards _began_s, so that only one save runs at a time. Notified when one has ended.
         self._idle = threading.Condition()
+        self._record_lock = threading.Lock()  # held while ``KnownFiles`` is read and replaced
+        self._is_stopping = False
         self._began_s: float | None = None  # None: no save is running
         self._tried_s = -RETRY_S
         self._has_caught_up = has_caught_up
@@ -113,11 +117,29 @@ class RdbSaver:
         """With save points, write the last dump, as Redis does. A failure is only logged."""
         if not self.points:
             return
+        self._is_stopping = True  # a service manager waits only for seconds
         with self._idle:
             self._idle.wait_for(lambda: self._began_s is None)
         log.info("saving %s before the node exits", self._path)
         with suppress(BadRequestError):
             self.save()
+
+    def record_sent_copy(self, copy: Path) -> None:
+        """Remember a file that a client is about to get: a backup job may put it in the dump's place."""
+        path = self._path
+        with self._record_lock, suppress(OSError):  # the client gets its copy on a full disk too
+            record = KnownFiles(self._data_dir)
+            if not record.exists:
+                return
+            files = [each for each in record.files if not each.is_sent_copy]
+            # Only the last copy is remembered, and an earlier one if it is the dump by now.
+            if path.is_file() and (dump := record.identify(path)).origin is Origin.SAVED:
+                files = [
+                    each for each in files if (each.name, each.origin) != (dump.name, dump.origin)
+                ]
+                files.append(dump)
+            sent = record.identify(copy, path.name)._replace(modified_ns=0, origin=Origin.SAVED)
+            record.replace([*files, sent])
 
     def _mark_ended(self) -> None:
         with self._idle:
@@ -153,7 +175,10 @@ class RdbSaver:
         """Write and install the file. Returns its revision."""
         reader = self._open_snapshot()
         try:
-            with temporary_rdb(reader, self._machine, Dialect.REDIS_7_0) as path:
+            with (
+                temporary_rdb(reader, self._machine, Dialect.REDIS_7_0, self._is_stopping) as path,
+                self._record_lock,
+            ):
                 self._install(path)
             self._warn_of_field_expiry()
             return reader.header.revision
@@ -170,7 +195,10 @@ class RdbSaver:
                 sync(file.fileno())
             new = record.identify(draft, path.name)._replace(origin=Origin.SAVED)
             old = record.identify(path) if path.is_file() else None
-            if old is not None and old.origin is not Origin.SAVED:
+            if old is not None:
+                with suppress(OSError):  # a backup job may read it as another user
+                    shutil.copymode(path, draft)
+            if old is not None and old.origin is not Origin.SAVED and not is_aborted_copy(path):
                 self._set_aside(old)
             record.replace([*(each for each in record.files if each != new), new])
             with freed_in_steps(path):
@@ -183,6 +211,7 @@ class RdbSaver:
             each
             for each in record.files
             if each.name != path.name
+            or each.is_sent_copy
             or not (each.origin is Origin.SAVED or (old and old.digest == each.digest))
         )
         record.replace([*others, new])

@@ -3,6 +3,7 @@
 Rule 1: as there, a mounted redis.conf replaces the variables, and the command line wins over both.
 Rule 2: a node that has its data in the image's own directory stays there. Before 0.10.0 it did not
 know Bitnami's volume.
+Rule 3: a node does not begin empty in one of these two places while the other has data.
 
 ``kvstore/settings/container.py`` has the passwords and the extra flags, which other images share.
 """
@@ -10,7 +11,9 @@ know Bitnami's volume.
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -23,6 +26,8 @@ from raft.storage.wal_format import IDENTITY_NAME
 
 ROOT = Path("/")
 PRODUCTS: Final = ("REDIS", "VALKEY", "KEYDB")
+_REDIS_FILES: Final = ("*.rdb", "*.aof", "appendonlydir")
+_STORES: Final = (IDENTITY_NAME, f"kv-stores/*/{IDENTITY_NAME}")
 # The directive that takes a variable's value as it is.
 _DIRECTIVES: Final = {
     "PORT_NUMBER": "port",
@@ -74,10 +79,9 @@ def translate(environ: Mapping[str, str], own_dir: Path, *, has_file: bool) -> B
 
     ``own_dir`` is the image's data directory. ``has_file`` says whether the command names a settings file.
     """
-    volume = _volume(environ)
+    volume, warnings = _choose_volume(environ, own_dir)
     directives: list[Directive] = []
     variables = [*_variable_directives(environ), *_tls_directives(environ)]
-    warnings = []
     if not has_file and (conf := _mounted("mounted-etc/{}.conf") or _mounted("etc/{}.conf")):
         directives += read_file(conf)
         warnings += [
@@ -124,17 +128,45 @@ def _applies_after_upgrade(directive: Directive, warnings: list[str]) -> bool:
     return directive.name != "dir"
 
 
-def _volume(environ: Mapping[str, str]) -> Path | None:
-    """Bitnami's data directory, if a variable names it or a volume holds it."""
-    if named := variable(environ, "DATA_DIR")[1]:
-        return Path(named)
+def _choose_volume(environ: Mapping[str, str], own_dir: Path) -> tuple[Path | None, list[str]]:
+    """Bitnami's data directory, or None for the image's own, and warnings."""
+    name, named = variable(environ, "DATA_DIR")
+    volume = Path(named) if named else _find_volume()
+    if volume is None or volume.absolute() == own_dir or os.path.exists(own_dir / IDENTITY_NAME):
+        return volume, []
+    source = f"{name}={named}" if named else str(volume)
+    if _has_any(volume, (*_REDIS_FILES, *_STORES)):
+        unused = f"this node uses {source}, and does not load Redis' files in {own_dir}"
+        return volume, [unused] * _has_any(own_dir, _REDIS_FILES)
+    if _has_any(own_dir, (*_REDIS_FILES, *_STORES)):
+        return None, [f"{source} is not used: it has no data, and {own_dir} has"]
+    return volume, []
+
+
+def _find_volume() -> Path | None:
+    """Bitnami's data directory, if a volume holds it."""
     top = ROOT / "bitnami"
     directories = [top / product.lower() / "data" for product in PRODUCTS]
-    mounted = [each for each in directories if any(map(os.path.ismount, (each, each.parent)))]
-    if not mounted and os.path.ismount(top):
+    mounted = [each for each in directories if any(map(_is_mount_point, (each, each.parent)))]
+    if not mounted and _is_mount_point(top):
         # A new volume gets all of them from the image, so the one with files comes first.
         mounted = sorted(directories, key=lambda each: not any(each.glob("*")))
     return next(iter(mounted), None)
+
+
+def _is_mount_point(path: Path) -> bool:
+    """``os.path.ismount`` alone misses a bind mount within one file system."""
+    with suppress(OSError):
+        pattern = rb"(?m)^(\S+ ){4}%s " % re.escape(os.fsencode(path))  # proc_pid_mountinfo(5)
+        if re.search(pattern, Path("/proc/self/mountinfo").read_bytes()):
+            return True
+    return os.path.ismount(path)
+
+
+def _has_any(directory: Path, patterns: tuple[str, ...]) -> bool:
+    with suppress(OSError):
+        return any(any(directory.glob(pattern)) for pattern in patterns)
+    return False
 
 
 def _mounted(pattern: str) -> Path | None:

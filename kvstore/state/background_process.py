@@ -7,6 +7,7 @@ It keeps to the node's share for background work: the node signals it whenever i
 
 from __future__ import annotations
 
+import ctypes
 import os
 import signal
 import subprocess
@@ -21,6 +22,7 @@ _NICENESS: Final = 10
 _PARENT_CHECK_S: Final = 1.0  # how often a child checks whether its node still runs
 PACE_S: Final = 0.02  # a child works or pauses for so long at a time
 _PAUSE_SIGNAL: Final = signal.SIGURG  # ignored by a child that is not ready for it
+_PR_SET_DUMPABLE: Final = 4
 _AUTOGROUP: Final = Path("/proc/self/autogroup")
 _ROOT: Final = Path(__file__).resolve().parents[2]
 
@@ -67,8 +69,10 @@ class ChildPacer:
 
 
 @contextmanager
-def in_background(node_pid: int) -> Iterator[None]:
+def in_background(node_pid: int, *, is_urgent: bool = False) -> Iterator[None]:
     """In the child: lower its priority, and raise SystemExit in the block if the node is gone."""
+
+    paused_until_s = 0.0
 
     def check_parent(*_: object) -> None:
         if os.getppid() != node_pid:
@@ -82,9 +86,9 @@ def in_background(node_pid: int) -> Iterator[None]:
                 time.sleep(left_s)
             paused_until_s = 0.0
 
-    paused_until_s = 0.0
     check_parent()  # before it creates files in the directory of a node that may have restarted
-    _lower_priority()
+    if not is_urgent:
+        _lower_priority()
     signal.signal(_PAUSE_SIGNAL, pause)
     signal.signal(signal.SIGALRM, check_parent)
     signal.setitimer(signal.ITIMER_REAL, _PARENT_CHECK_S, _PARENT_CHECK_S)
@@ -101,8 +105,26 @@ def _lower_priority() -> None:
     With autogroups (sched(7)), Linux gives each session an equal share, and a nice value counts only
     within one. Each node of ``kv-cluster`` has its own session, so this process needs one too.
     """
-    os.nice(_NICENESS)
+    _renice_from_helper()
     if os.access(_AUTOGROUP, os.W_OK):
         with suppress(OSError):  # it takes one write in 0.1 s from unprivileged processes
             os.setsid()  # first, or the node's autogroup would be lowered
             _AUTOGROUP.write_text(str(_NICENESS), encoding="ascii")
+
+
+def _renice_from_helper() -> None:
+    """Raise this process' nice value, if it may. It must have only one thread.
+
+    A helper process makes the call, because the filter of Debian's unit for Redis kills the caller.
+    """
+    pid, niceness = os.getpid(), os.getpriority(os.PRIO_PROCESS, 0) + _NICENESS
+    with suppress(OSError):
+        if helper_pid := os.fork():
+            os.waitpid(helper_pid, 0)
+            return
+        try:
+            with suppress(AttributeError):  # only Linux has it
+                ctypes.CDLL(None).prctl(_PR_SET_DUMPABLE, 0, 0, 0, 0)  # no core dump
+            os.setpriority(os.PRIO_PROCESS, pid, niceness)
+        finally:
+            os._exit(0)

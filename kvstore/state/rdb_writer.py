@@ -59,6 +59,7 @@ from raft.storage.large_files import await_freed, freed_in_steps
 
 _NO_CHECKSUM: Final = bytes(8)
 _BUFFER_BYTES: Final = 1 << 20
+_URGENT: Final = "urgent"
 
 
 class Dialect(StrEnum):
@@ -75,15 +76,18 @@ _EXPIRY_HEADERS: Final = {Dialect.REDIS_7_4: MAGIC + b"012", Dialect.VALKEY_9: b
 
 
 def start_rdb_writer(
-    snapshot: SnapshotReader, path: Path, dialect: Dialect = Dialect.REDIS_7_0
+    snapshot: SnapshotReader,
+    path: Path,
+    dialect: Dialect = Dialect.REDIS_7_0,
+    is_urgent: bool = False,
 ) -> subprocess.Popen[bytes]:
     """Start a process that writes the keys of a saved state to ``path``.
 
     The file exists once the process has exited with 0; otherwise stderr says why. Meanwhile there
     are two files beside it: a copy of the state, and the partial output. The snapshot may be closed
-    at once. Raises OSError.
+    at once. Unless it ``is_urgent``, the process has a low priority. Raises OSError.
     """
-    about = str(path.absolute()), str(os.getpid()), dialect
+    about = str(path.absolute()), str(os.getpid()), dialect, *[_URGENT] * is_urgent
     return start_module("kvstore.state.rdb_writer", about, stdin=snapshot.fileno())
 
 
@@ -205,7 +209,7 @@ def main() -> None:
     dialect = Dialect(sys.argv[3]) if len(sys.argv) > 3 else Dialect.REDIS_7_0
     state, partial = (path.with_name(f"{path.name}.{part}") for part in ("state", "partial"))
     try:
-        with in_background(int(sys.argv[2])):
+        with in_background(int(sys.argv[2]), is_urgent=_URGENT in sys.argv[4:]):
             _copy(sys.stdin.fileno(), state)
             with create_owner_only_file(partial) as file:
                 write_rdb(state, file, dialect)

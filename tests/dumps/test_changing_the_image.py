@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import os
 import re
+import secrets
+import shutil
 import signal
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -26,6 +29,7 @@ from kvstore.node.redis_data import (
     load_redis_data,
     with_default_save_points,
 )
+from kvstore.protocol.resp import encode_request
 from kvstore.settings.config import EXIT_CONFIG, ConfigError, Settings
 from kvstore.settings.parsing import parse_settings
 from kvstore.state.state_db import StateDb
@@ -105,6 +109,14 @@ LATER: Final = {
     "a dump": ({}, "", DUMP, r"^refused: .*dump.rdb.*mkdir -p .*kv-stores/dump.rdb.d"),
     "another dump": (DUMP, "", {"dump.rdb": dump_of(b"other")}, "^refused"),
     "an older dump of this store": ({}, "", {"dump.rdb": OWN_DUMP}, "^refused"),
+    "the harmless cure comes first": (
+        {},
+        "",
+        DUMP,
+        r"keys of its own. To go on with the node's keys",
+    ),
+    "an aborted copy": ({}, "", {"dump.rdb": OWN_DUMP[:-3]}, "^[^ ]*dump.rdb is incomplete"),
+    "a copy that never began": ({}, "", {"dump.rdb": b""}, "^[^ ]*dump.rdb is incomplete"),
     "a dump beside the log": (PARTS, YES, DUMP, "^refused.*move the older .*appendonlydir away"),
     "a longer log": (PARTS, YES, {SECOND: PARTS[SECOND] + SET_A}, "^refused.*3.incr.aof"),
     "a log": ({}, YES, {OLD: SET_A}, "^refused"),
@@ -325,12 +337,14 @@ def test_dump_is_loaded_and_survives_the_save_at_a_stop(
     tmp_path: Path,
 ) -> None:
     write(tmp_path, DUMP)
+    (tmp_path / "dump.rdb").chmod(0o660)  # as under Debian's unit
     with started(tmp_path, "user ann on >secret ~* +@all") as node:
         client = client_of(node, username="ann", password="secret")
         assert client.incr("d") == 2
         stop(node)
     assert [each.read_bytes() for each in tmp_path.glob("dump.rdb.*")] == [DUMP["dump.rdb"]]
     assert contents_of_dump(tmp_path / "dump.rdb") == {(0, b"d"): (b"2", 0)}
+    assert (tmp_path / "dump.rdb").stat().st_mode & 0o777 == 0o660
 
 
 @pytest.mark.cluster
@@ -340,6 +354,51 @@ def test_later_dump_stops_the_node_and_is_loaded_as_the_error_says(tmp_path: Pat
         with started(tmp_path) as node:
             client_of(node).set("own", "1")
         restore_as_the_error_says(tmp_path, key)
+
+
+@pytest.mark.cluster
+@pytest.mark.skipif(not shutil.which("redis-cli"), reason="needs redis-cli")
+@pytest.mark.parametrize(
+    "job",
+    [
+        "$CLI --rdb dump.rdb && $CLI incr n && $CLI --rdb elsewhere",
+        pytest.param("$CLI --rdb - > dump.rdb", marks=pytest.mark.exhaustive),
+        pytest.param(
+            "$CLI --rdb new && $CLI save && mv new dump.rdb", marks=pytest.mark.exhaustive
+        ),
+    ],
+)
+def test_backup_job_neither_stops_the_next_start_nor_leaves_copies(
+    tmp_path: Path, job: str
+) -> None:
+    for night in range(3):
+        with started(tmp_path) as node:  # which ends with a kill
+            client = client_of(node)
+            assert client.incr("nights") == night + 1
+            client.save()
+            client.incr("n")
+            cli = f"CLI='redis-cli -p {node.port}'"
+            subprocess.run(
+                ["sh", "-c", f"{cli}; {job}"], cwd=tmp_path, check=True, capture_output=True
+            )
+    assert not [*tmp_path.glob("dump.rdb.*")]
+
+
+@pytest.mark.cluster
+def test_library_of_valkey_is_loaded_while_systemd_is_asked_to_wait(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    code = b"#!lua name=l\nserver.register_function('f', function() return server.call('GET', 'd') end)"
+    write(tmp_path, {OLD: dump_of(b"d") + encode_request([b"FUNCTION", b"LOAD", code])})
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
+        systemd.bind(f"\0{(name := secrets.token_hex(8))}")
+        systemd.settimeout(WAIT_TIMEOUT_S)
+        monkeypatch.setenv("NOTIFY_SOCKET", f"@{name}")
+
+        with started(tmp_path, YES) as node:
+            assert systemd.recv(999).startswith(b"EXTEND_TIMEOUT_USEC=")
+            assert client_of(node).fcall("f", 0) == b"1"
+            assert client_of(node).eval("return server.call('INCR', 'd')", 0) == 2
 
 
 def restore_as_the_error_says(tmp_path: Path, key: bytes) -> None:

@@ -184,6 +184,12 @@ LOADED: Final = {
         "a",
         "IDMP",
     ),
+    "trims with a limit": (
+        {OLD: log_of("XADD a MAXLEN = 5 LIMIT 9 1-1 f v", "XTRIM a MINID = 0-1 LIMIT 9")},
+        YES,
+        "a",
+        "",
+    ),
     "lone EXEC": ({OLD: SET_A + log_of("EXEC")}, YES, "a", ""),
     "flushed": ({OLD: log_of("SET b 1", "FLUSHALL", "SCRIPT LOAD x") + SET_A}, YES, "a", ""),
     "more databases": (

@@ -91,15 +91,33 @@ metadata:
 {{- mul (regexFind "[0-9]+" $memory | int) (ternary 1024 1 (hasSuffix "Gi" $memory)) }}
 {{- end }}
 
+{{/* A quantity of Kubernetes, such as 500m or 2Gi, as a plain number. */}}
+{{- define "kv.quantity" -}}
+{{- $text := toString . }}
+{{- $unit := regexFind "[a-zA-Z]*$" $text }}
+{{- $factors := dict "m" 0.001 "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "Ki" 1024 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 }}
+{{- mulf (trimSuffix $unit $text | float64) (get $factors $unit | default 1) }}
+{{- end }}
+
 {{/* A container's resources. Takes the default CPU and memory, and the resources of the values. */}}
 {{- define "kv.resources" -}}
 {{- $given := last . | default dict }}
-{{- $memory := dict "memory" (index . 1) -}}
+{{- $memory := dict "memory" (index . 1) }}
+{{- $requests := include "kv.overlay" (list (dict "cpu" (first . | toString)) $memory $given.requests) | fromYaml }}
+{{- $limits := include "kv.overlay" (list $memory $given.limits) | fromYaml }}
+{{- range $name, $limit := $limits }}
+{{- if gt (include "kv.quantity" (get $requests $name) | float64) (include "kv.quantity" $limit | float64) }}
+{{- if hasKey ($given.requests | default dict) $name }}
+{{- fail (printf "resources.requests.%s is above its limit, %v, which Kubernetes refuses: raise resources.limits.%s too" $name $limit $name) }}
+{{- end }}
+{{- $_ := set $requests $name $limit }}
+{{- end }}
+{{- end -}}
 resources:
   requests:
-    {{- include "kv.overlay" (list (dict "cpu" (first . | toString)) $memory $given.requests) | nindent 4 }}
+    {{- toYaml $requests | nindent 4 }}
   limits:
-    {{- include "kv.overlay" (list $memory $given.limits) | nindent 4 }}
+    {{- toYaml $limits | nindent 4 }}
 {{- end }}
 
 {{- define "kv.hookResources" -}}

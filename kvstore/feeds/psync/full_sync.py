@@ -55,7 +55,7 @@ class FullSyncError(Exception):
 
 @contextmanager
 def temporary_rdb(
-    reader: SnapshotReader, machine: StoreMachine, dialect: Dialect
+    reader: SnapshotReader, machine: StoreMachine, dialect: Dialect, is_urgent: bool = False
 ) -> Iterator[Path]:
     """Convert a saved state to a temporary RDB file, which is deleted afterwards unless it was moved.
 
@@ -67,8 +67,11 @@ def temporary_rdb(
         TemporaryDirectory(dir=machine.disk.directory, prefix=FOLDER) as folder,
     ):
         path = Path(folder) / "dump.rdb"
-        child = rdb_writer.start_rdb_writer(reader, path, dialect)
-        if ChildPacer(child, machine.saves.copy_share).wait():
+        child = rdb_writer.start_rdb_writer(reader, path, dialect, is_urgent)
+        status = child.wait() if is_urgent else ChildPacer(child, machine.saves.copy_share).wait()
+        if status < 0:
+            raise FullSyncError(f"the process that writes the copy was killed by signal {-status}")
+        if status:
             raise FullSyncError("the copy could not be written; the node's log says why")
         yield path
 
@@ -97,7 +100,12 @@ class RdbSnapshot:
         self.error = ""
         self._fd: int | None = None
 
-    def create(self, open_snapshot: Callable[[], SnapshotReader], machine: StoreMachine) -> None:
+    def create(
+        self,
+        open_snapshot: Callable[[], SnapshotReader],
+        machine: StoreMachine,
+        on_written: Callable[[Path], None],
+    ) -> None:
         """Write the file. Raises OSError, StateError or FullSyncError."""
         reader = open_snapshot()
         try:
@@ -105,6 +113,7 @@ class RdbSnapshot:
             if stream is None:
                 raise FullSyncError("the stream for replicas has just ended")
             with temporary_rdb(reader, machine, self.dialect) as path:
+                on_written(path)
                 self._fd = os.open(path, os.O_RDONLY)
                 # It stays open while any replica needs it. The event loop may be the last to let go.
                 finalize(self, close_in_steps, self._fd).atexit = False
@@ -153,6 +162,7 @@ class RdbSnapshots:
         self._lock = threading.Lock()
         self._last: RdbSnapshot | None = None
         self.count = 0  # snapshots started
+        self.on_written: Callable[[Path], None] = lambda _: None  # before any client gets the file
         # Folders are left over if the node was killed during a snapshot.
         for folder in machine.disk.directory.glob(f"{FOLDER}*"):
             shutil.rmtree(folder, ignore_errors=True)
@@ -200,7 +210,7 @@ class RdbSnapshots:
     def _create_snapshot(self, snapshot: RdbSnapshot) -> None:
         began_s = self._clock.now_s()
         try:
-            snapshot.create(self._open_snapshot, self._machine)
+            snapshot.create(self._open_snapshot, self._machine, self.on_written)
             took_s = self._clock.now_s() - began_s
             log.info("full sync snapshot written bytes=%d took=%.1f", snapshot.size_bytes, took_s)
         except (OSError, StateError, FullSyncError) as error:

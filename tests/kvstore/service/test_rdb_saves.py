@@ -46,7 +46,7 @@ class Writer:
         self.may_end.set()
         self.fails = False
 
-    def start(self, snapshot: SnapshotReader, path: Path, _: object) -> subprocess.Popen[bytes]:
+    def start(self, snapshot: SnapshotReader, path: Path, *_: object) -> subprocess.Popen[bytes]:
         assert self.may_end.wait(WAIT_TIMEOUT_S)
         path.write_bytes(b"%d keys" % snapshot.header.keys)
         return subprocess.Popen(["false" if self.fails else "true"])

@@ -218,6 +218,28 @@ def test_bitnamis_volume_is_used_unless_the_node_has_data_already(tmp_path, monk
     )
 
 
+@pytest.mark.parametrize(
+    ("files", "used", "warning"),
+    [
+        ((), "named", ""),
+        (("own/dump.rdb",), "own", "is not used: it has no data"),
+        (("own/kv-stores/a.rdb.d/identity.json",), "own", "is not used: it has no data"),
+        (("named/dump.rdb",), "named", ""),
+        (("named/identity.json", "own/dump.rdb"), "named", "does not load Redis' files"),
+    ],
+)
+def test_data_dir_variable_never_hides_the_data_in_silence(tmp_path, files, used, warning):
+    for each in files:
+        Path(each).parent.mkdir(parents=True, exist_ok=True)
+        Path(each).touch()
+    environ = {"REDIS_PASSWORD": "s3cret", "REDIS_DATA_DIR": str(tmp_path / "named")}
+
+    settings = parse_settings([f"--data-dir={tmp_path}/own", *IMAGE[1:]], environ)
+
+    assert settings.redis_files.dir == tmp_path / used
+    assert [warning in each for each in settings.redis.warnings] == [True] * bool(warning)
+
+
 def test_bitnamis_file_when_it_has_a_refused_line_then_stops_only_a_new_node(tmp_path):
     Path("overrides.conf").write_text("rename-command CONFIG other\nmaxmemory 1gb\n")
     argv = [f"--data-dir={tmp_path}", *IMAGE[1:]]

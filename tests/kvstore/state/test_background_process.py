@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from ctypes.util import find_library
 from pathlib import Path
 
 import pytest
@@ -30,3 +31,24 @@ def test_child_lowers_an_autogroup_of_its_own_and_not_that_of_its_node() -> None
     assert group not in before.split()
     assert int(group_niceness) == 10 and int(niceness) >= 10
     assert AUTOGROUP.read_text() == before
+
+
+# As in Debian's unit for Redis, setpriority(2) kills the process.
+FILTERED_CHILD = """
+import ctypes, os
+from kvstore.state.background_process import in_background
+seccomp = ctypes.CDLL("libseccomp.so.2")
+seccomp.seccomp_init.restype = ctypes.c_void_p
+rules = ctypes.c_void_p(seccomp.seccomp_init(ctypes.c_uint32(0x7FFF0000)))
+call = seccomp.seccomp_syscall_resolve_name(b"setpriority")
+assert not seccomp.seccomp_rule_add(rules, ctypes.c_uint32(0x80000000), call, 0)
+assert not seccomp.seccomp_load(rules)
+with in_background(os.getppid()):
+    print("worked")
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not find_library("seccomp"), reason="needs libseccomp")
+def test_child_works_where_it_may_not_change_its_priority() -> None:
+    assert subprocess.check_output([sys.executable, "-c", FILTERED_CHILD]) == b"worked\n"

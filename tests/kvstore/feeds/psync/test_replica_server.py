@@ -52,7 +52,7 @@ def files(monkeypatch: pytest.MonkeyPatch) -> list[Path]:
     """The files that were made: here they say nothing but FILE."""
     made: list[Path] = []
 
-    def start(snapshot: SnapshotReader, path: Path, _: object) -> subprocess.Popen[bytes]:
+    def start(snapshot: SnapshotReader, path: Path, *_: object) -> subprocess.Popen[bytes]:
         made.append(path)
         path.write_bytes(b"FILE")
         return subprocess.Popen(["true"])
@@ -166,7 +166,7 @@ def test_backup_by_redis_cli_has_all_that_was_answered_before_it_asked(
 ) -> None:
     """A replica gets the rest from the stream, so an older file is good enough for it alone."""
 
-    def start(snapshot: SnapshotReader, path: Path, _: object) -> subprocess.Popen[bytes]:
+    def start(snapshot: SnapshotReader, path: Path, *_: object) -> subprocess.Popen[bytes]:
         path.write_bytes(b"%d keys" % snapshot.header.keys)
         return subprocess.Popen(["true"])
 
@@ -184,7 +184,7 @@ def test_backup_that_is_asked_for_while_another_file_is_made_gets_the_next_one(
     began, may_end = threading.Event(), threading.Event()
     made: list[Path] = []
 
-    def start(snapshot: SnapshotReader, path: Path, _: object) -> subprocess.Popen[bytes]:
+    def start(snapshot: SnapshotReader, path: Path, *_: object) -> subprocess.Popen[bytes]:
         made.append(path)
         path.write_bytes(b"FILE %d" % len(made))
         began.set()
@@ -225,7 +225,7 @@ def test_stream_keeps_what_follows_a_full_sync_while_that_is_prepared(
     monkeypatch.setattr(replica_stream, "BACKLOG_BYTES_MAX", 10)
     monkeypatch.setattr(replica_stream, "BLOCK_BYTES", 10)
 
-    def start(snapshot: SnapshotReader, path: Path, _: object) -> subprocess.Popen[bytes]:
+    def start(snapshot: SnapshotReader, path: Path, *_: object) -> subprocess.Popen[bytes]:
         for number in range(20):
             client.set("a", number)
         path.write_bytes(b"FILE")
