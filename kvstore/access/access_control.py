@@ -22,7 +22,7 @@ import logging
 import os
 import threading
 from collections import OrderedDict, deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from ipaddress import ip_address
 from typing import Final, Protocol
@@ -224,6 +224,8 @@ def _disabling_rules(commands: Iterable[str]) -> list[bytes]:
             log.warning("there is no command %r to disable: check its spelling, or remove it", name)
         else:
             rules.append(rule)
+    if b"-del" in map(bytes.lower, rules):
+        rules.append(b"-delete")  # its name in the plain-text protocol
     return rules
 
 
@@ -246,9 +248,11 @@ class AccessControl:
         self._hosts: set[tuple[str, str]] = set()  # from which clients came, and how they got in
         self._peer_port = settings.advertise_peer_port
         self._is_protected = settings.redis.is_protected
+        self._has_redis_conf = settings.redis.is_single_node
         self._disabling_rules = _disabling_rules(settings.redis.disabled_commands)
-        # Users that need a password here, whatever the state says: see ``kvstore/node/user_files.py``.
-        self.locked_names: frozenset[str] = frozenset()
+        # Lines of this node's files that are not applied yet, by name: see ``kvstore/node/user_files.py``.
+        self.locking_lines: Mapping[str, User] = {}  # their users need a password here
+        self.added_lines: Mapping[str, User] = {}  # their users exist only here
         password = os.fsencode(settings.redis.password)
         self._requirepass_hashes = (hash_password(password),) if password else ()
         # Of this node's own passwords for ``default``: that one, and those of the file.
@@ -281,14 +285,18 @@ class AccessControl:
         """Return the user of this name as this node admits it. A single lookup needs no store lock."""
         text = self._machine.store.system_value(USER + name.encode("utf-8", "surrogateescape"))
         hashes = self.node_hashes if name == DEFAULT_USER else ()
-        is_locked = name in self.locked_names
-        origin = text, hashes, is_locked
+        line = self.locking_lines.get(name)
+        origin = text, hashes, line, name in self.added_lines
         known = self._users.get(name)
         if known is not None and known[0] == origin:
             return known[1]
-        user = replicated_user(name, text)
+        user = replicated_user(name, text) or self.added_lines.get(name)
         if user is not None:  # else somebody could fill the memory with names
-            if hashes or is_locked:
+            if line is not None and line.is_on and not (hashes or user.needs_password):
+                hashes = (
+                    line.passwords
+                )  # it has no other, so this brings back none that was revoked
+            if hashes or line is not None:
                 passwords = tuple(dict.fromkeys((*user.passwords, *hashes)))
                 user = replace(user, needs_password=True, passwords=passwords)
             if self._disabling_rules:
@@ -316,7 +324,9 @@ class AccessControl:
     def _needs_no_login(self, client: AclClient, user: User) -> bool:
         if user.needs_password:
             return False
-        return not (self._is_protected and client.socket.is_untrusted_remote)
+        # Redis' protected mode ends once ``default`` has a password.
+        is_protected = self._is_protected and not (self._has_redis_conf and self._requires_login)
+        return not (is_protected and client.socket.is_untrusted_remote)
 
     def _log_new_host(self, client: AclClient, how: str) -> None:
         """Log each client host once, and once more if it gets in without a login."""

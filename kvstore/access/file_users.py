@@ -49,6 +49,11 @@ class LineChange(NamedTuple):
         return _is_same(wanted, replace(current, passwords=(*current.passwords, *given)))
 
     @property
+    def is_new_user(self) -> bool:
+        """Whether the line was added, and the cluster has no user of that name."""
+        return self.record is None and self._current is None
+
+    @property
     def is_harmless(self) -> bool:
         """Whether the line was removed, and its user is off."""
         return self.line is None and self.stored is not None and not self.stored.is_on

@@ -116,7 +116,8 @@ def import_users(path: Path, client: KVStoreClient, own_name: str, report: Repor
         f"{pluralize(len(lines), 'user')} imported: {len(lines) - replaced} new, {replaced} replaced."
     )
     for line in lines:
-        if line.user.name == own_name and (note := _login_note(before[own_name], line.user)):
+        is_own = line.user.name == own_name and own_name in before  # else only the file had it
+        if is_own and (note := _login_note(before[own_name], line.user)):
             report(note)
 
 

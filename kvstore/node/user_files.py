@@ -4,7 +4,8 @@ Rule 1: a single node with a redis.conf applies them at its start, before it adm
 Rule 2: a cluster's nodes never do, because a node with an old file would undo a revocation. They report
 each change as a problem, until the user is as its line says.
 Rule 3: a user whose line has got a password never stays open: from the node's next start, it
-admits nobody without one.
+admits nobody without one. So that somebody can still import the file, the node admits that password.
+If the line turns an open ``default`` off, it admits the users that the file adds.
 Rule 4: an upgrade opens no node. Before 0.10.0 lines counted only at the first start, so they may have
 been removed as needless.
 
@@ -16,7 +17,7 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -79,10 +80,23 @@ class UserFiles:
                 self._apply_changes()
             except (KVError, RaftError) as error:
                 return f"this node can't apply the users of its files yet: {error}"
-        locked = (each.name for each in self._changes(self._lines) if each.locks)
-        service.access.locked_names = frozenset(locked)
+        self._lock_open_users()
         self._has_started = True
         return ""
+
+    def _lock_open_users(self) -> None:
+        """Rule 3."""
+        access = self._service.access
+        locking = [
+            (each, each.line) for each in self._changes(self._lines) if each.line and each.locks
+        ]
+        default = access.find_user(DEFAULT_USER)
+        is_open = default is not None and default.is_on and not default.needs_password
+        access.locking_lines = {change.name: line for change, line in locking}
+        if is_open and DEFAULT_USER in access.locking_lines:
+            access.added_lines = {
+                change.name: line for change, line in locking if change.is_new_user
+            }
 
     def _apply_changes(self) -> None:
         """Raises KVError or a RaftError. It can be repeated after any step."""
@@ -142,7 +156,8 @@ class UserFiles:
                 self._write(FILE_USER, each.name, _text(each.line))
             elif not each.is_harmless:
                 unapplied.append(each)
-        access.locked_names &= {each.name for each in unapplied if each.locks}
+        access.locking_lines = _only(access.locking_lines, (e.name for e in unapplied if e.locks))
+        access.added_lines = _only(access.added_lines, (e.name for e in unapplied if e.is_new_user))
         if not unapplied:
             return ""
         shown = [f"{_shown(each)} ({_difference(each)})" for each in unapplied[:NAMES_SHOWN_MAX]]
@@ -177,6 +192,10 @@ class UserFiles:
             lambda old: None if old == text else text,
             forward_to_leader=True,
         )
+
+
+def _only(lines: Mapping[str, User], names: Iterable[str]) -> dict[str, User]:
+    return {name: lines[name] for name in names if name in lines}
 
 
 def _text(user: User | None) -> bytes:

@@ -18,14 +18,7 @@ class KnownFault(NamedTuple):
     ends_run: bool = False  # because all later checks would fail too
 
 
-KNOWN_FAULTS = (
-    KnownFault(
-        "acl file password locks everybody out",
-        r"^login: .* admits no administrator: no login, or default with",
-        "--seed 10 --only reports,edit-of-the-users --parts 1,2,3",
-        ends_run=True,
-    ),
-)
+KNOWN_FAULTS: tuple[KnownFault, ...] = ()
 
 
 def find_known_fault(check: str, text: str) -> KnownFault | None:

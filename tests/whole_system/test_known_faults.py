@@ -20,7 +20,7 @@ class FaultIsThereError(Exception):
 
 @pytest.mark.xfail(raises=FaultIsThereError, strict=True, reason="it is not mended yet")
 @pytest.mark.parametrize(
-    "fault", seeded_sample(KNOWN_FAULTS, every=len(KNOWN_FAULTS)), ids=lambda fault: fault.name
+    "fault", seeded_sample(KNOWN_FAULTS, every=len(KNOWN_FAULTS) or 1), ids=lambda fault: fault.name
 )
 def test_seed_of_a_known_fault_passes(fault: KnownFault) -> None:
     for interleaving in range(INTERLEAVINGS_MAX):

@@ -740,6 +740,24 @@ def test_remote_client_when_protected_mode_is_off_then_only_a_password_keeps_it_
     assert first_reply(server, "GET k").startswith(b"-NOAUTH")
 
 
+def test_single_node_with_a_password_admits_a_remote_nopass_user_but_no_disabled_command(
+    server: TCPServer, monkeypatch: pytest.MonkeyPatch
+):
+    acl(server, "SETUSER", "quota", "on", "nopass", "~*", "+@all")
+    monkeypatch.setattr(ClientSocket, "is_untrusted_remote", True)
+    service, replies = server.service, []
+    for is_single_node, password in ((False, "pw"), (True, ""), (True, "pw")):
+        options = RedisOptions(password=password, disabled_commands=("del",))
+        settings = replace(service.settings, redis=replace(options, is_single_node=is_single_node))
+        access = AccessControl(service.machine, settings, lambda: True)
+        monkeypatch.setattr(service, "access", access)
+        replies.append(first_reply(server, "AUTH quota any")[:3])
+
+    assert [reply == b"+OK" for reply in replies] == [False, False, True]
+    with pytest.raises(redis.exceptions.NoPermissionError):
+        client(server, password="pw").execute_command("DELETE", "k")
+
+
 SENTINEL_QUERIES = (
     *("HELLO 3 SETNAME me", "HELLO 2", "CLIENT SETINFO LIB-NAME some", "CLIENT SETNAME me", "PING"),
     "CLIENT MAINT_NOTIFICATIONS ON",

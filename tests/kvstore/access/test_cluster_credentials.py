@@ -67,6 +67,26 @@ def test_password_when_one_node_still_takes_it_then_that_node_is_named(tmp_path:
             process.popen.wait()
 
 
+@pytest.mark.parametrize(
+    ("lines", "login"),
+    [("user default on >a ~* &* +@all\n", "a"), (f"user default off\n{ADMIN}", "admin a")],
+)
+def test_acl_file_when_it_closes_an_open_node_then_its_own_login_works(
+    tmp_path: Path, lines: str, login: str
+) -> None:
+    (path := tmp_path / "users.acl").write_text("user default on nopass ~* &* +@all\n")
+    with Cluster(*SHORT_TIMERS, f"--acl-file={path}", nodes=1) as cluster:
+        cluster.kill("node1")
+        path.write_text(lines)
+        cluster.manager.start(silent)
+
+        assert isinstance(ask(cluster, "node1", "", "SET k v"), KVError)
+        assert ask(cluster, "node1", login, "SET k v") == OK
+        cluster.manager.import_from_redis(str(path), silent)
+        await_problems(cluster, login, "ACL_FILE", None)
+        assert ask(cluster, "node1", login, "GET k") == b"v"
+
+
 def test_acl_file_when_it_is_edited_then_is_a_problem_until_the_users_follow(
     tmp_path: Path,
 ) -> None:
