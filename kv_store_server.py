@@ -93,7 +93,7 @@ from kvstore.settings.config import (
     Settings,
 )
 from kvstore.settings.container import exec_other_program
-from kvstore.settings.parsing import kubernetes_service_variables, parse_settings
+from kvstore.settings.parsing import CHECK_FLAG, kubernetes_service_variables, parse_settings
 from kvstore.settings.passwords import PasswordFileError
 from kvstore.settings.validation import check_files
 from kvstore.state.local.apply_observers import SystemKeyObserver
@@ -167,8 +167,11 @@ def main(argv: Sequence[str] | None = None, environ: Mapping[str, str] | None = 
     argv = sys.argv[1:] if argv is None else argv
     exec_other_program(argv)
     try:
-        settings = parse_settings(argv, environ)
-    except ConfigError as error:
+        settings = parse_settings([each for each in argv if each != CHECK_FLAG], environ)
+        if CHECK_FLAG in argv:
+            check_files(settings)
+            return 0
+    except (ConfigError, PermissionError) as error:
         sys.stderr.write(f"kv_store_server.py: {error}\n")
         return EXIT_FAULT if isinstance(error, OwnAddressUnknownError) else EXIT_USAGE
     daemon.detach(settings)

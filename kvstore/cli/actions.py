@@ -26,7 +26,7 @@ from kvstore.cli.output import (
 from kvstore.cli.parsing import creates_cluster_by_restore, version_text
 from kvstore.cli.top_view import show_top
 from kvstore.client.terminal_output import print_error
-from kvstore.manager.backups import verify
+from kvstore.manager.backups import report_verification, verify
 from kvstore.manager.local_node_registry import ClusterRecord
 from kvstore.manager.manager import BASE_PORT_DEFAULT, ClusterManager
 from kvstore.manager.node_client import use_cluster_secret
@@ -54,8 +54,7 @@ def run(options: argparse.Namespace, server_args: Sequence[str] | None, server_s
     elif options.action == "version":
         print_line(version_text())
     elif options.action == "verify":
-        path = Path(options.operands[0])
-        print_line(f"{path} is intact: {verify(path)}.")
+        report_verification(Path(options.operands[0]), print_line)
     elif options.action == "certs":
         _make_certificates(options)
     elif options.endpoints and not _variable_names_local_cluster(options, server_script):

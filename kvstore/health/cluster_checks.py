@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from kvstore.aliases import STATUS_MEMBERS
-from kvstore.health.codes import NOBODY_HEARS_CURE, Code, Severity
+from kvstore.health.codes import NOBODY_HEARS_CURE, OLD_MEMBER_CURE, Code, Severity
 from kvstore.health.node_checks import loading_text
 from kvstore.health.problems import (
     Problem,
@@ -132,19 +132,32 @@ class ClusterStatus:
     def empty_nodes(self) -> list[str]:
         """The names of the members that run without their data, while there is no primary to add them."""
         missed = {name for node in self.nodes if node.cluster_id for name in node.unreachable}
-        unjoined = (node.node_id for node in self.nodes if node.role and not node.cluster_id)
+        unjoined = (
+            node.node_id
+            for node in self.nodes
+            if node.role and not (node.cluster_id or node.restore_waits_for)
+        )
         return [name for name in unjoined if name in missed] if self.has_lost_majority else []
 
     @property
     def stranded_reason(self) -> str:
         """Why the witness and the other nodes that run are not enough, and what to do; else ""."""
-        alarms = (node.trouble or "" for node in self.nodes if node.cluster_id and not self.primary)
-        alarm = next((text for text in alarms if manual_links.STRANDED_SECTION in text), "")
-        why = alarm.partition(manual_links.STRANDED_SECTION)[0].rpartition(". See ")[0]
-        lack, _, names = why.rpartition(": start ")
-        running = [node for node in self.nodes if node.node_id in names.split() and node.role]
+        reports = (
+            (node, each)
+            for node in self.nodes
+            if node.cluster_id and not self.primary
+            for each in observed_problems(node)
+            if each.code == Code.STRANDED
+        )
+        observer, problem = next(reports, (None, None))
+        if observer is None or problem is None:
+            return ""
+        why = problem.text.removesuffix(f". See {manual_links.STRANDED}")
+        running = [
+            n for n in self.nodes if n.role and not n.witness and n.node_id in observer.unreachable
+        ]
         if cut_off := next((node.node_id for node in running if node.cluster_id), None):
-            return f"{lack}. {cut_off} runs: check the network between it and the other nodes"
+            return f"{why}. But {cut_off} runs: check the network between it and the other nodes"
         return f"{why} with its old data directory. It runs with an empty one" if running else why
 
     @property
@@ -224,11 +237,8 @@ def outage(status: ClusterStatus) -> Problem:
             )
             return replace(expired, severity=Severity.CRITICAL.value)
         return Problem.of(Code.LOGIN_REFUSED, "the nodes answer, but refuse access")
-    if status.awaits_bootstrap:
-        own = (each for node in status.nodes for each in observed_problems(node))
-        if loading := next((each for each in own if each.code == Code.CATCHING_UP), None):
-            return Problem.of(Code.CATCHING_UP, f"{loading.nodes[0]} is loading Redis' data")
-        return Problem.of(Code.NOT_JOINED, _NOT_JOINED)
+    if problem := _bootstrap_problem(status):
+        return problem
     if status.stranded_reason:
         return Problem.of(Code.STRANDED, status.stranded_reason)
     if status.unknown_reason:
@@ -247,6 +257,21 @@ def outage(status: ClusterStatus) -> Problem:
     elif any(node.dns or "timed out" in (node.problem or "") for node in status.nodes):
         text += ", unless it is this machine that is cut off"
     return Problem.of(Code.NO_MAJORITY, text)
+
+
+def _bootstrap_problem(status: ClusterStatus) -> Problem | None:
+    """Why the nodes have yet to found or restore their cluster, if so."""
+    if status.awaits_bootstrap:
+        own = (each for node in status.nodes for each in observed_problems(node))
+        if loading := next((each for each in own if each.code == Code.CATCHING_UP), None):
+            return Problem.of(Code.CATCHING_UP, f"{loading.nodes[0]} is loading Redis' data")
+        return Problem.of(Code.NOT_JOINED, _NOT_JOINED)
+    if waiting := [node for node in status.nodes if node.restore_waits_for]:
+        old = listed(sorted({str(node.restore_waits_for) for node in waiting}))
+        names = listed([node.node_id for node in waiting])
+        text = f"{names} can't restore the backup while {old} has the old cluster"
+        return replace(Problem.of(Code.NOT_JOINED, text), cure=OLD_MEMBER_CURE)
+    return None
 
 
 def cluster_headline(status: ClusterStatus) -> str:

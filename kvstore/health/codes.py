@@ -179,8 +179,12 @@ class Code(StrEnum):
 
 # The cure of NODE_DOWN from a tool that has asked the node itself, and all others.
 NOBODY_HEARS_CURE: Final = (
-    "No node that answers hears it either. Look at its machine: if the node has stopped, start it. "
-    "If it runs, read its log and check the network, and kill it only if it hangs."
+    "No node that answers hears it either. Read its log: if the node has stopped, start it, or "
+    "rebuild it if its disk has failed. If it runs, check the network, and kill it only if it hangs."
+)
+# The cure of NOT_JOINED while a node has been left out of a restore.
+OLD_MEMBER_CURE: Final = (
+    "Stop the node with the old cluster, move its data aside, and start it like the others."
 )
 
 # Why a node, or the whole cluster, serves nothing.

@@ -65,6 +65,7 @@ class NodeReport:
     loading_members: Mapping[str, float] = field(default_factory=dict)
     links_up: tuple[str, ...] = ()  # the members that it is connected to
     heard_by: str | None = None  # a node that reaches it, although it does not answer this tool
+    restore_waits_for: str | None = None  # the address of a node whose cluster is in the way
 
     @property
     def address(self) -> Address:
@@ -130,6 +131,7 @@ class NodeReport:
                 for name, each in members.items()
                 if isinstance(share := each.get("loading"), float)
             },
+            restore_waits_for=str(status.get("restore_waits_for") or "") or None,
             backup_every_seconds=backup.get("every_seconds"),
             backup_age_seconds=backup.get("age_seconds"),
             own_problems=from_json(status["own_problems"]) if "own_problems" in status else None,
@@ -165,6 +167,9 @@ def observed_problems(node: NodeReport) -> tuple[Problem, ...]:
     """The problems that a node reports. One before 0.9.0 has only its ``trouble``."""
     if node.own_problems is not None or not node.trouble:
         return node.own_problems or ()
+    if manual_links.STRANDED_SECTION in node.trouble:
+        why = node.trouble.partition(manual_links.STRANDED_SECTION)[0].rpartition(". See ")[0]
+        return (Problem.of(Code.STRANDED, why, node.node_id),)
     code = Code.TWO_CLUSTERS if manual_links.SPLIT_BRAIN_SECTION in node.trouble else Code.OTHER
     return (Problem.of(code, node.trouble, node.node_id),)
 

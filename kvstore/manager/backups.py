@@ -24,6 +24,7 @@ from kvstore.manager.node_client import (
     parse_reply,
     query_node,
 )
+from kvstore.manager.timestamps import format_time
 from kvstore.progress_reports import ManagerError, Report, pluralize
 from kvstore.settings.address import Address
 from kvstore.state.background_process import in_background, start_module
@@ -44,6 +45,19 @@ BACKGROUND_BYTES_MIN: Final = 16 * 1024**2
 
 def verify(path: Path) -> str:
     """Describe the content of a backup. Raises ManagerError unless every byte of it is intact."""
+    return _describe(_verified_header(path))
+
+
+def report_verification(path: Path, report: Report) -> None:
+    """``verify`` a backup, and report its content and its time."""
+    header = _verified_header(path)
+    report(f"{path} is intact: {_describe(header)}.")
+    if header.last_stamp_ms:
+        unix_ms = header.last_stamp_ms + header.cluster_level.clock_offset_ms
+        report(f"Its last entry is from {format_time(unix_ms)}.")
+
+
+def _verified_header(path: Path) -> StateHeader:
     try:
         if not path.is_file():
             raise ManagerError(f"{path} is not a file")
@@ -58,7 +72,7 @@ def verify(path: Path) -> str:
         raise ManagerError(str(error)) from error
     except OSError as error:
         raise ManagerError(str(error)) from error
-    return _describe(header)
+    return header
 
 
 def _verify_in_background(path: Path) -> str:

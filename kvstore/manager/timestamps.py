@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime, time, timedelta
 from typing import Final
 
 from kvstore.settings.value_types import parse_duration
@@ -20,8 +20,10 @@ def parse_time(text: str, now: datetime) -> datetime:
     try:
         if text.endswith("ago"):
             return now - timedelta(seconds=parse_duration(text.removesuffix("ago")))
-        if re.fullmatch(r"\d?\d:\d\d(:.*)?", text):
-            text = f"{now:%Y-%m-%d} {'0' if text[1] == ':' else ''}{text}"
+        if re.fullmatch(r"\d?\d:\d\d([:Z+-].*)?", text):
+            text = "0" * (text[1] == ":") + text
+            zone = time.fromisoformat(text).tzinfo
+            text = f"{now.astimezone(zone):%Y-%m-%d} {text}"  # today there
         if ":" in text:  # a date alone is not enough
             return datetime.fromisoformat(text).astimezone()
     except (ValueError, OverflowError):

@@ -117,6 +117,7 @@ class Wait:
     """Pause, and begin another round."""
 
     reason: str
+    old_member: Address | None = None  # whose cluster is in the way of this node's restore
 
 
 @dataclass(frozen=True, slots=True)
@@ -325,9 +326,8 @@ class Bootstrap:
             or self._if_another_creates()
         )
         if isinstance(decision, Wait) and self._files.backup_error:
-            return Wait(
-                f"{decision.reason}. Another node has to restore: {self._files.backup_error}"
-            )
+            reason = f"{decision.reason}. Another node has to restore: {self._files.backup_error}"
+            return replace(decision, reason=reason)
         return decision or self._create()
 
     def _beside_a_cluster(self) -> Decision | None:
@@ -355,14 +355,16 @@ class Bootstrap:
                 f"waiting for {address}, which belongs to a cluster: without the backup, this node "
                 "can't tell whether that is the restored one. If it is, start this node again with "
                 "the file, or without --restore-from. If it is old, stop that node and move its "
-                "data away"
+                "data away",
+                address,
             )
         # The operator may be going from machine to machine.
         return Wait(
             f"waiting for {address}, which belongs to a cluster that is not known to come from "
             f"{self._settings.restore_from}. Nothing is restored while that node has a cluster's data: "
             "if that is old, stop the node and move its data away. To join that cluster instead, "
-            "start this node without --restore-from"
+            "start this node without --restore-from",
+            address,
         )
 
     def _if_backups_differ(self) -> Decision | None:

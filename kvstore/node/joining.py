@@ -233,7 +233,8 @@ def await_decision(
                 answer = _ask(admin_client, address, me)
             case RequestJoin(address, member):
                 answer = _with_admission(member, admin_client.request_join(address, me))
-            case Wait(reason):
+            case Wait(reason, old_member):
+                listener.old_member = old_member
                 alarm = admin_client.auth.certificate_alarm(time.time())
                 listener.set_waiting_reason("; ".join(filter(None, (alarm, reason))))
                 pause()
@@ -244,6 +245,7 @@ def await_decision(
             case Refuse(reason, is_wrong_setting):
                 raise (ConfigError if is_wrong_setting else JoinError)(reason)
             case _:
+                listener.old_member = None
                 return action
         with lock:
             bootstrap.on_answer(address, answer)

@@ -54,6 +54,7 @@ class UnjoinedNodeListener:
         self.settings = settings
         self.waits_for = "this node is looking for a cluster"
         self.is_loading = False  # whether it waits for Redis' data to be loaded
+        self.old_member: Address | None = None  # whose cluster is in the way of a restore
         # Gets the member id and the address of a node that asks to join, on a peer's thread.
         self.on_join_request: Callable[[str, Address], UnjoinedNode] | None = None
         self._began_s = clock.now_s()
@@ -136,6 +137,8 @@ class UnjoinedNodeListener:
             fields = admin_commands.unjoined_fields(
                 identity, self.waits_for, self.settings, uptime_s, is_loading=self.is_loading
             )
+            if self.old_member is not None:
+                fields["restore_waits_for"] = str(self.old_member)
             if protocol == "lines":
                 return encode_line(fields)
             return encode_reply(json.dumps(fields).encode())

@@ -197,6 +197,7 @@ def _setting_to_cli_flag(setting: Setting, text: str) -> str:
 
 # ---- Redis' command line and file ----------------------------------------------------------------
 
+CHECK_FLAG: Final = "--check-config"  # ``main`` takes it off the command line
 SINGLE_NODE: Final = "redis.conf"  # the origin of the settings that make it one
 _OF_A_CLUSTER: Final = {"join", "bootstrap-expect", "learner", "witness"}
 _OWN_NAMES: Final = {"help", "version", *(setting.name for setting in SETTINGS)}
@@ -329,6 +330,11 @@ def _parser() -> argparse.ArgumentParser:
         argument_default=argparse.SUPPRESS,
     )
     parser.add_argument("--version", action="version", version=f"%(prog)s {VERSION}")
+    parser.add_argument(
+        CHECK_FLAG,
+        action="store_true",
+        help="check the settings and their files, and start nothing",
+    )
     for title, known_settings in GROUPS.items():
         group = parser.add_argument_group(title)
         for setting in known_settings:

@@ -31,7 +31,13 @@ def explain_syntax_error(text: str, error: tomllib.TOMLDecodeError, advise: Advi
         return f"line {number}, {cause}"
     if cause := _bad_assignment(line, advise):
         return f"line {number}: {cause}"
-    return str(error)
+    if (match := _ASSIGNMENT.fullmatch(line)) is None:
+        return str(error)
+    key = match[1]
+    earlier = (_ASSIGNMENT.fullmatch(each) for each in lines[: number - 1])
+    if first := next((at for at, each in enumerate(earlier, 1) if each and each[1] == key), 0):
+        return f"{key} is set twice, in lines {first} and {number}: remove one of them"
+    return f"{error}, in the value of {key}"
 
 
 def _odd_character(line: str, error_column: int) -> str:

@@ -65,6 +65,11 @@ def check_setting_conflicts(settings: Settings) -> None:
             if settings.learner
             else ""
         )
+        if settings.join_is_given:
+            hint += (
+                f". Or correct --join: none of {', '.join(map(str, settings.join))} is an address of "
+                f"this machine with the port {settings.advertise_port}"
+            )
         raise (OwnAddressUnknownError if may_come else ConfigError)(
             f"--host {settings.host} listens on every interface, but clients can't connect to that "
             f"address: set --advertise-host to an address of this machine that they can reach{hint}"

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import json
 import re
+import subprocess
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from typing import Final
 
 from tests.guides.machines import ADDRESSES, Machines
@@ -89,6 +91,28 @@ class Reader:
         for name in names:
             self.machines.destroy(name)
         self.machines.log_out()
+
+
+class RepeatingReader(Reader):
+    """Interrupts each block halfway, and then pastes it twice. Only looks must print what the page shows."""
+
+    def take(self, step: Step) -> None:
+        if step.shown and LOOKS.search(step.commands):
+            super().take(step)
+            return
+        lines = step.commands.splitlines(keepends=True)
+        halves = ("".join(lines[:end]) for end in range((len(lines) + 1) // 2, 0, -1))
+        for commands in (next(filter(_is_complete, halves)), step.commands, step.commands):
+            for status, output in self.type(replace(step, commands=commands)):
+                assert status == 0 and "Stopped at" not in output, (
+                    f"{step.section}:\n{commands}\n{output}\n{self.machines.logs()}"
+                )
+
+
+def _is_complete(commands: str) -> bool:
+    """Whether the shell would not wait for more lines."""
+    done = subprocess.run(["bash", "-n"], input=commands, text=True, capture_output=True)
+    return not done.stderr
 
 
 def _one_machine(reader: Reader) -> None:

@@ -245,6 +245,7 @@ def rclone(*arguments: str) -> None:
     configuration = configparser.ConfigParser()
     if arguments[0] == "--config":
         _, os.environ["RCLONE_CONFIG"], *arguments = arguments
+    arguments = tuple(each for each in arguments if each != "--s3-no-check-bucket")
     configuration.read_string(Path(os.environ["RCLONE_CONFIG"]).read_text())
 
     def located(path: str) -> str:

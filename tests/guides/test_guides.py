@@ -27,7 +27,7 @@ import pytest
 from kvstore.cli.manual import pages, search
 from tests.guides.machines import ADDRESSES, Machines
 from tests.guides.pages import DISASTER_RECOVERY, PRODUCTION, Step, comparable, steps
-from tests.guides.reader import STORIES, Reader
+from tests.guides.reader import STORIES, Reader, RepeatingReader
 
 GUIDES = PRODUCTION, DISASTER_RECOVERY
 
@@ -47,6 +47,18 @@ def reader(tmp_path: Path) -> Iterator[Reader]:
     ],
 )
 def test_guides_when_followed_then_each_step_prints_what_the_page_shows(reader: Reader, story: str):
+    reader.set_up_production()
+
+    STORIES[story](reader)
+
+
+@pytest.mark.cluster
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("story", ["new_address", "majority", "survivor_alone", "flushall"])
+def test_guides_when_each_block_is_interrupted_and_pasted_twice_then_they_still_work(
+    reader: Reader, story: str
+):
+    reader = RepeatingReader(reader.machines)
     reader.set_up_production()
 
     STORIES[story](reader)

@@ -98,7 +98,9 @@ def test_verify_when_the_file_is_intact_then_says_what_it_holds(stream, capsys):
     """This needs no cluster, and changes nothing."""
     assert main(["--action", "verify", str(stream)]) == 0
 
-    assert capsys.readouterr().out == (f"{stream} is intact: 40 keys, the state after entry 40.\n")
+    content, when = capsys.readouterr().out.splitlines()
+    assert content == f"{stream} is intact: 40 keys, the state after entry 40."
+    assert when.startswith("Its last entry is from ")
 
 
 @pytest.mark.parametrize(

@@ -67,15 +67,30 @@ def test_problem_is_derived_from_the_facts(facts, code):
     [
         (None, None, ": start node1"),
         ("secondary", None, ": start node1 with its old data directory. It runs with an empty one"),
-        ("secondary", "c", ". node1 runs: check the network between it and the other nodes"),
+        (
+            "secondary",
+            "c",
+            ": start node1. But node1 runs: check the network between it and the other nodes",
+        ),
     ],
 )
-def test_stranded_cluster_is_told_to_start_only_a_node_that_does_not_run(role, cluster_id, advice):
+@pytest.mark.parametrize("has_codes", [True, False], ids=["today", "before 0.9.0"])
+def test_stranded_cluster_is_told_whether_the_missing_node_runs(
+    role, cluster_id, advice, has_codes
+):
     lack = "node2 lacks writes that the witness no longer has in its log"
     trouble = f"{lack}: start node1. See {manual_links.STRANDED}"
     nodes = (
         NodeReport("node1", 1, role=role, cluster_id=cluster_id),
-        NodeReport("node2", 2, role="secondary", cluster_id="c", trouble=trouble),
+        NodeReport(
+            "node2",
+            2,
+            role="secondary",
+            cluster_id="c",
+            trouble=trouble,
+            unreachable={"node1": "refused"},
+            own_problems=(Problem.of(Code.STRANDED, trouble, "node2"),) if has_codes else None,
+        ),
     )
 
     assert ClusterStatus(False, None, 0, "c", nodes, ()).stranded_reason == lack + advice
@@ -118,3 +133,15 @@ def test_keys_that_can_be_evicted_hide_no_others(server, node, clock, ttl_s, cod
     problems = health_report(server.service, node.status()).own
 
     assert [each.code for each in problems if "MEMORY" in each.code] == codes
+
+
+def test_restore_that_waits_for_a_forgotten_node_is_no_lost_majority():
+    old = NodeReport("c", 3, role="SECONDARY", cluster_id="old", voters=3, serving=False)
+    old = replace(old, alive=True, unreachable={"a": "refused", "b": "refused"})
+    waiting = NodeReport("a", 1, role="SECONDARY", alive=True, restore_waits_for="h:3")
+    nodes = waiting, replace(waiting, node_id="b"), old
+
+    (problem,) = ClusterStatus(False, None, 0, None, nodes, ()).with_flaws(0).problems
+
+    assert problem.text == "a and b can't restore the backup while h:3 has the old cluster"
+    assert problem.cure.startswith("Stop the node with the old cluster")

@@ -374,7 +374,7 @@ def test_file_when_any_value_lacks_quotes_then_is_explained(toml, setting):
 
 
 def test_file_when_the_cause_is_not_known_then_has_the_parsers_message(toml):
-    assert "Cannot overwrite a value (at line 2" in refusal(toml("port = 1\nport = 2\n"))
+    assert "Unclosed inline table (at line 1" in refusal(toml('port = {a = "1"\n'))
 
 
 @pytest.mark.parametrize(

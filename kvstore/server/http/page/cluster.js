@@ -35,6 +35,9 @@ function refuse(why) {
 }
 
 function isGone(member) { return !["", "up"].includes(member.link); }
+function cutLinksOf(status) { return status.problems.filter(p => p.code === "LINK_CUT" && p.nodes.length === 2).map(p => p.nodes); }
+// A member that others still reach is not down, although this node's link to it is gone.
+function isDown(member, status) { return isGone(member) && !cutLinksOf(status).flat().includes(member.node_id); }
 function faultsOf(member) { return [member.slow && "slow", member.bad_disk && "bad disk"].filter(Boolean); }
 
 function tellChanges(status) {
@@ -86,9 +89,10 @@ function show(status) {
   drawNodes(status);
 }
 
-function showProblems({headline, problems}) {
+function showProblems({headline, problems, serving}) {
+  const has = severity => problems.some(problem => problem.severity === severity);
   say($("verdict"), headline);
-  $("verdict").className = {Healthy: "good", Degraded: "warn"}[headline.split(":")[0]] ?? "bad";
+  $("verdict").className = !serving || has("critical") ? "bad" : has("warning") ? "warn" : "good";
   say($("advice"));
   const time = seconds => new Date(seconds * 1000).toLocaleString();
   const code = text => text.split("`").map((part, i) => i % 2 ? make("code", {}, part) : part);
@@ -123,7 +127,7 @@ function showBackup(status) {
 
 function roleOf(member, status) {
   if (member.node_id === status.node_id) return status.role.toLowerCase();
-  if (isGone(member)) return "unreachable";
+  if (isDown(member, status)) return "unreachable";
   return status.primary && status.primary.node_id === member.node_id ? "primary" : member.witness ? "witness" : member.voter ? "secondary" : "learner";
 }
 
@@ -144,18 +148,27 @@ function drawNodes(status) {
     return [member.node_id, members.length === 1 ? center : [center[0] + 150 * Math.cos(angle), center[1] + 82 * Math.sin(angle)]];
   }));
   const from = status.primary ? status.primary.node_id : status.node_id;
-  const parts = [];
+  const parts = [], cutLinks = cutLinksOf(status).filter(ends => ends.every(name => place.has(name)));
+  const drawLink = (ends, gone) => {
+    const [[x1, y1], [x2, y2]] = ends.map(name => place.get(name));
+    const line = draw("line", {x1, y1, x2, y2, class: `link${gone ? " gone" : ""}`});
+    line.append(draw("title", {}, [...ends].sort().join(" and ")));
+    parts.push(line);
+    return {x: (x1 + x2) / 2 + 6, y: (y1 + y2) / 2};
+  };
   for (const member of members) {
-    if (member.node_id === from || !place.has(from)) continue;
-    const [[x1, y1], [x2, y2]] = [place.get(from), place.get(member.node_id)];
-    const gone = isGone(member) || !status.primary;
-    parts.push(draw("line", {x1, y1, x2, y2, class: `link${gone ? " gone" : ""}`}));
-    if (member.lag > 0 && !gone) parts.push(draw("text", {x: (x1 + x2) / 2 + 6, y: (y1 + y2) / 2, class: "small"}, `${member.lag} behind`));
+    const ends = [from, member.node_id];
+    if (member.node_id === from || !place.has(from) || cutLinks.some(cut => ends.every(name => cut.includes(name)))) continue;
+    // Without a primary, the lines are this node's own links.
+    const gone = members.some(each => ends.includes(each.node_id) && isDown(each, status));
+    const middle = drawLink(ends, gone);
+    if (member.lag > 0 && !gone) parts.push(draw("text", {...middle, class: "small"}, `${member.lag} behind`));
   }
+  for (const ends of cutLinks) drawLink(ends, true);
   for (const member of members) {
     const [x, y] = place.get(member.node_id), role = roleOf(member, status);
     const labelY = y < center[1] - 1 ? y - 44 : y + 40;  // away from the lines
-    const group = draw("g", {class: `node ${role}${isGone(member) ? " gone" : ""}`});
+    const group = draw("g", {class: `node ${role}${isDown(member, status) ? " gone" : ""}`});
     group.append(draw("title", {}, member.node_id), draw("circle", {cx: x, cy: y, r: 20}),
       draw("text", {x, y: labelY, "text-anchor": "middle", class: "name"}, labels.get(member.node_id)),
       draw("text", {x, y: labelY + 15, "text-anchor": "middle", class: "small"}, role));

@@ -14,6 +14,8 @@ from pathlib import Path
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from kvstore.health.codes import Code
+from kvstore.health.problems import Problem, to_json
 from kvstore.manager.backups import verify
 from kvstore.manager.ports import find_free_ports
 from kvstore.service.backup_state import BackupState
@@ -509,6 +511,30 @@ def test_picture_of_the_nodes_keeps_their_names_apart(
     assert len(set(labels)) == len(names)
     assert all(label.strip("…") in name for label, name in zip(labels, names, strict=True))
     assert labels == names or max(map(len, labels)) <= 20
+
+
+def test_page_draws_what_each_problem_says(trio: Cluster, browser: Browser) -> None:
+    """As the secondary b sees a cluster whose primary is a."""
+    browser.open(url(trio, trio.primary(), "/"))
+    browser.wait_for("last")
+
+    def drawn(code: Code, nodes: str, unreached: str) -> list[object]:
+        links = {"a": "up", "b": "", "c": "up"} | dict.fromkeys(unreached, "timed out")
+        problems = json.dumps(to_json([Problem.of(code, "text", *nodes)]))
+        return browser.run(
+            f"show({{...last, node_id: 'b', primary: {{...last.primary, node_id: 'a'}}, problems: {problems}, "
+            f"members: Object.entries({json.dumps(links)}).map(([node_id, link]) => ({{...last.members[0], node_id, link}}))}}), "
+            "[$('verdict').className, ...['.link.gone', '.node.gone'].map(kind => "
+            "[...$('drawing').querySelectorAll(kind + ' title')].map(each => each.textContent))]"
+        )
+
+    assert drawn(Code.LINK_CUT, "bc", "c") == ["warn", ["b and c"], []]
+    assert drawn(Code.LINK_CUT, "ac", "") == ["warn", ["a and c"], []]
+    assert drawn(Code.LINK_CUT, "ab", "a") == ["warn", ["a and b"], []]
+    assert drawn(Code.NODE_DOWN, "c", "c") == ["warn", ["a and c"], ["c"]]
+    for code in Code:
+        color = {"critical": "bad", "warning": "warn", "info": "good"}[code.severity]
+        assert drawn(code, "b", "") == [color, [], []], code
 
 
 def test_page_and_terminal_write_times_and_sizes_alike(trio: Cluster, browser: Browser) -> None:
