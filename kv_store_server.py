@@ -170,6 +170,12 @@ def main(argv: Sequence[str] | None = None, environ: Mapping[str, str] | None = 
         settings = parse_settings([each for each in argv if each != CHECK_FLAG], environ)
         if CHECK_FLAG in argv:
             check_files(settings)
+            if (
+                settings.acl_file is None
+                or settings.acl_file.exists()
+                or settings.redis.is_single_node
+            ):
+                read_user_lines(settings)  # a cluster that exists does not need the file
             return 0
     except (ConfigError, PermissionError) as error:
         sys.stderr.write(f"kv_store_server.py: {error}\n")

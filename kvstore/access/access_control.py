@@ -27,6 +27,7 @@ from dataclasses import dataclass, field, replace
 from ipaddress import ip_address
 from typing import Final, Protocol
 
+from kvstore.access.acl_file import may_change_users
 from kvstore.access.command_rules import parse_rule
 from kvstore.access.users import (
     User,
@@ -229,6 +230,15 @@ def _disabling_rules(commands: Iterable[str]) -> list[bytes]:
     return rules
 
 
+def _with_early_line(user: User | None, line: User) -> User:
+    """A replicated user with the passwords of its line, and its rights if it could grant itself those."""
+    if user is None:
+        return line
+    if not user.is_open:
+        return user
+    return line if may_change_users(user) else replace(user, passwords=line.passwords)
+
+
 class AccessControl:
     """A node's users, logins, permission checks and ACL LOG."""
 
@@ -250,9 +260,9 @@ class AccessControl:
         self._is_protected = settings.redis.is_protected
         self._has_redis_conf = settings.redis.is_single_node
         self._disabling_rules = _disabling_rules(settings.redis.disabled_commands)
-        # Lines of this node's files that are not applied yet, by name: see ``kvstore/node/user_files.py``.
-        self.locking_lines: Mapping[str, User] = {}  # their users need a password here
-        self.added_lines: Mapping[str, User] = {}  # their users exist only here
+        # For lines of this node's files that are not applied yet: see ``kvstore/node/user_files.py``.
+        self.locked_names: frozenset[str] = frozenset()  # these users need a password here
+        self.early_lines: Mapping[str, User] = {}  # by name; they count for trusted clients
         password = os.fsencode(settings.redis.password)
         self._requirepass_hashes = (hash_password(password),) if password else ()
         # Of this node's own passwords for ``default``: that one, and those of the file.
@@ -285,18 +295,16 @@ class AccessControl:
         """Return the user of this name as this node admits it. A single lookup needs no store lock."""
         text = self._machine.store.system_value(USER + name.encode("utf-8", "surrogateescape"))
         hashes = self.node_hashes if name == DEFAULT_USER else ()
-        line = self.locking_lines.get(name)
-        origin = text, hashes, line, name in self.added_lines
+        is_locked, line = name in self.locked_names, self.early_lines.get(name)
+        origin = text, hashes, is_locked, line
         known = self._users.get(name)
         if known is not None and known[0] == origin:
             return known[1]
-        user = replicated_user(name, text) or self.added_lines.get(name)
+        user = replicated_user(name, text)
+        if line is not None:
+            user = _with_early_line(user, line)
         if user is not None:  # else somebody could fill the memory with names
-            if line is not None and line.is_on and not (hashes or user.needs_password):
-                hashes = (
-                    line.passwords
-                )  # it has no other, so this brings back none that was revoked
-            if hashes or line is not None:
+            if hashes or is_locked:
                 passwords = tuple(dict.fromkeys((*user.passwords, *hashes)))
                 user = replace(user, needs_password=True, passwords=passwords)
             if self._disabling_rules:
@@ -322,8 +330,10 @@ class AccessControl:
             )
 
     def _needs_no_login(self, client: AclClient, user: User) -> bool:
-        if user.needs_password:
-            return False
+        return not user.needs_password and self._is_trusted(client)
+
+    def _is_trusted(self, client: AclClient) -> bool:
+        """Whether the client may use an account that has no password."""
         # Redis' protected mode ends once ``default`` has a password.
         is_protected = self._is_protected and not (self._has_redis_conf and self._requires_login)
         return not (is_protected and client.socket.is_untrusted_remote)
@@ -355,7 +365,8 @@ class AccessControl:
                 raise WouldBlockError
             if not has_waited and (pause_s := self._throttle.reserve_attempt(source, attempt_hash)):
                 return pause_s
-            if user is not None and user.is_on:
+            is_barred = decode_arg(name) in self.early_lines and not self._is_trusted(client)
+            if user is not None and user.is_on and not is_barred:
                 is_free = self._needs_no_login(client, user)
                 if is_free or user.has_password(password):
                     client.user = user

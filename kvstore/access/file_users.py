@@ -49,6 +49,11 @@ class LineChange(NamedTuple):
         return _is_same(wanted, replace(current, passwords=(*current.passwords, *given)))
 
     @property
+    def is_open(self) -> bool:
+        """Whether the cluster admits this user without a password."""
+        return self._current is not None and self._current.is_open
+
+    @property
     def is_new_user(self) -> bool:
         """Whether the line was added, and the cluster has no user of that name."""
         return self.record is None and self._current is None
@@ -61,7 +66,7 @@ class LineChange(NamedTuple):
     @property
     def locks(self) -> bool:
         """Whether the line admits nobody without a password."""
-        return self.line is not None and _is_locked(self.line)
+        return self.line is not None and not self.line.is_open
 
     @property
     def may_undo_a_command(self) -> bool:
@@ -69,8 +74,7 @@ class LineChange(NamedTuple):
 
         Versions before 0.10.0 left none.
         """
-        is_open = self._current is not None and not _is_locked(self._current)
-        return self.line is not None and self.record is None and not is_open
+        return self.line is not None and self.record is None and not self.is_open
 
     @property
     def result(self) -> User | None:
@@ -118,10 +122,6 @@ def first_text(store: KeyValueStore, name: bytes) -> bytes:
 
 def _parse(name: str, text: bytes | None) -> User | None:
     return parse_stored_user(name, decode_arg(text)) if text else None
-
-
-def _is_locked(user: User) -> bool:
-    return user.needs_password or not user.is_on
 
 
 def _is_same(one: User, other: User) -> bool:

@@ -124,6 +124,11 @@ class User:
 
     # ---- Authentication ----
 
+    @property
+    def is_open(self) -> bool:
+        """Whether one can log in as this user without a password."""
+        return self.is_on and not self.needs_password
+
     def has_password(self, password: bytes) -> bool:
         """Whether this is one of the user's passwords. The comparison takes constant time."""
         given = hash_password(password)

@@ -204,7 +204,7 @@ _MEMORY_HELP: Final = (
     "OVERVIEW",
     "    Shows this node's memory beside its limit, and the cluster's hits and evictions, as JSON.",
     "PURGE",
-    "    Does nothing.",
+    "    Defragments this node's memory, and returns what is free to the system.",
     "SCAN <database> <cursor> [LARGE|SMALL <bytes>]",
     "    Returns the next cursor and the totals of some keys, as JSON. kv-cluster memory adds them up.",
     "    LARGE finds only the values of at least this size, quickly. SMALL leaves them out.",

@@ -117,7 +117,10 @@ class BackupSchedule:
                 log.info("backup path=%s bytes=%d", path, path.stat().st_size)
         except (OSError, StateError) as error:
             self._failed_s = self._service.clock.now_s()
-            self._service.health.set_alarm(Code.BACKUP_FAILS, f"no backup could be made: {error}")
+            text = f"no backup could be made in {self._settings.backup_to}: {error}"
+            if isinstance(error, NoRoomError):
+                text += f". To keep all backups takes {self._settings.backup_keep + 1} times the size of one"
+            self._service.health.set_alarm(Code.BACKUP_FAILS, text)
         else:
             self._service.health.set_alarm(Code.BACKUP_FAILS, "")  # another node may have made it
 
@@ -227,7 +230,7 @@ class BackupSchedule:
                 advice = f"{format_bytes(enough)} for the backups alone would be enough"
             if is_short:
                 kept = f"{len(self._backups)} of the {settings.backup_keep} backups"
-                backups_text = f"the disk has room for only {kept} in --backup-keep. {advice}"
+                backups_text = f"the disk of {settings.backup_to} has room for only {kept} in --backup-keep. {advice}"
         health.set_alarm(Code.LOG_ARCHIVE_SHORT, archive_text)
         health.set_alarm(Code.BACKUPS_FEW, backups_text)
 

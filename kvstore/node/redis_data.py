@@ -186,7 +186,7 @@ def _check_for_changes(settings: Settings, found: FoundFiles) -> None:
             _cure(settings, found, copied),
         )
     if known or record.exists or settings.redis.is_given:
-        record.replace(known.values())
+        record.replace([*known.values(), *record.sent_copies_among(known.values())])
 
 
 def _warn_of_stale(settings: Settings, found: FoundFiles, known: Mapping[Path, KnownFile]) -> None:

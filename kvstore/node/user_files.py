@@ -4,8 +4,8 @@ Rule 1: a single node with a redis.conf applies them at its start, before it adm
 Rule 2: a cluster's nodes never do, because a node with an old file would undo a revocation. They report
 each change as a problem, until the user is as its line says.
 Rule 3: a user whose line has got a password never stays open: from the node's next start, it
-admits nobody without one. So that somebody can still import the file, the node admits that password.
-If the line turns an open ``default`` off, it admits the users that the file adds.
+admits nobody without one. So that somebody can still import the file, the node takes the line's password
+from those whom the open user would have admitted. If that is ``default``, they may use new users too.
 Rule 4: an upgrade opens no node. Before 0.10.0 lines counted only at the first start, so they may have
 been removed as needless.
 
@@ -17,16 +17,21 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
-from kvstore.access.acl_file import ACL_FILE_BYTES_MAX, AclFileError, read_user_lines
+from kvstore.access.acl_file import (
+    ACL_FILE_BYTES_MAX,
+    AclFileError,
+    has_administrator,
+    read_user_lines,
+)
 from kvstore.access.file_users import HELD, LineChange, line_changes, recorded_names
-from kvstore.access.users import User
+from kvstore.access.users import User, replicated_user
 from kvstore.errors import KVError
 from kvstore.health.codes import Code
-from kvstore.protocol.arguments import encode_arg, printable
+from kvstore.protocol.arguments import decode_arg, encode_arg, printable
 from kvstore.service.service import Service
 from kvstore.settings.passwords import DEFAULT_USER
 from kvstore.state.system_keys import FILE_USER, OLD_DEFAULT_USER, PEER_AUTH_REQUIRED, USER
@@ -80,23 +85,11 @@ class UserFiles:
                 self._apply_changes()
             except (KVError, RaftError) as error:
                 return f"this node can't apply the users of its files yet: {error}"
-        self._lock_open_users()
+        changes = self._changes(self._lines)
+        service.access.early_lines = self._early_lines(changes)
+        service.access.locked_names = frozenset(each.name for each in changes if each.locks)
         self._has_started = True
         return ""
-
-    def _lock_open_users(self) -> None:
-        """Rule 3."""
-        access = self._service.access
-        locking = [
-            (each, each.line) for each in self._changes(self._lines) if each.line and each.locks
-        ]
-        default = access.find_user(DEFAULT_USER)
-        is_open = default is not None and default.is_on and not default.needs_password
-        access.locking_lines = {change.name: line for change, line in locking}
-        if is_open and DEFAULT_USER in access.locking_lines:
-            access.added_lines = {
-                change.name: line for change, line in locking if change.is_new_user
-            }
 
     def _apply_changes(self) -> None:
         """Raises KVError or a RaftError. It can be repeated after any step."""
@@ -156,8 +149,13 @@ class UserFiles:
                 self._write(FILE_USER, each.name, _text(each.line))
             elif not each.is_harmless:
                 unapplied.append(each)
-        access.locking_lines = _only(access.locking_lines, (e.name for e in unapplied if e.locks))
-        access.added_lines = _only(access.added_lines, (e.name for e in unapplied if e.is_new_user))
+        access.locked_names &= {each.name for each in unapplied if each.locks}
+        if before := access.early_lines:
+            still = self._early_lines(unapplied)
+            access.early_lines = {
+                name: line for name, line in before.items() if still.get(name) == line
+            }
+            self._service.on_acl_change()
         if not unapplied:
             return ""
         shown = [f"{_shown(each)} ({_difference(each)})" for each in unapplied[:NAMES_SHOWN_MAX]]
@@ -181,6 +179,27 @@ class UserFiles:
         with self._service.machine.metadata_lock():
             return recorded_names(self._service.store)
 
+    def _early_lines(self, unapplied: Sequence[LineChange]) -> dict[str, User]:
+        """The lines that count before their import: rule 3."""
+        store, has_node_password = self._service.store, bool(self._service.access.node_hashes)
+        if not unapplied:
+            return {}
+        closing = [
+            each
+            for each in unapplied
+            if each.is_open and each.locks and not (each.name == DEFAULT_USER and has_node_password)
+        ]
+        with self._service.machine.metadata_lock():
+            names = {DEFAULT_USER, *map(decode_arg, store.user_names())}
+        users = (
+            replicated_user(name, store.system_value(USER + encode_arg(name))) for name in names
+        )
+        # An import may have closed ``default``, and have yet to add the administrator.
+        is_stuck = not (has_node_password or has_administrator(filter(None, users)))
+        if is_stuck or any(each.name == DEFAULT_USER for each in closing):
+            closing += [each for each in unapplied if each.is_new_user]
+        return {each.name: each.line for each in closing if each.line and each.line.is_on}
+
     def _changes(self, lines: Sequence[User]) -> list[LineChange]:
         return line_changes(self._service.store, lines, self._recorded_names())
 
@@ -192,10 +211,6 @@ class UserFiles:
             lambda old: None if old == text else text,
             forward_to_leader=True,
         )
-
-
-def _only(lines: Mapping[str, User], names: Iterable[str]) -> dict[str, User]:
-    return {name: lines[name] for name in names if name in lines}
 
 
 def _text(user: User | None) -> bytes:

@@ -72,6 +72,15 @@ class KnownFiles:
         )
         return KnownFile(*stamp, digest, next((each.origin for each in same), Origin.NEW))
 
+    def sent_copies_among(self, files: Iterable[KnownFile]) -> list[KnownFile]:
+        """The rows of sent copies that have the content of one of these files."""
+        digests = {each.digest for each in files}
+        return [each for each in self.files if each.is_sent_copy and each.digest in digests]
+
+    def without_sent_copies(self, but: Iterable[KnownFile]) -> list[KnownFile]:
+        """All rows, but of sent copies only those that are among these files."""
+        return [*(e for e in self.files if not e.is_sent_copy), *self.sent_copies_among(but)]
+
     def replace(self, files: Iterable[KnownFile]) -> None:
         """Make these files the durable record. Raises OSError."""
         files = [*files]

@@ -4,8 +4,8 @@ The node reads such a file only at its first start, because its log has every wr
 a new file, which replaces the old one once it is complete and synced. After a failure, the old file
 and LASTSAVE are unchanged.
 
-Rule: a save overwrites only what this node has saved, or has last sent to ``redis-cli --rdb``. Any
-other dump is renamed, and stays.
+Rule: a save overwrites only what this node has saved. Any other dump is renamed, and stays. Of those
+that ``redis-cli --rdb`` has fetched from this node, only the last stays.
 """
 
 from __future__ import annotations
@@ -115,6 +115,7 @@ class RdbSaver:
 
     def save_at_shutdown(self) -> None:
         """With save points, write the last dump, as Redis does. A failure is only logged."""
+        self.record_sent_copy(None)  # whoever brings it back from now on wants to restore it
         if not self.points:
             return
         self._is_stopping = True  # a service manager waits only for seconds
@@ -124,22 +125,21 @@ class RdbSaver:
         with suppress(BadRequestError):
             self.save()
 
-    def record_sent_copy(self, copy: Path) -> None:
-        """Remember a file that a client is about to get: a backup job may put it in the dump's place."""
+    def record_sent_copy(self, copy: Path | None) -> None:
+        """Remember the file that a client is about to get: a backup job may put it in the dump's place.
+
+        The last one is forgotten, unless it is the dump by now.
+        """
         path = self._path
         with self._record_lock, suppress(OSError):  # the client gets its copy on a full disk too
             record = KnownFiles(self._data_dir)
-            if not record.exists:
+            if not record.exists or not (copy or any(each.is_sent_copy for each in record.files)):
                 return
-            files = [each for each in record.files if not each.is_sent_copy]
-            # Only the last copy is remembered, and an earlier one if it is the dump by now.
-            if path.is_file() and (dump := record.identify(path)).origin is Origin.SAVED:
-                files = [
-                    each for each in files if (each.name, each.origin) != (dump.name, dump.origin)
-                ]
-                files.append(dump)
-            sent = record.identify(copy, path.name)._replace(modified_ns=0, origin=Origin.SAVED)
-            record.replace([*files, sent])
+            files = record.without_sent_copies([record.identify(path)] if path.is_file() else [])
+            if copy is not None:
+                sent = record.identify(copy, path.name)._replace(modified_ns=0, origin=Origin.SAVED)
+                files = [*dict.fromkeys((*files, sent))]
+            record.replace(files)
 
     def _mark_ended(self) -> None:
         with self._idle:
@@ -198,8 +198,10 @@ class RdbSaver:
             if old is not None:
                 with suppress(OSError):  # a backup job may read it as another user
                     shutil.copymode(path, draft)
-            if old is not None and old.origin is not Origin.SAVED and not is_aborted_copy(path):
-                self._set_aside(old)
+                if record.sent_copies_among([old]):  # it may have been put there to restore it
+                    self._keep_as(path.with_name(f"{path.name}.fetched"))
+                elif old.origin is not Origin.SAVED and not is_aborted_copy(path):
+                    self._set_aside(old)
             record.replace([*(each for each in record.files if each != new), new])
             with freed_in_steps(path):
                 draft.replace(path)
@@ -216,12 +218,16 @@ class RdbSaver:
         )
         record.replace([*others, new])
 
-    def _set_aside(self, old: KnownFile) -> None:
-        kept = self._path.with_name(f"{old.name}.kept-{old.digest[:12] or old.modified_ns}")
+    def _keep_as(self, kept: Path) -> None:
+        kept.unlink(missing_ok=True)
         try:
             os.link(self._path, kept)  # so that a crash leaves a dump under the usual name
         except OSError:  # the file system has no hard links, or it is another user's file
             self._path.replace(kept)
+
+    def _set_aside(self, old: KnownFile) -> None:
+        kept = self._path.with_name(f"{old.name}.kept-{old.digest[:12] or old.modified_ns}")
+        self._keep_as(kept)
         if old.origin is Origin.ORIGINAL:
             log.info(
                 "the dump that Redis left is now %s: delete it when you no longer need it", kept

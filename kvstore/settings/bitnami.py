@@ -26,7 +26,8 @@ from raft.storage.wal_format import IDENTITY_NAME
 
 ROOT = Path("/")
 PRODUCTS: Final = ("REDIS", "VALKEY", "KEYDB")
-_REDIS_FILES: Final = ("*.rdb", "*.aof", "appendonlydir")
+_REDIS_FILES: Final = ("*.rdb", "*.aof", "appendonlydir/*")
+_LOADED_FILES: Final = ("dump.rdb", "appendonly.aof", "appendonlydir/*")  # by default
 _STORES: Final = (IDENTITY_NAME, f"kv-stores/*/{IDENTITY_NAME}")
 # The directive that takes a variable's value as it is.
 _DIRECTIVES: Final = {
@@ -79,7 +80,8 @@ def translate(environ: Mapping[str, str], own_dir: Path, *, has_file: bool) -> B
 
     ``own_dir`` is the image's data directory. ``has_file`` says whether the command names a settings file.
     """
-    volume, warnings = _choose_volume(environ, own_dir)
+    volume = Path(named) if (named := variable(environ, "DATA_DIR")[1]) else _find_volume()
+    data_dir, warnings = _choose_directory(volume, own_dir)
     directives: list[Directive] = []
     variables = [*_variable_directives(environ), *_tls_directives(environ)]
     if not has_file and (conf := _mounted("mounted-etc/{}.conf") or _mounted("etc/{}.conf")):
@@ -104,14 +106,7 @@ def translate(environ: Mapping[str, str], own_dir: Path, *, has_file: bool) -> B
         )
     if os.path.exists(own_dir / IDENTITY_NAME):
         directives = [each for each in directives if _applies_after_upgrade(each, warnings)]
-        if volume not in (None, own_dir):
-            warnings.append(
-                f"this node keeps its data in {own_dir}, where it found it, and does not use {volume}. "
-                f"Unless {own_dir} is a named volume, a new container loses that data. Stop the node, "
-                f"and move all files from {own_dir} to {volume}"
-            )
-        volume = None
-    return BitnamiSettings(volume or own_dir, directives, warnings)
+    return BitnamiSettings(data_dir, directives, warnings)
 
 
 def _applies_after_upgrade(directive: Directive, warnings: list[str]) -> bool:
@@ -128,19 +123,25 @@ def _applies_after_upgrade(directive: Directive, warnings: list[str]) -> bool:
     return directive.name != "dir"
 
 
-def _choose_volume(environ: Mapping[str, str], own_dir: Path) -> tuple[Path | None, list[str]]:
-    """Bitnami's data directory, or None for the image's own, and warnings."""
-    name, named = variable(environ, "DATA_DIR")
-    volume = Path(named) if named else _find_volume()
-    if volume is None or volume.absolute() == own_dir or os.path.exists(own_dir / IDENTITY_NAME):
-        return volume, []
-    source = f"{name}={named}" if named else str(volume)
-    if _has_any(volume, (*_REDIS_FILES, *_STORES)):
-        unused = f"this node uses {source}, and does not load Redis' files in {own_dir}"
-        return volume, [unused] * _has_any(own_dir, _REDIS_FILES)
-    if _has_any(own_dir, (*_REDIS_FILES, *_STORES)):
-        return None, [f"{source} is not used: it has no data, and {own_dir} has"]
-    return volume, []
+def _choose_directory(volume: Path | None, own_dir: Path) -> tuple[Path, list[str]]:
+    """The data directory, which is Bitnami's or the image's own, and warnings."""
+    if volume is None or volume.absolute() == own_dir:
+        return own_dir, []
+    if os.path.exists(own_dir / IDENTITY_NAME):  # rule 2
+        return own_dir, [
+            f"this node keeps its data in {own_dir}, where it found it, and does not use {volume}. "
+            f"Unless {own_dir} is a named volume, a new container loses that data. Stop the node, "
+            f"and move all files from {own_dir} to {volume}"
+        ]
+    # A store comes before Redis' files, so that no later file changes the choice.
+    places = (volume, _STORES), (own_dir, _STORES), (volume, _REDIS_FILES), (own_dir, _LOADED_FILES)
+    chosen = next((place for place, patterns in places if _has_any(place, patterns)), volume)
+    if chosen == own_dir:
+        return own_dir, [
+            f"{volume} (REDIS_DATA_DIR, or Bitnami's volume) is not used: the data is in {own_dir}"
+        ]
+    unused = f"this node uses {volume}, and does not load Redis' files in {own_dir}"
+    return volume, [unused] * _has_any(own_dir, _REDIS_FILES)
 
 
 def _find_volume() -> Path | None:

@@ -368,7 +368,7 @@ def test_later_dump_stops_the_node_and_is_loaded_as_the_error_says(tmp_path: Pat
         ),
     ],
 )
-def test_backup_job_neither_stops_the_next_start_nor_leaves_copies(
+def test_backup_job_neither_stops_the_next_start_nor_piles_up_copies(
     tmp_path: Path, job: str
 ) -> None:
     for night in range(3):
@@ -381,7 +381,23 @@ def test_backup_job_neither_stops_the_next_start_nor_leaves_copies(
             subprocess.run(
                 ["sh", "-c", f"{cli}; {job}"], cwd=tmp_path, check=True, capture_output=True
             )
-    assert not [*tmp_path.glob("dump.rdb.*")]
+    assert [each.name for each in tmp_path.glob("dump.rdb.*")] == ["dump.rdb.fetched"]
+
+
+@pytest.mark.cluster
+@pytest.mark.exhaustive
+@pytest.mark.skipif(not shutil.which("redis-cli"), reason="needs redis-cli")
+def test_fetched_dump_that_is_put_back_after_a_stop_is_not_passed_over(tmp_path: Path) -> None:
+    with started(tmp_path) as node:
+        client_of(node).set("k", "v")
+        job = ["redis-cli", "-p", str(node.port), "--rdb", tmp_path / "last"]
+        subprocess.run(job, check=True, capture_output=True)
+        client_of(node).flushall()
+        stop(node)
+    (tmp_path / "last").rename(tmp_path / "dump.rdb")
+
+    with started(tmp_path) as node:
+        assert node.exit_status() == EXIT_CONFIG
 
 
 @pytest.mark.cluster

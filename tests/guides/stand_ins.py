@@ -92,7 +92,7 @@ def apt_get(*arguments: str) -> None:
     assert {*packages} <= {"git", "prometheus", "python3-venv", "rclone", "redis-tools"}, packages
     if "rclone" in packages and not (PROGRAMS / "rclone").exists():
         (PROGRAMS / "rclone").symlink_to("stand-ins")
-    if "prometheus" in packages:
+    if "prometheus" in packages and not (PROGRAMS / "promtool").exists():
         (PROGRAMS / "promtool").symlink_to("stand-ins")
         Path("/etc/prometheus").mkdir(exist_ok=True)
         subprocess.run(["useradd", "--system", "prometheus"], stderr=subprocess.DEVNULL)

@@ -1463,8 +1463,8 @@ MUTANTS: Final = (
         "flush-forgets-sets",
         "a key that was saved, and is then set together with others, is not saved again",
         "kvstore/data/engine/keyspace.py",
-        "        self.dirty.touch_all(names)\n",
-        "",
+        "self.dirty.touch_all(names), self.overheads.key_bytes\n",
+        "{}, self.overheads.key_bytes\n",
         "tests/kvstore/protocol/test_fast_path.py::test_sets_when_done_together_then_all_is_as_after_one_by_one",
     ),
     # ---- Collections ----

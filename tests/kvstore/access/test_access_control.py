@@ -26,7 +26,7 @@ from kvstore.access.access_control import (
     is_loopback,
 )
 from kvstore.access.command_rules import level_of_rule
-from kvstore.access.users import User, hash_password, replicated_user
+from kvstore.access.users import User, hash_password, parse_stored_user, replicated_user
 from kvstore.commands.registry import crc16_slot
 from kvstore.errors import ForbiddenError, WrongPasswordError
 from kvstore.protocol.resp import encode_request
@@ -756,6 +756,24 @@ def test_single_node_with_a_password_admits_a_remote_nopass_user_but_no_disabled
     assert [reply == b"+OK" for reply in replies] == [False, False, True]
     with pytest.raises(redis.exceptions.NoPermissionError):
         client(server, password="pw").execute_command("DELETE", "k")
+
+
+def test_line_that_is_not_imported_admits_no_more_than_the_open_user(
+    server: TCPServer, monkeypatch: pytest.MonkeyPatch
+):
+    acl(server, "SETUSER", "app", "on", "nopass", "~*", "+get")
+    access = server.service.access
+    lines = {"default": "on >pw ~* +get", "app": "on >pw ~* +@all"}
+    access.early_lines = {name: parse_stored_user(name, text) for name, text in lines.items()}
+    access.locked_names = frozenset(lines)
+
+    for name in lines:
+        assert first_reply(server, f"AUTH {name} other").startswith(b"-WRONGPASS")
+        assert client(server, user=name, password="pw").get("k") is None
+        with pytest.raises(redis.exceptions.NoPermissionError):
+            client(server, user=name, password="pw").flushall()
+    monkeypatch.setattr(ClientSocket, "is_untrusted_remote", True)
+    assert not [name for name in lines if first_reply(server, f"AUTH {name} pw").startswith(b"+OK")]
 
 
 SENTINEL_QUERIES = (

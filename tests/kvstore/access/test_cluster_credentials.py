@@ -69,7 +69,11 @@ def test_password_when_one_node_still_takes_it_then_that_node_is_named(tmp_path:
 
 @pytest.mark.parametrize(
     ("lines", "login"),
-    [("user default on >a ~* &* +@all\n", "a"), (f"user default off\n{ADMIN}", "admin a")],
+    [
+        ("user default on >a ~* &* +@all\n", "a"),
+        (f"user default off\n{ADMIN}", "admin a"),
+        ("user default off\nuser ops on nopass ~* &* +@all\n", "ops any"),
+    ],
 )
 def test_acl_file_when_it_closes_an_open_node_then_its_own_login_works(
     tmp_path: Path, lines: str, login: str

@@ -18,6 +18,7 @@ from kv_store_server import main
             "backup-every is set twice, in lines 1 and 3",
         ),
         ('host = "a\nport = 1\n', "in the value of host"),
+        (f'acl-file = "{__file__}"', "line 1"),
         ('password-file = "missing"', "--password-file"),
         ('host = "0.0.0.0"\nport = 7003\njoin = ["127.0.0.1:7033"]', "none of 127.0.0.1:7033 is"),
     ],

@@ -222,9 +222,12 @@ def test_bitnamis_volume_is_used_unless_the_node_has_data_already(tmp_path, monk
     ("files", "used", "warning"),
     [
         ((), "named", ""),
-        (("own/dump.rdb",), "own", "is not used: it has no data"),
-        (("own/kv-stores/a.rdb.d/identity.json",), "own", "is not used: it has no data"),
+        (("own/dump.rdb",), "own", "is not used"),
+        (("own/kv-stores/a.rdb.d/identity.json",), "own", "is not used"),
         (("named/dump.rdb",), "named", ""),
+        (("own/appendonlydir/appendonly.aof.manifest",), "own", "is not used"),
+        (("own/kv-stores/a.rdb.d/identity.json", "named/backup.rdb"), "own", "is not used"),
+        (("own/old-backup.rdb",), "named", "does not load Redis' files"),
         (("named/identity.json", "own/dump.rdb"), "named", "does not load Redis' files"),
     ],
 )
@@ -236,7 +239,7 @@ def test_data_dir_variable_never_hides_the_data_in_silence(tmp_path, files, used
 
     settings = parse_settings([f"--data-dir={tmp_path}/own", *IMAGE[1:]], environ)
 
-    assert settings.redis_files.dir == tmp_path / used
+    assert (settings.redis_files.dir, settings.redis_files.appendonly) == (tmp_path / used, True)
     assert [warning in each for each in settings.redis.warnings] == [True] * bool(warning)
 
 
