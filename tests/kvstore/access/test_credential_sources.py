@@ -113,8 +113,8 @@ def expected(cell: Cell) -> set[str]:
         return {""} if cell.first == "CONFIG-SET" else {"old"}
     if cell.second in OF_THE_NODE:
         return {"old", "new"} if old_is_stored else {"new"}
-    if cell.second == "acl-file" and cell.style == "flags":  # not applied, and never open
-        return {"old"} if old_is_stored else set()
+    if cell.second == "acl-file" and cell.style == "flags":  # not applied, unless default is open
+        return {"old"} if old_is_stored else {"new"}
     return {"new"}
 
 
