@@ -258,7 +258,7 @@ class AccessControl:
         self._hosts: set[tuple[str, str]] = set()  # from which clients came, and how they got in
         self._peer_port = settings.advertise_peer_port
         self._is_protected = settings.redis.is_protected
-        self._has_redis_conf = settings.redis.is_single_node
+        self._is_single_node = settings.redis.is_single_node
         self._disabling_rules = _disabling_rules(settings.redis.disabled_commands)
         # For lines of this node's files that are not applied yet: see ``kvstore/node/user_files.py``.
         self.locked_names: frozenset[str] = frozenset()  # these users need a password here
@@ -335,7 +335,7 @@ class AccessControl:
     def _is_trusted(self, client: AclClient) -> bool:
         """Whether the client may use an account that has no password."""
         # Redis' protected mode ends once ``default`` has a password.
-        is_protected = self._is_protected and not (self._has_redis_conf and self._requires_login)
+        is_protected = self._is_protected and not (self._is_single_node and self._requires_login)
         return not (is_protected and client.socket.is_untrusted_remote)
 
     def _log_new_host(self, client: AclClient, how: str) -> None:
