@@ -66,7 +66,7 @@ from kvstore.node.joining import (
     load_or_create_identity,
     wrong_role_error,
 )
-from kvstore.node.load_progress import loading_reply, report_load_progress
+from kvstore.node.load_progress import loading_reply, own_loading_text, report_load_progress
 from kvstore.node.redis_data import (
     RedisDataError,
     check_redis_files,
@@ -95,7 +95,7 @@ from kvstore.settings.config import (
 from kvstore.settings.container import exec_other_program
 from kvstore.settings.parsing import CHECK_FLAG, kubernetes_service_variables, parse_settings
 from kvstore.settings.passwords import PasswordFileError
-from kvstore.settings.validation import check_files
+from kvstore.settings.validation import check_backup_settings, check_files
 from kvstore.state.local.apply_observers import SystemKeyObserver
 from kvstore.state.memory_budget import cache_bytes, use_one_malloc_arena
 from kvstore.state.state_db import StateDb
@@ -169,13 +169,7 @@ def main(argv: Sequence[str] | None = None, environ: Mapping[str, str] | None = 
     try:
         settings = parse_settings([each for each in argv if each != CHECK_FLAG], environ)
         if CHECK_FLAG in argv:
-            check_files(settings)
-            if (
-                settings.acl_file is None
-                or settings.acl_file.exists()
-                or settings.redis.is_single_node
-            ):
-                read_user_lines(settings)  # a cluster that exists does not need the file
+            _check_config(settings)
             return 0
     except (ConfigError, PermissionError) as error:
         sys.stderr.write(f"kv_store_server.py: {error}\n")
@@ -204,6 +198,15 @@ def main(argv: Sequence[str] | None = None, environ: Mapping[str, str] | None = 
         with suppress(OSError):
             (settings.data_dir / "exit-status").write_text(f"{os.getpid()} {exit_status}\n")
     return exit_status
+
+
+def _check_config(settings: Settings) -> None:
+    """Raises ConfigError or PermissionError if these settings would stop a node, or its backups."""
+    check_files(settings)
+    check_backup_settings(settings)
+    is_absent = settings.acl_file is not None and not settings.acl_file.exists()
+    if not is_absent or settings.redis.is_single_node:  # a cluster that exists needs no ACL file
+        read_user_lines(settings)
 
 
 def _warn_of_unsafe_settings(settings: Settings) -> None:
@@ -435,6 +438,8 @@ class Server:
     def _load_state(self) -> StoreMachine:
         """Load the saved keys. The machine of a witness stays empty."""
         finish_load(self._settings)
+        if self._http is not None:
+            self._http.startup_status = partial(own_loading_text, self._settings.data_dir)
         with report_load_progress(self._settings.data_dir, self._clock) as progress:
             return StoreMachine(self._state, self._clock, progress)
 
@@ -499,7 +504,7 @@ class Server:
             return True
         me = joining_member(self._node.identity, settings)
         listener = UnjoinedNodeListener(me, settings, self._clock)
-        listener.waits_for = reason
+        listener.waits_for, listener.member_status = reason, self._node.status
         if self._http is not None:
             self._http.startup_status = lambda: listener.waits_for
         listener.open(*self._clients.sockets)

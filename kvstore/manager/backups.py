@@ -175,6 +175,11 @@ def _format_mib(count: object) -> str:
     return f"{count / 1024**2:.1f} MiB" if isinstance(count, int) else "an unknown size"
 
 
-if __name__ == "__main__":  # the child of ``_verify_in_background``
+def main() -> None:
+    """Verify a backup, as the child of ``_verify_in_background``."""
     with in_background(int(sys.argv[2])):
         verify_backup(Path(sys.argv[1]))
+
+
+if __name__ == "__main__":
+    main()

@@ -18,6 +18,7 @@ from typing import Final
 
 from kvstore.commands.text_protocol import encode_line
 from kvstore.errors import NoPrimaryError
+from kvstore.health.node_checks import loading_text
 from kvstore.sd_notify import extend_start_timeout
 from kvstore.state.state_schema import LoadProgress
 from raft.util.clock import Clock
@@ -64,6 +65,11 @@ def read_load_progress(directory: Path, pid: int) -> float | None:
         if writer_pid == pid:
             return loaded / total
     return None
+
+
+def own_loading_text(directory: Path) -> str:
+    """Why this process is not ready while it loads its state, and just after that."""
+    return f"this node {loading_text(read_load_progress(directory, os.getpid()) or 0.0)}"
 
 
 def loading_reply(directory: Path, member_id: str, request: bytes) -> bytes:

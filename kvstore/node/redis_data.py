@@ -181,7 +181,7 @@ def _check_for_changes(settings: Settings, found: FoundFiles) -> None:
     if copied:
         log.warning(
             "%s: this was copied or touched, or `redis-cli --rdb` wrote it. The node knows its content, "
-            "and does not load it again. %s",
+            "and keeps its own keys. After a backup job, you need to do nothing. %s",
             _names(copied),
             _cure(settings, found, copied),
         )

@@ -71,7 +71,7 @@ class UserFiles:
         """Make the users ready for clients. Returns what that still waits for; "" when it is done."""
         service = self._service
         if self._must_wait and not service.has_caught_up:
-            return _AWAITS_LOG
+            return "; ".join(filter(None, (_AWAITS_LOG, service.node.status().trouble)))
         if self._must_wait and len(service.node.membership.members) > 1:
             self._applies = False  # whatever its flags say: rule 2
         is_due = self._must_wait and self._applies

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -38,6 +39,8 @@ AOF_IMPORT_ADVICE: Final = (
 )
 EMPTY: Final = "it is empty, as old versions of Redis left some"  # why a key is not stored
 _CHUNK_BYTES: Final = 1 << 20
+_EOF_MARK_BYTES: Final = 40
+_MARKED_END: Final = re.compile(rb"\xff.{8}[0-9a-f]{40}", re.DOTALL)
 
 
 class LibraryCode(NamedTuple):
@@ -61,7 +64,7 @@ def verify_checksum(
     data: mmap, size_bytes: int | None = None, on_chunk: Callable[[], None] = lambda: None
 ) -> None:
     """Raises RdbError if the checksum of the file, or of a snapshot at its beginning, is wrong."""
-    size_bytes = size_bytes or len(data)
+    size_bytes = size_bytes or _dump_size_bytes(data)
     end = size_bytes - rdb.CHECKSUM_BYTES
     checksum = 0
     for start in range(0, end, _CHUNK_BYTES):
@@ -72,6 +75,12 @@ def verify_checksum(
     is_wrong = written not in (0, checksum) or size_bytes > len(data)
     if is_wrong and data[: rdb.HEADER_BYTES] >= b"REDIS0005":
         raise RdbError("it is damaged or cut off: its checksum is wrong")
+
+
+def _dump_size_bytes(data: mmap) -> int:
+    """The size of a dump without the EOF mark of a diskless sync, which ``redis-cli --rdb -`` leaves."""
+    has_mark = _MARKED_END.fullmatch(data[-(1 + rdb.CHECKSUM_BYTES + _EOF_MARK_BYTES) :])
+    return len(data) - _EOF_MARK_BYTES if has_mark else len(data)
 
 
 def is_written_by_this_store(path: Path) -> bool:

@@ -85,9 +85,11 @@ class RdbSaver:
     @property
     def unsaved_changes(self) -> int:
         """The number of changes since the last save."""
+        store = self._machine.store
         if self._revision is None and self._has_caught_up():
-            self._revision = self._machine.store.revision
-        return 0 if self._revision is None else self._machine.store.revision - self._revision
+            # Clients may have written already. Keys that the state file lacks are such changes.
+            self._revision = store.revision - min(store.dirty_count, len(store))
+        return 0 if self._revision is None else store.revision - self._revision
 
     def save(self) -> None:
         """Save in the foreground. Raises BadRequestError on failure, or if a save is running."""

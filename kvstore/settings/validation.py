@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import socket
 import sys
 from pathlib import Path
@@ -88,8 +89,9 @@ def check_setting_conflicts(settings: Settings) -> None:
     _check_tls(settings)
     if settings.in_memory and settings.data_dir.parent.parent != MEMORY_DIR:
         raise ConfigError("--in-memory keeps nothing on disk: use either it or --data-dir")
-    may_bootstrap = settings.primary or (settings.bootstrap_expect and not settings.learner)
-    if settings.restore_from is not None and not may_bootstrap:
+    # With only --join, the node waits for another one to restore the same backup.
+    has_peers = (settings.bootstrap_expect or settings.join_is_given) and not settings.learner
+    if settings.restore_from is not None and not (settings.primary or has_peers):
         raise ConfigError("--restore-from creates a cluster: add --primary or --bootstrap-expect")
     if settings.backup_command and not settings.backup_every_s:
         raise ConfigError("--backup-command runs after each scheduled backup: add --backup-every")
@@ -195,6 +197,16 @@ def check_files(settings: Settings) -> None:
             Certificates(settings.tls)
     except (PasswordFileError, CertificateError) as error:
         raise ConfigError(str(error)) from None
+
+
+def check_backup_settings(settings: Settings) -> None:
+    """Raises ConfigError if backups would fail. A node starts all the same, and reports a problem."""
+    if settings.backup_command and shutil.which(settings.backup_command[0]) is None:
+        raise ConfigError("--backup-command: its program is missing, or not executable")
+    path = settings.backup_to
+    there = next(each for each in (path, *path.absolute().parents) if os.path.exists(each))
+    if "backup-to" in settings.origins and not (there.is_dir() and os.access(there, os.W_OK)):
+        raise ConfigError(f"--backup-to: {there} is no directory that this user can write to")
 
 
 def _check_data_dir(path: Path) -> None:

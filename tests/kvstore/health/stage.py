@@ -49,9 +49,11 @@ class Stage:
         self.primary, self.watched, self.third = cluster.nodes
         self.admin = self.primary.connect()
 
+    def url_of(self, path: str) -> str:
+        return f"http://127.0.0.1:{self._http_ports[1]}{path}"
+
     def fetch(self, path: str) -> str:
-        url = f"http://127.0.0.1:{self._http_ports[1]}{path}"
-        with urllib.request.urlopen(url, timeout=ANSWER_S) as answer:
+        with urllib.request.urlopen(self.url_of(path), timeout=ANSWER_S) as answer:
             return answer.read().decode()
 
     def health(self):

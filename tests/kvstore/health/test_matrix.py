@@ -43,6 +43,7 @@ from raft.storage.disk import RecoverableDiskError
 from raft.transport.tls import Certificates
 from tests.kvstore.health.stage import Stage, cure_command, printed, provokes
 from tests.raft.support.certificates import make_certificates
+from tests.support.browser import CHROMIUM, Browser
 from tests.support.cluster import SHORT_TIMERS, Cluster
 from tests.support.local_cluster import Client, Node, local_cluster
 from tests.support.older_server import older_program
@@ -478,6 +479,42 @@ def test_every_tool_names_the_problem_until_it_is_cured(name, start):
         assert all(verdict in shown[t] for t in ("STATUS", "top", "status")), shown
 
     stage.await_silence()
+
+
+# The incidents that concern one node: the nodes that the page then draws as gone, and its words.
+DRAWN = {
+    "node_dead": (["node3"], "node3 does not answer"),
+    "learner_gone": (["node4"], "node4"),
+    "node_slow": ([], "node3 is slow"),
+    "disk_takes_no_writes": ([], "node3"),
+    "disk_slow": ([], "the disk is slow"),
+    "snapshot_does_not_fit": ([], "a snapshot can't be received"),
+    "clock_wrong": ([], "60 s ahead"),
+    "entry_needs_a_newer_version": ([], "needs version 99"),
+    "memory_of_one_node_is_bad": ([], "differs"),
+    "node_has_no_primary": ([], "node3"),
+}
+
+
+@pytest.mark.exhaustive
+@pytest.mark.skipif(CHROMIUM is None, reason="needs chromium")
+@pytest.mark.parametrize("name", DRAWN)
+def test_page_draws_what_its_text_says(name, start):
+    code, _, flags, play = INCIDENTS[name]
+    gone, words = DRAWN[name]
+    stage = start(*flags)
+
+    with Browser() as browser, play(stage):
+        browser.open(stage.url_of("/"))
+        text = "$('problems').innerText"
+        browser.wait_for(f"{text}.includes('{code}') && {text}.includes({json.dumps(words)})")
+        color, nodes, links = browser.run(
+            "[$('verdict').className, ...['.node.gone', '.link.gone'].map(kind => "
+            "[...$('drawing').querySelectorAll(kind + ' title')].map(each => each.textContent))]"
+        )
+
+    assert color == {"critical": "bad", "warning": "warn", "info": "good"}[code.severity]
+    assert (nodes, links) == (gone, [f"node1 and {each}" for each in gone])
 
 
 @provokes(Code.NO_MAJORITY)

@@ -132,6 +132,14 @@ def test_dump_that_is_damaged_or_cut_off_is_refused(tmp_path: Path, data: mmap) 
             verify_checksum(mapped)
 
 
+def test_dump_may_end_with_the_mark_that_redis_cli_leaves_on_stdout(data: mmap) -> None:
+    marked = data[:] + b"0123456789abcdef0123" * 2
+    verify_checksum(cast(mmap, marked))
+
+    with pytest.raises(RdbError):
+        verify_checksum(cast(mmap, marked[:-1]))
+
+
 def test_dump_that_ends_within_a_key_is_refused(data: mmap) -> None:
     """Also without a checksum, as Redis may write it."""
     with pytest.raises(RdbError):

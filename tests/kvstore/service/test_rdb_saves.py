@@ -108,6 +108,12 @@ def test_changes_when_the_cluster_is_new_then_its_first_revision_is_none_of_them
     assert changes() == 1
 
 
+def test_write_before_the_first_look_at_the_changes_is_one_of_them(client: redis.Redis) -> None:
+    client.set("a", 1)
+
+    assert client.info("persistence")["rdb_changes_since_last_save"] == 1
+
+
 def test_save_when_it_fails_then_the_old_file_and_its_time_stay(
     client: redis.Redis, writer: Writer
 ) -> None:

@@ -19,6 +19,8 @@ from kv_store_server import main
         ),
         ('host = "a\nport = 1\n', "in the value of host"),
         (f'acl-file = "{__file__}"', "line 1"),
+        ('backup-every = "1h"\nbackup-command = ["no-such-program"]', "--backup-command: its"),
+        (f'backup-every = "1h"\nbackup-to = "{__file__}/a"', "--backup-to: "),
         ('password-file = "missing"', "--password-file"),
         ('host = "0.0.0.0"\nport = 7003\njoin = ["127.0.0.1:7033"]', "none of 127.0.0.1:7033 is"),
     ],

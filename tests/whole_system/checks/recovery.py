@@ -12,6 +12,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
+from kvstore.keepalive import KEEPALIVE_S
 from tests.whole_system.clients import Client
 from tests.whole_system.cluster import Cluster, Node, eventually, poll_until
 from tests.whole_system.connections import Connection, Error
@@ -234,9 +235,16 @@ def _measure(primary: Node, node: Node, count: int, pipelines: Sequence) -> Cost
     return Cost(primary.status()["commit_index"] - index, time_s)
 
 
+def _has_few_clients(cluster: Cluster) -> bool:
+    counts = (len(node.call("CLIENT", "LIST").splitlines()) for node in cluster.data_nodes)
+    return max(counts) <= SPARE_COUNT
+
+
 def _count_resources(cluster: Cluster) -> Findings:
     """Threads, sockets and files. Idle threads that wait for the next client have a limit of their own."""
     time.sleep(2)
+    # Only keepalive finds the connections that a client has closed while it had no network.
+    poll_until(lambda: _has_few_clients(cluster), 2 * KEEPALIVE_S + 10, 5)
     findings: Findings = {}
     for node, role in _roles(cluster):
         names = (re.sub(r"-(node)?\d+$", "", task.thread.name) for task in node.program.tasks)

@@ -11,6 +11,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 
 from tests.whole_system.kernel.descriptors import (
     FIRST_FD,
@@ -84,7 +85,8 @@ class Program(Process):
             report_exception("the main thread")
             status = 1
         if isinstance(status, str):
-            sys.stderr.write(f"{status}\n")
+            with suppress(OSError):  # as CPython does, if the parent has gone
+                sys.stderr.write(f"{status}\n")
             status = 1
         for thread in list_threads():
             if not thread.daemon and thread is not current_thread():

@@ -75,8 +75,10 @@ function show(status) {
   while ($("database").length < status.databases) $("database").add(new Option($("database").length));
   showBackup(status);
   showProblems(status);
+  const unapplied = primary ? 0 : status.last_index - status.applied_index;
+  const keys = plural(status.keys, "key") + (unapplied > 0 ? " so far, and a log that is not applied yet" : "");
   const holds = status.role === "WITNESS" ? "the witness, which has no data"
-    : `${plural(status.keys, "key")}, ${plural(status.clients, "client")}, ${byteSize(status.memory_bytes)} of data, last sync ${latency(status.sync_ms)}`;
+    : `${keys}, ${plural(status.clients, "client")}, ${byteSize(status.memory_bytes)} of data, last sync ${latency(status.sync_ms)}`;
   say($("about"), `This page is from ${status.node_id}: ${holds}, version ${status.version}`,
     ...primary && primary !== status.node_id ? [". To see how far each node is behind, open ", pageOf(status.primary, status)] : []);
   $("members").replaceChildren(...status.members.map(member => make("tr", {},

@@ -1,0 +1,151 @@
+"""Each way in which people make a Redis file, by each server, and each way in which they bring it back.
+
+The file always has the key ``old``. A node that has run before has the key ``own``. It must never
+serve one in place of the other without being told to.
+"""
+
+from __future__ import annotations
+
+import itertools
+import re
+import shutil
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+import redis
+
+from cluster_manager import main
+from kvstore.settings.config import EXIT_CONFIG
+from tests.dumps.test_changing_the_image import client_of, started, stop
+from tests.dumps.test_servers import PROGRAMS
+from tests.support.cluster import eventually
+from tests.support.real_redis import real_redis
+from tests.support.sampling import seeded_sample
+
+pytestmark = [
+    pytest.mark.cluster,
+    pytest.mark.skipif(not shutil.which("redis-cli"), reason="needs redis-cli"),
+]
+
+NODE, AOF = "a node", "a copy of appendonlydir"
+# The shell commands that leave the file in the server's directory.
+WAYS = {
+    "SAVE": "$CLI SAVE",
+    "BGSAVE": "$CLI BGSAVE",
+    "a save point": "$CLI CONFIG SET save '1 1'",
+    "--rdb to a file": "$CLI --rdb dump.rdb",
+    "--rdb to stdout": "$CLI --rdb - > fetched && mv fetched dump.rdb",
+    AOF: "true",
+}
+
+
+@contextmanager
+def running(maker: str, directory: Path, way: str) -> Iterator[int]:
+    if maker == NODE:
+        with started(directory) as node:
+            client_of(node)
+            yield node.port
+    else:
+        flags = "--repl-diskless-sync-delay", "0", "--appendonly", "yes" if way == AOF else "no"
+        with real_redis(directory, *flags, "--appendfsync", "always", program=maker) as port:
+            yield port
+
+
+def make_file(maker: str, way: str, directory: Path) -> Path:
+    """The file or directory, copied while its server still runs."""
+    directory.mkdir()
+    with running(maker, directory, way) as port, redis.Redis(port=port, protocol=2) as client:
+        client.set("old", "1")
+        command = f"CLI='redis-cli -p {port}'; {WAYS[way]}"
+        subprocess.run(["sh", "-c", command], cwd=directory, check=True, capture_output=True)
+        made = directory / ("appendonlydir" if way == AOF else "dump.rdb")
+        eventually(made.exists, "the file is there")
+        return copy_into(directory / "copy", made)
+
+
+def copy_into(directory: Path, source: Path) -> Path:
+    directory.mkdir(exist_ok=True)
+    return Path(
+        (shutil.copytree if source.is_dir() else shutil.copy)(source, directory / source.name)
+    )
+
+
+def directive_for(file: Path) -> str:
+    return f"appendonly {'yes' if file.is_dir() else 'no'}"
+
+
+def check_choice(file: Path, data: Path) -> None:
+    """The node does not guess. Its first cure keeps its keys, and its second loads the file."""
+    with started(data, directive_for(file)) as node:
+        assert node.exit_status() == EXIT_CONFIG
+    harmless, _, replacing = node.output.partition("To replace the node's keys")
+    assert "To go on with the node's keys" in harmless
+
+    (data / file.name).rename(data.parent / "away")
+    with started(data, directive_for(file)) as node:
+        assert client_of(node).keys() == [b"own"]
+
+    copy_into(data, file)
+    subprocess.run(["sh", "-c", re.findall("run `(.*?)`", replacing)[0]], check=True)
+    with started(data, directive_for(file)) as node:
+        assert client_of(node).keys() == [b"old"]
+
+
+def first_start(file: Path, data: Path) -> None:
+    copy_into(data, file)
+    with started(data, directive_for(file)) as node:
+        assert client_of(node).keys() == [b"old"]
+        client_of(node).set("own", "1")
+    with started(data, directive_for(file)) as node:
+        assert sorted(client_of(node).keys()) == [b"old", b"own"]
+
+
+def restart(file: Path, data: Path) -> None:
+    with started(data, directive_for(file)) as node:
+        client_of(node).set("own", "1")
+        stop(node)
+    copy_into(data, file)
+    check_choice(file, data)
+
+
+def kill(file: Path, data: Path) -> None:
+    with started(data, directive_for(file)) as node:
+        client_of(node).set("own", "1")
+        copy_into(data, file)
+    check_choice(file, data)
+
+
+def run_import(file: Path, data: Path) -> None:
+    """``import`` reads no append-only files, and says how to get their keys."""
+    with started(data) as node:
+        client_of(node).set("own", "1")
+        status = main(["import", str(file), "--endpoints", f"127.0.0.1:{node.port}"])
+        expected = (1, [b"own"]) if file.is_dir() else (0, [b"old", b"own"])
+        assert (status, sorted(client_of(node).keys())) == expected
+
+
+USES = {"first start": first_start, "restart": restart, "kill": kill, "import": run_import}
+CELLS = [
+    cell
+    for cell in itertools.product((*PROGRAMS, NODE), WAYS, USES)
+    if cell[:2] != (NODE, AOF)  # a node writes none
+]
+
+
+@pytest.mark.parametrize(
+    "cell",
+    seeded_sample(CELLS, every=23),
+    ids=lambda cell: ", ".join((Path(cell[0]).name, *cell[1:])),
+)
+def test_file_is_loaded_or_its_node_asks_which_keys_are_meant(cell, tmp_path: Path, capsys) -> None:
+    maker, way, use = cell
+    file = make_file(maker, way, tmp_path / "maker")
+    (data := tmp_path / "data").mkdir()
+
+    USES[use](file, data)
+
+    if (way, use) == (AOF, "import"):
+        assert "append-only" in capsys.readouterr().err

@@ -1,0 +1,96 @@
+"""Each way in which Compose files start and stop Redis ends with a dump of the last write.
+
+The image's entry point and scripts run as process 1 of a namespace. Only their paths differ.
+"""
+
+from __future__ import annotations
+
+import itertools
+import json
+import os
+import re
+import shlex
+import shutil
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import psutil
+import pytest
+import redis
+
+from kvstore.manager.manager import SERVER_SCRIPT
+from kvstore.manager.ports import find_free_ports
+from tests.dumps.test_replay import contents_of_dump
+from tests.support.cluster import WAIT_TIMEOUT_S, eventually
+from tests.support.program import ROOT
+from tests.support.sampling import seeded_sample
+
+pytestmark = [
+    pytest.mark.cluster,
+    pytest.mark.skipif(not shutil.which("tini"), reason="needs tini"),
+]
+
+DOCKERFILE = (ROOT / "deploy/Dockerfile").read_text()
+ENTRYPOINT = json.loads(re.findall(r"^ENTRYPOINT (.+)$", DOCKERFILE, re.MULTILINE)[0])
+UNSHARE = "unshare", "--map-root-user", "--pid", "--fork", "--kill-child", "--mount-proc"
+# The container's whole command line. IMAGE is the entry point, and FLAGS are Redis' directives.
+COMMANDS = {
+    "flags": "IMAGE FLAGS",
+    "redis-server": "IMAGE redis-server FLAGS",
+    "valkey-server": "IMAGE valkey-server FLAGS",
+    "sh -c": "IMAGE sh -c 'redis-server FLAGS'",
+    "sh -c with exec": "IMAGE sh -c 'exec redis-server FLAGS'",
+    "sh -c with &&": "IMAGE sh -c 'true && redis-server FLAGS'",
+    "sh -c with ;": "IMAGE sh -c 'true; redis-server FLAGS'",
+    "sh -c with lines": "IMAGE sh -c 'echo starting\nredis-server FLAGS\n'",
+    "docker-entrypoint.sh": "IMAGE sh -c 'docker-entrypoint.sh redis-server FLAGS'",
+    "entrypoint: redis-server": "redis-server FLAGS",
+    "entrypoint: sh -c": "sh -c 'redis-server FLAGS'",
+    "init: true": "tini -- IMAGE redis-server FLAGS",
+}
+
+
+def install_programs(directory: Path, entry_point: str) -> None:
+    scripts = {
+        "kv-store-server": f"{sys.executable} {SERVER_SCRIPT}",
+        "redis-server": f"{entry_point} redis-server",
+        "docker-entrypoint.sh": entry_point,
+    }
+    directory.mkdir()
+    for name, command in scripts.items():
+        (directory / name).write_text(f'#!/bin/sh\nexec {command} "$@"\n')
+        (directory / name).chmod(0o755)
+    shell = "bash" if "ln -sf bash /bin/sh" in DOCKERFILE else "dash"
+    (directory / "sh").symlink_to(shutil.which(shell))
+
+
+@pytest.mark.parametrize(
+    "cell", seeded_sample(itertools.product(COMMANDS, ("SIGTERM", "SIGINT")), 13), ids=", ".join
+)
+def test_stop_reaches_the_node(cell: tuple[str, str], tmp_path: Path) -> None:
+    if subprocess.run([*UNSHARE, "true"], check=False).returncode:
+        pytest.skip("needs user namespaces")
+    (port,) = find_free_ports(1)
+    entry_point = shlex.join(each.replace("/data", str(tmp_path)) for each in ENTRYPOINT)
+    install_programs(tmp_path / "bin", entry_point)
+    flags = f"--bind 127.0.0.1 --port {port} --save 3600 1"
+    command = COMMANDS[cell[0]].replace("IMAGE", entry_point).replace("FLAGS", flags)
+    environ = {"PATH": f"{tmp_path}/bin:{os.environ['PATH']}", "HOME": str(tmp_path)}
+    log = tmp_path / "log"
+    with log.open("w") as file:
+        container = subprocess.Popen(
+            [*UNSHARE, *shlex.split(command)], cwd=tmp_path, env=environ, stdout=file, stderr=file
+        )
+    try:
+        eventually(lambda: "Ready to accept" in log.read_text(), "it serves", explain=log.read_text)
+        redis.Redis(port=port, protocol=2).set("last", "1")
+
+        psutil.Process(container.pid).children()[0].send_signal(signal.Signals[cell[1]])
+
+        assert container.wait(WAIT_TIMEOUT_S) == 0, log.read_text()
+    finally:
+        container.kill()
+        container.wait()
+    assert contents_of_dump(tmp_path / "dump.rdb") == {(0, b"last"): (b"1", 0)}

@@ -1,0 +1,170 @@
+"""A node that waits says what it has and what it waits for, in each place where people look."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import urllib.error
+import urllib.request
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+
+from kvstore.client.login import Login
+from kvstore.manager.node_client import use_login
+from kvstore.manager.ports import find_free_ports
+from kvstore.manager.remote_cluster import ClusterOperator
+from kvstore.manager.status_table import render_status
+from kvstore.node import load_progress
+from kvstore.settings.address import Address
+from raft.util.clock import REAL_CLOCK
+from tests.dumps.test_replay import OLD, log_of, write
+from tests.kvstore.health.stage import printed
+from tests.support.cluster import SHORT_TIMERS, WAIT_TIMEOUT_S, Process, RespConnection, eventually
+from tests.support.sampling import seeded_sample
+
+pytestmark = pytest.mark.cluster
+
+PASSWORD = "the-password"
+
+
+class Machines:
+    """Three nodes that can be started one by one. The first is the one that waits."""
+
+    def __init__(self, directory: Path, stack: ExitStack) -> None:
+        self.directory, self._stack = directory, stack
+        *self.ports, self._http_port = find_free_ports(4)
+        self.nodes: dict[int, Process] = {}
+
+    def launch(self, number: int, *flags: str) -> None:
+        own = [f"--port={self.ports[number]}", f"--data-dir={self.directory}/node{number}"]
+        own += [f"--http-port={self._http_port}"] * (number == 0)
+        node = Process(self.directory, *flags, *own, *SHORT_TIMERS, HOME=str(self.directory))
+        self.nodes[number] = node
+        self._stack.callback(self.kill, node)
+
+    def start(self, number: int, *flags: str) -> None:
+        join = ",".join(f"127.0.0.1:{port}" for port in self.ports)
+        self.launch(number, f"--node-id=node{number}", f"--join={join}", *flags)
+
+    @staticmethod
+    def kill(node: Process) -> None:
+        node.popen.kill()
+        node.popen.wait()
+
+    def found(self, *flags: str, password: str = "") -> None:
+        for number in range(3):
+            self.start(number, "--bootstrap-expect=3", *flags)
+        self.operator().await_ready(within_s=WAIT_TIMEOUT_S)
+        with RespConnection(("127.0.0.1", self.ports[0])) as connection:
+            if password:
+                connection.ask("AUTH", password)
+            connection.ask("SET", "k", "v")
+
+    def operator(self) -> ClusterOperator:
+        return ClusterOperator([Address("127.0.0.1", port) for port in self.ports])
+
+    def _fetch(self, path: str) -> str:
+        url = f"http://127.0.0.1:{self._http_port}{path}"
+        try:
+            with urllib.request.urlopen(url, timeout=WAIT_TIMEOUT_S) as reply:
+                return reply.read().decode()
+        except urllib.error.HTTPError as error:
+            with error:
+                return error.read().decode()
+        except OSError as error:
+            return str(error)
+
+    def outputs(self) -> dict[str, str]:
+        shown = {
+            "/readyz": self._fetch("/readyz"),
+            "page": self._fetch("/status.json"),
+            "log": self.nodes[0].output,
+            "status": printed(render_status(self.operator().health(), 200)),
+        }
+        return {place: " ".join(text.split()) for place, text in shown.items()}
+
+
+@pytest.fixture
+def machines(tmp_path: Path) -> Iterator[Machines]:
+    with ExitStack() as stack:
+        yield Machines(tmp_path, stack)
+
+
+# Each makes the first node wait, and returns what all places say, and its keys in ``status``.
+
+
+def for_the_other_founders(machines: Machines) -> tuple[str, str]:
+    machines.start(0, "--bootstrap-expect=3")
+    return f"wait.*127.0.0.1:{machines.ports[1]}", "0"
+
+
+def for_a_cluster_to_join(machines: Machines) -> tuple[str, str]:
+    machines.start(0)
+    return f"127.0.0.1:{machines.ports[1]}", "0"
+
+
+def for_the_old_cluster_to_go(machines: Machines) -> tuple[str, str]:
+    machines.found()
+    machines.operator().backup(backup := machines.directory / "backup.kv")
+    for number in 0, 1:
+        machines.kill(machines.nodes[number])
+    shutil.rmtree(machines.directory / "node0")
+    machines.start(0, "--bootstrap-expect=3", f"--restore-from={backup}")
+    return f"127.0.0.1:{machines.ports[2]}.*data", "0"
+
+
+def for_a_majority_after_a_kill(machines: Machines, *flags: str, password="") -> tuple[str, str]:
+    machines.found(*flags, password=password)
+    for node in machines.nodes.values():
+        machines.kill(node)
+    machines.start(0, *flags)
+    return r"no majority.*node1.*log has \d+ entries", "?"
+
+
+def for_the_users_in_its_log(machines: Machines) -> tuple[str, str]:
+    (path := machines.directory / "users.acl").write_text(f"user default on >{PASSWORD} ~* +@all\n")
+    use_login(Login(password=PASSWORD))
+    return for_a_majority_after_a_kill(machines, f"--acl-file={path}", password=PASSWORD)
+
+
+def for_the_load_of_redis_data(machines: Machines) -> tuple[str, str]:
+    write(machines.directory, {OLD: log_of("INCR n") * 3_000_000})
+    (conf := machines.directory / "redis.conf").write_text(
+        f"dir {machines.directory}\nappendonly yes\nbind 127.0.0.1\n"
+    )
+    machines.launch(0, str(conf))
+    return r"loading Redis' data \(reading, \d+%", "?"
+
+
+WAITS = (
+    for_the_other_founders,
+    for_a_cluster_to_join,
+    for_the_old_cluster_to_go,
+    for_a_majority_after_a_kill,
+    for_the_users_in_its_log,
+    for_the_load_of_redis_data,
+)
+
+
+@pytest.mark.parametrize("wait", seeded_sample(WAITS, 5))
+def test_each_place_says_what_the_node_has_and_waits_for(wait, machines: Machines) -> None:
+    words, keys = wait(machines)
+
+    def find_silent_places() -> dict[str, str]:
+        return {k: text for k, text in machines.outputs().items() if not re.search(words, text)}
+
+    eventually(lambda: not find_silent_places(), words, explain=lambda: str(find_silent_places()))
+    status = machines.outputs()["status"]
+    assert f" {keys} {machines.ports[0]} " in status
+    assert keys == "0" or "joined" not in status
+
+
+def test_node_that_loads_its_state_says_how_far_it_is(tmp_path: Path) -> None:
+    with patch.object(load_progress, "LOG_INTERVAL_S", 0):
+        with load_progress.report_load_progress(tmp_path, REAL_CLOCK) as report:
+            report(37, 100)
+            assert load_progress.own_loading_text(tmp_path) == "this node is loading its data: 37%"
