@@ -85,6 +85,11 @@ class UserFiles:
                 self._apply_changes()
             except (KVError, RaftError) as error:
                 return f"this node can't apply the users of its files yet: {error}"
+        if self._must_wait:
+            # The next start decides by the saved state whether it has to wait. A survivor that waited
+            # for a majority could not be asked for its data.
+            with suppress(OSError):  # which is a problem of its own, SAVE_FAILS
+                service.node.save_state()
         changes = self._changes(self._lines)
         service.access.early_lines = self._early_lines(changes)
         service.access.locked_names = frozenset(each.name for each in changes if each.locks)
@@ -103,9 +108,6 @@ class UserFiles:
                 what = "its line was removed" if each.line is None else "its line has changed"
                 log.warning("user changed user=%s: %s", _shown(each), what)
             self._write(FILE_USER, each.name, _text(each.line))
-        # The next start decides by the saved state whether it has anything to do.
-        with suppress(OSError):  # which is a problem of its own, SAVE_FAILS
-            service.node.save_state()
 
     def _is_doubtful(self, change: LineChange) -> bool:
         """Whether a change from before the upgrade is only reported, because it may not be meant."""

@@ -20,10 +20,44 @@ from pathlib import Path
 
 UNIT = Path("/lib/systemd/system/redis-server.service")
 # Each setting of the unit, and how the test covers it.
-IMPOSED = ["UMask", "LimitNOFILE", "ProtectSystem", "ProtectHome", "ProtectKernelTunables", "ProtectControlGroups", "ReadWritePaths", "ReadWriteDirectories", "NoExecPaths", "ExecPaths", "CapabilityBoundingSet", "NoNewPrivileges", "User", "Group", "PrivateUsers", "MemoryDenyWriteExecute", "RestrictAddressFamilies", "SystemCallFilter", "SystemCallArchitectures", "LockPersonality", "RestrictNamespaces", "RestrictRealtime", "ProtectClock", "ProtectHostname", "ProtectKernelLogs", "ProtectKernelModules", "PrivateTmp"]  # /tmp is read-only here, which is stricter
-CHECKED = (
-    ["Type", "ExecStart", "PIDFile", "TimeoutStopSec", "Restart", "RuntimeDirectory", "RuntimeDirectoryMode"]
-)
+IMPOSED = [
+    "UMask",
+    "LimitNOFILE",
+    "ProtectSystem",
+    "ProtectHome",
+    "ProtectKernelTunables",
+    "ProtectControlGroups",
+    "ReadWritePaths",
+    "ReadWriteDirectories",
+    "NoExecPaths",
+    "ExecPaths",
+    "CapabilityBoundingSet",
+    "NoNewPrivileges",
+    "User",
+    "Group",
+    "PrivateUsers",
+    "MemoryDenyWriteExecute",
+    "RestrictAddressFamilies",
+    "SystemCallFilter",
+    "SystemCallArchitectures",
+    "LockPersonality",
+    "RestrictNamespaces",
+    "RestrictRealtime",
+    "ProtectClock",
+    "ProtectHostname",
+    "ProtectKernelLogs",
+    "ProtectKernelModules",
+    "PrivateTmp",
+]  # /tmp is read-only here, which is stricter
+CHECKED = [
+    "Type",
+    "ExecStart",
+    "PIDFile",
+    "TimeoutStopSec",
+    "Restart",
+    "RuntimeDirectory",
+    "RuntimeDirectoryMode",
+]
 # A node needs no device or other process, makes no set-id file, and has no System V IPC.
 NOT_IMPOSED = ["PrivateDevices", "ProtectProc", "RemoveIPC", "RestrictSUIDSGID"]
 

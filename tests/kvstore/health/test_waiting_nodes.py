@@ -9,12 +9,9 @@ import urllib.request
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
-from unittest.mock import patch
 
 import pytest
 
-from kvstore.client.login import Login
-from kvstore.manager.node_client import use_login
 from kvstore.manager.ports import find_free_ports
 from kvstore.manager.remote_cluster import ClusterOperator
 from kvstore.manager.status_table import render_status
@@ -27,8 +24,6 @@ from tests.support.cluster import SHORT_TIMERS, WAIT_TIMEOUT_S, Process, RespCon
 from tests.support.sampling import seeded_sample
 
 pytestmark = pytest.mark.cluster
-
-PASSWORD = "the-password"
 
 
 class Machines:
@@ -55,13 +50,11 @@ class Machines:
         node.popen.kill()
         node.popen.wait()
 
-    def found(self, *flags: str, password: str = "") -> None:
+    def found(self) -> None:
         for number in range(3):
-            self.start(number, "--bootstrap-expect=3", *flags)
+            self.start(number, "--bootstrap-expect=3")
         self.operator().await_ready(within_s=WAIT_TIMEOUT_S)
         with RespConnection(("127.0.0.1", self.ports[0])) as connection:
-            if password:
-                connection.ask("AUTH", password)
             connection.ask("SET", "k", "v")
 
     def operator(self) -> ClusterOperator:
@@ -117,18 +110,17 @@ def for_the_old_cluster_to_go(machines: Machines) -> tuple[str, str]:
     return f"127.0.0.1:{machines.ports[2]}.*data", "0"
 
 
-def for_a_majority_after_a_kill(machines: Machines, *flags: str, password="") -> tuple[str, str]:
-    machines.found(*flags, password=password)
+def for_a_majority_after_a_kill(machines: Machines, *new_flags: str) -> tuple[str, str]:
+    machines.found()
     for node in machines.nodes.values():
         machines.kill(node)
-    machines.start(0, *flags)
+    machines.start(0, *new_flags)
     return r"no majority.*node1.*log has \d+ entries", "?"
 
 
 def for_the_users_in_its_log(machines: Machines) -> tuple[str, str]:
-    (path := machines.directory / "users.acl").write_text(f"user default on >{PASSWORD} ~* +@all\n")
-    use_login(Login(password=PASSWORD))
-    return for_a_majority_after_a_kill(machines, f"--acl-file={path}", password=PASSWORD)
+    (path := machines.directory / "users.acl").write_text("user default on >password ~* +@all\n")
+    return for_a_majority_after_a_kill(machines, f"--acl-file={path}")
 
 
 def for_the_load_of_redis_data(machines: Machines) -> tuple[str, str]:
@@ -164,7 +156,6 @@ def test_each_place_says_what_the_node_has_and_waits_for(wait, machines: Machine
 
 
 def test_node_that_loads_its_state_says_how_far_it_is(tmp_path: Path) -> None:
-    with patch.object(load_progress, "LOG_INTERVAL_S", 0):
-        with load_progress.report_load_progress(tmp_path, REAL_CLOCK) as report:
-            report(37, 100)
-            assert load_progress.own_loading_text(tmp_path) == "this node is loading its data: 37%"
+    with load_progress.report_load_progress(tmp_path, REAL_CLOCK) as report:
+        report(37, 100)
+        assert load_progress.own_loading_text(tmp_path) == "this node is loading its data: 37%"

@@ -242,6 +242,9 @@ class Popen:
     def poll(self) -> int | None:
         return self.returncode
 
+    def send_signal(self, number: int) -> None:
+        self._child.send_signal(number)
+
     def wait(self, timeout: float | None = None) -> int:
         if (status := self._child.wait(timeout)) is None:
             raise subprocess.TimeoutExpired(self.args, timeout)
