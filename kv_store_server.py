@@ -504,7 +504,7 @@ class Server:
             return True
         me = joining_member(self._node.identity, settings)
         listener = UnjoinedNodeListener(me, settings, self._clock)
-        listener.waits_for, listener.member_status = reason, self._node.status
+        listener.waits_for, listener.has_log = reason, self._node.status().last_index > 0
         if self._http is not None:
             self._http.startup_status = lambda: listener.waits_for
         listener.open(*self._clients.sockets)

@@ -131,30 +131,7 @@ def unjoined_fields(
     """Return the STATUS and CLUSTER fields of a node that has not joined a cluster yet."""
     status = NodeStatus(identity, waits_for, is_witness=settings.witness)
     code = Code.CATCHING_UP if is_loading else Code.NOT_JOINED
-    return _waiting_node_fields(status, code, settings, uptime_s)
-
-
-def waiting_member_fields(
-    status: NodeStatus, waits_for: str, settings: Settings, uptime_s: float
-) -> dict[str, object]:
-    """Return the STATUS and CLUSTER fields of a member that does not know its users yet.
-
-    Anybody may ask, so they show that it has a cluster and a log, but nothing of its keys.
-    """
-    public = NodeStatus(
-        status.identity,
-        waits_for,
-        is_voter=status.is_voter,
-        last_index=status.last_index,
-        voters=status.voters,
-    )
-    return _waiting_node_fields(public, Code.CATCHING_UP, settings, uptime_s)
-
-
-def _waiting_node_fields(
-    status: NodeStatus, code: Code, settings: Settings, uptime_s: float
-) -> dict[str, object]:
-    problem = Problem.of(code, status.trouble, status.identity.node_id)
+    problem = Problem.of(code, waits_for, identity.node_id)
     health = HealthReport(status, [replace(problem, since=int(time.time() - uptime_s))], {})
     return _status_fields(health, KeyValueStore(), settings, uptime_s) | {"members": []}
 

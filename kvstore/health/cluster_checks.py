@@ -135,7 +135,8 @@ class ClusterStatus:
         unjoined = (
             node.node_id
             for node in self.nodes
-            if node.role and not (node.cluster_id or node.restore_waits_for)
+            if node.role
+            and not (node.cluster_id or node.restore_waits_for or node.has_uncounted_data)
         )
         return [name for name in unjoined if name in missed] if self.has_lost_majority else []
 
@@ -265,6 +266,9 @@ def _bootstrap_problem(status: ClusterStatus) -> Problem | None:
         own = (each for node in status.nodes for each in observed_problems(node))
         if loading := next((each for each in own if each.code == Code.CATCHING_UP), None):
             return Problem.of(Code.CATCHING_UP, f"{loading.nodes[0]} is loading Redis' data")
+        if names := [node.node_id for node in status.nodes if node.has_uncounted_data]:
+            text = f"there is data on {listed(names)}, but no node that answers serves it yet"
+            return Problem.of(Code.NOT_JOINED, text)
         return Problem.of(Code.NOT_JOINED, _NOT_JOINED)
     if waiting := [node for node in status.nodes if node.restore_waits_for]:
         old = listed(sorted({str(node.restore_waits_for) for node in waiting}))

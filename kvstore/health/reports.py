@@ -66,7 +66,7 @@ class NodeReport:
     links_up: tuple[str, ...] = ()  # the members that it is connected to
     heard_by: str | None = None  # a node that reaches it, although it does not answer this tool
     restore_waits_for: str | None = None  # the address of a node whose cluster is in the way
-    last_index: int | None = None  # of its log
+    has_uncounted_data: bool = False  # a log or a dump that ``keys`` does not count yet
 
     @property
     def address(self) -> Address:
@@ -133,7 +133,8 @@ class NodeReport:
                 if isinstance(share := each.get("loading"), float)
             },
             restore_waits_for=str(status.get("restore_waits_for") or "") or None,
-            last_index=integer_or_none("last_index"),
+            has_uncounted_data=status.get("has_data") is True
+            or (not primary and (integer_or_none("last_index") or 0) > number("applied_index")),
             backup_every_seconds=backup.get("every_seconds"),
             backup_age_seconds=backup.get("age_seconds"),
             own_problems=from_json(status["own_problems"]) if "own_problems" in status else None,

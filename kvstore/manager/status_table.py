@@ -14,7 +14,7 @@ from rich.text import Text
 
 from kvstore.client.terminal_output import escaped, escaped_line
 from kvstore.health.cluster_checks import ClusterStatus, cluster_headline, outage
-from kvstore.health.codes import Code, Severity
+from kvstore.health.codes import Severity
 from kvstore.health.problems import Problem
 from kvstore.health.reports import NodeReport
 from kvstore.manager.timestamps import local_datetime
@@ -162,22 +162,13 @@ def _cells(node: NodeReport, address_column: str) -> dict[str, str]:
             name: "" if number is None else _compact_number(number)
             for name, number in numbers.items()
         },
-        **({"keys": "?"} if _has_uncounted_keys(node) else {}),
+        **({"keys": "?"} if node.keys == 0 and node.has_uncounted_data else {}),
         address_column: str(node.port if address_column == "port" else node.address),
         "pid": "" if node.pid is None else str(node.pid),
         "memory": "" if mib is None else f"{mib}M",
         "CPU": "" if node.cpu_percent is None else f"{node.cpu_percent:.0f}%",
         "uptime": "" if node.uptime_seconds is None else format_duration(int(node.uptime_seconds)),
     }
-
-
-def _has_uncounted_keys(node: NodeReport) -> bool:
-    """Whether the node reports no keys only because it has yet to apply its log, or to load a dump."""
-    if node.keys != 0:
-        return False
-    if not node.cluster_id:
-        return any(each.code == Code.CATCHING_UP for each in node.own_problems or ())
-    return node.primary is None and (node.last_index or 0) > (node.applied_index or 0)
 
 
 def _role_cell(node: NodeReport) -> str:

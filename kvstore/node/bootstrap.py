@@ -411,7 +411,8 @@ class Bootstrap:
                 f"{waiting}: a {'witness' if settings.witness else 'learner'} does not count for "
                 "--bootstrap-expect, and creates no cluster by it. Check that and --join"
             )
-        return Wait(f"{waiting}. To create a new one, start one node with --primary")
+        flags = "--primary and --restore-from" if self._me.restores else "--primary"
+        return Wait(f"{waiting}. To create a new one, start one node with {flags}")
 
     def _silent_in_join(self) -> list[Address]:
         join = self._settings.join if self._settings.join_is_given else ()
@@ -465,6 +466,11 @@ class Bootstrap:
             return Wait(f"waiting until {creator.node_id} has restored its backup")
         if first is not self._me:
             return Wait(f"waiting for {first.node_id} to create the cluster")
+        if not self._me.restores and (wanting := [n.node_id for n in others if n.restores]):
+            return Wait(
+                f"waiting for a restore, because {', '.join(wanting)} got --restore-from. Give that "
+                "flag to this node too, or to none"
+            )
         if unaware := [node.node_id for node in others if self._me.boot_id not in node.heard]:
             return Wait(
                 f"waiting until {', '.join(unaware)} can reach this node (see --host and "

@@ -27,7 +27,6 @@ from kvstore.protocol.resp import LOADING, encode_reply
 from kvstore.settings.address import Address, parse_host, parse_port
 from kvstore.settings.config import Settings
 from raft.core.membership import Identity, Member
-from raft.status import NodeStatus
 from raft.transport.sockets import LISTEN_BACKLOG
 from raft.util.clock import Clock
 
@@ -55,7 +54,7 @@ class UnjoinedNodeListener:
         self.settings = settings
         self.waits_for = "this node is looking for a cluster"
         self.is_loading = False  # whether it waits for Redis' data to be loaded
-        self.member_status: Callable[[], NodeStatus] | None = None  # once it has a cluster
+        self.has_log = False  # whether it is a member with entries that it has yet to apply
         self.old_member: Address | None = None  # whose cluster is in the way of a restore
         # Gets the member id and the address of a node that asks to join, on a peer's thread.
         self.on_join_request: Callable[[str, Address], UnjoinedNode] | None = None
@@ -134,31 +133,25 @@ class UnjoinedNodeListener:
             return self._encoded_error(item, protocol, {})
         args = [arg.upper() for arg in item]
         if args in ([b"STATUS"], [b"CLUSTER"]):
-            fields = self._status_fields()
+            identity = Identity("", self.me.member_id, self.me.node_id)
+            uptime_s = self.clock.now_s() - self._began_s
+            fields = admin_commands.unjoined_fields(
+                identity, self.waits_for, self.settings, uptime_s, is_loading=self.is_loading
+            )
+            # It shows no cluster id, or clients would take its empty list of members for the truth.
+            fields["has_data"] = self.has_log or self.is_loading
+            if self.old_member is not None:
+                fields["restore_waits_for"] = str(self.old_member)
             if protocol == "lines":
                 return encode_line(fields)
             return encode_reply(json.dumps(fields).encode())
         if self.is_loading:
             return self._encoded_error(_LoadingError(self.waits_for), protocol, {})
-        state = "does not serve yet" if self.member_status else "has not joined a cluster yet"
+        state = "does not serve yet" if self.has_log else "has not joined a cluster yet"
         text = f"{self.me.node_id} {state}: {self.waits_for}"
         asks_to_join = is_node and args[:2] == [b"MEMBER", b"JOIN"] and len(item) > 7
         more = self._describe_self(item) if asks_to_join else {}
         return self._encoded_error(NoPrimaryError(text), protocol, more)
-
-    def _status_fields(self) -> dict[str, object]:
-        uptime_s = self.clock.now_s() - self._began_s
-        if self.member_status is not None:
-            return admin_commands.waiting_member_fields(
-                self.member_status(), self.waits_for, self.settings, uptime_s
-            )
-        identity = Identity("", self.me.member_id, self.me.node_id)
-        fields = admin_commands.unjoined_fields(
-            identity, self.waits_for, self.settings, uptime_s, is_loading=self.is_loading
-        )
-        if self.old_member is not None:
-            fields["restore_waits_for"] = str(self.old_member)
-        return fields
 
     def _encoded_error(
         self, error: KVError, protocol: str | None, more: Mapping[str, object]

@@ -37,6 +37,7 @@ from kvstore.settings.passwords import DEFAULT_USER
 from kvstore.state.system_keys import FILE_USER, OLD_DEFAULT_USER, PEER_AUTH_REQUIRED, USER
 from kvstore.version import PASSWORD_SOURCES_LEVEL, USERS_LEVEL
 from raft.core.errors import RaftError
+from raft.status import AlarmKind
 
 log = logging.getLogger(__name__)
 
@@ -71,7 +72,9 @@ class UserFiles:
         """Make the users ready for clients. Returns what that still waits for; "" when it is done."""
         service = self._service
         if self._must_wait and not service.has_caught_up:
-            return "; ".join(filter(None, (_AWAITS_LOG, service.node.status().trouble)))
+            alarms = service.node.status().alarms
+            outage = (each.text for each in alarms if each.kind is AlarmKind.NOT_SERVING)
+            return "; ".join((_AWAITS_LOG, *outage))
         if self._must_wait and len(service.node.membership.members) > 1:
             self._applies = False  # whatever its flags say: rule 2
         is_due = self._must_wait and self._applies
@@ -98,7 +101,6 @@ class UserFiles:
 
     def _apply_changes(self) -> None:
         """Raises KVError or a RaftError. It can be repeated after any step."""
-        service = self._service
         for each in self._changes(self._lines):
             if self._is_doubtful(each) and not each.has_effect(()):
                 self._write(FILE_USER, each.name, HELD + _text(each.line))

@@ -158,9 +158,11 @@ class Defragmenter:
             time.sleep(_LOCK_HANDOVER_S)
 
     def _can_wait(self) -> bool:
-        """Whether the process is neither near its bound, nor growing towards it."""
+        """Whether the process has no bound, or is neither near it nor growing towards it."""
+        if not (self._limit_bytes and memory_budget.covers_process(self._limit_bytes)):
+            return True
         growing_bytes = max(self._limit_bytes, self._began_bytes) * (1 + 2 * _KEPT_SHARE)
-        return not self._limit_bytes or self._measure() < min(self._near_bytes, growing_bytes)
+        return self._measure() < min(self._near_bytes, growing_bytes)
 
 
 def _free(kept: list[Originals], cycle: DutyCycle) -> None:

@@ -90,7 +90,8 @@ def check_setting_conflicts(settings: Settings) -> None:
     if settings.in_memory and settings.data_dir.parent.parent != MEMORY_DIR:
         raise ConfigError("--in-memory keeps nothing on disk: use either it or --data-dir")
     # With only --join, the node waits for another one to restore the same backup.
-    has_peers = (settings.bootstrap_expect or settings.join_is_given) and not settings.learner
+    follows = settings.join_is_given and not settings.witness
+    has_peers = (settings.bootstrap_expect or follows) and not settings.learner
     if settings.restore_from is not None and not (settings.primary or has_peers):
         raise ConfigError("--restore-from creates a cluster: add --primary or --bootstrap-expect")
     if settings.backup_command and not settings.backup_every_s:
@@ -201,6 +202,8 @@ def check_files(settings: Settings) -> None:
 
 def check_backup_settings(settings: Settings) -> None:
     """Raises ConfigError if backups would fail. A node starts all the same, and reports a problem."""
+    if not settings.backup_every_s or settings.learner or settings.witness:
+        return
     if settings.backup_command and shutil.which(settings.backup_command[0]) is None:
         raise ConfigError("--backup-command: its program is missing, or not executable")
     path = settings.backup_to

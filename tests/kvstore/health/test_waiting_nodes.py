@@ -152,7 +152,7 @@ def test_each_place_says_what_the_node_has_and_waits_for(wait, machines: Machine
     eventually(lambda: not find_silent_places(), words, explain=lambda: str(find_silent_places()))
     status = machines.outputs()["status"]
     assert f" {keys} {machines.ports[0]} " in status
-    assert keys == "0" or "joined" not in status
+    assert keys == "0" or "has joined" not in status
 
 
 def test_node_that_loads_its_state_says_how_far_it_is(tmp_path: Path) -> None:

@@ -14,6 +14,7 @@ from tests.support.sampling import seeded_sample
 EXPECT, PRIMARY = "--bootstrap-expect=3", "--primary"
 ROLES = {
     "joins": (),
+    "joins+a": ("--restore-from=a",),
     "expects": (EXPECT,),
     "primary": (PRIMARY,),
     "expects+a": (EXPECT, "--restore-from=a"),
@@ -78,6 +79,8 @@ def must_form_one_cluster(cell: Cell, world: World) -> bool:
         is_alone = len(world.creators) > 1
         has_grace = not roles[0].startswith("primary+") or cell.order[0] == 0
         return MISSING not in backups and not is_alone and (has_grace or not is_first_late)
+    if "joins+a" in roles:  # it creates no cluster, and is not among those that are expected
+        return False
     return "joins" not in roles or (
         not any("expects" in role for role in roles) and "primary" in roles
     )
@@ -105,7 +108,7 @@ def faults_in(cell: Cell, world: World) -> list[str]:
 
 @pytest.mark.proof
 @pytest.mark.parametrize(
-    "roles", seeded_sample(itertools.product(ROLES, repeat=3), every=61), ids=" ".join
+    "roles", seeded_sample(itertools.product(ROLES, repeat=3), every=83), ids=" ".join
 )
 def test_three_nodes_never_make_two_clusters_or_skip_a_restore(roles):
     faults = {cell: found for cell in cells(roles) if (found := faults_in(cell, World(cell)))}

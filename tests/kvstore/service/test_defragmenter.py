@@ -192,3 +192,12 @@ def test_unused_pools_of_pinned_arenas_are_returned_and_can_be_used_again():
 
     assert pinned_bytes > 35 * MIB
     assert max(returned) < pinned_bytes / 2
+
+
+@pytest.mark.parametrize(("limit_mib", "can_wait"), [(0, True), (57, True), (160, False)])
+def test_run_hurries_only_under_a_limit_that_bounds_the_process(limit_mib, can_wait):
+    machine = Mock(clock=SteppedClock(), is_loading=True)
+    defragmenter = Defragmenter(machine, Mock(), lambda: 200 * MIB)
+    defragmenter._limit_bytes = limit_mib * MIB
+
+    assert defragmenter._can_wait() == can_wait

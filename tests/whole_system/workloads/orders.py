@@ -35,7 +35,8 @@ HABITS = (None, "gives up"), (1.0, "resends"), (0.8, "checks"), (3.0, "gives up"
 SLOW_FAULTS = re.compile(
     r"stall|partition|cut|slow-|bad-network|lag|pause-of|dropped|jitter|crash-|boot-"
 )
-SLOW_FAILOVER_FLAGS = ("--early-failover=no", "--secondaries=refuse")
+LEASE_S = 5.0  # with leases, each new primary waits so long, also after a handover
+SLOW_FAILOVER_FLAGS = ("--early-failover=no", "--read-mode=lease", "--secondaries=refuse")
 
 
 @dataclass
@@ -136,7 +137,10 @@ class Orders(Workload):
         """Whether the manual lets a request wait for a second during the faults that an order has met."""
         setup, faults = self.site.setup, self.site.trouble.name_faults(order.sent_s, order.ended_s)
         is_prompt = setup.slowdown == 1 and not any(map(setup.has, SLOW_FAILOVER_FLAGS))
-        if setup.has("--read-mode=lease"):  # each new primary waits for 5 s, also after a handover
+        if setup.has("--read-mode=lease") and any(
+            "role=LEADER" in each.text and order.sent_s - LEASE_S <= each.time_s <= order.ended_s
+            for each in history.events
+        ):
             return True
         return bool(SLOW_FAULTS.search(faults)) or ("hang" in faults and not is_prompt)
 

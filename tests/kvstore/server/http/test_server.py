@@ -537,6 +537,19 @@ def test_page_draws_what_each_problem_says(trio: Cluster, browser: Browser) -> N
         assert drawn(code, "b", "") == [color, [], []], code
 
 
+def test_page_of_a_node_with_an_unapplied_log_does_not_look_empty(
+    trio: Cluster, browser: Browser
+) -> None:
+    browser.open(url(trio, trio.primary(), "/"))
+    browser.wait_for("last")
+
+    about = browser.run(
+        "show({...last, primary: null, keys: 0, applied_index: 0, last_index: 9}), $('about').innerText"
+    )
+
+    assert "0 keys so far, and a log that is not applied yet" in about
+
+
 def test_page_and_terminal_write_times_and_sizes_alike(trio: Cluster, browser: Browser) -> None:
     browser.open(url(trio, trio.primary(), "/"))
     browser.wait_for("last")
