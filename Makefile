@@ -6,7 +6,7 @@ PYTHON ?= $(if $(wildcard .venv/bin/python),.venv/bin/python,python3)
 endif
 
 .DEFAULT_GOAL := help
-.PHONY: help check check-format check-lint check-types tables manifest test proofs exhaustive races sim whole-system bench load costs growth failover site clients proxy queues operations soak mutants fuzz chaos chaos-smoke crash-points power-loss kubernetes
+.PHONY: help check check-format check-lint check-types tables manifest test proofs exhaustive races sim whole-system bench costs benchmarks soak mutants fuzz chaos chaos-smoke crash-points power-loss kubernetes
 
 help:  ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1\t\2/p' $(firstword $(MAKEFILE_LIST)) | expand -t 20
@@ -75,37 +75,18 @@ whole-system:  ## the whole program on a simulated kernel: COUNT=20 seeds from S
 	$(PYTHON) -m tests.whole_system --seed $(SEED) --count $(COUNT)
 
 bench:  ## compare this cluster with etcd and Redis: SET and GET, then what applications send
-	$(PYTHON) -m benchmarks.compare --record
-	$(PYTHON) -m benchmarks.traffic --record
+	$(PYTHON) -m benchmarks.compare
+	$(PYTHON) -m benchmarks.traffic
 
-load:  ## how long others wait beside a batch job, and the processor time of each command, here and in 0.9.0
-	$(PYTHON) -m benchmarks.overload --record
-	$(PYTHON) -m benchmarks.command_costs --record
+costs:  ## count the instructions, system calls, commits and timer waits of each operation, here and in the last release
+	$(PYTHON) -m benchmarks.costs
 
-costs:  ## count the instructions, system calls, commits and timer waits of each operation, here and in 0.8.0
-	$(PYTHON) -m benchmarks.costs --record
-
-growth:  ## measure how the cost of a request grows with connections, values and nodes
-	$(PYTHON) -m benchmarks.growth --record
-
-failover:  ## measure how long writes stop when the primary is killed, 20 times
-	$(PYTHON) -m benchmarks.failover --record
-
-site:  ## the README's failovers: 200 connections with TLS and a password, here and with Redis Sentinel
-	$(PYTHON) -m benchmarks.redis_clients --site --record
-
-clients:  ## count what Redis' client libraries notice of failovers: here, with Redis Sentinel, and behind kv-proxy
-	$(PYTHON) -m benchmarks.redis_clients --rounds 3 --record
-	$(PYTHON) -m benchmarks.library_defaults --record
-
-proxy:  ## measure the rate through kv-proxy beside a direct connection, and the proxy's memory
-	$(PYTHON) -m benchmarks.proxy --record
-
-queues:  ## count the tasks that queues lose while the primary is killed, here and with Redis
-	$(PYTHON) -m benchmarks.queues --system kv kv-sentinel kvstore.redis kv-proxy redis --record
-
-operations:  ## measure how long clients wait during routine operations with two million keys, beside Redis
-	$(PYTHON) -m benchmarks.operations --record
+RECORDED = compare traffic applications slow_disk exactly_once proxy overload growth command_costs collection_costs zones operations
+benchmarks:  ## measure all that docs/BENCHMARKS.md shows, in about 70 minutes, and write it into the pages
+	for name in $(RECORDED); do $(PYTHON) -m benchmarks.$$name --record || exit; done
+	$(PYTHON) -m benchmarks.redis_clients --record --site
+	$(PYTHON) -m benchmarks.redis_clients --record --only kv-proxy,kvstore.redis,sentinel --fault 'kill -9,SIGSTOP,FAILOVER' --rounds 2
+	$(MAKE) tables
 
 soak:  ## half an hour of mixed load: does anything grow?
 	$(PYTHON) -m benchmarks.soak

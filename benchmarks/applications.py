@@ -2,7 +2,7 @@
 
     python -m benchmarks.applications --record
     python -m benchmarks.applications --before ../before --only BullMQ
-    python -m benchmarks.applications --before 71388c47 --brief --rounds 5
+    python -m benchmarks.applications --before HEAD --brief --rounds 5
 
 The applications are unmodified, from npm, PyPI and Debian. Each ``clients/application_*`` script
 runs the jobs of one application against an empty server, and prints how long each took.
@@ -32,7 +32,6 @@ from typing import Any, Final, NamedTuple
 
 import redis
 
-from benchmarks.harness import doc_tables
 from benchmarks.harness.report import add_record_option, machine_facts, print_progress, report
 from benchmarks.harness.systems import (
     HOST,
@@ -179,17 +178,6 @@ def measure(
     return list(runs.values())
 
 
-def merge_with_recorded(runs: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
-    """Return these runs, plus the recorded runs of other applications."""
-    measured = {run["application"] for run in runs}
-    others = [
-        run
-        for run in doc_tables.load_results("applications")["runs"]
-        if run["application"] not in measured
-    ]
-    return sorted([*others, *runs], key=lambda run: str(run["application"]))
-
-
 def _parse_args() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--only", choices=APPLICATIONS, nargs="+")
@@ -239,8 +227,7 @@ def main() -> None:
             wait_ms = measure_wait_ms(real.port)
             print_progress(f"WAIT 1 after a write takes another {wait_ms:.2f} ms")
         note = f"Versions: {', '.join(versions)}. Medians of {args.rounds} runs, interleaved."
-    figures = {"runs": merge_with_recorded(runs) if args.record else runs}
-    report("applications", machine, figures, is_recorded=args.record, note=note)
+    report("applications", machine, {"runs": runs}, is_recorded=args.record, note=note)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Measures the processor time of common commands: here, in release 0.9.0, and in Redis.
+"""Measures the processor time of common commands, here and in Redis.
 
     python -m benchmarks.command_costs --record
     python -m benchmarks.command_costs --only wide HGET    # the rows with one of these words
@@ -44,7 +44,6 @@ from benchmarks.harness.systems import (
 from benchmarks.harness.workload import LoadError
 from cluster_manager import ManagerError
 
-RELEASE: Final = "87558be4"  # 0.9.0
 ELEMENTS: Final = 1000
 RANDOM_NUMBERS: Final = 5000  # that redis-benchmark draws from, for each RANDOM
 RANDOM: Final = "__rand_int__"
@@ -237,8 +236,9 @@ def measure(args: argparse.Namespace, loads: Sequence[Load]) -> None:
         systems: dict[str, KVCluster | RedisReplicas] = {
             "redis": RedisReplicas(),
             "kv": KVCluster(),
-            "before": KVCluster(tree=checkout(args.before, directory / "checkout")),
         }
+        if args.before:
+            systems["before"] = KVCluster(tree=checkout(args.before, directory / "checkout"))
         primaries = {}
         for name, system in systems.items():
             stack.callback(system.stop)
@@ -249,9 +249,8 @@ def measure(args: argparse.Namespace, loads: Sequence[Load]) -> None:
         for load in loads:
             rows[load.title] = measure_load(primaries, load, args.rounds)
             print_progress(f"{load.title}: {rows[load.title]['kv']:,.0f} us")
-        note = f"Redis is version {systems['redis'].version()}."
-    figures = {"before": "0.9.0" if args.before == RELEASE else args.before, "rows": rows}
-    report("command_costs", machine, figures, is_recorded=args.record, note=note)
+    note = f"Medians of {args.rounds} interleaved runs."
+    report("command_costs", machine, {"rows": rows}, is_recorded=args.record, note=note)
 
 
 def main() -> int:
@@ -260,7 +259,7 @@ def main() -> int:
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("--before", default=RELEASE, help="a folder or a revision (default: 0.9.0)")
+    parser.add_argument("--before", help="a folder or a revision to compare with")
     parser.add_argument("--only", nargs="+", metavar="WORD", help="parts of the rows' titles")
     parser.add_argument("--rounds", type=int, default=3, help="(default: %(default)s)")
     parser.add_argument(
@@ -273,8 +272,8 @@ def main() -> int:
         parser.error(f"--only matches none of the rows: {'; '.join(load.title for load in LOADS)}")
     if args.rounds < 1 or args.seconds <= 0:
         parser.error("--rounds and --seconds must be positive")
-    if args.record and (args.only or args.before != RELEASE):
-        parser.error("the manual has all rows, and 0.9.0: --record takes no --only or --before")
+    if args.record and (args.only or args.before):
+        parser.error("the manual has all rows of one version: --record takes no --only or --before")
     if sys.platform != "linux":
         parser.error("the processor times need Linux")
     require_programs("redis-server", "redis-benchmark")

@@ -2,13 +2,11 @@
 
     python -m benchmarks.compare --quick
     python -m benchmarks.compare --only set-50c --systems kv,redis
-    python -m benchmarks.compare --waitaof      # with a Redis that has WAITAOF
 
 **What it measures**: requests per second and their latency (p50, p99), as seen by one load process
 that is connected to the primary. Each system has three nodes, and syncs every write to disk on a
 majority before it answers, except for ``redis-everysec``, which is Redis as most people run it.
-Keys
-and values have 16 bytes. The systems alternate in each round, so that a slow minute of the machine
+Keys and values have 16 bytes. The systems alternate in each round, so that a slow minute of the machine
 hits all of them, and the table shows medians.
 
 **The load**: every load tool uses one thread. redis-benchmark asks this cluster, and Redis for GET,
@@ -41,7 +39,7 @@ from benchmarks.harness.report import (
     report,
     rounded,
 )
-from benchmarks.harness.systems import SYSTEMS, KVCluster, RedisWaitaof, System, scratch_directory
+from benchmarks.harness.systems import SYSTEMS, System, scratch_directory
 from benchmarks.harness.workload import WORKLOADS, LoadError, Sample, Workload, median
 from cluster_manager import ManagerError
 
@@ -65,9 +63,6 @@ def main() -> int:
     args = _parse_args()
     effort = QUICK if args.quick else FULL
     workloads = [workload for workload in WORKLOADS if args.only in workload.name]
-    if args.waitaof:
-        args.systems = [KVCluster.name, RedisWaitaof.name]
-        workloads = [workload for workload in workloads if workload.op in RedisWaitaof.ops]
     if args.record and (missing := describe_unavailable(args.systems)):
         sys.exit(f"{missing}. Install what is missing first, or compare without --record")
     with scratch_directory() as directory:
@@ -85,8 +80,7 @@ def main() -> int:
         for (workload, system), runs in samples.items()
     ]
     note = f"Versions: {', '.join(versions)}. Medians of {effort.rounds} runs of {effort.seconds:g} s, interleaved."
-    name = "waitaof" if args.waitaof else "compare"
-    report(name, machine, {"throughput": throughput}, is_recorded=args.record, note=note)
+    report("compare", machine, {"throughput": throughput}, is_recorded=args.record, note=note)
     return 1 if failed or not samples else 0
 
 
@@ -138,7 +132,7 @@ def measure(
 
 
 def _parse_args() -> argparse.Namespace:
-    names = [system.name for system in SYSTEMS if system is not RedisWaitaof]
+    names = [system.name for system in SYSTEMS]
 
     def parse_systems(text: str) -> list[str]:
         chosen = text.split(",")
@@ -161,9 +155,6 @@ def _parse_args() -> argparse.Namespace:
     )
     parser.add_argument(
         "--only", default="", metavar="WORD", help="workloads with WORD in the name"
-    )
-    parser.add_argument(
-        "--waitaof", action="store_true", help="instead, SET beside Redis with WAITAOF 1 1"
     )
     add_record_option(parser)
     return parser.parse_args()

@@ -1,14 +1,14 @@
-"""Counts what each operation costs in two checkouts: by default release 0.8.0, and this tree.
+"""Counts what each operation costs in two checkouts: by default the last release, and this tree.
 
-    python -m benchmarks.costs --record
-    python -m benchmarks.costs --record --only write read script jobs    # keeps the other rows
+    python -m benchmarks.costs --repeat
+    python -m benchmarks.costs --before HEAD --only write read script jobs
     python -m benchmarks.costs --before HEAD --only HSET XADD redis.call
 
 Timings vary too much to show a gain of 3 %, and counts do not.
 
 In one process, valgrind's callgrind counts the instructions of applying a command, and of a script's
 redis.call without its command; strace counts their system calls. These counts repeat within 1 %,
-also on a busy machine. --record counts them twice, and fails if they do not.
+also on a busy machine. --repeat counts them twice, and fails if they do not.
 
 On three real nodes, a client sends one write, read or script at a time, or replays recorded jobs of a
 queue library. The table has the bytecodes, system calls, sleeps (voluntary context switches), commits and
@@ -46,17 +46,17 @@ from typing import Final
 import psutil
 
 from benchmarks.harness import in_process_work
-from benchmarks.harness.doc_tables import load_results
+from benchmarks.harness.doc_tables import costs_table
 from benchmarks.harness.instruction_counts import Counts, count_instructions
 from benchmarks.harness.node_counts import METERS, MeteredCluster
 from benchmarks.harness.recordings import Recording, Step, load_recording
-from benchmarks.harness.report import add_record_option, machine_facts, print_progress, report
+from benchmarks.harness.report import print_progress
 from benchmarks.harness.stopped_clock import StoppedCluster
 from benchmarks.harness.systems import ROOT, checkout, missing_program, scratch_directory
 from benchmarks.harness.workload import LoadError
 from cluster_manager import ManagerError
 
-RELEASE: Final = "b0c9e748"  # 0.8.0
+RELEASE: Final = "83ae68c7"  # 0.10.0
 SPREAD_MAX: Final = 0.01  # between two counts of instructions
 BUSY_PERCENT: Final = 25  # of all cores, while no node runs
 LONE_REQUESTS: Final = 200
@@ -220,17 +220,15 @@ def measure(args: argparse.Namespace) -> None:
     operations = [name for name in in_process_work.OPERATIONS if name in args.only]
     recordings = [load() for name, load in REPLAYS.items() if name in args.only]
     _require_tools(*["valgrind"] * bool(operations), *["strace"] * bool(operations or recordings))
-    before = "0.8.0" if args.before == RELEASE else args.before
     note = f"Counted on {describe_python()}."
     rows: Rows = {}
     with scratch_directory() as directory:
-        machine = machine_facts(directory)
         trees = {
             side: checkout(getattr(args, side), directory / side) for side in ("before", "after")
         }
         if operations:
             rows |= measure_in_process(trees, operations)
-        if operations and args.record:
+        if operations and args.repeat:
             print_progress(check_repeats(rows, measure_in_process(trees, operations)))
         if recordings:
             if psutil.cpu_percent(interval=1) > BUSY_PERCENT:
@@ -238,17 +236,8 @@ def measure(args: argparse.Namespace) -> None:
             rows |= measure_nodes(trees, recordings, directory)
         if PLACES in args.only:
             rows |= measure_places(trees, [load() for load in REPLAYS.values()], directory)
-    kept = load_results("costs")["rows"] if args.record else {}
-    figures = {"before": before, "rows": kept | _rounded(rows)}
-    report("costs", machine, figures, is_recorded=args.record, note=note)
-    print(f"\nRatios are to {before}. {note}")
-
-
-def _rounded(rows: Rows) -> Rows:
-    return {
-        title: {side: {n: round(c, 2) for n, c in counts.items()} for side, counts in sides.items()}
-        for title, sides in rows.items()
-    }
+    print(costs_table({"rows": rows}))
+    print(f"\nRatios are to {args.before}. {note}")
 
 
 def _parse_args() -> argparse.Namespace:
@@ -259,7 +248,9 @@ def _parse_args() -> argparse.Namespace:
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("--before", default=RELEASE, help="a folder or a revision (default: 0.8.0)")
+    parser.add_argument(
+        "--before", default=RELEASE, help="a folder or a revision (default: %(default)s)"
+    )
     parser.add_argument("--after", default=str(ROOT), help="likewise (default: this tree)")
     parser.add_argument(
         "--only",
@@ -269,11 +260,9 @@ def _parse_args() -> argparse.Namespace:
         metavar="OPERATION",
         help=f"any of {', '.join(names)}; or apply for all commands, and jobs for all libraries",
     )
-    add_record_option(parser)
+    parser.add_argument("--repeat", action="store_true", help="check that the counts repeat")
     args = parser.parse_args()
     args.only = {name for each in args.only for name in groups.get(each, [each])}
-    if args.record and (args.before, args.after) != (RELEASE, str(ROOT)):
-        parser.error("the manual shows this tree and 0.8.0: --record takes no other")
     return args
 
 

@@ -1,6 +1,6 @@
 """Compares the hit rate of each eviction policy with that of Redis.
 
-    python -m benchmarks.eviction [--only allkeys-lfu] [--record]
+    python -m benchmarks.eviction [--only allkeys-lfu]
 
 For each policy, one node and one redis-server are caches that hold the same number of keys. A client
 reads keys from both in step, and writes those that it misses. Both tell access times apart by the
@@ -27,7 +27,8 @@ from typing import Any, Final, get_args
 
 import redis
 
-from benchmarks.harness.report import add_record_option, machine_facts, print_progress, report
+from benchmarks.harness.doc_tables import eviction_table
+from benchmarks.harness.report import print_progress
 from benchmarks.harness.systems import (
     HOST,
     KVCluster,
@@ -166,18 +167,16 @@ def main() -> int:
         description="Hit rates of the eviction policies, beside Redis."
     )
     parser.add_argument("--only", choices=POLICIES, action="append", help="measure this policy")
-    add_record_option(parser)
     args = parser.parse_args()
     require_programs("redis-server")
     policies = args.only or POLICIES
     with scratch_directory() as directory, ExitStack() as stack:
-        machine = machine_facts(directory)
         clients = [start_servers(stack, directory / policy) for policy in policies]
         version = clients[0][1].info("server")["redis_version"]
         with ThreadPoolExecutor(len(policies), "eviction") as pool:
             rates = dict(zip(policies, pool.map(measure_loads, clients, policies), strict=True))
     note = f"Redis {version}; {COUNTED_REQUESTS:,} requests for each figure, {REQUESTS_PER_S} a second."
-    report("eviction", machine, {"rates": rates}, is_recorded=args.record, note=note)
+    print(f"{eviction_table({'rates': rates})}\n\n{note}")
     return 0
 
 

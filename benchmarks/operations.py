@@ -1,12 +1,12 @@
 """Measures how long clients wait while a large cluster does routine work, beside Redis.
 
-    python -m benchmarks.operations --keys 200000 --steady 60
+    python -m benchmarks.operations --rate 2000 --steady 600
     python -m benchmarks.operations --keys 2000000 --systems kv --only expiry --keep /var/tmp/data
 
 Three nodes get the data of ``harness/application_mix.py``, and are restarted. During each operation
 50 connections send requests to the primary at a fixed rate, half of them writes, and each secondary
 gets 20 reads a second. A wait counts from the moment when its request was due. With the defaults a
-run takes about an hour.
+run takes about a quarter of an hour.
 
 Nodes, clients and this program share the machine's cores and its disk, so they slow each other down
 as they would not on three machines. The steady load begins just after a start, so its growth of memory
@@ -35,7 +35,6 @@ from typing import Any, Final
 import psutil
 import redis
 
-from benchmarks.harness import doc_tables
 from benchmarks.harness.application_mix import (
     DAY_S,
     ApplicationMix,
@@ -326,6 +325,7 @@ def _start_with_data(run: Run, loaded: Path) -> None:
     if not loaded.exists():
         print_progress(f"{cluster.name}: loading {run.keys:,} keys")
         cluster.start()
+        run.add_row("empty", {"memory_mib": max(map(memory_bytes, cluster.servers())) / 2**20})
         cluster.scheduled_backup()  # so that none is due after the next start
         send_pipelined(cluster.port, ApplicationMix(run.keys).data_set())
         cluster.settle()
@@ -367,18 +367,14 @@ def main() -> int:
     rows, succeeded = [], True
     with scratch_directory() as scratch:
         machine, directory = machine_facts(scratch), (args.keep or scratch).resolve()
-        for keys in args.keys:
-            for name in args.systems:
-                run = Run(SYSTEMS[name](directory / "running"), keys, args)
-                try:
-                    succeeded &= _measure(run, args.only, directory / f"{name}-{keys}")
-                finally:
-                    run.cluster.stop()
-                    shutil.rmtree(run.cluster.directory, ignore_errors=True)
-                rows += run.rows
-    if args.record:  # other rows stay, so that a part can be measured again
-        recorded = doc_tables.load_results("operations")["rows"]
-        rows = [*{(r["operation"], r["system"], r["keys"]): r for r in (*recorded, *rows)}.values()]
+        for name in args.systems:
+            run = Run(SYSTEMS[name](directory / "running"), args.keys, args)
+            try:
+                succeeded &= _measure(run, args.only, directory / f"{name}-{args.keys}")
+            finally:
+                run.cluster.stop()
+                shutil.rmtree(run.cluster.directory, ignore_errors=True)
+            rows += run.rows
     report("operations", machine, {"rows": rows}, is_recorded=args.record)
     return 0 if succeeded else 1
 
@@ -396,9 +392,9 @@ def _parse_args() -> argparse.Namespace:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     add = parser.add_argument
-    add("--keys", type=int, nargs="+", default=[200_000, 2_000_000], metavar="N")
-    add("--rate", type=int, default=2000, help="requests a second (default: %(default)s)")
-    add("--steady", type=float, default=600, metavar="SECONDS", help="(default: %(default)s)")
+    add("--keys", type=int, default=200_000, metavar="N", help="(default: %(default)s)")
+    add("--rate", type=int, default=1000, help="requests a second (default: %(default)s)")
+    add("--steady", type=float, default=40, metavar="SECONDS", help="(default: %(default)s)")
     for flag, known in (("--only", [*OPERATIONS]), ("--systems", [*SYSTEMS])):
         parse = partial(_parse_names, known)
         add(flag, type=parse, default=known, metavar="NAME,...", help=f"of {', '.join(known)}")

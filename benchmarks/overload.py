@@ -1,4 +1,4 @@
-"""Measures how long other clients wait while a batch job saturates the cluster, beside a release and Redis.
+"""Measures how long other clients wait while a batch job saturates the cluster, here and in Redis.
 
     python -m benchmarks.overload --record
     python -m benchmarks.overload --only ZADD --via primary secondary proxy --before HEAD
@@ -40,7 +40,6 @@ from benchmarks.harness.systems import (
 from benchmarks.harness.workload import LoadError
 from cluster_manager import ManagerError
 
-RELEASE: Final = "87558be4"  # 0.9.0
 ROUTES: Final = ("primary", "secondary", "proxy")
 PAUSE_S: Final = 0.02  # of a bystander, after each reply
 WARM_UP_S: Final = 1.5
@@ -203,11 +202,7 @@ def _parse_arguments() -> argparse.Namespace:
     parser.add_argument(
         "--via", nargs="+", choices=ROUTES, default=["primary"], help="where all clients connect"
     )
-    parser.add_argument(
-        "--before",
-        default=RELEASE,
-        help="the revision or checkout to compare with (default: 0.9.0)",
-    )
+    parser.add_argument("--before", help="a revision or checkout to compare with")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=5.0, help="of each run")
     add_record_option(parser)
@@ -215,6 +210,8 @@ def _parse_arguments() -> argparse.Namespace:
     args.bursts = [each for each in BURSTS if any(word in each.title for word in args.only)]
     if not args.bursts:
         parser.error(f"--only matches none of: {'; '.join(each.title for each in BURSTS)}")
+    if args.record and args.before:
+        parser.error("the manual has one version: --record takes no --before")
     return args
 
 
@@ -224,13 +221,13 @@ def main() -> int:
     try:
         with scratch_directory() as directory, ExitStack() as stack:
             machine = machine_facts(directory)
-            trees = {"kv": ROOT, "before": checkout(args.before, directory / "source")}
+            trees = {"kv": ROOT}
+            if args.before:
+                trees["before"] = checkout(args.before, directory / "source")
             routes = {name: _start_cluster(stack, t, directory / name) for name, t in trees.items()}
             peer = RedisReplicas()
             stack.callback(peer.stop)
             peer.start(directory / "redis")
-            with _connect(routes["before"]["primary"].port) as client:
-                info: Any = client.info("server")
             rows = []
             for burst in args.bursts:
                 for via in args.via:
@@ -243,9 +240,8 @@ def main() -> int:
     except (LoadError, ManagerError, redis.RedisError) as error:
         print(f"overload: {error}", file=sys.stderr)
         return 1
-    figures = {"before": info["kvstore_version"], "rows": rows}
     note = f"Medians of {args.rounds} interleaved runs of {args.seconds:g} s."
-    report("overload", machine, figures, is_recorded=args.record, note=note)
+    report("overload", machine, {"rows": rows}, is_recorded=args.record, note=note)
     return 0
 
 

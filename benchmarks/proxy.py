@@ -55,7 +55,7 @@ def measure(
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("--rounds", type=int, default=9, help="runs of each workload on each path")
+    parser.add_argument("--rounds", type=int, default=3, help="runs of each workload on each path")
     parser.add_argument("--seconds", type=float, default=2.0, help="of each run")
     add_record_option(parser)
     args = parser.parse_args()

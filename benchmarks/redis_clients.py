@@ -1,9 +1,7 @@
 """Measures what applications that use Redis' client libraries see while the primary fails.
 
-    python -m benchmarks.redis_clients --record
-    python -m benchmarks.redis_clients --only learner,sentinel --record
-    python -m benchmarks.redis_clients --only kv-proxy,kvstore.redis --record
-    python -m benchmarks.redis_clients --fault SIGSTOP --record
+    python -m benchmarks.redis_clients
+    python -m benchmarks.redis_clients --only learner,sentinel --fault SIGSTOP
 
 For each kind of client there is a program with each library, unmodified and with default settings,
 that increments counters without a pause: ``incrementer.py`` and its like. During that time the
@@ -15,13 +13,12 @@ primary is killed, stopped, suspended and failed over, and all voters are restar
 - ``sentinel`` and ``cluster`` clients know all nodes.
 - ``kvstore.redis``, sync and asyncio, knows all nodes too, and is connected to the primary.
 
-Then the same happens to Redis with Sentinel, as far as it has such clients. Clients and faults that
-are left out by ``--only`` or ``--fault`` keep the figures that were recorded before.
+Then the same happens to Redis with Sentinel, as far as it has such clients.
 
-A library that is not installed (see ``harness/libraries.py``) is skipped, and keeps its figures too.
+A library that is not installed (see ``harness/libraries.py``) is skipped.
 
 With ``--site`` the clients are those of ``harness/site_load.py``: hundreds of connections of the
-installed redis-py, over TLS and with a password. That gives the README's table.
+installed redis-py, over TLS and with a password.
 
     python -m benchmarks.redis_clients --site --record
     python -m benchmarks.redis_clients --site --only kv-proxy --fault kill,restart --threads 250
@@ -32,7 +29,6 @@ from __future__ import annotations
 
 import argparse
 import itertools
-import os
 import resource
 import signal
 import sys
@@ -45,7 +41,6 @@ from typing import Any, Final
 
 import psutil
 
-from benchmarks.harness import doc_tables
 from benchmarks.harness.call_outcomes import FaultRound, ImpactSummary, impact_per_round
 from benchmarks.harness.failing_clusters import (
     ClientsNodeLeads,
@@ -262,23 +257,10 @@ def errors_at_healthy_nodes(programs: Iterable[Incrementer], last: FaultRound) -
     ][:ERRORS_SHOWN]
 
 
-def recorded_before(programs: Sequence[Mapping[str, object]]) -> list[Mapping[str, object]]:
-    """The figures of all libraries, kinds of clients and faults that were not measured now."""
-
-    def subject(program: Mapping[str, object]) -> tuple[object, ...]:
-        library = str(program["library"]).split()[0]  # a new version replaces the old one
-        return program["system"], program["kind"], program["fault"], library
-
-    measured = set(map(subject, programs))
-    old = doc_tables.load_results("redis_clients")["programs"]
-    return [program for program in old if subject(program) not in measured]
-
-
 def measure_libraries(args: argparse.Namespace) -> None:
     """Measure a few connections of each library, and report the results."""
     rounds = args.rounds or LIBRARY_ROUNDS
     programs: list[Mapping[str, object]] = []
-    is_busy = os.getloadavg()[0] > (os.cpu_count() or 1)
     if {*args.only} & {*RedisWithSentinel.clients}:
         require_programs("redis-server")
     with scratch_directory() as directory:
@@ -297,16 +279,12 @@ def measure_libraries(args: argparse.Namespace) -> None:
                 continue
             cluster.start(directory / type(cluster).__name__)
             try:
-                found = measure(cluster, libraries, kinds, counts)
-                programs += [{**program, "date": machine["date"]} for program in found]
+                programs += measure(cluster, libraries, kinds, counts)
             finally:
                 cluster.stop()
-    if args.record:
-        programs += recorded_before(programs)
     programs.sort(key=lambda program: [*FAULTS].index(str(program["fault"])))
-    note = f"Each fault came {rounds} times."
-    if is_busy:
-        note += " Other work shared the machine, which lengthens the waits."
+    names = sorted({str(program["library"]) for program in programs})
+    note = f"Each fault came {rounds} times. The libraries are {', '.join(names)}."
     report("redis_clients", machine, {"programs": programs}, is_recorded=args.record, note=note)
 
 
@@ -335,11 +313,11 @@ def measure_site_row(
 
 
 def measure_site(args: argparse.Namespace) -> None:
-    """Measure the chosen rows of the README's table, and report the results."""
+    """Measure the chosen rows of a site's table, and report the results."""
     load, trees = Load(args.processes, args.threads, args.rate), args.tree or [ROOT]
     if args.record and (load, trees) != (Load(), [ROOT]):
         sys.exit(
-            "--record is for the README's site: leave out --tree, --processes, --threads and --rate"
+            "--record is for the manual's site: leave out --tree, --processes, --threads and --rate"
         )
     if "redis" in args.only:
         require_programs("redis-server")
@@ -348,15 +326,10 @@ def measure_site(args: argparse.Namespace) -> None:
     with scratch_directory() as directory:
         machine = machine_facts(directory)
     rows = [
-        measure_site_row(client, fault, tree, load, args.rounds or 1) | {"date": machine["date"]}
+        measure_site_row(client, fault, tree, load, args.rounds or 1)
         for fault, client, tree in itertools.product(args.fault, args.only, trees)
         if client != "redis" or tree == trees[0]
     ]
-    if args.record and (doc_tables.RESULTS / "site.json").exists():
-        old = doc_tables.load_results("site")["runs"]
-        rows += (
-            row for row in old if row["client"] not in args.only or row["fault"] not in args.fault
-        )
     report("site", machine, {"load": load._asdict(), "runs": rows}, is_recorded=args.record)
 
 

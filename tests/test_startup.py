@@ -109,7 +109,7 @@ def test_program_when_another_package_has_a_name_of_ours_then_names_it(
     ("module", "name", "lacks", "file"),
     [
         ("benchmarks.compare", "compare.py", "psutil", "requirements.txt"),
-        ("benchmarks.queues", "queues.py", "redis", "requirements-dev.txt"),
+        ("benchmarks.overload", "overload.py", "redis", "requirements-dev.txt"),
         ("tests.chaos", "chaos", "redis", "requirements-dev.txt"),
         ("tests.simulation.batch", "batch.py", "coverage", "requirements-dev.txt"),
     ],

@@ -13,23 +13,15 @@ WIDE: Final = "wide: "  # begins the title of a read with a wide reply
 
 
 def command_costs(figures: Figures) -> Table:
-    """All commands in pipelines, beside Redis and an earlier version."""
-    rows = [
-        [
-            title,
-            f"{row['redis']:,.1f}",
-            f"{row['kv']:,.0f}",
-            f"{row['kv'] / row['redis']:.0f}",
-            f"{row['before'] / row['kv']:.1f}",
-        ]
-        for title, row in figures["rows"].items()
-    ]
-    if wide := [row for title, row in figures["rows"].items() if title.startswith(WIDE)]:
-        times = statistics.geometric_mean(row["kv"] / row["redis"] for row in wide)
-        speed = statistics.geometric_mean(row["before"] / row["kv"] for row in wide)
-        rows.append([f"{WIDE}geometric mean", "", "", f"{times:.0f}", f"{speed:.1f}"])
-    speed_head = f"speed, relative to {figures['before']}"
-    return ["processor time, µs", "Redis", "KV Store", "times Redis'", speed_head], rows
+    """All commands in pipelines, beside Redis, and beside another checkout if one was measured."""
+    heads = ["processor time, µs", "Redis", "KV Store", "times Redis'"]
+    rows = []
+    for title, row in figures["rows"].items():
+        times = f"{row['kv'] / row['redis']:.0f}"
+        rows.append([title, f"{row['redis']:,.1f}", f"{row['kv']:,.0f}", times])
+        if "before" in row:
+            rows[-1].append(f"{row['before'] / row['kv']:.1f}")
+    return heads + ["speed, relative to before"] * (len(rows[0]) > len(heads)), rows
 
 
 def command_capacity(figures: Figures) -> Table:
@@ -48,17 +40,10 @@ def command_capacity(figures: Figures) -> Table:
 
 
 def cost_ratios_summary(figures: Figures) -> str:
-    """Say for the README how much more processor time than Redis the other commands take."""
-
-    def times(*titles: str) -> str:
-        ratios = sorted(figures["rows"][t]["kv"] / figures["rows"][t]["redis"] for t in titles)
-        return " to ".join(dict.fromkeys(f"{ratio:.0f}" for ratio in (ratios[0], ratios[-1])))
-
-    wide = (title for title in figures["rows"] if title.startswith(WIDE))
-    scripts = (title for title in figures["rows"] if title.startswith("script: "))
+    """Say for the README how much more processor time than Redis all measured commands take."""
+    ratios = [row["kv"] / row["redis"] for row in figures["rows"].values()]
     return (
-        f"In [processor time](docs/BENCHMARKS.md#each-command), `SET` with `EX` costs {times('SET EX')} "
-        "times as much as in Redis, a small write to a hash, list, sorted set or stream "
-        f"{times('HSET 20', 'LPUSH', 'ZADD', 'XADD')} times, a read of many elements {times(*wide)} "
-        f"times, and a script {times(*scripts)} times."
+        f"A command takes {min(ratios):.0f} to {max(ratios):.0f} times Redis' "
+        "[processor time](docs/BENCHMARKS.md#each-command), and the median is "
+        f"{statistics.median(ratios):.0f} times."
     )

@@ -64,7 +64,6 @@ SYSTEMS: Final = {
     "etcd": "etcd",
     "redis": "Redis, always + WAIT 1",
     "redis-everysec": "Redis, everysec",
-    "redis-waitaof": "Redis, always + WAITAOF 1 1",
 }
 
 
@@ -113,16 +112,14 @@ def ratios_table(figures: Figures) -> str:
     return markdown_table(heads, rows)
 
 
-def waitaof_summary(figures: Figures) -> str:
-    """Say how fast Redis writes with WAITAOF, relative to KV Store."""
-    medians = _medians(figures)
-    parts = [
-        f"{run['rps'] / medians[workload.name, 'kv']['rps']:.2f} ({workload.title.removeprefix('SET, ')})"
-        for workload in WORKLOADS
-        if (run := medians.get((workload.name, "redis-waitaof")))
-    ]
-    return textwrap.fill(
-        f"Redis' `SET` rate, relative to KV Store's: {'; '.join(parts)}.", PAGE_COLUMNS
+def lone_requests_table(figures: Figures) -> str:
+    """Format the median time of a request that is sent alone."""
+    return _systems_table(
+        "median time, ms",
+        figures,
+        [workload for workload in WORKLOADS if workload.in_flight == 1],
+        lambda run: f"{run['p50_ms']:.1f}",
+        ("kv", "kv-lease", "etcd"),
     )
 
 
@@ -275,12 +272,6 @@ def growth_ratios_table(figures: Figures) -> str:
 # ---- The other tables ----------------------------------------------------------------------------
 
 
-def failover_summary(figures: Figures) -> str:
-    times_ms = [seconds * 1000 for seconds in figures["failover_s"]]
-    half_ms, longest_ms = statistics.median(times_ms), max(times_ms)
-    return f"**{half_ms:.0f} ms** in half of {len(times_ms)} kills, and {longest_ms:.0f} ms at the longest."
-
-
 OPERATION_TITLES: Final = {
     "steady": "steady load with TTL refreshes",
     "expiry": "a third of the keys expire at once",
@@ -306,48 +297,34 @@ def operations_table(figures: Figures) -> str:
 
 
 def operation_waits_table(figures: Figures) -> str:
-    """Format the longest waits at each size, and how long KV Store took at the largest."""
-    found = {(row["operation"], row["system"], row["keys"]): row for row in figures["rows"]}
-    sizes = sorted({keys for _, _, keys in found})
-
-    def cell(operation: str, keys: int, figure: str) -> str:
-        ours, theirs = (found.get((operation, system, keys)) for system in ("kv", "redis"))
-        # A longer run meets longer waits, so steady loads of unequal length can't be compared.
-        if (
-            operation == "steady"
-            and ours
-            and theirs
-            and round(ours["took_s"] / theirs["took_s"], 1) != 1
-        ):
-            theirs = None
-        return (
-            f"{ours[figure]:,.0f}" + (f" ({theirs[figure]:,.0f})" if theirs else "") if ours else ""
-        )
-
+    """Format the longest wait during each operation, and how long KV Store took for it."""
+    found = {(row["operation"], row["system"]): row for row in figures["rows"]}
     rows = []
     for operation, title in OPERATION_TITLES.items():
-        waits = (cell(operation, keys, "longest_ms") for keys in sizes)
-        rows.append([title, *waits, _operation_remarks(found.get((operation, "kv", sizes[-1])))])
-    rows.append(
-        ["*a node's start: processor time, s*", *(cell("start", n, "cpu_s") for n in sizes), ""]
+        ours, theirs = (found.get((operation, system)) for system in ("kv", "redis"))
+        waits = (f"{row['longest_ms']:,.0f}" if row else "" for row in (ours, theirs))
+        rows.append([title, *waits, _operation_remarks(ours)])
+    table = markdown_table(["longest wait, ms", "KV Store", "Redis", "KV Store takes"], rows)
+    start, redis_start = found["start", "kv"], found["start", "redis"]
+    text = (
+        f"The nodes have {start['keys']:,} keys, and get {start['rate']:,} requests a second. A node's start "
+        f"with these keys takes {start['cpu_s']:.1f} s of processor time, and that of Redis {redis_start['cpu_s']:.1f} s."
     )
-    heads = ["longest wait, ms (Redis)", *(f"{keys:,} keys" for keys in sizes)]
-    return markdown_table([*heads, f"takes, with {sizes[-1]:,}"], rows)
+    return f"{table}\n\n{textwrap.fill(text, PAGE_COLUMNS)}"
 
 
 def memory_summary(figures: Figures) -> str:
-    """Say how much memory a million keys add to a node, from its starts at two sizes."""
-    found = {(row["operation"], row["system"], row["keys"]): row for row in figures["rows"]}
-    few, *_, many = sorted({keys for _, _, keys in found})
+    """Say how much memory a million keys add to a node, from its starts without and with keys."""
+    found = {(row["operation"], row["system"]): row for row in figures["rows"]}
 
     def million_mib(system: str) -> str:
-        low, high = (found["start", system, keys]["memory_mib"] for keys in (few, many))
-        return f"{round((high - low) / (many - few) * 1e6, -1):.0f}"
+        empty, full = found["empty", system], found["start", system]
+        return f"{round((full['memory_mib'] - empty['memory_mib']) / full['keys'] * 1e6, -1):.0f}"
 
     text = (
-        f"A million keys, such as sessions of 128 bytes and small hashes, take about {million_mib('kv')} MiB "
-        f"(Redis: {million_mib('redis')}), and {found['steady', 'kv', many]['memory_growth_percent']:.0f} % "
-        "more [under load](BENCHMARKS.md#routine-operations)."
+        f"A million keys, such as sessions of 128 bytes and small hashes, take about {million_mib('kv')} MiB, "
+        f"and {million_mib('redis')} MiB in Redis. That is extrapolated from the "
+        f"[benchmark's](BENCHMARKS.md#routine-operations) {found['start', 'kv']['keys']:,} keys."
     )
     return textwrap.fill(text, PAGE_COLUMNS)
 
@@ -508,24 +485,25 @@ def site_table(figures: Figures, *, has_moves: bool = True) -> str:
 
 
 def site_summary(figures: Figures) -> str:
-    """Say for the README what the site's load was, and format its table."""
+    """Say what the site's load was, and format its table."""
     processes, threads, rate = (figures["load"][name] for name in ("processes", "threads", "rate"))
     text = (
-        f"A small site increments counters at the primary, over TLS and with a password: {processes} "
-        f"processes with {threads} threads each, so {processes * threads} connections, and {rate} "
-        f"requests a second in all. It shares {figures['machine']['cores']} cores with the servers."
+        f"A small site increments counters at the primary, over TLS and with a password. It has {processes} "
+        f"processes with {threads} threads each, so {processes * threads} connections, and sends {rate} "
+        "requests a second in all."
     )
     return f"{textwrap.fill(text, PAGE_COLUMNS)}\n\n{site_table(figures, has_moves=False)}"
 
 
-def site_moves_summary(figures: Figures) -> str:
-    """Say how often a proxy of the site has changed its node."""
-    parts = []
-    for fault, title in SITE_FAULTS.items():
-        if moves := [n for run in figures["runs"] if run["fault"] == fault for n in run["moves"]]:
-            counts = " to ".join(map(str, sorted({min(moves), max(moves)})))
-            parts.append(f"{counts} when the primary {title}")
-    return textwrap.fill(f"The moves of each proxy: {'; '.join(parts)}.", PAGE_COLUMNS)
+def kill_table(site: Figures, libraries: Figures) -> str:
+    """Format for the README the worst of both benchmarks of a killed primary."""
+    rows = []
+    for client, title in SITE_CLIENTS.items():
+        runs = [run for run in site["runs"] if (run["client"], run["fault"]) == (client, "kill")]
+        runs += _matching_clients(libraries, fault="kill -9", **COMPARED[title])
+        wait_s = max(max(run["waits_s"].values()) for run in runs)
+        rows.append([title, _format_duration(wait_s), *(f"{n:,}" for n in _counts(runs))])
+    return markdown_table(["the primary is killed", *FAILOVER_HEADS[2:]], rows)
 
 
 # ---- kv-proxy ------------------------------------------------------------------------------------
@@ -593,25 +571,6 @@ def exactly_once_summary(figures: Figures) -> str:
     return textwrap.fill(text, PAGE_COLUMNS)
 
 
-def secondary_table(figures: Figures) -> str:
-    """Format the latency of lone requests and wake-ups at the primary, and relative to that."""
-    rows = [
-        [title, *(f"{figure:.2f}" for figure in (row["primary_ms"], *row["ratios"].values()))]
-        for title, row in figures["rows"].items()
-    ]
-    return markdown_table(["latency", "primary, ms", "secondary ÷ that", "learner ÷ that"], rows)
-
-
-def secondary_summary(figures: Figures) -> str:
-    """Give the ratios of the kinds that the manual's table of rates lacks."""
-    parts = [
-        "{} {secondary:.1f} ({learner:.1f})".format(title, **figures["rows"][title]["ratios"])
-        for title in ("script", "keyspace event", "XREAD wake-up", "BRPOP wake-up")
-    ]
-    text = f"Latency at a secondary (a learner), relative to the primary: {', '.join(parts)}."
-    return textwrap.fill(text, PAGE_COLUMNS)
-
-
 def exactly_once_table(figures: Figures) -> str:
     """Format one client's latency with redis-py and with ``kvstore.redis``."""
     rows = []
@@ -623,25 +582,18 @@ def exactly_once_table(figures: Figures) -> str:
 
 
 def overload_table(figures: Figures) -> str:
-    """Format the bystanders' waits beside each burst, and the burst's rate."""
-    before = figures["before"]
+    """Format the bystanders' waits beside each burst; with another checkout, the burst's rate too."""
     routes = {"primary": "", "secondary": ", at a secondary", "proxy": ", through `kv-proxy`"}
-    rows = [
-        [
-            row["burst"] + routes[row["via"]],
-            *(f"{row[s]['wait_ms']:,.0f}" if s in row else "" for s in ("kv", "before", "redis")),
-            f"{row['kv']['rate'] / row['before']['rate']:.2f}" if row["before"]["rate"] else "",
-        ]
-        for row in figures["rows"]
-    ]
-    heads = [
-        "others wait, ms, beside",
-        "KV Store",
-        before,
-        "Redis",
-        f"its rate, relative to {before}",
-    ]
-    return markdown_table(heads, rows)
+    heads = ["others wait, ms, beside", "KV Store", "Redis"]
+    rows = []
+    for row in figures["rows"]:
+        waits = (f"{row[s]['wait_ms']:,.0f}" if s in row else "" for s in ("kv", "redis"))
+        rows.append([row["burst"] + routes[row["via"]], *waits])
+        if before := row.get("before"):
+            ratio = f"{row['kv']['rate'] / before['rate']:.2f}" if before["rate"] else ""
+            rows[-1] += f"{before['wait_ms']:,.0f}", ratio
+    more = ["before", "the burst's rate, relative to before"] * (len(rows[0]) > len(heads))
+    return markdown_table([*heads, *more], rows)
 
 
 def pipelines_table(figures: Figures) -> str:
@@ -668,61 +620,6 @@ def eviction_table(figures: Figures) -> str:
         for policy, runs in rates.items()
     ]
     return markdown_table(["hits in % (Redis)", *next(iter(rates.values()))], rows)
-
-
-def eviction_summary(figures: Figures) -> str:
-    """Say how far the hit rates of all policies are from those of Redis."""
-    gaps = [
-        run["kv"]["hit_percent"] - run["redis"]["hit_percent"]
-        for runs in figures["rates"].values()
-        for run in runs.values()
-    ]
-    return (
-        f"Under each of the {len(figures['rates'])} policies, the hit rate differs from Redis' by "
-        f"{min(gaps):+.1f} to {max(gaps):+.1f} percentage points."
-    )
-
-
-QUEUE_COLUMNS: Final[Mapping[str, Callable[[Figures], str]]] = {
-    "refused": lambda run: f"{run['refused']:,}",
-    "lost": lambda run: f"{run['lost']:,}",
-    "duplicates": lambda run: f"{run['twice']:,}",
-    "worker exits": lambda run: f"{run['ended']:,}",
-    "longest pause": lambda run: f"{run['pause_s']:.1f} s",
-}
-
-
-# ---- Queues --------------------------------------------------------------------------------------
-
-
-def queues_table(figures: Figures) -> str:
-    """Format a row for each run of a queue library."""
-    rows = [
-        [
-            f"{run['system']}: {run['library']} {run['version']}",
-            f"{run['tasks']:,}",
-            str(run["kills"]),
-            *(cell(run) for cell in QUEUE_COLUMNS.values()),
-        ]
-        for run in figures["runs"]
-    ]
-    return markdown_table(["clients of", "tasks", "kills", *QUEUE_COLUMNS], rows)
-
-
-def queue_totals_table(figures: Figures) -> str:
-    """Format a row for each system, over all queue libraries."""
-    by_system: dict[str, list[Figures]] = {}
-    for run in figures["runs"]:
-        by_system.setdefault(run["system"], []).append(run)
-    rows = []
-    for system, runs in by_system.items():
-        totals = {
-            name: sum(run[name] for run in runs) for name in ("refused", "lost", "twice", "ended")
-        }
-        totals["pause_s"] = max(run["pause_s"] for run in runs)
-        title = system if len(runs) > 1 else f"{system} (only {runs[0]['library']})"
-        rows.append([title, *(cell(totals) for cell in QUEUE_COLUMNS.values())])
-    return markdown_table(["clients of", *QUEUE_COLUMNS], rows)
 
 
 # ---- Applications --------------------------------------------------------------------------------
@@ -812,8 +709,8 @@ def commands_summary(compare: Figures, costs: Figures) -> str:
     ratios = [medians[name, "redis-everysec"]["rps"] / medians[name, "kv"]["rps"] for name in names]
     text = (
         "This Redis waits for its disk, but for no replica. Without that wait, it does "
-        f"[`SET` and `GET`](docs/BENCHMARKS.md#results) {min(ratios):.0f} to {max(ratios):.0f} times as fast as KV Store; "
-        "[other traffic](docs/BENCHMARKS.md#application-traffic) can fall further behind. "
+        f"[`SET` and `GET`](docs/BENCHMARKS.md#results) {min(ratios):.0f} to {max(ratios):.0f} times as fast as KV Store, "
+        "and [some other traffic](docs/BENCHMARKS.md#application-traffic) faster still. "
         f"{cost_ratios_summary(costs)}"
     )
     return textwrap.fill(text, PAGE_COLUMNS, break_on_hyphens=False)
@@ -850,28 +747,6 @@ def costs_table(figures: Figures) -> str:
         ["for each", *(COST_COLUMNS[name] for name in names)],
         [[title, *(cell(sides, name) for name in names)] for title, sides in rows.items()],
     )
-
-
-def cost_totals_table(figures: Figures) -> str:
-    """Format what each request or job costs this version: in all, and at each kind of node."""
-    counts = {title: sides["after"] for title, sides in figures["rows"].items()}
-    totals, by_place = ("system_calls", "processor_us"), ("commits", "log_bytes", "timer_waits")
-
-    def cell(operation: str, name: str) -> str:
-        primary, *others = (
-            counts[f"{operation}: at the {place}"][name]
-            for place in ("primary", "secondary", "learner")
-        )
-        first, second = format_number(primary), format_number(max(others))
-        return first if first == second else f"{first} ({second})"
-
-    rows = []
-    for title, total in counts.items():
-        operation, _, nodes = title.rpartition(": ")
-        if nodes == "three nodes":
-            sums = (format_number(total[name]) for name in totals)
-            rows.append([operation, *sums, *(cell(operation, name) for name in by_place)])
-    return markdown_table(["for each", *(COST_COLUMNS[name] for name in totals + by_place)], rows)
 
 
 # ---- Charts --------------------------------------------------------------------------------------
@@ -932,17 +807,13 @@ def render_chart(
 # What each benchmark prints.
 TABLES: Final[Mapping[str, Callable[[Figures], str]]] = {
     "compare": compare_table,
-    "waitaof": compare_table,
     "traffic": traffic_table,
     "growth": growth_table,
-    "failover": failover_summary,
     "operations": operations_table,
     "redis_clients": partial(failovers_table, clients=COMPARED | OTHER_CLIENTS, faults=FAULTS),
     "site": site_table,
     "library_defaults": library_tables,
     "proxy": proxy_table,
-    "queues": queues_table,
-    "secondary": secondary_table,
     "exactly_once": exactly_once_table,
     "pipelines": pipelines_table,
     "overload": overload_table,
@@ -951,8 +822,6 @@ TABLES: Final[Mapping[str, Callable[[Figures], str]]] = {
     "applications": applications_table,
     "zones": zones_table,
     "slow_disk": slow_disk_table,
-    "eviction": eviction_table,
-    "costs": costs_table,
 }
 
 
@@ -961,11 +830,9 @@ def load_results(name: str) -> Figures:
     return figures
 
 
-# What BENCHMARKS shows, by its marker: the results, and their format.
+# The tables that the manual shows with their method, by marker: the results, and their format.
 PAGE_TABLES: Final[Mapping[str, tuple[str, Callable[[Figures], str]]]] = {
     "compare": ("compare", results_table),
-    "waitaof": ("waitaof", waitaof_summary),
-    "secondary": ("secondary", secondary_summary),
     "traffic": ("traffic", traffic_ratios_table),
     "applications": ("applications", application_ratios_table),
     "exactly_once": ("exactly_once", exactly_once_summary),
@@ -973,51 +840,44 @@ PAGE_TABLES: Final[Mapping[str, tuple[str, Callable[[Figures], str]]]] = {
     "growth": ("growth", growth_ratios_table),
     "collection_costs": ("collection_costs", collection_costs_tables),
     "command_costs": ("command_costs", command_costs_table),
-    "command_capacity": ("command_costs", command_capacity_table),
     "zones": ("zones", zones_table),
     "slow_disk": ("slow_disk", slow_disk_table),
-    "costs": ("costs", cost_totals_table),
-    "eviction": ("eviction", eviction_summary),
-    "failover": ("failover", failover_summary),
-    "site_moves": ("site", site_moves_summary),
     "library_defaults": ("library_defaults", library_defaults_table),
-    "library_faults": ("library_defaults", library_faults_table),
     "proxy": ("proxy", proxy_ratios_table),
-    "queues": ("queues", queue_totals_table),
     "operations": ("operations", operation_waits_table),
+    "site": ("site", site_summary),
+    "failovers": ("redis_clients", partial(failovers_table, clients=COMPARED, faults=FAULTS)),
 }
 
 
-def _dates(figures: Figures) -> str:
-    """The day of the measurements, or the first and the last if rows were recorded separately."""
-    rows = figures.get("programs") or figures.get("runs") or ()
-    dates = [row["date"] for row in rows if "date" in row] or [figures["machine"]["date"]]
-    return " to ".join(sorted({min(dates), max(dates)}))
+def describe_machine(figures: Figures) -> str:
+    machine = figures["machine"]
+    text = (
+        f"All figures are of KV Store {machine['version']}, measured on {machine['date']}. The machine has "
+        f"{machine['cores']} cores ({machine['processor']}) and {machine['python']}, and a synced write of "
+        f"4 KiB takes {machine['fdatasync_4k_p50_ms']} ms."
+    )
+    return textwrap.fill(text, PAGE_COLUMNS)
 
 
 def render_tables() -> dict[str, str]:
     """Return the text of each table, by the name of its marker in the pages."""
-    compare, clients = load_results("compare"), load_results("redis_clients")
-    machine, costs = compare["machine"], load_results("command_costs")
+    compare, costs = load_results("compare"), load_results("command_costs")
     found = {
         "speed": f"{job_rates_table(load_results('applications'))}\n\n{commands_summary(compare, costs)}",
+        "kill": kill_table(load_results("site"), load_results("redis_clients")),
         "capacity_rule": textwrap.fill(rule_of_thumb(costs), PAGE_COLUMNS, break_on_hyphens=False),
         "capacity_example": capacity_example(costs),
-        "site": site_summary(load_results("site")),
-        "failovers": failovers_table(clients, COMPARED, [*FAULTS][:3]),
-        "other_clients": failovers_table(clients, OTHER_CLIENTS, [*FAULTS][:2])
-        + f"\n\nMeasured {_dates(clients)}. {clients['note']}",
+        "command_capacity": command_capacity_table(costs),
+        "lone_requests": lone_requests_table(compare),
         "other_nodes": ratios_table(compare),
         "memory": memory_summary(load_results("operations")),
-        "machine": f"The machine has {machine['cores']} cores ({machine['processor']}) and "
-        f"{machine['python']}. A synced write of 4 KiB takes {machine['fdatasync_4k_p50_ms']} ms.",
+        "machine": describe_machine(compare),
     }
     for marker, (name, table) in PAGE_TABLES.items():
-        if not (RESULTS / f"{name}.json").exists():
-            continue  # a new benchmark, which has not been recorded yet
         figures = load_results(name)
-        conditions = f"Measured {_dates(figures)}. {figures['note']}"
-        found[marker] = f"{table(figures)}\n\n{textwrap.fill(conditions, PAGE_COLUMNS)}"
+        method = textwrap.fill(figures["note"], PAGE_COLUMNS)
+        found[marker] = f"{table(figures)}\n\n{method}".rstrip()
     return found
 
 

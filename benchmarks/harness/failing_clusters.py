@@ -170,24 +170,6 @@ class WithLearner(ThisStore):
         return [self.learner] if kind == "learner" else super().addresses_for_client(kind, number)
 
 
-class LastNodeLeads(ThisStore):
-    """KV Store, with the last node as the primary whenever all nodes take part.
-
-    So the other two can be nodes that never fail, however often the primary does.
-    """
-
-    def start(self, directory: Path) -> None:
-        super().start(directory)
-        self._lead()
-
-    def restart_stopped_nodes(self) -> None:
-        super().restart_stopped_nodes()
-        self._lead()
-
-    def _lead(self) -> None:
-        self._manager.failover(self._manager.nodes[-1].node_id, report=discard_report)
-
-
 class ClientsNodeLeads(ThisStore):
     """KV Store, with the node that has the clients as the primary before each fault.
 

@@ -72,10 +72,6 @@ DEFAULTS_HEADS: Final = (
     "two nodes hang",
     "the cure",
 )
-FAULTS_HEADS: Final = (
-    *("library", "default timeout", "one node hangs", "two nodes hang", "the cure"),
-    "with the cure",
-)
 FAULTS_HEADS: Final = ("", "default settings", "with the cures", "a subscriber")
 
 

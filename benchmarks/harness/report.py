@@ -1,7 +1,7 @@
 """Reporting for all benchmarks: facts about the machine, and printing and recording results.
 
 Each program prints a table in markdown. With ``--record`` it also writes the figures as JSON, and
-``doc_tables.py`` brings them into the docs. They hold no host name, user or path.
+``make tables`` brings them into the docs. They hold no host name, user or path.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from typing import Final
 
 from benchmarks.harness import doc_tables
 from benchmarks.harness.workload import Cost, Sample, percentile
+from kvstore.version import PROGRAM
 
 FSYNC_TRIALS: Final = 200
 FSYNC_BYTES: Final = 4096
@@ -37,6 +38,7 @@ def machine_facts(directory: Path) -> dict[str, str | float | None]:
     sync_ms = _fdatasync_ms(directory / "fsync-trial")
     return {
         "date": datetime.datetime.now(datetime.UTC).date().isoformat(),
+        "version": PROGRAM.version,
         "cores": os.cpu_count(),
         "processor": _processor(),
         "memory_gib": round(os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") / 2**30, 1),
@@ -76,7 +78,7 @@ def add_record_option(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--record",
         action="store_true",
-        help="keep the figures in benchmarks/results, and show them in the docs",
+        help="replace the figures in benchmarks/results, which `make tables` shows in the docs",
     )
 
 
@@ -112,7 +114,6 @@ def report(
         lines = [f"{json.dumps(field)}: {json.dumps(value)}" for field, value in found.items()]
         text = "{\n" + ",\n".join(lines) + "\n}\n"
         (doc_tables.RESULTS / f"{name}.json").write_text(text, encoding="utf-8")
-        doc_tables.write_docs()
 
 
 def rounded(sample: Sample | Cost) -> dict[str, float]:

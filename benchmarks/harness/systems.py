@@ -619,7 +619,7 @@ class RedisReplicas:
             return self._load.run(self._ports[0], workload, keys, seconds)[0]
         return self._write_and_wait(workload, keys, seconds)
 
-    def _write_and_wait(self, workload: Workload, keys: int, seconds: float, *flags: str) -> Sample:
+    def _write_and_wait(self, workload: Workload, keys: int, seconds: float) -> Sample:
         value = random_value(workload)
         output = run_tool(
             [
@@ -627,7 +627,7 @@ class RedisReplicas:
                 *("--port", str(self._ports[0]), "--seconds", str(seconds)),
                 *("--connections", str(workload.connections)),
                 *("--pipeline", str(workload.pipeline)),
-                *("--value", value, "--keys", str(keys), *flags),
+                *("--value", value, "--keys", str(keys)),
             ]
         )
         sample = Sample(**json.loads(output))
@@ -636,29 +636,6 @@ class RedisReplicas:
 
     def stop(self) -> None:
         self._processes.stop()
-
-
-class RedisWaitaof(RedisReplicas):
-    """Redis that waits as KV Store does: a SET is on the disks of the primary and of a replica."""
-
-    name = "redis-waitaof"
-    ops: tuple[str, ...] = ("SET",)
-
-    def missing_dependency(self) -> str | None:
-        if absent := super().missing_dependency():
-            return absent
-        version = run_tool(["redis-server", "--version"]).partition("v=")[2].split(".")
-        is_new = (int(version[0]), int(version[1])) >= (7, 2)
-        return (
-            None
-            if is_new
-            else "WAITAOF needs redis-server 7.2 or newer on the PATH, such as conda-forge's"
-        )
-
-    def measure(self, workload: Workload, keys: int, seconds: float) -> Sample:
-        """Measure the faster of two variants. Sent with its SET, a lone WAITAOF mostly takes a second."""
-        variants = (["--waitaof"], ["--waitaof", "--apart"])
-        return max(self._write_and_wait(workload, keys, seconds, *flags) for flags in variants)
 
 
 class RedisEverysec(RedisReplicas):
@@ -836,5 +813,4 @@ SYSTEMS: tuple[type[System], ...] = (
     EtcdCluster,
     RedisReplicas,
     RedisEverysec,
-    RedisWaitaof,
 )

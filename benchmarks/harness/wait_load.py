@@ -32,30 +32,17 @@ class Batches:
     takes processor time from the servers on the same machine.
     """
 
-    def __init__(
-        self,
-        value: str,
-        keys: int,
-        pipeline: int,
-        *,
-        waits_for_disks: bool = False,
-        is_apart: bool = False,
-    ) -> None:
+    def __init__(self, value: str, keys: int, pipeline: int) -> None:
         sets = [
             encode_request([b"SET", make_key(number), value.encode()])
             for number in random.sample(range(keys), keys)
         ]
-        args = [b"WAITAOF", b"1", b"1"] if waits_for_disks else [b"WAIT", b"1"]
-        wait = encode_request([*args, b"%d" % WAIT_TIMEOUT_MS])
-        self.deferred_wait = wait if is_apart else b""  # sent once the SETs are answered
+        wait = encode_request([b"WAIT", b"1", b"%d" % WAIT_TIMEOUT_MS])
         starts = range(0, keys - pipeline + 1, pipeline)
         self._requests = itertools.cycle(
-            [
-                b"".join([*sets[start : start + pipeline], b"" if is_apart else wait])
-                for start in starts
-            ]
+            [b"".join([*sets[start : start + pipeline], wait]) for start in starts]
         )
-        stored = _STORED * pipeline + (b"*2\r\n:1\r\n" if waits_for_disks else b"")
+        stored = _STORED * pipeline
         self._good_replies = {stored + b":%d\r\n" % replicas for replicas in (1, 2)}
         self.pipeline = pipeline
         self.reply_bytes = len(stored) + len(b":1\r\n")
@@ -90,8 +77,6 @@ class Connection:
         if not data:
             raise LoadError("the server closed the connection")
         self._received += data
-        if self._batches.deferred_wait and self._received == _STORED * self._batches.pipeline:
-            self.socket.sendall(self._batches.deferred_wait)
         if len(self._received) < self._batches.reply_bytes and not self._received.startswith(b"-"):
             return None
         self._batches.check(self._received)
@@ -134,12 +119,8 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=3.0)
     parser.add_argument("--value", default="x" * 16)
     parser.add_argument("--keys", type=int, default=100_000)
-    parser.add_argument("--waitaof", action="store_true", help="WAITAOF 1 1 instead of WAIT 1")
-    parser.add_argument("--apart", action="store_true", help="send it when the SETs are answered")
     args = parser.parse_args()
-    batches = Batches(
-        args.value, args.keys, args.pipeline, waits_for_disks=args.waitaof, is_apart=args.apart
-    )
+    batches = Batches(args.value, args.keys, args.pipeline)
     sample = run(args.port, args.connections, args.seconds, batches)
     print(json.dumps(sample._asdict()))
 

@@ -77,11 +77,11 @@ def test_verdict_follows_the_pages_limits(cost_us: int, verdict: str, rate: str)
     assert f"about {rate} calls" in example_verdict(costs(cost_us))
 
 
-def test_readme_gives_the_range_of_each_kind_of_command() -> None:
+def test_readme_gives_the_range_of_all_commands() -> None:
     summary = cost_ratios_summary(costs(100))
 
-    assert "`EX` costs 8 times" in summary
-    assert "many elements 8 to 45 times" in summary
+    assert "takes 2 to 45 times" in summary
+    assert "the median is 8 times" in summary
 
 
 def test_rates_on_the_slow_disk_are_compared_with_redis_on_the_same_disk() -> None:

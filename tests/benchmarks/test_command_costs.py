@@ -12,7 +12,6 @@ from kvstore.protocol.resp import encode_reply
 from tests.support.states import NOW, read_made, write
 
 FIGURES = {
-    "before": "0.9.0",
     "rows": {
         "GET": {"redis": 2, "kv": 10, "before": 5},
         "wide: A": {"redis": 10, "kv": 20, "before": 20},
@@ -22,11 +21,12 @@ FIGURES = {
 }
 
 
-def test_mean_is_geometric_and_only_of_the_wide_rows() -> None:
-    _, rows = command_costs(FIGURES)
+def test_speed_before_is_shown_only_if_it_was_measured() -> None:
+    assert command_costs(FIGURES)[1][0] == ["GET", "2.0", "10", "5", "0.5"]
 
-    assert rows[0] == ["GET", "2.0", "10", "5", "0.5"]
-    assert rows[-1] == ["wide: geometric mean", "", "", "4", "2.0"]
+    heads, rows = command_costs({"rows": {"GET": {"redis": 2, "kv": 10}}})
+
+    assert (len(heads), rows) == (4, [["GET", "2.0", "10", "5"]])
 
 
 def test_capacity_has_the_commands_that_were_also_sent_without_pipelines() -> None:

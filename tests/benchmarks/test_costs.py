@@ -11,7 +11,7 @@ import pytest
 
 from benchmarks import costs
 from benchmarks.harness import in_process_work
-from benchmarks.harness.doc_tables import cost_totals_table, costs_table
+from benchmarks.harness.doc_tables import costs_table
 from benchmarks.harness.instruction_counts import parse_counts, run_work
 from benchmarks.harness.node_counts import BYTECODE_COUNTER
 from benchmarks.harness.recordings import Player, Recording, Step
@@ -53,22 +53,6 @@ def test_table_has_both_counts_and_their_ratio() -> None:
     row = costs_table({"rows": {"GET": sides}}).splitlines()[-1]
 
     assert " ".join(row.split()) == "| GET | 8.0 -> 4.0 (0.50) | 0.0 -> 0.0 |"
-
-
-def test_manual_shows_where_another_node_needs_more_than_the_primary() -> None:
-    def at_node(log_bytes: int, timer_waits: int) -> dict[str, dict[str, int]]:
-        return {"after": {"commits": 1, "log_bytes": log_bytes, "timer_waits": timer_waits}}
-
-    rows = {
-        "SET: three nodes": {"after": {"system_calls": 14, "processor_us": 900}},
-        "SET: at the primary": at_node(100, 0),
-        "SET: at the secondary": at_node(120, 0),
-        "SET: at the learner": at_node(110, 1),
-    }
-
-    row = cost_totals_table({"rows": rows}).splitlines()[-1]
-
-    assert " ".join(row.split()) == "| SET | 14.0 | 900 | 1.0 | 100 (120) | 0.0 (1.0) |"
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="the counts need Linux")
