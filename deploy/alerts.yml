@@ -1,4 +1,4 @@
-# Alerts for Prometheus. deploy/README.md ("Prometheus and Grafana") installs them, and docs/TROUBLESHOOTING.md
+# Alerts for Prometheus. deploy/README.md ("Prometheus and Grafana") installs them, and docs/MESSAGES.md
 # says what to do about each. The first group is for what no node can report: silence, and trends.
 groups:
   - name: kv-store

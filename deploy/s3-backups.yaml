@@ -1,5 +1,5 @@
 # Values for the Helm chart that copy each scheduled backup to an S3 bucket, and restore from there.
-# deploy/README.md ("Back up to S3 and restore") has the commands, which also make the secret "rclone".
+# docs/KUBERNETES.md ("Back up to S3 and restore") has the commands, which also make the secret "rclone".
 # The bucket, kv-backups, is named twice below.
 backups:
   every: 6h

@@ -69,6 +69,12 @@ _GROUPS: Final = {
 }
 
 
+# In place of a summary that is written for the authors of clients.
+_SUMMARIES: Final = {
+    "ONCE": "Makes a connection's requests safe to repeat, in [a batch session](#batch-sessions). Only `kvstore.redis` and `kv-proxy` need it.",
+}
+
+
 def insert_into_page(kind: str, name: str, text: str) -> tuple[Path, str]:
     """Return the page with this table's markers, and its content with ``text`` between them."""
     begin, end = f"<!-- {kind}: {name} -->\n", f"<!-- end of {kind} -->\n"
@@ -136,7 +142,11 @@ def _commands_tables() -> str:
         ]
         if known:
             as_redis.append((f"`@{group}`", topics, " ".join(f"`{each.name}`" for each in known)))
-        others += ((f"`{each.usage}`", each.summary) for each in members if each not in known)
+        others += (
+            (f"`{each.usage}`", _SUMMARIES.get(each.name, each.summary))
+            for each in members
+            if each not in known
+        )
     return "\n\n".join(
         (
             _table(("group", "for", "commands that work as in Redis"), as_redis),
@@ -147,11 +157,12 @@ def _commands_tables() -> str:
 
 def _problems_table() -> str:
     """List the problem codes, the critical ones in bold."""
+    page = "TROUBLESHOOTING.md"
 
     def row(code: Code) -> tuple[str, str, str]:
         name = f"**`{code}`**" if code.severity is Severity.CRITICAL else f"`{code}`"
         anchor = re.sub(r"[^\w -]", "", code.section.lower()).replace(" ", "-")
-        cure = code.cure if code.section == MESSAGES_SECTION else f"[{code.cure}](#{anchor})"
+        cure = code.cure if code.section == MESSAGES_SECTION else f"[{code.cure}]({page}#{anchor})"
         return name, code.summary.format(nodes="NODE"), cure
 
     return _table(("code", "means", "do"), map(row, Code))

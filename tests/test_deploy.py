@@ -100,7 +100,7 @@ def test_unit_when_a_node_exits_permanently_then_is_not_started_again():
 
 def test_unit_when_the_settings_are_those_of_the_page_then_the_node_starts(tmp_path: Path):
     """This machine is the first of the three."""
-    page = (DEPLOY / "README.md").read_text()
+    page = (ROOT / "docs/PRODUCTION.md").read_text()
     (toml,) = re.findall(r"^host = .+?(?=^END)", page, re.MULTILINE | re.DOTALL)
     (flags,) = re.findall(r"^ExecStart=\S+ \S+ (.+)$", UNIT.read_text(), re.MULTILINE)
     file = tmp_path / "kv-store.toml"

@@ -10,6 +10,7 @@ import pytest
 
 from kvstore.cli.manual import pages, search, sections, show_manual
 from kvstore.text import manual_links
+from tests.raft.support.released import RELEASED
 from tests.support.program import ROOT, sources
 
 # docs/TROUBLESHOOTING.md, or docs/TROUBLESHOOTING.md ("A node is dead")
@@ -52,7 +53,7 @@ def test_every_place_in_the_manual_that_a_text_names_is_there():
 @pytest.mark.slow
 def test_every_message_that_the_manual_explains_is_one_that_a_program_says():
     """People search the page for the words that they see."""
-    page = (ROOT / "docs/TROUBLESHOOTING.md").read_text()
+    page = (ROOT / "docs/MESSAGES.md").read_text()
     head = "| the log, `STATUS` or `kv-cluster status` says | do |\n"
     table = page.split(head)[1].split("\n\n")[0]
     messages = [
@@ -64,10 +65,18 @@ def test_every_message_that_the_manual_explains_is_one_that_a_program_says():
     assert [text for text in messages if not any(text in output for output in texts)] == []
 
 
+def test_only_the_changelog_names_a_past_release():
+    """The manual describes today's product."""
+    release = re.compile(rf"(?<![\d.])({'|'.join(map(re.escape, RELEASED))})(?!\.?\d)")
+    others = (path for name, path in pages().items() if name != "changelog")
+
+    assert [p.name for p in others if p.suffix == ".md" and release.search(p.read_text())] == []
+
+
 def test_every_alert_is_explained_in_the_manual():
     """An alert is the first that people on call see. They search for its name."""
     alerts = re.findall(r"- alert: (\w+)", (ROOT / "deploy/alerts.yml").read_text())
-    page = (ROOT / "docs/TROUBLESHOOTING.md").read_text()
+    page = (ROOT / "docs/MESSAGES.md").read_text()
 
     assert alerts
     assert [name for name in alerts if f"`{name}`" not in page] == []
@@ -98,6 +107,17 @@ def test_every_alert_is_explained_in_the_manual():
         ("Where do backups go by default?", "data/backups"),
         ("How do backups leave a container?", "docker cp"),
         ("What must applications change after a machine was replaced?", "discover=true"),
+        ("How do I run redis-benchmark?", "-P 16"),
+        ("move to a bigger disk", "mount the new disk"),
+        ("What do I put into a bug report?", "kv-cluster version"),
+        ("Does it work on ARM or Alpine?", "musl"),
+        ("Which Lua libraries are there?", "cmsgpack"),
+        ("load ten million keys", "The fastest way"),
+        ("two clusters on the same machines", "own `--port`"),
+        ("move a whole cluster", "one machine at a time"),
+        ("files of a data directory", "identity.json"),
+        ("How long does a restore take?", "full sync"),
+        ("bandwidth between nodes", "each write once"),
         ("web sessions", "SESSION_ENGINE"),
         ("Why is it slow?", "kv-cluster top"),
         ("slower than redis", "times as"),

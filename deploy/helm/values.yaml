@@ -1,4 +1,4 @@
-# deploy/README.md ("Kubernetes") has a command for each operation.
+# docs/KUBERNETES.md has a command for each operation.
 
 # The StatefulSet has the release's name, and the service for applications is NAME-store. As a dependency of
 # another chart, set one of these before the first install. A later change starts a new, empty cluster.

@@ -1,4 +1,4 @@
-"""Problem codes, each with its severity, summary and cure. TROUBLESHOOTING's table is made from them.
+"""Problem codes, each with its severity, summary and cure. The table in MESSAGES is made from them.
 
 Rule 1: a released code keeps its name and meaning, because alerts and scripts select by it.
 Rule 2: the codes are in order of seriousness, so the first that applies is the headline.
@@ -166,7 +166,7 @@ class Code(StrEnum):
     KEYS_MOVED = ("KEYS_MOVED", _WARNING, "all keys have moved to another store",
         "Point the applications at the other store, and then stop this cluster.")
     OTHER = ("OTHER", _WARNING, "trouble on {nodes}",
-        "Do what the message says. It has no code because the node runs a version before 0.9.0.")
+        "Do what the message says. It has no code because the node runs an old version.")
     OLD_VERSION = ("OLD_VERSION", _INFO, "an older version runs on {nodes}",
         "Upgrade the remaining nodes, one at a time.")
     SATURATED = ("SATURATED", _INFO, "requests queue at {nodes}",

@@ -1,4 +1,4 @@
-"""What Redis' directives mean here. ``TABLE`` drives the translation, and the table in FROM_REDIS.
+"""What Redis' directives mean here. ``TABLE`` drives the translation, and the manual's table.
 
 Rule 1: a directive is honored, or refused with its line and its cure. It is "not needed" only if
 nothing outside the process could notice. One that an earlier release ignored is never refused: if

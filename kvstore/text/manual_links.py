@@ -36,7 +36,7 @@ def _link(page: str, section: str = "") -> str:
 
 def troubleshooting(section: str) -> str:
     """Where to read a section that a node has named."""
-    return _link("TROUBLESHOOTING", section)
+    return _link("MESSAGES") if section == MESSAGES_SECTION else _link("TROUBLESHOOTING", section)
 
 
 # Sections of TROUBLESHOOTING, which problems and causes of slowness name. The manager recognizes the
@@ -76,9 +76,9 @@ OFF_SITE: Final = _link("BACKUPS", "Off-site backups in an S3 bucket")
 SECURITY: Final = _link("SECURITY")
 MISSING: Final = _link("FROM_REDIS", "What is missing")
 IMPORT: Final = _link("FROM_REDIS", "Import your data")
-REDIS_CONF: Final = _link("FROM_REDIS", "redis.conf: the same settings here")
-REPLACING_REDIS: Final = _link("FROM_REDIS", "Replace Redis, and keep its keys")
-RESTORE_A_DUMP: Final = _link("FROM_REDIS", "Restore a dump, or switch a second time")
+REDIS_CONF: Final = _link("IN_PLACE_OF_REDIS", "redis.conf: the same settings here")
+REPLACING_REDIS: Final = _link("IN_PLACE_OF_REDIS", "Replace Redis, and keep its keys")
+RESTORE_A_DUMP: Final = _link("IN_PLACE_OF_REDIS", "Restore a dump, or switch a second time")
 BACK_TO_REDIS: Final = _link("FROM_REDIS", "Go back to Redis")
 
 # The last lines of each ``--help``.

@@ -132,15 +132,15 @@ def _new_address(reader: Reader) -> None:
 def _majority(reader: Reader) -> None:
     reader.follow("Check the cluster")
     reader.lose("kv1", "kv2")
-    reader.follow("The majority is lost", end=2)
+    reader.follow("The majority is lost", end=3)
     reader.add("kv1", "kv2")
-    reader.follow("The majority is lost", first=2)
+    reader.follow("The majority is lost", first=3)
     reader.follow(RESTORE)
 
 
 def _survivor_alone(reader: Reader) -> None:
     reader.lose("kv1", "kv2")
-    reader.follow("The majority is lost", end=2)
+    reader.follow("The majority is lost", end=3)
     reader.follow("Serve from the survivor alone", end=5)
     reader.add("kv1", "kv2")
     reader.follow("Serve from the survivor alone", first=5)

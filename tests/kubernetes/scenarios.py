@@ -106,6 +106,9 @@ def test_install_then_upgrade_and_roll_back(store, shop, release):
 def test_backups_reach_s3_and_a_new_install_restores_them(store, shop, release, s3):
     """The manual's commands as they are, but for the bucket's address and keys, and the interval."""
     set_up, list_backups, restore = manual_blocks("Back up to S3 and restore")
+    guide = (ROOT / "docs/PRODUCTION.md").read_text()
+    settings = guide[guide.index("[s3]\n") :].partition("END_OF_FILE")[0]
+    set_up = f"cat > rclone.conf <<END_OF_FILE\n{settings}END_OF_FILE\n{set_up}"
     for example, real in {
         "https://s3.example.com": s3.endpoint,
         "ACCESS_KEY": s3.access_key,

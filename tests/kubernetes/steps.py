@@ -30,14 +30,14 @@ def cli(store, pod, *words):
 
 
 def manual_commands(operation):
-    """The commands in a row of the table of operations in deploy/README.md."""
-    lines = (ROOT / "deploy/README.md").read_text().splitlines()
+    """The commands in a row of the table of operations in docs/KUBERNETES.md."""
+    lines = (ROOT / "docs/KUBERNETES.md").read_text().splitlines()
     (row,) = (line for line in lines if line.startswith("| ") and operation in line.split("|")[1])
     return "\n".join(re.findall(r"`((?:kubectl|helm) [^`]+)`", row))
 
 
 def manual_blocks(heading):
-    """The fenced blocks of a section of deploy/README.md."""
-    text = (ROOT / "deploy/README.md").read_text()
-    section = text.split(f"### {heading}\n")[1].split("\n##")[0]
+    """The fenced blocks of a section of docs/KUBERNETES.md."""
+    text = (ROOT / "docs/KUBERNETES.md").read_text()
+    section = text.split(f"## {heading}\n")[1].split("\n##")[0]
     return [block.partition("\n")[2] for block in section.split("```")[1::2]]

@@ -90,6 +90,17 @@ def redis_at(host: str, port: int) -> str:
     )
 
 
+def set_up_as_released(page: str, *patterns: str) -> Callable[[Terminal], None]:
+    """Today's pages leave the set-up to PRODUCTION. Unless nodes run there, type that of a release."""
+
+    def set_up(terminal: Terminal) -> None:
+        if "runs" not in terminal.run(f"! nc -z {HOSTS[0]} 6379 || echo runs"):
+            blocks = shell_blocks("0.10.0")[page]
+            type_page(terminal, [e for e in blocks if any(matches(p, e) for p in patterns)])
+
+    return set_up
+
+
 # By page: the steps before each block that a pattern matches. A string is typed.
 BEFORE: Final[dict[str, dict[str, list[str | Callable[[Terminal], None]]]]] = {
     "docs/BACKUPS.md": {
@@ -112,6 +123,9 @@ BEFORE: Final[dict[str, dict[str, list[str | Callable[[Terminal], None]]]]] = {
     "docs/CAPACITY.md": {r"INFO commandstats": [redis_at("10.0.0.9", 6379)]},
     "docs/CLUSTERING.md": {
         r"--bootstrap-expect 3": [start_afresh, SECRETS],
+        r"export KV_ENDPOINTS=10": [
+            set_up_as_released("docs/CLUSTERING.md", "--bootstrap-expect 3")
+        ],
         r"--endpoints 10\.0\.0\.4": [f"{FOURTH} {ACCESS}"],
         r"--bootstrap-expect 2": [start_afresh],
         r"--learner": ["kv-cluster status --wait"],
@@ -129,14 +143,15 @@ BEFORE: Final[dict[str, dict[str, list[str | Callable[[Terminal], None]]]]] = {
         r"restart -- --password-file": ["kv-cluster start"],
         r"--tls-cert": [start_afresh],
         r"redis-cli --tls": [
-            f"KV_PASSWORD_FILE=password KV_TLS_CA=certs/ca.pem kv-cluster status --wait --endpoints {JOIN}"
+            set_up_as_released("docs/SECURITY.md", "certs certs", "--tls-cert"),
+            f"KV_PASSWORD_FILE=password KV_TLS_CA=certs/ca.pem kv-cluster status --wait --endpoints {JOIN}",
         ],
     },
     "docs/TROUBLESHOOTING.md": {
         r"\nkv-cluster status --endpoints": [MACHINES],
         r"--data-dir /mnt": [
             Terminal.kill,
-            "rm rescued.kv && mkdir mnt && mv 10.0.0.3/data/10.0.0.3-6379 /mnt/kv-store",
+            "rm -f rescued.kv && mkdir mnt && mv 10.0.0.3/data/10.0.0.3-6379 /mnt/kv-store",
         ],
         r"cluster_id": [start_afresh, MACHINES],
     },
@@ -197,9 +212,11 @@ def type_page(terminal: Terminal, blocks: list[Example]) -> None:
 
 
 def test_every_preparation_has_its_block() -> None:
+    pages = shell_blocks(), shell_blocks("0.10.0")
+
     assert [
         (page, pattern)
         for page, patterns in BEFORE.items()
         for pattern in patterns
-        if not any(matches(pattern, each) for each in shell_blocks()[page])
+        if not any(matches(pattern, each) for blocks in pages for each in blocks[page])
     ] == []

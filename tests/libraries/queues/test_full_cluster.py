@@ -81,7 +81,7 @@ def documented_losses() -> dict[tuple[str, str], str]:
 def may_lose(cell: Cell) -> bool:
     """Whether the manual says that both servers lose jobs in this cell."""
     text = documented_losses().get((cell.library, cell.kind), "")
-    return text.startswith("both lose") and (cell.worker == "runs" or "running" not in text)
+    return text.startswith("lost") and (cell.worker == "runs" or "running" not in text)
 
 
 @contextmanager
