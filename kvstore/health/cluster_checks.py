@@ -266,8 +266,8 @@ def _bootstrap_problem(status: ClusterStatus) -> Problem | None:
         own = (each for node in status.nodes for each in observed_problems(node))
         if loading := next((each for each in own if each.code == Code.CATCHING_UP), None):
             return Problem.of(Code.CATCHING_UP, f"{loading.nodes[0]} is loading Redis' data")
-        if names := [node.node_id for node in status.nodes if node.has_uncounted_data]:
-            text = f"there is data on {listed(names)}, but no node that answers serves it yet"
+        if holders := [node.node_id for node in status.nodes if node.has_uncounted_data]:
+            text = f"there is data on {listed(holders)}, but no node that answers serves it yet"
             return Problem.of(Code.NOT_JOINED, text)
         return Problem.of(Code.NOT_JOINED, _NOT_JOINED)
     if waiting := [node for node in status.nodes if node.restore_waits_for]:

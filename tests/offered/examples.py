@@ -31,7 +31,7 @@ NOT_RUN_TODAY: Final = {
     r"\npip install ": "tests/test_packaging.py installs",
     r"\ndeploy\b": "test_rollback.py runs them",
     r"rclone": "needs rclone and an S3 server",
-    r"^(deploy/|docs/KUBERNETES)|systemctl|docker |kubectl|@reboot": "needs systemd, cron or a container engine",
+    r"^(deploy/|docs/KUBERNETES|docs/IN_PLACE_OF_REDIS.md yaml)|systemctl|docker |kubectl|@reboot": "needs systemd, cron or a container engine",
 }
 
 
