@@ -121,7 +121,7 @@ def test_node_whose_state_lacks_the_users_admits_nobody(path: Path) -> None:
         cluster.start("node2")
         eventually(lambda: "which has the users" in log.read_text(), "it waits")
         for line in ("CONFIG GET port", "INFO", "ACL SETUSER eve on nopass +@all"):
-            assert "has not joined" in cluster.ask("node2", line)["message"]
+            assert "does not serve yet" in cluster.ask("node2", line)["message"]
 
         cluster.manager.stop(report=silent)
         assert "Traceback" not in log.read_text()
