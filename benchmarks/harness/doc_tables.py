@@ -501,7 +501,7 @@ def kill_table(site: Figures, libraries: Figures) -> str:
     for client, title in SITE_CLIENTS.items():
         runs = [run for run in site["runs"] if (run["client"], run["fault"]) == (client, "kill")]
         runs += _matching_clients(libraries, fault="kill -9", **COMPARED[title])
-        wait_s = max(max(run["waits_s"].values()) for run in runs)
+        wait_s = max(_waits_s(runs))
         rows.append([title, _format_duration(wait_s), *(f"{n:,}" for n in _counts(runs))])
     return markdown_table(["the primary is killed", *FAILOVER_HEADS[2:]], rows)
 

@@ -206,15 +206,19 @@ def check_backup_settings(settings: Settings) -> None:
         return
     if settings.backup_command and shutil.which(settings.backup_command[0]) is None:
         raise ConfigError("--backup-command: its program is missing, or not executable")
-    path = settings.backup_to
-    there = next(each for each in (path, *path.absolute().parents) if os.path.exists(each))
+    there = _find_existing_ancestor(settings.backup_to)
     if "backup-to" in settings.origins and not (there.is_dir() and os.access(there, os.W_OK)):
         raise ConfigError(f"--backup-to: {there} is no directory that this user can write to")
 
 
+def _find_existing_ancestor(path: Path) -> Path:
+    """The path if it exists, or else the nearest of its parents that does."""
+    return next(each for each in (path, *path.absolute().parents) if os.path.exists(each))
+
+
 def _check_data_dir(path: Path) -> None:
     """Raises PermissionError if the directory is another user's, as a Redis' volume or a new mount is."""
-    there = next(each for each in (path, *path.absolute().parents) if os.path.exists(each))
+    there = _find_existing_ancestor(path)
     owner, me = there.stat().st_uid, os.getuid()
     if owner != me and there.is_dir() and not os.access(there, os.W_OK | os.X_OK):
         cure = f"chown -R {me} {path}" if there == path else f"install -d -o {me} {path}"

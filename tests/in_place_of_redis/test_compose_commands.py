@@ -6,9 +6,7 @@ The image's entry point and scripts run as process 1 of a namespace. Only their 
 from __future__ import annotations
 
 import itertools
-import json
 import os
-import re
 import shlex
 import shutil
 import signal
@@ -23,8 +21,8 @@ import redis
 from kvstore.manager.manager import SERVER_SCRIPT
 from kvstore.manager.ports import find_free_ports
 from tests.dumps.test_replay import contents_of_dump
+from tests.kvstore.settings.test_container import DOCKERFILE, ENTRYPOINT
 from tests.support.cluster import WAIT_TIMEOUT_S, eventually
-from tests.support.program import ROOT
 from tests.support.sampling import seeded_sample
 
 pytestmark = [
@@ -32,8 +30,6 @@ pytestmark = [
     pytest.mark.skipif(not shutil.which("tini"), reason="needs tini"),
 ]
 
-DOCKERFILE = (ROOT / "deploy/Dockerfile").read_text()
-ENTRYPOINT = json.loads(re.findall(r"^ENTRYPOINT (.+)$", DOCKERFILE, re.MULTILINE)[0])
 UNSHARE = "unshare", "--map-root-user", "--pid", "--fork", "--kill-child", "--mount-proc"
 # The container's whole command line. IMAGE is the entry point, and FLAGS are Redis' directives.
 COMMANDS = {

@@ -70,7 +70,7 @@ class Story:
         if self._founding != "--bootstrap-expect":
             first.flags.append("--primary")
         if self._founding == "one node that others join":
-            self.start([first], f"--join={first.address[0]}:{first.address[1]}")
+            self.start([first], f"--join={address_of(first)}")
             eventually(lambda: first.status()["ready"], "the first node is ready")
             self.call("SET", "from-before", "1")
             self.call("DEL", "from-before")
@@ -105,8 +105,7 @@ class Story:
 
     def await_health(self, nodes: list[Node] | None = None) -> None:
         for node in nodes or self.nodes:
-            endpoint = "{}:{}".format(*node.address)
-            self.run_tool("status", "--wait", "--timeout=120", f"--endpoints={endpoint}")
+            self.run_tool("status", "--wait", "--timeout=120", f"--endpoints={address_of(node)}")
 
     def _try_logins(self) -> list[list[object]]:
         logins = self.cluster.login, NO_LOGIN, *self.users.other_logins
