@@ -11,7 +11,6 @@ import pytest
 from tests.request_paths.nodes import Nodes
 from tests.request_paths.paths import (
     LIBRARY,
-    NOT_APPLICABLE,
     PRIMARY,
     PROXY_PATHS,
     REQUEST_PATHS,
@@ -25,7 +24,9 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     if "open_path" in metafunc.fixturenames:
         # The name counts too, so that one seed spreads the rules over the proxy's paths.
         offset = run_seed() + zlib.crc32(metafunc.function.__name__.encode())
-        paths = [*REQUEST_PATHS, *sample(PROXY_PATHS, len(PROXY_PATHS), offset)]
+        about = metafunc.definition.get_closest_marker("about_command")
+        paths = [row for row in REQUEST_PATHS if not (about and about.args[0] in row[0].lacks)]
+        paths += sample(PROXY_PATHS, len(PROXY_PATHS), offset)
         metafunc.parametrize(
             "open_path", paths, indirect=True, ids=lambda row: f"{row[0].__name__}-{row[1]}"
         )
@@ -42,9 +43,6 @@ def nodes() -> Iterator[Nodes]:
 def open_path(request: pytest.FixtureRequest, nodes: Nodes) -> Iterator[OpenPath]:
     """Opens the request path, with a ``user`` or a ``database`` if the test gives one."""
     kind, role = request.param
-    for each, why in NOT_APPLICABLE.get(request.function.__name__, {}).items():
-        if issubclass(kind, each):
-            request.applymarker(pytest.mark.xfail(reason=why, strict=True))
     node_id = nodes.primary if role == PRIMARY else nodes.secondary
     with ExitStack() as stack:
         yield lambda **options: stack.enter_context(closing(kind(nodes, node_id, **options)))

@@ -1,8 +1,8 @@
 """The paths on which a request reaches the data: a class for each, in ``REQUEST_PATHS`` or ``PROXY_PATHS``.
 
 A class says how a write, a read and any other request is sent on its path. Each rule of the modules
-beside this one is tested on each path of the tables. Where a rule does not apply, ``NOT_APPLICABLE``
-says why. A new rule is a test that takes the fixture ``request_path``.
+beside this one is tested on each path of the tables. A new rule is a test that takes the fixture
+``request_path``. If it is about a command that some paths lack, it has the marker ``about_command``.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import json
 import select
 import socket
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from itertools import chain, count
@@ -52,6 +52,7 @@ class BasicPath:
     reads: ClassVar = "GET"
     event: ClassVar = "set"  # that a write causes
     refuses: ClassVar = ""  # commands with this flag
+    lacks: ClassVar[Sequence[str]] = ()  # the commands about a connection that it refuses
     may_write: ClassVar = False  # whatever the request is: then CLIENT PAUSE WRITE holds it up
 
     def __init__(self, nodes: Nodes, node_id: str, user: str = "", database: int = 0) -> None:
@@ -397,6 +398,8 @@ class ProxyBlocking(Proxy, Blocking):
 class PlainText(BasicPath):
     """Text, as with ``nc``. The answer is JSON."""
 
+    lacks = ("CLIENT TRACKING ON",)
+
     def connect(self, user: str) -> None:
         address = self.nodes.cluster.address(self.node_id)
         self.connection = self._closing.enter_context(LineConnection(address))  # type: ignore[assignment]
@@ -422,6 +425,8 @@ def reply_of(answer: dict[str, Any] | None) -> Reply:
 
 class Http(BasicPath):
     """``POST /command``, as the page for browsers does it."""
+
+    lacks = "CLIENT NO-TOUCH ON", "CLIENT REPLY OFF", "CLIENT TRACKING ON", "SELECT 3", "WAIT 2 10"
 
     def connect(self, user: str) -> None:
         port = self.nodes.cluster.node(self.node_id).http_port
@@ -458,6 +463,8 @@ class Http(BasicPath):
 
 class Library(BasicPath):
     """``KVStoreClient``."""
+
+    lacks = "CLIENT NO-TOUCH ON", "CLIENT REPLY OFF", "CLIENT TRACKING ON"
 
     def connect(self, user: str) -> None:
         login = Login(user=user, password=PASSWORD if user else "", database=self.database)
@@ -536,42 +543,3 @@ PROXY_PATHS: Final[Sequence[tuple[type[Proxy], str]]] = (
     (ProxyBlocking, PRIMARY),
     (ProxyBlocking, SECONDARY),
 )
-
-# Where a rule means nothing, and why: by the name of the test. It must fail there, or this row is wrong.
-_NO_CONNECTION: Final = "its requests share no connection that could be told something"
-NOT_APPLICABLE: Final[Mapping[str, Mapping[type[BasicPath], str]]] = {
-    "test_key_that_the_user_may_only_read_is_read": {
-        Script: "who names a key for a script needs the right to write it, as in Redis"
-    },
-    "test_read_and_deletion_when_memory_has_run_out_then_they_are_done": {
-        Function: "nothing of a function without the flag allow-oom may run then, as in Redis"
-    },
-    "test_request_is_done_in_the_database_that_was_chosen": {Http: "it has no SELECT"},
-    "test_cache_is_invalidated_when_what_was_read_on_this_path_changes": {
-        PlainText: _NO_CONNECTION,
-        Http: _NO_CONNECTION,
-        Library: _NO_CONNECTION,
-    },
-    "test_cache_with_noloop_is_not_notified_of_its_own_writes": {
-        Script: "documented: scripts are told. Those of Redis are not",
-        PlainText: _NO_CONNECTION,
-        Http: _NO_CONNECTION,
-        Library: _NO_CONNECTION,
-    },
-    "test_request_when_replies_are_off_then_it_is_done_in_silence": {
-        PlainText: "it has no CLIENT REPLY",
-        Http: "it has no CLIENT REPLY",
-        Library: "it has no CLIENT REPLY",
-    },
-    "test_wait_counts_the_nodes_that_have_the_write": {Http: "it has no WAIT"},
-    "test_each_command_is_answered_and_counted_as_alone": {
-        PlainText: "its answers have a form of their own"
-    },
-    "test_refused_and_failed_calls_are_counted_by_command": {
-        PlainText: "there GET also shows collections, so it does not fail"
-    },
-    "test_key_that_is_read_after_no_touch_is_not_in_use": {
-        Http: _NO_CONNECTION,
-        Library: _NO_CONNECTION,
-    },
-}

@@ -14,7 +14,7 @@ from kvstore.errors import KVError
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.replies import Reply
 from tests.request_paths.nodes import Nodes
-from tests.request_paths.paths import BasicPath
+from tests.request_paths.paths import BasicPath, PlainText
 from tests.support.usages import requests
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
@@ -77,6 +77,10 @@ def normalized(reply: Reply) -> object:
     return reply.decode(errors="replace") if isinstance(reply, bytes) else reply
 
 
+def errors_in(answers: dict[str, object]) -> dict[str, object]:
+    return {args: each for args, each in answers.items() if str(each).startswith("an error: ")}
+
+
 @pytest.fixture(scope="module")
 def alone(nodes: Nodes) -> Outcome:
     with closing(BasicPath(nodes, nodes.primary)) as request_path:
@@ -89,5 +93,8 @@ def test_each_command_is_answered_and_counted_as_alone(
     found = play(nodes, request_path)
 
     answers = {args: alone.answers[args] for args in found.answers}
-    assert found.answers == answers
+    if isinstance(request_path, PlainText):  # its values are JSON, so only the errors are the same
+        assert errors_in(found.answers) == errors_in(answers)
+    else:
+        assert found.answers == answers
     assert found.counts == {at: n for at, n in alone.counts.items() if at[0] in answers}

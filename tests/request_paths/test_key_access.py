@@ -52,6 +52,7 @@ def test_key_that_is_read_on_this_path_is_in_use_at_each_node(
         assert len(frequencies()) == 1
 
 
+@pytest.mark.about_command("CLIENT NO-TOUCH ON")
 def test_key_that_is_read_after_no_touch_is_not_in_use(
     nodes: Nodes, request_path: BasicPath
 ) -> None:

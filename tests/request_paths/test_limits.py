@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.errors import KVError
+from kvstore.errors import KVError, OutOfMemoryError
 from kvstore.protocol.keyless_command_checks import KEY_BYTES_MAX
 from tests.request_paths.nodes import REQUEST_BYTES_MAX, Nodes, fresh, soon
-from tests.request_paths.paths import BasicPath
+from tests.request_paths.paths import BasicPath, Function
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 
@@ -29,13 +29,20 @@ def test_write_when_memory_has_run_out_then_nothing_is_written(
 def test_read_and_deletion_when_memory_has_run_out_then_they_are_done(
     nodes: Nodes, request_path: BasicPath
 ) -> None:
-    """Also as the first requests of a client."""
+    """Also as the first requests of a client. A function needs ``allow-oom``, as in Redis."""
     key, other = fresh(), fresh()
     request_path.fill(key)
     request_path.fill(other)
     with nodes.setting("maxmemory", "1"):
-        assert request_path.execute("DEL", other) == 1
-        assert not isinstance(request_path.execute(*request_path.reading(key)), KVError)
+        deleted = request_path.execute("DEL", other)
+        read = request_path.execute(*request_path.reading(key))
+
+    if isinstance(request_path, Function):
+        assert isinstance(deleted, OutOfMemoryError)
+        assert isinstance(read, OutOfMemoryError)
+    else:
+        assert deleted == 1
+        assert not isinstance(read, KVError)
 
 
 def test_short_write_that_creates_more_than_fits_is_refused(

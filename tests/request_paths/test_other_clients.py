@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import re
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 
 import pytest
 
 from kvstore.errors import KVError
 from tests.request_paths.nodes import Listener, Nodes, fresh
-from tests.request_paths.paths import BasicPath, OpenPath
+from tests.request_paths.paths import REQUEST_PATHS, BasicPath, OpenPath, Script
 from tests.support.cluster import LineConnection
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
@@ -29,6 +29,7 @@ def test_write_is_read_at_another_node_at_once_and_the_other_way_round(
         assert "a new value" in str(request_path.execute(*request_path.reading(key)))
 
 
+@pytest.mark.about_command("SELECT 3")
 def test_request_is_done_in_the_database_that_was_chosen(nodes: Nodes, open_path: OpenPath) -> None:
     request_path, key = open_path(database=3), fresh()
     request_path.write(key)
@@ -125,6 +126,7 @@ def test_write_invalidates_caches_at_each_node(nodes: Nodes, request_path: Basic
 
 
 @pytest.mark.parametrize("is_near", [True, False])
+@pytest.mark.about_command("CLIENT TRACKING ON")
 def test_cache_is_invalidated_when_what_was_read_on_this_path_changes(
     nodes: Nodes, request_path: BasicPath, is_near: bool
 ) -> None:
@@ -143,9 +145,11 @@ def test_cache_is_invalidated_when_what_was_read_on_this_path_changes(
         assert key in str(listener.until(mark))
 
 
-def test_cache_with_noloop_is_not_notified_of_its_own_writes(
+@pytest.mark.about_command("CLIENT TRACKING ON")
+def test_cache_with_noloop_is_notified_of_no_write_of_its_own_but_those_of_scripts(
     nodes: Nodes, request_path: BasicPath
 ) -> None:
+    """Redis leaves out those of scripts too. docs/COMMANDS.md names this difference."""
     key, mark = fresh(), fresh("mark")
     with Listener(nodes, request_path.node_id) as listener:
         client_id = follow_invalidations(listener)
@@ -154,24 +158,40 @@ def test_cache_with_noloop_is_not_notified_of_its_own_writes(
         request_path.write(key)
         nodes.ask("SET", mark, "1")
 
-        assert key not in str(listener.until(mark))
+        assert (key in str(listener.until(mark))) == isinstance(request_path, Script)
 
 
 # ---- What a connection can ask for ---------------------------------------------------------------
 
 
+@pytest.mark.parametrize(
+    ("kind", "line"), [(kind, line) for kind in dict(REQUEST_PATHS) for line in kind.lacks]
+)
+def test_command_that_a_path_lacks_is_refused_by_its_name(
+    nodes: Nodes, kind: type[BasicPath], line: str
+) -> None:
+    args = line.split()
+    with closing(kind(nodes, nodes.primary)) as request_path:
+        reply = request_path.ask(*args)
+
+    assert isinstance(reply, KVError)
+    assert args[0] in str(reply)
+
+
+@pytest.mark.about_command("CLIENT REPLY OFF")
 def test_request_when_replies_are_off_then_it_is_done_in_silence(
     nodes: Nodes, request_path: BasicPath
 ) -> None:
     key = fresh()
     request_path.feed(key)
     request_path.send(("CLIENT", "REPLY", "OFF"), *request_path.requests(request_path.writing(key)))
-    request_path.send(("CLIENT", "REPLY", "ON"), ("PING",))
+    request_path.send(("CLIENT", "REPLY", "ON"), ("ECHO", "end"))
 
-    assert [request_path.next_reply(), request_path.next_reply()] == ["OK", "PONG"]
+    assert [request_path.next_reply(), request_path.next_reply()] == ["OK", b"end"]
     assert nodes.exists(key)
 
 
+@pytest.mark.about_command("WAIT 2 10")
 def test_wait_counts_the_nodes_that_have_the_write(nodes: Nodes, request_path: BasicPath) -> None:
     key = fresh()
     request_path.feed(key)

@@ -6,7 +6,7 @@ import pytest
 
 from kvstore.errors import KVError
 from tests.request_paths.nodes import Nodes, fresh
-from tests.request_paths.paths import OpenPath
+from tests.request_paths.paths import OpenPath, Script
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 
@@ -25,11 +25,14 @@ def test_key_that_is_not_the_users_is_neither_written_nor_read(
     assert not isinstance(request_path.write(fresh()), KVError)
 
 
-def test_key_that_the_user_may_only_read_is_read(nodes: Nodes, open_path: OpenPath) -> None:
+def test_key_that_the_user_may_only_read_is_read_but_not_by_a_script(
+    nodes: Nodes, open_path: OpenPath
+) -> None:
+    """Who names a key for a script needs the right to write it, as in Redis."""
     request_path = open_path(user=nodes.new_user("%R~shown:*"))
     key = fresh("shown")
 
-    assert not isinstance(request_path.read(key), KVError)
+    assert isinstance(request_path.read(key), KVError) == isinstance(request_path, Script)
 
 
 def test_key_that_the_user_may_only_read_is_not_written(nodes: Nodes, open_path: OpenPath) -> None:

@@ -11,7 +11,7 @@ import pytest
 
 from kvstore.errors import KVError
 from tests.request_paths.nodes import Nodes, fresh, soon
-from tests.request_paths.paths import BasicPath, OpenPath
+from tests.request_paths.paths import BasicPath, OpenPath, PlainText
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 
@@ -64,13 +64,13 @@ def test_refused_and_failed_calls_are_counted_by_command(
 ) -> None:
     key = fresh()
     nodes.ask("HSET", key, "field", "value")
+    # In plain text, GET shows collections too.
+    args = ("LLEN", key) if isinstance(request_path, PlainText) else request_path.reading(key)
     before, stats = nodes.calls(), nodes.stats()
-    assert isinstance(request_path.execute(request_path.reads), KVError)
-    assert "WRONGTYPE" in str(request_path.execute(*request_path.reading(key)))
+    assert isinstance(request_path.execute(args[0]), KVError)
+    assert "the wrong kind of value" in str(request_path.execute(*args))
 
-    wanted = Counter(
-        {(request_path.reads, "rejected_calls"): 1, (request_path.reads, "failed_calls"): 1}
-    )
+    wanted = Counter({(args[0], "rejected_calls"): 1, (args[0], "failed_calls"): 1})
     assert_grows_by(wanted, nodes.calls, before)
     assert_grows_by(Counter(errorstat_WRONGTYPE=1), nodes.stats, stats)
     soon(lambda: (nodes.stats() - stats)["total_error_replies"] >= 2, "both errors are counted")
