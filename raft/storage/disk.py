@@ -230,7 +230,9 @@ def is_same_disk(first: Path, second: Path) -> bool:
 
 def _nearest_existing_dir(directory: Path) -> Path:
     """The directory, or the nearest one above it that exists."""
-    return next(path for path in (directory, *directory.absolute().parents) if path.exists())
+    if directory.exists():  # listing the parents would cost more than the measurement
+        return directory
+    return next(path for path in directory.absolute().parents if path.exists())
 
 
 def is_gone(path: Path, opened: os.stat_result) -> bool:
