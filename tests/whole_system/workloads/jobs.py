@@ -15,6 +15,7 @@ from tests.whole_system.history import history
 from tests.whole_system.trouble import Incident
 from tests.whole_system.workloads.base import BARE_ROUTES, SILENCE_S_MAX, Workload
 
+RESTORE = "restore-under-clients"
 WORKER_ROUTES = Route.NODE, Route.NODE, Route.PROXY, Route.PROXY, Route.LIBRARY
 
 
@@ -30,6 +31,7 @@ class Jobs(Workload):
         self._sent: dict[bytes, tuple[float, Outcome]] = {}
         self._takers: dict[bytes, list[Client]] = defaultdict(list)
         self._workers: dict[str, Client] = {}  # by their own queues
+        self._restored_pops: list[tuple[str, float]] = []  # a worker's queue, and a restore's time
         for number in range(self.rng.randint(2, 4)):
             queue = f"{self.name}:{number}"
             self._workers[queue] = self.spawn(
@@ -65,6 +67,9 @@ class Jobs(Workload):
         while True:
             began_s = history.now_s
             answer = client.call(self._command, *args, may_block=True)
+            if answer.outcome is Outcome.UNKNOWN and client.route.hides_failures:
+                restores = [i for i in self.site.trouble.between(began_s) if i.name == RESTORE]
+                self._restored_pops += [(queue, i.began_s) for i in restores if began_s < i.began_s]
             if not answer.is_done:
                 time.sleep(0.5)
             elif answer.value:
@@ -139,6 +144,15 @@ class Jobs(Workload):
             each.route is Route.NODE for each in workers
         )
 
+    def _excuse_by_restore(self, job: bytes, sent_s: float) -> bool:
+        """Whether a pop that a restore has left UNKNOWN may have taken the job. Each excuses one."""
+        queue = job.decode().partition("/")[0]
+        for own, restored_s in self._restored_pops:
+            if queue in (own, self.name) and restored_s - 1 < sent_s < restored_s:
+                self._restored_pops.remove((own, restored_s))
+                return True
+        return False
+
     def _check_each_job(self) -> None:
         kept = self.call("LRANGE", f"{self.name}:taken", 0, -1)
         kept += self.call(
@@ -147,7 +161,9 @@ class Jobs(Workload):
         for job, (sent_s, outcome) in self._sent.items():
             takers, name = self._takers[job], f"the job {job.decode()}, sent at {sent_s:.3f} s,"
             is_lost = outcome is Outcome.DONE and not takers and job not in kept
-            if is_lost and not self._may_have_met_a_reset(job, sent_s):
+            if is_lost and not (
+                self._may_have_met_a_reset(job, sent_s) or self._excuse_by_restore(job, sent_s)
+            ):
                 history.fail(
                     "durability", f"{name} reached no worker of {self._command}", sent_s + 1
                 )
