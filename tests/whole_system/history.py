@@ -57,7 +57,6 @@ class History(logging.Handler):
         self.failures: list[Failure] = []
         self._limits: dict[int, logging.Filter] = defaultdict(_new_log_limit)  # by process
         self.is_printed = False  # each event, as it happens
-        self.ends_run: Callable[[Failure], bool] = lambda failure: True
         self.describe_context: Callable[[], str] = str  # for the end of a failure's text
         self.last_checks: list[Callable[[], None]] = []  # made also if the run ends early
         self.end_run: Callable[[], None] = lambda: None
@@ -90,22 +89,20 @@ class History(logging.Handler):
             os.write(1, f"{event}\n".encode(errors="backslashreplace"))
 
     def fail(self, check: str, text: str, time_s: float = math.inf) -> None:
-        """Record that a check has failed, now or at an earlier time. That may end the run."""
+        """Record that a check has failed, now or at an earlier time. That ends the run."""
         failure = Failure(check, text + self.describe_context(), min(time_s, self.now_s))
         self.failures.append(failure)
         self.note(f"FAILED {check}: {text}", 2)
-        if self.ends_run(failure):
-            self.run_last_checks()
-            self.end_run()
+        self.run_last_checks()
+        self.end_run()
 
     def run_last_checks(self) -> None:
         while self.last_checks:
             self.last_checks.pop()()
 
     def abort(self, check: str, text: str) -> NoReturn:
-        """Record a failure after which no other check makes sense, and end the run."""
+        """Like ``fail``, for a simulated thread that has nothing to return."""
         self.fail(check, text)
-        self.end_run()
         raise AssertionError("the run has not ended")
 
     def log_of(self, name: str) -> list[str]:

@@ -19,8 +19,7 @@ examples:
   {COMMAND} --count 8 --only jobs,kill   workers, while nodes are killed
   {COMMAND} --seed 5 --log               all that happens in one run
 
-A seed takes about half a minute. It is "known" if it shows only faults that
-tests/whole_system/known_faults.py lists. docs/TESTING_GUIDE.md says more.
+A seed takes about half a minute. docs/TESTING_GUIDE.md says more.
 Exit status: 0 if no seed has failed, 1 if one has, 2 if the simulator can't run here."""
 
 
@@ -63,7 +62,6 @@ def parse_options() -> argparse.Namespace:
         help="the same plan, with other orders of threads and packets",
     )
     add("--log", action="store_true", help="print every event and log line")
-    add("--strict", action="store_true", help="count known faults as failures")
     add("--mutant", metavar="NAME", help="plant this bug of tests/mutants/table.py")
     add("-x", "--exit-first", action="store_true", help="stop at the first seed that fails")
     add("--no-shrink", action="store_true", help="print a failure as it was found")

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import argparse
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple
 
-from tests.whole_system.history import Failure, history
+from tests.whole_system.history import history
 from tests.whole_system.kernel.disks import NamespaceError
-from tests.whole_system.known_faults import KnownFault, find_known_fault
 from tests.whole_system.options import COMMAND
 from tests.whole_system.reach import describe_reach
 from tests.whole_system.runs import Job, Result, run_jobs
@@ -25,9 +24,8 @@ class Run(NamedTuple):
     only: Sequence[str] = ()
     interleaving: int = 0
 
-    def to_job(self, name: int, ends_run: Callable[[Failure], bool]) -> Job:
+    def to_job(self, name: int) -> Job:
         def main() -> str:
-            history.ends_run = ends_run
             play(self.plan)
             return "played to its end"
 
@@ -67,12 +65,6 @@ def main(options: argparse.Namespace) -> int:
 
 
 def _run_seeds(options: argparse.Namespace) -> int:
-    def is_new(failure: Failure) -> bool:
-        return options.strict or find_known_fault(failure.check, failure.text) is None
-
-    def ends_run(failure: Failure) -> bool:
-        return is_new(failure) or find_known_fault(failure.check, failure.text).ends_run
-
     def pick_run(seed: int) -> Run:
         plan = Plan.pick(seed, options.only)
         plan = plan if options.parts is None else plan.with_parts(options.parts)
@@ -82,11 +74,10 @@ def _run_seeds(options: argparse.Namespace) -> int:
     if options.log:
         print(pick_run(options.seed).plan, flush=True)
     counts, reached, failed = Counter(), set(), []
-    results = run_jobs((pick_run(seed).to_job(seed, ends_run) for seed in seeds), options.jobs)
+    results = run_jobs((pick_run(seed).to_job(seed) for seed in seeds), options.jobs)
     for result in results:
         run = pick_run(result.name)
-        verdict = "known" if result.failures else "passed"
-        verdict = "FAILED" if any(map(is_new, result.failures)) else verdict
+        verdict = "FAILED" if result.failures else "passed"
         counts[verdict] += 1
         reached.update(result.reached)
         failed += [(run, result)] * (verdict == "FAILED")
@@ -99,36 +90,25 @@ def _run_seeds(options: argparse.Namespace) -> int:
         history.is_printed = False
         run, result = min(failed, key=lambda each: each[1].cpu_s)
         if not (options.no_shrink or options.log or options.parts):
-            run, result = _shrink(run, result, ends_run, options.jobs)
+            run, result = _shrink(run, result, options.jobs)
             print("This is the smallest run that has failed in the same way:")
-        flags = " --strict" * options.strict + (
-            f" --mutant {options.mutant}" if options.mutant else ""
-        )
+        flags = f" --mutant {options.mutant}" if options.mutant else ""
         print(f"\n{run.plan}", *result.summary, f"FAILED {result.failures[-1]}", sep="\n")
         print(f"Replay it, with all log lines: {COMMAND} {run}{flags} --log")
-    print(f"seeds: {counts['passed']} passed, {counts['known']} known, {counts['FAILED']} failed")
+    print(f"seeds: {counts['passed']} passed, {counts['FAILED']} failed")
     return 1 if failed else 0
 
 
 def _print_result(run: Run, result: Result, verdict: str) -> None:
     times = f"simulated={result.simulated_s:.0f}s cpu={result.cpu_s:.0f}s"
-    lines = {"": f"seed={run.plan.seed} {verdict} trace={result.trace} {times}"}
-    lines[""] += " (cut short)" if result.value is None else ""
-    for failure in result.failures:
-        known = find_known_fault(failure.check, failure.text)
-        name = known.name if known else "new"
-        lines.setdefault(name, f"    [{name}] {str(failure).replace(chr(10), ' ')[:400]}")
-    print(*lines.values(), sep="\n", flush=True)
+    print(f"seed={run.plan.seed} {verdict} trace={result.trace} {times}", flush=True)
+    if result.failures:
+        print(f"    {str(result.failures[0]).replace(chr(10), ' ')[:400]}", flush=True)
 
 
-def _kind_of(failure: Failure) -> tuple[str, KnownFault | None]:
-    """What a shrunk run's failure must have in common with the first."""
-    return failure.check, find_known_fault(failure.check, failure.text)
-
-
-def _shrink(run: Run, result: Result, ends_run: Callable, job_count: int) -> tuple[Run, Result]:
+def _shrink(run: Run, result: Result, job_count: int) -> tuple[Run, Result]:
     """Leave out ever smaller groups of parts for as long as the run fails in the same way."""
-    kind, runs_left = _kind_of(result.failures[-1]), SHRINK_RUNS_MAX
+    check, runs_left = result.failures[-1].check, SHRINK_RUNS_MAX
     print(
         f"Shrinking seed {run.plan.seed}, in {runs_left} runs at most (--no-shrink skips that):",
         flush=True,
@@ -143,11 +123,11 @@ def _shrink(run: Run, result: Result, ends_run: Callable, job_count: int) -> tup
             run._replace(plan=run.plan.with_parts(numbers[:i] + numbers[i + size :]))
             for i in starts
         ]
-        jobs = [each.to_job(index, ends_run) for index, each in enumerate(tries)]
+        jobs = [each.to_job(index) for index, each in enumerate(tries)]
         results = sorted(run_jobs(jobs, job_count), key=lambda each: each.name)
         runs_left, at = runs_left - len(tries), starts[-1] + size
         for start, smaller, its in zip(starts, tries, results, strict=True):
-            if its.failures and _kind_of(its.failures[-1]) == kind:
+            if its.failures and its.failures[-1].check == check:
                 run, result, at = smaller, its, start
                 print(f"    it still fails with {run}", flush=True)
                 break
