@@ -22,7 +22,7 @@ maxMemoryPolicy: noeviction
 resources: {}
 
 # Each node's volume. Kubernetes does not let an upgrade change these. The size is enough for the
-# default memory and eight backups: see "The size of a disk" in docs/CLUSTERING.md.
+# default memory and eight backups: see "The size of a disk" in docs/MACHINES.md.
 storage:
   size: 8Gi
   className: ""  # the cluster's default

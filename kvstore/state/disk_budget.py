@@ -40,7 +40,7 @@ _COMPACTION_COPIES: Final = 2  # the copy, and what sqlite sorts for its index
 def required_disk_bytes(
     data_bytes: int, log_bytes_max: int, backups_count: int = 0, archive_bytes: int = 0
 ) -> int:
-    """The size of a disk that keeps all promises: the formula of docs/CLUSTERING.md."""
+    """The size of a disk that keeps all promises: the formula of docs/MACHINES.md."""
     copies_bytes = (STATE_COPIES + max(1, backups_count)) * data_bytes
     return copies_bytes + PINNED_FACTOR * log_bytes_max + archive_bytes + SPARE_BYTES
 

@@ -139,6 +139,7 @@ BEFORE: Final[dict[str, dict[str, list[str | Callable[[Terminal], None]]]]] = {
         r"REPLICAOF": [redis_at("127.0.0.1", 7000)],
         r"move redis://": ["redis-cli CLIENT UNPAUSE", redis_at("10.0.0.9", 7000)],
     },
+    "docs/MONITORING.md": {r"status --wait": ["kv-cluster start"]},
     "docs/SECURITY.md": {
         r"restart -- --password-file": ["kv-cluster start"],
         r"--tls-cert": [start_afresh],
@@ -218,5 +219,5 @@ def test_every_preparation_has_its_block() -> None:
         (page, pattern)
         for page, patterns in BEFORE.items()
         for pattern in patterns
-        if not any(matches(pattern, each) for blocks in pages for each in blocks[page])
+        if not any(matches(pattern, each) for blocks in pages for each in blocks.get(page, ()))
     ] == []

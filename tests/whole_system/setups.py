@@ -75,7 +75,7 @@ class Setup:
             policy = rng.choice(("noeviction", "noeviction", "volatile-lru", "volatile-lfu"))
             flags += [f"--max-memory={memory_bytes // MIB}MiB", f"--max-memory-policy={policy}"]
         data_bytes = rng.choice((3, 4)) * MIB if has_small_disk else rng.choice((0, MIB))
-        # A small disk has what docs/CLUSTERING.md asks for the data and the log, and nothing to spare.
+        # A small disk has what docs/MACHINES.md asks for the data and the log, and nothing to spare.
         documented_bytes = 4 * (data_bytes + OTHER_DATA_BYTES) + 4 * log_bytes
         return cls(
             topology=rng.choices([*TOPOLOGIES], [weight for weight, _ in TOPOLOGIES.values()])[0],
