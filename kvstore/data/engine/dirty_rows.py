@@ -136,9 +136,8 @@ class DirtyTracker(Generic[_K]):
         self._dropped: list[Sequence[_K]] = []
         self._flush: TableFlush[_K] | None = None
         self.clean_bytes = 0  # the memory of the other rows, or less
-        self._names_bytes = (
-            0  # what tombstones and indexes take beyond ROW_BYTES for each of ``count``
-        )
+        # What tombstones and indexes take beyond ROW_BYTES for each of ``count``.
+        self.names_bytes = 0
         self._flushed = 0, 0, 0  # of the flush in progress: its memory, names and count
         self.cached_rows: ScriptWorkerRowTracker | None = None  # None: nobody has a copy
         # The keys that clients wait for, and which of them have changed, with the number of their
@@ -161,7 +160,7 @@ class DirtyTracker(Generic[_K]):
         """The size of the rows that no flush has saved, given the table's memory. Any thread."""
         flushed_bytes, names_bytes, count = self._flushed
         rows_bytes = self._dirty_bytes(memory_bytes) + flushed_bytes
-        return rows_bytes + self._names_bytes + names_bytes + ROW_BYTES * (self.count + count)
+        return rows_bytes + self.names_bytes + names_bytes + ROW_BYTES * (self.count + count)
 
     def _dirty_bytes(self, memory_bytes: int) -> int:
         return min(memory_bytes, max(0, memory_bytes - self.clean_bytes))
@@ -169,7 +168,7 @@ class DirtyTracker(Generic[_K]):
     def count_dirty(self, memory_bytes: int, names_bytes: int = 0) -> None:
         """Record what rows took when ``touch`` found them clean, and the length of their names."""
         self.clean_bytes -= memory_bytes
-        self._names_bytes += names_bytes
+        self.names_bytes += names_bytes
 
     def touch(self, key: _K) -> bool:
         """The row of ``key`` is about to change. If it was clean, ``count_dirty`` must follow."""
@@ -257,7 +256,7 @@ class DirtyTracker(Generic[_K]):
         if self.modified is not None:
             self.modified.emptied[self.database] = old  # type: ignore[assignment]  # as in ``touch``
         self._keys, self._dropped, self._replacement = {}, [], None
-        self._cleared, self.clean_bytes, self._names_bytes = True, 0, 0
+        self._cleared, self.clean_bytes, self.names_bytes = True, 0, 0
         # Iterate over a copy: another thread may unblock clients meanwhile.
         self.woken.update(((self.database, key), None) for key in [*self.awaited])
         if self.cached_rows is not None:
@@ -300,9 +299,9 @@ class DirtyTracker(Generic[_K]):
         else:
             flush = cast("TableFlush[_K]", _WholeTableFlush(self.table_number, self._replacement))
         self._flush = flush
-        self._flushed = self._dirty_bytes(memory_bytes), self._names_bytes, self.count
+        self._flushed = self._dirty_bytes(memory_bytes), self.names_bytes, self.count
         self._keys, self._dropped, self._replacement = {}, [], None
-        self._cleared, self.clean_bytes, self._names_bytes = False, memory_bytes, 0
+        self._cleared, self.clean_bytes, self.names_bytes = False, memory_bytes, 0
         return flush
 
     def end_flush(self, flush: TableFlush[_K] | None, *, saved: bool) -> None:
