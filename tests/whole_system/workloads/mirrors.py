@@ -19,6 +19,8 @@ from tests.whole_system.workloads.subscribers import check_close
 STALE_S_MAX = 5.0  # without a fault
 STALE_IN_A_FAILURE_S_MAX = 16.0 + 1.0  # docs/COMMANDS.md; and a cache looks once a second
 
+STALL_S = 60.0  # a node closes a connection that takes none of a reply for so long
+
 
 class Mirrors(Workload):
     """One client increments a counter. In the end, all listeners must have its last value."""
@@ -57,11 +59,15 @@ class Mirrors(Workload):
     def keep_listening(self, listen, client: Client, mode: str = "") -> None:
         """Connect again and again. ``listen`` yields whenever its connection has shown that it works."""
         while True:
-            since_s = None
+            since_s, backlog_ends_s = None, 0.0
             try:
                 with client.connect_bare() as connection:
                     for _ in listen(client, connection):
-                        since_s = history.now_s
+                        # After so long a silence, what was sent before a close may still arrive.
+                        if not backlog_ends_s and history.now_s > (since_s or math.inf) + STALL_S:
+                            backlog_ends_s = history.now_s + 1
+                        if history.now_s > backlog_ends_s:
+                            since_s, backlog_ends_s = history.now_s, 0.0
             except OSError as error:
                 if since_s is not None:
                     check_close(
