@@ -306,7 +306,7 @@ MUTANTS: Final = (
         "        if self._is_witness:\n",
         "        if False:\n",
         "tests/raft/core/test_witness.py::test_witness_sends_no_state_and_says_which_node_to_start",
-        seed=7,
+        seed=43,
     ),
     Mutant(
         "witness-is-an-heir",
