@@ -234,7 +234,7 @@ def _with_early_line(user: User | None, line: User) -> User:
     """A replicated user with the passwords of its line, and its rights if it could grant itself those."""
     if user is None:
         return line
-    if not user.is_open:
+    if user.passwords or not user.is_on:
         return user
     return line if may_change_users(user) else replace(user, passwords=line.passwords)
 

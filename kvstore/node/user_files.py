@@ -6,6 +6,7 @@ each change as a problem, until the user is as its line says.
 Rule 3: a user whose line has got a password never stays open: from the node's next start, it
 admits nobody without one. So that somebody can still import the file, the node takes the line's password
 from those whom the open user would have admitted. If that is ``default``, they may use new users too.
+If no administrator could log in otherwise, they may also use the line of a user without any password.
 Rule 4: an upgrade opens no node. Before 0.10.0 lines counted only at the first start, so they may have
 been removed as needless.
 
@@ -202,6 +203,8 @@ class UserFiles:
         is_stuck = not (has_node_password or has_administrator(filter(None, users)))
         if is_stuck or any(each.name == DEFAULT_USER for each in closing):
             closing += [each for each in unapplied if each.is_new_user]
+        if is_stuck:  # as when an upgrade has removed the copy of a node's password
+            closing += [each for each in unapplied if each.lacks_a_password and each.locks]
         return {each.name: each.line for each in closing if each.line and each.line.is_on}
 
     def _changes(self, lines: Sequence[User]) -> list[LineChange]:
