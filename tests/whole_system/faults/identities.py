@@ -54,6 +54,9 @@ def restore_under_clients(strike: Strike):
         for node in strike.pick_all():
             node.kill()
             shutil.rmtree(node.data_dir)
+            if site.setup.has_small_disk:  # as docs/BACKUPS.md says
+                for path in sorted(node.disk.path.glob("backups/kv-*")):
+                    path.unlink()
         site.bootstrap(site.cluster, "--restore-from", backup)
     if (revision := _write_and_get_revision(site.cluster.primary(), 1)) <= lost_revision:
         history.fail("order", f"after a restore, the revision {revision} follows {lost_revision}")
