@@ -65,8 +65,9 @@ def reachable(roots: Sequence[object], seen: set[int]) -> Iterator[object]:
 
 def kept_bytes(connection: Connection, shared: Sequence[object]) -> int:
     """The memory that a connection and its thread refer to, beside ``shared``."""
-    frame = sys._current_frames()[connection._thread.thread.ident or 0]
-    roots = [connection, *frame.f_locals.values()]
+    # In a burst of connections, a client is served before its thread has started.
+    frame = sys._current_frames().get(connection._thread.thread.ident or 0)
+    roots = [connection, *(frame.f_locals.values() if frame else ())]
     return sum(map(sys.getsizeof, reachable(roots, {*map(id, shared)})))
 
 
