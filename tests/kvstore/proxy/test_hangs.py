@@ -58,10 +58,10 @@ def seconds_of(call: Callable[[], object]) -> float:
     return time.monotonic() - began_s
 
 
-def node_of(cluster: Cluster, info: dict) -> Node:
-    """The node that has given this reply to INFO."""
-    run_id = info["run_id"].encode()
-    return next(each for each in cluster.nodes if run_id in each.call("INFO", "server"))
+def node_of(cluster: Cluster, client: redis.Redis) -> Node:
+    """The node that this client uses. Simulated nodes share their ``run_id``."""
+    address = client.client_info()["laddr"]
+    return next(each for each in cluster.nodes if "{}:{}".format(*each.address) == address)
 
 
 def moves() -> list[str]:
@@ -80,7 +80,7 @@ def test_write_when_primaries_hang_in_turn_then_each_time_it_waits_under_a_secon
         client = kvstore.redis.Redis.from_url(f"redis://{cluster.endpoints}")
 
     for count in range(1, 4):
-        node = node_of(cluster, client.info())
+        node = node_of(cluster, client)
         if node is not (primary := cluster.primary()):
             primary.call("FAILOVER", "TO", node.name)
             eventually(lambda node=node: cluster.primary() is node, "its node is the primary")
