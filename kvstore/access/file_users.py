@@ -54,8 +54,8 @@ class LineChange(NamedTuple):
         return self._current is not None and self._current.is_open
 
     @property
-    def lacks_a_password(self) -> bool:
-        """Whether the user is on, but needs a password and has none."""
+    def is_locked_out(self) -> bool:
+        """Whether the user is on, but nobody can log in as it: it needs a password and has none."""
         user = self._current
         return user is not None and user.is_on and user.needs_password and not user.passwords
 

@@ -204,7 +204,7 @@ class UserFiles:
         if is_stuck or any(each.name == DEFAULT_USER for each in closing):
             closing += [each for each in unapplied if each.is_new_user]
         if is_stuck:  # as when an upgrade has removed the copy of a node's password
-            closing += [each for each in unapplied if each.lacks_a_password and each.locks]
+            closing += [each for each in unapplied if each.is_locked_out and each.locks]
         return {each.name: each.line for each in closing if each.line and each.line.is_on}
 
     def _changes(self, lines: Sequence[User]) -> list[LineChange]:
