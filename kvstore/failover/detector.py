@@ -100,6 +100,8 @@ class Detector:
         self.verdict: LinkError | None = None  # the last one that made the connections leave
         self.has_restarted = False  # it serves again after a planned stop
         self.has_stopped = False  # it has said that it stops, and has not served since
+        self.served_s = -math.inf  # when it last said that it serves
+        self.unavailable_s = math.inf  # since when it has said only that it can't
         self.delays = Delays()
         self._early_question: Silence | None = None  # the last one of ``ask_early``
         self._silent_s = -math.inf  # when a wait for a prompt reply last ran out
@@ -256,11 +258,16 @@ class Detector:
 
     def _on_state(self, prober: Prober, state: bytes, *, needs_majority: bool) -> None:
         """Act on what the node says of itself. With ELECTING, no other node would do better."""
+        self.unavailable_s = (
+            min(self.unavailable_s, now_s()) if state == b"UNAVAILABLE" else math.inf
+        )
+        if state == b"SERVING":
+            self.served_s = now_s()
         if state == b"STOPPING":  # it closes the connections one by one
             self.has_stopped = True
             self._fail(prober, NotServingError(f"{self._node} is stopping"), drops=False)
         elif state == b"UNAVAILABLE":
-            # Such a node ends blocked requests and subscriptions by itself.
+            # Such a node ends subscriptions by itself. Blocked requests look for one that serves.
             failure = NotServingError(f"{self._node} can't serve: see kv-cluster status")
             self._fail(prober, failure, drops=needs_majority)
         elif self.has_stopped:

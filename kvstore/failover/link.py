@@ -5,10 +5,13 @@ When the node is silent, the link asks the failure detector why: see ``detector.
 Rule 1: no request has a timeout of its own. Only a step of the handshake can time out.
 Rule 2: a link never judges its node. It obeys the detector's verdict, and also its suspicion if a move
 is safe.
+Rule 3: a blocked request leaves a node that can't serve only for one that can. A search for that node
+would end in an error after the failover timeout.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any, Final
@@ -230,8 +233,20 @@ class Link:
             raise DeadConnectionError("the connection is dead, although its node works")
         if silence.is_answered and not (silence.needs_majority or silence.is_suspect):
             self._outage = None  # a blocked request has found a node
+        alternatives = self._alternatives(silence)
+        if any(node.detector.served_s > self._node.detector.unavailable_s for node in alternatives):
+            raise VerdictError(f"{self._node} can't serve: see kv-cluster status")
         if now_s() >= silence.question_due_s - TIMER_ERROR_S:
             self._node.detector.ask(self._io_prober(), silence)
+            for node in alternatives:
+                node.detector.ask(self._io_prober())
+
+    def _alternatives(self, silence: Silence) -> list[Node]:
+        """The other nodes, if a request could move there from one that can't serve (rule 3)."""
+        is_stuck = silence.is_answered and self._node.detector.unavailable_s < math.inf
+        if is_stuck and not self._is_listening() and self._is_safe_to_move():
+            return [node for node in self._cluster.nodes if node is not self._node]
+        return []
 
     def _is_outdated(self) -> bool:
         """Whether the detector has told it to leave. A listener goes by its own question."""
