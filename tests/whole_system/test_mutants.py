@@ -15,7 +15,7 @@ pytestmark = pytest.mark.proof
 SEARCHES = {
     # Exactly once
     "resent-without-resume": ("--seed 17 --only orders,dropped-connections", "at most once"),
-    "fence-ends-nothing": ("--seed 35 --only orders,hang", "order"),
+    "fence-ends-nothing": ("--seed 17 --only copies,second-start", "order"),
     "fenced-script-applied": ("--seed 17 --only copies,second-start", "at most once"),
     "forwarded-script-runs-twice": ("--seed 19 --only orders,bad-network", "at most once"),
     "batch-command-repeated": ("--seed 17 --only copies,second-start", "at most once"),

@@ -81,8 +81,8 @@ class Copies(Workload):
 
         first, second = connect_for_batches(), connect_for_batches()
         for _ in range(TURN_COUNT):
-            take_turn = self.rng.choice((*[self._copy] * 3, self._resume, self._race, self._pop))
-            if take_turn(first, second):
+            turns = *[self._copy] * 3, self._resume, self._race, self._fence, self._pop
+            if self.rng.choice(turns)(first, second):
                 first, second = connect_for_batches(), connect_for_batches()
             if not self.think():
                 return
@@ -143,6 +143,17 @@ class Copies(Workload):
         require(second.read())
         if (total := session.call(second, "GETDEL", key)) != b"1":
             history.fail("at most once", f"two attempts at one {command[0]} have counted {total}")
+        return True
+
+    def _fence(self, first: Connection, second: Connection) -> bool:
+        """A batch that its client has given up arrives only after its fence."""
+        key, (session, other, _) = f"{self.name}:fenced:{next(self._numbers)}", self._batches
+        batch = session.pack(self.rng.choice((("INCR", key), ("EVAL", _INCREMENT, 1, key))))
+        require(second.call("ONCE", "FENCE", session.id, session.batch))
+        first.sock.sendall(batch)
+        first.read()
+        if other.call(second, "EXISTS", key):
+            history.fail("order", "a batch has taken effect after its fence")
         return True
 
     def _pop(self, first: Connection, second: Connection) -> bool:
