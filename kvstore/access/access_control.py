@@ -27,7 +27,7 @@ from dataclasses import dataclass, field, replace
 from ipaddress import ip_address
 from typing import Final, Protocol
 
-from kvstore.access.acl_file import may_change_users
+from kvstore.access.acl_file import is_default_without_password, may_change_users
 from kvstore.access.command_rules import parse_rule
 from kvstore.access.users import (
     User,
@@ -234,7 +234,7 @@ def _with_early_line(user: User | None, line: User) -> User:
     """A replicated user with the passwords of its line, and its rights if it could grant itself those."""
     if user is None:
         return line
-    if user.passwords or not user.is_on:
+    if not (user.is_open or is_default_without_password(user)):
         return user
     return line if may_change_users(user) else replace(user, passwords=line.passwords)
 

@@ -135,6 +135,12 @@ def has_administrator(users: Iterable[User]) -> bool:
     return any(may_change_users(u) and (u.passwords or not u.needs_password) for u in users)
 
 
+def is_default_without_password(user: User) -> bool:
+    """Whether this is ``default``, and would be an administrator if it had the password that it needs."""
+    has_no_login = user.needs_password and not user.passwords
+    return user.name == DEFAULT_USER and has_no_login and may_change_users(user)
+
+
 def _parse(data: bytes) -> list[AclLine]:
     """Raises ValueError."""
     if len(data) > ACL_FILE_BYTES_MAX:

@@ -54,12 +54,6 @@ class LineChange(NamedTuple):
         return self._current is not None and self._current.is_open
 
     @property
-    def is_locked_out(self) -> bool:
-        """Whether the user is on, but nobody can log in as it: it needs a password and has none."""
-        user = self._current
-        return user is not None and user.is_on and user.needs_password and not user.passwords
-
-    @property
     def is_new_user(self) -> bool:
         """Whether the line was added, and the cluster has no user of that name."""
         return self.record is None and self._current is None

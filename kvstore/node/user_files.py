@@ -6,7 +6,8 @@ each change as a problem, until the user is as its line says.
 Rule 3: a user whose line has got a password never stays open: from the node's next start, it
 admits nobody without one. So that somebody can still import the file, the node takes the line's password
 from those whom the open user would have admitted. If that is ``default``, they may use new users too.
-If no administrator could log in otherwise, they may also use the line of a user without any password.
+If no administrator could log in otherwise, they may use new users, and the line of a ``default`` that
+has no password left.
 Rule 4: an upgrade opens no node. Before 0.10.0 lines counted only at the first start, so they may have
 been removed as needless.
 
@@ -26,6 +27,7 @@ from kvstore.access.acl_file import (
     ACL_FILE_BYTES_MAX,
     AclFileError,
     has_administrator,
+    is_default_without_password,
     read_user_lines,
 )
 from kvstore.access.file_users import HELD, LineChange, line_changes, recorded_names
@@ -142,6 +144,8 @@ class UserFiles:
     def _compare(self) -> str:
         """The text of the alarm. Raises KVError or a RaftError."""
         access, path = self._service.access, self._settings.acl_file
+        if access.early_lines:  # also if the file is gone or wrong
+            self._drop_early_lines(self._changes(self._lines))
         if path is not None and not self._applies and not os.path.exists(path):
             return ""  # a cluster that exists does not need its file
         try:
@@ -155,18 +159,22 @@ class UserFiles:
             elif not each.is_harmless:
                 unapplied.append(each)
         access.locked_names &= {each.name for each in unapplied if each.locks}
-        if before := access.early_lines:
-            still = self._early_lines(unapplied)
-            access.early_lines = {
-                name: line for name, line in before.items() if still.get(name) == line
-            }
-            self._service.on_acl_change()
+        if access.early_lines:
+            self._drop_early_lines(unapplied)
         if not unapplied:
             return ""
         shown = [f"{_shown(each)} ({_difference(each)})" for each in unapplied[:NAMES_SHOWN_MAX]]
         if more := len(unapplied) - len(shown):
             shown.append(f"and {more} more")
         return f"these users are not as {path or 'redis.conf'} says: {', '.join(shown)}"
+
+    def _drop_early_lines(self, unapplied: Sequence[LineChange]) -> None:
+        """Drop, for good, the early lines that these changes no longer call for."""
+        access, still = self._service.access, self._early_lines(unapplied)
+        access.early_lines = {
+            name: line for name, line in access.early_lines.items() if still.get(name) == line
+        }
+        self._service.on_acl_change()
 
     def _file_content(self) -> bytes | int | None:
         """The bytes of the ACL file, or the number of the error. A file's time can't be trusted."""
@@ -204,7 +212,11 @@ class UserFiles:
         if is_stuck or any(each.name == DEFAULT_USER for each in closing):
             closing += [each for each in unapplied if each.is_new_user]
         if is_stuck:  # as when an upgrade has removed the copy of a node's password
-            closing += [each for each in unapplied if each.is_locked_out and each.locks]
+            closing += [
+                each
+                for each in unapplied
+                if each.stored and is_default_without_password(each.stored) and each.locks
+            ]
         return {each.name: each.line for each in closing if each.line and each.line.is_on}
 
     def _changes(self, lines: Sequence[User]) -> list[LineChange]:

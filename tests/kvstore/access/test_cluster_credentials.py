@@ -91,6 +91,43 @@ def test_acl_file_when_it_closes_an_open_node_then_its_own_login_works(
         assert ask(cluster, "node1", login, "GET k") == b"v"
 
 
+@pytest.mark.parametrize("name", ["app", "default"])
+def test_password_of_a_deleted_acl_file_when_it_was_replaced_then_does_not_come_back(
+    tmp_path: Path, name: str
+) -> None:
+    lines = f"{ADMIN}user {name} on {{}} ~* &* +@all\n".format
+    (path := tmp_path / "users.acl").write_text(lines("nopass"))
+    with Cluster(*SHORT_TIMERS, f"--acl-file={path}", nodes=1) as cluster:
+        cluster.kill("node1")
+        path.write_text(lines(">leaked"))
+        cluster.manager.start(silent)
+        assert ask(cluster, "node1", f"{name} leaked", "SET k v") == OK
+        await_problems(cluster, "admin a", "ACL_FILE", name)
+
+        path.rename(tmp_path / "gone")
+        await_problems(cluster, "admin a", "ACL_FILE", None)
+        assert ask(cluster, "node1", "admin a", f"ACL SETUSER {name} resetpass >new") == OK
+        path.write_text("wrong\n")
+        await_problems(cluster, "admin a", "ACL_FILE", "line 1")  # so the node has checked again
+        assert ask(cluster, "node1", "admin a", f"ACL SETUSER {name} resetpass") == OK
+
+        assert isinstance(ask(cluster, "node1", f"{name} leaked", "GET k"), KVError)
+
+
+def test_revoked_user_when_no_administrator_is_left_then_its_changed_line_does_not_admit_it(
+    tmp_path: Path,
+) -> None:
+    (path := tmp_path / "users.acl").write_text("user app on >leaked ~a* +@all\n")
+    with Cluster(*SHORT_TIMERS, f"--acl-file={path}", nodes=1) as cluster:
+        assert ask(cluster, "node1", "", "ACL SETUSER app resetpass") == OK
+        path.write_text("user app on >leaked ~* +@all\n")
+        assert ask(cluster, "node1", "", "ACL SETUSER default -@admin") == OK
+        cluster.manager.stop(silent)
+        cluster.manager.start(silent)
+
+        assert isinstance(ask(cluster, "node1", "app leaked", "GET a"), KVError)
+
+
 def test_acl_file_when_it_is_edited_then_is_a_problem_until_the_users_follow(
     tmp_path: Path,
 ) -> None:
