@@ -132,6 +132,12 @@ ROTATING = (
     "tests/kvstore/proxy/test_feedback_loop.py",
     "tests/test_raft_alone.py",
     "tests/kvstore/node/test_small_disks.py",
+    "tests/guides/test_guides.py",
+    "tests/limits/test_matrix.py",
+    "tests/mutants/test_mutants.py",
+    "tests/differential/test_differential.py",
+    "tests/test_packaging.py",
+    "tests/crash_points/test_full_disk.py",
 )
 
 
