@@ -7,6 +7,7 @@ Rule 1: a popped element stays in the state until its reply has reached the clie
 ``DELIVERED``, see ``kvstore/state/unacked_pops.py``). So some node can always requeue it: this node
 if it has no record of the delivery, or the primary if this node is gone. That is certain only once
 another process has replaced it. Otherwise the delivery must be overdue, and this node silent.
+A primary that hears no majority may be the one that is cut off, so it begins to wait anew.
 Rule 2: a reply has reached a client that has sent anything since, or whose host has acknowledged it.
 The latter counts after ``ASSUME_READ_S``, as node and client may be killed together.
 Rule 3: when a connection ends, an element goes back only if it was certainly not read. A TCP reset
@@ -257,6 +258,9 @@ class PopAcks:
         names = self._machine.store.deliveries.copy()
         now_s = self._clock.now_s()
         self._seen_s = seen_s = {name: self._seen_s.get(name, now_s) for name in names}
+        waited_s = now_s - min(seen_s.values(), default=now_s)
+        if waited_s > self._owner_timeout_s / 2 and self._is_primary_without_majority():
+            self._seen_s = seen_s = dict.fromkeys(names, now_s)
         overdue = [name for name in names if now_s - seen_s[name] > self._owner_timeout_s]
         lost = [name for name in names if self._is_orphaned(name)]
         if lost:
@@ -275,15 +279,22 @@ class PopAcks:
             return name not in self._known
         return self._node.is_leader and self._node.peers.is_process_running(*owner) is False
 
-    def _of_silent_nodes(self, names: Sequence[bytes]) -> list[bytes]:
-        """Those deliveries whose nodes do not answer this primary. An open connection proves nothing."""
+    def _is_primary_without_majority(self) -> bool:
+        # Heartbeats may be half a timeout apart, and their answers take a round trip more.
+        node, within_s = self._node, 0.75 * self._owner_timeout_s
+        return node.is_leader and not node.membership.has_quorum(
+            self._members_heard_within(within_s)
+        )
+
+    def _members_heard_within(self, duration_s: float) -> set[str]:
+        """This primary, and the members that have answered it. An open connection proves nothing."""
         members = self._node.status().members
-        heard = {
-            each.member.member_id
-            for each in members
-            if (each.silent_s or 0) < self._owner_timeout_s
-        }
-        heard.add(self._owner.member_id)
+        heard = {each.member.member_id for each in members if (each.silent_s or 0) < duration_s}
+        return {self._owner.member_id, *heard}
+
+    def _of_silent_nodes(self, names: Sequence[bytes]) -> list[bytes]:
+        """Those deliveries whose nodes do not answer this primary."""
+        heard = self._members_heard_within(self._owner_timeout_s)
         found = [name for name in names if delivery_owner(name).member_id not in heard]
         if found:
             log.info("requeuing the elements of silent nodes: count=%d", len(found))

@@ -323,6 +323,7 @@ def test_delivery_of_another_node_is_requeued_when_it_is_overdue_and_that_node_s
     agree_on(node.store, PROGRAM.level)
     other = SimpleNamespace(member=SimpleNamespace(member_id="other"), silent_s=silent_s)
     monkeypatch.setattr(node, "status", lambda: Mock(members=[other] if silent_s else []))
+    monkeypatch.setattr(PromptNode, "membership", Mock(has_quorum=lambda _: True))
     monkeypatch.setattr(node.peers, "is_process_running", lambda *_: True)
     write(node.store, b"RPUSH", b"q", b"a", b"b")
 
@@ -335,6 +336,36 @@ def test_delivery_of_another_node_is_requeued_when_it_is_overdue_and_that_node_s
 
     assert (b"other boot 1" not in node.store.deliveries) == is_requeued
     assert b"other boot 2" in node.store.deliveries
+
+
+@pytest.mark.parametrize("healed_s", [4.0, 4.9, 5.1, 7.0])
+def test_primary_that_was_cut_off_itself_then_gives_the_other_node_time_to_answer(
+    clock: SteppedClock,
+    server: TCPServer,
+    node: PromptNode,
+    monkeypatch: pytest.MonkeyPatch,
+    healed_s: float,
+) -> None:
+    """After the cut, it hears a third node at once, but never the one with the delivery."""
+    agree_on(node.store, PROGRAM.level)
+    other, third = (
+        SimpleNamespace(member=SimpleNamespace(member_id=name)) for name in ("other", "third")
+    )
+    majority = Mock(has_quorum=lambda members: len(members) > 1)
+    monkeypatch.setattr(PromptNode, "membership", majority)
+    monkeypatch.setattr(node, "status", lambda: Mock(members=[other, third]))
+    monkeypatch.setattr(node.peers, "is_process_running", lambda *_: True)
+    write(node.store, b"RPUSH", b"q", b"a")
+    write(node.store, b"DELIVER", b"other boot 1", b"BLPOP", b"q", b"0")
+
+    elapsed_s = 0.0
+    while node.store.deliveries and elapsed_s < 20:
+        other.silent_s, third.silent_s = elapsed_s, elapsed_s * (elapsed_s < healed_s)
+        server.service.pop_acks.cron()
+        clock.skip(0.1)
+        elapsed_s += 0.1
+
+    assert healed_s + 2.4 < elapsed_s < healed_s + 5.3
 
 
 @pytest.mark.parametrize("meanwhile", ["nothing", "requeued", "cut off"])
