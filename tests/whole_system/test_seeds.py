@@ -47,7 +47,8 @@ def test_forty_seeds_pass_and_call_three_quarters_of_each_package() -> None:
 
 @pytest.mark.exhaustive
 def test_planted_bug_gives_a_shrunk_history_of_one_screen_and_the_command_that_replays_it() -> None:
-    done = run_simulator("--count 8 -x --only orders,kill --mutant resent-without-resume")
+    """With several jobs, the machine's load would decide which seed fails first."""
+    done = run_simulator("--count 8 --jobs 1 -x --only orders,kill --mutant resent-without-resume")
 
     report = done.stdout.rpartition("\n\n")[2].splitlines()
     replay = run_simulator(report[-2].partition("tests.whole_system ")[2])
