@@ -47,6 +47,7 @@ class Node:
     def __init__(self, machine: StoreMachine, rng: random.Random) -> None:
         self.machine, self.clock, self.rng = machine, machine.clock, rng
         self.identity = SimpleNamespace(member_id="m")
+        self.membership = SimpleNamespace(has_quorum=lambda members: "m" in members)
         self.cluster_clock = SimpleNamespace(now_ms=lambda: NOW)
         self.loop = SimpleNamespace(schedule_iteration=lambda: None, wake=lambda: None)
         self.is_leader = self.has_leader = True
