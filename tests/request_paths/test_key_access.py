@@ -10,6 +10,11 @@ from tests.request_paths.paths import BasicPath
 pytestmark = pytest.mark.cluster
 
 
+def settled_frequency(nodes: Nodes, key: str) -> int:
+    """The lowest of a few answers: while the node flushes an access, it counts that one twice."""
+    return min(nodes.ask("OBJECT", "FREQ", key) for _ in range(5))
+
+
 @pytest.fixture(scope="module")
 def old(nodes: Nodes) -> str:
     """A key that nobody uses."""
@@ -46,7 +51,7 @@ def test_key_that_is_read_on_this_path_is_in_use_at_each_node(
             return {nodes.ask("OBJECT", "FREQ", key, at=node_id) for node_id in nodes.node_ids}
 
         request_path.fill(key)
-        before = nodes.ask("OBJECT", "FREQ", key)
+        before = settled_frequency(nodes, key)
         request_path.execute(*request_path.reading(key))
         soon(lambda: min(frequencies()) > before, "all nodes know it")
         assert len(frequencies()) == 1
@@ -61,11 +66,11 @@ def test_key_that_is_read_after_no_touch_is_not_in_use(
         key, other = fresh(), fresh()
         request_path.fill(key)
         request_path.fill(other)
-        before = nodes.ask("OBJECT", "FREQ", key)
+        before = settled_frequency(nodes, key)
 
         assert request_path.ask("CLIENT", "NO-TOUCH", "ON") == "OK"
         request_path.execute(*request_path.reading(key))
         request_path.execute("TOUCH", other)
 
         soon(lambda: nodes.ask("OBJECT", "FREQ", other) > before, "it is touched")
-        assert nodes.ask("OBJECT", "FREQ", key) == before
+        assert settled_frequency(nodes, key) == before
