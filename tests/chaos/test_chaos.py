@@ -47,13 +47,13 @@ from tests.mutants.runner import apply
 from tests.mutants.table import READS_WITHOUT_A_LEASE, Mutant
 from tests.support.cluster import WAIT_TIMEOUT_S, eventually
 from tests.support.program import copy_program
-from tests.support.sampling import seeded_sample
+from tests.support.sampling import sample
 
 # Each of the last two takes as long as three others.
 SMOKE = (
     "kill",
-    *seeded_sample(("pause", "transfer", "partition"), every=3),
-    *seeded_sample(("snapshot", "witness"), every=2),
+    *sample(("pause", "transfer", "partition"), every=3, offset=1),
+    *sample(("snapshot", "witness"), every=2, offset=1),
 )
 SMOKE_S = 10.0
 # On a slow machine, little happens in a short run.
@@ -123,7 +123,7 @@ BROKEN_STORES: Final = (
 @pytest.mark.cluster
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "store", seeded_sample(BROKEN_STORES, every=2), ids=lambda store: store[0].name
+    "store", sample(BROKEN_STORES, every=2, offset=1), ids=lambda store: store[0].name
 )
 def test_store_that_loses_writes_or_shows_old_ones_does_not_pass(
     tmp_path: Path, store: tuple[FaultClass, Mutant | None, Sequence[str]]

@@ -16,14 +16,14 @@ from tests.chaos.sickness import frozen, mute, power_off
 from tests.chaos.stage import FaultClass
 from tests.support.cluster import WAIT_TIMEOUT_S
 from tests.support.older_server import older_program
-from tests.support.sampling import seeded_sample
+from tests.support.sampling import sample
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 SEED: Final = 7
 RUN_S: Final = 10.0  # or as long as it takes to play each round once
 FAULTS: Final = (
-    *seeded_sample(EARLY[::2], every=3),
+    *sample(EARLY[::2], every=3, offset=1),
     *(pytest.param(fault, marks=pytest.mark.exhaustive) for fault in EARLY[1::2]),
 )
 

@@ -33,7 +33,7 @@ from tests.offered.examples import (
 from tests.offered.terminal import HOSTS, SECRETS, Terminal
 from tests.raft.support.released import RELEASED
 from tests.support.cluster import eventually
-from tests.support.sampling import sample, seeded_sample
+from tests.support.sampling import sample
 
 pytestmark = [pytest.mark.proof]
 
@@ -74,7 +74,7 @@ START: Final = "python cluster_manager.py --action start"
 STATUS: Final = "python cluster_manager.py --action status --wait"
 # For groups of old releases' shell commands, each of which starts its own cluster. CI runs one part.
 PARTS: Final = 5
-in_parts = pytest.mark.parametrize("part", seeded_sample(range(PARTS), every=PARTS))
+in_parts = pytest.mark.parametrize("part", sample(range(PARTS), every=PARTS))
 
 
 def examples_in_groups() -> list[Example]:

@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 
 from tests.simulation.forwarded_scripts import run
-from tests.support.sampling import seeded_sample
+from tests.support.sampling import sample
 
 pytestmark = pytest.mark.proof
 
@@ -29,7 +29,7 @@ EXPECTED = {
 }
 
 
-@pytest.mark.parametrize("seed", seeded_sample(SEEDS, every=20))
+@pytest.mark.parametrize("seed", sample(SEEDS, every=20, offset=11))
 def test_scripts_execute_exactly_once(seed):
     happened = run(seed)
 

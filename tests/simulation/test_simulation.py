@@ -20,7 +20,7 @@ import pytest
 
 from tests.simulation.simulator import run
 from tests.support.program import ROOT
-from tests.support.sampling import seeded_sample
+from tests.support.sampling import sample
 
 SEEDS = range(200)
 SEEDS_PER_TEST = 10
@@ -190,7 +190,7 @@ def histories(processes: Pool) -> Histories:
 
 
 @pytest.mark.proof
-@pytest.mark.parametrize("first", seeded_sample(SEEDS[::SEEDS_PER_TEST], every=20))
+@pytest.mark.parametrize("first", sample(SEEDS[::SEEDS_PER_TEST], every=20, offset=11))
 def test_simulation_of_many_seeds_breaks_no_invariant(histories: Histories, first: int) -> None:
     """Whatever fails, Raft's safety holds (figure 3 of the paper), and clients see one store."""
     for history in [histories(seed) for seed in SEEDS[first : first + SEEDS_PER_TEST]]:
@@ -224,7 +224,7 @@ def test_simulation_of_many_seeds_brings_about_whatever_can_happen(histories: Hi
 
 
 @pytest.mark.proof
-@pytest.mark.parametrize("seed", seeded_sample([5, 161], every=2))
+@pytest.mark.parametrize("seed", sample([5, 161], every=2, offset=1))
 def test_simulation_of_one_seed_gives_one_history(seed: int) -> None:
     """A failure can be replayed in another process: nothing depends on the order of a set."""
     command = [sys.executable, "-m", "tests.simulation", "--seed", str(seed)]

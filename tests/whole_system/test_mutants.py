@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from tests.support.sampling import seeded_sample
+from tests.support.sampling import sample
 from tests.whole_system.command import run_simulator
 
 pytestmark = pytest.mark.proof
@@ -57,7 +57,7 @@ SEARCHES = {
 }
 
 
-@pytest.mark.parametrize("name", seeded_sample(SEARCHES, every=len(SEARCHES)))
+@pytest.mark.parametrize("name", sample(SEARCHES, every=len(SEARCHES)))
 def test_mutant_is_caught(name: str) -> None:
     """Any change of the product gives a seed other interleavings, so further seeds follow the first."""
     search, check = SEARCHES[name]

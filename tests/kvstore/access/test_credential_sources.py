@@ -24,7 +24,7 @@ from tests.kvstore.health.stage import cure_command, provokes
 from tests.support.cluster import eventually
 from tests.support.older_server import older_program
 from tests.support.restarted_node import RestartedNode
-from tests.support.sampling import seeded_sample
+from tests.support.sampling import sample
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 
@@ -142,7 +142,7 @@ def play_second(node: RestartedNode, cell: Cell, login: str) -> None:
         node.await_log("problem began code=ACL_FILE")
 
 
-@pytest.mark.parametrize("cell", seeded_sample(CELLS, 25), ids=str)
+@pytest.mark.parametrize("cell", sample(CELLS, every=25, offset=16), ids=str)
 def test_password_when_another_source_follows_then_only_its_own_source_keeps_it(
     node: RestartedNode, cell: Cell
 ) -> None:
@@ -150,7 +150,9 @@ def test_password_when_another_source_follows_then_only_its_own_source_keeps_it(
 
 
 @pytest.mark.parametrize(
-    "cell", seeded_sample([each for each in CELLS if each.first in OF_THE_NODE], 36), ids=str
+    "cell",
+    sample([each for each in CELLS if each.first in OF_THE_NODE], every=36, offset=19),
+    ids=str,
 )
 def test_password_when_0_9_0_has_copied_it_then_the_upgrade_removes_the_copy(
     node: RestartedNode, released: Path, cell: Cell
@@ -168,7 +170,7 @@ RESET = " ".join(cure_command(Code.PASSWORD_COPIED, "ACL SETUSER default resetpa
 
 
 @provokes(Code.PASSWORD_COPIED)
-@pytest.mark.parametrize("cure", seeded_sample([RESET, "ACL SETUSER default >old"], 2))
+@pytest.mark.parametrize("cure", sample([RESET, "ACL SETUSER default >old"], every=2, offset=1))
 def test_copy_when_it_has_left_its_file_before_the_upgrade_then_is_a_problem_until_decided(
     node: RestartedNode, released: Path, cure: str
 ) -> None:
@@ -201,7 +203,7 @@ def logins(node: RestartedNode, *tried: str) -> list[str]:
     return [each for each in tried if not isinstance(node.ask(each, "GET k"), KVError)]
 
 
-@pytest.mark.parametrize("source", seeded_sample(OF_USERS, 2))
+@pytest.mark.parametrize("source", sample(OF_USERS, every=2, offset=1))
 def test_restart_applies_the_lines_that_have_changed_and_leaves_other_users(
     node: RestartedNode, source: str
 ) -> None:
@@ -219,7 +221,7 @@ def test_restart_applies_the_lines_that_have_changed_and_leaves_other_users(
     assert logins(node, *tried) == ["own b"]
 
 
-@pytest.mark.parametrize("source", seeded_sample(OF_USERS, 2))
+@pytest.mark.parametrize("source", sample(OF_USERS, every=2, offset=1))
 def test_upgrade_applies_the_lines_and_brings_back_nothing_that_a_command_has_removed(
     node: RestartedNode, released: Path, source: str
 ) -> None:
