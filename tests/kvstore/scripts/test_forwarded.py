@@ -1,6 +1,6 @@
 """Script requests that go by message, between a secondary and a primary without threads or I/O.
 
-``tests/simulation/forwarded_scripts.py`` adds Raft and random faults, ``test_any_node.py`` real nodes.
+``tests/whole_system/workloads/orders.py`` adds Raft and random faults, ``test_any_node.py`` real nodes.
 """
 
 from __future__ import annotations
