@@ -20,9 +20,9 @@ from tests.chaos.links import INSIDE, Network
 from tests.chaos.redis_clients import PlainClients
 from tests.chaos.stage import ChaosCluster
 from tests.chaos.workloads import Load, Observations
+from tests.raft.support.released import RELEASED, sampled
 from tests.support.cluster import SHORT_TIMERS, Process, ask
 from tests.support.older_server import older_program
-from tests.support.sampling import sample
 
 SEED: Final = 7
 # A program with the client library of the release, as ``PlainClients`` wants it.
@@ -61,7 +61,7 @@ def await_answers(cluster: ChaosCluster, plain: PlainClients, count: int = 20) -
 
 @pytest.mark.cluster
 @pytest.mark.proof
-@pytest.mark.parametrize("version", sample(["0.10.0", "0.9.0", "0.8.0", "0.7.0", "0.4.0"], every=5))
+@pytest.mark.parametrize("version", sampled(["0.4.0", *[*RELEASED][4:]]))
 def test_upgrade_when_clients_write_then_nothing_is_lost_and_in_the_end_every_node_serves(
     tmp_path: Path, version: str
 ) -> None:

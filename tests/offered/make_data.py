@@ -36,8 +36,8 @@ except ImportError:  # before 83ae68c7
 else:
     compact = state_db.StateDb._compact_in_place
     state_db.StateDb._is_short_of_space = lambda db: True
-    state_db.StateDb._compact_in_place = lambda db: (
-        state_schema.cleared_databases(db._connection) or compact(db)
+    state_db.StateDb._compact_in_place = lambda db, *args: (
+        state_schema.cleared_databases(db._connection) or compact(db, *args)
     )
 """
 FLUSHED: Final = """
@@ -150,6 +150,8 @@ def main(program: str, commit: str) -> None:
             manage("--action=backup", f"--to={data / BACKUP}")
         finally:
             os.kill(int((data / "node1" / "lock").read_text()), signal.SIGKILL)
+        for path in data.glob("node1/cluster-secret-path"):  # it names this machine's folder
+            path.write_text(path.read_text().replace(folder, "/nonexistent"))
         with tarfile.open(Path(__file__).with_name(f"{commit}.tar.xz"), "w:xz") as packed:
             for name in ("cluster.json", "node1", BACKUP):
                 packed.add(data / name, name)

@@ -551,7 +551,7 @@ def test_socket_file_answers(terminal: Terminal) -> None:
 # ---- raft/README.md ------------------------------------------------------------------------------
 
 # Together they have all released examples but the counter, which runs for each release.
-RAFT_READMES: Final = ("0.10.0", "0.9.0")
+RAFT_READMES: Final = ("0.11.0", "0.9.0")
 
 
 def test_examples_of_the_library_are_all_in_the_releases_that_run() -> None:

@@ -357,8 +357,9 @@ def test_rules_for_libraries_of_an_earlier_version_are_there(earlier: tuple[str,
         )
 
 
-def test_data_of_level_11_has_rows_under_a_range_tombstone(tmp_path: Path) -> None:
-    unpack("83ae68c7", tmp_path)
+@pytest.mark.parametrize("commit", COMMITS[7:])
+def test_data_of_level_11_has_rows_under_a_range_tombstone(commit: str, tmp_path: Path) -> None:
+    unpack(commit, tmp_path)
     with closing(sqlite3.connect(tmp_path / "node1" / "state.db")) as connection:
         assert cleared_databases(connection) == [5]
         assert connection.execute("SELECT count(*) FROM key WHERE database = 5").fetchone() == (2,)

@@ -24,10 +24,10 @@ from tests.offered.make_log import GUARDED, recorded
 
 HERE: Final = Path(__file__).parent
 LOGS: Final = sorted(HERE.glob("*.log.xz"))
-# The log of 0.10.0 has all kinds of entries that are in that of 0.9.0.
+# The log of 0.11.0 has all kinds of entries that are in those of 0.9.0 and 0.10.0.
+REPEATED: Final = ("87558be4.log.xz", "83ae68c7.log.xz")
 SAMPLED_LOGS: Final = [
-    pytest.param(log, marks=pytest.mark.exhaustive if log.name == "87558be4.log.xz" else ())
-    for log in LOGS
+    pytest.param(log, marks=pytest.mark.exhaustive if log.name in REPEATED else ()) for log in LOGS
 ]
 # A FILL_FACTOR above 1 would change nothing: blocks have a limit too.
 OTHERS: Final = {"FILL_FACTOR": 0.9, "MAP_FILL_FACTOR": 0.9}
@@ -107,7 +107,7 @@ def test_recorded_log_shows_any_change_of_the_layout(
                 if vars(owner).get(attribute) is number:
                     monkeypatch.setattr(owner, attribute, OTHERS.get(name, number * 2))
 
-    differs = next(differing_entries(LOGS[0]), None) is not None
+    differs = next(differing_entries(HERE / "71388c47.log.xz"), None) is not None
     entries._intern_layout_cached.cache_clear()
 
     assert differs

@@ -18,7 +18,7 @@ import pytest
 from kvstore.version import PROGRAM
 from tests.offered.examples import git, todays_examples
 from tests.offered.terminal import HOSTS, Terminal
-from tests.raft.support.released import RELEASED
+from tests.raft.support.released import LAST_RELEASE, RELEASED
 from tests.support.cluster import eventually
 from tests.support.program import ROOT
 
@@ -75,10 +75,10 @@ def modules_on(terminal: Terminal, host: str) -> set[str]:
 @pytest.mark.parametrize(
     ("version", "is_finished"),
     [
-        ("0.10.0", False),
+        (LAST_RELEASE, False),
         *(
             pytest.param(each, True, marks=pytest.mark.exhaustive)
-            for each in ("0.9.0", "0.8.0", "0.7.0", "0.6.0")
+            for each in ("0.10.0", "0.9.0", "0.8.0", "0.7.0", "0.6.0")
         ),
     ],
 )

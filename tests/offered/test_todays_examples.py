@@ -23,7 +23,7 @@ from tests.offered.examples import (
     todays_examples,
 )
 from tests.offered.terminal import HOSTS, SECRETS, Terminal
-from tests.support.sampling import sample
+from tests.raft.support.released import sampled
 
 pytestmark = [pytest.mark.proof]
 
@@ -186,7 +186,7 @@ def test_commands_of_a_page_succeed_from_top_to_bottom(terminal: Terminal, page:
 
 
 @pytest.mark.cluster
-@pytest.mark.parametrize("version", sample(RUN_BY_PAGE, every=len(RUN_BY_PAGE)))
+@pytest.mark.parametrize("version", sampled(RUN_BY_PAGE))
 def test_commands_of_a_released_page_that_has_changed_still_succeed(
     tmp_path_factory: pytest.TempPathFactory, version: str
 ) -> None:

@@ -18,7 +18,7 @@ from kvstore.manager.manager import SERVER_SCRIPT
 from kvstore.protocol.replies import OK, Reply
 from kvstore.protocol.resp import encode_request
 from kvstore.version import PROGRAM
-from tests.raft.support.released import RELEASED, sampled
+from tests.raft.support.released import LAST_OF_A_LOWER_LEVEL, LAST_RELEASE, RELEASED, sampled
 from tests.support.cluster import SHORT_TIMERS, Cluster
 from tests.support.older_server import older_program
 from tests.support.program import copy_program
@@ -175,7 +175,7 @@ class Writers:
                 assert found >= value
 
 
-@pytest.mark.parametrize("version", sampled(RELEASED))
+@pytest.mark.parametrize("version", sampled(RELEASED, in_ci=(LAST_OF_A_LOWER_LEVEL, LAST_RELEASE)))
 def test_cluster_of_an_older_version_is_upgraded_one_node_after_the_other(
     tmp_path: Path, version: str
 ) -> None:
@@ -313,6 +313,7 @@ COLLECTIONS = ("HSET h a 1", "RPUSH l a b", "SADD s a", "ZADD z 1 a", "XADD x * 
 SCRIPT = "return redis.call('SADD', 'from-script', 'a')"
 
 
+@pytest.mark.exhaustive
 def test_collections_are_refused_until_all_members_know_them(tmp_path: Path) -> None:
     """By a primary that could do them, because its log has to fit the others."""
     older = older_program(tmp_path / "older", "0.4.0")
@@ -353,6 +354,7 @@ LEVEL_8 = (
 DRAWS = "for i = 1, 20 do redis.call('SADD', KEYS[1], redis.call('SPOP', KEYS[1])) end"
 
 
+@pytest.mark.exhaustive
 def test_level_8_waits_for_all_members_and_their_states_stay_equal(tmp_path: Path) -> None:
     """With a witness, which is upgraded last: its directory has a format of its own."""
     older = older_program(tmp_path / "older", "0.6.0")
@@ -401,6 +403,7 @@ def test_level_8_waits_for_all_members_and_their_states_stay_equal(tmp_path: Pat
         cluster.await_in_sync()
 
 
+@pytest.mark.exhaustive
 def test_databases_beyond_the_first_16_come_when_all_members_know_them(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -438,6 +441,7 @@ def test_databases_beyond_the_first_16_come_when_all_members_know_them(
         cluster.await_in_sync()
 
 
+@pytest.mark.exhaustive
 def test_pending_entries_when_members_are_upgraded_then_are_idle_since_they_were_delivered(
     tmp_path: Path,
 ) -> None:
@@ -471,6 +475,7 @@ def test_pending_entries_when_members_are_upgraded_then_are_idle_since_they_were
         assert 0 < idle_ms[0] <= (time.monotonic() - began_s) * 1000
 
 
+@pytest.mark.exhaustive
 def test_watcher_when_members_are_upgraded_one_after_the_other_then_it_misses_nothing(
     tmp_path: Path,
 ) -> None:

@@ -38,17 +38,21 @@ RELEASED: Final = {
     "0.8.0": Release("b0c9e748", 9),
     "0.9.0": Release("87558be4", 10),
     "0.10.0": Release("83ae68c7", 11),
+    "0.11.0": Release("57ca4047", 11),
 }
-# CI has no time for every release. These are closest to their successors.
-_EXHAUSTIVE: Final = ("0.6.0", "0.7.0", "0.8.0", "0.9.0")
+LAST_RELEASE: Final = [*RELEASED][-1]
+# The newest release from which an upgrade raises the level, even if today's program adds none.
+LAST_OF_A_LOWER_LEVEL: Final = [
+    version for version, each in RELEASED.items() if each.level < RELEASED[LAST_RELEASE].level
+][-1]
 # Compiling a release takes five times as long as starting its server.
 _CACHE: Final = ROOT / ".pytest_cache" / "releases"
 
 
-def sampled(versions: Iterable[str], exhaustive: Container[str] = _EXHAUSTIVE) -> list[object]:
-    """Return pytest parameters for these versions, some of them marked ``exhaustive``."""
+def sampled(versions: Iterable[str], in_ci: Container[str] = (LAST_RELEASE,)) -> list[object]:
+    """Return pytest parameters for these versions, marked ``exhaustive`` unless they are ``in_ci``."""
     return [
-        pytest.param(each, marks=pytest.mark.exhaustive if each in exhaustive else ())
+        pytest.param(each, marks=() if each in in_ci else pytest.mark.exhaustive)
         for each in versions
     ]
 

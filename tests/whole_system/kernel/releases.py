@@ -15,10 +15,10 @@ from types import ModuleType
 
 import pytest
 
-from tests.raft.support.released import RELEASED, cached_tree
+from tests.raft.support.released import LAST_OF_A_LOWER_LEVEL, LAST_RELEASE, cached_tree
 from tests.whole_system.kernel.instrumentation import PRODUCT, InstrumentingLoader
 
-VERSIONS = [*RELEASED][-2:]
+VERSIONS = [LAST_OF_A_LOWER_LEVEL, LAST_RELEASE]
 
 trees: dict[str, Path] = {}  # by version; empty without the repository's history
 
