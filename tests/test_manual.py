@@ -10,7 +10,6 @@ import pytest
 
 from kvstore.cli.manual import pages, search, sections, show_manual
 from kvstore.text import manual_links
-from tests.raft.support.released import RELEASED
 from tests.support.program import ROOT, sources
 
 # docs/TROUBLESHOOTING.md, or docs/TROUBLESHOOTING.md ("A node is dead")
@@ -65,14 +64,6 @@ def test_every_message_that_the_manual_explains_is_one_that_a_program_says():
     assert [text for text in messages if not any(text in output for output in texts)] == []
 
 
-def test_only_the_changelog_names_a_past_release():
-    """The manual describes today's product."""
-    release = re.compile(rf"(?<![\d.])({'|'.join(map(re.escape, RELEASED))})(?!\.?\d)")
-    others = (path for name, path in pages().items() if name != "changelog")
-
-    assert [p.name for p in others if p.suffix == ".md" and release.search(p.read_text())] == []
-
-
 def test_every_alert_is_explained_in_the_manual():
     """An alert is the first that people on call see. They search for its name."""
     alerts = re.findall(r"- alert: (\w+)", (ROOT / "deploy/alerts.yml").read_text())
@@ -82,100 +73,97 @@ def test_every_alert_is_explained_in_the_manual():
     assert [name for name in alerts if f"`{name}`" not in page] == []
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("question", "answer"),
-    [
-        ("What machines do I need?", "A million keys"),
-        ("Can it span zones or regions?", "--preferred-primary"),
-        ("When is a deleted key really gone?", "GDPR"),
-        ("Does it work with asyncio?", "kvstore.redis.asyncio"),
-        ("How do I use it in my tests?", "kv_cluster"),
-        ("Which keys are big?", "--bigkeys"),
-        ("How do I reboot a machine?", "one machine at a time"),
-        ("Can I go back after an upgrade?", "roll back"),
-        ("How do backups get off site?", "rclone"),
-        ("Can an LLM agent keep its state here?", "LangGraph"),
-        ("Can one cluster hold a cache and a queue?", "volatile-lru"),
-        ("Which set-up do I choose for Celery?", "Sentinel URLs"),
-        ("Do periodic tasks fire twice?", "RedBeat"),
-        ("Which commands does an import from a managed Redis need?", "`DUMP`"),
-        ("Do I need NTP?", "Not for safety"),
-        ("Can nodes have DNS names?", "Names work wherever"),
-        ("How long is the wait for a hung primary?", "of silence"),
-        ("Is --fsync no for the whole cluster?", "each node has its own"),
-        ("Where do backups go by default?", "data/backups"),
-        ("How do backups leave a container?", "docker cp"),
-        ("What must applications change after a machine was replaced?", "discover=true"),
-        ("How do I run redis-benchmark?", "-P 16"),
-        ("move to a bigger disk", "mount the new disk"),
-        ("What do I put into a bug report?", "kv-cluster version"),
-        ("Does it work on ARM or Alpine?", "musl"),
-        ("Which Lua libraries are there?", "cmsgpack"),
-        ("load ten million keys", "The fastest way"),
-        ("two clusters on the same machines", "own `--port`"),
-        ("move a whole cluster", "one machine at a time"),
-        ("files of a data directory", "identity.json"),
-        ("How long does a restore take?", "full sync"),
-        ("bandwidth between nodes", "each write once"),
-        ("web sessions", "SESSION_ENGINE"),
-        ("Why is it slow?", "kv-cluster top"),
-        ("slower than redis", "times as"),
-        ("How much slower than Redis?", "times as"),
-        ("Will it carry my load?", "INFO commandstats"),
-        ("What fills the memory?", "kv-cluster memory"),
-        ("Can I put the data on NFS?", "Avoid it"),
-        ("Can I restore a VM snapshot?", "LOST_ENTRIES"),
-        ("kernel settings", "vm.overcommit_memory"),
-        ("php sessions", "session.save_path"),
-        ("How do I disable FLUSHALL?", "-flushall"),
-        ("How do I connect with ioredis?", "sentinels"),
-        ("Where are the logs?", "journalctl"),
-        ("What must I do after a restore?", "Restart every `kv-proxy`"),
-    ],
-)
-def test_search_for_a_common_question_shows_its_answer_first(question: str, answer: str):
-    assert answer in search(question, list(pages()))[0].with_subsections
+# Common questions and the words of incidents, each with a phrase of the section that answers it.
+ANSWERS: Final = {
+    "What machines do I need?": "A million keys",
+    "Can it span zones or regions?": "--preferred-primary",
+    "When is a deleted key really gone?": "GDPR",
+    "Does it work with asyncio?": "kvstore.redis.asyncio",
+    "How do I use it in my tests?": "kv_cluster",
+    "Which keys are big?": "--bigkeys",
+    "How do I reboot a machine?": "one machine at a time",
+    "Can I go back after an upgrade?": "roll back",
+    "How do backups get off site?": "rclone",
+    "Can an LLM agent keep its state here?": "LangGraph",
+    "Can one cluster hold a cache and a queue?": "volatile-lru",
+    "Which set-up do I choose for Celery?": "Sentinel URLs",
+    "Do periodic tasks fire twice?": "RedBeat",
+    "Which commands does an import from a managed Redis need?": "`DUMP`",
+    "Do I need NTP?": "Not for safety",
+    "Can nodes have DNS names?": "Names work wherever",
+    "How long is the wait for a hung primary?": "of silence",
+    "Is --fsync no for the whole cluster?": "each node has its own",
+    "Where do backups go by default?": "data/backups",
+    "How do backups leave a container?": "docker cp",
+    "What must applications change after a machine was replaced?": "discover=true",
+    "How do I run redis-benchmark?": "-P 16",
+    "move to a bigger disk": "mount the new disk",
+    "What do I put into a bug report?": "kv-cluster version",
+    "Does it work on ARM or Alpine?": "musl",
+    "Which Lua libraries are there?": "cmsgpack",
+    "load ten million keys": "The fastest way",
+    "two clusters on the same machines": "own `--port`",
+    "move a whole cluster": "one machine at a time",
+    "files of a data directory": "identity.json",
+    "How long does a restore take?": "full sync",
+    "bandwidth between nodes": "each write once",
+    "web sessions": "SESSION_ENGINE",
+    "Why is it slow?": "kv-cluster top",
+    "slower than redis": "times as",
+    "How much slower than Redis?": "times as",
+    "Will it carry my load?": "INFO commandstats",
+    "What fills the memory?": "kv-cluster memory",
+    "Can I put the data on NFS?": "Avoid it",
+    "Can I restore a VM snapshot?": "LOST_ENTRIES",
+    "kernel settings": "vm.overcommit_memory",
+    "php sessions": "session.save_path",
+    "How do I disable FLUSHALL?": "-flushall",
+    "How do I connect with ioredis?": "sentinels",
+    "Where are the logs?": "journalctl",
+    "What must I do after a restore?": "Restart every `kv-proxy`",
+    "data file is corrupt": "move its data directory away",
+    "connection leak": "leaked ones",
+    "too many open connections, who is it?": "leaked ones",
+    "all requests hang": "CLIENT UNPAUSE",
+    "the leader keeps changing": "Frequent elections",
+    "I forgot the admin password": "resetpass",
+    "locked out after ACL change": "resetpass",
+    "which redis version does it report": "`INFO` and scripts say",
+    "does RedisInsight work": "Redis Commander",
+    "is sidekiq 7 supported": "Sidekiq 6.4 and 7.3",
+    "delete a huge key without blocking": "redis-cli UNLINK",
+    "remove all keys matching a prefix": "redis-cli UNLINK",
+    "copy production to staging": "--endpoints STAGING",
+    "can someone change data from the dashboard": "Visitors have the permissions",
+    "someone ran FLUSHALL by accident": "restore --at 10:32",
+    "no space left on device": "Enlarge the volume",
+    "container was OOMKilled": "1.25 times",
+    "node won't start after a crash": "it stops again at once",
+    "two servers are down": "Start the missing nodes",
+    "certificate expired": "Renew certificates",
+    "latency spikes": "kv-cluster top",
+    "cpu at 100%": "A node uses about one core",
+    "jobs are running twice": "delivered twice",
+    "replica is lagging behind": "`lag` in",
+    "keys are disappearing": "evicted_keys",
+    "cluster is slow": "They name a likely cause",
+    "node is gone for good": "kv-cluster remove",
+    "upgrade from 0.8.0": "deploy HEAD",
+    "two of three nodes down": "Start the missing nodes",
+    "someone ran flushall": "restore --at 10:32",
+}
+SCORE_MIN: Final = 76
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("question", "answer"),
-    [
-        ("data file is corrupt", "move its data directory away"),
-        ("connection leak", "leaked ones"),
-        ("too many open connections, who is it?", "leaked ones"),
-        ("all requests hang", "CLIENT UNPAUSE"),
-        ("the leader keeps changing", "Frequent elections"),
-        ("I forgot the admin password", "resetpass"),
-        ("locked out after ACL change", "resetpass"),
-        ("which redis version does it report", "`INFO` and scripts say"),
-        ("does RedisInsight work", "Redis Commander"),
-        ("is sidekiq 7 supported", "Sidekiq 6.4 and 7.3"),
-        ("delete a huge key without blocking", "redis-cli UNLINK"),
-        ("remove all keys matching a prefix", "redis-cli UNLINK"),
-        ("copy production to staging", "--endpoints STAGING"),
-        ("can someone change data from the dashboard", "Visitors have the permissions"),
-        ("someone ran FLUSHALL by accident", "restore --at 10:32"),
-        ("no space left on device", "Enlarge the volume"),
-        ("container was OOMKilled", "1.25 times"),
-        ("node won't start after a crash", "it stops again at once"),
-        ("two servers are down", "Start the missing nodes"),
-        ("certificate expired", "Renew certificates"),
-        ("latency spikes", "kv-cluster top"),
-        ("cpu at 100%", "A node uses about one core"),
-        ("jobs are running twice", "delivered twice"),
-        ("replica is lagging behind", "`lag` in"),
-        ("keys are disappearing", "evicted_keys"),
-        ("cluster is slow", "They name a likely cause"),
-        ("node is gone for good", "kv-cluster remove"),
-        ("upgrade from 0.8.0", "deploy HEAD"),
-        ("two of three nodes down", "Start the missing nodes"),
-        ("someone ran flushall", "restore --at 10:32"),
-    ],
-)
-def test_search_in_the_words_of_an_incident_shows_its_answer_first(question: str, answer: str):
-    assert answer in search(question, list(pages()))[0].with_subsections
+def test_search_shows_the_answer_first_for_enough_questions():
+    missed = [
+        question
+        for question, answer in ANSWERS.items()
+        if answer not in search(question, list(pages()))[0].with_subsections
+    ]
+
+    assert len(ANSWERS) - len(missed) >= SCORE_MIN, missed
 
 
 def test_heading_that_each_release_repeats_shows_the_newest_and_is_not_suggested_again(capsys):

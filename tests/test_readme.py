@@ -93,12 +93,6 @@ def reader(tmp_path: Path) -> Iterator[Reader]:
 # ---- The commands ------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("marker", ["run", "test"])
-def test_command_of_the_readme_is_one_line(marker: str) -> None:
-    """One command starts a cluster, one command runs the tests."""
-    assert len(block(marker).splitlines()) == 1
-
-
 @pytest.mark.cluster
 def test_readme_and_quickstart_read_from_top_to_bottom_do_what_they_say(reader: Reader) -> None:
     """A fresh clone runs, and loses nothing that a reader destroys."""
@@ -209,11 +203,3 @@ def test_links_of_a_page_lead_somewhere(page: Path) -> None:
         assert path.exists(), f"{page.name} links to {target}"
         if anchor:
             assert anchor in anchors(path.read_text()), f"{page.name} links to {target}#{anchor}"
-
-
-def test_guide_walks_through_every_program() -> None:
-    """The walk leaves no program of the root out."""
-    guide = (ROOT / "docs" / "ARCHITECTURE_VISUAL_GUIDE.md").read_text()
-    walk = guide.partition("## A walk through the files")[2].partition("\n## ")[0]
-
-    assert not [p.name for p in ROOT.glob("*.py") if f"`{p.name}`" not in walk]

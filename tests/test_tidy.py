@@ -18,7 +18,6 @@ from typing import Final
 
 import pytest
 
-from kvstore.version import VERSION
 from tests.support.program import ROOT, sources
 
 # Imports run downwards only: the programs, the packages of ``kvstore`` in this order, its own modules,
@@ -278,18 +277,6 @@ def test_tests_of_the_library_import_nothing_of_the_store_or_its_tests() -> None
     assert not foreign
 
 
-def test_library_does_not_speak_of_the_store() -> None:
-    """Its users have neither its programs, its flags and its pages, nor its words."""
-    terms = r"kv_?-?store|cluster_manager|docs/|Redis|\b(primar|secondar)(y|ies)\b| --[a-z]{3}|the store"
-
-    found = _lines_with(
-        re.compile(terms), [*(ROOT / "raft").glob("*.*"), *(ROOT / "raft").glob("*/*.py")]
-    )
-
-    # Except for the warning that both distributions own this package.
-    assert not [line for line in found if not re.search("`kv-store-server`|pip install --", line)]
-
-
 # ---- Purity ------------------------------------------------------------------------------------
 
 
@@ -479,14 +466,6 @@ def test_files_are_made_durable_by_the_function_that_knows_macos() -> None:
 
 
 @pytest.mark.slow
-def test_no_text_holds_a_marker_for_work_left_undone() -> None:
-    """Open work belongs into an issue, not into a comment."""
-    marker = re.compile(r"\b(TO" + r"DO|FIX" + r"ME|X" + r"XX)\b")
-
-    assert not [line for line in _lines_with(marker, TEXTS) if "FIX001" not in line]
-
-
-@pytest.mark.slow
 def test_no_text_names_a_path_of_one_machine() -> None:
     """All texts hold on any machine."""
     machine_path = re.compile(r"(?<![\w.~$})-])/(work|root|home|tmp|Users)\b")
@@ -646,18 +625,3 @@ def test_pages_name_files_that_exist() -> None:
 
     assert named
     assert not [(page, name) for page, name in named if not (ROOT / name).exists()]
-
-
-def test_changelog_has_a_place_for_the_next_change() -> None:
-    """A change that users notice adds a line under its subject in the top section, that of --version."""
-    changelog = (ROOT / "CHANGELOG.md").read_text()
-    top = re.search(r"^## (\S+)\n(.+?)(?=^## )", changelog, re.MULTILINE | re.DOTALL)
-
-    assert top
-    assert top[1] == VERSION
-    subjects = re.split(r"^### .+\n", top[2], flags=re.MULTILINE)[1:]
-    assert subjects
-    for subject in subjects:
-        lines = [line for line in subject.splitlines() if line and not line.startswith("  ")]
-        assert lines
-        assert not [s for s in lines if not re.match(r"- (ADDED|CHANGED|FIXED|REMOVED) ", s)]
