@@ -19,12 +19,13 @@ from kvstore.errors import KVError
 from kvstore.manager.manager import SERVER_SCRIPT
 from kvstore.manager.ports import find_free_ports
 from kvstore.protocol.replies import Reply
+from kvstore.settings.address import Address
 from tests.support.cluster import ANSWER_S, ENDLESS_TIMERS, Cluster, RespConnection, eventually
 from tests.support.proxy import ProxyProcess
 
 PASSWORD: Final = "a-long-password"
 REQUEST_BYTES_MAX: Final = 1024 * 1024
-_FLAGS: Final = (
+FLAGS: Final = (
     *("--fsync=no", "--notify-keyspace-events=KEA"),
     f"--max-request-bytes={REQUEST_BYTES_MAX}",
 )
@@ -47,8 +48,10 @@ soon = partial(eventually, within_s=ANSWER_S)
 class Nodes:
     """The cluster of a module."""
 
+    proxy_type = ProxyProcess
+
     def __init__(self, *flags: str, server_script: Path = SERVER_SCRIPT) -> None:
-        flags = *ENDLESS_TIMERS, *_FLAGS, f"--http-port={find_free_ports(3)[0]}", *flags
+        flags = *ENDLESS_TIMERS, *FLAGS, f"--http-port={find_free_ports(3)[0]}", *flags
         self.cluster = Cluster(*flags, server_script=server_script)
 
     def __enter__(self) -> Self:
@@ -68,12 +71,18 @@ class Nodes:
 
     @property
     def node_ids(self) -> tuple[str, ...]:
-        return self.cluster.node_ids
+        return tuple(self._operators)
+
+    def address(self, node_id: str) -> Address:
+        return self.cluster.address(node_id)
+
+    def http_address(self, node_id: str) -> Address:
+        return Address("127.0.0.1", self.cluster.node(node_id).http_port)
 
     def proxy(self, node_id: str) -> ProxyProcess:
         """The kv-proxy that uses this node. It starts at the first call."""
         if node_id not in self._proxies:
-            proxy = ProxyProcess([self.cluster.address(node_id)])
+            proxy = self.proxy_type([self.address(node_id)])
             self._proxies[node_id] = self._closing.enter_context(proxy)
         return self._proxies[node_id]
 

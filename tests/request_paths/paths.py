@@ -62,7 +62,9 @@ class BasicPath:
         self.connect(user)
 
     def connect(self, user: str) -> None:
-        self.connection = self._closing.enter_context(self.nodes.cluster.resp(self.node_id))
+        self.connection = self._closing.enter_context(
+            RespConnection(self.nodes.address(self.node_id))
+        )
         self._replies = self.connection.replies()
         self.log_in(user)
 
@@ -401,7 +403,7 @@ class PlainText(BasicPath):
     lacks = ("CLIENT TRACKING ON",)
 
     def connect(self, user: str) -> None:
-        address = self.nodes.cluster.address(self.node_id)
+        address = self.nodes.address(self.node_id)
         self.connection = self._closing.enter_context(LineConnection(address))  # type: ignore[assignment]
         self.log_in(user)
 
@@ -429,8 +431,8 @@ class Http(BasicPath):
     lacks = "CLIENT NO-TOUCH ON", "CLIENT REPLY OFF", "CLIENT TRACKING ON", "SELECT 3", "WAIT 2 10"
 
     def connect(self, user: str) -> None:
-        port = self.nodes.cluster.node(self.node_id).http_port
-        self._http = http.client.HTTPConnection("127.0.0.1", port, timeout=ANSWER_S)
+        host, port = self.nodes.http_address(self.node_id)
+        self._http = http.client.HTTPConnection(host, port, timeout=ANSWER_S)
         self._closing.callback(self._http.close)
         self._headers = {"Content-Type": "application/json"}
         if user:
@@ -468,7 +470,7 @@ class Library(BasicPath):
 
     def connect(self, user: str) -> None:
         login = Login(user=user, password=PASSWORD if user else "", database=self.database)
-        addresses = [str(self.nodes.cluster.address(self.node_id))]
+        addresses = [str(self.nodes.address(self.node_id))]
         client = KVStoreClient(addresses, timeout_s=ANSWER_S, login=login)
         self._client = self._closing.enter_context(client)
         self._thread = self._closing.enter_context(ThreadPoolExecutor(1))

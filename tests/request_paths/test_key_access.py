@@ -1,37 +1,61 @@
-"""Key access (LRU/LFU) is tracked alike on each request path, and known at each node."""
+"""Key access (LRU/LFU) is tracked alike on each request path, and known at each node.
+
+Nodes sample and exchange accesses on timers, so these tests run on the simulator: one run for each rule.
+"""
 
 from __future__ import annotations
 
+from contextlib import ExitStack, closing
+from functools import cache, partial
+
 import pytest
 
-from tests.request_paths.nodes import Nodes, fresh, soon
-from tests.request_paths.paths import BasicPath
+from kvstore.settings.address import Address
+from tests.request_paths.nodes import FLAGS, Nodes, fresh, soon
+from tests.request_paths.paths import LIBRARY, PRIMARY, PROXY_PATHS, REQUEST_PATHS, BasicPath
+from tests.support.cluster import RespConnection
+from tests.support.simulated_cells import failure_of, report
+from tests.whole_system.cluster import HTTP_PORT, Cluster
+from tests.whole_system.proxy_process import SimulatedProxy
+from tests.whole_system.simulated import Simulator, simulator  # noqa: F401
 
-pytestmark = pytest.mark.cluster
+pytestmark = pytest.mark.proof
+
+PATHS = {f"{kind.__name__}-{role}": (kind, role) for kind, role in (*REQUEST_PATHS, *PROXY_PATHS)}
+UNUSED_KEY = "own:unused"
 
 
-def settled_frequency(nodes: Nodes, key: str) -> int:
+class SimulatedNodes(Nodes):
+    """They run until the simulation ends."""
+
+    proxy_type = SimulatedProxy
+
+    def __init__(self) -> None:
+        cluster = Cluster.found(*FLAGS, f"--http-port={HTTP_PORT}")
+        self.primary, self.secondary = cluster.primary().name, cluster.secondaries()[0].name
+        self._nodes = {node.name: node for node in cluster.nodes}
+        self._operators = {node.name: RespConnection(node.address) for node in cluster.nodes}
+        self._proxies, self._closing = {}, ExitStack()
+
+    def address(self, node_id: str) -> Address:
+        return Address(*self._nodes[node_id].address)
+
+    def http_address(self, node_id: str) -> Address:
+        return Address(self._nodes[node_id].host, HTTP_PORT)
+
+
+def settled_frequency(nodes: Nodes, key: str, at: str = "") -> int:
     """The lowest of a few answers: while the node flushes an access, it counts that one twice."""
-    return min(nodes.ask("OBJECT", "FREQ", key) for _ in range(5))
+    return min(nodes.ask("OBJECT", "FREQ", key, at=at) for _ in range(5))
 
 
-@pytest.fixture(scope="module")
-def old(nodes: Nodes) -> str:
-    """A key that nobody uses."""
-    key = fresh()
-    nodes.ask("SET", key, "1")
-    return key
-
-
-def test_idle_time_of_a_key_is_reported_on_this_path(
-    nodes: Nodes, request_path: BasicPath, old: str
-) -> None:
+def idle_time_of_a_key_is_reported_on_this_path(nodes: Nodes, request_path: BasicPath) -> None:
     """Asking for the idle time is no access to the key.
 
     A secondary forwards some paths to the primary, and each of the two has sampled the time of the
     write for itself.
     """
-    args = "OBJECT", "IDLETIME", old
+    args = "OBJECT", "IDLETIME", UNUSED_KEY
 
     def idle_s_alone() -> list[int]:
         return [nodes.ask(*args, at=each) for each in {request_path.node_id, nodes.primary}]
@@ -40,7 +64,7 @@ def test_idle_time_of_a_key_is_reported_on_this_path(
     assert 0 < min(idle_s_alone()) <= request_path.execute(*args) <= max(idle_s_alone())
 
 
-def test_key_that_is_read_on_this_path_is_in_use_at_each_node(
+def key_that_is_read_on_this_path_is_in_use_at_each_node(
     nodes: Nodes, request_path: BasicPath
 ) -> None:
     """Where accesses are counted, one more shows without a wait."""
@@ -48,7 +72,7 @@ def test_key_that_is_read_on_this_path_is_in_use_at_each_node(
         key = fresh()
 
         def frequencies() -> set[int]:
-            return {nodes.ask("OBJECT", "FREQ", key, at=node_id) for node_id in nodes.node_ids}
+            return {settled_frequency(nodes, key, node_id) for node_id in nodes.node_ids}
 
         request_path.fill(key)
         before = settled_frequency(nodes, key)
@@ -57,10 +81,7 @@ def test_key_that_is_read_on_this_path_is_in_use_at_each_node(
         assert len(frequencies()) == 1
 
 
-@pytest.mark.about_command("CLIENT NO-TOUCH ON")
-def test_key_that_is_read_after_no_touch_is_not_in_use(
-    nodes: Nodes, request_path: BasicPath
-) -> None:
+def key_that_is_read_after_no_touch_is_not_in_use(nodes: Nodes, request_path: BasicPath) -> None:
     """TOUCH alone says that a key is in use, as in Redis."""
     with nodes.setting("maxmemory-policy", "allkeys-lfu"):
         key, other = fresh(), fresh()
@@ -74,3 +95,41 @@ def test_key_that_is_read_after_no_touch_is_not_in_use(
 
         soon(lambda: nodes.ask("OBJECT", "FREQ", other) > before, "it is touched")
         assert settled_frequency(nodes, key) == before
+
+
+RULES = {
+    "idle time": idle_time_of_a_key_is_reported_on_this_path,
+    "read": key_that_is_read_on_this_path_is_in_use_at_each_node,
+    "no touch": key_that_is_read_after_no_touch_is_not_in_use,
+}
+
+
+def paths_for(rule: str) -> list[str]:
+    return [
+        name
+        for name, (kind, _) in PATHS.items()
+        if not (rule == "no touch" and "CLIENT NO-TOUCH ON" in kind.lacks)
+    ]
+
+
+def play(rule: str) -> dict[str, str]:
+    """In the simulation: check a rule on each path. Returns what ``failure_of`` says of each."""
+    nodes = SimulatedNodes()
+    nodes.ask("FUNCTION", "LOAD", LIBRARY)
+    nodes.ask("SET", UNUSED_KEY, "1")
+
+    def check(kind: type[BasicPath], role: str) -> None:
+        with closing(kind(nodes, nodes.primary if role == PRIMARY else nodes.secondary)) as path:
+            RULES[rule](nodes, path)
+
+    return {name: failure_of(partial(check, *PATHS[name])) for name in paths_for(rule)}
+
+
+@pytest.fixture(scope="module")
+def failures(simulator: Simulator):  # noqa: F811
+    return cache(partial(simulator.run, play))
+
+
+@pytest.mark.parametrize(("rule", "path"), [(r, path) for r in RULES for path in paths_for(r)])
+def test_key_access_is_tracked_on_this_path(failures, rule: str, path: str) -> None:
+    report(failures(rule)[path])

@@ -63,9 +63,11 @@ class Node:
         self.disk = Disk(machine, cluster.disk_bytes)
         self.data_dir = self.disk.path / "data"
         self.address: Address = machine.address, PORT
+        self.host, self.port = self.address
         self.program: Program | None = None
         self.release = ""  # the version that it runs, if not the present one
         self._stranger: Program | None = None
+        self._earlier_log_lines = 0
         self.write_file("secret", f"{cluster.name:s<64}")
 
     def __repr__(self) -> str:
@@ -103,10 +105,10 @@ class Node:
         """Plain clients stay away meanwhile: nothing promises them which cluster they reach."""
         return self._stranger is not None and self._stranger.returncode is None
 
-    def _launch(self, name: str, flags: list[str]) -> Program:
+    def _launch(self, name: str, flags: Sequence[str], **environ: str) -> Program:
         argv = [each.replace("{disk}", str(self.disk.path)) for each in flags]
         server = importlib.import_module(name_in_release("kv_store_server", self.release))
-        program = Program(self.machine, name, lambda: server.main(argv))
+        program = Program(self.machine, name, lambda: server.main(argv), environ)
         program.release = self.release
         return program
 
@@ -115,8 +117,23 @@ class Node:
         self.program = self.launch_server(self.machine.name)
         self.program.at_exit.append(self._on_exit)
 
+    def start_with(self, *argv: str, **environ: str) -> None:
+        """Start a server with only these arguments, in place of the node's usual command."""
+        assert not self.is_running, f"{self} runs already"
+        self.program = self._launch(self.machine.name, argv, **environ)
+        self.program.at_exit.append(self._on_exit)
+
+    def await_log(self, text: str) -> None:
+        """Wait until the running server has logged ``text``."""
+        eventually(lambda: text in self.log(), f"{self} logs {text!r}")
+
+    def log(self) -> str:
+        """What the running server has logged."""
+        return "\n".join(history.log_of(self.machine.name)[self._earlier_log_lines :])
+
     def _on_exit(self) -> None:
         self.disk.replace()
+        self._earlier_log_lines = len(history.log_of(self.machine.name))
         if (status := self.program.returncode) > 0:
             history.note(f"{self} exits with {status} {self.program.output.getvalue().strip()}", 1)
 
@@ -218,9 +235,9 @@ class Cluster:
         self.login: Login = NO_LOGIN  # of an administrator
 
     @classmethod
-    def found(cls, *flags: str, count: int = 3) -> Self:
+    def found(cls, *flags: str, count: int = 3, name: str = "node") -> Self:
         """Start a new cluster with these flags, and wait until all its nodes are ready."""
-        cluster = cls()
+        cluster = cls(name)
         for _ in range(count):
             cluster.add_node(f"--bootstrap-expect={count}", *flags)
         for node in cluster.nodes:
@@ -254,6 +271,31 @@ class Cluster:
 
     def primary(self) -> Node:
         return eventually(self.find_primary, "there is a primary")
+
+    def others(self, node: Node) -> list[Node]:
+        return [each for each in self.nodes if each is not node]
+
+    def secondaries(self) -> list[Node]:
+        return [each for each in self.others(self.primary()) if not each.is_witness]
+
+    def leave_alone(self, node: Node) -> None:
+        """Kill the other nodes, at one moment."""
+        for other in self.others(node):
+            other.kill()
+
+    def await_in_sync(self) -> dict:
+        """Wait until the data nodes have applied the same index, and return the status of one.
+
+        Fails if their states differ then.
+        """
+
+        def caught_up() -> list[dict] | None:
+            statuses = [node.status() for node in self.data_nodes]
+            return statuses if len({each["applied_index"] for each in statuses}) == 1 else None
+
+        statuses = eventually(caught_up, "all nodes have applied the same index")
+        assert len({each["state_hash"] for each in statuses}) == 1, "the states differ"
+        return statuses[0]
 
     def await_ready(self) -> None:
         for node in self.nodes:

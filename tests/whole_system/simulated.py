@@ -8,9 +8,9 @@
         ...
 
 The kernel replaces Python's threads and sockets for good, so a server process imports the test's
-module on it, and forks for each test. A test's parameters must be values of JSON, such as names, and it can have no
-other fixtures. ``KV_TEST_SEED`` picks the interleaving, and ``KV_TEST_LOG=1`` with ``-n 0 -s``
-prints all log lines.
+module on it, and forks for each test. A test's parameters must be values of JSON, such as names, or
+name a ``simulated_fixture`` of its module. ``KV_TEST_SEED`` picks the interleaving, and
+``KV_TEST_LOG=1`` with ``-n 0 -s`` prints all log lines.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ import posix
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
@@ -75,6 +76,29 @@ def simulator(request: pytest.FixtureRequest) -> Iterator[Simulator]:
     server.close()
 
 
+def simulated_fixture(function: Callable) -> Callable:
+    """Decorate a fixture that runs in the simulation, for the simulated tests further down its module.
+
+    As in pytest, it returns or yields its value, and its parameters are those that a test can have.
+    """
+    function.is_simulated_fixture = True
+    return function
+
+
+def _find_fixture(user: Callable, name: str) -> Callable | None:
+    found = user.__globals__.get(name)
+    return found if hasattr(found, "is_simulated_fixture") else None
+
+
+def _parameters_from_pytest(function: Callable) -> dict[str, inspect.Parameter]:
+    """The parameters of a test and of its simulated fixtures, but for those fixtures."""
+    found = {}
+    for name, parameter in inspect.signature(function).parameters.items():
+        fixture = _find_fixture(function, name)
+        found |= _parameters_from_pytest(fixture) if fixture else {name: parameter}
+    return found
+
+
 def simulated(test: Callable) -> Callable:
     """Decorate a test, so that it runs as the first process of a simulation."""
 
@@ -83,12 +107,29 @@ def simulated(test: Callable) -> Callable:
         simulator.run(test, **parameters)
 
     fixture = inspect.Parameter("simulator", inspect.Parameter.POSITIONAL_OR_KEYWORD)
-    parameters = [fixture, *inspect.signature(test).parameters.values()]
+    parameters = [fixture, *_parameters_from_pytest(test).values()]
     run_there.__signature__ = inspect.Signature(parameters)
     return run_there
 
 
 # ---- The server process ------------------------------------------------------------------------
+
+
+def _call_with_fixtures(function: Callable, args: list, values: dict[str, object]) -> object:
+    def arguments_of(user: Callable) -> dict[str, object]:
+        names = inspect.signature(user).parameters
+        for name in names:
+            if name not in values and (fixture := _find_fixture(user, name)):
+                values[name] = set_up(fixture)
+        return {name: values[name] for name in names if name in values}
+
+    def set_up(fixture: Callable) -> object:
+        if inspect.isgeneratorfunction(fixture):
+            return stack.enter_context(contextmanager(fixture)(**arguments_of(fixture)))
+        return fixture(**arguments_of(fixture))
+
+    with ExitStack() as stack:
+        return function(*args, **arguments_of(function))
 
 
 def _serve(module_name: str, results_fd: int) -> None:
@@ -103,7 +144,7 @@ def _serve(module_name: str, results_fd: int) -> None:
     for line in sys.stdin:
         name, args, options, seed = json.loads(line)
         function = inspect.unwrap(functools.reduce(getattr, name.split("."), module))
-        job = runs.Job(functools.partial(function, *args, **options), seed)
+        job = runs.Job(functools.partial(_call_with_fixtures, function, args, options), seed)
         try:
             (result,) = runs.run_jobs([job])
             report = "\n".join([*result.summary, *map(str, result.failures)])

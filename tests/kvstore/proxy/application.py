@@ -24,11 +24,11 @@ def packed(*lines: str) -> bytes:
 class Application:
     """Replies are bytes, integers, None and lists. An error is its text, as a str."""
 
-    def __init__(self, port: int | str) -> None:
+    def __init__(self, port: int | str, host: str = "127.0.0.1") -> None:
         """``port`` may be the path of a socket file."""
         self.sock = socket.socket(socket.AF_UNIX if isinstance(port, str) else socket.AF_INET)
         self.sock.settimeout(ANSWER_S)
-        self.sock.connect(port if isinstance(port, str) else ("127.0.0.1", port))
+        self.sock.connect(port if isinstance(port, str) else (host, port))
         self._scanner, self._frames = ReplyScanner(), deque()
 
     def __enter__(self):

@@ -1,31 +1,76 @@
-"""``kv-proxy`` while real nodes and links fail. ``test_cuts.py`` cuts at every byte, without I/O."""
+"""``kv-proxy`` while nodes and links fail: on the simulator, and once with real processes.
+
+``test_cuts.py`` cuts at every byte, without I/O.
+"""
 
 from __future__ import annotations
 
 import re
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 
 import pytest
 
-from kvstore.testing import Cluster
-from tests.kvstore.proxy.application import CLOSED, address_of
-from tests.support.cluster import ANSWER_S, eventually
+from tests.kvstore.proxy.application import CLOSED, Application
+from tests.kvstore.redis_client.proxy import Proxy as FaultyLink
+from tests.support.cluster import ANSWER_S, SHORT_TIMERS, eventually
+from tests.whole_system.cluster import Cluster
+from tests.whole_system.proxy_process import SimulatedProxy
+from tests.whole_system.simulated import simulated, simulated_fixture, simulator  # noqa: F401
 
-pytestmark = pytest.mark.cluster
+pytestmark = pytest.mark.proof
 
 
-@pytest.fixture
+def address_of(server):
+    return f"{server.host}:{server.port}"
+
+
+@simulated_fixture
+def stack():
+    with ExitStack() as exits:
+        yield exits
+
+
+@simulated_fixture
+def cluster():
+    return Cluster.found(*SHORT_TIMERS)
+
+
+@simulated_fixture
+def make_link():
+    """Makes a way to a node that can fail. The test fails if a fault was never reached."""
+    links = []
+    yield lambda node: links.append(FaultyLink(node.port, node.host)) or links[-1]
+    assert not [fault for link in links for fault in link.faults]
+
+
+@simulated_fixture
+def connect(stack):
+    return lambda server: stack.enter_context(Application(server.port, server.host))
+
+
+@simulated_fixture
+def direct(cluster, connect):
+    return connect(cluster.primary())
+
+
+@simulated_fixture
+def start_proxy(stack):
+    return lambda nodes, *flags: stack.enter_context(SimulatedProxy(map(address_of, nodes), *flags))
+
+
+@simulated_fixture
 def app(proxy, direct, connect):
     return connect(proxy)
 
 
-@pytest.fixture
+@simulated_fixture
 def link(cluster, make_link):
-    return make_link(cluster.nodes[1])
+    return make_link(cluster.secondaries()[0])
 
 
-@pytest.fixture
+@simulated_fixture
 def proxy(link, start_proxy):
     return start_proxy([link])
 
@@ -33,6 +78,7 @@ def proxy(link, start_proxy):
 # ---- One link ----
 
 
+@simulated
 def test_connection_keeps_its_state(app, link, direct):
     direct.ask("ACL SETUSER ann on >secret ~* +@all")
     app.ask_all("HELLO 3 AUTH ann secret SETNAME worker", "SELECT 2", "WATCH n", "MULTI", "INCR n")
@@ -43,6 +89,7 @@ def test_connection_keeps_its_state(app, link, direct):
     assert b" db=2 " in (info := app.ask("CLIENT INFO")) and b" resp=3" in info
 
 
+@simulated
 def test_watch_fails_if_its_key_changed_while_the_connection_had_no_node(app, link, direct):
     app.ask("WATCH n")
     link.break_connections()
@@ -51,6 +98,7 @@ def test_watch_fails_if_its_key_changed_while_the_connection_had_no_node(app, li
     assert app.ask_all("MULTI", "INCR n", "EXEC")[2] is None
 
 
+@simulated
 def test_client_id_still_names_the_connection_after_a_move(app, link, direct, proxy, connect):
     own_id = app.ask("CLIENT ID")
     link.lose_reply(b"INCR")
@@ -63,6 +111,7 @@ def test_client_id_still_names_the_connection_after_a_move(app, link, direct, pr
     assert app.read() is None
 
 
+@simulated
 def test_idle_connection_comes_back_by_itself_so_that_an_operator_can_close_it(app, link, direct):
     first_id = app.ask_all("CLIENT SETNAME idle", "CLIENT ID")[1]
     link.break_connections()
@@ -80,6 +129,7 @@ def test_idle_connection_comes_back_by_itself_so_that_an_operator_can_close_it(a
 
 
 @pytest.mark.parametrize("line", ["SUBSCRIBE news", "MONITOR", "FOLLOW *", "CLIENT TRACKING ON"])
+@simulated
 def test_feed_ends_with_a_closed_connection(app, link, line):
     app.ask(line)
 
@@ -89,9 +139,10 @@ def test_feed_ends_with_a_closed_connection(app, link, line):
 
 
 @pytest.mark.parametrize("line", ["SUBSCRIBE news", "CLIENT TRACKING ON"])
+@simulated
 def test_feed_in_resp3_ends_after_the_replies_that_are_due(app, link, direct, line):
     app.send("HELLO 3", line, "PING")
-    while app.read() != b"PONG":  # the flush before this test may cause an invalidation
+    while app.read() != b"PONG":
         pass
     link.lose_reply(b"INCR")
 
@@ -100,6 +151,7 @@ def test_feed_in_resp3_ends_after_the_replies_that_are_due(app, link, direct, li
     assert [each for each in app.read_to_end() if type(each) is not list] == [1, 2, b"2"]
 
 
+@simulated
 def test_reply_that_was_not_kept_becomes_unknown(app, link, direct):
     direct.ask("SETRANGE long 3000000 x")
     app.ask("PING")
@@ -109,6 +161,7 @@ def test_reply_that_was_not_kept_becomes_unknown(app, link, direct):
     assert app.ask("EXISTS long") == 0
 
 
+@simulated
 def test_reply_that_is_passed_on_in_parts_is_not_sent_twice(app, link, direct):
     direct.ask("SETRANGE long 30000000 x")
     app.send("GET long")
@@ -120,18 +173,19 @@ def test_reply_that_is_passed_on_in_parts_is_not_sent_twice(app, link, direct):
     assert (first + rest).count(b"$") == 1
 
 
+@simulated
 def test_outage_ends_with_errors_that_say_what_may_have_happened(make_link, start_proxy, connect):
-    with Cluster(1) as alone:
-        link = make_link(alone.nodes[0])
-        proxy = start_proxy([link], "--failover-timeout=0.5")
-        app = connect(proxy)
-        app.ask("PING")
-        link.lose_reply(b"INCR", meanwhile=lambda: (alone.kill("node1"), link.close()))
+    alone = Cluster.found(count=1)
+    link = make_link(alone.nodes[0])
+    proxy = start_proxy([link], "--failover-timeout=0.5")
+    app = connect(proxy)
+    app.ask("PING")
+    link.lose_reply(b"INCR", meanwhile=lambda: (alone.nodes[0].kill(), link.close()))
 
-        app.send("GET a", "INCR n", "CLIENT SETNAME late", "INCR n")
+    app.send("GET a", "INCR n", "CLIENT SETNAME late", "INCR n")
 
-        replies = app.read_to_end()
-        other = connect(proxy).ask("INCR n")
+    replies = app.read_to_end()
+    other = connect(proxy).ask("INCR n")
     assert [reply.split()[0] for reply in (*replies, other)] == [*["UNKNOWN"] * 4, "LOADING"]
     assert ["did not execute" in reply for reply in replies] == [True, False, True, True]
     assert proxy.metric("unknown_requests_total") == 1
@@ -139,44 +193,64 @@ def test_outage_ends_with_errors_that_say_what_may_have_happened(make_link, star
     assert proxy.get("/livez")[0] == 200
 
 
-def test_other_cluster_gets_neither_a_login_nor_a_request(make_link, start_proxy, connect, stack):
-    own, other = (stack.enter_context(Cluster(1)) for _ in range(2))
+@simulated
+def test_other_cluster_gets_neither_a_login_nor_a_request(make_link, start_proxy, connect):
+    own, other = (Cluster.found(count=1, name=name) for name in ("own", "other"))
     link = make_link(own.nodes[0])
     app = connect(start_proxy([link], "--failover-timeout=0.5"))
     assert app.ask_all("ACL SETUSER ann on >secret ~* +@all", "AUTH ann secret") == [b"OK"] * 2
-    link.node_port = other.nodes[0].port
-    own.kill("node1")
+    link.node_host = other.nodes[0].host
+    own.nodes[0].kill()
     link.break_connections()  # or the request could still enter one that led to the dead node
 
     assert app.ask("GET stray").startswith("LOADING")
 
     assert b"stray" not in b"".join(link.received)
-    assert "wrong password" not in other.logs()
+    assert "wrong password" not in other.nodes[0].log()
 
 
+@simulated
 def test_request_waits_for_a_cluster_that_starts_later(start_proxy, connect):
-    with Cluster(1) as late:
-        late.kill("node1")
-        proxy = start_proxy(late.nodes)
-        app = connect(proxy)
-        app.send("INCR n")
-        assert proxy.get("/readyz")[0] == 503
+    late = Cluster.found(count=1)
+    late.nodes[0].kill()
+    proxy = start_proxy(late.nodes)
+    app = connect(proxy)
+    app.send("INCR n")
+    assert proxy.get("/readyz")[0] == 503
 
-        late.restart("node1")
+    late.nodes[0].start()
 
-        assert app.read() == 1
-        eventually(lambda: proxy.get("/readyz")[0] == 200, "it is ready")
+    assert app.read() == 1
+    eventually(lambda: proxy.get("/readyz")[0] == 200, "it is ready")
 
 
-# ---- Real faults ----
+# ---- Nodes that fail ----
 
 
 @pytest.mark.parametrize("fault", ["kill", "freeze", "partition", "restart"])
+@simulated
 def test_connections_outlive_the_only_node_that_the_proxy_was_given(
-    cluster, direct, start_proxy, connect, fault
+    cluster, direct, start_proxy, connect, stack, fault
 ):
     own = cluster.primary()
-    proxy = start_proxy([own], "--silence-timeout=1")
+    faults = {
+        "kill": own.kill,
+        "freeze": lambda: stack.enter_context(own.frozen()),
+        "partition": lambda: stack.enter_context(own.cut_off()),
+        "restart": lambda: (own.kill(), own.start(), cluster.await_ready()),
+    }
+    check_failover(start_proxy([own], "--silence-timeout=1"), own, faults[fault], direct, connect)
+
+
+@pytest.mark.cluster
+def test_connections_outlive_the_kill_of_a_real_node(cluster, direct, start_proxy, connect):
+    """This test is not simulated, so its fixtures are those of ``conftest.py``."""
+    own = cluster.primary()
+    check_failover(start_proxy([own]), own, lambda: cluster.kill(own), direct, connect)
+
+
+def check_failover(proxy, own, fail, direct, connect):
+    """Idle, blocked and writing clients notice nothing when ``fail`` strikes the proxy's node."""
     idle, consumer, *writers = (connect(proxy) for _ in range(4))
     idle.ask("SELECT 1")
     consumer.send("BLPOP queue 0")
@@ -192,7 +266,8 @@ def test_connections_outlive_the_only_node_that_the_proxy_was_given(
     with ThreadPoolExecutor() as threads:
         counters = [threads.submit(count, *each) for each in zip(writers, "ab", strict=True)]
         try:
-            getattr(cluster, fault)(own)
+            eventually(lambda: direct.ask("EXISTS a b") == 2, "both write")
+            fail()
             has_failed.set()
             assert [counter.result(ANSWER_S) for counter in counters] == [None, None]
 
@@ -201,12 +276,12 @@ def test_connections_outlive_the_only_node_that_the_proxy_was_given(
             assert f"moved from={address_of(own)} " in proxy.log()
         finally:
             has_failed.set()
-            cluster.heal()
 
 
 # ---- SIGTERM ----
 
 
+@simulated
 def test_sigterm_lets_requests_in_flight_finish_and_ends_the_waiting(
     cluster, direct, start_proxy, connect
 ):

@@ -25,8 +25,8 @@ class Fault:
 class Proxy:
     """Each fault happens once, in the order in which they were added."""
 
-    def __init__(self, node_port: int) -> None:
-        self.node_port = node_port  # for new connections
+    def __init__(self, node_port: int, node_host: str = HOST) -> None:
+        self.node_host, self.node_port = node_host, node_port  # for new connections
         self.faults: deque[Fault] = deque()
         self.received: list[bytes] = []  # each read from a client
         self.is_silent = False  # like a frozen node
@@ -36,7 +36,7 @@ class Proxy:
         self._held: list[tuple[socket.socket, bytes, threading.Event]] = []
         self._sockets: list[socket.socket] = []
         self._listener = socket.create_server((HOST, 0))
-        self.port = self._listener.getsockname()[1]
+        self.host, self.port = self._listener.getsockname()
         self.address = f"{HOST}:{self.port}"
         threading.Thread(target=self._accept, daemon=True).start()
 
@@ -73,7 +73,7 @@ class Proxy:
         with suppress(OSError):
             while True:
                 client = self._listener.accept()[0]
-                node = socket.create_connection((HOST, self.node_port))
+                node = socket.create_connection((self.node_host, self.node_port))
                 self.connection_count += 1
                 for sock in client, node:  # before another thread may close them
                     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

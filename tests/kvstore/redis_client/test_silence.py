@@ -7,19 +7,24 @@ import math
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from unittest import mock
 
 import pytest
 import redis
 
 import kvstore.redis.asyncio
+import kvstore.testing
 from kvstore.failover import handshakes, nodes, outage, silence
 from kvstore.failover.handshakes import HANDSHAKES_MAX, HANDSHAKES_MIN
 from kvstore.failover.outage import Outage
 from kvstore.failover.silence import Silence
 from kvstore.redis import Redis
-from kvstore.testing import Cluster
+from tests.kvstore.redis_client.conftest import Clients
+from tests.kvstore.redis_client.proxy import Proxy
 from tests.raft.support.waits import WAIT_TIMEOUT_S, eventually
+from tests.whole_system.cluster import Cluster
+from tests.whole_system.simulated import simulated, simulated_fixture, simulator  # noqa: F401
 
 SILENCE_S = 0.2
 IDLE, BUSY, GONE = [0, 10, 10, -1], [1, 10, 10, -1], []
@@ -130,30 +135,40 @@ def test_turn_that_was_never_ended_makes_way(clock, monkeypatch):
     assert turns[-1].began_s == clock()
 
 
-# ---- On a real node ----
+# ---- On a simulated node ----
 
 
-@pytest.fixture(scope="module")
-def port():
-    with Cluster(1) as cluster:
-        yield cluster.nodes[0].port
+@pytest.fixture(params=["sync", "asyncio"])
+def kind(request):
+    return request.param
 
 
-@pytest.fixture
-def direct(port):
-    with redis.Redis(port=port, protocol=2, socket_timeout=None) as client:
-        client.flushall()
-        client.execute_command("ACL", "LOG", "RESET")
-        yield client
+@simulated_fixture
+def connect(kind):
+    with ExitStack() as stack:
+        yield Clients(kind, stack)
 
 
-@pytest.fixture
-def proxy(port, direct, make_proxy):
-    return make_proxy(port)
+@simulated_fixture
+def node():
+    return Cluster.found(count=1).primary()
 
 
-@pytest.mark.cluster
+@simulated_fixture
+def direct(node):
+    return redis.Redis(node.host, node.port, protocol=2, socket_timeout=None)
+
+
+@simulated_fixture
+def proxy(node):
+    proxy = Proxy(node.port, node.host)
+    yield proxy
+    assert not proxy.faults, "a fault was never reached"
+
+
+@pytest.mark.proof
 @pytest.mark.parametrize("login", ["", "minimal:secret@"])
+@simulated
 def test_dead_connection_is_replaced(connect, proxy, direct, login):
     direct.execute_command("ACL", "SETUSER", "minimal", "on", ">secret", "~n", "+incrby", "+get")
     r = connect(f"redis://{login}{proxy.address}", silence_timeout=SILENCE_S, failover_timeout=1e6)
@@ -170,9 +185,10 @@ def node_at(proxy):
     return nodes.shared_node(("127.0.0.1", proxy.port))
 
 
-@pytest.mark.cluster
-def test_verdict_comes_although_its_caller_has_given_up(connect, proxy, port):
-    url = f"redis://{proxy.address},127.0.0.1:{port}"
+@pytest.mark.proof
+@simulated
+def test_verdict_comes_although_its_caller_has_given_up(connect, proxy, node):
+    url = f"redis://{proxy.address},{node.host}:{node.port}"
     r = connect(url, silence_timeout=0.3, socket_timeout=60)
     r.ping()
     connection = r.connection_pool.get_connection()
@@ -186,8 +202,9 @@ def test_verdict_comes_although_its_caller_has_given_up(connect, proxy, port):
     eventually(lambda: node_at(proxy).epoch is not epoch, "the detector gives its verdict")
 
 
-@pytest.mark.cluster
+@pytest.mark.proof
 @pytest.mark.parametrize("is_connected", [False, True])
+@simulated
 def test_verdict_comes_although_each_call_is_cancelled_early(proxy, is_connected):
     async def call():
         url = f"redis://{proxy.address}"
@@ -204,9 +221,10 @@ def test_verdict_comes_although_each_call_is_cancelled_early(proxy, is_connected
     eventually(lambda: node_at(proxy).epoch is not epoch, "the detector gives its verdict")
 
 
-@pytest.mark.cluster
-def test_broken_or_expired_connection_says_nothing_about_its_node(connect, proxy, port):
-    r = connect(f"redis://{proxy.address},127.0.0.1:{port}")
+@pytest.mark.proof
+@simulated
+def test_broken_or_expired_connection_says_nothing_about_its_node(connect, proxy, node):
+    r = connect(f"redis://{proxy.address},{node.host}:{node.port}")
     expired = b"-EXPIRED the batch is older than a session that has been dropped\r\n"
 
     proxy.lose_reply(b"INCRBY")
@@ -217,7 +235,8 @@ def test_broken_or_expired_connection_says_nothing_about_its_node(connect, proxy
     assert (proxy.connection_count, node_at(proxy).failed_s) == (3, -math.inf)
 
 
-@pytest.mark.cluster
+@pytest.mark.proof
+@simulated
 def test_blocked_threads_share_one_probe_connection_which_ends_with_them(proxy, direct):
     count = 2 * HANDSHAKES_MAX
     with Redis.from_url(f"redis://{proxy.address}", silence_timeout=1) as r:
@@ -236,7 +255,8 @@ def test_blocked_threads_share_one_probe_connection_which_ends_with_them(proxy, 
     eventually(lambda: direct.info("clients")["connected_clients"] == 1, "all are closed")
 
 
-@pytest.mark.cluster
+@pytest.mark.proof
+@simulated
 def test_handshakes_of_threads_are_bounded(proxy):
     count, proxy.is_silent = 2 * HANDSHAKES_MAX, True
     with (
@@ -257,7 +277,8 @@ def test_handshakes_of_threads_are_bounded(proxy):
         assert sorted(write.result() for write in writes) == [*range(1, count + 1)]
 
 
-@pytest.mark.cluster
+@pytest.mark.proof
+@simulated
 def test_blocked_pop_gets_the_element_that_went_to_a_dead_connection(connect, proxy, direct):
     r = connect(f"redis://{proxy.address}", silence_timeout=SILENCE_S, failover_timeout=1e6)
 
@@ -271,7 +292,8 @@ def test_blocked_pop_gets_the_element_that_went_to_a_dead_connection(connect, pr
         assert r.blpop("queue", 0)[1] == b"job"
 
 
-@pytest.mark.cluster
+@pytest.mark.proof
+@simulated
 def test_subscriber_notices_that_messages_go_to_a_dead_connection(connect, proxy, direct):
     pubsub = connect(f"redis://{proxy.address}", silence_timeout=SILENCE_S).pubsub()
     pubsub.subscribe("news")
@@ -286,7 +308,8 @@ def test_subscriber_notices_that_messages_go_to_a_dead_connection(connect, proxy
     assert message["type"] == "subscribe"
 
 
-@pytest.mark.cluster
+@pytest.mark.proof
+@simulated
 def test_long_reply_that_keeps_arriving_is_not_asked_for_again(connect, proxy, direct):
     direct.rpush("list", *range(1000))
     r = connect(f"redis://{proxy.address}", silence_timeout=1)
@@ -302,19 +325,8 @@ def test_long_reply_that_keeps_arriving_is_not_asked_for_again(connect, proxy, d
     assert sum(b"LRANGE" in data for data in proxy.received) == 1
 
 
-@pytest.mark.cluster
-@pytest.mark.parametrize("time_s", [0, 2e9])
-def test_mocked_clock_changes_nothing(proxy, time_s):
-    r = Redis.from_url(f"redis://{proxy.address}", silence_timeout=SILENCE_S)
-    assert r.incr("n") == 1
-
-    with r, mock.patch.multiple(time, monotonic=lambda: time_s, monotonic_ns=lambda: time_s * 1e9):
-        assert r.incr("n") == 2
-        proxy.forget_connections()
-        assert r.incr("n") == 3
-
-
-@pytest.mark.cluster
+@pytest.mark.proof
+@simulated
 def test_blocked_event_loop_is_not_held_against_the_node(proxy):
     """The loop is blocked past the timeout of the first attempt to connect."""
 
@@ -332,7 +344,8 @@ def test_blocked_event_loop_is_not_held_against_the_node(proxy):
     assert nodes.shared_node(("127.0.0.1", proxy.port)).failed_s < 0
 
 
-@pytest.mark.cluster
+@pytest.mark.proof
+@simulated
 def test_task_that_has_caught_its_cancellation_can_block(proxy):
     async def call():
         url = f"redis://{proxy.address}"
@@ -345,7 +358,8 @@ def test_task_that_has_caught_its_cancellation_can_block(proxy):
     assert asyncio.run(call()) is None
 
 
-@pytest.mark.cluster
+@pytest.mark.proof
+@simulated
 def test_connection_that_is_returned_with_a_reply_due_is_closed(connect, proxy):
     r = connect(f"redis://{proxy.address}")
     r.set("a", "A")
@@ -354,3 +368,26 @@ def test_connection_that_is_returned_with_a_reply_due_is_closed(connect, proxy):
 
     r.connection_pool.release(getattr(connection, "_target", connection))
     assert r.get("a") == b"A"
+
+
+# ---- On a real node ----
+
+
+@pytest.fixture
+def real_node():
+    with kvstore.testing.Cluster(1) as cluster:
+        yield cluster.nodes[0]
+
+
+@pytest.mark.cluster
+@pytest.mark.parametrize("time_s", [0, 2e9])
+def test_mocked_clock_changes_nothing(real_node, make_proxy, time_s):
+    """On the simulator, the mock would stop the node's clock too."""
+    proxy = make_proxy(real_node.port)
+    r = Redis.from_url(f"redis://{proxy.address}", silence_timeout=SILENCE_S, failover_timeout=1e6)
+    assert r.incr("n") == 1
+
+    with r, mock.patch.multiple(time, monotonic=lambda: time_s, monotonic_ns=lambda: time_s * 1e9):
+        assert r.incr("n") == 2
+        proxy.forget_connections()
+        assert r.incr("n") == 3

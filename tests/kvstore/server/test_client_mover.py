@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import signal
 import socket
 import threading
@@ -17,14 +16,15 @@ from kvstore.server.listener import TCPServer
 from kvstore.service.client_states import OPEN
 from kvstore.service.service import Service
 from kvstore.service.stopping_nodes import StoppingNodes
-from kvstore.testing import Cluster
 from kvstore.version import PROGRAM
 from raft.status import Availability
 from tests.kvstore.server.test_resume import Batch, Wire
 from tests.raft.support.raft_servers import membership
 from tests.raft.support.waits import eventually, in_thread
-from tests.support.cluster import WAIT_TIMEOUT_S
+from tests.support.cluster import SHORT_TIMERS, WAIT_TIMEOUT_S
 from tests.support.prompt_node import PromptInternalApi, PromptNode, agree_on, blocked, connect
+from tests.whole_system.cluster import Cluster
+from tests.whole_system.simulated import simulated, simulator  # noqa: F401
 
 Dial = Callable[..., Wire]
 
@@ -209,14 +209,17 @@ def test_others_can_serve_if_a_majority_goes_on(
     assert server.service.stopping_nodes.can_others_serve() == can_serve
 
 
-@pytest.mark.cluster
 @pytest.mark.proof
+@simulated
 def test_primary_when_stopped_then_says_so_and_its_clients_lose_nothing():
-    with Cluster(3) as cluster, ExitStack() as stack:
+    cluster = Cluster.found(*SHORT_TIMERS)
+    with ExitStack() as stack:
         primary, is_over = cluster.primary(), threading.Event()
-        client = stack.enter_context(closing(Redis.from_url(cluster.url)))
-        wires = [Wire(primary.port) for _ in range(round(2 / STEP_S))]  # two seconds' worth
-        prober = Wire(primary.port, "ONCE PROBE STATE")
+        hosts = ",".join(f"{n.host}:{n.port}" for n in (primary, *cluster.secondaries()))
+        client = stack.enter_context(closing(Redis.from_url(f"redis://{hosts}")))
+        # Moving these takes two seconds.
+        wires = [Wire(primary.port, host=primary.host) for _ in range(round(2 / STEP_S))]
+        prober = Wire(primary.port, "ONCE PROBE STATE", host=primary.host)
         for wire in (*wires, prober):
             stack.enter_context(wire.sock)
 
@@ -230,7 +233,7 @@ def test_primary_when_stopped_then_says_so_and_its_clients_lose_nothing():
         counted = in_thread(count)
         stack.callback(is_over.set)
         eventually(lambda: wires[-1].ask("GET n") != [None] or None, "the first write")
-        os.kill(primary.pid, signal.SIGTERM)
+        primary.program.send_signal(signal.SIGTERM)
 
         assert wires[-1].read(1) == []
         assert prober.ask("ONCE PROBE STATE") == [["STOPPING"]]

@@ -28,8 +28,8 @@ Line = str | list[str]
 class Wire:
     """A raw connection in session mode. An error reply becomes its code, such as ``-RESUME``."""
 
-    def __init__(self, port: int, *first: Line) -> None:
-        self.sock = socket.create_connection(("127.0.0.1", port), timeout=30)
+    def __init__(self, port: int, *first: Line, host: str = "127.0.0.1") -> None:
+        self.sock = socket.create_connection((host, port), timeout=30)
         self._parser, self._replies = ReplyParser(), []
         self.ask(*first)
         (self.lowest_batch,) = self.ask("ONCE HELLO")
