@@ -13,8 +13,8 @@ from kvstore.state import snapshots
 from raft.core.messages import AppendEntries, Message
 from raft.driver.inbox import Inbox
 from tests.crash_points.test_crash_points import SMALL_LOG, Writes
-from tests.support.simulated_trio import Trio
-from tests.whole_system.cluster import Node, eventually
+from tests.support.cluster import SHORT_TIMERS, RespConnection
+from tests.whole_system.cluster import Cluster, Node, eventually
 from tests.whole_system.kernel.processes import own_program
 from tests.whole_system.simulated import simulated, simulator  # noqa: F401
 
@@ -44,10 +44,10 @@ def test_node_while_it_loads_a_snapshot_then_it_is_neither_empty_nor_open_nor_si
             may_load.wait()
 
     snapshots.failpoint = hold_the_load
-    trio = Trio(*SMALL_LOG, "--replica-reads=stale")
+    trio = Cluster.found(*SHORT_TIMERS, *SMALL_LOG, "--replica-reads=stale")
     primary, (victim, bystander) = trio.primary(), trio.secondaries()
-    writer = trio.resp(primary)
-    reader, worker, consumer = (trio.resp(victim) for _ in range(3))
+    writer = RespConnection(primary.address)
+    reader, worker, consumer = (RespConnection(victim.address) for _ in range(3))
     assert writer.ask("SET", "old", "1") == "OK"
     assert writer.ask("XGROUP", "CREATE", "stream", "group", "$", "MKSTREAM") == "OK"
     assert writer.ask("ACL", "SETUSER", "guest", "on", ">right", "+ping") == "OK"
@@ -81,7 +81,7 @@ def test_node_while_it_loads_a_snapshot_then_it_is_neither_empty_nor_open_nor_si
         assert plain.pipeline([("READONLY",), ("GET", "old")])[1].code == "LOADING"
     with victim.connect(timeout_s=1) as impatient:
         assert impatient.call("BLPOP", "other", 0.2).code == "LOADING"
-    stranger = trio.resp(victim)
+    stranger = RespConnection(victim.address)
     assert isinstance(stranger.ask("KEYS", "*"), ForbiddenError)
     assert isinstance(stranger.ask("AUTH", "guest", "wrong"), WrongPasswordError)
     assert stranger.ask("AUTH", "guest", "right") == "OK"

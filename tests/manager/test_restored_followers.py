@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import shutil
+from collections.abc import Iterable
 from contextlib import closing
 from datetime import UTC, datetime
 from pathlib import Path
@@ -17,13 +18,12 @@ from kvstore.manager.point_in_time import PointInTimeRestore
 from kvstore.progress_reports import silent
 from tests.differential.servers import redis_server
 from tests.kvstore.feeds.psync.test_real_replica import connect, contents
-from tests.support.clocked_server import CLOCKED_SERVER, clock_file
-from tests.support.cluster import SHORT_TIMERS, Cluster, eventually
+from tests.support.cluster import SHORT_TIMERS, Cluster, RespConnection, eventually
+from tests.whole_system.cluster import Cluster as SimulatedCluster
+from tests.whole_system.kernel.disks import MOUNT_ROOT
+from tests.whole_system.simulated import simulated, simulator  # noqa: F401
 
-pytestmark = [
-    *(pytest.mark.cluster, pytest.mark.proof),
-    pytest.mark.skipif(not shutil.which("redis-server"), reason="redis-server is not installed"),
-]
+pytestmark = pytest.mark.proof
 
 KEYS: Final = (
     *(f"SET s{number} {number}" for number in range(20)),
@@ -43,12 +43,28 @@ def known_to(kv: KVStoreClient, changes: Changes) -> dict[str, str]:
     return {key: kind for key, kind in known.items() if kind != "none"}
 
 
+def check_watchers_start_anew(
+    kv: KVStoreClient, changes: Changes, kinds: dict[str, str], addresses: Iterable[tuple[str, int]]
+) -> None:
+    """After a restore no node continues an old feed, and a new one has all keys."""
+    kv.execute_many([("SET", "new", str(number)) for number in range(200)])
+    with pytest.raises(ChangesGoneError):
+        next(changes)
+    for address in addresses:
+        with RespConnection(address) as asking:
+            reply = asking.ask("FOLLOW", "*", "SINCE", str(changes.revision))
+            assert isinstance(reply, ChangesGoneError)
+    with kv.watch("*", since=0) as new_changes:
+        assert known_to(kv, new_changes) == kinds | {"new": "string"}
+
+
+@pytest.mark.cluster
+@pytest.mark.skipif(not shutil.which("redis-server"), reason="redis-server is not installed")
 def test_followers_when_data_is_restored_then_they_get_every_change_or_resync(
     tmp_path: Path,
 ) -> None:
-    """Also if the clock is an hour behind, so that the time does not tell the two clusters apart."""
     with (
-        Cluster(*SHORT_TIMERS, server_script=CLOCKED_SERVER) as cluster,
+        Cluster(*SHORT_TIMERS) as cluster,
         cluster.client() as kv,
         redis_server(tmp_path) as address,
         closing(connect(address)) as replica,
@@ -79,16 +95,35 @@ def test_followers_when_data_is_restored_then_they_get_every_change_or_resync(
 
         # All data is restored, and what was written since the backup is lost.
         cluster.manager.stop(silent)
-        for node in cluster.manager.nodes:
-            clock_file(node.directory).write_text("-3600")
         cluster.manager.restore(tmp_path / "backup", force=True, report=silent)
-        kv.execute_many([("SET", "new", str(number)) for number in range(200)])
-        with pytest.raises(ChangesGoneError):
-            next(changes)
-        for node_id in cluster.node_ids:
-            with cluster.resp(node_id) as asking:
-                reply = asking.ask("FOLLOW", "*", "SINCE", str(changes.revision))
-                assert isinstance(reply, ChangesGoneError)
-        with kv.watch("*", since=0) as changes:
-            assert known_to(kv, changes) == kinds | {"new": "string"}
+        check_watchers_start_anew(kv, changes, kinds, cluster.manager.addresses)
         check_replica()
+
+
+@simulated
+def test_followers_when_the_restored_clusters_clock_is_behind_then_they_resync() -> None:
+    """The time does not tell the two clusters apart then."""
+    cluster, backup = SimulatedCluster.found(), MOUNT_ROOT / "backup"
+    with KVStoreClient(cluster.endpoints.split(",")) as kv:
+        kv.execute_many([line.split() for line in KEYS])
+        changes = kv.watch("*", since=0)
+        kinds = known_to(kv, changes)
+        assert cluster.run_tool("backup", backup).status == 0
+        known_to(kv, changes)
+        with cluster.nodes[1].connect() as replica:
+            _, replication_id, offset = replica.call("PSYNC", "?", -1).split()
+            replica.read_file()
+        resume = "PSYNC", replication_id, int(offset) + 1
+        assert cluster.nodes[1].call(*resume).startswith("CONTINUE")
+
+        cluster.nodes[0].flags.append(f"--restore-from={backup}")
+        for node in cluster.nodes:
+            node.kill()
+            shutil.rmtree(node.data_dir)
+            node.machine.wall_offset_s = -3600
+        for node in cluster.nodes:
+            node.start()
+        cluster.await_ready()
+
+        check_watchers_start_anew(kv, changes, kinds, [node.address for node in cluster.nodes])
+        assert cluster.nodes[1].call(*resume).startswith("FULLRESYNC")

@@ -15,13 +15,10 @@ import shlex
 import sqlite3
 import subprocess
 import sys
-import tarfile
-import time
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from functools import reduce
 from importlib.util import find_spec
-from itertools import islice
 from pathlib import Path
 from typing import Any, Final, NamedTuple, cast
 from urllib.request import urlopen
@@ -40,19 +37,15 @@ from kvstore.settings.address import Address
 from kvstore.settings.config import ConfigError
 from kvstore.settings.parsing import parse_settings
 from kvstore.state.state_schema import cleared_databases
-from tests.offered.make_data import BACKUP, BATCH_SESSION, PORT, SCRIPT
-from tests.raft.support.released import RELEASED, extract
-from tests.support.clocked_server import CLOCKED_SERVER, clock_file
+from tests.offered.data_directories import COMMITS, unpack
+from tests.offered.make_data import BACKUP, PORT, SCRIPT
+from tests.raft.support.released import sampled
 from tests.support.cluster import SHORT_TIMERS, Cluster, LineConnection, RespConnection, ask
 from tests.support.program import ROOT
 
 HERE: Final = Path(__file__).parent
-COMMITS: Final = tuple(release.commit for release in RELEASED.values())
-# The data of 0.10.0 has all that is in that of 0.9.0.
-SAMPLED_COMMITS: Final = [
-    pytest.param(each, marks=pytest.mark.exhaustive if each == "87558be4" else ())
-    for each in COMMITS
-]
+# The data of 0.11.0 has all that is in those of 0.9.0 and 0.10.0.
+SAMPLED_COMMITS: Final = sampled(COMMITS, in_ci={*COMMITS} - {"87558be4", "83ae68c7"})
 
 
 class Offer(NamedTuple):
@@ -191,27 +184,16 @@ def test_manual_shows_every_adr_that_was_offered_or_its_successor(capsys) -> Non
 # ---- On data of earlier versions ---------------------------------------------------------------
 
 
-def unpack(commit: str, directory: Path) -> float:
-    """Restore the data directory of a cluster; returns the time when it was killed."""
-    with tarfile.open(HERE / f"{commit}.tar.xz") as packed:
-        extract(packed, directory)
-        return max(member.mtime for member in packed)
-
-
 @pytest.fixture(scope="module", params=SAMPLED_COMMITS)
 def earlier(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[tuple[str, Address]]:
-    """A commit, and a node of today's program on its data.
-
-    The node's clock is set to the time when it was killed. Later its session would have expired.
-    """
+    """A commit, and a node of today's program on its data."""
     data_dir = tmp_path_factory.mktemp(request.param)
-    killed_s = unpack(request.param, data_dir)
-    clock_file(data_dir / "node1").write_text(str(killed_s - time.time()))
+    unpack(request.param, data_dir)
     record = data_dir / "cluster.json"
     record.write_text(record.read_text().replace(str(PORT), str(find_free_ports(1)[0])))
-    manager = ClusterManager(base_port=None, data_dir=data_dir, server_script=CLOCKED_SERVER)
+    manager = ClusterManager(base_port=None, data_dir=data_dir)
     try:
         manager.start(report=lambda _: None)
         yield request.param, manager.addresses[0]
@@ -233,19 +215,6 @@ def test_data_of_an_earlier_version_opens(earlier: tuple[str, Address]) -> None:
     with LineConnection(address) as connection:
         assert {line: connection.ask(line)["value"] for line in values} == values
         assert connection.ask("EXISTS brief deleted")["count"] == 0
-
-
-@pytest.mark.cluster
-def test_session_of_an_earlier_version_goes_on(earlier: tuple[str, Address]) -> None:
-    """A write whose answer was lost in the upgrade is done once. Sessions of 4b0cb43 may have ended."""
-    commit, address = earlier
-    with LineConnection(address) as connection:
-        do = f"SESSION DO {connection.ask('GET session')['value']}"
-        for line, value in ((f"{do} 1 1 INCR visits", 42), (f"{do} 2 1 INCRBY visits 8", 50)):
-            answer = connection.ask(line)
-            has_ended = commit == "4b0cb43" and answer.get("code") == "NO_SESSION"
-            assert has_ended or answer["value"] == value
-        assert connection.ask("GET visits")["value"] == 50
 
 
 @pytest.mark.cluster
@@ -305,21 +274,15 @@ def test_settings_scripts_and_selectors_of_an_earlier_version_are_there(
 
 
 @pytest.mark.cluster
-def test_batch_sessions_and_released_entries_of_an_earlier_version_are_there(
+def test_released_entries_of_an_earlier_version_are_there(
     earlier: tuple[str, Address],
 ) -> None:
-    """A write whose reply was lost in the upgrade is not repeated."""
     commit, address = earlier
     if commit in COMMITS[:4]:
         pytest.skip("it had none")
     with RespConnection(address) as connection:
         assert connection.ask("XPENDING", "jobs", "group", "-", "+", "1") == [[b"1-1", b"", -1, 1]]
         assert connection.ask("ACL", "DRYRUN", "eve", "DELIFEQ", "k", "v") == "OK"
-        batch = cast(bytes, connection.ask("GET", "batch")).decode()
-        connection.ask("ONCE", "HELLO")
-        connection.send("ONCE", "RESUME", BATCH_SESSION.decode(), batch, "1", "0", "1")
-        connection.send("INCR", "once")
-        assert [*islice(connection.replies(), 2)] == ["OK", 1]
 
 
 @pytest.mark.cluster
@@ -378,7 +341,7 @@ def test_keys_under_a_range_tombstone_of_an_earlier_version_stay_deleted(
 
 
 @pytest.mark.cluster
-@pytest.mark.parametrize("commit", SAMPLED_COMMITS)
+@pytest.mark.parametrize("commit", sampled(COMMITS, in_ci=COMMITS[-1:]))
 def test_backup_of_an_earlier_version_can_be_restored(commit: str, tmp_path: Path) -> None:
     unpack(commit, tmp_path)
     manager = ClusterManager(1, None, tmp_path / "restored")

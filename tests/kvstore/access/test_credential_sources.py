@@ -8,25 +8,27 @@ who gets in: with the old password, with the new one, and with none.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
-from contextlib import suppress
+from collections.abc import Sequence
+from contextlib import closing, suppress
+from http.client import HTTPConnection
 from itertools import product
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import pytest
 
 from kvstore.errors import KVError
 from kvstore.health.codes import Code
-from kvstore.manager.manager import SERVER_SCRIPT
 from kvstore.protocol.replies import OK
 from tests.kvstore.health.stage import cure_command, provokes
-from tests.support.cluster import eventually
-from tests.support.older_server import older_program
-from tests.support.restarted_node import RestartedNode
+from tests.raft.support.released import cached_tree
+from tests.support.cluster import RespConnection, eventually
 from tests.support.sampling import sample
+from tests.whole_system.cluster import HTTP_PORT, Cluster, Node
+from tests.whole_system.kernel import install, releases
+from tests.whole_system.simulated import simulated, simulated_fixture, simulator  # noqa: F401
 
-pytestmark = [pytest.mark.cluster, pytest.mark.proof]
+pytestmark = pytest.mark.proof
 
 OF_THE_NODE = ("flag", "variable", "requirepass")  # never in the replicated users
 OF_USERS = ("user-line", "acl-file")
@@ -51,25 +53,75 @@ CELLS = [
 ]
 
 
+@simulated_fixture
+def cell(row: list[str]) -> Cell:
+    return Cell(*row)
+
+
+@simulated_fixture
+def node() -> Node:
+    return Cluster().add_node()
+
+
 @pytest.fixture
-def node(tmp_path: Path) -> Iterator[RestartedNode]:
-    with RestartedNode(tmp_path) as node:
-        yield node
+def released_tree() -> str:
+    return str(cached_tree("0.9.0"))
 
 
-@pytest.fixture(scope="module")
-def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return older_program(tmp_path_factory.mktemp("released"), "0.9.0")
+@simulated_fixture
+def released(released_tree: str) -> str:
+    releases.trees["0.9.0"] = Path(released_tree)
+    install.import_release("0.9.0")
+    return "0.9.0"
 
 
-def restart(node: RestartedNode, style: str, source: str, password: str) -> None:
+def write(node: Node, name: str, *lines: str) -> Path:
+    return node.write_file(name, "".join(f"{line}\n" for line in lines))
+
+
+def ask(node: Node, login: str, line: str) -> Any:
+    """The reply on a new connection, or the first error. ``login`` has AUTH's arguments, if any."""
+    with RespConnection(node.address) as client:
+        reply = client.ask("AUTH", *login.split()) if login else None
+        return reply if isinstance(reply, KVError) else client.ask(*line.split())
+
+
+def kill_and_start(node: Node, *argv: str, **environ: str) -> None:
+    def is_ready() -> bool:  # which needs no login
+        with closing(HTTPConnection(node.host, HTTP_PORT)) as http:
+            http.request("GET", "/readyz")
+            return http.getresponse().status == 200
+
+    if node.is_running:
+        node.kill()
+    node.data_dir.mkdir(exist_ok=True)
+    own = "--peer-port=16379", "--cluster-secret-file={disk}/secret", f"--http-port={HTTP_PORT}"
+    node.start_with(*argv, *own, **environ)
+    node.await_log("serving clients")
+    eventually(is_ready, "it has applied its log")
+
+
+def restart_with_flags(node: Node, *flags: str, **environ: str) -> None:
+    """Restart as the only node of a cluster."""
+    own = "--primary", f"--data-dir={node.data_dir}", f"--host={node.host}"
+    kill_and_start(node, *own, f"--join={node.cluster.endpoints}", *flags, **environ)
+
+
+def restart_with_conf(node: Node, *lines: str, flags: Sequence[str] = (), **environ: str) -> None:
+    """Restart with these lines in a redis.conf. With variables, it starts as the image does."""
+    conf = write(node, "redis.conf", f"bind {node.host}", f"dir {node.data_dir}", *lines)
+    image = ["--log-level=info", "--container"] if environ else []
+    kill_and_start(node, *image, str(conf), *flags, **environ)
+
+
+def restart(node: Node, style: str, source: str, password: str) -> None:
     """Restart with this source as the only one in the node's settings."""
     line = f"user default on >{password} ~* &* +@all"
     flags, directives, environ = [], [], {}
     if source == "flag":
-        flags = [f"--password-file={node.write('password', password)}"]
+        flags = [f"--password-file={write(node, 'password', password)}"]
     elif source == "variable" and style == "flags":
-        environ = {"KV_PASSWORD_FILE": str(node.write("variable", password))}
+        environ = {"KV_PASSWORD_FILE": str(write(node, "variable", password))}
     elif source == "variable":
         environ = {"REDIS_PASSWORD": password}
     elif source == "requirepass":
@@ -77,30 +129,30 @@ def restart(node: RestartedNode, style: str, source: str, password: str) -> None
     elif source == "user-line":
         directives = [line]
     elif source == "acl-file" and style == "flags":
-        flags = [f"--acl-file={node.write('users.acl', line)}"]
+        flags = [f"--acl-file={write(node, 'users.acl', line)}"]
     elif source == "acl-file":
-        directives = [f"aclfile {node.write('users.acl', line)}"]
+        directives = [f"aclfile {write(node, 'users.acl', line)}"]
     if style == "flags":
-        node.restart_with_flags(*flags, **environ)
+        restart_with_flags(node, *flags, **environ)
     else:
-        node.restart_with_conf(*directives, flags=flags, **environ)
+        restart_with_conf(node, *directives, flags=flags, **environ)
 
 
-def send(node: RestartedNode, login: str, source: str, password: str) -> None:
+def send(node: Node, login: str, source: str, password: str) -> None:
     if source == "SETUSER":
-        assert node.ask(login, f"ACL SETUSER default resetpass >{password}") == OK
+        assert ask(node, login, f"ACL SETUSER default resetpass >{password}") == OK
     elif source == "CONFIG-SET":
-        assert "ACL SETUSER" in str(node.ask(login, f"CONFIG SET requirepass {password}"))
+        assert "ACL SETUSER" in str(ask(node, login, f"CONFIG SET requirepass {password}"))
 
 
-def admitted(node: RestartedNode) -> set[str]:
+def admitted(node: Node) -> set[str]:
     """The passwords that let a client write; "" stands for none."""
-    return {each for each in ("old", "new", "") if node.ask(each, "SET k v") == OK}
+    return {each for each in ("old", "new", "") if ask(node, each, "SET k v") == OK}
 
 
-def problem_codes(node: RestartedNode, login: str) -> set[str]:
+def problem_codes(node: Node, login: str) -> set[str]:
     with suppress(TypeError):
-        return {each["code"] for each in json.loads(node.ask(login, "STATUS"))["problems"]}
+        return {each["code"] for each in json.loads(ask(node, login, "STATUS"))["problems"]}
     return set()
 
 
@@ -118,17 +170,17 @@ def expected(cell: Cell) -> set[str]:
     return {"new"}
 
 
-def play_first(node: RestartedNode, cell: Cell) -> str:
+def play_first(node: Node, cell: Cell) -> str:
     """Give the old password, and change the user. Returns the login that works."""
     restart(node, cell.style, cell.first, "old")
     send(node, "", cell.first, "old")
     login = "" if cell.first == "CONFIG-SET" else "old"
     assert admitted(node) == {login}
-    assert node.ask(login, "ACL SETUSER default -flushall") == OK
+    assert ask(node, login, "ACL SETUSER default -flushall") == OK
     return login
 
 
-def play_second(node: RestartedNode, cell: Cell, login: str) -> None:
+def play_second(node: Node, cell: Cell, login: str) -> None:
     send(node, login, cell.second, "new")
     if cell.second in COMMANDS:
         restart(node, cell.style, cell.first, "old")
@@ -142,24 +194,26 @@ def play_second(node: RestartedNode, cell: Cell, login: str) -> None:
         node.await_log("problem began code=ACL_FILE")
 
 
-@pytest.mark.parametrize("cell", sample(CELLS, every=25, offset=16), ids=str)
+@pytest.mark.parametrize("row", sample(CELLS, every=25, offset=16), ids=str)
+@simulated
 def test_password_when_another_source_follows_then_only_its_own_source_keeps_it(
-    node: RestartedNode, cell: Cell
+    node: Node, cell: Cell
 ) -> None:
     play_second(node, cell, play_first(node, cell))
 
 
 @pytest.mark.parametrize(
-    "cell",
+    "row",
     sample([each for each in CELLS if each.first in OF_THE_NODE], every=36, offset=19),
     ids=str,
 )
+@simulated
 def test_password_when_0_9_0_has_copied_it_then_the_upgrade_removes_the_copy(
-    node: RestartedNode, released: Path, cell: Cell
+    node: Node, released: str, cell: Cell
 ) -> None:
-    node.program = released
+    node.release = released
     play_first(node, cell)
-    node.program = SERVER_SCRIPT
+    node.release = ""
     restart(node, cell.style, cell.first, "old")
     node.await_log("removed the copies")
 
@@ -171,19 +225,20 @@ RESET = " ".join(cure_command(Code.PASSWORD_COPIED, "ACL SETUSER default resetpa
 
 @provokes(Code.PASSWORD_COPIED)
 @pytest.mark.parametrize("cure", sample([RESET, "ACL SETUSER default >old"], every=2, offset=1))
+@simulated
 def test_copy_when_it_has_left_its_file_before_the_upgrade_then_is_a_problem_until_decided(
-    node: RestartedNode, released: Path, cure: str
+    node: Node, released: str, cure: str
 ) -> None:
-    node.program = released
+    node.release = released
     play_first(node, Cell("redis.conf", "requirepass", "requirepass"))
-    node.program = SERVER_SCRIPT
+    node.release = ""
     restart(node, "redis.conf", "requirepass", "new")
     eventually(lambda: "PASSWORD_COPIED" in problem_codes(node, "new"), "the copy is named")
-    assert node.ask("new", "ACL SETUSER default -keys") == OK  # which decides nothing
+    assert ask(node, "new", "ACL SETUSER default -keys") == OK  # which decides nothing
     restart(node, "redis.conf", "requirepass", "new")
     eventually(lambda: "PASSWORD_COPIED" in problem_codes(node, "new"), "it is still named")
 
-    assert node.ask("new", cure) == OK
+    assert ask(node, "new", cure) == OK
 
     eventually(lambda: not problem_codes(node, "new"), "the problem ends")
     assert admitted(node) == ({"new"} if "resetpass" in cure else {"old", "new"})
@@ -192,25 +247,26 @@ def test_copy_when_it_has_left_its_file_before_the_upgrade_then_is_a_problem_unt
 # ---- Other users under a redis.conf ----
 
 
-def restart_with_users(node: RestartedNode, source: str, **passwords: str) -> None:
+def restart_with_users(node: Node, source: str, **passwords: str) -> None:
     lines = [f"user {name} on >{password} ~* +@all" for name, password in passwords.items()]
     if source == "acl-file":
-        lines = [f"aclfile {node.write('users.acl', *lines)}"]
-    node.restart_with_conf(*lines)
+        lines = [f"aclfile {write(node, 'users.acl', *lines)}"]
+    restart_with_conf(node, *lines)
 
 
-def logins(node: RestartedNode, *tried: str) -> list[str]:
-    return [each for each in tried if not isinstance(node.ask(each, "GET k"), KVError)]
+def logins(node: Node, *tried: str) -> list[str]:
+    return [each for each in tried if not isinstance(ask(node, each, "GET k"), KVError)]
 
 
 @pytest.mark.parametrize("source", sample(OF_USERS, every=2, offset=1))
+@simulated
 def test_restart_applies_the_lines_that_have_changed_and_leaves_other_users(
-    node: RestartedNode, source: str
+    node: Node, source: str
 ) -> None:
     restart_with_users(node, source, gone="a", edited="a", same="a", deleted="a")
     for name in ("own", "taken", "same", "gone"):
-        assert node.ask("", f"ACL SETUSER {name} on resetpass >b ~* +@all") == OK
-    assert node.ask("", "ACL DELUSER deleted") == 1
+        assert ask(node, "", f"ACL SETUSER {name} on resetpass >b ~* +@all") == OK
+    assert ask(node, "", "ACL DELUSER deleted") == 1
     names = "gone", "edited", "same", "deleted", "own", "taken", "added"
     tried = [f"{name} {password}" for name in names for password in "abc"]
 
@@ -222,17 +278,18 @@ def test_restart_applies_the_lines_that_have_changed_and_leaves_other_users(
 
 
 @pytest.mark.parametrize("source", sample(OF_USERS, every=2, offset=1))
+@simulated
 def test_upgrade_applies_the_lines_and_brings_back_nothing_that_a_command_has_removed(
-    node: RestartedNode, released: Path, source: str
+    node: Node, released: str, source: str
 ) -> None:
-    node.program = released
+    node.release = released
     restart_with_users(node, source, gone="a", edited="a", rotated="a", deleted="a")
     for name in ("own", "rotated"):
-        assert node.ask("", f"ACL SETUSER {name} on resetpass >b ~* +@all") == OK
-    assert node.ask("", "ACL DELUSER deleted") == 1
+        assert ask(node, "", f"ACL SETUSER {name} on resetpass >b ~* +@all") == OK
+    assert ask(node, "", "ACL DELUSER deleted") == 1
     names = "gone", "edited", "rotated", "deleted", "own", "added"
     tried = [f"{name} {password}" for name in names for password in "abc"]
-    node.program = SERVER_SCRIPT
+    node.release = ""
 
     restart_with_users(node, source, edited="c", rotated="a", deleted="a")
     assert logins(node, *tried) == ["edited c", "rotated b", "own b"]
@@ -242,33 +299,32 @@ def test_upgrade_applies_the_lines_and_brings_back_nothing_that_a_command_has_re
     assert logins(node, *tried) == ["edited c", "rotated c", "own b", "added c"]
 
 
+@simulated
 def test_upgrade_when_all_lines_were_removed_as_needless_then_the_node_stays_closed(
-    node: RestartedNode, released: Path
+    node: Node, released: str
 ) -> None:
-    node.program = released
+    node.release = released
     restart_with_users(node, "user-line", default="a", app="a")
-    node.program = SERVER_SCRIPT
+    node.release = ""
     tried = "", "default a", "app a", "new"
 
     for _ in range(2):
-        node.restart_with_conf()
+        restart_with_conf(node)
         assert logins(node, *tried) == ["default a", "app a"]
     eventually(lambda: "ACL_FILE" in problem_codes(node, "a"), "the removals are named")
-    assert node.ask("a", "ACL DELUSER app") == 1
+    assert ask(node, "a", "ACL DELUSER app") == 1
 
-    node.restart_with_conf("requirepass new")
+    restart_with_conf(node, "requirepass new")
     assert logins(node, *tried) == ["new"]
     eventually(lambda: not problem_codes(node, "new"), "the problem ends")
 
 
-def test_member_that_restarts_without_join_changes_no_user_of_its_cluster(
-    node: RestartedNode, tmp_path: Path
-) -> None:
+@simulated
+def test_member_that_restarts_without_join_changes_no_user_of_its_cluster(node: Node) -> None:
     restart_with_users(node, "user-line", default="a", app="a")
-    (tmp_path / "other").mkdir()
-    with RestartedNode(tmp_path / "other") as other:
-        other.restart_with_conf(flags=["--node-id=other", f"--join=127.0.0.1:{node.port}"])
+    other = node.cluster.add_node()
+    restart_with_conf(other, flags=["--node-id=other", f"--join={node.host}:{node.port}"])
 
-        other.restart_with_conf(flags=["--node-id=other"])
+    restart_with_conf(other, flags=["--node-id=other"])
 
-        assert logins(node, "", "default a", "app a") == ["default a", "app a"]
+    assert logins(node, "", "default a", "app a") == ["default a", "app a"]

@@ -5,16 +5,15 @@ from __future__ import annotations
 import pytest
 
 from kvstore.errors import NoPrimaryError, NotPrimaryError
-from tests.support.cluster import RespConnection, eventually
-from tests.support.simulated_trio import Trio
-from tests.whole_system.cluster import Node
+from tests.support.cluster import SHORT_TIMERS, RespConnection, ask, eventually
+from tests.whole_system.cluster import Cluster, Node
 from tests.whole_system.simulated import simulated, simulator  # noqa: F401
 
 pytestmark = pytest.mark.proof
 
 
-def reader(trio: Trio, node: Node) -> RespConnection:
-    connection = trio.resp(node)
+def reader(node: Node) -> RespConnection:
+    connection = RespConnection(node.address)
     assert connection.ask("READONLY") == "OK"
     return connection
 
@@ -22,12 +21,12 @@ def reader(trio: Trio, node: Node) -> RespConnection:
 @simulated
 def test_readonly_when_given_then_this_connection_reads_until_readwrite() -> None:
     """READONLY is for reads only, and for one connection only."""
-    trio = Trio("--secondaries=refuse")
+    trio = Cluster.found(*SHORT_TIMERS, "--secondaries=refuse")
     primary = trio.primary()
-    trio.ask(primary, "SET k ok")
+    ask(primary.address, "SET k ok")
     secondary = trio.others(primary)[0]
 
-    with reader(trio, secondary) as connection, trio.resp(secondary) as other:
+    with reader(secondary) as connection, RespConnection(secondary.address) as other:
         assert connection.ask("GET", "k") == b"ok"
         assert isinstance(connection.ask("SET", "k", "no"), NotPrimaryError)
         assert isinstance(other.ask("GET", "k"), NotPrimaryError)
@@ -37,10 +36,10 @@ def test_readonly_when_given_then_this_connection_reads_until_readwrite() -> Non
 
 @simulated
 def test_readonly_when_a_client_waits_for_a_stream_then_it_gets_what_comes() -> None:
-    trio = Trio("--secondaries=refuse")
+    trio = Cluster.found(*SHORT_TIMERS, "--secondaries=refuse")
     primary = trio.primary()
     secondary = trio.others(primary)[0]
-    with reader(trio, secondary) as connection, trio.resp(primary) as writer:
+    with reader(secondary) as connection, RespConnection(primary.address) as writer:
         writer.ask("XADD", "awaited", "1-1", "f", "v")
 
         connection.send("XREAD", "BLOCK", "0", "STREAMS", "awaited", "1-1")
@@ -52,28 +51,28 @@ def test_readonly_when_a_client_waits_for_a_stream_then_it_gets_what_comes() -> 
 @simulated
 def test_secondary_when_read_right_after_a_write_then_shows_it() -> None:
     """Reads are as fresh as on the primary, a failover included."""
-    trio = Trio()
+    trio = Cluster.found(*SHORT_TIMERS)
     for _ in range(2):
         primary = trio.primary()
         first, second = trio.others(primary)
         with (
-            trio.resp(primary) as writer,
-            reader(trio, first) as one,
-            reader(trio, second) as other,
+            RespConnection(primary.address) as writer,
+            reader(first) as one,
+            reader(second) as other,
         ):
             for _ in range(300):
                 count = writer.ask("INCR", "n")
                 assert int(str(count)) == int(one.ask("GET", "n")) == int(other.ask("GET", "n"))  # type: ignore[arg-type]
-        trio.ask(primary, "FAILOVER")
+        ask(primary.address, "FAILOVER")
 
 
 @simulated
 def test_secondary_when_a_key_expires_then_it_is_gone_there_and_everywhere() -> None:
     """A secondary may say so only when no later primary can show the key again (promise G5)."""
-    trio = Trio()
+    trio = Cluster.found(*SHORT_TIMERS)
     primary = trio.primary()
     first, second = trio.others(primary)
-    with trio.resp(primary) as writer, reader(trio, first) as one, reader(trio, second) as other:
+    with RespConnection(primary.address) as writer, reader(first) as one, reader(second) as other:
         for _ in range(20):
             writer.ask("SET", "short", "1", "PX", "50")
             eventually(lambda: one.ask("GET", "short") is None, "it expires")
@@ -84,11 +83,11 @@ def test_secondary_when_a_key_expires_then_it_is_gone_there_and_everywhere() -> 
 @simulated
 def test_secondary_when_the_majority_is_lost_then_refuses_fresh_reads() -> None:
     """Nobody can say whether what it has is the latest."""
-    trio = Trio()
+    trio = Cluster.found(*SHORT_TIMERS)
     alone = trio.secondaries()[0]
     trio.leave_alone(alone)
 
-    with reader(trio, alone) as connection:
+    with reader(alone) as connection:
         eventually(
             lambda: isinstance(connection.ask("GET", "k"), NoPrimaryError), "it has seen the deaths"
         )
@@ -97,15 +96,15 @@ def test_secondary_when_the_majority_is_lost_then_refuses_fresh_reads() -> None:
 @simulated
 def test_stale_reads_when_the_majority_is_lost_then_save_the_data() -> None:
     """Nobody can delete what has expired. It is not shown, and does not hide the rest."""
-    trio = Trio("--replica-reads=stale")
-    with trio.resp(trio.primary()) as writer:
+    trio = Cluster.found(*SHORT_TIMERS, "--replica-reads=stale")
+    with RespConnection(trio.primary().address) as writer:
         assert writer.ask("SET", "keep", "1") == "OK"
         assert writer.ask("SET", "short", "1", "PX", "200") == "OK"
     alone = trio.secondaries()[0]
     trio.await_in_sync()
     trio.leave_alone(alone)
 
-    with reader(trio, alone) as connection:
+    with reader(alone) as connection:
         eventually(lambda: connection.ask("GET", "short") is None, "it is due")
         assert connection.ask("MGET", "keep", "short") == [b"1", None]
         assert connection.ask("EXISTS", "keep", "short") == 1

@@ -1,0 +1,18 @@
+"""The data directories that ``make_data.py`` has recorded, one for each release."""
+
+from __future__ import annotations
+
+import tarfile
+from pathlib import Path
+from typing import Final
+
+from tests.raft.support.released import RELEASED, extract
+
+COMMITS: Final = tuple(release.commit for release in RELEASED.values())
+
+
+def unpack(commit: str, directory: Path) -> float:
+    """Restore the data directory of a cluster; returns the time when it was killed."""
+    with tarfile.open(Path(__file__).with_name(f"{commit}.tar.xz")) as packed:
+        extract(packed, directory)
+        return max(member.mtime for member in packed)

@@ -1,0 +1,53 @@
+"""The sessions in the data of each release go on after an upgrade.
+
+By now they would have expired, so the node runs on the simulator, at the time when it was killed.
+"""
+
+from __future__ import annotations
+
+import time
+from itertools import islice
+
+import pytest
+
+from tests.offered.data_directories import COMMITS, unpack
+from tests.offered.make_data import BATCH_SESSION
+from tests.support.cluster import LineConnection, RespConnection
+from tests.whole_system.cluster import Cluster, Node
+from tests.whole_system.simulated import simulated, simulated_fixture, simulator  # noqa: F401
+
+pytestmark = pytest.mark.proof
+
+
+@simulated_fixture
+def node(commit: str) -> Node:
+    node = Cluster().add_node()
+    node.machine.wall_offset_s = unpack(commit, node.disk.path) - time.time()
+    node.start_with("--node-id=node1", f"--host={node.host}", "--data-dir={disk}/node1")
+    node.cluster.await_ready()
+    return node
+
+
+@pytest.mark.parametrize("commit", COMMITS)
+@simulated
+def test_session_of_an_earlier_version_goes_on(node: Node, commit: str) -> None:
+    """A write whose answer was lost in the upgrade is done once. Sessions of 4b0cb43 may have ended."""
+    with LineConnection(node.address) as connection:
+        do = f"SESSION DO {connection.ask('GET session')['value']}"
+        for line, value in ((f"{do} 1 1 INCR visits", 42), (f"{do} 2 1 INCRBY visits 8", 50)):
+            answer = connection.ask(line)
+            has_ended = commit == "4b0cb43" and answer.get("code") == "NO_SESSION"
+            assert has_ended or answer["value"] == value
+        assert connection.ask("GET visits")["value"] == 50
+
+
+@pytest.mark.parametrize("commit", COMMITS[4:])
+@simulated
+def test_batch_session_of_an_earlier_version_goes_on(node: Node) -> None:
+    """A write whose reply was lost in the upgrade is not repeated."""
+    with RespConnection(node.address) as connection:
+        batch = connection.ask("GET", "batch")
+        connection.ask("ONCE", "HELLO")
+        connection.send("ONCE", "RESUME", BATCH_SESSION, batch, "1", "0", "1")
+        connection.send("INCR", "once")
+        assert [*islice(connection.replies(), 2)] == ["OK", 1]
