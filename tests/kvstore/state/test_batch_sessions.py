@@ -122,8 +122,8 @@ def test_nodes_that_keep_different_replies_have_one_state(monkeypatch):
         small.do("KEEP x", session)
         large.do("KEEP " + "x" * 2000, session)
 
-    assert small.replies(1) and large.replies(1) is None
     assert small.store.state_hash == large.store.state_hash
+    assert small.replies(1) and large.replies(1) is None
     assert large.do("INCR n") == small.do("INCR n") == "RESUME"
     assert large.store.sessions.batches.memory_bytes < 10_000
 
