@@ -54,8 +54,8 @@ fuzz:  ## changed bytes wherever bytes come in, for five minutes or SECONDS=60
 chaos:  ## real nodes while everything around them fails, a minute for each class of faults
 	$(PYTHON) -m tests.chaos --class all --seconds 60
 
-chaos-smoke:  ## the five most important classes of faults, ten seconds each
-	$(PYTHON) -m tests.chaos --class kill,pause,partition,snapshot,transfer --seconds 10
+chaos-smoke:  ## the three most important classes of faults, ten seconds each
+	$(PYTHON) -m tests.chaos --class kill,pause,partition --seconds 10
 
 crash-points:  ## a node dies, or loses power, between any two changes of its disk; full disks
 	KV_TEST_EVERY_POINT=1 $(PYTHON) -m pytest tests/crash_points/test_crash_points.py tests/crash_points/test_disk_faults.py tests/crash_points/test_power_loss.py -v

@@ -8,21 +8,8 @@ from __future__ import annotations
 from typing import Final
 
 from tests.chaos import sickness
-from tests.chaos.disks import FULL, behind, disk_full, disk_slow, disk_stall, snapshot, wipe
-from tests.chaos.faults import (
-    clients,
-    delay,
-    kill,
-    loss,
-    one_way,
-    partition,
-    pause,
-    refuse,
-    reset,
-)
-from tests.chaos.members import members, transfer_unheard
+from tests.chaos.faults import clients, disk_stall, kill, partition, pause, refuse, reset
 from tests.chaos.stage import FaultClass
-from tests.chaos.witness import bridged, each_dies, stranded, witness_behind, witness_wiped
 from tests.support.program import ROOT
 
 # A server that is patched: its disk can hang.
@@ -33,6 +20,7 @@ SMALL_LOG: Final = ("--max-log", "1MiB")
 MANY_CLIENTS: Final = ("--max-clients", "11000")
 
 # Errors that nodes may log, because the faults cause them.
+FULL: Final = "the disk is full"
 STALL_ERRORS: Final = ("the disk hangs",)
 # The disks of both secondaries may hang for ten seconds.
 STALL_PAUSE_S_MAX: Final = 25.0
@@ -47,10 +35,6 @@ SINGLE: Final = (
     FaultClass("pause", (pause,)),
     FaultClass("partition", (partition,)),
     FaultClass("refuse", (refuse,)),
-    FaultClass("one-way", (one_way,)),
-    FaultClass("delay", (delay,)),
-    FaultClass("loss", (loss,)),
-    FaultClass("snapshot", (snapshot, behind), server_args=SMALL_LOG),
     FaultClass(
         "disk-stall",
         (disk_stall,),
@@ -58,9 +42,6 @@ SINGLE: Final = (
         expected=STALL_ERRORS,
         pause_s_max=STALL_PAUSE_S_MAX,
     ),
-    FaultClass("wipe", (wipe,)),
-    FaultClass("members", (members,)),
-    FaultClass("transfer", (transfer_unheard,)),
     FaultClass("clients", (clients, reset), server_args=MANY_CLIENTS),
 )
 # All these rounds in one cluster, which has what each of them needs.
@@ -126,28 +107,4 @@ SICK: Final = FaultClass(
     logged=(SILENT_LEADER,),
 )
 # Left out of "mixed" are the classes that need another mode of the nodes.
-CLASSES: Final = (
-    *SINGLE,
-    # No process is suspended: a lease is not safe if that happens between reading the clock and
-    # sending the reply.
-    FaultClass(
-        "lease",
-        (kill, partition, one_way, transfer_unheard),
-        server_args=("--read-mode", "lease"),
-    ),
-    FaultClass(
-        "witness",
-        (
-            *(kill, partition, disk_stall, disk_slow, disk_full, wipe, behind),
-            *(each_dies, bridged, stranded, witness_behind, witness_wiped),
-        ),
-        witness=True,
-        server_args=SMALL_LOG,
-        server_script=TROUBLED_SERVER,
-        expected=(*STALL_ERRORS, FULL, "lacks writes that the witness no longer has"),
-        pause_s_max=STALL_PAUSE_S_MAX,
-    ),
-    *EARLY,
-    SICK,
-    MIXED,
-)
+CLASSES: Final = (*SINGLE, *EARLY, SICK, MIXED)

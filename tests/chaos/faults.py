@@ -1,4 +1,4 @@
-"""Rounds of chaos in which processes, links and clients fail.
+"""Rounds of chaos in which processes, disks, links and clients fail.
 
 ``tests/chaos/stage.py`` says what a round is, and what it may do.
 """
@@ -14,7 +14,7 @@ from typing import Final
 
 import psutil
 
-from tests.chaos.links import CLIENT, LinkConditions
+from tests.chaos.links import CLIENT
 from tests.chaos.stage import CUT, ELECTION_TIMEOUT_S, CannotTestError, Stage, end_processes
 from tests.support.cluster import ANSWER_S, RespConnection
 
@@ -50,6 +50,26 @@ def pause(stage: Stage) -> None:
     stage.hold(0.5, 1.0)
 
 
+# ---- Disks ---------------------------------------------------------------------------------------
+
+
+def disk_stall(stage: Stage) -> None:
+    """The primary's disk hangs for 0.1 to 10 s, or that of one secondary, or of all secondaries."""
+    cluster = stage.cluster
+    primary = cluster.primary()
+    others = cluster.others(primary)
+    victims = stage.rng.choice([[primary], [primary], [stage.pick(others)], others])
+    seconds = 10 ** stage.rng.uniform(-1.0, 1.0)
+    stage.record_event(
+        f"disk of {' '.join(victims)} stalls for {seconds:.1f} s (primary {primary})"
+    )
+    with contextlib.ExitStack() as stack:
+        for victim in victims:
+            stack.enter_context(cluster.disk_is("hung", victim))
+        stage.hold(seconds, seconds)
+    stage.hold(0.2, 1.0)
+
+
 # ---- Links -------------------------------------------------------------------------------------
 
 
@@ -75,51 +95,6 @@ def refuse(stage: Stage) -> None:
         stage.hold(0.1, 0.6)
         stage.network.refuse()
         stage.hold(0.2, 0.8)
-
-
-def one_way(stage: Stage) -> None:
-    """Links are cut in one direction, and work in the other."""
-    cluster = stage.cluster
-    primary = cluster.primary()
-    others = cluster.others(primary)
-    links = stage.rng.choice(
-        [
-            stage.between([primary], others),
-            stage.between(others, [primary]),
-            [stage.rng.choice(stage.all_links())],
-            [(primary, others[0]), (others[1], primary)],
-        ]
-    )
-    with cluster.recording_sickness(*{node_id for link in links for node_id in link}):
-        stage.set_conditions("cut one way", links, CUT)
-        stage.hold(1.0, 4.0)
-
-
-def delay(stage: Stage) -> None:
-    """All links take 25 to 125 ms longer, or those of one node a second."""
-    if stage.rng.random() < 0.7:
-        clients = stage.between([CLIENT], stage.cluster.node_ids)
-        links = stage.all_links() + clients * stage.rng.randint(0, 1)
-        stage.set_conditions("75 ms", links, LinkConditions(delay_s=0.075, jitter_s=0.05))
-    else:
-        far = stage.pick(stage.cluster.node_ids)
-        links = stage.both_ways([far], stage.cluster.node_ids)
-        stage.set_conditions("1 s", links, LinkConditions(delay_s=1.0, jitter_s=0.3))
-    stage.hold(2.0, 5.0)
-
-
-def loss(stage: Stage) -> None:
-    """Some frames are lost and some arrive twice, or all links are slow."""
-    conditions = stage.rng.choice(
-        [
-            LinkConditions(lose=0.2, repeat=0.1),
-            LinkConditions(lose=0.5, repeat=0.1),
-            LinkConditions(lose=0.2, delay_s=0.05, jitter_s=0.05),
-            LinkConditions(bytes_per_s=20_000),
-        ]
-    )
-    stage.set_conditions(f"{conditions}", stage.all_links(), conditions)
-    stage.hold(2.0, 5.0)
 
 
 def reset(stage: Stage) -> None:

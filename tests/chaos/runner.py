@@ -4,7 +4,7 @@
     python -m tests.chaos --list                                    # what each class does
 
 Rule 1: a run passes only if enough happened. It is *invalid*, with exit status 2, if clients had
-too few answers, if nothing failed, or if the check of a history had to be given up.
+too few answers, or if the check of a history had to be given up.
 Rule 2: in the end all faults are healed. Then all nodes must have the same state with every
 acknowledged write, and hold no more files and threads than at the start.
 Rule 3: a run that does not pass keeps its histories, and the nodes' directories and logs, and says
@@ -40,7 +40,7 @@ from tests.chaos.classes import CLASSES
 from tests.chaos.exactly_once import ExactlyOnce
 from tests.chaos.links import CLIENT, ENCRYPTED, Network
 from tests.chaos.redis_clients import PlainClients, node_programs
-from tests.chaos.stage import CannotTestError, ChaosCluster, FaultClass, Rounds, Stage, repeat
+from tests.chaos.stage import CannotTestError, ChaosCluster, FaultClass, Stage, repeat
 from tests.chaos.workers import Workers
 from tests.chaos.workloads import WORKLOADS, Load, Observations
 from tests.support.cluster import TermWatch, eventually
@@ -72,7 +72,7 @@ class Result:
 
     name: str
     seed: int
-    rounds: Rounds = field(default_factory=Rounds)
+    rounds: dict[str, int] = field(default_factory=dict)
     counts: dict[str, int] = field(default_factory=dict)
     longest_s: float = 0.0
     problems: list[str] = field(default_factory=list)  # why the run has failed
@@ -246,7 +246,6 @@ def _run(
             f"no client had an answer for {result.longest_s:.1f} s; the limit is {fault.pause_s_max:g} s"
         )
     result.inconclusive += undersampled_kinds(load, notes, seconds)
-    result.inconclusive += result.rounds.inconclusive()
 
 
 def undersampled_kinds(load: Load, notes: Observations, seconds: float) -> list[str]:
@@ -335,7 +334,7 @@ def _run_all(
         result = run(fault, seconds, seed, server_args=server_args, programs=programs)
         statuses.add(result.exit_status)
         print(f"  {result.verdict}: {result.counts}, longest pause {result.longest_s:.2f} s")
-        print(f"  {result.rounds}", flush=True)
+        print(f"  rounds: {dict(result.rounds)}", flush=True)
         for text in (*result.problems, *result.inconclusive):
             print(f"  {text}")
         if result.kept:

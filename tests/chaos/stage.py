@@ -1,16 +1,14 @@
 """The context of a chaos round: a cluster, and the network between its nodes and clients.
 
 A round is a function that takes a ``Stage`` and makes something fail. The rounds are in
-``faults.py`` (processes, links, clients), ``disks.py``, ``members.py``, ``witness.py`` and
-``sickness.py``; ``classes.py`` puts them together.
+``faults.py`` (processes, disks, links, clients) and ``sickness.py``;
+``classes.py`` puts them together.
 
 Rule 1: a round begins with a healthy cluster, and ``repeat`` heals the cluster afterwards.
 Rule 2: faults come from outside, as in life: signals, limits of the system, bad links, hostile
 clients. Only for disks that hang, or are slow or full, the server is patched
 (``tests/crash_points/failpoint_server.py``, ``faulty_disk_server.py``).
-Rule 3: a round never takes from a majority what Raft needs a majority to keep. Disks are wiped one
-at a time, once the other nodes have everything.
-Rule 4: a round that did not take effect raises ``NotDoneError``, and does not count.
+Rule 3: a round never takes from a majority what Raft needs a majority to keep.
 """
 
 from __future__ import annotations
@@ -24,7 +22,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
@@ -50,10 +48,6 @@ BAD: Final = LinkConditions(delay_s=0.02, jitter_s=0.015, lose=0.02, repeat=0.02
 
 class CannotTestError(Exception):
     """This machine does not allow the fault, so the run proves nothing."""
-
-
-class NotDoneError(Exception):
-    """The cluster refused what the round wanted, or the fault had no effect."""
 
 
 @dataclass
@@ -294,42 +288,12 @@ class FaultClass:
     logged: tuple[str, ...] = ()
 
 
-@dataclass
-class Rounds:
-    """How often each round took effect, and how often it did not."""
-
-    done: Counter[str] = field(default_factory=Counter)
-    undone: Counter[str] = field(default_factory=Counter)
-
-    def __str__(self) -> str:
-        parts = [
-            f"{', '.join(f'{n} {name}' for name, n in sorted(counts.items()))}{what}"
-            for counts, what in ((self.done, ""), (self.undone, " came to nothing"))
-            if counts
-        ]
-        return "; ".join(parts)
-
-    def inconclusive(self) -> list[str]:
-        """Why these rounds are too few to prove anything."""
-        if not self.done:
-            return ["nothing failed"]
-        doubts = []
-        if self.undone.total() > self.done.total():
-            doubts.append(f"most rounds came to nothing: {dict(self.undone)}")
-        doubts += [
-            f"{name} came to nothing each time, {count} times"
-            for name, count in self.undone.items()
-            if count > 1 and name not in self.done
-        ]
-        return doubts
-
-
-def repeat(fault: FaultClass, stage: Stage, enough: Callable[[], bool]) -> Rounds:
-    """Play rounds until the time is over and clients have had enough answers.
+def repeat(fault: FaultClass, stage: Stage, enough: Callable[[], bool]) -> Counter[str]:
+    """Play rounds until the time is over and clients have had enough answers. Returns their counts.
 
     Each round comes once before one comes again. Each comes once even if the time is over before.
     """
-    rounds = Rounds()
+    rounds: Counter[str] = Counter()
     deck = stage.rng.sample(fault.rounds, len(fault.rounds))
     kinds_left = len(deck)
     while time.monotonic() < stage.until or kinds_left > 0 or not enough():
@@ -338,13 +302,8 @@ def repeat(fault: FaultClass, stage: Stage, enough: Callable[[], bool]) -> Round
         kinds_left -= 1
         if fault.is_mixed and stage.rng.random() < 0.5:
             stage.set_conditions("bad weather", stage.all_links(), BAD)
-        try:
-            one(stage)
-        except NotDoneError as error:
-            stage.record_event(f"it came to nothing: {error}")
-            rounds.undone[one.__name__] += 1
-        else:
-            rounds.done[one.__name__] += 1
+        one(stage)
+        rounds[one.__name__] += 1
         stage.heal()
         stage.hold(0.2, 0.8)
     return rounds

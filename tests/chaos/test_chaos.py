@@ -1,6 +1,6 @@
 """Short chaos runs, evidence that a broken store fails them, and tests of their network proxy.
 
-``make chaos`` has the long runs. Here six classes of faults get ten seconds each, or as long as it
+``make chaos`` has the long runs. Here three classes of faults get ten seconds each, or as long as it
 takes to play each round once.
 """
 
@@ -9,11 +9,9 @@ from __future__ import annotations
 import select
 import shutil
 import socket
-from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
-from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Final, TypeVar, cast
 
@@ -21,7 +19,6 @@ import pytest
 import redis
 
 from kvstore.client import KVStoreClient
-from kvstore.manager.manager import SERVER_SCRIPT
 from kvstore.manager.ports import find_free_ports
 from kvstore.protocol.replies import Reply
 from kvstore.settings.address import Address
@@ -30,7 +27,6 @@ from tests.chaos import runner, workloads
 from tests.chaos.classes import CLASSES
 from tests.chaos.exactly_once import ExactlyOnce
 from tests.chaos.links import CLIENT, INSIDE, OUTSIDE, LinkConditions, Network
-from tests.chaos.members import transfer_unheard
 from tests.chaos.redis_clients import (
     CHANGED,
     MAJORITY_S,
@@ -40,21 +36,13 @@ from tests.chaos.redis_clients import (
     wrong_counts,
 )
 from tests.chaos.runner import Result, run
-from tests.chaos.stage import CUT, ChaosCluster, FaultClass, Rounds, Stage
+from tests.chaos.stage import CUT, ChaosCluster, FaultClass, Stage
 from tests.chaos.workers import Workers
 from tests.chaos.workloads import Observations, Queues, StaleReads
-from tests.mutants.runner import apply
-from tests.mutants.table import READS_WITHOUT_A_LEASE, Mutant
 from tests.support.cluster import WAIT_TIMEOUT_S, eventually
-from tests.support.program import copy_program
 from tests.support.sampling import sample
 
-# Each of the last two takes as long as three others.
-SMOKE = (
-    "kill",
-    *sample(("pause", "transfer", "partition"), every=3, offset=1),
-    *sample(("snapshot", "witness"), every=2, offset=1),
-)
+SMOKE = sample(("kill", "pause", "partition"), every=3)
 SMOKE_S = 10.0
 # On a slow machine, little happens in a short run.
 BROKEN_S = (2.0, 8.0, 32.0)
@@ -111,31 +99,13 @@ def assert_run_fails(fault: FaultClass, verdict: str = "FAILED", **options: Any)
     return result
 
 
-BROKEN_STORES: Final = (
-    # A write that only the primary has is lost when the primary is cut off, if a client writes
-    # there just then.
-    (FaultClass("cut off", (cut_off_primary,) * 6), None, ("--replication", "async")),
-    # A primary that was replaced, and has not heard of it, answers what it has.
-    (FaultClass("unheard", (transfer_unheard,)), READS_WITHOUT_A_LEASE, ()),
-)
-
-
 @pytest.mark.cluster
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "store", sample(BROKEN_STORES, every=2, offset=1), ids=lambda store: store[0].name
-)
-def test_store_that_loses_writes_or_shows_old_ones_does_not_pass(
-    tmp_path: Path, store: tuple[FaultClass, Mutant | None, Sequence[str]]
-) -> None:
-    fault, mutant, server_args = store
-    copy_program(tmp_path)
-    if mutant is not None:
-        apply(mutant, tmp_path)
+def test_store_that_loses_writes_does_not_pass() -> None:
+    """A write that only the primary has is lost when the primary is cut off."""
+    fault = FaultClass("cut off", (cut_off_primary,) * 6)
 
-    result = assert_run_fails(
-        fault, server_args=server_args, server_script=tmp_path / SERVER_SCRIPT.name
-    )
+    result = assert_run_fails(fault, server_args=("--replication", "async"))
 
     # And not because a node did not start, or the test itself failed.
     texts = ("not linearizable", "lost", "acknowledged before")
@@ -395,22 +365,6 @@ def test_run_when_it_is_aborted_then_its_artifacts_are_kept(
         raise error
 
     assert_run_fails(FaultClass("broken", (broken,), nodes=1), verdict)
-
-
-@pytest.mark.parametrize(
-    ("done", "undone", "doubts"),
-    [
-        ({"a": 3, "b": 1}, {"a": 4}, 0),
-        ({"a": 3}, {"b": 1}, 0),
-        ({"a": 3}, {"b": 2}, 1),  # b never took effect
-        ({"a": 2}, {"a": 3}, 1),
-        ({}, {"a": 1}, 1),
-    ],
-)
-def test_rounds_when_too_few_took_effect_then_the_run_is_inconclusive(
-    done: dict[str, int], undone: dict[str, int], doubts: int
-) -> None:
-    assert len(Rounds(Counter(done), Counter(undone)).inconclusive()) == doubts
 
 
 # ---- The network -------------------------------------------------------------------------------

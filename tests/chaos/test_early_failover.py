@@ -16,16 +16,14 @@ from tests.chaos.sickness import frozen, mute, power_off
 from tests.chaos.stage import FaultClass
 from tests.support.cluster import WAIT_TIMEOUT_S
 from tests.support.older_server import older_program
-from tests.support.sampling import sample
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 SEED: Final = 7
 RUN_S: Final = 10.0  # or as long as it takes to play each round once
-FAULTS: Final = (
-    *sample(EARLY[::2], every=3, offset=1),
-    *(pytest.param(fault, marks=pytest.mark.exhaustive) for fault in EARLY[1::2]),
-)
+FAULTS: Final = [
+    pytest.param(fault, marks=() if fault.tls else pytest.mark.exhaustive) for fault in EARLY
+]
 
 
 @pytest.mark.parametrize("fault", FAULTS, ids=lambda fault: fault.name)
@@ -38,6 +36,7 @@ def test_primary_when_sick_then_it_is_replaced_early_and_clients_see_one_store(
     assert result.verdict == "passed", result.report
 
 
+@pytest.mark.exhaustive
 def test_primary_when_silent_and_one_voter_is_older_then_the_others_replace_it_early(
     tmp_path: Path,
 ) -> None:

@@ -36,16 +36,17 @@ class Mutant(NamedTuple):
         return source.replace(self.old, self.new)
 
 
-# Judged by ``tests/chaos/test_chaos.py``, on real nodes.
 READS_WITHOUT_A_LEASE: Final = Mutant(
     "reads-without-a-lease",
     "a primary answers reads by itself, though it has no lease",
     "raft/requests/tracker.py",
     "        needs_round = not self._lease.is_valid() and (\n",
     "        needs_round = False and (\n",
+    "tests/raft/test_node.py::test_read_when_the_leader_is_cut_off_and_has_no_lease_then_it_is_refused",
 )
 
 MUTANTS: Final = (
+    READS_WITHOUT_A_LEASE,
     # ---- A full node ----
     Mutant(
         "transaction-without-a-dry-run",

@@ -507,6 +507,19 @@ def test_async_when_a_write_is_not_committed_then_not_even_the_lease_answers_wit
     assert isinstance(read.exception(WAIT_TIMEOUT_S), NoLeaderError | NotLeaderError)
 
 
+def test_read_when_the_leader_is_cut_off_and_has_no_lease_then_it_is_refused(
+    make_trio: Callable[..., Trio],
+) -> None:
+    """Thesis 6.4: another node may lead by now."""
+    trio = make_trio()
+    leader = trio.leader()
+    leader.set("k", "v")
+
+    trio.isolate(leader)
+
+    assert _refuses_reads(leader)
+
+
 def test_lease_when_it_is_valid_then_a_read_needs_no_round(make_trio: Callable[..., Trio]) -> None:
     """Thesis 6.4.1: nobody else can lead before the lease ends; after that no read passes."""
     trio = make_trio(LEASE)

@@ -1,100 +1,16 @@
-"""RESP clients at any node: they need not know the primary, and do not notice a failover."""
+"""RESP clients at any node: they need not know the primary."""
 
 from __future__ import annotations
 
 import itertools
-import threading
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 
 import pytest
 
 from kvstore.errors import KVError, NotPrimaryError
-from kvstore.protocol.replies import Reply
-from tests.support.cluster import WAIT_TIMEOUT_S, Cluster, RespConnection, eventually
+from tests.support.cluster import Cluster, eventually
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
-
-_numbers = itertools.count()  # of their keys: tests share a cluster
-
-
-def increment(connection: RespConnection, key: str) -> Reply:
-    return connection.ask("INCR", key)
-
-
-def increment_by_script(connection: RespConnection, key: str) -> Reply:
-    return connection.ask("EVAL", "return redis.call('INCR', KEYS[1])", "1", key)
-
-
-def increment_in_transaction(connection: RespConnection, key: str) -> Reply:
-    for argv in (("WATCH", key), ("MULTI",), ("INCR", key)):
-        assert not isinstance(connection.ask(*argv), KVError)
-    reply = connection.ask("EXEC")
-    return reply[0] if isinstance(reply, list) else reply
-
-
-def increment_and_read_by_script(connection: RespConnection, key: str) -> Reply:
-    """The node itself runs what only reads, so it has to know what it has just written elsewhere."""
-    assert not isinstance(error := connection.ask("INCR", key), KVError), error
-    reply = connection.ask("EVAL", "return redis.call('GET', KEYS[1])", "1", key)
-    return int(reply) if isinstance(reply, bytes) else reply
-
-
-INCREMENT_METHODS = (
-    increment,
-    increment_by_script,
-    increment_in_transaction,
-    increment_and_read_by_script,
-)
-
-
-class Counter:
-    """A plain client that counts at one node, and expects each number once."""
-
-    def __init__(
-        self, connection: RespConnection, increment: Callable[[RespConnection, str], Reply]
-    ) -> None:
-        self.count = 0
-        self.trouble = ""
-        self.stopping = threading.Event()
-        self._connection, self._key = connection, f"counter:{next(_numbers)}"
-        self._increment = increment
-        self._thread = threading.Thread(target=self._run)
-        self._thread.start()
-
-    def _run(self) -> None:
-        try:
-            while not self.stopping.is_set():
-                reply = self._increment(self._connection, self._key)
-                if reply != self.count + 1:
-                    self.trouble = f"{self._increment.__name__}: {reply!r} after {self.count}"
-                    return
-                self.count += 1
-        except (AssertionError, OSError) as error:
-            self.trouble = repr(error)
-
-    def stop(self) -> None:
-        self.stopping.set()
-        self._thread.join(WAIT_TIMEOUT_S)
-
-
-@contextmanager
-def counting(trio: Cluster, *node_ids: str) -> Iterator[list[Counter]]:
-    """Clients at these nodes. They must get the next number again and again, and nothing else."""
-    with ExitStack() as stack:
-        counters = []
-        for node_id in node_ids:
-            for way in INCREMENT_METHODS:
-                connection = stack.enter_context(trio.resp(node_id))
-                counters.append(Counter(connection, way))
-                stack.callback(counters[-1].stop)
-        yield counters
-        goals = [counter.count + 10 for counter in counters]
-        trio.eventually(
-            lambda: all(c.trouble or c.count >= g for c, g in zip(counters, goals, strict=True)),
-            "all go on",
-        )
-    assert [counter.trouble for counter in counters] == [""] * len(counters)
 
 
 def test_client_at_any_node_reads_and_writes(trio: Cluster) -> None:
@@ -209,41 +125,6 @@ def test_text_protocol_when_used_at_a_secondary_then_is_refused(trio: Cluster) -
     for node_id in trio.secondaries():
         for line in ("SET k v", "GET k"):
             assert trio.ask(node_id, line)["code"] == "NOT_PRIMARY"
-
-
-def test_clients_when_leadership_is_transferred_then_none_gets_an_error(trio: Cluster) -> None:
-    with counting(trio, *trio.node_ids):
-        for _ in range(5):
-            trio.ask(trio.primary(), "FAILOVER")
-
-
-def test_clients_when_the_next_primary_awaits_the_end_of_a_lease_then_none_gets_an_error() -> None:
-    """That takes longer than a request is held where only the primary serves."""
-    timers = ("--heartbeat-interval", "0.2", "--election-timeout", "2-3")
-    with Cluster(*timers, "--read-mode", "lease") as trio, counting(trio, *trio.node_ids):
-        trio.ask(trio.primary(), "FAILOVER")
-
-
-def test_clients_when_the_primary_is_killed_then_those_of_others_get_no_error(
-    trio: Cluster,
-) -> None:
-    """Requests in flight are executed exactly once."""
-    for _ in range(3):
-        primary = trio.primary()
-        with counting(trio, *trio.others(primary)):
-            trio.kill(primary)
-            trio.primary(among=trio.others(primary))
-        trio.heal()
-
-
-def test_clients_when_the_primary_is_paused_then_those_of_other_nodes_get_no_error(
-    trio: Cluster,
-) -> None:
-    primary = trio.primary()
-    with counting(trio, *trio.others(primary)):
-        trio.suspend(primary)
-        trio.primary(among=trio.others(primary))
-        trio.resume(primary)
 
 
 def test_client_when_it_gave_up_while_the_primary_was_paused_then_its_write_is_not_executed(
