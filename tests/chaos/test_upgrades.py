@@ -107,6 +107,7 @@ def test_upgrade_when_clients_write_then_nothing_is_lost_and_in_the_end_every_no
 
 @pytest.mark.cluster
 @pytest.mark.proof
+@pytest.mark.exhaustive
 def test_witness_when_started_before_the_upgrade_then_it_waits_and_later_replaces_a_full_node(
     tmp_path: Path,
 ) -> None:
