@@ -15,10 +15,8 @@ import redis
 
 import kvstore.redis.asyncio
 import kvstore.testing
-from kvstore.failover import handshakes, nodes, outage, silence
+from kvstore.failover import handshakes, nodes
 from kvstore.failover.handshakes import HANDSHAKES_MAX, HANDSHAKES_MIN
-from kvstore.failover.outage import Outage
-from kvstore.failover.silence import Silence
 from kvstore.redis import Redis
 from tests.kvstore.redis_client.conftest import Clients
 from tests.kvstore.redis_client.proxy import Proxy
@@ -26,113 +24,9 @@ from tests.raft.support.waits import WAIT_TIMEOUT_S, eventually
 from tests.whole_system.cluster import Cluster
 from tests.whole_system.simulated import simulated, simulated_fixture, simulator  # noqa: F401
 
+pytestmark = pytest.mark.proof
+
 SILENCE_S = 0.2
-IDLE, BUSY, GONE = [0, 10, 10, -1], [1, 10, 10, -1], []
-
-
-# ---- Without I/O ----
-
-
-class Clock:
-    """Stands in for ``now_s``."""
-
-    def __init__(self):
-        self.time_s = 0.0
-
-    def __call__(self):
-        return self.time_s
-
-
-@pytest.fixture
-def clock(monkeypatch):
-    clock = Clock()
-    monkeypatch.setattr(silence, "now_s", clock)
-    monkeypatch.setattr(outage, "now_s", clock)
-    return clock
-
-
-@pytest.mark.parametrize(
-    ("awaits_reply", "reports", "is_dead"),
-    [
-        (True, [IDLE], False),  # the reply may be in flight
-        (True, [IDLE, IDLE], True),
-        (True, [GONE, GONE], True),
-        (True, [BUSY, BUSY, BUSY], False),
-        (True, [BUSY, [0, 10, 20, -1], [0, 10, 20, -1]], True),
-        (True, [IDLE, BUSY, IDLE], False),
-        (True, [IDLE, [0, 20, 10, -1], [0, 30, 10, -1]], False),  # a long request is arriving
-        (True, [None, None, None], False),  # another node behind a load balancer
-        (False, [IDLE, IDLE, IDLE], False),  # a subscriber without messages
-        (False, [[0, 10, 20, 1500], [0, 10, 20, 2500]], False),  # its last message has arrived
-        (False, [[0, 10, 20, 500], [0, 10, 20, 1500]], True),
-        (False, [GONE, GONE], True),
-    ],
-)
-def test_connection_is_dead_if_its_node_owes_it_nothing(clock, awaits_reply, reports, is_dead):
-    watched = Silence(0, timeout_s=2, awaits_reply=awaits_reply)
-    for report in reports:
-        clock.time_s += 1
-        watched.add(report, clock())
-
-    assert watched.is_dead is is_dead
-
-
-def test_outage_does_not_count_the_time_in_which_the_process_was_stopped(clock):
-    outage = Outage(nodes.Cluster([]))
-    for took_s in (1, 3600, 1):
-        outage.begin_wait(1)
-        clock.time_s += took_s
-
-    assert 3 <= outage.elapsed_s < 3.5
-
-
-def begun(turns):
-    return [number for number, turn in enumerate(turns) if turn.began_s is not None]
-
-
-def test_handshakes_start_slowly_and_those_with_a_request_go_first():
-    queue = handshakes.Handshakes()
-    turns = [handshakes.Turn(queue) for _ in range(200)]
-    for number, turn in enumerate(turns):
-        queue.join(turn, has_request=number >= 10)
-    assert begun(turns) == [0, 1, 2, 3]
-
-    queue.leave(turns[0])
-    assert begun(turns) == [0, 1, 2, 3, 10, 11]
-    queue.on_request(turns[7])
-    for turn in turns[10:100]:
-        queue.leave(turn)
-    assert len(begun(turns)) == 91 + HANDSHAKES_MAX
-    for turn in turns[100:172]:
-        queue.leave(turn)
-    assert begun(turns)[:6] == [0, 1, 2, 3, 7, 10]
-
-
-def test_nobody_waits_for_a_turn_that_can_not_end_meanwhile():
-    cluster = nodes.Cluster([])
-    queue = cluster.handshakes(is_blocking=True)
-    turns = [handshakes.Turn(queue) for _ in range(2 * HANDSHAKES_MIN)]
-    for turn in turns:
-        queue.join(turn, has_request=True, is_blocking=True)
-
-    assert len(begun(turns)) == len(turns)  # they are of one thread
-    assert cluster.handshakes(is_blocking=False) is not queue
-    with mock.patch("os.getpid", return_value=-1):
-        assert cluster.handshakes(is_blocking=True) is not queue
-
-
-def test_turn_that_was_never_ended_makes_way(clock, monkeypatch):
-    monkeypatch.setattr(handshakes, "now_s", clock)
-    queue = handshakes.Handshakes()
-    turns = [handshakes.Turn(queue) for _ in range(HANDSHAKES_MIN + 1)]
-    for turn in turns:
-        queue.join(turn, has_request=True)
-
-    queue.end_overdue()
-    clock.time_s = handshakes.TURN_S_MAX + 1
-    queue.end_overdue()
-
-    assert turns[-1].began_s == clock()
 
 
 # ---- On a simulated node ----
@@ -166,7 +60,6 @@ def proxy(node):
     assert not proxy.faults, "a fault was never reached"
 
 
-@pytest.mark.proof
 @pytest.mark.parametrize("login", ["", "minimal:secret@"])
 @simulated
 def test_dead_connection_is_replaced(connect, proxy, direct, login):
@@ -185,7 +78,6 @@ def node_at(proxy):
     return nodes.shared_node(("127.0.0.1", proxy.port))
 
 
-@pytest.mark.proof
 @simulated
 def test_verdict_comes_although_its_caller_has_given_up(connect, proxy, node):
     url = f"redis://{proxy.address},{node.host}:{node.port}"
@@ -202,7 +94,6 @@ def test_verdict_comes_although_its_caller_has_given_up(connect, proxy, node):
     eventually(lambda: node_at(proxy).epoch is not epoch, "the detector gives its verdict")
 
 
-@pytest.mark.proof
 @pytest.mark.parametrize("is_connected", [False, True])
 @simulated
 def test_verdict_comes_although_each_call_is_cancelled_early(proxy, is_connected):
@@ -221,7 +112,6 @@ def test_verdict_comes_although_each_call_is_cancelled_early(proxy, is_connected
     eventually(lambda: node_at(proxy).epoch is not epoch, "the detector gives its verdict")
 
 
-@pytest.mark.proof
 @simulated
 def test_broken_or_expired_connection_says_nothing_about_its_node(connect, proxy, node):
     r = connect(f"redis://{proxy.address},{node.host}:{node.port}")
@@ -235,7 +125,6 @@ def test_broken_or_expired_connection_says_nothing_about_its_node(connect, proxy
     assert (proxy.connection_count, node_at(proxy).failed_s) == (3, -math.inf)
 
 
-@pytest.mark.proof
 @simulated
 def test_blocked_threads_share_one_probe_connection_which_ends_with_them(proxy, direct):
     count = 2 * HANDSHAKES_MAX
@@ -255,7 +144,6 @@ def test_blocked_threads_share_one_probe_connection_which_ends_with_them(proxy, 
     eventually(lambda: direct.info("clients")["connected_clients"] == 1, "all are closed")
 
 
-@pytest.mark.proof
 @simulated
 def test_handshakes_of_threads_are_bounded(proxy):
     count, proxy.is_silent = 2 * HANDSHAKES_MAX, True
@@ -277,7 +165,6 @@ def test_handshakes_of_threads_are_bounded(proxy):
         assert sorted(write.result() for write in writes) == [*range(1, count + 1)]
 
 
-@pytest.mark.proof
 @simulated
 def test_blocked_pop_gets_the_element_that_went_to_a_dead_connection(connect, proxy, direct):
     r = connect(f"redis://{proxy.address}", silence_timeout=SILENCE_S, failover_timeout=1e6)
@@ -292,7 +179,6 @@ def test_blocked_pop_gets_the_element_that_went_to_a_dead_connection(connect, pr
         assert r.blpop("queue", 0)[1] == b"job"
 
 
-@pytest.mark.proof
 @simulated
 def test_subscriber_notices_that_messages_go_to_a_dead_connection(connect, proxy, direct):
     pubsub = connect(f"redis://{proxy.address}", silence_timeout=SILENCE_S).pubsub()
@@ -308,7 +194,6 @@ def test_subscriber_notices_that_messages_go_to_a_dead_connection(connect, proxy
     assert message["type"] == "subscribe"
 
 
-@pytest.mark.proof
 @simulated
 def test_long_reply_that_keeps_arriving_is_not_asked_for_again(connect, proxy, direct):
     direct.rpush("list", *range(1000))
@@ -325,7 +210,6 @@ def test_long_reply_that_keeps_arriving_is_not_asked_for_again(connect, proxy, d
     assert sum(b"LRANGE" in data for data in proxy.received) == 1
 
 
-@pytest.mark.proof
 @simulated
 def test_blocked_event_loop_is_not_held_against_the_node(proxy):
     """The loop is blocked past the timeout of the first attempt to connect."""
@@ -344,7 +228,6 @@ def test_blocked_event_loop_is_not_held_against_the_node(proxy):
     assert nodes.shared_node(("127.0.0.1", proxy.port)).failed_s < 0
 
 
-@pytest.mark.proof
 @simulated
 def test_task_that_has_caught_its_cancellation_can_block(proxy):
     async def call():
@@ -358,7 +241,6 @@ def test_task_that_has_caught_its_cancellation_can_block(proxy):
     assert asyncio.run(call()) is None
 
 
-@pytest.mark.proof
 @simulated
 def test_connection_that_is_returned_with_a_reply_due_is_closed(connect, proxy):
     r = connect(f"redis://{proxy.address}")

@@ -1,0 +1,116 @@
+"""How ``kvstore.redis`` judges a silence and queues its handshakes, without I/O."""
+
+from __future__ import annotations
+
+from unittest import mock
+
+import pytest
+
+from kvstore.failover import handshakes, nodes, outage, silence
+from kvstore.failover.handshakes import HANDSHAKES_MAX, HANDSHAKES_MIN
+from kvstore.failover.outage import Outage
+from kvstore.failover.silence import Silence
+
+IDLE, BUSY, GONE = [0, 10, 10, -1], [1, 10, 10, -1], []
+
+
+class Clock:
+    """Stands in for ``now_s``."""
+
+    def __init__(self):
+        self.time_s = 0.0
+
+    def __call__(self):
+        return self.time_s
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    clock = Clock()
+    monkeypatch.setattr(silence, "now_s", clock)
+    monkeypatch.setattr(outage, "now_s", clock)
+    return clock
+
+
+@pytest.mark.parametrize(
+    ("awaits_reply", "reports", "is_dead"),
+    [
+        (True, [IDLE], False),  # the reply may be in flight
+        (True, [IDLE, IDLE], True),
+        (True, [GONE, GONE], True),
+        (True, [BUSY, BUSY, BUSY], False),
+        (True, [BUSY, [0, 10, 20, -1], [0, 10, 20, -1]], True),
+        (True, [IDLE, BUSY, IDLE], False),
+        (True, [IDLE, [0, 20, 10, -1], [0, 30, 10, -1]], False),  # a long request is arriving
+        (True, [None, None, None], False),  # another node behind a load balancer
+        (False, [IDLE, IDLE, IDLE], False),  # a subscriber without messages
+        (False, [[0, 10, 20, 1500], [0, 10, 20, 2500]], False),  # its last message has arrived
+        (False, [[0, 10, 20, 500], [0, 10, 20, 1500]], True),
+        (False, [GONE, GONE], True),
+    ],
+)
+def test_connection_is_dead_if_its_node_owes_it_nothing(clock, awaits_reply, reports, is_dead):
+    watched = Silence(0, timeout_s=2, awaits_reply=awaits_reply)
+    for report in reports:
+        clock.time_s += 1
+        watched.add(report, clock())
+
+    assert watched.is_dead is is_dead
+
+
+def test_outage_does_not_count_the_time_in_which_the_process_was_stopped(clock):
+    outage = Outage(nodes.Cluster([]))
+    for took_s in (1, 3600, 1):
+        outage.begin_wait(1)
+        clock.time_s += took_s
+
+    assert 3 <= outage.elapsed_s < 3.5
+
+
+def begun(turns):
+    return [number for number, turn in enumerate(turns) if turn.began_s is not None]
+
+
+def test_handshakes_start_slowly_and_those_with_a_request_go_first():
+    queue = handshakes.Handshakes()
+    turns = [handshakes.Turn(queue) for _ in range(200)]
+    for number, turn in enumerate(turns):
+        queue.join(turn, has_request=number >= 10)
+    assert begun(turns) == [0, 1, 2, 3]
+
+    queue.leave(turns[0])
+    assert begun(turns) == [0, 1, 2, 3, 10, 11]
+    queue.on_request(turns[7])
+    for turn in turns[10:100]:
+        queue.leave(turn)
+    assert len(begun(turns)) == 91 + HANDSHAKES_MAX
+    for turn in turns[100:172]:
+        queue.leave(turn)
+    assert begun(turns)[:6] == [0, 1, 2, 3, 7, 10]
+
+
+def test_nobody_waits_for_a_turn_that_can_not_end_meanwhile():
+    cluster = nodes.Cluster([])
+    queue = cluster.handshakes(is_blocking=True)
+    turns = [handshakes.Turn(queue) for _ in range(2 * HANDSHAKES_MIN)]
+    for turn in turns:
+        queue.join(turn, has_request=True, is_blocking=True)
+
+    assert len(begun(turns)) == len(turns)  # they are of one thread
+    assert cluster.handshakes(is_blocking=False) is not queue
+    with mock.patch("os.getpid", return_value=-1):
+        assert cluster.handshakes(is_blocking=True) is not queue
+
+
+def test_turn_that_was_never_ended_makes_way(clock, monkeypatch):
+    monkeypatch.setattr(handshakes, "now_s", clock)
+    queue = handshakes.Handshakes()
+    turns = [handshakes.Turn(queue) for _ in range(HANDSHAKES_MIN + 1)]
+    for turn in turns:
+        queue.join(turn, has_request=True)
+
+    queue.end_overdue()
+    clock.time_s = handshakes.TURN_S_MAX + 1
+    queue.end_overdue()
+
+    assert turns[-1].began_s == clock()
