@@ -181,6 +181,7 @@ MUTANTS: Final = (
         "        if (batch, attempt, position) < (session.batch, session.attempt, session.done_count):\n",
         "        if (batch, position) < (session.batch, session.done_count):\n",
         "tests/kvstore/state/test_batch_sessions.py::test_fence_ends_earlier_attempts_and_keeps_their_replies",
+        seed=11,
     ),
     Mutant(
         "floor-stays",
@@ -197,6 +198,7 @@ MUTANTS: Final = (
         "            self._discard_replies(oldest)\n",
         "            self._drop(oldest)\n",
         "tests/kvstore/state/test_batch_sessions.py::test_nodes_that_keep_different_replies_have_one_state",
+        seed=3,
     ),
     Mutant(
         "floor-not-saved",
@@ -205,6 +207,7 @@ MUTANTS: Final = (
         "            self._dirty.touch(FLOOR_ROW)\n",
         "",
         "tests/kvstore/state/test_batch_sessions.py::test_sessions_and_floor_survive_a_restart",
+        seed=9,
     ),
     Mutant(
         "fenced-sets-applied",

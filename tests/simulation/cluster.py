@@ -21,6 +21,7 @@ Rule 4: in every fourth history one server is a witness. Its store stays empty.
     members.py      servers that join, leave, and lose their disks
     clients.py      requests, and what clients saw
     pipelines.py    clients that send several writes at once
+    batch_clients.py  clients with batch sessions
     service.py      the part of a server that answers clients
     callers.py      the part that serves clients whoever leads
     audit.py        the part that compares states
@@ -66,6 +67,7 @@ from raft.core.messages import (
 from raft.core.ready import RaftConfig, Ready, Role
 from raft.requests.read_index import Lease
 from tests.raft.support.raft_servers import Readers, SimDisk, SimState, membership
+from tests.simulation.batch_clients import BatchClients
 from tests.simulation.clients import Clients
 from tests.simulation.clocks import Clocks, SimClock, WallClock
 from tests.simulation.faults import Faults
@@ -293,6 +295,7 @@ class SimCluster(World):
         self.clients = Clients(self)
         self.service = Service(self)
         self.pipelines = Pipelines(self)
+        self.batch_clients = BatchClients(self)
         self.ledger = Ledger(self, StoredRows(), 0)
         self.faults = Faults(self)
         self.audits = HashChecks(self)
@@ -602,14 +605,16 @@ class SimCluster(World):
         if server.begun is None:
             server.begun = server.store.apply_steps(entry.index, entry.data)
         writes = decode_payload(entry.data)[1]
-        for _, argv in writes[len(server.results) :]:
+        for envelope, argv in writes[len(server.results) :]:
             if server.results and self.chance(self.fault_rates.long_entry):
                 self.counts["entries left half applied"] += 1
                 return False
             self.invariants.before_command(server, argv)
+            self.batch_clients.before_command(server)
             result = next(server.begun)
             self.invariants.after_command(server, argv, result)
             self.ledger.on_command(server, entry, argv, result[0])
+            self.batch_clients.on_command(server, (envelope, argv), result[0])
             server.results.append(result)
         assert next(server.begun, None) is None, "an entry has more results than commands"
         server.begun = None

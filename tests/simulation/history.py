@@ -8,6 +8,7 @@
    answers. Then the cluster has to master six trials, one after another: a follower is cut off and
    returns, one server's state differs, a leader with a lease is mistaken for dead, leaders are
    lost, leaders come and go while plain clients write, all servers restart.
+4. In some histories, clients with batch sessions then write through more changes of the leader.
 
 Rule: nothing here waits without a limit. "Soon" is a number of election timeouts.
 
@@ -21,6 +22,7 @@ from collections import Counter
 from collections.abc import Callable
 from typing import cast
 
+from kvstore.version import BATCH_SESSIONS_LEVEL
 from raft.core.entries import EntryKind, HardState
 from raft.core.membership import MemberId, Membership
 from raft.core.ready import Role
@@ -45,6 +47,7 @@ LULL_TICKS_MAX = 10_000
 LEADERS_LOST = 3
 CHANGES = 8  # of the leader, while plain clients write
 WRITERS = 10
+BATCHES_CHANCE = 0.3  # that a history ends with batch sessions
 
 
 class History(SimCluster):
@@ -79,6 +82,7 @@ class History(SimCluster):
         self._restart_all()
         self.invariants.check_timeouts()
         self._step_all_clocks()
+        self._resume_batches()
         self.counts["steps"] = self.steps
         return self.counts
 
@@ -404,3 +408,24 @@ class History(SimCluster):
             lambda: leader.store.cluster_level.clock_offset_ms > offset_ms + HOUR_MS / 2,
             "no new offset after all clocks were stepped",
         )
+
+    def _resume_batches(self) -> None:
+        """Clients with batch sessions go on while leaders change and servers crash."""
+        levels = [leader.store.cluster_level.level for leader in self.leaders()]
+        if min(levels, default=0) < BATCH_SESSIONS_LEVEL or not self.chance(BATCHES_CHANCE):
+            return
+        self.fault_rates = CALM._replace(
+            drop=0.02, duplicate=0.1, slow=0.05, slow_ticks=4, late=0.2, long_entry=0.1
+        )
+        with self.batch_clients.running():
+            for _ in range(CHANGES):
+                self.run_until(self.now + self.rng.uniform(10, 50))
+                if self.servers and self.chance(0.3):
+                    self.crash_for_a_while(self.servers[self.rng.choice(sorted(self.servers))])
+                else:
+                    self.faults.change_leader()
+            self.batch_clients.are_stopped = True
+            self._calm_down()
+            self._await_leader(max(0, self.last_arrival - self.now))
+            self._wait(4 * REST_TIMEOUTS, lambda: self.batch_clients.are_idle, "a batch never ends")
+            self._settle()
