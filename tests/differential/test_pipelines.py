@@ -16,7 +16,7 @@ from kvstore.service.fair_queue import FairQueue
 from kvstore.testing import Cluster
 from tests.differential.pipelines import begin, compare, difference, play
 from tests.differential.servers import Address, our_server, redis_server
-from tests.support.cluster import ENDLESS_TIMERS
+from tests.support.cluster import NO_ELECTIONS
 
 
 @pytest.fixture
@@ -75,7 +75,7 @@ def test_pipelines_are_answered_as_by_redis(ours: Address, tmp_path: Path) -> No
 def test_pipelines_of_several_clients_are_answered_as_those_of_one(ours: Address) -> None:
     """At the primary, and at the secondaries."""
     clients = range(4)
-    with Cluster(args=ENDLESS_TIMERS) as cluster, ThreadPoolExecutor(4) as threads:
+    with Cluster(args=NO_ELECTIONS) as cluster, ThreadPoolExecutor(4) as threads:
         addresses = [(node.host, node.port) for node in cluster.nodes]
         primary = addresses[cluster.nodes.index(cluster.primary())]
         for seed in range(200, 210):

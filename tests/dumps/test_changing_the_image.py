@@ -52,7 +52,7 @@ from tests.dumps.test_replay import (
     write,
 )
 from tests.dumps.test_servers import PROGRAMS
-from tests.support.cluster import SHORT_TIMERS, WAIT_TIMEOUT_S, Process, RespConnection, eventually
+from tests.support.cluster import STEADY_TIMERS, WAIT_TIMEOUT_S, Process, RespConnection, eventually
 from tests.support.program import ROOT
 
 OWN_DUMP: Final = b"REDIS0010\xfe\0\0\1k\1v\xff" + bytes(8)  # as SAVE writes it
@@ -296,7 +296,7 @@ def started(directory: Path, *directives: str, flags: tuple[str, ...] = ()) -> I
     """A node's process, with its ``port``. It is killed at the end."""
     (port,) = find_free_ports(1)
     conf = conf_of(directory, f"port {port}", *directives)
-    process: Any = Process(directory, conf, *flags, *SHORT_TIMERS, HOME=str(directory.parent))
+    process: Any = Process(directory, conf, *flags, *STEADY_TIMERS, HOME=str(directory.parent))
     process.port = port
     try:
         yield process

@@ -13,7 +13,7 @@ from kvstore.manager.ports import find_free_ports
 from kvstore.server.listener import TCPServer
 from raft.util.clock import REAL_CLOCK
 from tests.raft.support.clock import SteppedClock
-from tests.support.cluster import SHORT_TIMERS, Cluster
+from tests.support.cluster import STEADY_TIMERS, Cluster
 from tests.support.fake_cluster import FakeCluster
 from tests.support.prompt_node import PromptNode, serving
 from tests.support.single_node import SingleNode
@@ -74,14 +74,14 @@ def start(tmp_path: Path) -> Iterator[Callable[..., SingleNode]]:
 @pytest.fixture(scope="module")
 def shared_trio() -> Iterator[Cluster]:
     """Three nodes for all tests of a module."""
-    with Cluster(*SHORT_TIMERS) as cluster:
+    with Cluster(*STEADY_TIMERS) as cluster:
         yield cluster
 
 
 @pytest.fixture(scope="module")
 def shared_refusing_trio() -> Iterator[Cluster]:
     """Three nodes for all tests of a module, of which only the primary serves clients."""
-    with Cluster(*SHORT_TIMERS, "--secondaries", "refuse") as cluster:
+    with Cluster(*STEADY_TIMERS, "--secondaries", "refuse") as cluster:
         yield cluster
 
 

@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 
 from kvstore.settings.address import Address
-from tests.support.cluster import SHORT_TIMERS, Cluster
+from tests.support.cluster import STEADY_TIMERS, Cluster
 
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:
-    with Cluster(*SHORT_TIMERS) as cluster:
+    with Cluster(*STEADY_TIMERS) as cluster:
         yield cluster
 
 

@@ -19,7 +19,7 @@ from kvstore.manager.ports import find_free_ports
 from kvstore.progress_reports import ManagerError, silent
 from kvstore.protocol.replies import OK, Reply
 from kvstore.settings.parsing import parse_settings
-from tests.support.cluster import SHORT_TIMERS, Cluster, Process, ask, eventually
+from tests.support.cluster import SHORT_TIMERS, STEADY_TIMERS, Cluster, Process, ask, eventually
 
 ADMIN = "user admin on >hunter2 ~* &* +@all\n"
 HASHED = f"user admin on #{hash_password(b'hunter2')} ~* &* +@all\n"
@@ -83,7 +83,7 @@ def test_file_seeds_a_new_cluster_and_never_overwrites_later_changes(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path.write_text(FILE)
-    with Cluster(*SHORT_TIMERS, f"--acl-file={path}", witness=True) as cluster:
+    with Cluster(*STEADY_TIMERS, f"--acl-file={path}", witness=True) as cluster:
         for node_id in ("node1", "node2"):
             assert ask_as(cluster, node_id, "", "GET app:1") == "NOAUTH"
             assert ask_as(cluster, node_id, "app hunter3", "SET app:1 a") == OK
@@ -112,7 +112,7 @@ def test_file_seeds_a_new_cluster_and_never_overwrites_later_changes(
 def test_node_whose_state_lacks_the_users_admits_nobody(path: Path) -> None:
     """Without a majority it can't apply its log, and it has saved nothing yet."""
     path.write_text(FILE)
-    with Cluster(*SHORT_TIMERS, f"--acl-file={path}", nodes=2) as cluster:
+    with Cluster(*STEADY_TIMERS, f"--acl-file={path}", nodes=2) as cluster:
         cluster.kill(*cluster.node_ids)
         for file in cluster.node("node2").directory.glob("state.db*"):
             file.unlink()

@@ -28,7 +28,7 @@ from kvstore.manager.migration.preflight import PreflightReport, unreachable_tar
 from kvstore.manager.migration.target_store import TargetStore
 from kvstore.progress_reports import ManagerError
 from kvstore.protocol.slot_map import SLOTS
-from tests.support.cluster import SHORT_TIMERS, Cluster, eventually
+from tests.support.cluster import STEADY_TIMERS, Cluster, eventually
 from tests.support.rdb_values import VALUES
 from tests.support.real_redis import real_redis
 
@@ -159,7 +159,7 @@ def test_migration_when_nothing_can_be_printed_then_that_changes_nothing(
 
 @pytest.fixture(scope="module")
 def nodes() -> Iterator[Cluster]:
-    with Cluster(*SHORT_TIMERS) as cluster:
+    with Cluster(*STEADY_TIMERS) as cluster:
         yield cluster
 
 

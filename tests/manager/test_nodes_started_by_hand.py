@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.manager.ports import find_free_ports
-from tests.support.cluster import SHORT_TIMERS, WAIT_TIMEOUT_S, Process
+from tests.support.cluster import STEADY_TIMERS, WAIT_TIMEOUT_S, Process
 from tests.support.program import ROOT
 
 
@@ -35,7 +35,7 @@ def test_status_shows_them_stop_stops_them_and_start_resumes_them(tmp_path: Path
                 "--join",
                 f"127.0.0.1:{ports[0]}",
             )
-            nodes.append(Process(tmp_path, *flags, *SHORT_TIMERS, *["--primary"] * (number == 1)))
+            nodes.append(Process(tmp_path, *flags, *STEADY_TIMERS, *["--primary"] * (number == 1)))
             stack.callback(nodes[-1].popen.kill)
         stack.callback(run, "--action", "stop", *here)
 
@@ -51,6 +51,6 @@ def test_status_shows_them_stop_stops_them_and_start_resumes_them(tmp_path: Path
         assert run("--action", "stop", *here).returncode == 0
         assert [each.exit_status() for each in nodes] == [0] * 3
 
-        assert run("--action", "start", *here, "--", *SHORT_TIMERS).returncode == 0
+        assert run("--action", "start", *here, "--", *STEADY_TIMERS).returncode == 0
         after = json.loads(run("--action", "status", "--json", *here).stdout)
         assert (after["healthy"], after["cluster_id"]) == (True, before["cluster_id"])

@@ -23,7 +23,7 @@ from kvstore.manager.node_client import query_node
 from kvstore.manager.ports import find_free_ports
 from kvstore.manager.remote_cluster import ClusterOperator
 from kvstore.settings.config import EXIT_CONFIG, EXIT_REMOVED
-from tests.support.cluster import ENDLESS_TIMERS, SHORT_TIMERS, WAIT_TIMEOUT_S, Cluster, eventually
+from tests.support.cluster import ENDLESS_TIMERS, STEADY_TIMERS, WAIT_TIMEOUT_S, Cluster, eventually
 
 pytestmark = pytest.mark.cluster
 
@@ -217,7 +217,7 @@ def test_stop_when_a_client_holds_a_connection_then_all_nodes_exit_cleanly(clust
 def test_backup_when_all_is_lost_then_a_new_cluster_has_every_key(tmp_path: Path):
     """Even the last write before the backup. The old nodes cannot join."""
     path = tmp_path / "backup.kv"
-    with Cluster(*SHORT_TIMERS) as cluster, cluster.client() as client:
+    with Cluster(*STEADY_TIMERS) as cluster, cluster.client() as client:
         old = cluster.manager.status()
         for number in range(500):
             client.set(f"held:{number}", number)
@@ -229,7 +229,7 @@ def test_backup_when_all_is_lost_then_a_new_cluster_has_every_key(tmp_path: Path
         held = {number: client.gets(f"held:{number}") for number in range(500)}
     assert "keys, the state after entry" in verify(path)
 
-    with closing(Cluster(*SHORT_TIMERS)) as restored:
+    with closing(Cluster(*STEADY_TIMERS)) as restored:
         restored.manager.restore(path, report=silent)
         with restored.client() as client:
             assert {number: client.gets(f"held:{number}") for number in range(500)} == held
@@ -249,7 +249,7 @@ def test_backup_when_all_is_lost_then_a_new_cluster_has_every_key(tmp_path: Path
 def test_survivor_backup_when_two_of_three_are_lost_then_has_every_acknowledged_write(tmp_path):
     """The survivor does not know what is committed, and has applied nothing since its restart."""
     path = tmp_path / "rescued.kv"
-    with Cluster(*SHORT_TIMERS) as cluster:
+    with Cluster(*STEADY_TIMERS) as cluster:
         with cluster.client() as client:
             for number in range(RESCUED_WRITES):
                 assert client.set(f"key:{number}", number)
@@ -272,7 +272,7 @@ def test_survivor_backup_when_two_of_three_are_lost_then_has_every_acknowledged_
         after = query_node(address, "STATUS")
         assert (after["keys"], after["last_index"]) == (survivor["keys"], survivor["last_index"])
 
-    restored = ClusterManager(3, None, tmp_path / "data", SHORT_TIMERS)
+    restored = ClusterManager(3, None, tmp_path / "data", STEADY_TIMERS)
     try:
         restored.restore(path, report=output.append)
         with KVStoreClient(map(str, restored.addresses)) as client:
@@ -288,7 +288,7 @@ def test_survivor_backup_when_two_of_three_are_lost_then_has_every_acknowledged_
 
 def test_in_memory_node_when_it_dies_then_comes_back_as_a_new_member(tmp_path: Path):
     """No write is lost while a majority lives. After a stop of all, only a backup has the data."""
-    with Cluster("--in-memory", *SHORT_TIMERS) as cluster:
+    with Cluster("--in-memory", *STEADY_TIMERS) as cluster:
         victim = cluster.secondaries()[0]
         old = cluster.manager.status().member(victim)
         with writing(cluster):

@@ -22,7 +22,7 @@ from kvstore.manager.timestamps import format_time
 from kvstore.progress_reports import ManagerError, silent
 from kvstore.state.snapshots import load_state_from_db_file
 from tests.kvstore.state.test_point_in_time import write_backup
-from tests.support.cluster import SHORT_TIMERS, Cluster
+from tests.support.cluster import STEADY_TIMERS, Cluster
 from tests.support.member_directories import AHEAD_MS, entries, second, write_member
 
 KEYS: Final = 3000
@@ -44,7 +44,7 @@ def write(client: KVStoreClient, first: int, end: int) -> None:
 @pytest.fixture(scope="module")
 def accident(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Accident]:
     """The log is so short that most of what is written leaves it at once."""
-    with Cluster(*SHORT_TIMERS, "--backup-every=1h", "--max-log=1MiB") as cluster:
+    with Cluster(*STEADY_TIMERS, "--backup-every=1h", "--max-log=1MiB") as cluster:
         cluster.eventually(
             lambda: all(
                 (cluster.status(n) or {}).get("restorable_since_ms") for n in cluster.node_ids

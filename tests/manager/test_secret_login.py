@@ -15,7 +15,7 @@ from kvstore.manager.manager import SERVER_SCRIPT
 from kvstore.manager.node_client import current_login, use_cluster_secret, use_login
 from kvstore.progress_reports import silent
 from tests.raft.support.certificates import make_certificates
-from tests.support.cluster import CLIENT_S, SHORT_TIMERS, Cluster
+from tests.support.cluster import CLIENT_S, STEADY_TIMERS, Cluster
 from tests.support.older_server import older_program
 
 SECRET, REPAIR = "--cluster-secret-file=secret", "repair.acl"
@@ -31,7 +31,7 @@ def flags(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[str
     Path(REPAIR).write_text('user admin on >found ~* &* +@all (%R~"a* +get)\n')
     Path("secret").write_text("the secret of the nodes of this test\n")
     login = current_login()
-    yield *SHORT_TIMERS, f"--acl-file={tmp_path}/users.acl", SECRET
+    yield *STEADY_TIMERS, f"--acl-file={tmp_path}/users.acl", SECRET
     use_login(login)
     use_cluster_secret(None)
 

@@ -20,7 +20,7 @@ from kvstore.manager.manager import SERVER_SCRIPT
 from kvstore.manager.ports import find_free_ports
 from kvstore.protocol.replies import Reply
 from kvstore.settings.address import Address
-from tests.support.cluster import ANSWER_S, ENDLESS_TIMERS, Cluster, RespConnection, eventually
+from tests.support.cluster import ANSWER_S, NO_ELECTIONS, Cluster, RespConnection, eventually
 from tests.support.proxy import ProxyProcess
 
 PASSWORD: Final = "a-long-password"
@@ -51,7 +51,7 @@ class Nodes:
     proxy_type = ProxyProcess
 
     def __init__(self, *flags: str, server_script: Path = SERVER_SCRIPT) -> None:
-        flags = *ENDLESS_TIMERS, *FLAGS, f"--http-port={find_free_ports(3)[0]}", *flags
+        flags = *NO_ELECTIONS, *FLAGS, f"--http-port={find_free_ports(3)[0]}", *flags
         self.cluster = Cluster(*flags, server_script=server_script)
 
     def __enter__(self) -> Self:

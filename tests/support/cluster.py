@@ -46,10 +46,18 @@ Answer = dict[str, Any]
 ANSWER_S: Final = 30.0
 # A client leaves a node that is silent for a third of this.
 CLIENT_S: Final = 30.0
-# An election takes a second at most, and a busy machine may still miss four heartbeats.
+# For tests that are not about elections: a node may stall for seconds on a busy machine, and stays
+# the primary. One that is killed is replaced at once all the same.
+STEADY_TIMERS: Final = (
+    *("--heartbeat-interval", "0.2", "--election-timeout", "4-5"),
+    *("--early-failover", "no"),
+)
+# For tests that wait for a timeout. A busy machine may cause further elections, which they must bear.
 SHORT_TIMERS: Final = ("--heartbeat-interval", "0.2", "--election-timeout", "1.0-1.6")
-# No election timeout passes while a test waits, so no election is caused by silence.
+# No election timeout passes while a test waits. Early failover still replaces a silent primary.
 ENDLESS_TIMERS: Final = ("--heartbeat-interval", "0.2", "--election-timeout", "600-900")
+# The primary stays for as long as its process lives.
+NO_ELECTIONS: Final = (*ENDLESS_TIMERS, "--early-failover", "no")
 
 
 def _is_suspended(pid: int) -> bool:

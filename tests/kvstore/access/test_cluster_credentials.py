@@ -13,7 +13,7 @@ from kvstore.errors import KVError
 from kvstore.manager.manager import SERVER_SCRIPT
 from kvstore.progress_reports import silent
 from kvstore.protocol.replies import OK
-from tests.support.cluster import SHORT_TIMERS, Cluster, Process, eventually
+from tests.support.cluster import SHORT_TIMERS, STEADY_TIMERS, Cluster, Process, eventually
 from tests.support.older_server import older_program
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
@@ -45,9 +45,9 @@ def test_password_when_one_node_still_takes_it_then_that_node_is_named(tmp_path:
     shared, own = tmp_path / "shared", tmp_path / "own"
     shared.write_text("new\nold\n")
     own.write_text("new\nold\n")
-    with Cluster(*SHORT_TIMERS, f"--password-file={shared}") as cluster:
+    with Cluster(*STEADY_TIMERS, f"--password-file={shared}") as cluster:
         cluster.kill("node3")
-        flags = *cluster.node("node3").flags, *SHORT_TIMERS, f"--password-file={own}"
+        flags = *cluster.node("node3").flags, *STEADY_TIMERS, f"--password-file={own}"
         process = Process(tmp_path, *flags)
         try:
             shared.write_text("new\n")
@@ -134,7 +134,7 @@ def test_acl_file_when_it_is_edited_then_is_a_problem_until_the_users_follow(
     path = tmp_path / "users.acl"
     lines = "user {} on >a ~* +get\n".format
     path.write_text(ADMIN + lines("changed") + lines("edited") + lines("removed"))
-    with Cluster(*SHORT_TIMERS, f"--acl-file={path}", nodes=2) as cluster:
+    with Cluster(*STEADY_TIMERS, f"--acl-file={path}", nodes=2) as cluster:
         for name in ("changed", "removed", "own"):
             assert ask(cluster, "node2", "", f"ACL SETUSER {name} on resetpass >b") == OK
 

@@ -13,7 +13,7 @@ from cluster_manager import main
 from kvstore.cli import memory
 from kvstore.client.login import Login
 from kvstore.manager import node_client
-from tests.support.cluster import SHORT_TIMERS, Cluster
+from tests.support.cluster import STEADY_TIMERS, Cluster
 from tests.support.older_server import older_program
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
@@ -24,7 +24,7 @@ WITNESS = "node3"
 
 @pytest.fixture(scope="module")
 def shared_trio() -> Iterator[Cluster]:
-    with Cluster(*SHORT_TIMERS, witness=True) as cluster:
+    with Cluster(*STEADY_TIMERS, witness=True) as cluster:
         with cluster.resp(cluster.primary()) as client:
             client.ask("MSET", *(arg for n in range(3000) for arg in (f"user:{n}", "v")))
             client.ask("RPUSH", ODD_NAME, *["x" * 1000] * 500)

@@ -23,7 +23,7 @@ from kvstore.client.pool import (
 from kvstore.errors import BadRequestError, KVError, NoPrimaryError, OutcomeUnknownError
 from kvstore.protocol.replies import Reply
 from kvstore.state.store import KeyValueStore
-from tests.support.cluster import SHORT_TIMERS, WAIT_TIMEOUT_S, Cluster
+from tests.support.cluster import STEADY_TIMERS, WAIT_TIMEOUT_S, Cluster
 from tests.support.fake_cluster import (
     FakeCluster,
     FakeNode,
@@ -256,7 +256,7 @@ def test_view_when_a_learner_serves_another_machine_then_it_is_no_address_to_try
 def test_cluster_when_it_is_restored_under_running_clients_then_they_go_on(tmp_path: Path) -> None:
     """On real nodes: take a backup, write more, restore the backup."""
     silent: dict[str, Any] = {"report": lambda line: None, "progress": lambda line: None}
-    with Cluster(*SHORT_TIMERS) as cluster:
+    with Cluster(*STEADY_TIMERS) as cluster:
         addresses = [":".join(map(str, cluster.address(node))) for node in cluster.node_ids]
         with (
             KVStoreClient(addresses, timeout_s=WAIT_TIMEOUT_S) as one,

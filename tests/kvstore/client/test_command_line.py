@@ -20,13 +20,14 @@ from kvstore.client.repl import interact
 from kvstore.errors import OutcomeUnknownError
 from kvstore.settings.address import Address
 from kvstore.testing import Cluster
+from tests.support.cluster import STEADY_TIMERS
 
 pytestmark = pytest.mark.cluster
 
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:
-    with Cluster() as nodes:
+    with Cluster(3, args=STEADY_TIMERS) as nodes:
         yield nodes
 
 

@@ -16,7 +16,7 @@ from kvstore.client import Change, Changes, KVStoreClient
 from kvstore.errors import ChangesGoneError
 from kvstore.manager.ports import find_free_ports
 from tests.support.browser import CHROMIUM, Browser
-from tests.support.cluster import SHORT_TIMERS, Cluster
+from tests.support.cluster import STEADY_TIMERS, Cluster
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 
@@ -26,7 +26,7 @@ KILLS = int(os.environ.get("KV_TEST_KILLS", "8"))
 
 @pytest.fixture(scope="module")
 def shared_trio() -> Iterator[Cluster]:
-    with Cluster(*SHORT_TIMERS, f"--http-port={find_free_ports(3)[0]}") as cluster:
+    with Cluster(*STEADY_TIMERS, f"--http-port={find_free_ports(3)[0]}") as cluster:
         yield cluster
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.manager.manager import SERVER_SCRIPT
-from tests.support.cluster import ENDLESS_TIMERS, Cluster, RespConnection
+from tests.support.cluster import ENDLESS_TIMERS, NO_ELECTIONS, Cluster, RespConnection
 from tests.support.older_server import older_program
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
@@ -34,7 +34,7 @@ def _are_counted(asking: RespConnection) -> bool:
 
 
 def test_node_that_hangs_then_others_answer_without_it_and_wait_for_it_once() -> None:
-    with Cluster(*ENDLESS_TIMERS) as cluster, ExitStack() as stack:
+    with Cluster(*NO_ELECTIONS) as cluster, ExitStack() as stack:
         _listen_at_each(cluster, stack)
         hung = cluster.secondaries()[0]
         asking = [stack.enter_context(cluster.resp(name)) for name in cluster.others(hung)]

@@ -11,7 +11,7 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from kvstore.progress_reports import silent
-from tests.support.cluster import ANSWER_S, SHORT_TIMERS, WAIT_TIMEOUT_S, Cluster
+from tests.support.cluster import ANSWER_S, STEADY_TIMERS, WAIT_TIMEOUT_S, Cluster
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 
@@ -56,7 +56,7 @@ def await_progress(cluster: Cluster, applications: Sequence[Application]) -> Non
 
 def test_applications_at_learners_when_primaries_are_killed_repeatedly_then_see_no_error() -> None:
     """Each call is done once, and what one learner has answered, the other one shows."""
-    with Cluster(*SHORT_TIMERS) as cluster:
+    with Cluster(*STEADY_TIMERS) as cluster:
         voters = cluster.node_ids
         learners = ["beside1", "beside2"]
         for name in learners:

@@ -8,7 +8,7 @@ from itertools import islice
 import pytest
 
 from kvstore.testing import Cluster, Node
-from tests.support.cluster import ENDLESS_TIMERS, RespConnection, eventually
+from tests.support.cluster import NO_ELECTIONS, STEADY_TIMERS, RespConnection, eventually
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 
@@ -17,7 +17,7 @@ MESSAGES = 300
 
 def test_messages_when_published_then_listeners_at_all_nodes_get_them_in_order() -> None:
     """Cluster clients listen at any node that they know. One that is alone sends them away."""
-    with Cluster() as cluster, ExitStack() as stack:
+    with Cluster(3, args=STEADY_TIMERS) as cluster, ExitStack() as stack:
         primary = cluster.primary()
         listeners = {node: stack.enter_context(connect(node)) for node in cluster.nodes}
         for listener in listeners.values():
@@ -50,7 +50,7 @@ def test_messages_when_published_then_listeners_at_all_nodes_get_them_in_order()
 def test_primary_when_killed_then_subscribers_at_other_nodes_are_notified_of_the_new_one() -> None:
     """JedisSentinelPool, Lettuce and others go on only then."""
     with (
-        Cluster(args=[*ENDLESS_TIMERS, "--service-name=accounts"]) as cluster,
+        Cluster(args=[*NO_ELECTIONS, "--service-name=accounts"]) as cluster,
         ExitStack() as stack,
     ):
         old = cluster.primary()

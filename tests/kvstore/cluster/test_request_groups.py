@@ -12,7 +12,7 @@ import pytest
 from kvstore.errors import KVError
 from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import encode_request
-from tests.support.cluster import SHORT_TIMERS, Cluster, RespConnection
+from tests.support.cluster import STEADY_TIMERS, Cluster, RespConnection
 
 PUSH: Final = "return redis.call('RPUSH', KEYS[1], ARGV[1])"
 # Each pushes one more number.
@@ -111,7 +111,7 @@ def transfer_leadership(cluster: Cluster) -> None:
 def test_pipelines_when_the_primary_changes_then_each_write_is_done_once_and_in_order(
     fault: Callable[[Cluster], None],
 ) -> None:
-    with Cluster(*SHORT_TIMERS) as cluster:
+    with Cluster(*STEADY_TIMERS) as cluster:
         pushers = [Pusher(cluster, node_id) for node_id in cluster.node_ids]
 
         def go_on() -> None:

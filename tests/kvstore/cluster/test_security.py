@@ -22,7 +22,7 @@ from raft.core.messages import VoteRequest
 from raft.transport.frames import Hello, encode_handshake, encode_message
 from raft.transport.handshake import receive_handshake
 from tests.raft.support.certificates import make_certificates
-from tests.support.cluster import SHORT_TIMERS, Cluster
+from tests.support.cluster import STEADY_TIMERS, Cluster
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 
@@ -43,7 +43,7 @@ def flags(tmp_path: Path) -> tuple[str, ...]:
 def test_cluster_when_it_has_a_password_and_tls_then_clients_and_tools_work_through_a_failover(
     flags: tuple[str, ...], tmp_path: Path
 ) -> None:
-    with Cluster(*SHORT_TIMERS, *flags) as cluster:
+    with Cluster(*STEADY_TIMERS, *flags) as cluster:
         manager = cluster.manager
         primary = manager.status().primary
         assert primary is not None
@@ -79,7 +79,7 @@ def test_user_when_set_once_then_it_is_there_after_a_failover_a_restart_and_a_re
         with pytest.raises(redis.exceptions.NoPermissionError):
             client.get("b")
 
-    with Cluster(*SHORT_TIMERS) as cluster:
+    with Cluster(*STEADY_TIMERS) as cluster:
         primary = cluster.primary()
         with cluster.resp(primary) as operator:
             operator.ask("SET", "a:1", "x")
@@ -98,7 +98,7 @@ def test_user_when_set_once_then_it_is_there_after_a_failover_a_restart_and_a_re
 def test_node_when_it_has_another_secret_then_it_does_not_get_in(tmp_path: Path) -> None:
     for name in ("ours", "theirs"):
         (tmp_path / name).write_text(f"{name}: a secret of its own\n")
-    with Cluster(*SHORT_TIMERS, f"--cluster-secret-file={tmp_path / 'ours'}") as cluster:
+    with Cluster(*STEADY_TIMERS, f"--cluster-secret-file={tmp_path / 'ours'}") as cluster:
         node = cluster.node(cluster.secondaries()[0])
         cluster.kill(node.node_id)
         shutil.rmtree(node.directory)
@@ -116,7 +116,7 @@ def test_restart_when_the_password_changes_then_each_node_is_asked_with_its_own(
     """Until the last one has restarted, some have the old password and some the new one."""
     for name in ("old", "new"):
         (tmp_path / name).write_text(f"the {name} password\n")
-    with Cluster(*SHORT_TIMERS, f"--password-file={tmp_path / 'old'}") as cluster:
+    with Cluster(*STEADY_TIMERS, f"--password-file={tmp_path / 'old'}") as cluster:
         flags = [f"--password-file={tmp_path / 'new'}"]
         manager = type(cluster.manager)(None, None, cluster.manager.data_dir, flags)
         manager.restart(lambda _: None)
@@ -132,7 +132,7 @@ def test_unauthenticated_peer_when_it_reaches_the_peer_port_then_is_ignored(
 
     A node that has just started has not applied its log yet, and must know all the same.
     """
-    with Cluster(*SHORT_TIMERS) as cluster:
+    with Cluster(*STEADY_TIMERS) as cluster:
         target, other = cluster.secondaries()
         reported, them = cluster.status(target), cluster.status(other)
         assert reported is not None
@@ -173,7 +173,7 @@ def test_certificate_when_it_expires_then_the_cluster_keeps_running_warns_and_lo
     make(397)
     own = tmp_path / "localhost"
     flags = (f"--tls-cert={own}/node.pem", f"--tls-key={own}/node-key.pem")
-    with Cluster(*SHORT_TIMERS, *flags, f"--tls-ca={own}/ca.pem") as cluster:
+    with Cluster(*STEADY_TIMERS, *flags, f"--tls-ca={own}/ca.pem") as cluster:
         primary = cluster.manager.status().primary
         assert primary is not None
         port = cluster.node(primary).port

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.cluster import SHORT_TIMERS, Cluster
+from tests.support.cluster import STEADY_TIMERS, Cluster
 
 pytestmark = pytest.mark.cluster
 
@@ -28,7 +28,7 @@ def is_compacted(cluster: Cluster, node_id: str) -> bool:
 
 def test_log_when_much_is_written_then_it_does_not_grow_with_it() -> None:
     """And a restart of all finds every key, from the state and the log's tail."""
-    with Cluster(*SHORT_TIMERS, "--max-log", "1MiB") as cluster:
+    with Cluster(*STEADY_TIMERS, "--max-log", "1MiB") as cluster:
         with cluster.resp(cluster.primary()) as connection:
             for first in range(0, 10_000, 100):  # 5 MiB of log
                 pairs = [(f"key:{i}", f"{VALUE}{i}") for i in range(first, first + 100)]

@@ -15,7 +15,7 @@ import pytest
 
 from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import ReplyParser, encode_request
-from tests.support.cluster import SHORT_TIMERS, Cluster, RespConnection
+from tests.support.cluster import STEADY_TIMERS, Cluster, RespConnection
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 
@@ -174,7 +174,7 @@ class Readers:
 def test_cached_values_when_nobody_writes_any_more_then_all_are_the_present_ones() -> None:
     """The primary is killed in the middle of the third round. The readers notice nothing."""
     random = Random(2511)
-    with Cluster(*SHORT_TIMERS) as cluster, ExitStack() as stack, ThreadPoolExecutor(8) as threads:
+    with Cluster(*STEADY_TIMERS) as cluster, ExitStack() as stack, ThreadPoolExecutor(8) as threads:
         first = cluster.primary()
         nodes = cluster.others(first)
         writers = [stack.enter_context(cluster.resp(node)) for node in nodes]

@@ -27,7 +27,7 @@ from kvstore.text import manual_links
 from raft.core.membership import Identity, Member
 from raft.status import MemberStatus, NodeStatus
 from tests.kvstore.health.stage import provokes
-from tests.support.cluster import SHORT_TIMERS, Cluster, Process
+from tests.support.cluster import STEADY_TIMERS, Cluster, Process
 
 WITNESS = "node3"
 FULL = "node1", "node2"
@@ -36,13 +36,13 @@ FULL = "node1", "node2"
 @pytest.fixture(scope="module")
 def shared() -> Iterator[Cluster]:
     """No test changes who runs."""
-    with Cluster(*SHORT_TIMERS, f"--http-port={find_free_ports(3)[0]}", witness=True) as cluster:
+    with Cluster(*STEADY_TIMERS, f"--http-port={find_free_ports(3)[0]}", witness=True) as cluster:
         yield cluster
 
 
 @pytest.fixture
 def cluster() -> Iterator[Cluster]:
-    with Cluster(*SHORT_TIMERS, "--max-log=1MiB", witness=True) as cluster:
+    with Cluster(*STEADY_TIMERS, "--max-log=1MiB", witness=True) as cluster:
         yield cluster
 
 

@@ -25,7 +25,7 @@ from raft.core.membership import Identity, Member, MemberId
 from raft.core.ready import Role
 from raft.status import MemberStatus, NodeStatus
 from tests.raft.support.clock import SteppedClock
-from tests.support.cluster import ENDLESS_TIMERS, Cluster, eventually
+from tests.support.cluster import NO_ELECTIONS, Cluster, eventually
 from tests.support.prompt_node import PromptNode, RawClient, agree_on, client_of, serving
 from tests.support.states import write
 
@@ -307,7 +307,7 @@ def test_announcement_when_another_one_came_first_then_it_does_nothing(scene: Sc
 @pytest.mark.parametrize("leads", [False, True])
 def test_master_when_it_stops_then_another_one_is_advertised_and_not_before(leads: bool) -> None:
     """Silence causes no election here, so the others can only learn it from its exit."""
-    with Cluster(*ENDLESS_TIMERS) as cluster:
+    with Cluster(*NO_ELECTIONS) as cluster:
 
         def masters() -> set[int]:
             """The ports that the nodes name which run."""

@@ -11,13 +11,14 @@ from kvstore.protocol.keyless_command_checks import PROBE_TOKENS_MAX
 from kvstore.testing import Cluster
 from tests.kvstore.server.test_resume import Batch, Wire
 from tests.raft.support.waits import eventually
+from tests.support.cluster import STEADY_TIMERS
 
 pytestmark = pytest.mark.cluster
 
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:
-    with Cluster(3) as running:
+    with Cluster(3, args=STEADY_TIMERS) as running:
         yield running
 
 

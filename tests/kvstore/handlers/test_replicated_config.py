@@ -22,7 +22,7 @@ from kvstore.state.local.apply_observers import SystemKeyObserver
 from kvstore.state.system_keys import SETTINGS
 from kvstore.version import PROGRAM, SETTINGS_LEVEL
 from raft.core.entries import Entry, EntryKind
-from tests.support.cluster import SHORT_TIMERS, Cluster, ask
+from tests.support.cluster import STEADY_TIMERS, Cluster, ask
 from tests.support.prompt_node import PromptNode, RawClient, agree_on, client_of, serving
 
 
@@ -391,7 +391,7 @@ def test_setting_when_secondaries_refuse_clients_then_it_works_there_too(
 @pytest.mark.proof
 def test_setting_when_nodes_start_again_or_join_then_it_wins_over_their_flags() -> None:
     """And their logs say so."""
-    with Cluster(*SHORT_TIMERS, "--max-memory=1gb") as cluster:
+    with Cluster(*STEADY_TIMERS, "--max-memory=1gb") as cluster:
         await_level(cluster)
         first = clients_of(cluster)["node1"]
         first.config_set("maxmemory", "2gb", "notify-keyspace-events", "KEA")

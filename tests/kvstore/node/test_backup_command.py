@@ -27,7 +27,7 @@ from raft.core.membership import Identity
 from tests.kvstore.node.test_backup_schedule import status
 from tests.kvstore.server.http.test_server import fetch, url
 from tests.raft.support.clock import SteppedClock
-from tests.support.cluster import SHORT_TIMERS, Cluster
+from tests.support.cluster import STEADY_TIMERS, Cluster
 from tests.support.states import open_db
 
 OLD, NEW = "kv-20200101T000000Z-c.backup", "kv-20200102T000000Z-c.backup"
@@ -217,7 +217,7 @@ def test_node_copies_its_backup_and_reports_it_but_never_the_command(tmp_path: P
     code = "import shutil, sys; shutil.copy(sys.argv[2], sys.argv[1])"
     command = shlex.join([sys.executable, "-c", code, str(tmp_path / "off-site")])
     flags = ("--backup-every=1h", f"--backup-to={tmp_path}", f"--backup-command={command}")
-    with Cluster(*SHORT_TIMERS, *flags, f"--http-port={find_free_ports(3)[0]}") as cluster:
+    with Cluster(*STEADY_TIMERS, *flags, f"--http-port={find_free_ports(3)[0]}") as cluster:
         primary = cluster.primary()
 
         def row() -> NodeReport:

@@ -25,7 +25,7 @@ from kvstore.settings.config import EXIT_CONFIG
 from kvstore.settings.parsing import parse_settings
 from raft.core.membership import Identity, new_id
 from raft.storage.wal import ReplicationLog
-from tests.support.cluster import SHORT_TIMERS, Process, ask, eventually
+from tests.support.cluster import STEADY_TIMERS, Process, ask, eventually
 from tests.support.first_starts import decide
 from tests.support.program import ROOT
 
@@ -199,7 +199,7 @@ def test_cluster_whose_addresses_all_change_continues_as_the_message_says(
         for number, port in enumerate(ports):
             (machine := tmp_path / f"machine{number}").mkdir(exist_ok=True)
             own = f"--port={port}", "--bootstrap-expect=3", join, *flags[number]
-            processes.append(Process(machine, *own, *SHORT_TIMERS))
+            processes.append(Process(machine, *own, *STEADY_TIMERS))
         return processes[-3:]
 
     def at_primary(ports: list[int], line: str) -> dict[str, Any] | None:

@@ -9,6 +9,7 @@ import pytest
 from kvstore.testing import Cluster
 from tests.kvstore.proxy.application import Application, address_of
 from tests.kvstore.redis_client.proxy import Proxy as FaultyLink
+from tests.support.cluster import STEADY_TIMERS
 from tests.support.proxy import ProxyProcess
 
 
@@ -20,7 +21,7 @@ def stack():
 
 @pytest.fixture(scope="module")
 def cluster():
-    with Cluster(3) as running:
+    with Cluster(3, args=STEADY_TIMERS) as running:
         yield running
 
 

@@ -16,7 +16,7 @@ from kvstore.failover.sent_scripts import CONNECTION_SCRIPTS_MAX
 from kvstore.scripts.script_cache import sha_of
 from kvstore.testing import Cluster
 from tests.kvstore.proxy.application import CLOSED, packed
-from tests.support.cluster import ANSWER_S, eventually
+from tests.support.cluster import ANSWER_S, STEADY_TIMERS, eventually
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 
@@ -84,7 +84,7 @@ STATES = {
     ],
 )
 def test_state_holds_when_a_node_dies(start_proxy, connect, victim):
-    with Cluster(3) as own:
+    with Cluster(3, args=STEADY_TIMERS) as own:
         primary = own.primary()
         nodes = sorted(own.nodes, key=lambda each: (each is primary) != ("," in victim))
         connect(primary).ask("ACL SETUSER ann on nopass +@all ~*")

@@ -27,7 +27,7 @@ from kvstore.redis.options import login_options
 from tests.differential.servers import redis_server
 from tests.raft.support.certificates import make_certificates
 from tests.raft.support.waits import WAIT_TIMEOUT_S, eventually
-from tests.support.cluster import SHORT_TIMERS, Cluster
+from tests.support.cluster import STEADY_TIMERS, Cluster
 from tests.support.program import ROOT
 
 
@@ -399,7 +399,7 @@ def application(address, mode):
 def test_running_applications_survive_the_replacement_of_every_machine():
     """Busy, idle, blocked, subscribed and forked, with threads, asyncio and gevent."""
     modes, users = ("threads", "gevent"), ("idle", "blocked", "subscribed", "asyncio")
-    with Cluster(*SHORT_TIMERS) as cluster, ExitStack() as stack:
+    with Cluster(*STEADY_TIMERS) as cluster, ExitStack() as stack:
         first = cluster.address("node1")
         busy = stack.enter_context(kvstore.redis.from_url(f"redis://{first}?discover=true"))
         for user in users:

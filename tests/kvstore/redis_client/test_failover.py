@@ -26,6 +26,7 @@ from kvstore.redis import (
 from kvstore.scripts.script_cache import sha_of
 from kvstore.testing import Cluster
 from tests.raft.support.waits import WAIT_TIMEOUT_S, eventually
+from tests.support.cluster import STEADY_TIMERS
 from tests.support.program import ROOT
 
 pytestmark = pytest.mark.cluster
@@ -36,7 +37,7 @@ EXPIRED_BATCH = b"-EXPIRED the batch is older than a session that has been dropp
 
 @pytest.fixture(scope="module")
 def cluster():
-    with Cluster(3) as running:
+    with Cluster(3, args=STEADY_TIMERS) as running:
         yield running
 
 
@@ -578,8 +579,17 @@ def test_cancelled_write_leaves_no_reply_for_the_next_request(url, proxy, direct
 # ---- Real faults ----
 
 
+@pytest.fixture(scope="module")
+def electing_cluster():
+    """Three nodes that replace a silent primary within about a second."""
+    with Cluster(3) as running:
+        yield running
+
+
 @pytest.mark.parametrize("fault", ["kill", "freeze", "partition"])
-def test_threads_and_a_blocked_consumer_outlive_their_node(cluster, direct, fault):
+def test_threads_and_a_blocked_consumer_outlive_their_node(electing_cluster, fault):
+    cluster = electing_cluster
+    cluster.reset()
     own = cluster.primary()
     url = cluster.url.replace("//", f"//127.0.0.1:{own.port},")
     r = Redis.from_url(url, failover_timeout=WAIT_TIMEOUT_S)

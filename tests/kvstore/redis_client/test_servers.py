@@ -18,6 +18,7 @@ from kvstore.testing import Cluster
 from tests.differential.servers import redis_server
 from tests.raft.support.certificates import make_certificates
 from tests.raft.support.waits import eventually
+from tests.support.cluster import STEADY_TIMERS
 from tests.support.older_server import older_program
 
 pytestmark = pytest.mark.cluster
@@ -41,7 +42,7 @@ def cluster(tmp_path_factory, certificates):
         *(f"--password-file={password_file}", f"--tls-ca={certificates.authority}"),
         *(f"--tls-cert={certificates.certificate}", f"--tls-key={certificates.key}"),
     ]
-    with Cluster(3, args=args, node_args={"node3": ["--witness"]}) as running:
+    with Cluster(3, args=[*STEADY_TIMERS, *args], node_args={"node3": ["--witness"]}) as running:
         with Redis.from_url(running.url) as r:
             rules = "on", ">secret", "~app:*", "+incrby", "+get"
             r.execute_command("ACL", "SETUSER", "app", *rules)

@@ -15,6 +15,7 @@ from kvstore.protocol.resp import ReplyParser, encode_request
 from kvstore.state.batch_sessions import BATCH_REPLIES_BYTES_MAX
 from kvstore.testing import Cluster
 from tests.raft.support.waits import eventually
+from tests.support.cluster import STEADY_TIMERS
 
 pytestmark = pytest.mark.cluster
 
@@ -93,7 +94,7 @@ class Batch:
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:
-    with Cluster(3) as running:
+    with Cluster(3, args=STEADY_TIMERS) as running:
         yield running
 
 

@@ -17,6 +17,7 @@ import pytest
 from kvstore.protocol.resp import ReplyParser, encode_request
 from kvstore.testing import Cluster
 from tests.kvstore.server.test_resume import INCR_SCRIPT, Batch, Wire
+from tests.support.cluster import STEADY_TIMERS
 
 pytestmark = pytest.mark.cluster
 
@@ -228,7 +229,7 @@ def full_memory(ports: Sequence[int]) -> Iterator[None]:
 @pytest.fixture(scope="module")
 def cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
     # No election may disturb the plain execution.
-    with Cluster(3, args=[f"--replication={request.param}", "--election-timeout=5-8"]) as running:
+    with Cluster(3, args=[f"--replication={request.param}", *STEADY_TIMERS]) as running:
         yield running
 
 

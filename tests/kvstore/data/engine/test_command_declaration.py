@@ -17,7 +17,7 @@ from kvstore.data.engine.keyspace import Keyspace
 from kvstore.manager.manager import SERVER_SCRIPT
 from kvstore.protocol.replies import OK, Argv, Reply
 from kvstore.state.store import KeyValueStore
-from tests.support.cluster import SHORT_TIMERS, Cluster
+from tests.support.cluster import STEADY_TIMERS, Cluster
 from tests.support.program import ROOT, copy_program, run_program
 
 
@@ -194,7 +194,7 @@ def test_command_of_the_guide_when_added_to_one_file_then_is_everywhere(tmp_path
     script = "return redis.call('HSWAP', KEYS[1], 'a', 'b')"
 
     with (
-        Cluster(*SHORT_TIMERS, server_script=tmp_path / SERVER_SCRIPT.name) as cluster,
+        Cluster(*STEADY_TIMERS, server_script=tmp_path / SERVER_SCRIPT.name) as cluster,
         cluster.resp(cluster.secondaries()[0]) as client,
         cluster.resp(cluster.primary()) as feed,
     ):

@@ -24,7 +24,7 @@ from kvstore.feeds.client_sockets import reset_on_close
 from kvstore.keepalive import PROBE_INTERVAL_S
 from kvstore.protocol.replies import Reply
 from tests.raft.support.certificates import make_certificates
-from tests.support.cluster import SHORT_TIMERS, WAIT_TIMEOUT_S, Cluster, RespConnection
+from tests.support.cluster import STEADY_TIMERS, WAIT_TIMEOUT_S, Cluster, RespConnection
 from tests.support.proxy import ProxyProcess
 
 pytestmark = [
@@ -130,7 +130,7 @@ class Scene(NamedTuple):
 @pytest.fixture(scope="module")
 def scene() -> Iterator[Scene]:
     with ExitStack() as stack:
-        cluster = stack.enter_context(Cluster(*SHORT_TIMERS))
+        cluster = stack.enter_context(Cluster(*STEADY_TIMERS))
         primary, secondary = cluster.primary(), cluster.secondaries()[0]
         proxy = stack.enter_context(ProxyProcess([cluster.address(primary)]))
         addresses = {

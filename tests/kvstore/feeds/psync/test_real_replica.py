@@ -16,7 +16,7 @@ import redis
 
 from kvstore.testing import Cluster
 from tests.differential.servers import Address, redis_server
-from tests.support.cluster import WAIT_TIMEOUT_S, eventually
+from tests.support.cluster import STEADY_TIMERS, WAIT_TIMEOUT_S, eventually
 
 pytestmark = [
     *(pytest.mark.cluster, pytest.mark.proof),
@@ -121,7 +121,7 @@ def load(address: Address, name: str) -> None:
 
 @pytest.fixture
 def trio() -> Iterator[Cluster]:
-    with Cluster() as cluster:
+    with Cluster(3, args=STEADY_TIMERS) as cluster:
         yield cluster
 
 

@@ -24,7 +24,7 @@ from kvstore.text import manual_links
 from kvstore.text.units import format_bytes, format_latency
 from tests.kvstore.server.test_server import exchange
 from tests.support.browser import CHROMIUM, Browser
-from tests.support.cluster import SHORT_TIMERS, Cluster
+from tests.support.cluster import STEADY_TIMERS, Cluster
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 
@@ -32,7 +32,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 @pytest.fixture(scope="module")
 def shared_trio() -> Iterator[Cluster]:
     """The page of a node is as far from its client port as that of node1."""
-    with Cluster(*SHORT_TIMERS, f"--http-port={find_free_ports(3)[0]}") as cluster:
+    with Cluster(*STEADY_TIMERS, f"--http-port={find_free_ports(3)[0]}") as cluster:
         yield cluster
 
 
