@@ -34,17 +34,17 @@ test:  ## the fast tests, without server processes
 
 # Most proofs wait for server processes, so two modules at a time would leave a core idle. The order of the
 # modules is that of tests/conftest.py.
-proofs:  ## the long tests that CI runs after the README's command: seeds, mutants, crashes, power loss, fuzzing, operations
+proofs:  ## the long tests that CI runs after the README's command: see tests/ci_list.py
 	$(PYTHON) -m pytest -v -n 4 --no-loadscope-reorder -m "(slow or proof or cluster) and not acceptance and not exhaustive"
 
-exhaustive:  ## the rest of the sweeps that `make proofs` samples: mutants, seeds, damaged bytes
-	$(PYTHON) -m pytest -v -m "(slow or proof or cluster) and not acceptance and exhaustive"
+exhaustive:  ## all tests that CI leaves out; run it before a release
+	$(PYTHON) -m pytest -v --no-loadscope-reorder -m "(slow or proof or cluster) and not acceptance and exhaustive"
 
 SEED ?= 1
 races:  ## the fast tests while threads stall at random lines; SEED=2 for others; needs Python 3.12
 	$(PYTHON) -m pytest -p tests.support.stalls --stall-seed $(SEED) -n 10 --dist worksteal -m "not (slow or proof or cluster)"
 
-mutants:  ## do the tests notice stores that are broken on purpose?
+mutants:  ## do CI's tests notice stores that are broken on purpose?
 	$(PYTHON) -m tests.mutants
 
 SECONDS ?= 300

@@ -22,6 +22,7 @@ from kvstore.client import client
 from kvstore.client import pool as client_nodes
 from kvstore.client.login import Login
 from kvstore.manager.node_client import use_login
+from tests.ci_list import is_left_to_the_release
 from tests.raft.support.fixtures import restless_threads as restless_threads
 from tests.support.fake_cluster import Pauses
 from tests.support.node_forks import fork_server_pids
@@ -47,97 +48,21 @@ GRACE_S = 60.0
 # These modules take minutes, so they begin first: at the end, one would leave a core idle. Those that
 # mostly wait alternate with those that compute.
 LONGEST = (
+    "tests/mutants/test_mutants.py",
     "tests/offered/test_examples.py",
     "tests/test_on_a_mac.py",
     "tests/guides/test_guides.py",
-    "tests/chaos/test_chaos.py",
-    "tests/mutants/test_mutants.py",
-    "tests/chaos/test_early_failover.py",
-    "tests/simulation/test_simulation.py",
-    "tests/libraries/queues/test_queues.py",
     "tests/whole_system/test_seeds.py",
-    "tests/limits/test_matrix.py",
-    "tests/offered/test_todays_examples.py",
-    "tests/differential/test_differential.py",
-    "tests/request_paths/test_limits.py",
     "tests/test_readme.py",
+    "tests/mutants/test_table.py",
     "tests/test_packaging.py",
-)
-
-# With all their proofs, CI would pass its 30 minutes on a slow machine. So the seed chooses a third of these
-# modules and tests, and ``make exhaustive`` runs the others. Neighbours take about equally long, which balances
-# the thirds. A seeded sample within one of them must not be of a multiple of three: CI would miss most of it.
-ROTATING = (
-    "tests/request_paths/test_limits.py",
-    "tests/manager/test_manager.py",
-    "tests/libraries/queues/test_queues.py",
-    "tests/manager/test_members.py",
-    "tests/crash_points/test_disk_faults.py",
-    "tests/kvstore/cluster/test_large_values.py",
-    "tests/kvstore/state/test_state_db_damage.py",
-    "tests/kvstore/scripts/test_scheduler.py",
-    "tests/kvstore/server/test_server.py",
-    "tests/kvstore/cluster/test_snapshots.py",
-    "tests/manager/test_backup.py",
-    "tests/kvstore/node/test_host_checks.py",
-    "tests/chaos/test_upgrades.py",
-    "tests/kvstore/cluster/test_joining.py",
-    "tests/kvstore/health/test_matrix.py",
-    "tests/manager/test_operations.py",
-    "tests/kvstore/cluster/test_witness.py",
-    "tests/kvstore/state/test_memory_budget.py",
-    "tests/request_paths/test_reference_cycles.py",
-    "tests/differential/test_effects.py",
-    "tests/chaos/test_busy_primary.py",
-    "tests/manager/test_point_in_time.py",
-    "tests/manager/test_export_import.py",
-    "tests/offered/test_examples.py::test_commands_for_operators_succeed",
-    "tests/offered/test_examples.py::test_commands_for_several_machines_create_a_cluster",
-    "tests/offered/test_examples.py::test_recovery_from_one_disk_and_a_restore_on_three_machines",
-    "tests/chaos/test_early_failover.py::test_run_when_early_failover_is_off_then_it_does_not_pass",
-    "tests/chaos/test_early_failover.py::test_primary_when_silent_and_one_voter_is_older_then_the_others_replace_it_early",
-    "tests/kvstore/state/test_store.py::test_memory_when_a_million_keys_are_held_is_bounded_and_well_estimated",
-    "tests/kvstore/state/test_sessions.py",
-    "tests/test_client_package.py",
-    "tests/kvstore/testing/test_cluster.py",
-    "tests/kvstore/data/engine/test_bulk_load.py",
-    "tests/kvstore/state/test_state_db.py",
-    "tests/kvstore/node/test_bootstrap_matrix.py",
-    "tests/kvstore/data/engine/test_blocks.py",
-    "tests/kvstore/cluster/test_local_learner.py",
-    "tests/raft/test_upgrades.py",
-    "tests/kvstore/data/engine/test_block_strings.py",
-    "tests/kvstore/state/test_eviction_hit_rates.py",
-    "tests/kvstore/state/test_dry_run.py",
-    "tests/kvstore/state/test_temporary_files.py",
-    "tests/raft/storage/test_wal_damage.py",
-    "tests/simulation/test_forwarded_scripts.py",
-    "tests/differential/test_pipelines.py",
-    "tests/kvstore/client/test_processes.py",
-    "tests/kvstore/cluster/test_request_groups.py",
-    "tests/chaos/test_top.py",
-    "tests/kvstore/cluster/test_upgrades.py",
-    "tests/kvstore/proxy/test_assumptions.py",
-    "tests/kvstore/proxy/test_cuts.py",
-    "tests/kvstore/redis_client/test_discovery.py",
-    "tests/libraries/recipes/test_recipes.py",
-    "tests/kvstore/redis_client/test_failover.py",
-    "tests/fuzzing/test_fuzzing.py",
-    "tests/kvstore/proxy/test_access.py",
-    "tests/kvstore/server/test_resume_model.py",
-    "tests/kvstore/redis_client/test_interruptions.py",
-    "tests/kvstore/server/http/test_server.py",
-    "tests/kvstore/proxy/test_failures.py",
-    "tests/kvstore/cluster/test_security.py",
-    "tests/kvstore/proxy/test_feedback_loop.py",
-    "tests/test_raft_alone.py",
-    "tests/kvstore/node/test_small_disks.py",
-    "tests/guides/test_guides.py",
     "tests/limits/test_matrix.py",
-    "tests/mutants/test_mutants.py",
-    "tests/differential/test_differential.py",
-    "tests/test_packaging.py",
-    "tests/crash_points/test_full_disk.py",
+    "tests/chaos/test_chaos.py",
+    "tests/simulation/test_simulation.py",
+    "tests/waits/test_matrix.py",
+    "tests/kvstore/cluster/test_upgrades.py",
+    "tests/whole_system/test_recovery_recipes.py",
+    "tests/request_paths/test_key_access.py",
 )
 
 
@@ -208,7 +133,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_report_header() -> str:
-    return f"seed of samples and random tests: {SEED_VARIABLE}={run_seed()}"
+    return f"seed of random tests: {SEED_VARIABLE}={run_seed()}"
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
@@ -251,9 +176,8 @@ def _worker_id(config: pytest.Config) -> str:
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     if _worker_id(config):
         items.sort(key=lambda item: item.path)  # all workers must have the same order
-    left_out = {*ROTATING} - {*ROTATING[run_seed() % 3 :: 3]}
     for item in items:
-        if {item.nodeid.partition("::")[0], item.nodeid.partition("[")[0]} & left_out:
+        if is_left_to_the_release(item.nodeid):
             item.add_marker(pytest.mark.exhaustive)  # a fast test runs all the same
     ranks = {file: rank for rank, file in enumerate(LONGEST)}
     items.sort(key=lambda item: ranks.get(item.nodeid.partition("::")[0], len(ranks)))

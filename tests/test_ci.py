@@ -1,4 +1,4 @@
-"""``.ci/run`` goes on after a failure and lists all failures, and a committed file has its seed.
+"""``.ci/run`` goes on after a failure and lists all failures, and CI runs what its list says.
 
 The script and the Makefile are the real ones. Python is a stand-in that installs and tests nothing.
 """
@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 from typing import Final
 
@@ -15,9 +16,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.conftest import ROTATING
-from tests.support.program import ROOT
-from tests.support.sampling import SEED_FILE, SEED_VARIABLE, run_seed, seeded_sample
+from tests import ci_list
+from tests.mutants.table import MUTANTS
+from tests.support.program import ROOT, run_program
+from tests.support.sampling import SEED_FILE, SEED_VARIABLE, run_seed
 
 # It fails if its arguments match $FAILING.
 PYTHON: Final = """#!/bin/bash
@@ -42,7 +44,9 @@ STEPS: Final = {
 }
 
 
-def run_ci(tree: Path, failing: str, command: str = "python3 -m pytest") -> tuple[int, str, str]:
+def run_ci(
+    tree: Path, failing: str, command: str = "python3 -m pytest", *args: str
+) -> tuple[int, str, str]:
     """The exit status, the output of the steps, and the list of failures."""
     if shutil.which("make") is None:
         pytest.skip("make is not installed")
@@ -54,7 +58,7 @@ def run_ci(tree: Path, failing: str, command: str = "python3 -m pytest") -> tupl
         (tree / name).chmod(0o755)
     environ = {"PATH": f"{tree}:{os.defpath}", "PYTHON": f"{tree}/python", "FAILING": failing}
     done = subprocess.run(
-        [tree / ".ci/run"], env=environ, capture_output=True, text=True, check=False
+        [tree / ".ci/run", *args], env=environ, capture_output=True, text=True, check=False
     )
     output, _, failures = done.stdout.partition("CI has failed")
     return done.returncode, output, failures
@@ -84,19 +88,23 @@ def test_readme_command_that_runs_no_test_is_a_failure(tmp_path: Path, command: 
     assert "the README's test command" in failures
 
 
-def test_sample_follows_the_committed_seed_unless_a_variable_has_another(
+@pytest.mark.slow
+def test_run_before_a_release_adds_the_exhaustive_tests(tmp_path: Path) -> None:
+    status, output, failures = run_ci(tmp_path, "and exhaustive", "python3 -m pytest", "exhaustive")
+
+    assert status == 1
+    assert output.count("ran -m pytest") == 3
+    assert "make exhaustive" in failures
+
+
+def test_seed_is_the_committed_one_unless_a_variable_has_another(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.delenv(SEED_VARIABLE, raising=False)
     assert run_seed() == int((ROOT / SEED_FILE).read_text())
 
     monkeypatch.setenv(SEED_VARIABLE, "7")
-    assert [not each.marks for each in seeded_sample("abcde", every=5)] == [0, 0, 1, 0, 0]
-
-
-def test_rotating_modules_and_tests_exist() -> None:
-    for file, _, test in (name.partition("::") for name in ROTATING):
-        assert f"def {test or 'test_'}" in (ROOT / file).read_text(), file
+    assert run_seed() == 7
 
 
 def test_property_test_tries_the_same_examples_in_each_run() -> None:
@@ -106,3 +114,49 @@ def test_property_test_tries_the_same_examples_in_each_run() -> None:
         return tried
 
     assert examples() == examples()
+
+
+# ---- The list ----------------------------------------------------------------------------------
+
+
+@pytest.fixture(scope="module")
+def names_in_ci() -> set[str]:
+    """The folders, modules, tests and cases of which CI runs anything."""
+    command = [sys.executable, "-m", "pytest", "-n0", "--co", "-q", "-m", ci_list.CI_MARKERS]
+    lines = run_program(command, ROOT, os.environ).splitlines()
+    return {name for line in lines if ".py::" in line for name in ci_list.names_of(line)}
+
+
+@pytest.mark.proof
+def test_ci_runs_something_of_each_entry_of_its_list(names_in_ci: set[str]) -> None:
+    assert not ci_list.entries(ci_list.IN_CI) - names_in_ci
+
+
+@pytest.mark.proof
+def test_ci_runs_the_test_of_each_mutant(names_in_ci: set[str]) -> None:
+    assert not {mutant.test for mutant in MUTANTS if mutant.test} - names_in_ci
+
+
+def test_list_has_each_guarantee() -> None:
+    guarded = {subject.partition(":")[0] for subject, tests in ci_list.IN_CI.items() if tests}
+
+    assert guarded >= {f"G{number}" for number in range(1, 20)}
+
+
+def test_list_leaves_out_only_modules_and_tests_that_exist() -> None:
+    """A folder would take its future modules out of CI too."""
+    for entry in ci_list.entries(ci_list.BEFORE_A_RELEASE):
+        file, _, test = entry.partition("[")[0].partition("::")
+        assert (f"def {test}(" if test else "def test_") in (ROOT / file).read_text(), entry
+
+
+@pytest.mark.parametrize(
+    ("test", "is_left_out"),
+    [
+        ("tests/guides/test_guides.py::test_any[docs/a.md::b]", True),
+        ("tests/guides/test_new.py::test_any", False),
+        ("tests/new/test_new.py::TestAny::test_any", False),
+    ],
+)
+def test_only_what_the_list_names_is_left_out(test: str, is_left_out: bool) -> None:
+    assert ci_list.is_left_to_the_release(test) is is_left_out

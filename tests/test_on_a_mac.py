@@ -11,14 +11,11 @@ import pytest
 
 from tests.support.cluster import Cluster
 from tests.support.program import ROOT, run_program
-from tests.support.sampling import run_seed, seeded_sample
 
 MAC: Final = str(ROOT / "tests/support/mac")
 FAST: Final = "not (slow or proof or cluster)"
 PACKAGES: Final = ("raft", "kvstore", "manager")
-PARTS: Final = 7  # of the modules of their tests; CI runs one
-# Their subjects touch neither sockets nor disks. Only one is repeated, by turns, for the newest Python's sake.
-PORTABLE: Final = ("raft/core", "kvstore/commands", "kvstore/data", "kvstore/protocol")
+PARTS: Final = 7  # of the modules of their tests
 
 
 @pytest.fixture
@@ -63,16 +60,14 @@ def test_manager_starts_a_cluster_and_replaces_its_primary() -> None:
 
 
 @pytest.mark.proof
-@pytest.mark.parametrize("part", seeded_sample(range(PARTS), every=PARTS))
+@pytest.mark.parametrize("part", range(PARTS))
 def test_fast_tests_pass(part: int) -> None:
-    """``.ci/run`` names the newest Python that there is, as other faults show only there."""
+    """``.ci/run exhaustive`` names the newest Python that there is, as other faults show only there."""
     python = os.environ.get("KV_TEST_PYTHON", sys.executable)
     folders = [ROOT / "tests" / package for package in PACKAGES]
     modules = sorted(path for folder in folders for path in folder.rglob("test_*.py"))
     # Other proofs run beside this one, so a process for each core would only collect all tests once more.
     tests = [python, "-m", "pytest", "-n", "0", "-m", FAST, *folders]
-    repeated = PORTABLE[run_seed() % len(PORTABLE)]
-    tests += (f"--ignore=tests/{folder}" for folder in PORTABLE if folder != repeated)
     # A module that is named would be collected even if ``tests/conftest.py`` ignores it.
     tests += (f"--ignore={path}" for number, path in enumerate(modules) if number % PARTS != part)
 

@@ -19,7 +19,7 @@ from kvstore.manager.ports import find_free_ports
 from kvstore.version import VERSION
 from tests.support.installed_proxy import incr_through_proxy
 from tests.support.program import ROOT, copy_program, run_program, sources
-from tests.support.sampling import seeded_sample
+from tests.support.sampling import sample
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 
@@ -164,7 +164,7 @@ def test_client_library_alone_needs_the_standard_library_only(installed: Install
 
 @pytest.mark.parametrize(
     "flags",
-    seeded_sample([(), ("-p", "kvstore.testing", "-n", "2")], every=2),
+    sample([(), ("-p", "kvstore.testing", "-n", "2")], every=2, offset=1),
     ids=["alone", "xdist"],
 )
 def test_pytest_finds_the_plugin_and_runs_the_example_of_the_guide(

@@ -16,10 +16,10 @@ from tests.differential.histories import History, Request, chosen
 from tests.differential.runner import compare, random_histories, recorded
 from tests.differential.servers import Address, our_server, play, redis_server
 from tests.support.program import ROOT
-from tests.support.sampling import seeded_sample
+from tests.support.sampling import sample
 
 PARTS = 5  # of a recording; CI runs one
-in_parts = pytest.mark.parametrize("part", seeded_sample(range(PARTS), every=PARTS))
+in_parts = pytest.mark.parametrize("part", sample(range(PARTS), every=PARTS))
 needs_redis = pytest.mark.skipif(
     not shutil.which("redis-server"), reason="redis-server is not installed: see the recording"
 )
@@ -91,7 +91,7 @@ def test_replies_to_chosen_requests_are_those_of_redis(ours: Address, redis: Add
 
 @needs_redis
 @pytest.mark.proof
-@pytest.mark.parametrize("first", seeded_sample(range(10_000, 10_510, 30), every=17))
+@pytest.mark.parametrize("first", sample(range(10_000, 10_510, 30), every=17, offset=6))
 def test_answers_are_those_of_redis(ours: Address, redis: Address, first: int) -> None:
     """These requests follow from the command table as it is now."""
     assert_same_replies(random_histories(range(first, first + 30)), ours, redis)

@@ -15,14 +15,14 @@ from tests.differential.histories import History
 from tests.differential.runner import recorded
 from tests.differential.servers import Address, our_server, play, redis_server
 from tests.support.proxy import ProxyProcess
-from tests.support.sampling import seeded_sample
+from tests.support.sampling import sample
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 
 PARTS: Final = 8  # of each sweep; CI runs one
 PIPELINE_SEEDS: Final = range(400, 480)
 
-each_part = pytest.mark.parametrize("part", seeded_sample(range(PARTS), every=PARTS))
+each_part = pytest.mark.parametrize("part", sample(range(PARTS), every=PARTS))
 
 
 @pytest.fixture(scope="module")

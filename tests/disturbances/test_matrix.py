@@ -22,7 +22,7 @@ from tests.disturbances import rows
 from tests.disturbances.disturbances import DISTURBANCES, Scene, create_keys
 from tests.disturbances.rows import NOT_THROUGH_PROXY, Row
 from tests.disturbances.stage import Proxy, simulated_cluster
-from tests.support.sampling import run_seed, sample
+from tests.support.sampling import sample
 from tests.support.simulated_cells import failure_of, report
 from tests.whole_system.simulated import Simulator, simulator  # noqa: F401
 
@@ -68,8 +68,8 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     if metafunc.cls is None:
         return
     metafunc.parametrize("row", metafunc.cls.cells())
-    # The name counts too, so that one seed spreads the groups over the columns.
-    offset = run_seed() + zlib.crc32(metafunc.cls.__name__.encode())
+    # The name spreads the groups over the columns.
+    offset = zlib.crc32(metafunc.cls.__name__.encode())
     columns = sample(DISTURBANCES, metafunc.cls.sample_every, offset)
     metafunc.parametrize("disturbed", columns, indirect=True, scope="class")
 

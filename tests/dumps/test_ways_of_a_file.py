@@ -23,7 +23,7 @@ from tests.dumps.test_changing_the_image import client_of, started, stop
 from tests.dumps.test_servers import PROGRAMS
 from tests.support.cluster import eventually
 from tests.support.real_redis import real_redis
-from tests.support.sampling import seeded_sample
+from tests.support.sampling import each_value
 
 pytestmark = [
     pytest.mark.cluster,
@@ -137,7 +137,7 @@ CELLS = [
 
 @pytest.mark.parametrize(
     "cell",
-    seeded_sample(CELLS, every=23),
+    each_value(CELLS),
     ids=lambda cell: ", ".join((Path(cell[0]).name, *cell[1:])),
 )
 def test_file_is_loaded_or_its_node_asks_which_keys_are_meant(cell, tmp_path: Path, capsys) -> None:

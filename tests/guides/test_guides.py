@@ -39,13 +39,7 @@ def reader(tmp_path: Path) -> Iterator[Reader]:
 
 
 @pytest.mark.cluster
-@pytest.mark.parametrize(
-    "story",
-    [
-        pytest.param(name, marks=() if name == "majority" else pytest.mark.exhaustive)
-        for name in STORIES
-    ],
-)
+@pytest.mark.parametrize("story", STORIES)
 def test_guides_when_followed_then_each_step_prints_what_the_page_shows(reader: Reader, story: str):
     reader.set_up_production()
 
@@ -53,7 +47,6 @@ def test_guides_when_followed_then_each_step_prints_what_the_page_shows(reader: 
 
 
 @pytest.mark.cluster
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("story", ["new_address", "majority", "survivor_alone", "flushall"])
 def test_guides_when_each_block_is_interrupted_and_pasted_twice_then_they_still_work(
     reader: Reader, story: str

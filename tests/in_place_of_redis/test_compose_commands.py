@@ -23,7 +23,7 @@ from kvstore.manager.ports import find_free_ports
 from tests.dumps.test_replay import contents_of_dump
 from tests.kvstore.settings.test_container import DOCKERFILE, ENTRYPOINT
 from tests.support.cluster import WAIT_TIMEOUT_S, eventually
-from tests.support.sampling import seeded_sample
+from tests.support.sampling import each_value
 
 pytestmark = [
     pytest.mark.cluster,
@@ -63,7 +63,7 @@ def install_programs(directory: Path, entry_point: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "cell", seeded_sample(itertools.product(COMMANDS, ("SIGTERM", "SIGINT")), 13), ids=", ".join
+    "cell", each_value(itertools.product(COMMANDS, ("SIGTERM", "SIGINT"))), ids=", ".join
 )
 def test_stop_reaches_the_node(cell: tuple[str, str], tmp_path: Path) -> None:
     if subprocess.run([*UNSHARE, "true"], check=False).returncode:

@@ -33,7 +33,7 @@ from tests.limits.paths import OTHER_PATHS, OverHttp
 from tests.limits.redis_verdicts import ask_redis, recorded
 from tests.limits.rows import ATOMIC_ROWS, BLOCKING_ROWS, COMMAND_ROWS, JOB_ROWS, ROWS, Row
 from tests.limits.servers import Store, normalized, running_redis, running_store
-from tests.support.sampling import run_seed, sample, seeded_sample
+from tests.support.sampling import sample
 
 # They are answered by a file, and a node delays each further full sync by up to a minute.
 WITHOUT_ROW = {"BACKUP", "PSYNC", "SYNC"}
@@ -131,7 +131,7 @@ def test_row_without_a_limit_does_its_work(runner: Runner) -> None:
 
 
 @pytest.mark.proof
-@pytest.mark.parametrize("part", seeded_sample(range(PARTS), every=PARTS))
+@pytest.mark.parametrize("part", sample(range(PARTS), every=PARTS))
 @pytest.mark.parametrize("column", LIMITS)
 def test_request_is_done_whole_or_not_at_all_as_in_redis(
     runner: Runner, column: str, part: int
@@ -199,7 +199,7 @@ def test_worker_can_put_back_its_job_on_each_path(
 def paths_and_columns() -> Iterator[object]:
     """CI runs a third of the columns on each path, and so each column on three paths."""
     for number, (name, (path, _)) in enumerate(OTHER_PATHS.items()):
-        for at, column in enumerate(LIMITS, run_seed() + number):
+        for at, column in enumerate(LIMITS, number + 1):
             is_left_out = at % 3
             if (path, column) != (OverHttp, MAX_CLIENTS):  # each request is a new client there
                 yield pytest.param(

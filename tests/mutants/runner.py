@@ -6,7 +6,9 @@ Each mutant of ``tests/mutants/table.py`` changes one place of the source in a c
 There the simulation runs until one history breaks an invariant, or a named test, or both. Each has
 to fail; before that, each has to pass on a copy without a change.
 
-Rule: only a test that runs and fails catches a mutant. If the changed file can't be imported, or
+Rule 1: only what CI runs catches a mutant: the cases that ``tests/ci_list.py`` keeps, and the
+histories of ``CI_SEEDS``.
+Rule 2: only a test that runs and fails catches a mutant. If the changed file can't be imported, or
 uses a name that does not exist, the mutant itself is broken and proves nothing.
 """
 
@@ -33,9 +35,11 @@ from typing import Final, NamedTuple, Self
 import psutil
 import pytest
 
+from tests.ci_list import CI_MARKERS
 from tests.mutants.table import MUTANTS, Mutant
 from tests.support.program import ROOT, copy_program
 
+CI_SEEDS: Final = sorted({mutant.seed for mutant in MUTANTS if mutant.seed is not None})
 HISTORIES_MAX: Final = 600
 RUN_SECONDS_MAX: Final = 900
 TEST_SECONDS_MAX: Final = 300
@@ -137,12 +141,14 @@ class ForkRunner:
 
 
 def run_simulation(programs: ForkRunner, tree: Path, seed: int) -> Verdict:
-    """Run the one history that is known to show the mutant, then others."""
+    """Run the one history that is known to show the mutant, then others, to name a new one."""
     for first, count in ((seed, 1), (0, HISTORIES_MAX)):
         done = programs.run(tree, "tests.simulation", f"--seed={first}", f"--count={count}")
-        violation = re.search(r"^(seed=\d+) .*?: (.*)", done.output, re.MULTILINE)
+        violation = re.search(r"^seed=(\d+) .*?: (.*)", done.output, re.MULTILINE)
         if violation is not None:
-            by = f"{violation[1]}: {violation[2]}"
+            by = f"seed={violation[1]}: {violation[2]}"
+            if int(violation[1]) not in CI_SEEDS:
+                return Verdict(False, f"its row has to name {by}")
             return Verdict(False, f"broken: {by}") if _BROKEN.search(by) else Verdict(True, by)
         if done.status == 1:
             return Verdict(False, f"broken: {done.output.strip().splitlines()[-1]}")
@@ -151,7 +157,7 @@ def run_simulation(programs: ForkRunner, tree: Path, seed: int) -> Verdict:
 
 def run_tests(programs: ForkRunner, tree: Path, *tests: str) -> Verdict:
     """Run tests until one fails."""
-    options = ["-n0", "-x", "-q", "-m", "", "-p", "no:cacheprovider", "-rf"]
+    options = ["-n0", "-x", "-q", "-m", CI_MARKERS, "-p", "no:cacheprovider", "-rf"]
     options += ["-o", f"timeout={TEST_SECONDS_MAX}"]
     done = programs.run(tree, "pytest", *options, *tests)
     failed = re.search(r"^FAILED (.+?)(?: - .*)?$", done.output, re.MULTILINE)

@@ -13,7 +13,7 @@ import pytest
 
 from tests.mutants.runner import ForkRunner, Verdict, apply, copy_tree, judge
 from tests.mutants.table import MUTANTS, Mutant
-from tests.support.sampling import seeded_sample, selected_values
+from tests.support.sampling import selected_values
 
 pytestmark = pytest.mark.proof
 
@@ -40,7 +40,7 @@ def verdicts(
         pool.shutdown(cancel_futures=True)
 
 
-@pytest.mark.parametrize("mutant", seeded_sample(MUTANTS, every=25), ids=lambda mutant: mutant.name)
+@pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
 def test_mutant_is_caught_by_each_of_its_tests(
     mutant: Mutant, verdicts: Mapping[str, Future[list[Verdict]]]
 ) -> None:

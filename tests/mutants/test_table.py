@@ -1,4 +1,4 @@
-"""The table of mutants fits today's source and tests."""
+"""The table of mutants fits today's source and tests, and CI runs its seeds."""
 
 from __future__ import annotations
 
@@ -7,7 +7,9 @@ import re
 
 import pytest
 
+from tests.mutants.runner import CI_SEEDS
 from tests.mutants.table import MUTANTS, READS_WITHOUT_A_LEASE
+from tests.simulation.simulator import run
 from tests.support.program import ROOT
 
 
@@ -36,3 +38,10 @@ def test_every_mutant_has_its_own_name_and_names_tests_that_exist() -> None:
     for test in {mutant.test for mutant in MUTANTS} - {""}:
         file, _, name = test.partition("::")
         assert re.search(rf"^def {name}\(", (ROOT / file).read_text(), re.MULTILINE), test
+
+
+@pytest.mark.proof
+@pytest.mark.parametrize("seed", CI_SEEDS)
+def test_simulation_of_a_mutants_seed_breaks_no_invariant(seed: int) -> None:
+    """These histories are known to show mistakes, so they are the ones that CI runs."""
+    run(seed)

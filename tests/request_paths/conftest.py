@@ -17,15 +17,18 @@ from tests.request_paths.paths import (
     BasicPath,
     OpenPath,
 )
-from tests.support.sampling import run_seed, sample
+from tests.support.sampling import sample
+
+SAMPLE_EVERY = 5  # CI tries each rule on one path in so many, unless its module has its own number
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     if "open_path" in metafunc.fixturenames:
-        # The name counts too, so that one seed spreads the rules over the proxy's paths.
-        offset = run_seed() + zlib.crc32(metafunc.function.__name__.encode())
+        # The name spreads the rules over the paths.
+        offset = zlib.crc32(metafunc.function.__name__.encode())
         about = metafunc.definition.get_closest_marker("about_command")
         paths = [row for row in REQUEST_PATHS if not (about and about.args[0] in row[0].lacks)]
+        paths = sample(paths, getattr(metafunc.module, "SAMPLE_EVERY", SAMPLE_EVERY), offset)
         paths += sample(PROXY_PATHS, len(PROXY_PATHS), offset)
         metafunc.parametrize(
             "open_path", paths, indirect=True, ids=lambda row: f"{row[0].__name__}-{row[1]}"

@@ -10,6 +10,8 @@ from tests.request_paths.paths import OpenPath, Script
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 
+SAMPLE_EVERY = 1  # CI tries these rules on every path: see conftest.py
+
 
 def test_key_that_is_not_the_users_is_neither_written_nor_read(
     nodes: Nodes, open_path: OpenPath

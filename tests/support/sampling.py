@@ -1,9 +1,14 @@
-"""The seed of the tests, and the division of long sweeps between ``make proofs`` and ``make exhaustive``."""
+"""The division of long sweeps between ``make proofs`` and ``make exhaustive``, and the tests' seed.
+
+Rule: the seed feeds random tests, and never decides which cases run.
+"""
 
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable
+import random
+from collections.abc import Hashable, Iterable, Sequence
+from itertools import combinations
 from typing import Any, Final
 
 import pytest
@@ -22,12 +27,30 @@ def sample(cases: Iterable[object], every: int, offset: int = 0) -> list[object]
     ]
 
 
-def seeded_sample(cases: Iterable[object], every: int) -> list[object]:
-    """Like ``sample``, but the seed decides which.
+def all_pairs(cells: Iterable[Sequence[Hashable]]) -> list[object]:
+    """Return a matrix as pytest parameters. CI gets a cell for each pair of values of two dimensions."""
+    return _covering([*cells], 2)
 
-    Each case has to be deterministic, or known to be stable: any new seed may bring it into CI.
-    """
-    return sample(cases, every, run_seed())
+
+def each_value(cells: Iterable[Sequence[Hashable]]) -> list[object]:
+    """Return a matrix as pytest parameters. CI gets a cell for each value of each dimension."""
+    return _covering([*cells], 1)
+
+
+def _covering(cells: Sequence[Sequence[Hashable]], size: int) -> list[object]:
+    """Choose cells greedily until they have each combination of ``size`` values."""
+    combined = [{*combinations(enumerate(cell), size)} for cell in cells]
+    missing, chosen = set().union(*combined), set()
+    # In their own order, ties would favour the first values, and the diagonal of the matrix.
+    numbers = random.Random(0).sample(range(len(cells)), len(cells))
+    while missing:
+        best = max(numbers, key=lambda number: len(combined[number] & missing))
+        chosen.add(best)
+        missing -= combined[best]
+    return [
+        pytest.param(cell, marks=() if number in chosen else pytest.mark.exhaustive)
+        for number, cell in enumerate(cells)
+    ]
 
 
 def selected_values(request: pytest.FixtureRequest, parameter: str) -> list[Any]:

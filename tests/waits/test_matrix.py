@@ -1,8 +1,8 @@
 """No client waits for a timer, and a request takes as many commits at any node as at the primary.
 
 Each row of ``rows.py`` runs at each kind of node, in a simulation where only timers take time: see
-``idle_cluster.py``. A new row is a class in ``rows.py``. ``make proofs`` runs each row in a fifth of
-its cells, and this runs all:
+``idle_cluster.py``. A new row is a class in ``rows.py``. ``make proofs`` runs each row at each place and
+at each moment, and this runs all cells:
 
     python -m pytest -n 0 -m "" tests/waits
 """
@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 
 import pytest
 
-from tests.support.sampling import seeded_sample, selected_values
+from tests.support.sampling import all_pairs, selected_values
 from tests.support.simulated_cells import failure_of, report
 from tests.waits.idle_cluster import PLACES, Cost, IdleCluster, instantly
 from tests.waits.rows import REQUESTS, TWO_COMMITS, WAKE_UPS, BlockedPop, Row
@@ -25,7 +25,6 @@ from tests.whole_system.simulated import Simulator, simulator  # noqa: F401
 
 pytestmark = pytest.mark.proof
 
-SAMPLE_EVERY: Final = 5
 SIMULATION_CELLS_MAX: Final = (
     90  # a cell takes over half a minute, and a simulation an hour at most
 )
@@ -95,6 +94,6 @@ def failures(request: pytest.FixtureRequest, simulator: Simulator) -> Mapping[st
     return found
 
 
-@pytest.mark.parametrize("cell", seeded_sample(CELLS, SAMPLE_EVERY), ids=str)
+@pytest.mark.parametrize("cell", all_pairs(CELLS), ids=str)
 def test_client_is_served_without_a_timer(failures: Mapping[str, str], cell: Cell) -> None:
     report(failures[str(cell)])

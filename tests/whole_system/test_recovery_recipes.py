@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.sampling import sample
+from tests.support.sampling import each_value
 from tests.whole_system.cluster import Cluster, Node, eventually
 from tests.whole_system.connections import NO_LOGIN, Error, Login, require
 from tests.whole_system.kernel.disks import MOUNT_ROOT
@@ -219,7 +219,7 @@ RECIPES = {
 
 @pytest.mark.parametrize(
     "cell",
-    sample(itertools.product(RECIPES, FOUNDINGS, USER_SOURCES), every=41, offset=9),
+    each_value(itertools.product(RECIPES, FOUNDINGS, USER_SOURCES)),
     ids=", ".join,
 )
 @simulated

@@ -19,7 +19,7 @@ from tests.chaos.links import LinkConditions, Network
 from tests.chaos.stage import ChaosCluster
 from tests.support.cluster import Cluster, RespConnection, TermWatch
 from tests.support.older_server import older_program
-from tests.support.sampling import seeded_sample
+from tests.support.sampling import sample
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 
@@ -44,7 +44,7 @@ def slow_cluster(network: Network) -> Iterator[ChaosCluster]:
 
 
 @pytest.mark.parametrize(
-    "at", seeded_sample(["the primary", "a secondary", "the only secondary"], every=2)
+    "at", sample(["the primary", "a secondary", "the only secondary"], every=2, offset=1)
 )
 def test_large_value_over_slow_links_causes_no_election_and_stops_no_other_client(
     network: Network, slow_cluster: ChaosCluster, at: str
@@ -80,7 +80,7 @@ def test_large_value_over_slow_links_causes_no_election_and_stops_no_other_clien
     cluster.await_in_sync()
 
 
-@pytest.mark.parametrize("version", seeded_sample(["0.4.0", "0.5.0"], every=2))
+@pytest.mark.parametrize("version", sample(["0.4.0", "0.5.0"], every=2, offset=1))
 def test_large_values_reach_all_nodes_in_each_step_of_an_upgrade(
     tmp_path: Path, version: str
 ) -> None:

@@ -21,7 +21,7 @@ from raft.util.clock import REAL_CLOCK
 from tests.dumps.test_replay import OLD, log_of, write
 from tests.kvstore.health.stage import printed
 from tests.support.cluster import SHORT_TIMERS, WAIT_TIMEOUT_S, Process, RespConnection, eventually
-from tests.support.sampling import seeded_sample
+from tests.support.sampling import sample
 
 pytestmark = pytest.mark.cluster
 
@@ -142,7 +142,7 @@ WAITS = (
 )
 
 
-@pytest.mark.parametrize("wait", seeded_sample(WAITS, 5))
+@pytest.mark.parametrize("wait", sample(WAITS, every=5, offset=1))
 def test_each_place_says_what_the_node_has_and_waits_for(wait, machines: Machines) -> None:
     words, keys = wait(machines)
 

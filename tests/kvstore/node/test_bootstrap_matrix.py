@@ -9,7 +9,7 @@ import pytest
 
 from kvstore.node.bootstrap_answers import Silence
 from tests.support.first_starts import MISSING, OLD_CLUSTER, World, settings_of
-from tests.support.sampling import seeded_sample
+from tests.support.sampling import each_value
 
 EXPECT, PRIMARY = "--bootstrap-expect=3", "--primary"
 ROLES = {
@@ -107,9 +107,7 @@ def faults_in(cell: Cell, world: World) -> list[str]:
 
 
 @pytest.mark.proof
-@pytest.mark.parametrize(
-    "roles", seeded_sample(itertools.product(ROLES, repeat=3), every=83), ids=" ".join
-)
+@pytest.mark.parametrize("roles", each_value(itertools.product(ROLES, repeat=3)), ids=" ".join)
 def test_three_nodes_never_make_two_clusters_or_skip_a_restore(roles):
     faults = {cell: found for cell in cells(roles) if (found := faults_in(cell, World(cell)))}
 

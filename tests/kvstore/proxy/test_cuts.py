@@ -4,7 +4,7 @@ The real proxy runs on virtual time, before a real node's request path. ``cut_ru
 of cuts, and ``driven_node.py`` says what is modelled.
 
 ``make exhaustive`` makes every cut. ``make proofs`` makes those at both ends of each send, and a
-seeded sample of the others.
+fixed sample of the others.
 """
 
 from __future__ import annotations
@@ -24,7 +24,6 @@ from kvstore.scripts.script_cache import sha_of
 from tests.kvstore.proxy.cut_runs import Call, Impatience, Outcome, Scenario, State, resp, run
 from tests.kvstore.proxy.driven_node import PASSWORD, DrivenNode, driven_node
 from tests.kvstore.proxy.virtual_network import Cut, virtual_system
-from tests.support.sampling import run_seed
 
 pytestmark = pytest.mark.proof
 
@@ -123,7 +122,7 @@ def _naming(*circumstances: object) -> Iterator[None]:
 
 def _cuts(uncut: Outcome, kind: str, step: int) -> list[Cut]:
     """A cut at both ends of each send, and at one in ``step`` of all positions."""
-    offset = random.Random(f"{run_seed()}/{kind}").randrange(step)
+    offset = random.Random(kind).randrange(step)
     ends = [position for send in uncut.sends for position in (send[0], send[-1])]
     return [Cut(position, kind) for position in sorted({*ends, *uncut.positions[offset::step]})]
 
@@ -252,7 +251,7 @@ def test_write_when_its_client_gives_up_at_any_cut_then_never_follows_a_later_on
     nodes: Nodes, scenario: Scenario, kind: str, step: int
 ) -> None:
     """The bytes that were cut off reach the node after the later write was answered."""
-    node, rng = nodes[scenario is LOGIN], random.Random(f"{run_seed()}/{kind}")
+    node, rng = nodes[scenario is LOGIN], random.Random(kind)
     for cut in _cuts(_uncut(node, scenario), kind, step * 4 - 3):
         for impatience in rng.sample(IMPATIENCES, 1 if step > 1 else 4):
             with _naming(cut, impatience):

@@ -28,7 +28,6 @@ from tests.limits.servers import Server, running_redis, running_store
 from tests.support.cluster import eventually
 from tests.support.local_cluster import Client
 from tests.support.program import ROOT
-from tests.support.sampling import run_seed
 
 KINDS: Final = ("succeeds", "retries", "delayed", "enqueues")
 LIMITS: Final = ("memory", "cache", "disk")
@@ -57,14 +56,6 @@ class Cell(NamedTuple):
 
 
 CELLS: Final = [*map(Cell._make, itertools.product(FOR_FULL_SERVERS, KINDS, LIMITS, WORKERS))]
-IN_CI: Final = (  # by turns
-    Cell("Dramatiq", "retries", "cache", "starts"),
-    Cell("Celery", "retries", "disk", "starts"),
-)
-
-
-def marks_of(cell: Cell) -> list[pytest.MarkDecorator]:
-    return [] if cell == IN_CI[run_seed() % len(IN_CI)] else [pytest.mark.exhaustive]
 
 
 def documented_losses() -> dict[tuple[str, str], str]:
@@ -244,7 +235,7 @@ def redis(programs: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
 
 @pytest.mark.cluster
 @pytest.mark.proof
-@pytest.mark.parametrize("cell", [pytest.param(c, marks=marks_of(c)) for c in CELLS], ids=str)
+@pytest.mark.parametrize("cell", CELLS, ids=str)
 def test_full_node_loses_no_job_that_redis_keeps(store: Bench, redis: Bench, cell: Cell) -> None:
     """``-s`` shows the numbers of each cell."""
     lost = store.lost_jobs(cell)
@@ -257,7 +248,6 @@ def test_full_node_loses_no_job_that_redis_keeps(store: Bench, redis: Bench, cel
 
 @pytest.mark.cluster
 @pytest.mark.proof
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("library", FOR_FULL_SERVERS)
 def test_jobs_that_a_full_node_has_kept_run_once_there_is_room(store: Bench, library: str) -> None:
     """Their worker is started again, as by a supervisor."""

@@ -15,9 +15,8 @@ from kvstore.progress_reports import silent
 from kvstore.settings.address import Address
 from tests.libraries.queues.projects import LATE, LIBRARIES, Project
 from tests.support.cluster import Cluster, eventually
-from tests.support.sampling import seeded_sample, selected_values
+from tests.support.sampling import selected_values
 
-SAMPLE_EVERY = 4  # CI runs one library in so many
 KILLS = 4
 TASKS = 40  # for each library, at each kill
 GIVE_UP_S = 60.0
@@ -43,9 +42,7 @@ def project(
     return Project(request.param, programs, tmp_path, for_workers, for_producers)
 
 
-@pytest.mark.parametrize(
-    "project", seeded_sample(LIBRARIES.values(), SAMPLE_EVERY), ids=LIBRARIES, indirect=True
-)
+@pytest.mark.parametrize("project", LIBRARIES.values(), ids=LIBRARIES, indirect=True)
 def test_library_does_what_its_documentation_shows(project: Project) -> None:
     """The program says what it expects, and ends with an error if that is not so."""
     with project.work():
@@ -154,7 +151,7 @@ def outcomes(
         }
 
 
-@pytest.mark.parametrize("name", seeded_sample(LIBRARIES, SAMPLE_EVERY))
+@pytest.mark.parametrize("name", LIBRARIES)
 def test_no_task_is_lost_or_done_twice_when_primaries_die(
     name: str, outcomes: dict[str, Outcome]
 ) -> None:

@@ -28,7 +28,6 @@ from tests.libraries.queues.projects import Process
 from tests.libraries.recipes.servers import secure_server
 from tests.offered.examples import released_recipes
 from tests.support.program import run_program
-from tests.support.sampling import run_seed
 
 ROOT = Path(__file__).parents[3]
 PROGRAMS = Path(__file__).with_name("programs")
@@ -90,8 +89,7 @@ RECIPES = {
     "lock": Recipe("accounts.py", "use_lock"),
     "fastapi": Recipe("web.py", "use_fastapi", ["--uds=http.sock"]),
 }
-# Which recipes run together, and whether with TLS and users. The first two runs have each one once,
-# and CI runs one of them.
+# Which recipes run together, and whether with TLS and users.
 _SECURED = {"secure", "django-sessions", "rq-pool", "celery-5.7", "tools-of-celery"}
 RUNS = {
     "as-written": (RECIPES.keys() - _SECURED, False),
@@ -100,11 +98,7 @@ RUNS = {
     "rest-secured": (RECIPES.keys() - _SECURED, True),
     "of-0.7": (RECIPES.keys() - {"secure", "django-sessions", "tools-of-celery"}, False),
 }
-CASES = [
-    pytest.param(run, name, marks=[pytest.mark.exhaustive] if index != run_seed() % 2 else [])
-    for index, (run, (names, _)) in enumerate(RUNS.items())
-    for name in sorted(names)
-]
+CASES = [(run, name) for run, (names, _) in RUNS.items() for name in sorted(names)]
 
 
 class Application:

@@ -1,0 +1,222 @@
+"""Which long tests CI runs, under the guarantee that they guard, and which wait for a release.
+
+An entry is a folder, module, test or case below ``tests/``. The README states G1 to G10 in full.
+
+Rule 1: the narrowest entry that names a test decides. A test that none names runs in CI, and no
+folder is left to the release, so a new module can't drop out unnoticed.
+Rule 2: a case with the marker ``exhaustive`` always waits for the release. That is how a module
+thins its own matrix: see ``support/sampling.py``.
+Rule 3: the fast tests of every module run in CI, with the README's command.
+
+``conftest.py`` applies the list. ``test_ci.py`` checks it, also against the table of mutants.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Final
+
+# What the README's command and `make proofs` select together.
+CI_MARKERS: Final = "acceptance or not (slow or proof or cluster) or not exhaustive"
+
+IN_CI: Final = {
+    "Most guarantees at once, in the two simulations and in one chaos run": """
+        simulation
+        mutants/test_table.py::test_simulation_of_a_mutants_seed_breaks_no_invariant
+        whole_system
+        chaos/test_chaos.py::test_cluster_when_faults_are_injected_then_clients_see_one_store[kill]
+    """,
+    "G1: no acknowledged write is lost": """
+        crash_points/test_crash_points.py
+        crash_points/test_power_loss.py
+        raft/driver
+        raft/storage
+        kvstore/state/test_state_db_damage.py::test_stream_when_any_byte_is_flipped_or_the_end_is_cut_then_refused
+    """,
+    "G2: reads are fresh, and transactions and scripts are atomic, also at a limit": """
+        limits
+        kvstore/scripts
+        kvstore/scripts/test_scheduler.py::test_script_that_was_overtaken_runs_again
+        kvstore/cluster/test_replica_reads.py
+    """,
+    "G3: there is no split brain": """
+        raft/test_node.py
+        kvstore/cluster/test_cut_off_node.py
+        kvstore/node/test_bootstrap_matrix.py
+    """,
+    "G4: errors are clear, and a retry is applied once": """
+        raft/requests
+        kvstore/cluster/test_sessions.py
+        kvstore/cluster/test_three_nodes.py
+        kvstore/server/test_resume.py
+    """,
+    "G5: an expired key never comes back": """
+        kvstore/cluster/test_cluster_time.py
+        kvstore/state/test_levels.py
+    """,
+    "G6: all nodes have the same data": """
+        kvstore/state
+        raft/test_halt.py
+    """,
+    "G7: failover is automatic and quick": """
+        raft/core
+        kvstore/proxy/test_hangs.py
+    """,
+    "G8: bad input does no harm": """
+        fuzzing/test_fuzzing.py
+        kvstore/protocol
+        kvstore/server
+        raft/transport
+    """,
+    "G9: upgrades, restores and other routine operations lose no data": """
+        kvstore/cluster/test_upgrades.py
+        manager
+        offered
+        whole_system/test_recovery_recipes.py
+    """,
+    "G10: nobody without the right does anything": """
+        kvstore/access
+        kvstore/cluster/test_security.py
+        kvstore/proxy/test_access.py
+    """,
+    "G11: clients of a living node, of kvstore.redis and of kv-proxy notice no failover": """
+        kvstore/cluster/test_any_node.py
+        kvstore/proxy/test_cuts.py
+        kvstore/proxy/test_failures.py
+        kvstore/redis_client/test_failover.py
+    """,
+    "G12: a queued job is handed out, whichever node or worker dies": """
+        kvstore/feeds/blocking
+    """,
+    "G13: any node answers for the whole cluster": """
+        kvstore/cluster/test_cluster_query.py
+        kvstore/handlers
+    """,
+    "G14: a rule holds on every request path": """
+        request_paths
+    """,
+    "G15: the status is never better than the truth": """
+        kvstore/health
+    """,
+    "G16: what a client has set or begun holds, or ends with an error": """
+        disturbances
+        kvstore/feeds
+    """,
+    "G17: load causes no failure, and no client waits without need": """
+        kvstore/server/test_fairness.py
+        raft/core/test_automatic_transfers.py
+        waits
+    """,
+    "G18: trouble leaves no trace": """
+        crash_points/test_full_disk.py
+        whole_system/test_seeds.py
+    """,
+    "G19: a cure does less harm than its trouble, and background work ends": """
+        kvstore/node
+        kvstore/server/test_login_limit.py
+        kvstore/service
+    """,
+    "Commands, files and client libraries work as with Redis": """
+        differential
+        dumps
+        libraries
+        kvstore/data
+        kvstore/data/engine/test_blocks.py::test_map_in_blocks_holds_what_a_dict_does
+    """,
+    "The package installs, and the README runs as printed": """
+        test_packaging.py
+        test_readme.py
+    """,
+}
+
+BEFORE_A_RELEASE: Final = {
+    "The guides, the manual's commands, and the examples of older releases": """
+        guides/test_guides.py
+        offered/test_examples.py
+        offered/test_todays_examples.py::test_commands_of_a_page_succeed_from_top_to_bottom
+        offered/test_todays_examples.py::test_commands_of_a_released_page_that_has_changed_still_succeed
+    """,
+    "Other platforms and packages, and third-party programs": """
+        test_on_a_mac.py
+        test_client_package.py
+        test_raft_alone.py
+        libraries/queues/test_full_cluster.py
+        libraries/queues/test_queues.py
+        libraries/recipes/test_recipes.py
+        libraries/recipes/test_settings.py
+        libraries/test_node.py
+        libraries/test_proxy_examples.py
+    """,
+    "Whether the tests notice a store that is broken on purpose": """
+        mutants/test_mutants.py
+        whole_system/test_mutants.py
+        chaos/test_chaos.py::test_store_that_loses_writes_does_not_pass
+        limits/test_matrix.py::test_recorded_verdicts_are_those_of_a_live_redis
+        limits/test_matrix.py::test_row_without_a_limit_does_its_work
+    """,
+    "Further runs of real nodes under load": """
+        chaos/test_busy_primary.py
+        chaos/test_early_failover.py
+        chaos/test_top.py
+        chaos/test_upgrades.py
+        crash_points/test_disk_faults.py
+        kvstore/cluster/test_large_values.py
+        kvstore/cluster/test_local_learner.py
+        kvstore/cluster/test_request_groups.py
+        kvstore/cluster/test_snapshots.py
+        kvstore/server/test_resume_model.py
+    """,
+    "Further operations on real nodes": """
+        kvstore/cluster/test_joining.py
+        kvstore/cluster/test_witness.py
+        kvstore/node/test_host_checks.py
+        kvstore/testing/test_cluster.py
+        manager/test_export_import.py
+        manager/test_manager.py
+        manager/test_members.py
+        manager/test_operations.py
+        manager/test_point_in_time.py
+    """,
+    "Further comparisons with Redis": """
+        differential/test_differential.py::test_answers_are_those_of_redis
+        differential/test_effects.py
+        differential/test_pipelines.py
+        differential/test_proxy.py
+    """,
+    "Large data, memory, and long sweeps": """
+        kvstore/data/engine/test_block_strings.py
+        kvstore/data/engine/test_blocks.py
+        kvstore/data/engine/test_bulk_load.py
+        kvstore/proxy/test_feedback_loop.py
+        kvstore/redis_client/test_interruptions.py
+        kvstore/scripts/test_scheduler.py
+        kvstore/state/test_eviction_hit_rates.py
+        kvstore/state/test_memory_budget.py
+        kvstore/state/test_state_db_damage.py
+        kvstore/state/test_store.py::test_memory_when_a_million_keys_are_held_is_bounded_and_well_estimated
+        kvstore/state/test_temporary_files.py
+        request_paths/test_reference_cycles.py
+        simulation/test_simulation.py::test_simulation_of_many_seeds_breaks_no_invariant
+    """,
+}
+
+
+def entries(groups: Mapping[str, str]) -> set[str]:
+    """The entries of all groups, as pytest names them."""
+    return {f"tests/{entry}" for group in groups.values() for entry in group.split()}
+
+
+def names_of(node_id: str) -> list[str]:
+    """The names of a case and of its test, class, module and folders, the narrowest first."""
+    test = node_id.partition("[")[0]
+    return [node_id, test, *reversed([test[: at.start()] for at in re.finditer("/|::", test)])]
+
+
+_IS_LEFT_OUT: Final = dict.fromkeys(entries(IN_CI), False) | dict.fromkeys(
+    entries(BEFORE_A_RELEASE), True
+)
+
+
+def is_left_to_the_release(node_id: str) -> bool:
+    return next((_IS_LEFT_OUT[name] for name in names_of(node_id) if name in _IS_LEFT_OUT), False)
