@@ -23,14 +23,16 @@ class Alone(BasicPath):
     """A row's requests in one write, and nothing else."""
 
     changes_hash: ClassVar = False  # whether the state records even a refused request
+    connection_type: ClassVar = Client
 
     def __init__(self, server: Any, node: int = 0) -> None:
         """``node`` counts from the primary."""
-        cluster = SimpleNamespace(
-            resp=lambda _: Client(server.nodes[node].address if node else server.address),
-            node=lambda _: SimpleNamespace(http_port=server.http_ports[node]),
+        nodes = SimpleNamespace(
+            address=lambda _: server.nodes[node].address if node else server.address,
+            http_address=lambda _: ("127.0.0.1", server.http_ports[node]),
+            proxy=lambda _: server.proxy(node),
         )
-        super().__init__(SimpleNamespace(cluster=cluster, proxy=lambda _: server.proxy(node)), "")
+        super().__init__(nodes, "")
 
     @staticmethod
     def takes(row: Row) -> bool:

@@ -54,6 +54,7 @@ class BasicPath:
     refuses: ClassVar = ""  # commands with this flag
     lacks: ClassVar[Sequence[str]] = ()  # the commands about a connection that it refuses
     may_write: ClassVar = False  # whatever the request is: then CLIENT PAUSE WRITE holds it up
+    connection_type: ClassVar = RespConnection
 
     def __init__(self, nodes: Nodes, node_id: str, user: str = "", database: int = 0) -> None:
         self.nodes, self.node_id, self.database = nodes, node_id, database
@@ -63,7 +64,7 @@ class BasicPath:
 
     def connect(self, user: str) -> None:
         self.connection = self._closing.enter_context(
-            RespConnection(self.nodes.address(self.node_id))
+            self.connection_type(self.nodes.address(self.node_id))
         )
         self._replies = self.connection.replies()
         self.log_in(user)
