@@ -12,6 +12,9 @@ from tests.chaos.classes import TROUBLED_SERVER
 from tests.chaos.links import LinkConditions, Network
 from tests.chaos.stage import ChaosCluster, Stage
 from tests.support.cluster import ENDLESS_TIMERS, eventually
+from tests.whole_system.cluster import Cluster
+from tests.whole_system.kernel.network import network as simulated_network
+from tests.whole_system.simulated import simulated, simulator  # noqa: F401
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -111,13 +114,26 @@ def test_top_when_the_links_are_slow_then_writes_wait_for_the_majority(stage, th
     assert report["cause"]["section"] == "A slow network"
 
 
-def test_top_when_the_faults_are_over_then_it_says_nothing(stage):
-    cluster = stage.cluster
-    write = sender(cluster, cluster.primary(), "SET", "k", "v")
+@simulated
+def test_top_when_the_faults_are_over_then_it_says_nothing():
+    """It is simulated, because on a busy machine there is always something slow to name."""
+    cluster = Cluster.found()
+    primary, slow = cluster.primary(), cluster.secondaries()[0]
 
-    report = await_cause(cluster, lambda cause: not cause["text"], write)
+    def reports():
+        primary.call("CONFIG", "RESETSTAT")
+        for _ in range(10):
+            primary.call("SET", "k", "v")
+        return [json.loads(node.call("TOP")) for node in cluster.nodes]
 
-    assert [node["node_id"] for node in report["nodes"]] == [*cluster.node_ids]
+    usual_s, slow.disk.sync_s = slow.disk.sync_s, 0.05
+    simulated_network.extra_delay_s[slow.machine] = 0.03
+    eventually(lambda: all(each["cause"] for each in reports()), "a cause is named")
+    slow.disk.sync_s = usual_s
+    simulated_network.extra_delay_s.clear()
+
+    eventually(lambda: not any(each["cause"] for each in reports()), "no cause is named")
+    assert [node["node_id"] for node in reports()[0]["nodes"]] == ["node1", "node2", "node3"]
 
 
 def test_top_when_a_script_is_long_then_it_names_the_script_and_its_client(stage, capsys):
