@@ -23,7 +23,7 @@ from kvstore.manager.ports import find_free_ports
 from kvstore.protocol.replies import Reply
 from tests.crash_points.failpoint_server import VARIABLE, points
 from tests.support.cluster import (
-    SHORT_TIMERS,
+    STEADY_TIMERS,
     WAIT_TIMEOUT_S,
     Cluster,
     RespConnection,
@@ -195,7 +195,7 @@ class SingleNode(NamedTuple):
 
 @pytest.fixture(scope="module")
 def alone() -> Iterator[SingleNode]:
-    with Cluster(*SHORT_TIMERS, *SMALL_LOG, nodes=1, server_script=SERVER) as cluster:
+    with Cluster(*STEADY_TIMERS, *SMALL_LOG, nodes=1, server_script=SERVER) as cluster:
         yield SingleNode(cluster, Writes())
 
 
@@ -226,7 +226,7 @@ def test_node_alone_when_it_dies_at_a_step_then_every_acknowledged_write_is_ther
 
 @pytest.fixture(scope="module")
 def trio() -> Iterator[Cluster]:
-    with Cluster(*SHORT_TIMERS, *SMALL_LOG, server_script=SERVER) as cluster:
+    with Cluster(*STEADY_TIMERS, *SMALL_LOG, server_script=SERVER) as cluster:
         yield cluster
 
 

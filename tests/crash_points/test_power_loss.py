@@ -46,7 +46,7 @@ from tests.crash_points.test_crash_points import (
     SMALL_LOG,
     Writes,
 )
-from tests.support.cluster import SHORT_TIMERS, WAIT_TIMEOUT_S, Cluster
+from tests.support.cluster import STEADY_TIMERS, WAIT_TIMEOUT_S, Cluster
 from tests.support.sampling import SEED_VARIABLE, run_seed
 from tests.support.states import read_one
 
@@ -215,7 +215,7 @@ def test_power_when_all_nodes_lose_it_then_every_acknowledged_write_is_there(
     """
     rng, seed = seeded("cluster")
     unsafe_bytes = 0
-    with Cluster(*SHORT_TIMERS, *SMALL_LOG) as cluster:
+    with Cluster(*STEADY_TIMERS, *SMALL_LOG) as cluster:
         powered = PoweredCluster(cluster, environment, rng)
         for number in range(ROUNDS):
             with powered.writers(str(number)):
@@ -243,7 +243,7 @@ def test_disk_when_power_is_lost_at_a_step_then_every_acknowledged_write_is_ther
     """A node that is alone loses power between two things that it does to its disk."""
     rng, seed = seeded(point)
     writes = Writes()
-    with Cluster(*SHORT_TIMERS, *SMALL_LOG, nodes=1, server_script=SERVER) as cluster:
+    with Cluster(*STEADY_TIMERS, *SMALL_LOG, nodes=1, server_script=SERVER) as cluster:
         powered = PoweredCluster(cluster, environment, rng)
         powered.lose_power("node1")
         with monkeypatch.context() as patch:
@@ -277,7 +277,7 @@ def test_disk_when_power_is_lost_while_a_state_is_installed_then_the_node_starts
     """It has the old state or the received one, and a log that fits, and catches up."""
     rng, seed = seeded(point)
     writes = Writes()
-    with Cluster(*SHORT_TIMERS, *SMALL_LOG, server_script=SERVER) as cluster:
+    with Cluster(*STEADY_TIMERS, *SMALL_LOG, server_script=SERVER) as cluster:
         powered = PoweredCluster(cluster, environment, rng)
         victim = cluster.secondaries()[0]
         reached = cluster.await_in_sync()["applied_index"]
@@ -314,7 +314,7 @@ def test_disks_when_nothing_is_synced_then_the_loss_is_seen(
 ) -> None:
     """With ``--fsync no``, acknowledged writes are lost. The test must see that."""
     rng = random.Random(1)
-    with Cluster(*SHORT_TIMERS, "--fsync", "no", nodes=1) as cluster:
+    with Cluster(*STEADY_TIMERS, "--fsync", "no", nodes=1) as cluster:
         powered = PoweredCluster(cluster, environment, rng)
         with powered.writers("unsafe"):
             disks = powered.kill("node1")

@@ -13,7 +13,7 @@ from kvstore.testing import Cluster
 from tests.kvstore.proxy.application import CLOSED, Application, packed
 from tests.kvstore.redis_client.proxy import Proxy as FaultyLink
 from tests.raft.support.certificates import make_certificates
-from tests.support.cluster import ANSWER_S, eventually
+from tests.support.cluster import ANSWER_S, STEADY_TIMERS, eventually
 from tests.support.cluster import Cluster as ProgramCluster
 from tests.support.older_server import older_program
 from tests.support.program import ROOT
@@ -44,7 +44,7 @@ def cluster(tmp_path_factory, files):
     password_file.touch(0o600)
     password_file.write_text(PASSWORD)
     args = [f"--password-file={password_file}", "--tls-auth-clients=yes", *tls_flags(files)]
-    with Cluster(3, args=args, node_args={"node3": ["--witness"]}) as running:
+    with Cluster(3, args=[*STEADY_TIMERS, *args], node_args={"node3": ["--witness"]}) as running:
         yield running
 
 
@@ -130,6 +130,7 @@ OTHER_HOST = """
 import socket
 from kvstore.testing import Cluster
 from tests.kvstore.proxy.application import Application, address_of, packed
+from tests.support.cluster import STEADY_TIMERS
 from tests.support.proxy import ProxyProcess
 
 with Cluster(1) as cluster, ProxyProcess(map(address_of, cluster.nodes), "--host=0.0.0.0") as proxy:
