@@ -22,34 +22,34 @@ CI_MARKERS: Final = "acceptance or not (slow or proof or cluster) or not exhaust
 
 IN_CI: Final = {
     "Most guarantees at once, in the two simulations and in one chaos run": """
-        simulation
-        mutants/test_table.py::test_simulation_of_a_mutants_seed_breaks_no_invariant
-        whole_system
         chaos/test_chaos.py::test_cluster_when_faults_are_injected_then_clients_see_one_store[kill]
+        mutants/test_table.py::test_simulation_of_a_mutants_seed_breaks_no_invariant
+        simulation
+        whole_system
     """,
     "G1: no acknowledged write is lost": """
         crash_points/test_crash_points.py
         crash_points/test_power_loss.py
+        kvstore/state/test_state_db_damage.py::test_stream_when_any_byte_is_flipped_or_the_end_is_cut_then_refused
         raft/driver
         raft/storage
-        kvstore/state/test_state_db_damage.py::test_stream_when_any_byte_is_flipped_or_the_end_is_cut_then_refused
     """,
     "G2: reads are fresh, and transactions and scripts are atomic, also at a limit": """
-        limits
+        kvstore/cluster/test_replica_reads.py
         kvstore/scripts
         kvstore/scripts/test_scheduler.py::test_script_that_was_overtaken_runs_again
-        kvstore/cluster/test_replica_reads.py
+        limits
     """,
     "G3: there is no split brain": """
-        raft/test_node.py
         kvstore/cluster/test_cut_off_node.py
         kvstore/node/test_bootstrap_matrix.py
+        raft/test_node.py
     """,
     "G4: errors are clear, and a retry is applied once": """
-        raft/requests
         kvstore/cluster/test_sessions.py
         kvstore/cluster/test_three_nodes.py
         kvstore/server/test_resume.py
+        raft/requests
     """,
     "G5: an expired key never comes back": """
         kvstore/cluster/test_cluster_time.py
@@ -60,8 +60,8 @@ IN_CI: Final = {
         raft/test_halt.py
     """,
     "G7: failover is automatic and quick": """
-        raft/core
         kvstore/proxy/test_hangs.py
+        raft/core
     """,
     "G8: bad input does no harm": """
         fuzzing/test_fuzzing.py
@@ -120,9 +120,9 @@ IN_CI: Final = {
     "Commands, files and client libraries work as with Redis": """
         differential
         dumps
-        libraries
         kvstore/data
         kvstore/data/engine/test_blocks.py::test_map_in_blocks_holds_what_a_dict_does
+        libraries
     """,
     "The package installs, and the README runs as printed": """
         test_packaging.py
@@ -138,22 +138,28 @@ BEFORE_A_RELEASE: Final = {
         offered/test_todays_examples.py::test_commands_of_a_released_page_that_has_changed_still_succeed
     """,
     "Other platforms and packages, and third-party programs": """
-        test_on_a_mac.py
-        test_client_package.py
-        test_raft_alone.py
+        kvstore/cli/test_kubernetes_hooks.py
+        kvstore/django/test_tasks.py
+        kvstore/feeds/psync/test_real_replica.py
+        kvstore/testing/test_fixtures.py
         libraries/queues/test_full_cluster.py
         libraries/queues/test_queues.py
         libraries/recipes/test_recipes.py
         libraries/recipes/test_settings.py
         libraries/test_node.py
         libraries/test_proxy_examples.py
+        test_client_package.py
+        test_on_a_mac.py
+        test_packaging.py::test_pytest_finds_the_plugin_and_runs_the_example_of_the_guide
+        test_raft_alone.py
     """,
     "Whether the tests notice a store that is broken on purpose": """
-        mutants/test_mutants.py
-        whole_system/test_mutants.py
         chaos/test_chaos.py::test_store_that_loses_writes_does_not_pass
         limits/test_matrix.py::test_recorded_verdicts_are_those_of_a_live_redis
         limits/test_matrix.py::test_row_without_a_limit_does_its_work
+        mutants/test_mutants.py
+        simulation/test_simulation.py::test_simulation_reaches_every_branch_of_the_default_replication_policy
+        whole_system/test_mutants.py
     """,
     "Further runs of real nodes under load": """
         chaos/test_busy_primary.py
@@ -161,22 +167,37 @@ BEFORE_A_RELEASE: Final = {
         chaos/test_top.py
         chaos/test_upgrades.py
         crash_points/test_disk_faults.py
+        crash_points/test_full_disk.py::test_secondary_when_it_gets_a_deletion_together_with_the_next_writes_then_it_recovers
         kvstore/cluster/test_large_values.py
         kvstore/cluster/test_local_learner.py
         kvstore/cluster/test_request_groups.py
         kvstore/cluster/test_snapshots.py
+        kvstore/cluster/test_tracking.py::test_cached_values_when_nobody_writes_any_more_then_all_are_the_present_ones
+        kvstore/proxy/test_assumptions.py::test_connection_with_too_many_scripts_ends_when_it_needs_a_forgotten_one
+        kvstore/proxy/test_assumptions.py::test_script_outlasts_a_neighbor_that_never_repeats_one
         kvstore/server/test_resume_model.py
     """,
     "Further operations on real nodes": """
+        kvstore/cli/test_memory.py
         kvstore/cluster/test_joining.py
         kvstore/cluster/test_witness.py
         kvstore/node/test_host_checks.py
+        kvstore/node/test_small_disks.py
+        kvstore/proxy/test_access.py::test_node_of_0_8_0_serves_exactly_once
+        kvstore/redis_client/test_discovery.py
+        kvstore/redis_client/test_servers.py
+        kvstore/server/test_server.py::test_address_when_all_have_moved_then_they_find_each_other_by_join
+        kvstore/server/test_server.py::test_help_when_followed_in_either_protocol_then_no_request_is_refused_as_wrong
         kvstore/testing/test_cluster.py
+        manager/test_backup.py
         manager/test_export_import.py
         manager/test_manager.py
         manager/test_members.py
+        manager/test_nodes_started_by_hand.py
         manager/test_operations.py
         manager/test_point_in_time.py
+        manager/test_remote_cluster.py
+        manager/test_single_node.py
     """,
     "Further comparisons with Redis": """
         differential/test_differential.py::test_answers_are_those_of_redis
@@ -185,14 +206,19 @@ BEFORE_A_RELEASE: Final = {
         differential/test_proxy.py
     """,
     "Large data, memory, and long sweeps": """
+        kvstore/client/test_processes.py::test_interrupt_at_any_bytecode_of_a_write_then_comes_through_and_nothing_leaks
         kvstore/data/engine/test_block_strings.py
         kvstore/data/engine/test_blocks.py
         kvstore/data/engine/test_bulk_load.py
+        kvstore/node/test_bootstrap_matrix.py::test_bootstrap_in_any_order_of_events_then_one_bootstraps_and_all_others_join
         kvstore/proxy/test_feedback_loop.py
+        kvstore/proxy/test_memory.py
         kvstore/redis_client/test_interruptions.py
         kvstore/scripts/test_scheduler.py
         kvstore/state/test_eviction_hit_rates.py
         kvstore/state/test_memory_budget.py
+        kvstore/state/test_save_memory.py
+        kvstore/state/test_sessions.py::test_memory_when_ten_thousand_sessions_are_open_is_well_estimated
         kvstore/state/test_state_db_damage.py
         kvstore/state/test_store.py::test_memory_when_a_million_keys_are_held_is_bounded_and_well_estimated
         kvstore/state/test_temporary_files.py

@@ -33,7 +33,7 @@ from tests.limits.paths import OTHER_PATHS, OverHttp
 from tests.limits.redis_verdicts import ask_redis, recorded
 from tests.limits.rows import ATOMIC_ROWS, BLOCKING_ROWS, COMMAND_ROWS, JOB_ROWS, ROWS, Row
 from tests.limits.servers import Store, normalized, running_redis, running_store
-from tests.support.sampling import sample
+from tests.support.sampling import each_value, sample
 
 # They are answered by a file, and a node delays each further full sync by up to a minute.
 WITHOUT_ROW = {"BACKUP", "PSYNC", "SYNC"}
@@ -196,25 +196,23 @@ def test_worker_can_put_back_its_job_on_each_path(
     assert is_refusal(replies[0]) and is_refusal(replies[4])
 
 
-def paths_and_columns() -> Iterator[object]:
-    """CI runs a third of the columns on each path, and so each column on three paths."""
-    for number, (name, (path, _)) in enumerate(OTHER_PATHS.items()):
-        for at, column in enumerate(LIMITS, number + 1):
-            is_left_out = at % 3
-            if (path, column) != (OverHttp, MAX_CLIENTS):  # each request is a new client there
-                yield pytest.param(
-                    name, column, marks=pytest.mark.exhaustive if is_left_out else ()
-                )
+PATHS_AND_COLUMNS = [
+    (name, column)
+    for name, (path, _) in OTHER_PATHS.items()
+    for column in LIMITS
+    if (path, column) != (OverHttp, MAX_CLIENTS)  # each request is a new client there
+]
 
 
 @pytest.mark.proof
 @pytest.mark.parametrize(
     "is_sample", [True, pytest.param(False, marks=pytest.mark.exhaustive)], ids=["sample", "rest"]
 )
-@pytest.mark.parametrize(("path", "column"), [*paths_and_columns()])
+@pytest.mark.parametrize("cell", each_value(PATHS_AND_COLUMNS), ids="-".join)
 def test_request_on_another_path_is_treated_as_alone(
-    runners: Mapping[str, Runner], path: str, column: str, is_sample: bool
+    runners: Mapping[str, Runner], cell: tuple[str, str], is_sample: bool
 ) -> None:
+    path, column = cell
     rows = [
         row
         for row in (*ATOMIC_ROWS, *JOB_ROWS, *BLOCKING_ROWS)

@@ -145,7 +145,7 @@ def test_body_of_a_form_when_it_reads_like_a_request_then_it_is_none(
     assert trio.ask(trio.primary(), "GET stolen")["status"] == "NOT_FOUND"
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture(scope="module", params=[pytest.param("chromium", marks=pytest.mark.exhaustive)])
 def browser() -> Iterator[Browser]:
     if CHROMIUM is None:
         pytest.skip("no chromium here")
