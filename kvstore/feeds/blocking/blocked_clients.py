@@ -613,6 +613,8 @@ class BlockedClients(ApplyObserver):
             if client in self._unconfirmed:  # it is caught up now, as after its barrier
                 del self._unconfirmed[client]
                 self._schedule_recheck(client)
+            elif isinstance(result[0], StaleAdmissionError):  # the element may still be there
+                self._schedule_recheck(client)
             else:
                 self._keep_waiting(client)  # another client was faster
 

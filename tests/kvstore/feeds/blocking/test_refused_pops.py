@@ -1,0 +1,28 @@
+"""A pop that the store refuses, because its user has just changed, is tried again."""
+
+from __future__ import annotations
+
+import time
+
+import pytest
+
+from tests.whole_system.cluster import Cluster
+from tests.whole_system.simulated import simulated, simulator  # noqa: F401
+
+pytestmark = pytest.mark.proof
+
+
+@simulated
+def test_pop_when_refused_after_its_timeout_then_it_still_gets_the_element():
+    cluster = Cluster.found()
+    for node in cluster.nodes:
+        node.disk.sync_s = 0.05  # so the change is still in flight when the pop follows it
+    for node in cluster.nodes:
+        with cluster.primary().connect() as admin, node.connect() as worker:
+            for number in range(10):
+                admin.call("RPUSH", "jobs", number)
+                admin.send("ACL", "SETUSER", "default", "resetchannels", f"&{number}")
+                time.sleep(0.01 * number)
+
+                assert worker.call("BLPOP", "jobs", 0.001) == [b"jobs", b"%d" % number]
+                assert admin.read() == "OK"
