@@ -32,6 +32,8 @@ from tests.whole_system.kernel.scheduler import (
 MOUNT_ROOT = Path("/dev/shm")
 USER_ID = 1000
 STATEMENT_S = 100e-6
+RWF_DSYNC = 2
+_EXT4 = 0xEF53
 # A file with a later time has got it from the real clock. The simulated one stays far before this.
 _REAL_TIME_S_MIN = 1_750_000_000
 _NEW_NAMESPACES = 0x10000000 | 0x20000 | 0x40000000  # CLONE_NEWUSER, CLONE_NEWNS, CLONE_NEWNET
@@ -81,6 +83,7 @@ class Disk:
         self.path = MOUNT_ROOT / machine.name
         self.size_bytes = size_bytes
         self.sync_s = sync_s  # on average
+        self.has_durable_writes = False  # whether it honors RWF_DSYNC
         self.is_stuck = False  # then no sync ends
         self.failing_sync_count = 0  # so many of the next syncs fail with EIO
         self.unsynced: dict[
@@ -214,6 +217,20 @@ def write_at(fd: int, data: bytes, offset: int) -> int:
             before = posix.pread(file.fileno(), len(data), offset).ljust(len(data), b"\0")
         disk.unsynced.setdefault(status.st_ino, []).append((offset, before))
     return posix.pwrite(fd, data, offset)
+
+
+def write_durably_at(fd: int, buffers: list[bytes], offset: int, flags: int) -> int:
+    """Stands in for ``pwritev``."""
+    written_bytes = write_at(fd, b"".join(buffers), offset)
+    if flags & RWF_DSYNC:
+        sync(fd)
+    return written_bytes
+
+
+def read_file_system_type(path: str) -> int:
+    """Stands in for ``statfs``. The product does not trust RWF_DSYNC on an unknown type."""
+    disk = _disks.get(posix.stat(path).st_dev)
+    return _EXT4 if disk and disk.has_durable_writes else 0
 
 
 class SqliteConnection(sqlite3.Connection):

@@ -217,6 +217,8 @@ def _stand_ins() -> dict[object, dict[str, object]]:
             "pipe": descriptors.open_pipe,
             "eventfd": descriptors.open_eventfd,
             "pwrite": disks.write_at,
+            "pwritev": disks.write_durably_at,
+            "RWF_DSYNC": disks.RWF_DSYNC,  # which some builds of Python lack
             "fsync": disks.sync,
             "fdatasync": disks.sync,
             "sync": _do_nothing,
@@ -274,7 +276,7 @@ def _replace_seams(version: str = "") -> None:
         # Calls through ctypes. The product has fallbacks for systems that lack them.
         "raft.util.libc": {
             **dict.fromkeys(("_libc_send", "_libc_recv", "_libc_write")),
-            "file_system_type": lambda path: 0,
+            "file_system_type": disks.read_file_system_type,
         },
         # These would read or change the real process.
         "kvstore.state.state_schema": {"keep_temporary_files_in": _do_nothing},
