@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from enum import Enum, StrEnum
 from random import Random
@@ -17,15 +18,15 @@ from kvstore import KVStoreClient
 from kvstore.client.login import Login
 from kvstore.redis.errors import NoNodeError, OutcomeUnknownError, ReplyLostError
 from tests.whole_system.cluster import PROXY_ADDRESS, Node
-from tests.whole_system.connections import Connection
+from tests.whole_system.connections import Address, Connection
 from tests.whole_system.history import history
+from tests.whole_system.kernel.scheduler import Machine
+from tests.whole_system.limits import (
+    Harm,
+    Limit,
+)
 from tests.whole_system.site import Site
-from tests.whole_system.trouble import Severity
-
-# The longest that a request may wait while one machine has failed: twice the longest election
-# timeout, and a margin for slow processors.
-FAILOVER_S_MAX = 20.0
-SHORT_TIMEOUT_S = 3.0
+from tests.whole_system.trouble import Excuse
 
 
 class Route(StrEnum):
@@ -52,21 +53,35 @@ class Answer(NamedTuple):
         return self.outcome is Outcome.DONE
 
 
+class _RecordingSentinel(Sentinel):
+    """Appends each master that it is told to a list."""
+
+    def __init__(self, masters: list[Address], *args, **options) -> None:
+        super().__init__(*args, **options)
+        self._masters = masters
+
+    def discover_master(self, service_name: str) -> Address:
+        self._masters.append(super().discover_master(service_name))
+        return self._masters[-1]
+
+
 class Client:
     """One application's connection, with its settings. After an error it connects again, at any node."""
 
     def __init__(
-        self, site: Site, rng: Random, route: Route, timeout_s: float | None = None
+        self, site: Site, rng: Random, machine: Machine, route: Route, timeout_s: float | None
     ) -> None:
         self.site, self.route, self.timeout_s, self._rng = site, route, timeout_s, rng
         self.protocol, self.has_keepalive = rng.choice((2, 3)), rng.random() < 0.3
+        self.machine = machine
         self.node: Node | None = None  # for Route.NODE
+        self._masters: list[Address] = []  # that Sentinel has named since its last successful call
         self._redis: redis.Redis | None = None
         self._nodes: list[Node] = []  # those that it could use when it opened that
         self._login = site.users.login
         self.has_called = False
         self.heard_s = 0.0  # when a listener has last got what was due to it
-        self._worked_s = history.now_s  # when the last call began that has succeeded
+        self._used_s = history.now_s  # when its last call began
 
     def __str__(self) -> str:
         text = f"at {self.node}" if self.node else str(self.route)
@@ -75,19 +90,27 @@ class Client:
         return f"{text} (timeout {self.timeout_s:g} s)" if self.timeout_s else text
 
     @property
-    def is_impatient(self) -> bool:
-        return self.timeout_s is not None and self.timeout_s <= SHORT_TIMEOUT_S
-
-    @property
     def has_old_login(self) -> bool:
         """Whether the operator has changed the password since it connected. A move then closes it."""
         return self._login != self.site.users.login
 
     def copy_settings(self) -> Client:
         """A client like this one that has never been used."""
-        fresh = Client(self.site, self._rng, self.route, self.timeout_s)
+        fresh = Client(self.site, self._rng, self.machine, self.route, self.timeout_s)
         fresh.protocol = self.protocol
         return fresh
+
+    def is_at(self, node: Node) -> bool:
+        """Whether this is a plain client of the node. One that has not found a master yet may be any node's."""
+        if self.route is Route.SENTINEL:
+            return node.address in self._masters or not self._masters
+        return self.node is node
+
+    def at_node(self, node: Node) -> Client:
+        """A plain client on the same machine, by which to judge a connection to that node."""
+        plain = Client(self.site, Random(0), self.machine, Route.NODE, self.timeout_s)
+        plain.node, plain._login = node, self._login
+        return plain
 
     def _pick_address(self) -> tuple[str, int]:
         if self.route is Route.PROXY:
@@ -127,7 +150,9 @@ class Client:
             )
         elif self.route is Route.SENTINEL:
             own = {"socket_timeout": 1, "retry": Retry(NoBackoff(), 0), "protocol": 2}
-            client = Sentinel(addresses, sentinel_kwargs=own).master_for("mymaster", **options)
+            client = _RecordingSentinel(self._masters, addresses, sentinel_kwargs=own).master_for(
+                "mymaster", **options
+            )
         else:
             client = redis.Redis(*self._pick_address(), **options)
         client.response_callbacks.clear()
@@ -166,34 +191,77 @@ class Client:
         is_whole = len(commands) == 1 or is_transaction
         answers = [Answer(_outcome_of(reply, is_whole=is_whole), reply) for reply in replies]
         errors = [answer.value for answer in answers if not answer.is_done]
-        if errors:
-            self._on_error(commands[0][0], errors[0], began_s)
-        else:
-            self._worked_s, took_s = began_s, history.now_s - began_s
-            if took_s > FAILOVER_S_MAX and not may_block and not self.is_excused(began_s):
-                self.report("availability", f"{commands[0][0]} {self} took {took_s:.0f} s", began_s)
-        return answers
-
-    def _on_error(self, command: str, error: Exception, began_s: float) -> None:
-        text = f"{command} {self} raised {type(error).__name__}: {error}"
-        history.note(text, 1)
-        is_own_timeout = self.is_impatient and isinstance(error, redis.TimeoutError)
-        is_redirect = self.site.setup.has("--secondaries") and not self.route.hides_failures
-        # A plain connection finds out only at its next use that its node has closed it.
-        if not (is_own_timeout or is_redirect or self.is_excused(min(began_s, self._worked_s))):
-            self.report("availability", text, began_s)
-        if self.route is Route.NODE:
+        self.count_call(began_s)
+        for error in {str(each): each for each in errors}.values():
+            self.check_error(commands[0][0], error, began_s, self._used_s)
+        if not may_block:
+            self.check_wait(commands[0][0], began_s)
+        self._used_s = began_s
+        if not errors:
+            del self._masters[:-1]
+        elif self.route is Route.NODE:
             self._redis.close()
             self._redis = None
+        return answers
+
+    # ---- What is excused. A span of time ends now, unless it has an end ----
+
+    def list_excuses(self, since_s: float, until_s: float = math.inf) -> list[Excuse]:
+        excuses = self.site.trouble.list_excuses(since_s, until_s)
+        if self.has_old_login:
+            excuses.append(Excuse(Limit.OLD_PASSWORD, harms=Harm.ERROR | Harm.CLOSE))
+        return [each for each in excuses if each.reaches(self)]
+
+    def may_suffer(self, harms: Harm, since_s: float, until_s: float = math.inf) -> bool:
+        """Whether one of these harms is excused."""
+        return any(each.harms & harms for each in self.list_excuses(since_s, until_s))
+
+    def may_get_error(self, error: object, since_s: float) -> bool:
+        text = f"{type(error).__name__}: {error}"
+        return any(each.allows_error(text) for each in self.list_excuses(since_s))
+
+    def find_deadline_s(self, began_s: float) -> float:
+        """When a request must have its reply, by the faults that it has met so far."""
+        excuses = self.list_excuses(began_s)
+        held_until_s = [each.ended_s for each in excuses if Harm.HOLD in each.harms]
+        by_length = sorted(excuses, key=lambda each: each.wait_s)
+        waits_s = {(each.incident, each.limit): each.wait_s for each in by_length}
+        return max([began_s, *held_until_s]) + self.site.setup.request_s_max + sum(waits_s.values())
+
+    def count_call(self, began_s: float) -> None:
+        """Count a call as excused if it was allowed to fail, or as held if it only had no deadline."""
+        if self.may_suffer(Harm.ERROR, began_s):
+            history.call_counts["excused"] += 1
+        else:
+            history.call_counts["held" if self.may_suffer(Harm.HOLD, began_s) else "strict"] += 1
+
+    def check_wait(self, what: object, began_s: float) -> None:
+        """Report a request that has waited for longer than is excused."""
+        if history.now_s > (deadline_s := self.find_deadline_s(began_s)):
+            took_s, allowed_s = history.now_s - began_s, deadline_s - began_s
+            text = f"{what} {self} has waited {took_s:.2f} s, and may wait {allowed_s:.2f} s"
+            self.report("wait", text, began_s)
+
+    def check_error(self, what: object, error: object, began_s: float, used_s: float) -> None:
+        """Report an error that is not excused. The client's own timeout counts as a wait.
+
+        A connection finds out only at its next use that it was closed. ``used_s`` is its last use.
+        """
+        text = f"{what} {self} raised {type(error).__name__}: {error}"
+        history.note(text, 1)
+        is_close = isinstance(error, OSError | redis.ConnectionError | redis.TimeoutError)
+        if self.may_get_error(error, used_s if is_close else began_s):
+            return
+        if isinstance(error, TimeoutError | redis.TimeoutError):
+            self.check_wait(what, began_s)
+        else:
+            self.report("availability", text, began_s)
 
     def report(self, check: str, text: str, since_s: float) -> None:
-        """Record a failure of this client, with the faults that there have been since then."""
-        history.fail(check, f"{text} (during: {self.site.trouble.name_faults(since_s)})")
-
-    def is_excused(self, since_s: float) -> bool:
-        """Whether there has been a fault since then that this client's route need not hide."""
-        hidden = Severity.FAILURE if self.route.hides_failures else Severity.NONE
-        return self.has_old_login or self.site.trouble.worst(since_s) > hidden
+        """Record a failure of this client, with the faults and the limits that it has met since then."""
+        limits = ", ".join(dict.fromkeys(each.limit.name for each in self.list_excuses(since_s)))
+        faults = self.site.trouble.name_faults(since_s)
+        history.fail(check, f"{text} (during: {faults}; limits: {limits or 'none'})")
 
 
 def _outcome_of(reply: object, *, is_whole: bool) -> Outcome:

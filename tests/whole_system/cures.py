@@ -13,21 +13,27 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 
-from tests.whole_system.cluster import Node, poll_until
+from tests.whole_system.cluster import LARGE_DISK_BYTES, Node, poll_until
 from tests.whole_system.connections import Error
 from tests.whole_system.faults.storage import FLOOD_PREFIX
 from tests.whole_system.history import history
+from tests.whole_system.setups import Setup
 from tests.whole_system.site import Site
 
 EXIT_REMOVED = 79
 RECOVERY_S_MAX = 75.0  # a failed backup is repeated after a minute
 SERVED_WITHIN_S = 30.0  # after the operator's last step
 FREED_WITHIN_S = 25.0  # "The state file shrinks within seconds."
-# These describe the settings and the hardware, or a time that has passed, and not a fault.
-STANDING_PROBLEMS = "DISK_LOW", "LOG_ARCHIVE_SHORT", "BACKUPS_FEW"
+# These last while a disk is smaller than docs/MACHINES.md asks for.
+SMALL_DISK_PROBLEMS = "DISK_LOW", "LOG_ARCHIVE_SHORT", "BACKUPS_FEW"
 # While these last, the cluster serves and tolerates a failure as usual. They must end by themselves.
 FADING_PROBLEMS = ("DISK_SLOW", "NODE_SLOW", "CLOCK_SKEW", "BACKUP_FAILS", "BACKUP_OLD")
 FADING_PROBLEMS += ("MEMORY_LOW", "PREFERRED_PRIMARY", "SATURATED")
+
+
+def list_standing_problems(setup: Setup) -> tuple[str, ...]:
+    """The problems that describe the setup's hardware, and not a fault."""
+    return SMALL_DISK_PROBLEMS if setup.disk_bytes < LARGE_DISK_BYTES else ()
 
 
 class Operator:
@@ -66,7 +72,7 @@ class Operator:
             if is_overdue or history.now_s - began_s > RECOVERY_S_MAX:
                 waited_s = history.now_s - began_s
                 history.abort("recovery", f"{waited_s:.0f} s after the faults: {'; '.join(left)}")
-            time.sleep(2)
+            time.sleep(self._site.setup.shorten(2, 0.7))
         self._delete_rest_of_flood()
         self._site.damaged_nodes.clear()
 

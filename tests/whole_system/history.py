@@ -6,7 +6,7 @@ import logging
 import math
 import os
 import re
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable
 from typing import NamedTuple, NoReturn
 
@@ -18,6 +18,7 @@ SCREEN_LINES = 22
 LINE_CHARS = 150
 # The log lines that belong into a short history, besides warnings and errors.
 _TELLING = re.compile(r"role=LEADER|problem (began|ended)|^moved |snapshot")
+_NEW_PRIMARY = re.compile(r"role=(\w+) term=\d+ leader=(?!None)")
 # No simulated fault is a reason for these.
 _HALT = re.compile(r"problem began code=(HALTED|STATE_DIFFERS) ")
 
@@ -56,6 +57,10 @@ class History(logging.Handler):
         self.events: list[Event] = []
         self.failures: list[Failure] = []
         self._limits: dict[int, logging.Filter] = defaultdict(_new_log_limit)  # by process
+        self.omitted_lines: list[Event] = []  # by the product's rate limit
+        self.call_counts: Counter[str] = Counter()  # see ``Client.count_call``
+        # Called when a node has learned of a primary: with its name, and whether it leads itself.
+        self.on_new_primary: Callable[[str, bool], None] = lambda name, leads: None
         self.is_printed = False  # each event, as it happens
         self.describe_context: Callable[[], str] = str  # for the end of a failure's text
         self.last_checks: list[Callable[[], None]] = []  # made also if the run ends early
@@ -65,9 +70,13 @@ class History(logging.Handler):
         self.lock = None  # logging a line must not let another thread run
 
     def handle(self, record: logging.LogRecord) -> None:
+        text, source = self.format(record), _name_running_process()
+        if match := _NEW_PRIMARY.match(text):
+            self.on_new_primary(source, match[1] == "LEADER")
         if not self._limits[kernel.task.process.pid if kernel.task else 0].filter(record):
+            self.omitted_lines.append(Event(self.now_s, source, text, 2, is_logged=True))
             return
-        text = self.format(record)
+        text = self.format(record)  # the limit may have added its count
         is_telling = record.levelno >= logging.WARNING or _TELLING.search(text)
         self.note(text, 1 if is_telling else 2, is_logged=True)
         if record.exc_info or "a thread died" in text:
@@ -82,8 +91,7 @@ class History(logging.Handler):
 
     def note(self, text: str, rank: int = 0, *, is_logged: bool = False) -> None:
         """Record an event of the running process."""
-        source = kernel.task.process.name if kernel.task else "kernel"
-        event = Event(self.now_s, source, short_path(text), rank, is_logged)
+        event = Event(self.now_s, _name_running_process(), short_path(text), rank, is_logged)
         self.events.append(event)
         if self.is_printed:
             os.write(1, f"{event}\n".encode(errors="backslashreplace"))
@@ -124,6 +132,10 @@ class History(logging.Handler):
         del others[SCREEN_LINES - len(steps) :]
         lines = (str(each).partition("\n")[0] for each in sorted(steps + others))
         return [re.sub(r"\d+(\.\d+){3}", _name_machine, line)[:LINE_CHARS] for line in lines]
+
+
+def _name_running_process() -> str:
+    return kernel.task.process.name if kernel.task else "kernel"
 
 
 def _name_machine(address: re.Match[str]) -> str:

@@ -5,9 +5,10 @@ from __future__ import annotations
 import argparse
 import os
 
-from tests.mutants.table import MUTANTS, READS_WITHOUT_A_LEASE
+from tests.mutants.table import MUTANTS
+from tests.whole_system.planted_bugs import PLANTED_BUGS
 
-MUTANTS_BY_NAME = {each.name: each for each in (*MUTANTS, READS_WITHOUT_A_LEASE)}
+MUTANTS_BY_NAME = {each.name: each for each in (*MUTANTS, *PLANTED_BUGS)}
 
 COMMAND = "python -m tests.whole_system"
 DESCRIPTION = """\
@@ -19,7 +20,7 @@ examples:
   {COMMAND} --count 8 --only jobs,kill   workers, while nodes are killed
   {COMMAND} --seed 5 --log               all that happens in one run
 
-A seed takes about half a minute. docs/TESTING_GUIDE.md says more.
+A brief seed takes about 15 s, and a full one 40 s. docs/TESTING_GUIDE.md says more.
 Exit status: 0 if no seed has failed, 1 if one has, 2 if the simulator can't run here."""
 
 
@@ -61,8 +62,18 @@ def parse_options() -> argparse.Namespace:
         metavar="N",
         help="the same plan, with other orders of threads and packets",
     )
+    add(
+        "--length",
+        choices=("brief", "full"),
+        default="",
+        help="a brief run has short faults, and no checks of recovery (default: every fourth seed is full)",
+    )
     add("--log", action="store_true", help="print every event and log line")
-    add("--mutant", metavar="NAME", help="plant this bug of tests/mutants/table.py")
+    add(
+        "--mutant",
+        metavar="NAME",
+        help="plant this bug of tests/mutants/table.py or tests/whole_system/planted_bugs.py",
+    )
     add("-x", "--exit-first", action="store_true", help="stop at the first seed that fails")
     add("--no-shrink", action="store_true", help="print a failure as it was found")
     add(
@@ -78,5 +89,5 @@ def parse_options() -> argparse.Namespace:
     if options.log and options.count > 1:
         parser.error("--log is for one seed: leave out --count")
     if options.mutant not in (None, *MUTANTS_BY_NAME):
-        parser.error(f"--mutant: tests/mutants/table.py has no {options.mutant!r}")
+        parser.error(f"--mutant: there is no {options.mutant!r}; --help says where they are listed")
     return options

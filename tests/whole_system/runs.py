@@ -47,6 +47,7 @@ class Result(NamedTuple):
     simulated_s: float
     cpu_s: float
     reached: list[str]  # the product's functions
+    call_counts: dict[str, int]
 
 
 def restart_with_fixed_hashes() -> None:
@@ -98,7 +99,7 @@ def _read_result(job: Job, result_fd: int, status: int) -> Result:
     posix.close(result_fd)
     if not data:
         text = f"its real process has ended with {posix.waitstatus_to_exitcode(status)}: see stderr"
-        return Result(job.name, None, [Failure("simulator", text, 0)], [], "none", 0, 0, [])
+        return Result(job.name, None, [Failure("simulator", text, 0)], [], "none", 0, 0, [], {})
     if isinstance(fields := json.loads(data), str):
         raise disks.NamespaceError(fields)
     result = Result(*fields)
@@ -149,6 +150,7 @@ def _simulate(job: Job) -> Result:
         kernel.now_s - BOOT_S,
         real_process_time(),
         [*kernel.reached],
+        history.call_counts,
     )
 
 

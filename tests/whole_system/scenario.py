@@ -2,6 +2,7 @@
 
 The faults strike while the workloads run, and after each the operator follows the printed cures.
 Then the workloads check what they have seen. Last, the cluster is compared with a new one.
+Most seeds are *brief*: their faults are short, and they leave out that comparison.
 
 Each seed leaves out most kinds of workload and fault, so that the others go deep ("swarm testing").
 Each workload and each fault is a numbered *part* with random numbers of its own, so a run can leave
@@ -10,6 +11,7 @@ out parts, and the others stay as they were. That is how a failure is shrunk.
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Collection
 from random import Random
@@ -17,16 +19,24 @@ from typing import NamedTuple, Self
 
 from tests.whole_system.checks import recovery
 from tests.whole_system.checks.status import StatusMonitor
-from tests.whole_system.cures import FADING_PROBLEMS, STANDING_PROBLEMS, Operator
-from tests.whole_system.faults import links, operations, processes, steps, storage  # noqa: F401
-from tests.whole_system.faults.base import FAULTS, Fault, Strike, has_peers
+from tests.whole_system.cures import FADING_PROBLEMS, Operator, list_standing_problems
+from tests.whole_system.faults import (  # noqa: F401
+    harmless,
+    links,
+    operations,
+    processes,
+    steps,
+    storage,
+    workers,
+)
+from tests.whole_system.faults.base import FAULTS, Fault
 from tests.whole_system.faults.identities import UPGRADE
+from tests.whole_system.faults.strike import Strike
 from tests.whole_system.history import history
 from tests.whole_system.kernel import install, releases
 from tests.whole_system.kernel.scheduler import kernel
 from tests.whole_system.setups import Setup
 from tests.whole_system.site import Site
-from tests.whole_system.trouble import Severity
 from tests.whole_system.workloads.background import Crowd, Reports, Sessions
 from tests.whole_system.workloads.base import SILENCE_S_MAX, Workload
 from tests.whole_system.workloads.commands import KeyCommands, Questions
@@ -34,6 +44,7 @@ from tests.whole_system.workloads.copies import Copies
 from tests.whole_system.workloads.counters import Counters, Transfers
 from tests.whole_system.workloads.handoffs import Handoffs
 from tests.whole_system.workloads.jobs import Jobs
+from tests.whole_system.workloads.locks import Locks
 from tests.whole_system.workloads.mirrors import Caches, Replicas, StreamReaders, Watchers
 from tests.whole_system.workloads.orders import Orders
 from tests.whole_system.workloads.registers import Registers
@@ -42,9 +53,12 @@ from tests.whole_system.workloads.subscribers import Replies, Subscribers
 WORKLOADS = (
     *(Sessions, Registers, Orders, Jobs, Subscribers, Replies, Watchers, StreamReaders, Caches),
     *(KeyCommands, Questions, Reports, Crowd, Replicas, Counters, Transfers, Copies, Handoffs),
+    Locks,
 )
+FULL_EVERY = 4  # the seeds that this divides are full, and the others brief
+IDLE_CHANCE = 0.1  # that a fault meets an idle cluster
 OVERLAP_CHANCE = 0.2  # that a fault strikes while the one before it lasts
-SETTLE_S = 3.0  # after the cluster has recovered, for its clients to find that out
+SETTLE_S = 1.5  # after the cluster has recovered, for its clients to find that out
 
 
 def name_of(part: type[Workload] | Fault) -> str:
@@ -57,16 +71,21 @@ class Plan(NamedTuple):
     parts: dict[int, type[Workload] | Fault]  # by number
 
     @classmethod
-    def pick(cls, seed: int, only: Collection[str] = ()) -> Self:
-        """If ``only`` names workloads, the plan has just those. If it names faults, it draws from those."""
+    def pick(cls, seed: int, only: Collection[str] = (), length: str = "") -> Self:
+        """Draw a seed's plan. ``length`` is "brief" or "full", unless the seed is to decide that.
+
+        If ``only`` names workloads, the plan has just those. The same holds for faults, of which
+        some are repeated. Parts that do not fit the seed's setup are left out.
+        """
+        is_brief = length == "brief" if length else seed % FULL_EVERY > 0
         rng = Random(f"plan {seed}")
-        setup = Setup.pick(rng)
+        setup = Setup.pick(rng, is_brief=is_brief)
         workloads = [each for each in WORKLOADS if rng.random() < each.chance and each.fits(setup)]
         workloads = [w for w in WORKLOADS if name_of(w) in only and w.fits(setup)] or workloads
-        possible = [each for each in FAULTS if each.needs(setup)]
-        possible = [each for each in possible if each.name in only] or possible
+        possible = sorted((each for each in FAULTS if each.needs(setup)), key=name_of)
+        named = [each for name in only for each in possible if each.name == name]
         kinds = rng.choices(possible, [each.weight for each in possible], k=rng.randint(1, 5))
-        faults = rng.choices(kinds, k=rng.randint(3, 8))
+        faults = named + rng.choices(named or kinds, k=max(0, rng.randint(3, 8) - len(named)))
         upgrades = [each for each in faults if each.name == UPGRADE]
         faults = upgrades[:1] + [each for each in faults if each.name != UPGRADE]
         return cls(seed, setup, dict(enumerate([*workloads, *faults], 1)))
@@ -104,7 +123,8 @@ def play(plan: Plan) -> None:
     kernel.stall_chance = 0
 
     for workload in workloads:
-        workload.is_running = False
+        workload.stop()
+    site.hurry_clients()  # which ends their last pause
     for workload in workloads:
         if not workload.await_end():
             history.abort("silence", f"a request of {workload.name} has waited {SILENCE_S_MAX:g} s")
@@ -117,6 +137,9 @@ def _check(site: Site, workloads: list[Workload], monitor: StatusMonitor) -> Non
         workload.check()
     history.run_last_checks()
     recovery.check_equal_hashes(site.cluster)
+    recovery.check_log_rates()
+    if site.setup.is_brief:
+        return
     monitor.check_backups()
     for workload in workloads:
         for client, program in workload.used_clients.items():
@@ -124,7 +147,6 @@ def _check(site: Site, workloads: list[Workload], monitor: StatusMonitor) -> Non
     for app in site.apps:
         for process in [*app.processes]:
             process.kill()
-    recovery.check_log_rates()
     recovery.compare_with_new_cluster(site)
 
 
@@ -138,25 +160,30 @@ class _Nemesis:
         ]
 
     def strike_all(self) -> None:
-        time.sleep(3)
+        setup = self._site.setup
+        standing = list_standing_problems(setup)
+        time.sleep(setup.shorten(3, 1.5))
         while self._waiting:
             self._strike_next()
-            self._recover(STANDING_PROBLEMS + FADING_PROBLEMS)
-        self._recover(STANDING_PROBLEMS)
-        time.sleep(5)
+            self._recover(standing + FADING_PROBLEMS)
+        if not setup.is_brief:
+            self._recover(standing)
+            time.sleep(5)
 
     def _strike_next(self) -> None:
         fault, rng = self._waiting.pop(0)
-        site, duration_s = self._site, rng.choice(fault.durations_s)
+        site, is_nested = self._site, self._site.trouble.is_ongoing
+        duration_s = site.setup.shorten(rng.choice(fault.durations_s), 3.5)
         is_joined = rng.random() < OVERLAP_CHANCE and self._may_overlap_next(fault)
-        time.sleep(rng.uniform(0, 2) if site.trouble.is_ongoing else rng.choice((0.5, 2, 3, 12)))
-        primary, is_nested = site.cluster.find_primary(), site.trouble.is_ongoing
+        gap_s = rng.uniform(0, 2) if is_nested else rng.choice((0.5, 2, 3, 12))
+        time.sleep(site.setup.shorten(gap_s, 0.5))
+        primary = site.cluster.find_primary()
+        if rng.random() < IDLE_CHANCE and not (is_nested or fault.comes_alone):
+            site.become_idle()
+            idle_s = rng.uniform(0, duration_s)
+            threading.Thread(target=lambda: time.sleep(idle_s) or site.active.set()).start()
         site.hurry_clients()
-        is_tolerated = has_peers(site.setup) or fault.severity is Severity.NONE
-        incident = site.trouble.begin(
-            fault.name, fault.severity if is_tolerated else Severity.OUTAGE
-        )
-        with fault.strike(Strike(site, rng, incident, primary, is_nested)):
+        with fault.strike(Strike(site, rng, site.trouble.begin(fault.name), primary, is_nested)):
             if is_joined:
                 self._strike_next()
             time.sleep(duration_s)
@@ -173,5 +200,5 @@ class _Nemesis:
 
         self._operator.recover(name_unserved, ignored)
         time.sleep(SETTLE_S)
-        recovery.check_hashes_at_equal_indexes(self._site.cluster)
         self._site.trouble.end_all()
+        recovery.check_hashes_at_equal_indexes(self._site.cluster)

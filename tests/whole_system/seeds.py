@@ -22,6 +22,7 @@ class Run(NamedTuple):
 
     plan: Plan
     only: Sequence[str] = ()
+    length: str = ""
     interleaving: int = 0
 
     def to_job(self, name: int) -> Job:
@@ -34,7 +35,8 @@ class Run(NamedTuple):
     def __str__(self) -> str:
         text = f"--seed {self.plan.seed}"
         text += f" --only {','.join(self.only)}" if self.only else ""
-        if self.plan.parts != Plan.pick(self.plan.seed, self.only).parts:
+        text += f" --length {self.length}" if self.length else ""
+        if self.plan.parts != Plan.pick(self.plan.seed, self.only, self.length).parts:
             text += f" --parts {','.join(map(str, self.plan.parts)) or 0}"
         return f"{text} --interleaving {self.interleaving}" if self.interleaving else text
 
@@ -47,7 +49,7 @@ def main(options: argparse.Namespace) -> int:
         print(f"Workloads: {', '.join(map(name_of, WORKLOADS))}")
         print(f"Faults: {', '.join(map(name_of, FAULTS))}")
         return 2
-    plan = Plan.pick(options.seed, options.only)
+    plan = Plan.pick(options.seed, options.only, options.length)
     if missing := [number for number in options.parts or () if number and number not in plan.parts]:
         print(
             f"{COMMAND}: --parts: seed {plan.seed} has no part {missing[0]}. Its plan is:\n{plan}"
@@ -66,9 +68,9 @@ def main(options: argparse.Namespace) -> int:
 
 def _run_seeds(options: argparse.Namespace) -> int:
     def pick_run(seed: int) -> Run:
-        plan = Plan.pick(seed, options.only)
+        plan = Plan.pick(seed, options.only, options.length)
         plan = plan if options.parts is None else plan.with_parts(options.parts)
-        return Run(plan, options.only, options.interleaving)
+        return Run(plan, options.only, options.length, options.interleaving)
 
     seeds = range(options.seed, options.seed + options.count)
     if options.log:
@@ -101,7 +103,14 @@ def _run_seeds(options: argparse.Namespace) -> int:
 
 def _print_result(run: Run, result: Result, verdict: str) -> None:
     times = f"simulated={result.simulated_s:.0f}s cpu={result.cpu_s:.0f}s"
-    print(f"seed={run.plan.seed} {verdict} trace={result.trace} {times}", flush=True)
+    length = "brief" if run.plan.setup.is_brief else "full"
+    counts = Counter(result.call_counts)
+    calls = f"calls={counts.total()}"
+    for kind in "excused", "held":
+        calls += f" {kind}={counts[kind] / max(1, counts.total()):.0%}"
+    print(
+        f"seed={run.plan.seed} {verdict} trace={result.trace} {length} {times} {calls}", flush=True
+    )
     if result.failures:
         print(f"    {str(result.failures[0]).replace(chr(10), ' ')[:400]}", flush=True)
 

@@ -54,9 +54,11 @@ class Setup:
     delay_s: float
     buffer_bytes: int
     stall_chance: float
+    has_durable_writes: bool  # the file system honors RWF_DSYNC
+    is_brief: bool  # short waits, and no comparison with a new cluster
 
     @classmethod
-    def pick(cls, rng: Random) -> Self:
+    def pick(cls, rng: Random, *, is_brief: bool) -> Self:
         flags = [
             flag
             for chance, text in OPTIONAL_FLAGS
@@ -95,6 +97,8 @@ class Setup:
             delay_s=rng.choice((0.0001, 0.0003, 0.002)),
             buffer_bytes=rng.choice((64, 128, 256)) << 10,
             stall_chance=rng.choice((0, 0, 0, 0.0002)),
+            has_durable_writes=rng.random() < 0.5,
+            is_brief=is_brief,
         )
 
     @property
@@ -109,6 +113,25 @@ class Setup:
     def listen_queue_max(self) -> int:
         """The machines with the smallest buffers also have the limit of Linux before 5.4."""
         return 128 if self.buffer_bytes <= 64 << 10 else 4096
+
+    @property
+    def has_slow_processors(self) -> bool:
+        """Whether a few clients can overload a node, which makes that cheap to simulate."""
+        return self.slowdown >= 10
+
+    @property
+    def election_timeouts_s(self) -> tuple[float, float]:
+        """The shortest election timeout, which is also the time of a lease, and the longest."""
+        return (1.5, 2.5) if self.has("--election-timeout") else (5.0, 8.0)
+
+    @property
+    def request_s_max(self) -> float:
+        """The longest that these machines may take for a request, if nothing is excused."""
+        return (1.0 if self.has_slow_processors else 0.5) + (0.5 if self.stall_chance else 0)
+
+    def shorten(self, full_s: float, brief_s: float) -> float:
+        """A wait of the test itself, which a brief run limits. An idle second costs as much as 25 writes."""
+        return min(full_s, brief_s) if self.is_brief else full_s
 
     def has(self, flag: str) -> bool:
         return any(each.startswith(flag) for each in self.flags)

@@ -6,6 +6,8 @@ import shutil
 import signal
 import threading
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from random import Random
 
@@ -13,6 +15,7 @@ from tests.whole_system.cluster import (
     LOCAL_SUBNET,
     PORT,
     PROXY_ADDRESS,
+    PROXY_PORT,
     REMOTE_SUBNET,
     Cluster,
     Node,
@@ -25,13 +28,15 @@ from tests.whole_system.kernel.disks import MOUNT_ROOT
 from tests.whole_system.kernel.network import network
 from tests.whole_system.kernel.processes import Program
 from tests.whole_system.kernel.scheduler import Machine
+from tests.whole_system.limits import Harm, Limit
 from tests.whole_system.setups import FOUNDINGS, Setup
-from tests.whole_system.trouble import Trouble
+from tests.whole_system.trouble import Excuse, Trouble, is_plain
 from tests.whole_system.users import USERS_BY_SOURCE
 
 APP_MACHINE_COUNT = 2
 PROXY_HTTP_PORT = 9090
 RUSH_S = 0.015
+IDLE_AFTER_S = 7.0  # the nodes ping each other until about 6 s after the last request
 
 
 class Site:
@@ -43,6 +48,12 @@ class Site:
         self.users = USERS_BY_SOURCE[setup.user_source]()
         self.trouble = Trouble()
         self.rush = threading.Event()  # while it is set, clients hardly pause between requests
+        self.active = threading.Event()  # while it is clear, clients send no new request
+        self.active.set()
+        self.elected_s: dict[str, float] = {}  # when each node has last become the primary
+        history.on_new_primary = self._on_new_primary
+        if setup.has("--secondaries"):
+            self.trouble.add(Excuse(Limit.REDIRECT, is_plain, Harm.ERROR, errors="(?i)moved"))
         self.damaged_nodes: set[Node] = set()  # whose files or disk a fault has broken
         self.proxies: dict[Machine, Program] = {}
         self._subnet = LOCAL_SUBNET if self.users.needs_local_clients else REMOTE_SUBNET
@@ -76,6 +87,7 @@ class Site:
         for own_flags in node_flags:
             node = cluster.add_node(*own_flags, *setup.flags, *filter(None, [self.users.flag]))
             node.disk.sync_s, node.release = setup.sync_s, self._release
+            node.disk.has_durable_writes = setup.has_durable_writes
             self.users.copy_file_to(node)
         self.bootstrap(cluster, founding, backup)
         return cluster
@@ -104,6 +116,15 @@ class Site:
                 history.abort("recovery", f"kv-cluster {action} fails: {result.output.strip()}")
         return path
 
+    def list_backups(self) -> list[Path]:
+        """The scheduled backups of all nodes."""
+        nodes = self.cluster.nodes
+        return sorted(path for node in nodes for path in node.disk.path.glob("backups/*.backup"))
+
+    def add_machine(self, name: str) -> Machine:
+        """Add a machine for a client that is none of the workloads'."""
+        return add_machine(f"{name}{len(network.machines)}", self._subnet, self.setup.slowdown)
+
     def start_proxy(self, app: Machine) -> None:
         endpoints = "{}:{}".format(*self._balancer) if self.setup.is_balanced else ""
         flag = f"--http-port={PROXY_HTTP_PORT}"
@@ -115,6 +136,16 @@ class Site:
 
         Program(app, app.name, lambda: not eventually(listens, "the proxy listens")).wait()
 
+    @contextmanager
+    def run_remote_proxy(self) -> Iterator[Address]:
+        """Run a proxy that serves other machines."""
+        machine = self.add_machine("gateway")
+        proxy = self.cluster.start_proxy(machine, f"--host={machine.address}")
+        address = machine.address, PROXY_PORT
+        eventually(lambda: Connection(address, self.users.login), "the proxy serves").close()
+        yield address
+        proxy.kill()
+
     def stop_proxy(self, app: Machine) -> None:
         self.proxies[app].send_signal(signal.SIGTERM)
         self.proxies[app].wait()
@@ -125,6 +156,22 @@ class Site:
         self.rush.set()
         time.sleep(half_s * self._rng.uniform(0.3, 1))
         threading.Thread(target=lambda: time.sleep(half_s) or self.rush.clear()).start()
+
+    def become_idle(self) -> None:
+        """Stop all new requests until ``active`` is set, and wait until the nodes have noticed."""
+        history.note("the clients become idle")
+        self.active.clear()
+        time.sleep(IDLE_AFTER_S)
+
+    def _on_new_primary(self, name: str, leads: bool) -> None:
+        def may_use_node(client) -> bool:
+            return leads or client.node is None or client.node.machine.name == name
+
+        if leads:
+            self.elected_s[name] = history.now_s
+        if self.setup.has("--read-mode=lease"):
+            excuse = Excuse(Limit.LEASE, may_use_node, Harm.HOLD)
+            self.trouble.add(excuse).end(after_s=self.setup.election_timeouts_s[0])
 
     def _describe_full_disk(self) -> str:
         """What fills the fullest disk, if that is half full: it may explain a failure."""

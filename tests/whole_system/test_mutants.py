@@ -62,7 +62,9 @@ def test_mutant_is_caught(name: str) -> None:
     """Any change of the product gives a seed other interleavings, so further seeds follow the first."""
     search, check = SEARCHES[name]
 
-    done = run_simulator(f"{search} --mutant {name} --count 30 --jobs 1 --exit-first --no-shrink")
+    done = run_simulator(
+        f"{search} --length full --mutant {name} --count 30 --jobs 1 --exit-first --no-shrink"
+    )
 
     assert done.returncode == 1, done.stdout
     assert re.search(rf'^FAILED check "({check})", at ', done.stdout, re.MULTILINE), done.stdout
@@ -73,6 +75,6 @@ def test_mutant_is_caught(name: str) -> None:
 @pytest.mark.parametrize("search", sorted({search for search, _ in SEARCHES.values()}))
 def test_first_seed_of_a_search_passes_without_a_mutant(search: str) -> None:
     """A false alarm would catch any mutant."""
-    done = run_simulator(f"{search} --no-shrink")
+    done = run_simulator(f"{search} --length full --no-shrink")
 
     assert done.returncode == 0, done.stdout

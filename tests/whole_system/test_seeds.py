@@ -1,4 +1,4 @@
-"""The simulator's seeds pass, replay exactly, reach most of the product, and explain a failure."""
+"""The simulator's seeds pass, replay exactly, catch planted bugs, reach most of the product, and explain a failure."""
 
 from __future__ import annotations
 
@@ -6,34 +6,127 @@ import re
 
 import pytest
 
+from tests.support.pages import anchors
+from tests.support.program import ROOT
 from tests.whole_system.command import run_simulator
+from tests.whole_system.known_faults import KNOWN_FAULTS
+from tests.whole_system.limits import Limit
+from tests.whole_system.planted_bugs import PLANTED_BUGS
+from tests.whole_system.scenario import FAULTS, WORKLOADS, Plan, name_of
 
 pytestmark = pytest.mark.proof
 
 SCREEN_LINES = 35
+# The seeds that CI runs, each with its workloads and faults. The seed picks the setup.
+CI_SEEDS = {
+    18: (
+        "sessions,registers,orders,jobs,caches,"
+        "hang,partition,hang-at-a-step,hang,partition,cut-link,kill"
+    ),
+    17: (  # RWF_DSYNC
+        "orders,counters,transfers,watchers,"
+        "power-cut,crash-at-a-step,power-cut,failed-sync,power-cut,power-cut,lost-files"
+    ),
+    7: (
+        "locks,streamreaders,reports,"
+        "wrong-clock,failure-of-an-idle-primary,wrong-clock,end-of-all-nodes,wrong-clock,end-of-a-child-process"
+    ),
+    19: (  # a load balancer
+        "copies,jobs,orders,handoffs,"
+        "second-start,dropped-connections,jitter,bad-network,restart-of-a-proxy,pause-of-an-application"
+    ),
+    189: (  # a learner
+        "subscribers,replies,replicas,locks,"
+        "upgrade,planned-stop,rolling-restart,failovers,removal,address-of-another-cluster"
+    ),
+    93: (  # slow processors, and scheduled backups
+        "crowd,registers,questions,"
+        "stall-of-all-nodes,endless-batch-job,network-blip,rude-clients,wrong-password,misconfigured-client"
+    ),
+    2: (  # a witness, and small disks
+        "sessions,keycommands,jobs,subscribers,"
+        "flood-of-data,other-files-fill-a-disk,slow-disk,edit-of-the-users,revocation,forgotten-pause"
+    ),
+    57: (  # leases
+        "registers,caches,counters,"
+        "partition,cut-links,large-value-on-a-slow-link,spike-of-sizes,boot-before-the-address,newcomer-that-cannot-be-dialled"
+    ),
+    208: (  # the full one, with scheduled backups
+        "sessions,orders,jobs,watchers,locks,"
+        "lag-beyond-the-log,crash-in-a-snapshot,restore-under-clients,backup-under-load,kill"
+    ),
+}
+# For each planted bug: the seed of CI that catches it, and the check that fails.
+CATCHES = {
+    "resume-forgets-its-progress": (19, "availability"),
+    "no-early-failover": (18, "wait"),
+    "cluster-time-follows-the-wall-clock": (7, "expiry"),
+    "log-not-synced": (17, "durability|status|at most once|order|halt|exit"),
+}
 
 
 def traces_in(output: str) -> dict[str, str]:
     return dict(re.findall(r"^seed=(\d+) \w+ trace=([0-9a-f]{16}) ", output, re.MULTILINE))
 
 
-@pytest.mark.parametrize("seed", [6, 20])
-def test_seed_passes_and_gives_the_same_trace_again(seed: int) -> None:
-    """The second time it runs in another process, at other addresses, and as a replay does."""
-    first, again = (run_simulator(f"--seed {seed} {flag}") for flag in ("--no-shrink", "--log"))
+def run_ci_seed(seed: int, flags: str = "--no-shrink"):
+    return run_simulator(f"--seed {seed} --only {CI_SEEDS[seed]} {flags}")
 
-    assert first.returncode == 0, first.stdout
-    assert [*traces_in(first.stdout)] == [str(seed)]
+
+@pytest.mark.parametrize("seed", CI_SEEDS)
+def test_seed_passes(seed: int) -> None:
+    done = run_ci_seed(seed)
+
+    assert done.returncode == 0, done.stdout
+    assert re.search(
+        rf"^seed={seed} passed .* calls=\d{{3,}} excused=\d+% ", done.stdout, re.MULTILINE
+    )
+
+
+def test_seeds_of_ci_have_every_workload_and_fault() -> None:
+    """A part that does not fit its seed's setup would drop out in silence."""
+    plans = [Plan.pick(seed, only.split(",")) for seed, only in CI_SEEDS.items()]
+
+    names = {name_of(part) for plan in plans for part in plan.parts.values()}
+    names.update(each.event for each in KNOWN_FAULTS.values())
+    assert names == {*map(name_of, (*WORKLOADS, *FAULTS))}
+    assert {plan.setup.is_brief for plan in plans} == {True, False}
+
+
+@pytest.mark.parametrize("name", [each.name for each in PLANTED_BUGS])
+def test_seed_of_ci_catches_a_planted_bug(name: str) -> None:
+    seed, check = CATCHES[name]
+
+    done = run_ci_seed(seed, f"--no-shrink --mutant {name}")
+
+    assert re.search(rf'^FAILED check "({check})", at ', done.stdout, re.MULTILINE), done.stdout
+
+
+def test_seed_gives_the_same_trace_again() -> None:
+    """The second time it runs in another process, at other addresses, and as a replay does."""
+    first, again = (run_simulator(f"--seed 1009 {flag}") for flag in ("--no-shrink", "--log"))
+
+    assert [*traces_in(first.stdout)] == ["1009"]
     assert traces_in(again.stdout) == traces_in(first.stdout)
+
+
+def test_each_limit_names_a_section_of_the_manual() -> None:
+    for limit in Limit:
+        page, _, anchor = limit.section.partition("#")
+        assert anchor in anchors((ROOT / page).read_text()), limit
 
 
 @pytest.mark.exhaustive
 @pytest.mark.timeout(3600)
-def test_forty_seeds_pass_and_call_three_quarters_of_each_package() -> None:
+def test_forty_seeds_find_no_new_fault_and_call_three_quarters_of_each_package() -> None:
     done = run_simulator("--seed 1 --count 40 --reach --no-shrink")
 
     counts = re.findall(r"^kvstore/(\w+) +(\d+) of +(\d+) functions", done.stdout, re.MULTILINE)
-    assert done.returncode == 0, done.stdout
+    failures = re.findall(r'^    (check ".*)', done.stdout, re.MULTILINE)
+    assert len(traces_in(done.stdout)) == 40, done.stdout
+    assert [
+        text for text in failures if not any(f.is_in(text) for f in KNOWN_FAULTS.values())
+    ] == []
     assert [name for name, *_ in counts] == [
         "server",
         "service",

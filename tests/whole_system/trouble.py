@@ -1,70 +1,112 @@
-"""The record of a run's faults, by which the checks know what the product had promised at any time."""
+"""The record of a run's faults, and of what each of them excuses.
+
+Rule: an error, a close or a wait fails the run unless an ``Excuse`` covers it. An excuse rests on one
+limit of the manual, and covers certain harms to certain clients for a certain time.
+"""
 
 from __future__ import annotations
 
 import math
+import re
+from collections.abc import Callable
 from dataclasses import dataclass, field
-from enum import IntEnum
+from typing import TYPE_CHECKING, Self
 
-from tests.whole_system.cluster import Node
 from tests.whole_system.history import history
+from tests.whole_system.limits import Harm, Limit
+
+if TYPE_CHECKING:
+    from tests.whole_system.clients import Client
+    from tests.whole_system.cluster import Node
+
+Reach = Callable[["Client"], object]  # true for the clients that a fault reaches
 
 
-class Severity(IntEnum):
-    """How much a fault excuses. Each excuses all that the lower ones do."""
+def is_any_client(client: Client) -> bool:
+    return True
 
-    NONE = 0
-    # A planned stop or failover. The clients of the proxy and of kvstore.redis notice nothing.
-    PLANNED = 1
-    # One machine fails. Those clients wait, and their subscriptions may end.
-    FAILURE = 2
-    # Any request may fail. What was acknowledged still holds, and nobody waits in silence afterwards.
-    OUTAGE = 3
+
+def is_plain(client: Client) -> bool:
+    return not client.route.hides_failures
+
+
+def can_move(client: Client) -> bool:
+    """Whether ``kv-proxy`` or ``kvstore.redis`` picks the client's node, and moves it to another."""
+    return client.route.hides_failures
 
 
 @dataclass
+class Excuse:
+    """What some clients may suffer for a time. As a context manager, it ends with its block."""
+
+    limit: Limit
+    reaches: Reach = is_any_client
+    harms: Harm = Harm.NONE
+    wait_s: float = 0.0  # for a request; with ``Harm.HOLD``, from the end of the excuse on
+    errors: str = ""  # with ``Harm.ERROR``: a pattern for the errors, if not all are excused
+    incident: Incident | None = None  # of its waits for one limit, only the longest counts
+    began_s: float = field(default_factory=lambda: history.now_s)
+    ended_s: float = math.inf
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.end()
+
+    def end(self, after_s: float = 0.0) -> None:
+        self.ended_s = min(self.ended_s, history.now_s + after_s)
+
+    def allows_error(self, text: str) -> bool:
+        return Harm.ERROR in self.harms and re.search(self.errors, text) is not None
+
+
+@dataclass(eq=False)
 class Incident:
     """The time from a fault until the cluster has recovered from it."""
 
     name: str
-    severity: Severity
     began_s: float
     ended_s: float = math.inf
-    victims: set[Node] = field(default_factory=set)
-    drops_resets: bool = False  # so a connection can die without its client's being told
+    excuses: list[Excuse] = field(default_factory=list)  # none outlasts the incident
 
 
 class Trouble:
-    """All incidents of a run."""
+    """All incidents and excuses of a run."""
 
     def __init__(self) -> None:
         self.incidents: list[Incident] = []
+        self.failed: list[set[Node]] = []  # each node that is out, and the ends of each cut link
+        self._excuses: list[Excuse] = []
 
     @property
     def is_ongoing(self) -> bool:
         return bool(self.incidents) and self.incidents[-1].ended_s == math.inf
 
-    def begin(self, name: str, severity: Severity) -> Incident:
-        """Record a fault. On top of another one it may cause an outage."""
-        incident = Incident(name, Severity.OUTAGE if self.is_ongoing else severity, history.now_s)
-        self.incidents.append(incident)
-        return incident
+    def begin(self, name: str) -> Incident:
+        self.incidents.append(Incident(name, history.now_s))
+        return self.incidents[-1]
+
+    def add(self, excuse: Excuse) -> Excuse:
+        self._excuses.append(excuse)
+        return excuse
 
     def end_all(self) -> None:
-        for incident in self.incidents:
-            incident.ended_s = min(incident.ended_s, history.now_s)
+        """Record that the cluster has recovered from all faults so far."""
+        self.failed.clear()
+        for incident in self.between(history.now_s):
+            incident.ended_s = history.now_s
+            for excuse in incident.excuses:
+                excuse.end()
 
     def between(self, began_s: float, ended_s: float = math.inf) -> list[Incident]:
         return [i for i in self.incidents if i.began_s <= ended_s and began_s <= i.ended_s]
 
     def name_faults(self, began_s: float, ended_s: float = math.inf) -> str:
-        return (
-            ", ".join(dict.fromkeys(each.name for each in self.between(began_s, ended_s)))
-            or "no fault"
-        )
+        names = dict.fromkeys(each.name for each in self.between(began_s, ended_s))
+        return ", ".join(names) or "no fault"
 
-    def worst(self, began_s: float, ended_s: float = math.inf) -> Severity:
-        """The highest severity at any time in this span; by default until now."""
-        return max(
-            (each.severity for each in self.between(began_s, ended_s)), default=Severity.NONE
-        )
+    def list_excuses(self, began_s: float, ended_s: float = math.inf) -> list[Excuse]:
+        """The excuses that have held at some time in this span, for any client."""
+        ended_s = min(ended_s, history.now_s)
+        return [e for e in self._excuses if max(e.began_s, began_s) <= min(e.ended_s, ended_s)]

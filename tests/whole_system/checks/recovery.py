@@ -12,13 +12,14 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from kvstore.keepalive import KEEPALIVE_S
 from tests.whole_system.clients import Client
-from tests.whole_system.cluster import Cluster, Node, eventually, poll_until
+from tests.whole_system.cluster import LARGE_DISK_BYTES, Cluster, Node, eventually, poll_until
 from tests.whole_system.connections import Connection, Error
-from tests.whole_system.cures import STANDING_PROBLEMS
+from tests.whole_system.cures import RECOVERY_S_MAX, list_standing_problems
 from tests.whole_system.history import history
 from tests.whole_system.kernel.processes import Program
+from tests.whole_system.kernel.scheduler import EPOCH_S
+from tests.whole_system.limits import GONE_CLIENT_S
 from tests.whole_system.site import Site
 from tests.whole_system.users import ask_who_am_i
 
@@ -108,9 +109,13 @@ def check_used_connection(client: Client, program: Program) -> None:
 
 
 def check_log_rates() -> None:
-    """No kind of line comes faster than people can read."""
+    """No kind of line comes faster than people can read.
+
+    The lines that the rate limit has omitted count too, unless a client has provoked each of them.
+    """
+    unprovoked = [each for each in history.omitted_lines if " from=" not in each.text]
     times_s: dict[tuple[str, str], list[float]] = defaultdict(list)
-    for event in history.events:
+    for event in sorted([*history.events, *unprovoked]):
         if event.is_logged:
             times_s[event.source, re.sub(r"=\S+|\d+", "", event.text)].append(event.time_s)
     for (source, kind), its_times_s in times_s.items():
@@ -130,10 +135,9 @@ def compare_with_new_cluster(site: Site) -> None:
     used.primary().call("UNLINK", "filler", "spike", "probe")
     backup = site.back_up(used, "used.kv")
     answers, costs, resources = _ask(site, used), _measure_costs(used), _count_resources(used)
+    _check_that_large_disks_end_all_problems(site)
     for node in used.data_nodes:
-        reply = node.call("SAVE")
-        # A dump needs twice the data more than a small disk has.
-        if reply != "OK" and not (site.setup.has_small_disk and "too little free space" in reply):
+        if (reply := node.call("SAVE")) != "OK":
             history.fail("recovery", f"SAVE at {node} gives {reply}")
     for node in used.nodes:
         node.stop()
@@ -149,6 +153,21 @@ def compare_with_new_cluster(site: Site) -> None:
     for who, kind, count, new_count in _pair(resources, _count_resources(new)):
         if count > new_count + SPARE_COUNT:
             history.fail("leak", f"{who} has {count} {kind}, and a new one {new_count}")
+
+
+def _check_that_large_disks_end_all_problems(site: Site) -> None:
+    """Follow the cure of the problems that have stood during the run, or a stuck alarm would pass."""
+    setup, nodes = site.setup, site.cluster.nodes
+
+    def list_codes() -> list[str]:
+        return sorted({each["code"] for node in nodes for each in node.status()["problems"]})
+
+    for node in nodes:
+        node.disk.resize(LARGE_DISK_BYTES)
+    # LOG_ARCHIVE_SHORT lasts until no restore needs the log that was deleted.
+    due_s = RECOVERY_S_MAX + setup.backup_every_s * (setup.backup_keep + 1)
+    if not poll_until(lambda: not list_codes(), due_s, 2):
+        history.fail("cure", f"{due_s:g} s after the disks were enlarged: {list_codes()}")
 
 
 Findings = dict[tuple[Node, str, str], object]  # by node, its role, and what was asked
@@ -194,16 +213,21 @@ def _ask(site: Site, cluster: Cluster) -> Findings:
             reply = ask_who_am_i(node, login)
             findings[node, role, str(login)] = reply.code if isinstance(reply, Error) else reply
         codes = {problem["code"] for problem in node.status()["problems"]}
-        findings[node, role, "the problems"] = sorted(codes.difference(STANDING_PROBLEMS))
+        findings[node, role, "the problems"] = sorted(
+            codes.difference(list_standing_problems(site.setup))
+        )
     return findings
 
 
-def _digest_keys(connection: Connection, database: int) -> list[tuple[bytes, int]]:
-    """The name and a hash of each key that does not expire."""
+def _digest_keys(connection: Connection, database: int) -> list[tuple[bytes, int, bool]]:
+    """The name and a hash of each key that outlives the run, and whether it has a deadline."""
     keys = sorted(connection.pipeline([("SELECT", database), ("KEYS", "*")])[1])
-    replies = connection.pipeline([(command, key) for key in keys for command in ("TTL", "DUMP")])
-    rows = zip(keys, replies[::2], replies[1::2], strict=True)
-    return [(key, hash(dump)) for key, ttl, dump in rows if ttl == -1]
+    replies = connection.pipeline([(name, key) for key in keys for name in ("EXPIRETIME", "DUMP")])
+    return [
+        (key, hash(dump), unix_s > 0)
+        for key, unix_s, dump in zip(keys, replies[::2], replies[1::2], strict=True)
+        if unix_s == -1 or unix_s > EPOCH_S + 12 * 3600
+    ]
 
 
 def _measure_costs(cluster: Cluster) -> Findings:
@@ -244,7 +268,7 @@ def _count_resources(cluster: Cluster) -> Findings:
     """Threads, sockets and files. Idle threads that wait for the next client have a limit of their own."""
     time.sleep(2)
     # Only keepalive finds the connections that a client has closed while it had no network.
-    poll_until(lambda: _has_few_clients(cluster), 2 * KEEPALIVE_S + 10, 5)
+    poll_until(lambda: _has_few_clients(cluster), GONE_CLIENT_S + 10, 5)
     findings: Findings = {}
     for node, role in _roles(cluster):
         names = (re.sub(r"-(node)?\d+$", "", task.thread.name) for task in node.program.tasks)

@@ -8,9 +8,8 @@ import time
 from contextlib import suppress
 from datetime import UTC, datetime
 
-from tests.whole_system.cluster import Node
+from tests.whole_system.cluster import Node, poll_until
 from tests.whole_system.connections import Error
-from tests.whole_system.cures import STANDING_PROBLEMS
 from tests.whole_system.faults.identities import RESTORE
 from tests.whole_system.history import history
 from tests.whole_system.kernel.scheduler import EPOCH_S
@@ -19,8 +18,17 @@ from tests.whole_system.site import Site
 PAUSE_S = 3.0
 UNNOTICED_S_MAX = 20.0  # an idle cluster takes an election timeout to miss a node
 CLOCK_KEY = "clock"
-# These problems account neither for a dead node nor for a refused write.
-_EXPLAIN_NOTHING = (*STANDING_PROBLEMS, "MEMORY_LOW", "CLOCK_SKEW", "BACKUP_FAILS", "BACKUP_OLD")
+# A node with one of these problems can't tell which other nodes run.
+_ISOLATED = {"NO_MAJORITY", "NOT_JOINED", "NODE_EMPTY", "REMOVED"}
+_NOT_SERVING = _ISOLATED | {"NOT_SERVING", "STRANDED", "CATCHING_UP", "DISK_STUCK", "LINK_CUT"}
+# The problems that explain each way in which a write can fail.
+_EXPLANATIONS = {
+    "OOM": {"MEMORY_FULL"},
+    "NOSPACE": {"DISK_FULL", "DISK_STUCK"},
+    "TimeoutError": _NOT_SERVING | {"PAUSED", "DISK_SLOW", "NODE_SLOW", "SATURATED"},
+}
+# These faults cost a node its archived log, or misdate backups. A restore needs a later backup.
+_BREAK_THE_ARCHIVE = "lost-files", "removal", "wrong-clock", RESTORE
 
 
 class StatusMonitor:
@@ -36,6 +44,7 @@ class StatusMonitor:
     def _watch(self, node: Node) -> None:
         wrong_since_s = math.inf
         while time.sleep(PAUSE_S) or self.is_running:
+            self._site.active.wait()
             broken = ""
             with suppress(OSError):  # a node that gives no status promises nothing
                 broken = self._find_unnamed_problem(node)
@@ -48,17 +57,17 @@ class StatusMonitor:
                 return
 
     def _find_unnamed_problem(self, node: Node) -> str:
-        problems = [
-            each for each in node.status()["problems"] if each["code"] not in _EXPLAIN_NOTHING
-        ]
-        refusal = self._write_clock(node)
-        if problems:
-            return ""
+        problems, refusal = node.status()["problems"], self._write_clock(node)
+        codes = {each["code"] for each in problems}
+        missed = {name for p in problems if p["code"] == "NODE_DOWN" for name in p["nodes"]}
         for other in self._site.cluster.nodes:
             is_gone = not other.is_running or other.program.is_frozen
-            if is_gone and other is not node and "--learner" not in other.flags:
+            is_named = other.name in missed or codes & _ISOLATED
+            if is_gone and not is_named and other is not node and "--learner" not in other.flags:
                 return f"{other} is down"
-        return refusal and f"a write there gets {refusal}"
+        if refusal and not codes & _EXPLANATIONS.get(refusal.split()[0], _NOT_SERVING):
+            return f"a write there gets {refusal}"
+        return ""
 
     def _write_clock(self, node: Node) -> str:
         """Append the time to a list. Returns why that has failed, if it has."""
@@ -67,36 +76,35 @@ class StatusMonitor:
             with node.connect(PAUSE_S) as connection:
                 reply = connection.call("RPUSH", CLOCK_KEY, began_s)
         except OSError as error:
-            return repr(error)
+            return f"{type(error).__name__} {error}"
         if isinstance(reply, Error):
             return "" if reply.code == "MOVED" else reply
         self._clock_values.append((began_s, history.now_s))
         return ""
 
     def check_backups(self) -> None:
-        """Unless a problem says why not, a backup is recent, and a past moment can be restored."""
+        """A backup is recent. Unless a problem says why not, a past moment can be restored."""
         setup, cluster = self._site.setup, self._site.cluster
-        problems = [
-            each["code"] for node in cluster.data_nodes for each in node.status()["problems"]
-        ]
-        paths = [path for node in cluster.nodes for path in node.disk.path.glob("backups/*.backup")]
-        ages_s = [time.time() - path.stat().st_mtime for path in paths]
-        faults = {incident.name for incident in self._site.trouble.incidents}
-        if (
-            not setup.backup_every_s
-            or "wrong-clock" in faults
-            or any("BACKUP" in c for c in problems)
-        ):
+        if not setup.backup_every_s:
             return
-        if min(ages_s, default=math.inf) > 2 * setup.backup_every_s + UNNOTICED_S_MAX:
-            history.fail("status", f"no problem is named, but the backups have the ages {ages_s}")
-        elif "LOG_ARCHIVE_SHORT" not in problems and not faults & {
-            "lost-files",
-            "removal",
-            RESTORE,
-        }:
-            promised_s = min(max(ages_s), setup.backup_every_s * (setup.backup_keep - 1))
-            self._check_restore(history.now_s - max(promised_s - 3, 1))
+        breaks = [each for each in self._site.trouble.incidents if each.name in _BREAK_THE_ARCHIVE]
+        since_s = breaks[-1].ended_s if breaks else 0.0
+        age_s_max = 2 * setup.backup_every_s + UNNOTICED_S_MAX
+
+        def list_times_s() -> list[float]:
+            times_s = (path.stat().st_mtime - EPOCH_S for path in self._site.list_backups())
+            return [each for each in times_s if since_s < each <= history.now_s]
+
+        times_s = poll_until(list_times_s, since_s + age_s_max - history.now_s, 1) or []
+        codes = {each["code"] for node in cluster.data_nodes for each in node.status()["problems"]}
+        if history.now_s - max(times_s, default=-math.inf) > age_s_max:
+            history.fail("backups", f"those of {times_s} s are old; the problems: {sorted(codes)}")
+        elif "LOG_ARCHIVE_SHORT" not in codes:
+            promised_s = history.now_s - setup.backup_every_s * (setup.backup_keep - 1)
+            moment_s = max(min(times_s), promised_s) + 3
+            time.sleep(max(0.0, moment_s + 1 - history.now_s))
+            self._write_clock(cluster.primary())
+            self._check_restore(moment_s)
 
     def _check_restore(self, moment_s: float) -> None:
         """Put the key with the times back as it was, and compare it with the writes around that moment."""

@@ -2,34 +2,41 @@
 
 from __future__ import annotations
 
+import math
 import shutil
 import time
 
 from tests.whole_system.cluster import Node, add_machine
 from tests.whole_system.connections import Connection, require
-from tests.whole_system.faults.base import BRIEF_S, Strike, fault, has_peers
+from tests.whole_system.faults.base import BRIEF_S, fault, has_peers
+from tests.whole_system.faults.strike import Strike
 from tests.whole_system.history import history
 from tests.whole_system.kernel.network import network
-from tests.whole_system.trouble import Severity
+from tests.whole_system.limits import (
+    Harm,
+    Limit,
+)
+from tests.whole_system.trouble import can_move
 
 UPGRADE, RESTORE = "upgrade", "restore-under-clients"
 
 
-@fault(Severity.PLANNED, 2, lasts_s=(1.0, 5.0))
+@fault(2, lasts_s=(1.0, 5.0))
 def upgrade(strike: Strike):
     """A plan has this first, or not at all. Its cluster is then founded by a released version."""
     site, nodes = strike.site, strike.pick_all()
     first_count = strike.rng.randint(1, max(1, len(nodes) - 1))
     if nodes[0].release == "0.9.0":  # which hands over no subscribers
-        strike.incident.severity = max(strike.incident.severity, Severity.FAILURE)
+        strike.excuse(Limit.MOVE, can_move, Harm.CLOSE | Harm.MISSED_MESSAGE)
     for count, node in enumerate(nodes, 1):
         strike.tell(f"{node} is upgraded from {node.release or 'the same version'}")
         site.hurry_clients()
         node.release = ""
-        node.restart(may_fail=site.trouble.worst(history.now_s) is Severity.OUTAGE)
+        strike.restart(node)
         if count == first_count:
             if has_peers(site.setup) and strike.rng.random() < 0.7:
                 strike.tell(f"a failover to {node}")
+                strike.excuse_transfer()
                 site.cluster.run_tool("failover", node.name, "--timeout=10")
             yield
 
@@ -41,12 +48,12 @@ def _write_and_get_revision(node: Node, write_count: int) -> int:
         return require(connection.read())[1]
 
 
-@fault(Severity.OUTAGE, 1.5, lasts_s=BRIEF_S, comes_alone=True)
+@fault(1.5, lasts_s=BRIEF_S, comes_alone=True)
 def restore_under_clients(strike: Strike):
     """The applications are cut off first, so the backup has all that they were told. They run on."""
     site = strike.site
     strike.tell("the cluster is backed up, deleted and restored")
-    strike.incident.drops_resets = True
+    strike.excuse(Limit.RESTORE, harms=Harm.ANY, wait_s=math.inf)
     with network.cut(*((app, None) for app in site.apps)):
         time.sleep(2)
         backup = site.back_up(site.cluster, f"restored-{history.now_s:.0f}.kv")
@@ -54,9 +61,6 @@ def restore_under_clients(strike: Strike):
         for node in strike.pick_all():
             node.kill()
             shutil.rmtree(node.data_dir)
-            if site.setup.has_small_disk:  # as docs/BACKUPS.md says
-                for path in sorted(node.disk.path.glob("backups/kv-*")):
-                    path.unlink()
         site.bootstrap(site.cluster, "--restore-from", backup)
     if (revision := _write_and_get_revision(site.cluster.primary(), 1)) <= lost_revision:
         history.fail("order", f"after a restore, the revision {revision} follows {lost_revision}")
@@ -66,11 +70,12 @@ def restore_under_clients(strike: Strike):
         site.start_proxy(app)
 
 
-@fault(Severity.FAILURE, 1, lasts_s=(3.0, 9.0), needs=has_peers, comes_alone=True)
+@fault(1, lasts_s=(3.0, 9.0), needs=has_peers, comes_alone=True)
 def address_of_another_cluster(strike: Strike):
     """A cloud gives a dead node's address to a new cluster with the same users. It must get no write."""
     site, node = strike.site, strike.pick_victim()
     strike.tell(f"kill -9 {node}; a node of another cluster gets its address")
+    strike.excuse_exit(node)
     node.kill()
     flags = ["--primary", "--data-dir={disk}/stranger", *filter(None, [site.users.flag])]
     stranger = node.launch_stranger([f"--host={node.address[0]}", "--max-log=1MiB", *flags])
@@ -83,18 +88,18 @@ def address_of_another_cluster(strike: Strike):
     shutil.rmtree(node.disk.path / "stranger", ignore_errors=True)
 
 
-@fault(Severity.FAILURE, 0.7, lasts_s=(2.0, 9.0), comes_alone=True)
+@fault(0.7, lasts_s=(2.0, 9.0), comes_alone=True)
 def boot_before_the_address(strike: Strike):
     node = strike.pick_victim()
     strike.tell(f"{node} reboots, and starts before its machine has its address")
-    strike.incident.drops_resets = True
+    strike.excuse_silence(node, Harm.LOST_RESET | Harm.STALE_CACHE)
     node.stop()
     with network.unassign(node.machine):
         node.start()
         yield
 
 
-@fault(Severity.NONE, 0.7, lasts_s=(3.0, 9.0), comes_alone=True)
+@fault(0.7, lasts_s=(3.0, 9.0), comes_alone=True)
 def newcomer_that_cannot_be_dialled(strike: Strike):
     cluster = strike.site.cluster
     name = f"newcomer{history.now_s:.0f}"

@@ -1,64 +1,74 @@
-"""Faults of the network, and of clients that misbehave on it."""
+"""Faults of the network."""
 
 from __future__ import annotations
 
 import signal
-import socket
-import struct
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from itertools import permutations
 
 from tests.whole_system.cluster import Node
-from tests.whole_system.connections import encode
-from tests.whole_system.faults.base import BRIEF_S, Strike, fault, has_peers
+from tests.whole_system.faults.base import BRIEF_S, fault, has_peers
+from tests.whole_system.faults.strike import Strike
 from tests.whole_system.history import history
 from tests.whole_system.kernel.network import network
 from tests.whole_system.kernel.scheduler import Machine, kernel
-from tests.whole_system.trouble import Severity
+from tests.whole_system.limits import (
+    SILENT_FAILOVER_S,
+    Harm,
+    Limit,
+)
+from tests.whole_system.trouble import can_move, is_plain
 
 DROPPED = "dropped-connections"
 
 
-@fault(Severity.FAILURE, 3, needs=has_peers)
+@fault(3, needs=has_peers)
 def partition(strike: Strike):
     node = strike.pick_victim()
     if strike.rng.random() < 0.6:
         strike.tell(f"{node} is cut off from the other nodes")
+        strike.excuse_silence(node)
         cut = node.cut_off()
     else:
         strike.tell(f"{node} is cut off from all machines")
-        strike.incident.drops_resets = True
+        strike.excuse_silence(node, Harm.LOST_RESET | Harm.STALE_CACHE)
         cut = network.cut((node.machine, None))
     with cut:
         yield
 
 
-@fault(Severity.FAILURE, 1.5, needs=has_peers)
+@fault(1.5, needs=has_peers)
 def cut_link(strike: Strike):
     one = strike.pick_victim()
     other = strike.pick_victim([node for node in strike.site.cluster.nodes if node is not one])
     strike.tell(f"packets from {one} to {other} are lost")
+    strike.excuse_cut_link(one, other)
     with network.cut((one.machine, other.machine)):
         yield
 
 
-@fault(Severity.OUTAGE, 1, needs=has_peers)
+@fault(1, needs=has_peers)
 def cut_links(strike: Strike):
     """Any shape of a partition: a split, a chain, a ring, in one direction or both."""
     links = [pair for pair in permutations(strike.pick_all(), 2) if strike.rng.random() < 0.4]
     strike.tell(f"packets are lost on the links {links}")
+    for one, other in links:
+        strike.excuse_cut_link(one, other)
     with network.cut(*((one.machine, other.machine) for one, other in links)):
         yield
 
 
-@fault(Severity.OUTAGE, 1.5)
+@fault(1.5)
 def bad_network(strike: Strike):
     node = strike.pick_victim()
     delay_s, loss = strike.rng.choice(((0.075, 0), (1.0, 0), (0, 0.2), (0.02, 0.4)))
     strike.tell(f"the packets of {node} take {delay_s:g} s longer, and {loss:.0%} are lost")
-    strike.incident.drops_resets = loss > 0
+    if loss:
+        strike.excuse_slow_link(node, Harm.LOST_RESET)
+    else:
+        strike.excuse_delay(node, delay_s)
     network.extra_delay_s[node.machine] += delay_s
     network.loss_chance[node.machine] += loss
     yield
@@ -66,7 +76,6 @@ def bad_network(strike: Strike):
 
 
 @fault(
-    Severity.FAILURE,
     2,
     lasts_s=BRIEF_S,
     needs=lambda s: has_peers(s) and s.has("--max-log=1M"),
@@ -80,9 +89,13 @@ def lag_beyond_the_log(strike: Strike):
 def cut_off_until_the_log_has_moved_on(strike: Strike, node: Node) -> Iterator[None]:
     """Afterwards the node needs a snapshot."""
     strike.tell(f"{node} is cut off until the log has moved on")
+    strike.excuse_silence(node)
     with node.cut_off():
         time.sleep(9)  # the primary keeps its log for a follower that it has heard lately
+        until_s = history.now_s + 10  # without a majority, each write waits
         for _ in range(30):
+            if history.now_s > until_s:
+                break
             with suppress(OSError):
                 (strike.primary or node).call("SET", "filler", strike.rng.randbytes(100_000))
             time.sleep(0.1)
@@ -90,7 +103,6 @@ def cut_off_until_the_log_has_moved_on(strike: Strike, node: Node) -> Iterator[N
 
 
 @fault(
-    Severity.OUTAGE,
     1,
     lasts_s=(5.0,),
     needs=lambda s: has_peers(s) and not s.has_small_disk,
@@ -100,10 +112,12 @@ def large_value_on_a_slow_link(strike: Strike):
     """It takes as long as 60 MiB at 100 Mbit/s. A secondary may stop with a part of it."""
     node, size_bytes = strike.pick_victim(), 3 << 20
     strike.tell(f"the link of {node} takes 5 s for the next value")
+    strike.excuse_slow_link(node)
     primary = strike.site.cluster.primary()
     if strike.rng.random() < 0.5:
         stopping = strike.pick_secondary() if node is primary else node
         strike.tell(f"{stopping} gets SIGTERM meanwhile")
+        strike.excuse_exit(stopping)
         kernel.call_later(strike.rng.uniform(1, 4), stopping.program.send_signal, signal.SIGTERM)
     with network.throttle(node.machine, size_bytes / 5), primary.connect(60) as connection:
         reply = connection.call("SET", "filler", strike.rng.randbytes(size_bytes))
@@ -112,7 +126,7 @@ def large_value_on_a_slow_link(strike: Strike):
         yield
 
 
-@fault(Severity.FAILURE, 4, lasts_s=(0.1,))
+@fault(4, lasts_s=(0.1,))
 def dropped_connections(strike: Strike):
     """Each is a small failover for its client, so this tries many of their races in a second."""
     site, rng = strike.site, strike.rng
@@ -132,48 +146,14 @@ def dropped_connections(strike: Strike):
 
     strike.tell(f"a gateway drops busy connections of {' and '.join(kinds)}")
     if "nodes" in kinds:
-        strike.incident.severity = Severity.OUTAGE
+        strike.excuse_lost_majority()
+    excuses = []
+    if "clients" in kinds:
+        excuses.append(strike.excuse(Limit.OWN_MACHINE, is_plain, Harm.DISCONNECT))
+        excuses.append(strike.excuse(Limit.MOVE, can_move, Harm.DISCONNECT & ~Harm.ERROR))
     network.drops_connection = drops_connection
     strike.keep_clients_busy()
     network.drops_connection = None
-    yield
-
-
-@fault(Severity.NONE, 1, lasts_s=BRIEF_S)
-def rude_clients(strike: Strike):
-    """They send garbage or half a request, read nothing, or leave with a reset before their reply."""
-    node, rng = strike.rng.choice(strike.site.cluster.nodes), strike.rng
-    strike.tell(f"rude clients come to {node}")
-    requests = (
-        rng.randbytes(300),
-        b"*2\r\n$3\r\nGET",
-        b"*1\r\n$999999999999\r\n",
-        b"",
-        b"GET / HTTP/1.1\r\n",
-    )
-    requests += encode(["BLPOP", "rude", 0]), encode(["INCR", "rude:count"]), encode(["INFO"]) * 40
-    requests += encode(["MULTI"]) + encode(["INCR", "rude:count"]), encode(["EVAL", "return 1", 0])
-    with ExitStack() as stack:
-        for request in requests:
-            with suppress(OSError):
-                sock = stack.enter_context(node.connect(2)).sock
-                sock.setsockopt(
-                    socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", rng.random() < 0.5, 0)
-                )
-                sock.sendall(request)
-                if rng.random() < 0.5:
-                    sock.close()
-        yield
-
-
-@fault(Severity.NONE, 0.7, lasts_s=BRIEF_S)
-def misconfigured_client(strike: Strike):
-    """It repeats what it may not do: it sends commands, or names keys, that are not its user's."""
-    node = strike.rng.choice(strike.site.cluster.data_nodes)
-    command = strike.rng.choice(("GET", "GET", "NOTHING", "SELECT"))
-    strike.tell(f"a client repeats a refused {command} at {node}")
-    with suppress(OSError), node.connect() as connection:
-        connection.call("ACL", "SETUSER", "limited", "on", ">limited", "~own:*", "+get")
-        connection.call("AUTH", "limited", "limited")
-        connection.pipeline([(command, f"secret:{number}") for number in range(150)])
+    for excuse in excuses:
+        excuse.end(after_s=SILENT_FAILOVER_S)
     yield

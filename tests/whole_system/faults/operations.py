@@ -8,40 +8,47 @@ from contextlib import suppress
 
 from tests.whole_system.cluster import Node
 from tests.whole_system.connections import Connection, Error, Login
-from tests.whole_system.faults.base import BRIEF_S, Strike, fault, has_peers
+from tests.whole_system.faults.base import BRIEF_S, fault, has_peers
+from tests.whole_system.faults.strike import Strike
 from tests.whole_system.history import history
-from tests.whole_system.trouble import Severity
+from tests.whole_system.limits import (
+    Harm,
+    Limit,
+)
+
+_LOGIN_ERRORS = "(?i)auth|pass|login|connection|pipe|unknown"
 
 
-@fault(Severity.PLANNED, 5, lasts_s=BRIEF_S)
+@fault(5, lasts_s=BRIEF_S)
 def planned_stop(strike: Strike):
     node = strike.pick_victim()
     strike.tell(f"{node} gets SIGTERM")
+    strike.excuse_stop(node)
     node.stop(may_fail=strike.overlaps)
     yield
 
 
-@fault(Severity.PLANNED, 2, lasts_s=(0.1,), comes_alone=True)
+@fault(2, lasts_s=(0.1,), comes_alone=True)
 def rolling_restart(strike: Strike):
     strike.tell("a rolling restart")
     for node in strike.pick_all():
         strike.site.hurry_clients()
-        node.restart()
+        strike.restart(node)
     yield
 
 
-@fault(Severity.PLANNED, 2, lasts_s=BRIEF_S, needs=has_peers)
+@fault(2, lasts_s=BRIEF_S, needs=has_peers)
 def failovers(strike: Strike):
     for _ in range(strike.rng.randint(1, 3)):
         target = strike.rng.choice(strike.site.cluster.data_nodes)
         strike.tell(f"a failover to {target}")
+        strike.excuse_transfer()
         strike.site.hurry_clients()
         strike.site.cluster.run_tool("failover", target.name, "--timeout=10")
     yield
 
 
 @fault(
-    Severity.FAILURE,
     1,
     lasts_s=BRIEF_S,
     needs=lambda s: s.topology not in ("one node", "two nodes and a witness"),
@@ -51,6 +58,7 @@ def removal(strike: Strike):
     """The node exits. Its machine then comes back as a new member."""
     node = strike.pick_victim()
     strike.tell(f"the operator removes {node}")
+    strike.excuse_silence(node)  # the others stop talking to it before it exits
     strike.site.damaged_nodes.add(node)
     if (result := strike.site.cluster.run_tool("remove", node.name, "--force")).status:
         history.fail("availability", f"kv-cluster remove fails: {result.output.strip()}")
@@ -58,7 +66,7 @@ def removal(strike: Strike):
     yield
 
 
-@fault(Severity.NONE, 1, lasts_s=(0.1,), comes_alone=True)
+@fault(1, lasts_s=(0.1,), comes_alone=True)
 def backup_under_load(strike: Strike):
     """Its verification also shows whether a node saves a state that changes meanwhile."""
     strike.tell("a backup, while the clients hurry")
@@ -68,7 +76,7 @@ def backup_under_load(strike: Strike):
     yield
 
 
-@fault(Severity.NONE, 0.7, lasts_s=(0.1,), comes_alone=True)
+@fault(0.7, lasts_s=(0.1,), comes_alone=True)
 def second_start(strike: Strike):
     node = strike.rng.choice(strike.site.cluster.nodes)
     strike.tell(f"the command of {node} is run a second time")
@@ -80,7 +88,6 @@ def second_start(strike: Strike):
 
 
 @fault(
-    Severity.OUTAGE,
     7,
     lasts_s=BRIEF_S,
     needs=lambda s: s.user_source != "no password",
@@ -96,25 +103,28 @@ def edit_of_the_users(strike: Strike):
         + ", and restarts" * restarts
         + "".join(f", but forgets {node}" for node in forgotten)
     )
+    if users.login != users.admin_logins[-1]:  # the applications have that login too
+        strike.excuse(Limit.OLD_PASSWORD, harms=Harm.ERROR | Harm.CLOSE, errors=_LOGIN_ERRORS)
     for node in nodes:
         users.copy_file_to(node)
         if restarts:
-            node.restart()
+            strike.restart(node)
     time.sleep(3)  # nodes look at their files each second
     yield
 
 
-@fault(Severity.OUTAGE, 0.7, lasts_s=(3.0,))
+@fault(0.7, lasts_s=(3.0,))
 def forgotten_pause(strike: Strike):
     """It must hold at every node, also after a restart."""
     nodes, mode = strike.site.cluster.data_nodes, strike.rng.choice(("WRITE", "ALL"))
     node, is_paused = strike.rng.choice(nodes), False
     strike.tell(f"CLIENT PAUSE {mode} for an hour, at {node}")
+    strike.excuse(Limit.PAUSE, harms=Harm.HOLD)
     with suppress(OSError):
         is_paused = node.call("CLIENT", "PAUSE", 3_600_000, mode) == "OK"
     if not strike.overlaps and strike.rng.random() < 0.5:
         strike.tell(f"{(node := strike.pick_victim(nodes))} is restarted")
-        node.restart()
+        strike.restart(node)
     yield
     for node in nodes * is_paused:
         with suppress(OSError), node.connect(1) as connection:
@@ -122,7 +132,7 @@ def forgotten_pause(strike: Strike):
                 history.fail("order", f"{node} takes a write during CLIENT PAUSE {mode}")
 
 
-@fault(Severity.NONE, 1, lasts_s=(0.1,), needs=lambda setup: not setup.has("--secondaries"))
+@fault(1, lasts_s=(0.1,), needs=lambda setup: not setup.has("--secondaries"))
 def revocation(strike: Strike):
     """A user writes at every node, and loses that right. No write may follow the reply to the change."""
     nodes, login = strike.site.cluster.data_nodes, Login("revoked", "revoked")

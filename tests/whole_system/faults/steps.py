@@ -8,11 +8,14 @@ import time
 from contextlib import ExitStack, suppress
 
 from tests.whole_system.cluster import Node
-from tests.whole_system.faults.base import BRIEF_S, Strike, fault, has_peers
+from tests.whole_system.faults.base import BRIEF_S, fault, has_peers
 from tests.whole_system.faults.links import cut_off_until_the_log_has_moved_on
+from tests.whole_system.faults.strike import Strike
 from tests.whole_system.kernel.failpoints import Failpoint
 from tests.whole_system.kernel.network import network
-from tests.whole_system.trouble import Severity
+from tests.whole_system.limits import (
+    Harm,
+)
 
 STEP_S_MAX = 2.0
 
@@ -26,6 +29,7 @@ def _serve_requests(strike: Strike, node: Node) -> None:
 def _fail_over(strike: Strike, node: Node) -> None:
     nodes = [each for each in strike.site.cluster.data_nodes if each is not strike.primary]
     with suppress(OSError):
+        strike.excuse_transfer()
         strike.site.hurry_clients()
         strike.primary.call("FAILOVER", "TO", strike.rng.choice(nodes).name)
 
@@ -54,19 +58,20 @@ def _await_step(strike: Strike, node: Node, work, stack: ExitStack) -> str:
 
 def _crash(strike: Strike, node: Node, work):
     with ExitStack() as stack:
+        strike.excuse_silence(node)  # it stands still at its step
         place = _await_step(strike, node, work, stack)
         if strike.rng.random() < 0.7:
             strike.tell(f"kill -9 {node}{place}")
             node.kill()
         else:
             strike.tell(f"the power fails at {node}{place}")
-            strike.incident.drops_resets = True
+            strike.excuse_own_clients(node, Harm.ANY)
             stack.enter_context(network.cut((node.machine, None)))
             node.lose_power()
         yield
 
 
-@fault(Severity.FAILURE, 3, lasts_s=BRIEF_S)
+@fault(3, lasts_s=BRIEF_S)
 def crash_at_a_step(strike: Strike):
     works = [_serve_requests, _fill_the_log, _stop]
     works += [_fail_over] * bool(strike.primary and has_peers(strike.site.setup))
@@ -74,7 +79,6 @@ def crash_at_a_step(strike: Strike):
 
 
 @fault(
-    Severity.FAILURE,
     1.5,
     lasts_s=BRIEF_S,
     needs=lambda s: has_peers(s) and s.has("--max-log=1M"),
@@ -87,9 +91,10 @@ def crash_in_a_snapshot(strike: Strike):
         yield from _crash(strike, node, lambda *_: stack.close())
 
 
-@fault(Severity.FAILURE, 3, lasts_s=(0.3, 2.0, 12.0, 15.0))
+@fault(3, lasts_s=(0.3, 2.0, 12.0, 15.0))
 def hang_at_a_step(strike: Strike):
     node = strike.pick_victim()
+    strike.excuse_silence(node, Harm.STALE_CACHE)
     with ExitStack() as stack:
         strike.tell(f"{node} hangs{_await_step(strike, node, _serve_requests, stack)}")
         stack.enter_context(node.frozen())

@@ -8,36 +8,44 @@ from contextlib import suppress
 from itertools import count
 
 from tests.whole_system.connections import Error
-from tests.whole_system.faults.base import BRIEF_S, Strike, fault, has_peers
+from tests.whole_system.faults.base import BRIEF_S, fault, has_peers
+from tests.whole_system.faults.strike import Strike
 from tests.whole_system.history import history
-from tests.whole_system.trouble import Severity
+from tests.whole_system.limits import (
+    Harm,
+    Limit,
+)
 
 FLOOD_PREFIX = "flood:"  # the keys that the operator may delete
+_FULL_ERRORS = "NOSPACE|NoSpace|OOM|OutOfMemory"
 
 
-@fault(Severity.FAILURE, 1.5, needs=lambda setup: not setup.has("--fsync"))
+@fault(1.5, needs=lambda setup: not setup.has("--fsync"))
 def slow_disk(strike: Strike):
     node, sync_s = strike.pick_victim(), strike.rng.choice((0.3, 2.0, 0, 0))
     strike.tell(f"a sync at {node} takes {f'{sync_s:g} s' if sync_s else 'for ever'}")
+    strike.excuse_bad_disk(node)
     node.disk.sync_s, node.disk.is_stuck = sync_s or node.disk.sync_s, not sync_s
     yield
     node.disk.sync_s, node.disk.is_stuck = strike.site.setup.sync_s, False
 
 
-@fault(Severity.FAILURE, 0.7, lasts_s=(3.0,), needs=lambda setup: not setup.has("--fsync"))
+@fault(0.7, lasts_s=(3.0,), needs=lambda setup: not setup.has("--fsync"))
 def failed_sync(strike: Strike):
     node = strike.pick_victim()
     strike.tell(f"the next sync at {node} fails")
+    strike.excuse_exit(node)
     strike.site.damaged_nodes.add(node)
     node.disk.failing_sync_count = 1
     yield
     node.disk.failing_sync_count = 0
 
 
-@fault(Severity.FAILURE, 1.5, lasts_s=BRIEF_S, needs=has_peers, comes_alone=True)
+@fault(1.5, lasts_s=BRIEF_S, needs=has_peers, comes_alone=True)
 def lost_files(strike: Strike):
     node, how = strike.pick_victim(), strike.rng.choice(("a flipped bit", "a new disk", "rm -r"))
     strike.tell(f"{node} loses data, by {how}")
+    strike.excuse_exit(node)
     strike.site.damaged_nodes.add(node)
     if how != "rm -r":
         node.kill()
@@ -53,12 +61,14 @@ def lost_files(strike: Strike):
         history.fail("status", f"{node} runs on without its files")
 
 
-@fault(Severity.OUTAGE, 2, needs=lambda setup: setup.has_small_disk)
+@fault(2, needs=lambda setup: setup.has_small_disk)
 def other_files_fill_a_disk(strike: Strike):
     nodes = strike.pick_all() if strike.rng.random() < 0.3 else [strike.pick_victim()]
     left_bytes = strike.rng.choice((0, 1 << 20, 3 << 20))
     strike.tell(f"other files leave {left_bytes >> 20} MiB on the disks of {nodes}")
+    strike.excuse(Limit.FULL, harms=Harm.ERROR, errors=_FULL_ERRORS)
     for node in nodes:
+        strike.excuse_bad_disk(node)
         strike.site.damaged_nodes.add(node)  # it may not be able to start meanwhile
         with suppress(OSError):
             (node.disk.path / "other").write_bytes(bytes(max(0, node.disk.free_bytes - left_bytes)))
@@ -68,7 +78,6 @@ def other_files_fill_a_disk(strike: Strike):
 
 
 @fault(
-    Severity.OUTAGE,
     4,
     lasts_s=BRIEF_S,
     needs=lambda s: s.has_small_disk or s.memory_bytes_max,
@@ -77,6 +86,9 @@ def other_files_fill_a_disk(strike: Strike):
 def flood_of_data(strike: Strike):
     """An application writes until it is refused. Then somebody may change all of its keys at once."""
     strike.tell("an application fills the cluster with large values")
+    strike.excuse(Limit.FULL, harms=Harm.ERROR, errors=_FULL_ERRORS)
+    if strike.site.setup.has_small_disk:  # a primary whose disk is full hands over
+        strike.excuse_transfer()
     setup, keys, refusal_count = strike.site.setup, [], 0
     expiry = ("EX", 86400) if setup.has("--max-memory-policy=vol") else ()
     with suppress(OSError), strike.site.cluster.primary().connect() as connection:
@@ -99,12 +111,13 @@ def flood_of_data(strike: Strike):
     yield
 
 
-@fault(Severity.OUTAGE, 1, lasts_s=BRIEF_S, needs=lambda setup: not setup.has_small_disk)
+@fault(1, lasts_s=BRIEF_S, needs=lambda setup: not setup.has_small_disk)
 def spike_of_sizes(strike: Strike):
     """Many small keys that soon expire, and then a value that goes into the log in chunks."""
     node = strike.rng.choice(strike.site.cluster.data_nodes)
     strike.tell(f"a spike of small keys at {node}, and then a large value")
-    with suppress(OSError), node.connect() as connection:
+    excuse = strike.excuse(Limit.LONG_WRITE, wait_s=0.1 * strike.site.setup.slowdown)
+    with excuse, suppress(OSError), node.connect() as connection:
         connection.pipeline([("SET", f"spike:{n}", n, "PX", 3000) for n in range(1000)])
         connection.pipeline(
             [("SET", "spike", strike.rng.randbytes(2 << 20), "EX", 5), ("GET", "spike")]

@@ -9,7 +9,11 @@ from collections import deque
 from tests.whole_system.clients import Client, Route
 from tests.whole_system.connections import Error
 from tests.whole_system.history import history
+from tests.whole_system.limits import (
+    Limit,
+)
 from tests.whole_system.setups import Setup
+from tests.whole_system.trouble import Excuse
 from tests.whole_system.workloads.base import Workload
 
 SESSION_BYTES = 20_000
@@ -39,8 +43,7 @@ class Sessions(Workload):
         return self.rng.randbytes(SESSION_BYTES)
 
     def _run(self, client: Client) -> None:
-        while self.is_running:
-            time.sleep(self.rng.uniform(0, 2))
+        while self.pause(self.rng.uniform(0, 2)):
             keys = self.rng.sample(self._keys, 3)
             client.pipeline(
                 [("GET", keys[0]), *(("SET", key, self._new_value()) for key in keys[1:])]
@@ -55,6 +58,7 @@ class Reports(Workload):
     """Now and then, a script reads a counter, computes for long, and increments it. So does a fast client."""
 
     chance = 0.2
+    _DELAY_S_MAX = 1.5  # it may yield to other scripts, be overtaken, and then run a third time
     _SCRIPT = """local count, sum = redis.call('GET', KEYS[1]) or 0, 0
     for i = 1, ARGV[1] do sum = sum + i end
     redis.call('SET', KEYS[1], count + 1) return count + 1"""
@@ -67,12 +71,12 @@ class Reports(Workload):
     def _report(self, client: Client) -> None:
         while self.is_running:
             step_count = int(8e6 / self.site.setup.slowdown)
-            self._count(client, "EVAL", self._SCRIPT, 1, self.name, step_count)
-            time.sleep(self.rng.uniform(5, 20))
+            with self.site.trouble.add(Excuse(Limit.SLOW_SCRIPT, wait_s=self._DELAY_S_MAX)):
+                self._count(client, "EVAL", self._SCRIPT, 1, self.name, step_count)
+            self.pause(self.rng.uniform(5, 20))
 
     def _increment(self, client: Client) -> None:
-        while self.is_running:
-            time.sleep(self.rng.uniform(0, 2))
+        while self.pause(self.rng.uniform(0, 2)):
             self._count(client, "INCR", self.name)
 
     def _count(self, client: Client, *args: object) -> None:
@@ -94,7 +98,7 @@ class Crowd(Workload):
 
     @classmethod
     def fits(cls, setup: Setup) -> bool:
-        return setup.slowdown >= 10 and not setup.has("--secondaries")
+        return setup.has_slow_processors and not setup.has("--secondaries")
 
     def start(self) -> None:
         self._results: deque[tuple[float, bool]] = deque(maxlen=200)
@@ -108,7 +112,7 @@ class Crowd(Workload):
 
     def _run(self) -> None:
         connection = None
-        time.sleep(self.rng.uniform(0, self.THINK_S))
+        self.pause(self.rng.uniform(0, self.THINK_S))
         while self.is_running:
             try:
                 connection = connection or self._node.connect(self.TIMEOUT_S)
@@ -117,10 +121,10 @@ class Crowd(Workload):
                 is_served = False
             self._results.append((history.now_s, is_served))
             if is_served:
-                time.sleep(self.rng.uniform(0, self.THINK_S))
+                self.pause(self.rng.uniform(0, self.THINK_S))
             else:
                 connection = connection and connection.close()
-                time.sleep(0.01)
+                self.pause(0.01)
 
     def is_served(self) -> bool:
         recent = [

@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Callable, Sequence
 from random import Random
 
 from tests.whole_system.clients import Client, Route
 from tests.whole_system.history import history
 from tests.whole_system.kernel.processes import Program
+from tests.whole_system.limits import (
+    Harm,
+    Limit,
+)
 from tests.whole_system.setups import Setup
 from tests.whole_system.site import Site
+from tests.whole_system.trouble import is_plain
 
 ALL_ROUTES = Route.NODE, Route.NODE, Route.SENTINEL, *[Route.PROXY] * 3, *[Route.LIBRARY] * 2
 BARE_ROUTES = Route.NODE, Route.PROXY  # for clients without redis-py
@@ -29,7 +33,7 @@ class Workload:
         self.site, self.rng = site, rng
         self.name = name  # also begins the names of its keys
         self.pause_s = rng.choice((1.5, 3.0, 6.0))  # on average, between a client's requests
-        self.is_running = True
+        self._stopped = threading.Event()
         self.clients: dict[Client, Program] = {}
         self._has_ended: dict[Client, threading.Event] = {}  # for those that do not listen
 
@@ -40,6 +44,14 @@ class Workload:
     def start(self) -> None:
         """Start the clients, with ``spawn``."""
         raise NotImplementedError
+
+    @property
+    def is_running(self) -> bool:
+        return not self._stopped.is_set()
+
+    def stop(self) -> None:
+        """Let the clients send no further request. Listeners go on."""
+        self._stopped.set()
 
     def is_served(self) -> bool:
         """Whether the clients get along as they did before the faults."""
@@ -63,7 +75,8 @@ class Workload:
         route = self.rng.choice(routes)
         if timeout_s is None and not listens and not route.hides_failures:
             timeout_s = 10.0  # or it would wait for ever at a machine that has lost power
-        client = Client(self.site, Random(self.rng.random()), route, timeout_s)
+        machine = self.rng.choice(self.site.apps)
+        client = Client(self.site, Random(self.rng.random()), machine, route, timeout_s)
         if not listens:
             self._has_ended[client] = threading.Event()
 
@@ -72,7 +85,7 @@ class Workload:
             self._has_ended[client].set()
             threading.Event().wait()  # its connection stays open, for ``used_clients``
 
-        self.clients[client] = Program(self.rng.choice(self.site.apps), self.name, run)
+        self.clients[client] = Program(machine, self.name, run)
         return client
 
     @property
@@ -83,17 +96,29 @@ class Workload:
     def think(self) -> bool:
         """Pause between two requests, but hardly when a fault is about to strike. False at the end."""
         self.site.rush.wait(self.rng.uniform(0, 2 * self.pause_s))
-        time.sleep(self.rng.uniform(0, 0.004 * self.site.setup.slowdown))
+        return self.pause(self.rng.uniform(0, 0.004 * self.site.setup.slowdown))
+
+    def pause(self, duration_s: float) -> bool:
+        """Pause for this long, and while the site is idle. False at the end."""
+        self._stopped.wait(duration_s)
+        self.site.active.wait()
         return self.is_running
 
     def await_end(self) -> bool:
         """Wait for the last requests; listeners go on. False if one gets no answer."""
         return all(event.wait(SILENCE_S_MAX) for event in self._has_ended.values())
 
+    @staticmethod
+    def may_be_deaf(client: Client) -> bool:
+        """Whether only a keepalive of its own could tell a listener that its node has forgotten it."""
+        return is_plain(client) and any(
+            Harm.LOST_RESET in each.harms and each.limit is not Limit.OWN_MACHINE
+            for each in client.list_excuses(client.heard_s)
+        )
+
     def report_silence(self, who: str, client: Client, although: str) -> None:
-        """Report a client that waits for ever, unless only a keepalive of its own could have told it."""
-        incidents = self.site.trouble.incidents
-        if any(each.drops_resets and client.node in each.victims for each in incidents):
+        """Report a client that waits for ever, unless it ``may_be_deaf``."""
+        if self.may_be_deaf(client):
             return
         faults = self.site.trouble.name_faults(client.heard_s)
         history.fail(

@@ -16,12 +16,16 @@ from contextlib import suppress
 from kvstore.commands.registry import COMMANDS
 from tests.differential.histories import HistoryGenerator
 from tests.support.usages import requests
-from tests.whole_system.clients import FAILOVER_S_MAX, Client, Route
+from tests.whole_system.clients import Client, Route
 from tests.whole_system.cluster import HTTP_PORT
-from tests.whole_system.connections import Address, Connection, Error, Login
+from tests.whole_system.connections import Address, Connection, Error, Login, require
 from tests.whole_system.history import history
 from tests.whole_system.kernel.network import LOOPBACK
 from tests.whole_system.kernel.processes import Program
+from tests.whole_system.limits import (
+    FAILOVER_TIMEOUT_S,
+    Harm,
+)
 from tests.whole_system.site import PROXY_HTTP_PORT
 from tests.whole_system.workloads.base import BARE_ROUTES, Workload
 
@@ -60,7 +64,7 @@ class _Asking(Workload):
     """Clients that send one thing after another, and connect again after an error."""
 
     def start_asking(self, routes: Sequence[Route] = BARE_ROUTES) -> None:
-        self.spawn(self._run, routes, 2 * FAILOVER_S_MAX)
+        self.spawn(self._run, routes, FAILOVER_TIMEOUT_S + 10)
 
     def ask(self, client: Client, connection: Connection) -> None:
         raise NotImplementedError
@@ -68,36 +72,30 @@ class _Asking(Workload):
     def _run(self, client: Client) -> None:
         since_s = history.now_s
         while self.is_running:
+            began_s = history.now_s
             try:
                 with client.connect_bare() as connection:
                     setup = [("HELLO", client.protocol), ("SELECT", DATABASE)]
-                    if any(isinstance(reply, Error) for reply in connection.pipeline(setup)):
-                        raise ConnectionError("HELLO or SELECT was refused")
+                    for reply in connection.pipeline(setup):
+                        require(reply)
                     while self.think():
                         began_s = history.now_s
                         self.ask(client, connection)
                         since_s = began_s
             except OSError as error:
-                if not client.is_excused(since_s) and not self.site.setup.has("--secondaries"):
-                    client.report(
-                        "availability",
-                        f"a client {client} raised {error!r} at {self.last}",
-                        since_s,
-                    )
+                client.check_error(self.last, error, began_s, since_s)
+                since_s = began_s
                 time.sleep(0.5)
 
     def send(self, client: Client, connection: Connection, commands: Sequence) -> None:
         """Any reply may be an error, but without a fault none says that the node can't serve."""
         began_s = history.now_s
         for reply in connection.pipeline(commands):
-            if (
-                isinstance(reply, Error)
-                and reply.code in _UNAVAILABLE
-                and not client.is_excused(began_s)
-            ):
-                client.report("availability", f"a client {client} raised {reply}", began_s)
+            if isinstance(reply, Error) and reply.code in _UNAVAILABLE:
+                client.check_error(self.last, reply, began_s, began_s)
+        client.count_call(began_s)
 
-    def ask_node_by_http(self, path: str, body: object = None) -> None:
+    def ask_node_by_http(self, client: Client, path: str, body: object = None) -> None:
         """The node may be down, whatever this client's route hides."""
         node, began_s = self.rng.choice(self.site.cluster.nodes), history.now_s
         if self.site.setup.has("--http-port"):
@@ -106,7 +104,9 @@ class _Asking(Workload):
             except OSError as error:
                 response = repr(error).encode()
             is_answer = response.startswith(b"HTTP/1.") and response[9:12] != b"500"
-            if not is_answer and not self.site.trouble.between(began_s):
+            if not is_answer and not client.at_node(node).may_suffer(
+                Harm.ERROR | Harm.HOLD, began_s
+            ):
                 history.fail("availability", f"{node} answered {path} with {response[:80]!r}")
 
 
@@ -143,11 +143,13 @@ class KeyCommands(_Asking):
                 commands = [("EVAL", _CALL, 0, *args) for args in commands]
             case "HTTP":
                 body = [arg.decode(errors="replace") for arg in commands[0]]
-                self.ask_node_by_http(f"/command?database={DATABASE}", body)
+                self.ask_node_by_http(client, f"/command?database={DATABASE}", body)
             case "plain":  # which takes the fast path
                 verb = self.rng.choice((["SET", "value"], ["GET"]))
                 commands = [(verb[0], f"plain:{n}", *verb[1:]) for n in range(40)]
+        began_s = history.now_s
         self.send(client, connection, commands)
+        client.check_wait(self.last, began_s)
 
 
 # Beside the commands that HELP teaches. None of them changes what other workloads rely on.
@@ -193,13 +195,12 @@ class Questions(_Asking):
         self.send(client, connection, self.last)
 
     def _use_other_paths(self, client: Client) -> None:
-        while self.is_running:
-            time.sleep(self.rng.uniform(0, 3))
+        while self.pause(self.rng.uniform(0, 3)):
             with suppress(OSError):
                 self.rng.choice(
                     (
-                        *[lambda: self.ask_node_by_http(self.rng.choice(HTTP_PATHS))] * 4,
-                        lambda: self.ask_node_by_http("/changes?keys=*"),
+                        *[lambda: self.ask_node_by_http(client, self.rng.choice(HTTP_PATHS))] * 4,
+                        lambda: self.ask_node_by_http(client, "/changes?keys=*"),
                         self._ask_proxy_by_http,
                         self._send_lines,
                         self._monitor,

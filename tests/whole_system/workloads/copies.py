@@ -14,12 +14,13 @@ from functools import partial
 from itertools import count
 
 from tests.whole_system.clients import Client, Route
+from tests.whole_system.cluster import Node
 from tests.whole_system.connections import Connection, Error, encode, require
 from tests.whole_system.history import history
 from tests.whole_system.setups import Setup
 from tests.whole_system.workloads.base import Workload
 
-TURN_COUNT = 8  # on the same connections
+TURN_COUNT = 8  # in one session
 _INCREMENT = "return redis.call('INCR', KEYS[1])"
 
 
@@ -53,16 +54,25 @@ class Copies(Workload):
         self._sent_batches: list[tuple[_BatchSession, bytes]] = []
         self._values: dict[str, int] = {}  # the last that each key has got for certain
         self._sent_writes: list[tuple[tuple, object]] = []  # of SESSION DO, with the first reply
+        # For each connection: the client that is judged for it, and when it was opened.
+        self._openers: dict[Connection, tuple[Client, float]] = {}
         for take_turns in self._send_batches, self._send_in_a_session:
             self.spawn(partial(self._run, take_turns), [Route.NODE])
 
     def _run(self, take_turns, client: Client) -> None:
-        while self.think():
-            node = self.rng.choice(self.site.cluster.data_nodes)
+        while self.is_running:
+            nodes = self.site.cluster.data_nodes
             # At one node, a request and a copy can share an entry of the log.
-            connect = self.rng.choice((client.connect_bare, node.connect))
+            nodes = self.rng.choice((nodes, [self.rng.choice(nodes)]))
             with suppress(OSError), ExitStack() as stack:
-                take_turns(lambda connect=connect: stack.enter_context(connect()))
+                take_turns(partial(self._connect, client, nodes, stack))
+            self.think()
+
+    def _connect(self, client: Client, nodes: list[Node], stack: ExitStack) -> Connection:
+        node = self.rng.choice(nodes)
+        opened_s, connection = history.now_s, stack.enter_context(node.connect(client.timeout_s))
+        self._openers[connection] = client.at_node(node), opened_s
+        return connection
 
     def _pick_recent(self, requests: Sequence):
         return self.rng.choice(requests[-self.rng.choice((1, 4, len(requests))) :])
@@ -80,9 +90,9 @@ class Copies(Workload):
             return self._begin_session_mode(connect())
 
         first, second = connect_for_batches(), connect_for_batches()
-        for _ in range(TURN_COUNT):
-            turns = *[self._copy] * 3, self._resume, self._race, self._fence, self._pop
-            if self.rng.choice(turns)(first, second):
+        turns = *[self._copy] * 3, self._resume, self._race, self._fence, self._pop
+        for turn in self._resume, *self.rng.sample(turns, len(turns)):
+            if turn(first, second):
                 first, second = connect_for_batches(), connect_for_batches()
             if not self.think():
                 return
@@ -123,13 +133,23 @@ class Copies(Workload):
         batch, second_attempt = self._pack_twice(self.rng.choice(self._batches), commands)
         first.sock.sendall(batch)
         replies = [require(first.read()) for _ in commands]
-        second.sock.sendall(second_attempt)
-        require(second.read())
-        again = [second.read() for _ in commands]
-        is_unavailable = any(isinstance(each, Error) and each.code != "ERR" for each in again)
-        if again != replies and not is_unavailable:
+        began_s, (client, opened_s) = history.now_s, self._openers[second]
+        try:
+            second.sock.sendall(second_attempt)
+            require(second.read())
+            again = [self._read_resumed(second) for _ in commands]
+        except OSError as error:
+            client.check_error("ONCE RESUME", error, began_s, opened_s)
+            raise
+        if again != replies:
             history.fail("at most once", f"a batch got {replies}, and {again} when it was resumed")
-        return is_unavailable
+        return False
+
+    @staticmethod
+    def _read_resumed(connection: Connection):
+        """The next reply. Raises ConnectionError for an error that a fault could explain."""
+        reply = connection.read()
+        return reply if isinstance(reply, Error) and reply.code == "ERR" else require(reply)
 
     def _race(self, first: Connection, second: Connection) -> bool:
         """Both attempts at a batch are on their way at once."""

@@ -30,6 +30,7 @@ class Counters(Workload):
         while self.is_running:
             login = self.site.users.login
             with client.open_own_client() as kv:
+                self._increment(client, kv)  # which tells it the id of its cluster
                 while self.think() and login == self.site.users.login:
                     self._increment(client, kv)
 
@@ -38,9 +39,7 @@ class Counters(Workload):
         try:
             value = kv.incr(self.name)
         except KVError as error:
-            history.note(f"KVStoreClient.incr raised {error!r}", 1)
-            if not client.is_excused(called_s):
-                history.fail("availability", f"KVStoreClient.incr raised {error!r}")
+            client.check_error("KVStoreClient.incr", error, called_s, called_s)
             if not error.definite:
                 self._operations.append(Operation(0, Kind.INCREMENT, self.name, called_s, None))
         else:

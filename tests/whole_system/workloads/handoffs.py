@@ -30,8 +30,7 @@ class Handoffs(Workload):
             self.spawn(partial(self._run, node), HIDING_ROUTES)
 
     def _run(self, node: Node, client: Client) -> None:
-        while self.is_running:
-            time.sleep(self.rng.uniform(0, 1 if self.site.trouble.is_ongoing else 3))
+        while self.pause(self.rng.uniform(0, 1 if self.site.trouble.is_ongoing else 3)):
             hand_off = self.rng.choice((self._pop_after_a_push, self._look_after_a_push))
             with suppress(OSError):
                 hand_off(node, client, f"{self.name}:{next(self._numbers)}")
@@ -53,7 +52,6 @@ class Handoffs(Workload):
             length = require(producer.call("LLEN", key))
             require(worker.read())
         setup = self.site.setup  # on a slow machine, the worker may not have waited yet
-        if length and not (
-            self.site.trouble.between(began_s) or setup.stall_chance or setup.slowdown > 4
-        ):
+        is_slow = setup.stall_chance or setup.has_slow_processors
+        if length and not (is_slow or client.at_node(node).list_excuses(began_s)):
             history.fail("order", f"LLEN at {node} sees an element for which a worker has waited")

@@ -5,22 +5,24 @@ from __future__ import annotations
 import time
 from collections import defaultdict
 from contextlib import suppress
+from copy import copy
 from functools import partial
 
-from tests.whole_system.clients import FAILOVER_S_MAX, Client, Outcome, Route
+from tests.whole_system.clients import Client, Outcome, Route
 from tests.whole_system.cluster import poll_until
 from tests.whole_system.connections import Error
+from tests.whole_system.faults.identities import RESTORE
 from tests.whole_system.faults.links import DROPPED
 from tests.whole_system.history import history
-from tests.whole_system.trouble import Incident
+from tests.whole_system.limits import (
+    REQUEUE_S,
+    Harm,
+    Limit,
+)
+from tests.whole_system.trouble import is_plain
 from tests.whole_system.workloads.base import BARE_ROUTES, SILENCE_S_MAX, Workload
 
-RESTORE = "restore-under-clients"
 WORKER_ROUTES = Route.NODE, Route.NODE, Route.PROXY, Route.PROXY, Route.LIBRARY
-
-
-def _may_lose_replies(incident: Incident) -> bool:
-    return incident.drops_resets or incident.name == DROPPED
 
 
 class Jobs(Workload):
@@ -29,6 +31,7 @@ class Jobs(Workload):
     def start(self) -> None:
         self._command = self.rng.choice(("BLPOP", "BRPOP", "BLMOVE", "BLMPOP", "BZPOPMIN"))
         self._sent: dict[bytes, tuple[float, Outcome]] = {}
+        self._stored_s: dict[bytes, float] = {}  # when each job's producer has got its reply
         self._takers: dict[bytes, list[Client]] = defaultdict(list)
         self._workers: dict[str, Client] = {}  # by their own queues
         self._restored_pops: list[tuple[str, float]] = []  # a worker's queue, and a restore's time
@@ -57,6 +60,7 @@ class Jobs(Workload):
         while self.think():
             job, command = self._push(self.rng.choice([*self._workers, *shared]))
             self._sent[job] = history.now_s, client.call(*command).outcome
+            self._stored_s[job] = history.now_s
 
     def _work(self, queue: str, client: Client) -> None:
         timeout_s = self.rng.choice((0, 0, 0, 5))
@@ -65,6 +69,7 @@ class Jobs(Workload):
             "BLMPOP": (timeout_s, 2, queue, self.name, "LEFT"),
         }.get(self._command, (queue, self.name, timeout_s))
         while True:
+            self.site.active.wait()
             began_s = history.now_s
             answer = client.call(self._command, *args, may_block=True)
             if answer.outcome is Outcome.UNKNOWN and client.route.hides_failures:
@@ -99,13 +104,28 @@ class Jobs(Workload):
         if self._takers[job] and not self._may_go_twice(job, client):
             text = f"the job {job.decode()} went to a worker {self._takers[job][0]}, and then to another"
             client.report("at most once", text, due_s - 1)
-        self._takers[job].append(client)
+        self._takers[job].append(copy(client))  # with the node that it has now
         client.heard_s = history.now_s
-        waited_s = history.now_s - max(due_s, asked_s)
-        if waited_s > FAILOVER_S_MAX and outcome is Outcome.DONE and not client.is_excused(due_s):
-            client.report(
-                "silence", f"a worker {client} waited {waited_s:.0f} s beside its job", due_s
-            )
+        if outcome is Outcome.DONE:
+            self._check_wait(client, job, max(self._stored_s[job], asked_s))
+
+    def _check_wait(self, client: Client, job: bytes, due_s: float) -> None:
+        """Check how long a worker has waited beside a job, which may first have gone to a failed one."""
+        trouble, sent_s, takers = self.site.trouble, self._sent[job][0], self._list_takers(job)
+        excuses = [each for taker in takers for each in taker.list_excuses(sent_s)]
+        if any(each.limit is Limit.OWN_MACHINE for each in excuses):
+            return
+        is_requeued = any(each.harms & Harm.CLOSE for each in trouble.list_excuses(sent_s))
+        if history.now_s > client.find_deadline_s(due_s) + REQUEUE_S * is_requeued:
+            text = f"a worker {client} has waited {history.now_s - due_s:.2f} s beside its job"
+            client.report("wait", text, due_s)
+
+    def _list_takers(self, job: bytes) -> list[Client]:
+        """The workers that wait at a job's queue."""
+        queue = job.decode().partition("/")[0]
+        if queue == self._slow_queue:
+            return self._leavers
+        return [worker for own, worker in self._workers.items() if queue in (own, self.name)]
 
     def _may_go_twice(self, job: bytes, second: Client) -> bool:
         """Only if a plain worker has got it just before a failure (docs/QUEUES.md).
@@ -113,10 +133,16 @@ class Jobs(Workload):
         That worker is the first to get it, unless the network or its own machine has delayed the reply.
         """
         first, since_s = self._takers[job][0], self._sent[job][0] - 1
-        if first.route is Route.NODE and first.is_excused(since_s):
+        if is_plain(first) and first.may_suffer(Harm.CLOSE, since_s):
             return True
-        incidents = self.site.trouble.between(since_s)
-        return second.route is Route.NODE and any(map(_may_lose_replies, incidents))
+        return is_plain(second) and self._may_have_lost_replies(since_s)
+
+    def _may_have_lost_replies(self, since_s: float) -> bool:
+        excuses = self.site.trouble.list_excuses(since_s)
+        return self._has_met_drops(since_s) or any(Harm.LOST_RESET in e.harms for e in excuses)
+
+    def _has_met_drops(self, since_s: float) -> bool:
+        return any(each.name == DROPPED for each in self.site.trouble.between(since_s))
 
     def check(self) -> None:
         last_jobs = {}
@@ -124,28 +150,30 @@ class Jobs(Workload):
             job, command = self._push(queue)
             self.call(*command)
             last_jobs[job] = client
-        poll_until(lambda: all(self._takers[job] for job in last_jobs), SILENCE_S_MAX, 1)
-        deaf = [client for job, client in last_jobs.items() if not self._takers[job]]
-        for client in deaf:
+
+        def list_deaf() -> list[Client]:
+            return [client for job, client in last_jobs.items() if not self._takers[job]]
+
+        poll_until(lambda: all(map(self.may_be_deaf, list_deaf())), SILENCE_S_MAX)
+        for client in list_deaf():
             self.report_silence("a worker", client, "its job waits")
-        if not deaf:
-            time.sleep(2)
-            self._check_each_job()
+        poll_until(lambda: not self._list_lost(), REQUEUE_S, 1)
+        self._check_each_job()
 
     def _may_have_met_a_reset(self, job: bytes, sent_s: float) -> bool:
         """Whether a job may have gone to a plain worker whose connection was gone: see docs/QUEUES.md."""
-        queue = job.decode().partition("/")[0]
-        if queue == self._slow_queue:
-            workers, incidents = self._leavers, self.site.trouble.between(sent_s - SILENCE_S_MAX)
-        else:
-            workers = [w for own, w in self._workers.items() if queue in (own, self.name)]
-            incidents = [i for i in self.site.trouble.between(sent_s) if i.name == DROPPED]
-        return any(map(_may_lose_replies, incidents)) and any(
-            each.route is Route.NODE for each in workers
-        )
+        takers = self._list_takers(job)
+        if not any(map(is_plain, takers)):
+            return False
+        if takers is self._leavers:
+            return self._may_have_lost_replies(sent_s - SILENCE_S_MAX)
+        return self._has_met_drops(sent_s)
 
     def _excuse_by_restore(self, job: bytes, sent_s: float) -> bool:
-        """Whether a pop that a restore has left UNKNOWN may have taken the job. Each excuses one."""
+        """Whether a pop that a restore has left UNKNOWN may have taken the job: see docs/QUEUES.md.
+
+        Each such pop excuses one job.
+        """
         queue = job.decode().partition("/")[0]
         for own, restored_s in self._restored_pops:
             if queue in (own, self.name) and restored_s - 1 < sent_s < restored_s:
@@ -153,17 +181,23 @@ class Jobs(Workload):
                 return True
         return False
 
+    def _list_lost(self) -> list[bytes]:
+        """The accepted jobs that no worker has got, and no queue has."""
+        read = "ZRANGE" if self._command == "BZPOPMIN" else "LRANGE"
+        queues = self.name, self._slow_queue, f"{self.name}:taken", *self._workers
+        kept = {job for queue in queues for job in self.call(read, queue, 0, -1)}
+        return [
+            job
+            for job, (sent_s, outcome) in self._sent.items()
+            if outcome is Outcome.DONE
+            and not (self._takers[job] or job in kept or self._may_have_met_a_reset(job, sent_s))
+        ]
+
     def _check_each_job(self) -> None:
-        kept = self.call("LRANGE", f"{self.name}:taken", 0, -1)
-        kept += self.call(
-            "ZRANGE" if self._command == "BZPOPMIN" else "LRANGE", self._slow_queue, 0, -1
-        )
+        lost = self._list_lost()
         for job, (sent_s, outcome) in self._sent.items():
             takers, name = self._takers[job], f"the job {job.decode()}, sent at {sent_s:.3f} s,"
-            is_lost = outcome is Outcome.DONE and not takers and job not in kept
-            if is_lost and not (
-                self._may_have_met_a_reset(job, sent_s) or self._excuse_by_restore(job, sent_s)
-            ):
+            if job in lost and not self._excuse_by_restore(job, sent_s):
                 history.fail(
                     "durability", f"{name} reached no worker of {self._command}", sent_s + 1
                 )

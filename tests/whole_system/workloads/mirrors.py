@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import time
+from contextlib import suppress
 from functools import partial
 
 from kvstore.errors import ChangesGoneError, KVError
@@ -11,8 +12,10 @@ from tests.whole_system.clients import Client, Route
 from tests.whole_system.cluster import poll_until
 from tests.whole_system.connections import Connection, Error, encode, require
 from tests.whole_system.history import history
+from tests.whole_system.limits import (
+    Harm,
+)
 from tests.whole_system.setups import Setup
-from tests.whole_system.trouble import Severity
 from tests.whole_system.workloads.base import BARE_ROUTES, SILENCE_S_MAX, Workload
 from tests.whole_system.workloads.subscribers import check_close
 
@@ -71,13 +74,18 @@ class Mirrors(Workload):
             except OSError as error:
                 if since_s is not None:
                     check_close(
-                        client, f"{self.listener} {mode}".strip(), error, since_s - 1, Severity.NONE
+                        client,
+                        f"{self.listener} {mode}".strip(),
+                        error,
+                        since_s - 1,
+                        Harm.CLOSED_FEED,
                     )
                 time.sleep(0.5)
 
     def check(self) -> None:
         last = self.call(*self.increment())
-        poll_until(lambda: min(self.values.values()) >= last, SILENCE_S_MAX, 1)
+        values = self.values.items()
+        poll_until(lambda: all(v >= last or self.may_be_deaf(c) for c, v in values), SILENCE_S_MAX)
         for client, value in self.values.items():
             if value != last:
                 self.report_silence(self.listener, client, f"it has {value} in place of {last}")
@@ -115,10 +123,10 @@ class Watchers(Mirrors):
                         self.take_next_value(client, change.value)
             except KVError as error:
                 history.note(f"KVStoreClient.watch raised {error!r}", 1)
-                is_told_to_reread = (
-                    isinstance(error, ChangesGoneError) and self.site.trouble.incidents
+                is_told_to_reread = isinstance(error, ChangesGoneError) and client.may_suffer(
+                    Harm.CLOSED_FEED, client.heard_s
                 )
-                if not (is_told_to_reread or client.is_excused(history.now_s - 15)):
+                if not (is_told_to_reread or client.may_get_error(error, history.now_s - 15)):
                     history.fail("availability", f"KVStoreClient.watch raised {error!r}")
                 time.sleep(0.5)
 
@@ -206,7 +214,7 @@ class Caches(Mirrors):
         require(connection.call("HELLO", 3))
         reader = connection
         if mode == ["REDIRECT"]:  # the other connection may be at another node
-            reader = Client(self.site, self.rng, client.route, 30.0).connect_bare()
+            reader = Client(self.site, self.rng, client.machine, client.route, 30.0).connect_bare()
             require(reader.call("HELLO", 3))
             mode = ["REDIRECT", require(connection.call("CLIENT", "ID"))]
         with reader:
@@ -225,28 +233,24 @@ class Caches(Mirrors):
         cached_s = history.now_s
         connection.sock.settimeout(1)
         while True:
-            try:
+            with suppress(TimeoutError):
                 connection.read()
                 break
-            except TimeoutError:
-                if reader is not connection:
-                    require(reader.call("PING"))
-                    if reader.pushes:
-                        raise ConnectionError(reader.pushes[0][0].decode()) from None
             changed_s = max(cached_s, self.written_s.get(value + 1, history.now_s))
             if history.now_s - changed_s > self._find_stale_s_max(client, changed_s - 1):
                 text = f"a client-side cache {client} still has {value}"
                 client.report("silence", text, changed_s - 1)
-                break
+            # This may wait at a hung node, so another read has to come before the next verdict.
+            if reader is not connection:
+                require(reader.call("PING"))
+                if reader.pushes:
+                    raise ConnectionError(reader.pushes[0][0].decode())
         connection.sock.settimeout(None)
 
-    def _find_stale_s_max(self, client: Client, since_s: float) -> float:
+    @staticmethod
+    def _find_stale_s_max(client: Client, since_s: float) -> float:
         """How long a cached value may outlive its change, in the faults since then."""
-        incidents, worst = self.site.trouble.between(since_s), self.site.trouble.worst(since_s)
-        is_node_mute = any(
-            client.node in each.victims and (each.drops_resets or each.name.startswith("hang"))
-            for each in incidents
-        )
-        if is_node_mute or worst is Severity.OUTAGE:
+        if client.may_suffer(Harm.STALE_CACHE, since_s):
             return math.inf
-        return STALE_S_MAX if worst is Severity.NONE else STALE_IN_A_FAILURE_S_MAX
+        is_failure = client.may_suffer(Harm.MISSED_MESSAGE | Harm.HOLD, since_s)
+        return STALE_IN_A_FAILURE_S_MAX if is_failure else STALE_S_MAX

@@ -6,7 +6,6 @@ A client whose timeout has passed gives up, sends the order again, or first look
 from __future__ import annotations
 
 import math
-import re
 import time
 from collections import defaultdict
 from dataclasses import dataclass, field
@@ -14,7 +13,12 @@ from functools import partial
 
 from tests.whole_system.clients import Answer, Client, Outcome
 from tests.whole_system.history import history
-from tests.whole_system.trouble import Severity
+from tests.whole_system.limits import (
+    EXIT_FAILOVER_S,
+    SILENT_FAILOVER_S,
+    Harm,
+    Limit,
+)
 from tests.whole_system.workloads.base import Workload
 
 _SCRIPT = "return redis.call('RPUSH', KEYS[1], ARGV[1])"
@@ -31,12 +35,6 @@ PATHS = (
 )
 # A timeout, and what the client does after it. The second is that of redis-rb and of Rails.
 HABITS = (None, "gives up"), (1.0, "resends"), (0.8, "checks"), (3.0, "gives up")
-# These take seconds to find, or come again and again.
-SLOW_FAULTS = re.compile(
-    r"stall|partition|cut|slow-|bad-network|lag|pause-of|dropped|jitter|crash-|boot-"
-)
-LEASE_S = 5.0  # with leases, each new primary waits so long, also after a handover
-SLOW_FAILOVER_FLAGS = ("--early-failover=no", "--read-mode=lease", "--secondaries=refuse")
 
 
 @dataclass
@@ -116,7 +114,7 @@ class Orders(Workload):
         while not (answer := order.client.call("LPOS", self.name, order.name)).is_done:
             time.sleep(0.2)
         order.was_absent = answer.value is None
-        time.sleep(self.rng.uniform(0, 15))
+        self.pause(self.site.setup.shorten(self.rng.uniform(0, 15), 3))
 
     def check(self) -> None:
         positions: dict[bytes, list[int]] = defaultdict(list)
@@ -134,15 +132,20 @@ class Orders(Workload):
                 )
 
     def _may_be_late(self, order: Order) -> bool:
-        """Whether the manual lets a request wait for a second during the faults that an order has met."""
-        setup, faults = self.site.setup, self.site.trouble.name_faults(order.sent_s, order.ended_s)
-        is_prompt = setup.slowdown == 1 and not any(map(setup.has, SLOW_FAILOVER_FLAGS))
-        if setup.has("--read-mode=lease") and any(
-            "role=LEADER" in each.text and order.sent_s - LEASE_S <= each.time_s <= order.ended_s
-            for each in history.events
-        ):
-            return True
-        return bool(SLOW_FAULTS.search(faults)) or ("hang" in faults and not is_prompt)
+        """Whether an order may have outlasted its timeout of a second, and so count twice (docs/PROXY.md).
+
+        The failover after an exit takes less than that. So does any, where the machines answer promptly (G7).
+        """
+        setup, excuses = self.site.setup, order.client.list_excuses(order.sent_s, order.ended_s)
+        if setup.has_slow_processors or any(e.harms & (Harm.HOLD | Harm.ERROR) for e in excuses):
+            return True  # ``Client`` has checked the wait
+        delays = [each for each in excuses if each.wait_s]
+        is_prompt = setup.slowdown == 1 and not setup.stall_chance
+        quick_s = SILENT_FAILOVER_S if is_prompt else EXIT_FAILOVER_S
+        is_one_fault = len({each.incident for each in delays}) <= 1
+        return not (
+            is_one_fault and all(e.limit is Limit.FAILOVER and e.wait_s <= quick_s for e in delays)
+        )
 
     def _find_wrong(self, order: Order, positions: list[int], last: int) -> tuple[str, str] | None:
         """The check that an order fails, and how. ``last`` is the highest position of its client's earlier ones."""
@@ -153,13 +156,9 @@ class Orders(Workload):
             return "at most once", f"is in the list {count} times"
         if not client.route.hides_failures:
             return None
-        trouble = self.site.trouble
-        worst = trouble.worst(order.sent_s, order.ended_s)
-        during = f"(during: {trouble.name_faults(order.sent_s, order.ended_s)}; {worst.name})"
-        # A slow processor alone can take longer than the client waits.
-        least = Severity.FAILURE if self.site.setup.slowdown > 4 else Severity.PLANNED
-        if count > 1 and least <= worst < Severity.OUTAGE and not self._may_be_late(order):
-            return "at most once", f"was sent again and took effect twice {during}"
+        during = f"(during: {self.site.trouble.name_faults(order.sent_s, order.ended_s)})"
+        if count > 1 and not self._may_be_late(order):
+            return "resend", f"was sent again and took effect twice {during}"
         if count and order.was_absent:
             return (
                 "at most once",

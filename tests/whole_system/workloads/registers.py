@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -36,8 +35,7 @@ class Registers(Workload):
 
     def _read_at(self, node: Node, client: Client) -> None:
         """Look for stale reads. A client that also writes would be stuck at a node that is cut off."""
-        while self.is_running:
-            time.sleep(self.rng.uniform(0, 1))
+        while self.pause(self.rng.uniform(0, 1)):
             if not self.site.trouble.is_ongoing:
                 continue
             serial, key = next(self._serials), f"{self.name}:{self._key_number}"

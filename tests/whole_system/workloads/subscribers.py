@@ -17,7 +17,9 @@ from tests.whole_system.clients import Client, Route
 from tests.whole_system.cluster import poll_until
 from tests.whole_system.connections import Error
 from tests.whole_system.history import history
-from tests.whole_system.trouble import Severity
+from tests.whole_system.limits import (
+    Harm,
+)
 from tests.whole_system.workloads.base import BARE_ROUTES, HIDING_ROUTES, SILENCE_S_MAX, Workload
 
 LARGE_BYTES = 4000
@@ -27,29 +29,15 @@ _COMMANDS = ("SUBSCRIBE", "PUBLISH"), ("PSUBSCRIBE", "PUBLISH"), ("SSUBSCRIBE", 
 
 
 def may_miss_messages(client: Client, began_s: float, ended_s: float) -> bool:
-    hidden = Severity.PLANNED if client.route.hides_failures else Severity.NONE
-    return client.site.trouble.worst(began_s, ended_s) > hidden
+    return client.may_suffer(Harm.MISSED_MESSAGE, began_s, ended_s)
 
 
-def check_close(
-    client: Client, what: str, error: Exception, since_s: float, hidden: Severity
-) -> None:
-    """Report the end of a listening connection, unless its node may have failed or lost the primary.
-
-    Behind the proxy it must outlast faults up to the severity ``hidden``.
-    """
+def check_close(client: Client, what: str, error: Exception, since_s: float, harm: Harm) -> None:
+    """Report the end of a listening connection, unless that harm is excused."""
     history.note(f"{what} {client} got {error!r}", 1)
-    incidents = client.site.trouble.between(since_s)
-    if "REDIRECT" in what or client.site.setup.has("--secondaries"):  # other nodes matter too
-        is_excused = any(incident.severity > Severity.NONE for incident in incidents)
-    elif client.route is Route.NODE:
-        is_excused = any(
-            client.node in i.victims or i.severity is Severity.OUTAGE for i in incidents
-        )
-    else:
-        hidden = hidden if client.route.hides_failures else Severity.NONE
-        is_excused = any(incident.severity > hidden for incident in incidents)
-    if not (is_excused or client.has_old_login):
+    if "REDIRECT" in what:  # an invalidation from another node may be lost
+        harm |= Harm.MISSED_MESSAGE
+    if not (client.may_suffer(harm, since_s) or client.may_get_error(error, since_s)):
         text = f"{what} {client} was closed for no reason that the manual names: {error}"
         client.report("close", f"{text}, {history.now_s - since_s:.0f} s behind", since_s)
 
@@ -77,7 +65,7 @@ class Subscribers(Workload):
                 return
             if step == burst_at:  # more than all buffers on the way hold, and far below the limit
                 history.note("a burst of messages", 1)
-                self._slow_until_s = history.now_s + SLOW_FOR_S
+                self._slow_until_s = history.now_s + self.site.setup.shorten(SLOW_FOR_S, 8)
                 for _ in range(
                     (5 * self.site.setup.buffer_bytes + (256 << 10)) // LARGE_BYTES // 25
                 ):
@@ -112,7 +100,7 @@ class Subscribers(Workload):
                         time.sleep(max(0, min(SLOW_PAUSE_S, self._slow_until_s - history.now_s)))
             except (OSError, redis.RedisError) as error:
                 if subscribed_s is not None:
-                    check_close(client, what, error, since_s, Severity.PLANNED)
+                    check_close(client, what, error, since_s, Harm.CLOSED_SUBSCRIPTION)
                 time.sleep(0.5)
 
     def _read_bare(self, client: Client) -> Iterator[bytes | None]:
@@ -151,9 +139,9 @@ class Subscribers(Workload):
         def have_all_heard() -> bool:
             self._published.append(None)
             self.call(self._publish, self.name, len(self._published) - 1)
-            return min(self._newest.values()) >= first
+            return all(n >= first or self.may_be_deaf(c) for c, n in self._newest.items())
 
-        poll_until(have_all_heard, SILENCE_S_MAX, 2)
+        poll_until(have_all_heard, SILENCE_S_MAX, 0.5)
         for client, newest in self._newest.items():
             if newest < first:
                 self.report_silence("a subscriber", client, "messages are published")
@@ -171,7 +159,7 @@ class Replies(Workload):
             self.spawn(self._run, (Route.NODE, Route.PROXY, Route.PROXY, Route.PROXY), 30.0)
 
     def _run(self, client: Client) -> None:
-        sender = Client(self.site, self.rng, Route.PROXY)
+        sender = Client(self.site, self.rng, client.machine, Route.PROXY, None)
         while self.is_running:
             since_s = None
             try:
@@ -185,7 +173,9 @@ class Replies(Workload):
                         since_s = began_s
             except OSError as error:
                 if since_s is not None and not isinstance(error, TimeoutError):
-                    check_close(client, "a changing subscriber", error, since_s, Severity.PLANNED)
+                    check_close(
+                        client, "a changing subscriber", error, since_s, Harm.CLOSED_SUBSCRIPTION
+                    )
                 time.sleep(0.5)
 
     def _ask(self, client: Client, connection, sender: Client) -> None:
@@ -197,7 +187,9 @@ class Replies(Workload):
             try:
                 connection.read()
             except TimeoutError:
-                if not may_miss_messages(client, began_s - 1, history.now_s):
+                if not any(
+                    may_miss_messages(c, began_s - 1, history.now_s) for c in (client, sender)
+                ):
                     history.fail("silence", f"a changing subscriber {client} missed its message")
             connection.sock.settimeout(client.timeout_s)
         connection.send("UNSUBSCRIBE", channel)

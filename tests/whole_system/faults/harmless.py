@@ -1,0 +1,271 @@
+"""Events that look like trouble, and must cost nobody else anything (G19).
+
+None of them excuses an error, or the wait of a bystander. After each, all backups and settings must
+still be there.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+import socket
+import struct
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+
+from tests.whole_system.cluster import Node, eventually, poll_until
+from tests.whole_system.connections import Address, Connection, Login, encode, require
+from tests.whole_system.faults.base import BRIEF_S, fault, has_peers
+from tests.whole_system.faults.strike import Strike
+from tests.whole_system.history import history
+from tests.whole_system.kernel.network import network
+from tests.whole_system.kernel.processes import Program
+from tests.whole_system.limits import SILENT_FAILOVER_S, Limit
+from tests.whole_system.setups import MIB, MODEST_DISK_BYTES
+from tests.whole_system.site import Site
+
+BLIP_S = 0.5
+LEFT_DISK_BYTES = 76 * MIB  # writes are refused below 64 MiB
+DEPLOYED_CONNECTION_COUNT = 48
+CONNECT_TIMEOUT_S = 0.9  # Linux repeats a dropped SYN after a second
+REPLY_TIMEOUT_S = 2.0  # behind all requests of the old application and of the new one
+BACKGROUND_S_MAX = 30.0  # for work that takes an idle node about a second
+EXPIRING_KEY_COUNT = 300
+_CHANGED_BY_WORKLOADS = b"slowlog-log-slower-than", b"tcp-keepalive"
+_JOB_SCRIPT = "for i = 1, ARGV[1] do redis.call('HINCRBY', KEYS[1], i, 1) end"
+
+
+def harmless_event(weight: float, **options) -> Callable:
+    """Declare a generator as ``fault`` does, and check that no backup and no setting is lost to it."""
+
+    def declare(event: Callable) -> None:
+        @functools.wraps(event)
+        def strike_and_check(strike: Strike):
+            site = strike.site
+            require(site.cluster.primary().call("CONFIG", "SET", "slowlog-max-len", 77))
+            time.sleep(site.setup.request_s_max)
+            settings = _read_settings(site)
+            with _watch_backups(site, strike.incident.name):
+                yield from event(strike)
+            if lost := sorted(settings - _read_settings(site)):
+                history.fail("settings", f"{strike.incident.name} has changed {lost}")
+
+        fault(weight, **options, comes_alone=True)(strike_and_check)
+
+    return declare
+
+
+def _read_settings(site: Site) -> set[tuple[str, bytes, bytes]]:
+    found = set()
+    for node in site.cluster.data_nodes:
+        reply = require(node.call("CONFIG", "GET", "*"))
+        pairs = zip(reply[::2], reply[1::2], strict=True)
+        found |= {(node.name, *pair) for pair in pairs if pair[0] not in _CHANGED_BY_WORKLOADS}
+    return found
+
+
+@contextmanager
+def _watch_backups(site: Site, event: str) -> Iterator[None]:
+    """Check during a block that only a newer backup displaces a backup."""
+    ended = threading.Event()
+
+    def watch() -> None:
+        while not ended.is_set():
+            due = min(len(site.list_backups()), site.setup.backup_keep)
+            ended.wait(0.2)
+            # The oldest may go a moment before its successor is complete.
+            if not poll_until(lambda due=due: len(site.list_backups()) >= due, 3):
+                history.fail(
+                    "backups", f"{len(site.list_backups())} of {due} backups are left after {event}"
+                )
+
+    watcher = threading.Thread(target=watch, daemon=True)
+    watcher.start()
+    yield
+    ended.set()
+    watcher.join()
+
+
+def _pick_serving_node(strike: Strike) -> Node:
+    cluster = strike.site.cluster
+    is_refused = strike.site.setup.has("--secondaries")
+    return cluster.primary() if is_refused else strike.rng.choice(cluster.data_nodes)
+
+
+# ---- Applications ------------------------------------------------------------------------------
+
+
+@harmless_event(2, lasts_s=(0.5,))
+def deploy(strike: Strike):
+    """An application is killed with a request on each connection. Its successor connects at once."""
+    site, machine = strike.site, strike.site.add_machine("deployed")
+    request = "EVAL", _JOB_SCRIPT, 1, "deployed", int(48 / site.setup.slowdown)
+
+    def run_old(address: Address) -> None:
+        connections = [
+            Connection(address, site.users.login) for _ in range(DEPLOYED_CONNECTION_COUNT)
+        ]
+        for connection in connections:
+            connection.send(*request)
+        time.sleep(strike.rng.uniform(0, 0.15))
+
+    def connect_successor(address: Address) -> None:
+        try:
+            socket.create_connection(address, CONNECT_TIMEOUT_S).close()
+            with Connection(address, site.users.login, REPLY_TIMEOUT_S) as connection:
+                require(connection.call("INCR", "successor"))
+        except OSError as error:
+            history.fail("lockout", f"the successor of a deployed application gets {error!r}")
+
+    def run_new(address: Address) -> None:
+        for _ in range(DEPLOYED_CONNECTION_COUNT):
+            threading.Thread(target=connect_successor, args=(address,), daemon=False).start()
+
+    with ExitStack() as stack:
+        is_proxied = strike.rng.random() < 0.3
+        address = (
+            stack.enter_context(site.run_remote_proxy())
+            if is_proxied
+            else _pick_serving_node(strike).address
+        )
+        strike.tell(f"a deploy replaces a busy application of {address[0]}")
+        Program(machine, "old", lambda: run_old(address)).wait()
+        time.sleep(0.3)
+        Program(machine, "successor", lambda: run_new(address)).wait()
+    yield
+
+
+@harmless_event(1, lasts_s=(0.1,))
+def wrong_password(strike: Strike):
+    """One application connects again and again, and is refused each time."""
+    site, node = strike.site, strike.rng.choice(strike.site.cluster.data_nodes)
+    strike.tell(f"an application repeats a wrong password at {node}")
+
+    def repeat_login() -> None:
+        while True:
+            with suppress(OSError):
+                Connection(node.address, Login(site.users.login.user, "wrong"), 1).close()
+            time.sleep(0.02)
+
+    application = Program(site.add_machine("misconfigured"), "misconfigured", repeat_login)
+    strike.keep_clients_busy()
+    yield
+    application.kill()
+
+
+@harmless_event(1, lasts_s=BRIEF_S)
+def rude_clients(strike: Strike):
+    """They send garbage or half a request, read nothing, or leave with a reset before their reply."""
+    node, rng = strike.rng.choice(strike.site.cluster.nodes), strike.rng
+    strike.tell(f"rude clients come to {node}")
+    requests = (
+        rng.randbytes(300),
+        b"*2\r\n$3\r\nGET",
+        b"*1\r\n$999999999999\r\n",
+        b"",
+        b"GET / HTTP/1.1\r\n",
+    )
+    requests += encode(["BLPOP", "rude", 0]), encode(["INCR", "rude:count"]), encode(["INFO"]) * 40
+    requests += encode(["MULTI"]) + encode(["INCR", "rude:count"]), encode(["EVAL", "return 1", 0])
+    with ExitStack() as stack:
+        for request in requests:
+            with suppress(OSError):
+                sock = stack.enter_context(node.connect(2)).sock
+                sock.setsockopt(
+                    socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", rng.random() < 0.5, 0)
+                )
+                sock.sendall(request)
+                if rng.random() < 0.5:
+                    sock.close()
+        yield
+
+
+@harmless_event(0.7, lasts_s=BRIEF_S)
+def misconfigured_client(strike: Strike):
+    """It repeats what it may not do: it sends commands, or names keys, that are not its user's."""
+    node = strike.rng.choice(strike.site.cluster.data_nodes)
+    command = strike.rng.choice(("GET", "GET", "NOTHING", "SELECT"))
+    strike.tell(f"a client repeats a refused {command} at {node}")
+    with suppress(OSError), node.connect() as connection:
+        connection.call("ACL", "SETUSER", "limited", "on", ">limited", "~own:*", "+get")
+        connection.call("AUTH", "limited", "limited")
+        connection.pipeline([(command, f"secret:{number}") for number in range(150)])
+    yield
+
+
+@harmless_event(5, lasts_s=(0.1,), needs=lambda s: s.has_slow_processors and not s.has_small_disk)
+def endless_batch_job(strike: Strike):
+    """Beside it, a full sync, a backup and the expiry of many keys must end."""
+    site, node = strike.site, strike.site.cluster.primary()
+    strike.tell(f"a batch job sends pipelines to {node} without a pause")
+
+    def send_pipelines() -> None:
+        with node.connect() as connection:
+            while True:
+                for reply in connection.pipeline([("HINCRBY", "totals", n, 1) for n in range(100)]):
+                    require(reply)
+
+    def sync_replica() -> None:
+        with node.connect(None) as connection:
+            require(connection.call("PSYNC", "?", -1))
+            connection.read_file()
+
+    def back_up() -> None:
+        scheduled = {*site.list_backups()}
+        site.back_up(site.cluster, "beside-a-batch-job.kv").unlink()
+        while site.setup.backup_every_s and scheduled.issuperset(site.list_backups()):
+            time.sleep(0.5)
+
+    def expire_keys() -> None:
+        with node.connect() as connection:
+            writes = [("SET", number, 1, "PX", 1500) for number in range(EXPIRING_KEY_COUNT)]
+            for reply in connection.pipeline([("SELECT", 2), *writes]):
+                require(reply)
+            while connection.call("DBSIZE"):  # which counts a key until it is deleted
+                time.sleep(0.3)
+
+    machine, deadline_s = site.add_machine("batch"), history.now_s + BACKGROUND_S_MAX
+    job = Program(machine, "batch-job", send_pipelines)
+    works = [Program(machine, each.__name__, each) for each in (sync_replica, back_up, expire_keys)]
+    for work in works:
+        if work.wait(deadline_s - history.now_s) is None:
+            history.fail(
+                "liveness", f"beside a batch job, {work.name} takes over {BACKGROUND_S_MAX:g} s"
+            )
+    job.kill()
+    yield
+
+
+# ---- Machines ----------------------------------------------------------------------------------
+
+
+@harmless_event(
+    8, lasts_s=(0.1,), needs=lambda s: s.backup_every_s and s.disk_bytes == MODEST_DISK_BYTES
+)
+def briefly_filled_disk(strike: Strike):
+    """Another program takes most of a disk for five seconds, but leaves room for all writes."""
+    site = strike.site
+    eventually(lambda: len(site.list_backups()) >= 2, "there are two backups")
+    time.sleep(0.5)
+    path = strike.rng.choice(site.list_backups())
+    (node,) = (each for each in site.cluster.nodes if path.is_relative_to(each.disk.path))
+    strike.tell(f"another program leaves {LEFT_DISK_BYTES >> 20} MiB on the disk of {node}")
+    with (other := node.disk.path / "other").open("wb") as file:
+        os.posix_fallocate(file.fileno(), 0, node.disk.free_bytes - LEFT_DISK_BYTES)
+    time.sleep(5)
+    other.unlink()
+    yield
+
+
+@harmless_event(2, lasts_s=(1.0,), needs=has_peers)
+def network_blip(strike: Strike):
+    """The requests that need this node wait for TCP, or for an election. None of them fails."""
+    node = strike.pick_victim()
+    strike.site.hurry_clients()
+    strike.tell(f"the link of {node} drops all packets for {BLIP_S:g} s")
+    excuse = strike.excuse(Limit.FAILOVER, strike.reach_users_of(node), wait_s=SILENT_FAILOVER_S)
+    excuse.end(after_s=BLIP_S + SILENT_FAILOVER_S)
+    network.cut_briefly(node.machine, BLIP_S)
+    yield

@@ -1,0 +1,206 @@
+"""``Strike``: what one occurrence of a fault works with, and the excuses that several faults share."""
+
+from __future__ import annotations
+
+import math
+import time
+from dataclasses import dataclass
+from itertools import combinations
+from random import Random
+
+from tests.whole_system.clients import Client, Route
+from tests.whole_system.cluster import Node
+from tests.whole_system.history import history
+from tests.whole_system.limits import (
+    CUT_LINK_FOUND_S,
+    EXIT_FAILOVER_S,
+    FAILOVER_TIMEOUT_S,
+    SICK_NODE_FOUND_S,
+    SILENT_FAILOVER_S,
+    Harm,
+    Limit,
+)
+from tests.whole_system.site import Site
+from tests.whole_system.trouble import Excuse, Incident, Reach, can_move, is_any_client, is_plain
+
+TRIPS_MAX = 20  # one way, for a connection, its login and a request
+_LOST_PRIMARY_ERRORS = "(?i)connection|pipe|unknown|clusterdown|loading|masternotfound"
+
+
+@dataclass
+class Strike:
+    """One occurrence of a fault."""
+
+    site: Site
+    rng: Random
+    incident: Incident
+    primary: Node | None  # just before it
+    overlaps: bool  # another fault has not ended
+
+    def pick_victim(self, nodes: list[Node] | None = None) -> Node:
+        """Any of these nodes, but most often the primary."""
+        nodes = nodes or self.site.cluster.nodes
+        is_primary = self.primary in nodes and self.rng.random() < 0.5
+        return self.primary if is_primary else self.rng.choice(nodes)
+
+    def pick_secondary(self) -> Node:
+        return self.pick_victim([n for n in self.site.cluster.nodes if n is not self.primary])
+
+    def pick_all(self) -> list[Node]:
+        """All nodes, in a random order."""
+        nodes = self.site.cluster.nodes
+        return self.rng.sample(nodes, len(nodes))
+
+    def keep_clients_busy(self) -> None:
+        """Let them hurry again and again, for about two seconds."""
+        for _ in range(12):
+            self.site.hurry_clients()
+            time.sleep(self.rng.uniform(0, 0.3))
+
+    def tell(self, text: str) -> None:
+        """Put the fault into the history, with the primary marked."""
+        if self.primary is not None:
+            text = text.replace(f"{self.primary}", f"{self.primary} (the primary)")
+        history.note(text)
+
+    def restart(self, node: Node) -> None:
+        """Restart a node. Once it is ready again, that excuses nothing more."""
+        failed, excuses = self.site.trouble.failed, self.incident.excuses
+        failed_count, excuse_count = len(failed), len(excuses)
+        self.excuse_stop(node)
+        node.restart(may_fail=failed_count > 0)
+        if not failed_count:
+            failed.clear()
+            for excuse in excuses[excuse_count:]:
+                excuse.end(after_s=EXIT_FAILOVER_S)
+
+    # ---- Excuses. Each lasts until the cluster has recovered, unless the fault ends it sooner ----
+
+    def excuse(
+        self,
+        limit: Limit,
+        reaches: Reach = is_any_client,
+        harms: Harm = Harm.NONE,
+        wait_s: float = 0.0,
+        errors: str = "",
+    ) -> Excuse:
+        self.incident.excuses.append(Excuse(limit, reaches, harms, wait_s, errors, self.incident))
+        return self.site.trouble.add(self.incident.excuses[-1])
+
+    def excuse_own_clients(self, node: Node, harms: Harm = Harm.NONE) -> None:
+        """Excuse the errors and waits of a node's plain clients, and these further harms."""
+        backoff_s = math.inf if Harm.LOST_RESET in harms else 0.0  # of TCP's retransmissions
+        self.excuse(Limit.OWN_NODE, lambda c: c.is_at(node), Harm.DISCONNECT | harms, backoff_s)
+
+    def excuse_transfer(self) -> None:
+        """Excuse a planned change of the primary."""
+        self._excuse_failover(is_any_client, EXIT_FAILOVER_S)
+        self.excuse(Limit.MISSED_MESSAGES, is_plain, Harm.MISSED_MESSAGE)
+
+    def excuse_stop(self, node: Node) -> None:
+        """Excuse a planned stop, in which subscribers that can move miss nothing."""
+        self.excuse_own_clients(node)
+        self._excuse_failover(self.reach_users_of(node), EXIT_FAILOVER_S)
+        self.excuse(Limit.MISSED_MESSAGES, is_plain, Harm.MISSED_MESSAGE)
+        self.excuse(Limit.MOVE, can_move, Harm.CLOSED_FEED)
+        self._count_failure(node)
+
+    def excuse_exit(self, node: Node) -> None:
+        """Excuse the end of a node's process, which closes its connections."""
+        self._excuse_failure(node)
+        self._excuse_failover(self.reach_users_of(node), EXIT_FAILOVER_S)
+
+    def excuse_silence(self, node: Node, harms: Harm = Harm.NONE) -> None:
+        """Excuse a node that the others no longer hear. Its plain clients may suffer ``harms`` too."""
+        self._excuse_failure(node, harms)
+        self._excuse_failover(self.reach_users_of(node), SILENT_FAILOVER_S)
+        if self.site.setup.has("--early-failover=no"):
+            timeout_s = self.site.setup.election_timeouts_s[1]
+            self.excuse(Limit.LATE_FAILOVER, self.reach_users_of(node), wait_s=timeout_s)
+
+    def excuse_bad_disk(self, node: Node) -> None:
+        self.excuse_silence(node)
+        self._excuse_sickness(self.reach_users_of(node), SICK_NODE_FOUND_S)
+
+    def excuse_delay(self, node: Node, delay_s: float) -> None:
+        """Excuse a link on which each packet takes longer. A request may need a new connection."""
+        self.excuse_silence(node)
+        self._excuse_sickness(self.reach_users_of(node), SICK_NODE_FOUND_S + TRIPS_MAX * delay_s)
+
+    def excuse_slow_link(self, node: Node, harms: Harm = Harm.NONE) -> None:
+        """Excuse a link that is saturated or lossy. Nothing limits the time that TCP takes on it."""
+        self.excuse_silence(node, harms | Harm.STALE_CACHE)
+        self.excuse(Limit.SICK_NODE, self.reach_users_of(node), Harm.HOLD)
+
+    def excuse_slow_nodes(self) -> Excuse:
+        self.excuse_transfer()
+        return self.excuse(Limit.SICK_NODE, harms=Harm.HOLD | Harm.MISSED_MESSAGE)
+
+    def excuse_cut_link(self, *ends: Node) -> None:
+        """Excuse a cut between two nodes. Unless one of them leads, it only costs messages."""
+
+        def cuts_primary(client: Client) -> bool:
+            return any(map(self._has_led, ends))
+
+        def is_at_an_end(client: Client) -> bool:
+            return cuts_primary(client) and any(map(client.is_at, ends))
+
+        self.excuse(Limit.MISSED_MESSAGES, harms=Harm.MISSED_MESSAGE)
+        # The secondary stays without a primary if no third node can take over, or not yet again.
+        self.excuse(Limit.SICK_NODE, is_at_an_end, Harm.HOLD)
+        without_primary = self.excuse(Limit.OWN_NODE, is_at_an_end, Harm.ERROR | Harm.CLOSE)
+        without_primary.began_s += self.site.setup.election_timeouts_s[0]
+        self.excuse(Limit.MOVE, lambda c: can_move(c) and cuts_primary(c), Harm.CLOSE)
+        self._excuse_failover(cuts_primary, SILENT_FAILOVER_S)
+        self._excuse_sickness(lambda c: can_move(c) and cuts_primary(c), CUT_LINK_FOUND_S)
+        self._count_failure(*ends)
+
+    def excuse_lost_majority(self) -> None:
+        """Excuse a time in which no node serves. Clients that can move fail only after their search."""
+        harms = Harm.HOLD | Harm.CLOSE | Harm.MISSED_MESSAGE | Harm.STALE_CACHE
+        self.excuse(Limit.NO_MAJORITY, harms=harms, wait_s=SILENT_FAILOVER_S)
+        self.excuse(Limit.NO_MAJORITY, is_plain, Harm.ERROR)
+        # A request may have begun its search during an earlier fault.
+        first = self.site.trouble.between(history.now_s)[0]
+        after_search = self.excuse(Limit.NO_MAJORITY, can_move, Harm.ERROR)
+        after_search.began_s = first.began_s + FAILOVER_TIMEOUT_S - 1
+        self.site.trouble.failed += [{node} for node in self.site.cluster.nodes]
+
+    def reach_users_of(self, node: Node) -> Reach:
+        """All clients if the node has been the primary. Otherwise, those that may be connected to it."""
+        return lambda c: self._has_led(node) or c.route is not Route.NODE or c.node is node
+
+    def _has_led(self, node: Node) -> bool:
+        elected_s = self.site.elected_s.get(node.machine.name, 0)
+        return self.primary in (node, None) or elected_s >= self.incident.began_s
+
+    def _excuse_failure(self, node: Node, harms: Harm = Harm.NONE) -> None:
+        self.excuse_own_clients(node, harms)
+        if not node.is_witness:  # which has no clients
+            self.excuse(Limit.MISSED_MESSAGES, harms=Harm.MISSED_MESSAGE)
+            self.excuse(Limit.MOVE, can_move, Harm.CLOSE)
+        self._count_failure(node)
+
+    def _excuse_failover(self, reaches: Reach, wait_s: float) -> None:
+        self.excuse(Limit.FAILOVER, reaches, wait_s=wait_s)
+        if self.site.setup.has("--secondaries"):  # a primary that steps down closes its connections
+            self.excuse(Limit.REDIRECT, reaches, Harm.CLOSE)
+            self.excuse(
+                Limit.REDIRECT,
+                lambda c: is_plain(c) and reaches(c),
+                Harm.ERROR,
+                errors=_LOST_PRIMARY_ERRORS,
+            )
+
+    def _excuse_sickness(self, reaches: Reach, found_s: float) -> None:
+        is_never_found = self.site.setup.has("--early-failover=no")
+        self.excuse(Limit.SICK_NODE, reaches, Harm.HOLD if is_never_found else Harm.NONE, found_s)
+
+    def _count_failure(self, *nodes: Node) -> None:
+        """Record a node, or the link between two, as failed, and see whether a whole majority is left."""
+        failed = self.site.trouble.failed
+        failed.append({*nodes})
+        voters = [each for each in self.site.cluster.nodes if "--learner" not in each.flags]
+        majorities = combinations(voters, len(voters) // 2 + 1)
+        if all(any(part.issubset(majority) for part in failed) for majority in majorities):
+            self.excuse_lost_majority()

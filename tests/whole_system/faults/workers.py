@@ -1,0 +1,98 @@
+"""The death of a machine with blocked workers. Each job that has not reached it must return (G12)."""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+from functools import partial
+from itertools import product
+
+import redis
+
+from tests.whole_system.clients import Client, Route
+from tests.whole_system.cluster import poll_until
+from tests.whole_system.connections import Address, Connection, require
+from tests.whole_system.faults.harmless import harmless_event
+from tests.whole_system.faults.strike import Strike
+from tests.whole_system.history import history
+from tests.whole_system.kernel.network import network
+from tests.whole_system.kernel.processes import Program
+from tests.whole_system.limits import GONE_CLIENT_S
+
+REMOTE_PROXY = "behind a remote proxy"
+ROUTES = Route.NODE, Route.PROXY, Route.LIBRARY, REMOTE_PROXY
+# When a job is pushed. Two seconds after the death, the machine is known to be silent.
+MOMENTS = BEFORE, SOON, LATER = "just before its death", "just after it", "seconds after it"
+
+
+def _name_queue(route: str, moment: str) -> str:
+    return f"{route}, pushed {moment}"
+
+
+class _Workers:
+    """A machine with a blocked worker for each route and moment. Each has a queue of its own."""
+
+    def __init__(self, strike: Strike, remote_proxy: Address) -> None:
+        self._site, self._rng, self._remote_proxy = strike.site, strike.rng, remote_proxy
+        self.machine = self._site.add_machine("worker")
+        self.queues = [_name_queue(*each) for each in product(ROUTES, MOMENTS)]
+        # These two may acknowledge a job that their worker never sees: docs/QUEUES.md.
+        self._received = {_name_queue(route, BEFORE) for route in (Route.PROXY, Route.LIBRARY)}
+        self._site.start_proxy(self.machine)
+        for route, moment in product(ROUTES, MOMENTS):
+            Program(self.machine, "worker", partial(self._pop, route, _name_queue(route, moment)))
+
+    def _pop(self, route: str, queue: str) -> None:
+        if route == REMOTE_PROXY:
+            call = Connection(self._remote_proxy, self._site.users.login, None).call
+        else:
+            call = Client(self._site, self._rng, self.machine, route, None).redis.execute_command
+        with suppress(OSError, redis.RedisError):
+            require(call("BLPOP", queue, 0))
+            self._received.add(queue)
+
+    def kill(self) -> None:
+        del self._site.proxies[self.machine]
+        for process in [*self.machine.processes]:
+            process.kill()
+
+    def list_missing(self) -> list[str]:
+        """The queues whose job is neither there, nor has reached the machine."""
+        with self._site.cluster.primary().connect() as connection:
+            due = (queue for queue in self.queues if queue not in self._received)
+            return [queue for queue in due if connection.call("LLEN", queue) != 1]
+
+
+@harmless_event(3, lasts_s=(0.1,), needs=lambda s: not (s.is_brief or s.has("--secondaries")))
+def death_of_a_worker(strike: Strike):
+    site, rng = strike.site, strike.rng
+    with site.run_remote_proxy() as address, site.cluster.primary().connect() as producer:
+
+        def push_jobs(moment: str) -> None:
+            for route in ROUTES:
+                producer.send("RPUSH", _name_queue(route, moment), "job")
+
+        workers = _Workers(strike, address)
+        time.sleep(rng.uniform(1, 2))
+        push_jobs(BEFORE)
+        time.sleep(rng.uniform(0, 0.005 * site.setup.slowdown))
+        strike.tell(f"the machine {workers.machine.name} dies")
+        with network.cut((workers.machine, None)):
+            time.sleep(0.05)  # the workers read what has reached their machine
+            workers.kill()
+            for moment, pause_s in (SOON, rng.uniform(0, 2)), (LATER, 3):
+                time.sleep(pause_s)
+                push_jobs(moment)
+            for _ in workers.queues:
+                require(producer.read())
+            site.become_idle()  # the wait is long, and an idle cluster is cheaper to simulate
+            if taken := [queue for queue in workers.list_missing() if queue.endswith(LATER)]:
+                history.fail("durability", f"a silent worker was sent a job: {taken[0]}")
+            if not poll_until(lambda: not workers.list_missing(), GONE_CLIENT_S + 15, 15):
+                missing = "; ".join(workers.list_missing())
+                history.fail(
+                    "durability", f"these jobs of dead workers have not returned: {missing}"
+                )
+            site.active.set()
+        producer.call("DEL", *workers.queues)
+    yield

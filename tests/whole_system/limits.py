@@ -1,0 +1,81 @@
+"""The limits that the manual states. A client may suffer only what one of them allows.
+
+The times here are the manual's, and are not imported from the product: a change of the product
+must not move the bound that checks it.
+"""
+
+from __future__ import annotations
+
+from enum import Enum, Flag, auto
+
+# G7: how long the election after a failure may take while clients wait.
+EXIT_FAILOVER_S = 1.0
+SILENT_FAILOVER_S = 2.0
+CUT_LINK_FOUND_S = 3.0
+SICK_NODE_FOUND_S = 5.0
+FAILOVER_TIMEOUT_S = 30.0  # kv-proxy and kvstore.redis search so long for a node that serves
+REQUEUE_S = 13.0  # until a job returns that was on its way to the worker of a failed node
+GONE_CLIENT_S = 600.0  # twice the default of tcp-keepalive
+
+
+class Harm(Flag):
+    """What can happen to a client, besides a wait of a limited length."""
+
+    NONE = 0
+    ERROR = auto()  # a request fails
+    HOLD = auto()  # a request waits until the fault is over
+    CLOSED_FEED = auto()  # the connection of a watcher, a cache or a replica ends
+    CLOSED_SUBSCRIPTION = auto()
+    MISSED_MESSAGE = auto()
+    STALE_CACHE = auto()  # until the fault is over
+    LOST_RESET = auto()  # its connection ends, and no packet tells the other side
+
+    CLOSE = CLOSED_FEED | CLOSED_SUBSCRIPTION
+    DISCONNECT = ERROR | HOLD | CLOSE | MISSED_MESSAGE
+    ANY = DISCONNECT | STALE_CACHE | LOST_RESET
+
+
+class Limit(Enum):
+    """A limit of the product: what it says, and the section of the manual that states it."""
+
+    def __init__(self, summary: str, section: str) -> None:
+        self.summary, self.section = summary, section
+
+    # fmt: off
+    OWN_NODE = ("a plain client notices when its own node fails",
+        "README.md#its-limits")
+    FAILOVER = ("clients wait for an election, or for their move to another node",
+        "docs/CLUSTERING.md#a-dead-or-hung-primary")
+    LATE_FAILOVER = ("without early failover, the election timeout applies",
+        "docs/CLUSTERING.md#a-dead-or-hung-primary")
+    SICK_NODE = ("a node with a bad link, disk or processor serves until it is replaced",
+        "docs/CLUSTERING.md#a-dead-or-hung-primary")
+    LEASE = ("a node that learns of a primary waits until any earlier one's lease has ended",
+        "docs/CLUSTERING.md#a-dead-or-hung-primary")
+    NO_MAJORITY = ("the cluster serves only while a majority of its voters runs",
+        "docs/CLUSTERING.md#high-availability-how-long-a-failover-takes")
+    REDIRECT = ("with --secondaries refuse, only the primary serves plain clients",
+        "docs/CLUSTERING.md#every-node-serves-redis-clients")
+    MISSED_MESSAGES = ("subscribers can miss messages while a node or a link fails",
+        "docs/COMMANDS.md#pubsub-and-keyspace-notifications")
+    MOVE = ("a move to another node can end a subscription, a feed or a cache",
+        "docs/PROXY.md#what-the-proxy-cant-hide")
+    PROXY_RESTART = ("a proxy that stops closes its connections",
+        "docs/PROXY.md#what-the-proxy-cant-hide")
+    OLD_PASSWORD = ("a client whose password was removed can't log in again",
+        "docs/PROXY.md#what-the-proxy-cant-hide")
+    OWN_MACHINE = ("a client is not served while its own machine or network fails",
+        "docs/COMMANDS.md#when-a-client-is-gone")
+    FULL = ("writes are refused while the disk or the memory is full",
+        "docs/TROUBLESHOOTING.md#disk-or-memory-is-full")
+    PAUSE = ("requests hang during CLIENT PAUSE",
+        "docs/TROUBLESHOOTING.md#requests-hang-or-time-out")
+    LONG_WRITE = ("all requests wait for a long write",
+        "docs/COMMANDS.md#long-writes")
+    SLOW_SCRIPT = ("a slow script delays other scripts, and perhaps all writes",
+        "docs/COMMANDS.md#lua-scripts-and-functions")
+    SCRIPT_WORKER = ("a script fails if its worker crashes",
+        "docs/COMMANDS.md#lua-scripts-and-functions")
+    RESTORE = ("after a restore, proxies need a restart, and listeners begin anew",
+        "docs/BACKUPS.md#after-a-restore-what-you-must-do")
+    # fmt: on

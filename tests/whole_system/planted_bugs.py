@@ -1,0 +1,36 @@
+"""Bugs that CI's own seeds must catch. Each would pass if one of the simulator's bounds were too wide."""
+
+from __future__ import annotations
+
+from tests.mutants.table import Mutant
+
+PLANTED_BUGS = (
+    Mutant(
+        "resume-forgets-its-progress",
+        "a resumed batch begins at its first command, and so fails",
+        "kvstore/server/resume.py",
+        "cls(session.done_count, replies,",
+        "cls(0, replies,",
+    ),
+    Mutant(
+        "no-early-failover",
+        "a silent primary is replaced only after the election timeout",
+        "raft/core/failure_detector.py",
+        "self._doubt_ticks += ticks\n",
+        "self._doubt_ticks = ticks\n",
+    ),
+    Mutant(
+        "cluster-time-follows-the-wall-clock",
+        "a node estimates cluster time anew for each report",
+        "raft/apply/cluster_clock.py",
+        "        if not self.is_synchronized:\n            # The wall clock",
+        "        if True:\n            # The wall clock",
+    ),
+    Mutant(
+        "log-not-synced",
+        "the log is written, but never synced",
+        "raft/storage/wal.py",
+        "        if not fsync:\n",
+        "        if True:\n",
+    ),
+)
