@@ -19,7 +19,7 @@ from kvstore.protocol.replies import OK, Reply
 from kvstore.protocol.resp import encode_request
 from kvstore.version import PROGRAM
 from tests.raft.support.released import LAST_OF_A_LOWER_LEVEL, LAST_RELEASE, RELEASED, sampled
-from tests.support.cluster import SHORT_TIMERS, Cluster
+from tests.support.cluster import SHORT_TIMERS, STEADY_TIMERS, Cluster
 from tests.support.older_server import older_program
 from tests.support.program import copy_program
 
@@ -27,6 +27,11 @@ LONG = "long " * 20_000  # which older versions keep whole
 VOTE_S = 60.0  # a newcomer needs two seconds for it
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
+
+
+def timers_of(version: str) -> tuple[str, ...]:
+    """Steady timers, unless the release is too old to know all their flags."""
+    return STEADY_TIMERS if RELEASED[version].level >= RELEASED["0.7.0"].level else SHORT_TIMERS
 
 
 def newer_version(directory: Path) -> Path:
@@ -70,7 +75,7 @@ def level(cluster: Cluster, node_id: str) -> object:
 def test_member_that_knows_more_proposes_nothing_that_others_do_not_know(tmp_path: Path) -> None:
     """And when all know it, it works; and a node that goes back does no harm, and says what it needs."""
     newer = newer_version(tmp_path / "newer")
-    with Cluster(*SHORT_TIMERS) as cluster:
+    with Cluster(*STEADY_TIMERS) as cluster:
         restart(cluster, "node3", newer)
         with cluster.resp("node3") as client:  # it serves as before, though it does not lead
             assert client.ask("SET", "k", "0") == OK
@@ -181,7 +186,7 @@ def test_cluster_of_an_older_version_is_upgraded_one_node_after_the_other(
 ) -> None:
     """The cluster serves throughout, with both versions in both roles; no write is lost."""
     older = older_program(tmp_path / "older", version)
-    with Cluster(*SHORT_TIMERS, server_script=older) as cluster:
+    with Cluster(*timers_of(version), server_script=older) as cluster:
         writers = Writers(cluster)
         with cluster.client() as client:
             client.set("long", LONG)
@@ -252,7 +257,7 @@ def test_pipeline_of_scripts_and_transactions_is_done_in_clusters_of_two_version
                     assert found == wanted, node_id
 
     with Cluster(
-        *SHORT_TIMERS, server_script=older_program(tmp_path / "older", version)
+        *timers_of(version), server_script=older_program(tmp_path / "older", version)
     ) as cluster:
         check(cluster)
         for node_id in cluster.node_ids:
@@ -276,7 +281,7 @@ def test_node_that_lost_its_data_votes_again_while_the_primary_is_of_an_older_ve
 ) -> None:
     """Otherwise the upgrade could not go on: with two voters, none may be stopped."""
     older = older_program(tmp_path / "older", version)
-    with Cluster(*SHORT_TIMERS, server_script=older) as cluster:
+    with Cluster(*timers_of(version), server_script=older) as cluster:
         primary = cluster.primary()
         lost, other = cluster.others(primary)
 
