@@ -1,7 +1,7 @@
 """The mutants: mistakes that somebody made once, or could make, each as a change of one place.
 
 ``tests/mutants/runner.py`` says how they are judged. A change of the source that moves a mutant's
-place has to change its row here too; ``tests/mutants/test_mutants.py`` names the rows that no
+place has to change its row here too; ``tests/mutants/test_table.py`` names the rows that no
 longer fit.
 """
 
@@ -20,7 +20,7 @@ class Mutant(NamedTuple):
     old: str  # stands once in the file
     new: str
     test: str = ""  # as pytest takes it
-    # The history that shows it, if the simulation has to notice it too; others follow. A change of
+    # The history that shows it, if the simulation has to notice it too; CI runs it. A change of
     # the core may make it another one, which ``make mutants`` prints. A mistake that few histories
     # show needs a test.
     seed: int | None = None
@@ -181,7 +181,7 @@ MUTANTS: Final = (
         "        if (batch, attempt, position) < (session.batch, session.attempt, session.done_count):\n",
         "        if (batch, position) < (session.batch, session.done_count):\n",
         "tests/kvstore/state/test_batch_sessions.py::test_fence_ends_earlier_attempts_and_keeps_their_replies",
-        seed=11,
+        seed=9,
     ),
     Mutant(
         "floor-stays",
@@ -198,7 +198,7 @@ MUTANTS: Final = (
         "            self._discard_replies(oldest)\n",
         "            self._drop(oldest)\n",
         "tests/kvstore/state/test_batch_sessions.py::test_nodes_that_keep_different_replies_have_one_state",
-        seed=3,
+        seed=9,
     ),
     Mutant(
         "floor-not-saved",
@@ -266,7 +266,7 @@ MUTANTS: Final = (
         "            elif self.may_campaign:\n",
         "            elif self.may_campaign and not self.is_witness:\n",
         "tests/raft/core/test_witness.py::test_witness_hands_over_as_soon_as_one_has_its_log",
-        seed=11,
+        seed=19,
     ),
     Mutant(
         "witness-leads-on",
@@ -283,7 +283,7 @@ MUTANTS: Final = (
         "        return self.role is Role.LEADER and not self.is_witness\n",
         "        return self.role is Role.LEADER\n",
         "tests/raft/core/test_witness.py::test_witness_that_leads_takes_no_write_no_read_and_no_change",
-        seed=7,
+        seed=11,
     ),
     Mutant(
         "witness-waits-for-a-commit",
@@ -532,7 +532,7 @@ MUTANTS: Final = (
         "self._commit_to(min(message.commit_index, last_verified))",
         "self._commit_to(min(message.commit_index, self.log.last_index))",
         "tests/raft/core/test_paper_rules.py::test_follower_commits_no_further_than_the_message_verified",
-        seed=5,
+        seed=2,
     ),
     Mutant(
         "match-goes-back",
@@ -550,7 +550,7 @@ MUTANTS: Final = (
         "        elif message.term < self.term:\n",
         "        elif message.term < self.term and not isinstance(message, AppendReply):\n",
         "tests/raft/core/test_paper_rules.py::test_replies_of_an_older_term_are_ignored",
-        seed=22,
+        seed=14,
     ),
     Mutant(
         "old-round-answered",
@@ -558,7 +558,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "self.term, False, 0, 0)",
         'self.term, False, 0, getattr(message, "round", 0))',
-        seed=4,
+        seed=8,
     ),
     Mutant(
         "loss-not-noticed",
@@ -602,7 +602,7 @@ MUTANTS: Final = (
         "raft/core/leadership.py",
         "        return self._majority([each.acked_round for each in self._voters], self.round)\n",
         "        return self.round\n",
-        seed=3,
+        seed=2,
     ),
     Mutant(
         "read-though-deposed",
@@ -721,7 +721,7 @@ MUTANTS: Final = (
         "raft/core/leadership.py",
         "        if self.term and self.membership.get(member_id) is None:\n",
         "        if not self.membership.members:\n",
-        seed=4,
+        seed=2,
     ),
     Mutant(
         "learner-votes",
@@ -1138,7 +1138,7 @@ MUTANTS: Final = (
         "        if report.applied_index != index:\n"
         "            return []  # a reply to an older request\n",
         "",
-        seed=14,
+        seed=23,
     ),
     Mutant(
         "audit-without-a-majority",
@@ -1162,7 +1162,7 @@ MUTANTS: Final = (
         "raft/apply/hash_check.py",
         "        if self._own[0] == index and self._own[1] != state_hash:\n",
         "        if self._own[1] != state_hash:\n",
-        seed=7,
+        seed=9,
     ),
     Mutant(
         "audit-counts-an-old-hash",
@@ -1827,7 +1827,7 @@ MUTANTS: Final = (
         "            lost[-1].commands = lost[-1].commands[-count:]\n",
         "",
         "tests/raft/requests/test_pending_writes.py::test_write_when_only_its_first_entries_came_then_the_next_leader_gets_the_others",
-        seed=5,
+        seed=25,
     ),
     Mutant(
         "half-done-refused",
@@ -1844,7 +1844,7 @@ MUTANTS: Final = (
         "            pending.error = OutcomeUnknownError(HIDDEN_BY_SNAPSHOT)\n",
         "            pending.error = RaftError()\n",
         "tests/raft/requests/test_pending_writes.py::test_write_when_a_state_takes_the_place_of_its_entries_then_its_outcome_is_unknown",
-        seed=2,
+        seed=14,
     ),
     Mutant(
         "found-behind-newer",
@@ -1869,7 +1869,7 @@ MUTANTS: Final = (
         "raft/requests/tracker.py",
         "        self.read_index_client.clear()\n        self._restart_reads(self.reads.take())\n",
         "",
-        seed=7,
+        seed=10,
     ),
     Mutant(
         "result-of-anothers-entry",

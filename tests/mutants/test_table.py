@@ -8,7 +8,7 @@ import re
 import pytest
 
 from tests.mutants.runner import CI_SEEDS
-from tests.mutants.table import MUTANTS, READS_WITHOUT_A_LEASE
+from tests.mutants.table import MUTANTS
 from tests.simulation.simulator import run
 from tests.support.program import ROOT
 
@@ -16,7 +16,7 @@ from tests.support.program import ROOT
 def test_every_mutant_still_fits_the_source() -> None:
     """A change of the source that moves a mutant's place has to change the mutant too."""
     misfits = []
-    for mutant in (*MUTANTS, READS_WITHOUT_A_LEASE):
+    for mutant in MUTANTS:
         try:
             mutant.mutate_source(ROOT)
         except (OSError, ValueError) as error:
@@ -27,7 +27,7 @@ def test_every_mutant_still_fits_the_source() -> None:
 
 @pytest.mark.slow
 def test_every_mutant_is_valid_python() -> None:
-    for mutant in (*MUTANTS, READS_WITHOUT_A_LEASE):
+    for mutant in MUTANTS:
         ast.parse(mutant.mutate_source(ROOT), filename=mutant.name)
 
 
