@@ -1,7 +1,7 @@
 """The product's faults that seeds find, and that are not mended yet.
 
 A seed that meets one fails like any other. ``test_known_faults.py`` has an expected failure for each.
-When you mend a fault, delete its row, and add its event to one of CI's seeds in ``test_seeds.py``.
+When you mend a fault, delete its row, and add its events to one of CI's seeds in ``test_seeds.py``.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 class KnownFault(NamedTuple):
     workload: str
-    event: str  # the simulator's fault that provokes it
+    events: str  # the simulator's faults that provoke it
     run: str  # the other arguments of a run that shows it
     symptom: str  # a pattern for the failed check
 
@@ -38,6 +38,12 @@ KNOWN_FAULTS = {
         "deploy",
         "--seed 66",
         r'check "lockout", .* gets TimeoutError',
+    ),
+    "after a short stall or a cut, a failover outlasts a client's second": KnownFault(
+        "orders",
+        "network-blip,partition,hang,partition,network-blip,hang",
+        "--seed 62",
+        r'check "resend", .* took effect twice \(during: (hang|partition|power-cut)',
     ),
     "after a restore, the old backups leave no room for new ones": KnownFault(
         "sessions",

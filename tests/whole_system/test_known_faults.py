@@ -20,14 +20,14 @@ class KnownFaultError(Exception):
 @pytest.mark.parametrize(
     "name",
     [
-        pytest.param(name, marks=[pytest.mark.exhaustive] * (fault.event in _TAKE_A_MINUTE))
+        pytest.param(name, marks=[pytest.mark.exhaustive] * (fault.events in _TAKE_A_MINUTE))
         for name, fault in KNOWN_FAULTS.items()
     ],
 )
 def test_run_passes(name: str) -> None:
     fault = KNOWN_FAULTS[name]
 
-    done = run_simulator(f"{fault.run} --only {fault.workload},{fault.event} --no-shrink")
+    done = run_simulator(f"{fault.run} --only {fault.workload},{fault.events} --no-shrink")
 
     if fault.is_in(done.stdout):
         raise KnownFaultError(done.stdout)
