@@ -159,6 +159,9 @@ class Operator:
         keys = self._call("KEYS", f"{FLOOD_PREFIX}*")
         if isinstance(keys, Error) or not keys:
             return
+        if problem["code"] == "DISK_FULL" and self._site.founding_release == "0.9.0":
+            # Its state files can't shrink on a full disk (CHANGELOG, 0.10.0).
+            self._double_disks(self._cluster.nodes)
         self._act(f"deletes {len(keys) // 3} of {len(keys)} large values")
         poll_until(lambda: not isinstance(self._call("DEL", *keys[::3]), Error), FREED_WITHIN_S, 1)
         if not poll_until(lambda: self._call("SET", "probe", 1) == "OK", FREED_WITHIN_S, 1):
@@ -171,8 +174,11 @@ class Operator:
         is_refusing = any(each["code"] == "DISK_FULL" for each in self._problems)
         if is_refusing or not self._call("KEYS", f"{FLOOD_PREFIX}*"):
             return
-        for node in self._cluster.nodes:
-            if node.name in problem["nodes"] and node.disk.size_bytes == self._cluster.disk_bytes:
+        self._double_disks([each for each in self._cluster.nodes if each.name in problem["nodes"]])
+
+    def _double_disks(self, nodes: list[Node]) -> None:
+        for node in nodes:
+            if node.disk.size_bytes == self._cluster.disk_bytes:
                 self._act(f"doubles the disk of {node}")
                 node.disk.resize(2 * node.disk.size_bytes)
 

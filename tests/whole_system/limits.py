@@ -13,6 +13,7 @@ EXIT_FAILOVER_S = 1.0
 SILENT_FAILOVER_S = 2.0
 CUT_LINK_FOUND_S = 3.0
 SICK_NODE_FOUND_S = 5.0
+DELAYS_KEPT_S = 120.0  # the wait for a silent primary follows the delays of "the last minutes"
 FAILOVER_TIMEOUT_S = 30.0  # kv-proxy and kvstore.redis search so long for a node that serves
 REQUEUE_S = 13.0  # until a job returns that was on its way to the worker of a failed node
 GONE_CLIENT_S = 600.0  # twice the default of tcp-keepalive
@@ -46,7 +47,7 @@ class Limit(Enum):
         "README.md#its-limits")
     FAILOVER = ("clients wait for an election, or for their move to another node",
         "docs/CLUSTERING.md#a-dead-or-hung-primary")
-    LATE_FAILOVER = ("without early failover, the election timeout applies",
+    LATE_FAILOVER = ("after long round trips, or without early failover, an election comes later",
         "docs/CLUSTERING.md#a-dead-or-hung-primary")
     SICK_NODE = ("a node with a bad link, disk or processor serves until it is replaced",
         "docs/CLUSTERING.md#a-dead-or-hung-primary")

@@ -45,6 +45,7 @@ class Site:
     def __init__(self, setup: Setup, rng: Random, release: str = "") -> None:
         """``release`` is the version that founds the cluster, if not the present one."""
         self.setup, self._rng, self._release = setup, rng, release
+        self.founding_release = release
         self.users = USERS_BY_SOURCE[setup.user_source]()
         self.trouble = Trouble()
         self.rush = threading.Event()  # while it is set, clients hardly pause between requests

@@ -9,8 +9,6 @@ from tests.whole_system.known_faults import KNOWN_FAULTS
 
 pytestmark = pytest.mark.proof
 
-_TAKE_A_MINUTE = ("restore-under-clients",)
-
 
 class KnownFaultError(Exception):
     """The run has failed in the expected way. Any other failure fails the test."""
@@ -20,14 +18,14 @@ class KnownFaultError(Exception):
 @pytest.mark.parametrize(
     "name",
     [
-        pytest.param(name, marks=[pytest.mark.exhaustive] * (fault.events in _TAKE_A_MINUTE))
+        pytest.param(name, marks=[pytest.mark.exhaustive] * (not fault.is_in_ci))
         for name, fault in KNOWN_FAULTS.items()
     ],
 )
 def test_run_passes(name: str) -> None:
     fault = KNOWN_FAULTS[name]
 
-    done = run_simulator(f"{fault.run} --only {fault.workload},{fault.events} --no-shrink")
+    done = run_simulator(f"{fault.arguments} --no-shrink")
 
     if fault.is_in(done.stdout):
         raise KnownFaultError(done.stdout)

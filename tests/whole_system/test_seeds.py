@@ -88,7 +88,9 @@ def test_seeds_of_ci_have_every_workload_and_fault() -> None:
     plans = [Plan.pick(seed, only.split(",")) for seed, only in CI_SEEDS.items()]
 
     names = {name_of(part) for plan in plans for part in plan.parts.values()}
-    names.update(name for each in KNOWN_FAULTS.values() for name in each.events.split(","))
+    for fault in KNOWN_FAULTS.values():
+        if fault.is_in_ci:
+            names.update(fault.arguments.partition("--only ")[2].split(","))
     assert names == {*map(name_of, (*WORKLOADS, *FAULTS))}
     assert {plan.setup.is_brief for plan in plans} == {True, False}
 

@@ -77,6 +77,7 @@ class Trouble:
     def __init__(self) -> None:
         self.incidents: list[Incident] = []
         self.failed: list[set[Node]] = []  # each node that is out, and the ends of each cut link
+        self.slow_link_ended_s = -math.inf  # when round trips have last taken seconds
         self._excuses: list[Excuse] = []
 
     @property

@@ -117,7 +117,7 @@ def deploy(strike: Strike):
             with Connection(address, site.users.login, REPLY_TIMEOUT_S) as connection:
                 require(connection.call("INCR", "successor"))
         except OSError as error:
-            history.fail("lockout", f"the successor of a deployed application gets {error!r}")
+            history.fail("lockout", f"after a deploy, the application's new process gets {error!r}")
 
     def run_new(address: Address) -> None:
         for _ in range(DEPLOYED_CONNECTION_COUNT):

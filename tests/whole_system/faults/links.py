@@ -72,6 +72,8 @@ def bad_network(strike: Strike):
     network.extra_delay_s[node.machine] += delay_s
     network.loss_chance[node.machine] += loss
     yield
+    if delay_s > 0.1:
+        strike.site.trouble.slow_link_ended_s = history.now_s
     del network.extra_delay_s[node.machine], network.loss_chance[node.machine]
 
 

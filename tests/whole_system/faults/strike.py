@@ -13,6 +13,7 @@ from tests.whole_system.cluster import Node
 from tests.whole_system.history import history
 from tests.whole_system.limits import (
     CUT_LINK_FOUND_S,
+    DELAYS_KEPT_S,
     EXIT_FAILOVER_S,
     FAILOVER_TIMEOUT_S,
     SICK_NODE_FOUND_S,
@@ -114,7 +115,8 @@ class Strike:
         """Excuse a node that the others no longer hear. Its plain clients may suffer ``harms`` too."""
         self._excuse_failure(node, harms)
         self._excuse_failover(self.reach_users_of(node), SILENT_FAILOVER_S)
-        if self.site.setup.has("--early-failover=no"):
+        was_link_slow = history.now_s < self.site.trouble.slow_link_ended_s + DELAYS_KEPT_S
+        if was_link_slow or self.site.setup.has("--early-failover=no"):
             timeout_s = self.site.setup.election_timeouts_s[1]
             self.excuse(Limit.LATE_FAILOVER, self.reach_users_of(node), wait_s=timeout_s)
 

@@ -149,7 +149,9 @@ class KeyCommands(_Asking):
                 commands = [(verb[0], f"plain:{n}", *verb[1:]) for n in range(40)]
         began_s = history.now_s
         self.send(client, connection, commands)
-        client.check_wait(self.last, began_s)
+        # The scripts of a pipeline may run one after the other, each as a request of its own.
+        further_count = sum(args[0] == "EVAL" for args in commands[1:])
+        client.check_wait(commands[0][0], began_s + further_count * self.site.setup.request_s_max)
 
 
 # Beside the commands that HELP teaches. None of them changes what other workloads rely on.

@@ -166,7 +166,9 @@ class Jobs(Workload):
         if not any(map(is_plain, takers)):
             return False
         if takers is self._leavers:
-            return self._may_have_lost_replies(sent_s - SILENCE_S_MAX)
+            # A blip can hide a worker's close from its node, whose next packet then gets a reset.
+            has_met_blip = "network-blip" in self.site.trouble.name_faults(sent_s)
+            return has_met_blip or self._may_have_lost_replies(sent_s - SILENCE_S_MAX)
         return self._has_met_drops(sent_s)
 
     def _excuse_by_restore(self, job: bytes, sent_s: float) -> bool:
