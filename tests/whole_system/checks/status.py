@@ -79,7 +79,9 @@ class StatusMonitor:
             return f"{type(error).__name__} {error}"
         if isinstance(reply, Error):
             return "" if reply.code == "MOVED" else reply
-        self._clock_values.append((began_s, history.now_s))
+        # Unlike the applications, this monitor still writes after the backup for a restore.
+        if RESTORE not in self._site.trouble.name_faults(began_s):
+            self._clock_values.append((began_s, history.now_s))
         return ""
 
     def check_backups(self) -> None:

@@ -20,6 +20,7 @@ from tests.whole_system.history import history
 from tests.whole_system.setups import Setup
 from tests.whole_system.workloads.base import Workload
 
+COPY_COUNT = 16  # for each turn of another kind: few of them share an entry with a new batch
 TURN_COUNT = 8  # in one session
 _INCREMENT = "return redis.call('INCR', KEYS[1])"
 
@@ -90,11 +91,13 @@ class Copies(Workload):
             return self._begin_session_mode(connect())
 
         first, second = connect_for_batches(), connect_for_batches()
-        turns = *[self._copy] * 3, self._resume, self._race, self._fence, self._pop
-        for turn in self._resume, *self.rng.sample(turns, len(turns)):
+        if not self._sent_batches:  # once before any fault, when no error is excused
+            self._resume(first, second)
+        turns = *[self._copy] * COPY_COUNT, self._resume, self._race, self._fence, self._pop
+        for turn in self.rng.sample(turns, len(turns)):
             if turn(first, second):
                 first, second = connect_for_batches(), connect_for_batches()
-            if not self.think():
+            if turn != self._copy and not self.think():
                 return
 
     # Each of these turns returns whether it may have ended a connection.
