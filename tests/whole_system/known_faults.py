@@ -41,9 +41,4 @@ KNOWN_FAULTS = {
         r'check "recovery", .* BACKUP_FAILS: .* too little free space',
         is_in_ci=False,  # it takes a minute
     ),
-    "after packet loss at a secondary, a hung primary is replaced late": KnownFault(
-        "--seed 33",
-        r'check "wait", .* may wait 2.50 s \(during: hang-at-a-step;',
-        is_in_ci=False,  # it needs luck, which any change of the product may end
-    ),
 }

@@ -20,7 +20,7 @@ examples:
   {COMMAND} --count 8 --only jobs,kill   workers, while nodes are killed
   {COMMAND} --seed 5 --log               all that happens in one run
 
-A brief seed takes about 15 s, and a full one 40 s. docs/TESTING_GUIDE.md says more.
+A brief seed takes about 15 s, and a full one up to a minute. docs/TESTING_GUIDE.md says more.
 Exit status: 0 if no seed has failed, 1 if one has, 2 if the simulator can't run here."""
 
 
