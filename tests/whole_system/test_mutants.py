@@ -40,7 +40,7 @@ SEARCHES = {
     "element-seen-on-its-way": ("--seed 17 --only handoffs,second-start", "order"),
     "unread-element-lost": ("--seed 17 --only jobs,second-start", "durability"),
     "unknown-delivery-kept": ("--seed 17 --only jobs,second-start", "durability"),
-    "undelivered-element-dropped": ("--seed 36 --only jobs,jitter", "durability"),
+    "undelivered-element-dropped": ("--seed 44 --only jobs,jitter", "durability"),
     "requeued-element-passed-on": ("--seed 17 --only jobs,dropped-connections", "at most once"),
     "requeued-pop-acknowledged": ("--seed 17 --only copies,second-start", "at most once"),
     "nack-requeues-twice": ("--seed 17 --only copies,second-start", "at most once"),
