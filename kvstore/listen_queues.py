@@ -3,6 +3,9 @@
 Clients that time out and connect again can take all of a server's time, so that each of them is
 answered too late (G17). With a short queue, the kernel drops the surplus of SYNs. That costs the server
 nothing, and those clients have sent no request. The ones that get in are answered in time, and stop.
+
+A short queue also delays innocent clients (G19). So only a standing queue counts as a storm, as in
+CoDel: many new clients leave before they are served, and a second later others still do.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ from contextlib import suppress
 from typing import Final
 
 SHORT_BACKLOG: Final = 1
-STORM_CLIENTS_MIN: Final = 32  # that time out within STORM_S, for which the queues then stay short
+STORM_CLIENTS_MIN: Final = 32  # so many timeouts within STORM_S are a burst
 STORM_S: Final = 1.0
 
 
@@ -26,20 +29,33 @@ class ListenQueues:
         """``backlog`` is the queues' usual length."""
         self._sockets, self._backlog = sockets, backlog
         self._timed_out_s: deque[float] = deque(maxlen=STORM_CLIENTS_MIN)  # of the last ones
-        self._short_until_s = math.inf  # infinite while they are long
+        # The present series of bursts, which ends after STORM_S without one.
+        self._first_burst_s = self._last_burst_s = -math.inf
+        self._is_short = False
 
-    def on_timed_out(self, now_s: float) -> None:
-        """Count a client that has waited in vain, and has closed its connection."""
+    def on_timed_out(self, now_s: float, *, served_s: float = 0.0) -> None:
+        """Count a client that has waited in vain, and has closed its connection.
+
+        ``served_s`` is the time from its connect to the start of that wait. A connection that was
+        in use for longer than a login takes is no retry: its application may have been stopped.
+        """
+        if served_s >= STORM_S:
+            return
         self._timed_out_s.append(now_s)
-        if len(self._timed_out_s) == STORM_CLIENTS_MIN and now_s < self._timed_out_s[0] + STORM_S:
-            if self._short_until_s == math.inf:
-                self._listen(SHORT_BACKLOG)
-            self._short_until_s = now_s + STORM_S
+        burst_began_s = self._timed_out_s[0]
+        if len(self._timed_out_s) < STORM_CLIENTS_MIN or now_s >= burst_began_s + STORM_S:
+            return
+        if burst_began_s >= self._last_burst_s + STORM_S:
+            self._first_burst_s = now_s
+        self._last_burst_s = now_s
+        if burst_began_s >= self._first_burst_s + STORM_S and not self._is_short:
+            self._is_short = True
+            self._listen(SHORT_BACKLOG)
 
     def cron(self, now_s: float) -> None:
         """Restore the queues' length once the storm is over. Called periodically."""
-        if now_s >= self._short_until_s:
-            self._short_until_s = math.inf
+        if self._is_short and now_s >= self._last_burst_s + STORM_S:
+            self._is_short = False
             self._listen(self._backlog)
 
     def _listen(self, backlog: int) -> None:

@@ -80,7 +80,7 @@ class Client(asyncio.Protocol):
         # A request may take the fast path, and a reply leaves nothing else to do.
         self._is_ordinary = False
         self._is_output_full = False  # the socket does not take all that was written
-        self._state = OPEN
+        self._state, self._opened_s = OPEN, now_s()
         self._ending_s = 0.0  # when it left that state
         self._is_at_eof = False
         self._written_at_eof = 0, 0  # at the last check, and in how many checks that has grown
@@ -351,7 +351,8 @@ class Client(asyncio.Protocol):
         if self._has_unanswered_write() and not self._is_output_full:
             self._writer.on_left(waited_s)
         if has_waited or (not upstream.session.is_blocked and has_timed_out(self._socket)):
-            self._shared.listen_queues.on_timed_out(now_s())
+            served_s = now_s() - waited_s - self._opened_s
+            self._shared.listen_queues.on_timed_out(now_s(), served_s=served_s)
         if self._deliveries:
             self.abort()
         elif self._state is FINISHED:

@@ -131,11 +131,14 @@ def test_listen_queue_is_short_while_clients_time_out_in_it_and_then_long_again(
         time.sleep(0.1)
         return len(clients)
 
-    counts = [count_connections(), count_connections()]
+    counts = [count_connections()]
+    while counts[-1] == 100 and len(counts) < 10:
+        counts.append(count_connections())
     time.sleep(2)
 
-    assert [*counts, count_connections()] == [100, SHORT_BACKLOG + 1, 100]
-    assert node.call("GET", "n") == b"%d" % (201 + SHORT_BACKLOG)
+    assert counts[:2] == [100, 100]  # one burst is no storm
+    assert [counts[-1], count_connections()] == [SHORT_BACKLOG + 1, 100]
+    assert node.call("GET", "n") == b"%d" % (sum(counts) + 100)
 
 
 @pytest.mark.parametrize("command", ["HGETALL", "SORT"])  # on the event loop, and on a thread
