@@ -14,6 +14,8 @@ from typing import Final
 from kvstore.failover.clock import now_s
 
 SILENCE_S_MIN: Final = 0.15  # before a probe, and as long again for its answer
+# Noise lengthens the wait to this at most, because many clients send a write again after a second.
+PATIENCE_S_MAX: Final = 0.6
 HANG_S: Final = 1.0  # a longer delay is a failure
 NOISE_HALF_LIFE_S: Final = 120.0
 _ROUND_TRIPS: Final = 4  # a probe may have to connect first, with TLS
@@ -49,5 +51,10 @@ class Delays:
 
     @property
     def timeout_s(self) -> float:
-        """How long to wait for that probe's answer before the node is suspected."""
+        """How long an answer may take, going by the node's distance and noise."""
         return max(self.probe_after_s, _NOISE_FACTOR * self._noise_s)
+
+    @property
+    def suspect_after_s(self) -> float:
+        """The silence after which the node is suspected. It includes the wait for a probe's answer."""
+        return max(2 * self.probe_after_s, min(2 * self.timeout_s, PATIENCE_S_MAX))

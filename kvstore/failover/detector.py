@@ -25,7 +25,7 @@ from typing import Any, Final, Protocol, TypeVar
 
 from kvstore.failover.clock import TIMER_ERROR_S, now_s, ran_late
 from kvstore.failover.commands import READ, pack
-from kvstore.failover.delays import Delays
+from kvstore.failover.delays import PATIENCE_S_MAX, Delays
 from kvstore.failover.errors import (
     TOO_MANY_CLIENTS,
     LinkError,
@@ -138,11 +138,19 @@ class Detector:
         self._start(prober)
 
     def ask_early(self, prober: Prober, waiting_since_s: float) -> None:
-        """Probe the node for a request that waits, if nothing has come from it for a while (rule 5)."""
-        quiet_since_s = max(self.heard_s, waiting_since_s)
-        is_due = now_s() - quiet_since_s + TIMER_ERROR_S >= self.delays.probe_after_s
-        if is_due and not (self._early_question in self._questions or self.is_silent):
-            self._early_question = Silence(quiet_since_s, prober.silence_s, is_urgent=True)
+        """Probe the node for a request that waits, if nothing has come from it for a while (rule 5).
+
+        A node that is cut off still answers. So an overdue request keeps asking whether it can serve.
+        """
+        if self._early_question in self._questions or self.is_silent:
+            return
+        quiet_since_s, time_s = max(self.heard_s, waiting_since_s), now_s() + TIMER_ERROR_S
+        is_quiet = time_s - quiet_since_s >= self.delays.probe_after_s
+        is_overdue = time_s - waiting_since_s >= max(PATIENCE_S_MAX, self.delays.suspect_after_s)
+        if is_quiet or is_overdue:
+            self._early_question = Silence(
+                quiet_since_s, prober.silence_s, needs_majority=is_overdue, is_urgent=is_quiet
+            )
             self.ask(prober, self._early_question)
 
     def on_timeout(self, prober: Prober, started_s: float) -> None:
@@ -291,7 +299,7 @@ class Detector:
         if question is None or question not in self._questions:
             return
         quiet_s = now_s() - max(self.heard_s, question.started_s)
-        if quiet_s + TIMER_ERROR_S >= 2 * self.delays.timeout_s:
+        if quiet_s + TIMER_ERROR_S >= self.delays.suspect_after_s:
             self._silent_s = now_s()
             self.verdict = SilenceError(f"the node is silent for {quiet_s:.1f} s")
             self.on_refusal()
@@ -375,7 +383,8 @@ class Detector:
                     self.delays.record_probe(now_s() - started_s)
                 if can_go_on:  # a kernel accepts connections for a frozen process too
                     self.heard_s = now_s()
-                    self._silent_verdicts *= self.heard_s - started_s > prober.silence_s
+                    if self.heard_s - started_s <= prober.silence_s:
+                        self._silent_verdicts = 0
                 return result
 
     async def _wait_and_suspect(
@@ -387,7 +396,9 @@ class Detector:
         can_go_on: bool,
     ) -> T:
         """Await a step for ``wait_s``, and suspect the node meanwhile if that is due."""
-        until_s, short_s = now_s() + wait_s, self.delays.timeout_s
+        until_s, short_s = now_s() + wait_s, self.delays.probe_after_s
+        if not can_go_on and short_s < math.inf:  # it has only one try
+            short_s = self.delays.suspect_after_s - short_s
         is_due = prober.is_adaptive and (can_go_on or self._early_question in self._questions)
         while is_due and not self.is_silent and (began_s := now_s()) + short_s < until_s:
             with suppress(SilenceError):

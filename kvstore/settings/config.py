@@ -259,7 +259,7 @@ class Settings:
         types.choice(*get_args(Replication)),
         "quorum: a write gets its OK once a majority of the nodes has it on disk. async: a plain SET, "
         "MSET, SETEX or FLUSHALL gets its OK once the primary has it on disk. That is faster, but the "
-        "latest of these writes are lost if the primary dies.",
+        "latest of these writes are lost if the primary dies or is replaced.",
         "quorum",
         redis="replication",
         group="Durability and consistency",
@@ -328,7 +328,7 @@ class Settings:
         types.SECONDS,
         "The shortest silence after which a primary is replaced. If that is less than a second, the "
         "wait grows towards one after the nodes have answered late. The same on every node.",
-        "0.3",
+        derived="0.3, or 1 with --replication async",
         redis="min-silence-timeout",
     )
     preferred_primary: str | None = flag(

@@ -482,6 +482,8 @@ def _build_settings(raw: Mapping[str, RawValue]) -> Settings:
     values.peer_port = values.peer_port or values.port + PEER_PORT_OFFSET
     values.advertise_port = values.advertise_port or values.port
     values.advertise_peer_port = values.advertise_peer_port or values.peer_port
+    if values.silence_timeout_min_s is None:  # with async, a needless failover loses writes
+        values.silence_timeout_min_s = 1.0 if values.replication == "async" else 0.3
     values.join_is_given = values.join is not None
     finds_address = _choose_hosts(values)
     here = Address(values.advertise_host, values.advertise_port)

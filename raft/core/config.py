@@ -38,6 +38,7 @@ class NodeConfig:
 
     ``silence_timeout_min_s``: the shortest wait for a silent leader. It applies where the nodes
     answer promptly. After delays the wait grows to a second, and on a distant link beyond that.
+    Set it to 1 with ``async_replication``, where a needless election loses writes.
 
     ``preferred_leader``: the id of the node that should lead whenever it is healthy.
 

@@ -47,6 +47,8 @@ SILENT_TICKS: Final = 200  # a peer that answers nothing for this long counts as
 ROUND_TRIPS_MIN: Final = 10  # a leader is not suspected sooner than this many
 LONGEST_ROUND_TRIPS_MIN: Final = 4  # nor a busy one sooner than this many of its longest
 NOISE_FACTOR: Final = 2  # nor any sooner than this many of its longest delays, and a ping interval
+# That margin ends here, so that one stall leaves time for a failover within a client's second.
+MARGIN_TICKS_MAX: Final = 60
 LINK_EVIDENCE_MS: Final = 3000  # before a link counts as working, or as cut
 # A peer is slow if it was late in this many seconds of the window, and another one was not.
 LATE_SECONDS_MIN: Final = 4
@@ -281,8 +283,10 @@ class FailureDetector:
         """How long a peer may be silent at least, going by its noise (rule 5)."""
         config = self._core.config
         noise_ms = math.inf if self.local.is_loop_late else peer.noise_ms
-        ticks = min(PING_TICKS + NOISE_FACTOR * noise_ms / config.tick_ms, config.suspicion_ticks)
-        return max(ticks, config.suspicion_ticks_min)
+        noise_ticks = noise_ms / config.tick_ms
+        ticks = min(PING_TICKS + NOISE_FACTOR * noise_ticks, MARGIN_TICKS_MAX)
+        ticks = max(ticks, PING_TICKS + noise_ticks)  # the same stall must not depose it twice
+        return max(min(ticks, config.suspicion_ticks), config.suspicion_ticks_min)
 
     def _suspicion_ticks(self, leader: PeerHealth) -> float:
         """How long this leader may be silent, going by its distance and its work."""

@@ -64,6 +64,22 @@ def node_of(cluster: Cluster, client: redis.Redis) -> Node:
     return next(each for each in cluster.nodes if "{}:{}".format(*each.address) == address)
 
 
+def connect(cluster: Cluster, driver: str) -> redis.Redis:
+    if driver == "library":
+        return kvstore.redis.Redis.from_url(f"redis://{cluster.endpoints}")
+    start_proxy(cluster)
+    return redis.Redis(*PROXY_ADDRESS, socket_timeout=None)
+
+
+def lead_at_node_of(cluster: Cluster, client: redis.Redis) -> Node:
+    """Make this client's node the primary."""
+    node = node_of(cluster, client)
+    if node is not (primary := cluster.primary()):
+        primary.call("FAILOVER", "TO", node.name)
+        eventually(lambda: cluster.primary() is node, "its node is the primary")
+    return node
+
+
 def moves() -> list[str]:
     return [each.text for each in history.events if each.text.startswith("moved ")]
 
@@ -73,17 +89,10 @@ def moves() -> list[str]:
 def test_write_when_primaries_hang_in_turn_then_each_time_it_waits_under_a_second(driver) -> None:
     """The application is at the primary, so both failure detectors have to be quick."""
     cluster = Cluster.found()
-    if driver == "proxy":
-        start_proxy(cluster)
-        client = redis.Redis(*PROXY_ADDRESS, socket_timeout=None)
-    else:
-        client = kvstore.redis.Redis.from_url(f"redis://{cluster.endpoints}")
+    client = connect(cluster, driver)
 
     for count in range(1, 4):
-        node = node_of(cluster, client)
-        if node is not (primary := cluster.primary()):
-            primary.call("FAILOVER", "TO", node.name)
-            eventually(lambda node=node: cluster.primary() is node, "its node is the primary")
+        node = lead_at_node_of(cluster, client)
         client.get("n")
         time.sleep(2)  # the nodes measure their delays
 
@@ -92,6 +101,41 @@ def test_write_when_primaries_hang_in_turn_then_each_time_it_waits_under_a_secon
         thawed.join()
         cluster.await_ready()
         assert client.get("n") == b"%d" % count
+
+
+@pytest.mark.parametrize("driver", ["proxy", "library"])
+@pytest.mark.parametrize("fault", ["frozen", "cut_off"])
+@pytest.mark.parametrize("stall_s", [0, 0.45, 0.7])
+@simulated
+def test_failover_after_one_stall_ends_before_a_client_resends(driver, fault, stall_s) -> None:
+    cluster = Cluster.found()
+    client = connect(cluster, driver)
+
+    def write_at_the_primary() -> Node:
+        node = lead_at_node_of(cluster, client)
+        for _ in range(6):
+            client.incr("n")
+            time.sleep(0.5)
+        return node
+
+    hang(write_at_the_primary(), stall_s).join()
+    time.sleep(2)
+
+    with getattr(write_at_the_primary(), fault)():
+        assert seconds_of(lambda: client.incr("n")) < 0.95
+
+
+@simulated
+def test_blip_causes_no_failover_if_that_would_lose_writes() -> None:
+    cluster = Cluster.found("--replication=async")
+    primary = cluster.primary()
+    primary.call("SET", "k", 1)
+    time.sleep(2)  # the nodes measure their delays
+
+    hang(primary, 0.8).join()
+    time.sleep(1)
+
+    assert cluster.primary() is primary
 
 
 @simulated

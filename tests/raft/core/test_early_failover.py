@@ -213,7 +213,8 @@ def test_network_delay_when_it_grows_then_is_noticed_unless_load_explains_it(is_
     ("stall_s", "calm_s", "wait_s"),
     [
         (0.1, 0, 0.5),
-        (0.2, 0, 0.7),
+        (0.2, 0, 0.6),
+        (0.4, 0, 0.6),
         (0.8, 0, 1.0),
         pytest.param(0.3, 120, 0.5, marks=pytest.mark.slow),
         (3.5, 0, 0.3),
