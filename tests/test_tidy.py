@@ -328,7 +328,6 @@ def test_pure_modules_call_nothing_that_touches_the_world() -> None:
 READS_REAL_TIME: Final = {
     "raft.util.clock",  # the default of ``Clock``, and ``RealDeadline``
     "kvstore.node.child_process",  # runs as a supervisor process, with the standard library alone
-    "kvstore.state.background_process",  # a child process pauses
     "kvstore.scripts.runner",  # runs in the script worker, a process without a node
     "kvstore.scripts.worker_process",  # kills that process once it has used up its processor time
 }

@@ -16,12 +16,12 @@ import selectors
 import subprocess
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, closing
 from pathlib import Path
 from typing import Final
 
-from kvstore.state.background_process import PACE_S, ChildPacer, in_background, start_module
+from kvstore.state.background_process import in_background, start_module
 from kvstore.state.snapshots import SnapshotReader, StateCopy, verify_backup
 from kvstore.state.state_schema import StateDbError, keep_temporary_files_in
 from raft.core.errors import StateError
@@ -29,6 +29,7 @@ from raft.storage.disk import sync, write_new_file
 from raft.storage.large_files import await_freed
 
 _HAS_COPY: Final = b"\0"  # in the child's output
+_STOP_CHECK_S: Final = 0.1
 
 
 def back_up_in_child(
@@ -37,11 +38,9 @@ def back_up_in_child(
     stopping: threading.Event,
     *,
     is_on_data_disk: bool = False,
-    share: Callable[[], float] = lambda: 1.0,
 ) -> None:
     """Write the saved state to ``path``, sync it, and verify it. Gives up once ``stopping`` is set.
 
-    ``share`` returns the share of its time that the child may work.
     Another disk may be slow, so the state is first copied beside the data, unless ``is_on_data_disk``.
     Raises StateError with the child's reason, or OSError if it can't be started.
     """
@@ -51,7 +50,7 @@ def back_up_in_child(
             paths = (str(each.absolute()) for each in (path, copy.source, target))
             args = *paths, str(copy.cache_bytes), str(os.getpid())
             child = start_module(__name__, args, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
-            pieces = _read_output(stack.enter_context(child), stopping, share)
+            pieces = _read_output(stack.enter_context(child), stopping)
             output = b""
             while _HAS_COPY not in output and (piece := next(pieces, b"")):
                 output += piece
@@ -64,17 +63,13 @@ def back_up_in_child(
         raise StateError(text.strip().rpartition("\n")[2])
 
 
-def _read_output(
-    child: subprocess.Popen[bytes], stopping: threading.Event, share: Callable[[], float]
-) -> Iterator[bytes]:
+def _read_output(child: subprocess.Popen[bytes], stopping: threading.Event) -> Iterator[bytes]:
     """Yield the child's output until it has exited, and kill it once ``stopping`` is set."""
     assert child.stdout is not None
-    pacer = ChildPacer(child, share)
     with selectors.DefaultSelector() as selector:
         selector.register(child.stdout, selectors.EVENT_READ)
         while not stopping.is_set():
-            if not selector.select(PACE_S):
-                pacer.tick()
+            if not selector.select(_STOP_CHECK_S):
                 continue
             if not (piece := os.read(child.stdout.fileno(), 4096)):
                 return

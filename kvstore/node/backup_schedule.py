@@ -151,7 +151,6 @@ class BackupSchedule:
                     pause,
                     self._stopping,
                     is_on_data_disk=self._is_on_data_disk,
-                    share=self._service.machine.saves.copy_share,
                 )
             draft.replace(path)
             sync_directory(directory)

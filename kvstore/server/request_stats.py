@@ -73,7 +73,9 @@ def record_completion(
     """Record requests that ran together from ``began_s``. ``last_index`` is their log index, if any."""
     if not requests:
         return
-    _record_load(service, requests, began_s)
+    service.fair_queue.record_served(requests[0].client.flow)
+    if len(requests) > 1:
+        service.fair_queue.record_served(requests[-1].client.flow)
     is_script = requests[0].kind == "script"  # timed by ``ScriptStats.record_latency``
     reads_count, writes_count, others = _record_fast_path(service, requests)
     if others:
@@ -99,16 +101,6 @@ def record_completion(
     sampler.left -= reads_count + writes_count or sum(map(_size_of, requests))
     if sampler.left < 1:
         _sample_requests(service.statistics.recent, requests)
-
-
-def _record_load(service: Service, requests: Sequence[Request], began_s: float) -> None:
-    """Tell the fair queue who was served, and background work how long that took."""
-    service.fair_queue.record_served(requests[0].client.flow)
-    if len(requests) > 1:
-        service.fair_queue.record_served(requests[-1].client.flow)
-    if requests[0].kind != "wait":
-        background, took_s = service.machine.background, service.clock.now_s() - began_s
-        background.longest_request_s = max(background.longest_request_s, took_s)
 
 
 def _sample_requests(recent: RecentActivity, requests: Sequence[Request]) -> None:

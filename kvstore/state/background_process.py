@@ -2,7 +2,6 @@
 
 Such work would compete with clients for the interpreter lock, and the memory that it frees would
 stay with the node. A child runs a module of this package, and exits soon after its node.
-It keeps to the node's share for background work: the node signals it whenever it is to pause.
 """
 
 from __future__ import annotations
@@ -12,16 +11,14 @@ import os
 import signal
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-_NICENESS: Final = 10
+# Beside a busy process, this leaves a child a quarter of the core: the least share of background work.
+_NICENESS: Final = 5
 _PARENT_CHECK_S: Final = 1.0  # how often a child checks whether its node still runs
-PACE_S: Final = 0.02  # a child works or pauses for so long at a time
-_PAUSE_SIGNAL: Final = signal.SIGURG  # ignored by a child that is not ready for it
 _PR_SET_DUMPABLE: Final = 4
 _AUTOGROUP: Final = Path("/proc/self/autogroup")
 _ROOT: Final = Path(__file__).resolve().parents[2]
@@ -46,50 +43,17 @@ def start_module(
     )
 
 
-class ChildPacer:
-    """Makes a child pause, so that it works for only a share of its time."""
-
-    def __init__(self, child: subprocess.Popen[bytes], share: Callable[[], float]) -> None:
-        self._child, self._share = child, share
-        self._owed_count = 0.0  # of pauses
-
-    def tick(self) -> None:
-        """Call this every PACE_S."""
-        self._owed_count += 1 - self._share()
-        if self._owed_count >= 1:
-            self._owed_count -= 1
-            self._child.send_signal(_PAUSE_SIGNAL)
-
-    def wait(self) -> int:
-        """Pace the child until it has exited. Returns its status."""
-        while True:
-            with suppress(subprocess.TimeoutExpired):
-                return self._child.wait(PACE_S)
-            self.tick()
-
-
 @contextmanager
 def in_background(node_pid: int, *, is_urgent: bool = False) -> Iterator[None]:
     """In the child: lower its priority, and raise SystemExit in the block if the node is gone."""
-
-    paused_until_s = 0.0
 
     def check_parent(*_: object) -> None:
         if os.getppid() != node_pid:
             sys.exit("the node has exited")
 
-    def pause(*_: object) -> None:
-        nonlocal paused_until_s
-        is_pausing, paused_until_s = bool(paused_until_s), time.monotonic() + PACE_S
-        if not is_pausing:  # else this handler has interrupted itself
-            while (left_s := paused_until_s - time.monotonic()) > 0:
-                time.sleep(left_s)
-            paused_until_s = 0.0
-
     check_parent()  # before it creates files in the directory of a node that may have restarted
     if not is_urgent:
         _lower_priority()
-    signal.signal(_PAUSE_SIGNAL, pause)
     signal.signal(signal.SIGALRM, check_parent)
     signal.setitimer(signal.ITIMER_REAL, _PARENT_CHECK_S, _PARENT_CHECK_S)
     try:
@@ -117,8 +81,8 @@ def _renice_from_helper() -> None:
 
     A helper process makes the call, because the filter of Debian's unit for Redis kills the caller.
     """
-    pid, niceness = os.getpid(), os.getpriority(os.PRIO_PROCESS, 0) + _NICENESS
     with suppress(OSError):
+        pid, niceness = os.getpid(), os.getpriority(os.PRIO_PROCESS, 0) + _NICENESS
         if helper_pid := os.fork():
             os.waitpid(helper_pid, 0)
             return

@@ -1,12 +1,11 @@
 """``BackgroundWork``: the share of its time that a node gives to work that no client waits for.
 
-Saves, copies of the state, backups, expiry and defragmentation all go by this one share. It is what the
-clients have left: it falls with the event loop's idle time. It is at its minimum while requests queue
-at any node, because those wait for the other nodes too.
+Saves, copies of the state, expiry and defragmentation all go by this one share. It is at least a
+quarter, as for Redis' expiry, so the work ends beside any load. It grows with the event loop's idle time.
 Work that memory or disk can't wait for does not pause.
 
-A lower priority would not do. It has no effect on the disk or under a container's CPU quota, and a
-thread that holds the GIL must not wait for a processor.
+A thread keeps to the share by pauses. A lower priority would not do, because a thread that holds the
+GIL must not wait for a processor. For child processes it does: see ``background_process.py``.
 """
 
 from __future__ import annotations
@@ -19,22 +18,12 @@ from typing import Final
 
 from raft.util.clock import Clock
 
-SHARE_MIN: Final = 0.1  # so nothing starves
-STEP_S: Final = (
-    0.002  # its waits for the processor and the disk count, because clients wait for these too
-)
+SHARE_MIN: Final = 0.25
+# A step's waits for the processor and the disk count, because clients wait for these too.
+STEP_S: Final = 0.002
 PAUSE_S_MAX: Final = 0.1
 _PAUSE_S_MIN: Final = 0.0005
-QUEUE_NOTICE_S: Final = 0.5  # so long holds a node's notice that requests queue there
 COMPACTION_NOTICE_S: Final = 2.0  # another node's notice holds for so long, and is repeated
-
-
-def background_share(idle_share: float, *, do_clients_queue: bool) -> float:
-    """The share of background work, given that of the event loop's idle time.
-
-    It falls faster than that, because a queue grows ever faster as a server nears its capacity.
-    """
-    return SHARE_MIN if do_clients_queue else max(SHARE_MIN, min(1.0, idle_share) ** 2)
 
 
 class BackgroundWork:
@@ -43,27 +32,16 @@ class BackgroundWork:
     def __init__(self, clock: Clock) -> None:
         self.clock = clock
         self.share = 1.0
-        self.longest_request_s = 0.0  # since the last update; not locked, as one is enough
         self._updated_s, self._busy_s = clock.now_s(), 0.0
-        self.notify_others: Callable[[], None] = lambda: None  # continues in their ``on_notice``
-        self._notified_s = self._noticed_s = -math.inf
 
-    def update(self, busy_s: float, prompt_s: float) -> None:
-        """Set the share. ``busy_s`` is the event loop's total; a request over ``prompt_s`` has queued."""
+    def update(self, busy_s: float) -> None:
+        """Set the share. ``busy_s`` is the event loop's total."""
         now_s = self.clock.now_s()
         if now_s > self._updated_s:
             idle_share = max(0.0, 1 - (busy_s - self._busy_s) / (now_s - self._updated_s))
-            do_clients_queue = self.longest_request_s > prompt_s
-            if do_clients_queue and now_s >= self._notified_s + QUEUE_NOTICE_S / 2:
-                self._notified_s = now_s
-                self.notify_others()
-            do_clients_queue |= now_s < self._noticed_s + QUEUE_NOTICE_S
-            self.share = background_share(idle_share, do_clients_queue=do_clients_queue)
-        self._updated_s, self._busy_s, self.longest_request_s = now_s, busy_s, 0.0
-
-    def on_notice(self) -> None:
-        """Record that requests queue at another node."""
-        self._noticed_s = self.clock.now_s()
+            # Squared, because a queue grows ever faster as a server nears its capacity.
+            self.share = max(SHARE_MIN, min(1.0, idle_share) ** 2)
+        self._updated_s, self._busy_s = now_s, busy_s
 
 
 class Compactions:

@@ -68,10 +68,6 @@ class Saves:
         """Return the function that pauses this thread's copy of the state file, which holds up saves."""
         return DutyCycle(self._background, self._can_wait).pause_if_due
 
-    def copy_share(self) -> float:
-        """The share of its time for a child process that works on a copy. Any thread."""
-        return self._background.share if self._can_wait() else 1.0
-
     def on_ended(self, bytes_at_failure: int | None = None) -> None:
         """The save is over, or the store was replaced. A failure has the size of the data."""
         self._flush, self._bytes_at_failure = None, bytes_at_failure

@@ -24,7 +24,6 @@ from weakref import finalize
 from kvstore.data.dump import VERSION
 from kvstore.data.rdb.file_format import END, MAGIC
 from kvstore.state import rdb_writer
-from kvstore.state.background_process import ChildPacer
 from kvstore.state.disk_budget import Purpose
 from kvstore.state.function_libraries import decode_libraries, libraries_to_rdb_records
 from kvstore.state.rdb_writer import Dialect
@@ -67,8 +66,7 @@ def temporary_rdb(
         TemporaryDirectory(dir=machine.disk.directory, prefix=FOLDER) as folder,
     ):
         path = Path(folder) / "dump.rdb"
-        child = rdb_writer.start_rdb_writer(reader, path, dialect, is_urgent)
-        status = child.wait() if is_urgent else ChildPacer(child, machine.saves.copy_share).wait()
+        status = rdb_writer.start_rdb_writer(reader, path, dialect, is_urgent).wait()
         if status < 0:
             raise FullSyncError(f"the process that writes the copy was killed by signal {-status}")
         if status:

@@ -156,7 +156,6 @@ def test_command_while_it_runs_then_backups_go_on_and_its_file_stays(
     with open_db(tmp_path) as db:
         node.service.machine.pause_saves = db.pause_saves
         node.service.machine.disk.configure_mock(measure=db.disk.measure, grant=db.disk.grant)
-        node.service.machine.saves.copy_share = lambda: 1
         made = node.schedule.make_backup()
     node.set_primary("b")
     node.schedule.copy_if_due()

@@ -94,7 +94,7 @@ def test_schedule_when_a_clock_was_a_year_ahead_then_backups_go_on_and_the_newes
         write_numbered(store, 1)
         flush(store, db)
         node = Mock(identity=Identity("c", "a", "a"))
-        machine = Mock(pause_saves=db.pause_saves, disk=db.disk, saves=Mock(copy_share=lambda: 0.5))
+        machine = Mock(pause_saves=db.pause_saves, disk=db.disk)
         schedule = BackupSchedule(mock_service(settings=settings, node=node, machine=machine))
         assert schedule.is_due()
 
@@ -150,7 +150,7 @@ def test_schedules_when_two_clusters_share_a_folder_then_each_counts_and_removes
         former.write_bytes(snapshot(db))
         unknown = folder / "kv-20250101T000000Z.backup"
         unknown.write_bytes(b"of another user")
-        machine = Mock(pause_saves=db.pause_saves, disk=db.disk, saves=Mock(copy_share=lambda: 0.5))
+        machine = Mock(pause_saves=db.pause_saves, disk=db.disk)
 
         def schedule(cluster_id: str, member_id: str) -> BackupSchedule:
             node = Mock(identity=Identity(cluster_id, member_id, "node1"))

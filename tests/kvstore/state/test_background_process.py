@@ -29,7 +29,7 @@ def test_child_lowers_an_autogroup_of_its_own_and_not_that_of_its_node() -> None
 
     group, _, group_niceness, niceness = output.split()
     assert group not in before.split()
-    assert int(group_niceness) == 10 and int(niceness) >= 10
+    assert int(group_niceness) == 5 and int(niceness) >= 5
     assert AUTOGROUP.read_text() == before
 
 
