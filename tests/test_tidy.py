@@ -120,7 +120,6 @@ IMPURE_IMPORTS = {
 }
 IMPURE_ALLOWED = {
     ("kvstore.health.node_checks", "datetime"),  # to format a given time
-    ("kvstore.state.disk_budget", "pathlib"),  # only as a type
     ("raft.core.membership", "secrets"),  # for new_id(), which no pure module may call (see below)
     ("raft.driver.legacy_chunks", "io"),  # for BytesIO, which returns its content without a copy
     ("kvstore.state.entry_payload", "io"),  # for BytesIO, which cuts bytes into pieces in C

@@ -130,8 +130,8 @@ class Code(StrEnum):
         "Check the load of its machine, and its network for lost packets.",
         links.SLOW_NETWORK_SECTION)
     BACKUP_FAILS = ("BACKUP_FAILS", _WARNING, "scheduled backups fail",
-        "Check that the directory in `--backup-to` is writable and has space. The node tries "
-        "again after a minute.", links.BACKUPS_SECTION)
+        "Check that the directory in `--backup-to` is writable. If it lacks space, move old "
+        "backups away or enlarge the disk. The node tries again after a minute.", links.BACKUPS_SECTION)
     BACKUP_COPY_FAILS = ("BACKUP_COPY_FAILS", _WARNING, "backups are not copied",
         "Read the output of `--backup-command` in the node's log, and try the command as the "
         "node's user.", links.BACKUPS_SECTION)

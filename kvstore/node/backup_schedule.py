@@ -18,8 +18,9 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Sequence
-from contextlib import AbstractContextManager, suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from itertools import chain
 from pathlib import Path
 from typing import Final
 
@@ -30,8 +31,10 @@ from kvstore.node.backup_folder import Backup, BackupFolder, find_superseded, na
 from kvstore.node.backup_process import back_up_in_child
 from kvstore.service.backup_state import ANNOUNCEMENT_S, BackupState, backup_member, is_backup_node
 from kvstore.service.service import Service
-from kvstore.state.data_disk import NoRoomError, delete_backup_for_space
-from kvstore.state.disk_budget import Disk, File, Purpose, Reclaimable, required_disk_bytes
+from kvstore.state.data_disk import NoRoomError
+from kvstore.state.disk_budget import Disk, Purpose, required_disk_bytes
+from kvstore.state.point_in_time import EMPTY_PREFIX
+from kvstore.state.snapshots import read_header
 from kvstore.text.units import format_bytes
 from raft.core.errors import StateError
 from raft.storage.disk import bytes_free, bytes_total, is_same_disk, sync_directory
@@ -60,12 +63,13 @@ class BackupSchedule:
         self._is_on_data_disk = False
         self._command = BackupCommand(service)
         self._good_unix_s: float | None = None  # as in ``BackupState``
-        self._disk.list_old_backups = lambda: self._old_files() if self._is_on_data_disk else ()
 
     def start(self) -> None:
         """Start the thread, if there is a schedule."""
-        if self._settings.backup_log_s == 0:
-            with suppress(OSError):  # the budget deletes it when it needs the space
+        with suppress(OSError):  # the budget deletes the archive when it needs the space
+            if not self._settings.backup_every_s:
+                self._report_unused_archive()
+            elif self._settings.backup_log_s == 0:
                 log_retention.remove_archive(self._disk)
         if self._settings.backup_every_s:
             # Before the thread looks at the folder: if that hangs, the alerts must still fire.
@@ -75,10 +79,15 @@ class BackupSchedule:
     def stop(self) -> None:
         self._stopping.set()
 
-    def _old_files(self) -> list[File]:
-        """The backups that may go for lack of space: all but the newest good one. Any thread."""
-        older = self._backups[:-1] if any(each.is_good for each in self._backups) else self._backups
-        return [each.file for each in older if each.file.path != self._command.in_use]
+    def _report_unused_archive(self) -> None:
+        """The archive stays, because ``--backup-every`` may only have been forgotten."""
+        if size_bytes := self._disk.measure_archive():
+            log.warning(
+                "this node has %s of archived log, but no --backup-every. If no restore needs "
+                "that log, delete %s",
+                format_bytes(size_bytes),
+                self._settings.data_dir / "log-*.kept",
+            )
 
     # ---- Thread backups ----
 
@@ -119,10 +128,19 @@ class BackupSchedule:
             self._failed_s = self._service.clock.now_s()
             text = f"no backup could be made in {self._settings.backup_to}: {error}"
             if isinstance(error, NoRoomError):
-                text += f". To keep all backups takes {self._settings.backup_keep + 1} times the size of one"
+                text += self._advise_on_room()
             self._service.health.set_alarm(Code.BACKUP_FAILS, text)
         else:
             self._service.health.set_alarm(Code.BACKUP_FAILS, "")  # another node may have made it
+
+    def _advise_on_room(self) -> str:
+        text = f". To keep all backups takes {self._settings.backup_keep + 1} times the size of one"
+        with suppress(OSError):
+            if foreign := self._folder.list_foreign():
+                text += (
+                    f". The directory also has other clusters' backups, such as {foreign[0].name}"
+                )
+        return text
 
     def is_due(self) -> bool:
         """Whether the newest backup is old enough. Another node may have made it."""
@@ -130,7 +148,7 @@ class BackupSchedule:
         # The clock of a folder on another machine may be ahead, even by more than that.
         if self._service.clock.now_s() - self._made_s < every_s:
             return False
-        with suppress(FileNotFoundError):  # the budget has just deleted one
+        with suppress(FileNotFoundError):  # another node has just deleted one
             paths = self._folder.list_paths()
             return all(abs(now_s - path.stat().st_mtime) >= every_s for path in paths)
         return False
@@ -152,7 +170,10 @@ class BackupSchedule:
                     self._stopping,
                     is_on_data_disk=self._is_on_data_disk,
                 )
+            if not self._has_had_keys(draft):
+                path = path.with_name(EMPTY_PREFIX + path.name.removeprefix("kv-"))
             draft.replace(path)
+            self._folder.on_verified()
             sync_directory(directory)
         finally:
             draft.unlink(missing_ok=True)
@@ -162,25 +183,37 @@ class BackupSchedule:
         self._delete_backups(others[: max(0, len(others) + 1 - self._settings.backup_keep)])
         return path
 
-    def _make_room(self) -> AbstractContextManager[None]:
-        """Make room for the backup. On another disk it also needs a copy beside the data."""
-        size_bytes, old = self._disk.measure().state_bytes, self._old_files()
-        surplus = old[: max(0, len(self._backups) + 1 - self._settings.backup_keep)]
-        if self._is_on_data_disk:
-            return self._disk.grant(size_bytes, Purpose.BACKUP, surplus)
-        await_freed()
-        disk, files = self._measure_own_disk(), Reclaimable(surplus, (), old[len(surplus) :])
-        if missing_bytes := disk.missing_bytes(files, size_bytes, Purpose.BACKUP):
-            raise NoRoomError(size_bytes, missing_bytes)
-        with self._disk.grant(
-            size_bytes, Purpose.BACKUP
-        ):  # no backup is deleted unless this has room too
-            for file in disk.choose_deletions(files, size_bytes):
-                delete_backup_for_space(file.path, is_surplus=file in surplus)
-        return self._disk.grant(size_bytes, Purpose.BACKUP)
+    def _has_had_keys(self, draft: Path) -> bool:
+        """Whether the new backup or an earlier one of this cluster has keys."""
+        if read_header(draft).keys:
+            return True
+        known = chain((each.known for each in self._backups), self._service.peer_backups.list_all())
+        return any(not each.name.startswith(EMPTY_PREFIX) for each in known)
 
-    def _measure_own_disk(self) -> Disk:
-        return Disk(bytes_total(self._settings.backup_to), bytes_free(self._settings.backup_to))
+    @contextmanager
+    def _make_room(self) -> Iterator[None]:
+        """Make room for the backup. On another disk it also needs a copy beside the data."""
+        size_bytes = self._disk.measure().state_bytes
+        oldest, freed_bytes = None, 0
+        if missing_bytes := self._missing_bytes(size_bytes):
+            oldest = self._folder.find_displaceable()
+            if oldest is not None and oldest != self._command.in_use:
+                freed_bytes = _bytes_freed_by_deleting(oldest)
+            if freed_bytes < missing_bytes:
+                raise NoRoomError(size_bytes, missing_bytes)
+        freed_beside_data = freed_bytes if self._is_on_data_disk else 0
+        with self._disk.grant(size_bytes, Purpose.BACKUP, freed_beside_data):
+            if oldest is not None:
+                self._folder.displace(oldest)
+            yield
+
+    def _missing_bytes(self, size_bytes: int) -> int:
+        """How much the folder's disk lacks for one more backup; 0 if that fits."""
+        if self._is_on_data_disk:
+            return self._disk.missing_bytes(size_bytes, Purpose.BACKUP)
+        await_freed()
+        disk = Disk(bytes_total(self._settings.backup_to), bytes_free(self._settings.backup_to))
+        return disk.missing_bytes(size_bytes, Purpose.BACKUP)
 
     # ---- Retention ----
 
@@ -238,13 +271,8 @@ class BackupSchedule:
         is_few = 0 < len(self._backups) < self._settings.backup_keep
         if not (is_few and is_backup_node(self._service.node.status())):
             return False
-        await_freed()
-        disk = self._disk.measure()
-        if not self._is_on_data_disk:
-            own = self._measure_own_disk()
-            return own.missing_bytes(Reclaimable(), disk.state_bytes, Purpose.BACKUP) > 0
-        files = Reclaimable(archive=self._disk.list_reclaimable().archive)
-        return disk.missing_bytes(files, disk.state_bytes, Purpose.BACKUP) > 0
+        size_bytes = self._disk.measure().state_bytes
+        return self._missing_bytes(size_bytes) > 0 and not self._folder.list_replaced()
 
     # ---- The copy off the machine, and STATUS ----
 
@@ -280,6 +308,14 @@ class BackupSchedule:
     def _newest_backup(self) -> Path | None:
         dated = (path for path in self._folder.list_paths() if _made_unix_s(path.name) is not None)
         return max(dated, default=None)
+
+
+def _bytes_freed_by_deleting(path: Path) -> int:
+    """A file with a second name frees nothing, and a compressed one less than its size."""
+    status = path.lstat()
+    if status.st_nlink > 1:
+        return 0
+    return 512 * status.st_blocks or status.st_size  # some file systems report no blocks
 
 
 def _made_unix_s(name: str) -> float | None:

@@ -51,10 +51,11 @@ def remove_expired_segments(service: Service, backups: Sequence[KnownBackup]) ->
         unneeded.pop()
     for segment_range in unneeded:
         segment_range.path.unlink(missing_ok=True)
+    service.machine.disk.measure_archive()  # or the freed space would count twice
 
 
 def remove_archive(disk: DataDisk) -> None:
-    """Remove the whole archive, because the settings keep none. Raises OSError."""
+    """Remove the whole archive, because of ``--backup-log no``. Raises OSError."""
     for segment_range in archived_ranges(disk.directory):
         segment_range.path.unlink(missing_ok=True)
     if disk.archive_cut is not None:
@@ -67,7 +68,7 @@ def promised_archive_bytes(disk: DataDisk, settings: Settings) -> int:
     It goes by the log since the first cut, or else by what is there. It may reach back to the backup
     before that period.
     """
-    kept_bytes = sum(file.size_bytes for file in disk.list_reclaimable().archive)
+    kept_bytes = disk.measure_archive()
     if (cut := disk.archive_cut) is None:
         return kept_bytes
     written_s = max(settings.backup_every_s, time.time() - cut.since_ms / 1000)

@@ -1,7 +1,6 @@
-"""``DataDisk``: measures the disk of a node's data, and deletes what its budget gives up.
+"""``DataDisk``: measures the disk of a node's data, and cuts the archived log to its budget.
 
-``disk_budget.py`` decides. Whatever is given up is logged. A cut of the archive is also recorded in
-a file, so that its problem outlasts a restart.
+``disk_budget.py`` decides. A cut is recorded in a file, so that its problem outlasts a restart.
 
 Any thread may call the methods. Those that delete may wait for the disk.
 """
@@ -10,17 +9,18 @@ from __future__ import annotations
 
 import errno
 import logging
+import os
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from kvstore.state.disk_budget import Disk, File, Purpose, Reclaimable
+from kvstore.state.disk_budget import Disk, Purpose
 from kvstore.text.units import format_bytes
 from raft.storage.disk import bytes_free, bytes_total, file_size_rlimit
 from raft.storage.large_files import await_freed
-from raft.storage.log_archive import SegmentRange, archived_ranges
+from raft.storage.log_archive import ARCHIVED_NAME, SegmentRange, archived_ranges
 
 log = logging.getLogger(__name__)
 
@@ -59,8 +59,8 @@ class DataDisk:
         # A node sets these, once it has a log and a store.
         self.measure_log: Callable[[], tuple[int, int]] = lambda: (0, 0)  # its size, and its limit
         self.count_unsaved: Callable[[], int] = lambda: 0
-        # Returns the scheduled backups on this disk that may go, the oldest first. It does no I/O.
-        self.list_old_backups: Callable[[], Sequence[File]] = tuple
+        self._segment_sizes: dict[str, int] = {}  # of the archive as last listed, by file name
+        self._archive_bytes = 0  # their sum
         self._lock = threading.Lock()  # held from a decision until it is carried out
         self._granted_bytes = 0
         self.archive_cut = _read_cut(directory / CUT_FILE)
@@ -70,52 +70,64 @@ class DataDisk:
         """Measure the disk now, as far as the state file may use it (``ulimit -f``). Raises OSError."""
         disk = self._measure_for_files()
         allowed_bytes = max(0, file_size_rlimit() - disk.state_bytes)
-        self.last = disk = disk._replace(free_bytes=min(disk.free_bytes, allowed_bytes))
+        free_bytes = min(disk.free_bytes, allowed_bytes)
+        archive_bytes = min(disk.archive_bytes, allowed_bytes - free_bytes)
+        self.last = disk = disk._replace(free_bytes=free_bytes, archive_bytes=archive_bytes)
         return disk
 
     def _measure_for_files(self) -> Disk:
         disk = Disk(bytes_total(self.directory), bytes_free(self.directory), *self.measure_log())
         disk = disk._replace(unsaved_bytes=self.count_unsaved(), granted_bytes=self._granted_bytes)
-        return self._measure_state(disk)
+        return self._measure_state(disk._replace(archive_bytes=self._archive_bytes))
 
-    def list_reclaimable(self, surplus: Sequence[File] = ()) -> Reclaimable:
-        """What could be deleted now. Raises OSError."""
-        archive = []
-        for each in archived_ranges(self.directory):
-            with suppress(FileNotFoundError):  # it has just expired
-                archive.append(File(each.path, each.path.stat().st_size))
-        backups = [
-            each for each in self.list_old_backups() if each not in surplus and each.path.exists()
-        ]
-        return Reclaimable(surplus, archive, backups)
+    def measure_archive(self) -> int:
+        """Return the size of the archive, which later measurements include. Raises OSError."""
+        known, sizes = self._segment_sizes, {}
+        # There may be thousands of segments, so only a new one costs a Path and a system call.
+        for name in os.listdir(self.directory):
+            if name in known:
+                sizes[name] = known[name]
+            elif ARCHIVED_NAME.fullmatch(name):
+                with suppress(FileNotFoundError):  # it has just expired
+                    sizes[name] = (self.directory / name).stat().st_size
+        self._segment_sizes, self._archive_bytes = sizes, sum(sizes.values())
+        return self._archive_bytes
+
+    def missing_bytes(self, copy_bytes: int, purpose: Purpose) -> int:
+        """How much is lacking for a copy; 0 if it fits. Raises OSError."""
+        self.measure_archive()
+        if not self._measure_for_files().missing_bytes(copy_bytes, purpose):
+            return 0
+        await_freed()
+        return self._measure_for_files().missing_bytes(copy_bytes, purpose)
 
     def reclaim(self) -> None:
-        """Delete what the log and the next save need the space of. A failure is only logged."""
+        """Delete the part of the archive that exceeds its budget. A failure is only logged."""
         try:
-            disk = self._measure_for_files()
-            if disk.free_bytes < disk.wanted_bytes and any(self.list_reclaimable()):
+            if self._excess_archive_bytes():
                 with self._lock:
-                    await_freed()
-                    self._make_room(self._measure_for_files(), self.list_reclaimable())
+                    self._make_room()
         except OSError as error:
             log.warning("no disk space could be freed: %s", error)
 
+    def _excess_archive_bytes(self, copy_bytes: int = 0) -> int:
+        if not self.measure_archive():
+            return 0
+        # A granted copy may be written already, and nothing is deleted for space that counts twice.
+        return self._measure_for_files()._replace(granted_bytes=0).excess_archive_bytes(copy_bytes)
+
     @contextmanager
-    def grant(
-        self, copy_bytes: int, purpose: Purpose, surplus: Sequence[File] = ()
-    ) -> Iterator[None]:
+    def grant(self, copy_bytes: int, purpose: Purpose, freed_bytes: int = 0) -> Iterator[None]:
         """Make room for a copy that the block writes. Raises NoRoomError or another OSError.
 
-        See ``Reclaimable`` for ``surplus``.
+        ``freed_bytes`` is the size of a file that the block deletes first.
         """
+        growth_bytes = copy_bytes - freed_bytes
         with self._lock:
-            disk = self._measure_for_files()
-            if disk.free_bytes - copy_bytes < disk.wanted_bytes:
-                await_freed()
-                files, disk = self.list_reclaimable(surplus), self._measure_for_files()
-                if missing_bytes := disk.missing_bytes(files, copy_bytes, purpose):
-                    raise NoRoomError(copy_bytes, missing_bytes)
-                self._make_room(disk, files, copy_bytes)
+            if missing_bytes := self.missing_bytes(growth_bytes, purpose):
+                raise NoRoomError(copy_bytes, missing_bytes)
+            if self._excess_archive_bytes(growth_bytes):
+                self._make_room(growth_bytes)
             self._granted_bytes += copy_bytes
         try:
             yield
@@ -132,15 +144,16 @@ class DataDisk:
 
     # ---- Caller holds the lock ----
 
-    def _make_room(self, disk: Disk, files: Reclaimable, copy_bytes: int = 0) -> None:
-        # A granted copy may be written already, and nothing is deleted for space that counts twice.
-        chosen = disk._replace(granted_bytes=0).choose_deletions(files, copy_bytes)
-        ranges = {each.path: each for each in archived_ranges(self.directory)} if chosen else {}
-        for file in chosen:
-            if file.path in ranges:
-                self._cut_archive(ranges[file.path], file.size_bytes)
-            elif file.path.suffix != ".kept":  # else it has just expired
-                delete_backup_for_space(file.path, is_surplus=file in files.surplus)
+    def _make_room(self, copy_bytes: int = 0) -> None:
+        await_freed()
+        excess_bytes = self._excess_archive_bytes(copy_bytes)
+        for segment in archived_ranges(self.directory):
+            if excess_bytes <= 0:
+                break
+            size_bytes = self._segment_sizes.get(segment.path.name, 0)
+            self._cut_archive(segment, size_bytes)
+            excess_bytes -= size_bytes
+        self.measure_archive()
 
     def _cut_archive(self, segment: SegmentRange, size_bytes: int) -> None:
         with suppress(FileNotFoundError):
@@ -149,16 +162,6 @@ class DataDisk:
             self.archive_cut = ArchiveCut(segment.end, cut.size_bytes + size_bytes, cut.since_ms)
             with suppress(OSError):  # then a restart forgets it
                 (self.directory / CUT_FILE).write_text(" ".join(map(str, self.archive_cut)))
-
-
-def delete_backup_for_space(path: Path, *, is_surplus: bool) -> None:
-    """Delete a scheduled backup, and free its space at once. Raises OSError.
-
-    Another node on this disk would miss space that is freed in steps, and delete the next backup.
-    """
-    path.unlink(missing_ok=True)
-    if not is_surplus:
-        log.warning("deleted an old backup, because the disk needs its space path=%s", path)
 
 
 def _read_cut(path: Path) -> ArchiveCut | None:

@@ -1,10 +1,8 @@
 """The budget of one disk: who may take its space, and what has to go for that. It does no I/O.
 
-The order is: the log, the next save, a new copy of the state, the older backups, and the archive.
-
-Rule 1: a copy gets its room before it is begun. If it can't, nothing is deleted for it.
-Rule 2: an older backup goes only when writes would otherwise be refused. The archive goes sooner,
-before the disk counts as filling up, because a restore needs a backup first.
+Rule 1: a copy of the state gets its room before it is begun. If it can't, nothing is deleted for it.
+Rule 2: only the archived log gives way, and it counts as free for every write and copy. It leaves
+more space free than it takes. Backups are not the budget's to delete.
 Rule 3: the next save always fits. It comes early, and then entries wait for it.
 
 ``data_disk.py`` measures a node's disk, and carries these decisions out. See docs/adr/0064.
@@ -12,9 +10,7 @@ Rule 3: the next save always fits. It comes early, and then entries wait for it.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from enum import Enum, auto
-from pathlib import Path
 from typing import Final, NamedTuple
 
 from kvstore.data.engine.block_constants import STRING_BYTES_MAX
@@ -33,7 +29,9 @@ SAVE_COPIES: Final = 2  # a save has its rows in sqlite's -wal and in the state 
 SAVE_FREE_SHARE_MAX: Final = 1 / 8
 # Beside the backups: the state file with its changes, a copy of that, and a save.
 STATE_COPIES: Final = 3
-SPARE_BYTES: Final = int(RECOVERY_FACTOR * DISK_WARNING_BYTES)
+# The archive leaves this free, and its own size besides. So however fast it grows between two
+# checks, the disk does not warn, and other programs have room too.
+ARCHIVE_SPARE_BYTES: Final = 2 * DISK_WARNING_BYTES
 _COMPACTION_COPIES: Final = 2  # the copy, and what sqlite sorts for its index
 
 
@@ -42,7 +40,7 @@ def required_disk_bytes(
 ) -> int:
     """The size of a disk that keeps all promises: the formula of docs/MACHINES.md."""
     copies_bytes = (STATE_COPIES + max(1, backups_count)) * data_bytes
-    return copies_bytes + PINNED_FACTOR * log_bytes_max + archive_bytes + SPARE_BYTES
+    return copies_bytes + PINNED_FACTOR * log_bytes_max + 2 * archive_bytes + ARCHIVE_SPARE_BYTES
 
 
 class Purpose(Enum):
@@ -50,22 +48,7 @@ class Purpose(Enum):
 
     SNAPSHOT = auto()  # a follower, an operator or a compaction waits for it: it may hold up writes
     BACKUP = auto()  # a scheduled one
-    DUMP = auto()  # no backup goes for it
-
-
-class File(NamedTuple):
-    """A file that the node has written, and may delete."""
-
-    path: Path
-    size_bytes: int
-
-
-class Reclaimable(NamedTuple):
-    """What a node could delete from a disk, in that order. Each list has the oldest file first."""
-
-    surplus: Sequence[File] = ()  # backups that the one about to be made replaces anyway
-    archive: Sequence[File] = ()
-    backups: Sequence[File] = ()  # never the newest good one
+    DUMP = auto()  # an RDB file
 
 
 class Disk(NamedTuple):
@@ -78,6 +61,7 @@ class Disk(NamedTuple):
     state_bytes: int = 0  # of the state file, and so at most of a copy
     unsaved_bytes: int = 0  # the rows of the next save
     granted_bytes: int = 0  # to copies that are being written
+    archive_bytes: int = 0
 
     # ---- How much must stay free ----
 
@@ -126,25 +110,16 @@ class Disk(NamedTuple):
 
     # ---- Files ----
 
-    def choose_deletions(self, files: Reclaimable, copy_bytes: int = 0) -> list[File]:
-        """The files that have to go now, or before a copy of this size is begun."""
-        free_bytes, chosen = self.free_bytes - copy_bytes, []
-        limits = self.wanted_bytes, self.wanted_bytes, self.needed_bytes
-        for candidates, limit_bytes in zip(files, limits, strict=True):
-            for file in candidates:
-                if free_bytes >= limit_bytes:
-                    break
-                chosen.append(file)
-                free_bytes += file.size_bytes
-        return chosen
+    def excess_archive_bytes(self, copy_bytes: int = 0) -> int:
+        """How much of the archive has to go now, or before a copy of this size is begun."""
+        room_bytes = self.free_bytes + self.archive_bytes - copy_bytes
+        allowed_bytes = min((room_bytes - ARCHIVE_SPARE_BYTES) // 2, room_bytes - self.wanted_bytes)
+        return max(0, self.archive_bytes - max(0, allowed_bytes))
 
-    def missing_bytes(self, files: Reclaimable, copy_bytes: int, purpose: Purpose) -> int:
-        """How much is lacking for a copy, even without the files that may go for it. 0: it may begin."""
-        if purpose is Purpose.DUMP:
-            files = files._replace(backups=())
-        free_bytes = self.free_bytes + sum(file.size_bytes for each in files for file in each)
+    def missing_bytes(self, copy_bytes: int, purpose: Purpose) -> int:
+        """How much is lacking for a copy, even without the archive. 0: it may begin."""
         kept_bytes = self.least_bytes if purpose is Purpose.SNAPSHOT else self.needed_bytes
-        return max(0, copy_bytes + kept_bytes - free_bytes)
+        return max(0, copy_bytes + kept_bytes - self.free_bytes - self.archive_bytes)
 
     # ---- Saves ----
 
@@ -164,7 +139,7 @@ class Disk(NamedTuple):
     @property
     def rewrite_bytes_max(self) -> int:
         """The size of the saved rows that one atomic write may change."""
-        return max(0, self.free_bytes - self.least_bytes) // SAVE_COPIES
+        return max(0, self.free_bytes + self.archive_bytes - self.least_bytes) // SAVE_COPIES
 
     @property
     def is_tight(self) -> bool:

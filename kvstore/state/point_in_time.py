@@ -43,6 +43,9 @@ _LARGE_SHARE: Final = 0.1
 _LARGE_KEYS: Final = 10
 MANUAL_BACKUPS_SHOWN: Final = 3
 _SCHEDULED: Final = "kv-*.backup"
+# Begins the names of a cluster's backups until it has keys, and sorts before every date. So a
+# cluster that was started empty by mistake does not put the newest backup into a bucket.
+EMPTY_PREFIX: Final = "kv-0_empty_"
 _NON_CLIENT_COMMANDS: Final = {*INTERNAL, b"SESSION", b"ONCE"}
 
 
@@ -417,7 +420,8 @@ def last_backups(directories: Sequence[Path], unix_ms: int) -> list[Path]:
     target = datetime.fromtimestamp(unix_ms / 1000, UTC)
     end = f"kv-{target:%Y%m%dT%H%M%SZ}"
     found = sorted(_find_files_named(directories, _SCHEDULED), key=lambda path: path.name)
-    scheduled = {path.name[len(end) :]: path for path in found if path.name < end}
+    dated = ((path.name.replace(EMPTY_PREFIX, "kv-"), path) for path in found)
+    scheduled = {name[len(end) :]: path for name, path in dated if name < end}
     bases = [
         BaseBackup.of(path, header)
         for path, header in find_manual_backups(directories).headers.items()

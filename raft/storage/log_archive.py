@@ -34,7 +34,7 @@ from raft.storage.wal_format import (
     scan_records,
 )
 
-_ARCHIVED_NAME: Final = re.compile(r"log-[0-9a-f]{8}-([0-9a-f]{16})-([0-9a-f]{16})\.kept")
+ARCHIVED_NAME: Final = re.compile(r"log-[0-9a-f]{8}-([0-9a-f]{16})-([0-9a-f]{16})\.kept")
 
 
 class SegmentRange(NamedTuple):
@@ -59,7 +59,7 @@ class MemberLog(NamedTuple):
 
 def archived_ranges(directory: Path) -> list[SegmentRange]:
     """The ranges of the archived segments in a data directory. Raises OSError."""
-    found = ((_ARCHIVED_NAME.fullmatch(path.name), path) for path in directory.iterdir())
+    found = ((ARCHIVED_NAME.fullmatch(path.name), path) for path in directory.iterdir())
     return sorted(SegmentRange(int(m[1], 16), int(m[2], 16), path) for m, path in found if m)
 
 

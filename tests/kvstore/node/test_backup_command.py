@@ -155,7 +155,9 @@ def test_command_while_it_runs_then_backups_go_on_and_its_file_stays(
     node.schedule.copy_if_due()
     with open_db(tmp_path) as db:
         node.service.machine.pause_saves = db.pause_saves
-        node.service.machine.disk.configure_mock(measure=db.disk.measure, grant=db.disk.grant)
+        node.service.machine.disk.configure_mock(
+            measure=db.disk.measure, missing_bytes=db.disk.missing_bytes, grant=db.disk.grant
+        )
         made = node.schedule.make_backup()
     node.set_primary("b")
     node.schedule.copy_if_due()

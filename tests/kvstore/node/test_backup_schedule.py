@@ -12,11 +12,10 @@ import pytest
 
 from kvstore.health.codes import Code
 from kvstore.node import backup_schedule
-from kvstore.node.backup_folder import Backup, find_superseded
+from kvstore.node.backup_folder import Backup, File, find_superseded
 from kvstore.node.backup_schedule import BackupSchedule
 from kvstore.service.backup_state import KnownBackup, is_backup_node
 from kvstore.state.data_disk import DataDisk
-from kvstore.state.disk_budget import File
 from kvstore.state.store import KeyValueStore
 from kvstore.version import PROGRAM
 from raft.core.membership import Identity, Member
@@ -232,3 +231,17 @@ def test_backups_of_all_nodes_count_when_two_are_kept(own, others, expired) -> N
     found = find_superseded(backups, [*map(known, others)], 2, 4 * 86400)
 
     assert [each.known.applied_index for each in found] == expired
+
+
+@pytest.mark.parametrize(("every_s", "stays"), [(0, True), (3600, False)])
+def test_archive_is_deleted_for_backup_log_no_but_not_for_a_forgotten_schedule(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, every_s: int, stays: bool
+) -> None:
+    monkeypatch.setattr(BackupSchedule, "_run", lambda _: None)
+    (segment := tmp_path / f"log-{7:08x}-{4:016x}-{9:016x}.kept").write_bytes(b"x")
+    settings = Mock(data_dir=tmp_path, backup_every_s=every_s, backup_log_s=0)
+    machine = Mock(disk=DataDisk(tmp_path, lambda measured: measured))
+
+    BackupSchedule(mock_service(settings=settings, machine=machine)).start()
+
+    assert segment.exists() is stays

@@ -85,9 +85,9 @@ def test_nodes_go_on_making_backups_across_failovers_and_refuse_no_write(count) 
 def test_fewer_backups_are_a_problem_whose_size_is_enough() -> None:
     (node,) = found(24, "--backup-every=5s", "--backup-keep=6", "--backup-log=no").nodes
     own = node.disk.path / "backups" / "kv-by-hand.backup"
+    fill(node, 3)
     eventually(lambda: backups(node), "the first backup is made")
     own.write_bytes((own.parent / backups(node)[0]).read_bytes())
-    fill(node, 3)
 
     text = eventually(lambda: problems(node).get("BACKUPS_FEW"), "it is named", 60)
     node.disk.resize(size_that_is_enough(text))
@@ -99,17 +99,16 @@ def test_fewer_backups_are_a_problem_whose_size_is_enough() -> None:
 
 
 @simulated
-def test_backups_give_way_to_data_but_for_the_newest_and_none_begins_without_room() -> None:
+def test_no_backup_goes_for_writes_and_none_begins_without_room() -> None:
     (node,) = found(32, "--backup-every=5s", "--backup-keep=6").nodes
-    count = fill(node, 2)
+    fill(node, 2)
     eventually(lambda: len(backups(node)) == 6, "all backups are there", 60)
 
-    fill(node, 13, count)
+    fill_up(node)
 
     text = eventually(lambda: problems(node).get("BACKUP_FAILS"), "no backup is begun")
     assert "too little free space" in text
-    assert backups(node)
-    assert node.call("SET", "k", "v") == "OK"
+    assert len(backups(node)) == 6
 
 
 @simulated

@@ -7,22 +7,21 @@ from types import SimpleNamespace
 import pytest
 
 from kvstore.state.data_disk import DataDisk, NoRoomError
-from kvstore.state.disk_budget import File, Purpose
+from kvstore.state.disk_budget import ARCHIVE_SPARE_BYTES, Purpose
 from raft.storage.disk import bytes_free, bytes_total
 
 FILE_BYTES = 1000
 
 
 class SmallDisk(DataDisk):
-    """It has three archived segments and two old backups, and knows what deletions free."""
+    """It has five archived segments, and knows what deletions free."""
 
     def __init__(self, directory, monkeypatch):
         super().__init__(directory, lambda measured: measured)
         self.measure_log = lambda: (1, 1)
-        self.names = [f"log-{n:08x}-{n:016x}-{n + 1:016x}.kept" for n in (1, 2, 3)] + ["b1", "b2"]
+        self.names = [f"log-{n:08x}-{n:016x}-{n + 1:016x}.kept" for n in range(1, 6)]
         for name in self.names:
             (directory / name).write_bytes(bytes(FILE_BYTES))
-        self.list_old_backups = lambda: [File(directory / n, FILE_BYTES) for n in ("b1", "b2")]
         self.free_bytes = 1 << 40  # with all files
         monkeypatch.setattr(shutil, "disk_usage", self._report)
 
@@ -42,7 +41,7 @@ def disk(tmp_path, monkeypatch):
 
 
 def test_cut_of_the_archive_is_known_after_a_restart_until_no_restore_needs_it(disk, tmp_path):
-    disk.free_bytes = disk.measure().wanted_bytes - 2 * FILE_BYTES
+    disk.free_bytes = ARCHIVE_SPARE_BYTES + FILE_BYTES
 
     disk.reclaim()
 
@@ -55,13 +54,15 @@ def test_cut_of_the_archive_is_known_after_a_restart_until_no_restore_needs_it(d
     assert DataDisk(tmp_path, lambda measured: measured).archive_cut is None
 
 
-def test_old_backup_goes_when_the_data_needs_its_space_and_that_is_logged(disk, caplog):
-    disk.free_bytes = disk.measure().needed_bytes - 4 * FILE_BYTES
+def test_measurement_has_the_archive_as_it_grows_and_shrinks(disk, tmp_path):
+    disk.reclaim()
+    assert disk.measure().archive_bytes == 5 * FILE_BYTES
 
+    (tmp_path / disk.names[0]).unlink()
+    (tmp_path / f"log-{6:08x}-{6:016x}-{7:016x}.kept").write_bytes(b"x")
     disk.reclaim()
 
-    assert disk.deleted_count == 4
-    assert [each for each in caplog.messages if "old backup" in each and each.endswith("b1")]
+    assert disk.measure().archive_bytes == 4 * FILE_BYTES + 1
 
 
 def test_nothing_is_deleted_for_a_copy_that_would_not_fit_anyway(disk):
@@ -86,6 +87,11 @@ def test_room_is_granted_only_once(disk):
     ):
         pytest.fail("it has begun")
 
+
+def test_copy_that_is_written_does_not_count_twice(disk):
+    disk.count_unsaved = lambda: ARCHIVE_SPARE_BYTES
+    disk.free_bytes = disk.measure().wanted_bytes
+
     with disk.grant(4 * FILE_BYTES, Purpose.BACKUP):
         disk.free_bytes -= 4 * FILE_BYTES  # it is written
         disk.reclaim()
@@ -98,6 +104,7 @@ def test_nothing_is_deleted_because_the_state_file_nears_its_own_limit(disk, mon
     disk.reclaim()
 
     assert (disk.measure().free_bytes, disk.deleted_count) == (10, 0)
+    assert disk.last.archive_bytes == 0, "its space is of no use to that file"
 
 
 def test_file_system_that_reports_no_size_has_room(tmp_path, monkeypatch):

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.settings.value_types import parse_size
-from kvstore.state.disk_budget import Disk, File, Purpose, Reclaimable, required_disk_bytes
+from kvstore.state.disk_budget import Disk, Purpose, required_disk_bytes
 from kvstore.state.memory_budget import data_bytes_max
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -15,39 +15,30 @@ MIB = 1 << 20
 LOG_BYTES = 64 * MIB
 
 
-def disk(free, total=8000, log=64, log_max=64, state=100, unsaved=0, granted=0):
+def disk(free, total=8000, log=64, log_max=64, state=100, unsaved=0, granted=0, archive=0):
     """With these defaults, 80 must be free for writes, and 512 are wanted."""
-    return Disk(*(each * MIB for each in (total, free, log, log_max, state, unsaved, granted)))
-
-
-def files(names, size):
-    return [File(Path(name), size * MIB) for name in names.split()]
-
-
-FILES = Reclaimable(files("s", 100), files("a1 a2", 8), files("b1 b2", 100))
+    return Disk(
+        *(each * MIB for each in (total, free, log, log_max, state, unsaved, granted, archive))
+    )
 
 
 @pytest.mark.parametrize(
-    ("measured", "copy", "deleted"),
+    ("measured", "copy", "excess"),
     [
-        pytest.param(disk(512), 0, "", id="plenty"),
-        pytest.param(disk(712), 200, "", id="plenty beside a copy"),
-        pytest.param(disk(711), 200, "s", id="a backup that would go anyway goes first"),
-        pytest.param(disk(405), 0, "s a1", id="the archive goes before the disk warns"),
-        pytest.param(disk(164), 200, "s a1 a2", id="backups stay while writes are safe"),
-        pytest.param(disk(163), 200, "s a1 a2 b1", id="a new backup comes before old ones"),
-        pytest.param(disk(164, unsaved=1), 200, "s a1 a2 b1", id="so does the next save"),
-        pytest.param(disk(164, log=63), 200, "s a1 a2 b1", id="and the log"),
-        pytest.param(disk(164, granted=101), 200, "s a1 a2 b1 b2", id="and another copy"),
-        pytest.param(disk(512, log=256), 190, "", id="a pinned log has had its share"),
-        pytest.param(disk(30, 40, log=1, log_max=1), 0, "", id="a small disk keeps less free"),
-        pytest.param(disk(108, log=0, log_max=0), 100, "", id="a disk only for backups"),
+        pytest.param(disk(1512, archive=1000), 0, 0, id="it leaves its size and 512 free"),
+        pytest.param(disk(1500, archive=1000), 0, 6, id="what goes counts twice"),
+        pytest.param(disk(1512, archive=1000), 200, 100, id="a copy comes first"),
+        pytest.param(disk(612, archive=100, unsaved=60), 0, 20, id="so does the next save"),
+        pytest.param(disk(612, archive=100, log_max=100), 0, 44, id="and the log"),
+        pytest.param(disk(20, archive=100), 0, 100, id="a full disk"),
     ],
 )
-def test_what_is_deleted(measured, copy, deleted):
-    chosen = measured.choose_deletions(FILES, copy * MIB)
+def test_how_much_of_the_archive_goes(measured, copy, excess):
+    assert measured.excess_archive_bytes(copy * MIB) == excess * MIB
 
-    assert " ".join(str(each.path) for each in chosen) == deleted
+
+def test_archive_counts_as_free_for_an_atomic_write():
+    assert disk(100, archive=900).rewrite_bytes_max == disk(1000).rewrite_bytes_max
 
 
 @pytest.mark.parametrize(
@@ -55,7 +46,7 @@ def test_what_is_deleted(measured, copy, deleted):
     [
         pytest.param(disk(64), 300, Purpose.BACKUP, 0, id="it fits once all has gone"),
         pytest.param(disk(64), 301, Purpose.BACKUP, 1, id="writes would be refused"),
-        pytest.param(disk(64), 300, Purpose.DUMP, 200, id="no backup goes for a dump"),
+        pytest.param(disk(64), 301, Purpose.DUMP, 1, id="for a dump too"),
         pytest.param(disk(64), 372, Purpose.SNAPSHOT, 0, id="a snapshot may take the reserve"),
         pytest.param(disk(64), 373, Purpose.SNAPSHOT, 1, id="but not the room for deletions"),
         pytest.param(
@@ -65,7 +56,10 @@ def test_what_is_deleted(measured, copy, deleted):
     ],
 )
 def test_whether_a_copy_may_begin(measured, copy, purpose, missing):
-    assert measured.missing_bytes(FILES, copy * MIB, purpose) == missing * MIB
+    assert (
+        measured._replace(archive_bytes=316 * MIB).missing_bytes(copy * MIB, purpose)
+        == missing * MIB
+    )
 
 
 @pytest.mark.parametrize(
@@ -102,12 +96,10 @@ def test_disk_of_the_required_size_keeps_all_backups_and_the_archive(data, keep)
     """Even just before a compaction, when the state file is half as large again as the data."""
     total = required_disk_bytes(data * MIB, LOG_BYTES, keep, 500 * MIB) // MIB
     state = data * 3 // 2
-    measured = disk(total - state - 64 - keep * data - 500, total, state=state)
-    surplus, *older = files("b " * (keep - 1), data)
+    measured = disk(total - state - 64 - keep * data - 500, total, state=state, archive=500)
 
-    chosen = measured.choose_deletions(Reclaimable([surplus], files("a", 500), older), state * MIB)
-
-    assert chosen in ([], [surplus])
+    assert measured.missing_bytes(state * MIB, Purpose.BACKUP) == 0
+    assert measured.excess_archive_bytes(state * MIB) == 0
 
 
 def test_chart_has_a_volume_for_its_memory_and_its_backups():
