@@ -44,7 +44,10 @@ def write_certificates(directory: Path, hosts: Sequence[str], report: Report = p
     certificate, key = _load_or_create_ca(directory, report)
     secret = directory / "cluster-secret"
     if not secret.exists():
-        write_atomically(secret, f"{secrets.token_hex(32)}\n".encode())
+        # With a new secret, the hosts' nodes would no longer know each other.
+        copy = min(directory.glob("*/cluster-secret"), default=None)
+        content = copy.read_bytes() if copy else f"{secrets.token_hex(32)}\n".encode()
+        write_atomically(secret, content)
     here = ("localhost", "127.0.0.1", "::1")
     there = sorted(path.parent.name for path in directory.glob("*/node.pem"))
     for name in (*(hosts or there or ["localhost"]), CLIENT):
@@ -108,6 +111,11 @@ def _load_or_create_ca(
         report(
             f"{certificate_path} is renewed. The old one {since} all nodes and clients need the new "
             "one."
+        )
+    elif key_path.exists():
+        raise ManagerError(
+            f"{key_path} exists, but {certificate_path} is missing. Copy that file back from a "
+            "host's folder. To create a new CA instead, move the key away"
         )
     else:
         key = ec.generate_private_key(ec.SECP256R1())

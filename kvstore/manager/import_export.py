@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import base64
 import json
+import os
 from collections.abc import Iterator, Sequence
 from io import TextIOWrapper
 from pathlib import Path
@@ -39,6 +40,7 @@ from kvstore.settings.address import Address
 from kvstore.settings.passwords import DEFAULT_USER
 from kvstore.settings.redis_directives import is_redis_conf
 from kvstore.state.snapshots import load_state_from_db_file
+from kvstore.state.state_schema import FILE_HEADER_BYTES, has_state_db_magic
 from raft.storage.disk import create_owner_only_file, sync, sync_directory
 
 # ---- Export --------------------------------------------------------------------------------------
@@ -46,9 +48,10 @@ from raft.storage.disk import create_owner_only_file, sync, sync_directory
 
 def export_jsonl(source: Address, path: Path, progress: Report) -> str:
     """Write a node's data to ``path`` as JSON lines; returns a summary. Raises ManagerError."""
-    state = path.with_name(f"{path.name}.state")
+    state = path.with_name(f"{path.name}.state.partial")
     partial = path.with_name(f"{path.name}.partial")
     try:
+        _check_is_no_backup(path)
         backups.receive_backup(source, state, progress, whole=False)
         count = 0
         with TextIOWrapper(create_owner_only_file(partial), encoding="utf-8") as file:
@@ -68,6 +71,19 @@ def export_jsonl(source: Address, path: Path, progress: Report) -> str:
         state.unlink(missing_ok=True)
         partial.unlink(missing_ok=True)
     return pluralize(count, "key")
+
+
+def _check_is_no_backup(path: Path) -> None:
+    """An export may replace an earlier one, but it lacks a backup's users, settings and functions."""
+    if not (path.is_file() and os.access(path, os.R_OK)):
+        return
+    with path.open("rb") as file:
+        beginning = file.read(FILE_HEADER_BYTES)
+    if has_state_db_magic(beginning) or has_rdb_magic(beginning):
+        raise ManagerError(
+            f"no export was made: it would replace the backup {path}. Name another file, such as "
+            f"{path.name}.jsonl, or delete that one first"
+        )
 
 
 def _export_lines(state: Path) -> Iterator[dict[str, object] | str]:

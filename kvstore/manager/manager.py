@@ -67,7 +67,7 @@ ROLLBACK_TIMEOUT_S: Final = 10.0
 # A restarted node has caught up when it applies all that is committed within this time.
 CATCH_UP_ROUND_S: Final = 0.5
 CATCH_UP_ROUNDS_MAX: Final = 10  # as in the Raft thesis, 4.2.1
-RESTORED_NAME: Final = "restored.backup"  # of a point-in-time restore, until its cluster exists
+RESTORED_NAME: Final = "restored.partial"  # of a point-in-time restore, until its cluster exists
 NOT_RUNNING: Final = "The cluster is not running."
 BY_OTHER_MEANS: Final = "A node that systemd or Docker runs is stopped and started there; a primary hands over by itself"
 OUTGOING_PORTS_FROM: Final = 32768  # the default on Linux

@@ -256,3 +256,17 @@ def test_status_when_the_certificate_is_for_another_address_then_says_how_to_mak
                 server.handshake(30.0)
             with pytest.raises(node_client.LoginError, match=r"--hosts 127\.0\.0\.2$"):
                 asked.result()
+
+
+def test_certs_when_a_file_is_missing_then_replaces_neither_key_nor_secret(tmp_path: Path) -> None:
+    certificates.write_certificates(tmp_path, [], lambda _: None)
+    kept = tmp_path / "ca-key.pem", tmp_path / "localhost/cluster-secret"
+    before = [path.read_bytes() for path in kept]
+
+    (tmp_path / "cluster-secret").unlink()
+    certificates.write_certificates(tmp_path, [], lambda _: None)
+    (tmp_path / "ca.pem").unlink()
+    with pytest.raises(ManagerError, match="Copy that file back"):
+        certificates.write_certificates(tmp_path, [], lambda _: None)
+
+    assert [path.read_bytes() for path in kept] == before

@@ -462,3 +462,18 @@ def test_import_when_given_lines_then_loads_them(
     path.write_text("{\n")
     with pytest.raises(ManagerError, match="left out"):
         single.manager.import_from_redis(str(path), lambda _: None)
+
+
+def test_export_replaces_an_export_but_no_backup(single: Cluster, tmp_path: Path) -> None:
+    backup, dump = tmp_path / "monday.state", tmp_path / "dump.rdb"
+    single.manager.backup(backup, report=lambda _: None)
+    dump.write_bytes(b"REDIS0010\xff" + bytes(8))
+    before = backup.read_bytes()
+
+    for path in backup, dump:
+        with pytest.raises(ManagerError, match="would replace the backup"):
+            single.manager.export(path, report=lambda _: None)
+    for _ in range(2):
+        single.manager.export(tmp_path / "monday", report=lambda _: None)
+
+    assert backup.read_bytes() == before

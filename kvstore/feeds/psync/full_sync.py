@@ -36,7 +36,8 @@ from raft.util.clock import Clock
 
 log = logging.getLogger(__name__)
 
-FOLDER: Final = "copy-"  # the prefix of the temporary directories
+# The prefix of the temporary directories. A start deletes them, so no user must choose such a name.
+FOLDER: Final = "rdb.partial-"
 CHUNK_BYTES: Final = 256 * 1024
 # How long a snapshot is reused. After that, sending the backlog may take longer than a new one.
 FRESH_S: Final = 60.0

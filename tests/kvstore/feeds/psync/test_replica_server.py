@@ -18,7 +18,7 @@ import pytest
 import redis
 
 from kvstore.feeds.psync import full_sync, replica_server
-from kvstore.feeds.psync.full_sync import SyncBackoff
+from kvstore.feeds.psync.full_sync import FOLDER, RdbSnapshots, SyncBackoff
 from kvstore.protocol.resp import encode_request
 from kvstore.server.listener import TCPServer
 from kvstore.state import rdb_writer, replica_stream
@@ -394,3 +394,12 @@ def test_replica_waits_a_minute_at_most_when_it_comes_a_hundred_times_a_second()
         now_s += 0.01
 
     assert pace.delay_s(("a", 0)) == 60
+
+
+def test_start_deletes_its_own_temporary_directories_and_no_other(tmp_path) -> None:
+    for name in f"{FOLDER}abcdefgh", "copy-20261231":
+        (tmp_path / name).mkdir()
+
+    RdbSnapshots(Mock(), Mock(disk=Mock(directory=tmp_path)), Mock())
+
+    assert [path.name for path in tmp_path.iterdir()] == ["copy-20261231"]
