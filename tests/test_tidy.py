@@ -119,6 +119,7 @@ IMPURE_IMPORTS = {
     *("datetime", "time", "random", "secrets", "uuid"),
 }
 IMPURE_ALLOWED = {
+    ("kvstore.data.engine.lru_lfu_tracking", "threading"),  # a lock for one node's own records
     ("kvstore.health.node_checks", "datetime"),  # to format a given time
     ("raft.core.membership", "secrets"),  # for new_id(), which no pure module may call (see below)
     ("raft.driver.legacy_chunks", "io"),  # for BytesIO, which returns its content without a copy

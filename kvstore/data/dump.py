@@ -47,6 +47,10 @@ OLD_DUMP_BYTES_MAX: Final = 1024 * 1024
 # The first byte of a dump is its type: see ``kvstore/data/rdb/serialization.py``. Version 0.5.0
 # knows the types up to this one.
 LAST_OLD_DUMP_TYPE: Final = b"\x19"
+RESTORE_COMMANDS: Final = frozenset(("RESTORE", "RESTORE-ASKING"))
+# KeyDB puts this auxiliary field, and a number, between the value and the trailer.
+_KEYDB_STAMP: Final = b"\xfa\x0bmvcc-tstamp"
+_KEYDB_TAIL_BYTES_MAX: Final = 64  # of that field and the trailer
 
 # ---- Dumps ---------------------------------------------------------------------------------------
 
@@ -75,9 +79,26 @@ def check_dump(data: bytes) -> None:
     if len(data) > DUMP_BYTES_MAX:
         raise _too_large("RESTORE")
     without_trailer(data)
+    rest = data[_value_end(data) :]
+    is_stamp = rest.startswith(_KEYDB_STAMP) and len(rest) <= _KEYDB_TAIL_BYTES_MAX
+    if len(rest) != _TRAILER_BYTES and not is_stamp:
+        raise BadRequestError("Bad data format")
+
+
+def without_keydb_stamp(argv: Argv) -> Argv:
+    """A checked RESTORE as it may enter the log. Older members would halt at KeyDB's stamp."""
+    data = argv[3]
+    if _KEYDB_STAMP not in data[-_KEYDB_TAIL_BYTES_MAX:]:
+        return argv
+    return [*argv[:3], with_trailer(data[: _value_end(data)]), *argv[4:]]
+
+
+def _value_end(data: bytes) -> int:
+    """The offset at which the value in a dump ends. Raises BadRequestError."""
     reader = _reader_of(data)
     reader.keeps_elements = False
-    _read_dump(reader)
+    _read_value(reader)
+    return reader.at
 
 
 def decode_dump(data: bytes) -> RdbValue:
@@ -110,14 +131,20 @@ def _decode_if_it_fits(keys: Keyspace, data: bytes) -> RdbValue:
 
 
 def _read_dump(reader: RdbReader) -> RdbValue:
+    content = _read_value(reader)
+    if not reader.is_at_end:
+        raise BadRequestError("Bad data format")
+    return content
+
+
+def _read_value(reader: RdbReader) -> RdbValue:
     try:
         content = read_value(reader)
     except UnsupportedTypeError as error:
         raise BadRequestError(f"Bad data format: {error}") from None
     except RdbError:
         raise BadRequestError("Bad data format") from None
-    is_empty = isinstance(content, list) and not content
-    if is_empty or not reader.is_at_end:
+    if isinstance(content, list) and not content:
         raise BadRequestError("Bad data format")
     return content
 

@@ -28,7 +28,7 @@ from kvstore.server.reply_encoding import is_resumable
 from kvstore.server.request import QueuedTransaction
 from kvstore.server.retrying_runner import RequestRunner
 from kvstore.service.client import Client
-from kvstore.service.proposals import with_session_id
+from kvstore.service.proposals import as_logged
 from kvstore.state.batch_sessions import WATCH_FAILED, KeptReply
 from kvstore.state.transactions import (
     WATCHED_BYTES_MAX,
@@ -102,7 +102,7 @@ class TransactionHandler:
         if refusal is None:
             assert not isinstance(item, KVError)
             try:
-                queue.add(spec, with_session_id(item))
+                queue.add(spec, item if isinstance(spec, KVError) else as_logged(item))
             except TooLargeError as error:
                 refusal = without_traceback(error)
         if refusal is not None:

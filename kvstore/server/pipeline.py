@@ -31,7 +31,7 @@ from kvstore.server.request import (
 )
 from kvstore.server.request_cost import command_cost_s, request_cost_s
 from kvstore.service.client import Client
-from kvstore.service.proposals import with_session_id
+from kvstore.service.proposals import as_logged
 from kvstore.state.rewrites import is_swap
 from kvstore.state.transactions import CommandQueue
 from kvstore.version import STEPS_LEVEL
@@ -272,7 +272,7 @@ class _RequestBuilder:
             if not spec.is_for_store or "immediate" in spec.flags:
                 return False
             try:
-                queue.add(spec, with_session_id(item))
+                queue.add(spec, as_logged(item))
             except TooLargeError:
                 return False
             argvs.append(item)

@@ -10,10 +10,13 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Final, Literal
 
+from kvstore.commands.registry import command_name
+from kvstore.data.dump import RESTORE_COMMANDS, without_keydb_stamp
 from kvstore.errors import BusyError, KVError, NotYetKnownError
 from kvstore.protocol.arguments import DATABASES
 from kvstore.protocol.batch_tag import BatchTag
 from kvstore.protocol.fast_path import FastPathSets
+from kvstore.protocol.keyless_command_checks import SESSION_PREFIX_ARGS
 from kvstore.protocol.replies import Argv, Reply, without_traceback
 from kvstore.service.barriers import Barrier, OnPassed
 from kvstore.service.client_pause import ClientPause
@@ -126,10 +129,10 @@ class Proposer:
         """Pair admitted commands with their envelopes, as a log entry holds them."""
         envelope = IN_DATABASE[database]
         return [
-            # A cheap test rules out SESSION for most commands.
+            # A cheap test rules out SESSION, RESTORE and RESTORE-ASKING for most commands.
             (envelope, argv)
-            if len(argv[0]) != 7 or argv[0][:1] not in b"Ss"
-            else split_envelope(with_session_id(argv), database)
+            if len(argv[0]) not in {7, 14} or argv[0][:1] not in b"SsRr"
+            else split_envelope(as_logged(argv), database)
             for argv in commands
         ]
 
@@ -408,8 +411,14 @@ def _start(begin: Callable[[Callable[[PendingRequest], None]], None], on_done: O
         on_done(without_traceback(error))
 
 
-def with_session_id(argv: Argv) -> Argv:
-    """Add a random id to SESSION OPEN, so that other clusters and restored copies never reuse it."""
-    if len(argv) != 2 or argv[0].upper() != b"SESSION":
+def as_logged(argv: Argv) -> Argv:
+    """An admitted command as it enters the log, which differs for RESTORE and SESSION OPEN."""
+    name = command_name(argv[0])
+    if name != "SESSION":
+        return without_keydb_stamp(argv) if name in RESTORE_COMMANDS else argv
+    if len(argv) > SESSION_PREFIX_ARGS:
+        return [*argv[:SESSION_PREFIX_ARGS], *as_logged(argv[SESSION_PREFIX_ARGS:])]
+    if len(argv) != 2:
         return argv
+    # The id is random, so that other clusters and restored copies never reuse it.
     return [*_OPEN, b"%d" % (1 + secrets.randbelow(SESSION_ID_MAX))]

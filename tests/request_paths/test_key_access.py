@@ -44,9 +44,8 @@ class SimulatedNodes(Nodes):
         return Address(self._nodes[node_id].host, HTTP_PORT)
 
 
-def settled_frequency(nodes: Nodes, key: str, at: str = "") -> int:
-    """The lowest of a few answers: while the node flushes an access, it counts that one twice."""
-    return min(nodes.ask("OBJECT", "FREQ", key, at=at) for _ in range(5))
+def frequency_of(nodes: Nodes, key: str, at: str = "") -> int:
+    return nodes.ask("OBJECT", "FREQ", key, at=at)
 
 
 def idle_time_of_a_key_is_reported_on_this_path(nodes: Nodes, request_path: BasicPath) -> None:
@@ -72,10 +71,10 @@ def key_that_is_read_on_this_path_is_in_use_at_each_node(
         key = fresh()
 
         def frequencies() -> set[int]:
-            return {settled_frequency(nodes, key, node_id) for node_id in nodes.node_ids}
+            return {frequency_of(nodes, key, node_id) for node_id in nodes.node_ids}
 
         request_path.fill(key)
-        before = settled_frequency(nodes, key)
+        before = frequency_of(nodes, key)
         request_path.execute(*request_path.reading(key))
         soon(lambda: min(frequencies()) > before, "all nodes know it")
         assert len(frequencies()) == 1
@@ -87,14 +86,14 @@ def key_that_is_read_after_no_touch_is_not_in_use(nodes: Nodes, request_path: Ba
         key, other = fresh(), fresh()
         request_path.fill(key)
         request_path.fill(other)
-        before = settled_frequency(nodes, key)
+        before = frequency_of(nodes, key)
 
         assert request_path.ask("CLIENT", "NO-TOUCH", "ON") == "OK"
         request_path.execute(*request_path.reading(key))
         request_path.execute("TOUCH", other)
 
         soon(lambda: nodes.ask("OBJECT", "FREQ", other) > before, "it is touched")
-        assert settled_frequency(nodes, key) == before
+        assert frequency_of(nodes, key) == before
 
 
 RULES = {

@@ -26,6 +26,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, islice, repeat
 from math import isqrt
+from threading import Lock
 from typing import Final
 from zlib import crc32
 
@@ -92,6 +93,8 @@ class KeyAccessTracker:
         self._pending: _KeysByDatabase = defaultdict(self._new_key_set)
         self._closed: _KeysByDatabase = defaultdict(self._new_key_set)
         self._closed_ms = 0
+        # Held while ``flush`` moves accesses, which are then in two places. Only ``frequency`` waits.
+        self._moving = Lock()
 
     def invalidate(self) -> None:
         """Stop relying on the accesses that were recorded so far."""
@@ -146,11 +149,12 @@ class KeyAccessTracker:
                 used.update(zip(fingerprints, [*keys.values()], strict=False))
             else:
                 used.update(dict.fromkeys(fingerprints, now_ms))
-        self.merge_recent(used)
-        self._closed = defaultdict(self._new_key_set)
-        if self._should_merge_pending(now_ms):
-            self._closed, self._pending = self._pending, self._closed
-            self._closed_ms = now_ms
+        with self._moving:
+            self.merge_recent(used)
+            self._closed = defaultdict(self._new_key_set)
+            if self._should_merge_pending(now_ms):
+                self._closed, self._pending = self._pending, self._closed
+                self._closed_ms = now_ms
         size = min(
             max(FINGERPRINTS_MIN, keys_count),
             self.bytes_max // (_GENERATION_SHARE * _FINGERPRINT_BYTES),
@@ -305,7 +309,8 @@ class KeyAccessTracker:
             )
         # Redis' counter goes up with a chance of 1 / (10 * steps + 1). So n steps take 5n² - 4n uses.
         # The first one has made the key.
-        flushed_count = self._weighted_access_count(crc32(key, database)) // 2
-        uses = max(0, flushed_count + self._unflushed_access_count(database, key) - 1)
+        with self._moving:
+            flushed_count = self._weighted_access_count(crc32(key, database)) // 2
+            uses = max(0, flushed_count + self._unflushed_access_count(database, key) - 1)
         steps = (4 + isqrt(16 + 2 * _LFU_LOG_FACTOR * uses)) // _LFU_LOG_FACTOR
         return min(_FREQUENCY_MIN + steps, _FREQUENCY_MAX)

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import threading
 import tracemalloc
 from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from itertools import chain
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import patch
+from unittest.mock import MagicMock, patch
 from zlib import crc32
 
 import pytest
@@ -218,6 +220,33 @@ def test_frequency_grows_as_in_redis(uses_count: int, frequency: int) -> None:
     node.uses.record(0, [b"k"] * uses_count)
 
     assert node.uses.frequency(0, b"k") == frequency
+
+
+def test_frequency_that_is_asked_during_a_flush_counts_each_access_once() -> None:
+    node = Node(counts=True)
+    lock, merge, has_asked = node.uses._moving, node.uses.merge_recent, threading.Event()
+    answers = []
+
+    def acquire() -> None:
+        if lock.locked():
+            has_asked.set()  # and waits for the flush
+        lock.acquire()
+
+    def merge_and_ask(used: dict[int, int]) -> None:
+        merge(used)
+        if used:
+            answers.append(reader.submit(node.uses.frequency, 0, b"k"))
+            answers[0].add_done_callback(lambda _: has_asked.set())
+            has_asked.wait()
+
+    observed = MagicMock(__enter__=lambda _: acquire(), __exit__=lambda *_: lock.release())
+    with (
+        ThreadPoolExecutor(1) as reader,
+        patch.multiple(node.uses, merge_recent=merge_and_ask, _moving=observed),
+    ):
+        node.use(b"k")
+
+    assert answers[0].result() == 5
 
 
 def test_uses_that_are_counted_when_there_were_many_since_then_fade(

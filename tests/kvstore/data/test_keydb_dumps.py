@@ -1,0 +1,50 @@
+"""RESTORE takes KeyDB's dumps. No store applies one with its stamp, so these show that none is logged."""
+
+import pytest
+import redis
+
+from kvstore.data.dump import encode_dump, with_trailer
+from kvstore.version import PROGRAM
+from tests.support.prompt_node import agree_on, client_of
+
+STAMP = b"\xfa\x0bmvcc-tstamp\x1418446744073709551615"
+DUMP = with_trailer(b"\x00\x05hello" + STAMP)
+CALL = "return redis.call(unpack(ARGV))"
+
+
+@pytest.fixture
+def r(server, node):
+    agree_on(node.store, PROGRAM.level)
+    with client_of(server) as client:
+        yield client
+
+
+@pytest.mark.parametrize("name", ["RESTORE", "restore-asking"])
+@pytest.mark.parametrize("way", ["alone", "pipeline", "MULTI", "queued MULTI", "session", "script"])
+def test_dump_of_keydb_is_restored(r, name, way):
+    command = name, "k", 0, DUMP
+
+    if way in ("pipeline", "MULTI"):
+        r.pipeline(way == "MULTI").set("a", 1).execute_command(*command).execute()
+    elif way == "queued MULTI":
+        for each in ("MULTI",), (name, "bad", 0, with_trailer(STAMP)), command, ("EXEC",):
+            r.execute_command(*each)
+    elif way == "session":
+        r.execute_command("SESSION", "DO", r.execute_command("SESSION", "OPEN"), 1, 1, *command)
+    elif way == "script":
+        r.eval(CALL, 0, *command)
+    else:
+        r.execute_command(*command)
+
+    assert r.get("k") == "hello"
+
+
+def test_value_that_ends_like_a_stamp_is_whole(r):
+    r.restore("k", 0, encode_dump(STAMP))
+
+    assert r.strlen("k") == len(STAMP)
+
+
+def test_script_gets_no_new_checksum_for_a_damaged_dump(r):
+    with pytest.raises(redis.ResponseError, match="checksum"):
+        r.eval(CALL, 0, "RESTORE", "k", 0, DUMP.replace(b"hello", b"jello"))
