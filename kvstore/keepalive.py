@@ -42,9 +42,9 @@ class _TcpInfo(NamedTuple):
 
 
 def _read_tcp_info(sock: socket.socket) -> _TcpInfo:
-    """All zeros for a Unix socket, and on other systems."""
+    """All zeros for a Unix socket, on other systems, and if the answer is short, as QEMU's is."""
     if sys.platform == "linux" and hasattr(socket, "TCP_INFO"):
-        with suppress(OSError):
+        with suppress(OSError, struct.error):
             info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
             return _TcpInfo._make(_TCP_INFO.unpack(info))
     return _TcpInfo()
@@ -57,9 +57,7 @@ def keep_alive(sock: socket.socket, timeout_s: int) -> None:
 
 def probe_often(sock: socket.socket, timeout_s: int) -> None:
     """Like ``keep_alive``, but probe each second while the connection is idle (rule 2)."""
-    if hasattr(socket, "TCP_USER_TIMEOUT"):  # which replaces the count of probes
-        with suppress(OSError):
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 1000 * timeout_s)
+    if _set_user_timeout(sock, timeout_s):  # which replaces the count of probes
         _set_probes(sock, PROBE_INTERVAL_S, PROBE_INTERVAL_S, _PROBES_MAX)
     else:
         interval_s = math.ceil(timeout_s / _PROBES_MAX)
@@ -68,14 +66,22 @@ def probe_often(sock: socket.socket, timeout_s: int) -> None:
 
 def probe_seldom(sock: socket.socket, timeout_s: int) -> None:
     """Undo ``probe_often`` for a subscriber: to TCP_USER_TIMEOUT, a slow reader is silent too."""
-    if hasattr(socket, "TCP_USER_TIMEOUT"):
-        with suppress(OSError):
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 0)
+    _set_user_timeout(sock, 0)
     keep_alive(sock, timeout_s)
 
 
+def _set_user_timeout(sock: socket.socket, timeout_s: int) -> bool:
+    """Returns whether the kernel has taken the option."""
+    if hasattr(socket, "TCP_USER_TIMEOUT"):
+        with suppress(OSError):
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 1000 * timeout_s)
+            return True
+    return False
+
+
 def _set_probes(sock: socket.socket, idle_s: int, interval_s: int, count: int) -> None:
-    with suppress(OSError):  # it is closed, or a Unix socket
+    # After a refusal the rest is left out: a short interval with the default count would end too soon.
+    with suppress(OSError):
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, count)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, interval_s)
         sock.setsockopt(socket.IPPROTO_TCP, _KEEP_IDLE, idle_s)
@@ -95,8 +101,19 @@ def is_silent(sock: socket.socket) -> bool:
     """Whether a host that is probed often has stopped answering, for now or for good."""
     info = _read_tcp_info(sock)
     # Linux counts probes in one byte, which wraps around.
-    has_wrapped = min(info.acknowledgment_ms, info.data_ms) > 250 * 1000 * PROBE_INTERVAL_S
-    return has_wrapped or info.retransmissions + info.probes >= SILENT_PROBES_MIN
+    may_have_wrapped = min(info.acknowledgment_ms, info.data_ms) > 250 * 1000 * PROBE_INTERVAL_S
+    if may_have_wrapped and _is_probed_often(sock):
+        return True
+    return info.retransmissions + info.probes >= SILENT_PROBES_MIN
+
+
+def _is_probed_often(sock: socket.socket) -> bool:
+    """False if the kernel has refused the probes. Then a healthy host sends nothing either."""
+    try:
+        is_on = bool(sock.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE))
+        return is_on and sock.getsockopt(socket.IPPROTO_TCP, _KEEP_IDLE) == PROBE_INTERVAL_S
+    except OSError:
+        return False
 
 
 def has_timed_out(sock: socket.socket) -> bool:

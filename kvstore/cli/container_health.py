@@ -77,13 +77,21 @@ def _shown(reply: bytes) -> str:
     return reply.decode(errors="replace").strip() or "the connection was closed"
 
 
+def _mount_namespace(pid: int | str) -> Path | None:
+    """None if the kernel does not tell."""
+    try:
+        return Path(f"/proc/{pid}/ns/mnt").readlink()
+    except OSError:
+        return None
+
+
 def container_problem() -> str:
     """Check the oldest node or proxy of this container. Raises OSError or ConfigError."""
-    mounts = Path("/proc/self/ns/mnt").readlink()
+    mounts = _mount_namespace("self")
     for process in psutil.process_iter():
         argv, environ, directory = [], {}, ""
         with suppress(psutil.Error, OSError):
-            if Path(f"/proc/{process.pid}/ns/mnt").readlink() == mounts:  # a pod may share its pids
+            if _mount_namespace(process.pid) == mounts:  # a pod may share its pids
                 argv, environ, directory = process.cmdline(), process.environ(), process.cwd()
         program = Path(argv[1]).name if len(argv) > 1 and "python" in argv[0] else ""
         if program in ("kv-store-server", "kv-proxy"):

@@ -5,18 +5,18 @@
 
 from __future__ import annotations
 
-import contextlib
 import errno
 import fcntl
 import math
 import select
 import socket
 import struct
+import sys
 import termios
 import time
 
 from kvstore.keepalive import unanswered_count
-from raft.transport.sockets import ESTABLISHED, TCP_INFO, is_closed_by_peer
+from raft.transport.sockets import ESTABLISHED, TCP_INFO, is_closed_by_peer, set_option, tcp_state
 from raft.transport.tls import TlsSocket
 from raft.util.clock import RealDeadline
 from raft.util.libc import DONT_WAIT, IS_LINUX, send_nonblocking_macos
@@ -48,19 +48,14 @@ def sleep_unless_disconnected(sock: socket.socket, duration_s: float) -> bool:
         watch.register(sock, 0)  # hangups are always reported
         return not watch.poll(duration_s * 1000)
     time.sleep(duration_s)
-    if sock.family == socket.AF_UNIX:
+    if sock.family == socket.AF_UNIX or (state := tcp_state(sock)) is None:
         return not is_closed_by_peer(sock)
-    try:
-        state = sock.getsockopt(socket.IPPROTO_TCP, TCP_INFO, 1)[0]
-    except OSError:
-        return False
     return state in (ESTABLISHED, _CLOSE_WAIT)
 
 
 def reset_on_close(sock: socket.socket) -> None:
     """Make ``close`` discard the output that has not arrived, instead of delivering it later."""
-    with contextlib.suppress(OSError):
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    set_option(sock, socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
 
 
 # ---- Whether a reply has arrived. ``later_bytes`` of other output have followed it ---------------
@@ -69,7 +64,7 @@ def reset_on_close(sock: socket.socket) -> None:
 def has_arrived(sock: socket.socket, later_bytes: int) -> bool:
     """Whether the client's host has acknowledged a reply. On a Unix socket: the client has read it.
 
-    Where the later output hides that, the answer is yes.
+    Where the later output hides that, or the kernel does not tell, the answer is yes.
     """
     try:
         if _unacked_bytes(sock) > _later_bytes_in_kernel(sock, later_bytes):
@@ -91,10 +86,7 @@ def await_arrival(sock: socket.socket, later_bytes: int) -> bool:
         while sock.family != socket.AF_UNIX and not has_arrived(sock, later_bytes):
             if (unacked_bytes := _unacked_bytes(sock)) < least_bytes:
                 least_bytes, deadline = unacked_bytes, RealDeadline(FINAL_ACK_WAIT_S)
-            if (
-                sock.getsockopt(socket.IPPROTO_TCP, TCP_INFO, 1)[0] == _CLOSED
-                or not deadline.left_s
-            ):
+            if tcp_state(sock) == _CLOSED or not deadline.left_s:
                 break
             time.sleep(_FINAL_ACK_POLL_S)
         return sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) == errno.ECONNRESET
@@ -127,12 +119,25 @@ def _unacked_bytes(sock: socket.socket) -> int:
         return _ioctl(sock, termios.TIOCOUTQ)
     if sock.family == socket.AF_UNIX:
         return 0  # macOS does not tell
-    info = sock.getsockopt(socket.IPPROTO_TCP, TCP_INFO, _UNACKED_OFFSET + 4)
-    return int(struct.unpack_from("I", info, _UNACKED_OFFSET)[0])
+    try:
+        info = sock.getsockopt(socket.IPPROTO_TCP, TCP_INFO, _UNACKED_OFFSET + 4)
+        return int.from_bytes(info[_UNACKED_OFFSET:], sys.byteorder)
+    except OSError as error:
+        return _zero_unless_closed(error)
 
 
 def _ioctl(sock: socket.socket, request: int) -> int:
-    return int(struct.unpack("i", fcntl.ioctl(sock, request, bytes(4)))[0])
+    try:
+        return int.from_bytes(fcntl.ioctl(sock, request, bytes(4)), sys.byteorder)
+    except OSError as error:
+        return _zero_unless_closed(error)
+
+
+def _zero_unless_closed(error: OSError) -> int:
+    """The count of a kernel that does not tell. Any other would have each job delivered again."""
+    if error.errno == errno.EBADF:
+        raise error
+    return 0
 
 
 # ---- Sending and receiving ---------------------------------------------------------------------

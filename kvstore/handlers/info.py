@@ -485,13 +485,13 @@ def _main_thread_cpu(thread_id: int | None) -> Section:
     """Return the event loop thread's CPU time. Linux only."""
     try:
         text = read_proc_file(f"/proc/self/task/{thread_id}/stat")
-    except OSError:
+        # See proc(5): these are the 14th and 15th field. The name in parentheses may hold spaces.
+        user, system = map(int, text.rpartition(b")")[2].split()[11:13])
+    except (OSError, ValueError):
         return {}
-    # See proc(5): these are the 14th and 15th field. The name in parentheses may hold spaces.
-    user, system = text.rpartition(b")")[2].split()[11:13]
     return {
-        "used_cpu_sys_main_thread": int(system) / _CLOCK_TICKS_PER_S,
-        "used_cpu_user_main_thread": int(user) / _CLOCK_TICKS_PER_S,
+        "used_cpu_sys_main_thread": system / _CLOCK_TICKS_PER_S,
+        "used_cpu_user_main_thread": user / _CLOCK_TICKS_PER_S,
     }
 
 

@@ -296,7 +296,7 @@ def process_start_time(process: psutil.Process) -> dict[str, object]:
         # Count from behind field 2, the name, which may hold blanks and parentheses.
         fields = (PROC / str(process.pid) / "stat").read_bytes().rpartition(b")")[2].split()
         return {"boot_id": boot_id, "start_ticks": int(fields[22 - 3])}
-    except OSError:
+    except (OSError, IndexError):
         return {"create_time": process.create_time()}  # there is no /proc, as on macOS
 
 

@@ -122,7 +122,8 @@ def _process_listening_on(port: int) -> tuple[int, Sequence[str], str] | None:
         import psutil  # the server also runs without it
     except ImportError:
         return None
-    with suppress(psutil.Error):  # macOS shows connections to root only
+    # macOS shows connections to root only. psutil raises the others if /proc is missing or short.
+    with suppress(psutil.Error, OSError, RuntimeError):
         for connection in psutil.net_connections(kind="tcp"):
             listens = connection.status == psutil.CONN_LISTEN
             if listens and connection.pid and connection.laddr and connection.laddr[1] == port:

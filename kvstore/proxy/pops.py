@@ -63,7 +63,7 @@ def unacknowledged_bytes(sock: Any, error: BaseException | None = None) -> int:
         return int(isinstance(error, ConnectionResetError))
     if isinstance(error, ConnectionResetError) and not unanswered_count(sock):
         return 0  # its acknowledgment may only have been delayed
-    with suppress(OSError, ValueError):
+    with suppress(OSError, ValueError, struct.error):
         if sys.platform == "darwin":
             return int(sock.getsockopt(socket.SOL_SOCKET, _SO_NWRITE))
         return int(struct.unpack("i", fcntl.ioctl(sock.fileno(), termios.TIOCOUTQ, bytes(4)))[0])

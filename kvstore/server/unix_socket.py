@@ -51,6 +51,16 @@ class UnixSocketListener(ExtraListener):
         super().server_close()
 
 
+def _lock_if_possible(directory: int) -> None:
+    """Raises BlockingIOError if another process has the lock."""
+    try:
+        fcntl.flock(directory, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        raise
+    except OSError:
+        pass  # some file systems, such as NFS, can't lock a directory
+
+
 def listen_at(path: Path, mode: int = SOCKET_MODE, group: str = "") -> socket.socket:
     """Return a Unix socket that listens on ``path``. Raises AddressError."""
     directory = None
@@ -59,7 +69,7 @@ def listen_at(path: Path, mode: int = SOCKET_MODE, group: str = "") -> socket.so
         directory = os.open(path.parent, os.O_RDONLY)
         # Otherwise two nodes starting together could both find a stale file, and one would remove
         # the other's new socket.
-        fcntl.flock(directory, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        _lock_if_possible(directory)
         _remove_stale_socket(path)
         sock.bind(str(path))
         if group:

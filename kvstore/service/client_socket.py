@@ -13,7 +13,13 @@ from kvstore.feeds.client_sockets import sleep_unless_disconnected
 from kvstore.settings.address import Address
 from raft.transport.event_loop import EventLoop
 from raft.transport.poll import HANGUP
-from raft.transport.sockets import has_hung_up, is_closed_by_peer, plain_host, shutdown_socket
+from raft.transport.sockets import (
+    has_hung_up,
+    is_closed_by_peer,
+    plain_host,
+    set_option,
+    shutdown_socket,
+)
 from raft.transport.tls import TlsSocket
 
 log = logging.getLogger(__name__)
@@ -85,9 +91,9 @@ class ClientSocket:
     # ---- Connection status ----
 
     def configure(self, timeout_s: int) -> None:
-        """Send without delay, and give up on a host that is silent for this long. Raises OSError."""
+        """Send without delay, and give up on a host that is silent for this long."""
         if not self.is_unix_socket:
-            self.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            set_option(self.sock, socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             keepalive.keep_alive(self.sock, timeout_s)
 
     def disconnect(self, reason: str, *, on_purpose: bool = True) -> None:

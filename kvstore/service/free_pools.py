@@ -46,7 +46,7 @@ class FreePools:
 
     def take_batch(self) -> bool:
         """Take some unused pools, and return their memory. False if there are no more."""
-        if not IS_SUPPORTED:
+        if not (IS_SUPPORTED and _has_calls()):
             return False
         allocate, free, advise = _functions()
         with self._lock:
@@ -113,6 +113,17 @@ def _find_whole_pools(blocks: Iterable[int]) -> set[int]:
     """The addresses of the pools that consist of these blocks."""
     counts = Counter(each - each % POOL_BYTES for each in blocks if each % POOL_BYTES in _OFFSETS)
     return {pool for pool, count in counts.items() if count == len(_OFFSETS)}
+
+
+@cache
+def _has_calls() -> bool:
+    """A static Python exports no functions, and a sandbox may not count a thread's page faults."""
+    try:
+        _functions()
+        _watch_for_new_arena()
+    except (AttributeError, OSError, ValueError):
+        return False
+    return True
 
 
 @cache

@@ -25,10 +25,13 @@ def resident_bytes() -> int:
     """Return the process's resident set size."""
     try:
         _, pages, *_ = read_proc_file("/proc/self/statm").split()
-    except OSError:  # out of file descriptors, or macOS: use the peak instead
+        return int(pages) * _PAGE_BYTES
+    except (
+        OSError,
+        ValueError,
+    ):  # out of file descriptors, or no usable /proc: use the peak instead
         size = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
         return size << 10 if IS_LINUX else size
-    return int(pages) * _PAGE_BYTES
 
 
 def read_proc_file(path: str) -> bytes:

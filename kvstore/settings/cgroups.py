@@ -16,10 +16,12 @@ def cgroup_directories(controller: str, membership: Path, mount_point: Path) -> 
     Some may not exist: a container can see the host's name for its cgroup, which is mounted as the root.
     """
     try:
-        lines = membership.read_text(encoding="utf-8").splitlines()
+        lines = membership.read_text(encoding="utf-8", errors="surrogateescape").splitlines()
     except OSError:
         return
     for line in lines:
+        if line.count(":") < 2:
+            continue
         _, controllers, name = line.split(":", 2)
         if controllers == "":  # v2
             root = mount_point

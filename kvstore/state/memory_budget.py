@@ -141,7 +141,7 @@ def memory_warnings(memory_bytes_max: int, host_bytes: int) -> Iterator[str]:
             f"--max-memory {_mib(memory_bytes_max)} limits {covers}: the process needs about "
             f"{_mib(more_bytes)} more"
         )
-    if (needed := peak_bytes(memory_bytes_max)) > host_bytes:
+    if (needed := peak_bytes(memory_bytes_max)) > host_bytes > 0:
         yield (
             f"with --max-memory {_mib(memory_bytes_max)}, a node can need up to {_mib(needed)} under "
             f"load. The system allows only {_mib(host_bytes)}, and may then kill the node"
@@ -153,15 +153,15 @@ def _mib(size_bytes: int) -> str:
 
 
 def physical_memory_bytes() -> int:
-    """The memory of the machine."""
-    try:
-        return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGESIZE")
-    except ValueError:  # many a Python for macOS does not know the first name
-        size, its_bytes = ctypes.c_uint64(), ctypes.c_size_t(8)
+    """The memory of the machine; 0 if the system does not tell."""
+    with suppress(OSError, ValueError):  # many a Python for macOS does not know the first name
+        return max(0, os.sysconf("SC_PHYS_PAGES")) * os.sysconf("SC_PAGESIZE")
+    size, its_bytes = ctypes.c_uint64(), ctypes.c_size_t(8)
+    with suppress(OSError, AttributeError):
         _libc().sysctlbyname(
             b"hw.memsize", ctypes.byref(size), ctypes.byref(its_bytes), None, ctypes.c_size_t(0)
         )
-        return size.value
+    return size.value
 
 
 def process_memory_limit_bytes(
@@ -173,7 +173,7 @@ def process_memory_limit_bytes(
         for directory in cgroups.cgroup_directories("memory", own_groups, groups)
         for name in ("memory.max", "memory.limit_in_bytes")  # cgroup v2, v1
     )
-    return min([physical_memory_bytes(), *(limit for limit in limits if limit is not None)])
+    return min(filter(None, (physical_memory_bytes(), *limits)), default=0)
 
 
 def use_one_malloc_arena() -> None:

@@ -72,6 +72,7 @@ class Relays:
     def _forward(self, source: socket.socket, target: socket.socket, ends: set[str]) -> None:
         with suppress(OSError):
             target.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        with suppress(OSError):
             while data := source.recv(RECEIVE_BYTES):
                 self._await_link(ends)
                 target.sendall(data)

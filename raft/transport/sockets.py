@@ -29,6 +29,23 @@ TCP_INFO, ESTABLISHED = (socket.TCP_INFO, 1) if IS_LINUX else (0x106, 4)
 KEEP_IDLE = socket.TCP_KEEPIDLE if IS_LINUX else 0x10  # TCP_KEEPALIVE of macOS
 _DROP_TIME = 0x80  # TCP_RXT_CONNDROPTIME of macOS: TCP_USER_TIMEOUT in seconds
 
+# ---- What a kernel may not offer ---------------------------------------------------------------
+
+
+def set_option(sock: socket.socket, level: int, option: int, value: int | bytes) -> None:
+    """Set a socket option if the kernel has it. Emulators and sandboxes lack some."""
+    with contextlib.suppress(OSError):
+        sock.setsockopt(level, option, value)
+
+
+def tcp_state(sock: socket.socket) -> int | None:
+    """The state of a TCP connection; None if the kernel does not tell."""
+    try:
+        return sock.getsockopt(socket.IPPROTO_TCP, TCP_INFO, 1)[0]
+    except (OSError, IndexError):
+        return None
+
+
 # ---- Listening ---------------------------------------------------------------------------------
 
 
@@ -81,11 +98,10 @@ def bind(host: str, port: int) -> socket.socket:
     family, _, _, _, address = min(found, key=lambda each: each[0] != socket.AF_INET)
     sock = socket.socket(family, socket.SOCK_STREAM)
     try:
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        set_option(sock, socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         if family == socket.AF_INET6:
             # "::" then takes IPv4 connections as well, on hosts that can do that.
-            with contextlib.suppress(OSError):
-                sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
+            set_option(sock, socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
         sock.bind(address)
     except OSError as error:
         sock.close()
@@ -127,7 +143,7 @@ def dial(address: tuple[str, int], timeout_s: float) -> socket.socket:
     Else the system holds back a second small message until the first is confirmed: for 40 ms.
     """
     sock = socket.create_connection(address, timeout_s)
-    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    set_option(sock, socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     return sock
 
 
@@ -153,20 +169,20 @@ def configure_socket(sock: socket.socket, silence_s: float) -> None:
     """
     if sock.family == socket.AF_UNIX:
         return  # nothing is delayed there, and the other side's end is always noticed
-    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    set_option(sock, socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     # TCP retransmits at growing intervals, up to two minutes. After a partition the connection
     # would stay mute long after the network has healed, so drop it and dial again.
     if hasattr(socket, "TCP_USER_TIMEOUT"):
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(silence_s * 1000))
+        set_option(sock, socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(silence_s * 1000))
     elif not IS_LINUX:
-        sock.setsockopt(socket.IPPROTO_TCP, _DROP_TIME, math.ceil(silence_s))
+        set_option(sock, socket.IPPROTO_TCP, _DROP_TIME, math.ceil(silence_s))
     # A machine that loses power closes nothing, and neither does a router that forgets a
     # connection. If we send nothing ourselves, only keepalive shows that the other side is gone.
-    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    set_option(sock, socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     interval_s = max(1, int(silence_s / 5))
-    sock.setsockopt(socket.IPPROTO_TCP, KEEP_IDLE, 2 * interval_s)
-    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, interval_s)
-    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 3)
+    set_option(sock, socket.IPPROTO_TCP, KEEP_IDLE, 2 * interval_s)
+    set_option(sock, socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, interval_s)
+    set_option(sock, socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 3)
 
 
 def refuse_self_connection(sock: socket.socket) -> None:
@@ -198,8 +214,8 @@ def is_at_eof(sock: socket.socket) -> bool:
 def is_closed_by_peer(sock: socket.socket) -> bool:
     """Whether the other side has closed its direction, or all of the connection.
 
-    Unlike a poll, this is not misled by what this side has shut down. On a Unix socket only the end
-    of both directions is seen.
+    Unlike a poll, this is not misled by what this side has shut down, provided that the kernel tells
+    the TCP state. On a Unix socket only the end of both directions is seen.
     """
     try:
         if sock.family == socket.AF_UNIX:
@@ -207,7 +223,9 @@ def is_closed_by_peer(sock: socket.socket) -> bool:
             # macOS tells of the end only if it is asked for something.
             watch.register(sock, select.POLLOUT)
             return any(events & (select.POLLHUP | select.POLLERR) for _, events in watch.poll(0))
-        return sock.getsockopt(socket.IPPROTO_TCP, TCP_INFO, 1)[0] != ESTABLISHED
+        if (state := tcp_state(sock)) is not None:
+            return state != ESTABLISHED
+        return has_hung_up(sock) if IS_LINUX else is_at_eof(sock)
     except (OSError, ValueError):
         return True
 

@@ -136,7 +136,7 @@ def write_back(fd: int, step_bytes: int) -> None:
     for offset in range(0, os.fstat(fd).st_size, step_bytes):
         if call(fd, offset, step_bytes, _SYNC_FILE_RANGE_WRITE_AND_WAIT) < 0:
             code = ctypes.get_errno()
-            if code in (errno.ENOSYS, errno.EPERM, errno.EINVAL, errno.EOPNOTSUPP):
+            if code in (errno.ENOSYS, errno.EPERM, errno.EACCES, errno.EINVAL, errno.EOPNOTSUPP):
                 return
             raise OSError(code, os.strerror(code))
 
