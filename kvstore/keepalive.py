@@ -5,6 +5,8 @@ Rule 1: as with Redis, a client is gone when it closes, or when its host answers
 is never gone, however slowly its program reads.
 Rule 2: the host of a blocked client is probed each second. While it is *silent* it gets no job, but
 it keeps its connection: its machine may only be paused.
+Rule 3: a job that is on its way does not wait for rule 1. If the host takes none of it for
+POP_TIMEOUT_S, the job returns, and the connection is reset so that it can't arrive after all.
 
 A machine that reboots closes no connection, and neither does a NAT that forgets one. The next packet
 is answered with a reset, which does not tell whether that packet was read. So it has to be a probe,
@@ -20,14 +22,34 @@ import sys
 from contextlib import suppress
 from typing import Final, NamedTuple
 
+from kvstore.protocol.timeouts import POP_TIMEOUT_S
+
 KEEPALIVE_S: Final = 300  # Redis' default
 PROBE_INTERVAL_S: Final = 1  # the least that the kernel takes
 SILENT_PROBES_MIN: Final = 2  # the answer to one may be on its way
 PROMPT_S: Final = 0.1  # a client that closes sooner after its request has not timed out
+POP_OVERDUE: Final = f"its host has not acknowledged a popped element for {POP_TIMEOUT_S} s"
 _PROBES_MAX: Final = 120  # Linux takes 127 at most
 _KEEP_IDLE: Final = getattr(socket, "TCP_KEEPIDLE", 0x10)  # macOS calls it TCP_KEEPALIVE
 _TCP_INFO: Final = struct.Struct("=BxBB40xI4xII")  # see tcp_info in linux/tcp.h
 _CLOSE, _CLOSE_WAIT = 7, 8  # the states after a reset, and after a FIN
+
+
+class PopTimer:
+    """The timeout of one popped element on its way (rule 3). A slow transfer never reaches it."""
+
+    __slots__ = ("_left_bytes", "_progress_s", "sent_s")
+
+    def __init__(self, sent_s: float) -> None:
+        self.sent_s = self._progress_s = sent_s
+        self._left_bytes = 0.0
+
+    def is_overdue(self, left_bytes: float, now_s: float) -> bool:
+        """Call this periodically, with the bytes that have yet to reach the host."""
+        if left_bytes < self._left_bytes:
+            self._progress_s = now_s
+        self._left_bytes = left_bytes
+        return now_s >= self._progress_s + POP_TIMEOUT_S
 
 
 class _TcpInfo(NamedTuple):

@@ -30,11 +30,11 @@ from kvstore.failover.nodes import Cluster, Node
 from kvstore.failover.outage import Deadline, Outage
 from kvstore.failover.session import Session
 from kvstore.failover.silence import Silence
+from kvstore.protocol.timeouts import FAILOVER_TIMEOUT_S
 
 # Waits for the given seconds at most, or raises an error that stands for a SilenceError.
 Reader = Callable[[float], Awaitable[Any]]
 
-FAILOVER_TIMEOUT_S: Final = 30.0
 TIMEOUT_MIN_S: Final = 0.001  # 0 would make a socket non-blocking
 _POLLS_PER_TIMEOUT: Final = 10  # while the detector's answer is due
 

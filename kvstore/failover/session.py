@@ -181,6 +181,11 @@ class Session:
         return is_pop and not self.state.transaction
 
     @property
+    def is_acknowledging(self) -> bool:
+        """Whether it holds an element whose ONCE ACK may or may not have been applied."""
+        return bool(self.in_flight) and self.in_flight[0][0] == ACK
+
+    @property
     def _is_fencing(self) -> bool:
         """Whether the request in flight is the session's own, and none of the caller's."""
         return bool(self.in_flight) and self.in_flight[0][0] == FENCE

@@ -16,14 +16,12 @@ import termios
 import time
 
 from kvstore.keepalive import unanswered_count
+from kvstore.protocol.timeouts import FINAL_ACK_WAIT_S
 from raft.transport.sockets import ESTABLISHED, TCP_INFO, is_closed_by_peer, set_option, tcp_state
 from raft.transport.tls import TlsSocket
 from raft.util.clock import RealDeadline
 from raft.util.libc import DONT_WAIT, IS_LINUX, send_nonblocking_macos
 
-# How long a closing connection waits for a TCP acknowledgment: a round trip, the receiver's delay of
-# up to 0.5 s (RFC 1122), and a retransmission.
-FINAL_ACK_WAIT_S = 2.0
 _FINAL_ACK_POLL_S = 0.01
 _TLS_EXPANSION_MAX = 32  # of the shortest reply, in a record of its own
 _SIOCOUTQNSD = 0x894B  # on Linux: how many bytes were never transmitted
@@ -61,15 +59,20 @@ def reset_on_close(sock: socket.socket) -> None:
 # ---- Whether a reply has arrived. ``later_bytes`` of other output have followed it ---------------
 
 
+def bytes_in_transit(sock: socket.socket, later_bytes: int) -> float:
+    """How much has certainly not arrived, up to the end of a reply. Infinite if the socket is closed."""
+    try:
+        return max(0, _unacked_bytes(sock) - _later_bytes_in_kernel(sock, later_bytes))
+    except (OSError, ValueError):
+        return math.inf
+
+
 def has_arrived(sock: socket.socket, later_bytes: int) -> bool:
     """Whether the client's host has acknowledged a reply. On a Unix socket: the client has read it.
 
     Where the later output hides that, or the kernel does not tell, the answer is yes.
     """
-    try:
-        if _unacked_bytes(sock) > _later_bytes_in_kernel(sock, later_bytes):
-            return False
-    except (OSError, ValueError):  # it is closed
+    if bytes_in_transit(sock, later_bytes):
         return False
     # Closing a Unix socket empties its queue too.
     return sock.family != socket.AF_UNIX or bool(later_bytes) or not is_closed_by_peer(sock)

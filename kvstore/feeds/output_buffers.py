@@ -247,7 +247,7 @@ class DuplexSocket:
         """
         self._sock = sock
         self._replies = replies
-        self._stall_s = stall_s
+        self.stall_s = stall_s
         self._may_receive = may_receive
         self._received: deque[bytes] = deque()
         self.received_bytes = 0  # of buffered requests
@@ -277,7 +277,7 @@ class DuplexSocket:
                 except BlockingIOError:
                     if self._poll():
                         progress_s = self._replies.clock.now_s()
-                    elif self._replies.clock.now_s() > progress_s + self._stall_s:
+                    elif self._replies.clock.now_s() > progress_s + self.stall_s:
                         raise
 
     def _poll(self) -> bool:

@@ -35,6 +35,7 @@ from kvstore.failover.commands import Request, may_block
 from kvstore.failover.session import Pop, is_lasting_write
 from kvstore.keepalive import (
     KEEPALIVE_S,
+    POP_OVERDUE,
     PROBE_INTERVAL_S,
     PROMPT_S,
     has_timed_out,
@@ -44,6 +45,7 @@ from kvstore.keepalive import (
     probe_seldom,
 )
 from kvstore.protocol.limits import SESSION_BATCH_FULL_BYTES, UNAUTHENTICATED_BYTES_MAX
+from kvstore.protocol.timeouts import STALL_S
 from kvstore.proxy.client_states import DRAINING, ENDING, FINISHED, OPEN, TRANSITIONS
 from kvstore.proxy.node_socket import limit_reads
 from kvstore.proxy.ordered_writer import OrderedWriter
@@ -56,11 +58,11 @@ from kvstore.proxy.upstream import Upstream
 
 INPUT_BYTES_MAX: Final = 128 * 1024  # that wait unparsed, unless it reads ahead
 READ_AHEAD_BYTES_MAX: Final = 128 * 1024 * 1024  # one client may take as much as it leaves free
-STALL_S: Final = 60.0
 DEAD_HOST_S: Final = 2 * KEEPALIVE_S
 LINGER_S: Final = 2.0  # for the last replies to be read, or the last requests to find a node
 PIPELINE_END_S: Final = 5.0  # for the rest of a pipeline to arrive, if the connection has to end
 _CHUNK_BYTES: Final = 64  # what a chunk of input, or a request, takes beside its data
+_POP_AT_EXIT: Final = "kv-proxy stops, and a popped element has not reached its host"
 _NAME: Final = itemgetter(0)  # of a request
 
 
@@ -453,6 +455,17 @@ class Client(asyncio.Protocol):
             if is_waiting and upstream.silent_s(time_s) >= limit_s:
                 self._finish()
         self._check_stall(time_s)
+        if self._deliveries:
+            self._check_deliveries(time_s)
+
+    def _check_deliveries(self, time_s: float) -> None:
+        """Reset the connection if an element does not arrive, which returns it to its queue."""
+        shared, undelivered_bytes = self._shared, self._undelivered_bytes()
+        if self._deliveries.is_overdue(undelivered_bytes, time_s, shared.exit_s):
+            self._log_close(_POP_AT_EXIT if shared.is_exiting else POP_OVERDUE)
+            self.abort()
+        elif self._socket.family != socket.AF_UNIX:  # where only the close tells what was read
+            self._deliveries.settle(undelivered_bytes)
 
     def _check_blocked_host(self, time_s: float) -> None:
         """Keep a worker out of its queue while its host is silent, so that others get the jobs."""
@@ -471,9 +484,7 @@ class Client(asyncio.Protocol):
         if not (self._state is FINISHED or self._is_output_full or self._scanner.has_rest):
             self._progress = None
         elif self._stalled_s(time_s) >= STALL_S and not self._is_slow_subscriber:
-            self._log_close(
-                f"it has stalled for {STALL_S:.0f} s in the middle of a request or a reply"
-            )
+            self._log_close(f"it has stalled for {STALL_S} s in the middle of a request or a reply")
             self.abort()
         elif self._state is FINISHED and self._stalled_s(time_s) >= LINGER_S:
             self._close_if_delivered()

@@ -20,9 +20,10 @@ from typing import Final
 from kvstore.failover.clock import now_s
 from kvstore.failover.delays import SILENCE_S_MIN
 from kvstore.failover.discovery import DiscoveringCluster
-from kvstore.failover.link import FAILOVER_TIMEOUT_S, FailoverOptions
+from kvstore.failover.link import FailoverOptions
 from kvstore.failover.nodes import shared_node
 from kvstore.log_limit import INTERVAL_S, LogLimit
+from kvstore.protocol.timeouts import FAILOVER_TIMEOUT_S
 from kvstore.proxy.health import HealthServer
 from kvstore.proxy.node_socket import Connector, TlsFiles
 from kvstore.proxy.server import ListenError, Proxy
@@ -203,6 +204,7 @@ async def _run(
 
     def on_signal() -> None:
         if stop.is_set():
+            proxy.hand_out_elements()
             os._exit(0)
         stop.set()
         notify("STOPPING=1")

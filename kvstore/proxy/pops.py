@@ -3,6 +3,8 @@
 Rule 1: an element goes back only if it was certainly not read. A reset alone does not prove that:
 some libraries close every connection with one.
 Rule 2: the node requeues an element by itself until ONCE ACK. After that it takes ONCE NACK.
+Rule 3: nobody sends that after the proxy's exit. So a stopping proxy returns what has not arrived,
+and hands out an element whose ONCE ACK no node answers, although that may deliver it twice.
 """
 
 from __future__ import annotations
@@ -20,13 +22,15 @@ from typing import Any, Final
 
 from kvstore.failover.clock import now_s
 from kvstore.failover.session import Pop
-from kvstore.keepalive import unanswered_count
+from kvstore.keepalive import PopTimer, unanswered_count
+from kvstore.protocol.timeouts import REQUEUE_S_MAX
 from kvstore.proxy.own_requests import ask
 from kvstore.proxy.shared import Shared
 
 log = logging.getLogger(__name__)
 
-REQUEUE_S_MAX: Final = 600.0  # then the cluster has dropped the session
+RETURN_S: Final = 2.0  # the end of a stop, for the elements that have not arrived to go back
+_ARRIVAL_S: Final = 0.5  # a host may delay its acknowledgment for so long (RFC 1122)
 _RETRY_S: Final = 1.0
 _SO_NWRITE: Final = 0x1024  # macOS
 
@@ -38,23 +42,31 @@ class Deliveries:
 
     def __init__(self) -> None:
         self.written_bytes = 0  # of all replies
-        self._pops: list[tuple[int, Pop]] = []  # with the offset at which each reply ends
+        self._pops: list[tuple[int, Pop, PopTimer]] = []  # with the offset of each reply's end
 
     def __bool__(self) -> bool:
         return bool(self._pops)
 
     def add(self, pop: Pop, end_bytes: int) -> None:
         """Record an element that ends at this offset of the next write."""
-        self._pops.append((self.written_bytes + end_bytes, pop))
+        self._pops.append((self.written_bytes + end_bytes, pop, PopTimer(now_s())))
 
     def settle(self, undelivered_bytes: int) -> None:
         """Forget the elements that have arrived, if at least this much of the output has not."""
         delivered_bytes = self.written_bytes - undelivered_bytes
         self._pops = [each for each in self._pops if each[0] > delivered_bytes]
 
+    def is_overdue(self, undelivered_bytes: int, time_s: float, exit_s: float) -> bool:
+        """Whether the oldest element that has not arrived must go back now."""
+        for end_bytes, _, timer in self._pops:
+            if (left_bytes := end_bytes - (self.written_bytes - undelivered_bytes)) > 0:
+                is_last_chance = time_s >= max(exit_s - RETURN_S, timer.sent_s + _ARRIVAL_S)
+                return is_last_chance or timer.is_overdue(left_bytes, time_s)
+        return False
+
     def take(self) -> list[Pop]:
         pops, self._pops = self._pops, []
-        return [pop for _, pop in pops]
+        return [pop for _, pop, _ in pops]
 
 
 def unacknowledged_bytes(sock: Any, error: BaseException | None = None) -> int:

@@ -22,8 +22,9 @@ from typing import Final, cast
 from kvstore.failover.clock import now_s
 from kvstore.failover.errors import TOO_MANY_CLIENTS, GaveUpError
 from kvstore.keepalive import has_timed_out
-from kvstore.proxy.client import Client
+from kvstore.proxy.client import PIPELINE_END_S, Client
 from kvstore.proxy.monitor import Monitor
+from kvstore.proxy.pops import RETURN_S
 from kvstore.proxy.reply_scanner import encode_error
 from kvstore.proxy.shared import BACKLOG, Shared
 from kvstore.proxy.watchdog import Watchdog
@@ -39,6 +40,9 @@ _RESERVED_FILES: Final = 64  # for listeners, probes, HTTP and the resolver
 _FILES_MAX: Final = 65_536
 _LAST_REPLIES_S: Final = 0.5  # the end of DRAIN_S, for the errors of unanswered requests
 _DRAIN_POLL_S: Final = 0.02
+
+# The steps of a stop: pipelines end, undelivered elements go back, and the rest gets errors.
+assert NEW_CLIENT_S + PIPELINE_END_S < DRAIN_S - RETURN_S < DRAIN_S - _LAST_REPLIES_S
 
 
 class ListenError(Exception):
@@ -124,7 +128,8 @@ class Proxy:
                 task.cancel()
 
     async def _drain(self) -> None:
-        until_s = now_s() + DRAIN_S - _LAST_REPLIES_S
+        self.shared.exit_s = now_s() + DRAIN_S
+        until_s = self.shared.exit_s - _LAST_REPLIES_S
         log.info("stopping clients=%d", len(self.clients))
         if self._has_successor and self.shared.is_ready:  # else new clients would be slow too
             await self._stop_slow_clients(until_s - 2 * NEW_CLIENT_S)
@@ -142,6 +147,13 @@ class Proxy:
         await self._stop_clients(_LAST_REPLIES_S)
         for client in [*self.clients]:
             client.abort()
+
+    def hand_out_elements(self) -> None:
+        """Before an immediate exit, give the workers the elements that only this process may have."""
+        self.shared.exit_s = now_s()
+        for client in [*self.clients]:
+            if client.upstream.session.is_acknowledging:
+                client.upstream.give_up(GaveUpError("kv-proxy is stopping"))
 
     async def _stop_slow_clients(self, until_s: float) -> None:
         """Stop the clients that are slow already, and serve all others meanwhile."""

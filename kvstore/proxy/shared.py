@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import socket
 from collections.abc import Callable, Coroutine, Iterator
 from dataclasses import dataclass, field
@@ -72,6 +73,7 @@ class Shared:
     connector: Connector
     counters: Counters = field(default_factory=Counters)
     is_ready: bool | None = None  # whether a node serves, once the ``Monitor`` has asked
+    exit_s: float = math.inf  # after SIGTERM, the time by which the process exits
     node: Node | None = None  # the last one that took a connection
     last_failure: LinkError | None = None  # of that node
     request_bytes_max: int = REQUEST_BYTES_MAX  # as that node has said
@@ -94,6 +96,10 @@ class Shared:
             for each in server.sockets:
                 with each.dup() as sock:  # asyncio's wrapper has no ``listen``
                     yield sock
+
+    @property
+    def is_exiting(self) -> bool:
+        return self.exit_s < math.inf
 
     def borrowed_login(self) -> list[bytes]:
         """The login of some connected client, if there is one. The proxy has none of its own."""

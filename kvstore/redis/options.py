@@ -12,8 +12,9 @@ from typing import Any, Final
 
 from redis.credentials import CredentialProvider
 
-from kvstore.failover.link import FAILOVER_TIMEOUT_S, FailoverOptions
+from kvstore.failover.link import FailoverOptions
 from kvstore.failover.nodes import parse_nodes, split_url
+from kvstore.protocol.timeouts import FAILOVER_TIMEOUT_S
 from kvstore.redis.urls import django_cache_nodes
 
 OWN_OPTIONS: Final[tuple[str, ...]] = (

@@ -10,17 +10,22 @@ from __future__ import annotations
 
 import logging
 import threading
+import time
 import weakref
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from contextvars import ContextVar
 from typing import Any, Final
 
-from redis import RedisError, ResponseError
+from redis import RedisError, ResponseError, exceptions
 
+from kvstore.failover.clock import now_s
 from kvstore.failover.session import Pop
+from kvstore.protocol.timeouts import REQUEUE_S_MAX
 
 log = logging.getLogger(__name__)
+
+_RETRY_S: Final = 1.0
 
 
 class CallerPop(Pop):
@@ -57,7 +62,7 @@ def keep_popped(pop: Pop) -> None:
 def requeue(pops: Iterable[Pop], error: BaseException | None = None) -> None:
     """Requeue these elements in the background, so that the caller's exception is not delayed.
 
-    The thread is no daemon: a process that ends on the exception waits for it.
+    The thread is no daemon: a process that ends on the exception waits for its current attempt.
     """
     if isinstance(error, ResponseError):
         return  # as in redis-py, one command's error reply undoes no other command of a pipeline
@@ -71,13 +76,30 @@ def requeue(pops: Iterable[Pop], error: BaseException | None = None) -> None:
 
 
 def _send(pops: list[CallerPop]) -> None:
+    """An outage may outlast ``failover_timeout``. Go on trying, unless the process waits to exit."""
+    until_s = now_s() + REQUEUE_S_MAX
     for pop in reversed(pops):  # each goes back to the front
-        connection = pop.make_connection()
-        try:
-            for request in (*pop.logins, pop.nack):
-                connection.send_packed_command([request])
-                connection.read_response()
-        except RedisError as error:
-            log.warning("the element of an interrupted blocking pop may be lost: %s", error)
-        finally:
-            connection.disconnect()
+        while (error := _try_nack(pop)) is not None:
+            has_time = now_s() < until_s and threading.main_thread().is_alive()
+            if not (has_time and _is_outage(error)):
+                log.warning("the element of an interrupted blocking pop may be lost: %s", error)
+                break
+            time.sleep(_RETRY_S)
+
+
+def _is_outage(error: RedisError) -> bool:
+    is_unreachable = isinstance(error, exceptions.ConnectionError | exceptions.TimeoutError)
+    return is_unreachable and not isinstance(error, exceptions.AuthenticationError)
+
+
+def _try_nack(pop: CallerPop) -> RedisError | None:
+    connection = pop.make_connection()
+    try:
+        for request in (*pop.logins, pop.nack):
+            connection.send_packed_command([request])
+            connection.read_response()
+    except RedisError as error:
+        return error
+    finally:
+        connection.disconnect()
+    return None

@@ -13,6 +13,7 @@ from typing import Final
 from kvstore.handlers.discovery_commands import SwitchMasterNotifier
 from kvstore.health.codes import Code
 from kvstore.protocol.arguments import printable
+from kvstore.protocol.timeouts import CLIENT_CHECK_INTERVAL_S
 from kvstore.server.connection import Connection
 from kvstore.server.connection_states import ConnectionState
 from kvstore.server.request_cost import COMMAND_S
@@ -24,7 +25,6 @@ from raft.status import NodeStatus
 from raft.util.fatal import FatalErrorGuard
 
 INTERVAL_S: Final = 0.1
-IDLE_CHECK_INTERVAL_S: Final = 1.0
 
 
 class ServerCron:
@@ -111,13 +111,14 @@ class ServerCron:
 
     def _close_idle_clients(self) -> None:
         limit_s, now_s = self._service.settings.idle_s_max, self._service.clock.now_s()
-        if now_s < self._idle_checked_s + IDLE_CHECK_INTERVAL_S:
+        if now_s < self._idle_checked_s + CLIENT_CHECK_INTERVAL_S:
             return
         self._idle_checked_s = now_s
         self._handshakes.disconnect_overdue(now_s)
         for connection in self._connections():
             idle_s = now_s - connection.client.last_request.at_s
             connection.disconnect_if_stalled(now_s)
+            connection.client.unacked_pops.requeue_if_overdue(now_s)
             if connection.state is ConnectionState.IDLE and 0 < limit_s < idle_s:
                 connection.client.socket.record_close("it was idle for the setting timeout")
                 connection.stop_reading()

@@ -26,6 +26,7 @@ from kvstore.errors import BadRequestError, ChangesGoneError
 from kvstore.feeds.message_backlog import LOG, MessageBacklog, Position, has_reached
 from kvstore.feeds.pubsub import Message, PubSub, Subscriber, Subscription, SubscriptionKind
 from kvstore.protocol.resp import OK_LINE
+from kvstore.protocol.timeouts import FAILOVER_TIMEOUT_S
 from kvstore.state.entry_payload import encode_payload
 from kvstore.state.state_machine import StoreMachine
 from kvstore.version import STOPPING_LEVEL
@@ -33,7 +34,7 @@ from raft.core.membership import MemberId
 from raft.node import RaftNode
 
 MARKER_MESSAGE: Final = b"MARKER"  # the app message's type
-BACKLOG_S: Final = 30.0  # as long as a client searches for a node by default
+BACKLOG_S: Final = FAILOVER_TIMEOUT_S  # as long as a client searches for a node by default
 CATCH_UP_S_MAX: Final = 2.0
 _CATCH_UP_POLL_S: Final = 0.005
 # Clients before 0.10.0 take this for an interrupted batch, and so for a failure of the connection.

@@ -7,8 +7,15 @@ from functools import partial
 from typing import Final
 
 from kvstore.feeds.blocking.pop_acks import Delivery, PopAcks
-from kvstore.feeds.client_sockets import await_arrival, has_arrived, is_reply_lost, reset_on_close
+from kvstore.feeds.client_sockets import (
+    await_arrival,
+    bytes_in_transit,
+    has_arrived,
+    is_reply_lost,
+    reset_on_close,
+)
 from kvstore.feeds.output_buffers import OutputBuffer
+from kvstore.keepalive import POP_OVERDUE, PopTimer
 from kvstore.protocol.batch_tag import BatchTag
 from kvstore.protocol.replies import reply_size_bytes
 from kvstore.service.client_socket import ClientSocket
@@ -38,6 +45,8 @@ class UnackedPops:
         self._unacked: list[tuple[Delivery, int]] = []  # with ``sent_bytes`` after each reply
         # In a batch session: the latest pop, which the client may still acknowledge with ONCE ACK.
         self._awaiting_ack: Delivery | None = None
+        # The latest pop of either kind, with ``sent_bytes`` after its reply. Thread server-cron reads it.
+        self._latest: tuple[Delivery, int, PopTimer] | None = None
 
     def __len__(self) -> int:
         return len(self._unacked)
@@ -62,15 +71,31 @@ class UnackedPops:
 
     def on_sent(self, delivery: Delivery) -> None:
         """Record that the kernel has taken all of the element's reply."""
+        end_bytes = self._sent_bytes()
+        self._latest = delivery, end_bytes, self._pop_acks.start_timer()
         if delivery.is_acked_by_client:
             self._stop_awaiting_ack()
             self._awaiting_ack = delivery
             if (size_bytes := reply_size_bytes(delivery.reply)) >= COUNTED_BYTES_MIN:
                 self._held_bytes[self] = size_bytes
         else:
-            end_bytes = self._sent_bytes()
             self._unacked.append((delivery, end_bytes))
             self._pop_acks.on_sent(delivery, partial(self._has_arrived, end_bytes))
+
+    def requeue_if_overdue(self, now_s: float) -> None:
+        """Give up on a client that does not acknowledge its element. Called periodically."""
+        if (latest := self._latest) is None:
+            return
+        delivery, end_bytes, timer = latest
+        if delivery.is_settled or not self._pop_acks.is_pending(delivery):
+            return
+        left_bytes = bytes_in_transit(self._socket.sock, self._sent_bytes() - end_bytes)
+        if not timer.is_overdue(left_bytes, now_s):
+            return
+        if delivery.is_acked_by_client:
+            self._pop_acks.requeue(delivery)  # a late ONCE ACK gets 0, so the connection can stay
+        elif left_bytes and not self._socket.is_unix_socket:  # where no reply can be taken back
+            self._socket.disconnect(POP_OVERDUE, on_purpose=False)
 
     def _has_arrived(self, end_bytes: int) -> bool:
         return has_arrived(self._socket.sock, self._sent_bytes() - end_bytes)
@@ -96,7 +121,7 @@ class UnackedPops:
             return False
         if not self._socket.is_read_closed():
             return False
-        self._awaiting_ack = None
+        self._awaiting_ack = self._latest = None
         self._held_bytes.pop(self, None)
         self._pop_acks.unack(delivery, ack, pop_batch)
         return True

@@ -39,10 +39,10 @@ from kvstore.errors import KVError, OutcomeUnknownError
 from kvstore.protocol.batch_tag import IS_RESP3, BatchTag
 from kvstore.protocol.replies import Argv, Reply, reply_size_bytes
 from kvstore.protocol.resp import encode_reply
+from kvstore.protocol.timeouts import BATCH_SESSION_TTL_S
 from kvstore.state.entry_payload import decode_argvs, encode_argvs
 
-# A session is dropped this long after its last command: far longer than a client tries to resume.
-BATCH_SESSION_TTL_MS: Final = 600_000
+BATCH_SESSION_TTL_MS: Final = 1000 * BATCH_SESSION_TTL_S
 BATCH_SESSIONS_MAX: Final = 20_000  # beyond this, the least recently used one is dropped
 # The kept replies of one batch, and those of all sessions on one node.
 BATCH_REPLIES_BYTES_MAX: Final = 1024 * 1024

@@ -14,6 +14,7 @@ Rule 3: when a connection ends, an element goes back only if it was certainly no
 does not prove that, unless the host was silent before it (``kvstore/feeds/client_sockets.py``).
 Rule 4: a node that has hung or was cut off sends no element before the log has confirmed that it
 was not requeued. It checks when the pop is applied, and again just before the reply.
+Rule 5: an element that stays unacknowledged returns within a minute (``kvstore/keepalive.py``).
 
 So an element may be delivered twice, if a node fails between the reply and ``DELIVERED``. As with
 Redis, it is lost if its client dies with the reply unread, or if the reply crosses a reset.
@@ -38,6 +39,7 @@ from queue import SimpleQueue
 from typing import Final, TypeVar
 
 from kvstore.commands.undo_blocking_pop import undo_pop_command
+from kvstore.keepalive import PopTimer
 from kvstore.protocol.batch_tag import BatchTag
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.state.entry_payload import IN_DATABASE, NO_ENVELOPE, Write
@@ -167,6 +169,10 @@ class PopAcks:
         delivery.checked_s = self._clock.now_s()
         if delivery.is_acked_by_client:
             delivery.reply = reply
+
+    def start_timer(self) -> PopTimer:
+        """The timeout of an element whose reply was just sent."""
+        return PopTimer(self._clock.now_s())
 
     def on_sent(self, delivery: Delivery, has_arrived: Callable[[], bool]) -> None:
         """Record that the reply was sent. ``has_arrived`` reports whether the client's host has it."""

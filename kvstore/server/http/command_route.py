@@ -10,7 +10,7 @@ Rule 2: a command's result has status 200, even if it is an error: see
 Rule 3: an executed command always gets its response, which may have any length and is encoded while
 it is sent.
 Rule 4: the element of a blocking pop is requeued if the response does not reach the client's host
-within STALL_S (``kvstore/feeds/blocking/pop_acks.py``).
+within POP_TIMEOUT_S (``kvstore/feeds/blocking/pop_acks.py``).
 
 Arguments can hold any byte: one that is not valid UTF-8 is a lone surrogate (PEP 383).
 """
@@ -30,7 +30,7 @@ from kvstore.protocol.arguments import parse_database
 from kvstore.protocol.replies import ChunkedBytes, Encoded, Reply, join_encoded
 from kvstore.protocol.resp import ReplyParser
 from kvstore.protocol.resp_to_json import RespToJsonConverter
-from kvstore.server.connection import STALL_S
+from kvstore.protocol.timeouts import POP_TIMEOUT_S, STALL_S
 from kvstore.server.engine import requeue_unsent
 from kvstore.server.executor import Executor
 from kvstore.server.http.base_handler import READ_S, BaseHttpHandler, HttpError
@@ -126,7 +126,7 @@ def _execute(request: BaseHttpHandler, client: Client, argv: list[bytes]) -> Non
         for reply in Executor(client).execute([argv]):
             if reply:
                 _send_reply(request, client, reply)
-        request.linger(STALL_S if client.unacked_pops else READ_S)
+        request.linger(POP_TIMEOUT_S if client.unacked_pops else READ_S)
     except OSError as error:
         was_reset = isinstance(error, ConnectionResetError)
         raise
@@ -152,5 +152,6 @@ def _send_reply(request: BaseHttpHandler, client: Client, reply: Encoded) -> Non
     size_bytes = sum(len(measured.feed(part)) for part in rechunk(pieces))
     client.unacked_pops.confirm(client.delivery)
     request.send_head(HTTPStatus.OK, size_bytes, "application/json")
-    sock = DuplexSocket(request.connection, replies, STALL_S, lambda: False)
+    stall_s = STALL_S if client.delivery is None else POP_TIMEOUT_S
+    sock = DuplexSocket(request.connection, replies, stall_s, lambda: False)
     replies.send(_RespToJsonSocket(sock), reply, client.socket.disconnect_for_unread_replies)

@@ -17,12 +17,13 @@ from tests.whole_system.faults.strike import Strike
 from tests.whole_system.history import history
 from tests.whole_system.kernel.network import network
 from tests.whole_system.kernel.processes import Program
-from tests.whole_system.limits import GONE_CLIENT_S
+from tests.whole_system.limits import JOB_RETURN_S
 
 REMOTE_PROXY = "behind a remote proxy"
 ROUTES = Route.NODE, Route.PROXY, Route.LIBRARY, REMOTE_PROXY
 # When a job is pushed. Two seconds after the death, the machine is known to be silent.
 MOMENTS = BEFORE, SOON, LATER = "just before its death", "just after it", "seconds after it"
+SILENT_S = 3  # between the last two
 
 
 def _name_queue(route: str, moment: str) -> str:
@@ -80,7 +81,7 @@ def death_of_a_worker(strike: Strike):
         with network.cut((workers.machine, None)):
             time.sleep(0.05)  # the workers read what has reached their machine
             workers.kill()
-            for moment, pause_s in (SOON, rng.uniform(0, 2)), (LATER, 3):
+            for moment, pause_s in (SOON, rng.uniform(0, 2)), (LATER, SILENT_S):
                 time.sleep(pause_s)
                 push_jobs(moment)
             for _ in workers.queues:
@@ -88,8 +89,8 @@ def death_of_a_worker(strike: Strike):
             site.become_idle()  # the wait is long, and an idle cluster is cheaper to simulate
             if taken := [queue for queue in workers.list_missing() if queue.endswith(LATER)]:
                 history.fail("durability", f"a silent worker was sent a job: {taken[0]}")
-            if not poll_until(lambda: not workers.list_missing(), GONE_CLIENT_S + 15, 15):
-                missing = "; ".join(workers.list_missing())
+            poll_until(lambda: not workers.list_missing(), JOB_RETURN_S - SILENT_S, 3)
+            if missing := "; ".join(workers.list_missing()):
                 history.fail(
                     "durability", f"these jobs of dead workers have not returned: {missing}"
                 )

@@ -23,6 +23,7 @@ from tests.whole_system.trouble import is_plain
 from tests.whole_system.workloads.base import BARE_ROUTES, SILENCE_S_MAX, Workload
 
 WORKER_ROUTES = Route.NODE, Route.NODE, Route.PROXY, Route.PROXY, Route.LIBRARY
+UNCONFIRMED = "handed out a popped element that no node has confirmed"  # a stopping proxy logs it
 
 
 class Jobs(Workload):
@@ -128,11 +129,15 @@ class Jobs(Workload):
         return [worker for own, worker in self._workers.items() if queue in (own, self.name)]
 
     def _may_go_twice(self, job: bytes, second: Client) -> bool:
-        """Only if a plain worker has got it just before a failure (docs/QUEUES.md).
+        """Only if a plain worker has got it just before a failure, or a proxy stopped in one (docs/QUEUES.md).
 
-        That worker is the first to get it, unless the network or its own machine has delayed the reply.
+        A plain worker is the first to get it, unless the network or its own machine has delayed the reply.
         """
         first, since_s = self._takers[job][0], self._sent[job][0] - 1
+        if Route.PROXY in (first.route, second.route) and any(
+            each.time_s > since_s and each.text.startswith(UNCONFIRMED) for each in history.events
+        ):
+            return True
         if is_plain(first) and first.may_suffer(Harm.CLOSE, since_s):
             return True
         return is_plain(second) and self._may_have_lost_replies(since_s)
