@@ -4,6 +4,7 @@ Rule 1: a healthy cluster has no cause. Each limit is well above what sound hard
 Rule 2: a problem that stops requests comes before what delays them. Among delays the longest wins,
 and one that every write suffers counts LASTING_FACTOR times.
 Rule 3: a process that is saturated is late for its own disk and pings, so it accuses neither.
+Rule 4: a node that does not answer says nothing about the speed of the network.
 """
 
 from __future__ import annotations
@@ -72,6 +73,7 @@ _Delay = tuple[float, str, str]
 
 
 def _lasting_delays(nodes: Sequence[Node], excused: Collection[str]) -> Iterator[_Delay]:
+    answering = {node["node_id"] for node in nodes}
     for node in nodes:
         name, sync_ms = node["node_id"], node["sync_ms"] or 0.0
         if name in excused:
@@ -80,7 +82,7 @@ def _lasting_delays(nodes: Sequence[Node], excused: Collection[str]) -> Iterator
             text = f"{name}'s disk takes {format_latency(sync_ms)} for a sync."
             yield LASTING_FACTOR * sync_ms, text, manual_links.SLOW_DISK_SECTION
         for peer, trip_ms in node["round_trips_ms"].items():
-            if trip_ms >= SLOW_ROUND_TRIP_MS and peer not in excused:
+            if trip_ms >= SLOW_ROUND_TRIP_MS and peer in answering and peer not in excused:
                 pair = " and ".join(sorted((name, peer)))
                 text = f"A round trip between {pair} takes {format_latency(trip_ms)}."
                 yield LASTING_FACTOR * trip_ms, text, manual_links.SLOW_NETWORK_SECTION

@@ -24,7 +24,8 @@ BUSY = [node("node1", sync_ms=40, cpu_percent=98, node2=50), node("node2", node1
     [
         Evidence(),
         Evidence([node("node1", sync_ms=None, cpu_percent=None)]),  # just started
-        Evidence([node("node1", sync_ms=12, cpu_percent=70, node2=8)]),  # spinning disks, two towns
+        Evidence([node("node1", sync_ms=12, cpu_percent=70, node2=8), node("node2")]),  # two towns
+        Evidence([node("node1", node3=900), node("node2", node3=700)]),  # node3 has died
         Evidence(slowest_command=Incident(40, 1.0, "KEYS")),
         Evidence(largest_reply=Incident(5 << 20, 1.0, "GET image")),
     ],
@@ -40,7 +41,7 @@ CAUSES = {
         "A slow network",
     ),
     "A script (EVAL) ran for 1.2 s, 12 s ago.": (
-        Evidence([node("node1", node2=22)], slowest_command=SCRIPT),
+        Evidence([node("node1", node2=22), node("node2")], slowest_command=SCRIPT),
         "A slow command or script",
     ),
     "A script (FCALL) has run for 6 s, and is still running.": (
