@@ -40,32 +40,27 @@ from typing import Final, TypeVar
 
 sys.path.append(str(Path(__file__).resolve().parent))  # PYTHONSAFEPATH leaves it out
 
-from kvstore.access.acl_file import AclFileError, read_first_users, read_user_lines
-from kvstore.access.users import User
 from kvstore.handlers import replicated_config
 from kvstore.handlers.admin_commands import NodeRole
 from kvstore.handlers.advertised_master import MasterAdvertiser
-from kvstore.node import daemon, log_output
+from kvstore.node import daemon, log_output, start_checks
 from kvstore.node.admin_client import AdminClient
 from kvstore.node.backup_schedule import BackupSchedule
 from kvstore.node.cluster_secret import PeerAuthPolicy, SecretFile, SecretFileError
 from kvstore.node.host_checks import (
     clamp_settings_to_host,
     foreign_files_hint,
-    logout_data_loss_warning,
     open_standard_streams,
     port_owner,
-    root_warning,
 )
 from kvstore.node.joining import (
     JoinError,
-    check_address_unchanged,
-    check_restore,
     enter_cluster,
     joining_member,
     load_or_create_identity,
     wrong_role_error,
 )
+from kvstore.node.last_flags import write_last_flags
 from kvstore.node.load_progress import loading_reply, own_loading_text, report_load_progress
 from kvstore.node.redis_data import (
     RedisDataError,
@@ -95,7 +90,6 @@ from kvstore.settings.config import (
 from kvstore.settings.container import exec_other_program
 from kvstore.settings.parsing import CHECK_FLAG, kubernetes_service_variables, parse_settings
 from kvstore.settings.passwords import PasswordFileError
-from kvstore.settings.validation import check_backup_settings, check_files
 from kvstore.state.local.apply_observers import SystemKeyObserver
 from kvstore.state.memory_budget import cache_bytes, use_one_malloc_arena
 from kvstore.state.state_db import StateDb
@@ -150,6 +144,7 @@ GIL_SWITCH_INTERVAL_S: Final = 0.0005
 # Why a node can't start. A process that holds its port or directory will exit eventually; the rest
 # needs an operator.
 IN_USE_ERRORS: Final = (PortTakenError, SocketTakenError, DataDirLockedError)
+SETTING_ERRORS: Final = (ConfigError, PasswordFileError, SecretFileError, CertificateError)
 STARTUP_ERRORS: Final = (
     JoinError,
     RedisDataError,
@@ -168,12 +163,11 @@ def main(argv: Sequence[str] | None = None, environ: Mapping[str, str] | None = 
     exec_other_program(argv)
     try:
         settings = parse_settings([each for each in argv if each != CHECK_FLAG], environ)
-        if CHECK_FLAG in argv:
-            _check_config(settings)
-            return 0
     except (ConfigError, PermissionError) as error:
         sys.stderr.write(f"kv_store_server.py: {error}\n")
         return EXIT_FAULT if isinstance(error, OwnAddressUnknownError) else EXIT_USAGE
+    if CHECK_FLAG in argv:
+        return _check_config(settings)
     daemon.detach(settings)
     threading.current_thread().name = "main"
     os.umask(0o077)  # only this user may read the data
@@ -186,7 +180,7 @@ def main(argv: Sequence[str] | None = None, environ: Mapping[str, str] | None = 
     signal.pthread_sigmask(signal.SIG_BLOCK, (*STOP_SIGNALS, *OTHER_SIGNALS))
     log_output.configure_logging(settings)
     log.info("starting version=%s python=%s", PROGRAM.version, sys.version.split()[0])
-    _warn_of_unsafe_settings(settings)
+    start_checks.warn_of_unsafe_settings(settings)
     if settings.redis.unneeded:
         log.info("these directives of Redis are not needed: %s", " ".join(settings.redis.unneeded))
     for name in kubernetes_service_variables(environ):
@@ -200,37 +194,22 @@ def main(argv: Sequence[str] | None = None, environ: Mapping[str, str] | None = 
     return exit_status
 
 
-def _check_config(settings: Settings) -> None:
-    """Raises ConfigError or PermissionError if these settings would stop a node, or its backups."""
-    check_files(settings)
-    check_backup_settings(settings)
-    is_absent = settings.acl_file is not None and not settings.acl_file.exists()
-    if not is_absent or settings.redis.is_single_node:  # a cluster that exists needs no ACL file
-        read_user_lines(settings)
-
-
-def _warn_of_unsafe_settings(settings: Settings) -> None:
-    for text in settings.redis.warnings:
-        log.warning("%s", text)
-    if not (settings.redis.is_protected or settings.has_password):
-        log.warning(
-            "protected-mode no, or ALLOW_EMPTY_PASSWORD: a user without a password is open to every host"
+def _check_config(settings: Settings) -> int:
+    """Run the start's checks, print their findings, and return the exit status."""
+    try:
+        with log_output.warnings_on_stderr():
+            start_checks.dry_run(settings)
+    except (*STARTUP_ERRORS, *SETTING_ERRORS) as error:
+        why = _with_port_owner(error)
+    except OSError as error:
+        why = _explain_os_error(error, settings.data_dir)
+    else:
+        sys.stdout.write(
+            f"The settings of {settings.node_id} are OK. Nothing was started or changed.\n"
         )
-    if settings.fsync == "no":
-        log.warning("--fsync no: a power failure can lose writes that were answered OK")
-    if settings.replication == "async":
-        log.warning(
-            "--replication async: if the primary dies, writes that were answered OK can be lost"
-        )
-    if settings.read_mode == "lease":
-        log.warning(
-            "--read-mode lease: reads rely on clocks that run at nearly the same speed. Set it on "
-            "every node"
-        )
-    if settings.in_memory and (warning := logout_data_loss_warning(os.getuid())):
-        log.warning("%s", warning)
-    if warning := root_warning(settings.data_dir):
-        log.warning("%s", warning)
+        return 0
+    sys.stderr.write(f"kv_store_server.py: {why}\n")
+    return EXIT_USAGE
 
 
 def _run(settings: Settings) -> int:
@@ -242,7 +221,7 @@ def _run(settings: Settings) -> int:
     except STARTUP_ERRORS as error:
         log.error("%s", _with_manual_link(error))
         return EXIT_CONFIG
-    except (ConfigError, PasswordFileError, SecretFileError, CertificateError) as error:
+    except SETTING_ERRORS as error:
         log.error("%s", error)
         return EXIT_USAGE
     except OSError as error:
@@ -262,8 +241,9 @@ class Server:
         Raises one of IN_USE_ERRORS or STARTUP_ERRORS, ConfigError or OSError.
         """
         self._clock = clock
-        check_files(settings)  # first: a node that has joined counts for the majority
-        check_address_unchanged(settings)
+        start_checks.check_settings(
+            settings
+        )  # first: a node that has joined counts for the majority
         self._settings = settings
         self._boot_id = new_id()
         self._exit_status = 0
@@ -296,8 +276,7 @@ class Server:
         identity = load_or_create_identity(
             self._disk, settings.node_id, may_be_renamed=settings.may_be_renamed
         )
-        check_restore(settings, identity)
-        self._file_users = _file_users(settings, identity)
+        self._file_users = start_checks.check_restore_and_users(settings, identity)
         self._admin_client = AdminClient(identity, self._boot_id, self._auth)
         # A witness never learns from the log that peer authentication is required.
         if (settings.witness or not identity.cluster_id) and not settings.access_optional:
@@ -310,6 +289,7 @@ class Server:
         if settings.http_port is not None:
             self._http = wait_for_host(lambda: HttpServer(settings, certificates, clock))
             self._http.start()
+        write_last_flags(settings)
         # The cluster.
         if identity.cluster_id:
             self._report_load_to_peers(identity)
@@ -577,18 +557,6 @@ class Server:
             log.critical("the process exits: a thread died of %r", error, exc_info=error)
         logging.shutdown()
         os._exit(EXIT_FAULT)
-
-
-def _file_users(settings: Settings, identity: Identity) -> list[User]:
-    """The users of --acl-file or of a redis.conf. Raises ConfigError if this start would apply bad ones."""
-    if settings.witness:
-        return []
-    may_found = not identity.cluster_id and settings.restore_from is None
-    if may_found or settings.redis.is_single_node:
-        return [line.user for line in read_first_users(settings)]
-    with suppress(AclFileError):  # the watchdog reports it
-        return [line.user for line in read_user_lines(settings)]
-    return []
 
 
 def node_config(settings: Settings) -> NodeConfig:

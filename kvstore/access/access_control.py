@@ -47,7 +47,7 @@ from kvstore.errors import (
     StrangerError,
     WrongPasswordError,
 )
-from kvstore.protocol.arguments import decode_arg, printable
+from kvstore.protocol.arguments import decode_arg, encode_arg, printable
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.replies import Argv
 from kvstore.protocol.would_block import WouldBlockError
@@ -65,6 +65,7 @@ DENIAL_REPEATS_S: Final = 60.0  # within this time a repeated denial only increm
 AUTH_FAILURES_FREE: Final = 5
 AUTH_THROTTLE_INTERVAL_S: Final = 1.0
 AUTH_THROTTLE_WAIT_S_MAX: Final = 5.0
+OPEN_USERS_SHOWN_MAX: Final = 5
 ADDRESSES_MAX: Final = 10_000
 
 # The permissions of an unauthenticated client: Sentinel queries, and what libraries send around
@@ -214,7 +215,34 @@ class AuthThrottle:
         self._failures.pop(source, None)
 
 
-def _disabling_rules(commands: Iterable[str]) -> list[bytes]:
+def open_users_warning(settings: Settings, users: Iterable[User]) -> str:
+    """A warning if ``default`` is closed, but other hosts need no password for one of these users."""
+    by_name = {user.name: user for user in users}
+    default = by_name.pop(DEFAULT_USER, None)
+    requires_login = settings.has_password or (default is not None and not default.is_open)
+    is_protected = settings.redis.is_protected and not settings.redis.is_single_node
+    names = sorted(printable(encode_arg(name)) for name, user in by_name.items() if user.is_open)
+    if is_protected or not (names and requires_login and _admits_other_hosts(settings)):
+        return ""
+    if more := names[OPEN_USERS_SHOWN_MAX:]:
+        names[OPEN_USERS_SHOWN_MAX:] = [f"and {len(more)} more"]
+    return f"any host that reaches this node can log in as these nopass users: {', '.join(names)}"
+
+
+def _admits_other_hosts(settings: Settings) -> bool:
+    """Whether a client on another host can connect without a certificate."""
+
+    def is_local(host: str) -> bool:
+        try:
+            return is_loopback(host.removeprefix("-"))
+        except ValueError:
+            return host == "localhost"
+
+    hosts = settings.host, *settings.redis.more_hosts
+    return bool(settings.port) and not settings.tls_auth_clients and not all(map(is_local, hosts))
+
+
+def disabling_rules(commands: Iterable[str]) -> list[bytes]:
     """The ACL rules for the commands that ``rename-command`` disables."""
     rules = []
     for name in commands:
@@ -259,7 +287,7 @@ class AccessControl:
         self._peer_port = settings.advertise_peer_port
         self._is_protected = settings.redis.is_protected
         self._is_single_node = settings.redis.is_single_node
-        self._disabling_rules = _disabling_rules(settings.redis.disabled_commands)
+        self._disabling_rules = disabling_rules(settings.redis.disabled_commands)
         # For lines of this node's files that are not applied yet: see ``kvstore/node/user_files.py``.
         self.locked_names: frozenset[str] = frozenset()  # these users need a password here
         self.early_lines: Mapping[str, User] = {}  # by name; they count for trusted clients

@@ -167,6 +167,9 @@ class Code(StrEnum):
         "Point the applications at the other store, and then stop this cluster.")
     OTHER = ("OTHER", _WARNING, "trouble on {nodes}",
         "Do what the message says. It has no code because the node runs an old version.")
+    OPEN_USER = ("OPEN_USER", _INFO, "a user needs no password at {nodes}",
+        "Unless you want that, send `ACL SETUSER NAME >PASSWORD` and correct the user's line, or "
+        "bind the node to 127.0.0.1.")
     OLD_VERSION = ("OLD_VERSION", _INFO, "an older version runs on {nodes}",
         "Upgrade the remaining nodes, one at a time.")
     SATURATED = ("SATURATED", _INFO, "requests queue at {nodes}",

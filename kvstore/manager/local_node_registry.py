@@ -13,7 +13,7 @@ import os
 import shlex
 import shutil
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -23,11 +23,13 @@ from kvstore.aliases import LOCAL_NODE_MEMBERS
 from kvstore.client.login import LOGIN_VARIABLES, Login
 from kvstore.manager.acl_users import check_login_to_new_cluster, login_for
 from kvstore.manager.node_client import use_login
+from kvstore.manager.own_flags import inherited_flags, is_unknown, kept_flags, usable_settings
 from kvstore.manager.ports import find_free_ports, is_port_free
 from kvstore.node.host_checks import RECORD_NAME
+from kvstore.node.last_flags import DIRECTIVES, SHARED, SHARED_VARIABLE, flag_name, read_last_flags
 from kvstore.progress_reports import ClusterBusyError, ManagerError, pluralize
 from kvstore.settings.address import PORT_MAX, Address
-from kvstore.settings.config import PEER_PORT_OFFSET, ConfigError
+from kvstore.settings.config import PEER_PORT_OFFSET, ConfigError, Settings
 from kvstore.settings.parsing import SINGLE_NODE, merged_flags, parse_settings
 from kvstore.settings.validation import check_files, check_socket_path
 from kvstore.text.manual_links import SERVER, cluster_command
@@ -66,6 +68,8 @@ class LocalNode:
     unix_socket: Path | None = None
     page: str | None = None  # the URL of its page for browsers
     witness: bool = False  # votes, and has no data
+    _own_flags: tuple[str, ...] = ()  # see ``kvstore/manager/own_flags.py``
+    _obstacle: str = ""  # why it can't be started with the settings that it had
 
     @property
     def role(self) -> str:
@@ -144,6 +148,13 @@ class LocalNode:
         return self.directory.rename(
             _timestamped_path(self.directory.with_name(f"{self.node_id}.{why}"))
         )
+
+
+def _with_page(node: LocalNode, settings: Settings) -> LocalNode:
+    if node.http_port is None:
+        return node
+    scheme = "https" if settings.tls else "http"
+    return replace(node, page=f"{scheme}://{Address(node.local_address[0], node.http_port)}")
 
 
 def _try_lock(path: Path) -> TextIO | None:
@@ -296,6 +307,7 @@ class LocalNodes:
         self.record_path = data_dir / RECORD_NAME
         self.record: ClusterRecord | None = None
         self.nodes: tuple[LocalNode, ...] = ()
+        self._node_ids: tuple[str, ...] = ()  # at the last ``load``
         self._clock = clock
         self._count = count
         self._wants_witness = witness
@@ -314,7 +326,7 @@ class LocalNodes:
             held = self._recorded_args if self._given_args else ()
             self._server_args = merged_flags(held, self._given_args)
         if self.record is None:
-            count = self._count or NODES_DEFAULT
+            count = self._count or self._count_unrecorded_nodes()
             if self._base_port is None:
                 self._base_port = find_free_ports(count)[0]
             numbers = range(1, count + 1)
@@ -329,7 +341,15 @@ class LocalNodes:
                 self._base_port = self.record.base_port
             self._check_record(self.record.base_port != self._base_port)
             records = dict(self.record.nodes)
+        self._node_ids = tuple(records)
         self.nodes = tuple(self._node_of(node_id, record) for node_id, record in records.items())
+
+    def _count_unrecorded_nodes(self) -> int:
+        """The default number of nodes, or more if node4 and so on were started here by hand."""
+        count = NODES_DEFAULT
+        while read_last_flags(self.data_dir / f"node{count + 1}"):
+            count += 1
+        return count
 
     @contextmanager
     def locked(self, wait_s: float = LOCK_TIMEOUT_S) -> Iterator[None]:
@@ -373,21 +393,47 @@ class LocalNodes:
         # and so does a single node.
         others = [other for other in self.nodes if other != node and not bootstraps] or [node]
         join = ",".join(str(other.address) for other in others)
+        shared = parse_settings([*node.flags, *self._server_args], {})
         return [
-            *(*node.flags, f"--join={join}", *self._server_args),
+            *(*node.flags, f"--join={join}", *self._server_args, *node._own_flags),
             # All nodes get the same flags, but each needs a port and a socket of its own.
-            *([f"--http-port={node.http_port}"] if node.http_port else []),
-            *([f"--unix-socket={node.unix_socket}"] if node.unix_socket else []),
+            *([f"--http-port={node.http_port}"] if node.http_port and shared.http_port else []),
+            *(
+                [f"--unix-socket={node.unix_socket}"]
+                if node.unix_socket and shared.unix_socket
+                else []
+            ),
             *(["--learner"] if node.learner else []),
             *(["--witness"] if node.witness else []),
             *(["--primary"] if bootstraps else []),
             *([f"--restore-from={restore_from.resolve()}"] if restore_from else []),
         ]
 
+    def environment(self, node: LocalNode) -> dict[str, str]:
+        """The variables for this node's process."""
+        shared = {*map(flag_name, self._server_args)}
+        if "--config" in shared:  # ``server_arguments`` may have derived these from that file
+            shared |= {"--http-port", "--unix-socket"}
+        shared -= {*map(flag_name, node._own_flags)}
+        return node_environment() | {SHARED_VARIABLE: " ".join(sorted(shared))}
+
+    def check_settings_known(self, nodes: Iterable[LocalNode]) -> None:
+        """Raises ManagerError unless these nodes can be started with the settings that they had."""
+        for node in nodes:
+            if node._obstacle:
+                raise ManagerError(
+                    f"this tool can't start {node.node_id} with its settings: {node._obstacle}. You can "
+                    f"start it yourself with {SERVER}, as before"
+                )
+
     @property
     def restore_directories(self) -> tuple[Path, Path]:
         """The directories that a point-in-time restore needs: the nodes' data, and their backups."""
-        flags = [f"--data-dir={self.data_dir / 'node1'}", *self._server_args]
+        flags = [
+            f"--data-dir={self.data_dir / 'node1'}",
+            *self._server_args,
+            *self.nodes[0]._own_flags,
+        ]
         return self.data_dir, parse_settings(flags, node_environment()).backup_to
 
     # ---- Flags for all nodes ----
@@ -399,6 +445,14 @@ class LocalNodes:
             return ""
         return f"Flags of all nodes: {shlex.join(self._server_args) or 'none'}"
 
+    def may_have_given_flags(self, node: LocalNode) -> bool:
+        """Whether this node was started by hand, and the caller may only be repeating its flags."""
+        last = read_last_flags(node.directory)
+        if last is None or SHARED in last:
+            return self.record is None
+        added = {*self._server_args} - {*self._recorded_args}
+        return bool(added) and all(flag in last or f"{flag_name(flag)}=" in last for flag in added)
+
     def check_flags(self, *, may_change: bool) -> None:
         """Raises ConfigError for invalid flags, ManagerError if the running nodes have others."""
         if not may_change and self._server_args != self._recorded_args:
@@ -409,7 +463,9 @@ class LocalNodes:
         settings = parse_settings(self._server_args, {})
         check_files(settings)
         is_added = settings.acl_file and not parse_settings(self._recorded_args, {}).acl_file
-        if is_added and any(node.holds_data() for node in self.nodes):
+        if is_added and any(
+            n.holds_data() and not self.may_have_given_flags(n) for n in self.nodes
+        ):
             raise ManagerError(
                 "--acl-file only gives a new cluster its users. For this one: "
                 f"{cluster_command('import', str(settings.acl_file), '--from')}"
@@ -485,7 +541,6 @@ class LocalNodes:
                 "--witness to the manager"
             )
         http_port = settings.http_port and settings.http_port + port - self._base_port
-        scheme = "https" if settings.tls else "http"
         unix_socket = settings.unix_socket
         if unix_socket is not None and port != self._base_port:
             unix_socket = unix_socket.with_stem(f"{unix_socket.stem}-{node_id}")
@@ -504,9 +559,55 @@ class LocalNodes:
             http_port=http_port,
             unix_socket=unix_socket,
         )
-        if http_port is None:
-            return node
-        return replace(node, page=f"{scheme}://{Address(node.local_address[0], http_port)}")
+        return (
+            _with_page(node, settings) if node.in_memory else self._with_own_flags(node, settings)
+        )
+
+    def _with_own_flags(self, node: LocalNode, shared: Settings) -> LocalNode:
+        """The node with its own flags beside the ``shared`` settings, or with its obstacle."""
+        last, obstacle = read_last_flags(node.directory), ""
+        if last is None and not node.holds_data():
+            last = inherited_flags(self.data_dir / node_id for node_id in self._node_ids)
+        if (last is None or SHARED in last) and self.record is None and self._given_args is None:
+            obstacle = (
+                "they are not recorded. Give the nodes' flags after --, as in "
+                f"`{cluster_command('start')} -- --password-file FILE`, or only -- if they had none"
+            )
+        if last and DIRECTIVES in last:
+            obstacle = "it was started as a Redis is, and directives are not recorded"
+            return replace(node, _obstacle=obstacle)
+        own = kept_flags(last or (), self._server_args, self._given_args, node_environment())
+        own = [flag for flag in own if flag != f"--port={node.port}"]
+        if unknown := [flag_name(flag) for flag in own if is_unknown(flag)]:
+            obstacle = (
+                f"the value of {' and '.join(unknown)} may hold a secret or differs between the "
+                "nodes, so it is not recorded. Set its KV_ variable, or give it again after --"
+            )
+        if port := next((flag for flag in own if flag_name(flag) == "--port"), ""):
+            obstacle = f"it had {port}, and would get {node.port}. Give the --base-port that fits"
+        if port or not own:
+            return _with_page(replace(node, _obstacle=obstacle), shared)
+        try:
+            settings = usable_settings([*node.flags, *self._server_args, *own])
+        except ConfigError as error:
+            return replace(node, _obstacle=f"{error}. Correct that, or replace the flag after --")
+        if self.record is not None or Login.from_environment() == Login():
+            use_login(login_for(settings))
+        has_own_http_port = settings.http_port != shared.http_port
+        has_own_socket = settings.unix_socket != shared.unix_socket
+        node = replace(
+            node,
+            listen_host=settings.host,
+            address=Address(settings.advertise_host, node.port),
+            peer_port=settings.peer_port,
+            learner=node.learner or settings.learner,
+            witness=node.witness or settings.witness,
+            http_port=settings.http_port if has_own_http_port else node.http_port,
+            unix_socket=settings.unix_socket if has_own_socket else node.unix_socket,
+            _own_flags=tuple(flag for flag in own if not is_unknown(flag)),
+            _obstacle=obstacle,
+        )
+        return _with_page(node, settings)
 
     # ---- Changes of the record ----
 
@@ -530,6 +631,19 @@ class LocalNodes:
             aside, self.record = self.old_data_directory, record
             if aside:
                 _remove_empty_directories(aside)
+
+    def adopt(self) -> None:
+        """Record the nodes that were started by hand, unless there is a record. Raises ManagerError."""
+        if self.record is None:
+            nodes = tuple(node for node in self.nodes if node.cluster_id())
+            self.check_settings_known(nodes)
+            ids = {str(node.cluster_id()) for node in nodes}
+            if len(ids) != 1:
+                raise ManagerError(
+                    f"the nodes in {self.data_dir} do not form one cluster: see {cluster_command('status')}"
+                )
+            self.nodes = nodes
+            self.record_cluster(ids.pop())
 
     def record_flags(self) -> None:
         """Record the flags for all nodes, which later starts repeat."""

@@ -7,6 +7,7 @@ Rule 2: the nodes outlive the manager. When a start fails, only what it has star
 cluster is stopped.
 Rule 3: a restore is complete when its first node has bootstrapped the new cluster. If it stops
 before that, for any reason, the old data comes back. No node starts in between.
+Rule 4: a node is started with the settings that it had, whoever gave them, or not at all.
 
 Files in the data directory: ``node1/`` (the node's own), ``node1.log`` (its output), ``node1.pid``
 (from the start of its process until an orderly stop), ``cluster.json``, ``cluster.lock``.
@@ -135,9 +136,13 @@ class ClusterManager(ClusterOperator):
         """Whether a cluster was bootstrapped in this data directory."""
         return self._local.record is not None
 
-    def check_founded(self) -> None:
+    def _has_cluster(self) -> bool:
+        """Whether a cluster is recorded here, or nodes that were started by hand have its data."""
         self._local.load()
-        if not self.is_founded:
+        return self.is_founded or any(node.cluster_id() for node in self.nodes)
+
+    def check_founded(self) -> None:
+        if not self._has_cluster():
             raise ManagerError(
                 f"there is no cluster in {self.data_dir}/. To create one: {cluster_command('start')}. For nodes that "
                 f"you have started with {SERVER_NAME}, add --endpoints HOST:PORT"
@@ -155,7 +160,7 @@ class ClusterManager(ClusterOperator):
             members = {
                 name for node in status.nodes for name in (*node.unreachable, *node.links_up)
             }
-            nodes = (node for node in status.nodes if node.alive or node.node_id in members)
+            nodes = (n for n in status.nodes if n.alive or n.cluster_id or n.node_id in members)
             status = replace(status, nodes=tuple(nodes))
         return replace(status, stranger=self._describe_foreign_cluster(status))
 
@@ -164,7 +169,8 @@ class ClusterManager(ClusterOperator):
         record = self._local.record
         for node in status.nodes:
             is_ours = record is not None and record.cluster_id == node.cluster_id
-            if node.managed and node.cluster_id and node.pid is None and not is_ours:
+            # A node that does not answer has no role, and the cluster id of its directory.
+            if node.managed and node.role and node.cluster_id and node.pid is None and not is_ours:
                 here = "" if record else f"There is no cluster in {self.data_dir.absolute()}. "
                 where = data_dir_of_port_owner(node.port)
                 if not record and (where is None or where.parent == self.data_dir.resolve()):
@@ -212,8 +218,8 @@ class ClusterManager(ClusterOperator):
         self, report: Report, progress: Report, restore_from: Path | None = None
     ) -> None:
         deadline = self._deadline()
-        some_run = any(self._processes.find(node) for node in self.nodes)
-        self._local.check_flags(may_change=not some_run)
+        running = [node for node in self.nodes if self._processes.find(node)]
+        self._local.check_flags(may_change=all(map(self._local.may_have_given_flags, running)))
         self._local.add_missing_nodes()
         missing = [node for node in self.nodes if not self._processes.find(node)]
         count = len(self.nodes)
@@ -225,6 +231,8 @@ class ClusterManager(ClusterOperator):
             runs = f"{pluralize(count, 'node')}, primary {self.status().primary}"
             report(f"The cluster is already running ({runs}).")
             return
+        # A first record speaks for the running nodes too.
+        self._local.check_settings_known(missing if self.is_founded else [*missing, *running])
         report(self._describe_start(len(missing)))
         # After a restart of all nodes, nobody knows yet which one will be the primary.
         will_elect = len(missing) == count and not is_bootstrap
@@ -277,11 +285,13 @@ class ClusterManager(ClusterOperator):
         self, node: LocalNode, *, bootstraps: bool = False, restore_from: Path | None = None
     ) -> int:
         """Start the node's process; returns its pid."""
+        self._local.check_settings_known([node])
         arguments = self._local.server_arguments(
             node, bootstraps=bootstraps, restore_from=restore_from
         )
         self._local.record_flags()
-        return self._processes.start(node, [self._python, str(self.server_script), *arguments])
+        command = [self._python, str(self.server_script), *arguments]
+        return self._processes.start(node, command, self._local.environment(node))
 
     def _await_primary_if_quorum(self, deadline: Deadline, progress: Report) -> bool:
         """Whether the nodes that run elect a primary, if there are enough of them."""
@@ -480,6 +490,8 @@ class ClusterManager(ClusterOperator):
                 return
             self._check_data_will_be_served()
             self._local.check_flags(may_change=True)
+            self._local.adopt()
+            self._local.check_settings_known(self.nodes)
             left, count = list(self.nodes), len(self.nodes)
             while left:
                 node = self._next_to_restart(left)
@@ -591,8 +603,7 @@ class ClusterManager(ClusterOperator):
     @contextmanager
     def _locked_node(self, node_id: str, report: Report) -> Iterator[LocalNode]:
         """Lock out other managers. Raises ManagerError unless this one manages the named node."""
-        self._local.load()
-        if not self.is_founded:
+        if not self._has_cluster():
             raise ManagerError(
                 f"there is no cluster in {self.data_dir}/, so no {node_id} either. Give the --data-dir "
                 f"that the cluster was started with. {BY_OTHER_MEANS}"
@@ -630,7 +641,8 @@ class ClusterManager(ClusterOperator):
             self._transfer_leadership(node.node_id, None, report, progress)
 
     def _check_may_rejoin(self, node: LocalNode) -> None:
-        """Raises ManagerError if the node would find no cluster after its start."""
+        """Raises ManagerError if the node would lose settings, or find no cluster after its start."""
+        self._local.check_settings_known([node])
         self._check_data_will_be_served()
         others_run = any(self._processes.find(other) for other in self.nodes if other != node)
         if not (others_run or node.holds_data()):
@@ -689,6 +701,7 @@ class ClusterManager(ClusterOperator):
         with self._locked(report):
             self._local.check_flags(may_change=False)
             status = self._require_primary()
+            self._local.adopt()
             if member := status.member(node_id):
                 raise ManagerError(
                     f"{node_id} already exists, at {member.host}:{member.port}. If its data or its machine is "
@@ -700,6 +713,7 @@ class ClusterManager(ClusterOperator):
                 if node.node_id == node_id:  # it was removed, but is still in our record
                     report(self._retire_node(node))
             node = self._local.new_node(node_id, learner=learner, witness=witness)
+            self._local.check_settings_known([node])
             try:
                 self._start_new_member(node, report, progress)
             except ManagerError as error:
@@ -744,6 +758,8 @@ class ClusterManager(ClusterOperator):
                 )
             self._check_quorum_without(node_id, status)
             new = node or self._local.new_node(node_id, witness=bool(member and member.witness))
+            self._local.check_settings_known([new])
+            self._local.adopt()
             self._remove_member(node_id, report, progress)
             self._start_new_member(new, report, progress)
 
@@ -801,6 +817,7 @@ class ClusterManager(ClusterOperator):
         with self._local.locked():
             self._resolve_interrupted_restore(report, is_repeated=True)
             self._check_may_restore(force)
+            self._local.check_settings_known(self.nodes)
             try:
                 self._local.move_all_aside()
                 if self._local.has_old_data():
@@ -957,7 +974,14 @@ class ClusterManager(ClusterOperator):
 
     def _restart_if_dead_locked(self, node: LocalNode) -> Iterator[str]:
         restarts, now = self._restarts[node.node_id], self._clock()
-        if self._processes.find(node) or not node.pid_file.exists():
+        runs = self._processes.find(node)
+        if not runs and self._processes.forget_started_by_hand(node):
+            node.pid_file.unlink(missing_ok=True)  # of an earlier process
+            yield (
+                f"{node.node_id} has ended. It was started by hand, and may have been stopped on "
+                f"purpose. To start it again: {cluster_command('start')}"
+            )
+        if runs or not node.pid_file.exists():
             # It runs, or it was stopped: an orderly stop removes the pid file.
             restarts.due, restarts.given_up = None, False
         elif restarts.due is None and not restarts.given_up:
@@ -976,7 +1000,12 @@ class ClusterManager(ClusterOperator):
             when = f"in {pause_s:g} s" if pause_s else "now"
             yield f"{node.node_id} {describe_exit(status)}; it is restarted {when}."
         if restarts.due is not None and restarts.due <= now:
-            pid = self._spawn(node)
+            try:
+                pid = self._spawn(node)
+            except ManagerError as error:
+                restarts.due, restarts.given_up = None, True
+                yield f"{node.node_id} stays down, because {error}."
+                return
             restarts.due, restarts.started = None, now
             yield f"{node.node_id} was restarted with pid {pid}."
 

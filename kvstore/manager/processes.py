@@ -21,13 +21,16 @@ from typing import Final
 
 import psutil
 
+from kvstore.client.login import Login
 from kvstore.health.node_checks import loading_text
 from kvstore.health.reports import NodeReport
 from kvstore.manager.acl_users import login_for
-from kvstore.manager.local_node_registry import LocalNode, node_environment, write_durably
+from kvstore.manager.local_node_registry import LocalNode, write_durably
 from kvstore.manager.node_client import LoginError, OverloadedError, query_node, use_login
+from kvstore.manager.own_flags import usable_settings
 from kvstore.manager.ports import is_port_free
 from kvstore.node.host_checks import describe_process
+from kvstore.node.last_flags import read_last_flags
 from kvstore.node.load_progress import read_load_progress
 from kvstore.progress_reports import ManagerError, Report
 from kvstore.settings.config import ConfigError, Settings
@@ -62,7 +65,7 @@ class NodeProcesses:
         # Kept: CPU is measured between two calls of ``inspect``.
         self._watched: dict[str, psutil.Process] = {}
 
-    def start(self, node: LocalNode, command: Sequence[str]) -> int:
+    def start(self, node: LocalNode, command: Sequence[str], environ: dict[str, str]) -> int:
         """Start the node's process; returns its pid."""
         node.log.parent.mkdir(parents=True, exist_ok=True)
         with node.log.open("ab") as log:
@@ -72,10 +75,11 @@ class NodeProcesses:
                 stdin=DEVNULL,
                 stdout=log,
                 stderr=log,
-                env=node_environment(),
+                env=environ,
                 start_new_session=True,  # Ctrl-C and hang-ups of this terminal do not reach it
             )
         self._children[node.node_id] = child
+        self.forget_started_by_hand(node)
         write_durably(
             node.pid_file, {"pid": child.pid, **process_start_time(child), "port": node.port}
         )
@@ -86,7 +90,10 @@ class NodeProcesses:
         child = self._children.get(node.node_id)
         if child is not None and child.poll() is None:
             return child
-        process = _process_in_pid_file(node) or self._find_started_by_hand(node)
+        if process := _process_in_pid_file(node):
+            self.forget_started_by_hand(node)
+        else:
+            process = self._find_started_by_hand(node)
         if process is not None:  # ours has exited, and somebody else started this one
             self._children.pop(node.node_id, None)
         return process
@@ -105,6 +112,10 @@ class NodeProcesses:
                 self._adopted[node.node_id] = process
                 return process
         return None
+
+    def forget_started_by_hand(self, node: LocalNode) -> bool:
+        """Forget a process that has ended. Whether the node was last seen in one started by hand."""
+        return self._adopted.pop(node.node_id, None) is not None
 
     def exit_status(self, node: LocalNode) -> int | None:
         """The exit status of the node's process; None if it is not known.
@@ -204,6 +215,10 @@ class NodeProcesses:
                 if process is not self._adopted.get(node.node_id):
                     # As its own flags say: the cluster may be about to get others.
                     use_login(login_for(_settings_of(*process.cmdline()[2:])), node.local_address)
+                elif Login.from_environment() == Login() and (
+                    last := read_last_flags(node.directory)
+                ):
+                    use_login(login_for(usable_settings([*node.flags, *last])), node.local_address)
             # Its port is open already, but a query would only time out.
             if (loading := read_load_progress(node.directory, process.pid)) is not None:
                 return _as_starting(seen, node, loading)

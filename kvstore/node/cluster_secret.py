@@ -57,12 +57,7 @@ class SecretFile:
 
     def __init__(self, given: Path | None, data_dir: Path) -> None:
         """``given`` has to exist. Raises SecretFileError."""
-        self.path = (
-            given
-            or _recorded_secret_path(data_dir)
-            or _sibling_recorded_path(data_dir)
-            or _default_secret_file(data_dir)
-        )
+        self.path = _known_secret_path(given, data_dir) or _default_secret_file(data_dir)
         self._data_dir = data_dir
         self._is_given = given is not None
         self._content: bytes | None = None
@@ -83,10 +78,7 @@ class SecretFile:
                     log.info("the cluster secret has changed")
                 self._known, self._content = known, content
         except (OSError, ValueError) as error:
-            error_text = (
-                f"the cluster secret file can't be used: {error}. Copy it from another node, or for a new "
-                f"cluster: openssl rand -hex 32 > {self.path}"
-            )
+            error_text = _explain_unusable(self.path, error)
         if error_text and error_text != self._error_text:
             log.error("%s", error_text)
         self._error_text = error_text
@@ -110,6 +102,29 @@ class SecretFile:
                         draft.replace(record)
         except OSError as error:
             log.warning("can't record where the cluster secret is: %s", error)
+
+
+def check_secret_file(given: Path | None, data_dir: Path) -> None:
+    """Raises SecretFileError if ``SecretFile`` would find a file that it can't use. It creates none."""
+    path = _known_secret_path(given, data_dir)
+    if path is None:
+        path = default_paths()[0]
+        try:
+            _check_owner(path.parent)
+            _check_owner(path)
+        except OSError:
+            return  # the start creates the file, or goes on to the next place
+    try:
+        parse_secrets(path.read_bytes())
+    except (OSError, ValueError) as error:
+        raise SecretFileError(_explain_unusable(path, error)) from None
+
+
+def _explain_unusable(path: Path, error: Exception) -> str:
+    return (
+        f"the cluster secret file can't be used: {error}. Copy it from another node, or for a new "
+        f"cluster: openssl rand -hex 32 > {path}"
+    )
 
 
 def parse_secrets(content: bytes) -> tuple[bytes, ...]:
@@ -144,6 +159,10 @@ class PeerAuthPolicy:
         """Whether peers must authenticate. Any thread may call this."""
         self._is_required = self._is_required or self._flag_file.exists()
         return self._is_required
+
+
+def _known_secret_path(given: Path | None, data_dir: Path) -> Path | None:
+    return given or _recorded_secret_path(data_dir) or _sibling_recorded_path(data_dir)
 
 
 def _recorded_secret_path(data_dir: Path) -> Path | None:

@@ -132,6 +132,20 @@ def _process_listening_on(port: int) -> tuple[int, Sequence[str], str] | None:
     return None
 
 
+def ports_of_lock_holder(lock: Path) -> set[int] | None:
+    """The ports on which the node with this lock file listens; None if this user can't see that."""
+    try:
+        import psutil
+    except ImportError:
+        return None
+    with suppress(OSError, ValueError, psutil.Error):
+        process = psutil.Process(int(lock.read_bytes()))
+        if str(lock.resolve()) in (each.path for each in process.open_files()):
+            connections = process.net_connections("tcp")
+            return {each.laddr.port for each in connections if each.status == psutil.CONN_LISTEN}
+    return None
+
+
 def describe_process(pid: int, command: Sequence[str], directory: str) -> str:
     """Describe a process so that an operator can find it."""
     text = " ".join(" ".join(command).split())

@@ -52,6 +52,7 @@ from kvstore.settings.config import ConfigError, Settings
 from kvstore.settings.validation import check_file
 from kvstore.state.entry_payload import encode_payload
 from kvstore.state.internal_entries import bootstrap_payloads
+from kvstore.state.snapshots import verify_backup
 from kvstore.state.state_db import StateDb
 from kvstore.state.state_machine import restore_backup
 from kvstore.state.state_schema import StateDbError, StateHeader
@@ -60,6 +61,7 @@ from kvstore.text.manual_links import cluster_command
 from raft.core.membership import Identity, Member, new_id
 from raft.driver.bootstrap import bootstrap_cluster, reset_log_after
 from raft.storage.wal import ReplicationLog
+from raft.storage.wal_format import IDENTITY_NAME, decode_identity, is_witness_identity
 
 log = logging.getLogger(__name__)
 
@@ -91,12 +93,30 @@ def load_or_create_identity(
     if identity.node_id != node_id and may_be_renamed:
         identity = identity._replace(node_id=node_id)
         disk.save_identity(identity)
+    _check_name(identity, node_id)
+    return identity
+
+
+def read_identity(settings: Settings) -> Identity:
+    """``load_or_create_identity`` without a lock or a change. Raises JoinError, DataDirError or OSError."""
+    path = settings.data_dir / IDENTITY_NAME
+    if settings.in_memory or not path.exists():
+        return Identity("", new_id(), settings.node_id)
+    content = path.read_bytes()
+    identity = decode_identity(path, content)
+    if is_witness_identity(content) != settings.witness:
+        raise wrong_role_error(settings)
+    if not settings.may_be_renamed:
+        _check_name(identity, settings.node_id)
+    return identity
+
+
+def _check_name(identity: Identity, node_id: str) -> None:
     if identity.node_id != node_id:
         raise JoinError(
             f"the data directory belongs to {identity.node_id}, not to {node_id}: give "
             f"--node-id {identity.node_id}, or another --data-dir"
         )
-    return identity
 
 
 def wrong_role_error(settings: Settings) -> JoinError:
@@ -134,6 +154,21 @@ def check_address_unchanged(settings: Settings) -> None:
     """Raises JoinError if the node would start empty because its name follows a new address."""
     if found := unused_data_dirs.data_of_former_address(settings):
         raise JoinError(unused_data_dirs.explain_empty_start_refusal(settings, found))
+
+
+def check_first_start(settings: Settings) -> None:
+    """What the files alone tell about ``enter_cluster``. Raises JoinError, ConfigError or StateDbError."""
+    files = _FileReader(settings, Disk.EMPTY).read()
+    if settings.restore_from is not None and files.backup and settings.restore_from.is_file():
+        verify_backup(settings.restore_from)
+    if settings.primary or settings.bootstrap_expect:
+        may_join = settings.join_is_given and settings.join
+        if files.backup_error and not may_join and settings.bootstrap_expect == 1:
+            raise ConfigError(files.backup_error)
+        if files.unused_data_error and not may_join:
+            raise JoinError(files.unused_data_error)
+        if files.unused_data_error:
+            log.warning("unless a node in --join has a cluster: %s", files.unused_data_error)
 
 
 # ---- Entering a cluster --------------------------------------------------------------------------

@@ -12,8 +12,8 @@ import re
 import sys
 import syslog
 import threading
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from functools import partial
 from logging.handlers import QueueHandler
@@ -49,6 +49,19 @@ def configure_logging(settings: Settings) -> None:
     logging.basicConfig(level=LOG_LEVELS[settings.log_level], handlers=[handler], force=True)
     if file_error:
         log.warning("%s", file_error)
+
+
+@contextmanager
+def warnings_on_stderr() -> Iterator[None]:
+    """Print the warnings as plain lines, and write no ``logfile``. For ``--check-config``."""
+    handler = logging.StreamHandler()
+    handler.setLevel(logging.WARNING)
+    handler.setFormatter(logging.Formatter("%(levelname)s %(message)s"))
+    logging.getLogger().addHandler(handler)
+    try:
+        yield
+    finally:
+        logging.getLogger().removeHandler(handler)
 
 
 def _add_log_file(outputs: list[Output], path: Path | None) -> str:

@@ -69,11 +69,11 @@ def discard_unfinished_load(settings: Settings, disk: ReplicationLog) -> None:
         finish_load(settings)
 
 
-def check_redis_files(settings: Settings, *, has_cluster: bool) -> bool:
+def check_redis_files(settings: Settings, *, has_cluster: bool, is_dry_run: bool = False) -> bool:
     """Apply rule 3, and return whether the node has to ``load_redis_data``.
 
-    The data directory is locked, and its state not open yet. Raises RedisDataError, ConfigError or
-    OSError.
+    A dry run records nothing. Otherwise the data directory is locked, and its state not open yet.
+    Raises RedisDataError, ConfigError or OSError.
     """
     files = settings.redis_files
     found = find_files(files)
@@ -84,8 +84,8 @@ def check_redis_files(settings: Settings, *, has_cluster: bool) -> bool:
         found = found._replace(dump=None)  # a node that runs in the same directory has saved it
     if has_cluster:
         with suppress(OSError):  # a node starts on a full disk too
-            _check_for_changes(settings, found)
-            _claim_store(settings, is_new=False)
+            _check_for_changes(settings, found, is_dry_run=is_dry_run)
+            _claim_store(settings, is_new=False, is_dry_run=is_dry_run)
         return False
     may_load = settings.redis.is_single_node and settings.restore_from is None
     # A cluster may be set up with the redis.conf of a Redis that still runs, and its own --data-dir.
@@ -97,28 +97,30 @@ def check_redis_files(settings: Settings, *, has_cluster: bool) -> bool:
             "it. If the cluster has this data, or does not need it, move it to another directory. "
             f"See {manual_links.REPLACING_REDIS}"
         )
-    _claim_store(settings, is_new=True)
+    _claim_store(settings, is_new=True, is_dry_run=is_dry_run)
     if may_load and found.paths:
-        (settings.data_dir / _LOADED).touch()
+        if not is_dry_run:
+            (settings.data_dir / _LOADED).touch()
         return True
-    (settings.data_dir / _LOADED).unlink(missing_ok=True)  # after a load that has failed
-    _check_for_changes(settings, found)
+    if not is_dry_run:
+        (settings.data_dir / _LOADED).unlink(missing_ok=True)  # after a load that has failed
+    _check_for_changes(settings, found, is_dry_run=is_dry_run)
     return False
 
 
-def with_default_save_points(settings: Settings) -> Settings:
+def with_default_save_points(settings: Settings, *, will_load: bool = False) -> Settings:
     """The settings, with Redis' default for ``save`` if the store began with Redis' data.
 
     That Redis has renewed its dump, and a backup job may rely on it.
     """
     files = settings.redis_files
     is_unset = settings.redis.is_given and not (files.has_save_directive or settings.in_memory)
-    if is_unset and (settings.data_dir / _LOADED).exists():
+    if is_unset and (will_load or (settings.data_dir / _LOADED).exists()):
         return replace(settings, save_points=_REDIS_SAVE_POINTS)
     return settings
 
 
-def _claim_store(settings: Settings, *, is_new: bool) -> None:
+def _claim_store(settings: Settings, *, is_new: bool, is_dry_run: bool) -> None:
     """Record the ``dbfilename`` that this store is for, unless it has one."""
     files, owner = settings.redis_files, settings.data_dir / OWNER_FILE
     if owner.exists():
@@ -132,7 +134,7 @@ def _claim_store(settings: Settings, *, is_new: bool) -> None:
             _names(others),
             manual_links.REPLACING_REDIS,
         )
-    if not settings.redis.is_given:
+    if is_dry_run or not settings.redis.is_given:
         return
     if not is_new and files.save_dir != files.dir:
         (settings.data_dir / KEEPS_DUMP_FILE).touch()
@@ -149,7 +151,7 @@ def _claim_store(settings: Settings, *, is_new: bool) -> None:
         log.warning("SAVE now writes %s, and no longer %s", files.saved_dump, old_dump)
 
 
-def _check_for_changes(settings: Settings, found: FoundFiles) -> None:
+def _check_for_changes(settings: Settings, found: FoundFiles, *, is_dry_run: bool) -> None:
     """Refuse or warn of files whose data this node lacks, and bring the record up to date."""
     files, record = settings.redis_files, KnownFiles(settings.data_dir)
     paths = [*found.paths]
@@ -185,7 +187,7 @@ def _check_for_changes(settings: Settings, found: FoundFiles) -> None:
             _names(copied),
             _cure(settings, found, copied),
         )
-    if known or record.exists or settings.redis.is_given:
+    if not is_dry_run and (known or record.exists or settings.redis.is_given):
         record.replace([*known.values(), *record.sent_copies_among(known.values())])
 
 
@@ -269,6 +271,21 @@ def load_redis_data(
     ``on_progress`` is called often with what the node does, and may raise. Raises RedisDataError,
     StateDbError or OSError.
     """
+    load, store, known = read_redis_data(settings, clock, on_progress)
+    (settings.data_dir / _UNFINISHED).touch()
+    sync_directory(settings.data_dir)
+    header = load.save(store, state)
+    KnownFiles(settings.data_dir).replace(known)
+    del load, store  # the node loads the saved state next, and must not have the keys twice
+    gc.collect()
+    release_freed_memory_to_os()
+    return header
+
+
+def read_redis_data(
+    settings: Settings, clock: Clock, on_progress: Callable[[str], None]
+) -> tuple[_Load, KeyValueStore, list[KnownFile]]:
+    """Read Redis' data into memory, and change no file. Raises RedisDataError or OSError."""
     found, record = find_files(settings.redis_files), KnownFiles(settings.data_dir)
     try:
         # Before the load: if a Redis still writes to the files, the next start notices that.
@@ -301,14 +318,7 @@ def load_redis_data(
         known |= {path: known[path]._replace(origin=Origin.IGNORED) for path in found.aof}
     _warn_of_ignored(settings, found, known)
     _warn_of_stale(settings, found, known)
-    (settings.data_dir / _UNFINISHED).touch()
-    sync_directory(settings.data_dir)
-    header = load.save(store, state)
-    record.replace(known.values())
-    del load, store  # the node loads the saved state next, and must not have the keys twice
-    gc.collect()
-    release_freed_memory_to_os()
-    return header
+    return load, store, [*known.values()]
 
 
 def finish_load(settings: Settings) -> None:

@@ -51,7 +51,7 @@ def unused_data_in(parent: Path) -> list[UnusedDataDir]:
         )
         if (node_id := _member_name(directory))
     )
-    return [each for each in found if not _is_locked(each.directory)]
+    return [each for each in found if not is_locked(each.directory)]
 
 
 def unused_data_beside(settings: Settings) -> list[UnusedDataDir]:
@@ -154,7 +154,7 @@ def _member_name(directory: Path) -> str:
     return identity.node_id if identity.cluster_id and not is_witness_identity(content) else ""
 
 
-def _is_locked(directory: Path) -> bool:
+def is_locked(directory: Path) -> bool:
     with suppress(OSError), (directory / "lock").open("rb") as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)

@@ -23,6 +23,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
+from kvstore.access.access_control import open_users_warning
 from kvstore.access.acl_file import (
     ACL_FILE_BYTES_MAX,
     AclFileError,
@@ -57,7 +58,8 @@ class UserFiles:
         settings, store = service.settings, service.store
         self._settings = settings
         self._lines = lines
-        self._applies = settings.redis.is_single_node
+        # Once others have joined, rule 2 holds, whatever the flags say.
+        self._applies = settings.redis.is_single_node and len(service.node.membership.members) <= 1
         self._is_upgrade = store.cluster_level.level < PASSWORD_SOURCES_LEVEL
         # An empty state has only the user ``default``, who needs no password. A client that connected
         # before the node knew better would stay logged in.
@@ -65,7 +67,8 @@ class UserFiles:
         if self._applies:
             self._must_wait = is_empty or self._is_upgrade or bool(lines or self._recorded_names())
         else:
-            self._must_wait = is_empty and settings.has_first_users and not settings.witness
+            may_have_users = settings.has_first_users or settings.redis.is_single_node
+            self._must_wait = is_empty and may_have_users and not settings.witness
         self._has_started = False
         self._checked: object = None  # the inputs of the last complete check
 
@@ -79,7 +82,7 @@ class UserFiles:
             outage = (each.text for each in alarms if each.kind is AlarmKind.NOT_SERVING)
             return "; ".join((_AWAITS_LOG, *outage))
         if self._must_wait and len(service.node.membership.members) > 1:
-            self._applies = False  # whatever its flags say: rule 2
+            self._applies = False  # another node has joined during the wait
         is_due = self._must_wait and self._applies
         if is_due and service.store.cluster_level.level < PASSWORD_SOURCES_LEVEL:
             # A full disk can keep the level from rising. Without a change, reads need not wait.
@@ -99,6 +102,8 @@ class UserFiles:
         changes = self._changes(self._lines)
         service.access.early_lines = self._early_lines(changes)
         service.access.locked_names = frozenset(each.name for each in changes if each.locks)
+        if warning := self._report_open_users():
+            log.warning("%s. %s", warning, Code.OPEN_USER.cure)
         self._has_started = True
         return ""
 
@@ -140,6 +145,7 @@ class UserFiles:
         with suppress(KVError, RaftError):  # the next check tries again
             service.health.set_alarm(Code.ACL_FILE, self._compare())
             self._checked = inputs
+        self._report_open_users()
 
     def _compare(self) -> str:
         """The text of the alarm. Raises KVError or a RaftError."""
@@ -187,6 +193,19 @@ class UserFiles:
             return error.errno
 
     # ---- Both ----
+
+    def _report_open_users(self) -> str:
+        """Set or clear the alarm about users that need no password, and return its text."""
+        if not self._settings.redis.is_given:
+            return ""
+        service = self._service
+        with service.machine.metadata_lock():
+            names = [*map(decode_arg, service.store.user_names())]
+        text = open_users_warning(
+            self._settings, filter(None, map(service.access.find_user, names))
+        )
+        service.health.set_alarm(Code.OPEN_USER, text)
+        return text
 
     def _recorded_names(self) -> list[str]:
         with self._service.machine.metadata_lock():

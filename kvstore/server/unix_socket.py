@@ -8,6 +8,7 @@ Rule: a file is removed only if it is a socket that nobody listens on, or this p
 from __future__ import annotations
 
 import fcntl
+import grp
 import os
 import shutil
 import socket
@@ -70,7 +71,8 @@ def listen_at(path: Path, mode: int = SOCKET_MODE, group: str = "") -> socket.so
         # Otherwise two nodes starting together could both find a stale file, and one would remove
         # the other's new socket.
         _lock_if_possible(directory)
-        _remove_stale_socket(path)
+        if _is_stale_socket(path):
+            path.unlink()
         sock.bind(str(path))
         if group:
             _give_to_group(path, group)
@@ -92,22 +94,40 @@ def listen_at(path: Path, mode: int = SOCKET_MODE, group: str = "") -> socket.so
     return sock
 
 
+def check_socket_file(path: Path, group: str = "") -> None:
+    """Raises AddressError if ``listen_at`` is bound to fail. It changes nothing."""
+    if not path.parent.is_dir():
+        raise AddressError(f"can't listen on {path}: there is no directory {path.parent}")
+    if not os.access(path.parent, os.W_OK):
+        raise AddressError(f"can't listen on {path}: this user can't write to {path.parent}")
+    if group:
+        try:
+            grp.getgrnam(group)
+        except KeyError as error:
+            raise _group_error(path, group) from error
+    _is_stale_socket(path)
+
+
 def _give_to_group(path: Path, group: str) -> None:
     try:
         shutil.chown(path, group=group)
     except (LookupError, PermissionError) as error:
-        raise AddressError(
-            f"unixsocketgroup: can't give {path} to the group {group}. Name a group of which user "
-            f"{os.getuid()} is a member"
-        ) from error
+        raise _group_error(path, group) from error
 
 
-def _remove_stale_socket(path: Path) -> None:
-    """Remove a socket file left by a killed process. Raises AddressError if anything else is there."""
+def _group_error(path: Path, group: str) -> AddressError:
+    return AddressError(
+        f"unixsocketgroup: can't give {path} to the group {group}. Name a group of which user "
+        f"{os.getuid()} is a member"
+    )
+
+
+def _is_stale_socket(path: Path) -> bool:
+    """Whether a killed process has left its socket file. Raises AddressError if anything else is there."""
     try:
         is_socket = stat.S_ISSOCK(path.lstat().st_mode)
     except FileNotFoundError:
-        return
+        return False
     if not is_socket:
         raise AddressError(f"can't listen on {path}: a file that is not a socket is in its place")
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
@@ -115,8 +135,7 @@ def _remove_stale_socket(path: Path) -> None:
         try:
             probe.connect(str(path))
         except ConnectionRefusedError:
-            path.unlink()
-            return
+            return True
         except BlockingIOError:  # the listener's backlog is full
             pass
     raise SocketTakenError(f"can't listen on {path}: another process does")

@@ -598,6 +598,8 @@ class Settings:
     # Where each setting was read that is not left at its default, by its name: --max-memory, KV_MAX_MEMORY, or a
     # line of the file.
     origins: Mapping[str, str] = field(default_factory=dict, compare=False)
+    # The flags, and the variables as flags. A value that may hold a secret is left out.
+    flags: tuple[str, ...] = field(default=(), compare=False)
     follows_in_join: bool = False  # --join names this node, but another one first
     redis: RedisOptions = RedisOptions()
 

@@ -167,7 +167,14 @@ def _checked(given: Mapping[str, RawValue]) -> Settings:
     defaults = {setting.name: RawValue(setting.default, setting.flag) for setting in ROWS}
     settings = _build_settings({**defaults, **given})
     check_setting_conflicts(settings)
-    return replace(settings, origins={name: raw.origin for name, raw in given.items()})
+    origins = {name: raw.origin for name, raw in given.items()}
+    flags = tuple(
+        _setting_to_cli_flag(row, "" if row.type is COMMAND else given[row.name].text)
+        for row in SETTINGS
+        if origins.get(row.name) in (row.flag, row.variable) and given[row.name].text
+        if row.metavar or getattr(settings, row.field)  # a variable may turn a switch off
+    )
+    return replace(settings, origins=origins, flags=flags)
 
 
 def merged_flags(held: Sequence[str], given: Sequence[str]) -> tuple[str, ...]:
@@ -333,7 +340,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument(
         CHECK_FLAG,
         action="store_true",
-        help="check the settings and their files, and start nothing",
+        help="run the checks of a start, and start or change nothing",
     )
     for title, known_settings in GROUPS.items():
         group = parser.add_argument_group(title)

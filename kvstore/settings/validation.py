@@ -211,6 +211,13 @@ def check_backup_settings(settings: Settings) -> None:
         raise ConfigError(f"--backup-to: {there} is no directory that this user can write to")
 
 
+def check_data_dir_is_writable(path: Path) -> None:
+    """Raises ConfigError if a node could not create its files there."""
+    there = _find_existing_ancestor(path)
+    if not (there.is_dir() and os.access(there, os.W_OK | os.X_OK)):
+        raise ConfigError(f"--data-dir: {there} is no directory that this user can write to")
+
+
 def _find_existing_ancestor(path: Path) -> Path:
     """The path if it exists, or else the nearest of its parents that does."""
     return next(each for each in (path, *path.absolute().parents) if os.path.exists(each))

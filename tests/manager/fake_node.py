@@ -36,6 +36,7 @@ from typing import Any
 import psutil
 
 from kvstore.manager.processes import matches_pid_file, process_start_time
+from kvstore.node.last_flags import write_last_flags
 from kvstore.settings.config import EXIT_REMOVED, Settings
 from kvstore.settings.parsing import parse_settings
 
@@ -61,6 +62,7 @@ class FakeNode(socketserver.ThreadingTCPServer):
         self.path = settings.data_dir / "identity.json"
         self.shared_path = settings.data_dir.parent / "fake.json"
         settings.data_dir.mkdir(parents=True, exist_ok=True)
+        write_last_flags(settings)
         if self.path.exists():
             self.identity = json.loads(self.path.read_text())
         else:

@@ -230,3 +230,27 @@ def test_recipe_leads_back_to_a_healthy_cluster(cell: list[str]) -> None:
     RECIPES[recipe](story)
 
     story.check([b"kept"])
+
+
+@pytest.mark.parametrize("directive", ["user app on >secret +get", "aclfile {users}"])
+@simulated
+def test_survivor_that_began_as_a_single_redis_gives_a_backup(directive: str) -> None:
+    cluster = Cluster()
+    first, *others = (cluster.add_node("--max-log=1MiB") for _ in range(3))
+    users = first.write_file("users.acl", "user app on >secret +get")
+    conf = first.write_file("redis.conf", directive.format(users=users))
+    flags = [str(conf), f"--node-id={first.name}", f"--host={first.address[0]}"]
+    flags += ["--data-dir={disk}/data", "--cluster-secret-file={disk}/secret", *first.flags]
+    first.launch_server = lambda name: first._launch(name, flags)  # without --join
+    for node in first, *others:
+        node.start()
+    cluster.await_ready()
+    assert cluster.run_tool("status", "--wait").status == 0
+    for node in first, *others:
+        node.kill()
+
+    first.start()
+    time.sleep(10)
+
+    result = cluster.run_tool("backup", MOUNT_ROOT / "saved.kv", "--from-node", address_of(first))
+    assert result.status == 0, result.output

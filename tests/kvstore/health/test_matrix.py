@@ -329,6 +329,17 @@ def acl_file_shortened(stage):
     stage.admin.call(*cure_command(Code.ACL_FILE, "ACL DELUSER NAME", NAME="app"))
 
 
+@incident(Code.OPEN_USER, "these nopass users: jobs")
+def user_without_password(stage):
+    files = stage.third.server._user_files
+    redis = replace(files._settings.redis, is_given=True, is_protected=False, password="secret")
+    with patch.object(files, "_settings", replace(files._settings, host="0.0.0.0", redis=redis)):
+        stage.admin.call("ACL", "SETUSER", "jobs", "on", "nopass")
+        yield
+        stage.admin.call(*cure_command(Code.OPEN_USER, "ACL SETUSER NAME >PASSWORD", NAME="jobs"))
+        stage.await_silence()
+
+
 @incident(Code.CLOCK_SKEW, "60 s ahead")
 def clock_wrong(stage):
     clock = stage.third.raft.cluster_clock

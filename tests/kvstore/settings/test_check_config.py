@@ -7,6 +7,10 @@ from pathlib import Path
 import pytest
 
 from kv_store_server import main
+from kvstore.manager.ports import find_free_ports
+from raft.core.membership import Identity, new_id
+from raft.storage.wal import ReplicationLog
+from raft.transport.sockets import listen
 
 
 @pytest.mark.parametrize(
@@ -30,8 +34,84 @@ def test_check_names_the_setting_and_creates_nothing(
 ) -> None:
     (path := tmp_path / "node.toml").write_text(text)
 
-    status = main(["--config", str(path), f"--data-dir={tmp_path}/data", "--check-config"], {})
+    environ = {} if message else {"KV_PORT": str(find_free_ports(1)[0])}
+
+    status = main(["--config", str(path), f"--data-dir={tmp_path}/data", "--check-config"], environ)
 
     assert status == (2 if message else 0)
     assert message in capsys.readouterr().err
     assert [*tmp_path.iterdir()] == [path]
+
+
+FILES = {
+    "short": "changeme",
+    "closed.acl": "user default off",
+    "redis/dump.rdb": "REDIS0009 and no more",
+    "damaged.conf": "bind 127.0.0.1\ndir redis",
+    "open.conf": "bind 0.0.0.0\ndir new\nlogfile log\nrequirepass secret\nuser jobs on nopass +@all",
+}
+
+
+@pytest.fixture
+def check(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]):
+    """Runs the check beside FILES and the data of a stopped node1. No file may change."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    for name in "redis", "new":
+        Path(name).mkdir()
+    for name, text in FILES.items():
+        Path(name).write_text(text)
+    disk = ReplicationLog(Path("data/node1"), fsync=False)
+    disk.save_identity(Identity(new_id(), new_id(), "node1"))
+    disk.close()
+
+    def run(flags: str) -> tuple[int, str]:
+        before = {path: path.stat().st_mtime_ns for path in tmp_path.rglob("*")}
+        status = main([*flags.split(), "--check-config"], {"KV_PORT": str(find_free_ports(1)[0])})
+        assert {path: path.stat().st_mtime_ns for path in tmp_path.rglob("*")} == before
+        return status, "".join(capsys.readouterr())
+
+    return run
+
+
+@pytest.mark.parametrize(
+    ("flags", "status", "message"),
+    [
+        ("--cluster-secret-file short", 2, "at least 16 characters"),
+        ("--node-id other --data-dir data/node1", 2, "belongs to node1"),
+        ("--witness --data-dir data/node1", 2, "without --witness"),
+        ("--primary --node-id renamed", 2, "the data of a stopped node is beside it"),
+        ("--data-dir short", 2, "--data-dir"),
+        ("--data-dir new --acl-file missing", 2, "can't read missing"),
+        ("--data-dir new --acl-file closed.acl", 2, "no user would be left"),
+        ("--data-dir new --primary --restore-from missing", 2, "--restore-from"),
+        ("--data-dir new --primary --restore-from short", 2, "short"),
+        ("--unix-socket missing/socket", 2, "there is no directory"),
+        ("--unix-socket short", 2, "not a socket"),
+        ("damaged.conf", 2, "Redis' data was not loaded"),
+        ("--acl-file missing", 0, "are OK"),
+        ("--primary --restore-from missing", 0, "WARNING --restore-from has no effect"),
+        ("--fsync no", 0, "WARNING --fsync no"),
+        ("--max-memory 2", 0, "did you mean 2gb"),
+        ("open.conf", 0, "these nopass users: jobs"),
+    ],
+)
+def test_check_has_the_errors_and_warnings_of_a_start(check, flags, status, message) -> None:
+    found, output = check(flags)
+
+    assert (found, message in output) == (status, True), output
+
+
+def test_nopass_user_when_only_this_host_can_connect_then_no_warning(check) -> None:
+    status, output = check("open.conf --bind 127.0.0.1")
+
+    assert (status, "nopass" in output) == (0, False)
+
+
+def test_port_in_use_passes_only_if_the_node_itself_has_it(check) -> None:
+    [port] = find_free_ports(1)
+    with listen("127.0.0.1", port):
+        assert "the port is in use" in check(f"--port {port}")[1]
+        running = ReplicationLog(Path("data/node1"), fsync=False)
+        assert check(f"--port {port}")[0] == 0
+        running.close()
