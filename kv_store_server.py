@@ -52,6 +52,7 @@ from kvstore.node.host_checks import (
     foreign_files_hint,
     open_standard_streams,
     port_owner,
+    ports_of_lock_holder,
 )
 from kvstore.node.joining import (
     JoinError,
@@ -71,13 +72,14 @@ from kvstore.node.redis_data import (
     with_default_save_points,
 )
 from kvstore.node.unjoined_listener import UnjoinedNodeListener
+from kvstore.node.unused_data_dirs import is_locked
 from kvstore.node.user_files import UserFiles
 from kvstore.node.watchdog import HealthChecks
 from kvstore.sd_notify import notify
 from kvstore.server.executor import answer_admin_request
 from kvstore.server.http.server import HttpServer
 from kvstore.server.listener import TCPServer
-from kvstore.server.unix_socket import SocketTakenError
+from kvstore.server.unix_socket import SocketTakenError, check_socket_file
 from kvstore.service.service import Service
 from kvstore.settings.address import Address
 from kvstore.settings.config import (
@@ -116,7 +118,7 @@ from raft.storage.wal_format import (
 )
 from raft.transport.listener import PeerListener
 from raft.transport.peer_auth import PeerAuth
-from raft.transport.sockets import AddressError, AddressNotAvailableError, PortTakenError
+from raft.transport.sockets import AddressError, AddressNotAvailableError, PortTakenError, bind
 from raft.transport.tls import CertificateError, Certificates
 from raft.util.clock import REAL_CLOCK, Clock, RealDeadline
 from raft.util.libc import enlarge_futex_hash
@@ -198,7 +200,8 @@ def _check_config(settings: Settings) -> int:
     """Run the start's checks, print their findings, and return the exit status."""
     try:
         with log_output.warnings_on_stderr():
-            start_checks.dry_run(settings)
+            start_checks.dry_run(settings, REAL_CLOCK)
+        _check_addresses(settings)
     except (*STARTUP_ERRORS, *SETTING_ERRORS) as error:
         why = _with_port_owner(error)
     except OSError as error:
@@ -210,6 +213,28 @@ def _check_config(settings: Settings) -> int:
         return 0
     sys.stderr.write(f"kv_store_server.py: {why}\n")
     return EXIT_USAGE
+
+
+def _check_addresses(settings: Settings) -> None:
+    """Raises AddressError unless each address is free, or may be in use by this very node."""
+    is_running = is_locked(settings.data_dir)
+    own_ports = ports_of_lock_holder(settings.data_dir / "lock") if is_running else set()
+    ports = filter(None, (settings.port, settings.peer_port, settings.http_port))
+    more_hosts = (host for host in settings.redis.more_hosts if not host.startswith("-"))
+    addresses = [(settings.host, port) for port in ports]
+    addresses += [(host, settings.port) for host in more_hosts]
+    for host, port in addresses:
+        try:
+            bind(host, port).close()  # without listening, it hinders no node that starts now
+        except PortTakenError:
+            if own_ports is not None and port not in own_ports:
+                raise
+    if settings.unix_socket is not None:
+        try:
+            check_socket_file(settings.unix_socket, settings.redis.socket_group)
+        except SocketTakenError:
+            if not is_running:
+                raise
 
 
 def _run(settings: Settings) -> int:

@@ -65,6 +65,7 @@ SHARED: Final = (
         "kvstore.version",
         "kvstore.node.cluster_secret",
         "kvstore.node.host_checks",
+        "kvstore.node.last_flags",
         "kvstore.node.load_progress",
         "kvstore.node.unused_data_dirs",
     ),

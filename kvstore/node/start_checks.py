@@ -1,7 +1,7 @@
 """The checks and warnings of a node's start, and their dry run for ``--check-config``.
 
 Rule 1: nothing here changes a file, or asks another node. So it works beside the running node.
-Rule 2: the dry run calls the functions that the start calls, in the same order. A new check belongs in
+Rule 2: the dry run calls the functions that the start calls. A new check belongs in
 ``check_settings``, which both run, unless it needs the data directory or a port.
 
 Runs on thread ``main``, for ``kv_store_server.py``.
@@ -20,7 +20,6 @@ from kvstore.node.cluster_secret import check_secret_file
 from kvstore.node.host_checks import (
     clamp_settings_to_host,
     logout_data_loss_warning,
-    ports_of_lock_holder,
     root_warning,
 )
 from kvstore.node.joining import (
@@ -30,8 +29,6 @@ from kvstore.node.joining import (
     read_identity,
 )
 from kvstore.node.redis_data import check_redis_files, read_redis_data, with_default_save_points
-from kvstore.node.unused_data_dirs import is_locked
-from kvstore.server.unix_socket import SocketTakenError, check_socket_file
 from kvstore.settings.config import Settings
 from kvstore.settings.validation import (
     check_backup_settings,
@@ -40,8 +37,7 @@ from kvstore.settings.validation import (
 )
 from kvstore.state.memory_budget import memory_warnings, process_memory_limit_bytes
 from raft.core.membership import Identity
-from raft.transport.sockets import PortTakenError, bind
-from raft.util.clock import REAL_CLOCK
+from raft.util.clock import Clock
 
 log = logging.getLogger(__name__)
 
@@ -100,8 +96,12 @@ def _file_users(settings: Settings, identity: Identity) -> list[User]:
     return []
 
 
-def dry_run(settings: Settings) -> None:
-    """Log the warnings of a start with these settings, and raise the error that would end it."""
+def dry_run(settings: Settings, clock: Clock) -> None:
+    """Log the warnings of a start with these settings, and raise the error that would end it.
+
+    The caller, which opens the ports, checks those.
+    """
+    _warn_of_unwritable_outputs(settings)
     warn_of_unsafe_settings(settings)
     settings = clamp_settings_to_host(settings)
     check_settings(settings)
@@ -112,16 +112,29 @@ def dry_run(settings: Settings) -> None:
     has_redis_data = check_redis_files(settings, has_cluster=has_cluster, is_dry_run=True)
     users = check_restore_and_users(settings, identity)
     _check_what_becomes_a_problem(settings)
-    _check_addresses(settings)
     if not has_cluster:
         check_first_start(settings)
     if has_redis_data:
         settings = with_default_save_points(settings, will_load=True)
-        read_redis_data(settings, REAL_CLOCK, on_progress=lambda text: None)
+        read_redis_data(settings, clock, on_progress=lambda text: None)
     disabling_rules(settings.redis.disabled_commands)
     warnings = memory_warnings(settings.memory_bytes_max, process_memory_limit_bytes())
     for warning in filter(None, (*warnings, open_users_warning(settings, users))):
         log.warning("%s", warning)
+
+
+def _warn_of_unwritable_outputs(settings: Settings) -> None:
+    """A start finds this out by writing, which a dry run must not do."""
+    for name, path in ("logfile", settings.log_file), ("pidfile", settings.pid_file):
+        if path is not None and not os.access(
+            path if os.path.exists(path) else path.parent, os.W_OK
+        ):
+            log.warning(
+                "can't write the %s %s. Name a path where user %d may write, or remove it",
+                name,
+                path,
+                os.getuid(),
+            )
 
 
 def _check_what_becomes_a_problem(settings: Settings) -> None:
@@ -129,25 +142,3 @@ def _check_what_becomes_a_problem(settings: Settings) -> None:
     check_backup_settings(settings)
     if settings.acl_file is None or settings.acl_file.exists():  # an existing cluster needs none
         read_user_lines(settings)
-
-
-def _check_addresses(settings: Settings) -> None:
-    """Raises AddressError unless each address is free, or may be in use by this very node."""
-    is_running = is_locked(settings.data_dir)
-    own_ports = ports_of_lock_holder(settings.data_dir / "lock") if is_running else set()
-    ports = filter(None, (settings.port, settings.peer_port, settings.http_port))
-    more_hosts = (host for host in settings.redis.more_hosts if not host.startswith("-"))
-    addresses = [(settings.host, port) for port in ports]
-    addresses += [(host, settings.port) for host in more_hosts]
-    for host, port in addresses:
-        try:
-            bind(host, port).close()  # without listening, it hinders no node that starts now
-        except PortTakenError:
-            if own_ports is not None and port not in own_ports:
-                raise
-    if settings.unix_socket is not None:
-        try:
-            check_socket_file(settings.unix_socket, settings.redis.socket_group)
-        except SocketTakenError:
-            if not is_running:
-                raise

@@ -91,6 +91,7 @@ def check(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Captur
         ("damaged.conf", 2, "Redis' data was not loaded"),
         ("--acl-file missing", 0, "are OK"),
         ("--primary --restore-from missing", 0, "WARNING --restore-from has no effect"),
+        ("open.conf --pidfile missing/pid", 0, "can't write the pidfile"),
         ("--fsync no", 0, "WARNING --fsync no"),
         ("--max-memory 2", 0, "did you mean 2gb"),
         ("open.conf", 0, "these nopass users: jobs"),
