@@ -15,7 +15,7 @@ import sys
 import termios
 import time
 
-from kvstore.keepalive import unanswered_count
+from kvstore.keepalive import is_silent, unanswered_count
 from kvstore.protocol.timeouts import FINAL_ACK_WAIT_S
 from raft.transport.sockets import ESTABLISHED, TCP_INFO, is_closed_by_peer, set_option, tcp_state
 from raft.transport.tls import TlsSocket
@@ -78,6 +78,16 @@ def has_arrived(sock: socket.socket, later_bytes: int) -> bool:
     return sock.family != socket.AF_UNIX or bool(later_bytes) or not is_closed_by_peer(sock)
 
 
+def has_certainly_arrived(sock: socket.socket, later_bytes: int) -> bool:
+    """Like ``has_arrived``, but no while the overhead of later TLS records may hide the reply."""
+    if not isinstance(sock, TlsSocket):
+        return has_arrived(sock, later_bytes)
+    try:
+        return _unacked_bytes(sock) <= later_bytes + 1  # a FIN counts as a byte
+    except (OSError, ValueError):  # it is closed
+        return False
+
+
 def await_arrival(sock: socket.socket, later_bytes: int) -> bool:
     """Wait until a reply has arrived, or never will. Returns whether the client's host sent a reset.
 
@@ -113,7 +123,9 @@ def _later_bytes_in_kernel(sock: socket.socket, later_bytes: int) -> float:
     """The most that the kernel's counters may show for so much output."""
     if sock.family == socket.AF_UNIX:  # they count whole buffers
         return math.inf if later_bytes else 0
-    expansion = _TLS_EXPANSION_MAX if isinstance(sock, TlsSocket) else 1
+    # A silent host does not get the benefit of the doubt, which would lose its job.
+    is_in_doubt = later_bytes and isinstance(sock, TlsSocket) and not is_silent(sock)
+    expansion = _TLS_EXPANSION_MAX if is_in_doubt else 1
     return later_bytes * expansion + 1  # a FIN counts as a byte
 
 

@@ -10,7 +10,7 @@ from kvstore.feeds.blocking.pop_acks import Delivery, PopAcks
 from kvstore.feeds.client_sockets import (
     await_arrival,
     bytes_in_transit,
-    has_arrived,
+    has_certainly_arrived,
     is_reply_lost,
     reset_on_close,
 )
@@ -98,7 +98,7 @@ class UnackedPops:
             self._socket.disconnect(POP_OVERDUE, on_purpose=False)
 
     def _has_arrived(self, end_bytes: int) -> bool:
-        return has_arrived(self._socket.sock, self._sent_bytes() - end_bytes)
+        return has_certainly_arrived(self._socket.sock, self._sent_bytes() - end_bytes)
 
     @property
     def has_reply_in_transit(self) -> bool:

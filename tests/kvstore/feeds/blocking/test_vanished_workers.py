@@ -26,6 +26,7 @@ from kvstore.protocol.replies import Reply
 from tests.raft.support.certificates import make_certificates
 from tests.support.cluster import STEADY_TIMERS, WAIT_TIMEOUT_S, Cluster, RespConnection
 from tests.support.proxy import ProxyProcess
+from tests.whole_system.connections import encode
 
 pytestmark = [
     pytest.mark.cluster,
@@ -214,12 +215,18 @@ def test_workers_with_tls_when_they_vanish_before_or_after_a_job_is_sent_then_it
 
         scene = Scene(cluster, connect("node1"), connect)
         early, late = scene.workers(POPS[:2], "node1")
+        pipelining = Worker(Kind("PING"), connect("node1"), scene.operator)
+        assert next(pipelining.connection.replies()) == "PONG"
+        pipelining.connection.sock.sendall(encode(["BLPOP", pipelining.key, 0]) + encode(["PING"]))
+        cluster.eventually(lambda: scene.blocked_count() == 3, "all wait")
 
         early.vanish()
-        late.go_deaf()
-        late.push()
+        for worker in late, pipelining:
+            worker.go_deaf()
+            worker.push()
         time.sleep(OUTAGE_S)
         late.vanish()
+        pipelining.vanish()
         early.push()
 
-        scene.await_counts([early, late], 1)
+        scene.await_counts([early, late, pipelining], 1)
