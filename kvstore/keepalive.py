@@ -22,7 +22,7 @@ import sys
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from kvstore.protocol.timeouts import POP_TIMEOUT_S
+from kvstore.timeouts import POP_TIMEOUT_S
 
 KEEPALIVE_S: Final = 300  # Redis' default
 PROBE_INTERVAL_S: Final = 1  # the least that the kernel takes

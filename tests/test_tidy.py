@@ -57,6 +57,7 @@ SHARED: Final = (
         "kvstore.redis_files",
         "kvstore.text",
         "kvstore.keepalive",
+        "kvstore.timeouts",
         "kvstore.listen_queues",
         "kvstore.log_limit",
         "kvstore.sd_notify",

@@ -1,4 +1,4 @@
-"""Times that must be shorter than another. ``kvstore/protocol/timeouts.py`` asserts its own."""
+"""Times that must be shorter than another. ``kvstore/timeouts.py`` asserts its own."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from kvstore.settings.config import Settings
 # Each chain of names below ``kvstore``, and what would happen in another order.
 ORDERS = {
     "a stopping node would exit before it knows whether a job has arrived": (
-        "protocol.timeouts.FINAL_ACK_WAIT_S < server.listener.SHUTDOWN_DRAIN_S"
+        "timeouts.FINAL_ACK_WAIT_S < server.listener.SHUTDOWN_DRAIN_S"
     ),
     "the manager would kill a node that still returns jobs": (
         "server.client_mover.MOVE_S_MAX + server.listener.SHUTDOWN_DRAIN_S"
@@ -33,15 +33,15 @@ ORDERS = {
     ),
     "the proxy would give up before it leaves a silent node": (
         "failover.delays.SILENCE_S_MIN < proxy.command_line.SILENCE_TIMEOUT_S"
-        " < protocol.timeouts.FAILOVER_TIMEOUT_S"
+        " < timeouts.FAILOVER_TIMEOUT_S"
     ),
     "the library would give up before it leaves a silent node": (
         "failover.delays.SILENCE_S_MIN < redis.options.SILENCE_TIMEOUT_S"
-        " < protocol.timeouts.FAILOVER_TIMEOUT_S"
+        " < timeouts.FAILOVER_TIMEOUT_S"
     ),
     "a client would give up behind a stuck handshake, or before it retries a silent node": (
         "failover.handshakes.TURN_S_MAX + failover.detector.SILENT_S_MAX"
-        " < protocol.timeouts.FAILOVER_TIMEOUT_S"
+        " < timeouts.FAILOVER_TIMEOUT_S"
     ),
     "a node that works on an answer would count as silent": (
         "service.cluster_query.KEEPALIVE_INTERVAL_S < service.cluster_query.TIMEOUT_S"

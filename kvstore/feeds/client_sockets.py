@@ -16,7 +16,7 @@ import termios
 import time
 
 from kvstore.keepalive import is_silent, unanswered_count
-from kvstore.protocol.timeouts import FINAL_ACK_WAIT_S
+from kvstore.timeouts import FINAL_ACK_WAIT_S
 from raft.transport.sockets import ESTABLISHED, TCP_INFO, is_closed_by_peer, set_option, tcp_state
 from raft.transport.tls import TlsSocket
 from raft.util.clock import RealDeadline

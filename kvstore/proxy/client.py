@@ -45,7 +45,6 @@ from kvstore.keepalive import (
     probe_seldom,
 )
 from kvstore.protocol.limits import SESSION_BATCH_FULL_BYTES, UNAUTHENTICATED_BYTES_MAX
-from kvstore.protocol.timeouts import STALL_S
 from kvstore.proxy.client_states import DRAINING, ENDING, FINISHED, OPEN, TRANSITIONS
 from kvstore.proxy.node_socket import limit_reads
 from kvstore.proxy.ordered_writer import OrderedWriter
@@ -55,6 +54,7 @@ from kvstore.proxy.request_scanner import RequestScanner, short_requests
 from kvstore.proxy.shared import Shared
 from kvstore.proxy.special_requests import MAY_BE_SPECIAL, SpecialRequests, is_special
 from kvstore.proxy.upstream import Upstream
+from kvstore.timeouts import STALL_S
 
 INPUT_BYTES_MAX: Final = 128 * 1024  # that wait unparsed, unless it reads ahead
 READ_AHEAD_BYTES_MAX: Final = 128 * 1024 * 1024  # one client may take as much as it leaves free

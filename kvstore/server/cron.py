@@ -13,7 +13,6 @@ from typing import Final
 from kvstore.handlers.discovery_commands import SwitchMasterNotifier
 from kvstore.health.codes import Code
 from kvstore.protocol.arguments import printable
-from kvstore.protocol.timeouts import CLIENT_CHECK_INTERVAL_S
 from kvstore.server.connection import Connection
 from kvstore.server.connection_states import ConnectionState
 from kvstore.server.request_cost import COMMAND_S
@@ -21,6 +20,7 @@ from kvstore.server.tls_handshakes import TlsHandshakes
 from kvstore.service.health_report import check_health
 from kvstore.service.saturation import SaturationMonitor, Work
 from kvstore.service.service import Service
+from kvstore.timeouts import CLIENT_CHECK_INTERVAL_S
 from raft.status import NodeStatus
 from raft.util.fatal import FatalErrorGuard
 

@@ -26,9 +26,9 @@ from kvstore.errors import BadRequestError, ChangesGoneError
 from kvstore.feeds.message_backlog import LOG, MessageBacklog, Position, has_reached
 from kvstore.feeds.pubsub import Message, PubSub, Subscriber, Subscription, SubscriptionKind
 from kvstore.protocol.resp import OK_LINE
-from kvstore.protocol.timeouts import FAILOVER_TIMEOUT_S
 from kvstore.state.entry_payload import encode_payload
 from kvstore.state.state_machine import StoreMachine
+from kvstore.timeouts import FAILOVER_TIMEOUT_S
 from kvstore.version import STOPPING_LEVEL
 from raft.core.membership import MemberId
 from raft.node import RaftNode

@@ -39,8 +39,8 @@ from kvstore.errors import KVError, OutcomeUnknownError
 from kvstore.protocol.batch_tag import IS_RESP3, BatchTag
 from kvstore.protocol.replies import Argv, Reply, reply_size_bytes
 from kvstore.protocol.resp import encode_reply
-from kvstore.protocol.timeouts import BATCH_SESSION_TTL_S
 from kvstore.state.entry_payload import decode_argvs, encode_argvs
+from kvstore.timeouts import BATCH_SESSION_TTL_S
 
 BATCH_SESSION_TTL_MS: Final = 1000 * BATCH_SESSION_TTL_S
 BATCH_SESSIONS_MAX: Final = 20_000  # beyond this, the least recently used one is dropped

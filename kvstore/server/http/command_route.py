@@ -30,13 +30,13 @@ from kvstore.protocol.arguments import parse_database
 from kvstore.protocol.replies import ChunkedBytes, Encoded, Reply, join_encoded
 from kvstore.protocol.resp import ReplyParser
 from kvstore.protocol.resp_to_json import RespToJsonConverter
-from kvstore.protocol.timeouts import POP_TIMEOUT_S, STALL_S
 from kvstore.server.engine import requeue_unsent
 from kvstore.server.executor import Executor
 from kvstore.server.http.base_handler import READ_S, BaseHttpHandler, HttpError
 from kvstore.server.request_stats import record_arrival
 from kvstore.server.reserved_connections import is_administration
 from kvstore.service.client import Client
+from kvstore.timeouts import POP_TIMEOUT_S, STALL_S
 from raft.util.json_input import parse_json
 
 BODY_DIGITS_MAX: Final = 6  # limits the body to under 1 MB
