@@ -207,9 +207,7 @@ def _check_config(settings: Settings) -> int:
     except OSError as error:
         why = _explain_os_error(error, settings.data_dir)
     else:
-        sys.stdout.write(
-            f"The settings of {settings.node_id} are OK. Nothing was started or changed.\n"
-        )
+        sys.stdout.write(f"The settings of {settings.node_id} are OK.\n")
         return 0
     sys.stderr.write(f"kv_store_server.py: {why}\n")
     return EXIT_USAGE
