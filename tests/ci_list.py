@@ -116,7 +116,7 @@ IN_CI: Final = {
         kvstore/node
         kvstore/server/test_login_limit.py
         kvstore/service
-        whole_system/test_known_faults.py
+        whole_system/test_seeds.py
     """,
     "Commands, files and client libraries work as with Redis": """
         differential

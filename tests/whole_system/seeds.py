@@ -9,7 +9,6 @@ from typing import NamedTuple
 
 from tests.whole_system.history import history
 from tests.whole_system.kernel.disks import NamespaceError
-from tests.whole_system.known_faults import KNOWN_FAULTS
 from tests.whole_system.options import COMMAND
 from tests.whole_system.reach import describe_reach
 from tests.whole_system.runs import Job, Result, run_jobs
@@ -114,9 +113,6 @@ def _print_result(run: Run, result: Result, verdict: str) -> None:
     )
     if result.failures:
         print(f"    {str(result.failures[0]).replace(chr(10), ' ')[:400]}", flush=True)
-        for name, fault in KNOWN_FAULTS.items():
-            if fault.is_in(str(result.failures[0])):
-                print(f"    This looks like a known fault: {name}.", flush=True)
 
 
 def _shrink(run: Run, result: Result, job_count: int) -> tuple[Run, Result]:

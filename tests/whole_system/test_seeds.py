@@ -9,7 +9,6 @@ import pytest
 from tests.support.pages import anchors
 from tests.support.program import ROOT
 from tests.whole_system.command import run_simulator
-from tests.whole_system.known_faults import KNOWN_FAULTS
 from tests.whole_system.limits import Limit
 from tests.whole_system.planted_bugs import PLANTED_BUGS
 from tests.whole_system.scenario import FAULTS, WORKLOADS, Plan, name_of
@@ -55,6 +54,11 @@ CI_SEEDS = {
         "sessions,orders,jobs,watchers,locks,"
         "lag-beyond-the-log,crash-in-a-snapshot,restore-under-clients,backup-under-load,kill"
     ),
+    # In these, a mechanism could do more harm than the trouble that it cures (G19).
+    418: "orders,briefly-filled-disk",
+    1440: "jobs,death-of-a-worker",
+    66: "orders,deploy",
+    62: "orders,network-blip,partition,hang,partition,network-blip,hang",
 }
 # For each planted bug: the seed of CI that catches it, and the check that fails.
 CATCHES = {
@@ -83,14 +87,18 @@ def test_seed_passes(seed: int) -> None:
     )
 
 
+@pytest.mark.exhaustive
+def test_backups_go_on_after_a_restore_on_small_disks() -> None:
+    done = run_simulator("--seed 1808 --only sessions,restore-under-clients --no-shrink")
+
+    assert done.returncode == 0, done.stdout
+
+
 def test_seeds_of_ci_have_every_workload_and_fault() -> None:
     """A part that does not fit its seed's setup would drop out in silence."""
     plans = [Plan.pick(seed, only.split(",")) for seed, only in CI_SEEDS.items()]
 
     names = {name_of(part) for plan in plans for part in plan.parts.values()}
-    for fault in KNOWN_FAULTS.values():
-        if fault.is_in_ci:
-            names.update(fault.arguments.partition("--only ")[2].split(","))
     assert names == {*map(name_of, (*WORKLOADS, *FAULTS))}
     assert {plan.setup.is_brief for plan in plans} == {True, False}
 
@@ -120,15 +128,12 @@ def test_each_limit_names_a_section_of_the_manual() -> None:
 
 @pytest.mark.exhaustive
 @pytest.mark.timeout(3600)
-def test_forty_seeds_find_no_new_fault_and_call_three_quarters_of_each_package() -> None:
+def test_forty_seeds_pass_and_call_three_quarters_of_each_package() -> None:
     done = run_simulator("--seed 1 --count 40 --reach --no-shrink")
 
     counts = re.findall(r"^kvstore/(\w+) +(\d+) of +(\d+) functions", done.stdout, re.MULTILINE)
-    failures = re.findall(r'^    (check ".*)', done.stdout, re.MULTILINE)
     assert len(traces_in(done.stdout)) == 40, done.stdout
-    assert [
-        text for text in failures if not any(f.is_in(text) for f in KNOWN_FAULTS.values())
-    ] == []
+    assert done.returncode == 0, done.stdout
     assert [name for name, *_ in counts] == [
         "server",
         "service",
