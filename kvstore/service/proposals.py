@@ -49,6 +49,8 @@ SESSION_ID_MAX: Final = 2**53 - 1  # JavaScript, and other readers of JSON, hold
 CATCH_UP_TIMEOUT_S: Final = 0.1
 # Enough to keep up with the fastest writers, in one batch for each run of the cron.
 PURGE_BATCH_KEYS_MAX: Final = 32 * PURGE_KEYS_MAX
+# Of a backlog, for each run of the cron. A node with busy clients takes the share of background work.
+EXPIRY_BACKLOG_KEYS_MAX: Final = 800
 # How often a change of a system key may lose to another. Each of so many clients at once succeeds.
 CONFLICTS_MAX: Final = 1000
 # Set while a client's thread runs a handler. It raises KVError if the command would no longer be
@@ -399,7 +401,7 @@ class Proposer:
         if self._pause.pauses_writes:
             return 0  # as in Redis, nothing expires while CLIENT PAUSE holds writes
         new_count = count - last_count if term == last_term else 0
-        backlog_count = round(self._machine.background.share * PURGE_KEYS_MAX)
+        backlog_count = round(self._machine.background.share * EXPIRY_BACKLOG_KEYS_MAX)
         return min(backlog_count + 2 * new_count, PURGE_BATCH_KEYS_MAX)
 
 

@@ -8,15 +8,15 @@ import pytest
 import redis
 
 from kvstore.server.listener import TCPServer
+from kvstore.service.proposals import EXPIRY_BACKLOG_KEYS_MAX
 from kvstore.state.eviction import BACKLOG_KEYS_MAX
-from kvstore.state.internal_entries import PURGE_KEYS_MAX
 from kvstore.state.state_machine import commands_in
 from kvstore.version import PROGRAM
 from tests.raft.support.clock import SteppedClock, step_loop
 from tests.support.prompt_node import PromptNode, agree_on, client_of
 from tests.support.states import write
 
-KEYS = 2000
+KEYS = 4000
 
 
 @pytest.fixture
@@ -37,7 +37,7 @@ def make_backlog(kind: str, client: redis.Redis, clock: SteppedClock) -> int:
             pipeline.pexpire(str(number), 1)
         pipeline.execute()
     clock.skip(1)
-    return PURGE_KEYS_MAX
+    return EXPIRY_BACKLOG_KEYS_MAX
 
 
 def run_cron(
@@ -88,7 +88,7 @@ def test_batch_of_expired_keys_has_the_share_of_background_work(
 
     for share in (0.1, 1, 0.5):
         server.service.machine.background.share = share
-        assert run_cron(node, server, meanwhile) == [share * PURGE_KEYS_MAX]
+        assert run_cron(node, server, meanwhile) == [share * EXPIRY_BACKLOG_KEYS_MAX]
 
 
 def test_write_when_the_limit_was_lowered_then_evicts_only_for_what_writes_have_added(
@@ -125,12 +125,12 @@ def test_databases_share_one_batch_of_expired_keys(
     with client.pipeline(transaction=False) as pipeline:
         for database in range(4):
             pipeline.execute_command("SELECT", database)
-            for number in range(PURGE_KEYS_MAX // 2):
+            for number in range(EXPIRY_BACKLOG_KEYS_MAX // 2):
                 pipeline.set(str(number), "v", px=1)
         pipeline.execute()
     clock.skip(1)
 
-    assert run_cron(node, server) == [PURGE_KEYS_MAX] * 2
+    assert run_cron(node, server) == [EXPIRY_BACKLOG_KEYS_MAX] * 2
 
 
 @pytest.mark.slow
@@ -148,4 +148,4 @@ def test_batch_of_expired_keys_grows_with_the_ttls_that_were_set_since_the_last_
     make_backlog("expiry", client, clock)
     node.driver.core.term += is_new_primary
 
-    assert run_cron(node, server)[0] == (PURGE_KEYS_MAX if is_new_primary else KEYS)
+    assert run_cron(node, server)[0] == (EXPIRY_BACKLOG_KEYS_MAX if is_new_primary else KEYS)
