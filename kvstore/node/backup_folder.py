@@ -106,8 +106,16 @@ class BackupFolder:
         return [each for each in paths if named_unix_s(each.name) and not self._is_ours(each)]
 
     def list_replaced(self) -> list[Path]:
-        """The backups of rule 5, the oldest first. Raises OSError."""
-        return [*filter(self._is_of_replaced_cluster, self.list_foreign())]
+        """The backups of rule 5, the oldest first. Raises OSError.
+
+        A cluster that has made a backup since this one's oldest still runs. It may have the same
+        addresses on another machine, such as 127.0.0.1.
+        """
+        own_dates = [_split_name(path.name)[0] for path in self.list_paths()]
+        foreign = {path: _split_name(path.name) for path in self.list_foreign()}
+        running = {owner for date, owner in foreign.values() if own_dates and date > min(own_dates)}
+        stopped = (path for path, (_, owner) in foreign.items() if owner not in running)
+        return [*filter(self._is_of_replaced_cluster, stopped)]
 
     def _is_of_replaced_cluster(self, path: Path) -> bool:
         """Whether its cluster had this one's data, and an address that this one has now.

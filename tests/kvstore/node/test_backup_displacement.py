@@ -157,6 +157,21 @@ def test_backups_of_any_other_cluster_stay(node, port, has_same_data):
     node.assert_refused(0.5)
 
 
+def test_backups_of_a_running_cluster_with_the_same_data_and_address_stay(node):
+    copy = MEMBER._replace(member_id="b")
+    first = node.back_up()
+    node.found("staging", copy)
+    node.back_up()
+    node.found("old", MEMBER)
+    second = node.back_up()
+    node.found("staging", copy)
+    kept = node.back_up()
+
+    new = node.back_up(0.5)
+
+    assert node.backups() == [first, second, kept, new]
+
+
 def test_backup_without_keys_is_the_newest_only_if_its_cluster_has_had_some(node):
     node.back_up()
     write(node.store, b"DEL", b"k")
