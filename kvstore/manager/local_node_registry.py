@@ -588,7 +588,7 @@ class LocalNodes:
         if port or not own:
             return _with_page(replace(node, _obstacle=obstacle), shared)
         try:
-            settings = usable_settings([*node.flags, *self._server_args, *own])
+            settings = usable_settings([*node.flags, *self._server_args, *own], node_environment())
         except ConfigError as error:
             return replace(node, _obstacle=f"{error}. Correct that, or replace the flag after --")
         if self.record is not None or Login.from_environment() == Login():

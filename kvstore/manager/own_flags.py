@@ -51,9 +51,9 @@ def kept_flags(
     return [flag for flag in last if flag_name(flag) not in replaced and flag not in shared]
 
 
-def usable_settings(flags: Sequence[str]) -> Settings:
+def usable_settings(flags: Sequence[str], environ: Mapping[str, str]) -> Settings:
     """The settings, without the unknown values. Raises ConfigError if their files can't be used."""
-    settings = parse_settings([f for f in flags if f != SHARED and not is_unknown(f)], {})
+    settings = parse_settings([f for f in flags if f != SHARED and not is_unknown(f)], environ)
     try:
         check_files(settings)
     except PermissionError as error:

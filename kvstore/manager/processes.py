@@ -218,7 +218,8 @@ class NodeProcesses:
                 elif Login.from_environment() == Login() and (
                     last := read_last_flags(node.directory)
                 ):
-                    use_login(login_for(usable_settings([*node.flags, *last])), node.local_address)
+                    settings = usable_settings([*node.flags, *last], {})
+                    use_login(login_for(settings), node.local_address)
             # Its port is open already, but a query would only time out.
             if (loading := read_load_progress(node.directory, process.pid)) is not None:
                 return _as_starting(seen, node, loading)

@@ -167,3 +167,10 @@ def test_port_in_a_nodes_own_file_becomes_no_flag_that_would_hide_an_edit(tmp_pa
     leave_data(tmp_path, 7000, f"--config={config}")
 
     assert command_of(tmp_path, 7000, "node1")[-1] == f"--config={config}"
+
+
+def test_own_flag_may_depend_on_a_variable_that_is_still_set(tmp_path, monkeypatch) -> None:
+    leave_data(tmp_path, 7000, "--backup-log=2h", KV_BACKUP_EVERY="1h")
+    monkeypatch.setenv("KV_BACKUP_EVERY", "1h")
+
+    assert "--backup-log=2h" in command_of(tmp_path, 7000, "node1")
