@@ -264,9 +264,8 @@ class Server:
         Raises one of IN_USE_ERRORS or STARTUP_ERRORS, ConfigError or OSError.
         """
         self._clock = clock
-        start_checks.check_settings(
-            settings
-        )  # first: a node that has joined counts for the majority
+        # This comes first, because a node that has joined counts for the majority.
+        start_checks.check_settings(settings)
         self._settings = settings
         self._boot_id = new_id()
         self._exit_status = 0

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import os
+import socket
 from pathlib import Path
 
+import psutil
 import pytest
 
 from kv_store_server import main
 from kvstore.manager.ports import find_free_ports
+from kvstore.node.host_checks import ports_of_lock_holder
 from raft.core.membership import Identity, new_id
 from raft.storage.wal import ReplicationLog
 from raft.transport.sockets import listen
@@ -116,3 +120,14 @@ def test_port_in_use_passes_only_if_the_node_itself_has_it(check) -> None:
         running = ReplicationLog(Path("data/node1"), fsync=False)
         assert check(f"--port {port}")[0] == 0
         running.close()
+
+
+def test_ports_of_the_running_node_are_found_with_psutil_5(tmp_path, monkeypatch) -> None:
+    if psutil.version_info >= (6,):
+        monkeypatch.setattr(psutil, "version_info", (5, 9, 0))
+        monkeypatch.setattr(psutil.Process, "connections", psutil.Process.net_connections)
+        monkeypatch.delattr(psutil.Process, "net_connections")
+    (lock := tmp_path / "lock").write_text(str(os.getpid()))
+
+    with lock.open(), socket.create_server(("127.0.0.1", 0)) as listener:
+        assert listener.getsockname()[1] in ports_of_lock_holder(lock)
