@@ -1,6 +1,7 @@
 """The times that a node, ``kv-proxy`` and ``kvstore.redis`` must agree on, and their order.
 
-No setting changes one of them, except FAILOVER_TIMEOUT_S, on which no job depends. In particular,
+No setting changes one of them, except FAILOVER_TIMEOUT_S. Whatever that is, a job is lost if an outage
+hides the reply to its ONCE ACK for longer than BATCH_SESSION_TTL_S.
 ``tcp-keepalive`` can only end a connection sooner, which returns its job too.
 ``tests/test_timeouts.py`` has the order of the times whose modules can't import each other.
 """
