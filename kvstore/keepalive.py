@@ -138,6 +138,11 @@ def _is_probed_often(sock: socket.socket) -> bool:
         return False
 
 
+def seconds_since_close(sock: socket.socket) -> float:
+    """How long ago a client that has timed out sent its last packet."""
+    return _read_tcp_info(sock).acknowledgment_ms / 1000
+
+
 def has_timed_out(sock: socket.socket) -> bool:
     """Whether the client has waited in vain after its last bytes, and then closed. Only Linux tells.
 

@@ -28,27 +28,30 @@ class ListenQueues:
     def __init__(self, sockets: Callable[[], Iterable[socket.socket]], backlog: int) -> None:
         """``backlog`` is the queues' usual length."""
         self._sockets, self._backlog = sockets, backlog
-        self._timed_out_s: deque[float] = deque(maxlen=STORM_CLIENTS_MIN)  # of the last ones
-        # The present series of bursts, which ends after STORM_S without one.
-        self._first_burst_s = self._last_burst_s = -math.inf
+        # Of the last clients that timed out: when each was counted, and when it had left.
+        self._counted_s: deque[float] = deque(maxlen=STORM_CLIENTS_MIN)
+        self._left_s: deque[float] = deque(maxlen=STORM_CLIENTS_MIN)
+        # A series of bursts ends after STORM_S without one.
+        self._first_left_s = self._last_burst_s = -math.inf
         self._is_short = False
 
-    def on_timed_out(self, now_s: float, *, served_s: float = 0.0) -> None:
-        """Count a client that has waited in vain, and has closed its connection.
+    def on_timed_out(self, now_s: float, *, served_s: float = 0.0, gone_s: float = 0.0) -> None:
+        """Count a client that has waited in vain, and has closed its connection ``gone_s`` ago.
 
         ``served_s`` is the time from its connect to the start of that wait. A connection that was
         in use for longer than a login takes is no retry: its application may have been stopped.
         """
         if served_s >= STORM_S:
             return
-        self._timed_out_s.append(now_s)
-        burst_began_s = self._timed_out_s[0]
-        if len(self._timed_out_s) < STORM_CLIENTS_MIN or now_s >= burst_began_s + STORM_S:
+        self._counted_s.append(now_s)
+        self._left_s.append(now_s - gone_s)
+        burst_began_s = self._counted_s[0]
+        if len(self._counted_s) < STORM_CLIENTS_MIN or now_s >= burst_began_s + STORM_S:
             return
         if burst_began_s >= self._last_burst_s + STORM_S:
-            self._first_burst_s = now_s
+            self._first_left_s = now_s - gone_s
         self._last_burst_s = now_s
-        if burst_began_s >= self._first_burst_s + STORM_S and not self._is_short:
+        if not self._is_short and min(self._left_s) >= self._first_left_s + STORM_S:
             self._is_short = True
             self._listen(SHORT_BACKLOG)
 
@@ -56,6 +59,7 @@ class ListenQueues:
         """Restore the queues' length once the storm is over. Called periodically."""
         if self._is_short and now_s >= self._last_burst_s + STORM_S:
             self._is_short = False
+            self._last_burst_s = now_s  # a relapse continues the series
             self._listen(self._backlog)
 
     def _listen(self, backlog: int) -> None:

@@ -39,3 +39,22 @@ def test_queue_is_shortened_only_by_a_storm(times_s, served_s, expected):
     queues.cron(now_s + STORM_S)
 
     assert backlogs == expected
+
+
+@pytest.mark.parametrize(
+    ("left_within_s", "accepted_within_s", "expected"),
+    [
+        pytest.param(3, 0.1, [SHORT_BACKLOG], id="retries during a stall"),
+        pytest.param(0.1, 3, [], id="one burst at a slow server"),
+    ],
+)
+def test_what_counts_is_when_the_clients_left(left_within_s, accepted_within_s, expected):
+    backlogs = []
+    sock = SimpleNamespace(family=socket.AF_INET, listen=backlogs.append)
+    queues = ListenQueues(lambda: [sock], 4096)
+
+    for part in spread(1000, 0, 1):
+        now_s = left_within_s + part * accepted_within_s
+        queues.on_timed_out(now_s, gone_s=now_s - part * left_within_s)
+
+    assert backlogs == expected

@@ -21,7 +21,7 @@ from typing import Final, cast
 
 from kvstore.failover.clock import now_s
 from kvstore.failover.errors import TOO_MANY_CLIENTS, GaveUpError
-from kvstore.keepalive import has_timed_out
+from kvstore.keepalive import has_timed_out, seconds_since_close
 from kvstore.proxy.client import PIPELINE_END_S, Client
 from kvstore.proxy.monitor import Monitor
 from kvstore.proxy.pops import RETURN_S
@@ -102,9 +102,10 @@ class Proxy:
 
     def _admit(self, transport: asyncio.Transport) -> None:
         shared = self.shared
-        if has_timed_out(transport.get_extra_info("socket")):  # it may have sent its writes again
+        sock = transport.get_extra_info("socket")
+        if has_timed_out(sock):  # it may have sent its writes again
             log.warning("dropped the requests of a client that timed out before it was accepted")
-            shared.listen_queues.on_timed_out(now_s())
+            shared.listen_queues.on_timed_out(now_s(), gone_s=seconds_since_close(sock))
             transport.abort()
         elif len(self.clients) < self.clients_max:
             shared.counters.connections += 1

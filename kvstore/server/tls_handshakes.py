@@ -24,7 +24,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from kvstore.keepalive import has_timed_out
+from kvstore.keepalive import has_timed_out, seconds_since_close
 from kvstore.listen_queues import ListenQueues
 from kvstore.server.connection_limit import ConnectionSlot, log_connection_error
 from kvstore.service.service import Service
@@ -132,7 +132,9 @@ class TlsHandshakes:
             self.log_failure(handshake.slot, handshake.address, error)
             sock = handshake.slot.sock
             if not isinstance(sock, TlsSocket) and has_timed_out(sock):  # before its first turn
-                self._listen_queues.on_timed_out(self._clock.now_s())
+                self._listen_queues.on_timed_out(
+                    self._clock.now_s(), gone_s=seconds_since_close(sock)
+                )
             then = handshake.on_failed
         except Exception as error:  # noqa: BLE001  # a bug, which ends this connection only
             log_connection_error(handshake.address, error)
