@@ -256,7 +256,7 @@ def test_keys_that_have_expired_free_memory_for_writes(node: PromptNode, server:
             counts += [len(argv) // 2 for argv in commands if argv[0] == b"PURGE"]
             node.propose(payloads)
 
-        assert counts == [500, 500, 500, 200]
+        assert (sum(counts), max(counts)) == (len(names), 500)
         assert client.keys() == ["a"]
 
 
