@@ -71,6 +71,8 @@ class FailoverConnection(Link):
             failure, SilenceError | DeadConnectionError | VerdictError
         )
         outage.add(self._node, failure, is_refusal=is_refusal)
+        if isinstance(failure, VerdictError) and self._own_address is not self._node:
+            self._own_address.detector.on_refusal()  # the same node, without the balancer
         if isinstance(failure, SilenceError):
             detector.on_timeout(self._io_prober(), self._heard_s)
         elif is_refusal and not isinstance(failure, ReplyError):  # which is about this connection

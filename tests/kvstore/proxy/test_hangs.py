@@ -246,3 +246,16 @@ def test_write_that_has_timed_out_is_visible_to_the_next_read_or_never_happens()
     time.sleep(1)
 
     assert patient.get("orders") == checked
+
+
+@simulated
+def test_fence_between_client_caching_and_its_read_leaves_the_key_tracked() -> None:
+    (node,) = Cluster.found(count=1).nodes
+    cache = Connection(node.address, timeout_s=5)
+    cache.pipeline([("HELLO", 3), ("CLIENT", "TRACKING", "ON", "OPTIN")])
+    for request in ("CLIENT", "CACHING", "YES"), ("ONCE", "FENCE", 1, 1), ("GET", "price"):
+        cache.call(*request)
+
+    node.call("SET", "price", 1)
+
+    assert cache.read() == [b"invalidate", [b"price"]]

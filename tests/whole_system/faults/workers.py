@@ -26,22 +26,24 @@ MOMENTS = BEFORE, SOON, LATER = "just before its death", "just after it", "secon
 SILENT_S = 3  # between the last two
 
 
-def _name_queue(route: str, moment: str) -> str:
-    return f"{route}, pushed {moment}"
-
-
 class _Workers:
     """A machine with a blocked worker for each route and moment. Each has a queue of its own."""
 
     def __init__(self, strike: Strike, remote_proxy: Address) -> None:
         self._site, self._rng, self._remote_proxy = strike.site, strike.rng, remote_proxy
         self.machine = self._site.add_machine("worker")
-        self.queues = [_name_queue(*each) for each in product(ROUTES, MOMENTS)]
+        self.queues = [self.name_queue(*each) for each in product(ROUTES, MOMENTS)]
         # These two may acknowledge a job that their worker never sees: docs/QUEUES.md.
-        self._received = {_name_queue(route, BEFORE) for route in (Route.PROXY, Route.LIBRARY)}
+        self._received = {self.name_queue(route, BEFORE) for route in (Route.PROXY, Route.LIBRARY)}
         self._site.start_proxy(self.machine)
         for route, moment in product(ROUTES, MOMENTS):
-            Program(self.machine, "worker", partial(self._pop, route, _name_queue(route, moment)))
+            Program(
+                self.machine, "worker", partial(self._pop, route, self.name_queue(route, moment))
+            )
+
+    def name_queue(self, route: str, moment: str) -> str:
+        """It has the machine's name, because an earlier one's worker may still be blocked at a node."""
+        return f"{self.machine.name} {route}, pushed {moment}"
 
     def _pop(self, route: str, queue: str) -> None:
         if route == REMOTE_PROXY:
@@ -71,7 +73,7 @@ def death_of_a_worker(strike: Strike):
 
         def push_jobs(moment: str) -> None:
             for route in ROUTES:
-                producer.send("RPUSH", _name_queue(route, moment), "job")
+                producer.send("RPUSH", workers.name_queue(route, moment), "job")
 
         workers = _Workers(strike, address)
         time.sleep(rng.uniform(1, 2))
