@@ -26,6 +26,8 @@ from kvstore.data.stream import group_commands
 from kvstore.errors import BadRequestError, KVError, TooLargeError
 from kvstore.protocol import keyless_command_checks
 from kvstore.protocol.arguments import printable, wrong_arity
+from kvstore.protocol.batch_tag import TaggedArgv
+from kvstore.protocol.command import Command
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.keyless_command_checks import KEY_BYTES_MAX, SESSION_PREFIX_ARGS
 from kvstore.protocol.replies import Argv
@@ -67,25 +69,36 @@ def find_handler(argv: Argv, handlers: HandlerTable = NESTED_HANDLERS) -> Comman
     return function
 
 
+def parse_command(argv: Argv) -> Command:
+    """Look a request up, and run every check that needs no state. Raises BadRequestError."""
+    return argv if type(argv) is Command else validate_args(lookup(argv), argv)
+
+
 def validate(argv: Argv) -> CommandSpec:
-    """Run every check that needs no state, and return the spec. Raises BadRequestError."""
-    spec = lookup(argv)
-    validate_args(spec, argv)
-    return spec
+    """Like ``parse_command``, but returns only the spec."""
+    return parse_command(argv).spec
 
 
-def validate_args(spec: CommandSpec, argv: Argv) -> None:
-    """Like ``validate``, for a request whose spec is already known."""
+def validate_args(spec: CommandSpec, argv: Argv) -> Command:
+    """Like ``parse_command``, for a request whose spec is known and whose arity is right."""
+    command = Command(argv)
+    command.spec = spec
+    command.options = None if spec.parse is None else spec.parse(argv)
     if spec.check is not None:
         spec.check(argv)
+    command.keys = keys_of(spec, argv)
+    if type(argv) is TaggedArgv:
+        command.tag = argv.tag
     if "write" in spec.flags:
-        for key in keys_of(spec, argv):
+        for key in command.keys:
             if len(key) > KEY_BYTES_MAX:
                 raise TooLargeError(f"a key may have {KEY_BYTES_MAX} bytes at most")
         if spec.name == "SESSION" and argv[1].upper() == b"DO":
-            inner = validate(argv[SESSION_PREFIX_ARGS:])
-            if "write" not in inner.flags:
-                raise BadRequestError(f"'{inner.name.lower()}' is no write, and needs no session")
+            command.options = inner = parse_command(argv[SESSION_PREFIX_ARGS:])
+            if "write" not in inner.spec.flags:
+                name = inner.spec.name.lower()
+                raise BadRequestError(f"'{name}' is no write, and needs no session")
+    return command
 
 
 def require_known_command(argv: Argv, error: KVError) -> None:
@@ -123,7 +136,7 @@ def _fast_path_argc(spec: CommandSpec) -> int:
     # A newer read must pass admission, which checks the cluster level. Writes wait for that level.
     if "write" not in spec.flags and (not spec.is_brief_read or spec.level > 1):
         return 0
-    is_simple = spec.check is None or not spec.flags.isdisjoint({"simple", "numbers"})
+    is_simple = not (spec.check or spec.parse) or not spec.flags.isdisjoint({"simple", "numbers"})
     return abs(spec.arity) if is_simple else 0
 
 
@@ -138,7 +151,7 @@ _SIMPLE_COMMANDS: Final = {
     spelling: (
         _fast_path_argc(command),
         "write" if "write" in command.flags else "read",
-        command.check if "numbers" in command.flags else None,
+        command.check or command.parse if "numbers" in command.flags else None,
     )
     for name, command in COMMANDS.items()
     for spelling in (name.encode(), name.lower().encode())

@@ -22,6 +22,7 @@ from kvstore.data.stream import delete_and_nack, group_commands, stream_commands
 from kvstore.data.zset import geo, member_commands, range_commands, set_algebra_commands
 from kvstore.errors import BadRequestError
 from kvstore.protocol.arguments import matches_arity, printable, wrong_arity
+from kvstore.protocol.command import Command, inner_command
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.keyless_command_checks import SESSION_PREFIX_ARGS, validate_eval_numkeys
 from kvstore.protocol.replies import Argv
@@ -61,6 +62,8 @@ def lookup(argv: Argv) -> CommandSpec:
 
     Raises BadRequestError for an unknown command or wrong arity.
     """
+    if type(argv) is Command:
+        return argv.spec
     spec = SPECS_BY_NAME.get(argv[0]) or SPECS_BY_NAME.get(argv[0].upper())
     if spec is None:
         raise BadRequestError(_unknown_command_text(argv))
@@ -123,7 +126,7 @@ def has_write_subcommand(spec: CommandSpec, argv: Argv) -> bool:
 def unwrap_session(argv: Argv) -> Argv:
     """The command inside SESSION DO, else ``argv`` itself."""
     if len(argv) > SESSION_PREFIX_ARGS and argv[0].upper() == b"SESSION":
-        return argv[SESSION_PREFIX_ARGS:]
+        return inner_command(argv)
     return argv
 
 
@@ -138,6 +141,8 @@ def required_cluster_level(argv: Argv) -> int:
 
 def keys_of(spec: CommandSpec, argv: Argv) -> list[bytes]:
     """The keys that a request names. Raises BadRequestError if it does not say how many those are."""
+    if type(argv) is Command:
+        return argv.keys
     if "script" in spec.flags:
         return list(argv[3 : 3 + validate_eval_numkeys(argv)])
     # Cluster clients treat a shard channel as a key, to find its node. It is none.
@@ -164,10 +169,8 @@ def wait_ms(argv: Argv) -> int | None:
 def has_absolute_expiry(argv: Argv) -> bool:
     """Whether a validated write gives an expiry as Unix time, rather than as a TTL."""
     argv = unwrap_session(argv)
-    spec = SPECS_BY_NAME.get(argv[0].upper())
-    return (
-        spec is not None and spec.has_absolute_expiry is not None and spec.has_absolute_expiry(argv)
-    )
+    is_absolute = lookup(argv).has_absolute_expiry
+    return is_absolute is not None and is_absolute(argv)
 
 
 # This store refuses them, but those who come from Redis may try.

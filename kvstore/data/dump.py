@@ -230,8 +230,7 @@ def _check_eviction_hint(option: bytes, hint: int) -> None:
 
 
 def check_restore(argv: Argv) -> None:
-    """Check the options and the dump of RESTORE. Raises BadRequestError."""
-    parse_restore(argv)
+    """Check the dump of RESTORE. Raises BadRequestError."""
     check_dump(argv[3])
 
 

@@ -23,6 +23,7 @@ from kvstore.protocol.arguments import (
     printable,
     syntax_error,
 )
+from kvstore.protocol.command import options_of
 from kvstore.protocol.glob_patterns import Matcher, compile_glob
 from kvstore.protocol.replies import OK, Argv, LazyReply, Reply, SimpleString
 
@@ -285,11 +286,11 @@ def databases_of(argv: Argv) -> Sequence[int]:
     """The database numbers that a validated request names. Raises BadRequestError."""
     match argv[0].upper():
         case b"COPY":
-            return (parse_copy(argv).database or 0,)
+            return (options_of(argv, parse_copy).database or 0,)
         case b"MOVE":
-            return (parse_move(argv),)
+            return (options_of(argv, parse_move),)
         case b"SWAPDB":
-            return parse_swapdb(argv)
+            return options_of(argv, parse_swapdb)
     return ()
 
 

@@ -45,6 +45,7 @@ from kvstore.protocol.arguments import (
     syntax_error,
     wrong_arity,
 )
+from kvstore.protocol.command import options_of
 from kvstore.protocol.replies import OK, Argv, Reply, reply_size_bytes
 from kvstore.version import CONDITIONS_LEVEL, REDIS_8_8_LEVEL
 
@@ -163,7 +164,7 @@ def parse_set(argv: Argv) -> SetOptions:
     return _build_set_options(flags, values, b"SET")
 
 
-@lru_cache(maxsize=64)  # an application has few TTLs, and the primary parses each SET three times
+@lru_cache(maxsize=64)  # an application has few TTLs
 def _expiry_only_options(unit: bytes, amount: bytes) -> SetOptions:
     return SetOptions(expiry=parse_positive_expiry(amount, unit, b"SET"))
 
@@ -179,7 +180,7 @@ _SET_OPTIONS_WITH_VALUE: Final = EXPIRY_OPTIONS | CONDITIONS
 
 
 def _set_always_replies_ok(argv: Argv) -> bool:
-    options = parse_set(argv)
+    options = options_of(argv, parse_set)
     return not (options.if_missing or options.if_exists or options.get or options.condition)
 
 

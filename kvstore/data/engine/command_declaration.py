@@ -12,8 +12,9 @@ Everything else is derived from this: HELP, COMMAND, completion, ACL permissions
 **The notes** begin with the version that added the command. Its flags follow, and after a colon its
 key flags: see ``CommandSpec`` for both.
 
-**The parser** sees nothing but the arguments. It runs before a write reaches the log, and again on
-every node that applies the entry. It must find every mistake that needs no state: what it rejects
+**The parser** sees nothing but the arguments. It runs once at each node: when the request arrives,
+or else when its entry is applied. The function must not change its result, which may be used again
+(``kvstore/protocol/command.py``). It must find every mistake that needs no state: what it rejects
 at apply time is taken for a command of a newer version. If the usage has ``EXAT`` or requires a
 ``unix-`` time, the ``expiry`` of its result tells whether a request has an absolute expiry.
 
@@ -38,6 +39,7 @@ from typing import Any, Final, Protocol, TypeVar, TypeVarTuple, cast, overload
 
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.protocol.arguments import parse_block_timeout_ms, parse_canonical_int
+from kvstore.protocol.command import options_of
 from kvstore.protocol.command_spec import NO_KEYS, CommandSpec, KeyPositions
 from kvstore.protocol.replies import Argv, Reply
 
@@ -97,7 +99,8 @@ class CommandGroup:
         def declare(function: _F) -> _F:
             summary = _help_summary(usage, function.__doc__ or "")
             spec = CommandSpec(
-                **{**_parse_usage(usage, parse), "check": parse, **spec_args},
+                **{**_parse_usage(usage, parse), **spec_args},
+                parse=parse,
                 usage=usage,
                 flags=f"{kind} {flags}",
                 since=since,
@@ -173,12 +176,13 @@ def _parse_usage(usage: str, parse: ArgumentParser | None) -> dict[str, object]:
         at = -1 if tokens[-1] == "timeout" else tokens.index("timeout")
         found["wait_ms"] = lambda argv: parse_block_timeout_ms(argv[at])
     if parse is not None and ("EXAT" in usage or "unix-" in least):
-        found["has_absolute_expiry"] = lambda argv: _has_absolute_expiry(parse(argv))
+        found["has_absolute_expiry"] = partial(_has_absolute_expiry, parse)
     return found
 
 
-def _has_absolute_expiry(parsed: Any) -> bool:
-    return parsed.expiry is not None and parsed.expiry.is_absolute
+def _has_absolute_expiry(parse: Callable[[Argv], Any], argv: Argv) -> bool:
+    expiry = options_of(argv, parse).expiry
+    return expiry is not None and expiry.is_absolute
 
 
 def _key_positions(usage: str) -> KeyPositions:
@@ -251,11 +255,13 @@ _BINDERS: Final[Sequence[Callable[..., CommandFunction]]] = (
     lambda do, *positions: lambda keys, argv: do(keys, *[argv[at] for at in positions]),
 )
 _PARSING_BINDERS: Final[Sequence[Callable[..., CommandFunction]]] = (
-    lambda do, parse: lambda keys, argv: do(keys, parse(argv)),
-    lambda do, parse, a: lambda keys, argv: do(keys, argv[a], parse(argv)),
-    lambda do, parse, a, b: lambda keys, argv: do(keys, argv[a], argv[b], parse(argv)),
-    lambda do, parse, a, b, c: lambda keys, argv: do(keys, argv[a], argv[b], argv[c], parse(argv)),
+    lambda do, parse: lambda keys, argv: do(keys, options_of(argv, parse)),
+    lambda do, parse, a: lambda keys, argv: do(keys, argv[a], options_of(argv, parse)),
+    lambda do, parse, a, b: lambda keys, argv: do(keys, argv[a], argv[b], options_of(argv, parse)),
+    lambda do, parse, a, b, c: (
+        lambda keys, argv: do(keys, argv[a], argv[b], argv[c], options_of(argv, parse))
+    ),
     lambda do, parse, *positions: (
-        lambda keys, argv: do(keys, *[argv[at] for at in positions], parse(argv))
+        lambda keys, argv: do(keys, *[argv[at] for at in positions], options_of(argv, parse))
     ),
 )

@@ -29,6 +29,7 @@ from kvstore.protocol.arguments import (
     syntax_error,
     wrong_arity,
 )
+from kvstore.protocol.command import options_of
 from kvstore.protocol.replies import NULL_ARRAY, OK, Argv, MapReply, Reply
 from kvstore.version import BLOCKS_LEVEL, STREAM_CLAIMS_LEVEL
 
@@ -139,7 +140,7 @@ def _parse_new_id(text: bytes) -> tuple[int, bool]:
     "[LIMIT limit]>] id field value [field value ...]",
     "5.0.0 fast numbers: RW update",
     parse_xadd,
-    level_of=lambda argv: parse_xadd(argv).trimming.level,
+    level_of=lambda argv: options_of(argv, parse_xadd).trimming.level,
 )
 def xadd(keys: Keyspace, key: bytes, argv: Argv, options: XaddOptions) -> Reply:
     """Adds an entry to a stream. Returns its id. With the id *, the store chooses one."""
@@ -286,7 +287,7 @@ def parse_xtrim(argv: Argv) -> TrimOptions:
     "XTRIM key MAXLEN|MINID <[=] threshold|~ threshold [LIMIT limit]> [KEEPREF|DELREF|ACKED]",
     "5.0.0 allow_oom: RW delete",
     parse_xtrim,
-    level_of=lambda argv: parse_xtrim(argv).level,
+    level_of=lambda argv: options_of(argv, parse_xtrim).level,
 )
 def xtrim(keys: Keyspace, key: bytes, trimming: TrimOptions) -> Reply:
     """Removes the oldest entries. Returns how many."""
