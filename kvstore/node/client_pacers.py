@@ -6,7 +6,7 @@ and steady requests do not keep closed connections open.
 
 from __future__ import annotations
 
-from raft.transport.event_loop import EventLoop, earliest_timeout
+from raft.transport.event_loop import EventLoop
 from raft.transport.pacer import TOKENS_MAX, Pacer
 
 
@@ -18,12 +18,6 @@ class ClientPacers:
         self.exits = Pacer(loop)  # wakes threads that only close their connection, or exit
         # Closes connections on the loop itself, which wakes no thread. It must keep up with accepts.
         self.closes = Pacer(loop, iteration_tokens_min=TOKENS_MAX)
-
-    def before_sleep(self) -> float | None:
-        """Run the calls that are due, and return the seconds until more are. Thread ``raft-loop``."""
-        return earliest_timeout(
-            self.closes.before_sleep(), self.requests.before_sleep(), self.exits.before_sleep()
-        )
 
     def close(self) -> None:
         """Stop pacing, because the node stops. Any thread."""

@@ -114,7 +114,6 @@ class Attempt:
             )
         except RaftError as error:
             self._fail(error)
-            node.loop.wake()  # more writes may be queued, and this may be the gate's thread
 
     def _on_applied(self, pending: PendingRequest) -> None:
         # Raft has done a batch's waiting, so other errors are its results. A thread may retry them.

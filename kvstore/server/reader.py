@@ -28,7 +28,7 @@ from kvstore.server.tls_handshakes import TlsHandshakes
 from kvstore.service.barriers import Barrier, BarrierNeededError
 from kvstore.service.service import Service
 from raft.core.errors import RaftError
-from raft.transport.event_loop import earliest_timeout
+from raft.transport.event_loop import Step
 from raft.transport.sockets import SocketReader
 
 
@@ -51,13 +51,36 @@ class ClientReader:
         self._feeds = service.feeds
         self._receiver = SocketReader(RECEIVE_BYTES)
         self._batch = Batch(service)
-        self._blocked_clients, self._pop_acks = service.blocked_clients, service.pop_acks
         # Calls for the next iteration, just before its batch starts. Any thread may append.
         self._deferred: deque[Callable[[], None]] = deque()
         # The connections that have reached a barrier in this iteration, and share it.
         self._new_barriers: dict[Barrier, list[Connection]] = {}
         self._timed_barriers: deque[_Waiting] = deque()  # of earlier iterations, oldest first
-        service.node.call_each_iteration(self._before_sleep)
+        self._deferred_step = Step(self._loop, self._run_deferred)
+        self._barrier_step = Step(self._loop, self._advance_barriers)
+        self._loop.steps = self._order_steps()
+        self._loop.wake()  # some may have been scheduled already
+
+    def _order_steps(self) -> list[Step]:
+        """The store's part of an iteration, which is step 4 of ``Driver.run_iteration``."""
+        return [
+            # Serve blocked clients. Precedes the batch: they have waited longer for an element.
+            self._service.blocked_clients.step,
+            # Go on with pipelines and logins. Precedes the batch, which their requests join.
+            self._deferred_step,
+            self._barrier_step,
+            # Send what was published so far, and answer the publishers.
+            self._feeds.step,
+            # Start the batch. Precedes the pops' acknowledgments, which can share its commit.
+            self._batch.step,
+            self._service.pop_acks.step,
+            # Go on with new connections. Follows the batch: established ones are served first.
+            self.handshakes.step,
+            self.pacers.closes.step,
+            # Wake the clients' threads. Comes last, because they compete with this one for the GIL.
+            self.pacers.requests.step,
+            self.pacers.exits.step,
+        ]
 
     # ---- Any thread ----
 
@@ -71,38 +94,14 @@ class ClientReader:
 
     def _defer(self, call: Callable[..., None], *args: object) -> None:
         self._deferred.append(partial(call, *args))
-        self._loop.schedule_iteration()
+        self._deferred_step.schedule()
 
     # ---- Thread raft-loop ----
 
-    def _before_sleep(self) -> float | None:
-        """The store's part of an iteration: step 4 of ``Driver.run_iteration``."""
-        # Serve blocked clients. Precedes the batch: they have waited longer for an element.
-        next_s = self._blocked_clients.before_sleep()
-
-        # Go on with pipelines and logins. Precedes the batch, which their requests join. Calls that
-        # are deferred meanwhile wait for the next iteration, so that no pipeline starves others.
-        if self._deferred:
-            for _ in range(len(self._deferred)):
-                self._deferred.popleft()()
-        if self._new_barriers or self._timed_barriers:
-            next_s = earliest_timeout(next_s, self._advance_barriers())
-
-        # Send what was published so far, and answer the publishers.
-        flush_s = self._feeds.before_sleep()
-
-        # Let stuck turns expire. Precedes the batch, which the requests behind them join.
-        next_s = earliest_timeout(next_s, self._service.fair_queue.before_sleep())
-
-        # Start the batch. Precedes the pops' acknowledgments, which can share its commit.
-        batch_s = self._batch.start()
-        acks_s = self._pop_acks.before_sleep(can_share_commit=self._batch.has_proposed)
-
-        # Go on with new connections. Follows the batch: established ones are served first.
-        tls_s = self.handshakes.before_sleep()
-
-        # Wake the clients' threads. Comes last, because they compete with this one for the GIL.
-        return earliest_timeout(next_s, flush_s, batch_s, acks_s, tls_s, self.pacers.before_sleep())
+    def _run_deferred(self) -> None:
+        """Run the deferred calls. New ones wait for the next iteration, so that no pipeline starves others."""
+        for _ in range(len(self._deferred)):
+            self._deferred.popleft()()
 
     def _on_readable(self, connection: Connection) -> None:
         try:
@@ -142,6 +141,7 @@ class ClientReader:
         except BarrierNeededError as needed:
             connection.transition("begin_batch")
             self._new_barriers.setdefault(needed.barrier, []).append(connection)
+            self._barrier_step.schedule()
             return True  # continues in ``_advance_barriers``
         if not replies:
             return False
@@ -155,11 +155,8 @@ class ClientReader:
 
     # ---- Barriers before a command ----
 
-    def _advance_barriers(self) -> float | None:
-        """Start the new barriers, and let overdue commands go on without theirs.
-
-        Returns the seconds until the next deadline.
-        """
+    def _advance_barriers(self) -> None:
+        """Start the new barriers, and let overdue commands go on without theirs."""
         now_s, timed = self._service.clock.now_s(), self._timed_barriers
         while timed and (not timed[0].connections or timed[0].deadline_s <= now_s):
             self._on_passed(timed.popleft(), None)
@@ -169,7 +166,7 @@ class ClientReader:
             if barrier.timeout_s < math.inf:
                 timed.append(waiting)
             barrier.start(partial(self._defer, self._on_passed, waiting))
-        return timed[0].deadline_s - now_s if timed else None
+        self._barrier_step.timer.reschedule(timed[0].deadline_s if timed else math.inf)
 
     def _on_passed(self, waiting: _Waiting, error: RaftError | None) -> None:
         """Resume the connections, and forget them: both the barrier and its deadline end up here."""

@@ -29,6 +29,7 @@ from kvstore.listen_queues import ListenQueues
 from kvstore.server.connection_limit import ConnectionSlot, log_connection_error
 from kvstore.service.service import Service
 from raft.core.limits import STEP_S_MAX
+from raft.transport.event_loop import Step
 from raft.transport.sockets import describe_error, is_closed_by_peer
 from raft.transport.tls import HELLO_BYTE, TlsSocket
 
@@ -64,6 +65,7 @@ class TlsHandshakes:
         self._new: deque[Handshake] = deque()
         self._begun: deque[Handshake] = deque()
         self._waiting_since_s = 0.0  # the end of the last turn, or when the queues were last empty
+        self.step = Step(self._loop, self._take_turn)
 
     # ---- Any thread ----
 
@@ -109,21 +111,20 @@ class TlsHandshakes:
         else:
             handshake.deadline_s = math.inf
             self._new.append(handshake)
+        self.step.schedule()
 
-    def before_sleep(self) -> float | None:
-        """Take a turn. Returns 0 if more is due."""
-        if not (self._new or self._begun):
-            return None
+    def _take_turn(self) -> None:
+        """Go on with the handshakes whose clients have sent something, for the time of rule 1."""
         now_s = self._clock.now_s()
         until_s = now_s + min(max(now_s - self._waiting_since_s, TURN_S_MIN), TURN_S_MAX)
         for _ in range(TURN_STEPS_MAX):
             self._step((self._begun or self._new).popleft())
             self._waiting_since_s = self._clock.now_s()
             if not (self._new or self._begun):
-                return None
+                return
             if self._waiting_since_s >= until_s:
                 break
-        return 0
+        self.step.schedule()
 
     def _step(self, handshake: Handshake) -> None:
         try:

@@ -25,7 +25,7 @@ import threading
 from collections.abc import Callable
 from typing import Final
 
-from raft.util.clock import Clock
+from raft.transport.event_loop import EventLoop
 
 # A shorter quantum lets others wait less, and costs a pipeline more commits.
 QUANTUM_S: Final = 0.015
@@ -73,10 +73,9 @@ class Turn:
 class FairQueue:
     """Grants turns to the clients of a node."""
 
-    def __init__(
-        self, clock: Clock, has_leader: Callable[[], bool], wake_loop: Callable[[], None]
-    ) -> None:
-        self._clock, self._has_leader, self._wake_loop = clock, has_leader, wake_loop
+    def __init__(self, loop: EventLoop, has_leader: Callable[[], bool]) -> None:
+        self._clock, self._has_leader = loop.clock, has_leader
+        self._expiry = loop.call_at(math.inf, self._expire_turns)  # pending while clients wait
         self.quantum_s = QUANTUM_S
         # The client that was served last and when, and when another one was. Not locked: a wrong
         # answer of ``quantum_for`` changes the length of one request.
@@ -129,9 +128,8 @@ class FairQueue:
                 self._grant_locked(start_s, turn)
                 return True
             heapq.heappush(self._waiting, (start_s, next(self._arrivals), turn))
-            needs_timer = len(self._waiting) == 1
-        if needs_timer:
-            self._wake_loop()
+        if self._expiry.when_s == math.inf:
+            self._expiry.reschedule(self._clock.now_s() + self.quantum_s)
         return False
 
     def end_turn(self, flow: Flow) -> None:
@@ -147,16 +145,16 @@ class FairQueue:
         if self._waiting:
             self._grant_due()
 
-    def before_sleep(self) -> float | None:
-        """Let turns expire while others wait. Returns the seconds until the next check. Thread ``raft-loop``."""
+    def _expire_turns(self) -> None:
+        """Let turns expire while others wait. Thread ``raft-loop``."""
         if not self._waiting:
-            return None
+            return
         expired_s = self._clock.now_s() - EXPIRY_QUANTA * self.quantum_s
         with self._lock:
             for turn in [*itertools.takewhile(lambda t: t.granted_s <= expired_s, self._in_flight)]:
                 self._release_locked(turn)
         self._grant_due()
-        return self.quantum_s
+        self._expiry.reschedule(self._clock.now_s() + self.quantum_s)
 
     def close(self) -> None:
         """Grant all turns from now on, because the node stops."""

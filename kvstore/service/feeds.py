@@ -23,6 +23,7 @@ from kvstore.service.handover import SubscriberHandover
 from kvstore.state.local.apply_observers import AppliedChanges, ApplyObserver
 from kvstore.state.state_machine import StoreMachine
 from raft.node import RaftNode
+from raft.transport.event_loop import Step
 
 FLUSH_DELAY_S_MIN: Final = 0.0005  # the event loop can't sleep for much less
 FLUSH_DELAY_S_MAX: Final = 0.003
@@ -51,6 +52,7 @@ class Feeds(ApplyObserver):
         self._delay_s = 0.0  # how long the next message waits for others
         self._next_flush_s = 0.0  # the earliest time for a flush
         self._after_flush: list[Callable[[], None]] = []
+        self.step = Step(node.loop, self._flush_if_due)
         self.monitors = Monitors()
         self.tracking = Tracker(machine, node, find)
         self.changes = ChangeFeed(machine, recent_bytes_max)
@@ -67,7 +69,9 @@ class Feeds(ApplyObserver):
         )
         forward = partial(self.handover.broadcast_locked, (kind, argv[1], argv[2]), defer)
         count = self.pubsub.publish(argv[1], argv[2], kind, forward=forward, defer=defer)
-        self._deferred_count += defer
+        if defer:
+            self._deferred_count += 1
+            self.step.schedule()
         return count
 
     def on_peer_message(
@@ -84,33 +88,34 @@ class Feeds(ApplyObserver):
             record = self._recorder(source, int(number), (kind, channel, message))
         if self.pubsub.publish(channel, message, kind, forward=record, defer=True):
             self._deferred_count += 1
-            self._node.loop.wake()
+            self.step.schedule()
 
     def _recorder(self, source: bytes, number: int, message: Message) -> Callable[[], None]:
         return partial(self.handover.record_locked, source, number, message)
 
     @property
     def has_deferred_messages(self) -> bool:
-        """Whether messages wait for ``before_sleep``."""
+        """Whether messages wait for the next flush."""
         return self._deferred_count > 0
 
     def call_after_flush(self, call: Callable[[], None]) -> None:
         """Call this once the deferred messages have left. Thread ``raft-loop``."""
         self._after_flush.append(call)
 
-    def before_sleep(self) -> float | None:
-        """Flush the deferred messages, or return the seconds until that is due. Thread ``raft-loop``.
+    def _flush_if_due(self) -> None:
+        """Flush the deferred messages, or set the timer for that. Thread ``raft-loop``.
 
         A flush costs a system call per subscriber, however many messages it has. So after a flush of
         several messages, the next message waits for others for as long as that flush took.
         """
         if not self._deferred_count:
-            return None
+            return
         began_s = self._clock.now_s()
         if self._delay_s:
             self._next_flush_s, self._delay_s = began_s + self._delay_s, 0.0
         if began_s < self._next_flush_s:
-            return self._next_flush_s - began_s
+            self.step.timer.reschedule(self._next_flush_s)
+            return
         count, self._deferred_count = self._deferred_count, 0
         self._node.peers.flush()
         self.pubsub.flush()
@@ -120,7 +125,6 @@ class Feeds(ApplyObserver):
         calls, self._after_flush = self._after_flush, []
         for call in calls:
             call()
-        return None
 
     def drain(self) -> None:
         """Before a stop, wait briefly until the published messages have left for slow peers."""

@@ -3,9 +3,9 @@
 One ``epoll`` waits for the sockets of all peers and clients, or ``raft/transport/poll.py`` where
 there is none. Each iteration has two phases:
 
-1. The callback of each ready socket runs.
+1. The callback of each ready socket runs, and that of each timer whose time has come (``call_at``).
 2. ``on_iteration`` does the work that this made due (``Driver.run_iteration`` in
-``raft/driver/driver.py``).
+``raft/driver/driver.py``). That includes each ``Step`` that its part has scheduled.
 
 Handing work between threads costs more than most work. So the loop does all that is quick. Another
 thread that changes the core, under its lock, calls ``wake``.
@@ -26,10 +26,12 @@ import sys
 import threading
 from collections.abc import Callable, Sequence
 from functools import partial
+from operator import attrgetter
 from typing import Final
 
 from raft.core.limits import SLOW_STEP_S, STEP_S_MAX
 from raft.transport.poll import READABLE, Poll, open_wakeup_fds
+from raft.transport.timers import Timer, Timers
 from raft.util.clock import Clock
 from raft.util.fatal import FatalErrorGuard
 from raft.util.libc import IS_LINUX, write_without_blocking
@@ -38,6 +40,27 @@ log = logging.getLogger(__name__)
 
 EVENTS_MAX: Final = 256  # handled in one iteration, besides the peers' sockets
 _WAKEUP_BYTES: Final = (1).to_bytes(8, sys.byteorder)  # what an eventfd takes
+SLEEP_S_MAX: Final = 86_400.0  # epoll takes no timeout of a month
+_is_due: Final = attrgetter("is_due")
+
+
+class Step:
+    """One part's work in an iteration. It runs only after the part has said that it has some.
+
+    Unlike a plain callback, it has a fixed place among ``EventLoop.steps``, and runs once however
+    often it was scheduled.
+    """
+
+    def __init__(self, loop: EventLoop, run: Callable[[], None]) -> None:
+        self._loop, self.run = loop, run
+        self.is_due = False
+        self.timer = loop.call_at(math.inf, self.schedule)  # for the part's earliest deadline
+
+    def schedule(self) -> None:
+        """Run the step in this iteration, or in the next if its place has passed. Any thread."""
+        if not self.is_due:
+            self.is_due = True
+            self._loop.wake()
 
 
 class EventLoop:
@@ -49,6 +72,8 @@ class EventLoop:
         # The second phase of an iteration. Returns the most seconds until the next one, or None to
         # wait for an event.
         self.on_iteration: Callable[[], float | None] = _nothing_due
+        self.steps: Sequence[Step] = ()  # the application's, in the order in which they run
+        self._timers = Timers(self.wake)
         self._on_fatal = on_fatal
         self._wakeup_read_fd, self._wakeup_write_fd = open_wakeup_fds()
         self._epoll = select.epoll() if IS_LINUX else Poll(self._write_wakeup)
@@ -67,9 +92,10 @@ class EventLoop:
         # Held while the wakeup fd is written or closed: a closed fd's number may be reused.
         self._wakeup_lock = threading.Lock()
         self._is_closing = self._is_closed = False
-        self._blocking_lock = threading.Lock()  # guards the next two
+        self._blocking_lock = threading.Lock()  # guards the next three
         self._blocking_since_s: float | None = None
         self._thread = threading.Thread(target=self._run, name="raft-loop", daemon=True)
+        self._ident: int | None = None  # of that thread, once it runs
 
     # ---- Any thread ----------------------------------------------------------------------------
 
@@ -82,7 +108,7 @@ class EventLoop:
 
         On the loop's own thread this does nothing: the current iteration does the work.
         """
-        if threading.get_ident() == self._thread.ident:
+        if threading.get_ident() == self._ident:
             return
         self._is_due = True
         if self._is_sleeping:
@@ -98,6 +124,12 @@ class EventLoop:
         """Request a full further iteration, even from the loop's own thread."""
         self._is_due = True
         self.wake()
+
+    def call_at(self, when_s: float, callback: Callable[[], object]) -> Timer:
+        """Run ``callback`` on the loop once the clock has reached ``when_s``. It must not block."""
+        timer = Timer(self._timers, callback)
+        timer.reschedule(when_s)
+        return timer
 
     def register(
         self,
@@ -153,14 +185,14 @@ class EventLoop:
                 or self.clock.now_s() < self._blocking_since_s + STEP_S_MAX
             ):
                 return
-            blocked = self._thread
+            blocked, self._ident = self._thread, None
             self._is_due = True  # the blocked thread leaves the rest of its iteration undone
             # Before its start: a thread that is not ``_thread`` ends after one iteration.
             self._thread = threading.Thread(target=self._run, name="raft-loop", daemon=True)
             try:
                 self._thread.start()
             except RuntimeError:  # no thread is left
-                self._thread = blocked
+                self._thread, self._ident = blocked, blocked.ident
             else:
                 self._blocking_since_s = None
 
@@ -194,26 +226,39 @@ class EventLoop:
 
     def _run(self) -> None:
         with FatalErrorGuard(self._on_fatal):
+            thread, self._ident = threading.current_thread(), threading.get_ident()
             timeout_s: float | None = None
             is_last = False
-            while not is_last:
+            while not is_last and thread is self._thread:
                 is_last = self._is_closing  # one more, for what came just before the end
                 self._is_sleeping = True
-                is_due = self._is_due or is_last
-                polled_s, self._polled_s = self._polled_s, math.inf
-                if polled_s != math.inf:
-                    self.iterations_s += self.clock.now_s() - polled_s
-                events = self._epoll.poll(0 if is_due else timeout_s, EVENTS_MAX)
-                self._polled_s = self.clock.now_s()
+                now_s, polled_s, self._polled_s = self.clock.now_s(), self._polled_s, math.inf
+                self.iterations_s += max(0.0, now_s - polled_s)
+                if self._is_due or is_last or any(map(_is_due, self.steps)):
+                    timeout_s = 0
+                elif timeout_s is None or self._timers.next_s < now_s + timeout_s:
+                    timeout_s = min(max(0.0, self._timers.next_s - now_s), SLEEP_S_MAX)
+                events = self._epoll.poll(timeout_s, EVENTS_MAX)
+                self._polled_s = now_s = self.clock.now_s()
                 self._is_sleeping = self._is_due = False
                 self._dispatch(events)
+                if self._timers.next_s <= now_s:
+                    self._run_timers()
                 timeout_s = self.on_iteration()
-                if threading.current_thread() is not self._thread:
-                    return
 
-    def cancel_scheduled_iteration(self) -> None:
-        """Within an iteration: declare that its rest does all that was requested until now."""
+    def _run_timers(self) -> None:
+        began_s = self.clock.now_s()
+        for timer in self._timers.take_due(began_s):
+            timer.callback()
+            began_s = self.end_step(timer.callback, began_s)
+
+    def run_steps(self) -> None:
+        """Within an iteration: run the steps that are due. Its rest serves every ``wake`` so far."""
         self._is_due = False
+        for step in filter(_is_due, self.steps):
+            step.is_due, began_s = False, self.clock.now_s()
+            step.run()
+            self.end_step(step.run, began_s)
 
     def enter_blocking(self) -> float:
         """Mark the start of work that may block the loop. Pass the result to ``exit_blocking``."""
@@ -239,8 +284,8 @@ class EventLoop:
 
     def poll_now(self) -> None:
         """Within an iteration: handle the sockets that have become ready, without blocking."""
-        if not self._is_closed:
-            self._dispatch(self._epoll.poll(0, EVENTS_MAX))
+        if not self._is_closed and (events := self._epoll.poll(0, EVENTS_MAX)):
+            self._dispatch(events)
 
     def _dispatch(self, events: Sequence[tuple[int, int]]) -> None:
         with self._dispatch_lock:
@@ -267,12 +312,3 @@ def _step_name(step: str | Callable[[], object]) -> str:
 
 def _nothing_due() -> None:
     return None
-
-
-def earliest_timeout(*times_s: float | None) -> float | None:
-    """The smallest of several timeouts, ignoring None; None if all are."""
-    first_s = None
-    for each in times_s:  # runs twice in each iteration, and ``min`` takes five times as long
-        if each is not None and (first_s is None or each < first_s):
-            first_s = each
-    return first_s

@@ -15,18 +15,18 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-from raft.transport.event_loop import EventLoop
+from raft.transport.event_loop import EventLoop, Step
 
 TOKENS_MAX: Final = 64
-# Each iteration adds tokens for the time that has passed, so that long iterations do not lower the
+# The step adds tokens for the time that has passed, so that long iterations do not lower the
 # rate. A woken thread that has little to do needs the GIL for about half a token's time.
 TOKENS_PER_S: Final = 4000
 ITERATION_TOKENS_MIN: Final = 4
-PAUSE_S: Final = 0.001  # the loop leaves the GIL to the woken threads, unless a socket is ready
+PAUSE_S: Final = 0.001  # the loop leaves the GIL to the woken threads
 
 
 class Pacer:
-    """Limits how many calls run in one iteration. The loop must call ``before_sleep``."""
+    """Limits how many calls run in one iteration. Its ``step`` must be among the loop's."""
 
     def __init__(self, loop: EventLoop, iteration_tokens_min: int = ITERATION_TOKENS_MIN) -> None:
         self._loop = loop
@@ -36,6 +36,7 @@ class Pacer:
         self._tokens = TOKENS_MAX  # 0 while a call is queued
         self._queued: deque[Callable[[], None]] = deque()
         self._is_closed = False
+        self.step = Step(loop, self._run_queued)
 
     # ---- Any thread ----
 
@@ -51,7 +52,7 @@ class Pacer:
         if not is_queued:
             call()
         elif is_first:
-            self._loop.schedule_iteration()
+            self.step.schedule()
 
     def close(self) -> None:
         """Run the queued calls, and all later ones at once: the loop may not iterate again."""
@@ -63,10 +64,8 @@ class Pacer:
 
     # ---- Thread raft-loop ----
 
-    def before_sleep(self) -> float | None:
-        """Add tokens, and spend them on queued calls. Returns the seconds until more calls are due."""
-        if self._tokens == TOKENS_MAX:
-            return None
+    def _run_queued(self) -> None:
+        """Add tokens, and spend them on queued calls."""
         now_s = self._loop.clock.now_s()
         added = max(self._iteration_tokens_min, int((now_s - self._refilled_s) * TOKENS_PER_S))
         self._refilled_s = now_s
@@ -76,4 +75,5 @@ class Pacer:
             self._tokens = tokens - len(due)
         for call in due:
             call()
-        return PAUSE_S if self._queued else None
+        if self._queued:
+            self.step.timer.reschedule(now_s + PAUSE_S)

@@ -198,7 +198,7 @@ def test_steps_when_they_hold_the_loop_then_each_is_logged_by_its_name(
 ) -> None:
     caplog.set_level(logging.INFO, "raft.transport.event_loop")
     monkeypatch.setattr("raft.transport.event_loop.SLOW_STEP_S", -1)
-    wanted = {"apply", "start-requests", "replicate", "PendingRequest.finish"}
+    wanted = {"apply", "replicate", "PendingRequest.finish"}
 
     def logged() -> set[str]:
         return {

@@ -102,6 +102,8 @@ class PromptNode(RaftNode):
         self.machine = machine
         self.internal = PromptInternalApi(self)
         self.cluster_clock.become_authoritative(())
+        self.loop.on_iteration = self.run_iteration
+        self.loop.start()
 
     @property
     def store(self) -> KeyValueStore:
@@ -136,16 +138,13 @@ class PromptNode(RaftNode):
         self.may_go_on.wait()
         pending.finish()
 
-    def call_each_iteration(self, call: Callable[[], float | None]) -> None:
-
-        def iteration() -> float | None:
-            while self._soon:
-                self._soon[0]()
-                self._soon.popleft()  # not before: it shows that a call is in progress
-            return call()
-
-        self.loop.on_iteration = iteration
-        self.loop.start()
+    def run_iteration(self) -> None:
+        while self._soon:
+            self._soon[0]()
+            self._soon.popleft()  # not before: it shows that a call is in progress
+        self.loop.run_steps()
+        if self._soon:
+            self.loop.schedule_iteration()
 
     def call_soon(self, call: Callable[[], object]) -> None:
         self._soon.append(call)

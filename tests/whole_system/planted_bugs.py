@@ -33,4 +33,11 @@ PLANTED_BUGS = (
         "        if not fsync:\n",
         "        if True:\n",
     ),
+    Mutant(
+        "batch-misses-its-wake-up",
+        "writes behind a batch wait for their timer, although that batch is done",
+        "kvstore/server/batch.py",
+        "        if self._writes:\n            self.step.schedule()\n",
+        "",
+    ),
 )

@@ -17,7 +17,7 @@ from collections.abc import Collection
 from random import Random
 from typing import NamedTuple, Self
 
-from tests.whole_system.checks import recovery
+from tests.whole_system.checks import recovery, wakeups
 from tests.whole_system.checks.status import StatusMonitor
 from tests.whole_system.cures import FADING_PROBLEMS, Operator, list_standing_problems
 from tests.whole_system.faults import (  # noqa: F401
@@ -106,6 +106,7 @@ def play(plan: Plan) -> None:
     release = ""
     if releases.trees and UPGRADE in map(name_of, plan.parts.values()):
         install.import_release(release := plan.random_of(-1).choice(releases.VERSIONS))
+    wakeups.check_each_sleep()
     site = Site(plan.setup, plan.random_of(0), release)
     for app in site.apps:
         site.start_proxy(app)

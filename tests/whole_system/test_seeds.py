@@ -62,6 +62,7 @@ CI_SEEDS = {
 }
 # For each planted bug: the seed of CI that catches it, and the check that fails.
 CATCHES = {
+    "batch-misses-its-wake-up": (66, "wake-up"),
     "resume-forgets-its-progress": (19, "availability"),
     "no-early-failover": (18, "wait"),
     "cluster-time-follows-the-wall-clock": (7, "expiry"),

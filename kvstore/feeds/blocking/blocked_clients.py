@@ -80,12 +80,12 @@ from raft.core.errors import (
 from raft.core.limits import STEP_S_MAX
 from raft.node import RaftNode
 from raft.requests.pending import PendingRequest
+from raft.transport.event_loop import Step
 
 CHECKS_MAX: Final = 500  # clients checked per hold of the store lock
 ANSWERS_MAX: Final = 200  # clients answered in one step
 RETRY_S: Final = 0.05  # the delay before retrying after a failure
 CONFIRM_DELAY_S: Final = 0.05  # the longest that a primary puts off the read barrier of rule 3
-POLL_TIMEOUT_S_MAX: Final = 3600.0  # as epoll can't wait for more than 24 days
 _CROSS_DATABASE: Final = frozenset(("COPY", "MOVE"))  # they may write to another database
 SILENT_RECHECK_S: Final = 0.25  # whether the host of a client that was passed over answers again
 _HEAP_SLACK: Final = 1000
@@ -176,6 +176,7 @@ class BlockedClients(ApplyObserver):
         self._deadlines: list[tuple[float, int, ref[BlockedClient]]] = []
         self._numbers = itertools.count()
         self._in_flight = InFlightPops()
+        self.step = Step(node.loop, self._serve_due)
         machine.add_observer(self)
 
     # ---- Any thread ----
@@ -185,10 +186,10 @@ class BlockedClients(ApplyObserver):
         if changes.is_snapshot:
             self._inbox.append(self._mark_all_keys_ready)
         if self._ready_keys or changes.is_snapshot:
-            self._node.call_soon(self.before_sleep)
+            self._node.call_soon(self._serve_due)
 
     def block(self, client: BlockedClient) -> None:
-        """Start a blocking command. Continues in ``before_sleep`` on raft-loop."""
+        """Start a blocking command. Continues in ``_serve_due`` on raft-loop."""
         self._call_on_loop(partial(self._register, client))
 
     def unblock(self, client: BlockedClient, result: Result | None = None) -> None:
@@ -216,22 +217,17 @@ class BlockedClients(ApplyObserver):
 
     def _call_on_loop(self, callback: Callable[[], None]) -> None:
         self._inbox.append(callback)
-        self._node.loop.schedule_iteration()
+        self.step.schedule()
 
     # ---- Thread raft-loop ----
 
-    def before_sleep(self) -> float | None:
-        """Serve blocked clients, once per loop iteration. Returns the seconds until the next timer,
-        if any.
-        """
-        if not (self.count or self._inbox):
-            return None
+    def _serve_due(self) -> None:
+        """Serve the clients whose keys or times are due, and set the timer for the next."""
         while self._inbox:
             self._inbox.popleft()()
-        next_s = self._process_clients()
+        self.step.timer.reschedule(self._process_clients())
         self._answer_finished()
         self._in_flight.release_reads()
-        return next_s
 
     def start_early_pops(self, requests: Iterable[Sequence[tuple[int, Argv]]]) -> None:
         """Propose pops for the elements that these requests push last: see rule 4.
@@ -249,6 +245,8 @@ class BlockedClients(ApplyObserver):
         if found:
             self._serve(found, {}, is_early=True)
             self._answer_finished()
+            if self._ready_keys or self._unchecked:  # a client was refused, or has met a pause
+                self.step.schedule()
 
     def _may_feed_clients(self, database: int, argv: Argv) -> bool:
         """Whether a command may change a key that clients wait on."""
@@ -266,9 +264,10 @@ class BlockedClients(ApplyObserver):
             self.count -= 1
             self._answers.popleft()()
         if self._answers:
-            self._node.loop.schedule_iteration()
+            self.step.schedule()
 
-    def _process_clients(self) -> float | None:
+    def _process_clients(self) -> float:
+        """Do what is due, and return the time at which more is."""
         now_s = self._clock.now_s()
         self._expire_timeouts(now_s)
         if self._confirm_at_s <= now_s:
@@ -283,12 +282,11 @@ class BlockedClients(ApplyObserver):
         if has_work and (
             now_s < self._retry_at_s or self._pause.pauses_all or not self._check_ready_keys()
         ):
-            return RETRY_S
+            return now_s + RETRY_S
         if self._unchecked or self._ready_keys:
-            return RETRY_S if self._pause.pauses_writes else 0.0
+            return now_s + RETRY_S if self._pause.pauses_writes else now_s
         next_s = self._deadlines[0][0] if self._deadlines else math.inf
-        next_s = min(next_s, self._next_claim_s, self._confirm_at_s, self._recheck_silent_at_s)
-        return None if next_s == math.inf else min(max(0.0, next_s - now_s), POLL_TIMEOUT_S_MAX)
+        return min(next_s, self._next_claim_s, self._confirm_at_s, self._recheck_silent_at_s)
 
     def _is_passed_over(self, client: BlockedClient) -> bool:
         """Whether the host of a client whose turn it is does not answer. Schedules a recheck if so."""
@@ -296,6 +294,7 @@ class BlockedClients(ApplyObserver):
             self._silent.add(client)
             due_s = self._clock.now_s() + SILENT_RECHECK_S
             self._recheck_silent_at_s = min(self._recheck_silent_at_s, due_s)
+            self.step.timer.reschedule(min(self.step.timer.when_s, due_s))
         return client in self._silent
 
     def _recheck_silent(self) -> None:

@@ -48,6 +48,7 @@ from kvstore.state.unacked_pops import DeliveryOwner, batch_suffix, delivery_nam
 from raft.core.errors import AskAgainError, RaftError
 from raft.node import RaftNode
 from raft.requests.pending import PendingRequest
+from raft.transport.event_loop import Step
 from raft.util.clock import RealDeadline
 
 log = logging.getLogger(__name__)
@@ -112,6 +113,8 @@ class PopAcks:
         self._next_poll_s = 0.0  # when to check again which sent replies have arrived
         self._acks_due_s = math.inf  # when the queued acknowledgments get a commit of their own
         self._is_draining = False
+        self.step = Step(node.loop, self._propose_due)
+        self._retry = node.loop.call_at(math.inf, self.step.schedule)  # after a failed proposal
         # When ``cron`` first saw each delivery in the state. Owned by its thread.
         self._seen_s: dict[bytes, float] = {}
 
@@ -178,14 +181,14 @@ class PopAcks:
         """Record that the reply was sent. ``has_arrived`` reports whether the client's host has it."""
         delivery.sent_s = self._clock.now_s()
         self._sent.append((delivery, has_arrived))
-        self._node.loop.wake()  # on the loop, ``before_sleep`` follows the replies anyway
+        self.step.schedule()
 
     def ack(self, delivery: Delivery) -> None:
         """Acknowledge a delivery: the client has read the reply, or its host has had it for a while."""
         if not delivery.is_settled:
             delivery.is_settled = True
             self._acked.append(delivery)
-            self._node.loop.schedule_iteration()
+            self.step.schedule()
 
     def requeue(self, delivery: Delivery) -> None:
         """Requeue an element whose reply the client will never read."""
@@ -196,7 +199,7 @@ class PopAcks:
         """Requeue an element whose client will never read the reply to its ONCE ACK."""
         delivery.unack_args = [b"%d" % number for number in (*ack[:3], pop_batch)]
         self._lost.append(delivery)
-        self._node.loop.schedule_iteration()
+        self.step.schedule()
 
     def _propose_write(self, write: Write, on_outcome: OnOutcome) -> None:
         def propose() -> None:
@@ -210,14 +213,19 @@ class PopAcks:
 
     # ---- Thread raft-loop ----
 
-    def before_sleep(self, *, can_share_commit: bool = False) -> float | None:
-        """Propose the queued acknowledgments and requeues. Returns the seconds until the next poll.
+    def share_commit(self) -> None:
+        """Propose the queued acknowledgments now, because other writes were just proposed."""
+        if self._acked and (acks := self.take_acks()):
+            self._propose_write(*acks)
+
+    def _propose_due(self) -> None:
+        """Propose the queued acknowledgments and requeues, and set the timer for the next poll.
 
         Nobody waits for an acknowledgment. So it waits a moment for a write or pop whose commit it
         can share.
         """
         if not (self._acked or self._lost or self._sent):
-            return None
+            return
         now_s = self._clock.now_s()
         if self._sent and now_s >= self._next_poll_s:
             self._next_poll_s = now_s + POLL_S
@@ -230,14 +238,15 @@ class PopAcks:
                     self._sent.append((delivery, has_arrived))
         if self._acked and self._acks_due_s == math.inf:
             self._acks_due_s = now_s + ACK_DELAY_S
-        is_due = can_share_commit or self._is_draining or now_s >= self._acks_due_s
+        is_due = self._is_draining or now_s >= self._acks_due_s
         if is_due and (acks := self.take_acks()):
             self._propose_write(*acks)
         for delivery in _drain_queue(self._lost):
             undo = undo_pop_command(delivery.request, delivery.reply)
             write = IN_DATABASE[delivery.database], [b"UNACK", *delivery.unack_args, *undo]
             self._propose_write(write, partial(self._on_proposed, [delivery], self._lost))
-        return min(POLL_S, self._acks_due_s - now_s)
+        poll_s = self._next_poll_s if self._sent else math.inf
+        self.step.timer.reschedule(min(poll_s, self._acks_due_s))
 
     def take_acks(self) -> tuple[Write, OnOutcome] | None:
         """Take the queued acknowledgments as a command to propose, with the callback for its outcome."""
@@ -253,6 +262,8 @@ class PopAcks:
         """Forget the deliveries, or on failure queue them for a later iteration. Any thread."""
         if error is not None:
             retry_queue.extend(deliveries)
+            if self._retry.when_s == math.inf:
+                self._retry.reschedule(self._clock.now_s() + POLL_S)
         else:
             self._known.difference_update(delivery.name for delivery in deliveries)
 
@@ -311,7 +322,7 @@ class PopAcks:
     def drain(self) -> None:
         """After all connections have closed, wait until every delivery is acknowledged or requeued."""
         self._is_draining = True
-        self._node.loop.schedule_iteration()
+        self.step.schedule()
         deadline = RealDeadline(DRAIN_S)
         while self._has_outstanding_deliveries and deadline.left_s:
             self.cron()

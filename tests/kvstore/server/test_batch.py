@@ -35,15 +35,11 @@ class HoldingNode(PromptNode):
         self.holds = False
         self.then_refuses = 0  # proposals after those
 
-    def call_each_iteration(self, call: Callable[[], float | None]) -> None:
-        def turn() -> float | None:
-            if self.held and not self.holds:
-                while self.held:
-                    self.held.pop(0)()
-                self.refusals = self.then_refuses
-            return call()
-
-        super().call_each_iteration(turn)
+    def _start_held(self) -> None:
+        if self.held:
+            while self.held:
+                self.held.pop(0)()
+            self.refusals = self.then_refuses
 
     def propose_later(
         self, commands: Sequence[bytes], on_done: Callable[[PendingRequest], None], **options: Any
@@ -61,7 +57,7 @@ class HoldingNode(PromptNode):
 
     def let_go(self) -> None:
         self.holds = False
-        self.loop.wake()
+        self.loop.call_at(0, self._start_held)
 
 
 @pytest.fixture

@@ -402,14 +402,15 @@ def test_flush_when_it_took_long_then_the_next_one_waits_unless_it_had_one_messa
     node.peers.flush.side_effect = lambda: now_s.append(now_s.pop() + 0.002)
     feeds = Feeds(node, server.service.machine, Mock(), 0)
 
-    delays = []
+    flushed = []
     for count in (1, 2, 1):
         for _ in range(count):
             feeds.publish([b"PUBLISH", b"c", b"m"], defer=True)
-        delays.append(feeds.before_sleep())
+        feeds.step.run()
+        flushed.append(not feeds.has_deferred_messages)
 
-    assert delays == [None, None, pytest.approx(0.002)]
-    assert feeds.has_deferred_messages
+    assert flushed == [True, True, False]
+    feeds.step.timer.reschedule.assert_called_once_with(pytest.approx(now_s[0] + 0.002))
 
 
 def test_connections_when_threads_are_idle_then_the_event_loop_accepts_them(

@@ -7,7 +7,7 @@ import pytest
 
 from kvstore.service import fair_queue
 from kvstore.service.fair_queue import DEPTH, EXPIRY_QUANTA, QUANTUM_S, FairQueue, Flow
-from tests.raft.support.clock import SteppedClock
+from tests.raft.support.clock import ManualLoop, SteppedClock
 
 
 class Node:
@@ -15,7 +15,8 @@ class Node:
 
     def __init__(self):
         self.clock, self.has_leader = SteppedClock(), True
-        self.queue = FairQueue(self.clock, lambda: self.has_leader, lambda: None)
+        self.loop = ManualLoop(self.clock)
+        self.queue = FairQueue(self.loop, lambda: self.has_leader)
         self.running = deque()
 
     def send(self, flow, cost_s=QUANTUM_S, **options):
@@ -126,11 +127,11 @@ def test_few_threads_run_at_once_however_cheap_their_requests_seem(node):
 def test_stuck_turns_expire_and_their_late_end_frees_nothing_twice(node):
     flows = [node.send(Flow()) for _ in range(8)]
     node.clock.skip(EXPIRY_QUANTA * QUANTUM_S / 2)
-    assert node.queue.before_sleep() is not None
+    node.loop.iterate()
     assert [*node.running] == flows[:2]
 
     node.clock.skip(EXPIRY_QUANTA * QUANTUM_S)
-    node.queue.before_sleep()
+    node.loop.iterate()
     node.finish()
     node.finish()
 
@@ -145,7 +146,7 @@ def test_nobody_waits_when_the_node_can_only_refuse(node, cause):
         node.queue.close()
     else:
         node.has_leader = False
-        node.queue.before_sleep()
+        node.loop.iterate()
     node.send(Flow())
 
     assert (len(node.running), node.queue.waiting_count) == (9, 0)

@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable
 
 from raft.transport.event_loop import EventLoop
+from raft.transport.timers import Timers
 from raft.util.clock import Clock
 from tests.raft.support.waits import WAIT_TIMEOUT_S, eventually
 
@@ -46,6 +47,21 @@ class SteppedClock(Clock):
 
     def wait_until(self, deadline_s: float, wait: Callable[[float], bool]) -> bool:
         return super().wait_until(deadline_s, lambda timeout_s: wait(min(timeout_s, POLL_S)))
+
+
+class ManualLoop(EventLoop):
+    """An event loop without sockets or a thread. The test runs its iterations."""
+
+    def __init__(self, clock: Clock) -> None:
+        self.clock, self.steps, self._timers = clock, (), Timers(self.wake)
+
+    def wake(self) -> None:
+        """It never sleeps."""
+
+    def iterate(self) -> None:
+        """Run the timers and the steps that are due, and nothing else."""
+        self._run_timers()
+        self.run_steps()
 
 
 def step_loop(loop: EventLoop) -> None:

@@ -11,11 +11,11 @@ from functools import partial
 
 import pytest
 
-from raft.transport.event_loop import EVENTS_MAX, EventLoop
+from raft.transport.event_loop import EVENTS_MAX, EventLoop, Step
 from raft.transport.poll import HANGUP
 from raft.transport.sockets import listen
 from raft.util.clock import REAL_CLOCK
-from tests.raft.support.clock import SteppedClock
+from tests.raft.support.clock import ManualLoop, SteppedClock
 from tests.raft.support.waits import WAIT_TIMEOUT_S, eventually
 
 
@@ -209,10 +209,50 @@ def test_error_in_a_watcher_is_fatal() -> None:
         loop.close()
 
 
-def test_cancel_scheduled_iteration_then_only_later_requests_count(loop: EventLoop) -> None:
+def test_timers_run_once_in_the_order_of_their_last_times() -> None:
+    loop, calls = ManualLoop(SteppedClock()), []
+    now_s = loop.clock.now_s()
+    timers = [loop.call_at(now_s + n, partial(calls.append, n)) for n in range(5)]
+    timers[0].reschedule(now_s + 2.5)
+    timers[1].cancel()
+
+    loop.clock.skip(3)
+    loop.iterate()
+    loop.iterate()
+
+    assert calls == [2, 0, 3]
+
+
+def test_timer_and_step_of_another_thread_wake_the_loop(loop: EventLoop) -> None:
+    runs = threading.Semaphore(0)
+    loop.steps, loop.on_iteration = [Step(loop, runs.release)], loop.run_steps
+    loop.call_at(1e12, runs.release)
+    loop.start()
+
+    for _ in range(50):
+        loop.call_at(loop.clock.now_s() + 0.001, runs.release)
+        assert runs.acquire(timeout=WAIT_TIMEOUT_S)
+        loop.steps[0].schedule()
+        assert runs.acquire(timeout=WAIT_TIMEOUT_S)
+
+
+def test_steps_run_only_if_scheduled_and_keep_their_places() -> None:
+    loop, calls = ManualLoop(SteppedClock()), []
+    first, idle, last = (Step(loop, partial(calls.append, name)) for name in "aiz")
+    middle = Step(loop, lambda: (first.schedule(), last.schedule(), last.schedule()))
+    loop.steps = first, middle, idle, last
+
+    middle.schedule()
+    loop.iterate()
+    assert calls == ["z"]
+    loop.iterate()
+    assert calls == ["z", "a"]
+
+
+def test_run_steps_then_only_later_requests_count(loop: EventLoop) -> None:
     loop.schedule_iteration()
 
-    loop.cancel_scheduled_iteration()
+    loop.run_steps()
 
     assert not loop._is_due
     loop.wake()

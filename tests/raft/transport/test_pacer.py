@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 from functools import partial
-from unittest.mock import Mock
 
 import pytest
 
 from raft.transport.pacer import ITERATION_TOKENS_MIN, PAUSE_S, TOKENS_MAX, TOKENS_PER_S, Pacer
-from tests.raft.support.clock import SteppedClock
+from tests.raft.support.clock import ManualLoop, SteppedClock
 
 CALLS = 1000
 
 
-def _after_burst() -> tuple[Mock, Pacer, list[int]]:
-    loop, called = Mock(clock=SteppedClock()), list[int]()
+def _after_burst() -> tuple[ManualLoop, Pacer, list[int]]:
+    loop, called = ManualLoop(SteppedClock()), list[int]()
     pacer = Pacer(loop)
+    loop.steps = [pacer.step]
     for number in range(CALLS):
         pacer.call(partial(called.append, number))
     return loop, pacer, called
@@ -24,12 +24,12 @@ def _after_burst() -> tuple[Mock, Pacer, list[int]]:
 def test_burst_then_the_first_calls_run_at_once_and_the_loop_runs_the_rest_in_order() -> None:
     loop, pacer, called = _after_burst()
     assert len(called) == TOKENS_MAX
-    loop.schedule_iteration.assert_called_once()
 
-    assert pacer.before_sleep() == PAUSE_S
+    loop.iterate()
     pacer.call(partial(called.append, CALLS))
-    while pacer.before_sleep() is not None:
-        pass
+    for _ in range(CALLS // ITERATION_TOKENS_MIN):
+        loop.clock.skip(PAUSE_S)
+        loop.iterate()
 
     assert called == [*range(CALLS + 1)]
 
@@ -41,11 +41,11 @@ def test_burst_then_the_first_calls_run_at_once_and_the_loop_runs_the_rest_in_or
 def test_iteration_then_its_calls_grow_with_the_time_passed_up_to_a_limit(
     passed_s: float, count: int
 ) -> None:
-    loop, pacer, called = _after_burst()
+    loop, _, called = _after_burst()
     called.clear()
     loop.clock.skip(passed_s)
 
-    pacer.before_sleep()
+    loop.iterate()
 
     assert len(called) == count
 

@@ -27,7 +27,7 @@ from kvstore.version import PROGRAM
 from raft.core.entries import Entry, EntryKind
 from raft.core.errors import AskAgainError, NoLeaderError, OutcomeUnknownError, RaftError
 from raft.requests.pending import PendingRequest
-from tests.raft.support.clock import SteppedClock
+from tests.raft.support.clock import ManualLoop, SteppedClock
 from tests.support.prompt_node import agree_on
 from tests.support.states import NOW, read_made, write_lines
 
@@ -49,12 +49,12 @@ class Node:
         self.identity = SimpleNamespace(member_id="m")
         self.membership = SimpleNamespace(has_quorum=lambda members: "m" in members)
         self.cluster_clock = SimpleNamespace(now_ms=lambda: NOW)
-        self.loop = SimpleNamespace(schedule_iteration=lambda: None, wake=lambda: None)
+        self.loop = ManualLoop(self.clock)
         self.is_leader = self.has_leader = True
         self.requests = deque[tuple[Sequence[Write], OnDone]]()
 
     def call_soon(self, call: Callable[[], object]) -> None:
-        """The test runs the iterations."""
+        self.loop.call_at(0, call)
 
     def status(self) -> SimpleNamespace:
         return SimpleNamespace(members=())
@@ -168,8 +168,9 @@ class Run:
 
     def run(self) -> None:
         node = self.node
+        node.loop.steps = self.clients.step, self.acks.step
         weights = {
-            self.clients.before_sleep: 30,
+            node.loop.iterate: 33,
             node.end_request: 20,
             self.block: 8,
             self.push: 6,
@@ -177,7 +178,6 @@ class Run:
             self.fail_request: 4,
             partial(node.clock.skip, 0.03): 6,
             self.acks.cron: 3,
-            self.acks.before_sleep: 3,
             self.pop_elsewhere: 2,
             self.change_pause: 2,
             self.fail_over: 2,
@@ -193,7 +193,7 @@ class Run:
         self.pause.pauses_writes = self.pause.pauses_all = False
         for _ in range(30):
             self.node.clock.skip(0.1)
-            for step in (self.clients.before_sleep, self.acks.before_sleep, self.acks.cron):
+            for step in (self.node.loop.iterate, self.acks.cron):
                 step()
             while self.node.requests:
                 self.node.end_request()
@@ -219,7 +219,7 @@ def check_run(directory: Path, seed: int) -> None:
 
         for client in waiting:
             run.clients.unblock(client)
-        run.clients.before_sleep()
+        run.node.loop.iterate()
 
         assert run.answered == dict.fromkeys(range(len(run.started)), 1)
         assert not (run.clients.count or run.clients.has_pops_in_flight or machine.local.awaited[0])

@@ -241,7 +241,8 @@ def test_silent_host_then_the_element_that_it_has_stays_with_its_client(
         waiter.sock.sendall(b"*")
         eventually(lambda: len(server.service.clients) == 0, "the connection has ended")
 
-    eventually(lambda: not server.service.pop_acks.before_sleep(), "all is in the log")
+    acks = server.service.pop_acks
+    eventually(lambda: not (acks._acked or acks._lost or acks._sent), "all is in the log")
     assert client_of(server).exists("q") == 0
 
 

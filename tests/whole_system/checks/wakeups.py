@@ -1,0 +1,101 @@
+"""The check "wake-up": no part of a node has work that is due while its event loop sleeps.
+
+Each part's need is worked out here from its queues and deadlines, and not from what it has scheduled.
+"""
+
+from __future__ import annotations
+
+import math
+import sys
+from collections.abc import Iterator
+from traceback import walk_stack
+
+from kvstore.feeds.blocking import blocked_clients, pop_acks
+from kvstore.server import batch
+from raft.transport import pacer
+from raft.transport.event_loop import EventLoop
+from tests.whole_system.history import history
+from tests.whole_system.kernel.descriptors import Epoll
+from tests.whole_system.kernel.scheduler import kernel
+
+ROUNDING_S = 1e-6
+
+
+def check_each_sleep() -> None:
+    """From now on, check the parts whenever a node's event loop is about to sleep."""
+    poll = Epoll.poll
+
+    def checked_poll(epoll, timeout=None, maxevents=-1):
+        if timeout != 0:
+            loop = sys._getframe(1).f_locals.get("self")
+            if isinstance(loop, EventLoop) and loop.steps:
+                _check(loop, timeout)
+        return poll(epoll, timeout, maxevents)
+
+    Epoll.poll = checked_poll
+
+
+def _check(loop: EventLoop, timeout_s: float) -> None:
+    now_s, reader = loop.clock.now_s(), loop.steps[1].run.__self__
+    for part, due_s, *timers in _needs(reader, now_s):
+        # Its own timer counts: another event would wake the loop, but not run this part.
+        runs_s = max(min(each.when_s for each in timers), now_s + timeout_s)
+        if runs_s > max(due_s, now_s) + ROUNDING_S and not _is_being_changed(part):
+            text = f"has work in {due_s - now_s:.3f} s, but runs in {runs_s - now_s:.3f} s"
+            history.fail("wake-up", f"{type(part).__name__} of {kernel.task.process.name} {text}")
+
+
+def _needs(reader, now_s: float) -> Iterator[tuple]:
+    """Yield each part that has work, the latest time for that, and the timers that run the part."""
+    service = reader._service
+    if reader._deferred or reader._new_barriers:
+        yield reader, now_s, reader._deferred_step.timer
+    for waiting in reader._timed_barriers:
+        if waiting.connections:
+            yield reader, waiting.deadline_s, reader._barrier_step.timer
+            break
+    for part, due_s in (
+        (reader._batch, _batch_due_s(reader._batch, now_s)),
+        (service.blocked_clients, _blocked_due_s(service.blocked_clients, now_s)),
+    ):
+        if due_s < math.inf:
+            yield part, due_s, part.step.timer
+    if (acks := service.pop_acks)._acked or acks._lost or acks._sent:
+        yield acks, min(acks._acks_due_s, now_s + pop_acks.POLL_S), acks.step.timer, acks._retry
+    if (feeds := service.feeds)._deferred_count or feeds._after_flush:
+        yield feeds, feeds._next_flush_s, feeds.step.timer
+    if (queue := service.fair_queue)._waiting and queue._expiry.when_s == math.inf:
+        yield queue, now_s + queue.quantum_s, queue._expiry
+    if (handshakes := reader.handshakes)._new or handshakes._begun:
+        yield handshakes, now_s, handshakes.step.timer
+    for each in vars(reader.pacers).values():
+        if each._queued:
+            yield each, now_s + pacer.PAUSE_S, each.step.timer
+
+
+def _batch_due_s(part, now_s: float) -> float:
+    if part._granted or part._scripts:
+        return now_s
+    began_s = [part._writes_in_flight.get(key, -math.inf) for key in part._writes]
+    began_s += [part._reads_in_flight.get(key, -math.inf) for key in part._reads]
+    return min(began_s, default=math.inf) + batch.LATE_S
+
+
+def _blocked_due_s(part, now_s: float) -> float:
+    if part._inbox or part._answers or part._in_flight._ended:
+        return now_s
+    if not part.count:
+        return math.inf
+    if (
+        part._ready_keys or part._unchecked
+    ):  # an entry that is being applied reports them at its end
+        is_applying = part._node.driver.applier._is_taken
+        return math.inf if is_applying else now_s + blocked_clients.RETRY_S
+    deadline_s = part._deadlines[0][0] if part._deadlines else math.inf
+    return min(deadline_s, part._next_claim_s, part._confirm_at_s, part._recheck_silent_at_s)
+
+
+def _is_being_changed(part: object) -> bool:
+    """Whether another thread has lost the core within a method of this part, before it could tell the loop."""
+    tops = (task.gr_frame for task in kernel.task.process.tasks if task.gr_frame is not None)
+    return any(frame.f_locals.get("self") is part for top in tops for frame, _ in walk_stack(top))
