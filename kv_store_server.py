@@ -92,7 +92,6 @@ from kvstore.settings.config import (
 from kvstore.settings.container import exec_other_program
 from kvstore.settings.parsing import CHECK_FLAG, kubernetes_service_variables, parse_settings
 from kvstore.settings.passwords import PasswordFileError
-from kvstore.state.local.apply_observers import SystemKeyObserver
 from kvstore.state.memory_budget import cache_bytes, use_one_malloc_arena
 from kvstore.state.state_db import StateDb
 from kvstore.state.state_machine import StoreMachine
@@ -476,7 +475,7 @@ class Server:
         # The loaded objects stay, so the garbage collector need not scan them repeatedly. Since
         # Python 3.14 it would scan each key: 0.1 s for a million.
         gc.freeze()
-        self._service.machine.add_observer(SystemKeyObserver(gc.freeze))
+        self._service.machine.local.system_key_hooks.add(gc.freeze)
         settings = self._settings
         log.info(
             "serving clients=%s peers=%d node=%s member=%s",

@@ -23,7 +23,6 @@ from kvstore.protocol.arguments import printable
 from kvstore.service.service import Service
 from kvstore.settings.config import BY_REDIS_NAME
 from kvstore.state.entry_payload import decode_argvs, encode_argvs
-from kvstore.state.local.apply_observers import SystemKeyObserver
 from kvstore.state.system_keys import SETTINGS
 from kvstore.version import SETTINGS_LEVEL
 from raft.core.errors import AskAgainError, NoLeaderError
@@ -44,10 +43,7 @@ def _decode(text: bytes) -> dict[str, bytes]:
 def start(service: Service) -> None:
     """Apply the cluster-wide settings, now and on every change. Called before the node starts."""
     service.runtime_config.startup_values = {name: current_value(service, name) for name in SCOPES}
-    # It comes after the feeds, so the events of the entries before a change follow the old settings.
-    service.machine.add_observer(SystemKeyObserver(partial(apply_changes, service), SETTINGS))
-    # A snapshot may turn keyspace notifications on, and has none of those that were due since.
-    service.machine.add_observer(SystemKeyObserver(service.feeds.disconnect_event_subscribers))
+    service.machine.local.system_key_hooks.add(partial(apply_changes, service), SETTINGS)
     apply_changes(service)
     # The values include those of a restored backup.
     if cluster_values := service.runtime_config.cluster_values:

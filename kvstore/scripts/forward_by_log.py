@@ -82,6 +82,11 @@ class LogForwarder:
         """Whether a local client waits for an ANSWER."""
         return bool(self._logged)
 
+    @property
+    def has_requests(self) -> bool:
+        """Whether any node's request is in the log, or on its way there from this node."""
+        return bool(self._machine.store.forwarded_scripts or self._logged or self._started)
+
     # ---- On the client's node ----
 
     def forward(self, requests: Sequence[ScriptRequest], origin: Origin, until_s: float) -> None:

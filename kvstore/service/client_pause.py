@@ -11,7 +11,6 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 
-from kvstore.state.local.apply_observers import SystemKeyObserver
 from kvstore.state.migration import MIGRATION_KEY
 from kvstore.state.pause import PAUSE_KEY, Pause
 from kvstore.state.state_machine import StoreMachine
@@ -28,7 +27,7 @@ class ClientPause:
         self.is_active = False
         self._unreplicated = Pause()  # below PAUSE_LEVEL, where a message announces it
         self._changed = threading.Condition()  # notified when a pause may have ended
-        machine.add_observer(SystemKeyObserver(self.wake, PAUSE_KEY, MIGRATION_KEY))
+        machine.local.system_key_hooks.add(self.wake, PAUSE_KEY, MIGRATION_KEY)
         self.wake()
 
     def set_unreplicated(self, duration_ms: int | None, *, only_writes: bool) -> None:

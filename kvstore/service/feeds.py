@@ -56,8 +56,9 @@ class Feeds(ApplyObserver):
         self.monitors = Monitors()
         self.tracking = Tracker(machine, node, find)
         self.changes = ChangeFeed(machine, recent_bytes_max)
-        self._event_classes = ""
         machine.add_observer(self)
+        # A snapshot may change the classes. This hook sees the old ones, and ``on_applied`` the new.
+        machine.local.system_key_hooks.add(self.disconnect_event_subscribers)
 
     def publish(self, argv: Argv, *, defer: bool = False) -> int:
         """Run PUBLISH or SPUBLISH cluster-wide. Returns the number of local receivers.
@@ -135,17 +136,17 @@ class Feeds(ApplyObserver):
 
     def set_keyspace_events(self, classes: str) -> None:
         """Publish events of these classes from now on: ``--notify-keyspace-events``."""
-        self._event_classes = classes
-        self._machine.local.collects_events = bool(classes)
+        self._machine.local.set_subscribed(self, bool(classes))
+        self._machine.local.event_classes = classes
 
     @property
     def has_event_subscribers(self) -> bool:
         """Whether keyspace events are published, and a client may be subscribed to some."""
-        return bool(self.pubsub.event_names and channel_prefixes(self._event_classes))
+        return bool(self.pubsub.event_names and channel_prefixes(self._machine.local.event_classes))
 
     def disconnect_event_subscribers(self) -> None:
         """Disconnect the subscribers of keyspace events, if any are published: a snapshot has none."""
-        for prefix in channel_prefixes(self._event_classes):
+        for prefix in channel_prefixes(self._machine.local.event_classes):
             self.pubsub.disconnect_subscribers(prefix)
 
     def on_applied(self, changes: AppliedChanges) -> None:
@@ -155,10 +156,9 @@ class Feeds(ApplyObserver):
         self.handover.begin_events(is_snapshot=changes.is_snapshot)
         if changes.events and (self.pubsub.has_subscribers or self.handover.is_recording):
             for index, events in changes.events_by_entry():
-                for channel, message in event_messages(events, self._event_classes):
+                for channel, message in event_messages(events, changes.event_classes):
                     if len(channel) <= CHANNEL_BYTES_MAX:
                         event = SubscriptionKind.CHANNEL, channel, message
                         record = self._recorder(LOG, index, event)
                         self.pubsub.publish(channel, message, forward=record, defer=True)
             self.pubsub.flush()  # one system call for a subscriber, however many keys have expired
-        self.handover.end_events()

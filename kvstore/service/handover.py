@@ -100,8 +100,9 @@ class SubscriberHandover:
         self._source = node.boot_id.encode()
         self._published_count = 0
         self._stops: dict[bytes, _Stop] = {}
-        # The entries whose events are all published, and those of which some may be.
-        self._published_index = self._started_index = machine.store.applied_index
+        # The last entry of which some events may be published. Up to the machine's
+        # ``notified_index`` all are, and that goes on while there are no events.
+        self._started_index = 0
 
     @property
     def is_recording(self) -> bool:
@@ -139,10 +140,6 @@ class SubscriberHandover:
             for stop in self._stops.values() if is_snapshot else ():
                 stop.backlog.mark(LOG, self._started_index)
 
-    def end_events(self) -> None:
-        """Note that those events are published."""
-        self._published_index = self._machine.store.applied_index
-
     # ---- Markers ----
 
     def on_marker(
@@ -157,7 +154,8 @@ class SubscriberHandover:
     def _stop_locked(self, stop_id: bytes) -> _Stop:
         """Find a stop. For a new one, begin the backlog and send this node's marker."""
         if (stop := self._stops.get(stop_id)) is None:
-            node, count, index = self._node, self._published_count, self._started_index
+            node, count = self._node, self._published_count
+            index = max(self._started_index, self._machine.notified_index)
             backlog = MessageBacklog(self.bytes_max, index)
             backlog.mark(self._source, count)
             stop = self._stops[stop_id] = _Stop(backlog, node.clock.now_s() + BACKLOG_S)
@@ -180,15 +178,16 @@ class SubscriberHandover:
         with self._lock:
             markers = self._stop_locked(self._source).markers
             has_all = all(each in markers for each in running)
-            return has_all and self._published_index >= max(markers.values(), default=0)
+            return has_all and self._machine.notified_index >= max(markers.values(), default=0)
 
     def release(self, subscriber: Subscriber) -> bool:
         """End a subscriber's messages with a ticket. Returns False if that has to be tried again."""
 
         def ticket_reply(subscriptions: Sequence[Subscription]) -> bytes:
-            if self._published_index != self._started_index:  # no position is inside an entry
+            index = self._machine.notified_index
+            if index < self._started_index:  # no position is inside an entry
                 return b""
-            position = self._stop_locked(self._source).backlog.position(self._started_index)
+            position = self._stop_locked(self._source).backlog.position(index)
             return _TICKET_REPLY % Ticket(self._source, position, subscriptions).encode()
 
         return self._pubsub.detach(subscriber, ticket_reply)
@@ -201,7 +200,7 @@ class SubscriberHandover:
         deadline_s = clock.now_s() + CATCH_UP_S_MAX
         while True:
             with self._lock:
-                position = self._backlog_locked(ticket).position(self._published_index)
+                position = self._backlog_locked(ticket).position(self._machine.notified_index)
             if has_reached(position, ticket.position):
                 return
             if clock.now_s() >= deadline_s:

@@ -65,6 +65,7 @@ class DataDisk:
         self._granted_bytes = 0
         self.archive_cut = _read_cut(directory / CUT_FILE)
         self.last = Disk(0, 0)  # the latest measurement
+        self.is_tight = self.last.is_tight  # kept, because every entry asks
 
     def measure(self) -> Disk:
         """Measure the disk now, as far as the state file may use it (``ulimit -f``). Raises OSError."""
@@ -73,6 +74,7 @@ class DataDisk:
         free_bytes = min(disk.free_bytes, allowed_bytes)
         archive_bytes = min(disk.archive_bytes, allowed_bytes - free_bytes)
         self.last = disk = disk._replace(free_bytes=free_bytes, archive_bytes=archive_bytes)
+        self.is_tight = disk.is_tight
         return disk
 
     def _measure_for_files(self) -> Disk:

@@ -92,7 +92,9 @@ class Saves:
     def is_due(self) -> bool:
         """Whether memory or disk want a save, however short the log is."""
         names_bytes = self._store().dirty_count * DIRTY_ROW_BYTES
-        return names_bytes > self.memory_bytes_max or self._outgrows_disk(1)
+        return names_bytes > self.memory_bytes_max or (
+            self._disk.is_tight and self._outgrows_disk(1)
+        )
 
     @property
     def is_retry_due(self) -> bool:
@@ -103,11 +105,12 @@ class Saves:
     @property
     def is_overdue(self) -> bool:
         """Whether the next save might not fit on the disk if more were applied first."""
-        return self._outgrows_disk(2) if self._bytes_at_failure is None else self.is_retry_due
+        if self._bytes_at_failure is not None:
+            return self.is_retry_due
+        return self._disk.is_tight and self._outgrows_disk(2)
 
     def _outgrows_disk(self, factor: int) -> bool:
-        disk = self._disk.last
-        return disk.is_tight and self._store().unsaved_bytes > factor * disk.unsaved_bytes_max
+        return self._store().unsaved_bytes > factor * self._disk.last.unsaved_bytes_max
 
     def until_overdue(self, entries: Sequence[Entry]) -> Iterator[Entry]:
         """Yield entries to apply while the next save fits."""

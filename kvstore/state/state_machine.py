@@ -16,10 +16,10 @@ import logging
 import re
 import threading
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
-from operator import attrgetter, methodcaller
+from operator import attrgetter
 from pathlib import Path
 from typing import Final
 from weakref import finalize
@@ -32,7 +32,7 @@ from kvstore.state.background_work import BackgroundWork, Compactions
 from kvstore.state.disk_budget import SAVE_COPIES
 from kvstore.state.entry_payload import decode_payload, encode_payload, with_timestamp
 from kvstore.state.internal_entries import purge_request
-from kvstore.state.local.apply_observers import AppliedChanges, ApplyObserver, notify_observers
+from kvstore.state.local.apply_observers import AppliedChanges, ApplyObserver
 from kvstore.state.local.local_state import LocalState
 from kvstore.state.memory_budget import release_freed_memory_to_os
 from kvstore.state.migration import MIGRATION_KEY
@@ -117,6 +117,10 @@ class StoreMachine(StateMachine):
         self.slow_log = self.local.slow_log
         self.slow_log.clock = clock
         self._in_progress: _EntryInProgress | None = None
+        self._applied_term = 0
+        self.notified_index = (
+            self.store.applied_index
+        )  # observers have handled the entries up to it
         self._unwatched: deque[WatchedKeys] = deque()  # until the lock is free
         self.background = BackgroundWork(clock)
         self.compactions = file.compactions = Compactions(clock)
@@ -128,33 +132,33 @@ class StoreMachine(StateMachine):
 
     def apply(self, entries: Sequence[Entry]) -> list[Sequence[Result]]:
         """Implements ``StateMachine.apply``. Each entry's result is a list, one for each command."""
-        local = self.local
+        changes = self.local.changes
         with self.lock:
-            self.store.context.events = local.changes.events if local.collects_events else None
-            applied = self._apply_locked(entries)
+            changes.event_classes = self.local.event_classes
+            self.store.context.events = changes.events if changes.event_classes else None
+            due = self.saves.until_overdue(entries) if self.disk.is_tight else entries
+            applied = self._apply_locked(changes.track(due) if changes.event_classes else due)
         if applied:
-            local.changes.term = entries[len(applied) - 1].term
-        self._report(local.take_changes())
+            changes.term = entries[len(applied) - 1].term
+            changes.is_new_term = changes.term > self._applied_term
+            self._applied_term = changes.term
+        self.local.notify_applied(self.local.take_changes())
+        self.notified_index = self.store.applied_index
         return applied
-
-    def _report(self, changes: AppliedChanges) -> None:
-        notify_observers(self.local.observers, methodcaller("on_applied", changes))
 
     @property
     def started_index(self) -> int:
         """The index of the last entry that is applied, if only in part. For observers."""
         return self.store.applied_index + (self._in_progress is not None)
 
-    def _apply_locked(self, entries: Sequence[Entry]) -> list[Sequence[Result]]:
+    def _apply_locked(self, entries: Iterable[Entry]) -> list[Sequence[Result]]:
         applied: list[Sequence[Result]] = []
         until_s = self.clock.now_s() + STEP_S_MAX
-        is_tight = self.disk.last.is_tight
-        for index, _, kind, data in self.saves.until_overdue(entries) if is_tight else entries:
+        for index, _, kind, data in entries:
             if kind is not EntryKind.COMMAND:
                 self.store.skip(index)
                 applied.append(())
                 continue
-            self.local.changes.begin_entry(index)
             if self._in_progress is None:
                 began_s = self.clock.now_s()
                 if results := self.store.apply_fast_path_sets(index, data):
@@ -241,7 +245,8 @@ class StoreMachine(StateMachine):
             store.restart_observers()
             self.is_loading = False
             self.lock.release()
-        self._report(AppliedChanges(is_snapshot=True))
+        self.local.notify_applied(AppliedChanges(is_snapshot=True))
+        self.notified_index = store.applied_index
 
     # ---- Any thread ----
 
@@ -309,7 +314,7 @@ class StoreMachine(StateMachine):
             return self.store.hash_at(index)
 
     def add_observer(self, observer: ApplyObserver) -> None:
-        """Notify ``observer`` of what is applied from now on, by default after earlier observers."""
+        """Add an observer, by default after earlier ones. See ``LocalState.set_subscribed`` too."""
         with self.metadata_lock():
             observers = *self.local.observers, observer
             self.local.observers = sorted(observers, key=attrgetter("answers_writes"))

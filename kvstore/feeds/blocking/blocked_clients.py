@@ -262,6 +262,8 @@ class BlockedClients(ApplyObserver):
         """Answer some of the finished clients: one push, or one failure, may finish thousands."""
         for _ in range(min(len(self._answers), ANSWERS_MAX)):
             self.count -= 1
+            if not self.count:
+                self._machine.local.set_subscribed(self, False)
             self._answers.popleft()()
         if self._answers:
             self.step.schedule()
@@ -321,6 +323,8 @@ class BlockedClients(ApplyObserver):
             self._claim_timers.pop((keys.number, key), None)
 
     def _register(self, client: BlockedClient) -> None:
+        if not self.count:
+            self._machine.local.set_subscribed(self, True)
         self.count += 1
         if client.deadline_s is not None:
             heapq.heappush(self._deadlines, (client.deadline_s, next(self._numbers), ref(client)))

@@ -2,9 +2,12 @@
 
 Rule 1: an observer hears of a write's commands, and then once of its end. There is no begin, so
 nothing can lack its end, and reads never reach an observer.
-Rule 2: after each call of ``apply``, and after a snapshot install, every observer gets one record of
-what else has changed (``AppliedChanges``).
-Rule 3: observers belong to the node (``kvstore/state/local/local_state.py``), and outlive its store.
+Rule 2: after each call of ``apply``, the *subscribed* observers get one record of what else has
+changed (``AppliedChanges``). An observer subscribes while it has a client, and does so before it reads
+the state or proposes: then it misses no entry. One that observes writes is subscribed by that.
+Rule 3: a record with rare news goes to all observers, after the hooks of its system keys.
+Rule 4: observers are notified in the order in which they were added, whenever they have subscribed.
+Rule 5: observers belong to the node (``kvstore/state/local/local_state.py``), and outlive its store.
 
 While no observer wants to hear of writes, modified keys are not tracked.
 """
@@ -21,6 +24,7 @@ from kvstore.data.engine.dirty_rows import ModifiedKeys
 from kvstore.data.engine.execution_context import KeyspaceEvent
 from kvstore.protocol.fast_path import FastPathSets
 from kvstore.protocol.replies import Argv, Reply
+from raft.core.entries import Entry
 
 log = logging.getLogger(__name__)
 
@@ -40,8 +44,10 @@ class AppliedChanges:
 
     __slots__ = (
         "_entry_starts",
+        "event_classes",
         "events",
         "has_script_requests",
+        "is_new_term",
         "is_snapshot",
         "script_results",
         "system_keys",
@@ -51,16 +57,27 @@ class AppliedChanges:
     def __init__(self, *, is_snapshot: bool = False) -> None:
         self.is_snapshot = is_snapshot  # then anything may have changed
         self.term = 0  # of the last applied entry: no entry of an earlier term follows
+        self.is_new_term = False
         self.system_keys: list[bytes] = []  # the names of those that were set or deleted
-        self.events: list[KeyspaceEvent] = []  # if the node collects them
+        self.events: list[KeyspaceEvent] = []
+        self.event_classes = ""  # the setting when the entries were applied; "" collects no events
         # Each entry's index, and the number of events before its own.
         self._entry_starts: list[tuple[int, int]] = []
         self.has_script_requests = False  # other nodes have forwarded new ones
         self.script_results: list[ScriptResult] = []
 
-    def begin_entry(self, index: int) -> None:
-        """Note that the next events belong to this entry."""
-        self._entry_starts.append((index, len(self.events)))
+    @property
+    def has_rare_news(self) -> bool:
+        """Whether even an observer without clients must hear of it."""
+        return bool(
+            self.is_snapshot or self.is_new_term or self.system_keys or self.has_script_requests
+        )
+
+    def track(self, entries: Iterable[Entry]) -> Iterator[Entry]:
+        """Yield the entries to apply, and note which events belong to each."""
+        for entry in entries:
+            self._entry_starts.append((entry.index, len(self.events)))
+            yield entry
 
     def events_by_entry(self) -> Iterator[tuple[int, Sequence[KeyspaceEvent]]]:
         """Yield each entry's index with its events."""
@@ -117,18 +134,24 @@ class ApplyObserver:
         """Entries were applied, and the store lock is free again. Their writes are answered next."""
 
 
-class SystemKeyObserver(ApplyObserver):
-    """Calls a function after system keys with certain prefixes have changed, or may have."""
+class SystemKeyHooks:
+    """The functions to call when system keys have changed, by the prefixes of their names."""
 
-    def __init__(self, call: Callable[[], object], *prefixes: bytes) -> None:
-        """Without ``prefixes``, only a snapshot install causes a call."""
-        self._call = call
-        self._prefixes = prefixes
+    def __init__(self) -> None:
+        self._hooks: list[tuple[Callable[[], object], tuple[bytes, ...]]] = []
 
-    def on_applied(self, changes: AppliedChanges) -> None:
-        names = changes.system_keys
-        if changes.is_snapshot or (names and any(n.startswith(self._prefixes) for n in names)):
-            self._call()
+    def add(self, hook: Callable[[], object], *prefixes: bytes) -> None:
+        """Call ``hook`` after such a key has changed, and after every snapshot install."""
+        self._hooks.append((hook, prefixes))
+
+    def dispatch(self, changes: AppliedChanges) -> None:
+        """Call each hook that is concerned once, in the order in which they were added."""
+        for hook, prefixes in self._hooks:
+            if changes.is_snapshot or any(key.startswith(prefixes) for key in changes.system_keys):
+                try:
+                    hook()
+                except Exception:  # a bug, which must not stop the log: see ``notify_observers``
+                    log.exception("the hook of a system key failed at an entry of the log")
 
 
 def notify_observers(

@@ -8,14 +8,21 @@ store from a snapshot is given the same object, so nothing is copied, and nothin
 from __future__ import annotations
 
 import math
+import threading
 from collections.abc import Sequence
+from operator import methodcaller
 from typing import Any
 
 from kvstore.data.engine.dirty_rows import ModifiedKeys
 from kvstore.data.engine.local_key_state import LocalKeyState
 from kvstore.protocol.fast_path import FastPathSets
 from kvstore.protocol.replies import Argv, Reply
-from kvstore.state.local.apply_observers import AppliedChanges, ApplyObserver, notify_observers
+from kvstore.state.local.apply_observers import (
+    AppliedChanges,
+    ApplyObserver,
+    SystemKeyHooks,
+    notify_observers,
+)
 from kvstore.state.local.slow_log import SlowLog
 
 
@@ -27,9 +34,13 @@ class LocalState(LocalKeyState):
         # Both are replaced, under the store lock, when they change.
         self.observers: Sequence[ApplyObserver] = ()
         self.write_observers: Sequence[ApplyObserver] = ()  # those that want to hear of writes
+        self._subscription_lock = threading.Lock()  # held to change the next two
+        self._subscribed: set[ApplyObserver] = set()
+        self.subscribers: Sequence[ApplyObserver] = ()  # with the write observers, and in order
+        self.system_key_hooks = SystemKeyHooks()
         self.touched = ModifiedKeys()  # by the current command, if there are any of those
         self.changes = AppliedChanges()  # that the observers have yet to get
-        self.collects_events = False  # keyspace notifications are on
+        self.event_classes = ""  # of the keyspace notifications that are on
         self.slow_log = SlowLog()
         self.applied_command: Argv = ()  # whose result ``apply_steps`` has just yielded
         self.kept_replies_bytes_max = math.inf  # of batch sessions, under --max-memory
@@ -42,6 +53,32 @@ class LocalState(LocalKeyState):
     def modified_keys(self) -> ModifiedKeys | None:
         """Where the databases record the keys that they modify; None if no observer needs that."""
         return self.touched if self.write_observers else None
+
+    def set_subscribed(self, observer: ApplyObserver, is_subscribed: bool) -> None:
+        """Begin or end an added observer's subscription. Any thread; needs no store lock."""
+        with self._subscription_lock:
+            if is_subscribed != (observer in self._subscribed):
+                self._subscribed ^= {observer}
+                self._list_subscribers_locked()
+
+    def update_observers(self) -> None:
+        """Ask the observers which of them want to hear of writes now. Needs the store lock."""
+        self.write_observers = [each for each in self.observers if each.observes_writes()]
+        with self._subscription_lock:
+            self._list_subscribers_locked()
+
+    def _list_subscribers_locked(self) -> None:
+        subscribed = self._subscribed.union(self.write_observers)
+        self.subscribers = [each for each in self.observers if each in subscribed]
+
+    def notify_applied(self, changes: AppliedChanges) -> None:
+        """Give a record of changes to those whom it concerns. The store lock must be free."""
+        if changes.has_rare_news:
+            # The hooks come first: whoever has lost a permission must get nothing from an observer.
+            self.system_key_hooks.dispatch(changes)
+            notify_observers(self.observers, methodcaller("on_applied", changes))
+        elif self.subscribers:
+            notify_observers(self.subscribers, methodcaller("on_applied", changes))
 
     def notify_command(self, index: int, database: int, argv: Argv, reply: Reply) -> None:
         """Tell the observers of a command in entry ``index``, and of the keys that it has touched."""

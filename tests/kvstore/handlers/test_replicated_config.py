@@ -18,7 +18,6 @@ from kvstore.protocol.replies import OK
 from kvstore.server.listener import TCPServer
 from kvstore.settings.noop_redis_settings import SETTABLE
 from kvstore.state.entry_payload import encode_argvs, encode_payload
-from kvstore.state.local.apply_observers import SystemKeyObserver
 from kvstore.state.system_keys import SETTINGS
 from kvstore.version import PROGRAM, SETTINGS_LEVEL
 from raft.core.entries import Entry, EntryKind
@@ -75,7 +74,7 @@ def test_events_when_their_letters_are_empty_then_there_are_none(
         with client_of(server) as client:
             client.config_set("notify-keyspace-events", "")
             assert value(client, "notify-keyspace-events") == ""
-            assert not node.machine.local.collects_events
+            assert not node.machine.local.event_classes
 
             client.config_set("notify-keyspace-events", "default")
             assert value(client, "notify-keyspace-events") == "AKE"
@@ -170,7 +169,7 @@ def test_info_when_config_set_is_not_answered_yet_then_it_waits(
         threads.append(threading.Thread(target=ready))
         threads[0].start()
 
-    node.machine.add_observer(SystemKeyObserver(connect_again, SETTINGS))
+    node.machine.local.system_key_hooks.add(connect_again, SETTINGS)
     with patch("kvstore.service.runtime_config.CONFIG_SET_WAIT_S_MAX", 60):
         client.config_set("notify-keyspace-events", "Exe")
         threads[0].join()

@@ -132,7 +132,7 @@ def at_a_primary(
             store=SimpleNamespace(
                 forwarded_scripts=jobs, cluster_level=cluster_level, system_value=lambda _: None
             ),
-            local=SimpleNamespace(has_blocked_clients=False),
+            local=Mock(has_blocked_clients=False),
             add_observer=lambda _: None,
         ),
     )

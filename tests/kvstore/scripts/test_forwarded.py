@@ -46,7 +46,7 @@ class Side:
     """A forwarder, whose messages and scripts stay in lists."""
 
     def __init__(self, name):
-        self.now_s = 0.0
+        self.now_s, self.applied_term = 0.0, 1
         self.leader = WritableLeader("primary", 1)
         self.messages, self.started, self.logged, self.outcomes = [], [], [], []
         self.store = KeyValueStore()
@@ -73,6 +73,7 @@ class Side:
             find_user=lambda _: default_user(),
             observer=Mock(wants_argv=False),
         )
+        self.store.local.observers = [self.forwarder]
 
     def forward(self, *argvs):
         commands = [(NO_ENVELOPE, argv) for argv in argvs]
@@ -86,8 +87,9 @@ class Side:
     def apply(self, commands=(), term=1):
         write(self.store, *encode_exec(commands))
         changes = self.store.local.take_changes()
-        changes.term = term
-        self.forwarder.on_applied(changes)
+        changes.term, changes.is_new_term = term, term > self.applied_term
+        self.applied_term = term
+        self.store.local.notify_applied(changes)
 
     def wait(self, seconds):
         self.now_s += seconds

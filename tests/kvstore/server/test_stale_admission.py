@@ -5,6 +5,8 @@ The change is applied between the request's admission and its execution, on ever
 
 from __future__ import annotations
 
+from unittest.mock import patch
+
 import pytest
 
 from kvstore.access.users import new_user, with_rules
@@ -321,13 +323,12 @@ def test_read_when_its_permission_was_revoked_then_it_is_refused(
     client.expect("+OK")
 
     def revoke():
-        observers = node.machine.local.observers
-        if how == "snapshot":
-            node.machine.local.observers = ()  # this node does not see the entry
-        set_user(node, "ann", "+@connection +multi +exec")
-        if how == "snapshot":
+        if how != "snapshot":
+            set_user(node, "ann", "+@connection +multi +exec")
+        else:
+            with patch.object(node.machine.local, "notify_applied"):  # it does not see the entry
+                set_user(node, "ann", "+@connection +multi +exec")
             node.save_state()
-            node.machine.local.observers = observers
             node.machine.replace_store(lambda: node.machine._file.load()[1])
 
     before(revoke, "read_later", "read_barrier")

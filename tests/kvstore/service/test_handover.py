@@ -32,7 +32,7 @@ def dial(server, node, level, monkeypatch):
     """Opens a connection, and sends these requests."""
     agree_on(node.store, level)
     monkeypatch.setattr(StoppingNodes, "can_others_serve", lambda _: True)
-    server.service.feeds.on_applied(AppliedChanges())
+    node.machine.apply(())
     with ExitStack() as stack:
 
         def dial(*lines: str, is_plain: bool = False) -> Application:
@@ -169,13 +169,14 @@ def test_no_ticket_is_issued_before_every_backlog_reaches_back_to_it(
     next_index = b"%d" % (node.store.applied_index + 1)
     from_peer(MARKER_MESSAGE, node.boot_id.encode(), b"p", b"peer", b"0", next_index)
     assert mover.step()
+    server.service.feeds.set_keyspace_events("K$")
     with monkeypatch.context() as in_entry:
         in_entry.setattr(StoreMachine, "started_index", 99)
         dial("SET k v", is_plain=True)
         assert mover.step()
     assert rest_of(subscriber) == []
 
-    server.service.feeds.on_applied(AppliedChanges())
+    node.machine.apply(())
     mover.step()
 
     assert " ONCE FROM ticket/" in subscriber.read()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -17,7 +18,7 @@ from kvstore.state.entry_payload import (
     encode_payload,
     encode_set_commands,
 )
-from kvstore.state.local.apply_observers import AppliedChanges, ApplyObserver, SystemKeyObserver
+from kvstore.state.local.apply_observers import AppliedChanges, ApplyObserver
 from kvstore.state.state_db import StateDb
 from kvstore.state.state_machine import StoreMachine
 from kvstore.state.store import KeyValueStore
@@ -27,6 +28,8 @@ from kvstore.state.unacked_pops import DeliveryOwner, delivery_name
 from kvstore.version import PROGRAM
 from raft.core.entries import Entry, EntryKind
 from tests.raft.support.clock import SteppedClock
+from tests.raft.support.waits import eventually
+from tests.support.prompt_node import agree_on, client_of
 from tests.support.states import write
 
 
@@ -214,20 +217,67 @@ def test_observer_written_for_0_7_0_hears_the_begin_and_the_end_of_a_transaction
     assert heard == [True, b"SET", b"INCR", False, "stream"]
 
 
-def test_observer_that_answers_writes_is_notified_after_those_that_were_added_later(followed):
-    order = []
+class NamedObserver(ApplyObserver):
+    """Adds its name to a list for each record that it gets."""
 
-    class Answering(ApplyObserver):
-        answers_writes = True
+    def __init__(self, machine, name, heard):
+        self.name, self.heard, self.answers_writes = name, heard, name == "answer"
+        machine.add_observer(self)
 
-        def on_applied(self, changes):
-            order.append("answer")
+    def on_applied(self, changes):
+        self.heard.append(self.name)
 
-    followed.machine.add_observer(Answering())
-    followed.machine.add_observer(SystemKeyObserver(lambda: order.append("other"), USER))
+
+def test_subscribers_are_notified_in_their_order_whenever_they_have_subscribed(followed):
+    machine, heard = followed.machine, []
+    observers = [NamedObserver(machine, name, heard) for name in ("answer", "a", "gone", "b")]
+    for each in reversed(observers):
+        machine.local.set_subscribed(each, True)
+    machine.local.set_subscribed(observers[2], False)
+
+    followed.apply(b"SET", b"a", b"1")
+
+    assert heard == ["a", "b", "answer"]
+
+
+def test_observer_without_a_subscription_hears_only_rare_news(followed):
+    machine, heard = followed.machine, []
+    NamedObserver(machine, "a", heard)
+
+    followed.apply(b"SET", b"a", b"1")
+    assert not heard
+    followed.apply(b"SYSTEM", USER + b"ann", b"0", b"on")
+    followed.apply(b"JOB", b"name", b"text")
+    machine.apply([Entry(machine.store.applied_index + 1, 2, EntryKind.NOOP, b"")])
+    machine.replace_store(KeyValueStore)
+
+    assert len(heard) == 4
+
+
+def test_hooks_of_a_system_key_run_before_the_observers_even_if_one_fails(followed):
+    hooks, heard = followed.machine.local.system_key_hooks, []
+    NamedObserver(followed.machine, "observer", heard)
+    hooks.add(Mock(side_effect=AssertionError), USER)
+    hooks.add(lambda: heard.append("hook"), USER, USER + b"a")
+    hooks.add(lambda: heard.append("hook of another key"), USER + b"b")
+
     followed.apply(b"SYSTEM", USER + b"ann", b"0", b"on")
 
-    assert order == ["other", "answer"]
+    assert heard == ["hook", "observer"]
+
+
+def test_node_has_subscribers_only_while_their_features_are_in_use(server, node):
+    agree_on(node.store, PROGRAM.level)
+    client, local = client_of(server), node.machine.local
+    assert not local.subscribers
+
+    client.config_set("notify-keyspace-events", "KEA")
+    assert local.subscribers == [server.service.feeds]
+    client.config_set("notify-keyspace-events", "")
+    client.rpush("jobs", "job")
+    client.blpop("jobs")
+
+    eventually(lambda: not local.subscribers, "the last subscription has ended")
 
 
 def test_removed_observer_is_not_notified(followed: ObservedStore) -> None:
