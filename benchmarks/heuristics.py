@@ -90,6 +90,12 @@ HEURISTICS: Final = (
         [loads.sets(4), loads.sets(50)],
     ),
     Heuristic(
+        "shared admission of simple commands",
+        "kvstore/server/batch.py",
+        {"self._try_add_simple(connection)": "False"},
+        [loads.hash_writes(50, 1), loads.hash_writes(4, 32)],
+    ),
+    Heuristic(
         "token buckets",
         "raft/transport/pacer.py",
         {"is_queued = not (self._tokens or self._is_closed)": "is_queued = False"},

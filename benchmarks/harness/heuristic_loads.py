@@ -51,6 +51,17 @@ def sets(connections: int) -> Load:
     return Load(f"`SET`, {connections} connection{'s' * (connections > 1)}", measure)
 
 
+def hash_writes(connections: int, pipeline: int) -> Load:
+    """The time of an ``HSET``."""
+
+    def measure(ports: Sequence[int], node: int) -> float:
+        args = ["HSET", "hash:" + RANDOM, "field", "v" * 16]
+        sample = run_redis_benchmark(ports[node], args, connections, 3200, KEYS, pipeline=pipeline)
+        return 1 / sample.rps
+
+    return Load(f"`HSET`, {connections} connections, pipelines of {pipeline}", measure)
+
+
 def _slow_write(ports: Sequence[int], node: int) -> float:
     send_pipelined(ports[node], [("SADD", "members", *range(SET_MEMBERS))])
     args = ["SUNIONSTORE", "copy", "members", "other"]

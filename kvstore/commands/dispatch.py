@@ -22,14 +22,13 @@ from kvstore.commands.registry import (
 )
 from kvstore.data import keys
 from kvstore.data.engine.command_declaration import CommandFunction
-from kvstore.data.stream import group_commands
 from kvstore.errors import BadRequestError, KVError, TooLargeError
-from kvstore.protocol import keyless_command_checks
 from kvstore.protocol.arguments import printable, wrong_arity
 from kvstore.protocol.batch_tag import TaggedArgv
 from kvstore.protocol.command import Command
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.keyless_command_checks import KEY_BYTES_MAX, SESSION_PREFIX_ARGS
+from kvstore.protocol.parser import ParsedRequest
 from kvstore.protocol.replies import Argv
 from kvstore.version import PROGRAM
 from raft.core.errors import NewerProgramNeededError
@@ -72,6 +71,17 @@ def find_handler(argv: Argv, handlers: HandlerTable = NESTED_HANDLERS) -> Comman
 def parse_command(argv: Argv) -> Command:
     """Look a request up, and run every check that needs no state. Raises BadRequestError."""
     return argv if type(argv) is Command else validate_args(lookup(argv), argv)
+
+
+def parse_commands(items: list[ParsedRequest]) -> list[ParsedRequest]:
+    """Replace each valid request with its Command, in place. Admission rejects the others in turn."""
+    for at, item in enumerate(items):
+        if type(item) is list or type(item) is TaggedArgv:
+            try:
+                items[at] = validate_args(lookup(item), item)
+            except KVError:
+                continue
+    return items
 
 
 def validate(argv: Argv) -> CommandSpec:
@@ -128,57 +138,41 @@ def can_ack_before_apply(argv: Argv) -> bool:
     )
 
 
-# ---- Simple requests, which skip most validation -----------------------------------------------
+# ---- Simple commands, whose admission does not depend on their arguments -----------------------
+
+COMMANDS_WITH_DATABASE_ARG: Final = frozenset({"COPY", "MOVE", "SWAPDB", "SESSION"})
 
 
-def _fast_path_argc(spec: CommandSpec) -> int:
-    """The argument count with which a request is simple; 0 if it never is."""
+def _simple_kind_of(spec: CommandSpec) -> str:
+    if spec.only_reads or spec.node_subcommands or spec.name in COMMANDS_WITH_DATABASE_ARG:
+        return ""
+    if "write" in spec.flags:
+        return "write"
     # A newer read must pass admission, which checks the cluster level. Writes wait for that level.
-    if "write" not in spec.flags and (not spec.is_brief_read or spec.level > 1):
-        return 0
-    is_simple = not (spec.check or spec.parse) or not spec.flags.isdisjoint({"simple", "numbers"})
-    return abs(spec.arity) if is_simple else 0
+    return "read" if spec.is_brief_read and spec.level == 1 else ""
 
 
-def _check_xreadgroup(argv: Argv) -> None:
-    """Raises BadRequestError also if the request may block, which makes it another kind."""
-    if group_commands.parse_xreadgroup(argv).wait_ms is not None:
-        raise BadRequestError("it may wait")
+_SIMPLE_KINDS: Final = {spec: _simple_kind_of(spec) for spec in TABLE}
+_SESSION: Final = COMMANDS["SESSION"]
 
 
-# By command name: the simple argument count, the request kind, and the check that remains.
-_SIMPLE_COMMANDS: Final = {
-    spelling: (
-        _fast_path_argc(command),
-        "write" if "write" in command.flags else "read",
-        command.check or command.parse if "numbers" in command.flags else None,
-    )
-    for name, command in COMMANDS.items()
-    for spelling in (name.encode(), name.lower().encode())
-}
-_SIMPLE_COMMANDS[b"XREADGROUP"] = 9, "write", _check_xreadgroup  # with COUNT
-# A write inside SESSION DO is simple if the write itself is.
-_IN_SESSION: Final = -1
-_SIMPLE_COMMANDS[b"SESSION"] = _IN_SESSION, "write", keyless_command_checks.check_session
-_NOT_SIMPLE: Final = (0, "", None)
+def simple_request_kind(items: Sequence[ParsedRequest]) -> str:
+    """The kind ("read" or "write") of parsed requests if all are simple and alike; else "".
 
-
-def simple_request_kind(commands: Sequence[Argv]) -> str:
-    """The kind ("read" or "write") of the requests if all are simple and alike; else ""."""
+    One that may block, or that needs a clock entry, is not simple.
+    """
     kind = ""
-    for argv in commands:
-        argc, request_kind, check_numbers = _SIMPLE_COMMANDS.get(argv[0], _NOT_SIMPLE)
-        if (
-            argc == _IN_SESSION
-            and simple_request_kind([argv[SESSION_PREFIX_ARGS:] or [b""]]) == "write"
-        ):
-            argc = len(argv)
-        if len(argv) != argc or request_kind != (kind or request_kind):
+    for item in items:
+        if type(item) is not Command:
             return ""
-        if check_numbers is not None:
-            try:
-                check_numbers(argv)
-            except BadRequestError:
-                return ""
-        kind = request_kind
+        command = item.options if item.spec is _SESSION and item.options else item
+        spec = command.spec
+        found = _SIMPLE_KINDS[spec]
+        if not found or found != (kind or found):
+            return ""
+        if spec.wait_ms and spec.wait_ms(command) is not None:
+            return ""
+        if spec.has_absolute_expiry and spec.has_absolute_expiry(command):
+            return ""
+        kind = found
     return kind

@@ -27,6 +27,7 @@ from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.keyless_command_checks import SESSION_PREFIX_ARGS, validate_eval_numkeys
 from kvstore.protocol.replies import Argv
 from kvstore.protocol.unsupported_commands import module_hint
+from kvstore.version import REDIS_8_8_LEVEL
 
 # The modules that declare commands on keys, in the order of HELP and the docs.
 _MODULES: Final = (
@@ -53,8 +54,9 @@ INTERNAL: Final = frozenset(row.name.encode() for row in INTERNAL_TABLE)
 SPECS_BY_NAME: Final = {
     name: row for row in TABLE for name in (row.name.encode(), row.name.lower().encode())
 }
-# From this cluster level on, all members support every command.
-COMMANDS_LEVEL: Final = max(row.level for row in TABLE)
+# From this cluster level on, all members support every command and option. The first one named
+# is the highest that any ``level_of`` returns.
+COMMANDS_LEVEL: Final = max(REDIS_8_8_LEVEL, *(row.level for row in TABLE))
 
 
 def lookup(argv: Argv) -> CommandSpec:

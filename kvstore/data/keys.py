@@ -519,12 +519,10 @@ def _unconditional_expire_options(name: bytes, amount: bytes) -> ExpireOptions:
     return ExpireOptions(parse_expiry(amount, name, name))
 
 
-@commands.write(
-    "EXPIRE key seconds [NX|XX|GT|LT]", "1.0.0 fast allow_oom numbers: RW update", parse_expire
-)
+@commands.write("EXPIRE key seconds [NX|XX|GT|LT]", "1.0.0 fast allow_oom: RW update", parse_expire)
 @commands.write(
     "PEXPIRE key milliseconds [NX|XX|GT|LT]",
-    "2.6.0 fast allow_oom numbers: RW update",
+    "2.6.0 fast allow_oom: RW update",
     parse_expire,
 )
 @commands.write(

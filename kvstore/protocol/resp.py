@@ -247,7 +247,6 @@ def _scan_short_requests(parts: list[bytes], items: list[ParsedRequest] | list[l
         argv = parts[begin + 2 : end : 2]
         headers = parts[begin + 1 : end : 2]
         if headers != list(map(BULK_HEADER.get, map(len, argv))):
-            # Simple requests skip validation, so no argument may be longer than a key.
             sizes = [*map(len, argv)]
             if max(sizes) > KEY_BYTES_MAX or headers != [b"$%d" % size for size in sizes]:
                 break

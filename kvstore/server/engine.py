@@ -15,6 +15,7 @@ from functools import partial
 from typing import Final
 
 from kvstore.commands import registry
+from kvstore.commands.dispatch import parse_command
 from kvstore.errors import ForbiddenError, KVError, StaleAdmissionError
 from kvstore.feeds.blocking.blocked_client import BlockedClient
 from kvstore.protocol.batch_tag import BatchTag
@@ -202,7 +203,7 @@ class Attempt:
 
         def refusal() -> KVError | None:
             client.refresh_user()
-            found = admit(client, [*argv])
+            found = admit(client, parse_command(argv))
             if isinstance(found, ForbiddenError):
                 client.service.access.record_denial(client, found)
             return found if isinstance(found, KVError) else None

@@ -47,7 +47,6 @@ READS_BETWEEN_WRITES_MAX: Final = 10
 COMMANDS_BETWEEN_SCRIPTS_MAX: Final = 50
 
 _STORE_KINDS: Final[Sequence[RequestKind]] = ("write", "read", "script")
-_MULTI_EXEC_SPECS: Final = {name: registry.COMMANDS[name.decode()] for name in (b"MULTI", b"EXEC")}
 _READ_ONLY_KINDS: Final = ("read", "call")  # they change nothing and run no script
 
 
@@ -127,7 +126,6 @@ class _RequestBuilder:
         """``first`` is the spec of the first item."""
         self._client = client
         self._items = items
-        self._is_unrestricted = client.is_unrestricted
         self._may_mix_kinds = _may_mix_kinds(client)
         # During an upgrade, each command's level has to be checked.
         level = client.service.store.cluster_level.level
@@ -165,7 +163,7 @@ class _RequestBuilder:
         """
         while self._consume_next():
             if self._count < len(self._items):
-                self._next_spec = self._admit(self._count)
+                self._next_spec = self._check(self._client, self._items[self._count])
         is_end = is_last and self._count == len(self._items)
         if not (self._segments or self._included_count):
             # Only reads, possibly followed by local commands.
@@ -240,18 +238,6 @@ class _RequestBuilder:
             self._included_count = len(self._commands)
         return True
 
-    def _admit(self, at: int) -> CommandSpec | KVError:
-        """Admit one item. MULTI and EXEC are frequent, so unrestricted clients skip their check."""
-        item = self._items[at]
-        if (
-            self._is_unrestricted
-            and not isinstance(item, KVError)
-            and len(item) == 1
-            and item[0] in _MULTI_EXEC_SPECS
-        ):
-            return _MULTI_EXEC_SPECS[item[0]]
-        return self._check(self._client, item)
-
     def _consume_transaction(self) -> bool:
         """Consume MULTI ... EXEC if it holds only store commands.
 
@@ -264,7 +250,8 @@ class _RequestBuilder:
         argvs: list[Argv] = []
         is_long = excludes_scripts = is_cut = False
         for at in range(self._count + 1, len(self._items)):
-            item, spec = self._items[at], self._admit(at)
+            item = self._items[at]
+            spec = self._check(client, item)
             if isinstance(item, KVError) or isinstance(spec, KVError):
                 return False
             if spec.name == "EXEC":

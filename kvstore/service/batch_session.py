@@ -44,7 +44,7 @@ from typing import Final, NamedTuple, Protocol
 
 from kvstore.commands import registry
 from kvstore.errors import BadRequestError, KVError, ProtocolError
-from kvstore.protocol.batch_tag import IS_RESP3, PRECEDES_WRITE, BatchTag, TaggedArgv, tagged
+from kvstore.protocol.batch_tag import IS_RESP3, PRECEDES_WRITE, BatchTag, tagged
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.fast_path import FastPathGets, FastPathSets
 from kvstore.protocol.limits import (
@@ -277,7 +277,7 @@ def _tag_commands(
 
 def precedes_write(argv: Argv) -> bool:
     """Whether a write follows this store command in its batch, so that its reply must be kept."""
-    tag = argv.tag if type(argv) is TaggedArgv else None
+    tag: BatchTag | None = getattr(argv, "tag", None)
     return tag is not None and bool(tag.flags & PRECEDES_WRITE)
 
 
@@ -291,7 +291,7 @@ def tags_of(commands: Sequence[Argv], protocol: int) -> list[BatchTag | None]:
     tags: list[BatchTag | None] = []
     for argv in commands:
         tag = None
-        if type(argv) is TaggedArgv:
+        if hasattr(argv, "tag"):
             tag = argv.tag
         elif _role_of(argv) in (_WRITE, _Role.EXEC):
             raise ProtocolError("a write is not part of a batch")

@@ -15,6 +15,7 @@ from kvstore.data.dump import RESTORE_COMMANDS, without_keydb_stamp
 from kvstore.errors import BusyError, KVError, NotYetKnownError
 from kvstore.protocol.arguments import DATABASES
 from kvstore.protocol.batch_tag import BatchTag
+from kvstore.protocol.command import inner_command
 from kvstore.protocol.fast_path import FastPathSets
 from kvstore.protocol.keyless_command_checks import SESSION_PREFIX_ARGS
 from kvstore.protocol.replies import Argv, Reply, without_traceback
@@ -247,8 +248,7 @@ class Proposer:
                 for payload, its_writes in pack_into_entries(
                     now_ms, writes[at : at + count], level, acl_revision, memory_limit, user
                 ):
-                    if now_ms:
-                        store.cache_decoded(payload, now_ms, its_writes)
+                    store.cache_decoded(payload, now_ms, its_writes)
                     payloads.append(payload)
         return payloads
 
@@ -419,7 +419,8 @@ def as_logged(argv: Argv) -> Argv:
     if name != "SESSION":
         return without_keydb_stamp(argv) if name in RESTORE_COMMANDS else argv
     if len(argv) > SESSION_PREFIX_ARGS:
-        return [*argv[:SESSION_PREFIX_ARGS], *as_logged(argv[SESSION_PREFIX_ARGS:])]
+        logged = as_logged(inner := inner_command(argv))
+        return argv if logged is inner else [*argv[:SESSION_PREFIX_ARGS], *logged]
     if len(argv) != 2:
         return argv
     # The id is random, so that other clusters and restored copies never reuse it.

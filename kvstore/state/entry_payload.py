@@ -30,6 +30,7 @@ from typing import Any, Final, NamedTuple
 
 from kvstore.protocol.arguments import DATABASES_MAX, INT64_MAX
 from kvstore.protocol.batch_tag import BatchTag
+from kvstore.protocol.command import inner_command
 from kvstore.protocol.fast_path import CRLF, SET_ARGC, FastPathSets, parse_fast_path_sets
 from kvstore.protocol.keyless_command_checks import SESSION_PREFIX_ARGS
 from kvstore.protocol.replies import Argv
@@ -115,7 +116,7 @@ def split_envelope(argv: Argv, database: int = 0) -> Write:
         return Envelope(database, session_tag, batch_tag), argv
     if len(argv) > SESSION_PREFIX_ARGS and argv[0].upper() == b"SESSION":
         session_tag = int(argv[2]), int(argv[3]), int(argv[4])
-        return Envelope(database, session_tag), argv[SESSION_PREFIX_ARGS:]
+        return Envelope(database, session_tag), inner_command(argv)
     return IN_DATABASE[database], argv
 
 
@@ -301,6 +302,11 @@ def encode_set_commands(
 def with_timestamp(data: bytes, now_ms: int) -> bytes:
     """Replace a payload's timestamp. Not for format 2 (a client session at level 1)."""
     return b"".join((data[:1], _TIMESTAMP.pack(now_ms), data[1 + _TIMESTAMP.size :]))
+
+
+def without_timestamp(data: bytes) -> bytes:
+    """A payload as the secondary that forwarded it has encoded it."""
+    return with_timestamp(data, 0) if data[:1] != b"\x02" else data
 
 
 # ---- Decoding ----------------------------------------------------------------------------------

@@ -133,6 +133,13 @@ class LoggedExec(NamedTuple):
     commands: Sequence[Write]
 
 
+class _EncodedExec(list[bytes]):
+    """An EXEC that keeps the commands from which this node has encoded it, as they were parsed."""
+
+    __slots__ = ("commands",)
+    commands: Sequence[Write]
+
+
 def queued_command_size_bound(argv: Argv) -> int:
     """An upper bound on the bytes that a command adds to an EXEC."""
     return 32 + 4 * len(argv) + sum(map(len, argv))
@@ -155,10 +162,12 @@ def encode_exec(
     read_version: ReadVersion | None = None,
 ) -> list[bytes]:
     """Encode an EXEC that runs ``commands`` atomically unless a watched key has changed."""
-    argv = [b"EXEC", b"%d %d" % read_version if read_version else b"", b"%d" % len(watched or ())]
+    argv = _EncodedExec([b"EXEC"])
+    argv.commands = [*commands]
+    argv += (b"%d %d" % read_version if read_version else b"", b"%d" % len(watched or ()))
     for (database, key), version in (watched or {}).items():
         argv += (b"%d" % database, key, b"%d" % version)
-    for command in map(inline_envelope, commands):
+    for command in map(inline_envelope, argv.commands):
         argv += (b"%d" % len(command), *command)
     return argv
 
@@ -170,6 +179,11 @@ def decode_exec(argv: Argv) -> LoggedExec:
     if argv[2] != b"0":
         at += 3 * int(argv[2])
         watched = [(int(argv[i]), argv[i + 1], int(argv[i + 2])) for i in range(3, at, 3)]
+    # A command that still has a prefix must be split, as it is at the other nodes.
+    if type(argv) is _EncodedExec and ENVELOPE_PREFIXES.isdisjoint(
+        [command[0].upper() for _, command in argv.commands]
+    ):
+        return LoggedExec(read_version, watched, argv.commands)
     commands = []
     while at < len(argv):
         start = at + 1

@@ -1593,8 +1593,8 @@ MUTANTS: Final = (
         "plain-writes-in-a-transaction",
         "a plain write after MULTI is done at once",
         "kvstore/server/batch.py",
-        "        if may_join and client.queue is None and self._try_add_fast_path(connection, commands):\n",
-        "        if may_join and self._try_add_fast_path(connection, commands):\n",
+        "may_join and client.queue is None and client.is_unrestricted",
+        "may_join and client.is_unrestricted",
         "tests/kvstore/server/test_pipelines.py::test_replies_when_requests_come_together_or_apart_are_the_same",
     ),
     # ---- Who gets in ----
@@ -1618,8 +1618,8 @@ MUTANTS: Final = (
         "rules-skipped",
         "the short way for plain requests does not ask what a user may do",
         "kvstore/server/batch.py",
-        "        if not (kind and client.is_unrestricted) or",
-        "        if not kind or",
+        "client.queue is None and client.is_unrestricted",
+        "client.queue is None",
         "tests/kvstore/access/test_access_control.py::test_request_when_it_takes_the_fast_path_then_the_rules_apply_too",
     ),
     Mutant(

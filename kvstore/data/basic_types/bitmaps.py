@@ -60,7 +60,7 @@ def parse_setbit(argv: Argv) -> tuple[int, int]:
     return offset, int(argv[3])
 
 
-@commands.write("SETBIT key offset bit", "2.2.0 amplifies numbers", parse_setbit)
+@commands.write("SETBIT key offset bit", "2.2.0 amplifies", parse_setbit)
 def setbit(keys: Keyspace, key: bytes, parsed: tuple[int, int]) -> Reply:
     """Sets one bit of a value. Returns the old bit."""
     offset, bit = parsed

@@ -154,7 +154,7 @@ def parse_field_values(argv: Argv) -> Argv:
 
 
 @commands.write(
-    "HSET key field value [field value ...]", "2.0.0 fast simple: RW update", parse_field_values
+    "HSET key field value [field value ...]", "2.0.0 fast: RW update", parse_field_values
 )
 def hset(keys: Keyspace, key: bytes, flat: Argv) -> int:
     """Sets fields of a hash. Returns how many are new."""
@@ -169,7 +169,7 @@ def hset(keys: Keyspace, key: bytes, flat: Argv) -> int:
 
 
 @commands.write(
-    "HMSET key field value [field value ...]", "2.0.0 fast simple: RW update", parse_field_values
+    "HMSET key field value [field value ...]", "2.0.0 fast: RW update", parse_field_values
 )
 def hmset(keys: Keyspace, key: bytes, flat: Argv) -> Reply:
     """The same as HSET, but returns OK."""
@@ -220,7 +220,7 @@ def parse_hincrby(argv: Argv) -> int:
     return parse_int(argv[3])
 
 
-@commands.write("HINCRBY key field increment", "2.0.0 fast numbers", parse_hincrby)
+@commands.write("HINCRBY key field increment", "2.0.0 fast", parse_hincrby)
 def hincrby(keys: Keyspace, key: bytes, field: bytes, amount: int) -> Reply:
     """Adds to an integer in a field. Returns the result."""
     fields = open_hash(keys, key)
@@ -242,7 +242,7 @@ def parse_hincrbyfloat(argv: Argv) -> Decimal:
     return parse_decimal(argv[3])
 
 
-@commands.write("HINCRBYFLOAT key field increment", "2.6.0 fast numbers", parse_hincrbyfloat)
+@commands.write("HINCRBYFLOAT key field increment", "2.6.0 fast", parse_hincrbyfloat)
 def hincrbyfloat(keys: Keyspace, key: bytes, field: bytes, amount: Decimal) -> Reply:
     """Adds to a number in a field, which can have a fraction. Returns the result."""
     fields = open_hash(keys, key)

@@ -461,7 +461,7 @@ def check_pfadd(argv: Argv) -> None:
         raise TooLargeError(f"an element may have {ELEMENT_BYTES_MAX} bytes at most")
 
 
-@commands.write("PFADD key [element ...]", "2.8.9 fast numbers: RW insert", check=check_pfadd)
+@commands.write("PFADD key [element ...]", "2.8.9 fast: RW insert", check=check_pfadd)
 def pfadd(keys: Keyspace, key: bytes, elements: Argv) -> Reply:
     """Adds elements to a HyperLogLog. Returns 1 if its estimate may have changed, else 0."""
     old = _get_hll(keys, key)

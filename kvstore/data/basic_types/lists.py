@@ -61,7 +61,7 @@ def _slice_bounds(indexes: tuple[int, int], length: int) -> tuple[int, int]:
     return max(first, 0), last + 1
 
 
-@commands.read("LRANGE key start stop", "1.0.0 brief numbers", parse_range)
+@commands.read("LRANGE key start stop", "1.0.0 brief", parse_range)
 def lrange(keys: Keyspace, key: bytes, indexes: tuple[int, int]) -> Reply:
     """Returns the elements from start to stop. -1 is the last element."""
     elements = _open_list(keys, key)
@@ -169,7 +169,7 @@ def parse_linsert(argv: Argv) -> int:
         raise syntax_error() from None
 
 
-@commands.write("LINSERT key BEFORE|AFTER pivot element", "2.2.0 numbers: RW insert", parse_linsert)
+@commands.write("LINSERT key BEFORE|AFTER pivot element", "2.2.0: RW insert", parse_linsert)
 def linsert(keys: Keyspace, key: bytes, pivot: bytes, element: bytes, distance: int) -> Reply:
     """Inserts an element before or after another. Returns the new length, or -1 if that one is missing."""
     elements = _open_list(keys, key)
@@ -205,7 +205,7 @@ def parse_lrem(argv: Argv) -> int:
     return parse_int(argv[2])
 
 
-@commands.write("LREM key count element", "1.0.0 allow_oom numbers: RW delete", parse_lrem)
+@commands.write("LREM key count element", "1.0.0 allow_oom: RW delete", parse_lrem)
 def lrem(keys: Keyspace, key: bytes, element: bytes, limit: int) -> Reply:
     """Removes elements with this value, from the tail if count is negative. Returns how many."""
     elements = _open_list(keys, key)
@@ -215,7 +215,7 @@ def lrem(keys: Keyspace, key: bytes, element: bytes, limit: int) -> Reply:
     return count
 
 
-@commands.write("LTRIM key start stop", "1.0.0 allow_oom numbers: RW delete", parse_range)
+@commands.write("LTRIM key start stop", "1.0.0 allow_oom: RW delete", parse_range)
 def ltrim(keys: Keyspace, key: bytes, indexes: tuple[int, int]) -> Reply:
     """Keeps only the elements from start to stop."""
     elements = _open_list(keys, key)
@@ -254,12 +254,8 @@ def parse_pop(argv: Argv) -> int | None:
     return parse_pop_count(argv)
 
 
-@commands.write(
-    "LPOP key [count]", "1.0.0 fast allow_oom takes simple: RW access delete", parse_pop
-)
-@commands.write(
-    "RPOP key [count]", "1.0.0 fast allow_oom takes simple: RW access delete", parse_pop
-)
+@commands.write("LPOP key [count]", "1.0.0 fast allow_oom takes: RW access delete", parse_pop)
+@commands.write("RPOP key [count]", "1.0.0 fast allow_oom takes: RW access delete", parse_pop)
 def pop(keys: Keyspace, key: bytes, argv: Argv, count: int | None) -> Reply:
     """Removes the first element, or several, and returns them.
 
@@ -349,7 +345,7 @@ def parse_blmove(argv: Argv) -> tuple[bytes, bytes]:
 
 @commands.write(
     "LMOVE source destination LEFT|RIGHT LEFT|RIGHT",
-    "6.2.0 allow_oom takes numbers: RW access delete, RW insert",
+    "6.2.0 allow_oom takes: RW access delete, RW insert",
     parse_lmove,
 )
 @commands.write(

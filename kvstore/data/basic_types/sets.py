@@ -159,9 +159,7 @@ def smove(keys: Keyspace, source: bytes, destination: bytes, member: bytes) -> R
     return 1
 
 
-@commands.write(
-    "SPOP key [count]", "1.0.0 fast allow_oom takes simple: RW access delete", parse_pop_count
-)
+@commands.write("SPOP key [count]", "1.0.0 fast allow_oom takes: RW access delete", parse_pop_count)
 def spop(keys: Keyspace, key: bytes, count: int | None) -> Reply:
     """Removes one random member, or several, and returns them."""
     members = _open_set(keys, key)

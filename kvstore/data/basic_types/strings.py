@@ -242,7 +242,7 @@ def _build_set_options(flags: set[bytes], values: dict[bytes, bytes], command: b
 @commands.write(
     "SET key value [NX|XX|IFEQ old|IFNE old|IFDEQ digest|IFDNE digest] [GET] "
     "[EX s|PX ms|EXAT s|PXAT ms|KEEPTTL]",
-    "1.0.0 simple",
+    "1.0.0",
     parse_set,
     acks_before_apply=_set_always_replies_ok,
     level_of=_cluster_level_for_set,
@@ -284,10 +284,8 @@ def parse_setex(argv: Argv) -> Expiry:
     return parse_positive_expiry(argv[2], name, name)
 
 
-@commands.write("SETEX key seconds value", "2.0.0 ack_before_apply numbers: OW update", parse_setex)
-@commands.write(
-    "PSETEX key milliseconds value", "2.6.0 ack_before_apply numbers: OW update", parse_setex
-)
+@commands.write("SETEX key seconds value", "2.0.0 ack_before_apply: OW update", parse_setex)
+@commands.write("PSETEX key milliseconds value", "2.6.0 ack_before_apply: OW update", parse_setex)
 def setex(keys: Keyspace, key: bytes, value: bytes, expiry: Expiry) -> Reply:
     """Sets a key with an expiry in seconds.
 
@@ -490,7 +488,7 @@ def parse_getex(argv: Argv) -> tuple[bytes, bytes] | None:
 
 @commands.write(
     "GETEX key [EX s|PX ms|EXAT s|PXAT ms|PERSIST]",
-    "6.2.0 fast allow_oom simple",
+    "6.2.0 fast allow_oom",
     parse_getex,
     has_absolute_expiry=lambda argv: len(argv) == 4 and argv[2].upper().endswith(b"AT"),
     level=4,
@@ -528,9 +526,7 @@ def parse_setrange(argv: Argv) -> int:
     return offset
 
 
-@commands.write(
-    "SETRANGE key offset value", "2.2.0 amplifies numbers: RW update", parse_setrange, level=4
-)
+@commands.write("SETRANGE key offset value", "2.2.0 amplifies: RW update", parse_setrange, level=4)
 def setrange(keys: Keyspace, key: bytes, value: bytes, offset: int) -> Reply:
     """Overwrites a part of a value. Returns its new length.
 
@@ -557,10 +553,10 @@ def parse_increment(argv: Argv) -> int:
     return -amount
 
 
-@commands.write("INCR key", "1.0.0 fast simple", parse_increment)
-@commands.write("DECR key", "1.0.0 fast simple", parse_increment)
-@commands.write("INCRBY key increment", "1.0.0 fast numbers", parse_increment)
-@commands.write("DECRBY key decrement", "1.0.0 fast numbers", parse_increment)
+@commands.write("INCR key", "1.0.0 fast", parse_increment)
+@commands.write("DECR key", "1.0.0 fast", parse_increment)
+@commands.write("INCRBY key increment", "1.0.0 fast", parse_increment)
+@commands.write("DECRBY key decrement", "1.0.0 fast", parse_increment)
 def increment(keys: Keyspace, key: bytes, amount: int) -> Reply:
     """Adds 1 to an integer. Returns the result.
 
@@ -598,7 +594,7 @@ def parse_float_increment(argv: Argv) -> decimal.Decimal:
     return decimal.Decimal("inf") if is_infinite(argv[2]) else parse_decimal(argv[2])
 
 
-@commands.write("INCRBYFLOAT key increment", "2.6.0 fast numbers", parse_float_increment, level=4)
+@commands.write("INCRBYFLOAT key increment", "2.6.0 fast", parse_float_increment, level=4)
 def increment_by_float(keys: Keyspace, key: bytes, amount: decimal.Decimal) -> Reply:
     """Adds to a number that can have a fraction. Returns the result."""
     old_value = find_string(keys, key)

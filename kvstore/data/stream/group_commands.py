@@ -378,7 +378,7 @@ def parse_xack(argv: Argv) -> list[int]:
     return [*map(parse_id, argv[3:])]
 
 
-@commands.write("XACK key group id [id ...]", "5.0.0 fast allow_oom numbers: RW update", parse_xack)
+@commands.write("XACK key group id [id ...]", "5.0.0 fast allow_oom: RW update", parse_xack)
 def xack(keys: Keyspace, key: bytes, group: bytes, entry_ids: list[int]) -> Reply:
     """Marks entries as processed by a group. Returns how many."""
     stream = open_stream(keys, key)

@@ -138,7 +138,7 @@ def _parse_new_id(text: bytes) -> tuple[int, bool]:
 @commands.write(
     "XADD key [NOMKSTREAM] [KEEPREF|DELREF|ACKED] [<MAXLEN|MINID> <[=] threshold|~ threshold "
     "[LIMIT limit]>] id field value [field value ...]",
-    "5.0.0 fast numbers: RW update",
+    "5.0.0 fast: RW update",
     parse_xadd,
     level_of=lambda argv: options_of(argv, parse_xadd).trimming.level,
 )

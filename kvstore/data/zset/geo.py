@@ -252,7 +252,7 @@ def _point_of(members: SortedSet, name: bytes) -> GeoPoint | None:
 
 @commands.write(
     "GEOADD key [NX|XX] [CH] longitude latitude member [longitude latitude member ...]",
-    "3.2.0 numbers: RW update",
+    "3.2.0: RW update",
     parse_geoadd,
 )
 def geoadd(keys: Keyspace, key: bytes, addition: ZaddArgs) -> Reply:

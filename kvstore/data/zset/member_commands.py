@@ -179,10 +179,10 @@ def parse_zincrby(argv: Argv) -> ZaddArgs:
 
 @commands.write(
     "ZADD key [NX|XX] [GT|LT] [CH] [INCR] score member [score member ...]",
-    "1.2.0 fast numbers: RW update",
+    "1.2.0 fast: RW update",
     parse_zadd,
 )
-@commands.write("ZINCRBY key increment member", "1.2.0 fast numbers", parse_zincrby)
+@commands.write("ZINCRBY key increment member", "1.2.0 fast", parse_zincrby)
 def zadd(keys: Keyspace, key: bytes, addition: ZaddArgs) -> Reply:
     """Sets the scores of members. Returns how many are new, or with INCR the new score.
 
@@ -261,10 +261,10 @@ def _pop(keys: Keyspace, key: bytes, end: bytes, count: int) -> Pairs:
 
 
 @commands.write(
-    "ZPOPMIN key [count]", "5.0.0 fast allow_oom takes simple: RW access delete", parse_pop_count
+    "ZPOPMIN key [count]", "5.0.0 fast allow_oom takes: RW access delete", parse_pop_count
 )
 @commands.write(
-    "ZPOPMAX key [count]", "5.0.0 fast allow_oom takes simple: RW access delete", parse_pop_count
+    "ZPOPMAX key [count]", "5.0.0 fast allow_oom takes: RW access delete", parse_pop_count
 )
 def zpop(keys: Keyspace, key: bytes, argv: Argv, count: int | None) -> Reply:
     """Removes the member with the lowest score, or several, and returns them.

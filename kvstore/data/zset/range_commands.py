@@ -161,7 +161,7 @@ def parse_zrange(argv: Argv) -> RangeQuery:
 
 @commands.read(
     "ZRANGE key start stop [<BYSCORE|BYLEX> [LIMIT offset count]] [REV] [WITHSCORES]",
-    "1.2.0 brief numbers",
+    "1.2.0 brief",
     parse_zrange,
 )
 @commands.read("ZREVRANGE key start stop [WITHSCORES]", "1.2.0 brief", parse_zrange)
@@ -239,11 +239,9 @@ def zcount(keys: Keyspace, key: bytes, bounds: tuple[RangeBound, RangeBound]) ->
     return max(stop(members) - start(members), 0)
 
 
-@commands.write(
-    "ZREMRANGEBYRANK key start stop", "2.0.0 allow_oom numbers: RW delete", parse_bounds
-)
-@commands.write("ZREMRANGEBYSCORE key min max", "1.2.0 allow_oom numbers: RW delete", parse_bounds)
-@commands.write("ZREMRANGEBYLEX key min max", "2.8.9 allow_oom numbers: RW delete", parse_bounds)
+@commands.write("ZREMRANGEBYRANK key start stop", "2.0.0 allow_oom: RW delete", parse_bounds)
+@commands.write("ZREMRANGEBYSCORE key min max", "1.2.0 allow_oom: RW delete", parse_bounds)
+@commands.write("ZREMRANGEBYLEX key min max", "2.8.9 allow_oom: RW delete", parse_bounds)
 def zremrange(
     keys: Keyspace, key: bytes, argv: Argv, bounds: tuple[RangeBound, RangeBound]
 ) -> Reply:

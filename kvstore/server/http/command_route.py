@@ -24,6 +24,7 @@ from typing import Final
 from urllib.parse import parse_qsl
 
 from kvstore.commands import registry
+from kvstore.commands.dispatch import parse_commands
 from kvstore.errors import BadRequestError, KVError
 from kvstore.feeds.output_buffers import DuplexSocket, Sendable, rechunk
 from kvstore.protocol.arguments import parse_database
@@ -80,7 +81,7 @@ def select_database(client: Client, number: bytes) -> None:
 def execute_pipeline(client: Client, commands: Sequence[list[bytes]]) -> list[Reply]:
     """The replies to a pipeline. Raises HttpError if one is an error."""
     parser = ReplyParser()
-    parser.feed(join_encoded(Executor(client).execute(commands)))
+    parser.feed(join_encoded(Executor(client).execute(parse_commands([*commands]))))
     replies = parser.take()
     for reply in replies:
         if isinstance(reply, KVError):
@@ -123,7 +124,7 @@ def _execute(request: BaseHttpHandler, client: Client, argv: list[bytes]) -> Non
     request.connection.settimeout(None)  # a blocking command may take long
     was_reset = False
     try:
-        for reply in Executor(client).execute([argv]):
+        for reply in Executor(client).execute(parse_commands([argv])):
             if reply:
                 _send_reply(request, client, reply)
         request.linger(POP_TIMEOUT_S if client.unacked_pops else READ_S)

@@ -592,14 +592,19 @@ def test_command_that_may_write_goes_to_the_log_only_with_the_option_for_it(
 def test_group_is_read_by_the_fast_path_unless_the_client_may_block() -> None:
     request = b"XREADGROUP GROUP group consumer %b 1 STREAMS stream >"
 
-    assert dispatch.simple_request_kind([(request % b"COUNT").split()]) == "write"
-    assert dispatch.simple_request_kind([(request % b"BLOCK").split()]) == ""
+    assert (
+        dispatch.simple_request_kind(dispatch.parse_commands([(request % b"COUNT").split()]))
+        == "write"
+    )
+    assert (
+        dispatch.simple_request_kind(dispatch.parse_commands([(request % b"BLOCK").split()])) == ""
+    )
 
 
 def test_read_that_needs_a_level_goes_through_admission() -> None:
     """Else it would be answered or refused during an upgrade, depending on the thread that gets it."""
-    assert dispatch.simple_request_kind([[b"STRLEN", b"k"]]) == "read"
-    assert dispatch.simple_request_kind([[b"DIGEST", b"k"]]) == ""
+    assert dispatch.simple_request_kind(dispatch.parse_commands([[b"STRLEN", b"k"]])) == "read"
+    assert dispatch.simple_request_kind(dispatch.parse_commands([[b"DIGEST", b"k"]])) == ""
 
 
 @pytest.mark.slow
@@ -612,7 +617,7 @@ def test_request_on_the_fast_path_has_nothing_left_to_check(
     session: str, name: bytes, args: list[bytes]
 ) -> None:
     argv = [*session.encode().split(), name, *args]
-    if way := dispatch.simple_request_kind([argv]):
+    if way := dispatch.simple_request_kind(dispatch.parse_commands([argv])):
         assert way in dispatch.validate(argv).flags
         assert not registry.has_absolute_expiry(argv)
 

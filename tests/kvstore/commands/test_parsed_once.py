@@ -1,0 +1,137 @@
+"""A node looks a command up and parses it once, and gets what the other nodes get from the log."""
+
+from __future__ import annotations
+
+import socket
+from contextlib import suppress
+from unittest.mock import Mock
+
+import pytest
+
+from benchmarks.blocks import new_store
+from kvstore.commands import registry
+from kvstore.commands.dispatch import parse_command
+from kvstore.data.basic_types import strings
+from kvstore.errors import KVError
+from kvstore.protocol.resp import encode_reply, encode_request
+from kvstore.server.listener import TCPServer
+from kvstore.state.entry_payload import NO_ENVELOPE, Envelope, encode_batch, with_timestamp
+from kvstore.state.transactions import decode_exec, encode_exec
+from kvstore.version import PROGRAM
+from tests.differential.histories import HistoryGenerator
+from tests.support.prompt_node import PromptNode, agree_on, connect
+from tests.support.states import NOW
+
+WRITE = "MSETEX 1 k v EX 100"
+
+
+@pytest.fixture
+def parses(monkeypatch: pytest.MonkeyPatch) -> Mock:
+    """Called once each time that WRITE is parsed."""
+    monkeypatch.setattr(strings, "split_options", spy := Mock(wraps=strings.split_options))
+    return spy
+
+
+def exchange(client: socket.socket, lines: list[str], protocol: str) -> None:
+    """Send the lines at once, and wait until all have been executed and recorded."""
+    with client.makefile("rb") as replies:
+        for sent in (lines, ["ECHO end"]):
+            if protocol == "resp":
+                client.sendall(b"".join(encode_request(line.encode().split()) for line in sent))
+            else:
+                client.sendall("".join(f"{line}\n" for line in sent).encode())
+            reply = replies.readline()
+        while b"end" not in reply:
+            reply = next(replies)
+
+
+@pytest.mark.parametrize("protocol", ["resp", "lines"])
+@pytest.mark.parametrize(
+    "packets",
+    [
+        pytest.param([[WRITE]], id="alone"),
+        pytest.param([[WRITE] * 3], id="pipelined"),
+        pytest.param([[WRITE, "TTL k", WRITE]], id="mixed"),
+        pytest.param([["KEYS *", WRITE]], id="on the client's thread"),
+        pytest.param([["MULTI", WRITE, WRITE, "EXEC"]], id="pipelined transaction"),
+        pytest.param([["WATCH k"], ["MULTI", WRITE, "PING", "EXEC"]], id="queued transaction"),
+        pytest.param([["ACL SETUSER default resetkeys ~k*"], [WRITE]], id="restricted user"),
+        pytest.param([["SELECT 1"], [WRITE]], id="other database"),
+    ],
+)
+def test_command_is_looked_up_and_parsed_once(
+    server: TCPServer,
+    node: PromptNode,
+    monkeypatch: pytest.MonkeyPatch,
+    parses: Mock,
+    packets: list[list[str]],
+    protocol: str,
+) -> None:
+    agree_on(node.store, PROGRAM.level)
+    monkeypatch.setattr(registry, "matches_arity", lookups := Mock(wraps=registry.matches_arity))
+    with connect(server) as client:
+        for lines in (["PING"], *packets):
+            exchange(client, lines, protocol)
+
+    count = packets[-1].count(WRITE)
+    assert server.service.statistics.command_counts["MSETEX"] == count
+    assert parses.call_count == count
+    assert [call.args[1][0] for call in lookups.call_args_list].count(b"MSETEX") == count
+
+
+def test_forwarded_write_is_not_parsed_again_and_has_the_time_of_the_primary(parses: Mock) -> None:
+    secondary, other = new_store(), new_store()
+    writes = [(NO_ENVELOPE, parse_command(WRITE.encode().split()))]
+    forwarded = encode_batch(0, writes, PROGRAM.level)
+    secondary.cache_decoded(forwarded, 0, writes)
+    for store in (secondary, other):
+        store.apply(store.applied_index + 1, with_timestamp(forwarded, store.last_stamp_ms + 5))
+
+    assert parses.call_count == 2
+    assert secondary.state_hash == other.state_hash
+    assert secondary.last_stamp_ms == other.last_stamp_ms
+
+
+@pytest.mark.parametrize("line", ["INCR n", "IN 2 INCR n", "session do 7 1 1 INCR n"])
+@pytest.mark.parametrize("envelope", [NO_ENVELOPE, Envelope(3), Envelope(0, (5, 1, 1))])
+def test_transaction_has_the_same_commands_where_it_was_encoded(
+    envelope: Envelope, line: str
+) -> None:
+    argv = encode_exec([(envelope, line.encode().split())], {(0, b"k"): 4})
+
+    assert decode_exec(argv) == decode_exec([*argv])
+
+
+@pytest.mark.parametrize("count", [200, pytest.param(20_000, marks=pytest.mark.proof)])
+def test_command_when_executed_again_later_then_as_if_it_were_parsed_again(count: int) -> None:
+    proposer, other = new_store(), new_store()
+    generator, commands = HistoryGenerator(1, for_redis=False), []
+    while len(commands) < count:
+        with suppress(KVError):
+            commands.append(parse_command(generator.random_args()))
+    options = [repr(command.options) for command in commands]
+    for now_ms, command in enumerate(2 * commands, NOW):
+        assert registry.required_cluster_level(command) <= registry.COMMANDS_LEVEL
+        if "sorted" in command.spec.flags:
+            continue
+        writes = [(NO_ENVELOPE, encode_exec([(NO_ENVELOPE, command)]))]
+        data = encode_batch(now_ms, writes, PROGRAM.level)
+        proposer.cache_decoded(data, now_ms, writes)
+        ours, theirs = (each.apply(each.applied_index + 1, data) for each in (proposer, other))
+
+        assert encode_reply(ours[0][0]) == encode_reply(theirs[0][0]), command
+        assert proposer.state_hash == other.state_hash, command
+    assert [repr(command.options) for command in commands] == options
+
+
+def test_option_of_a_later_level_is_refused_anywhere_in_a_pipeline(
+    server: TCPServer, node: PromptNode
+) -> None:
+    """An older member would halt at its entry."""
+    newer = b"SET a 2 IFEQ 1 XX".split()
+    agree_on(node.store, registry.required_cluster_level(newer) - 1)
+    with connect(server) as client, client.makefile("rb") as replies:
+        client.sendall(encode_request(b"SET a 1 EX 9".split()) + encode_request(newer))
+
+        assert replies.readline() == b"+OK\r\n"
+        assert replies.readline().startswith(b"-")
