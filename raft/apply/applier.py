@@ -153,7 +153,12 @@ class Applier:
                 self._is_taken = False
             self._sync_clock_locked()
             if entries:
-                if self._core.is_serving_leader and entries[-1].term == self._core.term:
+                needs_time = not self._cluster_clock.is_synchronized
+                if (
+                    needs_time
+                    and self._core.is_serving_leader
+                    and entries[-1].term == self._core.term
+                ):
                     self._cluster_clock.become_authoritative(self._core.membership.full.voters)
                 self.applied_index = entries[-1].index
                 self._core.applied_to(self.applied_index)

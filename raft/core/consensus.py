@@ -116,7 +116,7 @@ class RaftCore:
         self._ready_out: Ready | None = None
         self.truncated_count = 0  # total entries rolled back on this server
         # Messages that claim nothing new, and need not wait for the disk.
-        self._immediate_messages: list[Message] = []
+        self.immediate_messages: list[Message] = []
         self.detector = FailureDetector(self)
         self._transfer_policy = TransferPolicy(self.detector)
         self._given_up_term = 0  # the last whose leader this server has given up early
@@ -186,7 +186,7 @@ class RaftCore:
 
     def monitor(self, ticks: int, now_ms: int, local: LocalHealth) -> None:
         """Run the failure detector, and act on its findings. Call it even while a Ready is out."""
-        self._immediate_messages += self.detector.tick(ticks, now_ms, local)
+        self.immediate_messages += self.detector.tick(ticks, now_ms, local)
         self._give_up_suspected_leader()
         self._count_lagging_ticks(min(ticks, TICKS_AT_ONCE_MAX))
         if not self.is_serving_leader:
@@ -197,7 +197,7 @@ class RaftCore:
 
     def on_ping(self, ping: Ping, now_ms: int) -> None:
         """Process a ping or its answer."""
-        self._immediate_messages += self.detector.on_ping(ping, now_ms)
+        self.immediate_messages += self.detector.on_ping(ping, now_ms)
         self._transfer_policy.on_ping(ping)
         self._give_up_suspected_leader()
         if ping.term != self.term or self.role is Role.LEADER or not self.config.early_failover:
@@ -243,7 +243,7 @@ class RaftCore:
         assert member is not None
         self._log_events.append(f"the leadership goes to node={member.node_id}: {due.reason}")
         self.detector.transfer_pause_s = self._transfer_policy.on_transfer()
-        self._immediate_messages += self.detector.pings()
+        self.immediate_messages += self.detector.pings()
         self._start_transfer(due.target, self.config.own_transfer_ticks)
         self.leadership.steps_down_after_transfer = due.is_leader_sick
 
@@ -258,13 +258,8 @@ class RaftCore:
 
     def take_immediate_messages(self) -> list[Message]:
         """Return and clear the messages to send at once, whether or not a Ready is out."""
-        messages, self._immediate_messages = self._immediate_messages, []
+        messages, self.immediate_messages = self.immediate_messages, []
         return messages
-
-    @property
-    def has_immediate_messages(self) -> bool:
-        """Whether ``take_immediate_messages`` would return any."""
-        return bool(self._immediate_messages)
 
     # ---- Messages ------------------------------------------------------------------------------
 
@@ -616,10 +611,10 @@ class RaftCore:
                 self._use_latest_membership()
 
     def due_appends(
-        self, links: Mapping[MemberId, LinkState], now_s: float
+        self, links: Mapping[MemberId, LinkState], now_s: float, busy_s: float = 0.0
     ) -> tuple[dict[MemberId, Due], float]:
         """Call it after each change of a leader: see ``ReplicationPolicy.due_appends``."""
-        return self._replication_policy.due_appends(self.leadership, links, now_s)
+        return self._replication_policy.due_appends(self.leadership, links, now_s, busy_s)
 
     def _on_append_reply(self, message: AppendReply) -> None:
         self.detector.on_append_reply(message.sender)
@@ -780,7 +775,7 @@ class RaftCore:
             return
         if self.leadership.progress[target].match_index == self.log.last_index:
             # It claims only the term, which a leader has on disk. That disk may hang by now.
-            messages = self._immediate_messages if self.is_writing else self._messages
+            messages = self.immediate_messages if self.is_writing else self._messages
             messages.append(TimeoutNow(self.member_id, target, self.term))
 
     def _on_timeout_now(self) -> None:
@@ -878,10 +873,10 @@ class RaftCore:
         """The entries to write, and the messages to send then. ``advance`` comes before the next one."""
         if not self.has_ready:
             return None
-        hard_state = HardState(self.term, self.voted_for)
+        is_saved = self._saved_hard_state == (self.term, self.voted_for)
         messages, self._messages = tuple(self._messages), []
         self._ready_out = Ready(
-            hard_state=hard_state if hard_state != self._saved_hard_state else None,
+            hard_state=None if is_saved else HardState(self.term, self.voted_for),
             entries=self.log.take_unwritten(),
             messages=messages,
             log_base=self._log_base,

@@ -36,6 +36,7 @@ from collections import deque
 from collections.abc import Container, Sequence
 from enum import Enum
 from operator import attrgetter
+from typing import Final
 
 from raft.core.entries import Entry
 from raft.core.limits import PIPELINED_BYTES_MAX
@@ -61,6 +62,7 @@ SUBSCRIPTION_TICKS = 300
 
 
 # ---- One follower ------------------------------------------------------------------------------
+_match_index: Final = attrgetter("match_index")
 
 
 class ProgressState(Enum):
@@ -121,7 +123,7 @@ class Progress:
         self.catch_up_since_ticks = now_ticks
         self.followed_since_ticks = now_ticks
         self.has_installed_snapshot = False
-        self._inflight: deque[tuple[int, int]] = deque()  # last index and bytes of each append
+        self.inflight: deque[tuple[int, int]] = deque()  # last index and bytes of each append
         self._inflight_bytes = 0
 
     def may_send_entries(self, last_index: int) -> bool:
@@ -129,13 +131,13 @@ class Progress:
         if self.next_index > last_index:
             return False
         if self.state is ProgressState.REPLICATE:
-            return len(self._inflight) < INFLIGHT_MESSAGES_MAX
+            return len(self.inflight) < INFLIGHT_MESSAGES_MAX
         return self.state is ProgressState.PROBE and not self.probe_sent
 
     def may_pipeline_entries(self, last_index: int) -> bool:
         """Like ``may_send_entries``, if the answer to the appends in flight is late."""
         is_within_limits = (
-            0 < len(self._inflight) < PIPELINED_MESSAGES_MAX
+            0 < len(self.inflight) < PIPELINED_MESSAGES_MAX
             and self._inflight_bytes < PIPELINED_BYTES_MAX
         )
         return is_within_limits and self.next_index <= last_index
@@ -159,7 +161,7 @@ class Progress:
         elif entries:
             self.next_index = last_index + 1
             size_bytes = sum(map(entry_bytes, entries))
-            self._inflight.append((last_index, size_bytes))
+            self.inflight.append((last_index, size_bytes))
             self._inflight_bytes += size_bytes
 
     def record_match(self, index: int, current_round: int) -> bool:
@@ -167,8 +169,8 @@ class Progress:
 
         Answers may arrive out of order, so an older one must not take match_index back.
         """
-        while self._inflight and self._inflight[0][0] <= index:
-            self._inflight_bytes -= self._inflight.popleft()[1]
+        while self.inflight and self.inflight[0][0] <= index:
+            self._inflight_bytes -= self.inflight.popleft()[1]
         advanced = index > self.match_index
         if advanced:
             self.matched_round = current_round
@@ -186,7 +188,7 @@ class Progress:
         self.probe_sent = False
         self.snapshot_due = False
         self.sent_commit = min(self.sent_commit, self.match_index)
-        self._inflight.clear()
+        self.inflight.clear()
         self._inflight_bytes = 0
 
     @property
@@ -415,7 +417,8 @@ class Leadership:
         progress = self.progress.get(member_id)
         if progress is None:
             return None
-        send_entries = not (is_delaying and progress.is_spare)
+        is_held_back = is_delaying and progress.is_spare
+        send_entries = progress.next_index <= self.log.last_index and not is_held_back
         commit_index = progress.sent_commit if is_delaying else self.log.commit_index
         if send_entries and progress.may_send_entries(self.log.last_index):
             entries = self.log.entries(progress.next_index, self.config.append_bytes_max)
@@ -582,7 +585,7 @@ class Leadership:
 
         Source: paper figure 2, "a majority of matchIndex[i] >= N".
         """
-        return self._majority([each.match_index for each in self._voters], self.log.stable_index)
+        return self._majority([*map(_match_index, self._voters)], self.log.stable_index)
 
     @property
     def confirmed_round(self) -> int:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from enum import StrEnum
+from typing import NamedTuple
 
 from raft.core.entries import Entry, HardState
 from raft.core.limits import APPEND_BYTES_MAX, CHUNK_THRESHOLD_BYTES, LOG_CHUNK_BYTES
@@ -65,8 +66,7 @@ class Role(StrEnum):
     LEADER = "LEADER"
 
 
-@dataclass(frozen=True, slots=True)
-class Ready:
+class Ready(NamedTuple):
     """Make ``hard_state`` and ``entries`` durable, *then* send ``messages``, then call ``advance``.
 
     If the log already has an entry at an index, the new one replaces it and everything after it.

@@ -11,6 +11,8 @@ Rule 3: a commit index that nobody waits for travels with entries, once in DELAY
 own message if no commit has followed for that long.
 Rule 4: if a commit is late, or the last one was, every follower gets the entries at once, with the
 commit index. If a follower's answer is late, its entries are pipelined.
+Rule 5: a commit is late if it waits for disks or the network, and not because processors are slow.
+That is where spares save most.
 
 No I/O and no clock. These times are shorter than a tick, so the caller passes the time in.
 ``raft/driver/replicator.py`` carries the decisions out.
@@ -31,6 +33,8 @@ from raft.core.ready import DiskReadNeeded, SnapshotDue
 # An answer or a commit is late after this long. New entries are then pipelined, and go to spares too.
 LATE_S: Final = 0.003
 DELAY_S: Final = 0.01  # so a follower applies an entry at most twice this after its commit
+# A commit may take this many times the leader's own work for the last one, up to DELAY_S (rule 5).
+WORK_FACTOR: Final = 4
 
 Due = AppendEntries | DiskReadNeeded | SnapshotDue
 
@@ -53,17 +57,23 @@ class ReplicationPolicy:
         self._commit_index, self._committed_s = 0, 0.0
         self._commit_late_s = math.inf  # when the next commit is late; inf: all is committed
         self._was_commit_late = False
+        self._busy_s = 0.0  # the leader's total at the last commit
+        self._commit_s_max = LATE_S  # a commit that takes longer is late
 
     def due_appends(
-        self, leadership: Leadership, links: Mapping[MemberId, LinkState], now_s: float
+        self,
+        leadership: Leadership,
+        links: Mapping[MemberId, LinkState],
+        now_s: float,
+        busy_s: float,
     ) -> tuple[dict[MemberId, Due], float]:
         """What is due for each follower now, and when to ask again if nothing changes (inf: never).
 
-        The appends count as sent.
+        The appends count as sent. ``busy_s`` is the total time for which this server has worked.
         """
         log, next_s = self._log, math.inf
         due_by_follower: dict[MemberId, Due] = {}
-        commit_late_s = self._track_commit(now_s)
+        commit_late_s = self._track_commit(now_s, busy_s)
         leadership.has_awaited_commit = False
         for member_id, progress in leadership.progress.items():
             link = links.get(member_id)
@@ -78,7 +88,7 @@ class ReplicationPolicy:
                 commit_due_s = self._committed_s + DELAY_S
                 if progress.state is ProgressState.REPLICATE:
                     delay_end_s = min(commit_late_s, progress.delay_end_s)
-            if link.has_backlog:
+            if progress.inflight and link.has_backlog:
                 pipeline_due_s = math.inf  # more entries would only delay heartbeats and pings
             is_delaying = now_s < delay_end_s
             due = leadership.next_append_for_follower(
@@ -99,15 +109,17 @@ class ReplicationPolicy:
                 next_s = commit_due_s
         return due_by_follower, next_s
 
-    def _track_commit(self, now_s: float) -> float:
+    def _track_commit(self, now_s: float, busy_s: float) -> float:
         """Note the progress of the commit index. Returns the time from which it counts as late."""
         log = self._log
         if log.commit_index != self._commit_index:
             self._was_commit_late = now_s >= self._commit_late_s
             self._commit_index, self._committed_s = log.commit_index, now_s
             self._commit_late_s = math.inf
+            work_s, self._busy_s = busy_s - self._busy_s, busy_s
+            self._commit_s_max = min(max(LATE_S, WORK_FACTOR * work_s), DELAY_S)
         if self._commit_late_s == math.inf and log.commit_index < log.last_index:
-            self._commit_late_s = now_s + LATE_S
+            self._commit_late_s = now_s + self._commit_s_max
         return -math.inf if self._was_commit_late else self._commit_late_s
 
     def _record_sent(self, progress: Progress, due: Due, now_s: float, is_delaying: bool) -> None:

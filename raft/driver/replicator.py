@@ -48,9 +48,9 @@ class Replicator:
 
     # ---- Caller holds the node's lock ----------------------------------------------------------
 
-    def queue_due_locked(self, now_s: float) -> float | None:
+    def queue_due_locked(self, now_s: float, busy_s: float = 0.0) -> float | None:
         """Queue the appends that are due. Returns the seconds until more are due, if any."""
-        due_by_follower, next_s = self._core.due_appends(self._links, now_s)
+        due_by_follower, next_s = self._core.due_appends(self._links, now_s, busy_s)
         for member_id, due in due_by_follower.items():
             if isinstance(due, AppendEntries):
                 self._links.put([due])

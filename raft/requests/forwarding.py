@@ -84,6 +84,12 @@ class Forwarder:
             self._stream += 1
         self._state = state
 
+    @property
+    def has_work(self) -> bool:
+        """Whether writes wait, or a new term or connection calls for ``next_messages``."""
+        is_in_sync = self._term == self._core.term and self._state is ForwardingState.OPEN
+        return bool(self._writes.queued) or not is_in_sync
+
     def next_messages(self) -> Sequence[Proposal]:
         """The proposals to send to the leader now. The caller sends them at once."""
         core, writes = self._core, self._writes
@@ -98,7 +104,7 @@ class Forwarder:
         proposals = []
         while (
             self._state is ForwardingState.OPEN
-            and writes.has_queued
+            and writes.queued
             and writes.forwarded_count < INFLIGHT_BATCHES_MAX
         ):
             self._number += 1

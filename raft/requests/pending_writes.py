@@ -52,7 +52,7 @@ class PendingWrites:
     """
 
     def __init__(self) -> None:
-        self._queued: deque[PendingRequest] = deque()
+        self.queued: deque[PendingRequest] = deque()
         self.queued_bytes = 0
         self._forwarded: deque[ForwardedBatch] = deque()
         # Ordered by term, then by log index. A later term may overwrite entries, so its index may
@@ -61,12 +61,7 @@ class PendingWrites:
 
     @property
     def is_empty(self) -> bool:
-        return not (self._appended or self._forwarded or self._queued)
-
-    @property
-    def has_queued(self) -> bool:
-        """Whether writes are waiting for a leader."""
-        return bool(self._queued)
+        return not (self._appended or self._forwarded or self.queued)
 
     @property
     def forwarded_count(self) -> int:
@@ -77,19 +72,19 @@ class PendingWrites:
 
     def add(self, pending: PendingRequest) -> None:
         """Queue a write until a leader can accept it."""
-        self._queued.append(pending)
+        self.queued.append(pending)
         self.queued_bytes += pending.size_bytes
 
     def requeue(self, *writes: PendingRequest) -> None:
         """Put ``writes`` back at the front of the queue."""
         for pending in writes:
             pending.was_held = True
-        self._queued.extendleft(reversed(writes))
+        self.queued.extendleft(reversed(writes))
         self.queued_bytes += sum(pending.size_bytes for pending in writes)
 
     def take_first(self) -> PendingRequest:
         """Dequeue the oldest write."""
-        pending = self._queued.popleft()
+        pending = self.queued.popleft()
         self.queued_bytes -= pending.size_bytes
         pending.needs_timestamp = True  # its timestamp is stale by now
         return pending
@@ -98,7 +93,7 @@ class PendingWrites:
         """Dequeue as many writes as fit into one forwarded batch."""
         taken = [self.take_first()]
         size_bytes = taken[0].size_bytes
-        while self._queued and size_bytes + self._queued[0].size_bytes <= APPEND_BYTES_MAX:
+        while self.queued and size_bytes + self.queued[0].size_bytes <= APPEND_BYTES_MAX:
             taken.append(self.take_first())
             size_bytes += taken[-1].size_bytes
         return taken
@@ -208,7 +203,7 @@ class PendingWrites:
     def reject_queued(self, error: RaftError, now_s: float) -> list[PendingRequest]:
         """Fail the queued writes whose deadline is at or before ``now_s``, with a definite error."""
         refused: list[PendingRequest] = []
-        while self._queued and self._queued[0].deadline_s <= now_s:
+        while self.queued and self.queued[0].deadline_s <= now_s:
             refused.append(self.take_first())
         return _with_definite_error(refused, error)
 
@@ -218,7 +213,7 @@ class PendingWrites:
         A client that timed out may have sent the same request to another node, so this one must not
         be executed now. (If its first commands were executed, the rest must be, too.)
         """
-        recalled = [p for p in self._queued if p.was_held and not p.results]
+        recalled = [p for p in self.queued if p.was_held and not p.results]
         if not recalled:
             return []
         self._remove(recalled)
@@ -226,12 +221,12 @@ class PendingWrites:
 
     def _remove(self, writes: Sequence[PendingRequest]) -> None:
         for pending in writes:
-            self._queued.remove(pending)
+            self.queued.remove(pending)
             self.queued_bytes -= pending.size_bytes
 
     def reject_admitted_before(self, admitted_index: int) -> list[PendingRequest]:
         """Fail the queued writes whose ``admitted_index`` is below this one."""
-        outdated = [pending for pending in self._queued if pending.admitted_index < admitted_index]
+        outdated = [pending for pending in self.queued if pending.admitted_index < admitted_index]
         if not outdated:
             return []
         self._remove(outdated)
@@ -239,7 +234,7 @@ class PendingWrites:
 
     def reject_for_other_terms(self, led_term: int) -> list[PendingRequest]:
         """Fail the queued writes whose ``only_in_term`` is not the term that this node leads (0: none)."""
-        others = [pending for pending in self._queued if pending.only_in_term not in (0, led_term)]
+        others = [pending for pending in self.queued if pending.only_in_term not in (0, led_term)]
         self._remove(others)
         return _with_definite_error(others, AskAgainError()) if others else []
 

@@ -285,7 +285,7 @@ class RequestTracker:
 
     def _write_unchunked(self, pending: PendingRequest) -> None:
         """Like ``write``, with each command as one entry."""
-        is_next = not (pending.forward_to_leader and self.writes.has_queued)
+        is_next = not (pending.forward_to_leader and self.writes.queued)
         if (
             self._core.role is Role.LEADER
             and is_next
@@ -403,7 +403,7 @@ class RequestTracker:
         """Propose or forward the queued writes, and accept those forwarded by followers."""
         if self._chunked_writes.waiting:
             self._finish_failed(self._chunked_writes.advance())
-        if self.writes.has_queued:
+        if self.writes.queued:
             self._finish_failed(self.writes.reject_admitted_before(self.min_admitted_index))
             led_term = self._core.term if self._core.role is Role.LEADER else 0
             self._finish_failed(self.writes.reject_for_other_terms(led_term))
@@ -413,12 +413,12 @@ class RequestTracker:
             self.proposals.clear()
             if (subscription := self.commit_subscriber.next_message()) is not None:
                 self._links.put([subscription])
-            if self._may_forward:
+            if self.forwarder.has_work and self._may_forward:
                 self._links.put(self.forwarder.next_messages())
             return
-        if not (self.writes.has_queued or self.proposals) or self.should_hold_writes():
+        if not (self.writes.queued or self.proposals) or self.should_hold_writes():
             return
-        while self.writes.has_queued and self._propose_first():
+        while self.writes.queued and self._propose_first():
             pass
         # Followers answer their clients without waiting for this node to apply, and would outrun it.
         while self.proposals and not self._core.log.is_applying_behind:
@@ -553,6 +553,12 @@ class RequestTracker:
                 reader.read_round, reader.last_index = 0, reply.read_index
                 reader.cluster_ms = reply.cluster_ms
                 self.reads.add(reader)
+
+    def advance_reads(self) -> None:
+        """Complete the reads that are ready, and ask the leader for the read index of the others."""
+        self.complete_ready_reads()
+        if (request := self.read_index_client.next_request()) is not None:
+            self._links.put([request])
 
     def complete_ready_reads(self) -> None:
         """Complete the reads whose round is confirmed and whose index is applied."""

@@ -279,13 +279,14 @@ class ReplicationLog:
         self._mark_write_in_progress()
         first = entries[0].index if entries else self.last_index + 1
         last = self._last_segment
-        size_bytes = next_record_offset(last.records_end) + len(record)
+        offset = next_record_offset(last.records_end)
+        size_bytes = offset + len(record)
         is_full = last.records_end > SEGMENT_HEADER_BYTES and size_bytes > self._segment_bytes_max
         # A segment holds no entry before its first. That can happen even if it is empty: its first
         # record may have been refused, and what replaces it may begin further back.
         if first < last.first_index or is_full:
             last = self._create_segment(first, self.term_at(first - 1))
-        offset = next_record_offset(last.records_end)
+            offset = next_record_offset(last.records_end)
         end, size_bytes = offset + len(record), last.size_bytes
         if end > last.size_bytes and len(record) < _PREALLOCATE_BYTES // 4:
             size_bytes = max(end, min(end + -end % _PREALLOCATE_BYTES, self._segment_bytes_max))

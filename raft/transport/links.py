@@ -74,32 +74,27 @@ class _Connection:
         sock.setblocking(False)
         self.sock = sock
         self._stall_s = stall_s
-        self._unsent = memoryview(b"")  # of a frame that was sent in part: it must go first
+        self.unsent = memoryview(b"")  # of a frame that was sent in part: it must go first
 
     def try_send(self, frame: bytes) -> bool:
         """Send without blocking. False if some is left, which ``flush`` must send."""
-        assert not self._unsent
+        assert not self.unsent
         try:
             sent = send_nonblocking(self.sock, frame)
         except OSError:
             # The buffer is full, or the connection is broken, which ``flush`` will find too.
             sent = 0
         if sent < len(frame):
-            self._unsent = memoryview(frame)[sent:]
-        return not self._unsent
-
-    @property
-    def has_unsent(self) -> bool:
-        """Whether part of a frame still waits."""
-        return bool(self._unsent)
+            self.unsent = memoryview(frame)[sent:]
+        return not self.unsent
 
     def flush(self) -> None:
         """Block until all is sent. Raises _LinkBrokenError, also if the peer stalls for stall_s."""
         writable = select.poll()
         writable.register(self.sock, select.POLLOUT)
-        while self._unsent:
+        while self.unsent:
             try:
-                sent = self.sock.send(self._unsent)
+                sent = self.sock.send(self.unsent)
             except BlockingIOError:
                 if not writable.poll(self._stall_s * 1000):
                     text = f"the peer has read nothing for {self._stall_s:g} s"
@@ -107,7 +102,7 @@ class _Connection:
             except OSError as error:
                 raise _LinkBrokenError(describe_error(error)) from error
             else:
-                self._unsent = self._unsent[sent:]
+                self.unsent = self.unsent[sent:]
 
 
 class PeerLink:
@@ -166,6 +161,8 @@ class PeerLink:
         # How often the peer may have missed app messages; any thread may read it.
         self.gaps_count = 0
         self._connection: _Connection | None = None  # while the link is up
+        # The peer has accepted the connection, and nothing has shown that it is broken.
+        self.is_up = False
         # Held by the one thread that takes frames and sends them, so that they leave in order, and
         # to begin or end a connection.
         self._sending = threading.Lock()
@@ -207,15 +204,10 @@ class PeerLink:
         return self._thread.ident is not None
 
     @property
-    def is_up(self) -> bool:
-        """Whether the peer has accepted the connection and nothing has shown that it is broken."""
-        return self._connection is not None
-
-    @property
     def has_backlog(self) -> bool:
         """Whether the socket is full, so that part of a message waits for it."""
         connection = self._connection
-        return connection is not None and connection.has_unsent
+        return connection is not None and bool(connection.unsent)
 
     @property
     def has_unsent(self) -> bool:
@@ -283,9 +275,10 @@ class PeerLink:
         connection = self._connection
         if connection is None:
             return True
-        if connection.has_unsent:
+        if connection.unsent:
             return False
-        while frame := self._next_frame():
+        while self._queue or self._app_messages:
+            frame = self._next_frame()
             while self._app_messages and len(frame) < JOINED_BYTES_MAX:
                 frame += self._next_frame()
             if not connection.try_send(frame):
@@ -428,7 +421,7 @@ class PeerLink:
             self._app_messages.clear()
             self._app_messages_bytes = 0
             self.gaps_count += 1
-            self._connection = connection
+            self._connection, self.is_up = connection, True
         log.info("link to peer is up node=%s boot=%s", self.peer.node_id, self._peer_boot_id)
         self._on_up(self.peer.member_id)
         self._broken_reason = ""
@@ -447,6 +440,7 @@ class PeerLink:
         self._loop.unregister(connection.sock.fileno())
         with self._sending, self._lock:
             self._connection = self._sock = None
+            self.is_up = False
             connection.sock.close()
         self._fate_unknown = True
         # Redial at once to learn the peer's fate. But back off if that just happened: the peer may
@@ -467,16 +461,14 @@ class PeerLink:
             self._wakeup.set()
 
     def _next_frame(self) -> bytes:
-        """The next frame; b"" if there is none."""
+        """Take the next message, and encode it. There must be one."""
         message: Message
         if self._queue:
             message = self._queue.popleft()
-        elif self._app_messages:
+        else:
             with self._app_messages_lock:
                 message = app_message = self._app_messages.popleft()
                 self._app_messages_bytes -= len(app_message.data)
-        else:
-            return b""
         frame = encode_message(self._hello.cluster_id, message)
         self.sent_bytes += len(frame)
         return frame

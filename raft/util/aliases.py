@@ -213,7 +213,10 @@ def _set_field(name: str, instance: object, value: object) -> None:
 
 
 def old_keywords(renamed: Mapping[str, str]) -> Callable[[MethodT], MethodT]:
-    """A decorator that lets a method accept the old names of its keyword arguments."""
+    """A decorator that lets a method accept the old names of its keyword arguments.
+
+    A method with a parameter ``**old_names`` gets them there, and no wrapper that would slow each call.
+    """
     import inspect
 
     def decorate(method: MethodT) -> MethodT:
@@ -231,15 +234,18 @@ def old_keywords(renamed: Mapping[str, str]) -> Callable[[MethodT], MethodT]:
         ]
         parameters, is_optional = [], False
         for each in signature.parameters.values():
+            if each.name == "old_names":
+                continue
             # A renamed argument may come by its old name, and no required one may follow it.
             is_optional = is_optional or each.name in renamed.values()
             lacks_default = each.default is each.empty and each.kind == each.POSITIONAL_OR_KEYWORD
             parameters.append(each.replace(default=...) if is_optional and lacks_default else each)
         parameters += old
-        vars(call).update(
+        offered = method if "old_names" in signature.parameters else cast(MethodT, call)
+        vars(offered).update(
             __signature__=signature.replace(parameters=parameters), old_keywords=renamed
         )
-        return cast(MethodT, call)
+        return offered
 
     return decorate
 

@@ -905,7 +905,7 @@ MUTANTS: Final = (
         "timeout-now-behind-the-disk",
         "TimeoutNow waits for a disk that hangs",
         "raft/core/consensus.py",
-        "            messages = self._immediate_messages if self.is_writing else self._messages\n",
+        "            messages = self.immediate_messages if self.is_writing else self._messages\n",
         "            messages = self._messages\n",
         "tests/raft/core/test_automatic_transfers.py::test_resign_when_the_disk_hangs_then_timeout_now_does_not_wait_for_it",
     ),

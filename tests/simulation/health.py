@@ -96,7 +96,7 @@ class Health:
     def send_immediate(self, server: SimServer) -> None:
         """Send the messages that do not wait for the disk."""
         cluster = self._cluster
-        if not server.core.has_immediate_messages:
+        if not server.core.immediate_messages:
             return
         for message in server.core.take_immediate_messages():
             if not isinstance(message, Ping):

@@ -101,7 +101,7 @@ class Replication:
         if progress.state is not ProgressState.REPLICATE:
             return
         if append.entries:
-            is_pipelined = len(progress._inflight) > 1
+            is_pipelined = len(progress.inflight) > 1
             counts["appends pipelined"] += is_pipelined
             counts["batches sent to a spare"] += (
                 progress.is_spare and len(append.entries) > 1 and not is_pipelined

@@ -25,10 +25,12 @@ class Leader:
         self.links = {name: SimpleNamespace(is_up=True, has_backlog=False) for name in voters[1:]}
         self.now_s, self.next_s = 100.0, math.inf
         self.notified = ""
+        self.busy_s = self.busy_share = 0.0
 
     def iterate(self, after_s: float = 0.0) -> dict[str, AppendEntries]:
         self.now_s += after_s
-        sent, self.next_s = self.core.due_appends(self.links, self.now_s)
+        self.busy_s += self.busy_share * after_s
+        sent, self.next_s = self.core.due_appends(self.links, self.now_s, self.busy_s)
         return sent
 
     def sleep(self) -> dict[str, AppendEntries]:
@@ -123,6 +125,21 @@ def test_spare_gets_the_entries_when_the_commit_is_late() -> None:
     assert [*leader.propose()] == ["b"]
     assert leader.next_s - leader.now_s == pytest.approx(LATE_S)
     assert [*leader.sleep()] == ["c"]
+
+
+@pytest.mark.parametrize(
+    ("took_s", "busy_share", "has_spare"),
+    [
+        pytest.param(0.004, 0.4, True, id="a slow machine"),
+        pytest.param(0.004, 0.1, False, id="a slow disk, or a distant node"),
+        pytest.param(0.012, 0.4, False, id="both"),
+    ],
+)
+def test_slow_commits_keep_the_spares_only_if_work_explains_them(took_s, busy_share, has_spare):
+    leader = Leader()
+    leader.busy_share = busy_share
+
+    assert ("b" in [leader.write(took_s=took_s) for _ in range(6)]) is has_spare
 
 
 def test_nothing_is_held_back_while_commits_are_slow() -> None:

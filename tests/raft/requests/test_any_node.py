@@ -204,7 +204,7 @@ def test_write_when_the_leader_is_full_then_it_waits_until_there_is_space(
     for _ in range(2):
         with leader.driver.core_lock:
             callers.flush_writes()
-            assert callers.writes.has_queued
+            assert callers.writes.queued
     trio.heal()
     leader.driver.core.leadership.on_connected(trio.others(leader)[0].member.member_id)
 

@@ -105,7 +105,7 @@ def test_follower_without_a_leader_keeps_its_writes() -> None:
     follower.core.on_leader_died("b")
 
     assert follower.submit(b"x") == ()
-    assert follower.writes.has_queued
+    assert follower.writes.queued
 
 
 def test_follower_limits_its_batches_in_flight() -> None:

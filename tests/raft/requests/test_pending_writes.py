@@ -90,7 +90,7 @@ def errors(*writes: PendingRequest) -> list[RaftError | None]:
 def waiting(writes: PendingWrites) -> list[PendingRequest]:
     """All that wait for a leader; this takes them."""
     found = []
-    while writes.has_queued:
+    while writes.queued:
         found.append(writes.take_first())
     return found
 
