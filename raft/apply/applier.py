@@ -153,9 +153,8 @@ class Applier:
                 self._is_taken = False
             self._sync_clock_locked()
             if entries:
-                needs_time = not self._cluster_clock.is_synchronized
                 if (
-                    needs_time
+                    not self._cluster_clock.is_synchronized
                     and self._core.is_serving_leader
                     and entries[-1].term == self._core.term
                 ):

@@ -365,8 +365,8 @@ MUTANTS: Final = (
         "witness-sets-the-time",
         "a witness that leads makes its guess the cluster's time",
         "raft/apply/applier.py",
-        "self._core.is_serving_leader and entries",
-        'self._core.role == "LEADER" and entries',
+        "self._core.is_serving_leader",
+        'self._core.role == "LEADER"',
         "tests/raft/core/test_witness.py::test_witness_never_sets_the_time",
     ),
     Mutant(
@@ -512,8 +512,8 @@ MUTANTS: Final = (
         "own-copy-counted-too-early",
         "a leader counts its own copy of an entry before its disk has it",
         "raft/core/leadership.py",
-        "for each in self._voters], self.log.stable_index)",
-        "for each in self._voters], self.log.last_index)",
+        "self._voters)], self.log.stable_index)",
+        "self._voters)], self.log.last_index)",
         seed=2,
     ),
     Mutant(
