@@ -21,6 +21,7 @@ from kvstore.data.engine.blocks import (
     ValueBlocks,
     block_info,
     block_key_range,
+    boundary,
     is_collection_pointer,
     is_pointer,
     memory_bytes_of,
@@ -163,6 +164,8 @@ class WorkerBlocks(Blocks):
         # By id, for the values whose size was asked for: their size minus their ``memory_bytes``
         # here, which follows only the scripts' changes.
         self._size_offsets: dict[int, int] = {}
+        # By block key, as the server sent them last. They find a deleted block in its directory.
+        self._boundaries: dict[bytes, bytes] = {}
 
     # ---- Between batches ----
 
@@ -212,6 +215,9 @@ class WorkerBlocks(Blocks):
     def _load_block(self, key: bytes, block: bytes | None = None) -> None:
         number = value_id_of(key)
         self._size_offsets.pop(number, None)
+        old_boundary = self._boundaries.pop(key, b"")
+        if block is not None and len(key) == _BLOCK_KEY_BYTES:
+            self._boundaries[key] = boundary(block)
         rows = self._rows.get(number)
         if rows is None:
             if len(key) == _BLOCK_KEY_BYTES:
@@ -220,7 +226,7 @@ class WorkerBlocks(Blocks):
         if block is not None and block == rows.blocks.get(key):
             return
         if isinstance(rows, BlockDirectory):
-            rows.update_block(key, None if block is None else block_info(key, block))
+            rows.update_block(key, None if block is None else block_info(key, block), old_boundary)
             if not rows.keys:
                 del self._rows[number]
         if block is None:
@@ -233,6 +239,7 @@ class WorkerBlocks(Blocks):
         self._size_offsets.pop(number, None)
         each = [keys[at : at + _BLOCK_KEY_BYTES] for at in range(0, len(keys), _BLOCK_KEY_BYTES)]
         sizes = struct.unpack(f">{len(each)}I", counts)
+        self._boundaries.update(zip(each, firsts, strict=True))
         self._rows[number] = BlockDirectory(number, [*zip(firsts, each, sizes, strict=True)])
 
     # ---- The interface for commands ----

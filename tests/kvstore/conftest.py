@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from kvstore.client import KVStoreClient
+from kvstore.data.engine.paged_list import PagedCounts, PagedList
 from kvstore.manager.ports import find_free_ports
 from kvstore.server.listener import TCPServer
 from raft.util.clock import REAL_CLOCK
@@ -96,3 +97,10 @@ def trio(shared_trio: Cluster) -> Cluster:
     """Three nodes, all healthy when the test begins."""
     shared_trio.heal()
     return shared_trio
+
+
+@pytest.fixture
+def short_pages(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Give collections of a few blocks the paged directory that those of millions of elements have."""
+    monkeypatch.setattr(PagedList, "page_items_max", 16)
+    monkeypatch.setattr(PagedCounts, "page_items_max", 8)

@@ -8,7 +8,7 @@ names in byte order.
 
 from __future__ import annotations
 
-from bisect import bisect_left, bisect_right
+from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from itertools import chain, compress, pairwise, repeat, starmap
@@ -36,7 +36,7 @@ from kvstore.data.engine.collection import (
 from kvstore.protocol.replies import concatenated
 
 VALUE_MARK: Final = b"\xfe"
-_FEW_RANKS_MAX: Final = 100  # more ranks than this are looked up in one pass
+_FIND_COST: Final = 300  # blocks whose counts are added up in the time that one rank is found
 _FIRST_SLICE_NAMES: Final = 64
 _RANK_COST: Final = 50  # elements that are read in the time that one ``rank`` takes
 _SCANNED_BYTES_MAX: Final = 256 * 1024  # in one step, whatever a client asks for
@@ -197,10 +197,10 @@ class BlockMap(BlockCollection):
         if directory is None:
             values = [*map(_parse_block_to_dict(self.part)[1].get, names)]
         else:
-            boundaries, read = directory.boundaries, self._blocks.read
+            read = self._blocks.read
             values = []
             for name in names:
-                block = read(directory, bisect_right(boundaries, name, 1) - 1)
+                block = read(directory, directory.block_index(name))
                 _, found, rest = block.rpartition(ELEMENT_MARK + name + VALUE_MARK)
                 values.append(rest.partition(ELEMENT_MARK)[0] if found else None)
         return [unescape(value) if value and ESCAPE in value else value for value in values]
@@ -272,10 +272,10 @@ class BlockMap(BlockCollection):
             yield 0, self.part, names
             return
         read = self._blocks.read
-        firsts, start, at, end = directory.boundaries, 0, 0, len(names)
+        firsts, start, end = directory.boundaries, 0, len(names)
         last = len(firsts) - 1
         while start < end:
-            at = bisect_right(firsts, names[start], at + 1) - 1
+            at = directory.block_index(names[start])
             stop = start + 1
             if at == last:
                 stop = end
@@ -418,7 +418,7 @@ class BlockMap(BlockCollection):
         return found
 
     def _locate_ranks(self, ranks: Sequence[int]) -> Iterable[tuple[int, int]]:
-        if self._directory is None or len(ranks) <= _FEW_RANKS_MAX:
+        if self._directory is None or (len(ranks) - 1) * _FIND_COST < len(self._directory.keys):
             return map(self._find, ranks)
         return self._directory.locate_ranks(ranks)
 
@@ -470,7 +470,7 @@ class BlockMap(BlockCollection):
         mark, directory = ELEMENT_MARK + name + VALUE_MARK, self._directory
         if directory is None:
             return 0, self.part, mark
-        at = (bisect_right(directory.boundaries, name) or 1) - 1  # ``block_index``, inlined
+        at = directory.block_index(name)
         return at, self._blocks.read(directory, at), mark
 
     def _block_index(self, name: bytes) -> int:

@@ -19,12 +19,12 @@ from __future__ import annotations
 import heapq
 import itertools
 import struct
-from bisect import bisect_left, bisect_right, insort
+from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from itertools import accumulate, chain, islice, starmap
+from itertools import accumulate, chain, groupby, islice, starmap
 from math import inf
-from operator import itemgetter
+from operator import indexOf, itemgetter
 from typing import Any, Final, TypeVar
 from zlib import crc32
 
@@ -33,6 +33,13 @@ from kvstore.data.engine.dirty_rows import DirtyTracker, KeyRow, Table, TableFlu
 from kvstore.data.engine.memory_constants import BLOCK_OVERHEAD_BYTES
 from kvstore.data.engine.memory_guard import MemoryGuard
 from kvstore.data.engine.open_keys import OPEN_NAME_BYTES_MAX, OpenKey
+from kvstore.data.engine.paged_list import (
+    PagedCounts,
+    PagedList,
+    count_up_to,
+    find_rank,
+    paged_if_long,
+)
 from kvstore.data.table.lazy_free import LazyFree, release
 from kvstore.data.table.moved_objects import Originals, in_arenas, move_bytes, move_int
 from kvstore.protocol.replies import ChunkedList, Reply
@@ -53,10 +60,7 @@ _ID_BYTES: Final = 8
 _LAST_ID: Final = b""  # the row that counts ids
 _VERSION: Final = 1  # of all rows: a block needs none
 NO_LIMIT: Final = inf  # however much is taken from it
-_GROUP: Final = 128  # blocks whose elements are counted together
-# From this many new blocks on, rebuilding the lists is faster than inserting into them.
-_MANY_BLOCKS: Final = 30
-_ONE_BY_ONE_MAX: Final = 200  # below this, deleting blocks one by one beats rebuilding the list
+_DELETION_COST: Final = 50  # keys that are filtered in the time that deleting one from a list takes
 _LAZY_BLOCKS_MIN: Final = 1000  # a collection with fewer is freed at once, in under a millisecond
 _RECENT_HASHES_MAX: Final = 500
 _MOVED_BLOCKS: Final = 200  # in one step of defragmentation
@@ -112,7 +116,7 @@ class ValueBlocks:
 class BlockDirectory(ValueBlocks):
     """The index of one collection's blocks. It is rebuilt from the blocks on load."""
 
-    __slots__ = ("_groups", "boundaries", "by_age", "count", "counts", "keys")
+    __slots__ = ("boundaries", "by_age", "count", "counts", "keys")
 
     def __init__(
         self,
@@ -122,12 +126,18 @@ class BlockDirectory(ValueBlocks):
     ) -> None:
         """``infos`` are in order."""
         super().__init__(number, blocks)
-        self.boundaries = [first for first, _, _ in infos]
-        self.keys = [key for _, key, _ in infos]
-        self.counts = [count for _, _, count in infos]
+        self.boundaries: list[bytes] | PagedList[bytes] = [first for first, _, _ in infos]
+        self.keys: list[bytes] | PagedList[bytes] = [key for _, key, _ in infos]
+        self.counts: list[int] | PagedCounts = [count for _, _, count in infos]
         self.count = sum(self.counts)  # of all elements
-        self.by_age = sorted(self.keys)  # the oldest block first
-        self._groups: list[int] | None = None  # the elements of each _GROUP of blocks
+        self.by_age: list[bytes] | PagedList[bytes] = sorted(self.keys)  # the oldest block first
+        self._page_long_lists()
+
+    def _page_long_lists(self) -> None:
+        self.boundaries, self.keys = paged_if_long(self.boundaries), paged_if_long(self.keys)
+        self.by_age = paged_if_long(self.by_age)
+        if isinstance(self.counts, list) and len(self.counts) > PagedCounts.page_items_max:
+            self.counts = PagedCounts(self.counts)
 
     def all_keys(self) -> Sequence[bytes]:
         return self.keys
@@ -138,8 +148,8 @@ class BlockDirectory(ValueBlocks):
     def copy(self) -> BlockDirectory:
         copy = BlockDirectory(self.id)
         copy.blocks, copy.memory_bytes = self.blocks.copy(), self.memory_bytes
-        copy.boundaries, copy.keys, copy.counts = self.boundaries[:], self.keys[:], self.counts[:]
-        copy.count, copy.by_age = self.count, self.by_age[:]
+        copy.boundaries, copy.keys = self.boundaries.copy(), self.keys.copy()
+        copy.counts, copy.count, copy.by_age = self.counts.copy(), self.count, self.by_age.copy()
         return copy
 
     def move_blocks(self, start: int, stop: int) -> Originals:
@@ -150,99 +160,86 @@ class BlockDirectory(ValueBlocks):
         self.keys[start:stop] = moved = [*map(move_bytes, keys)]
         self.blocks.update(zip(moved, map(move_bytes, blocks), strict=True))
         for key in moved:
-            self.by_age[bisect_left(self.by_age, key)] = key
+            self.by_age[count_up_to(self.by_age, key) - 1] = key
         return (*keys, *boundaries, *in_arenas(blocks))
 
     def block_index(self, name: bytes) -> int:
         """The index of the block for a name. The first block also takes names below its boundary."""
-        return (bisect_right(self.boundaries, name) or 1) - 1
+        if isinstance(self.boundaries, list):
+            return (bisect_right(self.boundaries, name) or 1) - 1
+        return (self.boundaries.bisect_right(name) or 1) - 1
 
-    def update_block(self, key: bytes, info: BlockInfo | None) -> None:
-        """Insert or update a block's entry; with None, remove it."""
+    def update_block(self, key: bytes, info: BlockInfo | None, old_boundary: bytes) -> None:
+        """Insert or update a block's entry; with None, remove it.
+
+        ``old_boundary`` says where to look for the entry. If it is wrong, all keys are searched.
+        """
         if info is not None:
             at = self.block_index(info[0])
             if self.keys[at : at + 1] == [key] and self.boundaries[at] == info[0]:
                 self.set_count(at, info[2])
                 return
-        at = bisect_left(self.by_age, key)
-        if self.by_age[at : at + 1] == [key]:
-            at = self.keys.index(key)
+        age = count_up_to(self.by_age, key)
+        if age and self.by_age[age - 1] == key:
+            at = self.block_index(old_boundary)
+            # While the blocks of a merge arrive, two of them have the same boundary.
+            while at and self.keys[at] != key and self.boundaries[at - 1] == old_boundary:
+                at -= 1
+            if self.keys[at] != key:
+                at = indexOf(self.keys, key)
             self.delete(at, at + 1)
         if info is not None:
-            at = bisect_left(self.boundaries, info[0])
-            self.insert(at, info)
-
-    def insert(self, at: int, info: BlockInfo) -> None:
-        """Insert a new block at index ``at``."""
-        first, key, count = info
-        self.boundaries.insert(at, first)
-        self.keys.insert(at, key)
-        self.counts.insert(at, count)
-        self.count += count
-        insort(self.by_age, key)
-        self._groups = None
+            self.insert_all([(count_up_to(self.boundaries, info[0]), info)])
 
     def insert_all(self, infos: Sequence[tuple[int, BlockInfo]]) -> None:
-        """Insert new blocks, in order. Each index refers to the directory before any insertion."""
-        if len(infos) < _MANY_BLOCKS:
-            for at, info in reversed(infos):
-                self.insert(at, info)
-            return
-        boundaries, keys, counts, start = self.boundaries, self.keys, self.counts, 0
-        self.boundaries, self.keys, self.counts = [], [], []
-        for at, (first, key, count) in infos:
-            if start < at:
-                self.boundaries += boundaries[start:at]
-                self.keys += keys[start:at]
-                self.counts += counts[start:at]
-                start = at
-            self.boundaries.append(first)
-            self.keys.append(key)
-            self.counts.append(count)
-            self.count += count
-        self.boundaries += boundaries[start:]
-        self.keys += keys[start:]
-        self.counts += counts[start:]
-        self.by_age += [key for _, (_, key, _) in infos]  # none is as new as these
-        self._groups = None
+        """Insert new blocks, which are in order and have consecutive numbers.
+
+        Each index refers to the directory before any insertion.
+        """
+        new_keys: list[bytes] = []
+        for index, neighbours in groupby(infos, itemgetter(0)):
+            at, added = index + len(new_keys), [info for _, info in neighbours]
+            self.boundaries[at:at] = map(itemgetter(0), added)
+            self.keys[at:at] = keys = [*map(itemgetter(1), added)]
+            self.counts[at:at] = counts = [*map(itemgetter(2), added)]
+            self.count += sum(counts)
+            new_keys += keys
+        age = count_up_to(self.by_age, new_keys[0])
+        self.by_age[age:age] = new_keys
+        self._page_long_lists()
 
     def delete(self, start: int, stop: int) -> None:
         """Remove the blocks with indexes in [start, stop)."""
-        if stop - start < _ONE_BY_ONE_MAX:
-            for key in self.keys[start:stop]:
-                del self.by_age[bisect_left(self.by_age, key)]
+        keys = self.keys[start:stop]
+        if len(keys) * _DELETION_COST < len(self.by_age):
+            for key in keys:
+                age = count_up_to(self.by_age, key)
+                del self.by_age[age - 1 : age]
         else:
-            gone = set(self.keys[start:stop])
-            self.by_age = [key for key in self.by_age if key not in gone]
+            gone = set(keys)
+            self.by_age = paged_if_long([key for key in self.by_age if key not in gone])
         self.count -= sum(self.counts[start:stop])
         del self.boundaries[start:stop], self.keys[start:stop], self.counts[start:stop]
-        self._groups = None
 
     def set_count(self, at: int, count: int) -> None:
         """Set a block's element count."""
         self.add_to_count(at, count - self.counts[at])
 
     def add_to_count(self, at: int, more: int) -> None:
-        self.counts[at] += more
         self.count += more
-        if self._groups is not None:
-            self._groups[at // _GROUP] += more
+        if isinstance(self.counts, list):
+            self.counts[at] += more
+        else:
+            self.counts.add(at, more)
 
     def count_before(self, at: int) -> int:
         """How many elements the blocks before this one have."""
-        group = at // _GROUP
-        return sum(self._counts_per_block_group()[:group]) + sum(self.counts[group * _GROUP : at])
+        counts = self.counts
+        return sum(counts[:at]) if isinstance(counts, list) else counts.sum_before(at)
 
     def find(self, index: int) -> tuple[int, int]:
         """The block that has the element with this index, and the element's index there."""
-        if index < self.counts[0]:
-            return 0, index
-        last = self.count - self.counts[-1]
-        if index >= last:
-            return len(self.counts) - 1, index - last
-        group, index = _locate(self._counts_per_block_group(), index)
-        at, index = _locate(self.counts[group * _GROUP : (group + 1) * _GROUP], index)
-        return group * _GROUP + at, index
+        return find_rank(self.counts, index, self.count)
 
     def locate_ranks(self, indexes: Iterable[int]) -> Iterator[tuple[int, int]]:
         """``find`` for many of them: all blocks are added up first."""
@@ -250,18 +247,6 @@ class BlockDirectory(ValueBlocks):
         for index in indexes:
             at = bisect_right(ends, index) - 1
             yield at, index - ends[at]
-
-    def _counts_per_block_group(self) -> list[int]:
-        if self._groups is None:
-            starts = range(0, len(self.counts), _GROUP)
-            self._groups = [sum(self.counts[start : start + _GROUP]) for start in starts]
-        return self._groups
-
-
-def _locate(counts: list[int], index: int) -> tuple[int, int]:
-    ends = [*accumulate(counts)]
-    at = bisect_right(ends, index)
-    return at, index - (ends[at - 1] if at else 0)
 
 
 _ALL: Final = 2**62  # as many elements as there are

@@ -30,6 +30,8 @@ from tests.support.prompt_node import PromptNode, agree_on, client_of
 from tests.support.sampling import sample
 from tests.support.states import NOW, read_one, write
 
+pytestmark = pytest.mark.usefixtures("short_pages")
+
 # ``{k}`` is a key, ``{f}`` a field, ``{v}`` a value.
 COMMANDS = [
     *(
@@ -123,8 +125,9 @@ class StoreAndWorker:
             for key, block in rows.blocks.items():
                 assert block == blocks.get(key)
             if isinstance(rows, BlockDirectory):
-                for part in ("boundaries", "keys", "counts", "count", "by_age"):
-                    assert getattr(rows, part) == getattr(blocks._rows[number], part)
+                assert rows.count == blocks._rows[number].count
+                for part in ("boundaries", "keys", "counts", "by_age"):
+                    assert [*getattr(rows, part)] == [*getattr(blocks._rows[number], part)]
 
     def run(self, commands: Sequence[Argv]) -> list[bytes]:
         """The replies of the copy. Each key that is missing there may bring others."""
@@ -444,3 +447,20 @@ def test_node_with_scripts_has_the_state_of_a_plain_store(
                 write(store, *encode_exec([(NO_ENVELOPE, argv)]), stamp_ms=stamp_ms)
 
     assert store.state_hash == node.store.state_hash
+
+
+@pytest.mark.parametrize("kind", ["list", "zset"])
+def test_copy_when_others_take_jobs_then_their_blocks_are_found_without_a_search(kind: str) -> None:
+    rng, turns = random.Random(1), StoreAndWorker()
+    jobs = [b"%0100d" % number for number in range(300)]
+    add, remove = [b"RPUSH", b"q"], [b"LREM", b"q", b"1"]
+    if kind == "zset":
+        add, remove = [b"ZADD", b"q", b"1"], [b"ZREM", b"q"]
+    for job in jobs:
+        write(turns.store, *add, job)
+    turns.begin(b"q")
+
+    with patch("kvstore.data.engine.blocks.indexOf", side_effect=AssertionError):
+        for job in rng.sample(jobs, 280):
+            write(turns.store, *remove, job)
+            turns.begin(b"q")

@@ -26,6 +26,8 @@ from kvstore.state import store as store_module
 from kvstore.state.store import KeyValueStore
 from tests.support.states import NOW, read_one
 
+pytestmark = pytest.mark.usefixtures("short_pages")
+
 _LETTERS = (b"a", b"b", b"\0", b"\1", b"\xfc", b"\xfd", b"\xfe", b"\xff")  # some are marks
 
 
@@ -50,9 +52,9 @@ def _loaded(blocks: Blocks) -> Blocks:
 
 
 def _columns(blocks: Blocks) -> dict[int, list[object]]:
-    names = ("boundaries", "keys", "counts", "count", "by_age")
+    names = ("boundaries", "keys", "counts", "by_age")
     return {
-        number: [getattr(directory, name) for name in names]
+        number: [directory.count, *([*getattr(directory, name)] for name in names)]
         for number, directory in blocks._rows.items()
         if isinstance(directory, BlockDirectory)
     }
@@ -268,10 +270,10 @@ def test_flush_has_the_blocks_as_of_its_start(seed: int) -> None:
 
 
 def test_directory_finds_an_element_among_many_blocks() -> None:
-    """It counts in groups, which have to follow each change."""
+    """It counts in pages, whose sums have to follow each change."""
     directory, rng = BlockDirectory(1), random.Random(1)
     for number in range(700):
-        directory.insert(number, (b"%03d" % number, b"%03d" % number, rng.randrange(1, 5)))
+        directory.insert_all([(number, (b"%03d" % number, b"%03d" % number, rng.randrange(1, 5)))])
     positions = [(at, i) for at, count in enumerate(directory.counts) for i in range(count)]
 
     assert [directory.find(index) for index in range(directory.count)] == positions

@@ -1,0 +1,193 @@
+"""``PagedList``: a long list in which an insertion or deletion moves only the items of one page.
+
+A Python list moves all later items. In the directory of a queue with a million jobs, that would be
+megabytes for each new block. A list that fits into one page stays a Python list, which is smaller
+and faster to index. The functions at the end of this file take either kind.
+
+Rule: nothing may depend on where pages end, because that differs between nodes.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import accumulate, chain, pairwise
+from operator import itemgetter
+from typing import Any, ClassVar, Final, Self, TypeVar, overload
+
+_T = TypeVar("_T")
+
+_FIRST: Final = itemgetter(0)
+_SHRINK_FACTOR: Final = 8  # a page is joined with its neighbours at an eighth of its largest size
+
+
+class PagedList(Sequence[_T]):
+    """A list in pages. Items are inserted and deleted through slices, which must have no step."""
+
+    __slots__ = ("_pages", "_starts")
+
+    page_items_max: ClassVar[int] = 8192  # moving so many takes about 2 µs
+
+    def __init__(self, items: Iterable[_T]) -> None:
+        # Invariant: there is a page, and only an empty list has an empty one.
+        self._pages: list[list[_T]] = []
+        # The position of each page's first item, and that of the list's end. An item's index is its
+        # position minus the first one, so the list can grow at its head without renumbering.
+        self._starts: list[int] = []
+        self._replace_pages(0, 0, self._cut([*items]))
+
+    def __len__(self) -> int:
+        return self._starts[-1] - self._starts[0]
+
+    def __iter__(self) -> Iterator[_T]:
+        return chain.from_iterable(self._pages)
+
+    @overload
+    def __getitem__(self, at: int) -> _T: ...
+
+    @overload
+    def __getitem__(self, at: slice) -> list[_T]: ...
+
+    def __getitem__(self, at: int | slice) -> _T | list[_T]:
+        if isinstance(at, int):
+            number, offset = self._locate(at)
+            return self._pages[number][offset]
+        start, stop, _ = at.indices(len(self))
+        number, offset = self._locate(start)
+        items: list[_T] = []
+        while (missing := stop - start - len(items)) > 0:
+            items += self._pages[number][offset : offset + missing]
+            number, offset = number + 1, 0
+        return items
+
+    def __setitem__(self, at: int | slice, value: Any) -> None:
+        if isinstance(at, int):
+            number, offset = self._locate(at)
+            self._edit_page(number, offset, offset + 1, [value])
+        else:
+            self._splice(at, [*value])
+
+    def __delitem__(self, at: slice) -> None:
+        self._splice(at, [])
+
+    def copy(self) -> Self:
+        copy = type(self)(())
+        copy._replace_pages(0, 1, [page.copy() for page in self._pages])
+        return copy
+
+    def bisect_right(self: PagedList[bytes], item: bytes) -> int:
+        """How many items of a sorted list are at most ``item``."""
+        number = bisect_right(self._pages, item, 1, key=_FIRST) - 1
+        return self._starts[number] - self._starts[0] + bisect_right(self._pages[number], item)
+
+    def _locate(self, at: int) -> tuple[int, int]:
+        """The number of an item's page, and its offset there. The end belongs to the last page."""
+        starts = self._starts
+        position = at + (starts[0] if at >= 0 else starts[-1])
+        number = bisect_right(starts, position, 0, len(self._pages)) - 1
+        return number, position - starts[number]
+
+    def _splice(self, at: slice, items: list[_T]) -> None:
+        """Replace a slice with ``items``."""
+        start, stop, _ = at.indices(len(self))
+        number, offset = self._locate(start)
+        size, growth = len(self._pages[number]), len(items) - (stop - start)
+        size_min = self.page_items_max // _SHRINK_FACTOR if len(self._pages) > 1 else 0
+        if offset + stop - start <= size and size_min <= size + growth <= self.page_items_max:
+            self._edit_page(number, offset, offset + stop - start, items)
+            self._shift_starts(number, growth)
+            return
+        # The neighbouring pages are cut again too, so that no page stays small.
+        first, end = max(number - 1, 0), self._locate(stop)[0] + 2
+        joined = [*chain.from_iterable(self._pages[first:end])]
+        skipped = self._starts[first] - self._starts[0]
+        joined[start - skipped : stop - skipped] = items
+        self._replace_pages(first, end, self._cut(joined))
+
+    def _shift_starts(self, number: int, growth: int) -> None:
+        """Make room for a page's growth, on the side that has fewer pages."""
+        starts, after = self._starts, number + 1
+        if 2 * after <= len(starts):
+            starts[:after] = [start - growth for start in starts[:after]]
+        else:
+            starts[after:] = [start + growth for start in starts[after:]]
+
+    def _cut(self, items: list[_T]) -> list[list[_T]]:
+        """Cut items into equal pages that are at least half full, or into a single one."""
+        count = max(2 * len(items) // self.page_items_max, 1)
+        ends = [len(items) * number // count for number in range(count + 1)]
+        return [items[start:stop] for start, stop in pairwise(ends)]
+
+    def _edit_page(self, number: int, start: int, stop: int, items: list[_T]) -> None:
+        self._pages[number][start:stop] = items
+
+    def _replace_pages(self, start: int, stop: int, pages: list[list[_T]]) -> None:
+        self._pages[start:stop] = pages
+        self._starts = [0, *accumulate(map(len, self._pages))]
+
+
+class PagedCounts(PagedList[int]):
+    """The element counts of blocks. Each page has its sum, so a rank is found without adding up all."""
+
+    __slots__ = ("_sums",)
+
+    page_items_max = 512  # a search adds up one page
+
+    def __init__(self, items: Iterable[int]) -> None:
+        self._sums: list[int] = []
+        super().__init__(items)
+
+    def add(self, at: int, more: int) -> None:
+        number, offset = self._locate(at)
+        self._pages[number][offset] += more
+        self._sums[number] += more
+
+    def sum_before(self, at: int) -> int:
+        number, offset = self._locate(at)
+        return sum(self._sums[:number]) + sum(self._pages[number][:offset])
+
+    def find_rank(self, rank: int, total: int) -> tuple[int, int]:
+        """See the function ``find_rank``."""
+        number, rank = find_rank(self._sums, rank, total)
+        offset, rank = find_rank(self._pages[number], rank, self._sums[number])
+        return self._starts[number] - self._starts[0] + offset, rank
+
+    def _edit_page(self, number: int, start: int, stop: int, items: list[int]) -> None:
+        self._sums[number] += sum(items) - sum(self._pages[number][start:stop])
+        super()._edit_page(number, start, stop, items)
+
+    def _replace_pages(self, start: int, stop: int, pages: list[list[int]]) -> None:
+        self._sums[start:stop] = map(sum, pages)
+        super()._replace_pages(start, stop, pages)
+
+
+def paged_if_long(items: list[_T] | PagedList[_T]) -> list[_T] | PagedList[_T]:
+    """The list itself, or its items in pages if it has outgrown one."""
+    is_long = isinstance(items, list) and len(items) > PagedList.page_items_max
+    return PagedList(items) if is_long else items
+
+
+def count_up_to(items: list[bytes] | PagedList[bytes], item: bytes) -> int:
+    """How many items of a sorted list are at most ``item``."""
+    return bisect_right(items, item) if isinstance(items, list) else items.bisect_right(item)
+
+
+def find_rank(counts: list[int] | PagedCounts, rank: int, total: int) -> tuple[int, int]:
+    """The index of the count that covers an element, and the element's rank within that count.
+
+    ``total`` is the sum of all counts. They are added up from the nearer end.
+    """
+    if not isinstance(counts, list):
+        return counts.find_rank(rank, total)
+    if 2 * rank < total:
+        at = 0
+        while rank >= counts[at]:
+            rank -= counts[at]
+            at += 1
+        return at, rank
+    at = len(counts) - 1
+    rank -= total - counts[at]
+    while rank < 0:
+        at -= 1
+        rank += counts[at]
+    return at, rank
