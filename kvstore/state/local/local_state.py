@@ -34,7 +34,7 @@ class LocalState(LocalKeyState):
         # Both are replaced, under the store lock, when they change.
         self.observers: Sequence[ApplyObserver] = ()
         self.write_observers: Sequence[ApplyObserver] = ()  # those that want to hear of writes
-        self._subscription_lock = threading.Lock()  # held to change the next two
+        self._lock = threading.Lock()  # held to change the next two
         self._subscribed: set[ApplyObserver] = set()
         self.subscribers: Sequence[ApplyObserver] = ()  # with the write observers, and in order
         self.system_key_hooks = SystemKeyHooks()
@@ -56,7 +56,7 @@ class LocalState(LocalKeyState):
 
     def set_subscribed(self, observer: ApplyObserver, is_subscribed: bool) -> None:
         """Begin or end an added observer's subscription. Any thread; needs no store lock."""
-        with self._subscription_lock:
+        with self._lock:
             if is_subscribed != (observer in self._subscribed):
                 self._subscribed ^= {observer}
                 self._list_subscribers_locked()
@@ -64,7 +64,7 @@ class LocalState(LocalKeyState):
     def update_observers(self) -> None:
         """Ask the observers which of them want to hear of writes now. Needs the store lock."""
         self.write_observers = [each for each in self.observers if each.observes_writes()]
-        with self._subscription_lock:
+        with self._lock:
             self._list_subscribers_locked()
 
     def _list_subscribers_locked(self) -> None:
