@@ -92,7 +92,7 @@ HEURISTICS: Final = (
     Heuristic(
         "shared admission of simple commands",
         "kvstore/server/batch.py",
-        {"self._try_add_simple(connection)": "False"},
+        {"may_skip_admission and self._try_add_simple(": "False and self._try_add_simple("},
         [loads.hash_writes(50, 1), loads.hash_writes(4, 32)],
     ),
     Heuristic(

@@ -12,9 +12,10 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from kvstore.commands.registry import SPECS_BY_NAME, keys_of, lookup, only_reads, unwrap_session
+from kvstore.commands.registry import keys_of, lookup, only_reads, unwrap_session
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.engine.lru_lfu_tracking import KeyAccessTracker
+from kvstore.protocol.command import Command
 from kvstore.protocol.command_spec import ALL_KEYS, CommandSpec
 from kvstore.protocol.fast_path import SET_ARGC, SET_NAMES, FastPathGets, FastPathSets
 from kvstore.protocol.replies import Argv, Reply
@@ -30,26 +31,17 @@ def accessed_keys(spec: CommandSpec, argv: Argv) -> Sequence[bytes]:
     return () if spec.name in NO_TOUCH_COMMANDS else keys_of(spec, argv)
 
 
-# The names of commands that access only the key in their first argument, as most do.
-_SINGLE_KEY_COMMANDS: Final = frozenset(
-    name
-    for name, row in SPECS_BY_NAME.items()
-    if row.has_single_key
-    and row.name not in NO_TOUCH_COMMANDS
-    and "script" not in row.flags
-    and row.group != "pubsub"
-)
-_SINGLE_KEY_COMMANDS_BUT_SET: Final = _SINGLE_KEY_COMMANDS - {*SET_NAMES}
-
-
 def _all_accessed_keys(commands: Sequence[Argv], *, with_sets: bool) -> list[bytes]:
     """The keys that the commands access; those of ``SET key value`` only if ``with_sets``."""
-    quick = _SINGLE_KEY_COMMANDS if with_sets else _SINGLE_KEY_COMMANDS_BUT_SET
-    keys = [argv[1] for argv in commands if argv[0] in quick]
-    if len(keys) < len(commands):
-        for argv in [unwrap_session(argv) for argv in commands if argv[0] not in quick]:
-            if with_sets or len(argv) != SET_ARGC or argv[0] not in SET_NAMES:
-                keys += accessed_keys(lookup(argv), argv)
+    keys: list[bytes] = []
+    for sent in commands:
+        argv = sent if type(sent) is Command and sent.keys else unwrap_session(sent)
+        if not with_sets and len(argv) == SET_ARGC and argv[0] in SET_NAMES:
+            continue
+        if type(argv) is not Command:
+            keys += accessed_keys(lookup(argv), argv)
+        elif argv.spec.name not in NO_TOUCH_COMMANDS:
+            keys += argv.keys
     return keys
 
 

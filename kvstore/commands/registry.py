@@ -105,7 +105,7 @@ def command_name(arg: bytes) -> str:
 
 def full_command_name(argv: Argv) -> str:
     """The command name with its subcommand, as Redis names it: ``CONFIG|GET``."""
-    name = command_name(argv[0])
+    name = argv.spec.name if type(argv) is Command else command_name(argv[0])
     if name not in _FULL_NAMES or len(argv) < 2:
         return name
     # Unknown subcommands are left out: one with a line break could forge a line in a listing.

@@ -21,6 +21,7 @@ import json
 import math
 import re
 from collections.abc import Callable, Mapping
+from json.encoder import encode_basestring
 from typing import Final
 
 from kvstore.commands import registry
@@ -283,14 +284,14 @@ def _base64(data: bytes) -> object:
 
 def encode_line(fields: Fields) -> bytes:
     """One JSON object in one line."""
-    members = [f"{_to_json(name)}: {_to_json(value)}" for name, value in fields.items()]
+    members = [f"{encode_basestring(name)}: {_to_json(value)}" for name, value in fields.items()]
     # A lone surrogate is written as JSON escapes it: \ud800.
     return f"{{{', '.join(members)}}}\n".encode("utf-8", "backslashreplace")
 
 
 def _to_json(value: object) -> str:
-    if isinstance(value, JSONText):
-        return value
+    if isinstance(value, str):
+        return value if isinstance(value, JSONText) else encode_basestring(value)
     # Half of all fields are integers, for which the encoder takes ten times as long.
     return str(value) if type(value) is int else _JSON.encode(value)
 

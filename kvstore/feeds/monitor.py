@@ -28,24 +28,24 @@ class Monitors:
     def __init__(self) -> None:
         # Guards the set, and keeps the lines in one order for all.
         self._lock = threading.Lock()
-        self._clients: set[Subscriber] = set()
+        self.clients: set[Subscriber] = set()
 
     def __len__(self) -> int:
-        return len(self._clients)
+        return len(self.clients)
 
     def __contains__(self, client: Subscriber) -> bool:
-        return client in self._clients
+        return client in self.clients
 
     def add(self, client: Subscriber) -> None:
         """Reply OK and start sending commands. A client that already monitors gets no reply."""
         with self._lock:
-            if client not in self._clients:
-                self._clients.add(client)  # first: it must miss nothing after the OK
+            if client not in self.clients:
+                self.clients.add(client)  # first: it must miss nothing after the OK
                 client.push(b"+OK\r\n")
 
     def discard(self, client: Subscriber) -> None:
         with self._lock:
-            self._clients.discard(client)
+            self.clients.discard(client)
 
     def broadcast(self, requests: Iterable[Argv], database: int, address: str) -> None:
         """Send a client's executed commands to all monitors."""
@@ -57,7 +57,7 @@ class Monitors:
         ]
         message = b"".join(lines)
         with self._lock:
-            for client in self._clients:
+            for client in self.clients:
                 client.push(message)
 
 

@@ -20,8 +20,8 @@ from kvstore.server.request import Request
 from kvstore.service.client import Client
 
 COMMAND_S: Final = 45e-6  # to parse it, admit it, log it, count it and answer it
-SIMPLE_COMMAND_S: Final = 12e-6  # on the fast path, which needs no admission
-COLUMNAR_COMMAND_S: Final = 5e-6  # a plain SET or GET there, with its execution
+SIMPLE_COMMAND_S: Final = 12e-6  # if it shares its admission with others
+COLUMNAR_COMMAND_S: Final = 5e-6  # a plain SET or GET on the fast path, with its execution
 ARGUMENT_S: Final = 1e-6
 BYTE_S: Final = 2e-9
 # A secondary does not run the scripts that write, and so does not know their time.
@@ -49,7 +49,7 @@ def command_cost_s(client: Client, spec: CommandSpec, argv: Argv, size_bytes: in
 
 def first_quantum(client: Client, commands: Sequence[Argv], kind: str) -> tuple[int, float]:
     """How many of these simple commands make the client's next request, and what they cost."""
-    quantum_s = client.service.fair_queue.quantum_for(client.flow)
+    quantum_s = client.service.fair_queue.quantum_for(client.flow) if len(commands) > 1 else 0.0
     mean_s = client.service.machine.slow_log.command_times.means_s.get
     fixed_s = SIMPLE_COMMAND_S + (client.flow.read_s if kind == "read" else 0.0)
     count, cost_s = 0, 0.0

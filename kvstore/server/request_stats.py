@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import re
 from bisect import bisect
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import accumulate
 from operator import attrgetter
@@ -25,6 +25,7 @@ from kvstore.commands import registry
 from kvstore.commands.key_stats import record_key_access
 from kvstore.data.engine.lru_lfu_tracking import KeyAccessTracker
 from kvstore.errors import BadRequestError, KVError
+from kvstore.protocol.command import Command
 from kvstore.protocol.fast_path import FAST_PATH_TYPES
 from kvstore.protocol.parser import ParsedRequest
 from kvstore.protocol.replies import Argv, EncodedReply, Reply, SimpleString
@@ -57,13 +58,8 @@ def record_arrival(client: Client, requests: Sequence[ParsedRequest]) -> None:
 
 # The most common reply types. None of them is an error.
 _SUCCESS_TYPES: Final[frozenset[type]] = frozenset((bytes, int, list, SimpleString, type(None)))
-# Commands that ``argv[0]`` alone identifies, in their common spellings.
-_SIMPLE_COMMAND_NAMES: Final = frozenset(
-    name
-    for name, row in registry.SPECS_BY_NAME.items()
-    if not row.subcommands and row.name != "SESSION"
-)
 _size_of: Final = attrgetter("size")
+_members_of: Final = attrgetter("members")
 _ERROR: Final = re.compile(rb"-(?:([A-Za-z0-9_-]{1,30}) )?")  # the error code in a script's reply
 
 
@@ -79,7 +75,7 @@ def record_completion(
     is_script = requests[0].kind == "script"  # timed by ``ScriptStats.record_latency``
     reads_count, writes_count, others = _record_fast_path(service, requests)
     if others:
-        if any(request.members for request in others):
+        if any(map(_members_of, others)):
             others = [*_flatten_groups(others)]
             requests = [*(each for each in requests if each.is_fast_path), *others]
         reads, writes = _record_slow_path_requests(service, others)
@@ -89,13 +85,13 @@ def record_completion(
         if request.kind != "read" and (claim.writes_left or not request.is_fast_path):
             claim.record(request.argvs, request.results)
     if writes_count and not is_script:
-        service.statistics.record_writes(writes_count, requests[0].argvs[0], began_s, last_index)
+        service.statistics.record_writes(writes_count, requests[0].argvs, began_s, last_index)
     if reads_count and not is_script:
         service.statistics.reads.record(service.clock.now_s() - began_s, reads_count)
     if last_index and service.machine.slow_log.unclaimed:
         whose = ((each.argvs, each.client.socket.address, each.client.name) for each in requests)
         service.machine.slow_log.attribute_to_clients(last_index, whose)
-    if service.feeds.monitors:
+    if service.feeds.monitors.clients:
         _feed_monitors(requests)
     sampler = service.statistics.recent.request_sampler
     sampler.left -= reads_count + writes_count or sum(map(_size_of, requests))
@@ -142,7 +138,7 @@ def _record_fast_path(
     service: Service, requests: Sequence[Request]
 ) -> tuple[int, int, list[Request]]:
     """Record the fast-path requests in bulk. Returns their read and write counts, and the other requests."""
-    key_access, others = service.machine.key_access, []
+    key_access, others = service.machine.local.key_access, []
     used: defaultdict[int, list[bytes]] = defaultdict(list)
     reads_count = writes_count = 0
     for request in requests:
@@ -169,7 +165,7 @@ def _record_fast_path(
 def _record_slow_path_requests(service: Service, requests: Sequence[Request]) -> tuple[int, int]:
     """Record requests that are not on the fast path. Returns their read and write counts."""
     reads_count = writes_count = 0
-    names: list[bytes] = []  # ``argv[0]`` of each successful command
+    names: list[str] = []  # of each successful command
     for request in requests:
         _count_results(request, names)
         if request.kind == "write":
@@ -177,10 +173,9 @@ def _record_slow_path_requests(service: Service, requests: Sequence[Request]) ->
             reads_count += request.reads_count
         elif request.kind == "read":
             reads_count += len(request.results)
-    counts = Counter(names) if len(names) > 1 else dict.fromkeys(names, 1)  # twice as fast for one
-    for name, count in counts.items():
-        service.statistics.record_success(registry.command_name(name), count)
-    _record_key_access(service.machine.key_access, requests)
+    for name in dict.fromkeys(names):
+        service.statistics.record_success(name, names.count(name))
+    _record_key_access(service.machine.local.key_access, requests)
     return reads_count, writes_count
 
 
@@ -204,8 +199,8 @@ def _flatten_groups(requests: Iterable[Request]) -> Iterator[Request]:
             yield member
 
 
-def _count_results(request: Request, names: list[bytes]) -> None:
-    """Append the names of simple successful commands to ``names``, and count the rest directly."""
+def _count_results(request: Request, names: list[str]) -> None:
+    """Append the names of successful commands to ``names``, and count the rest directly."""
     commands, results = request.argvs, request.results
     # Commands without a result are recorded later.
     for argv, result in zip(commands, results, strict=False):
@@ -213,13 +208,16 @@ def _count_results(request: Request, names: list[bytes]) -> None:
         is_success = type(reply) in _SUCCESS_TYPES
         if type(reply) is EncodedReply:
             is_success = not reply.data.startswith(b"-")
-        name = argv[0] if argv[0] in _SIMPLE_COMMAND_NAMES else registry.unwrap_session(argv)[0]
-        if is_success and name in _SIMPLE_COMMAND_NAMES:
-            names.append(name)
+        if is_success:
+            # SESSION has no keys, and counts under the name of the command inside.
+            if type(argv) is Command and argv.keys and not argv.spec.subcommands:
+                names.append(argv.spec.name)
+            else:
+                names.append(_stats_name(argv))
         elif result is not NOT_DONE:
             _count_reply(request.client, _stats_name(argv), reply)
     if request.frame and results:
-        names.extend(argv[0] for argv in request.frame)
+        names += "MULTI", "EXEC"
 
 
 def _record_key_access(key_access: KeyAccessTracker, requests: Sequence[Request]) -> None:

@@ -164,7 +164,12 @@ class Proposer:
             self._forward_to_leader() if forward_to_leader is None else forward_to_leader
         )
         now_ms = self._timestamp_ms(forward_to_leader)
-        acl_revision, admitted_index = self._proof_of_admission(acl_revision)
+        admitted_index = None
+        if (
+            acl_revision is not None
+            and self._machine.store.cluster_level.level < ACL_REVISION_LEVEL
+        ):
+            acl_revision, admitted_index = None, self._admitted_index(acl_revision)
         self._node.propose_later(
             self._encode_payloads(now_ms, acl_revision, user, writes, sets, tagged_sets),
             on_done,
@@ -196,19 +201,16 @@ class Proposer:
 
         return wait_for(begin)
 
-    def _proof_of_admission(self, acl_revision: int | None) -> tuple[int | None, int | None]:
-        """Return the ACL revision for the entries, and the ``admitted_index`` for Raft.
+    def _admitted_index(self, acl_revision: int) -> int:
+        """Return the log index that stands for an ACL revision below ACL_REVISION_LEVEL.
 
-        One of them at most: members below ACL_REVISION_LEVEL know only the index, which the primary
-        compares instead of each store. Raises OutdatedError.
+        The primary compares it, instead of each store. Raises OutdatedError.
         """
         store = self._machine.store
-        if acl_revision is None or store.cluster_level.level >= ACL_REVISION_LEVEL:
-            return acl_revision, None
         index = store.applied_index  # first: no user has changed up to it, if none has by now
         if acl_revision < store.acl_revision:
             raise OutdatedError("users have changed; try again")
-        return None, index
+        return index
 
     def _timestamp_ms(self, forward_to_leader: bool) -> int:
         """Return the timestamp for new entries, or 0 if the leader must assign it. May raise a RaftError."""
@@ -233,7 +235,7 @@ class Proposer:
         if level < ENTRY_USER_LEVEL:
             user = b""
         payloads, sets_bytes = [], 0
-        for group in merge_fast_path_sets(sets):
+        for group in merge_fast_path_sets(sets) if len(sets) > 1 else sets:
             payloads.append(encode_set_commands(now_ms, group, (), acl_revision, user))
             sets_bytes += len(group.data)
             store.cache_decoded_sets(group)
@@ -241,8 +243,10 @@ class Proposer:
             payloads.append(encode_set_commands(now_ms, group, runs, acl_revision, user))
             sets_bytes += len(group.data)
             store.cache_decoded_sets(group)
-        if writes := self._memory.with_evictions(writes, sets_bytes):
+        memory_limit = 0
+        if self._memory.is_set and (writes := self._memory.with_evictions(writes, sets_bytes)):
             memory_limit = self._memory.command_bytes_max(level)
+        if writes:
             count = self._machine.disk.last.entry_commands_max
             for at in range(0, len(writes), count):
                 for payload, its_writes in pack_into_entries(

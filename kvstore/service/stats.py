@@ -292,7 +292,9 @@ class Statistics:
         """The time since the node started."""
         return self._clock.now_s() - self._started_s
 
-    def record_writes(self, count: int, first: Argv, began_s: float, last_index: int) -> None:
+    def record_writes(
+        self, count: int, commands: Sequence[Argv], began_s: float, last_index: int
+    ) -> None:
         """Record the latency of ``count`` writes. If they were slow, log where the time went."""
         now_s = self._clock.now_s()
         self.writes.record(now_s - began_s, count)
@@ -303,5 +305,5 @@ class Statistics:
         phases = self._node.internal.write_phases(last_index, began_s, now_s)
         # A write that was refused, as without a primary, has no phases.
         where = "".join(f" {k}={v:.3f}" for k, v in phases._asdict().items()) if phases else ""
-        name = printable(unwrap_session(first)[0]).upper()
+        name = printable(unwrap_session(commands[0])[0]).upper()
         log.warning("slow writes=%d first=%s took=%.3f%s", count, name, now_s - began_s, where)

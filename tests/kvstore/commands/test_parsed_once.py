@@ -19,6 +19,7 @@ from kvstore.state.entry_payload import NO_ENVELOPE, Envelope, encode_batch, wit
 from kvstore.state.transactions import decode_exec, encode_exec
 from kvstore.version import PROGRAM
 from tests.differential.histories import HistoryGenerator
+from tests.support.cluster import WAIT_TIMEOUT_S
 from tests.support.prompt_node import PromptNode, agree_on, connect
 from tests.support.states import NOW
 
@@ -69,7 +70,7 @@ def test_command_is_looked_up_and_parsed_once(
 ) -> None:
     agree_on(node.store, PROGRAM.level)
     monkeypatch.setattr(registry, "matches_arity", lookups := Mock(wraps=registry.matches_arity))
-    with connect(server) as client:
+    with socket.create_connection(server.socket.getsockname(), WAIT_TIMEOUT_S) as client:
         for lines in (["PING"], *packets):
             exchange(client, lines, protocol)
 
