@@ -96,7 +96,7 @@ def validate_args(spec: CommandSpec, argv: Argv) -> Command:
     command.options = None if spec.parse is None else spec.parse(argv)
     if spec.check is not None:
         spec.check(argv)
-    command.keys = keys_of(spec, argv)
+    command.keys = keys_of(spec, argv) if spec.key_slice is None else command[spec.key_slice]
     if type(argv) is TaggedArgv:
         command.tag = argv.tag
     if "write" in spec.flags:

@@ -145,13 +145,10 @@ def keys_of(spec: CommandSpec, argv: Argv) -> list[bytes]:
     """The keys that a request names. Raises BadRequestError if it does not say how many those are."""
     if type(argv) is Command:
         return argv.keys
+    if spec.key_slice is not None:
+        return [*argv[spec.key_slice]]
     if "script" in spec.flags:
         return list(argv[3 : 3 + validate_eval_numkeys(argv)])
-    # Cluster clients treat a shard channel as a key, to find its node. It is none.
-    if spec.group == "pubsub":
-        return []
-    if spec.has_single_key:
-        return [*argv[1:2]]
     if spec.node_subcommands and len(argv) > 1 and argv[1].upper() in spec.node_subcommands:
         return []
     end = spec.last_key + (len(argv) if spec.last_key < 0 else 0) + 1

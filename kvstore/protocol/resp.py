@@ -38,7 +38,6 @@ from kvstore.errors import (
 from kvstore.protocol.arguments import parse_canonical_int
 from kvstore.protocol.fast_path import BULK_HEADER, parse_fast_path
 from kvstore.protocol.inline import LINE_BYTES_MAX, UNBALANCED_QUOTES, inline_arguments
-from kvstore.protocol.keyless_command_checks import KEY_BYTES_MAX
 from kvstore.protocol.parser import ParsedRequest, Parser
 from kvstore.protocol.replies import (
     ARRAY_TYPES,
@@ -245,11 +244,11 @@ def _scan_short_requests(parts: list[bytes], items: list[ParsedRequest] | list[l
         if end > last:
             break
         argv = parts[begin + 2 : end : 2]
-        headers = parts[begin + 1 : end : 2]
-        if headers != list(map(BULK_HEADER.get, map(len, argv))):
-            sizes = [*map(len, argv)]
-            if max(sizes) > KEY_BYTES_MAX or headers != [b"$%d" % size for size in sizes]:
-                break
+        at = begin + 1
+        for arg in argv:
+            if parts[at] != (BULK_HEADER.get(len(arg)) or b"$%d" % len(arg)):
+                return begin
+            at += 2
         items.append(argv)
         begin = end
     return begin
@@ -311,13 +310,15 @@ def encode_short_replies(results: Sequence[tuple[Reply, int]], protocol: int) ->
     for reply, _ in results:
         if reply is OK:
             parts.append(OK_LINE)
+        elif type(reply) is int:
+            parts.append(b":%d\r\n" % reply)
         elif type(reply) is bytes and len(reply) <= left_bytes:
             left_bytes -= len(reply)
             parts.append(b"$%d\r\n%b\r\n" % (len(reply), reply))
         elif type(reply) is SimpleString:
             parts.append(b"+%b\r\n" % reply.encode())
-        elif reply is None or type(reply) is int:
-            parts.append(encode_reply(reply, protocol))
+        elif reply is None:
+            parts.append(_NULLS[protocol])
         elif type(reply) is EncodedReply and len(reply.data) <= left_bytes:
             left_bytes -= len(reply.data)
             parts.append(reply.data)

@@ -182,15 +182,14 @@ class Request:
         return self.results if self.error is None else [(self.error, 0)] * len(self.argvs)
 
     def key_accesses(self) -> Iterable[tuple[int, Sequence[Argv]]]:
-        """Yield the executed commands that count as key access, by database. Scripts report their own."""
-        if self.kind != "script":
-            # Avoid slicing, which would lose the columnar form.
-            is_whole = len(self.results) == len(self.argvs)
-            done = self.argvs if is_whole else self.argvs[: len(self.results)]
-            yield (
-                self.database,
-                done if self.client.touches_keys else _commands_exempt_from_no_touch(done),
-            )
+        """The executed commands that count as key access, by database. Scripts report their own."""
+        if self.kind == "script":
+            return ()
+        # Avoid slicing, which would lose the columnar form.
+        done = self.argvs if len(self.results) == self.size else self.argvs[: len(self.results)]
+        if not self.client.touches_keys:
+            done = _commands_exempt_from_no_touch(done)
+        return ((self.database, done),)
 
 
 class MixedPipeline(Request):

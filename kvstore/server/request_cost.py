@@ -13,8 +13,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
+from kvstore.protocol.command import Command
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.fast_path import FAST_PATH_TYPES
+from kvstore.protocol.parser import ParsedRequest
 from kvstore.protocol.replies import Argv
 from kvstore.server.request import Request
 from kvstore.service.client import Client
@@ -47,13 +49,20 @@ def command_cost_s(client: Client, spec: CommandSpec, argv: Argv, size_bytes: in
     return COMMAND_S + ARGUMENT_S * len(argv) + BYTE_S * size_bytes + executes_s
 
 
-def first_quantum(client: Client, commands: Sequence[Argv], kind: str) -> tuple[int, float]:
-    """How many of these simple commands make the client's next request, and what they cost."""
+def first_quantum(
+    client: Client, commands: Sequence[ParsedRequest], kind: str
+) -> tuple[int, float]:
+    """How many of these simple commands make the client's next request, and what they cost.
+
+    It ends before an invalid one.
+    """
     quantum_s = client.service.fair_queue.quantum_for(client.flow) if len(commands) > 1 else 0.0
     mean_s = client.service.machine.slow_log.command_times.means_s.get
     fixed_s = SIMPLE_COMMAND_S + (client.flow.read_s if kind == "read" else 0.0)
     count, cost_s = 0, 0.0
     for argv in commands:
+        if type(argv) is not Command:
+            break
         cost_s += fixed_s + ARGUMENT_S * len(argv) + mean_s(argv[0], 0.0)
         count += 1
         if cost_s >= quantum_s:
@@ -74,6 +83,6 @@ def request_cost_s(request: Request) -> float:
 
 def is_short(request: Request) -> bool:
     """Whether a request may go without a turn. Afterwards it has its ``cost_s``."""
-    cost_s = request_cost_s(request)
+    cost_s = request.cost_s or request_cost_s(request)
     is_one_write = request.kind != "read" and len(request.argvs) == 1
     return cost_s <= (SHORT_WRITE_S if is_one_write else SHORT_S)

@@ -23,7 +23,6 @@ from typing import Final
 
 from kvstore.commands import registry
 from kvstore.commands.key_stats import record_key_access
-from kvstore.data.engine.lru_lfu_tracking import KeyAccessTracker
 from kvstore.errors import BadRequestError, KVError
 from kvstore.protocol.command import Command
 from kvstore.protocol.fast_path import FAST_PATH_TYPES
@@ -165,7 +164,9 @@ def _record_fast_path(
 def _record_slow_path_requests(service: Service, requests: Sequence[Request]) -> tuple[int, int]:
     """Record requests that are not on the fast path. Returns their read and write counts."""
     reads_count = writes_count = 0
+    key_access = service.machine.local.key_access
     names: list[str] = []  # of each successful command
+    accesses: defaultdict[int, list[Argv]] = defaultdict(list)  # by database
     for request in requests:
         _count_results(request, names)
         if request.kind == "write":
@@ -173,9 +174,15 @@ def _record_slow_path_requests(service: Service, requests: Sequence[Request]) ->
             reads_count += request.reads_count
         elif request.kind == "read":
             reads_count += len(request.results)
+        for database, done in request.key_accesses():
+            if type(done) is list:
+                accesses[database] += done
+            else:
+                record_key_access(key_access, database, done)
     for name in dict.fromkeys(names):
         service.statistics.record_success(name, names.count(name))
-    _record_key_access(service.machine.local.key_access, requests)
+    for database, commands in accesses.items():
+        record_key_access(key_access, database, commands)
     return reads_count, writes_count
 
 
@@ -203,7 +210,7 @@ def _count_results(request: Request, names: list[str]) -> None:
     """Append the names of successful commands to ``names``, and count the rest directly."""
     commands, results = request.argvs, request.results
     # Commands without a result are recorded later.
-    for argv, result in zip(commands, results, strict=False):
+    for argv, result in zip(commands, results):  # noqa: B905  # ``strict`` costs as much as a command
         reply = result[0]
         is_success = type(reply) in _SUCCESS_TYPES
         if type(reply) is EncodedReply:
@@ -218,24 +225,6 @@ def _count_results(request: Request, names: list[str]) -> None:
             _count_reply(request.client, _stats_name(argv), reply)
     if request.frame and results:
         names += "MULTI", "EXEC"
-
-
-def _record_key_access(key_access: KeyAccessTracker, requests: Sequence[Request]) -> None:
-    """Record key access for all requests at once."""
-    together: defaultdict[int, list[Argv]] = defaultdict(list)
-    for request in requests:
-        commands = request.argvs
-        if type(commands) is list and type(request) is Request and request.client.touches_keys:
-            if request.kind != "script":  # scripts report their own key access
-                together[request.database] += commands[: len(request.results)]
-            continue
-        for database, done in request.key_accesses():
-            if type(done) is list:
-                together[database] += done
-            else:
-                record_key_access(key_access, database, done)
-    for database, commands in together.items():
-        record_key_access(key_access, database, commands)
 
 
 def record_local_command(client: Client, argv: Argv, reply: Reply, busy_s: float = 0.0) -> None:

@@ -18,6 +18,7 @@ from typing import Final
 
 from kvstore.commands import registry
 from kvstore.errors import KVError
+from kvstore.protocol.command import Command
 from kvstore.protocol.replies import Argv, EncodedReply, LazyReply, NullArray, Reply
 from kvstore.scripts.script_batch import Ceilings
 from kvstore.service.memory_limit import MemoryLimit
@@ -32,7 +33,7 @@ WRITES_PER_JOB: Final = 2  # one notes the job or its error, and one pushes it a
 _TAKING: Final = frozenset(
     name.encode() for name, spec in registry.COMMANDS.items() if "takes" in spec.flags
 )
-_MAY_TAKE: Final = _TAKING | {b"SESSION"}
+_MAY_TAKE: Final = frozenset(registry.SPECS_BY_NAME[name] for name in (*_TAKING, b"SESSION"))
 _ENCODED_WITHOUT_ELEMENT: Final = (b"-", b"_", b"$-1", b"*-1", b"*0")
 
 
@@ -60,7 +61,7 @@ class ReserveClaim:
 
     def record(self, commands: Sequence[Argv], results: Sequence[Result]) -> None:
         """Record an executed request, also while there is room. It counts as one write at most."""
-        if not self.writes_left and _MAY_TAKE.isdisjoint([argv[0].upper() for argv in commands]):
+        if not (self.writes_left or _may_take(commands)):
             return  # the common case
         has_added = False
         for wrapped, (reply, _) in zip(commands, results, strict=False):
@@ -74,6 +75,13 @@ class ReserveClaim:
             if self.writes_left and not has_added:
                 has_added = registry.lookup(argv).may_add_data(argv)
         self.writes_left -= has_added
+
+
+def _may_take(commands: Sequence[Argv]) -> bool:
+    for argv in commands:  # noqa: SIM110  # a generator would take twice as long
+        if type(argv) is not Command or argv.spec in _MAY_TAKE:
+            return True
+    return False
 
 
 def _has_element(reply: Reply) -> bool:

@@ -10,12 +10,12 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Final, Literal
 
-from kvstore.commands.registry import command_name
+from kvstore.commands.registry import lookup
 from kvstore.data.dump import RESTORE_COMMANDS, without_keydb_stamp
 from kvstore.errors import BusyError, KVError, NotYetKnownError
 from kvstore.protocol.arguments import DATABASES
 from kvstore.protocol.batch_tag import BatchTag
-from kvstore.protocol.command import inner_command
+from kvstore.protocol.command import Command, inner_command
 from kvstore.protocol.fast_path import FastPathSets
 from kvstore.protocol.keyless_command_checks import SESSION_PREFIX_ARGS
 from kvstore.protocol.replies import Argv, Reply, without_traceback
@@ -44,6 +44,7 @@ from raft.node import RaftNode
 from raft.requests.pending import PendingRequest, wait_for
 
 _OPEN: Final = [b"SESSION", b"OPEN"]
+_REWRITTEN: Final = frozenset(("SESSION", *RESTORE_COMMANDS))  # on their way to the log
 SESSION_ID_MAX: Final = 2**53 - 1  # JavaScript, and other readers of JSON, hold no more exactly
 # Client libraries send AUTH and CONFIG GET on every connect, which must not wait for a dead
 # primary.
@@ -131,13 +132,13 @@ class Proposer:
     def with_envelopes(commands: Iterable[Argv], database: int) -> list[Write]:
         """Pair admitted commands with their envelopes, as a log entry holds them."""
         envelope = IN_DATABASE[database]
-        return [
-            # A cheap test rules out SESSION, RESTORE and RESTORE-ASKING for most commands.
-            (envelope, argv)
-            if len(argv[0]) not in {7, 14} or argv[0][:1] not in b"SsRr"
-            else split_envelope(as_logged(argv), database)
-            for argv in commands
-        ]
+        writes: list[Write] = []
+        for argv in commands:
+            is_as_sent = type(argv) is Command and argv.spec.name not in _REWRITTEN
+            writes.append(
+                (envelope, argv) if is_as_sent else split_envelope(as_logged(argv), database)
+            )
+        return writes
 
     def propose_later(
         self,
@@ -169,7 +170,7 @@ class Proposer:
             acl_revision is not None
             and self._machine.store.cluster_level.level < ACL_REVISION_LEVEL
         ):
-            acl_revision, admitted_index = None, self._admitted_index(acl_revision)
+            admitted_index, acl_revision = self._admitted_index(acl_revision), None
         self._node.propose_later(
             self._encode_payloads(now_ms, acl_revision, user, writes, sets, tagged_sets),
             on_done,
@@ -419,7 +420,7 @@ def _start(begin: Callable[[Callable[[PendingRequest], None]], None], on_done: O
 
 def as_logged(argv: Argv) -> Argv:
     """An admitted command as it enters the log, which differs for RESTORE and SESSION OPEN."""
-    name = command_name(argv[0])
+    name = lookup(argv).name
     if name != "SESSION":
         return without_keydb_stamp(argv) if name in RESTORE_COMMANDS else argv
     if len(argv) > SESSION_PREFIX_ARGS:

@@ -1449,8 +1449,8 @@ MUTANTS: Final = (
         "lengths-unchecked",
         "the parser's fast path does not check the lengths of words",
         "kvstore/protocol/resp.py",
-        "        if headers != list(map(BULK_HEADER.get, map(len, argv))):\n",
-        "        if False:\n",
+        'if parts[at] != (BULK_HEADER.get(len(arg)) or b"$%d" % len(arg)):',
+        "if False:",
         "tests/kvstore/commands/test_request_parser.py::test_resp_when_well_formed_then_argv_is_what_was_sent",
     ),
     Mutant(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import socket
 from contextlib import suppress
 from unittest.mock import Mock
@@ -136,3 +137,16 @@ def test_option_of_a_later_level_is_refused_anywhere_in_a_pipeline(
 
         assert replies.readline() == b"+OK\r\n"
         assert replies.readline().startswith(b"-")
+
+
+@pytest.mark.parametrize("line", [b'INCR "n', b"INCRBY n x", b"INCR", b"NOSUCH n"])
+def test_invalid_request_between_simple_ones_is_rejected_in_its_turn(
+    server: TCPServer, node: PromptNode, line: bytes
+) -> None:
+    agree_on(node.store, PROGRAM.level)
+    with socket.create_connection(server.socket.getsockname(), WAIT_TIMEOUT_S) as client:
+        client.sendall(b"INCR n\n%b\nINCR n\n" % line)
+        with client.makefile("rb") as replies:
+            values = [json.loads(replies.readline()).get("value") for _ in range(3)]
+
+    assert values == [1, None, 2]
