@@ -96,6 +96,12 @@ HEURISTICS: Final = (
         [loads.hash_writes(50, 1), loads.hash_writes(4, 32)],
     ),
     Heuristic(
+        "preadmitted calls of scripts",
+        "kvstore/scripts/runner.py",
+        {"READS_AND_WRITES if may_write else READS": "{}"},
+        [loads.script_calls(20, 50)],
+    ),
+    Heuristic(
         "token buckets",
         "raft/transport/pacer.py",
         {"is_queued = not (self._tokens or self._is_closed)": "is_queued = False"},

@@ -62,6 +62,20 @@ def hash_writes(connections: int, pipeline: int) -> Load:
     return Load(f"`HSET`, {connections} connections, pipelines of {pipeline}", measure)
 
 
+def script_calls(count: int, connections: int) -> Load:
+    """The time of a script that reads ``count`` fields and then writes one."""
+    code = (
+        f"for field = 1, {count} do redis.call('HGET', KEYS[1], field) end "
+        "return redis.call('HINCRBY', KEYS[1], 1, 1)"
+    )
+
+    def measure(ports: Sequence[int], node: int) -> float:
+        args = ["EVAL", code, "1", "fields"]
+        return 1 / run_redis_benchmark(ports[node], args, connections, 400, KEYS).rps
+
+    return Load(f"a script with {count} reads, {connections} connections", measure)
+
+
 def _slow_write(ports: Sequence[int], node: int) -> float:
     send_pipelined(ports[node], [("SADD", "members", *range(SET_MEMBERS))])
     args = ["SUNIONSTORE", "copy", "members", "other"]

@@ -201,7 +201,9 @@ class Prefetcher:
                     elements.elements_after(index, pattern.step), _SCAN_FACTOR * pattern.window
                 )
                 names = (b"%b%b%b" % (before, each, after) for each in near)
-                return dict.fromkeys(islice(filter(is_new, names), pattern.window), pattern)
+                # A queue whose workers keep up has no next element, but its ids may be numbers.
+                if ahead := dict.fromkeys(islice(filter(is_new, names), pattern.window), pattern):
+                    return ahead
         return {}
 
     def _find_variable_segments(

@@ -255,15 +255,9 @@ class SentRows:
                         yield from self._directory_rows(part)
 
     def _key_row(self, keyspace: Keyspace, tracker: ScriptWorkerRowTracker, key: bytes) -> Argv:
-        database, row = _DATABASE_ARGS[keyspace.number], keyspace.row(key)
-        if row is None:
-            self._record_sent(tracker, key, 0)
-            return database, key
-        _, version, expiry, value = row
-        self._record_sent(tracker, key, len(value))
-        if isinstance(value, bytes):
-            return database, key, b"%d" % version, b"%d" % expiry, value
-        return database, key, b"%d" % version, b"%d" % expiry, value.encode("latin-1"), b""
+        stored = keyspace.stored(key)
+        self._record_sent(tracker, key, len(stored[-1]) if stored else 0)
+        return [_DATABASE_ARGS[keyspace.number], key, *stored]
 
     def _block_rows(self, keys: Iterable[bytes]) -> Iterator[Argv]:
         keys = list(keys)
@@ -273,6 +267,9 @@ class SentRows:
     def _block_row(self, key: bytes) -> Argv:
         block = self._store_blocks.get(key)
         if block is None:
+            # Otherwise the jobs that pass through a queue would add up to the cache limit.
+            if (size_bytes := self._blocks.sizes.pop(key, None)) is not None:
+                self._size_bytes -= _ROW_OVERHEAD_BYTES + len(key) + size_bytes
             return (b"BLOCK", key)
         self._record_sent(self._blocks, key, len(block))
         return (b"BLOCK", key, block)

@@ -2,6 +2,9 @@
 
 Commands run on the copy as they do on the store, and missing rows are fetched from the server.
 ``kvstore/scripts/worker_cache_sync.py`` is the server's side, which keeps the copy consistent.
+
+Keys stay open from one batch to the next (``kvstore/data/engine/open_keys.py``). An open key notices
+a new record by itself, but not a new block. So all are closed when a block is loaded or discarded.
 """
 
 from __future__ import annotations
@@ -28,6 +31,7 @@ from kvstore.data.engine.blocks import (
     value_id_of,
 )
 from kvstore.data.engine.databases import BLOCK_TABLE, Databases
+from kvstore.data.engine.dirty_rows import DirtyTracker, Table
 from kvstore.data.engine.execution_context import ExecutionContext, ExpiryTime
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.engine.lru_lfu_tracking import KeyAccessTracker
@@ -144,6 +148,20 @@ class _WorkerDatabases(Databases["WorkerKeyspace"]):
         }
 
 
+class _ChangedRows(DirtyTracker[bytes]):
+    """The rows that the scripts of a batch have changed. No save, observer or client waits for them."""
+
+    def touch(self, key: bytes) -> bool:
+        self._keys[key] = None
+        return False  # so that nobody counts its size
+
+    def take(self) -> tuple[set[bytes], bool]:
+        """Return the keys of the changed rows and whether all rows were replaced, and forget both."""
+        changes = set(self._keys), self._cleared
+        self._keys, self._dropped, self._replacement, self._cleared = {}, [], None, False
+        return changes
+
+
 class WorkerBlocks(Blocks):
     """The worker's cache of value blocks, filled on demand."""
 
@@ -151,6 +169,7 @@ class WorkerBlocks(Blocks):
 
     def __init__(self, query_server: QueryServer) -> None:
         super().__init__(BLOCK_TABLE)
+        self.dirty = self._changed = _ChangedRows(Table.KEY, BLOCK_TABLE)
         self._query_server = query_server
         # The indexes of the blocks fetched last. A command that continues from there gets a larger
         # fetch. Never empty.
@@ -171,13 +190,12 @@ class WorkerBlocks(Blocks):
 
     def discard_changes(self, resent: set[bytes]) -> None:
         """Discard the scripts' changes, except in the blocks that the server is about to resend."""
-        self.open_keys.clear()
-        flush = self.begin_flush()
-        self.dirty.end_flush(flush, saved=True)
+        changed, _ = self._changed.take()
         made, self._created_ids = self._created_ids, set()
-        for key in flush.keys if self._size_offsets else ():
+        for key in changed if self._size_offsets else ():
             self._size_offsets.pop(value_id_of(key), None)
-        for key in flush.keys.keys() - resent:
+        for key in changed - resent:
+            self.open_keys.clear()
             number = value_id_of(key)
             if len(key) != _BLOCK_KEY_BYTES:
                 if rows := self._rows.get(number):
@@ -206,7 +224,6 @@ class WorkerBlocks(Blocks):
 
     def load_row(self, kind: bytes, *args: bytes) -> None:
         """Load a BLOCK or DIRECTORY row received from the server."""
-        self.open_keys.clear()  # their directories may be replaced
         if kind == b"BLOCK":
             self._load_block(*args)
         else:
@@ -225,6 +242,7 @@ class WorkerBlocks(Blocks):
             rows = self._rows[number] = ValueBlocks(number)
         if block is not None and block == rows.blocks.get(key):
             return
+        self.open_keys.clear()
         if isinstance(rows, BlockDirectory):
             rows.update_block(key, None if block is None else block_info(key, block), old_boundary)
             if not rows.keys:
@@ -235,6 +253,7 @@ class WorkerBlocks(Blocks):
             rows.blocks[key] = block
 
     def _load_directory(self, pointer: bytes, keys: bytes, counts: bytes, *firsts: bytes) -> None:
+        self.open_keys.clear()
         number = int.from_bytes(pointer[1:])
         self._size_offsets.pop(number, None)
         each = [keys[at : at + _BLOCK_KEY_BYTES] for at in range(0, len(keys), _BLOCK_KEY_BYTES)]
@@ -394,6 +413,7 @@ class WorkerKeyspace(Keyspace):
         prefetcher: Prefetcher,
     ) -> None:
         super().__init__(context, number, databases, blocks)
+        self.dirty = self._changed = _ChangedRows(Table.KEY, number)
         self._worker_blocks = blocks
         self._query_server = query_server
         self._prefetcher = prefetcher
@@ -414,23 +434,25 @@ class WorkerKeyspace(Keyspace):
 
         Returns False if the whole keyspace must be replaced.
         """
-        flush = self.begin_flush()
-        self.dirty.end_flush(flush, saved=True)
+        changed, is_cleared = self._changed.take()
+        if is_cleared or self._has_names:
+            self.blocks.open_keys.clear()
+            return False
         self._names_cost = 0
-        for key in flush.keys.keys() - resent:
+        for key in changed - resent:
             self.load_row(key, ())
             self._known.discard(key)
-        return not (flush.clear or self._has_names)
+            self.blocks.open_keys.pop(key, None)  # or it might pass for a missing key
+        return True
 
     def load_row(self, key: bytes, row: Argv) -> None:
         """Load a key's row from the server. An empty row means that the key does not exist."""
         self._known.add(key)
         self._prefetched.pop(key, None)
+        if row == self._table.stored(key):
+            return  # most often a script has made the same change here
         if row:
-            value = row[2].decode("latin-1") if len(row) > 3 else row[2]
-            loaded = key, int(row[0]), int(row[1]), value
-            if loaded != self._table.row(key):  # most often a script has made the same change here
-                self._store_row(*loaded)
+            self._store_row(*self._table.decode(key, *row))
         elif key in self._table:
             self._index_value(key, self._table.pop(key)[3], None)
 

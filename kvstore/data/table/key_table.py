@@ -88,11 +88,19 @@ class KeyTable:
         record = self.shard_at[crc32(key) >> SHARD_SHIFT].get(key)
         return None if record is None else self.decode(key, record)
 
+    def stored(self, key: bytes) -> list[bytes]:
+        """A key's record, followed by its string if that is SHARED. Empty if there is no such key."""
+        number = crc32(key) >> SHARD_SHIFT
+        record = self.shard_at[number].get(key)
+        if record is None:
+            return []
+        return [record] if record[0] < SHARED else [record, self._shared[number][key]]
+
     def rows(self) -> Iterator[Row]:
         return (self.decode(*item) for shard in self.shards for item in shard.items())
 
-    def decode(self, key: bytes, record: bytes) -> Row:
-        """The row of a key that has this record."""
+    def decode(self, key: bytes, record: bytes, shared: bytes = b"") -> Row:
+        """The row of a key that has this record. Another table's SHARED record needs its string."""
         if record[0] & EXPIRES:
             kind, expiry, version = unpack_expiring_header(record)
             value = record[EXPIRING_HEADER_BYTES:]
@@ -103,7 +111,7 @@ class KeyTable:
             return key, version, expiry, value
         if kind < SHARED:
             return key, version, expiry, value.decode("latin-1")
-        return key, version, expiry, self._shared[crc32(key) >> SHARD_SHIFT][key]
+        return key, version, expiry, shared or self._shared[crc32(key) >> SHARD_SHIFT][key]
 
     def expiry(self, key: bytes) -> int:
         """A key's expiry; 0 if it has none, or is missing."""

@@ -234,3 +234,12 @@ def test_strange_names_do_no_harm(name: bytes) -> None:
     script.go([name, name + b"1", b"1" + name])
 
     assert len(script.came) < 20
+
+
+def test_numbered_jobs_when_their_queue_is_empty_after_each_then_they_are_prefetched() -> None:
+    script = Script()
+
+    for number in range(1, 200):
+        script.take([b"%d" % number], 0)
+
+    assert script.questions_count < 15

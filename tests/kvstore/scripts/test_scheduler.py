@@ -24,6 +24,7 @@ import redis
 
 from kvstore.access.users import default_user
 from kvstore.commands import registry
+from kvstore.data.basic_types import lists
 from kvstore.data.dump import with_trailer
 from kvstore.protocol.replies import EncodedReply
 from kvstore.scripts import scheduler as scripts
@@ -65,6 +66,17 @@ def connect(server: TCPServer, node: PromptNode) -> Iterator[Connect]:
 def test_script_that_calls_a_module_command_is_pointed_to_the_manual(connect: Connect) -> None:
     with pytest.raises(redis.exceptions.ResponseError, match=r"Unknown Redis .*What is missing"):
         connect().eval("return redis.call('JSON.GET', 'k')", 0)
+
+
+def test_write_of_a_script_is_parsed_once_at_the_primary(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client, parse_int = connect(), Mock(wraps=lists.parse_int)
+    client.rpush("q", "a", "b")
+    monkeypatch.setattr(lists, "parse_int", parse_int)
+
+    assert client.eval("return redis.call('LREM', 'q', 1, 'a')", 0) == 1
+    assert (client.llen("q"), parse_int.call_count) == (1, 1)
 
 
 def test_waitaof_in_a_script_does_not_wait(connect: Connect) -> None:

@@ -119,7 +119,7 @@ class StoreAndWorker:
                 assert copied.row(key) == keys.row(key)
             for key, (_, row) in copied._prefetched.items():
                 tracker = self._sent._tracker_for(copied.number)
-                assert (b"%d" % copied.number, key, *row) == self._sent._key_row(keys, tracker, key)
+                assert [b"%d" % copied.number, key, *row] == self._sent._key_row(keys, tracker, key)
         copied_blocks, blocks = self._copy._blocks, self.store.keys.blocks
         for number, rows in copied_blocks._rows.items():
             for key, block in rows.blocks.items():
@@ -464,3 +464,42 @@ def test_copy_when_others_take_jobs_then_their_blocks_are_found_without_a_search
         for job in rng.sample(jobs, 280):
             write(turns.store, *remove, job)
             turns.begin(b"q")
+
+
+def test_copy_when_the_store_has_made_the_same_changes_then_its_keys_stay_open() -> None:
+    turns, push = StoreAndWorker(), [b"RPUSH", b"q", b"job"]
+    write(turns.store, *push, *[b"x" * 100] * 55)
+    turns.begin(b"q")
+    turns.run([push])
+    opened = turns._copy._blocks.open_keys[b"q"]
+    write(turns.store, *push)
+
+    turns.begin(b"q")
+
+    assert turns.call(b"LLEN", b"q") == 57
+    assert turns._copy._blocks.open_keys[b"q"] is opened
+
+
+def test_copy_when_the_pop_of_a_last_job_is_lost_then_the_job_is_there_again() -> None:
+    turns = StoreAndWorker()
+    write(turns.store, b"RPUSH", b"q", b"job")
+    turns.begin(b"q")
+    turns.run([[b"LPOP", b"q"]])
+
+    turns.begin(b"q")
+
+    assert turns.call(b"LPOP", b"q") == b"job"
+
+
+def test_copy_when_jobs_pass_through_a_queue_then_they_do_not_fill_it(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(worker_cache_sync, "ROWS_BYTES_MAX", 30_000)
+    turns, job = StoreAndWorker(), b"j" * 1000
+    write(turns.store, b"RPUSH", b"q", *[job] * 9)
+
+    for _ in range(50):
+        turns.begin(b"q")
+        write(turns.store, b"RPOPLPUSH", b"q", b"q")
+
+        assert turns.is_good()
