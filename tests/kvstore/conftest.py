@@ -102,5 +102,6 @@ def trio(shared_trio: Cluster) -> Cluster:
 @pytest.fixture
 def short_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     """Give collections of a few blocks the paged directory that those of millions of elements have."""
+    monkeypatch.setattr("kvstore.data.engine.paged_list._FLAT_PAGES_MAX", 1)
     monkeypatch.setattr(PagedList, "page_items_max", 16)
     monkeypatch.setattr(PagedCounts, "page_items_max", 8)

@@ -198,10 +198,9 @@ class BlockDirectory(ValueBlocks):
         """
         new_keys: list[bytes] = []
         for index, neighbours in groupby(infos, itemgetter(0)):
-            at, added = index + len(new_keys), [info for _, info in neighbours]
-            self.boundaries[at:at] = map(itemgetter(0), added)
-            self.keys[at:at] = keys = [*map(itemgetter(1), added)]
-            self.counts[at:at] = counts = [*map(itemgetter(2), added)]
+            at = index + len(new_keys)
+            boundaries, keys, counts = zip(*[info for _, info in neighbours], strict=True)
+            self.boundaries[at:at], self.keys[at:at], self.counts[at:at] = boundaries, keys, counts
             self.count += sum(counts)
             new_keys += keys
         age = count_up_to(self.by_age, new_keys[0])
@@ -225,12 +224,13 @@ class BlockDirectory(ValueBlocks):
         """Set a block's element count."""
         self.add_to_count(at, count - self.counts[at])
 
-    def add_to_count(self, at: int, more: int) -> None:
+    def add_to_count(self, at: int, more: int) -> int:
+        """Add to a block's element count, and return the result."""
         self.count += more
-        if isinstance(self.counts, list):
-            self.counts[at] += more
-        else:
-            self.counts.add(at, more)
+        if not isinstance(self.counts, list):
+            return self.counts.add(at, more)
+        self.counts[at] += more
+        return self.counts[at]
 
     def count_before(self, at: int) -> int:
         """How many elements the blocks before this one have."""

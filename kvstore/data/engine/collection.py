@@ -191,15 +191,13 @@ class BlockCollection:
             if len(block) > INLINE_BYTES_MAX:
                 self._rebuild_in_blocks(self._sorted_elements(block))
             return
-        count = directory.counts[at] + count_delta
+        count = directory.add_to_count(at, count_delta)
         if not count:
             self._blocks.remove(directory, at, at + 1)
             if not directory.keys:
                 self.clear()
             return
         self._blocks.write(directory, directory.keys[at], block)
-        if count_delta:
-            directory.add_to_count(at, count_delta)
         if len(block) > BLOCK_BYTES_MAX and count > 1:
             self._split_block(at, self._sorted_elements(block))
         elif count_delta < 0 and len(block) < MERGED_BYTES_MAX:
@@ -219,16 +217,17 @@ class BlockCollection:
         added: list[tuple[int, bytes, int]] = []
         empty, small, blocks = [], [], {}
         for at, (block, count) in written.items():
-            if len(block) > BLOCK_BYTES_MAX and 1 < count >= directory.counts[at]:
+            old_count = directory.counts[at]
+            if len(block) > BLOCK_BYTES_MAX and 1 < count >= old_count:
                 (block, *others), (count, *their_counts) = self._split_oversized(at, block)
                 added += zip(repeat(at + 1), others, their_counts, strict=False)
             elif not count:
                 empty.append(at)
                 continue
-            elif len(block) < MERGED_BYTES_MAX and count < directory.counts[at]:
+            elif len(block) < MERGED_BYTES_MAX and count < old_count:
                 small.append(at)
             blocks[directory.keys[at]] = block
-            directory.add_to_count(at, count - directory.counts[at])
+            directory.add_to_count(at, count - old_count)
         self._blocks.rewrite_all(directory, blocks)
         self._blocks.add(directory, added)
         self._remove_blocks(empty)

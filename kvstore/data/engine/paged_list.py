@@ -1,8 +1,8 @@
 """``PagedList``: a long list in which an insertion or deletion moves only the items of one page.
 
 A Python list moves all later items. In the directory of a queue with a million jobs, that would be
-megabytes for each new block. A list that fits into one page stays a Python list, which is smaller
-and faster to index. The functions at the end of this file take either kind.
+megabytes for each new block. A list of a few pages stays a Python list, which is smaller and
+faster to index. The functions at the end of this file take either kind.
 
 Rule: nothing may depend on where pages end, because that differs between nodes.
 """
@@ -18,6 +18,9 @@ from typing import Any, ClassVar, Final, Self, TypeVar, overload
 _T = TypeVar("_T")
 
 _FIRST: Final = itemgetter(0)
+_FLAT_PAGES_MAX: Final = (
+    4  # up to this length, moving all items costs less than finding their pages
+)
 _SHRINK_FACTOR: Final = 8  # a page is joined with its neighbours at an eighth of its largest size
 
 
@@ -137,10 +140,12 @@ class PagedCounts(PagedList[int]):
         self._sums: list[int] = []
         super().__init__(items)
 
-    def add(self, at: int, more: int) -> None:
+    def add(self, at: int, more: int) -> int:
+        """Add to a count, and return the result."""
         number, offset = self._locate(at)
         self._pages[number][offset] += more
         self._sums[number] += more
+        return self._pages[number][offset]
 
     def sum_before(self, at: int) -> int:
         number, offset = self._locate(at)
@@ -162,8 +167,8 @@ class PagedCounts(PagedList[int]):
 
 
 def paged_if_long(items: list[_T] | PagedList[_T]) -> list[_T] | PagedList[_T]:
-    """The list itself, or its items in pages if it has outgrown one."""
-    is_long = isinstance(items, list) and len(items) > PagedList.page_items_max
+    """The list itself, or its items in pages if it is long."""
+    is_long = isinstance(items, list) and len(items) > _FLAT_PAGES_MAX * PagedList.page_items_max
     return PagedList(items) if is_long else items
 
 
