@@ -55,6 +55,11 @@ class ListenQueues:
             self._is_short = True
             self._listen(SHORT_BACKLOG)
 
+    @property
+    def needs_cron(self) -> bool:
+        """Whether the queues are short."""
+        return self._is_short
+
     def cron(self, now_s: float) -> None:
         """Restore the queues' length once the storm is over. Called periodically."""
         if self._is_short and now_s >= self._last_burst_s + STORM_S:

@@ -9,7 +9,7 @@ Any thread may call it, as ``node.internal``.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from copy import deepcopy
 from typing import NamedTuple
 
@@ -36,6 +36,24 @@ class InternalApi:
 
     def __init__(self, driver: Driver) -> None:
         self._driver = driver
+
+    # ---- Idleness: see ``raft/driver/idleness.py`` ----
+
+    @property
+    def is_idle(self) -> bool:
+        return self._driver.idleness.is_idle
+
+    def note_activity(self) -> None:
+        """End the idleness within a tick."""
+        self._driver.idleness.note_activity()
+
+    def pause_cron_if(self, may_pause: Callable[[float], bool]) -> None:
+        """Let an idle leader skip ``cron`` for as many seconds as ``may_pause`` agrees to."""
+        self._driver.idleness.may_pause_cron = may_pause
+
+    def call_when_idleness_ends(self, resume: Callable[[], None]) -> None:
+        """Call ``resume`` each time, with the node's lock held: it may only wake a thread."""
+        self._driver.idleness.on_end.append(resume)
 
     # ---- The node's state ----
 

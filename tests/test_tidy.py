@@ -122,6 +122,7 @@ IMPURE_IMPORTS = {
 }
 IMPURE_ALLOWED = {
     ("kvstore.data.engine.lru_lfu_tracking", "threading"),  # a lock for one node's own records
+    ("kvstore.state.local.local_state", "threading"),  # and one for its subscriptions
     ("kvstore.health.node_checks", "datetime"),  # to format a given time
     ("raft.core.membership", "secrets"),  # for new_id(), which no pure module may call (see below)
     ("raft.driver.legacy_chunks", "io"),  # for BytesIO, which returns its content without a copy

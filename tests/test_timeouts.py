@@ -47,7 +47,7 @@ ORDERS = {
         "service.cluster_query.KEEPALIVE_INTERVAL_S < service.cluster_query.TIMEOUT_S"
     ),
     "a health report would expire before the next one": (
-        "service.activity.probes.INTERVAL_S < service.health_monitor.EXPIRY_S"
+        "timeouts.CLIENT_CHECK_INTERVAL_S < service.health_monitor.EXPIRY_S"
     ),
     "each pause between heartbeats would count as a suspension": (
         "feeds.tracking.redirects.HEARTBEAT_S + server.cron.INTERVAL_S"

@@ -125,19 +125,20 @@ class MasterAdvertiser:
     def due_master(self) -> MemberId | None:
         """Return this node's id if it leads and should be advertised now. Called periodically."""
         service = self._service
+        if (advertised := service.routing.master) == service.node.identity.member_id:
+            self._missing_since_s = None
+            return None
         status = service.node.status()
         if not (service.serves_as_secondary and status.role is Role.LEADER and status.is_serving):
             self._missing_since_s = None
-            return None
-        me, advertised = status.identity.member_id, service.routing.master
-        if advertised == me:
             return None
         master = _find_member(status, advertised)
         is_fit = not (status.is_disk_slow or status.is_disk_stuck)
         is_sick = master is not None and (
             master.is_slow or master.has_bad_disk or master.snapshot is not None
         )
-        return me if self._is_gone(master) or (is_sick and is_fit) else None
+        is_due = self._is_gone(master) or (is_sick and is_fit)
+        return status.identity.member_id if is_due else None
 
     def _is_gone(self, advertised: MemberStatus | None) -> bool:
         if advertised is None or not advertised.member.voter:

@@ -10,6 +10,7 @@ also ends with a new term, or after PUBLISHED_WAIT_S.
 
 from __future__ import annotations
 
+import math
 import threading
 from collections.abc import Callable
 from typing import Final, NamedTuple
@@ -18,7 +19,7 @@ from kvstore.scripts.forward_encoding import PUBLISHED_MESSAGE
 from kvstore.state.entry_payload import encode_argvs
 from kvstore.version import PUBLISHED_LEVEL
 from raft.node import RaftNode
-from raft.util.clock import Clock
+from raft.transport.event_loop import EventLoop
 
 PUBLISHED_WAIT_S: Final = 2.0
 
@@ -40,8 +41,9 @@ class _HeldReply(NamedTuple):
 class PublishBarrier:
     """The replies that wait for their scripts' messages. Any thread."""
 
-    def __init__(self, clock: Clock) -> None:
-        self._clock = clock
+    def __init__(self, loop: EventLoop) -> None:
+        self._clock = loop.clock
+        self._expiry = loop.call_at(math.inf, self.release)
         self._lock = threading.Lock()  # guards the fields below
         self._published_index = 0
         self._held: list[_HeldReply] = []
@@ -64,6 +66,7 @@ class PublishBarrier:
             self._held = [
                 each for each in held if each.entry_index > published and each.until_s > now_s
             ]
+            self._expiry.reschedule(self._held[0].until_s if self._held else math.inf)
         for each in held:
             if each.entry_index <= published or each.until_s <= now_s:
                 each.send()

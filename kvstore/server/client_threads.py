@@ -8,6 +8,7 @@ a ``Pacer``.
 from __future__ import annotations
 
 import logging
+import math
 import threading
 from collections import deque
 from collections.abc import Callable
@@ -15,8 +16,8 @@ from queue import SimpleQueue
 from typing import Final
 
 from kvstore.node.thread_starter import ThreadStarter
+from raft.transport.event_loop import EventLoop
 from raft.transport.pacer import Pacer
-from raft.util.clock import Clock
 
 log = logging.getLogger(__name__)
 
@@ -66,8 +67,9 @@ class ClientThread:
 class ClientThreadPool:
     """Hands out client threads, and keeps released ones briefly. Any thread."""
 
-    def __init__(self, clock: Clock) -> None:
-        self._clock = clock
+    def __init__(self, loop: EventLoop, exits: Pacer) -> None:
+        self._clock, self._exits = loop.clock, exits
+        self._expiry = loop.call_at(math.inf, self._stop_idle_threads)
         self.starter = ThreadStarter()
         self._lock = threading.Lock()  # guards the next two
         self._idle: deque[tuple[float, ClientThread]] = deque()  # since when; the latest last
@@ -97,12 +99,16 @@ class ClientThreadPool:
                 released.stop()
             else:
                 self._idle.append((self._clock.now_s(), released))
+                if self._expiry.when_s == math.inf:
+                    self._expiry.reschedule(self._idle[0][0] + IDLE_S_MAX)
 
-    def cron(self, pacer: Pacer) -> None:
-        """Stop the threads that have been idle for IDLE_S_MAX. Called periodically."""
+    def _stop_idle_threads(self) -> None:
+        """Stop the threads that have been idle for IDLE_S_MAX."""
         with self._lock:
             while self._idle and self._idle[0][0] + IDLE_S_MAX <= self._clock.now_s():
-                pacer.call(self._idle.popleft()[1].stop)
+                self._exits.call(self._idle.popleft()[1].stop)
+            if self._idle:
+                self._expiry.reschedule(self._idle[0][0] + IDLE_S_MAX)
 
     def close(self) -> None:
         """Stop the idle threads now, and the others when they are released."""

@@ -20,6 +20,7 @@ from typing import Final
 
 from kvstore.errors import ProtocolError
 from kvstore.node.thread_limit import TaskLimit
+from kvstore.server.accept_loop import AcceptLoopServer
 from kvstore.service.client import Client
 from kvstore.settings.fd_limit import is_reserved_fd
 from raft.transport.sockets import LISTEN_BACKLOG, bind, plain_host, shutdown_socket
@@ -92,7 +93,7 @@ class ConnectionSlot:
         self.sock.close()
 
 
-class LimitedTCPServer(socketserver.ThreadingTCPServer):
+class LimitedTCPServer(AcceptLoopServer, socketserver.ThreadingTCPServer):
     """A TCP server with a connection limit. It binds on creation, so a port in use fails early."""
 
     daemon_threads = True
@@ -102,10 +103,7 @@ class LimitedTCPServer(socketserver.ThreadingTCPServer):
     def __init__(self, host: str, port: int, clock: Clock) -> None:
         """Bind the address. Raises AddressError."""
         self.clock = clock
-        bound = bind(host, port)
-        super().__init__((host, port), socketserver.BaseRequestHandler, bind_and_activate=False)
-        self.socket.close()  # socketserver's own socket is IPv4 only
-        self.socket = bound
+        super().__init__(bind(host, port), (host, port))
         self._task_limit = TaskLimit(clock=clock)
         # Guards the following fields, and is notified when a slot is freed.
         self._slot_freed = threading.Condition()

@@ -1,5 +1,8 @@
 """The server's periodic tasks, like Redis' ``serverCron``. They run on the thread ``server-cron``.
 
+They run ten times a second, but only once a second while the node is idle (``raft/driver/idleness.py``)
+and no task has anything to watch. What merely waits for a deadline is a timer of the event loop instead.
+
 A task must not block. Tasks that use the disk are in ``kvstore/node/watchdog.py``, and Raft's own are in
 ``raft/driver/cron.py``.
 """
@@ -12,6 +15,7 @@ from typing import Final
 
 from kvstore.handlers.discovery_commands import SwitchMasterNotifier
 from kvstore.health.codes import Code
+from kvstore.listen_queues import ListenQueues
 from kvstore.protocol.arguments import printable
 from kvstore.server.connection import Connection
 from kvstore.server.connection_states import ConnectionState
@@ -21,27 +25,26 @@ from kvstore.service.health_report import check_health
 from kvstore.service.saturation import SaturationMonitor, Work
 from kvstore.service.service import Service
 from kvstore.timeouts import CLIENT_CHECK_INTERVAL_S
-from raft.status import NodeStatus
 from raft.util.fatal import FatalErrorGuard
 
 INTERVAL_S: Final = 0.1
 
 
 class ServerCron:
-    """Runs the periodic tasks ten times a second."""
+    """Runs the periodic tasks."""
 
     def __init__(
         self,
         service: Service,
         connections: Callable[[], Iterable[Connection]],
         close_clients: Callable[[], None],
-        run_listener_tasks: Callable[[], None],
+        listen_queues: ListenQueues,
         handshakes: TlsHandshakes,
     ) -> None:
         self._service = service
         self._connections = connections
         self._close_clients = close_clients
-        self._run_listener_tasks = run_listener_tasks
+        self._listen_queues = listen_queues
         self._handshakes = handshakes
         self._switch_notifier = SwitchMasterNotifier(service)
         self._saturation = SaturationMonitor(
@@ -49,8 +52,12 @@ class ServerCron:
         )
         self._was_halted = False  # at the last tick
         self._had_primary_s = service.clock.now_s()  # when this node last had one
-        self._idle_checked_s = 0.0  # when idle clients were last checked
-        self._checked_status: NodeStatus | None = None  # each second brings a new one
+        self._checks_due_s = (
+            service.clock.now_s() + CLIENT_CHECK_INTERVAL_S
+        )  # of clients and health
+        self._received = service.statistics.traffic.received.totals()  # before the last sleep
+        self._resumed = threading.Event()  # ends the long sleep of an idle node
+        service.node.internal.call_when_idleness_ends(self._resumed.set)
         self._stopped = threading.Event()
         self._thread: threading.Thread | None = None
 
@@ -63,13 +70,29 @@ class ServerCron:
     def stop(self) -> None:
         """Stop the thread, and wait for the tick in progress."""
         self._stopped.set()
+        self._resumed.set()
         if self._thread is not None:
             self._thread.join()
         self._service.machine.background.share = 1.0  # the last save has no clients to yield to
 
     def _run(self) -> None:
-        while not self._stopped.wait(INTERVAL_S):
+        while True:
+            self._sleep()
+            if self._stopped.is_set():
+                return
             self.tick()
+
+    def _sleep(self) -> None:
+        service = self._service
+        self._resumed.clear()  # first, so that no end of what is checked below is missed
+        # Raft does not see all requests: not PUBLISH, for example, or one that is still arriving.
+        before, self._received = self._received, service.statistics.traffic.received.totals()
+        is_idle = service.node.internal.is_idle and before == self._received
+        if not is_idle or service.needs_cron or self._listen_queues.needs_cron:
+            self._stopped.wait(INTERVAL_S)
+        elif not self._stopped.is_set():
+            self._resumed.wait(max(INTERVAL_S, self._checks_due_s - service.clock.now_s()))
+            self._had_primary_s = service.clock.now_s()  # its loss ends the idleness
 
     def tick(self) -> None:
         """Run every task once."""
@@ -80,14 +103,15 @@ class ServerCron:
             self._close_clients()  # another node can answer them
         self._was_halted = is_halted
         self._disconnect_clients_if_cut_off()
-        self._close_idle_clients()
-        self._run_listener_tasks()
+        self._listen_queues.cron(service.clock.now_s())
         service.cron()
         self._switch_notifier.cron()
         service.health.set_alarm(Code.SATURATED, self._saturation.cron())
-        status = service.statistics.recent.probes.status
-        if status is not None and status is not self._checked_status:
-            self._checked_status = status
+        if (now_s := service.clock.now_s()) >= self._checks_due_s:
+            self._checks_due_s = now_s + CLIENT_CHECK_INTERVAL_S
+            self._close_idle_clients()
+            status = service.node.status()
+            service.statistics.recent.probes.read_links_and_cpu(status)
             check_health(service, status)
 
     def _current_work(self) -> Iterator[Work]:
@@ -111,9 +135,6 @@ class ServerCron:
 
     def _close_idle_clients(self) -> None:
         limit_s, now_s = self._service.settings.idle_s_max, self._service.clock.now_s()
-        if now_s < self._idle_checked_s + CLIENT_CHECK_INTERVAL_S:
-            return
-        self._idle_checked_s = now_s
         self._handshakes.disconnect_overdue(now_s)
         for connection in self._connections():
             idle_s = now_s - connection.client.last_request.at_s

@@ -6,19 +6,17 @@ Each has a thread ``accept-extra``. Its clients share the connection slots of th
 from __future__ import annotations
 
 import socket
-import socketserver
 from collections.abc import Callable
 
+from kvstore.server.accept_loop import AcceptLoopServer
 from kvstore.server.connection_limit import LimitedTCPServer
 
 
-class ExtraListener(socketserver.TCPServer):
+class ExtraListener(AcceptLoopServer):
     """Accepts clients on a socket that listens already. Those that connect early wait in the backlog."""
 
     def __init__(self, listening: socket.socket, port: LimitedTCPServer) -> None:
-        super().__init__(("", 0), socketserver.BaseRequestHandler, bind_and_activate=False)
-        self.socket.close()
-        self.socket = listening
+        super().__init__(listening)
         self._port = port
         self.between_accepts: Callable[[], None] = lambda: None
 

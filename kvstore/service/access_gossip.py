@@ -41,6 +41,11 @@ class KeyAccessGossip:
         self._gaps: Mapping[MemberId, int] = {}  # the node's counts of possible message losses
         self._to_resend: Iterator[int] | None = None  # fingerprints; None: nothing to resend
 
+    @property
+    def is_resending(self) -> bool:
+        """Whether a peer has yet to get a part of what it may have missed."""
+        return self._to_resend is not None
+
     def cron(self) -> None:
         """Broadcast new key accesses. Called several times a second, by one thread."""
         key_access, store, clock = (

@@ -20,6 +20,7 @@ from base64 import b64decode, b64encode
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final, NamedTuple
 
 from kvstore.errors import BadRequestError, ChangesGoneError
@@ -78,7 +79,6 @@ class _Stop:
     """What this node knows of one planned stop."""
 
     backlog: MessageBacklog
-    until_s: float
     # By member, the log index in its marker. Its backlog has the events after that.
     markers: dict[MemberId, int] = field(default_factory=dict)
 
@@ -108,12 +108,10 @@ class SubscriberHandover:
     def is_recording(self) -> bool:
         return bool(self._stops)
 
-    def cron(self) -> None:
-        """Drop the backlogs that nobody will ask for."""
-        if self._stops:
-            with self._lock:
-                now_s = self._node.clock.now_s()
-                self._stops = {key: s for key, s in self._stops.items() if s.until_s > now_s}
+    def _forget(self, stop_id: bytes) -> None:
+        """Drop a backlog that nobody will ask for any more."""
+        with self._lock:
+            del self._stops[stop_id]
 
     # ---- Messages ----
 
@@ -158,7 +156,8 @@ class SubscriberHandover:
             index = max(self._started_index, self._machine.notified_index)
             backlog = MessageBacklog(self.bytes_max, index)
             backlog.mark(self._source, count)
-            stop = self._stops[stop_id] = _Stop(backlog, node.clock.now_s() + BACKLOG_S)
+            stop = self._stops[stop_id] = _Stop(backlog)
+            node.loop.call_at(node.clock.now_s() + BACKLOG_S, partial(self._forget, stop_id))
             sender = node.identity.member_id.encode(), self._source
             args = MARKER_MESSAGE, stop_id, *sender, b"%d" % count, b"%d" % index
             node.peers.broadcast(encode_payload(0, args), level=STOPPING_LEVEL)

@@ -121,6 +121,7 @@ class Proposer:
         self._memory = memory
         self._pause = pause
         self._statistics = statistics
+        node.internal.pause_cron_if(self._may_pause_cron)
         # The term and the store's count of TTLs, when the last batch of cron work was built.
         self._ttls_seen = (-1, 0)
         self._confirmed = (-1, 0.0)  # the term of the last ``try_catch_up``, and when it began
@@ -389,6 +390,12 @@ class Proposer:
                 return
             with self._machine.lock:
                 has_more = self._machine.store.has_expired_keys(began_ms) or self._memory.may_evict
+
+    def _may_pause_cron(self, pause_s: float) -> bool:
+        """Whether no key has to expire or be evicted within this time, unless there is a write."""
+        until_ms = self._node.cluster_clock.now_ms() + round(1000 * pause_s)
+        with self._machine.lock:
+            return not (self._machine.store.has_expired_keys(until_ms) or self._memory.may_evict)
 
     @property
     def _client_activity(self) -> tuple[int, int]:

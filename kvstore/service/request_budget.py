@@ -25,7 +25,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from kvstore.protocol.replies import ChunkedBytes
-from raft.util.clock import Clock
+from raft.transport.event_loop import EventLoop
 
 LEASE_S: Final = 1.0
 # A lease is extended by the time that it takes to receive and commit its bytes at this rate.
@@ -48,10 +48,10 @@ class _Reservation:
 class RequestBudget:
     """The bytes of requests in flight that all connections of a node share."""
 
-    def __init__(self, clock: Clock) -> None:
+    def __init__(self, loop: EventLoop) -> None:
         self.is_limited = False
         self.was_limited = False  # ever, so that somebody may hold a reservation
-        self._short, self._long, self.replies = Lane(clock), Lane(clock), Lane(clock)
+        self._short, self._long, self.replies = Lane(loop), Lane(loop), Lane(loop)
         self._lanes = self._short, self._long, self.replies
         self._unbuilt_reply_bytes = 0  # reserved for a reply whose size is not known yet
 
@@ -90,17 +90,13 @@ class RequestBudget:
         """End ``owner``'s reservations, if it has any."""
         self.on_idle(owner, keeps=False)
 
-    def cron(self) -> None:
-        """End the reservations whose lease has expired. Called several times a second."""
-        for lane in self._lanes:
-            lane.expire_leases()
-
 
 class Lane:
     """Reservations that share one limit, and the connections that wait for it."""
 
-    def __init__(self, clock: Clock) -> None:
-        self._clock = clock
+    def __init__(self, loop: EventLoop) -> None:
+        self._clock = loop.clock
+        self._expiry = loop.call_at(math.inf, self._expire_leases)  # no lease ends before it
         # Guards the fields below. Held for memory work only.
         self._lock = threading.Lock()
         self._bytes_max = 0
@@ -164,7 +160,7 @@ class Lane:
         """Let ``owner``'s lease expire within LEASE_S, however large, unless it reserves more."""
         with self._lock:
             if (held := self._holders.get(owner)) is not None:
-                held.expires_s = min(held.expires_s, self._clock.now_s() + LEASE_S)
+                self._lease_locked(held, min(held.expires_s, self._clock.now_s() + LEASE_S))
 
     def release(self, owner: Hashable) -> None:
         """End ``owner``'s reservation, if it has one."""
@@ -173,15 +169,22 @@ class Lane:
                 self._reserved_bytes -= held.size_bytes
                 self._grant_locked()
 
-    def expire_leases(self) -> None:
+    def _expire_leases(self) -> None:
         """End the reservations whose lease has expired."""
         with self._lock:
             now_s = self._clock.now_s()
             for owner in [each for each, held in self._holders.items() if held.expires_s <= now_s]:
                 self._reserved_bytes -= self._holders.pop(owner).size_bytes
             self._grant_locked()
+            ends_s = (held.expires_s for held in self._holders.values())
+            self._expiry.reschedule(min(ends_s, default=math.inf))
 
     # ---- Caller holds the lock ----
+
+    def _lease_locked(self, held: _Reservation, until_s: float) -> None:
+        held.expires_s = until_s
+        if until_s < self._expiry.when_s:
+            self._expiry.reschedule(until_s)
 
     def _fits_locked(self, held: _Reservation | None, size_bytes: int) -> bool:
         is_oldest = next(iter(self._holders.values()), None) is held
@@ -191,7 +194,7 @@ class Lane:
         held.size_bytes += size_bytes
         self._reserved_bytes += size_bytes
         lease_s = min(LEASE_S + held.size_bytes / SLOW_BYTES_PER_S, LEASE_S_MAX)
-        held.expires_s = held.began_s + lease_s
+        self._lease_locked(held, held.began_s + lease_s)
 
     def _grant_locked(self) -> None:
         """Wake the waiting connections whose bytes fit now, oldest first."""

@@ -22,6 +22,7 @@ from kvstore.protocol.arguments import printable
 from kvstore.protocol.replies import Argv
 from kvstore.service.activity.recent import RecentActivity
 from raft.node import RaftNode
+from raft.transport.event_loop import EventLoop
 from raft.util.clock import Clock
 from raft.util.histogram import LatencyHistogram
 
@@ -42,19 +43,18 @@ class Sample(NamedTuple):
 class SampleHistory:
     """Takes a sample every INTERVAL_S."""
 
-    def __init__(self, reads: LatencyHistogram, writes: LatencyHistogram, clock: Clock) -> None:
-        self._clock = clock
+    def __init__(self, reads: LatencyHistogram, writes: LatencyHistogram, loop: EventLoop) -> None:
+        self._loop, self._clock = loop, loop.clock
         self.samples: deque[Sample] = deque(maxlen=SAMPLES_MAX)  # the newest last
         self._timers = (reads, writes)
         self._before = tuple(list(timer.counts) for timer in self._timers)
         self._due_s = self._clock.now_s() + INTERVAL_S
+        loop.call_at(self._due_s, self._take_sample)
 
-    def cron(self) -> None:
-        """Take a sample if one is due. Called periodically by one thread."""
+    def _take_sample(self) -> None:
         late_s = self._clock.now_s() - self._due_s
-        if late_s < 0:
-            return
         self._due_s += INTERVAL_S + late_s
+        self._loop.call_at(self._due_s, self._take_sample)
         rates, longest = [], []
         now = tuple(list(timer.counts) for timer in self._timers)
         for counts, before in zip(now, self._before, strict=True):
@@ -99,6 +99,7 @@ log = logging.getLogger(__name__)
 # Scripts can invent any number of error codes. Beyond this many, new ones count as ERR.
 ERROR_COUNTS_MAX: Final = 1000
 SLOW_WRITE_S: Final = 1.0  # slower writes are logged, at most once per this interval
+RATE_WINDOW_S: Final = 1.7  # as long as the samples of a rate reach back at a busy node
 SPIKES_MAX: Final = 160  # latency spikes kept, as in Redis
 
 
@@ -156,6 +157,8 @@ class RateMeter:
         samples = self._samples.copy()  # another thread may reset them
         if len(samples) < 2:
             return 0
+        while len(samples) > 2 and samples[0][0] < samples[-1][0] - RATE_WINDOW_S:
+            samples.popleft()  # an idle node takes fewer samples
         (first_s, first), (last_s, last) = samples[0], samples[-1]
         return max(0, round((last - first) / (last_s - first_s)))
 
@@ -215,7 +218,7 @@ class Statistics:
         self.reads = LatencyTracker()
         self.writes = LatencyTracker()
         self.scripts = LatencyHistogram()  # including all waiting
-        self.history = SampleHistory(self.reads, self.writes, clock)
+        self.history = SampleHistory(self.reads, self.writes, node.loop)
         self.memory_peak_bytes = 0
         self.memory_excess = OverLimitTimer(clock)
         self.memory_full_s = -math.inf  # when it last had an excess
@@ -238,15 +241,14 @@ class Statistics:
         self.reads.spike_s = self.writes.spike_s = spike_s
 
     def sample(self, memory_bytes: int, *, has_excess: bool = False) -> None:
-        """Sample the rates and memory usage. Called several times a second."""
+        """Sample the rates and memory usage. The cron calls it."""
         self.commands_rate.sample(self.commands_count)
         self.received_rate.sample(self.traffic.received.totals()[0])
         self.sent_rate.sample(self.traffic.sent.totals()[0])
         self.memory_excess.sample(is_over_limit=has_excess)
         if has_excess:
             self.memory_full_s = self._clock.now_s()
-        self.history.cron()
-        self.recent.cron()
+        self.recent.probes.read_sync()
         self.memory_peak_bytes = max(self.memory_peak_bytes, memory_bytes)
 
     def record_refusal(self) -> None:

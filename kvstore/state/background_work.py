@@ -63,6 +63,11 @@ class Compactions:
         finally:
             self._is_running = False
 
+    @property
+    def needs_cron(self) -> bool:
+        """Whether the notice has to be repeated."""
+        return self._is_running
+
     def cron(self) -> None:
         if self._is_running:
             self.notify_others()

@@ -71,16 +71,21 @@ class DataDisk:
         """Measure the disk now, as far as the state file may use it (``ulimit -f``). Raises OSError."""
         disk = self._measure_for_files()
         allowed_bytes = max(0, file_size_rlimit() - disk.state_bytes)
-        free_bytes = min(disk.free_bytes, allowed_bytes)
-        archive_bytes = min(disk.archive_bytes, allowed_bytes - free_bytes)
-        self.last = disk = disk._replace(free_bytes=free_bytes, archive_bytes=archive_bytes)
-        self.is_tight = disk.is_tight
+        if allowed_bytes < disk.free_bytes + disk.archive_bytes:
+            free_bytes = min(disk.free_bytes, allowed_bytes)
+            disk = disk._replace(free_bytes=free_bytes, archive_bytes=allowed_bytes - free_bytes)
+        self.last, self.is_tight = disk, disk.is_tight
         return disk
 
     def _measure_for_files(self) -> Disk:
-        disk = Disk(bytes_total(self.directory), bytes_free(self.directory), *self.measure_log())
-        disk = disk._replace(unsaved_bytes=self.count_unsaved(), granted_bytes=self._granted_bytes)
-        return self._measure_state(disk._replace(archive_bytes=self._archive_bytes))
+        sizes = bytes_total(self.directory), bytes_free(self.directory), *self.measure_log()
+        disk = Disk(
+            *sizes,
+            unsaved_bytes=self.count_unsaved(),
+            granted_bytes=self._granted_bytes,
+            archive_bytes=self._archive_bytes,
+        )
+        return self._measure_state(disk)
 
     def measure_archive(self) -> int:
         """Return the size of the archive, which later measurements include. Raises OSError."""

@@ -4,6 +4,7 @@ Ten times a second the primary checks for expired keys, data beyond --max-memory
 level that all members have reached, members without a node number, and a new master to advertise to
 Redis' clients. If there is more to delete than one batch allows, it checks again as soon as that is
 applied, unless clients are active. The log of a new cluster begins with such entries too.
+An idle primary skips the checks until a key is about to expire (``raft/driver/idleness.py``).
 """
 
 from __future__ import annotations

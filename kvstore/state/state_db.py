@@ -79,6 +79,7 @@ class StateDb:
         self.cache_bytes = cache_bytes  # a new value counts from the next save on
         self.used_bytes = 0  # of the file, without the pages that are free
         self._compacted_bytes = 0  # the same without the changes
+        self._wal_path = _wal_of(self._path)
         self.disk = DataDisk(directory, self._add_to_measurement)
         self.compactions = Compactions(REAL_CLOCK)  # a node sets its own
         self._synchronous = f"PRAGMA synchronous = {'NORMAL' if fsync else 'OFF'}"
@@ -127,7 +128,7 @@ class StateDb:
 
     def _wal_bytes(self) -> int:
         try:
-            return _wal_of(self._path).stat().st_size
+            return self._wal_path.stat().st_size
         except FileNotFoundError:
             return 0
 
@@ -268,7 +269,7 @@ class StateDb:
         self._connection.close()
         self._is_open = False
         try:
-            _wal_of(self._path).unlink(missing_ok=True)
+            self._wal_path.unlink(missing_ok=True)
             snapshots.failpoint("install-closed")
             with freed_in_steps(self._path):
                 os.replace(path, self._path)
@@ -452,7 +453,7 @@ class StateDb:
 
     def _create(self) -> None:
         """Save the state before the first entry."""
-        wal = _wal_of(self._path)
+        wal = self._wal_path
         if wal.exists() and wal.stat().st_size > 0:
             # sqlite would take it for the -wal of the new file.
             raise StateDbError(self._path, f"it is missing, though there is {wal.name}")

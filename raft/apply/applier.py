@@ -75,7 +75,7 @@ class Applier:
         # it.
         self._work_available = threading.Condition(lock)
         self._handed_over = threading.Condition(lock)
-        # Owned by raft-applier: see ``run``.
+        # See ``run``.
         self._cron: Callable[[], float] = lambda: math.inf
         self._next_cron_s = math.inf
 
@@ -151,6 +151,8 @@ class Applier:
                 self._handed_over.notify()
             else:
                 self._is_taken = False
+                if self._stopping:
+                    self._work_available.notify()
             self._sync_clock_locked()
             if entries:
                 if (
@@ -175,6 +177,11 @@ class Applier:
         self.halt_reason = why
         self._on_halt(why)
 
+    def wake_cron_locked(self) -> None:
+        """Have raft-applier call the cron now, or again after the call in progress."""
+        self._next_cron_s = 0.0
+        self._work_available.notify()
+
     def stop_locked(self) -> None:
         """Stop applying, and make ``run`` return."""
         self._stopping = True
@@ -184,6 +191,7 @@ class Applier:
         """Block all further use of the state machine: a thread has failed, perhaps inside it."""
         self.is_aborted = True
         self._handed_over.notify_all()
+        self._work_available.notify_all()
 
     # ---- Exclusive access to the state machine, to save or to replace its state ------------------
 
@@ -227,8 +235,7 @@ class Applier:
         Also calls ``cron`` periodically, which returns the seconds until it is due again.
         """
         self._cron, self._next_cron_s = cron, 0.0
-        # Another thread may still leave an unfinished entry to this one.
-        while not (self.is_aborted or (self._stopping and not self._is_taken)):
+        while not self._is_done:
             if self._unfinished:
                 self._apply(self._unfinished)
                 continue
@@ -242,13 +249,18 @@ class Applier:
                     self._is_taken = True
                 else:
                     self._is_slow = False
-                    if not self._unfinished:
+                    if not (self._unfinished or self._is_done):
                         self._work_available.wait(max(0.0, self._next_cron_s - self._clock.now_s()))
             if on_disk:
                 entries = self._disk.read(first, last, APPEND_BYTES_MAX)
                 self._machine.throttle(entries)
                 self._apply(entries)
             self._run_cron_if_due()
+
+    @property
+    def _is_done(self) -> bool:
+        # A thread that owns the state machine may still leave an unfinished entry to this one.
+        return self.is_aborted or (self._stopping and not self._is_taken)
 
     def _await_overdue_save(self) -> None:
         """Wait for a save that holds up entries. It can begin only while nobody owns the machine."""
@@ -259,5 +271,7 @@ class Applier:
 
     def _run_cron_if_due(self) -> None:
         if self._clock.now_s() >= self._next_cron_s:
+            self._next_cron_s = math.inf
             wait_s = self._cron()
-            self._next_cron_s = self._clock.now_s() + wait_s
+            with self._lock:
+                self._next_cron_s = min(self._next_cron_s, self._clock.now_s() + wait_s)

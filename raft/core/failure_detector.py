@@ -212,6 +212,14 @@ class FailureDetector:
         return max(self._active_ticks, self._joined_ticks) > 0
 
     @property
+    def is_quiet(self) -> bool:
+        """Whether it counts ticks for nothing: no ping is due, awaited, or to be repeated."""
+        is_needed = self.is_active or self.is_asked or any(self._sent_view)
+        if is_needed or self._ticks_since_ping < ASKED_TICKS:
+            return False
+        return not any(peer.is_awaited for peer in self.peers.values())
+
+    @property
     def _pinged(self) -> list[MemberId]:
         me, old = self._core.member_id, self.local.old_peers
         return [each for each in self._core.membership.voters if each != me and each not in old]

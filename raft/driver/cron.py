@@ -1,6 +1,7 @@
 """Proposes periodic commands, such as expiry, and compares the nodes' state hashes.
 
-Both tasks run ten times a second on the thread ``raft-applier``.
+Both tasks run ten times a second on the thread ``raft-applier``. An idle follower runs them when
+the leader requests its hash. An idle leader pauses them too, if its application allows that.
 
 The leader proposes the state machine's own commands, such as expiring keys. There may be many, so
 they come in batches. The next batch is built once the previous one is applied: so batches stay
@@ -26,8 +27,9 @@ from raft.driver.driver import Driver
 log = logging.getLogger(__name__)
 
 INTERVAL_S: Final = 0.1
+IDLE_INTERVAL_S: Final = 3.0  # at most
 BATCH_POLL_INTERVAL_S: Final = 0.005  # between checks whether a batch has been applied
-# A follower lags if its reply to a hash check takes longer. It needs up to INTERVAL_S when idle.
+# A follower lags if its reply to a hash check takes longer. It needs up to INTERVAL_S if it must apply first.
 PROMPT_REPLY_S: Final = 0.4
 
 
@@ -52,7 +54,17 @@ class Cron:
         if not self._has_batch_in_flight():
             self._propose_batch()
         self._run_hash_check()
-        return INTERVAL_S if self._batches is None else BATCH_POLL_INTERVAL_S
+        if self._batches is not None:
+            return BATCH_POLL_INTERVAL_S
+        return self._idle_pause_s() if self._driver.idleness.is_idle else INTERVAL_S
+
+    def _idle_pause_s(self) -> float:
+        if self._core.role is not Role.LEADER:
+            return IDLE_INTERVAL_S
+        due_s = min(self._next_hash_check_s, self._replies_due_s)
+        pause_s = min(due_s - self._driver.clock.now_s(), IDLE_INTERVAL_S)
+        may_pause = pause_s > INTERVAL_S and self._driver.idleness.may_pause_cron(pause_s)
+        return pause_s if may_pause else INTERVAL_S
 
     def _has_batch_in_flight(self) -> bool:
         """Whether a batch is proposed but not applied. After losing leadership, it may be lost."""
@@ -85,7 +97,8 @@ class Cron:
         # In this order: if the requested index was applied by then, its hash is known.
         request, applied_index = hash_check.request, driver.applied_index
         hash_there = driver.machine.hash_at(request.applied_index) if request else None
-        hash_here = driver.machine.hash_at(applied_index)
+        is_due = self._core.role is Role.LEADER and driver.clock.now_s() >= self._next_hash_check_s
+        hash_here = driver.machine.hash_at(applied_index) if is_due else None
         with driver.lock:
             reports: list[HashReport] = []
             now_s = driver.clock.now_s()
@@ -95,13 +108,14 @@ class Cron:
             if self._core.role is not Role.LEADER:
                 if request is hash_check.request:
                     reports = hash_check.answer(applied_index, hash_there)
-            elif hash_here is not None and now_s >= self._next_hash_check_s:
+            elif hash_here is not None:
                 self._next_hash_check_s = now_s + driver.config.heartbeat_interval_s
                 self._replies_due_s = min(now_s + PROMPT_REPLY_S, self._next_hash_check_s)
                 reports = hash_check.start_check(
                     self._core.term, driver.links, applied_index, hash_here
                 )
             driver.links.put(reports)
-        if reports:
-            driver.loop.wake()
+            links = driver.links.take_links_with_messages() if reports else ()
+        for link in links:
+            link.send()
         driver.halt_file.update()

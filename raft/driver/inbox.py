@@ -158,7 +158,14 @@ class Inbox:
             case HashReport():
                 self._on_hash_report_locked(message)
             case ClockReport():
-                self._driver.cluster_clock.on_report(message)
+                self._on_clock_report_locked(message)
+
+    def _on_clock_report_locked(self, report: ClockReport) -> None:
+        clock, voters = self._driver.cluster_clock, self._core.membership.voters
+        clock.on_report(report)
+        leads = self._core.role is Role.LEADER
+        if leads and clock.due_offset_ms(voters, clock.agreed_offset_ms) is not None:
+            self._driver.applier.wake_cron_locked()  # the application may propose that offset
 
     def _subscribe_older_follower_locked(self, request: Proposal | ReadIndexRequest) -> None:
         """Take a request for a subscription, if its sender's version can't send one."""
@@ -187,6 +194,8 @@ class Inbox:
         was_well, known = not hash_check.halt_reason, hash_check.mismatch
         leads = core.role is Role.LEADER
         self._links.put(hash_check.on_report(report, core.membership, leads=leads))
+        if not leads:
+            self._driver.applier.wake_cron_locked()  # which answers
         if hash_check.halt_reason and was_well:
             callbacks.append(self._driver.halt_file.update)  # before any client hears of it
             core.step_down_permanently()

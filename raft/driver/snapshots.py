@@ -447,11 +447,11 @@ class Snapshotter:
     def _is_save_due(self) -> bool:
         if self._machine.wants_save_retry if self.alarm else self._machine.wants_save:
             return True
-        log_bytes = self._save_share * self._affordable_log_bytes() / 2
-        # Chunks would only move from the log into the state, and be gone soon after.
-        log_bytes += sum(self._machine.parts.progress().values())
-        if self._disk.size_bytes - self._saved_log_bytes > log_bytes:
-            return True
+        if (growth_bytes := self._disk.size_bytes - self._saved_log_bytes) > 0:
+            log_bytes = self._save_share * self._affordable_log_bytes() / 2
+            # Chunks would only move from the log into the state, and be gone soon after.
+            if growth_bytes > log_bytes + sum(self._machine.parts.progress().values()):
+                return True
         interval_s = self._save_share * SAVE_INTERVAL_S
         if self._host.is_disk_almost_full:
             interval_s = RETRY_S if self.alarm else FULL_DISK_SAVE_INTERVAL_S

@@ -11,12 +11,14 @@ from __future__ import annotations
 
 import logging
 from functools import partial
+from operator import attrgetter
 from typing import Final
 
 from raft.core.config import TICK_S
 from raft.core.failure_detector import PING_TICKS
 from raft.core.limits import STEP_S_MAX
 from raft.core.messages import DiskSpace
+from raft.core.peer_health import STALL_MS
 from raft.core.ready import Role
 from raft.driver.driver import Driver
 from raft.driver.health_probe import HealthProbe
@@ -26,6 +28,10 @@ log = logging.getLogger(__name__)
 
 # When idle, the core is ticked at least this many times per heartbeat interval.
 IDLE_TICKS_PER_HEARTBEAT: Final = 5
+# An idle node checks its health after this long, which the failure detector must not take for a stall.
+IDLE_MONITOR_S: Final = 0.35
+assert 1000 * (IDLE_MONITOR_S + PING_TICKS * TICK_S) < STALL_MS
+_is_up: Final = attrgetter("is_up")
 
 
 class Ticker:
@@ -40,6 +46,7 @@ class Ticker:
         self._idle_sleep_s = max(
             TICK_S, driver.config.heartbeat_interval_s / IDLE_TICKS_PER_HEARTBEAT
         )
+        self._next_monitor_s = 0.0  # if the node stays idle
         self._next_clock_s = 0.0  # when the next clock reports are due
         self._clock_is_wrong = False  # as was logged
 
@@ -55,6 +62,7 @@ class Ticker:
                 if self._core.leader_id != leader_id:
                     # The time that has passed counts for nothing that begins now.
                     last_s = driver.clock.now_s()
+                    self._update_idleness_locked(last_s)
             driver.loop.replace_thread_if_blocked()
             now_s = driver.clock.now_s()
             # A pause of the process (SIGSTOP, suspend) counts as one heartbeat interval at most:
@@ -62,11 +70,41 @@ class Ticker:
             ticks = min(int((now_s - last_s) / TICK_S), ticks_max)
             last_s = now_s if ticks == ticks_max else last_s + ticks * TICK_S
             if ticks:
-                with driver.core_lock:
-                    self._tick_locked(ticks, now_s)
-                    links = driver.links.take_links_with_messages()
-                for link in links:  # not left to the event loop, which may be in long work
-                    link.send()
+                self._tick(ticks, now_s)
+
+    def _tick(self, ticks: int, now_s: float) -> None:
+        driver = self._driver
+        with driver.lock:
+            self._tick_locked(ticks, now_s)
+            links = driver.links.take_links_with_messages()
+            needs_loop = self._needs_loop_locked()
+        if needs_loop:
+            driver.loop.wake()
+        for link in links:  # not left to the event loop, which may be in long work
+            link.send()
+
+    def _update_idleness_locked(self, now_s: float) -> None:
+        driver, tracker = self._driver, self._driver.tracker
+        has_work = (
+            driver.applied_index < self._core.log.last_index
+            or tracker.has_requests
+            or driver.long_work_count > 0
+            or not all(map(_is_up, driver.links.values()))
+            or tracker.commit_subscriber.is_wanted
+            or tracker.disk_space is not DiskSpace.PLENTY
+            or bool(driver.applier.halt_reason or driver.hash_check.halt_reason)
+        )
+        driver.idleness.update(now_s, has_work=has_work)
+
+    def _needs_loop_locked(self) -> bool:
+        """Whether a tick may have made work for the event loop. If idle, that is a heartbeat."""
+        driver, core = self._driver, self._core
+        if not driver.idleness.is_idle or driver.callbacks or core.has_ready:
+            return True
+        leadership = core.leadership
+        return core.role is Role.LEADER and any(
+            each.acked_round < leadership.round for each in leadership.progress.values()
+        )
 
     def _sleep_s_locked(self) -> float:
         """One tick during an election or a transfer, or while a read may have to ask again."""
@@ -81,20 +119,33 @@ class Ticker:
 
     def _tick_locked(self, ticks: int, now_s: float) -> None:
         driver, core = self._driver, self._core
-        core.check_invariants()
         # A follower whose own disk is slow has no reason to doubt its leader: the thread that
         # writes is the one that would read what the leader has sent.
         if core.role is Role.LEADER or not core.is_writing:
             for _ in range(ticks):
                 core.tick()
-        core.monitor(ticks, int(now_s * 1000), self._probe.measure_locked(now_s))
         if driver.lease.just_ended():
             driver.leader_changed.notify_all()
+        self._report_clock_locked(now_s)
+        self._update_idleness_locked(now_s)
+        if not (
+            driver.idleness.is_idle and core.detector.is_quiet and now_s < self._next_monitor_s
+        ):
+            self._next_monitor_s = now_s + IDLE_MONITOR_S
+            self._monitor_locked(ticks, now_s)
+        driver.after_change_locked()
+
+    def _monitor_locked(self, ticks: int, now_s: float) -> None:
+        """Check the peers, the disk and the requests. The ticks that an idle node skips time nothing."""
+        driver, core = self._driver, self._core
+        core.check_invariants()
+        core.monitor(ticks, int(now_s * 1000), self._probe.measure_locked(now_s))
+        if driver.machine.parts.progress():  # the tracker times a chunked write that has stalled
+            driver.idleness.note_activity()
         self._eligibility.tick_locked(ticks)
         driver.legacy_chunks.evict_expired(now_s)
         driver.after_change_locked()
         driver.tracker.tick(ticks, now_s)
-        self._report_clock_locked(now_s)
         # A removed member keeps its link until it has heard of that, and is gone.
         needed = {core.leader_id, *core.leadership.progress, *driver.links.connected}
         driver.callbacks.extend(driver.links.remove_unneeded(core.membership, needed))
@@ -105,7 +156,9 @@ class Ticker:
     def _report_clock_locked(self, now_s: float) -> None:
         """Send clock reports at the heartbeat interval, and when the wall clock was stepped."""
         driver, clock = self._driver, self._driver.cluster_clock
-        if now_s < self._next_clock_s and not clock.poll_wall_clock_jump():
+        if clock.poll_wall_clock_jump():
+            driver.idleness.note_activity()  # a leader's cron may have to propose a new offset
+        elif now_s < self._next_clock_s:
             return
         self._next_clock_s = now_s + driver.config.heartbeat_interval_s
         driver.send_clock_reports_locked(driver.links)

@@ -36,6 +36,11 @@ class CommitSubscriber:
         self._wanted_until_ticks = self._now_ticks + RENEWAL_TICKS
         return self._due_ticks <= self._now_ticks and not self._core.is_serving_leader
 
+    @property
+    def is_wanted(self) -> bool:
+        """Whether somebody has lately waited here for commits."""
+        return self._now_ticks < self._wanted_until_ticks
+
     def tick(self, ticks: int) -> None:
         """Advance the renewal timer."""
         self._now_ticks += ticks

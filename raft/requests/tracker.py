@@ -137,10 +137,15 @@ class RequestTracker:
         """Whether requests are refused because this follower's log has stalled. Needs no lock."""
         return self._config.refuse_when_stalled and self._core.is_log_stalled
 
+    @property
+    def has_requests(self) -> bool:
+        """Whether a request is pending, or has come since the last ``take_has_requests``."""
+        return self._has_had_requests or not self.is_empty
+
     def take_has_requests(self) -> bool:
-        """Whether a request is pending, or has come since the last call."""
-        has_requests, self._has_had_requests = self._has_had_requests, False
-        return has_requests or not self.is_empty
+        """Return ``has_requests``, and forget the requests that have ended."""
+        has_requests, self._has_had_requests = self.has_requests, False
+        return has_requests
 
     @property
     def leaderless_s(self) -> float:

@@ -212,7 +212,10 @@ def file_size_rlimit() -> int:
 
 def bytes_total(directory: Path) -> int:
     """The most that this process could ever keep in the directory, which need not exist yet."""
-    status = os.statvfs(_nearest_existing_dir(directory))
+    try:
+        status = os.statvfs(directory)
+    except OSError:
+        status = os.statvfs(_nearest_existing_dir(directory))
     # The limit of a file's size counts too, because a node may keep most of its data in one file.
     return min(status.f_blocks * status.f_frsize or _SIZELESS_BYTES, file_size_rlimit())
 

@@ -124,6 +124,7 @@ class ReplicationLog:
         OSError.
         """
         self._directory = directory
+        self._lock_path, self._identity_path = directory / "lock", directory / IDENTITY_NAME
         self._segment_bytes_max = segment_bytes_max
         self._keep_dropped = keep_dropped
         self.is_witness = is_witness
@@ -175,7 +176,7 @@ class ReplicationLog:
 
     def _lock_directory(self) -> int:
         """Lock the directory. The kernel releases the lock when this process exits, however it does."""
-        fd = os.open(self._directory / "lock", os.O_RDWR | os.O_CREAT, 0o600)
+        fd = os.open(self._lock_path, os.O_RDWR | os.O_CREAT, 0o600)
         try:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
             os.ftruncate(fd, 0)
@@ -190,7 +191,7 @@ class ReplicationLog:
         return fd
 
     def _load_identity(self) -> Identity | None:
-        path = self._directory / IDENTITY_NAME
+        path = self._identity_path
         try:
             data = path.read_bytes()
         except FileNotFoundError:
@@ -348,7 +349,7 @@ class ReplicationLog:
         """Make the identity durable. A crash leaves the old one or the new one."""
         known = self.identity
         assert known is None or known.member_id == identity.member_id, "a directory has one member"
-        path = self._directory / IDENTITY_NAME
+        path = self._identity_path
         temporary = path.with_suffix(".json.tmp")
         data = encode_identity(identity_fields(identity, is_witness=self.is_witness))
 
@@ -440,11 +441,10 @@ class ReplicationLog:
         """
         if not self._directory.exists():
             return self._directory
-        if self._lock_fd >= 0 and is_gone(self._directory / "lock", os.fstat(self._lock_fd)):
-            return self._directory / "lock"
-        identity = self._directory / IDENTITY_NAME
-        if self.identity is not None and not identity.exists():
-            return identity
+        if self._lock_fd >= 0 and is_gone(self._lock_path, os.fstat(self._lock_fd)):
+            return self._lock_path
+        if self.identity is not None and not self._identity_path.exists():
+            return self._identity_path
         for sequence, segment in list(self._segments.items()):
             gone = is_gone(segment.path, os.fstat(segment.fd))
             # The log itself takes a segment out of _segments before it deletes the file.

@@ -39,7 +39,7 @@ from raft.util.libc import IS_LINUX, write_without_blocking
 log = logging.getLogger(__name__)
 
 EVENTS_MAX: Final = 256  # handled in one iteration, besides the peers' sockets
-_WAKEUP_BYTES: Final = (1).to_bytes(8, sys.byteorder)  # what an eventfd takes
+WAKEUP_BYTES: Final = (1).to_bytes(8, sys.byteorder)  # what an eventfd takes
 SLEEP_S_MAX: Final = 86_400.0  # epoll takes no timeout of a month
 _is_due: Final = attrgetter("is_due")
 
@@ -118,7 +118,7 @@ class EventLoop:
     def _write_wakeup(self) -> None:
         with self._wakeup_lock:
             if not self._is_closed:
-                write_without_blocking(self._wakeup_write_fd, _WAKEUP_BYTES)
+                write_without_blocking(self._wakeup_write_fd, WAKEUP_BYTES)
 
     def schedule_iteration(self) -> None:
         """Request a full further iteration, even from the loop's own thread."""
@@ -295,7 +295,7 @@ class EventLoop:
                 events = [*(dict.fromkeys(self._peers, READABLE) | dict(events)).items()]
             for fd, _ in events:
                 if fd == self._wakeup_read_fd:
-                    os.read(fd, len(_WAKEUP_BYTES))
+                    os.read(fd, len(WAKEUP_BYTES))
                 elif (callback := self._callbacks.get(fd)) is not None:
                     callback()
                     began_s = self.end_step(callback, began_s)

@@ -7,7 +7,7 @@ import socket
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -259,8 +259,6 @@ def serving(
             clock.on_advance += [server.cron.tick, partial(step_loop, node.loop)]
         yield server
         server.close_clients()
-    with suppress(OSError):  # on Linux this wakes the accepting thread, whose poll takes 0.1 s
-        server.socket.shutdown(socket.SHUT_RD)
     server.shutdown()
     server.server_close()
     assert not failures

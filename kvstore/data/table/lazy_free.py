@@ -36,6 +36,10 @@ class LazyFree:
         if self._is_stepped and table.is_sharded:
             finalize(table, self._jobs.extend, [*map(release, table.parts())]).atexit = False
 
+    @property
+    def has_work(self) -> bool:
+        return bool(self._jobs)
+
     def step(self) -> None:
         """Free about STEP_ITEMS items. Other threads can run after each container."""
         self._is_stepped, left = True, STEP_ITEMS

@@ -269,6 +269,11 @@ class PopAcks:
 
     # ---- Called periodically, by one thread ----
 
+    @property
+    def needs_cron(self) -> bool:
+        """Whether any node has a delivery, or had one at the last ``cron``."""
+        return bool(self._machine.store.deliveries or self._seen_s)
+
     def cron(self) -> None:
         """Requeue the elements of orphaned deliveries."""
         # A copy, because the apply thread changes it.

@@ -192,6 +192,11 @@ class RdbSnapshots:
                     raise FullSyncError("the server has no thread left") from None
             return self._last
 
+    @property
+    def needs_cron(self) -> bool:
+        """Whether a snapshot is cached."""
+        return self._last is not None
+
     def cron(self) -> None:
         """Release the cached snapshot once it is too old."""
         with self._lock:

@@ -308,6 +308,11 @@ class ReplicaServer:
 
     # ---- Called periodically, by one thread ----
 
+    @property
+    def needs_cron(self) -> bool:
+        """Whether there is a stream, or a snapshot of one."""
+        return self.stream is not None or self._snapshots.needs_cron
+
     def cron(self) -> None:
         """Propose the stream's heartbeats, restart it after a fault, and end it when idle."""
         self._snapshots.cron()

@@ -120,7 +120,7 @@ class Redirects:
                 if member_id is None:
                     return False
                 with self._lock:
-                    self._outgoing[target_id] = _Redirection(name, member_id, self._now_s)
+                    self._outgoing[target_id] = self._begin_locked(name, member_id)
             finally:
                 self._pending_name = b""
             return True
@@ -131,7 +131,7 @@ class Redirects:
         """Accept a redirection from a member to a local client. Returns False if the client is not here."""
         target_id = _target_id(name)
         with self._lock:
-            redirection = _Redirection(name, member_id, self._now_s)
+            redirection = self._begin_locked(name, member_id)
             self._incoming.setdefault(target_id, {})[name] = redirection
         if (target := self._find_target(target_id)) is None:
             self.on_target_closed(target_id)
@@ -140,6 +140,12 @@ class Redirects:
         return True
 
     # ---- Any thread ----
+
+    def _begin_locked(self, name: bytes, member_id: MemberId) -> _Redirection:
+        if not self.needs_cron:  # the time without redirections is nobody's silence
+            self._last_cron_s = self._clock.now_s()
+        self._node.internal.note_activity()
+        return _Redirection(name, member_id, self._now_s)
 
     def has_target(self, target_id: int) -> bool:
         """Whether a local client is the target of another node's redirection."""
@@ -151,6 +157,11 @@ class Redirects:
             redirections = self._incoming.pop(target_id, {})
         for each in redirections.values():
             self._send(each.member_id, _ENDED, each.name)
+
+    @property
+    def needs_cron(self) -> bool:
+        """Whether there is a redirection, or one has yet to be cleared."""
+        return bool(self._outgoing or self._lost) or any([*self._incoming.values()])
 
     def cron(self) -> None:
         """Send heartbeats, and end the redirections whose peer has gone silent."""

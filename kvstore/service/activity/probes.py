@@ -11,8 +11,7 @@ from typing import Final
 from raft.node import RaftNode
 from raft.status import NodeStatus
 
-INTERVAL_S: Final = 1.0  # between readings of the links and the processor
-CPU_READINGS: Final = 6
+CPU_READINGS: Final = 6  # one each second
 SYNC_READINGS: Final = 9
 SYNC_READINGS_MIN: Final = 3  # so that one stall is no slow disk
 
@@ -28,21 +27,19 @@ class Probes:
         self._cpu_s = deque([(node.clock.now_s(), cpu_clock())], CPU_READINGS)
         self._round_trips_ms: dict[str, tuple[float, int]] = {}  # by node name
         self.primary_round_trip_s = 0.0  # 0 on the primary, and while it is not known
-        self.status: NodeStatus | None = None  # of the last reading; the health check uses it too
 
-    def cron(self) -> None:
-        """Take the readings that are due."""
+    def read_sync(self) -> None:
+        """Note how long the log's last sync took, if that is a new one."""
         now_s, sync_s = self._node.clock.now_s(), self._node.internal.sync_s
         if sync_s and (not self._syncs_s or sync_s != self._syncs_s[-1][1]):
             self._syncs_s.append((now_s, sync_s))
-        if now_s >= self._cpu_s[-1][0] + INTERVAL_S:
-            self._cpu_s.append((now_s, self._cpu_clock()))
-            self._read_links(now_s)
 
-    def _read_links(self, now_s: float) -> None:
+    def read_links_and_cpu(self, status: NodeStatus) -> None:
+        """Note the round trips and the processor time. Called each second."""
+        now_s = self._node.clock.now_s()
+        self._cpu_s.append((now_s, self._cpu_clock()))
         readings, primary_ms = {}, 0
-        self.status = self._node.status()
-        for each in self.status.members:
+        for each in status.members:
             name = each.member.node_id
             if each.round_trip_ms is not None and each.link == "up":
                 readings[name] = now_s, each.round_trip_ms

@@ -8,6 +8,7 @@ Rule 3: nothing is locked. An occasional lost count is harmless.
 
 from __future__ import annotations
 
+import math
 import random
 from collections import Counter, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -72,7 +73,7 @@ class Interval:
 
 
 class RecentActivity:
-    """The newest intervals. Any thread may record and read; one calls ``cron``."""
+    """The newest intervals. Any thread may record and read."""
 
     def __init__(
         self,
@@ -87,6 +88,7 @@ class RecentActivity:
         self._calls, self._busy_s, self._errors = calls, busy_s, errors
         self.probes = Probes(node)
         self.rng = random.Random(0)  # for the choice of samples
+        self._interval_end = node.loop.call_at(math.inf, self._rotate)
         self.reset()
 
     def reset(self) -> None:
@@ -97,13 +99,11 @@ class RecentActivity:
         self.request_sampler = Sampler(self.rng, REQUEST_DENSITY)
         self.write_sampler = Sampler(self.rng, WRITE_DENSITY)
         self.current = Interval(self._clock.now_s(), self._calls, self._busy_s, self._errors())
+        self._interval_end.reschedule(self.current.began_s + INTERVAL_S)
         return self.current
 
-    def cron(self) -> None:
-        """Take the probes' readings, and begin an interval if one is due."""
-        self.probes.cron()
-        if self._clock.now_s() >= self.current.began_s + INTERVAL_S:
-            self._intervals.append(self._begin_interval())
+    def _rotate(self) -> None:
+        self._intervals.append(self._begin_interval())
 
     def defragment(self) -> Iterator[Originals]:
         """Move the samples, whose keys lie among the data. Others may append meanwhile."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import socketserver
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -28,9 +27,6 @@ def start(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> Iterator[Callable
         stack.enter_context(patch.object(watchdog, "CERTIFICATE_INTERVAL_S", 0.05))
         stack.enter_context(patch.object(backup_schedule, "RETRY_S", 0.05))
         stack.enter_context(patch.object(backup_schedule, "POLL_INTERVAL_S", 0.05))
-        stack.enter_context(
-            patch.object(socketserver.BaseServer.serve_forever, "__defaults__", (0.02,))
-        )
         stack.enter_context(patch.object(remote_cluster, "LAG_S", 0.2))
         cluster = stack.enter_context(local_cluster(tmp_path, nodes=0))
         yield lambda *flags: Stage(cluster, caplog, *flags)

@@ -31,6 +31,7 @@ from kvstore.state.transactions import encode_exec
 from kvstore.version import PROGRAM
 from raft.core import errors
 from raft.requests.tracker import WritableLeader
+from tests.raft.support.clock import ManualLoop
 from tests.support.prompt_node import agree_on, client_of, forward_scripts_to_itself
 from tests.support.states import write
 
@@ -54,6 +55,7 @@ class Side:
         self.node = Mock(boot_id=f"boot-{name}", term=1, is_leader=name == "primary")
         self.node.identity.member_id = name
         self.node.clock.now_s = lambda: self.now_s
+        self.node.loop = ManualLoop(self.node.clock)
         self.node.cluster_clock.now_ms = lambda: round(1000 * self.now_s)
         self.node.internal.request_deadline_s = lambda: self.now_s + OUTAGE_S
         self.node.internal.writable_leader = lambda: self.leader
@@ -93,7 +95,9 @@ class Side:
 
     def wait(self, seconds):
         self.now_s += seconds
-        self.forwarder.cron()
+        self.node.loop.iterate()
+        if self.forwarder.needs_cron:
+            self.forwarder.cron()
 
 
 @pytest.fixture

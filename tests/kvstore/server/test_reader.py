@@ -30,7 +30,7 @@ from raft.core.membership import Member
 from raft.requests.pending import PendingRequest
 from raft.transport.pacer import Pacer
 from raft.util.clock import Clock
-from tests.raft.support.clock import SteppedClock, step_loop
+from tests.raft.support.clock import ManualLoop, SteppedClock, step_loop
 from tests.support.cluster import WAIT_TIMEOUT_S, eventually
 from tests.support.prompt_node import PromptNode, RawClient, agree_on, connect
 from tests.support.states import write
@@ -447,13 +447,14 @@ def test_short_connections_then_they_share_a_thread(server: TCPServer) -> None:
 
 def test_thread_pool_then_a_thread_exits_when_idle_for_long_or_released_after_the_end() -> None:
     now_s = [0.0]
-    pool = ClientThreadPool(Clock(lambda: now_s[0]))
+    loop = ManualLoop(Clock(lambda: now_s[0]))
+    pool = ClientThreadPool(loop, Pacer(loop))
     old, recent, busy = (pool.acquire(f"client-{number}") for number in range(3))
     pool.release(old)
     now_s[0] = IDLE_S_MAX
     pool.release(recent)
 
-    pool.cron(Pacer(Mock()))
+    loop.iterate()
     old.thread.join(WAIT_TIMEOUT_S)
     assert [each.thread.is_alive() for each in (old, recent, busy)] == [False, True, True]
 
@@ -510,7 +511,6 @@ def test_idle_timeout_when_a_request_is_arriving_then_the_client_is_not_idle(
     eventually(lambda: found.has_partial_request, "the request has begun")
 
     server.service.apply_settings(replace(server.service.settings, idle_s_max=connection.STALL_S))
-    server.cron._idle_checked_s = 0.0
     server.cron._close_idle_clients()
 
     assert found.client.state is OPEN

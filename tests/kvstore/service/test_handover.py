@@ -112,8 +112,7 @@ def test_ticket_is_refused_if_a_message_may_be_missing_or_forbidden(
         operator.ask("SET k v")
         feeds.on_applied(AppliedChanges(is_snapshot=True))
     elif cause == "expired":
-        clock.skip(BACKLOG_S)
-        server.service.cron()
+        clock.advance(BACKLOG_S)
     elif cause == "lag":
         monkeypatch.setattr(handover, "CATCH_UP_S_MAX", 0)
         request = request.replace(";", ";peer=1,", 1)

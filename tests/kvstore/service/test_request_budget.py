@@ -20,6 +20,7 @@ from kvstore.service.request_budget import (
 from kvstore.state.store import READ_MAX
 from kvstore.version import PROGRAM
 from raft.util.clock import Clock
+from tests.raft.support.clock import ManualLoop
 from tests.raft.support.waits import WAIT_TIMEOUT_S, eventually, in_thread
 from tests.support.prompt_node import PromptNode, agree_on, client_of
 
@@ -29,7 +30,8 @@ class Limited:
 
     def __init__(self) -> None:
         self.now_s = 0.0
-        self.budget = RequestBudget(Clock(lambda: self.now_s))
+        self.loop = ManualLoop(Clock(lambda: self.now_s))
+        self.budget = RequestBudget(self.loop)
         self.budget.set_limit(100)
         self.lane = self.budget.lane("", 0)
 
@@ -42,7 +44,7 @@ class Limited:
 
     def pass_time(self, duration_s: float) -> None:
         self.now_s += duration_s
-        self.budget.cron()
+        self.loop.iterate()
 
 
 def await_waiters(lane: Lane, count: int) -> None:

@@ -20,6 +20,7 @@ class Leader(SimpleNamespace):
     def __init__(self) -> None:
         self.log: list[bytes] = []
         self.applied_index = 0
+        self.idleness = SimpleNamespace(is_idle=False)
         self.core_lock = nullcontext()
         self.tracker = SimpleNamespace(disk_space=DiskSpace.PLENTY)
         self.core = SimpleNamespace(role=Role.LEADER, term=1, propose=self.propose)

@@ -12,6 +12,7 @@ from traceback import walk_stack
 
 from kvstore.feeds.blocking import blocked_clients, pop_acks
 from kvstore.server import batch
+from kvstore.service.activity import recent
 from raft.transport import pacer
 from raft.transport.event_loop import EventLoop
 from tests.whole_system.history import history
@@ -43,6 +44,19 @@ def _check(loop: EventLoop, timeout_s: float) -> None:
         if runs_s > max(due_s, now_s) + ROUNDING_S and not _is_being_changed(part):
             text = f"has work in {due_s - now_s:.3f} s, but runs in {runs_s - now_s:.3f} s"
             history.fail("wake-up", f"{type(part).__name__} of {kernel.task.process.name} {text}")
+    for part, has_clients in _observers(reader._service):
+        is_deaf = has_clients and part not in reader._service.machine.local.subscribers
+        if is_deaf and not _is_being_changed(part):
+            text = "has clients, but has not subscribed to applied entries"
+            history.fail("wake-up", f"{type(part).__name__} of {kernel.task.process.name} {text}")
+
+
+def _observers(service) -> Iterator[tuple]:
+    """Yield each observer that subscribes by itself, and whether it must have."""
+    scripts = service.forwarded_scripts
+    yield scripts, scripts._sent or scripts._answered or scripts._held
+    yield service.blocked_clients, service.blocked_clients.count
+    yield service.feeds, service.machine.local.event_classes
 
 
 def _needs(reader, now_s: float) -> Iterator[tuple]:
@@ -68,9 +82,21 @@ def _needs(reader, now_s: float) -> Iterator[tuple]:
         yield queue, now_s + queue.quantum_s, queue._expiry
     if (handshakes := reader.handshakes)._new or handshakes._begun:
         yield handshakes, now_s, handshakes.step.timer
+    yield from _deadlines(service)
     for each in vars(reader.pacers).values():
         if each._queued:
             yield each, now_s + pacer.PAUSE_S, each.step.timer
+
+
+def _deadlines(service) -> Iterator[tuple]:
+    """Like ``_needs``, for the parts that have a timer but no step."""
+    for lane in service.request_budget._lanes:
+        if lane._holders:
+            yield lane, min(each.expires_s for each in lane._holders.values()), lane._expiry
+    if (barrier := service.forwarded_scripts._published)._held:
+        yield barrier, min(each.until_s for each in barrier._held), barrier._expiry
+    activity = service.statistics.recent
+    yield activity, activity.current.began_s + recent.INTERVAL_S, activity._interval_end
 
 
 def _batch_due_s(part, now_s: float) -> float:

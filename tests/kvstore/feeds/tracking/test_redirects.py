@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -55,6 +56,7 @@ class Wire:
             identity=SimpleNamespace(member_id=name),
             config=SimpleNamespace(election_timeout_max_s=TIMEOUT_S / 2),
             peers=SimpleNamespace(send=self._send),
+            internal=Mock(),
             clock=Clock(lambda: self.now_s),
         )
         lock = threading.Lock()
@@ -85,7 +87,8 @@ class Wire:
         for _ in range(round(duration_s / 0.5)):
             self.now_s += 0.5
             for side in sides or (self.one, self.two):
-                side.cron()
+                if side.needs_cron:
+                    side.cron()
             self.deliver()
 
 
@@ -94,6 +97,17 @@ def wire() -> Wire:
     wire = Wire()
     assert wire.begin()
     return wire
+
+
+def test_first_redirection_wakes_the_cron_and_the_time_before_it_is_no_silence() -> None:
+    wire = Wire()
+    wire.pass_time(100)
+
+    assert wire.begin()
+    wire.pass_time(TIMEOUT_S, wire.one)
+
+    assert not wire.lost
+    wire.two._node.internal.note_activity.assert_called()
 
 
 def test_change_then_the_target_gets_it_in_its_own_protocol(wire: Wire) -> None:

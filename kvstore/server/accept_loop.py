@@ -1,0 +1,58 @@
+"""The loop of an accepting thread. Unlike that of ``socketserver``, it does not poll for ``shutdown``."""
+
+from __future__ import annotations
+
+import os
+import select
+import socket
+import socketserver
+import threading
+
+from raft.transport.event_loop import WAKEUP_BYTES
+from raft.transport.poll import open_wakeup_fds
+
+
+class AcceptLoopServer(socketserver.TCPServer):
+    """A server whose accepting thread sleeps until a client connects, or until ``shutdown``."""
+
+    def __init__(self, listening: socket.socket, address: tuple[str, int] = ("", 0)) -> None:
+        """Serve on a socket that is bound already: socketserver's own is IPv4 only."""
+        super().__init__(address, socketserver.BaseRequestHandler, bind_and_activate=False)
+        self.socket.close()
+        self.socket = listening
+        self._loop_ended = threading.Condition()  # guards the next two
+        self._is_shutdown_requested = False
+        self._wakeup_fd: int | None = None  # while the loop runs
+
+    def serve_forever(self, poll_interval: float = 0.5) -> None:
+        """Accept clients. ``service_actions`` runs after each, and again ``poll_interval`` later."""
+        with self._loop_ended:
+            if self._is_shutdown_requested:
+                return
+            read_fd, self._wakeup_fd = fds = open_wakeup_fds()
+        try:
+            watch = select.poll()
+            watch.register(self.socket, select.POLLIN)
+            watch.register(read_fd, select.POLLIN)
+            is_ready = True
+            while True:
+                ready_fds = dict(watch.poll(1000 * poll_interval if is_ready else None))
+                if read_fd in ready_fds:
+                    return
+                if is_ready := bool(ready_fds):
+                    self._handle_request_noblock()  # type: ignore[attr-defined]
+                self.service_actions()
+        finally:
+            with self._loop_ended:
+                for fd in {*fds}:
+                    os.close(fd)
+                self._wakeup_fd = None
+                self._loop_ended.notify_all()
+
+    def shutdown(self) -> None:
+        """End ``serve_forever`` for good, and wait for that."""
+        with self._loop_ended:
+            self._is_shutdown_requested = True
+            if self._wakeup_fd is not None:
+                os.write(self._wakeup_fd, WAKEUP_BYTES)
+            self._loop_ended.wait_for(lambda: self._wakeup_fd is None)

@@ -1,0 +1,54 @@
+"""``Idleness``: whether nothing happens at a node, so that its periodic work may pause.
+
+The thread ``raft-timer`` never pauses, and judges this at each tick. So a request wakes no other
+thread, and periodic work resumes within a tick of whatever needs it. A node with any trouble is not idle.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from raft.core.consensus import RaftCore
+from raft.core.ready import Role
+
+IDLE_AFTER_S: Final = 1.0  # periodic work goes on for this long, to finish what an event has begun
+
+
+class Idleness:
+    """Follows a node's activity. Any thread may read ``is_idle``."""
+
+    def __init__(self, core: RaftCore) -> None:
+        self._core = core
+        self.is_idle = False
+        self.on_end: list[Callable[[], None]] = []  # called with the node's lock held
+        # Whether the application's cron will have nothing to propose for so many seconds of idleness.
+        self.may_pause_cron: Callable[[float], bool] = lambda _: False
+        self._has_activity = False  # since the last tick
+        self._position: tuple[object, ...] = ()  # of the core at the last tick
+        self._active_s = 0.0  # when the node was last seen to be active
+
+    def note_activity(self) -> None:
+        """Report activity that the core does not see. Any thread, with any lock held."""
+        self._has_activity = True
+
+    def update(self, now_s: float, *, has_work: bool) -> None:
+        """Judge afresh, with the node's lock held. ``has_work`` says whether the driver has any."""
+        core = self._core
+        position = core.term, core.leader_id, core.log.last_index
+        if has_work or self._has_activity or position != self._position or self._is_core_active():
+            self._has_activity, self._position, self._active_s = False, position, now_s
+        was_idle, self.is_idle = self.is_idle, now_s >= self._active_s + IDLE_AFTER_S
+        if was_idle and not self.is_idle:
+            for resume in self.on_end:
+                resume()
+
+    def _is_core_active(self) -> bool:
+        core = self._core
+        if core.detector.is_active or core.detector.local.has_bad_disk or core.is_writing:
+            return True
+        if core.role is not Role.LEADER:
+            return core.leader_id is None
+        return core.leadership.transferee is not None or any(
+            each.match_index < core.log.last_index for each in core.leadership.progress.values()
+        )
