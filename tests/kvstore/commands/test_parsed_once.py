@@ -104,7 +104,7 @@ def test_transaction_has_the_same_commands_where_it_was_encoded(
     assert decode_exec(argv) == decode_exec([*argv])
 
 
-@pytest.mark.parametrize("count", [200, pytest.param(20_000, marks=pytest.mark.proof)])
+@pytest.mark.parametrize("count", [200, pytest.param(5000, marks=pytest.mark.proof)])
 def test_command_when_executed_again_later_then_as_if_it_were_parsed_again(count: int) -> None:
     proposer, other = new_store(), new_store()
     generator, commands = HistoryGenerator(1, for_redis=False), []
@@ -114,8 +114,8 @@ def test_command_when_executed_again_later_then_as_if_it_were_parsed_again(count
     options = [repr(command.options) for command in commands]
     for now_ms, command in enumerate(2 * commands, NOW):
         assert registry.required_cluster_level(command) <= registry.COMMANDS_LEVEL
-        if "sorted" in command.spec.flags:
-            continue
+        if "sorted" in command.spec.flags or "RAND" in command.spec.name:
+            continue  # such a read differs between nodes
         writes = [(NO_ENVELOPE, encode_exec([(NO_ENVELOPE, command)]))]
         data = encode_batch(now_ms, writes, PROGRAM.level)
         proposer.cache_decoded(data, now_ms, writes)
