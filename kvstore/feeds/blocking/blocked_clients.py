@@ -185,7 +185,8 @@ class BlockedClients(ApplyObserver):
         """Serve the clients whose keys have changed, before the writes are answered: see rule 2."""
         if changes.is_snapshot:
             self._inbox.append(self._mark_all_keys_ready)
-        if self._ready_keys or changes.is_snapshot:
+        may_be_unpaused = self._unchecked and changes.system_keys
+        if self._ready_keys or changes.is_snapshot or may_be_unpaused:
             self._node.call_soon(self._serve_due)
 
     def block(self, client: BlockedClient) -> None:
