@@ -12,7 +12,6 @@ import pytest
 
 from kvstore.manager import remote_cluster
 from kvstore.node import backup_schedule, watchdog
-from kvstore.service.activity import probes
 from tests.kvstore.health.stage import Stage
 from tests.support.local_cluster import local_cluster
 
@@ -21,7 +20,7 @@ from tests.support.local_cluster import local_cluster
 def start(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> Iterator[Callable[..., Stage]]:
     caplog.set_level(logging.INFO, "kvstore.service.health_monitor")
     with ExitStack() as stack:
-        stack.enter_context(patch.object(probes, "INTERVAL_S", 0.05))
+        stack.enter_context(patch("kvstore.server.cron.CLIENT_CHECK_INTERVAL_S", 0.05))
         stack.enter_context(patch.object(watchdog, "INTERVAL_S", 0.05))
         stack.enter_context(patch.object(watchdog, "OTHER_CLUSTERS_INTERVAL_S", 0.05))
         stack.enter_context(patch.object(watchdog, "CERTIFICATE_INTERVAL_S", 0.05))
