@@ -99,7 +99,7 @@ HEURISTICS: Final = (
         "preadmitted calls of scripts",
         "kvstore/scripts/runner.py",
         {"READS_AND_WRITES if may_write else READS": "{}"},
-        [loads.script_calls(20, 50)],
+        [loads.script_calls(20, 50), loads.script_calls(500, 4)],
     ),
     Heuristic(
         "token buckets",

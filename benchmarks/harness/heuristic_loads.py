@@ -71,7 +71,7 @@ def script_calls(count: int, connections: int) -> Load:
 
     def measure(ports: Sequence[int], node: int) -> float:
         args = ["EVAL", code, "1", "fields"]
-        return 1 / run_redis_benchmark(ports[node], args, connections, 400, KEYS).rps
+        return 1 / run_redis_benchmark(ports[node], args, connections, 8 * connections, KEYS).rps
 
     return Load(f"a script with {count} reads, {connections} connections", measure)
 
