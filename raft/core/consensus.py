@@ -88,6 +88,7 @@ class RaftCore:
         # Volatile state.
         log.commit_to(commit_index)
         self.role = Role.FOLLOWER
+        self.is_serving_leader = False  # it leads and serves requests, which a witness does not
         self.leader_id: MemberId | None = None
         self._votes: dict[MemberId, bool] = {}  # of the present campaign
         self._needs_unanimous = False  # every voter has to grant its pre-vote, not just a majority
@@ -339,6 +340,9 @@ class RaftCore:
 
     # ---- Elections (paper 5.2 and 5.4.1; thesis 9.6) -------------------------------------------
 
+    def _set_role(self, role: Role) -> None:
+        self.role, self.is_serving_leader = role, role is Role.LEADER and not self.is_witness
+
     def _become_follower(self, term: int, leader_id: MemberId | None) -> None:
         assert term >= self.term
         if term > self.term:
@@ -349,7 +353,7 @@ class RaftCore:
             self.led_commit_index = self.log.commit_index
             # The driver fails the pending writes and reads.
             self.leadership = Leadership(self.member_id, self.config, self.log, self._log_events)
-        self.role = Role.FOLLOWER
+        self._set_role(Role.FOLLOWER)
         self.leader_id = leader_id
         self._votes = {}
 
@@ -363,13 +367,13 @@ class RaftCore:
         self._needs_unanimous = unanimous
         self.leader_id = None
         if pre_vote:
-            self.role = Role.PRE_CANDIDATE
+            self._set_role(Role.PRE_CANDIDATE)
             self._votes[self.member_id] = True
             if self.membership.has_quorum(self._votes):
                 self._campaign(pre_vote=False)
                 return
         else:
-            self.role = Role.CANDIDATE
+            self._set_role(Role.CANDIDATE)
             self.term += 1
             self.voted_for = self.member_id  # counted in ``advance``, when it is on disk
             # Unlike a vote for another server, this does not reset the timer. If messages are slow
@@ -442,7 +446,7 @@ class RaftCore:
     def _become_leader(self) -> None:
         assert self.role is Role.CANDIDATE
         assert self.membership.has_quorum(m for m, granted in self._votes.items() if granted)
-        self.role = Role.LEADER
+        self._set_role(Role.LEADER)
         self._led_term = self.term
         self.leader_id = self.member_id
         self._timer.on_election_won()
@@ -470,11 +474,6 @@ class RaftCore:
         """The member with ``serving_id``, if any."""
         serving_id = self.serving_id
         return None if serving_id is None else self.membership.get(serving_id)
-
-    @property
-    def is_serving_leader(self) -> bool:
-        """Whether this server is the leader and serves requests, which a witness does not."""
-        return self.role is Role.LEADER and not self.is_witness
 
     def not_leader_error(self) -> NotLeaderError | NoLeaderError:
         """The error for callers that take this server for the leader."""

@@ -553,7 +553,8 @@ class Leadership:
         progress.heard_ticks = self.now_ticks
         progress.disk_space = reply.disk_space
         progress.acked_round = max(progress.acked_round, reply.round)
-        self._start_read_round()
+        if self._wanted_round > self.round:
+            self._start_read_round()
         if reply.success:
             return progress.record_match(reply.match_index, self.round)
         if reply.prev_index <= progress.match_index:

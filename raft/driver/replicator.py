@@ -16,7 +16,7 @@ from raft.core.consensus import RaftCore
 from raft.core.entries import Entry
 from raft.core.membership import MemberId
 from raft.core.messages import AppendEntries
-from raft.core.ready import DiskReadNeeded, SnapshotDue
+from raft.core.ready import DiskReadNeeded, Role, SnapshotDue
 from raft.storage.wal import ReplicationLog
 from raft.transport.links import PeerLinks
 
@@ -50,6 +50,8 @@ class Replicator:
 
     def queue_due_locked(self, now_s: float, busy_s: float = 0.0) -> float | None:
         """Queue the appends that are due. Returns the seconds until more are due, if any."""
+        if self._core.role is not Role.LEADER:
+            return None
         due_by_follower, next_s = self._core.due_appends(self._links, now_s, busy_s)
         for member_id, due in due_by_follower.items():
             if isinstance(due, AppendEntries):

@@ -354,7 +354,8 @@ class RequestTracker:
         if pending.ack_before_apply and not self._is_success_certain(commands):
             pending.ack_before_apply = False
         self.writes.record_appended(pending, self._core.propose(commands), self._core.term)
-        self._track_refusing_commands(commands)
+        if self._config.async_replication:
+            self._track_refusing_commands(commands)
 
     def _is_success_certain(self, commands: Sequence[bytes]) -> bool:
         """Whether nothing in the log or the state may refuse these commands if they come now."""
@@ -364,7 +365,7 @@ class RequestTracker:
 
     def _track_refusing_commands(self, commands: Sequence[bytes]) -> None:
         """Record whether ``commands``, just appended, may refuse later ones."""
-        if self._config.async_replication and any(map(self._machine.may_refuse_others, commands)):
+        if any(map(self._machine.may_refuse_others, commands)):
             self._refusing_index = self._core.log.last_index
 
     @property
@@ -453,7 +454,8 @@ class RequestTracker:
         if proposal.admitted_index < self.min_admitted_index:
             raise OutdatedError("the follower will know as soon as it has applied as much")
         self._core.propose(self._with_timestamps(commands), mark=mark)
-        self._track_refusing_commands(commands)
+        if self._config.async_replication:
+            self._track_refusing_commands(commands)
         self._core.leadership.await_commit(proposal.sender, self._core.log.last_index)
         self.forwarded_bytes += sum(map(len, commands))
 
@@ -467,7 +469,8 @@ class RequestTracker:
             # A leader whose lease still runs may answer reads that do not see them.
             self._held_for_lease += done
             self.complete_applied_writes()
-        self.complete_ready_reads()
+        if self.reads.waiting:
+            self.complete_ready_reads()
         if self.proposals:
             self._wake()  # ``flush_writes`` may have held them back
 

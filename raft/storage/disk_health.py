@@ -162,15 +162,21 @@ class DiskHealth:
         if entries and not (
             is_slow and sum(len(each.data) for each in entries) > SMALL_WRITE_BYTES
         ):
-            was_slow, self.sync_s = self.is_slow, took_s
-            self._slow_count = self._slow_count + 1 if is_slow else 0
-            if is_slow:
-                self._synced_s = self._clock.now_s()
-            if self.is_slow != was_slow:
-                log.warning("%s", self.alarm if self.is_slow else "the disk is fast again")
+            self.sync_s = took_s
+            if is_slow or self._slow_count:
+                self._count_slow_writes(is_slow=is_slow)
         if self._write_error:
             self._write_error = ""
             log.warning("the disk can be written to again")
+
+    def _count_slow_writes(self, *, is_slow: bool) -> None:
+        """Continue or end a series of slow writes, and log if that changes the verdict."""
+        was_slow = self.is_slow
+        self._slow_count = self._slow_count + 1 if is_slow else 0
+        if is_slow:
+            self._synced_s = self._clock.now_s()
+        if self.is_slow != was_slow:
+            log.warning("%s", self.alarm if self.is_slow else "the disk is fast again")
 
     # ---- Thread raft-timer, with the lock ------------------------------------------------------
 

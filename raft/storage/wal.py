@@ -243,7 +243,8 @@ class ReplicationLog:
         assert problem is None, problem
         begin = size_bytes = 0
         try:
-            self._truncate_refused_write()
+            if self._last_segment.was_refused:
+                self._truncate_refused_write()
             for end, entry in enumerate(entries):
                 entry_bytes = ENTRY_OVERHEAD_BYTES + len(entry.data)
                 size_bytes += entry_bytes
@@ -263,8 +264,6 @@ class ReplicationLog:
         like damage after a restart.
         """
         last = self._last_segment
-        if not last.was_refused:
-            return
         self._mark_write_in_progress()
         with translate_disk_errors:
             self._disk.ftruncate(last.fd, last.records_end)

@@ -280,8 +280,8 @@ MUTANTS: Final = (
         "witness-takes-writes",
         "a witness that leads takes writes",
         "raft/core/consensus.py",
-        "        return self.role is Role.LEADER and not self.is_witness\n",
-        "        return self.role is Role.LEADER\n",
+        "role, role is Role.LEADER and not self.is_witness\n",
+        "role, role is Role.LEADER\n",
         "tests/raft/core/test_witness.py::test_witness_that_leads_takes_no_write_no_read_and_no_change",
         seed=11,
     ),
@@ -341,8 +341,8 @@ MUTANTS: Final = (
         "witness-by-the-membership",
         "a witness that a change leaves out takes itself for a full server",
         "raft/core/consensus.py",
-        "        return self.role is Role.LEADER and not self.is_witness\n",
-        "        return self.role is Role.LEADER and self.membership.witness_id != self.member_id\n",
+        "role, role is Role.LEADER and not self.is_witness\n",
+        "role, role is Role.LEADER and self.membership.witness_id != self.member_id\n",
         "tests/raft/core/test_witness.py::test_witness_hands_over_although_a_change_leaves_it_out",
     ),
     Mutant(
@@ -609,8 +609,8 @@ MUTANTS: Final = (
         "what a majority has confirmed to a leader still counts when it has stepped down",
         "raft/core/consensus.py",
         "            self.leadership = Leadership(self.member_id, self.config, self.log, self._log_events)\n"
-        "        self.role",
-        "            self.leadership.progress.clear()\n        self.role",
+        "        self._set_role",
+        "            self.leadership.progress.clear()\n        self._set_role",
         "tests/raft/core/test_thesis_rules.py::test_leadership_when_it_ends_then_nothing_of_it_is_left_for_the_next",
     ),
     Mutant(
