@@ -159,10 +159,11 @@ class SentRows:
     def is_valid_for(self, store: KeyValueStore) -> bool:
         """Whether the worker may keep its cached rows."""
         trackers = (*self._keys.values(), self._blocks)
+        ids_bytes = _ROW_OVERHEAD_BYTES * len(self._blocks.ids)  # those of deleted values stay
         return (
             store is self.store
             and store.cluster_level.level == self.level
-            and self._size_bytes <= ROWS_BYTES_MAX
+            and self._size_bytes + ids_bytes <= ROWS_BYTES_MAX
             and not any(tracker.is_invalidated for tracker in trackers)
         )
 

@@ -503,3 +503,18 @@ def test_copy_when_jobs_pass_through_a_queue_then_they_do_not_fill_it(
         write(turns.store, b"RPOPLPUSH", b"q", b"q")
 
         assert turns.is_good()
+
+
+def test_copy_when_a_queue_is_emptied_again_and_again_then_its_old_ids_are_forgotten(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(worker_cache_sync, "ROWS_BYTES_MAX", 30_000)
+    turns = StoreAndWorker()
+
+    for _ in range(120):
+        write(turns.store, b"RPUSH", b"q", *[b"j" * 1000] * 9)
+        turns.begin(b"q")
+        assert turns.call(b"LLEN", b"q") == 9
+        write(turns.store, b"DEL", b"q")
+
+    assert len(turns._sent._blocks.ids) < 100
