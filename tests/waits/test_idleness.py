@@ -6,6 +6,8 @@ import time
 from collections import Counter
 from unittest.mock import patch
 
+import pytest
+
 from kv_store_server import Server
 from kvstore.server.cron import ServerCron
 from kvstore.server.listener import TCPServer
@@ -16,6 +18,8 @@ from raft.transport.event_loop import EventLoop
 from tests.raft.support.clock import SteppedClock
 from tests.whole_system.cluster import Cluster, eventually
 from tests.whole_system.simulated import simulated, simulator  # noqa: F401
+
+pytestmark = pytest.mark.proof
 
 TICK_S = 0.11  # of the timer and the crons, with the time that they take
 DEFAULT_TIMERS = "--heartbeat-interval=2", "--election-timeout=5-8"
