@@ -30,10 +30,10 @@ from kvstore.cli.parsing import EXIT_USAGE, parse_subcommand
 from kvstore.client.terminal_output import print_error
 from kvstore.manager.backups import verify
 from kvstore.manager.manager import SERVER_SCRIPT, ClusterManager
-from kvstore.node.host_checks import foreign_files_hint, open_standard_streams
-from kvstore.progress_reports import ClusterBusyError, ManagerError
 from kvstore.settings.config import ConfigError
+from kvstore.system.host_checks import foreign_files_hint, open_standard_streams
 from kvstore.text.manual_links import action_flag_spelling, cluster_command, error_prefix
+from kvstore.text.progress_reports import ClusterBusyError, ManagerError
 
 __all__ = ["ClusterBusyError", "ClusterManager", "ManagerError", "main", "verify"]
 

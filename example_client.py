@@ -40,10 +40,10 @@ from kvstore.client.repl import help_text, interact
 from kvstore.client.single_command import run_command, scan_keys
 from kvstore.client.terminal_output import print_error, print_text
 from kvstore.errors import AccessError, KVError, MismatchError, NoPrimaryError, NotPrimaryError
-from kvstore.progress_reports import ManagerError
 from kvstore.settings.config import ConfigError
 from kvstore.startup import explain_import_error
 from kvstore.text.manual_links import cluster_command
+from kvstore.text.progress_reports import ManagerError
 
 if TYPE_CHECKING:
     from cluster_manager import ClusterManager

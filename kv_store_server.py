@@ -16,7 +16,7 @@ Exit status: 0 stopped by a signal; 1 a fault, or a port or directory that is in
 started again; 2 wrong settings; 78 its data or its name are wrong here: another start can't help;
 79 it was removed from the cluster.
 
-Read on in ``kvstore/server/connection.py`` for the clients, in ``raft/node.py`` for the other
+Read on in ``kvstore/connections/connection.py`` for the clients, in ``raft/node.py`` for the other
 nodes.
 """
 
@@ -40,30 +40,24 @@ from typing import Final, TypeVar
 
 sys.path.append(str(Path(__file__).resolve().parent))  # PYTHONSAFEPATH leaves it out
 
-from kvstore.handlers import replicated_config
-from kvstore.handlers.admin_commands import NodeRole
-from kvstore.handlers.advertised_master import MasterAdvertiser
-from kvstore.node import daemon, log_output, start_checks
-from kvstore.node.admin_client import AdminClient
-from kvstore.node.backup_schedule import BackupSchedule
-from kvstore.node.cluster_secret import PeerAuthPolicy, SecretFile, SecretFileError
-from kvstore.node.host_checks import (
-    clamp_settings_to_host,
-    foreign_files_hint,
-    open_standard_streams,
-    port_owner,
-    ports_of_lock_holder,
-)
-from kvstore.node.joining import (
+from kvstore.backups.backup_schedule import BackupSchedule
+from kvstore.bootstrap.admin_client import AdminClient
+from kvstore.bootstrap.joining import (
     JoinError,
     enter_cluster,
     joining_member,
     load_or_create_identity,
     wrong_role_error,
 )
-from kvstore.node.last_flags import write_last_flags
-from kvstore.node.load_progress import loading_reply, own_loading_text, report_load_progress
-from kvstore.node.redis_data import (
+from kvstore.bootstrap.unjoined_listener import UnjoinedNodeListener
+from kvstore.bootstrap.unused_data_dirs import is_locked
+from kvstore.connections.listener import TCPServer
+from kvstore.connections.unix_socket import SocketTakenError, check_socket_file
+from kvstore.daemon import daemon, log_output, start_checks
+from kvstore.daemon.last_flags import write_last_flags
+from kvstore.execution.executor import answer_admin_request
+from kvstore.http.server import HttpServer
+from kvstore.in_place_of_redis.redis_data import (
     RedisDataError,
     check_redis_files,
     discard_unfinished_load,
@@ -71,15 +65,14 @@ from kvstore.node.redis_data import (
     load_redis_data,
     with_default_save_points,
 )
-from kvstore.node.unjoined_listener import UnjoinedNodeListener
-from kvstore.node.unused_data_dirs import is_locked
-from kvstore.node.user_files import UserFiles
-from kvstore.node.watchdog import HealthChecks
-from kvstore.sd_notify import notify
-from kvstore.server.executor import answer_admin_request
-from kvstore.server.http.server import HttpServer
-from kvstore.server.listener import TCPServer
-from kvstore.server.unix_socket import SocketTakenError, check_socket_file
+from kvstore.peers.cluster_secret import PeerAuthPolicy, SecretFile, SecretFileError
+from kvstore.persistence.load_progress import loading_reply, own_loading_text, report_load_progress
+from kvstore.persistence.state_db import StateDb
+from kvstore.persistence.state_machine import StoreMachine
+from kvstore.persistence.state_schema import StateDbError, StateHeader, keep_temporary_files_in
+from kvstore.server_commands import replicated_config
+from kvstore.server_commands.admin_commands import NodeRole
+from kvstore.server_commands.advertised_master import MasterAdvertiser
 from kvstore.service.service import Service
 from kvstore.settings.address import Address
 from kvstore.settings.config import (
@@ -93,12 +86,19 @@ from kvstore.settings.container import exec_other_program
 from kvstore.settings.parsing import CHECK_FLAG, kubernetes_service_variables, parse_settings
 from kvstore.settings.passwords import PasswordFileError
 from kvstore.state.memory_budget import cache_bytes, use_one_malloc_arena
-from kvstore.state.state_db import StateDb
-from kvstore.state.state_machine import StoreMachine
-from kvstore.state.state_schema import StateDbError, StateHeader, keep_temporary_files_in
 from kvstore.state.store import KeyValueStore
+from kvstore.system.host_checks import (
+    clamp_settings_to_host,
+    foreign_files_hint,
+    open_standard_streams,
+    port_owner,
+    ports_of_lock_holder,
+)
+from kvstore.system.sd_notify import notify
 from kvstore.text import manual_links
 from kvstore.version import PROGRAM
+from kvstore.watchdog.user_files import UserFiles
+from kvstore.watchdog.watchdog import HealthChecks
 from raft.apply.witness import WitnessMachine
 from raft.core.config import NodeConfig
 from raft.core.errors import RaftError, StateError

@@ -16,9 +16,9 @@ from typing import Final
 
 from kvstore.data.engine.value_types import SORTED_SET
 from kvstore.data.zset.sorted_set import SortedSet
+from kvstore.persistence.state_db import StateDb
+from kvstore.persistence.state_schema import StateHeader
 from kvstore.state.entry_payload import encode_payload
-from kvstore.state.state_db import StateDb
-from kvstore.state.state_schema import StateHeader
 from kvstore.state.store import KeyValueStore
 from kvstore.version import PROGRAM
 

@@ -46,8 +46,8 @@ from benchmarks.harness.systems import (
     scratch_directory,
     wait_until,
 )
-from kvstore.state.state_db import StateDb
-from kvstore.state.state_schema import StateHeader
+from kvstore.persistence.state_db import StateDb
+from kvstore.persistence.state_schema import StateHeader
 
 
 class DataType(NamedTuple):

@@ -91,7 +91,7 @@ HEURISTICS: Final = (
     ),
     Heuristic(
         "shared admission of simple commands",
-        "kvstore/server/batch.py",
+        "kvstore/connections/batch.py",
         {"may_skip_admission and self._try_add_simple(": "False and self._try_add_simple("},
         [loads.hash_writes(50, 1), loads.hash_writes(4, 32)],
     ),
@@ -109,7 +109,7 @@ HEURISTICS: Final = (
     ),
     Heuristic(
         "pacing of saves",
-        "kvstore/state/background_work.py",
+        "kvstore/persistence/background_work.py",
         {"and self._can_wait():": "and False:"},
         [loads.STEADY],
     ),

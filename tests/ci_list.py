@@ -30,7 +30,7 @@ IN_CI: Final = {
     "G1: no acknowledged write is lost": """
         crash_points/test_crash_points.py
         crash_points/test_power_loss.py
-        kvstore/state/test_state_db_damage.py::test_stream_when_any_byte_is_flipped_or_the_end_is_cut_then_refused
+        kvstore/persistence/test_state_db_damage.py::test_stream_when_any_byte_is_flipped_or_the_end_is_cut_then_refused
         raft/driver
         raft/storage
     """,
@@ -42,13 +42,13 @@ IN_CI: Final = {
     """,
     "G3: there is no split brain": """
         kvstore/cluster/test_cut_off_node.py
-        kvstore/node/test_bootstrap_matrix.py
+        kvstore/bootstrap/test_bootstrap_matrix.py
         raft/test_node.py
     """,
     "G4: errors are clear, and a retry is applied once": """
         kvstore/cluster/test_sessions.py
         kvstore/cluster/test_three_nodes.py
-        kvstore/server/test_resume.py
+        kvstore/execution/test_resume.py
         raft/requests
     """,
     "G5: an expired key never comes back": """
@@ -91,7 +91,7 @@ IN_CI: Final = {
     """,
     "G13: any node answers for the whole cluster": """
         kvstore/cluster/test_cluster_query.py
-        kvstore/handlers
+        kvstore/server_commands
     """,
     "G14: a rule holds on every request path": """
         request_paths
@@ -104,7 +104,7 @@ IN_CI: Final = {
         kvstore/feeds
     """,
     "G17: load causes no failure, and no client waits without need": """
-        kvstore/server/test_fairness.py
+        kvstore/overload/test_fairness.py
         raft/core/test_automatic_transfers.py
         waits
     """,
@@ -114,7 +114,7 @@ IN_CI: Final = {
     """,
     "G19: a cure does less harm than its trouble, and background work ends": """
         kvstore/node
-        kvstore/server/test_login_limit.py
+        kvstore/connections/test_login_limit.py
         kvstore/service
         whole_system/test_seeds.py
     """,
@@ -176,19 +176,19 @@ BEFORE_A_RELEASE: Final = {
         kvstore/cluster/test_tracking.py::test_cached_values_when_nobody_writes_any_more_then_all_are_the_present_ones
         kvstore/proxy/test_assumptions.py::test_connection_with_too_many_scripts_ends_when_it_needs_a_forgotten_one
         kvstore/proxy/test_assumptions.py::test_script_outlasts_a_neighbor_that_never_repeats_one
-        kvstore/server/test_resume_model.py
+        kvstore/execution/test_resume_model.py
     """,
     "Further operations on real nodes": """
         kvstore/cli/test_memory.py
         kvstore/cluster/test_joining.py
         kvstore/cluster/test_witness.py
-        kvstore/node/test_host_checks.py
-        kvstore/node/test_small_disks.py
+        kvstore/system/test_host_checks.py
+        kvstore/persistence/test_small_disks.py
         kvstore/proxy/test_access.py::test_node_of_0_8_0_serves_exactly_once
         kvstore/redis_client/test_discovery.py
         kvstore/redis_client/test_servers.py
-        kvstore/server/test_server.py::test_address_when_all_have_moved_then_they_find_each_other_by_join
-        kvstore/server/test_server.py::test_help_when_followed_in_either_protocol_then_no_request_is_refused_as_wrong
+        kvstore/connections/test_server.py::test_address_when_all_have_moved_then_they_find_each_other_by_join
+        kvstore/connections/test_server.py::test_help_when_followed_in_either_protocol_then_no_request_is_refused_as_wrong
         kvstore/testing/test_cluster.py
         manager/test_backup.py
         manager/test_export_import.py
@@ -211,18 +211,18 @@ BEFORE_A_RELEASE: Final = {
         kvstore/data/engine/test_block_strings.py
         kvstore/data/engine/test_blocks.py
         kvstore/data/engine/test_bulk_load.py
-        kvstore/node/test_bootstrap_matrix.py::test_bootstrap_in_any_order_of_events_then_one_bootstraps_and_all_others_join
+        kvstore/bootstrap/test_bootstrap_matrix.py::test_bootstrap_in_any_order_of_events_then_one_bootstraps_and_all_others_join
         kvstore/proxy/test_feedback_loop.py
         kvstore/proxy/test_memory.py
         kvstore/redis_client/test_interruptions.py
         kvstore/scripts/test_scheduler.py
-        kvstore/state/test_eviction_hit_rates.py
+        kvstore/memory/test_eviction_hit_rates.py
         kvstore/state/test_memory_budget.py
-        kvstore/state/test_save_memory.py
+        kvstore/persistence/test_save_memory.py
         kvstore/state/test_sessions.py::test_memory_when_ten_thousand_sessions_are_open_is_well_estimated
-        kvstore/state/test_state_db_damage.py
+        kvstore/persistence/test_state_db_damage.py
         kvstore/state/test_store.py::test_memory_when_a_million_keys_are_held_is_bounded_and_well_estimated
-        kvstore/state/test_temporary_files.py
+        kvstore/persistence/test_temporary_files.py
         request_paths/test_reference_cycles.py
         simulation/test_simulation.py::test_simulation_of_many_seeds_breaks_no_invariant
     """,

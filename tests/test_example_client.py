@@ -40,7 +40,7 @@ from kvstore.commands.registry import COMMANDS
 from kvstore.errors import AccessError, BadRequestError, BusyError, NoSpaceError, TooLargeError
 from kvstore.manager import node_client
 from kvstore.manager.local_node_registry import ClusterRecord, NodeRecord
-from kvstore.node.host_checks import RECORD_NAME
+from kvstore.system.host_checks import RECORD_NAME
 from kvstore.version import PROGRAM
 from tests.support.fake_cluster import FakeCluster, Fault, closed_address
 from tests.support.prompt_node import agree_on

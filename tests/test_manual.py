@@ -32,7 +32,7 @@ def texts_of_programs() -> list[str]:
 def test_every_place_in_the_manual_that_a_text_names_is_there():
     """An operator who follows a message at night must not search in vain."""
     texts = texts_of_programs()
-    texts += [path.read_text() for path in (ROOT / "kvstore/server/http/page").glob("*.js")]
+    texts += [path.read_text() for path in (ROOT / "kvstore/http/page").glob("*.js")]
     texts += [text for text in vars(manual_links).values() if isinstance(text, str)]
     links = {link for text in texts for link in PLACE.findall(text)}
     commands = (found for text in texts for found in COMMAND.findall(text))

@@ -11,8 +11,8 @@ from types import ModuleType
 
 import pytest
 
-from tests.kvstore.server.http.test_access import http_port
-from tests.kvstore.server.http.test_server import fetch
+from tests.kvstore.http.test_access import http_port
+from tests.kvstore.http.test_server import fetch
 
 ROOT = Path(__file__).parents[1]
 RULES = ROOT / "deploy/alerts.yml"
@@ -38,7 +38,7 @@ def test_alerts_have_a_state_each_in_which_they_are_tried() -> None:
 
 
 def test_figures_in_rules_and_panels_are_those_of_a_node() -> None:
-    metrics = (ROOT / "kvstore/server/http/metrics.py").read_text()
+    metrics = (ROOT / "kvstore/http/metrics.py").read_text()
     for path in (RULES, PANELS):
         for name in set(re.findall(r"\bkv_[a-z_]+", path.read_text())):
             assert name.removesuffix("_total").removesuffix("_bucket") in metrics, name

@@ -30,7 +30,7 @@ DATA_FILES = (
     *(
         path.relative_to(ROOT).as_posix()
         for suffix in ("html", "css", "js")
-        for path in ROOT.glob(f"kvstore/server/http/page/*.{suffix}")
+        for path in ROOT.glob(f"kvstore/http/page/*.{suffix}")
     ),
     "kvstore/py.typed",
     "raft/py.typed",

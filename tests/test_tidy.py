@@ -25,11 +25,17 @@ from tests.support.program import ROOT, sources
 LAYERS: Final = (
     "programs",
     *("kvstore.cli", "kvstore.testing"),
-    *("kvstore.manager", "kvstore.server", "kvstore.node", "kvstore.handlers", "kvstore.service"),
+    *(
+        "kvstore.manager",
+        "kvstore.server",
+        "kvstore.node",
+        "kvstore.server_commands",
+        "kvstore.service",
+    ),
     *("kvstore.scripts", "kvstore.feeds", "kvstore.access", "kvstore.state", "kvstore.django"),
     *("kvstore.redis", "kvstore.proxy", "kvstore.failover", "kvstore.client", "kvstore.health"),
     *(
-        "kvstore.redis_files",
+        "kvstore.in_place_of_redis.readers",
         "kvstore.settings",
         "kvstore.commands",
         "kvstore.data",
@@ -54,30 +60,30 @@ SHARED: Final = (
         "kvstore.aliases",
         "kvstore.errors",
         "kvstore.health",
-        "kvstore.redis_files",
+        "kvstore.in_place_of_redis.readers",
         "kvstore.text",
-        "kvstore.keepalive",
-        "kvstore.timeouts",
-        "kvstore.listen_queues",
-        "kvstore.log_limit",
-        "kvstore.sd_notify",
-        "kvstore.progress_reports",
+        "kvstore.system.keepalive",
+        "kvstore.protocol.timeouts",
+        "kvstore.system.listen_queues",
+        "kvstore.system.log_limit",
+        "kvstore.system.sd_notify",
+        "kvstore.text.progress_reports",
         "kvstore.startup",
         "kvstore.version",
-        "kvstore.node.cluster_secret",
-        "kvstore.node.host_checks",
-        "kvstore.node.last_flags",
-        "kvstore.node.load_progress",
-        "kvstore.node.unused_data_dirs",
+        "kvstore.peers.cluster_secret",
+        "kvstore.system.host_checks",
+        "kvstore.daemon.last_flags",
+        "kvstore.persistence.load_progress",
+        "kvstore.bootstrap.unused_data_dirs",
     ),
     *(
-        "kvstore.state.snapshots",
-        "kvstore.state.state_schema",
-        "kvstore.state.log_replay",
-        "kvstore.state.background_process",
+        "kvstore.persistence.snapshots",
+        "kvstore.persistence.state_schema",
+        "kvstore.backups.log_replay",
+        "kvstore.system.background_process",
     ),  # for backups
     *(
-        "kvstore.state.point_in_time",
+        "kvstore.backups.point_in_time",
         "kvstore.state.store",
         "kvstore.data.engine.keyspace",
     ),  # for restores
@@ -94,22 +100,30 @@ PURE: Final = (
     *("kvstore.commands", "kvstore.data", "kvstore.protocol", "kvstore.errors", "kvstore.health"),
     *("kvstore.state", "raft.core", "raft.apply", "raft.requests"),
     *("kvstore.feeds.pubsub", "kvstore.scripts.prefetch"),
-    *("kvstore.node.bootstrap", "kvstore.node.bootstrap_answers"),
+    *("kvstore.bootstrap.bootstrap", "kvstore.bootstrap.bootstrap_answers"),
     *("raft.transport.frames", "raft.driver.legacy_chunks"),
 )
 NOT_PURE: Final = (
     # They keep the state on disk, or read it from there.
-    *("kvstore.state.state_db", "kvstore.state.state_schema", "kvstore.state.snapshots"),
-    *("kvstore.state.in_place_compaction", "kvstore.state.rdb_writer"),
     *(
-        "kvstore.state.background_process",
-        "kvstore.state.background_work",
-        "kvstore.state.data_disk",
+        "kvstore.persistence.state_db",
+        "kvstore.persistence.state_schema",
+        "kvstore.persistence.snapshots",
     ),
-    *("kvstore.state.log_replay", "kvstore.state.point_in_time"),
+    *("kvstore.persistence.in_place_compaction", "kvstore.persistence.rdb_writer"),
+    *(
+        "kvstore.system.background_process",
+        "kvstore.persistence.background_work",
+        "kvstore.persistence.data_disk",
+    ),
+    *("kvstore.backups.log_replay", "kvstore.backups.point_in_time"),
     *("raft.apply.file_state", "raft.apply.halt_file", "raft.apply.witness"),
     # They have the threads and locks around the pure code.
-    *("kvstore.state.state_machine", "kvstore.state.replica_stream", "kvstore.state.saves"),
+    *(
+        "kvstore.persistence.state_machine",
+        "kvstore.state.replica_stream",
+        "kvstore.persistence.saves",
+    ),
     *("raft.apply.applier", "raft.requests.pending"),
     # They concern one process: its memory, its durations, and request ids seeded by its boot id.
     *("kvstore.state.memory_budget", "kvstore.state.local.slow_log", "raft.requests.tracker"),
@@ -128,7 +142,7 @@ IMPURE_ALLOWED = {
     ("raft.driver.legacy_chunks", "io"),  # for BytesIO, which returns its content without a copy
     ("kvstore.state.entry_payload", "io"),  # for BytesIO, which cuts bytes into pieces in C
     ("raft.core.consensus", "random"),  # only as a type (see below)
-    ("kvstore.state.eviction", "random"),
+    ("kvstore.memory.eviction", "random"),
     ("raft.core.election_timer", "random"),
     ("raft.requests.chunked_writes", "random"),
     ("raft.core.state_machine", "sys"),  # for maxsize
@@ -330,23 +344,26 @@ def test_pure_modules_call_nothing_that_touches_the_world() -> None:
 # The modules of a node that read the machine's monotonic clock themselves.
 READS_REAL_TIME: Final = {
     "raft.util.clock",  # the default of ``Clock``, and ``RealDeadline``
-    "kvstore.node.child_process",  # runs as a supervisor process, with the standard library alone
+    "kvstore.system.child_process",  # runs as a supervisor process, with the standard library alone
     "kvstore.scripts.runner",  # runs in the script worker, a process without a node
     "kvstore.scripts.worker_process",  # kills that process once it has used up its processor time
 }
 # Those that name ``REAL_CLOCK``, as the default of a parameter or a field.
 DEFAULTS_TO_REAL_CLOCK: Final = {
-    *("kvstore.node.log_output", "kvstore.state.state_db"),  # they come before the node
+    *("kvstore.daemon.log_output", "kvstore.persistence.state_db"),  # they come before the node
     *("kv_store_server", "raft.replica"),  # the two ways to start a node
-    *("raft.transport.listener", "kvstore.server.listener"),  # released constructors
-    *("raft.apply.file_state", "kvstore.state.state_machine"),  # they load a state without a node
+    *("raft.transport.listener", "kvstore.connections.listener"),  # released constructors
+    *(
+        "raft.apply.file_state",
+        "kvstore.persistence.state_machine",
+    ),  # they load a state without a node
     "kvstore.state.local.slow_log",  # every store has one, also outside a node
-    "kvstore.node.thread_limit",  # the checks of the host use it before there is a node
+    "kvstore.system.thread_limit",  # the checks of the host use it before there is a node
 }
 
 
 def _modules_of_a_node_with(pattern: str) -> set[str]:
-    elsewhere = (*TOOLS, "kvstore.client", "kvstore.progress_reports", "test_replication")
+    elsewhere = (*TOOLS, "kvstore.client", "kvstore.text.progress_reports", "test_replication")
     return {
         module
         for module, path in MODULES.items()
@@ -405,7 +422,7 @@ READS_OWN_JSON: Final = {
         "kvstore.manager.processes",
     ),
     "kvstore.client.loader",  # its position
-    "kvstore.service.known_files",
+    "kvstore.in_place_of_redis.known_files",
     "kvstore.commands.text_protocol",  # the reply of a command of this process
 }
 
@@ -425,7 +442,7 @@ def test_json_of_others_is_read_by_the_function_that_counts_its_brackets() -> No
 
 # These ask first, and do without it.
 ASKS_FIRST: Final = {
-    "kvstore/keepalive.py",
+    "kvstore/system/keepalive.py",
     *(
         "raft/storage/disk.py",
         "raft/util/libc.py",

@@ -47,13 +47,13 @@ from kvstore.errors import (
     StrangerError,
     WrongPasswordError,
 )
+from kvstore.persistence.state_machine import StoreMachine
 from kvstore.protocol.arguments import decode_arg, encode_arg, printable
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.replies import Argv
 from kvstore.protocol.would_block import WouldBlockError
 from kvstore.settings.config import Settings
 from kvstore.settings.passwords import DEFAULT_USER, read_passwords
-from kvstore.state.state_machine import StoreMachine
 from kvstore.state.system_keys import USER
 from kvstore.text import manual_links
 from raft.util.clock import Clock
@@ -103,7 +103,7 @@ def _admits_fewer(new: User, old: User) -> bool:
 
 
 class AclSocket(Protocol):
-    """The part of ``ClientSocket`` used here: see ``kvstore/service/client_socket.py``."""
+    """The part of ``ClientSocket`` used here: see ``kvstore/client_state/client_socket.py``."""
 
     address: str
 
@@ -118,7 +118,7 @@ class AclSocket(Protocol):
 
 
 class AclClient(Protocol):
-    """The part of a client used here: see ``kvstore/service/client.py``."""
+    """The part of a client used here: see ``kvstore/client_state/client.py``."""
 
     user: User | None
 
@@ -288,7 +288,7 @@ class AccessControl:
         self._is_protected = settings.redis.is_protected
         self._is_single_node = settings.redis.is_single_node
         self._disabling_rules = disabling_rules(settings.redis.disabled_commands)
-        # For lines of this node's files that are not applied yet: see ``kvstore/node/user_files.py``.
+        # For lines of this node's files that are not applied yet: see ``kvstore/watchdog/user_files.py``.
         self.locked_names: frozenset[str] = frozenset()  # these users need a password here
         self.early_lines: Mapping[str, User] = {}  # by name; they count for trusted clients
         password = os.fsencode(settings.redis.password)

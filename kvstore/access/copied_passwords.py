@@ -5,7 +5,7 @@ Such a copy looks like a password that the command was given. So when the cluste
 PASSWORD_SOURCES_LEVEL, the store keeps that user's text of then in ``OLD_DEFAULT_USER``. Its passwords
 are *suspects* until they are removed, or a command gives them again.
 
-Pure. ``kvstore/node/password_checks.py`` removes the certain copies, and reports the other suspects.
+Pure. ``kvstore/watchdog/password_checks.py`` removes the certain copies, and reports the other suspects.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ brings back a password that a command has removed.
 Rule 2: a user that the cluster was founded with is its own record, until its first change.
 Rule 3: a user without a line and without a record is none of the file's business.
 
-Pure. ``kvstore/node/user_files.py`` acts on the changes.
+Pure. ``kvstore/watchdog/user_files.py`` acts on the changes.
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ what it may do by its other rules.
 Rule 4: one key pattern must grant all that a command does with a key. Two patterns do not add up.
 
 Pure. ``kvstore/access/command_rules.py`` has the rules for commands,
-``kvstore/access/access_control.py`` authenticates clients, and ``kvstore/handlers/acl_commands.py``
+``kvstore/access/access_control.py`` authenticates clients, and ``kvstore/server_commands/acl_commands.py``
 has the commands.
 """
 

@@ -33,13 +33,13 @@ from kvstore.manager.node_client import use_cluster_secret
 from kvstore.manager.point_in_time import PointInTimeRestore
 from kvstore.manager.remote_cluster import ClusterOperator
 from kvstore.manager.secret_login import ClusterSecret
-from kvstore.node.host_checks import RECORD_NAME
-from kvstore.progress_reports import ManagerError
 from kvstore.settings.config import ConfigError
 from kvstore.settings.endpoints import ENDPOINTS_VARIABLE
 from kvstore.settings.parsing import parse_settings
 from kvstore.settings.validation import tiny_memory_warning
 from kvstore.startup import explain_import_error
+from kvstore.system.host_checks import RECORD_NAME
+from kvstore.text.progress_reports import ManagerError
 
 
 def run(options: argparse.Namespace, server_args: Sequence[str] | None, server_script: Path) -> int:

@@ -8,7 +8,7 @@ from typing import Final
 
 from kvstore.cli.manual import pages
 from kvstore.cli.subcommands import DATA_DIR_DEFAULT, FLAGS, SHELLS, SUBCOMMANDS
-from kvstore.node.host_checks import RECORD_NAME
+from kvstore.system.host_checks import RECORD_NAME
 
 _PATH_METAVARS: Final = ("FILE", "DIR")
 # The subcommands that take the name of a node that exists.

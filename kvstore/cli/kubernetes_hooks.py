@@ -37,7 +37,7 @@ from kvstore.health.cluster_checks import ClusterStatus, able_voters
 from kvstore.manager.node_client import use_login
 from kvstore.manager.pod_cluster import PodCluster, dns_failure, has_no_cluster
 from kvstore.manager.remote_cluster import ClusterOperator, quorum_risk
-from kvstore.progress_reports import ManagerError, Report
+from kvstore.text.progress_reports import ManagerError, Report
 from raft.storage.wal_format import IDENTITY_NAME, DataDirError, decode_identity
 
 DATA_DIR: Final = Path("/data")

@@ -22,8 +22,8 @@ from typing import Final
 from kvstore.cli.manual_files import manual_files
 from kvstore.cli.manual_vocabulary import query_terms, significant_stems, stems, tokens
 from kvstore.client.terminal_output import print_text
-from kvstore.progress_reports import ManagerError
 from kvstore.text.manual_links import CLUSTER, MANUAL_ROOT
+from kvstore.text.progress_reports import ManagerError
 
 _ROOT: Final = Path(MANUAL_ROOT)
 # Pages for developers, history and files to copy are found only where a user's page says less.

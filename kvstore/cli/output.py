@@ -21,8 +21,8 @@ from kvstore.client.terminal_output import escaped, print_error, print_text, saf
 from kvstore.health.cluster_checks import ClusterStatus, cluster_headline
 from kvstore.manager.remote_cluster import ClusterOperator
 from kvstore.manager.status_table import render_status
-from kvstore.progress_reports import Report, silent
 from kvstore.text.manual_links import cluster_command, error_prefix
+from kvstore.text.progress_reports import Report, silent
 
 WATCH_INTERVAL_S: Final = 0.5
 

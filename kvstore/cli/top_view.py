@@ -29,8 +29,8 @@ from kvstore.health.top_report import BusyClient, HotKey, Node, TopReport, Write
 from kvstore.manager.data_nodes import DataNodes
 from kvstore.manager.remote_cluster import ClusterOperator
 from kvstore.manager.status_table import headline_lines, problem_lines
-from kvstore.progress_reports import ManagerError
 from kvstore.text import manual_links
+from kvstore.text.progress_reports import ManagerError
 from kvstore.text.units import format_bytes, format_duration, format_latency
 
 REFRESH_S: Final = 1.0

@@ -13,7 +13,7 @@ from mmap import ACCESS_READ, mmap
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from kvstore.redis_files import rdb_file_reader
+from kvstore.in_place_of_redis.readers import rdb_file_reader
 
 # One file up to Redis 6. From Redis 7 on a directory with a base, which may be in RDB format, and increments.
 _PATTERNS: Final = ("*.aof", "*.aof.gz", "*/*.aof", "*/*.base.rdb")

@@ -30,8 +30,8 @@ from kvstore.client.value_to_commands import Request, requests_to_set
 from kvstore.data.rdb.file_format import MAGIC, has_rdb_magic
 from kvstore.data.rdb.serialization import RdbError
 from kvstore.errors import BadRequestError, KVError
+from kvstore.in_place_of_redis.readers import rdb_file_reader
 from kvstore.protocol.arguments import DATABASES, printable
-from kvstore.redis_files import rdb_file_reader
 
 LOAD_BATCH_LINES_MAX: Final = 500
 LOAD_BATCH_BYTES_MAX: Final = 1024 * 1024

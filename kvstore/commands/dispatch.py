@@ -2,7 +2,7 @@
 
 Commands on keys are declared with their functions: see
 ``kvstore/data/engine/command_declaration.py``. The others are about the
-connection, the server or the cluster: ``kvstore/handlers/`` has their functions.
+connection, the server or the cluster: ``kvstore/server_commands/`` has their functions.
 """
 
 from __future__ import annotations

@@ -14,7 +14,7 @@ Rule 4: an unauthenticated client has a small size limit, which ends with its lo
 can't know whether a login succeeds. So it pauses at a request beyond that limit until the requests
 before it are answered.
 
-No I/O. Used by ``kvstore/server/connection.py``. Read on in ``kvstore/commands/registry.py``.
+No I/O. Used by ``kvstore/connections/connection.py``. Read on in ``kvstore/commands/registry.py``.
 """
 
 from __future__ import annotations

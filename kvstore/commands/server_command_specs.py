@@ -1,6 +1,6 @@
 """Specs of the connection, server and cluster commands, and of the internal log commands.
 
-Their functions are in ``kvstore/handlers/`` and ``kvstore/state/``, which the client library
+Their functions are in ``kvstore/server_commands/`` and ``kvstore/state/``, which the client library
 does not import. Commands on keys are declared with their functions: see
 ``kvstore/data/engine/command_declaration.py``.
 """

@@ -11,7 +11,7 @@ value that is JSON stands in it as JSON, any other as text; bytes that are not U
 ...}``.
 
 No I/O. This module splits request lines and encodes reply lines, for
-``kvstore/commands/request_parser.py`` and ``kvstore/server/connection.py``.
+``kvstore/commands/request_parser.py`` and ``kvstore/connections/connection.py``.
 """
 
 from __future__ import annotations

@@ -30,7 +30,7 @@ from kvstore.failover.nodes import Cluster, Node
 from kvstore.failover.outage import Deadline, Outage
 from kvstore.failover.session import Session
 from kvstore.failover.silence import Silence
-from kvstore.timeouts import FAILOVER_TIMEOUT_S
+from kvstore.protocol.timeouts import FAILOVER_TIMEOUT_S
 
 # Waits for the given seconds at most, or raises an error that stands for a SilenceError.
 Reader = Callable[[float], Awaitable[Any]]

@@ -1,7 +1,7 @@
 """The ticket with which a subscriber continues at another node, when its own stops as planned. No I/O.
 
 The stopping node ends the messages with an error reply that has the ticket. To the client, the ticket
-is an opaque word. ``kvstore/service/handover.py`` has the nodes' side.
+is an opaque word. ``kvstore/feeds/handover.py`` has the nodes' side.
 """
 
 from __future__ import annotations

@@ -38,11 +38,11 @@ from kvstore.errors import ChangesGoneError, KVError
 from kvstore.feeds.output_buffers import OutputBuffer
 from kvstore.feeds.recent_changes import Item, RecentChanges, iter_changes_by_revision
 from kvstore.feeds.watcher_index import WatchIndex, literal_prefix
+from kvstore.persistence.state_machine import StoreMachine
 from kvstore.protocol.fast_path import FastPathSets
 from kvstore.protocol.glob_patterns import compile_glob
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.state.local.apply_observers import AppliedChanges, ApplyObserver
-from kvstore.state.state_machine import StoreMachine
 
 log = logging.getLogger(__name__)
 

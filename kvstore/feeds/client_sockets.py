@@ -15,8 +15,8 @@ import sys
 import termios
 import time
 
-from kvstore.keepalive import is_silent, unanswered_count
-from kvstore.timeouts import FINAL_ACK_WAIT_S
+from kvstore.protocol.timeouts import FINAL_ACK_WAIT_S
+from kvstore.system.keepalive import is_silent, unanswered_count
 from raft.transport.sockets import ESTABLISHED, TCP_INFO, is_closed_by_peer, set_option, tcp_state
 from raft.transport.tls import TlsSocket
 from raft.util.clock import RealDeadline

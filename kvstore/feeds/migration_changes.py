@@ -12,10 +12,10 @@ from itertools import chain
 from typing import Final, NamedTuple
 
 from kvstore.data.engine.dirty_rows import ModifiedKeys
+from kvstore.persistence.state_machine import StoreMachine
 from kvstore.protocol.fast_path import FastPathSets
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.state.local.apply_observers import AppliedChanges, ApplyObserver
-from kvstore.state.state_machine import StoreMachine
 
 IDLE_TIMEOUT_S: Final = 60.0  # without a poll, until tracking stops
 NAMES_MAX: Final = 1_000_000  # some 200 MB

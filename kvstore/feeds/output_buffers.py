@@ -8,7 +8,7 @@ Rule 3: a client may send all its requests before it reads a reply (``DuplexSock
 Rule 4: no thread waits to send a push (``OutputBuffer``). The client is disconnected if too many
 are queued, but never for the time that it takes.
 
-Used by ``kvstore/server/connection.py``. ``kvstore/server/listener.py`` enforces the global limit.
+Used by ``kvstore/connections/connection.py``. ``kvstore/connections/listener.py`` enforces the global limit.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ stored: as in Redis, a client that is not subscribed misses them.
 A system call per message and subscriber would cost more than all the rest. So the event loop
 publishes with ``defer``, and ``flush`` gives each subscriber an iteration's messages in one push.
 
-No I/O. ``kvstore/handlers/pubsub_commands.py`` has the commands.
+No I/O. ``kvstore/server_commands/pubsub_commands.py`` has the commands.
 """
 
 from __future__ import annotations
@@ -277,7 +277,7 @@ class PubSub:
             for subscriber in chain.from_iterable(found):
                 subscriber.socket.disconnect("it may have missed keyspace events")
 
-    # ---- Moving a subscriber: see ``kvstore/service/handover.py`` ----
+    # ---- Moving a subscriber: see ``kvstore/feeds/handover.py`` ----
 
     def detach(
         self, subscriber: Subscriber, last_push: Callable[[Sequence[Subscription]], bytes]

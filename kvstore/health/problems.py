@@ -8,7 +8,7 @@ from dataclasses import asdict, dataclass, replace
 from typing import Any, Final
 
 from kvstore.health.codes import OUTAGES, Code, Severity
-from kvstore.progress_reports import pluralize
+from kvstore.text.progress_reports import pluralize
 
 _CURES: Final[Mapping[str, str]] = {code: code.cure for code in Code}
 # OpenSSL's words for a certificate in use that no client accepts.

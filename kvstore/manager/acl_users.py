@@ -25,10 +25,10 @@ from kvstore.commands.registry import lookup
 from kvstore.errors import KVError, NotYetKnownError
 from kvstore.health.cluster_checks import ClusterStatus
 from kvstore.manager.node_client import query_node
-from kvstore.progress_reports import ManagerError, Report, pluralize
 from kvstore.protocol.arguments import decode_arg, encode_arg
 from kvstore.settings.config import Settings
 from kvstore.settings.passwords import DEFAULT_USER
+from kvstore.text.progress_reports import ManagerError, Report, pluralize
 
 REPAIR_TIMEOUT_S: Final = 20.0  # for one user; a node may wait for an election
 

@@ -17,6 +17,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO, Final
 
+from kvstore.backups.log_replay import apply_log
 from kvstore.manager.node_client import (
     REPLY_BYTES_MAX,
     RefusedError,
@@ -25,13 +26,12 @@ from kvstore.manager.node_client import (
     query_node,
 )
 from kvstore.manager.timestamps import format_time
-from kvstore.progress_reports import ManagerError, Report, pluralize
+from kvstore.persistence.snapshots import read_header, verify_backup
+from kvstore.persistence.state_schema import StateDbError, StateHeader
 from kvstore.settings.address import Address
-from kvstore.state.background_process import in_background, start_module
-from kvstore.state.log_replay import apply_log
-from kvstore.state.snapshots import read_header, verify_backup
-from kvstore.state.state_schema import StateDbError, StateHeader
+from kvstore.system.background_process import in_background, start_module
 from kvstore.text.manual_links import cluster_command
+from kvstore.text.progress_reports import ManagerError, Report, pluralize
 from raft.core.errors import NewerProgramNeededError
 from raft.storage.disk import create_owner_only_file, sync, sync_directory
 

@@ -27,7 +27,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from kvstore.progress_reports import ManagerError, Report
+from kvstore.text.progress_reports import ManagerError, Report
 from raft.storage.disk import write_atomically
 
 AUTHORITY_DAYS: Final = 3650

@@ -13,9 +13,9 @@ from kvstore.health.node_checks import ALL_PAUSED
 from kvstore.health.reports import NodeReport, observed_problems
 from kvstore.manager.node_client import current_login
 from kvstore.manager.remote_cluster import COMMAND_TIMEOUT_S, ClusterOperator
-from kvstore.progress_reports import ManagerError
 from kvstore.protocol.replies import Argv
 from kvstore.text.manual_links import cluster_command
+from kvstore.text.progress_reports import ManagerError
 from kvstore.version import VERSION
 from raft.util.json_input import parse_json
 

@@ -31,16 +31,16 @@ from kvstore.client.login import Login
 from kvstore.data.rdb.file_format import MAGIC, has_rdb_magic
 from kvstore.data.rdb_value_conversion import export_value
 from kvstore.errors import KVError
+from kvstore.in_place_of_redis.readers import rdb_file_reader
 from kvstore.manager import acl_users, backups
 from kvstore.manager.migration import redis_import
-from kvstore.progress_reports import ManagerError, Report, pluralize
+from kvstore.persistence.snapshots import load_state_from_db_file
+from kvstore.persistence.state_schema import FILE_HEADER_BYTES, has_state_db_magic
 from kvstore.protocol.json_values import read_json
-from kvstore.redis_files import rdb_file_reader
 from kvstore.settings.address import Address
 from kvstore.settings.passwords import DEFAULT_USER
 from kvstore.settings.redis_directives import is_redis_conf
-from kvstore.state.snapshots import load_state_from_db_file
-from kvstore.state.state_schema import FILE_HEADER_BYTES, has_state_db_magic
+from kvstore.text.progress_reports import ManagerError, Report, pluralize
 from raft.storage.disk import create_owner_only_file, sync, sync_directory
 
 # ---- Export --------------------------------------------------------------------------------------

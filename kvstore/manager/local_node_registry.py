@@ -21,18 +21,24 @@ from typing import Final, NamedTuple, TextIO
 
 from kvstore.aliases import LOCAL_NODE_MEMBERS
 from kvstore.client.login import LOGIN_VARIABLES, Login
+from kvstore.daemon.last_flags import (
+    DIRECTIVES,
+    SHARED,
+    SHARED_VARIABLE,
+    flag_name,
+    read_last_flags,
+)
 from kvstore.manager.acl_users import check_login_to_new_cluster, login_for
 from kvstore.manager.node_client import use_login
 from kvstore.manager.own_flags import inherited_flags, is_unknown, kept_flags, usable_settings
 from kvstore.manager.ports import find_free_ports, is_port_free
-from kvstore.node.host_checks import RECORD_NAME
-from kvstore.node.last_flags import DIRECTIVES, SHARED, SHARED_VARIABLE, flag_name, read_last_flags
-from kvstore.progress_reports import ClusterBusyError, ManagerError, pluralize
 from kvstore.settings.address import PORT_MAX, Address
 from kvstore.settings.config import PEER_PORT_OFFSET, ConfigError, Settings
 from kvstore.settings.parsing import SINGLE_NODE, merged_flags, parse_settings
 from kvstore.settings.validation import check_files, check_socket_path
+from kvstore.system.host_checks import RECORD_NAME
 from kvstore.text.manual_links import SERVER, cluster_command
+from kvstore.text.progress_reports import ClusterBusyError, ManagerError, pluralize
 from raft.core.membership import VOTERS_MAX
 from raft.storage.disk import sync, sync_directory
 from raft.storage.wal_format import IDENTITY_NAME

@@ -30,6 +30,7 @@ from typing import Final
 import psutil
 
 from kvstore.aliases import MANAGER_MEMBERS
+from kvstore.bootstrap.unused_data_dirs import unused_data_in
 from kvstore.health.cluster_checks import ClusterStatus
 from kvstore.health.reports import MemberReport
 from kvstore.manager import backups
@@ -47,18 +48,17 @@ from kvstore.manager.remote_cluster import (
     quorum_risk,
 )
 from kvstore.manager.status import collect_status
-from kvstore.node.host_checks import (
+from kvstore.settings.address import Address
+from kvstore.settings.config import EXIT_CONFIG, EXIT_REMOVED, PEER_PORT_OFFSET
+from kvstore.system.host_checks import (
     RECORD_NAME,
     data_dir_of_port_owner,
     logout_data_loss_warning,
     port_owner,
     root_warning,
 )
-from kvstore.node.unused_data_dirs import unused_data_in
-from kvstore.progress_reports import ClusterBusyError, ManagerError, Report, pluralize, silent
-from kvstore.settings.address import Address
-from kvstore.settings.config import EXIT_CONFIG, EXIT_REMOVED, PEER_PORT_OFFSET
 from kvstore.text.manual_links import SERVER_NAME, cluster_command
+from kvstore.text.progress_reports import ClusterBusyError, ManagerError, Report, pluralize, silent
 from raft.util.aliases import alias_members
 
 BASE_PORT_DEFAULT: Final = 6379

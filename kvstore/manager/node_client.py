@@ -15,10 +15,10 @@ from typing import Final
 from kvstore.client.login import Login
 from kvstore.errors import AccessError, NoPrimaryError
 from kvstore.manager.secret_login import ClusterSecret
-from kvstore.progress_reports import ManagerError
 from kvstore.protocol.parser import quoted
 from kvstore.settings.address import PORT_MAX, Address
 from kvstore.text.manual_links import cluster_command
+from kvstore.text.progress_reports import ManagerError
 from raft.transport.frames import FrameError
 from raft.transport.peer_auth import PeerAuthError
 from raft.transport.sockets import dial

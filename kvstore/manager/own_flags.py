@@ -1,6 +1,6 @@
 """A node's *own flags*: the settings of its last start that ``cluster.json`` does not have.
 
-They come from a start by hand, or from variables: see ``kvstore/node/last_flags.py``.
+They come from a start by hand, or from variables: see ``kvstore/daemon/last_flags.py``.
 
 Rule 1: a node keeps its own flags until the caller replaces or removes them.
 Rule 2: a node without data gets those that all other nodes have, so that it is no less protected.
@@ -13,7 +13,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from kvstore.node.last_flags import SHARED, flag_name, read_last_flags
+from kvstore.daemon.last_flags import SHARED, flag_name, read_last_flags
 from kvstore.settings.config import SETTINGS, ConfigError, Settings
 from kvstore.settings.parsing import parse_settings
 from kvstore.settings.validation import check_files

@@ -19,8 +19,8 @@ from kvstore.manager.acl_users import RepairUnsupportedError
 from kvstore.manager.node_client import query_node, use_cluster_secret
 from kvstore.manager.remote_cluster import START_TIMEOUT_S, ClusterOperator
 from kvstore.manager.secret_login import ClusterSecret
-from kvstore.progress_reports import ManagerError, Report
 from kvstore.settings.address import Address
+from kvstore.text.progress_reports import ManagerError, Report
 
 _API_SERVER_NAME: Final = "kubernetes.default.svc"  # each cluster's DNS knows it
 

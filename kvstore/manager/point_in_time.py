@@ -1,6 +1,6 @@
 """Point-in-time recovery: ``kv-cluster restore --at``.
 
-``kvstore/state/point_in_time.py`` finds and rebuilds the state at that time. The state becomes a
+``kvstore/backups/point_in_time.py`` finds and rebuilds the state at that time. The state becomes a
 backup, from which a new cluster is bootstrapped, or single keys of it are restored into a running
 cluster.
 """
@@ -14,6 +14,17 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
+from kvstore.backups.log_replay import transform_backup
+from kvstore.backups.point_in_time import (
+    BaseBackup,
+    ClusterHistory,
+    CommitUnconfirmedError,
+    LogGapError,
+    Replay,
+    find_histories,
+    find_manual_backups,
+    last_backups,
+)
 from kvstore.client import KVStoreClient
 from kvstore.client.loader import LARGE_VALUE_TIMEOUT_S
 from kvstore.client.login import Login
@@ -28,25 +39,14 @@ from kvstore.manager.migration.redis_import import batch_by_size
 from kvstore.manager.recovery_queries import nodes_able_to_restore, reread_confirmed_history
 from kvstore.manager.status_table import format_duration
 from kvstore.manager.timestamps import format_time, local_datetime, parse_time, to_unix_ms
-from kvstore.progress_reports import ManagerError, Report, pluralize, silent
+from kvstore.persistence.state_schema import StateDbError
 from kvstore.protocol.glob_patterns import compile_glob
 from kvstore.protocol.replies import Reply
 from kvstore.settings.address import Address
 from kvstore.settings.config import ConfigError
-from kvstore.state.log_replay import transform_backup
-from kvstore.state.point_in_time import (
-    BaseBackup,
-    ClusterHistory,
-    CommitUnconfirmedError,
-    LogGapError,
-    Replay,
-    find_histories,
-    find_manual_backups,
-    last_backups,
-)
-from kvstore.state.state_schema import StateDbError
 from kvstore.state.store import KeyValueStore
 from kvstore.text import manual_links
+from kvstore.text.progress_reports import ManagerError, Report, pluralize, silent
 from raft.core.errors import NewerProgramNeededError
 from raft.storage.disk import sync_directory
 from raft.storage.wal_format import CorruptLogError, DataDirError

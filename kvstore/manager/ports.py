@@ -7,8 +7,8 @@ import socket
 from collections import deque
 from typing import Final
 
-from kvstore.progress_reports import ManagerError
 from kvstore.settings.config import PEER_PORT_OFFSET
+from kvstore.text.progress_reports import ManagerError
 from raft.transport.sockets import AddressError, PortTakenError, listen
 
 # Ports for peers are 10,000 higher, and then still below 32,768: from there on Linux gives ports to

@@ -22,6 +22,7 @@ from typing import Final
 import psutil
 
 from kvstore.client.login import Login
+from kvstore.daemon.last_flags import read_last_flags
 from kvstore.health.node_checks import loading_text
 from kvstore.health.reports import NodeReport
 from kvstore.manager.acl_users import login_for
@@ -29,12 +30,11 @@ from kvstore.manager.local_node_registry import LocalNode, write_durably
 from kvstore.manager.node_client import LoginError, OverloadedError, query_node, use_login
 from kvstore.manager.own_flags import usable_settings
 from kvstore.manager.ports import is_port_free
-from kvstore.node.host_checks import describe_process
-from kvstore.node.last_flags import read_last_flags
-from kvstore.node.load_progress import read_load_progress
-from kvstore.progress_reports import ManagerError, Report
+from kvstore.persistence.load_progress import read_load_progress
 from kvstore.settings.config import ConfigError, Settings
 from kvstore.settings.parsing import parse_settings
+from kvstore.system.host_checks import describe_process
+from kvstore.text.progress_reports import ManagerError, Report
 
 Spawn = Callable[..., psutil.Popen]
 

@@ -11,13 +11,13 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from kvstore.backups.point_in_time import ClusterHistory
 from kvstore.health.cluster_checks import ClusterStatus
 from kvstore.manager.node_client import query_node
 from kvstore.manager.status import collect_status, query_nodes
-from kvstore.progress_reports import ManagerError
 from kvstore.settings.address import Address
-from kvstore.state.point_in_time import ClusterHistory
 from kvstore.text.manual_links import cluster_command
+from kvstore.text.progress_reports import ManagerError
 
 TIMEOUT_S: Final = 10.0  # an election takes 8 s at most with the default timers
 CATCH_UP_S: Final = 3.0  # for the local node to receive an entry that is committed

@@ -24,10 +24,10 @@ from kvstore.manager.node_client import RefusedError, current_login, query_node
 from kvstore.manager.point_in_time import PointInTimeRestore
 from kvstore.manager.status import collect_status, query_nodes, retry_overloaded
 from kvstore.manager.status_table import health_summary
-from kvstore.progress_reports import ManagerError, Report, pluralize, silent
 from kvstore.settings.address import Address
 from kvstore.settings.config import ConfigError
 from kvstore.text import manual_links
+from kvstore.text.progress_reports import ManagerError, Report, pluralize, silent
 from raft.util.aliases import alias_members, old_keywords
 
 START_TIMEOUT_S: Final = 60.0

@@ -10,10 +10,10 @@ from pathlib import Path
 from typing import Final
 
 from kvstore.client.login import Login
-from kvstore.node.cluster_secret import REPAIR_CALLER_ID, parse_secrets
-from kvstore.progress_reports import ManagerError
+from kvstore.peers.cluster_secret import REPAIR_CALLER_ID, parse_secrets
 from kvstore.settings.address import Address
 from kvstore.settings.passwords import why_unreadable
+from kvstore.text.progress_reports import ManagerError
 from kvstore.version import PROGRAM
 from raft.core.membership import Identity, new_id
 from raft.transport.admin_requests import send_admin_request

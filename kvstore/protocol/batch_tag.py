@@ -1,6 +1,6 @@
 """``BatchTag``, and the received command that carries one.
 
-``kvstore/service/batch_session.py`` tags commands, and ``kvstore/state/batch_sessions.py`` checks
+``kvstore/client_state/batch_session.py`` tags commands, and ``kvstore/state/batch_sessions.py`` checks
 the tags.
 """
 

@@ -115,7 +115,7 @@ def _check_session_do(argv: Argv) -> None:
 
 
 def check_once(argv: Argv) -> None:
-    """Validate ONCE. ``kvstore/service/batch_session.py`` parses the numbers of BATCH and RESUME."""
+    """Validate ONCE. ``kvstore/client_state/batch_session.py`` parses the numbers of BATCH and RESUME."""
     subcommand = argv[1].upper()
     arity = _ONCE_ARITIES.get(subcommand)
     if arity is None:

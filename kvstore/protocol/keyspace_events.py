@@ -4,7 +4,7 @@ Redis' setting ``notify-keyspace-events`` chooses them by letters. K and E choos
 ``__keyspace@0__:KEY`` gets the name of the event, ``__keyevent@0__:EVENT`` the name of the key. The
 other letters are classes of events, most of them about one type of value.
 
-Pure. The commands name their events (``kvstore/data/engine/keyspace.py``), and ``kvstore/service/feeds.py`` publishes
+Pure. The commands name their events (``kvstore/data/engine/keyspace.py``), and ``kvstore/feeds/feeds.py`` publishes
 them after the commit, in the order of the log.
 """
 

@@ -9,7 +9,7 @@ from typing import Final
 
 UNAUTHENTICATED_BYTES_MAX: Final = 16 * 1024  # of a request before the login
 
-# ``ONCE BATCH``: see kvstore/service/batch_session.py.
+# ``ONCE BATCH``: see kvstore/client_state/batch_session.py.
 SESSION_BATCH_REQUESTS_MAX: Final = 1000
 SESSION_BATCH_ATTEMPTS_MAX: Final = 999
 # A client ends a batch with the request that reaches this size.

@@ -13,7 +13,7 @@ is resumed on its behalf: it may have timed out, and sent the requests again. Ot
 requests wait for its writes: see ``write_barrier.py``.
 Rule 5: when the proxy gives up or stops, it answers the whole pipeline. After a close in the middle, a
 library would send all of it again.
-Rule 6: ``kvstore/keepalive.py`` says when a client is gone. One that stalls in the middle of a request
+Rule 6: ``kvstore/system/keepalive.py`` says when a client is gone. One that stalls in the middle of a request
 or a reply has STALL_S, as at a node. Messages have no such limit.
 """
 
@@ -33,7 +33,18 @@ from typing import Final
 from kvstore.failover.clock import now_s
 from kvstore.failover.commands import Request, may_block
 from kvstore.failover.session import Pop, is_lasting_write
-from kvstore.keepalive import (
+from kvstore.protocol.limits import SESSION_BATCH_FULL_BYTES, UNAUTHENTICATED_BYTES_MAX
+from kvstore.protocol.timeouts import STALL_S
+from kvstore.proxy.client_states import DRAINING, ENDING, FINISHED, OPEN, TRANSITIONS
+from kvstore.proxy.node_socket import limit_reads
+from kvstore.proxy.ordered_writer import OrderedWriter
+from kvstore.proxy.pops import Deliveries, requeue, unacknowledged_bytes
+from kvstore.proxy.reply_scanner import encode_error
+from kvstore.proxy.request_scanner import RequestScanner, short_requests
+from kvstore.proxy.shared import Shared
+from kvstore.proxy.special_requests import MAY_BE_SPECIAL, SpecialRequests, is_special
+from kvstore.proxy.upstream import Upstream
+from kvstore.system.keepalive import (
     KEEPALIVE_S,
     POP_OVERDUE,
     PROBE_INTERVAL_S,
@@ -44,17 +55,6 @@ from kvstore.keepalive import (
     probe_often,
     probe_seldom,
 )
-from kvstore.protocol.limits import SESSION_BATCH_FULL_BYTES, UNAUTHENTICATED_BYTES_MAX
-from kvstore.proxy.client_states import DRAINING, ENDING, FINISHED, OPEN, TRANSITIONS
-from kvstore.proxy.node_socket import limit_reads
-from kvstore.proxy.ordered_writer import OrderedWriter
-from kvstore.proxy.pops import Deliveries, requeue, unacknowledged_bytes
-from kvstore.proxy.reply_scanner import encode_error
-from kvstore.proxy.request_scanner import RequestScanner, short_requests
-from kvstore.proxy.shared import Shared
-from kvstore.proxy.special_requests import MAY_BE_SPECIAL, SpecialRequests, is_special
-from kvstore.proxy.upstream import Upstream
-from kvstore.timeouts import STALL_S
 
 INPUT_BYTES_MAX: Final = 128 * 1024  # that wait unparsed, unless it reads ahead
 READ_AHEAD_BYTES_MAX: Final = 128 * 1024 * 1024  # one client may take as much as it leaves free

@@ -22,17 +22,17 @@ from kvstore.failover.delays import SILENCE_S_MIN
 from kvstore.failover.discovery import DiscoveringCluster
 from kvstore.failover.link import FailoverOptions
 from kvstore.failover.nodes import shared_node
-from kvstore.log_limit import INTERVAL_S, LogLimit
+from kvstore.protocol.timeouts import FAILOVER_TIMEOUT_S
 from kvstore.proxy.health import HealthServer
 from kvstore.proxy.node_socket import Connector, TlsFiles
 from kvstore.proxy.server import ListenError, Proxy
 from kvstore.proxy.shared import Shared
 from kvstore.proxy.signals import OTHER_SIGNALS
 from kvstore.proxy.systemd import inherited_sockets
-from kvstore.sd_notify import notify
 from kvstore.settings.address import Address
 from kvstore.settings.endpoints import DEFAULT_PORT, ENDPOINTS_VARIABLE, read_endpoints, tls_paths
-from kvstore.timeouts import FAILOVER_TIMEOUT_S
+from kvstore.system.log_limit import INTERVAL_S, LogLimit
+from kvstore.system.sd_notify import notify
 
 log = logging.getLogger(__name__)
 

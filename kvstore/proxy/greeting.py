@@ -1,6 +1,6 @@
 """ONCE PROXY: the first request on each connection to a node, and its reply. No I/O.
 
-It comes before any login, so another cluster gets no password. ``kvstore/handlers/once_commands.py``
+It comes before any login, so another cluster gets no password. ``kvstore/server_commands/once_commands.py``
 has the node's side.
 """
 

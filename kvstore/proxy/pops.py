@@ -22,10 +22,10 @@ from typing import Any, Final
 
 from kvstore.failover.clock import now_s
 from kvstore.failover.session import Pop
-from kvstore.keepalive import PopTimer, unanswered_count
+from kvstore.protocol.timeouts import REQUEUE_S_MAX
 from kvstore.proxy.own_requests import ask
 from kvstore.proxy.shared import Shared
-from kvstore.timeouts import REQUEUE_S_MAX
+from kvstore.system.keepalive import PopTimer, unanswered_count
 
 log = logging.getLogger(__name__)
 

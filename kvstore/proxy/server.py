@@ -21,13 +21,13 @@ from typing import Final, cast
 
 from kvstore.failover.clock import now_s
 from kvstore.failover.errors import TOO_MANY_CLIENTS, GaveUpError
-from kvstore.keepalive import has_timed_out, seconds_since_close
 from kvstore.proxy.client import PIPELINE_END_S, Client
 from kvstore.proxy.monitor import Monitor
 from kvstore.proxy.pops import RETURN_S
 from kvstore.proxy.reply_scanner import encode_error
 from kvstore.proxy.shared import BACKLOG, Shared
 from kvstore.proxy.watchdog import Watchdog
+from kvstore.system.keepalive import has_timed_out, seconds_since_close
 
 log = logging.getLogger(__name__)
 

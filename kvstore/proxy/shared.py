@@ -15,9 +15,9 @@ from kvstore.failover.errors import LinkError
 from kvstore.failover.link import FailoverOptions
 from kvstore.failover.nodes import Node
 from kvstore.failover.session import Session
-from kvstore.listen_queues import ListenQueues
 from kvstore.proxy.node_socket import Connector, NodeSocket
 from kvstore.proxy.write_barrier import WriteBarrier
+from kvstore.system.listen_queues import ListenQueues
 
 log = logging.getLogger(__name__)
 

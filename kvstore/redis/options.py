@@ -14,8 +14,8 @@ from redis.credentials import CredentialProvider
 
 from kvstore.failover.link import FailoverOptions
 from kvstore.failover.nodes import parse_nodes, split_url
+from kvstore.protocol.timeouts import FAILOVER_TIMEOUT_S
 from kvstore.redis.urls import django_cache_nodes
-from kvstore.timeouts import FAILOVER_TIMEOUT_S
 
 OWN_OPTIONS: Final[tuple[str, ...]] = (
     "nodes",

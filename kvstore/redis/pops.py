@@ -21,7 +21,7 @@ from redis import RedisError, ResponseError, exceptions
 
 from kvstore.failover.clock import now_s
 from kvstore.failover.session import Pop
-from kvstore.timeouts import REQUEUE_S_MAX
+from kvstore.protocol.timeouts import REQUEUE_S_MAX
 
 log = logging.getLogger(__name__)
 

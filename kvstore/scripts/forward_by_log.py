@@ -21,6 +21,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from kvstore.errors import KVError
+from kvstore.persistence.state_machine import StoreMachine
 from kvstore.protocol.replies import without_traceback
 from kvstore.scripts.forward_encoding import (
     BY_HASH,
@@ -35,7 +36,6 @@ from kvstore.scripts.script_request import Outcome, ScriptRequest
 from kvstore.state.entry_payload import NO_ENVELOPE, Write
 from kvstore.state.forwarded_script_entries import encode_script_result
 from kvstore.state.local.apply_observers import AppliedChanges, ScriptResult
-from kvstore.state.state_machine import StoreMachine
 from raft.core.errors import OutcomeUnknownError, OutdatedError, RaftError
 from raft.node import RaftNode
 from raft.requests.pending import PendingRequest

@@ -19,6 +19,7 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from kvstore.errors import from_raft
+from kvstore.persistence.state_machine import StoreMachine
 from kvstore.protocol.replies import Argv
 from kvstore.scripts.forward_encoding import (
     ASK_AGAIN,
@@ -30,7 +31,6 @@ from kvstore.scripts.forward_encoding import (
 from kvstore.scripts.forward_preparer import RequestPreparer
 from kvstore.scripts.script_cache import ScriptCache
 from kvstore.scripts.script_request import Outcome, ScriptRequest
-from kvstore.state.state_machine import StoreMachine
 from raft.core.errors import (
     AskAgainError,
     NoLeaderError,

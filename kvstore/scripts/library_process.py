@@ -9,9 +9,9 @@ from typing import Final
 
 from kvstore.errors import BadRequestError, KVError
 from kvstore.scripts.worker_process import check_lupa
-from kvstore.state.background_process import start_module
 from kvstore.state.entry_payload import decode_argvs, encode_argvs
 from kvstore.state.function_libraries import Library, library_from_report, library_name
+from kvstore.system.background_process import start_module
 
 TIMEOUT_S: Final = 60.0  # Redis gives each library half a second
 

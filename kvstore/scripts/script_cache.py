@@ -12,7 +12,7 @@ import threading
 from collections import OrderedDict
 from typing import Final
 
-from kvstore.state.state_machine import StoreMachine
+from kvstore.persistence.state_machine import StoreMachine
 from kvstore.state.system_keys import SCRIPT, SCRIPTS_FLUSHED
 
 # Limits for loaded and for EVAL scripts, separately. The oldest are evicted.

@@ -31,10 +31,10 @@ from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.engine.rng import DeterministicRng
 from kvstore.data.engine.value_types import unpack
 from kvstore.errors import BadRequestError
+from kvstore.persistence.state_machine import StoreMachine
 from kvstore.protocol.arguments import DATABASES_MAX
 from kvstore.protocol.replies import Argv
 from kvstore.scripts.script_cache import SCRIPTS_BYTES_MAX, SCRIPTS_MAX, ScriptCache
-from kvstore.state.state_machine import StoreMachine
 from kvstore.state.store import KeyValueStore
 from kvstore.state.system_keys import LIBRARIES
 from kvstore.state.transactions import ReadVersion

@@ -11,9 +11,9 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 
+from kvstore.persistence.state_machine import StoreMachine
 from kvstore.state.migration import MIGRATION_KEY
 from kvstore.state.pause import PAUSE_KEY, Pause
-from kvstore.state.state_machine import StoreMachine
 
 
 class ClientPause:

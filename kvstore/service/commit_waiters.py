@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Sized
 
+from kvstore.feeds.feeds import Feeds
 from kvstore.feeds.psync.replica_server import ReplicaServer
-from kvstore.service.feeds import Feeds
 from raft.node import RaftNode
 
 

@@ -15,7 +15,7 @@ from kvstore.service.barriers import Barrier
 
 
 class ConnectedClient(AclClient, RedirectTarget, Protocol):
-    """A client in ``Service.clients``. See ``kvstore/service/client.py`` for its fields."""
+    """A client in ``Service.clients``. See ``kvstore/client_state/client.py`` for its fields."""
 
     def pass_barrier(self, barrier: Barrier) -> None: ...
     @property

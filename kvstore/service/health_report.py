@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
+from kvstore.backups.backup_state import is_backup_node
 from kvstore.health.codes import Code
 from kvstore.health.node_checks import (
     CLIENTS_WARNING,
@@ -20,10 +21,9 @@ from kvstore.health.node_checks import (
     trouble_text,
 )
 from kvstore.health.problems import Problem, beside_a_majority, headline, merge, tolerance_text
-from kvstore.service.backup_state import is_backup_node
-from kvstore.service.health_monitor import PeerReport
+from kvstore.memory.eviction import has_candidates
+from kvstore.peers.health_monitor import PeerReport
 from kvstore.service.service import Service
-from kvstore.state.eviction import has_candidates
 from kvstore.state.memory_budget import data_bytes_max
 from raft.status import NodeStatus
 

@@ -13,6 +13,8 @@ from typing import Final, Literal
 from kvstore.commands.registry import lookup
 from kvstore.data.dump import RESTORE_COMMANDS, without_keydb_stamp
 from kvstore.errors import BusyError, KVError, NotYetKnownError
+from kvstore.memory.memory_limit import MemoryLimit
+from kvstore.persistence.state_machine import StoreMachine, write_results
 from kvstore.protocol.arguments import DATABASES
 from kvstore.protocol.batch_tag import BatchTag
 from kvstore.protocol.command import Command, inner_command
@@ -21,8 +23,6 @@ from kvstore.protocol.keyless_command_checks import SESSION_PREFIX_ARGS
 from kvstore.protocol.replies import Argv, Reply, without_traceback
 from kvstore.service.barriers import Barrier, OnPassed
 from kvstore.service.client_pause import ClientPause
-from kvstore.service.memory_limit import MemoryLimit
-from kvstore.service.stats import Statistics
 from kvstore.state.entry_payload import (
     IN_DATABASE,
     NO_ENVELOPE,
@@ -34,8 +34,8 @@ from kvstore.state.entry_payload import (
     split_envelope,
 )
 from kvstore.state.internal_entries import PURGE_KEYS_MAX, due_payloads
-from kvstore.state.state_machine import StoreMachine, write_results
 from kvstore.state.system_keys import DATABASE_COUNT
+from kvstore.statistics.stats import Statistics
 from kvstore.version import ACL_REVISION_LEVEL, DATABASES_LEVEL, ENTRY_USER_LEVEL
 from raft.core.errors import OutdatedError, RaftError
 from raft.core.membership import MemberId

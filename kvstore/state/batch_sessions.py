@@ -1,6 +1,6 @@
 """Batch sessions: the replicated state that makes a connection's requests execute exactly once.
 
-A client sends its requests in numbered *batches*, one at a time (``kvstore/service/batch_session.py``
+A client sends its requests in numbered *batches*, one at a time (``kvstore/client_state/batch_session.py``
 has the wire protocol). Each logged command carries a ``BatchTag``: the session, the batch number,
 the attempt, and the command's position in the batch. After a lost connection the client makes
 another attempt at any node, which first commits a *fence*:
@@ -39,8 +39,8 @@ from kvstore.errors import KVError, OutcomeUnknownError
 from kvstore.protocol.batch_tag import IS_RESP3, BatchTag
 from kvstore.protocol.replies import Argv, Reply, reply_size_bytes
 from kvstore.protocol.resp import encode_reply
+from kvstore.protocol.timeouts import BATCH_SESSION_TTL_S
 from kvstore.state.entry_payload import decode_argvs, encode_argvs
-from kvstore.timeouts import BATCH_SESSION_TTL_S
 
 BATCH_SESSION_TTL_MS: Final = 1000 * BATCH_SESSION_TTL_S
 BATCH_SESSIONS_MAX: Final = 20_000  # beyond this, the least recently used one is dropped

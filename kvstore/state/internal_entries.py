@@ -29,7 +29,7 @@ from raft.core.membership import MemberId, Membership
 from raft.core.messages import PeerVersion
 
 PURGE_KEYS_MAX: Final = 500  # by one PURGE, which takes some ms: all clients wait meanwhile
-# A system key: the member id of the advertised master (``kvstore/handlers/advertised_master.py``).
+# A system key: the member id of the advertised master (``kvstore/server_commands/advertised_master.py``).
 ADVERTISED_MASTER: Final = b"announced master"
 
 

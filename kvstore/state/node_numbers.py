@@ -1,7 +1,7 @@
 """Node numbers: a small number for each member, which makes client ids unique in the cluster.
 
 A system key holds all numbers. The primary assigns one to each member that has none yet
-(``kvstore/state/internal_entries.py``). ``kvstore/service/client_ids.py`` builds ids from them.
+(``kvstore/state/internal_entries.py``). ``kvstore/peers/client_ids.py`` builds ids from them.
 
 Rule: a member keeps its number after it has left, until all others are taken too. By then its last
 clients are long gone, even if it ran on for a while without learning of its removal.

@@ -41,7 +41,7 @@ CHANGES_KEPT: Final = b"changes kept"
 DATABASE_COUNT: Final = b"databases"
 # The node number of each member, for client ids (``kvstore/state/node_numbers.py``).
 NODE_NUMBERS: Final = b"client places"
-# What CONFIG SET has set for all nodes (``kvstore/handlers/replicated_config.py``).
+# What CONFIG SET has set for all nodes (``kvstore/server_commands/replicated_config.py``).
 SETTINGS: Final = b"settings"
 # The prefix of a script request that waits for the primary (``forwarded_script_entries.py``).
 SCRIPT_REQUEST: Final = b"job "

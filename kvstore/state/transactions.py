@@ -10,7 +10,7 @@ queued command follows its argument count, with its envelope encoded as argument
 (``kvstore/state/entry_payload.py``). It may itself be an EXEC: that is how the writes of several
 scripts are combined.
 
-No I/O. ``kvstore/server/multi.py`` proposes an EXEC, and ``kvstore/state/store.py`` executes it.
+No I/O. ``kvstore/execution/multi.py`` proposes an EXEC, and ``kvstore/state/store.py`` executes it.
 """
 
 from __future__ import annotations

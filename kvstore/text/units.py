@@ -1,4 +1,4 @@
-"""Durations and sizes as people read them. ``kvstore/server/http/page/common.js`` does the same."""
+"""Durations and sizes as people read them. ``kvstore/http/page/common.js`` does the same."""
 
 from __future__ import annotations
 

@@ -21,10 +21,14 @@ ROOT = Path("source") if Path("source").is_dir() else Path("../..")  # an sdist 
 VERSION_FILE = "kvstore/version.py"
 MODULES = (
     *("kvstore/failover/*.py", "kvstore/redis/*.py", "kvstore/proxy/*.py"),
-    *("kvstore/protocol/__init__.py", "kvstore/protocol/inline.py", "kvstore/timeouts.py"),
-    *("kvstore/protocol/limits.py", "kvstore/keepalive.py", "kvstore/sd_notify.py"),
+    *("kvstore/protocol/__init__.py", "kvstore/protocol/inline.py", "kvstore/protocol/timeouts.py"),
+    *("kvstore/protocol/limits.py", "kvstore/system/keepalive.py", "kvstore/system/sd_notify.py"),
     *("kvstore/settings/__init__.py", "kvstore/settings/address.py"),
-    *("kvstore/settings/endpoints.py", "kvstore/log_limit.py", "kvstore/listen_queues.py"),
+    *(
+        "kvstore/settings/endpoints.py",
+        "kvstore/system/log_limit.py",
+        "kvstore/system/listen_queues.py",
+    ),
 )
 
 

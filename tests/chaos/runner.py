@@ -35,7 +35,7 @@ from typing import Final
 import psutil
 
 from kvstore.errors import BusyError, NoPrimaryError
-from kvstore.progress_reports import silent
+from kvstore.text.progress_reports import silent
 from tests.chaos.classes import CLASSES
 from tests.chaos.exactly_once import ExactlyOnce
 from tests.chaos.links import CLIENT, ENCRYPTED, Network

@@ -31,8 +31,8 @@ import psutil
 from cluster_manager import ClusterManager, ManagerError
 from kvstore.manager.certificates import write_certificates
 from kvstore.manager.manager import SERVER_SCRIPT
-from kvstore.progress_reports import silent
 from kvstore.settings.address import Address
+from kvstore.text.progress_reports import silent
 from tests.chaos.links import OUTSIDE, Link, LinkConditions, Network
 from tests.crash_points.failpoint_server import DISK
 from tests.support.cluster import SHORT_TIMERS, WAIT_TIMEOUT_S, Answer, Cluster

@@ -11,10 +11,10 @@ from typing import Final
 
 import pytest
 
-from kvstore.handlers.admin_commands import NO_WITNESS_YET
 from kvstore.manager.manager import SERVER_SCRIPT
 from kvstore.manager.ports import find_free_ports
-from kvstore.progress_reports import silent
+from kvstore.server_commands.admin_commands import NO_WITNESS_YET
+from kvstore.text.progress_reports import silent
 from kvstore.version import PROGRAM
 from tests.chaos.links import INSIDE, Network
 from tests.chaos.redis_clients import PlainClients

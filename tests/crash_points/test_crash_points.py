@@ -343,7 +343,7 @@ def test_points_when_state_db_gets_a_new_step_then_a_test_dies_there() -> None:
     """The lists above have every step of ``kvstore/state/`` that is not tested elsewhere."""
     steps = {point for point in points() if "-" in point and " " not in point}
 
-    # In tests/kvstore/state/test_state_db.py.
+    # In tests/kvstore/persistence/test_state_db.py.
     elsewhere = {"create-synced", "create-renamed", "snapshot-copied", "fold-synced"}
     elsewhere.add("compaction-step")
     assert steps - LISTED == elsewhere

@@ -9,7 +9,7 @@ from unittest.mock import patch
 import pytest
 
 from kvstore.errors import ForbiddenError, WrongPasswordError
-from kvstore.state import snapshots
+from kvstore.persistence import snapshots
 from raft.core.messages import AppendEntries, Message
 from raft.driver.inbox import Inbox
 from tests.crash_points.test_crash_points import SMALL_LOG, Writes

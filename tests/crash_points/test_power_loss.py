@@ -20,9 +20,9 @@ from pathlib import Path
 
 import pytest
 
+from kvstore.persistence.state_db import StateDb
+from kvstore.persistence.state_machine import snapshot_position
 from kvstore.protocol.replies import Reply
-from kvstore.state.state_db import StateDb
-from kvstore.state.state_machine import snapshot_position
 from kvstore.state.store import KeyValueStore
 from raft.core.entries import EntryKind
 from raft.driver.bootstrap import reconcile_log

@@ -22,9 +22,9 @@ from kvstore.data.rdb.serialization import (
 )
 from kvstore.data.rdb_value_conversion import export_value
 from kvstore.errors import KVError
+from kvstore.persistence import rdb_writer
 from kvstore.protocol.replies import Argv
 from kvstore.protocol.resp import encode_request
-from kvstore.state import rdb_writer
 from kvstore.state.entry_payload import IN_DATABASE, NO_ENVELOPE, Write, encode_batch
 from kvstore.state.internal_entries import purge_request
 from kvstore.state.store import KeyValueStore

@@ -10,9 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.server import batch, pipeline
-from kvstore.server.request_cost import SHORT_S
-from kvstore.service.fair_queue import FairQueue
+from kvstore.connections import batch
+from kvstore.execution import pipeline
+from kvstore.execution.request_cost import SHORT_S
+from kvstore.overload.fair_queue import FairQueue
 from kvstore.testing import Cluster
 from tests.differential.pipelines import begin, compare, difference, play
 from tests.differential.servers import Address, our_server, redis_server

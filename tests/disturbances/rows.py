@@ -16,7 +16,7 @@ from typing import Any, ClassVar, Final
 from unittest.mock import patch
 
 from kvstore.errors import KVError
-from kvstore.server import retrying_runner
+from kvstore.execution import retrying_runner
 from raft.core.messages import HashReport
 from tests.disturbances.stage import Proxy
 from tests.support.local_cluster import Client, LocalCluster, Node

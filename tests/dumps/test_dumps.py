@@ -10,7 +10,11 @@ from typing import Final
 import pytest
 
 from kvstore.data.rdb.serialization import RdbValue, canonical_form
-from kvstore.redis_files.rdb_file_reader import LibraryCode, read_records, verify_checksum
+from kvstore.in_place_of_redis.readers.rdb_file_reader import (
+    LibraryCode,
+    read_records,
+    verify_checksum,
+)
 from tests.dumps.make_dumps import (
     ELSEWHERE,
     ENDING,

@@ -19,13 +19,13 @@ import pytest
 from kvstore.data.dump import encode_dump
 from kvstore.data.rdb.serialization import ListValue, RdbValue, StreamValue, canonical_form
 from kvstore.data.rdb_value_conversion import export_value
-from kvstore.node.redis_data import RedisDataError, load_redis_data
+from kvstore.in_place_of_redis.readers.aof_reader import CommandReader
+from kvstore.in_place_of_redis.readers.rdb_file_reader import LibraryCode, read_records
+from kvstore.in_place_of_redis.redis_data import RedisDataError, load_redis_data
+from kvstore.persistence.state_db import StateDb
 from kvstore.protocol.resp import encode_request
-from kvstore.redis_files.aof_reader import CommandReader
-from kvstore.redis_files.rdb_file_reader import LibraryCode, read_records
 from kvstore.settings.parsing import parse_settings
 from kvstore.state.function_libraries import Library, decode_libraries, dump_libraries
-from kvstore.state.state_db import StateDb
 from kvstore.state.system_keys import LIBRARIES
 from raft.util.clock import REAL_CLOCK
 from tests.dumps.make_directories import MODES, leave_directory

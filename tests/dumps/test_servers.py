@@ -23,7 +23,7 @@ from kvstore.data.rdb.serialization import (
     strip_field_expiries,
 )
 from kvstore.manager.migration.redis_connection import RedisConnection
-from kvstore.progress_reports import ManagerError
+from kvstore.text.progress_reports import ManagerError
 from tests.dumps.make_dumps import (
     COMMANDS,
     ELSEWHERE,

@@ -52,6 +52,10 @@ from kvstore.data.rdb.crc64 import crc64
 from kvstore.errors import KVError
 from kvstore.failover.errors import LinkError
 from kvstore.manager.ports import find_free_ports
+from kvstore.persistence import snapshots
+from kvstore.persistence.snapshots import verify_backup
+from kvstore.persistence.state_machine import restore_backup
+from kvstore.persistence.state_schema import StateDbError, StateHeader
 from kvstore.protocol.batch_tag import BatchTag
 from kvstore.protocol.fast_path import CRLF, parse_fast_path_sets
 from kvstore.protocol.inline import LINE_BYTES_MAX, HangUpError
@@ -61,7 +65,7 @@ from kvstore.protocol.replies import OK, Reply
 from kvstore.protocol.resp import RequestScanner, encode_reply, encode_request
 from kvstore.proxy import reply_scanner, request_scanner
 from kvstore.settings.address import Address
-from kvstore.state import batch_sessions, snapshots
+from kvstore.state import batch_sessions
 from kvstore.state.batch_sessions import FLOOR_ROW, BatchSession
 from kvstore.state.entry_payload import (
     Envelope,
@@ -72,9 +76,6 @@ from kvstore.state.entry_payload import (
     encode_set_commands,
 )
 from kvstore.state.sessions import ClientSessions
-from kvstore.state.snapshots import verify_backup
-from kvstore.state.state_machine import restore_backup
-from kvstore.state.state_schema import StateDbError, StateHeader
 from kvstore.state.store import KeyValueStore
 from kvstore.version import PROGRAM
 from raft.core.entries import Entry, HardState, encode_entries
@@ -104,8 +105,8 @@ from raft.transport.frames import (
 )
 from raft.transport.tls import Certificates, TlsSocket
 from tests.fuzzing.mutations import mutated
+from tests.kvstore.connections.test_server import Baseline, exchange, receive_all
 from tests.kvstore.protocol.test_resp import replies_of
-from tests.kvstore.server.test_server import Baseline, exchange, receive_all
 from tests.raft.support.certificates import make_certificates
 from tests.raft.support.log_files import (
     IDENTITY,

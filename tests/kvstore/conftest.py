@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from kvstore.client import KVStoreClient
+from kvstore.connections.listener import TCPServer
 from kvstore.data.engine.paged_list import PagedCounts, PagedList
 from kvstore.manager.ports import find_free_ports
-from kvstore.server.listener import TCPServer
 from raft.util.clock import REAL_CLOCK
 from tests.raft.support.clock import SteppedClock
 from tests.support.cluster import STEADY_TIMERS, Cluster

@@ -16,9 +16,9 @@ from kvstore.errors import KVError
 from kvstore.manager.acl_users import check_login_to_new_cluster, login_for
 from kvstore.manager.node_client import current_login, use_login
 from kvstore.manager.ports import find_free_ports
-from kvstore.progress_reports import ManagerError, silent
 from kvstore.protocol.replies import OK, Reply
 from kvstore.settings.parsing import parse_settings
+from kvstore.text.progress_reports import ManagerError, silent
 from tests.support.cluster import SHORT_TIMERS, STEADY_TIMERS, Cluster, Process, ask, eventually
 
 ADMIN = "user admin on >hunter2 ~* &* +@all\n"

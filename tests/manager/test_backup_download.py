@@ -12,8 +12,8 @@ import pytest
 
 from kvstore.manager import backups
 from kvstore.manager.backups import receive_backup
-from kvstore.progress_reports import ManagerError
 from kvstore.settings.address import Address
+from kvstore.text.progress_reports import ManagerError
 from tests.support.states import open_db, snapshot
 
 SOURCE = Address("127.0.0.1", 1)  # never connected to

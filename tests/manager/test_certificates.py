@@ -28,8 +28,8 @@ from cluster_manager import main
 from kvstore import manager
 from kvstore.client.login import Login
 from kvstore.manager import certificates, node_client
-from kvstore.progress_reports import ManagerError
 from kvstore.settings.address import Address
+from kvstore.text.progress_reports import ManagerError
 from raft.transport.tls import Certificates, TlsFiles, TlsSocket
 
 # Who signs whom, and for how many days.

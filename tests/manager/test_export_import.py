@@ -25,8 +25,8 @@ from kvstore.data.dump import decode_dump, encode_dump
 from kvstore.data.rdb.serialization import ExpiringHashValue, RdbValue, canonical_form
 from kvstore.manager.migration import redis_connection, redis_import
 from kvstore.manager.migration.import_record import ImportRecord
-from kvstore.progress_reports import ManagerError
 from kvstore.settings.address import Address
+from kvstore.text.progress_reports import ManagerError
 from raft.util.json_input import DEPTH_MAX
 from tests.support.cluster import SHORT_TIMERS, Cluster, eventually
 from tests.support.rdb_values import VALUES as RDB_VALUES

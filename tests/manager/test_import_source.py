@@ -14,10 +14,10 @@ from kvstore.manager.migration.import_record import ImportRecord
 from kvstore.manager.migration.import_source import ImportSource
 from kvstore.manager.migration.redis_connection import read_dump, value_digest
 from kvstore.manager.migration.redis_import import SkippedKeys
-from kvstore.progress_reports import ManagerError
 from kvstore.protocol.replies import Reply
 from kvstore.protocol.slot_map import SLOTS
 from kvstore.settings.address import Address
+from kvstore.text.progress_reports import ManagerError
 
 HALF = SLOTS // 2
 REPLICA = {

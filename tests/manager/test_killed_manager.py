@@ -26,10 +26,10 @@ import pytest
 from cluster_manager import ClusterManager, ManagerError
 from kvstore.manager import local_node_registry, manager, processes
 from kvstore.manager.local_node_registry import ClusterRecord, LocalNodes, NodeRecord
-from kvstore.node.host_checks import is_being_restored
-from kvstore.progress_reports import silent
 from kvstore.settings import parsing
 from kvstore.state.store import KeyValueStore
+from kvstore.system.host_checks import is_being_restored
+from kvstore.text.progress_reports import silent
 from tests.support.states import flush, open_db, snapshot, write_lines
 
 NODES: Final = ("node1", "node2", "node3")

@@ -26,8 +26,8 @@ from kvstore.manager.migration import migrate
 from kvstore.manager.migration.key_value_record import NO_KEY, KeyCopy
 from kvstore.manager.migration.preflight import PreflightReport, unreachable_target_host
 from kvstore.manager.migration.target_store import TargetStore
-from kvstore.progress_reports import ManagerError
 from kvstore.protocol.slot_map import SLOTS
+from kvstore.text.progress_reports import ManagerError
 from tests.support.cluster import STEADY_TIMERS, Cluster, eventually
 from tests.support.rdb_values import VALUES
 from tests.support.real_redis import real_redis

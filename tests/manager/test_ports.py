@@ -6,7 +6,7 @@ import pytest
 
 from kvstore.manager import ports
 from kvstore.manager.ports import find_free_ports, is_port_free
-from kvstore.progress_reports import ManagerError
+from kvstore.text.progress_reports import ManagerError
 from tests.support.program import ROOT, run_program
 
 

@@ -15,7 +15,7 @@ import pytest
 from kvstore.client import Changes, KVStoreClient
 from kvstore.errors import ChangesGoneError
 from kvstore.manager.point_in_time import PointInTimeRestore
-from kvstore.progress_reports import silent
+from kvstore.text.progress_reports import silent
 from tests.differential.servers import redis_server
 from tests.kvstore.feeds.psync.test_real_replica import connect, contents
 from tests.support.cluster import SHORT_TIMERS, Cluster, RespConnection, eventually

@@ -13,7 +13,7 @@ from kvstore.client import KVStoreClient
 from kvstore.client.login import LOGIN_VARIABLES, Login
 from kvstore.manager.manager import SERVER_SCRIPT
 from kvstore.manager.node_client import current_login, use_cluster_secret, use_login
-from kvstore.progress_reports import silent
+from kvstore.text.progress_reports import silent
 from tests.raft.support.certificates import make_certificates
 from tests.support.cluster import CLIENT_S, STEADY_TIMERS, Cluster
 from tests.support.older_server import older_program

@@ -62,7 +62,7 @@ MUTANTS: Final = (
         "kvstore/scripts/runner.py",
         "                if self._limit_error:\n",
         "                if False:\n",
-        "tests/kvstore/service/test_consumer_reserve.py::test_script_that_adds_before_it_pops_is_refused_whole",
+        "tests/kvstore/memory/test_consumer_reserve.py::test_script_that_adds_before_it_pops_is_refused_whole",
     ),
     # ---- Forwarded scripts ----
     Mutant(
@@ -126,34 +126,34 @@ MUTANTS: Final = (
     Mutant(
         "restore-stops-too-early",
         "a restore leaves out the writes of the very moment",
-        "kvstore/state/point_in_time.py",
+        "kvstore/backups/point_in_time.py",
         "                if entry_ms > self._unix_ms or ",
         "                if entry_ms >= self._unix_ms or ",
-        "tests/kvstore/state/test_point_in_time.py::test_state_when_a_log_is_whole_then_has_the_writes_up_to_the_target_time",
+        "tests/kvstore/backups/test_point_in_time.py::test_state_when_a_log_is_whole_then_has_the_writes_up_to_the_target_time",
     ),
     Mutant(
         "restore-ends-at-a-gap",
         "a restore takes a gap in the log for its end",
-        "kvstore/state/point_in_time.py",
+        "kvstore/backups/point_in_time.py",
         "        if store.applied_index < self._history.logs[0].last[1]:\n",
         "        if not store.applied_index:\n",
-        "tests/kvstore/state/test_point_in_time.py::test_replay_when_entries_are_missing_before_the_target_time_then_refuses",
+        "tests/kvstore/backups/test_point_in_time.py::test_replay_when_entries_are_missing_before_the_target_time_then_refuses",
     ),
     Mutant(
         "restore-trusts-one-node",
         "a restore takes entries of a single node that were never committed",
-        "kvstore/state/point_in_time.py",
+        "kvstore/backups/point_in_time.py",
         "        if index > self._history.committed_index and not self._has_quorum(header):\n",
         "        if index < 0:\n",
-        "tests/kvstore/state/test_point_in_time.py::test_replay_when_most_members_are_elsewhere_then_only_what_is_sure_counts",
+        "tests/kvstore/backups/test_point_in_time.py::test_replay_when_most_members_are_elsewhere_then_only_what_is_sure_counts",
     ),
     Mutant(
         "gap-filled-with-replaced-entries",
         "a restore fills a gap with what a primary wrote that was cut off",
-        "kvstore/state/point_in_time.py",
+        "kvstore/backups/point_in_time.py",
         "committed_prefix(its[other], saved_index[other])",
         "its[other]",
-        "tests/kvstore/state/test_point_in_time.py::"
+        "tests/kvstore/backups/test_point_in_time.py::"
         "test_state_when_a_gap_can_only_be_filled_with_what_others_replaced_then_refuses",
     ),
     Mutant(
@@ -228,10 +228,10 @@ MUTANTS: Final = (
     Mutant(
         "read-before-a-write-not-kept",
         "a read that precedes a write in its batch stays out of the log",
-        "kvstore/server/admission.py",
+        "kvstore/execution/admission.py",
         "spec.logged_spec if precedes_write(argv) else spec.read_only_spec\n",
         "spec.read_only_spec\n",
-        "tests/kvstore/server/test_resume.py::test_executed_batch_is_replayed_with_its_original_replies",
+        "tests/kvstore/execution/test_resume.py::test_executed_batch_is_replayed_with_its_original_replies",
     ),
     Mutant(
         "requeued-pop-acknowledged",
@@ -239,7 +239,7 @@ MUTANTS: Final = (
         "kvstore/state/unacked_pops.py",
         "            return int(batches.is_pop_settled(session, batch))\n",
         "            return 1\n",
-        "tests/kvstore/server/test_resume.py::test_pop_without_ack_is_requeued_and_a_late_ack_says_so",
+        "tests/kvstore/execution/test_resume.py::test_pop_without_ack_is_requeued_and_a_late_ack_says_so",
     ),
     Mutant(
         "nack-requeues-twice",
@@ -1197,15 +1197,15 @@ MUTANTS: Final = (
         "                self._saved_index = index\n"
         "                self._compact_log()\n"
         "                save()\n",
-        "tests/kvstore/state/test_snapshot_order.py::test_save_when_the_state_can_not_be_saved_then_the_log_stays_whole",
+        "tests/kvstore/persistence/test_snapshot_order.py::test_save_when_the_state_can_not_be_saved_then_the_log_stays_whole",
     ),
     Mutant(
         "state-renamed-before-synced",
         "a received state is renamed before it is synced",
-        "kvstore/state/snapshots.py",
+        "kvstore/persistence/snapshots.py",
         "            self._sync(file.fileno())\n",
         "",
-        "tests/kvstore/state/test_state_db.py::test_install_and_create_sync_the_file_then_rename_it_then_sync_the_directory",
+        "tests/kvstore/persistence/test_state_db.py::test_install_and_create_sync_the_file_then_rename_it_then_sync_the_directory",
     ),
     Mutant(
         "state-with-later-members",
@@ -1277,15 +1277,15 @@ MUTANTS: Final = (
         "raft/driver/snapshots.py",
         "        if chunk.offset == incoming.writer.received_bytes:\n",
         "        if chunk:\n",
-        "tests/kvstore/state/test_snapshot_order.py::test_chunk_when_it_is_repeated_or_too_early_then_it_is_not_written",
+        "tests/kvstore/persistence/test_snapshot_order.py::test_chunk_when_it_is_repeated_or_too_early_then_it_is_not_written",
     ),
     Mutant(
         "state-checksum-unchecked",
         "the checksum of a received state is not checked",
-        "kvstore/state/snapshots.py",
+        "kvstore/persistence/snapshots.py",
         "    if sealed_bytes != size_bytes or digest != _digest(fd, size_bytes):\n",
         "    if sealed_bytes != size_bytes:\n",
-        "tests/kvstore/state/test_state_db_damage.py::test_stream_when_any_byte_is_flipped_or_the_end_is_cut_then_refused",
+        "tests/kvstore/persistence/test_state_db_damage.py::test_stream_when_any_byte_is_flipped_or_the_end_is_cut_then_refused",
     ),
     Mutant(
         "chunks-mixed",
@@ -1293,7 +1293,7 @@ MUTANTS: Final = (
         "raft/driver/snapshots.py",
         "        if incoming is None or incoming.last_chunk.snapshot_id != chunk.snapshot_id:\n",
         "        if incoming is None:\n",
-        "tests/kvstore/state/test_snapshot_order.py::test_chunk_of_another_transfer_starts_over_and_the_old_one_is_refused",
+        "tests/kvstore/persistence/test_snapshot_order.py::test_chunk_of_another_transfer_starts_over_and_the_old_one_is_refused",
     ),
     Mutant(
         "chunk-of-an-old-leader",
@@ -1334,7 +1334,7 @@ MUTANTS: Final = (
         "kvstore/state/store.py",
         "        yield from self.sessions.slices(lock, min(rows_max, FLUSH_SESSIONS_MAX))\n",
         "",
-        "tests/kvstore/state/test_state_db.py::test_load_when_states_were_saved_then_the_last_one_is_back",
+        "tests/kvstore/persistence/test_state_db.py::test_load_when_states_were_saved_then_the_last_one_is_back",
         seed=2,
     ),
     Mutant(
@@ -1539,10 +1539,10 @@ MUTANTS: Final = (
     Mutant(
         "results-of-another-client",
         "all clients that share an entry get the results of the first one",
-        "kvstore/server/engine.py",
+        "kvstore/execution/engine.py",
         "            found = results[begin : begin + request.size]\n",
         "            found = results[: request.size]\n",
-        "tests/kvstore/server/test_pipelines.py::test_writes_of_several_clients_then_each_gets_its_own_results",
+        "tests/kvstore/execution/test_pipelines.py::test_writes_of_several_clients_then_each_gets_its_own_results",
     ),
     Mutant(
         "half-of-an-entry-saved",
@@ -1587,15 +1587,15 @@ MUTANTS: Final = (
         "kvstore/service/service.py",
         "return is_open and self.write_rejection() is None",
         "return is_open",
-        "tests/kvstore/server/test_pipelines.py::test_fast_path_writes_when_memory_is_used_up_then_only_those_that_free_some_are_done",
+        "tests/kvstore/execution/test_pipelines.py::test_fast_path_writes_when_memory_is_used_up_then_only_those_that_free_some_are_done",
     ),
     Mutant(
         "plain-writes-in-a-transaction",
         "a plain write after MULTI is done at once",
-        "kvstore/server/batch.py",
+        "kvstore/connections/batch.py",
         "may_join and client.queue is None and client.is_unrestricted",
         "may_join and client.is_unrestricted",
-        "tests/kvstore/server/test_pipelines.py::test_replies_when_requests_come_together_or_apart_are_the_same",
+        "tests/kvstore/execution/test_pipelines.py::test_replies_when_requests_come_together_or_apart_are_the_same",
     ),
     # ---- Who gets in ----
     Mutant(
@@ -1617,7 +1617,7 @@ MUTANTS: Final = (
     Mutant(
         "rules-skipped",
         "the short way for plain requests does not ask what a user may do",
-        "kvstore/server/batch.py",
+        "kvstore/connections/batch.py",
         "client.queue is None and client.is_unrestricted",
         "client.queue is None",
         "tests/kvstore/access/test_access_control.py::test_request_when_it_takes_the_fast_path_then_the_rules_apply_too",
@@ -1724,7 +1724,7 @@ MUTANTS: Final = (
     Mutant(
         "restore-without-long-commands",
         "a restore or a rescue leaves out long commands, and says nothing",
-        "kvstore/state/log_replay.py",
+        "kvstore/backups/log_replay.py",
         "    store.parts.apply([entry], partial(_apply, store), with_timestamp)\n",
         "    _apply(store, [entry])\n",
         "tests/kvstore/state/test_chunks.py::test_backup_from_survivor_joins_chunks_in_the_backup_with_those_in_the_log",
@@ -1909,7 +1909,7 @@ MUTANTS: Final = (
     Mutant(
         "unread-element-lost",
         "an element stays with a client that left before its reply",
-        "kvstore/service/unacked_pops.py",
+        "kvstore/client_state/unacked_pops.py",
         "            if is_reply_lost(sock, sent_bytes - end_bytes, was_reset=was_reset):\n",
         "            if False:\n",
         "tests/kvstore/feeds/blocking/test_pop_acks.py::"
@@ -1918,7 +1918,7 @@ MUTANTS: Final = (
     Mutant(
         "requeued-element-sent",
         "a node that has hung sends an element that the primary has requeued",
-        "kvstore/service/unacked_pops.py",
+        "kvstore/client_state/unacked_pops.py",
         " and self.is_in_doubt(delivery) and ",
         " and False and ",
         "tests/kvstore/feeds/blocking/test_pop_acks.py::"
@@ -2067,7 +2067,7 @@ MUTANTS: Final = (
         "kvstore/state/entry_payload.py",
         "    if level == 1:\n",
         "    if level == 0:\n",
-        "tests/kvstore/server/test_pipelines.py::test_writes_of_several_clients_then_each_gets_its_own_results",
+        "tests/kvstore/execution/test_pipelines.py::test_writes_of_several_clients_then_each_gets_its_own_results",
     ),
     Mutant(
         "hash-of-two-levels",
@@ -2090,7 +2090,7 @@ MUTANTS: Final = (
     Mutant(
         "replica-stream-restored",
         "a restored backup goes on with the stream for replicas of its old cluster",
-        "kvstore/state/state_machine.py",
+        "kvstore/persistence/state_machine.py",
         'header._replace(membership=b"", membership_index=0, stream=None)',
         'header._replace(membership=b"", membership_index=0)',
         "tests/kvstore/feeds/psync/test_stream_writer.py::test_restored_backup_has_no_stream",
@@ -2178,7 +2178,7 @@ MUTANTS: Final = (
         "kvstore/state/store.py",
         "revision < self.acl_revision and ",
         "False and ",
-        "tests/kvstore/server/test_stale_admission.py::test_async_write_is_answered_early_only_if_nothing_can_refuse_it",
+        "tests/kvstore/execution/test_stale_admission.py::test_async_write_is_answered_early_only_if_nothing_can_refuse_it",
     ),
     Mutant(
         "pause-not-loaded",

@@ -30,7 +30,9 @@ SAVE_S: Final = 65  # nodes save a state that is a minute old
 # follows the save. With this module, the file stays as a crash between the two leaves it.
 SITECUSTOMIZE: Final = """
 try:
-    from kvstore.state import in_place_compaction, state_db, state_schema
+    from kvstore.persistence import in_place_compaction
+    from kvstore.persistence import state_db
+    from kvstore.persistence import state_schema
 except ImportError:  # before 83ae68c7
     pass
 else:

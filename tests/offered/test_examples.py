@@ -44,7 +44,7 @@ NOT_RUN: Final = {
     r"^deploy/|systemctl|docker |kubectl|@reboot": "needs systemd, cron or a container engine",
     r"^docs/QUICKSTART.md text\n": "the output of a command",
     r"^\S+ javascript": "needs npm; tests/libraries has ioredis",
-    r"prometheus-redis-exporter": "another program; tests/kvstore/handlers/test_info.py has its fields",
+    r"prometheus-redis-exporter": "another program; tests/kvstore/server_commands/test_info.py has its fields",
     r"^\S+ \n( *\+-| machine |data/cluster|identity\.json)": "a picture, or a list of files",
     r"^\S+ \n(Starting KV|write  5|\d+ keys copied|node2 lacks|node1 reports|slow writes|\{\"key)": "output",
 }

@@ -32,11 +32,11 @@ from kvstore.client.login import Login
 from kvstore.commands.registry import COMMANDS
 from kvstore.health.codes import Code
 from kvstore.manager.ports import find_free_ports
+from kvstore.persistence.state_schema import cleared_databases
 from kvstore.proxy import command_line as proxy_command_line
 from kvstore.settings.address import Address
 from kvstore.settings.config import ConfigError
 from kvstore.settings.parsing import parse_settings
-from kvstore.state.state_schema import cleared_databases
 from tests.offered.data_directories import COMMITS, unpack
 from tests.offered.make_data import BACKUP, PORT, SCRIPT
 from tests.raft.support.released import sampled

@@ -23,7 +23,7 @@ _LEFT_OUT: Final = {
     *("CAS", "GETS", "SESSION"),  # versions and ids are never the same again
     *("DBSIZE", "KEYS", "RANDOMKEY", "SCAN"),  # some paths have keys of their own
     *("RESTORE", "RESTORE-ASKING"),  # what they take is no text
-    "ONCE",  # it changes the connection: see tests/kvstore/server/test_resume.py
+    "ONCE",  # it changes the connection: see tests/kvstore/execution/test_resume.py
 }
 # Scripts say it in other words, here and in Redis.
 _TOO_FEW: Final = re.compile(r"wrong number of arg.*", re.IGNORECASE)

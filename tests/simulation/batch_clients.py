@@ -8,7 +8,7 @@ What must be true of each session:
 Sessions expire and are evicted far sooner than in a node. Each server has its own budget for kept
 replies, as if their sizes differed, and its state hash must not show that.
 
-The servers' part follows ``kvstore/server/resume.py``. Used by ``tests/simulation/history.py``;
+The servers' part follows ``kvstore/execution/resume.py``. Used by ``tests/simulation/history.py``;
 ``tests/simulation/cluster.py`` tells what the log has.
 """
 

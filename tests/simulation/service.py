@@ -4,7 +4,7 @@ Rule 1: a request that was refused was certainly not done. One that gets no answ
 Rule 2: a server serves only while it leads, its lease is in order, and it knows the time.
 Rule 3: the writes that arrive within a moment are proposed together, as few entries.
 
-``kvstore/server/connection.py`` and ``raft/node.py`` play this part in a real node.
+``kvstore/connections/connection.py`` and ``raft/node.py`` play this part in a real node.
 Used by ``tests/simulation/cluster.py``.
 """
 

@@ -5,7 +5,7 @@ Rule 2: a wait is a condition with a deadline (``eventually``), never a sleep. I
 the last lines of the nodes' logs.
 
 Nodes are started and killed through ``kvstore/manager/manager.py``, which has its own tests. Used by
-``test_replication.py`` and ``tests/kvstore/server/test_server.py``.
+``test_replication.py`` and ``tests/kvstore/connections/test_server.py``.
 """
 
 from __future__ import annotations
@@ -31,10 +31,10 @@ from cluster_manager import ClusterManager
 from kvstore.client import KVStoreClient
 from kvstore.manager.local_node_registry import LocalNode
 from kvstore.manager.manager import SERVER_SCRIPT
-from kvstore.progress_reports import ManagerError
 from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import ReplyParser, encode_request
 from kvstore.settings.address import Address
+from kvstore.text.progress_reports import ManagerError
 from tests.raft.support.waits import WAIT_TIMEOUT_S as WAIT_TIMEOUT_S
 from tests.raft.support.waits import eventually as eventually
 from tests.support.node_forks import spawn_node

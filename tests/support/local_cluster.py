@@ -23,10 +23,10 @@ from typing import Any, Final, TypeVar
 from unittest.mock import patch
 
 import kv_store_server
+from kvstore.connections import listener
 from kvstore.errors import KVError
 from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import encode_request
-from kvstore.server import listener
 from kvstore.settings.parsing import parse_settings
 from raft.core.messages import AppendEntries, Message
 from raft.core.ready import Role

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Final
 
 # What the server makes up while it is imported, and so a fork has to make up anew.
-OF_ONE_PROCESS: Final = {("kvstore.handlers.info", "_RUN_ID"): lambda: secrets.token_hex(20)}
+OF_ONE_PROCESS: Final = {("kvstore.server_commands.info", "_RUN_ID"): lambda: secrets.token_hex(20)}
 
 
 def main() -> None:

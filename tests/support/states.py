@@ -12,11 +12,11 @@ from unittest.mock import patch
 from kvstore.data.engine import block_list, block_map, block_strings, blocks, collection, keyspace
 from kvstore.data.engine.dirty_rows import KeyRow, RowSlice, SessionRow, Table
 from kvstore.data.stream import entries
+from kvstore.persistence.snapshots import SnapshotReader
+from kvstore.persistence.state_db import StateDb
+from kvstore.persistence.state_schema import StateHeader
 from kvstore.protocol.replies import LazyReply, Reply
 from kvstore.state.entry_payload import encode_payload
-from kvstore.state.snapshots import SnapshotReader
-from kvstore.state.state_db import StateDb
-from kvstore.state.state_schema import StateHeader
 from kvstore.state.store import KeyValueStore, Result
 
 NOW = 1_700_000_000_000

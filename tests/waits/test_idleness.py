@@ -9,9 +9,9 @@ from unittest.mock import patch
 import pytest
 
 from kv_store_server import Server
-from kvstore.server.cron import ServerCron
-from kvstore.server.listener import TCPServer
-from kvstore.service.stats import RateMeter
+from kvstore.connections.cron import ServerCron
+from kvstore.connections.listener import TCPServer
+from kvstore.statistics.stats import RateMeter
 from raft.core.consensus import RaftCore
 from raft.driver.cron import Cron
 from raft.transport.event_loop import EventLoop

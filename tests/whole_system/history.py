@@ -44,7 +44,7 @@ class Failure(NamedTuple):
 
 
 def _new_log_limit() -> logging.Filter:
-    from kvstore.log_limit import LogLimit  # not before the simulated kernel is installed
+    from kvstore.system.log_limit import LogLimit  # not before the simulated kernel is installed
 
     return LogLimit(lambda: kernel.now_s)
 

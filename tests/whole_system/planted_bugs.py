@@ -8,7 +8,7 @@ PLANTED_BUGS = (
     Mutant(
         "resume-forgets-its-progress",
         "a resumed batch begins at its first command, and so fails",
-        "kvstore/server/resume.py",
+        "kvstore/execution/resume.py",
         "cls(session.done_count, replies,",
         "cls(0, replies,",
     ),
@@ -36,7 +36,7 @@ PLANTED_BUGS = (
     Mutant(
         "batch-misses-its-wake-up",
         "writes behind a batch wait for their timer, although that batch is done",
-        "kvstore/server/batch.py",
+        "kvstore/connections/batch.py",
         "        if self._writes:\n            self.step.schedule()\n",
         "",
     ),

@@ -35,7 +35,7 @@ from socket import IPPROTO_TCP, MSG_DONTWAIT, MSG_PEEK, SHUT_RD, SHUT_RDWR, SHUT
 
 import pytest
 
-from kvstore.keepalive import PROMPT_S, has_timed_out
+from kvstore.system.keepalive import PROMPT_S, has_timed_out
 from tests.whole_system.simulated import ROOT, simulator  # noqa: F401
 
 if sys.platform != "linux":

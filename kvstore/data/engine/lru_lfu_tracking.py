@@ -1,7 +1,7 @@
 """Key access tracking (LRU and LFU), for OBJECT and for eviction.
 
 Each node records its own clients' accesses, and gossips them to the others
-(``kvstore/service/access_gossip.py``). So all nodes agree within a second, and none has to be
+(``kvstore/memory/access_gossip.py``). So all nodes agree within a second, and none has to be
 queried.
 
 Rule 1: a key never looks idle for longer than it was. Where the records end, IDLETIME counts from

@@ -11,7 +11,7 @@ secondary runs.
 Rule 3: if there are more members than digits for them, several share a digit, and take turns in the
 tens.
 
-Pure. The sources are ``kvstore/scripts/runner.py`` and ``kvstore/service/time_command_clock.py``.
+Pure. The sources are ``kvstore/scripts/runner.py`` and ``kvstore/peers/time_command_clock.py``.
 """
 
 from __future__ import annotations

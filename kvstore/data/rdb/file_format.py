@@ -10,7 +10,7 @@ field before such a hash has their expiry. Redis and Valkey skip it.
 
     kvstore-field-expiry | the key; for each field that expires: its name, 8 bytes of Unix ms
 
-``kvstore/state/rdb_writer.py`` writes such files, and ``kvstore/redis_files/rdb_file_reader.py`` reads
+``kvstore/persistence/rdb_writer.py`` writes such files, and ``kvstore/in_place_of_redis/readers/rdb_file_reader.py`` reads
 them. The values in them are encoded by ``kvstore/data/rdb/serialization.py``.
 """
 

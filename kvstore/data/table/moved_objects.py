@@ -1,4 +1,4 @@
-"""Copies of objects at new addresses, for ``kvstore/service/defragmenter.py``.
+"""Copies of objects at new addresses, for ``kvstore/memory/defragmenter.py``.
 
 A step of defragmentation replaces objects by such copies, and returns the originals that are in
 Python's own arenas.

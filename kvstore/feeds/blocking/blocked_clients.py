@@ -19,7 +19,7 @@ Rule 4: if this node proposes a push to a key that clients wait on, their pops f
 as *early pops*, and share its commit. The push must end its request, and nothing before it may
 touch such a key. An early pop is a guess. If it finds nothing or fails, the
 client keeps its position, and rule 2 serves it.
-Rule 5: a client whose host does not answer (``kvstore/keepalive.py``) is passed over, and keeps its
+Rule 5: a client whose host does not answer (``kvstore/system/keepalive.py``) is passed over, and keeps its
 position. It would hold an element until its connection times out.
 
 All of this runs on the event loop (``raft-loop``). Other threads only queue callbacks in
@@ -59,16 +59,16 @@ from kvstore.feeds.blocking.in_flight_pops import InFlightPops, PopBatch
 from kvstore.feeds.blocking.pop_acks import OnOutcome, PopAcks
 from kvstore.feeds.blocking.wait_queues import PipelineSplitter, WaitQueues, clients_to_serve
 from kvstore.feeds.tracking.tracker import Tracker
-from kvstore.protocol.replies import NULL_ARRAY, Argv, LazyReply
-from kvstore.state.entry_payload import IN_DATABASE, Write, with_batch_tag
-from kvstore.state.local.apply_observers import AppliedChanges, ApplyObserver
-from kvstore.state.state_machine import (
+from kvstore.persistence.state_machine import (
     LOADING_TEXT,
     STALE_ATTEMPTS_MAX,
     StoreMachine,
     needs_new_admission,
     write_results,
 )
+from kvstore.protocol.replies import NULL_ARRAY, Argv, LazyReply
+from kvstore.state.entry_payload import IN_DATABASE, Write, with_batch_tag
+from kvstore.state.local.apply_observers import AppliedChanges, ApplyObserver
 from kvstore.state.store import Result
 from raft.core.errors import (
     AskAgainError,

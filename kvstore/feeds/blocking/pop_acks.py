@@ -14,7 +14,7 @@ Rule 3: when a connection ends, an element goes back only if it was certainly no
 does not prove that, unless the host was silent before it (``kvstore/feeds/client_sockets.py``).
 Rule 4: a node that has hung or was cut off sends no element before the log has confirmed that it
 was not requeued. It checks when the pop is applied, and again just before the reply.
-Rule 5: an element that stays unacknowledged returns within a minute (``kvstore/keepalive.py``).
+Rule 5: an element that stays unacknowledged returns within a minute (``kvstore/system/keepalive.py``).
 
 So an element may be delivered twice, if a node fails between the reply and ``DELIVERED``. As with
 Redis, it is lost if its client dies with the reply unread, or if the reply crosses a reset.
@@ -39,12 +39,12 @@ from queue import SimpleQueue
 from typing import Final, TypeVar
 
 from kvstore.commands.undo_blocking_pop import undo_pop_command
-from kvstore.keepalive import PopTimer
+from kvstore.persistence.state_machine import StoreMachine
 from kvstore.protocol.batch_tag import BatchTag
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.state.entry_payload import IN_DATABASE, NO_ENVELOPE, Write
-from kvstore.state.state_machine import StoreMachine
 from kvstore.state.unacked_pops import DeliveryOwner, batch_suffix, delivery_name, delivery_owner
+from kvstore.system.keepalive import PopTimer
 from raft.core.errors import AskAgainError, RaftError
 from raft.node import RaftNode
 from raft.requests.pending import PendingRequest

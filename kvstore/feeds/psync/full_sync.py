@@ -23,13 +23,13 @@ from weakref import finalize
 
 from kvstore.data.dump import VERSION
 from kvstore.data.rdb.file_format import END, MAGIC
-from kvstore.state import rdb_writer
-from kvstore.state.disk_budget import Purpose
+from kvstore.persistence import rdb_writer
+from kvstore.persistence.disk_budget import Purpose
+from kvstore.persistence.rdb_writer import Dialect
+from kvstore.persistence.snapshots import SnapshotReader
+from kvstore.persistence.state_machine import StoreMachine
 from kvstore.state.function_libraries import decode_libraries, libraries_to_rdb_records
-from kvstore.state.rdb_writer import Dialect
 from kvstore.state.replica_stream import ReplicaStream
-from kvstore.state.snapshots import SnapshotReader
-from kvstore.state.state_machine import StoreMachine
 from raft.core.errors import StateError
 from raft.storage.large_files import close_in_steps
 from raft.util.clock import Clock

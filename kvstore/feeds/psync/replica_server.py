@@ -30,11 +30,11 @@ from kvstore.feeds.psync.full_sync import (
     rdb_without_keys,
 )
 from kvstore.feeds.psync.stream_writer import StreamWriter
+from kvstore.persistence.rdb_writer import Dialect
+from kvstore.persistence.state_machine import StoreMachine
 from kvstore.protocol.replies import Argv
 from kvstore.state.entry_payload import NO_ENVELOPE, Write
-from kvstore.state.rdb_writer import Dialect
 from kvstore.state.replica_stream import REPLICA_STREAM, ReplicaStream, StreamOffsetChecksum
-from kvstore.state.state_machine import StoreMachine
 from kvstore.state.system_keys import LIBRARIES
 from kvstore.version import REPLICAS_LEVEL
 from raft.core.errors import RaftError

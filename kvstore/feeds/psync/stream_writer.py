@@ -15,12 +15,12 @@ from typing import Final
 
 from kvstore.data.engine.dirty_rows import ModifiedKeys
 from kvstore.feeds.psync.command_rewrite import CommandRewriter
+from kvstore.persistence.state_machine import StoreMachine
 from kvstore.protocol.fast_path import FastPathSets
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.protocol.resp import encode_request
 from kvstore.state.local.apply_observers import AppliedChanges, ApplyObserver
 from kvstore.state.replica_stream import ReplicaStream
-from kvstore.state.state_machine import StoreMachine
 
 _MULTI: Final = encode_request([b"MULTI"])
 _EXEC: Final = encode_request([b"EXEC"])

@@ -13,11 +13,11 @@ from typing import Final, NamedTuple, cast
 from kvstore.errors import KVError
 from kvstore.manager.migration.redis_connection import KeyReader, RedisConnection, connect_redis
 from kvstore.manager.migration.shard_router import ShardRouter, is_transient
-from kvstore.progress_reports import ManagerError, Report, pluralize
 from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import encode_request
 from kvstore.protocol.slot_map import Shard
 from kvstore.settings.address import Address
+from kvstore.text.progress_reports import ManagerError, Report, pluralize
 
 SCAN_PASSES_MAX: Final = 10
 # A server with at least this many keys whose SCAN shows less than half of them hides the others, as

@@ -28,7 +28,7 @@ from kvstore.manager.migration.preflight import other_databases_problem, run_pre
 from kvstore.manager.migration.redis_import import progress_bar
 from kvstore.manager.migration.source_cluster import SourceCluster, StaleComparisonError
 from kvstore.manager.migration.target_store import MARKER_KEY, TargetStore
-from kvstore.progress_reports import ManagerError, Report, pluralize
+from kvstore.text.progress_reports import ManagerError, Report, pluralize
 
 WRITE_PAUSE_MS: Final = 1000
 CATCH_UP_ROUND_S_MAX: Final = 0.25  # a round this short can be repeated while writes are paused

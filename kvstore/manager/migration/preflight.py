@@ -9,8 +9,8 @@ from kvstore.client.pool import parse_json_reply
 from kvstore.errors import KVError
 from kvstore.manager.migration.source_cluster import SourceCluster
 from kvstore.manager.migration.target_store import TargetStore
-from kvstore.progress_reports import pluralize
 from kvstore.text import manual_links
+from kvstore.text.progress_reports import pluralize
 
 OLDEST_VERSION: Final = (7, 0)  # whose dumps are like ours
 

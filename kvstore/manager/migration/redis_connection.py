@@ -22,10 +22,10 @@ from kvstore.data.rdb.serialization import (
     write_value,
 )
 from kvstore.errors import AccessError, BadRequestError, ForbiddenError, KVError
-from kvstore.progress_reports import ManagerError
 from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import encode_request
 from kvstore.settings.address import Address
+from kvstore.text.progress_reports import ManagerError
 
 PAGE_KEYS: Final = 950  # sqlite before 3.32 takes 999 arguments
 CONNECT_S: Final = 10.0

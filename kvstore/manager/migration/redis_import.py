@@ -45,12 +45,12 @@ from kvstore.errors import (
 from kvstore.manager.migration.import_record import ImportedKey, ImportRecord
 from kvstore.manager.migration.import_source import ImportSource
 from kvstore.manager.migration.redis_connection import SourceKey, read_dump, value_digest
-from kvstore.progress_reports import ManagerError, Report, pluralize
 from kvstore.protocol.arguments import DATABASES_MAX
 from kvstore.protocol.keyless_command_checks import KEY_BYTES_MAX
 from kvstore.protocol.replies import Reply
 from kvstore.settings.address import Address
 from kvstore.text.manual_links import cluster_command
+from kvstore.text.progress_reports import ManagerError, Report, pluralize
 from raft.core.entries import DATA_BYTES_MAX
 from raft.storage.disk import create_owner_only_file
 

@@ -16,10 +16,10 @@ from typing import Final, cast
 from kvstore.commands.registry import crc16_slot
 from kvstore.errors import BadRequestError, BusyError, KVError, NoPrimaryError, NotPrimaryError
 from kvstore.manager.migration.redis_connection import RedisConnection
-from kvstore.progress_reports import ManagerError
 from kvstore.protocol.replies import Reply
 from kvstore.protocol.slot_map import SLOTS, Shard, ShardNode, parse_shards
 from kvstore.settings.address import Address
+from kvstore.text.progress_reports import ManagerError
 
 RETRY_TIMEOUT_S: Final = 60.0  # for a failover, or migrating slots
 RETRY_DELAY_S: Final = 0.1

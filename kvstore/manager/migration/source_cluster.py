@@ -136,7 +136,7 @@ class SourceCluster:
             yield from self._read_all([b"", b"", [], some])
 
     def _read_all(self, held: Sequence[Any]) -> Iterator[dict[bytes, KeyCopy]]:
-        """Decode a reply to READ, and fetch the rest. See ``kvstore/handlers/migration_commands.py``."""
+        """Decode a reply to READ, and fetch the rest. See ``kvstore/server_commands/migration_commands.py``."""
         while True:
             lengths, data, rows, left = held
             ends = itertools.accumulate(struct.unpack(f">{len(lengths) // 4}I", lengths), initial=0)

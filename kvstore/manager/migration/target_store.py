@@ -15,9 +15,9 @@ from kvstore.errors import KVError, NoPrimaryError
 from kvstore.manager.migration.key_value_record import KeyCopy, format_key_names
 from kvstore.manager.migration.redis_connection import RedisConnection, connect_redis
 from kvstore.manager.migration.shard_router import ShardRouter, address_of
-from kvstore.progress_reports import ManagerError
 from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import encode_request
+from kvstore.text.progress_reports import ManagerError
 
 REPLICA_SYNC_TIMEOUT_S: Final = 600.0  # it may have to load all keys
 MARKER_KEY: Final = b"kv-store:move"  # exists in the target during a migration

@@ -27,15 +27,15 @@ from kvstore.access.access_control import (
 )
 from kvstore.access.command_rules import level_of_rule
 from kvstore.access.users import User, hash_password, parse_stored_user, replicated_user
+from kvstore.client_state.client import Client
+from kvstore.client_state.client_socket import ClientSocket
 from kvstore.commands.registry import crc16_slot
+from kvstore.connections.listener import TCPServer
 from kvstore.errors import ForbiddenError, WrongPasswordError
+from kvstore.execution.engine import Attempt
+from kvstore.execution.request import Request
 from kvstore.protocol.resp import encode_request
-from kvstore.server.engine import Attempt
-from kvstore.server.listener import TCPServer
-from kvstore.server.request import Request
 from kvstore.service.barriers import Barrier
-from kvstore.service.client import Client
-from kvstore.service.client_socket import ClientSocket
 from kvstore.settings.config import RedisOptions
 from kvstore.state.entry_payload import encode_payload
 from kvstore.state.system_keys import USER

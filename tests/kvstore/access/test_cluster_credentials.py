@@ -11,8 +11,8 @@ import pytest
 from kvstore.access.users import hash_password
 from kvstore.errors import KVError
 from kvstore.manager.manager import SERVER_SCRIPT
-from kvstore.progress_reports import silent
 from kvstore.protocol.replies import OK
+from kvstore.text.progress_reports import silent
 from tests.support.cluster import SHORT_TIMERS, STEADY_TIMERS, Cluster, Process, eventually
 from tests.support.older_server import older_program
 

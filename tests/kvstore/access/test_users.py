@@ -11,11 +11,11 @@ from kvstore.access.users import Denial, User, default_user, new_user, parse_sto
 from kvstore.commands import registry
 from kvstore.commands.dispatch import validate
 from kvstore.errors import BadRequestError
-from kvstore.handlers.handler_table import FUNCTIONS
-from kvstore.handlers.subcommands import SubcommandTable
 from kvstore.protocol import glob_patterns
 from kvstore.protocol.glob_patterns import Matcher
 from kvstore.protocol.unsupported_commands import MISSING_TOP_LEVEL_COMMANDS
+from kvstore.server_commands.handler_table import FUNCTIONS
+from kvstore.server_commands.subcommands import SubcommandTable
 
 HASH = "30c952fab122c3f9759f02a6d95c3758b246b4fee239957b2d4fee46e26170c4"  # of "pw"
 

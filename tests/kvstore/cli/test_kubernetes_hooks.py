@@ -17,9 +17,9 @@ from kvstore.manager import node_client
 from kvstore.manager.pod_cluster import PodCluster
 from kvstore.manager.ports import find_free_ports
 from kvstore.manager.remote_cluster import ClusterOperator
-from kvstore.progress_reports import ManagerError, silent
 from kvstore.settings.address import Address
 from kvstore.settings.config import EXIT_REMOVED
+from kvstore.text.progress_reports import ManagerError, silent
 from tests.support.cluster import WAIT_TIMEOUT_S, Process, ask, eventually
 
 

@@ -15,8 +15,8 @@ from kvstore.cli.completion import completion_script
 from kvstore.cli.subcommands import FLAGS, SHELLS, SUBCOMMANDS
 from kvstore.manager.local_node_registry import ClusterRecord, NodeRecord
 from kvstore.manager.ports import find_free_ports
-from kvstore.node.host_checks import RECORD_NAME
 from kvstore.settings.parsing import parse_settings
+from kvstore.system.host_checks import RECORD_NAME
 
 
 @pytest.fixture(autouse=True)

@@ -10,7 +10,7 @@ import pytest
 
 from kvstore.client.login import Login, parse_endpoints
 from kvstore.manager.import_export import import_data
-from kvstore.progress_reports import ManagerError
+from kvstore.text.progress_reports import ManagerError
 from raft.transport.sockets import listen
 from tests.support.fake_cluster import closed_address
 

@@ -10,7 +10,7 @@ from dataclasses import fields, replace
 import pytest
 
 from kvstore import KVStoreClient, client, errors, lock, login
-from kvstore.server.listener import TCPServer
+from kvstore.connections.listener import TCPServer
 from kvstore.version import PROGRAM
 from raft.core.membership import Member
 from raft.status import MemberStatus

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 import pytest
 
 from kvstore.client import KVStoreClient
+from kvstore.connections.listener import TCPServer
 from kvstore.errors import BadRequestError
-from kvstore.server.listener import TCPServer
 from kvstore.version import PROGRAM
 from tests.support.prompt_node import PromptNode, agree_on
 

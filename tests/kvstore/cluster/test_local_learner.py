@@ -10,7 +10,7 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from kvstore.progress_reports import silent
+from kvstore.text.progress_reports import silent
 from tests.support.cluster import ANSWER_S, STEADY_TIMERS, WAIT_TIMEOUT_S, Cluster
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]

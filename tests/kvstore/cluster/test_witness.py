@@ -14,16 +14,16 @@ import pytest
 import redis
 
 from cluster_manager import ClusterManager, ManagerError
+from kvstore.backups.backup_state import is_backup_node
 from kvstore.client import KVStoreClient
 from kvstore.errors import BadRequestError, NotPrimaryError
 from kvstore.health.codes import Code
 from kvstore.manager.ports import find_free_ports
 from kvstore.manager.status_table import health_summary
-from kvstore.progress_reports import silent
-from kvstore.service.backup_state import is_backup_node
 from kvstore.settings.config import EXIT_CONFIG, ConfigError
 from kvstore.settings.parsing import parse_settings
 from kvstore.text import manual_links
+from kvstore.text.progress_reports import silent
 from raft.core.membership import Identity, Member
 from raft.status import MemberStatus, NodeStatus
 from tests.kvstore.health.stage import provokes

@@ -9,8 +9,8 @@ import pytest
 import redis
 
 from kvstore.commands import registry
+from kvstore.connections.listener import TCPServer
 from kvstore.errors import BadRequestError
-from kvstore.server.listener import TCPServer
 from kvstore.text import manual_links
 from tests.support.cluster import WAIT_TIMEOUT_S
 from tests.support.prompt_node import client_of

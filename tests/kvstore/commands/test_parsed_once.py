@@ -12,10 +12,10 @@ import pytest
 from benchmarks.blocks import new_store
 from kvstore.commands import registry
 from kvstore.commands.dispatch import parse_command
+from kvstore.connections.listener import TCPServer
 from kvstore.data.basic_types import strings
 from kvstore.errors import KVError
 from kvstore.protocol.resp import encode_reply, encode_request
-from kvstore.server.listener import TCPServer
 from kvstore.state.entry_payload import NO_ENVELOPE, Envelope, encode_batch, with_timestamp
 from kvstore.state.transactions import decode_exec, encode_exec
 from kvstore.version import PROGRAM

@@ -10,9 +10,9 @@ from benchmarks.blocks import new_store
 from kvstore.access.command_rules import categories_of
 from kvstore.commands.dispatch import can_ack_before_apply
 from kvstore.commands.registry import COMMANDS, required_cluster_level
+from kvstore.connections.listener import TCPServer
 from kvstore.data.engine.value_types import WrongTypeError
 from kvstore.protocol.replies import OK, LazyReply
-from kvstore.server.listener import TCPServer
 from kvstore.state.store import KeyValueStore
 from tests.support.prompt_node import PromptNode, agree_on, client_of
 from tests.support.states import NOW, read_one, write, write_lines

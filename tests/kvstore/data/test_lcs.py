@@ -9,8 +9,8 @@ import redis
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvstore.connections.listener import TCPServer
 from kvstore.data.basic_types.lcs import CELLS_MAX, backtrack_matches, lcs_rows
-from kvstore.server.listener import TCPServer
 from tests.support.prompt_node import client_of
 
 TEXTS = st.text("abc", max_size=12).map(str.encode)

@@ -7,9 +7,9 @@ from queue import SimpleQueue
 import pytest
 
 from kvstore.access.users import default_user
+from kvstore.connections.listener import TCPServer
 from kvstore.protocol.replies import Argv
 from kvstore.scripts.script_request import ScriptRequest
-from kvstore.server.listener import TCPServer
 from kvstore.state.entry_payload import NO_ENVELOPE
 from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import ReadVersion, encode_exec

@@ -11,10 +11,10 @@ import pytest
 from benchmarks.blocks import new_store
 from kvstore.commands.blocking_conditions import WaitCondition, ms_until_claimable
 from kvstore.commands.registry import required_cluster_level
+from kvstore.connections.listener import TCPServer
 from kvstore.data.engine.value_types import STREAM
 from kvstore.data.stream.stream_state import open_stream
 from kvstore.protocol.replies import NULL_ARRAY
-from kvstore.server.listener import TCPServer
 from kvstore.state.store import KeyValueStore
 from kvstore.version import PROGRAM
 from tests.raft.support.clock import SteppedClock

@@ -15,14 +15,14 @@ from kvstore.client.login import Login
 from kvstore.client.pool import NodeConnection
 from kvstore.client.watch import Changes
 from kvstore.commands.follow_messages import DELETED_TYPE
+from kvstore.connections.listener import TCPServer
 from kvstore.errors import BadRequestError, ChangesGoneError
 from kvstore.feeds.recent_changes import RecentChanges
+from kvstore.persistence.state_db import StateDb
+from kvstore.persistence.state_machine import StoreMachine
 from kvstore.protocol.replies import Reply
-from kvstore.server.listener import TCPServer
 from kvstore.settings.address import Address
 from kvstore.state.memory_budget import RECENT_BYTES_MAX
-from kvstore.state.state_db import StateDb
-from kvstore.state.state_machine import StoreMachine
 from kvstore.state.system_keys import CHANGES_KEPT
 from kvstore.version import PROGRAM
 from tests.raft.support.waits import eventually

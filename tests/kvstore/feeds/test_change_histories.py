@@ -10,9 +10,9 @@ import pytest
 
 from kvstore.commands import registry
 from kvstore.commands.follow_messages import DELETED_TYPE, FIELDS_PER_KEY
+from kvstore.connections.listener import TCPServer
 from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import encode_request
-from kvstore.server.listener import TCPServer
 from kvstore.version import PROGRAM
 from tests.differential.histories import HistoryGenerator
 from tests.support.cluster import RespConnection

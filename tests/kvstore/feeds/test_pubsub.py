@@ -8,10 +8,10 @@ from unittest.mock import Mock
 
 import pytest
 
+from kvstore.connections.listener import TCPServer
 from kvstore.errors import TooLargeError
 from kvstore.feeds.pubsub import PubSub, SubscriptionKind
 from kvstore.protocol.keyless_command_checks import CHANNEL_BYTES_MAX
-from kvstore.server.listener import TCPServer
 from kvstore.version import PROGRAM
 from tests.support.cluster import WAIT_TIMEOUT_S, LineConnection
 from tests.support.prompt_node import PromptNode, RawClient, agree_on, client_of

@@ -11,12 +11,12 @@ from kvstore.health.codes import Code
 from kvstore.health.node_checks import NodeFacts, node_problems
 from kvstore.health.problems import Problem
 from kvstore.health.reports import NodeReport
-from kvstore.service.health_monitor import PeerReport
+from kvstore.peers.health_monitor import PeerReport
 from kvstore.service.health_report import HealthReport, health_report
 from kvstore.text import manual_links
 from kvstore.version import PROGRAM
 from raft.status import Alarm, AlarmKind
-from tests.kvstore.handlers.test_advertised_master import as_learner, member, status_of
+from tests.kvstore.server_commands.test_advertised_master import as_learner, member, status_of
 from tests.support.prompt_node import agree_on, client_of
 
 # node1 leads, and node2 reports.

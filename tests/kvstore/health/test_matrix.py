@@ -2,7 +2,7 @@
 
 An incident is a generator: it provokes its problem, yields, and cures it. The nodes are real, in this
 process; disks and clocks fail by patches. The page displays ``/status.json``, which
-``tests/kvstore/server/http/test_server.py`` checks in a browser.
+``tests/kvstore/http/test_server.py`` checks in a browser.
 """
 
 from __future__ import annotations
@@ -24,19 +24,19 @@ from unittest.mock import Mock, PropertyMock, patch
 import pytest
 
 from cluster_manager import main
+from kvstore.backups import backup_command, backup_schedule
+from kvstore.backups.backup_state import BackupState, is_backup_node
 from kvstore.cli.memory import show_memory
 from kvstore.health import node_checks
 from kvstore.health.codes import Code, Severity
 from kvstore.manager.manager import SERVER_SCRIPT
 from kvstore.manager.remote_cluster import ClusterOperator, quorum_risk
 from kvstore.manager.status_table import render_status
-from kvstore.node import backup_command, backup_schedule
-from kvstore.progress_reports import ManagerError
-from kvstore.service import fair_queue, saturation
-from kvstore.service.backup_state import BackupState, is_backup_node
+from kvstore.overload import fair_queue, saturation
+from kvstore.persistence.data_disk import ArchiveCut
 from kvstore.settings.address import Address
 from kvstore.settings.passwords import PasswordFileError
-from kvstore.state.data_disk import ArchiveCut
+from kvstore.text.progress_reports import ManagerError
 from raft import status as raft_status
 from raft.core.errors import NewerProgramNeededError
 from raft.storage.disk import RecoverableDiskError

@@ -23,7 +23,6 @@ import pytest
 
 import kv_store_server
 from cluster_manager import main
-from kvstore.handlers.admin_commands import unjoined_fields
 from kvstore.health.cluster_checks import cluster_headline, summarize
 from kvstore.health.codes import Code
 from kvstore.health.problems import Problem, from_json, to_json
@@ -32,6 +31,7 @@ from kvstore.manager import status as collector
 from kvstore.manager.manager import SERVER_SCRIPT, ClusterManager
 from kvstore.manager.remote_cluster import ClusterOperator
 from kvstore.manager.status_table import render_status
+from kvstore.server_commands.admin_commands import unjoined_fields
 from kvstore.settings.address import Address
 from kvstore.settings.parsing import parse_settings
 from kvstore.testing import Cluster

@@ -9,14 +9,14 @@ from typing import Any
 
 import pytest
 
-from kvstore.handlers.admin_commands import cluster_fields
 from kvstore.health.node_checks import preferred_primary_warning
-from kvstore.server.http.metrics import render_metrics
-from kvstore.server.http.server import HttpServer
+from kvstore.http.metrics import render_metrics
+from kvstore.http.server import HttpServer
+from kvstore.server_commands.admin_commands import cluster_fields
 from kvstore.service.service import Service
 from raft.status import NodeStatus
-from tests.kvstore.handlers.test_advertised_master import as_learner, member, status_of
-from tests.kvstore.server.http.test_access import answer, http_port
+from tests.kvstore.http.test_access import answer, http_port
+from tests.kvstore.server_commands.test_advertised_master import as_learner, member, status_of
 
 READY = replace(status_of(me=2), is_voter=True, has_caught_up=True)
 LATE_PRIMARY = replace(member(1), round_trip_ms=1001)

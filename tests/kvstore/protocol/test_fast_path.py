@@ -15,11 +15,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from benchmarks.blocks import new_store
+from kvstore.client_state.client import Client
 from kvstore.commands.request_parser import RequestParser
 from kvstore.data.engine.dirty_rows import RowSlice, ScriptWorkerRowTracker
 from kvstore.data.engine.execution_context import ExpiredKeysError
 from kvstore.data.engine.local_key_state import WatchedKeys
 from kvstore.errors import KVError
+from kvstore.execution import reads
+from kvstore.execution.request import Request
 from kvstore.protocol.fast_path import FastPathGets, FastPathSets
 from kvstore.protocol.parser import ParsedRequest
 from kvstore.protocol.replies import Reply
@@ -29,9 +32,6 @@ from kvstore.protocol.resp import (
     encode_strings,
     scan_complete_requests,
 )
-from kvstore.server import reads
-from kvstore.server.request import Request
-from kvstore.service.client import Client
 from kvstore.state.entry_payload import (
     NO_ENVELOPE,
     decode_payload,

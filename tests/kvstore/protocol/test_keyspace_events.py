@@ -6,6 +6,7 @@ from unittest.mock import patch
 
 import pytest
 
+from kvstore.connections.listener import TCPServer
 from kvstore.data.engine.execution_context import KeyspaceEvent
 from kvstore.feeds.output_buffers import OutputBuffer
 from kvstore.protocol.keyspace_events import (
@@ -13,7 +14,6 @@ from kvstore.protocol.keyspace_events import (
     format_event_classes,
     parse_event_classes,
 )
-from kvstore.server.listener import TCPServer
 from kvstore.version import PROGRAM
 from tests.support.prompt_node import PromptNode, RawClient, agree_on
 

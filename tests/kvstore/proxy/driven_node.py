@@ -1,7 +1,7 @@
 """A real node's request path, driven call by call from a ``VirtualLoop``.
 
 The parser, batch sessions, the executor, the store, scripts and the requeueing of pops are the
-node's own, on a ``PromptNode``. ``NodeConnection`` stands in for ``kvstore/server/connection.py``.
+node's own, on a ``PromptNode``. ``NodeConnection`` stands in for ``kvstore/connections/connection.py``.
 Each call returns only when the node's threads have done their part, so a run is deterministic.
 
 Two things are modelled. A BLPOP of an empty list waits here, and not in the node's wait queues. And
@@ -19,13 +19,13 @@ from pathlib import Path
 from typing import Any, Final, cast
 from unittest.mock import patch
 
+from kvstore.client_state.client import Client
 from kvstore.commands.request_parser import RequestParser
+from kvstore.execution import engine
+from kvstore.execution.executor import Executor
+from kvstore.execution.request_stats import record_arrival
 from kvstore.protocol.parser import ParsedRequest
 from kvstore.protocol.replies import Encoded, join_encoded
-from kvstore.server import engine
-from kvstore.server.executor import Executor
-from kvstore.server.request_stats import record_arrival
-from kvstore.service.client import Client
 from kvstore.service.service import Service
 from kvstore.version import PROGRAM
 from tests.raft.support.clock import SteppedClock, step_loop

@@ -15,6 +15,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import closing
 from typing import Any, Final
 
+from kvstore.connections.client_mover import STEP_S
 from kvstore.failover.commands import pack, unpack
 from kvstore.failover.discovery import DiscoveringCluster
 from kvstore.failover.link import FailoverOptions
@@ -26,7 +27,6 @@ from kvstore.proxy.request_scanner import RequestScanner
 from kvstore.proxy.shared import Shared
 from kvstore.proxy.upstream import Upstream
 from kvstore.proxy.watchdog import Watchdog
-from kvstore.server.client_mover import STEP_S
 from tests.kvstore.proxy.virtual_network import (
     LATENCY_S,
     Cutter,

@@ -11,12 +11,12 @@ from unittest.mock import Mock
 import pytest
 
 from kvstore.access.users import default_user
+from kvstore.connections.listener import TCPServer
 from kvstore.protocol.replies import Argv, EncodedReply
 from kvstore.scripts.forwarded import ScriptForwarder
 from kvstore.scripts.scheduler import NotBusyError
 from kvstore.scripts.script_cache import ScriptCache
 from kvstore.scripts.script_request import Outcome, ScriptRequest
-from kvstore.server.listener import TCPServer
 from kvstore.state.entry_payload import NO_ENVELOPE, Write, encode_argvs
 from kvstore.state.forwarded_script_entries import (
     decode_script_result,

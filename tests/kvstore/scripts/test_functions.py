@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import redis
 
-from kvstore.server.listener import TCPServer
+from kvstore.connections.listener import TCPServer
 from kvstore.state import function_libraries
 from kvstore.state.system_keys import LIBRARIES
 from kvstore.version import FUNCTIONS_LEVEL, PROGRAM

@@ -24,6 +24,7 @@ import redis
 
 from kvstore.access.users import default_user
 from kvstore.commands import registry
+from kvstore.connections.listener import TCPServer
 from kvstore.data.basic_types import lists
 from kvstore.data.dump import with_trailer
 from kvstore.protocol.replies import EncodedReply
@@ -31,9 +32,8 @@ from kvstore.scripts import scheduler as scripts
 from kvstore.scripts import worker_process as script_process
 from kvstore.scripts.runner import SCRIPT_BATCH_BYTES_MAX
 from kvstore.scripts.script_request import ScriptRequest
-from kvstore.server.listener import TCPServer
-from kvstore.service import stats as stats_module
 from kvstore.state.entry_payload import IN_DATABASE
+from kvstore.statistics import stats as stats_module
 from kvstore.version import NEW_DUMPS_LEVEL, PROGRAM
 from raft.core.errors import NoLeaderError
 from tests.raft.support.clock import SteppedClock

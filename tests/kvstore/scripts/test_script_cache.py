@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
+from kvstore.connections.listener import TCPServer
 from kvstore.errors import KVError
 from kvstore.manager.manager import SERVER_SCRIPT
 from kvstore.scripts.script_cache import sha_of
-from kvstore.server.listener import TCPServer
 from kvstore.state.store import KeyValueStore
 from kvstore.state.system_keys import SCRIPT
 from kvstore.version import PROGRAM
@@ -70,13 +70,13 @@ def test_scripts_when_there_are_too_many_then_those_go_that_were_loaded_first(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     agree_on(node.store, PROGRAM.level)
-    monkeypatch.setattr("kvstore.handlers.script_commands.SCRIPTS_MAX", 2)
+    monkeypatch.setattr("kvstore.server_commands.script_commands.SCRIPTS_MAX", 2)
     with client_of(server) as client:
         names = [client.script_load(script(text)[0]) for text in ("a", "b", "", "c")]
         server.service.scripts.cache.clear()
         assert client.script_exists(*names) == [False, False, True, True]
 
-        monkeypatch.setattr("kvstore.handlers.script_commands.SCRIPTS_BYTES_MAX", 100)
+        monkeypatch.setattr("kvstore.server_commands.script_commands.SCRIPTS_BYTES_MAX", 100)
         client.script_load(script("x" * 90)[0])
         server.service.scripts.cache.clear()
         assert client.script_exists(*names) == [False] * 4

@@ -13,8 +13,8 @@ from itertools import chain
 
 import pytest
 
+from kvstore.connections.listener import TCPServer
 from kvstore.protocol.replies import Double, NullArray, Pairs, Reply, SimpleString
-from kvstore.server.listener import TCPServer
 from kvstore.state.entry_payload import decode_payload
 from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import decode_exec

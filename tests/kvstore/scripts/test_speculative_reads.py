@@ -14,6 +14,7 @@ from unittest.mock import Mock
 import pytest
 
 from kvstore.access.users import default_user
+from kvstore.connections.listener import TCPServer
 from kvstore.protocol.replies import Argv, EncodedReply, Reply
 from kvstore.scripts import speculative_reads
 from kvstore.scripts.runner import SCRIPT_BATCH_BYTES_MAX
@@ -21,7 +22,6 @@ from kvstore.scripts.script_batch import ScriptBatch, StepReport
 from kvstore.scripts.script_cache import ScriptCache, sha_of
 from kvstore.scripts.script_request import Outcome, ScriptRequest
 from kvstore.scripts.speculative_reads import TRIES_MAX, SpeculativeRun, SpeculativeRunner
-from kvstore.server.listener import TCPServer
 from kvstore.state.entry_payload import IN_DATABASE, Write
 from kvstore.state.local.slow_log import SlowLog
 from kvstore.state.store import KeyValueStore

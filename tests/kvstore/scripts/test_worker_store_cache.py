@@ -13,6 +13,7 @@ import pytest
 import redis
 
 from kvstore.commands.dispatch import COMMAND_FUNCTIONS
+from kvstore.connections.listener import TCPServer
 from kvstore.data.engine.blocks import BlockDirectory, Blocks
 from kvstore.data.engine.execution_context import ExecutionContext
 from kvstore.errors import KVError
@@ -21,7 +22,6 @@ from kvstore.protocol.resp import encode_reply
 from kvstore.scripts import worker_cache_sync, worker_store_cache
 from kvstore.scripts.worker_cache_sync import SentRows
 from kvstore.scripts.worker_store_cache import WorkerKeyspace, WorkerState
-from kvstore.server.listener import TCPServer
 from kvstore.state.entry_payload import NO_ENVELOPE, decode_payload
 from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import encode_exec

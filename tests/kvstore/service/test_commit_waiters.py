@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from kvstore.server.listener import TCPServer
+from kvstore.connections.listener import TCPServer
 from kvstore.version import PROGRAM
 from tests.raft.support.clock import SteppedClock
 from tests.support.cluster import eventually

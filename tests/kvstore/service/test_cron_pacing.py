@@ -7,10 +7,10 @@ from collections.abc import Callable, Iterator
 import pytest
 import redis
 
-from kvstore.server.listener import TCPServer
+from kvstore.connections.listener import TCPServer
+from kvstore.memory.eviction import BACKLOG_KEYS_MAX
+from kvstore.persistence.state_machine import commands_in
 from kvstore.service.proposals import EXPIRY_BACKLOG_KEYS_MAX
-from kvstore.state.eviction import BACKLOG_KEYS_MAX
-from kvstore.state.state_machine import commands_in
 from kvstore.version import PROGRAM
 from tests.raft.support.clock import SteppedClock, step_loop
 from tests.support.prompt_node import PromptNode, agree_on, client_of

@@ -11,7 +11,7 @@ import pytest
 
 from kv_store_server import main
 from kvstore.manager.ports import find_free_ports
-from kvstore.node.host_checks import ports_of_lock_holder
+from kvstore.system.host_checks import ports_of_lock_holder
 from raft.core.membership import Identity, new_id
 from raft.storage.wal import ReplicationLog
 from raft.transport.sockets import listen

@@ -6,8 +6,8 @@ import socket
 
 import pytest
 
-from kvstore.server.connection_limit import accept_client
-from kvstore.service.client_socket import ClientSocket
+from kvstore.client_state.client_socket import ClientSocket
+from kvstore.connections.connection_limit import accept_client
 from kvstore.settings.parsing import parse_settings
 from raft.transport.sockets import listen
 

@@ -8,7 +8,7 @@ import socket
 import pytest
 import redis
 
-from kvstore.server.listener import TCPServer
+from kvstore.connections.listener import TCPServer
 from kvstore.settings import fd_limit
 from tests.support.prompt_node import client_of
 

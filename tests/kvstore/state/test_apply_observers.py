@@ -10,6 +10,8 @@ import pytest
 from kvstore.data.engine.dirty_rows import ModifiedKeys
 from kvstore.data.engine.execution_context import ExpiredKeysError
 from kvstore.errors import BadRequestError
+from kvstore.persistence.state_db import StateDb
+from kvstore.persistence.state_machine import StoreMachine
 from kvstore.protocol.fast_path import FastPathSets, parse_fast_path_sets
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.state.entry_payload import (
@@ -19,8 +21,6 @@ from kvstore.state.entry_payload import (
     encode_set_commands,
 )
 from kvstore.state.local.apply_observers import AppliedChanges, ApplyObserver
-from kvstore.state.state_db import StateDb
-from kvstore.state.state_machine import StoreMachine
 from kvstore.state.store import KeyValueStore
 from kvstore.state.system_keys import USER
 from kvstore.state.transactions import encode_exec

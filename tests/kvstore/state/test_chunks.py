@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
+from kvstore.backups.log_replay import apply_entry, apply_log
+from kvstore.backups.point_in_time import Replay, find_histories
+from kvstore.persistence.snapshots import load_state_from_db_file
+from kvstore.persistence.state_machine import restore_backup
+from kvstore.persistence.state_schema import StateDbError, StateHeader
 from kvstore.state.entry_payload import encode_payload
-from kvstore.state.log_replay import apply_entry, apply_log
-from kvstore.state.point_in_time import Replay, find_histories
-from kvstore.state.snapshots import load_state_from_db_file
-from kvstore.state.state_machine import restore_backup
-from kvstore.state.state_schema import StateDbError, StateHeader
 from kvstore.state.store import KeyValueStore
 from raft.core import chunks
 from raft.core.entries import Entry, EntryChunk, EntryKind, encode_entries

@@ -12,10 +12,11 @@ from pathlib import Path
 
 import pytest
 
+from kvstore.connections.listener import TCPServer
 from kvstore.errors import BusyError, KVError, SerialReusedError
+from kvstore.persistence import state_schema
 from kvstore.protocol.replies import OK, DeduplicatedReply, Reply
-from kvstore.server.listener import TCPServer
-from kvstore.state import sessions, state_schema
+from kvstore.state import sessions
 from kvstore.state.entry_payload import encode_argvs
 from kvstore.state.store import LEVEL_1, ClusterLevel, KeyValueStore
 from kvstore.version import PROGRAM, UNIX_EXPIRY_LEVEL, USERS_LEVEL

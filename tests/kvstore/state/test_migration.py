@@ -11,15 +11,15 @@ from unittest import mock
 import pytest
 import redis
 
+from kvstore.connections.listener import TCPServer
 from kvstore.data.engine.dirty_rows import Table
 from kvstore.errors import MovedAwayError
 from kvstore.feeds import migration_changes
+from kvstore.persistence.state_machine import StoreMachine
 from kvstore.protocol.replies import Reply
 from kvstore.protocol.slot_map import SLOTS, Shard, ShardNode, parse_shards
-from kvstore.server.listener import TCPServer
 from kvstore.state.entry_payload import NO_ENVELOPE, encode_payload
 from kvstore.state.migration import MIGRATION_KEY, MigrationState, WritesPausedError
-from kvstore.state.state_machine import StoreMachine
 from kvstore.state.store import KeyValueStore
 from kvstore.state.system_keys import LIBRARIES
 from kvstore.state.transactions import ReadVersion, encode_exec

@@ -15,8 +15,8 @@ import raft.node
 import raft.transport.admin_requests
 from kvstore.errors import BadRequestError
 from kvstore.errors import BusyError as NotNowError
-from kvstore.handlers.admin_commands import change_members
 from kvstore.protocol.replies import Reply
+from kvstore.server_commands.admin_commands import change_members
 from kvstore.state.entry_payload import encode_argvs
 from kvstore.state.store import Result
 from kvstore.version import PROGRAM

@@ -11,11 +11,11 @@ from contextlib import closing
 
 import pytest
 
+from kvstore.persistence.state_db import StateDb
+from kvstore.persistence.state_machine import StoreMachine
 from kvstore.protocol.batch_tag import BatchTag
 from kvstore.state.entry_payload import Envelope, encode_batch
 from kvstore.state.local.local_state import LocalState
-from kvstore.state.state_db import StateDb
-from kvstore.state.state_machine import StoreMachine
 from kvstore.state.store import KeyValueStore
 from kvstore.state.unacked_pops import DeliveryOwner, batch_suffix, delivery_name
 from kvstore.version import PROGRAM

@@ -9,11 +9,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvstore.connections.listener import TCPServer
 from kvstore.data.engine.local_key_state import WatchedKeys
 from kvstore.errors import KVError
 from kvstore.protocol.replies import Reply, SimpleString
 from kvstore.protocol.resp import ReplyParser, encode_request
-from kvstore.server.listener import TCPServer
 from kvstore.state.entry_payload import IN_DATABASE, NO_ENVELOPE, Write, split_envelope
 from kvstore.state.internal_entries import purge_request
 from kvstore.state.store import KeyValueStore
@@ -360,7 +360,7 @@ def test_transaction_when_memory_ends_before_exec_then_refused_if_it_needs_some(
 def test_watch_when_the_names_are_too_long_together_then_refused(
     ask: Callable[[], Ask], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvstore.server.multi.WATCHED_BYTES_MAX", 200)
+    monkeypatch.setattr("kvstore.execution.multi.WATCHED_BYTES_MAX", 200)
     one = ask()
     assert one("WATCH " + "a" * 100) == "OK"
     assert one("WATCH " + "a" * 100) == "OK"

@@ -19,11 +19,11 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from kvstore.manager.certificates import write_certificates
-from kvstore.progress_reports import silent
 from kvstore.settings.config import ConfigError
 from kvstore.testing import Cluster, ClusterError, Node
 from kvstore.testing import cluster as cluster_module
 from kvstore.testing.supervisor import SupervisorProcess
+from kvstore.text.progress_reports import silent
 from tests.support.cluster import ENDLESS_TIMERS, WAIT_TIMEOUT_S, ask, eventually
 from tests.support.program import ROOT
 

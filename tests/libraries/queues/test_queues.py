@@ -11,8 +11,8 @@ from pathlib import Path
 import psutil
 import pytest
 
-from kvstore.progress_reports import silent
 from kvstore.settings.address import Address
+from kvstore.text.progress_reports import silent
 from tests.libraries.queues.projects import LATE, LIBRARIES, Project
 from tests.support.cluster import Cluster, eventually
 from tests.support.sampling import selected_values

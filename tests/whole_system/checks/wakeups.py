@@ -10,9 +10,9 @@ import sys
 from collections.abc import Iterator
 from traceback import walk_stack
 
+from kvstore.connections import batch
 from kvstore.feeds.blocking import blocked_clients, pop_acks
-from kvstore.server import batch
-from kvstore.service.activity import recent
+from kvstore.statistics import recent
 from raft.transport import pacer
 from raft.transport.event_loop import EventLoop
 from tests.whole_system.history import history

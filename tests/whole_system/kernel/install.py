@@ -279,13 +279,13 @@ def _replace_seams(version: str = "") -> None:
             "file_system_type": disks.read_file_system_type,
         },
         # These would read or change the real process.
-        "kvstore.state.state_schema": {"keep_temporary_files_in": _do_nothing},
-        "kvstore.state.background_process": {"_lower_priority": _do_nothing},
+        "kvstore.persistence.state_schema": {"keep_temporary_files_in": _do_nothing},
+        "kvstore.system.background_process": {"_lower_priority": _do_nothing},
         "kvstore.state.memory_budget": {"physical_memory_bytes": lambda: 16 << 30},
-        "kvstore.service.resident_memory": {"read_proc_file": read_no_file},
+        "kvstore.memory.resident_memory": {"read_proc_file": read_no_file},
         "kvstore.scripts.worker_process": {"_set_resource_limits": _do_nothing},
-        "kvstore.node.host_checks": {"_process_listening_on": _do_nothing},
-        "kvstore.node.log_output": {"configure_logging": _do_nothing},
+        "kvstore.system.host_checks": {"_process_listening_on": _do_nothing},
+        "kvstore.daemon.log_output": {"configure_logging": _do_nothing},
     }
     for module, members in seams.items():
         _replace_members(name_in_release(module, version), members)

@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 import redis
 
+from kvstore.connections.listener import TCPServer
 from kvstore.data.engine.databases import BLOCK_TABLE, SYSTEM_TABLE, database_of, table_number
 from kvstore.errors import BadRequestError
 from kvstore.protocol.arguments import DATABASES, DATABASES_MAX
-from kvstore.server.listener import TCPServer
 from kvstore.settings.config import ConfigError
 from kvstore.settings.parsing import parse_settings
 from kvstore.state.internal_entries import bootstrap_payloads

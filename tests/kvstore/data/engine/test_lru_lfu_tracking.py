@@ -16,12 +16,12 @@ import pytest
 import redis
 
 from kvstore.commands.key_stats import record_key_access
+from kvstore.connections.listener import TCPServer
 from kvstore.data.engine import lru_lfu_tracking
 from kvstore.data.engine.access_archive import AccessArchive
 from kvstore.data.engine.access_generation import SHARDS, AccessGeneration
 from kvstore.data.engine.lru_lfu_tracking import RETIRED_PER_FLUSH_MAX, KeyAccessTracker
-from kvstore.server.listener import TCPServer
-from kvstore.service.access_gossip import KeyAccessGossip
+from kvstore.memory.access_gossip import KeyAccessGossip
 from kvstore.state.entry_payload import decode_argvs
 from kvstore.state.store import KeyValueStore
 from kvstore.version import PROGRAM

@@ -10,12 +10,12 @@ from random import Random
 import pytest
 import redis
 
+from kvstore.connections.listener import TCPServer
 from kvstore.data.dump import check_dump, with_trailer
 from kvstore.data.rdb.compact_encodings import write_listpack
 from kvstore.data.rdb.serialization import write_length
 from kvstore.errors import OutOfMemoryError
 from kvstore.protocol.replies import Argv, Reply
-from kvstore.server.listener import TCPServer
 from kvstore.state.entry_payload import (
     IN_DATABASE,
     NO_ENVELOPE,

@@ -15,9 +15,9 @@ from kvstore.data.engine import block_map, blocks, keyspace
 from kvstore.data.engine.block_list import BlockList
 from kvstore.data.engine.open_keys import OPEN_KEYS_MAX, OPEN_NAME_BYTES_MAX
 from kvstore.data.engine.value_types import LIST
+from kvstore.persistence.state_db import StateDb
+from kvstore.persistence.state_machine import StoreMachine
 from kvstore.state.entry_payload import split_envelope
-from kvstore.state.state_db import StateDb
-from kvstore.state.state_machine import StoreMachine
 from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import encode_exec
 from kvstore.version import PROGRAM

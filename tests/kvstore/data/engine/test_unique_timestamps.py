@@ -6,13 +6,13 @@ from itertools import pairwise
 
 import pytest
 
+from kvstore.connections.listener import TCPServer
 from kvstore.data.engine.unique_timestamps import (
     CLOCK_STEP_BACK_US,
     UniqueTimestamps,
     node_timestamp_slot,
     timestamp_digit_for_term,
 )
-from kvstore.server.listener import TCPServer
 from kvstore.version import PROGRAM
 from tests.support.prompt_node import PromptNode, agree_on, client_of
 

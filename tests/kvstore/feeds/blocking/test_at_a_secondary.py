@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.state.state_machine import commands_in
+from kvstore.persistence.state_machine import commands_in
 from raft.core.messages import Message, Proposal
 from tests.support.cluster import eventually
 from tests.support.local_cluster import local_cluster

@@ -14,14 +14,14 @@ from weakref import ref
 import pytest
 
 from kvstore.client import KVStoreClient
+from kvstore.connections.listener import TCPServer
 from kvstore.data.engine.dirty_rows import DirtyTracker, Table
 from kvstore.feeds.blocking import blocked_clients
 from kvstore.feeds.blocking.blocked_client import BlockedClient
 from kvstore.feeds.blocking.blocked_clients import CONFIRM_DELAY_S
 from kvstore.feeds.blocking.pop_acks import Delivery
-from kvstore.server.listener import TCPServer
+from kvstore.persistence.state_machine import commands_in
 from kvstore.state.entry_payload import encode_payload
-from kvstore.state.state_machine import commands_in
 from kvstore.state.store import Result
 from kvstore.version import PROGRAM
 from raft.core.errors import NoLeaderError

@@ -18,10 +18,10 @@ from kvstore.feeds.blocking.blocked_client import BlockedClient
 from kvstore.feeds.blocking.blocked_clients import BlockedClients
 from kvstore.feeds.blocking.blocked_states import NEW, TRANSITIONS
 from kvstore.feeds.blocking.pop_acks import PopAcks
+from kvstore.persistence.state_db import StateDb
+from kvstore.persistence.state_machine import StoreMachine
 from kvstore.protocol.replies import NULL_ARRAY
 from kvstore.state.entry_payload import NO_ENVELOPE, Write, encode_payload
-from kvstore.state.state_db import StateDb
-from kvstore.state.state_machine import StoreMachine
 from kvstore.state.store import Result
 from kvstore.version import PROGRAM
 from raft.core.entries import Entry, EntryKind

@@ -10,12 +10,12 @@ from unittest.mock import Mock
 
 import pytest
 
+from kvstore.client_state.unacked_pops import UnackedPops
+from kvstore.connections.listener import TCPServer
 from kvstore.feeds import client_sockets, output_buffers
 from kvstore.feeds.blocking.pop_acks import ACK_DELAY_S, ASSUME_READ_S, Delivery
 from kvstore.feeds.client_sockets import reset_on_close
 from kvstore.protocol.resp import encode_request
-from kvstore.server.listener import TCPServer
-from kvstore.service.unacked_pops import UnackedPops
 from kvstore.version import PROGRAM
 from raft.core.errors import OutcomeUnknownError
 from raft.requests.pending import PendingRequest

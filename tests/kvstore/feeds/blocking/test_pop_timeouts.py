@@ -11,7 +11,7 @@ import redis
 
 import kvstore.redis
 from kvstore.state.unacked_pops import UnackedPopTable
-from tests.kvstore.server.test_gone_clients import EITHER_WAY, closes, serve
+from tests.kvstore.connections.test_gone_clients import EITHER_WAY, closes, serve
 from tests.whole_system.cluster import add_machine, eventually
 from tests.whole_system.connections import Address, Connection
 from tests.whole_system.kernel.network import network

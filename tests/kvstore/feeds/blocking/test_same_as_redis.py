@@ -14,8 +14,8 @@ from select import select
 
 import pytest
 
-from kvstore.server.connection_states import ConnectionState
-from kvstore.server.listener import TCPServer
+from kvstore.connections.connection_states import ConnectionState
+from kvstore.connections.listener import TCPServer
 from kvstore.version import PROGRAM
 from tests.support.cluster import WAIT_TIMEOUT_S, eventually
 from tests.support.prompt_node import PromptNode, RawClient, agree_on, blocked

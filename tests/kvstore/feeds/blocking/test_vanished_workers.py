@@ -21,8 +21,8 @@ from typing import Final, NamedTuple
 import pytest
 
 from kvstore.feeds.client_sockets import reset_on_close
-from kvstore.keepalive import PROBE_INTERVAL_S
 from kvstore.protocol.replies import Reply
+from kvstore.system.keepalive import PROBE_INTERVAL_S
 from tests.raft.support.certificates import make_certificates
 from tests.support.cluster import STEADY_TIMERS, WAIT_TIMEOUT_S, Cluster, RespConnection
 from tests.support.proxy import ProxyProcess

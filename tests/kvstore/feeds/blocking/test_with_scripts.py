@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 import redis
 
-from kvstore.server.listener import TCPServer
+from kvstore.connections.listener import TCPServer
 from kvstore.version import PROGRAM
 from tests.support.cluster import WAIT_TIMEOUT_S, Cluster, eventually
 from tests.support.prompt_node import PromptNode, agree_on

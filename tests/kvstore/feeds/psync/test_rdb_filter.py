@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from kvstore.connections.listener import TCPServer
 from kvstore.protocol.resp import encode_request
-from kvstore.server.listener import TCPServer
 from kvstore.version import PROGRAM
 from tests.support.prompt_node import PromptNode, RawClient, agree_on, client_of
 

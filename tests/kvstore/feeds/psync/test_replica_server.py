@@ -17,13 +17,14 @@ from unittest.mock import Mock
 import pytest
 import redis
 
+from kvstore.connections.listener import TCPServer
 from kvstore.feeds.psync import full_sync, replica_server
 from kvstore.feeds.psync.full_sync import FOLDER, RdbSnapshots, SyncBackoff
+from kvstore.persistence import rdb_writer
+from kvstore.persistence.snapshots import SnapshotReader
 from kvstore.protocol.resp import encode_request
-from kvstore.server.listener import TCPServer
-from kvstore.state import rdb_writer, replica_stream
+from kvstore.state import replica_stream
 from kvstore.state.replica_stream import PING, REPLICA_STREAM, ReplicaStream
-from kvstore.state.snapshots import SnapshotReader
 from kvstore.version import PROGRAM
 from raft.util.clock import Clock
 from tests.raft.support.clock import SteppedClock

@@ -9,6 +9,8 @@ import pytest
 
 from kvstore.feeds.psync.command_rewrite import CommandRewriter
 from kvstore.feeds.psync.stream_writer import StreamWriter
+from kvstore.persistence.state_db import StateDb
+from kvstore.persistence.state_machine import StoreMachine, restore_backup
 from kvstore.protocol.fast_path import parse_fast_path_sets
 from kvstore.protocol.replies import Argv
 from kvstore.protocol.resp import ReplyParser, encode_request
@@ -22,8 +24,6 @@ from kvstore.state.entry_payload import (
 )
 from kvstore.state.function_libraries import Library, encode_libraries, library_sources_in_dump
 from kvstore.state.replica_stream import PING, REPLICA_STREAM
-from kvstore.state.state_db import StateDb
-from kvstore.state.state_machine import StoreMachine, restore_backup
 from kvstore.state.system_keys import LIBRARIES
 from kvstore.state.transactions import encode_exec
 from kvstore.version import PROGRAM

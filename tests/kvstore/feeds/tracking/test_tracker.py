@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
+from kvstore.connections.listener import TCPServer
 from kvstore.data.engine.dirty_rows import ModifiedKeys
 from kvstore.feeds.tracking.tracker import Tracker
 from kvstore.feeds.tracking.tracking_table import ClientCache, TrackingMode
 from kvstore.protocol.replies import OK
-from kvstore.server.listener import TCPServer
 from kvstore.state.local.apply_observers import AppliedChanges, ApplyObserver
 from kvstore.version import PROGRAM
 from tests.support.cluster import eventually

@@ -1,0 +1,1 @@
+"""Keeps the backups from which a past moment can be restored."""

@@ -1,0 +1,111 @@
+"""The child process that writes and verifies a scheduled backup, and the node's side of it.
+
+Copying, hashing and verifying take about ten seconds of processor for a million keys. At the node's
+own priority, that would take the processor from clients wherever it is short.
+
+Rule: the node saves nothing while the child reads ``state.db``. The child says when it has a
+copy, so that saves need not wait for the rest. A node that stops kills it.
+
+Thread ``backups`` starts the child, and waits for it.
+"""
+
+from __future__ import annotations
+
+import os
+import selectors
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, ExitStack, closing
+from pathlib import Path
+from typing import Final
+
+from kvstore.persistence.snapshots import SnapshotReader, StateCopy, verify_backup
+from kvstore.persistence.state_schema import StateDbError, keep_temporary_files_in
+from kvstore.system.background_process import in_background, start_module
+from raft.core.errors import StateError
+from raft.storage.disk import sync, write_new_file
+from raft.storage.large_files import await_freed
+
+_HAS_COPY: Final = b"\0"  # in the child's output
+_STOP_CHECK_S: Final = 0.1
+
+
+def back_up_in_child(
+    path: Path,
+    pause_saves: AbstractContextManager[StateCopy],
+    stopping: threading.Event,
+    *,
+    is_on_data_disk: bool = False,
+) -> None:
+    """Write the saved state to ``path``, sync it, and verify it. Gives up once ``stopping`` is set.
+
+    Another disk may be slow, so the state is first copied beside the data, unless ``is_on_data_disk``.
+    Raises StateError with the child's reason, or OSError if it can't be started.
+    """
+    with ExitStack() as stack:
+        with pause_saves as copy:
+            target = path if is_on_data_disk else copy.target
+            paths = (str(each.absolute()) for each in (path, copy.source, target))
+            args = *paths, str(copy.cache_bytes), str(os.getpid())
+            child = start_module(__name__, args, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
+            pieces = _read_output(stack.enter_context(child), stopping)
+            output = b""
+            while _HAS_COPY not in output and (piece := next(pieces, b"")):
+                output += piece
+        output += b"".join(pieces)
+    if child.returncode < 0:
+        raise StateError(f"the process that writes {path} was killed by signal {-child.returncode}")
+    if child.returncode:
+        # The last line is the message of ``main``, or the exception of a traceback.
+        text = output.replace(_HAS_COPY, b"").decode(errors="replace")
+        raise StateError(text.strip().rpartition("\n")[2])
+
+
+def _read_output(child: subprocess.Popen[bytes], stopping: threading.Event) -> Iterator[bytes]:
+    """Yield the child's output until it has exited, and kill it once ``stopping`` is set."""
+    assert child.stdout is not None
+    with selectors.DefaultSelector() as selector:
+        selector.register(child.stdout, selectors.EVENT_READ)
+        while not stopping.is_set():
+            if not selector.select(_STOP_CHECK_S):
+                continue
+            if not (piece := os.read(child.stdout.fileno(), 4096)):
+                return
+            yield piece
+    child.kill()
+    child.wait()
+
+
+# ---- The child process ----
+
+
+def _back_up(path: Path, copy: StateCopy) -> None:
+    keep_temporary_files_in(copy.source.parent)
+    header, fd = copy.write()
+    os.write(sys.stdout.fileno(), _HAS_COPY)
+    with closing(SnapshotReader(header, fd)) as reader:
+        if copy.target == path:
+            sync(fd)
+        else:
+            write_new_file(path, reader.chunks())
+    try:
+        verify_backup(path)
+    except StateDbError as error:
+        raise StateError(f"its check failed: {error}") from error
+
+
+def main() -> None:
+    """Make the backup that the arguments of ``back_up_in_child`` describe."""
+    path, source, target, cache_bytes, node_pid = sys.argv[1:]
+    try:
+        with in_background(int(node_pid)):
+            _back_up(Path(path), StateCopy(Path(source), Path(target), int(cache_bytes)))
+            await_freed()
+    except (OSError, StateError) as error:
+        sys.exit(" ".join(str(error).splitlines()))
+
+
+if __name__ == "__main__":
+    main()

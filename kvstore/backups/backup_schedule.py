@@ -1,0 +1,324 @@
+"""Scheduled backups: ``--backup-every``.
+
+All nodes have the same settings, and one of them makes the backup: a secondary, so that the primary
+is left to its clients. A child process (``backup_process.py``) writes each file, and checks it from
+its first byte to its last before it gets its name. It begins only if the disk's budget has room.
+
+Rule: a clock that was wrong earlier must not stop backups. So dates in the future are ignored.
+
+Between backups every node archives its log for point-in-time recovery (``log_retention.py``). So
+nothing is missing when another node takes over the backups. ``backup_folder.py`` says which backups
+are kept, and ``backup_command.py`` copies the newest one off the machine.
+
+Thread ``backups``.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from itertools import chain
+from pathlib import Path
+from typing import Final
+
+from kvstore.backups import log_retention
+from kvstore.backups.backup_command import BackupCommand
+from kvstore.backups.backup_folder import Backup, BackupFolder, find_superseded, named_unix_s
+from kvstore.backups.backup_process import back_up_in_child
+from kvstore.backups.backup_state import ANNOUNCEMENT_S, BackupState, backup_member, is_backup_node
+from kvstore.backups.point_in_time import EMPTY_PREFIX
+from kvstore.health.codes import Code
+from kvstore.persistence.data_disk import NoRoomError
+from kvstore.persistence.disk_budget import Disk, Purpose, required_disk_bytes
+from kvstore.persistence.snapshots import read_header
+from kvstore.service.service import Service
+from kvstore.text.units import format_bytes
+from raft.core.errors import StateError
+from raft.storage.disk import bytes_free, bytes_total, is_same_disk, sync_directory
+from raft.storage.large_files import await_freed, freed_in_steps
+from raft.storage.log_archive import first_contiguous_index
+
+log = logging.getLogger(__name__)
+
+POLL_INTERVAL_S: Final = 5.0
+RETRY_S: Final = 60.0
+CLOCK_SKEW_S: Final = 60.0  # between nodes that share a folder
+
+
+class BackupSchedule:
+    """Makes a backup whenever the newest one is too old, and deletes what has expired."""
+
+    def __init__(self, service: Service) -> None:
+        self._service = service
+        self._settings = service.settings
+        self._disk = service.machine.disk
+        self._stopping = threading.Event()
+        self._failed_s = -RETRY_S
+        self._made_s = float("-inf")  # when this node made the last one (monotonic)
+        self._folder = BackupFolder(service)
+        self._backups: Sequence[Backup] = ()  # as last listed, the oldest first
+        self._is_on_data_disk = False
+        self._command = BackupCommand(service)
+        self._good_unix_s: float | None = None  # as in ``BackupState``
+
+    def start(self) -> None:
+        """Start the thread, if there is a schedule."""
+        with suppress(OSError):  # the budget deletes the archive when it needs the space
+            if not self._settings.backup_every_s:
+                self._report_unused_archive()
+            elif self._settings.backup_log_s == 0:
+                log_retention.remove_archive(self._disk)
+        if self._settings.backup_every_s:
+            # Before the thread looks at the folder: if that hangs, the alerts must still fire.
+            self._service.backup_state = BackupState(self._settings.backup_every_s)
+            threading.Thread(target=self._run, name="backups", daemon=True).start()
+
+    def stop(self) -> None:
+        self._stopping.set()
+
+    def _report_unused_archive(self) -> None:
+        """The archive stays, because ``--backup-every`` may only have been forgotten."""
+        if size_bytes := self._disk.measure_archive():
+            log.warning(
+                "this node has %s of archived log, but no --backup-every. If no restore needs "
+                "that log, delete %s",
+                format_bytes(size_bytes),
+                self._settings.data_dir / "log-*.kept",
+            )
+
+    # ---- Thread backups ----
+
+    def _run(self) -> None:
+        with suppress(OSError):  # ``back_up_if_due`` reports a folder that is out of reach
+            self._draft.unlink(missing_ok=True)
+            self._list_backups()
+        self.update_state()
+        while not self._stopping.wait(POLL_INTERVAL_S):
+            if self._service.clock.now_s() - self._failed_s >= RETRY_S:
+                self.back_up_if_due()
+            with suppress(OSError):
+                self.remove_expired()
+            with suppress(OSError):
+                self.check_retention()
+            self.copy_if_due()
+            self.update_state()
+
+    @property
+    def _draft(self) -> Path:
+        """The same for each attempt: a node that dies at it again and again would fill the disk."""
+        return self._settings.backup_to / f"kv-{self._service.node.identity.member_id}.partial"
+
+    def _list_backups(self) -> None:
+        """Look at the folder, and tell the other nodes what it has. Raises OSError."""
+        self._backups = self._folder.list_backups()
+        self._is_on_data_disk = is_same_disk(self._settings.backup_to, self._settings.data_dir)
+        self._service.peer_backups.announce([each.known for each in self._backups if each.is_good])
+
+    def back_up_if_due(self) -> None:
+        """Make a backup if this node should make one now. If that fails, STATUS says so."""
+        try:
+            # Even to look for the others may fail: the folder may be on another machine.
+            if self.is_due() and is_backup_node(self._service.node.status()):
+                path = self.make_backup()
+                log.info("backup path=%s bytes=%d", path, path.stat().st_size)
+        except (OSError, StateError) as error:
+            self._failed_s = self._service.clock.now_s()
+            text = f"no backup could be made in {self._settings.backup_to}: {error}"
+            if isinstance(error, NoRoomError):
+                text += self._advise_on_room()
+            self._service.health.set_alarm(Code.BACKUP_FAILS, text)
+        else:
+            self._service.health.set_alarm(Code.BACKUP_FAILS, "")  # another node may have made it
+
+    def _advise_on_room(self) -> str:
+        text = f". To keep all backups takes {self._settings.backup_keep + 1} times the size of one"
+        with suppress(OSError):
+            if foreign := self._folder.list_foreign():
+                text += (
+                    f". The directory also has other clusters' backups, such as {foreign[0].name}"
+                )
+        return text
+
+    def is_due(self) -> bool:
+        """Whether the newest backup is old enough. Another node may have made it."""
+        every_s, now_s = self._settings.backup_every_s, time.time()
+        # The clock of a folder on another machine may be ahead, even by more than that.
+        if self._service.clock.now_s() - self._made_s < every_s:
+            return False
+        with suppress(FileNotFoundError):  # another node has just deleted one
+            paths = self._folder.list_paths()
+            return all(abs(now_s - path.stat().st_mtime) >= every_s for path in paths)
+        return False
+
+    def make_backup(self) -> Path:
+        """Write a backup now, and remove those that are too many. Raises OSError or StateError."""
+        directory, draft = self._settings.backup_to, self._draft
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        draft.unlink(missing_ok=True)
+        self._list_backups()
+        path = self._folder.new_path()
+        self._service.node.save_state()
+        try:
+            with self._make_room():
+                pause = self._service.machine.pause_saves()
+                back_up_in_child(
+                    draft,
+                    pause,
+                    self._stopping,
+                    is_on_data_disk=self._is_on_data_disk,
+                )
+            if not self._has_had_keys(draft):
+                path = path.with_name(EMPTY_PREFIX + path.name.removeprefix("kv-"))
+            draft.replace(path)
+            self._folder.on_verified()
+            sync_directory(directory)
+        finally:
+            draft.unlink(missing_ok=True)
+        self._made_s = self._service.clock.now_s()
+        self._list_backups()
+        others = [each for each in self._backups if each.file.path != path]
+        self._delete_backups(others[: max(0, len(others) + 1 - self._settings.backup_keep)])
+        return path
+
+    def _has_had_keys(self, draft: Path) -> bool:
+        """Whether the new backup or an earlier one of this cluster has keys."""
+        if read_header(draft).keys:
+            return True
+        known = chain((each.known for each in self._backups), self._service.peer_backups.list_all())
+        return any(not each.name.startswith(EMPTY_PREFIX) for each in known)
+
+    @contextmanager
+    def _make_room(self) -> Iterator[None]:
+        """Make room for the backup. On another disk it also needs a copy beside the data."""
+        size_bytes = self._disk.measure().state_bytes
+        oldest, freed_bytes = None, 0
+        if missing_bytes := self._missing_bytes(size_bytes):
+            oldest = self._folder.find_displaceable()
+            if oldest is not None and oldest != self._command.in_use:
+                freed_bytes = _bytes_freed_by_deleting(oldest)
+            if freed_bytes < missing_bytes:
+                raise NoRoomError(size_bytes, missing_bytes)
+        freed_beside_data = freed_bytes if self._is_on_data_disk else 0
+        with self._disk.grant(size_bytes, Purpose.BACKUP, freed_beside_data):
+            if oldest is not None:
+                self._folder.displace(oldest)
+            yield
+
+    def _missing_bytes(self, size_bytes: int) -> int:
+        """How much the folder's disk lacks for one more backup; 0 if that fits."""
+        if self._is_on_data_disk:
+            return self._disk.missing_bytes(size_bytes, Purpose.BACKUP)
+        await_freed()
+        disk = Disk(bytes_total(self._settings.backup_to), bytes_free(self._settings.backup_to))
+        return disk.missing_bytes(size_bytes, Purpose.BACKUP)
+
+    # ---- Retention ----
+
+    def remove_expired(self) -> None:
+        """Delete the backups and the log that no restore needs, and update STATUS. Raises OSError."""
+        self._list_backups()
+        keep, others = self._settings.backup_keep, self._service.peer_backups.list_recent()
+        oldest_unix_s = time.time() - keep * self._settings.backup_every_s
+        self._delete_backups(find_superseded(self._backups, others, keep, oldest_unix_s))
+        if self._settings.backup_log_s == 0:
+            return
+        own = [each.known for each in self._backups if each.is_good]
+        known = [*own, *self._service.peer_backups.list_all()]
+        if known or self._service.statistics.uptime_s > ANNOUNCEMENT_S:
+            log_retention.remove_expired_segments(self._service, known)
+        first_index = first_contiguous_index(self._settings.data_dir)
+        usable = (each.unix_ms for each in own if each.applied_index + 1 >= first_index)
+        self._service.restorable_since_ms = min(usable, default=None)
+
+    def _delete_backups(self, backups: Sequence[Backup]) -> None:
+        for each in backups:
+            if each.file.path != self._command.in_use:  # which goes with the next backup
+                with freed_in_steps(each.file.path):
+                    each.file.path.unlink(missing_ok=True)
+                    sync_directory(self._settings.backup_to)
+        if backups:
+            self._list_backups()
+
+    def check_retention(self) -> None:
+        """Name the problem if the disk keeps less than the settings promise. Raises OSError."""
+        health, settings = self._service.health, self._settings
+        size_bytes = max((each.file.size_bytes for each in self._backups), default=0)
+        size_bytes = max(size_bytes, self._disk.last.state_bytes)
+        # Any node may have to make the backups.
+        count = settings.backup_keep if self._is_on_data_disk else 0
+        archive_text = backups_text = ""
+        is_short = self._lacks_room_for_backups()
+        if is_short or self._disk.archive_cut is not None:
+            archive_bytes = log_retention.promised_archive_bytes(self._disk, settings)
+            enough = required_disk_bytes(size_bytes, settings.log_bytes_max, count, archive_bytes)
+            advice = f"A disk with {format_bytes(enough)} for this node alone would be enough"
+            if self._disk.archive_cut is not None:
+                archive_text = f"log that restores need was deleted for lack of space. {advice}"
+            if is_short and not self._is_on_data_disk:
+                enough = (settings.backup_keep + 1) * size_bytes
+                advice = f"{format_bytes(enough)} for the backups alone would be enough"
+            if is_short:
+                kept = f"{len(self._backups)} of the {settings.backup_keep} backups"
+                backups_text = f"the disk of {settings.backup_to} has room for only {kept} in --backup-keep. {advice}"
+        health.set_alarm(Code.LOG_ARCHIVE_SHORT, archive_text)
+        health.set_alarm(Code.BACKUPS_FEW, backups_text)
+
+    def _lacks_room_for_backups(self) -> bool:
+        """Whether fewer than promised are kept, and the next one would not add to them."""
+        is_few = 0 < len(self._backups) < self._settings.backup_keep
+        if not (is_few and is_backup_node(self._service.node.status())):
+            return False
+        size_bytes = self._disk.measure().state_bytes
+        return self._missing_bytes(size_bytes) > 0 and not self._folder.list_replaced()
+
+    # ---- The copy off the machine, and STATUS ----
+
+    def copy_if_due(self) -> None:
+        """Start ``--backup-command`` for the newest backup, if that is this node's task."""
+        if not self._settings.backup_command:
+            return
+        # Its maker copies a new backup even after a failover: no other node may have the file.
+        is_maker = self._service.clock.now_s() - self._made_s < self._settings.backup_every_s
+        is_responsible = is_maker or is_backup_node(self._service.node.status())
+        with suppress(OSError):  # the backup's age shows a folder that stays out of reach
+            self._command.run_if_due(self._newest_backup() if is_responsible else None)
+
+    def update_state(self) -> None:
+        """Publish the last good backup and any failure, for STATUS and the metrics."""
+        service, has_command = self._service, bool(self._settings.backup_command)
+        with suppress(OSError):  # then the last known backup keeps aging
+            if has_command:
+                self._good_unix_s = _made_unix_s(self._command.last_copied())
+            else:
+                newest = self._newest_backup()
+                self._good_unix_s = None if newest is None else _made_unix_s(newest.name)
+        alarm = self._command.alarm_text() if has_command else ""
+        service.health.set_alarm(Code.BACKUP_COPY_FAILS, alarm)
+        member = backup_member(service.node.status())
+        service.backup_state = BackupState(
+            self._settings.backup_every_s,
+            None if member is None else member.node_id,
+            self._good_unix_s,
+            bool(alarm or service.health.alarms.get(Code.BACKUP_FAILS)),
+        )
+
+    def _newest_backup(self) -> Path | None:
+        dated = (path for path in self._folder.list_paths() if _made_unix_s(path.name) is not None)
+        return max(dated, default=None)
+
+
+def _bytes_freed_by_deleting(path: Path) -> int:
+    """A file with a second name frees nothing, and a compressed one less than its size."""
+    status = path.lstat()
+    if status.st_nlink > 1:
+        return 0
+    return 512 * status.st_blocks or status.st_size  # some file systems report no blocks
+
+
+def _made_unix_s(name: str) -> float | None:
+    """Like ``named_unix_s``, but None for a date in the future."""
+    unix_s = named_unix_s(name)
+    return unix_s if unix_s is not None and unix_s <= time.time() + CLOCK_SKEW_S else None

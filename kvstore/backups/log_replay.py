@@ -1,0 +1,86 @@
+"""Rolls a backup forward by replaying the log entries that follow it.
+
+A backup from a lone survivor is the last resort: without a majority a node applies nothing more,
+because it can't know which of its last entries are committed. But each of them may have been
+acknowledged, so that backup applies them all. Point-in-time recovery
+(``kvstore/backups/point_in_time.py``) stops earlier.
+
+The manager does this on its own machine, to a file. The nodes are not changed.
+``kvstore/persistence/state_db.py`` reads and writes the file.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import closing, nullcontext
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from kvstore.persistence.state_db import StateDb
+from kvstore.persistence.state_schema import StateHeader
+from kvstore.state.entry_payload import with_timestamp
+from kvstore.state.store import KeyValueStore
+from raft.core.entries import Entry, EntryKind, decode_entries
+from raft.storage.disk import create_owner_only_file, sync
+
+# Changes a state, and returns the header of the result.
+StateChange = Callable[[StateHeader, KeyValueStore], StateHeader]
+
+
+def apply_log(backup: Path, batches: Iterable[bytes]) -> None:
+    """Replace the state in ``backup`` by the one after these entries, which follow on it.
+
+    Takes as much memory as the state, and three times its size on the disk. Raises ValueError if
+    the entries don't fit, NewerProgramNeededError, StateDbError or OSError.
+    """
+
+    def apply_all(header: StateHeader, store: KeyValueStore) -> StateHeader:
+        for batch in batches:
+            for entry in decode_entries(batch):
+                header = apply_entry(header, store, entry)
+        return header
+
+    transform_backup(backup, backup, apply_all)
+
+
+def transform_backup(backup: Path | None, to: Path, change: StateChange) -> None:
+    """Apply ``change`` to a backup, or to the empty state, and write the result to ``to``."""
+    with (
+        TemporaryDirectory(dir=to.parent, prefix=f"{to.name}.") as directory,
+        closing(StateDb(Path(directory), fsync=False)) as state,
+    ):
+        if backup:
+            state.install_backup(backup)
+        header, store = state.load()
+        header = change(header, store)
+        flush = store.begin_flush()
+        header = StateHeader.of(
+            flush, header.applied_term, header.membership, header.membership_index
+        )
+        state.save(header, flush.slices(nullcontext()), flush.chunks)
+        store.end_flush(saved=True)
+        with closing(state.open_snapshot()) as reader, create_owner_only_file(to) as file:
+            file.writelines(reader.chunks())
+            file.flush()
+            sync(file.fileno())
+
+
+def apply_entry(header: StateHeader, store: KeyValueStore, entry: Entry) -> StateHeader:
+    """Apply ``entry`` to ``store``, and return the updated header."""
+    if entry.index != store.applied_index + 1 or entry.term < header.applied_term:
+        raise ValueError(f"the log has changed at entry {entry.index} while it was read")
+    store.parts.apply([entry], partial(_apply, store), with_timestamp)
+    header = header._replace(applied_term=entry.term)
+    if entry.kind is EntryKind.MEMBERSHIP:
+        header = header._replace(membership=entry.data, membership_index=entry.index)
+    return header
+
+
+def _apply(store: KeyValueStore, entries: Sequence[Entry]) -> list[None]:
+    ((index, _, kind, data),) = entries
+    if kind is EntryKind.COMMAND:
+        store.apply(index, data)
+    else:
+        store.skip(index)
+    return [None]

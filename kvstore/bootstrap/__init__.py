@@ -1,0 +1,1 @@
+"""Gives a new node its cluster, which it founds, restores or joins."""

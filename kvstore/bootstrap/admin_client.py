@@ -1,0 +1,129 @@
+"""Admin requests from one node to another, which is known by its client address.
+
+Used by ``kvstore/bootstrap/joining.py`` before a node has a cluster, and by the watchdog afterwards.
+"""
+
+from __future__ import annotations
+
+import logging
+import socket
+import ssl
+from dataclasses import dataclass
+from typing import Final
+
+from kvstore.bootstrap.bootstrap_answers import Silence
+from kvstore.errors import AccessError, BusyError
+from kvstore.server_commands import admin_commands
+from kvstore.settings.address import Address
+from kvstore.version import PROGRAM
+from raft.core.membership import Identity, Member
+from raft.transport.admin_requests import LegacyPeerError, send_admin_request
+from raft.transport.frames import FrameError
+from raft.transport.peer_auth import PeerAuth, PeerAuthError
+from raft.util.json_input import parse_json
+
+log = logging.getLogger(__name__)
+
+JOIN_TIMEOUT_S: Final = 5.0
+JOIN_REPLY_BYTES_MAX: Final = 64 * 1024
+
+
+@dataclass(frozen=True)
+class AdminClient:
+    """Sends admin requests to other nodes' peer ports, authenticated by the cluster secret.
+
+    Versions before 0.4.0 answer such requests only on their client ports.
+    """
+
+    me: Identity
+    boot_id: str
+    auth: PeerAuth
+
+    def request(self, address: Address, line: str) -> dict[str, object] | None:
+        """Send a plain-text command to the node with this client address. None if no node is there."""
+        found = request_as_client(address, "STATUS")
+        return None if isinstance(found, Silence) else self.request_at(address, found, line)
+
+    def request_member(self, member: Member, line: str) -> dict[str, object] | None:
+        """Like ``request``, to a member. Its peer port is known, so --max-clients does not matter."""
+        address = Address(member.host, member.port)
+        return self.request_at(address, {"peer_port": member.peer_port}, line)
+
+    def request_at(
+        self, address: Address, found: dict[str, object], line: str
+    ) -> dict[str, object] | None:
+        """Like ``request``, to a node whose client port has answered STATUS with ``found``."""
+        refusal: dict[str, object] | None = None
+        # It reports the port even if it serves only clients with a password.
+        if isinstance(port := found.get("peer_port"), int):
+            try:
+                to = Address(address.host, port)
+                text = send_admin_request(
+                    self.me, self.boot_id, PROGRAM, to, line, self.auth, timeout_s=JOIN_TIMEOUT_S
+                )
+                answer = parse_json(text)
+            except PeerAuthError as error:
+                message = str(error)
+                if isinstance(error, LegacyPeerError):
+                    message = (
+                        f"{address} runs version 0.1.0, which can't prove that it belongs to the "
+                        "cluster: upgrade it, or start this node with --access-optional"
+                    )
+                refusal = {"status": "ERROR", "code": AccessError.code, "message": message}
+            except ssl.SSLError as error:
+                why = getattr(error, "verify_message", error.reason)
+                message = f"no TLS between this node and {to}: {why}"
+                refusal = {"status": "ERROR", "code": AccessError.code, "message": message}
+            except (OSError, ValueError, FrameError) as error:
+                log.debug("no answer from peers=%s:%d error=%s", *to, error)
+                if "TLS" in str(found.get("message")) and not self.auth.uses_tls:
+                    message = (
+                        f"{address} speaks TLS, and this node does not: give it --tls-cert, --tls-key and "
+                        "--tls-ca"
+                    )
+                    refusal = {"status": "ERROR", "code": AccessError.code, "message": message}
+            else:
+                return answer if isinstance(answer, dict) else None
+        if self.auth.is_required():
+            return refusal  # an unauthenticated reply counts for nothing
+        # While an older cluster is upgraded, its nodes may have different secrets, or none.
+        answer = found if line == "STATUS" else request_as_client(address, line)
+        if isinstance(answer, Silence) or answer.get("code") == AccessError.code:
+            return refusal
+        return answer
+
+    def request_join(
+        self, address: Address, me: Member, *, redirects: int = 3
+    ) -> dict[str, object] | None:
+        """The answer to MEMBER JOIN, from the primary if this node names one; None if no node is there."""
+        role = " WITNESS" if me.witness else " LEARNER" if me.stays_learner else ""
+        who = f"{me.node_id} {me.member_id} {me.host} {me.port} {me.peer_port} {self.boot_id}"
+        answer = self.request(address, f"MEMBER JOIN {who}{role}")
+        if answer is None:
+            return None
+        # Older versions answer with their usage text.
+        if me.witness and "MEMBER LIST" in str(answer.get("message")):
+            return {"code": BusyError.code, "message": admin_commands.NO_WITNESS_YET}
+        primary = answer.get("primary")
+        if answer.get("code") == "NOT_PRIMARY" and isinstance(primary, dict) and redirects:
+            next_address = Address(str(primary["host"]), int(primary["port"]))
+            return self.request_join(next_address, me, redirects=redirects - 1) or answer
+        return answer
+
+
+def request_as_client(address: Address, line: str) -> dict[str, object] | Silence:
+    """Send a plain-text command to a client port, without a login. Anybody may answer there."""
+    is_connected = False
+    try:
+        with socket.create_connection(address, timeout=JOIN_TIMEOUT_S) as sock:
+            is_connected = True
+            sock.sendall(line.encode() + b"\n")
+            with sock.makefile("rb") as lines:
+                answer = parse_json(lines.readline(JOIN_REPLY_BYTES_MAX))
+    except (OSError, ValueError) as error:
+        log.debug("no answer from=%s:%d error=%s", *address, error)
+        if isinstance(error, ConnectionRefusedError):
+            return Silence.REFUSED
+        is_hung = is_connected and isinstance(error, TimeoutError)
+        return Silence.HUNG if is_hung else Silence.UNREACHABLE
+    return answer if isinstance(answer, dict) else Silence.UNREACHABLE

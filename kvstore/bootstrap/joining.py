@@ -1,0 +1,415 @@
+"""The first start of a node: it joins, founds or restores a cluster.
+
+``kvstore/bootstrap/bootstrap.py`` decides which. This module does the I/O for it: it reads the node's files,
+asks the other nodes, and writes the first entries of a new cluster.
+
+Runs on thread ``main``, for ``kv_store_server.py``. Meanwhile ``kvstore/bootstrap/unjoined_listener.py`` answers.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import os
+import secrets
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Final
+
+from kvstore.access.users import User
+from kvstore.bootstrap import unused_data_dirs
+from kvstore.bootstrap.admin_client import AdminClient, request_as_client
+from kvstore.bootstrap.bootstrap import (
+    Ask,
+    Bootstrap,
+    Disk,
+    Found,
+    Join,
+    LocalFiles,
+    Refuse,
+    RequestJoin,
+    Restore,
+    Wait,
+    restored_cluster_id,
+)
+from kvstore.bootstrap.bootstrap_answers import (
+    Admission,
+    Answer,
+    ClusterMember,
+    Silence,
+    UnidentifiedNode,
+    UnjoinedNode,
+)
+from kvstore.bootstrap.unjoined_listener import UnjoinedNodeListener
+from kvstore.errors import AccessError, BadRequestError
+from kvstore.persistence.snapshots import verify_backup
+from kvstore.persistence.state_db import StateDb
+from kvstore.persistence.state_machine import restore_backup
+from kvstore.persistence.state_schema import StateDbError, StateHeader
+from kvstore.protocol.arguments import encode_arg
+from kvstore.settings.address import Address
+from kvstore.settings.config import ConfigError, Settings
+from kvstore.settings.validation import check_file
+from kvstore.state.entry_payload import encode_payload
+from kvstore.state.internal_entries import bootstrap_payloads
+from kvstore.state.system_keys import USER
+from kvstore.system.host_checks import is_being_restored, recorded_ports
+from kvstore.text.manual_links import cluster_command
+from raft.core.membership import Identity, Member, new_id
+from raft.driver.bootstrap import bootstrap_cluster, reset_log_after
+from raft.storage.wal import ReplicationLog
+from raft.storage.wal_format import IDENTITY_NAME, decode_identity, is_witness_identity
+
+log = logging.getLogger(__name__)
+
+RESTORING: Final = "this node restores a backup"  # nodes of 0.9.0 recognize these words
+_BAD_BACKUP_ADVICE: Final = "Nothing was restored: give --restore-from another backup"
+REVISION_JITTER_US: Final = 10**12  # eleven days
+
+
+class JoinError(Exception):
+    """This node can never join a cluster with these settings. The message says what to do."""
+
+
+# ---- Checks before the ports are open ------------------------------------------------------------
+
+
+def load_or_create_identity(
+    disk: ReplicationLog, node_id: str, *, may_be_renamed: bool = False
+) -> Identity:
+    """Load the data directory's identity. An empty directory becomes a new member.
+
+    A name can be given again to a node that has lost its disk. So votes and log entries belong to a
+    member id, which is drawn once for each directory. Raises JoinError if the directory has another
+    name, unless that ``may_be_renamed``.
+    """
+    if disk.identity is None:
+        disk.save_identity(Identity("", new_id(), node_id))
+    identity = disk.identity
+    assert identity is not None
+    if identity.node_id != node_id and may_be_renamed:
+        identity = identity._replace(node_id=node_id)
+        disk.save_identity(identity)
+    _check_name(identity, node_id)
+    return identity
+
+
+def read_identity(settings: Settings) -> Identity:
+    """``load_or_create_identity`` without a lock or a change. Raises JoinError, DataDirError or OSError."""
+    path = settings.data_dir / IDENTITY_NAME
+    if settings.in_memory or not path.exists():
+        return Identity("", new_id(), settings.node_id)
+    content = path.read_bytes()
+    identity = decode_identity(path, content)
+    if is_witness_identity(content) != settings.witness:
+        raise wrong_role_error(settings)
+    if not settings.may_be_renamed:
+        _check_name(identity, settings.node_id)
+    return identity
+
+
+def _check_name(identity: Identity, node_id: str) -> None:
+    if identity.node_id != node_id:
+        raise JoinError(
+            f"the data directory belongs to {identity.node_id}, not to {node_id}: give "
+            f"--node-id {identity.node_id}, or another --data-dir"
+        )
+
+
+def wrong_role_error(settings: Settings) -> JoinError:
+    """The error if --witness does not fit the data directory."""
+    its, flag = ("a node with data", "without") if settings.witness else ("a witness", "with")
+    return JoinError(
+        f"{settings.data_dir} belongs to {its}: start it {flag} --witness. Nothing was changed. To give "
+        "this node the other role, move that directory away first: it then joins as a new member"
+    )
+
+
+def check_restore(settings: Settings, identity: Identity) -> None:
+    """Raises JoinError during the manager's restore, and ConfigError if --primary has no backup."""
+    data_dir = settings.data_dir
+    if (identity.cluster_id or settings.restore_from is None) and is_being_restored(data_dir):
+        home = data_dir.absolute().parent
+        raise JoinError(
+            f"a restore of the cluster in {home} is running, or was interrupted. If it was "
+            f"interrupted, this command finishes or undoes it: {cluster_command('start')} "
+            f"--data-dir {home}"
+        )
+    if settings.restore_from is None:
+        return
+    if identity.cluster_id:
+        log.warning(
+            "--restore-from has no effect: %s already has the data of cluster %s",
+            data_dir,
+            identity.cluster_id,
+        )
+    elif settings.primary:  # with --bootstrap-expect, another node may have the file
+        check_file("--restore-from", settings.restore_from)
+
+
+def check_address_unchanged(settings: Settings) -> None:
+    """Raises JoinError if the node would start empty because its name follows a new address."""
+    if found := unused_data_dirs.data_of_former_address(settings):
+        raise JoinError(unused_data_dirs.explain_empty_start_refusal(settings, found))
+
+
+def check_first_start(settings: Settings) -> None:
+    """What the files alone tell about ``enter_cluster``. Raises JoinError, ConfigError or StateDbError."""
+    files = _FileReader(settings, Disk.EMPTY).read()
+    if settings.restore_from is not None and files.backup and settings.restore_from.is_file():
+        verify_backup(settings.restore_from)
+    if settings.primary or settings.bootstrap_expect:
+        may_join = settings.join_is_given and settings.join
+        if files.backup_error and not may_join and settings.bootstrap_expect == 1:
+            raise ConfigError(files.backup_error)
+        if files.unused_data_error and not may_join:
+            raise JoinError(files.unused_data_error)
+        if files.unused_data_error:
+            log.warning("unless a node in --join has a cluster: %s", files.unused_data_error)
+
+
+# ---- Entering a cluster --------------------------------------------------------------------------
+
+
+def joining_member(identity: Identity, settings: Settings) -> Member:
+    """This node as a ``Member``, for its request to join."""
+    return Member(
+        member_id=identity.member_id,
+        node_id=identity.node_id,
+        host=settings.advertise_host,
+        port=settings.advertise_port,
+        peer_port=settings.advertise_peer_port,
+        voter=False,
+        stays_learner=settings.learner,
+        witness=settings.witness,
+    )
+
+
+def enter_cluster(
+    disk: ReplicationLog,
+    state: StateDb,
+    listener: UnjoinedNodeListener,
+    admin_client: AdminClient,
+    pause: Callable[[], None],
+    users: Sequence[User],
+    load: Callable[[], StateHeader] | None = None,
+) -> Identity:
+    """Restore, join or found a cluster. Returns the identity, now with the cluster's id.
+
+    The id is saved last, so no other node knows of a cluster whose creation was interrupted. The
+    ``users`` are among the first entries of an empty cluster, which are written all at once.
+    With ``load``, a new cluster begins with the state that it saves.
+    Raises JoinError, ConfigError, StateDbError, or what ``load`` raises.
+    """
+    me, settings = listener.me, listener.settings
+    is_half_restored = disk.first_index > 1 or state.saved_index() > 0
+    has_log = disk.last_index > 0
+    found = Disk.HALF_RESTORED if is_half_restored else Disk.HALF_FOUNDED if has_log else Disk.EMPTY
+    match await_decision(listener, admin_client, found, pause):
+        case Join(address, cluster_id, is_earlier_restore):
+            log.info("joined cluster=%s through=%s:%d", cluster_id, *address)
+            if is_earlier_restore:
+                log.warning(
+                    "nothing is restored here: that cluster was restored from this backup earlier, "
+                    "and keeps its later writes. To go back to the backup, stop all nodes and move "
+                    "their data away before you start any"
+                )
+            elif settings.restore_from is not None:
+                log.info("another node has restored the backup, and this node copies its data")
+        case Restore(backup, without):
+            if without:
+                log.warning("restoring without %s: no answer", ", ".join(map(str, without)))
+            listener.waits_for = RESTORING
+            _restore(disk, state, me, settings)
+            cluster_id = restored_cluster_id(new_id(), backup)
+        case Found():
+            if load:
+                header = load()
+                reset_log_after(disk, header.applied_index, header.applied_term)
+            if load or not has_log:
+                first = _first_payloads(settings.databases, users)
+                bootstrap_cluster(disk, me._replace(voter=True), first)
+            cluster_id = new_id()
+            log.info("bootstrapped cluster=%s", cluster_id)
+            if warning := unused_data_dirs.data_dir_naming_warning(settings):
+                log.warning("%s", warning)
+    identity = Identity(cluster_id, me.member_id, me.node_id)
+    disk.save_identity(identity)
+    return identity
+
+
+def await_decision(
+    listener: UnjoinedNodeListener, admin_client: AdminClient, disk: Disk, pause: Callable[[], None]
+) -> Join | Found | Restore:
+    """Ask the other nodes, with a ``pause`` after each round, until this node can enter a cluster.
+
+    Raises JoinError or ConfigError if it never can.
+    """
+    me, settings, clock = listener.me, listener.settings, listener.clock
+    files = _FileReader(settings, disk)
+    bootstrap = Bootstrap(
+        settings, me.member_id, admin_client.boot_id, files.read(), _neighbors(settings)
+    )
+    lock = threading.Lock()  # guards ``bootstrap``
+
+    def on_join_request(member_id: str, address: Address) -> UnjoinedNode:
+        with lock:
+            return bootstrap.on_request(member_id, address)
+
+    listener.on_join_request, began_s = on_join_request, clock.now_s()
+    while True:
+        with lock:
+            action = bootstrap.next_action()
+        match action:
+            case Ask(address):
+                answer = _ask(admin_client, address, me)
+            case RequestJoin(address, member):
+                answer = _with_admission(member, admin_client.request_join(address, me))
+            case Wait(reason, old_member):
+                listener.old_member = old_member
+                alarm = admin_client.auth.certificate_alarm(time.time())
+                listener.set_waiting_reason("; ".join(filter(None, (alarm, reason))))
+                pause()
+                found = files.read()
+                with lock:
+                    bootstrap.begin_round(clock.now_s() - began_s, found)
+                continue
+            case Refuse(reason, is_wrong_setting):
+                raise (ConfigError if is_wrong_setting else JoinError)(reason)
+            case _:
+                listener.old_member = None
+                return action
+        with lock:
+            bootstrap.on_answer(address, answer)
+
+
+# ---- Asking other nodes --------------------------------------------------------------------------
+
+
+def _neighbors(settings: Settings) -> list[Address]:
+    """The nodes of the manager's cluster around this data directory, which a restore asks too."""
+    if settings.restore_from is None or settings.join_is_given:
+        return []
+    return [Address(settings.advertise_host, port) for port in recorded_ports(settings.data_dir)]
+
+
+def _ask(admin_client: AdminClient, address: Address, me: Member) -> Answer:
+    """Find out who is at an address. An unjoined node thereby learns of this one."""
+    public = request_as_client(address, "STATUS")
+    if isinstance(public, Silence):
+        return public
+    # A node that waits for a cluster has no id to tell, and asks nobody for a password.
+    may_have_cluster = bool(public.get("cluster_id")) or public.get("code") == AccessError.code
+    if public.get("status") not in ("OK", "ERROR"):
+        return Silence.UNREACHABLE  # some other program
+    reply = admin_client.request_at(address, public, "STATUS") or {}
+    if isinstance(member_id := reply.get("member_id"), str):
+        if cluster_id := reply.get("cluster_id"):
+            return ClusterMember(member_id, str(cluster_id))
+        reply = admin_client.request_join(address, me, redirects=0) or {}
+        if node := UnjoinedNode.from_reply(reply, member_id):
+            return node
+        if reply.get("status") == "OK":  # it has founded a cluster between the two requests
+            return _with_admission(ClusterMember(member_id, ""), reply)
+    if not reply and "peer_port" in public:
+        reply = {"message": "nothing on its peer port: let that port through the firewall"}
+    return UnidentifiedNode(str((reply or public).get("message")), may_have_cluster)
+
+
+def _with_admission(member: ClusterMember, reply: Mapping[str, object] | None) -> ClusterMember:
+    """The member, with its cluster's reply to MEMBER JOIN."""
+    if reply is None:
+        return replace(member, admission=Admission.DEFERRED, message="nothing, when asked to join")
+    if reply.get("status") == "OK":
+        return replace(member, cluster_id=str(reply["cluster_id"]), admission=Admission.GRANTED)
+    is_final = reply.get("code") == BadRequestError.code
+    admission = Admission.DENIED if is_final else Admission.DEFERRED
+    return replace(member, admission=admission, message=str(reply.get("message")))
+
+
+# ---- This node's files ---------------------------------------------------------------------------
+
+
+class _FileReader:
+    """Reads a node's ``LocalFiles``. It hashes the backup again only if that file has changed."""
+
+    def __init__(self, settings: Settings, disk: Disk) -> None:
+        self._settings = settings
+        self._disk = disk
+        self._backup = self._backup_error = ""
+        self._hashed: tuple[int, ...] = ()  # the inode, size and time of the file that was hashed
+
+    def read(self) -> LocalFiles:
+        """Raises ConfigError or OSError if the backup could be read at first, and can't be now."""
+        if (path := self._settings.restore_from) is not None and not self._backup_error:
+            try:
+                self._hash(path)
+            except ConfigError as error:
+                if self._backup:
+                    raise
+                self._backup_error = str(error)
+                log.warning("%s. This node waits for another one to restore the backup", error)
+        unused = unused_data_dirs.unused_data_beside(self._settings)
+        refusal = unused and unused_data_dirs.explain_empty_start_refusal(self._settings, unused)
+        return LocalFiles(self._disk, self._backup, self._backup_error, refusal or "")
+
+    def _hash(self, path: Path) -> None:
+        if path.is_fifo():  # it can be read only once, so it is like no other node's backup
+            self._backup = self._backup or new_id()
+            return
+        check_file("--restore-from", path)
+        with path.open("rb") as file:
+            status = os.fstat(file.fileno())
+            if (version := (status.st_ino, status.st_size, status.st_mtime_ns)) != self._hashed:
+                self._backup = hashlib.file_digest(file, "sha256").hexdigest()
+                self._hashed = version
+                log.info("backup path=%s sha256=%s", path, self._backup)
+
+
+# ---- The first entries ---------------------------------------------------------------------------
+
+
+def _restore(disk: ReplicationLog, state: StateDb, me: Member, settings: Settings) -> None:
+    """Make the backup this node's state, and the node the only member of a cluster."""
+    path = settings.restore_from
+    assert path is not None
+    try:
+        header = restore_backup(path, state)
+    except StateDbError as error:  # which names the copy in the data directory
+        raise StateDbError(path, error.reason, _BAD_BACKUP_ADVICE) from error
+    reset_log_after(disk, header.applied_index, header.applied_term)
+    log.info("restored path=%s keys=%d", path, header.keys)
+    first = bootstrap_payloads(
+        _restored_revision_base_ns(header.revision), is_restored=True, databases=settings.databases
+    )
+    bootstrap_cluster(disk, me._replace(voter=True), first)
+
+
+def _first_payloads(databases: int, users: Sequence[User]) -> list[bytes]:
+    """The entries that bootstrap a new cluster with these users.
+
+    The users precede PEER_AUTH_REQUIRED, so a state that has that key has them too.
+    """
+    now_ns = time.time_ns()
+    level, *others = bootstrap_payloads(now_ns, is_restored=False, databases=databases)
+    requests = (
+        [b"SYSTEM", USER + encode_arg(u.name), b"0", encode_arg(u.stored_text)] for u in users
+    )
+    return [level, *(encode_payload(now_ns // 1_000_000, argv) for argv in requests), *others]
+
+
+def _restored_revision_base_ns(revision: int) -> int:
+    """The time at which a restored cluster's revisions start: now, unless the backup is later.
+
+    In that case the old cluster may have continued from the backup's revision, and so may another
+    restore of it. If revisions overlapped, their watchers would miss changes here. A random offset
+    keeps them apart.
+    """
+    now_ns = time.time_ns()
+    if now_ns // 1000 > revision:
+        return now_ns
+    log.warning("this machine's clock is slow: the backup contains later writes")
+    return (revision + secrets.randbelow(REVISION_JITTER_US)) * 1000

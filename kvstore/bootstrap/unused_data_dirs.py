@@ -1,0 +1,163 @@
+"""Finds existing data directories, so that a renamed node does not start empty by mistake.
+
+A node's default data directory is named after the node, and with ``--bootstrap-expect`` the node is
+named after its address. After either has changed, the node sees an empty directory, as at its first
+start. Its data then lies beside that directory, and no process uses it.
+
+Adding or dropping ``--data-dir data`` has the same effect, with the data one level below or above.
+
+An explicit ``--data-dir`` is checked only for data inside it: that is how to create a second
+cluster on purpose.
+
+Used by ``kvstore/bootstrap/joining.py`` on thread ``main``, and by the manager.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import shlex
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from kvstore.settings.config import Settings
+from kvstore.settings.parsing import node_name_from_address
+from kvstore.settings.validation import is_local_address
+from kvstore.system.host_checks import RECORD_NAME
+from kvstore.text import manual_links
+from raft.storage.wal_format import (
+    IDENTITY_NAME,
+    DataDirError,
+    decode_identity,
+    is_witness_identity,
+)
+
+
+class UnusedDataDir(NamedTuple):
+    """The data directory of a cluster member that does not run."""
+
+    directory: Path
+    node_id: str
+
+
+def unused_data_in(parent: Path) -> list[UnusedDataDir]:
+    """Those of ``parent`` and its subdirectories that hold a cluster's data and are not locked."""
+    found = (
+        UnusedDataDir(directory, node_id)
+        for directory in (
+            parent,
+            *sorted(path.parent for path in parent.glob(f"*/{IDENTITY_NAME}")),
+        )
+        if (node_id := _member_name(directory))
+    )
+    return [each for each in found if not is_locked(each.directory)]
+
+
+def unused_data_beside(settings: Settings) -> list[UnusedDataDir]:
+    """Unused data near this node's directory, if that belongs to no cluster yet."""
+    if settings.restore_from is not None or settings.in_memory or _member_name(settings.data_dir):
+        return []
+    return unused_data_in(
+        settings.data_dir if _is_data_dir_explicit(settings) else settings.data_dir.parent
+    )
+
+
+def data_dir_naming_warning(settings: Settings) -> str:
+    """A warning for a new cluster in a chosen directory that is named after its node; "" if none."""
+    parent = settings.data_dir.parent
+    is_named_after_node = (
+        _is_data_dir_explicit(settings) and settings.data_dir.name == settings.node_id
+    )
+    if not is_named_after_node or settings.in_memory or (parent / RECORD_NAME).exists():
+        return ""
+    found = unused_data_in(parent)
+    if not found:
+        return ""
+    return (
+        f"this node has created an empty cluster in {settings.data_dir}, but the data of a stopped "
+        f"node is beside it: {', '.join(str(each.directory) for each in found)}. If this node was only "
+        f"renamed, stop it and start it with {' or '.join(_flags(settings, each) for each in found)}. "
+        f"See {manual_links.NEW_ADDRESSES}"
+    )
+
+
+def data_of_former_address(settings: Settings) -> list[UnusedDataDir]:
+    """Unused data of a node named after its address, except that of its peers on this machine."""
+    if not settings.bootstrap_expect or settings.learner or "node-id" in settings.origins:
+        return []
+    found = unused_data_beside(settings)
+    if not found:
+        return []
+    peers = {
+        node_name_from_address(address)
+        for address in settings.join
+        if is_local_address(address.host)
+    }
+    # Data under its own name was moved aside, so that the node is rebuilt from its cluster.
+    return [each for each in found if each.node_id not in {settings.node_id, *peers}]
+
+
+def explain_empty_start_refusal(settings: Settings, found: Sequence[UnusedDataDir]) -> str:
+    """Why the node does not start empty, and the flags that use each directory."""
+    directories = ", ".join(str(each.directory) for each in found)
+    flags = " or ".join(_flags(settings, each) for each in found)
+    if _is_data_dir_explicit(settings):
+        where, start_empty = "inside", "give a --data-dir that has no node's data inside"
+    else:
+        where, start_empty = "beside", f"add --data-dir {shlex.quote(str(settings.data_dir))}"
+    return (
+        f"{settings.data_dir} has no data, but the data of a stopped node is {where} it: {directories}. "
+        f"If this node has changed its name, address or --data-dir, start it with {flags}. If that is "
+        f"another node of its cluster, start that node first. {_rebuild_advice(settings, found)}"
+        f"To start empty on purpose, {start_empty}. See {manual_links.NEW_ADDRESSES}"
+    )
+
+
+def _rebuild_advice(settings: Settings, found: Sequence[UnusedDataDir]) -> str:
+    """Advice for directories that may have been moved aside, such as NAME.broken; "" if there is none."""
+    names = dict.fromkeys(
+        shlex.quote(each.node_id)
+        for each in found
+        if each.directory.name != each.node_id and each.directory != settings.data_dir.parent
+    )
+    if not names:
+        return ""
+    flags = " or ".join(f"--node-id {name}" for name in names)
+    return (
+        f"If the data was moved aside to rebuild the node from its cluster, start it with {flags} "
+        "alone while that cluster runs. Never put an old copy back once the node was rebuilt. "
+    )
+
+
+def _flags(settings: Settings, data: UnusedDataDir) -> str:
+    flags = ["--node-id", data.node_id]
+    if _is_data_dir_explicit(settings) or data.directory != settings.data_dir.parent / data.node_id:
+        flags += ["--data-dir", str(data.directory)]
+    return shlex.join(flags)
+
+
+def _is_data_dir_explicit(settings: Settings) -> bool:
+    return "data-dir" in settings.origins
+
+
+def _member_name(directory: Path) -> str:
+    """The node whose data is in this directory; "" for a witness, or if it is in no cluster."""
+    path = directory / IDENTITY_NAME
+    try:
+        content = path.read_bytes()
+        identity = decode_identity(path, content)
+    except OSError:
+        return ""
+    except DataDirError:  # damaged, or of a newer version: it may be data all the same
+        return directory.name
+    return identity.node_id if identity.cluster_id and not is_witness_identity(content) else ""
+
+
+def is_locked(directory: Path) -> bool:
+    with suppress(OSError), (directory / "lock").open("rb") as lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return True
+    return False

@@ -1,0 +1,1 @@
+"""What a node remembers about one connected client."""

@@ -1,0 +1,301 @@
+"""The wire protocol of batch sessions: tags the requests of one connection. See docs/adr/0038.
+
+    ONCE HELLO
+        Begins session mode. Returns the lowest batch number: cluster time in ns. From now on every
+        write must be in a batch, and WATCH answers ``OK token``.
+    ONCE BATCH session batch count
+        Has no reply; ``count`` ordinary requests follow, within the limits of
+        ``kvstore/protocol/limits.py``.
+        The session is a random number below 2^62. Batch numbers grow with the clock. The client
+        reads all replies before its next batch.
+    ONCE RESUME session batch attempt position count
+        A later attempt, at any node, after a lost connection or the error RESUME: the unanswered
+        requests follow. Positions count from 0, attempts from 1. The client first restores its login,
+        watches, database and an open MULTI. Returns OK, or EXPIRED if the outcome is unknown.
+    ONCE FAILWATCH
+        Makes the next EXEC fail, like a changed key: for a repeated WATCH that has another token.
+    ONCE ACK session batch
+        The next batch after a blocking pop of a list or sorted set, before the element is used.
+        Returns 1, or 0 if it was requeued: pop again.
+    ONCE NACK session batch
+        Requeues that element, once, if the application did not get it. Returns 1, or 0 if nothing
+        was requeued. It is sent in another session, and works after the ACK too, until the next
+        batch of the pop's session: for the newest 64 MiB of pops, or 3 % of ``--max-memory``.
+
+If a request gets EXPIRED, nothing from there on was done: the client reconnects, and sends the rest
+as a new batch. ``kvstore/server_commands/once_commands.py`` has the subcommands about the connection.
+
+Rule 1: one batch is in flight at a time, and it is held until all of it has arrived. Only then is
+it known which reads precede a write. Those go through the log, and their replies are kept: run
+again after a failover, they would see the write.
+Rule 2: in session mode no write executes without a tag. One outside a batch is refused, and one
+that has lost its tag on the way ends the connection.
+
+``kvstore/state/batch_sessions.py`` has the replicated side, and ``kvstore/execution/resume.py``
+continues a batch. Used by whichever thread owns the connection's requests.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Sequence
+from enum import Enum, auto
+from typing import Final, NamedTuple, Protocol
+
+from kvstore.commands import registry
+from kvstore.errors import BadRequestError, KVError, ProtocolError
+from kvstore.protocol.batch_tag import IS_RESP3, PRECEDES_WRITE, BatchTag, tagged
+from kvstore.protocol.command_spec import CommandSpec
+from kvstore.protocol.fast_path import FastPathGets, FastPathSets
+from kvstore.protocol.limits import (
+    SESSION_BATCH_ATTEMPTS_MAX,
+    SESSION_BATCH_BYTES_MAX,
+    SESSION_BATCH_REQUESTS_MAX,
+)
+from kvstore.protocol.parser import ParsedRequest
+from kvstore.protocol.replies import Argv
+from kvstore.state.batch_sessions import SESSION_ID_MAX
+from kvstore.state.transactions import CommandQueue, queued_command_size_bound
+
+BATCH_NUMBER_MAX: Final = 2**63 - 1
+
+_NUMBER: Final = rb"\$\d\d?\r\n(\d{1,19})\r\n"
+_FIRST_HEADER: Final = re.compile(rb"\*5\r\n\$4\r\nONCE\r\n\$5\r\nBATCH\r\n" + 3 * _NUMBER)
+_HEADERS: Final = ([b"ONCE", b"BATCH"], [b"ONCE", b"RESUME"])
+_ACKS: Final = ([b"ONCE", b"ACK"], [b"ONCE", b"NACK"])
+
+
+class _Role(Enum):
+    """What a command means for the tags of its batch."""
+
+    WRITE = auto()  # or a script that may write
+    READ = auto()
+    MULTI = auto()
+    EXEC = auto()
+    DISCARD = auto()
+    OTHER = auto()
+
+
+_WRITE, _READ = _Role.WRITE, _Role.READ  # enum attribute access is slow in Python 3.11
+
+
+def _role_of_spec(spec: CommandSpec) -> _Role:
+    if "read" in spec.flags or ("script" in spec.flags and spec.name.endswith("_RO")):
+        return _READ
+    if spec.is_for_store:
+        return _WRITE
+    return _Role.__members__.get("DISCARD" if spec.name == "RESET" else spec.name, _Role.OTHER)
+
+
+_ROLES: Final = {
+    name: _role_of_spec(spec)
+    for name, spec in registry.SPECS_BY_NAME.items()
+    if spec.name != "ONCE"
+}
+
+
+def _role_of(item: ParsedRequest | Argv) -> _Role:
+    if isinstance(item, KVError):
+        return _Role.OTHER
+    if role := _ROLES.get(item[0]) or _ROLES.get(item[0].upper()):
+        return role
+    return _WRITE if [arg.upper() for arg in item[:2]] in _ACKS else _Role.OTHER
+
+
+class BatchHeader(NamedTuple):
+    """The arguments of ONCE BATCH or ONCE RESUME."""
+
+    session: int
+    batch: int
+    attempt: int  # 0 for ONCE BATCH
+    position: int  # of the first request that follows
+    requests_count: int
+
+    @property
+    def is_valid(self) -> bool:
+        """Whether all numbers are in range."""
+        session, batch, attempt, position, count = self
+        return (
+            0 < session <= SESSION_ID_MAX
+            and 0 < batch <= BATCH_NUMBER_MAX
+            and attempt <= SESSION_BATCH_ATTEMPTS_MAX
+            and 0 < count <= SESSION_BATCH_REQUESTS_MAX - position
+        )
+
+
+def _parse_header(argv: Argv) -> BatchHeader | None:
+    """Parse ONCE BATCH or ONCE RESUME; None if it is malformed."""
+    if not all(arg.isdigit() and len(arg) < 20 for arg in argv[2:]):
+        return None
+    numbers = [*map(int, argv[2:])]
+    if argv[1] == b"BATCH" and len(numbers) == 3:
+        numbers[2:2] = 0, 0
+    elif argv[1] == b"BATCH" or len(numbers) != 5 or not numbers[2]:
+        return None
+    header = BatchHeader(*numbers)
+    return header if header.is_valid else None
+
+
+class ResumeRequest(list[bytes]):
+    """A valid ONCE RESUME. Unlike ONCE BATCH it is a request too, which precedes those of its batch."""
+
+    def __init__(self, header: BatchHeader, *, has_writes: bool) -> None:
+        super().__init__((b"ONCE", b"RESUME"))
+        self.header = header
+        self.has_writes = has_writes  # whether the requests that follow may change anything
+
+
+class ConnectionState(Protocol):
+    """The part of ``Client`` that this module needs."""
+
+    protocol: int
+    queue: CommandQueue | None
+
+
+class BatchSessionMode:
+    """Collects and tags the batches of a connection that has sent ONCE HELLO."""
+
+    def __init__(self, scripts_added_count: int = 0) -> None:
+        self.scripts_added_count = scripts_added_count  # of the ``ScriptCache``, at ONCE HELLO
+        self.is_broken = False  # by an invalid batch: the connection closes after its error
+        # The batch that is arriving.
+        self._next_header: BatchHeader | None = None
+        self._held: list[ParsedRequest] = []
+        self._held_bytes = 0
+
+    def parse_fast_path(
+        self, client: ConnectionState, data: bytes, parse: Callable[[bytes], Sequence[list[bytes]]]
+    ) -> Sequence[list[bytes]]:
+        """The requests in ``data`` if it is one whole first attempt, or only GETs. Otherwise none.
+
+        ``parse`` is ``RequestParser.parse_resp_fast_path``.
+        """
+        if self._next_header is not None or self.is_broken:
+            return []
+        found = _FIRST_HEADER.match(data)
+        if found is None:
+            requests = parse(data)
+            return requests if type(requests) is FastPathGets else []
+        requests = parse(data[found.end() :])
+        header = BatchHeader(int(found[1]), int(found[2]), 0, 0, int(found[3]))
+        if len(requests) != header.requests_count or not header.is_valid:
+            return []
+        if type(requests) is FastPathGets:
+            return requests
+        if type(requests) is FastPathSets:
+            flags = IS_RESP3 if client.protocol == 3 else 0
+            requests.tag = BatchTag(header.session, header.batch, 0, 0, flags)
+            return requests
+        requests = [*requests]
+        _tag_commands(client, header, requests)
+        return requests
+
+    def take(self, client: ConnectionState, items: Sequence[ParsedRequest]) -> list[ParsedRequest]:
+        """Hold the items of an incomplete batch, and return those that can execute now."""
+        ready: list[ParsedRequest] = []
+        for item in items:
+            if self.is_broken:
+                break
+            if self._next_header is not None:
+                ready += self._hold(client, self._next_header, item)
+            elif isinstance(item, KVError):
+                ready.append(item)
+            elif item[:2] in _HEADERS:
+                self._next_header = _parse_header(item)
+                if self._next_header is None:
+                    ready.append(self._break(f"invalid ONCE {item[1].decode()}: see HELP ONCE"))
+            elif _role_of(item) in (_WRITE, _Role.EXEC):
+                ready.append(BadRequestError("after ONCE HELLO, a write must follow ONCE BATCH"))
+            else:
+                ready.append(item)
+        return ready
+
+    def release_held(self, client: ConnectionState) -> list[ParsedRequest]:
+        """End the batch with the items that have arrived, and return what is to execute."""
+        header, items = self._next_header, self._held
+        self._next_header, self._held, self._held_bytes = None, [], 0
+        if header is None:
+            return []
+        has_writes = _tag_commands(client, header, items)
+        return [ResumeRequest(header, has_writes=has_writes), *items] if header.attempt else items
+
+    def _hold(
+        self, client: ConnectionState, header: BatchHeader, item: ParsedRequest
+    ) -> list[ParsedRequest]:
+        self._held.append(item)
+        if len(self._held) == header.requests_count:
+            return self.release_held(client)
+        self._held_bytes += 0 if isinstance(item, KVError) else queued_command_size_bound(item)
+        if self._held_bytes <= SESSION_BATCH_BYTES_MAX:
+            return []
+        return [
+            self._break(f"a batch may have {SESSION_BATCH_BYTES_MAX} bytes before its last request")
+        ]
+
+    def _break(self, reason: str) -> KVError:
+        self.is_broken = True
+        self._next_header, self._held = None, []
+        return ProtocolError(f"Protocol error: {reason}")
+
+
+def _tag_commands(
+    client: ConnectionState, header: BatchHeader, items: list[ParsedRequest] | list[list[bytes]]
+) -> bool:
+    """Tag the store commands of a batch up to its last write, in place. Returns whether it has one."""
+    found: list[tuple[int, _Role]] = []
+    last_write = -1
+    is_queued, exec_writes = client.queue is not None, True
+    for at, item in enumerate(items):
+        role = _role_of(item)
+        if role is _WRITE:
+            found.append((at, role))
+            last_write, exec_writes = at, True
+        elif role is _READ:
+            if not is_queued:  # a transaction has one tag, that of its EXEC
+                found.append((at, role))
+        elif role is _Role.MULTI and not is_queued:
+            is_queued, exec_writes = True, False
+        elif role is _Role.EXEC:
+            found.append((at, role))
+            last_write = at if exec_writes else last_write
+            is_queued, exec_writes = False, True
+        elif role is _Role.DISCARD:
+            is_queued, exec_writes = False, True
+    session, batch, attempt, first, _ = header
+    flags = IS_RESP3 if client.protocol == 3 else 0
+    for at, role in found:
+        argv: Argv = items[at]  # type: ignore[assignment]  # an error has no such role
+        if at <= last_write:
+            precedes = PRECEDES_WRITE if at < last_write else 0
+            items[at] = tagged(
+                argv, BatchTag(session, batch, attempt, first + at, flags | precedes)
+            )
+        elif role is not _READ:
+            items[at] = tagged(argv, None)
+    return last_write >= 0
+
+
+def precedes_write(argv: Argv) -> bool:
+    """Whether a write follows this store command in its batch, so that its reply must be kept."""
+    tag: BatchTag | None = getattr(argv, "tag", None)
+    return tag is not None and bool(tag.flags & PRECEDES_WRITE)
+
+
+def tags_of(commands: Sequence[Argv], protocol: int) -> list[BatchTag | None]:
+    """The tag of each command in session mode, or None if it needs none. Fast-path SETs have one for all.
+
+    Raises ProtocolError for a write without a tag.
+    """
+    if type(commands) is FastPathSets and commands.tag is not None:
+        return [commands.tag]
+    tags: list[BatchTag | None] = []
+    for argv in commands:
+        tag = None
+        if hasattr(argv, "tag"):
+            tag = argv.tag
+        elif _role_of(argv) in (_WRITE, _Role.EXEC):
+            raise ProtocolError("a write is not part of a batch")
+        if tag is not None and bool(tag.flags & IS_RESP3) != (protocol == 3):
+            tag = tag._replace(flags=tag.flags ^ IS_RESP3)  # the batch had a HELLO
+        tags.append(tag)
+    return tags

@@ -1,0 +1,433 @@
+"""``Client``: the per-connection state that commands see."""
+
+from __future__ import annotations
+
+import socket
+import threading
+import weakref
+from collections.abc import Callable, Iterable, Mapping
+from typing import cast
+
+from kvstore.access.users import User
+from kvstore.client_state.batch_session import BatchSessionMode
+from kvstore.client_state.client_socket import ClientSocket
+from kvstore.client_state.client_states import (
+    CLOSING,
+    DRAINING,
+    ON_LOOP,
+    ON_THREAD,
+    OPEN,
+    PAUSED,
+    TRANSITIONS,
+)
+from kvstore.client_state.unacked_pops import UnackedPops
+from kvstore.commands.request_parser import ClientProtocol
+from kvstore.data.engine.local_key_state import WatchedKeys
+from kvstore.feeds.blocking.blocked_client import BlockedClient
+from kvstore.feeds.blocking.pop_acks import Delivery
+from kvstore.feeds.change_feed import Watcher
+from kvstore.feeds.output_buffers import DuplexSocket, OutputBuffer
+from kvstore.feeds.psync.replica_server import RdbFilter, RedisReplica
+from kvstore.feeds.pubsub import SubscriptionKind
+from kvstore.feeds.tracking.tracking_table import ClientCache
+from kvstore.memory.consumer_reserve import ReserveClaim
+from kvstore.overload.fair_queue import Flow
+from kvstore.persistence.rdb_writer import Dialect
+from kvstore.protocol.arguments import encode_arg
+from kvstore.protocol.parser import Parser
+from kvstore.protocol.replies import Argv
+from kvstore.protocol.resp import encode_request
+from kvstore.protocol.would_block import WouldBlockError
+from kvstore.service.barriers import Barrier, BarrierNeededError
+from kvstore.service.service import Service
+from kvstore.settings.buffer_limits import BufferLimit
+from kvstore.state.transactions import CommandQueue
+from raft.requests.pending import PendingRequest
+
+
+class LastRequest:
+    """A client's most recent command, for CLIENT LIST and for detecting failovers."""
+
+    def __init__(self, at_s: float) -> None:
+        self.command = ""  # for example CONFIG|GET
+        self.at_s = at_s  # or when part of the next one arrived
+        self.leader_changes = 0  # the node's count when the command arrived
+
+
+class Activity:
+    """What ONCE PROBE reports about a connection. Any thread may read it."""
+
+    __slots__ = ("is_executing", "pushed_s", "received_bytes", "sent_bytes", "token")
+
+    def __init__(self) -> None:
+        self.token = b""  # set by ONCE ID
+        # Whether the node owes a reply that it has not produced yet.
+        self.is_executing: Callable[[], bool] = lambda: False
+        self.pushed_s: float | None = None  # when it was last given a push message
+        self.received_bytes = 0
+        self.sent_bytes = 0  # counted when they are produced, which may be long before they leave
+
+
+class WriteHistory:
+    """What WAIT must know about a client's writes."""
+
+    __slots__ = ("has_inherited", "has_lost", "last_index", "uncommitted")
+
+    def __init__(self) -> None:
+        self.last_index = 0  # in the log
+        # By term, the index of its last write that was acknowledged before the commit.
+        self.uncommitted: dict[int, int] = {}
+        self.has_lost = False  # WAIT has found a lost write, and none has followed
+        self.has_inherited = False  # those of an earlier connection, at an unknown index
+
+
+class ReplicationState:
+    """A client's REPLCONF options, and its replica state after SYNC or PSYNC."""
+
+    def __init__(self) -> None:
+        self.port = 0  # REPLCONF listening-port
+        self.rdb_only = False  # it wants a full sync without the command stream
+        self.rdb_filter: RdbFilter | None = None  # limits what the RDB file holds
+        self.dialect = Dialect.REDIS_7_0  # the RDB format that it is known to read
+        self.replica: RedisReplica | None = None  # set once it is a Redis replica
+
+
+class Client:
+    """A connected client: its identity, options and transaction state."""
+
+    def __init__(self, service: Service, sock: socket.socket, address: str) -> None:
+        self.service = service
+        self.id = service.client_ids.next()
+        self.socket = ClientSocket(sock, address, service.node.loop)
+        # None until authenticated. See ``kvstore/access/access_control.py``.
+        self.user: User | None = None
+        # ``user`` is at least as new as this. Only ``refresh_user`` changes it.
+        self.acl_revision = service.store.acl_revision
+        self.began_s = self.service.clock.now_s()
+        # RESP or plain text; None before the first request.
+        self.wire_protocol: ClientProtocol | None = None
+        self.name = b""
+        self.protocol = 2  # the version of RESP
+        self.is_cluster_aware = False  # it has sent CLUSTER, as cluster clients do
+        self.is_probing = False  # it has sent ONCE PROBE, which needs no login
+        self.is_proxied = False  # ONCE PROXY: it is told of no other node
+        self.is_readonly = False  # READONLY: a secondary may answer its reads
+        self.is_recorded = True  # in the statistics; False while it lists keys for the status page
+        self.touches_keys = True  # its reads count as key access; False after CLIENT NO-TOUCH
+        self.database = 0  # set by SELECT
+        self.queue: CommandQueue | None = None  # the commands queued since MULTI
+        self.watched = WatchedKeys()  # for its next EXEC
+        self.session_mode: BatchSessionMode | None = None  # set by ONCE HELLO
+        self.state = OPEN
+        self.command_state = ON_THREAD
+        self._state_lock = threading.Lock()  # guards changes of both
+        self.passed_barrier: Barrier | None = None  # by the event loop, for the next command
+        self.writes = WriteHistory()
+        self.replies_to_skip: float = 0  # CLIENT REPLY SKIP or OFF
+        self.last_request = LastRequest(self.began_s)
+        self.flow = Flow()
+        self.activity = activity = Activity()
+        self.blocked: BlockedClient | None = None  # set during a blocking command
+        self.delivery: Delivery | None = None  # the popped element in the reply that is being sent
+        self.watcher: Watcher | None = None  # set by FOLLOW
+        self.unacked_pops = UnackedPops(
+            self.socket, lambda: activity.sent_bytes, service.pop_acks, service.memory.popped_bytes
+        )
+        self.reserve_claim = ReserveClaim()
+        self.replication = ReplicationState()
+        # Both buffer received requests that have not run yet.
+        self.parser: Parser | None = None
+        self.reply_socket: DuplexSocket | None = None
+        # Opened when the client may get pushes. All output then goes through it.
+        self.output_buffer: OutputBuffer | None = None
+        self.receives_pushes = False  # at any time, so no reply may bypass the output buffer
+        # Asks its thread to set that up; any thread.
+        self.wake_for_pushes: Callable[[], None] = lambda: None
+        # Its CLIENT TRACKING state: see ``kvstore/feeds/tracking/tracker.py``.
+        self.cache: ClientCache | None = None
+
+    # ---- States: see ``client_states.py`` ----
+
+    def drain(self) -> None:
+        """Mark the client as DRAINING, unless it is further along. Any thread."""
+        with self._state_lock:
+            self.state = max(self.state, DRAINING)
+
+    def close_after_reply(self) -> None:
+        """Answer no command after the current one."""
+        with self._state_lock:
+            self.state = CLOSING
+
+    @property
+    def is_closing(self) -> bool:
+        return self.state is CLOSING
+
+    def transition(self, event: str) -> bool:
+        """Change ``command_state`` as TRANSITIONS says. False if the event has no effect. Any thread."""
+        with self._state_lock:
+            following = TRANSITIONS[event].get(self.command_state)
+            self.command_state = following or self.command_state
+        return following is not None
+
+    @property
+    def is_on_loop(self) -> bool:
+        return self.command_state is ON_LOOP
+
+    def require_thread(self) -> None:
+        """Raise WouldBlockError on the event loop. Call it before a command waits or has an effect."""
+        if self.command_state is ON_LOOP:
+            raise WouldBlockError
+
+    def pass_barrier(self, barrier: Barrier) -> None:
+        """Wait for the barrier. Raises a RaftError, or BarrierNeededError on the event loop."""
+        if barrier is self.passed_barrier:
+            return
+        if self.command_state is ON_LOOP:
+            raise BarrierNeededError(barrier)
+        barrier.wait(self.service.clock)
+
+    # ---- Users, transactions and subscriptions ----
+
+    def refresh_user(self) -> None:
+        """Bring ``user`` and ``acl_revision`` up to date. Call it just before a request's admission."""
+        revision = self.service.machine.store.acl_revision  # first: another thread may be applying
+        if self.acl_revision < revision:
+            self.service.access.on_users_changed([self])
+            self.acl_revision = revision
+
+    @property
+    def user_name(self) -> bytes:
+        """The name of its user, as in the state; empty if it has none."""
+        user = self.user  # another thread may change it meanwhile
+        return b"" if user is None else encode_arg(user.name)
+
+    @property
+    def is_unrestricted(self) -> bool:
+        """Whether its commands need no ACL check."""
+        user = self.user  # another thread may change it meanwhile
+        return user is not None and user.is_unrestricted
+
+    def may_read(self, key: bytes) -> bool:
+        """Whether the ACL lets it read this key, in any database."""
+        user = self.user  # another thread may change it meanwhile
+        return user is not None and (user.is_unrestricted or user.can_follow_key(key))
+
+    @property
+    def is_served_by_any_node(self) -> bool:
+        """Whether this node serves it even as a secondary. Plain-text clients need the primary."""
+        return self.wire_protocol != "lines" and self.service.serves_as_secondary
+
+    @property
+    def may_be_served_by_any_node(self) -> bool:
+        """Like ``is_served_by_any_node``, but also true while a starting node does not know yet."""
+        return self.is_served_by_any_node or (
+            self.wire_protocol != "lines" and self.service.is_starting
+        )
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether it is in a blocking command, WAIT or CLIENT PAUSE."""
+        return self.command_state >= PAUSED or self.blocked is not None
+
+    def update_blocked_index(self) -> None:
+        """Update ``Service.blocked``, which lets INFO count blocked clients without a scan.
+
+        Other clients must not wait for the memory that a blocked client has reserved.
+        """
+        if self.is_blocked:
+            self.service.request_budget.on_idle(self, keeps=self.command_state is PAUSED)
+            self.service.blocked[self.id] = self
+            self.service.commit_waiters.renew()
+        else:
+            self.service.blocked.pop(self.id, None)
+
+    def end_transaction(self) -> CommandQueue | None:
+        """End any open transaction, and unwatch all keys. Returns the commands that it had queued."""
+        queue, self.queue = self.queue, None
+        self.unwatch()
+        return queue
+
+    def unwatch(self) -> None:
+        """Unwatch all keys."""
+        if self.watched.versions:
+            self.service.machine.unwatch(self.watched)
+            self.watched = WatchedKeys()
+
+    def fail_watch(self) -> None:
+        """Make the next EXEC fail as if a watched key had changed, if any key is watched."""
+        if self.watched.versions:
+            self.watched.is_touched = True
+
+    def reset(self) -> None:
+        """Reset the client's options and login, for RESET."""
+        self.cancel_push_feeds()  # while its messages are still in the old protocol
+        self.name = b""
+        self.protocol = 2
+        self.is_readonly = False
+        self.touches_keys = True
+        self.database = 0
+        self.end_transaction()
+        self.replies_to_skip = 0
+        self.service.access.log_in_as_default(self)
+
+    def open_output_buffer(self) -> None:
+        """Prepare for push messages. All earlier replies must have been sent."""
+        if self.output_buffer is None:
+            self.output_buffer = OutputBuffer(
+                self.socket.sock,
+                self.service.replies,
+                _pubsub_limit(self),
+                address=self.socket.address,
+            )
+
+    def update_output_buffer(self) -> None:
+        """Open or drop the output buffer, depending on whether pushes may come. All replies must be sent."""
+        tracking = self.service.feeds.tracking
+        if self.output_buffer is None and not tracking.is_target(self):
+            return
+        with tracking.lock:  # so that no invalidation is redirected to it meanwhile
+            self.receives_pushes = self.is_listening or tracking.is_target(self)
+            if self.receives_pushes:
+                self.open_output_buffer()
+            elif (
+                self.cache is None
+                and self.output_buffer is not None
+                and self.output_buffer.is_empty
+            ):
+                self.output_buffer = None
+        tracking.send_pending_to_target(self)
+
+    @property
+    def is_subscribed(self) -> bool:
+        """Whether it subscribes to any channel or pattern."""
+        return self.service.feeds.pubsub.is_subscribed(self)
+
+    @property
+    def is_listening(self) -> bool:
+        """Whether it receives unsolicited messages: pub/sub, MONITOR or FOLLOW."""
+        return self.is_subscribed or self in self.service.feeds.monitors or self.watcher is not None
+
+    def subscription_commands(self) -> list[Argv]:
+        """Return the commands that would recreate all its subscriptions."""
+        others: list[Argv] = [[b"MONITOR"]] if self in self.service.feeds.monitors else []
+        if self.replication.replica is not None:
+            others.append([b"SYNC"])
+        if self.watcher is not None:
+            others.append([b"FOLLOW", *self.watcher.patterns])
+        return others + self.service.feeds.pubsub.subscription_commands(self)
+
+    def cancel_push_feeds(self) -> None:
+        """Cancel all subscriptions, MONITOR, tracking and FOLLOW."""
+        self.service.feeds.pubsub.remove_subscriber(self)
+        self.service.feeds.monitors.discard(self)
+        self.service.feeds.tracking.stop(self)
+        if self.watcher is not None:
+            self.service.feeds.changes.remove_watcher(self.watcher)
+            self.watcher = None
+
+    def feed_monitors(self, requests: Iterable[Argv]) -> None:
+        """Send this client's commands to the node's MONITOR clients."""
+        if self.service.feeds.monitors:
+            self.service.feeds.monitors.broadcast(
+                requests, self.database, self.socket.monitor_address
+            )
+
+    def push(self, message: bytes) -> None:
+        """Queue a push message without blocking."""
+        assert self.output_buffer is not None
+        self.activity.sent_bytes += len(message)
+        self.activity.pushed_s = self.service.clock.now_s()
+        self.output_buffer.push(message)
+
+    def record_write(self, index: int) -> None:
+        """Record the log index of its latest write. 0 means that it wrote nothing."""
+        if index:
+            self.writes.last_index, self.writes.has_lost = index, False
+
+    @property
+    def allows_stale_reads(self) -> bool:
+        """Whether a secondary answers it from local state, without a read barrier."""
+        return self.is_readonly and self.service.settings.replica_reads == "stale"
+
+    def record_proposal(self, pending: PendingRequest) -> None:
+        """``record_write`` for a proposal, which may have been answered before its commit."""
+        self.record_write(pending.last_index)
+        if pending.ack_before_apply and pending.error is None:
+            self.writes.uncommitted[pending.term] = pending.last_index
+            self.service.committed_terms.add(pending.term)
+
+    def finish_blocking(self) -> None:
+        """Mark the blocking command as finished. Time spent blocked does not count as idle."""
+        self.blocked, self.last_request.at_s = None, self.service.clock.now_s()
+        self.update_blocked_index()
+
+    @property
+    def disconnected_while_waiting(self) -> bool:
+        """Whether it disconnected while its request waited for a new primary.
+
+        It may have resent the request to another node, so this node must not execute it.
+        """
+        changes = self.service.node.internal.leader_changes
+        return (
+            self.last_request.leader_changes != changes
+            and self.is_served_by_any_node
+            and self.socket.has_peer_closed()
+        )
+
+    def describe(self, request: Argv = ()) -> str:
+        """Return its line in CLIENT LIST. Fields about Redis' internal buffers are 0.
+
+        ``request`` is its current command.
+        """
+        now_s = self.service.clock.now_s()
+        pubsub, queue, sock = self.service.feeds.pubsub, self.queue, self.socket
+        flags = (
+            "S" * (self.replication.replica is not None)
+            + "O" * (self in self.service.feeds.monitors)
+            + "P" * self.is_subscribed
+        )
+        flags += "x" * (queue is not None) + "b" * self.is_blocked
+        if cache := self.cache:
+            flags += "t" + "R" * cache.has_lost_target + "B" * cache.mode.broadcasts
+        flags += "U" * sock.is_unix_socket + "r" * self.is_readonly + "T" * (not self.touches_keys)
+        received_bytes = self.parser.unread_bytes if self.parser else 0
+        received_bytes += self.reply_socket.received_bytes if self.reply_socket else 0
+        received_bytes += len(encode_request(request)) if request else 0
+        queued_bytes = queue.size_bytes if queue else 0
+        pushes, pushes_bytes = self.output_buffer.backlog if self.output_buffer else (0, 0)
+        channels, patterns, shard_channels = (
+            pubsub.count(self, kind)
+            for kind in (SubscriptionKind.CHANNEL, SubscriptionKind.PATTERN, SubscriptionKind.SHARD)
+        )
+        # A single f-string, for speed: a list may have tens of thousands of lines.
+        return (
+            f"id={self.id} addr={sock.address} laddr={sock.local_address} fd={sock.sock.fileno()} "
+            f"name={self.name.decode()} age={int(now_s - self.began_s)} "
+            f"idle={int(now_s - self.last_request.at_s)} flags={flags or 'N'} db={self.database} "
+            f"sub={channels} psub={patterns} ssub={shard_channels} "
+            f"multi={-1 if queue is None else len(queue.commands)} qbuf={received_bytes} qbuf-free=0 "
+            f"argv-mem={sum(map(len, request))} multi-mem={queued_bytes} rbs=0 rbp=0 obl=0 "
+            f"oll={pushes} omem={pushes_bytes} tot-mem={received_bytes + queued_bytes + pushes_bytes} "
+            f"events=r cmd={self.last_request.command.lower() or 'NULL'} "
+            f"user={'' if self.user is None else self.user.name} "
+            f"redir={cache.mode.redirect if cache else -1} resp={self.protocol}"
+        )
+
+
+def _pubsub_limit(client: Client) -> Callable[[], BufferLimit | None]:
+    """Return a function that gives the pub/sub buffer limit while the client is subscribed."""
+    # Weak, or the client and its outbox would keep each other alive after the connection has ended.
+    reference = weakref.ref(client)
+
+    def limit() -> BufferLimit | None:
+        found = reference()
+        if found is None or not found.is_subscribed:
+            return None
+        return found.service.settings.buffer_limits["pubsub"]
+
+    return limit
+
+
+def local_clients(service: Service) -> Mapping[int, Client]:
+    """This node's clients by id: ``Service.clients``, which holds nothing but ``Client`` objects."""
+    return cast("Mapping[int, Client]", service.clients)

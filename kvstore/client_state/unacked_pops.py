@@ -1,0 +1,155 @@
+"""Tracks a client's blocking pops until they have reached it, and requeues those that never do."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from kvstore.client_state.client_socket import ClientSocket
+from kvstore.feeds.blocking.pop_acks import Delivery, PopAcks
+from kvstore.feeds.client_sockets import (
+    await_arrival,
+    bytes_in_transit,
+    has_certainly_arrived,
+    is_reply_lost,
+    reset_on_close,
+)
+from kvstore.feeds.output_buffers import OutputBuffer
+from kvstore.protocol.batch_tag import BatchTag
+from kvstore.protocol.replies import reply_size_bytes
+from kvstore.state.unacked_pops import batch_of_delivery
+from kvstore.system.keepalive import POP_OVERDUE, PopTimer
+
+COUNTED_BYTES_MIN: Final = 16 * 1024  # a shorter element takes less than its connection
+
+
+class UnackedPops:
+    """One client's unacknowledged pops. See ``kvstore/feeds/blocking/pop_acks.py`` for the rules."""
+
+    def __init__(
+        self,
+        client_socket: ClientSocket,
+        sent_bytes: Callable[[], int],
+        pop_acks: PopAcks,
+        held_bytes: dict[object, int],
+    ) -> None:
+        """``sent_bytes`` returns the size of all the client's output so far.
+
+        ``held_bytes`` gets the size of the element that this keeps, for ``--max-memory``.
+        """
+        self._sent_bytes = sent_bytes
+        self._held_bytes = held_bytes
+        self._socket = client_socket
+        self._pop_acks = pop_acks
+        self._unacked: list[tuple[Delivery, int]] = []  # with ``sent_bytes`` after each reply
+        # In a batch session: the latest pop, which the client may still acknowledge with ONCE ACK.
+        self._awaiting_ack: Delivery | None = None
+        # The latest pop of either kind, with ``sent_bytes`` after its reply. Thread server-cron reads it.
+        self._latest: tuple[Delivery, int, PopTimer] | None = None
+
+    def __len__(self) -> int:
+        return len(self._unacked)
+
+    def requeue_if_disconnected(self, delivery: Delivery | None) -> bool:
+        """Requeue the element, if there is one and the client has left. Returns whether it did."""
+        if delivery is None or not self._socket.is_read_closed():
+            return False
+        self._pop_acks.requeue(delivery)
+        return True
+
+    def is_in_doubt(self, delivery: Delivery) -> bool:
+        """Whether this node has hung for so long that ``confirm`` must precede the element's reply."""
+        return not delivery.is_acked_by_client and self._pop_acks.may_be_requeued(
+            delivery.checked_s
+        )
+
+    def confirm(self, delivery: Delivery | None) -> None:
+        """Raise ConnectionAbortedError if the element may have gone to another client. May block."""
+        if delivery and self.is_in_doubt(delivery) and not self._pop_acks.confirm(delivery):
+            raise ConnectionAbortedError("its popped element was requeued while this node hung")
+
+    def on_sent(self, delivery: Delivery) -> None:
+        """Record that the kernel has taken all of the element's reply."""
+        end_bytes = self._sent_bytes()
+        self._latest = delivery, end_bytes, self._pop_acks.start_timer()
+        if delivery.is_acked_by_client:
+            self._stop_awaiting_ack()
+            self._awaiting_ack = delivery
+            if (size_bytes := reply_size_bytes(delivery.reply)) >= COUNTED_BYTES_MIN:
+                self._held_bytes[self] = size_bytes
+        else:
+            self._unacked.append((delivery, end_bytes))
+            self._pop_acks.on_sent(delivery, partial(self._has_arrived, end_bytes))
+
+    def requeue_if_overdue(self, now_s: float) -> None:
+        """Give up on a client that does not acknowledge its element. Called periodically."""
+        if (latest := self._latest) is None:
+            return
+        delivery, end_bytes, timer = latest
+        if delivery.is_settled or not self._pop_acks.is_pending(delivery):
+            return
+        left_bytes = bytes_in_transit(self._socket.sock, self._sent_bytes() - end_bytes)
+        if not timer.is_overdue(left_bytes, now_s):
+            return
+        if delivery.is_acked_by_client:
+            self._pop_acks.requeue(delivery)  # a late ONCE ACK gets 0, so the connection can stay
+        elif left_bytes and not self._socket.is_unix_socket:  # where no reply can be taken back
+            self._socket.disconnect(POP_OVERDUE, on_purpose=False)
+
+    def _has_arrived(self, end_bytes: int) -> bool:
+        return has_certainly_arrived(self._socket.sock, self._sent_bytes() - end_bytes)
+
+    @property
+    def has_reply_in_transit(self) -> bool:
+        """Whether the latest element has yet to reach the client, so ``on_disconnect`` may block."""
+        return any(
+            not (each.is_settled or self._has_arrived(end)) for each, end in self._unacked[-1:]
+        )
+
+    def _stop_awaiting_ack(self) -> None:
+        """Let the element of the latest pop be requeued, unless the client has acknowledged it."""
+        if self._awaiting_ack is not None:
+            self._pop_acks.disown(self._awaiting_ack)
+            self._awaiting_ack = None
+            self._held_bytes.pop(self, None)
+
+    def unack_if_disconnected(self, ack: BatchTag, pop_batch: int) -> bool:
+        """Requeue the element of this ONCE ACK if the client has left. Returns whether it did."""
+        delivery = self._awaiting_ack
+        if delivery is None or batch_of_delivery(delivery.name) != (ack.session, pop_batch):
+            return False
+        if not self._socket.is_read_closed():
+            return False
+        self._awaiting_ack = self._latest = None
+        self._held_bytes.pop(self, None)
+        self._pop_acks.unack(delivery, ack, pop_batch)
+        return True
+
+    def ack_all(self) -> None:
+        """Acknowledge all pops: the client has sent a new request, so it has read the earlier replies."""
+        if self._unacked:
+            for delivery, _ in self._unacked:
+                self._pop_acks.ack(delivery)
+            self._unacked = []
+
+    def on_disconnect(self, *, was_reset: bool, output_buffer: OutputBuffer | None = None) -> None:
+        """Requeue the pops that the client has certainly not read, and acknowledge the rest.
+
+        ``was_reset`` says that a call on the socket has raised ConnectionResetError.
+        A push in ``output_buffer`` may get that error instead, even while this waits.
+        """
+        self._stop_awaiting_ack()
+        sock, sent_bytes = self._socket.sock, self._sent_bytes()
+        for delivery, end_bytes in self._unacked:
+            if delivery.is_settled:
+                continue
+            was_reset = was_reset or await_arrival(sock, sent_bytes - end_bytes)
+            was_reset = was_reset or (output_buffer is not None and output_buffer.was_reset())
+            if is_reply_lost(sock, sent_bytes - end_bytes, was_reset=was_reset):
+                break
+            self._pop_acks.ack(delivery)
+        for delivery, _ in self._unacked:  # the first lost reply, and all behind it
+            if not delivery.is_settled:
+                reset_on_close(sock)
+                self._pop_acks.requeue(delivery)

@@ -1,0 +1,1 @@
+"""Serves the connections of the client port, from accept to close."""

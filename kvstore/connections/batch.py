@@ -1,0 +1,431 @@
+"""Batching across clients: writes share one proposal, and reads share one read barrier.
+
+``ClientReader`` (``kvstore/connections/reader.py``) fills the batch and starts it. Both run on the event
+loop (thread ``raft-loop``) and must not block. Slow work goes to the clients' own threads
+(``kvstore/connections/connection.py``).
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+from bisect import bisect_right
+from collections import deque
+from collections.abc import Sequence
+from functools import partial
+from typing import Any, Final
+
+from kvstore.client_state.batch_session import precedes_write
+from kvstore.client_state.client import Client
+from kvstore.client_state.client_states import OPEN
+from kvstore.commands.dispatch import parse_commands, simple_request_kind
+from kvstore.connections.connection import RECEIVE_BYTES, Connection
+from kvstore.errors import KVError
+from kvstore.execution import request_stats
+from kvstore.execution.admission import admit
+from kvstore.execution.engine import Attempt, clock_entry_for, track_reads
+from kvstore.execution.pipeline import REQUEST_COMMANDS_MAX, next_request
+from kvstore.execution.request import Request
+from kvstore.execution.request_cost import BYTE_S, first_quantum, is_short
+from kvstore.execution.retrying_runner import BLOCKING_ARGS_MAX, final_error
+from kvstore.execution.timed_out_clients import refuse_if_abandoned
+from kvstore.protocol.command import Command
+from kvstore.protocol.fast_path import FAST_PATH_TYPES, FastPathSets
+from kvstore.protocol.parser import ParsedRequest
+from kvstore.service.service import Service
+from kvstore.state.transactions import queued_commands_size_bound
+from raft.core.entries import DATA_BYTES_MAX
+from raft.core.errors import AskAgainError
+from raft.core.limits import STEP_ITEM_BYTES_MAX
+from raft.transport.event_loop import Step
+
+# A whole batch must fit in one message to the primary. A request without a size came from one recv.
+_ALWAYS_FITTING_COUNT: Final = DATA_BYTES_MAX // STEP_ITEM_BYTES_MAX
+# A batch waits this long for the one in flight, so that a request's deadline counts from about its
+# arrival. If the network alone takes longer than the second time, it waits only that.
+LATE_S: Final = 0.1
+DISTANT_LATE_S: Final = 0.003
+# A longer request is not examined for a push that blocked clients wait for.
+EARLY_POP_COMMANDS_MAX: Final = 16
+
+
+class Batch:
+    """Collects requests from many clients and submits them together.
+
+    The event loop fills it, and starts it once per iteration unless the previous requests are still
+    in flight. Larger batches cost less per request. If those are late, the next ones follow them.
+    """
+
+    def __init__(self, service: Service) -> None:
+        self._service = service
+        self._is_async = service.settings.replication == "async"
+        # Keyed by ``ack_before_apply``, which decides when they are answered.
+        self._writes: dict[bool, list[Request]] = {}
+        # Keyed by whether a secondary may answer them.
+        self._reads: dict[bool, list[Request]] = {}
+        # For the keys of ``_writes`` and ``_reads`` with a batch in flight: when the last one began.
+        self._writes_in_flight: dict[bool, float] = {}
+        self._reads_in_flight: dict[bool, float] = {}
+        self._scripts: list[Request] = []
+        self._fair_queue = service.fair_queue
+        # The requests that have waited for their turn, and now have it. Any thread may append.
+        self._granted: deque[Request] = deque()
+        self.step = Step(service.node.loop, self.start)
+        self._leader_changes = 0  # the node's count at the last ``start``
+        self._has_held_writes = False  # whether that has left some waiting
+        # Whether the fast path is open. Computed once per iteration; None until then.
+        self._fast_reads_allowed: bool | None = None
+        self._fast_writes_allowed: bool | None = None
+
+    # ---- Collecting requests ----
+
+    def try_add(self, connection: Connection, commands: Sequence[list[bytes]]) -> bool:
+        """Add ``commands``, or else the first request of the connection's ``items``.
+
+        If it returns False, ``commands`` have joined the ``items``.
+        """
+        client = connection.client
+        client.refresh_user()
+        self.step.schedule()  # also to check anew whether the fast path is open
+        # A closing client's last requests run in order on its own thread.
+        may_join = client.state is OPEN and not self._service.pause.is_active
+        if client.cache is not None and client.cache.mode.no_loop:
+            may_join = False  # NOLOOP needs the client's writes in entries of their own
+        may_skip_admission = may_join and client.queue is None and client.is_unrestricted
+        is_columnar = type(commands) in FAST_PATH_TYPES
+        if may_skip_admission and is_columnar and self._try_add_fast_path(connection, commands):
+            return True
+        if commands:
+            connection.items += parse_commands([*commands])
+        if may_skip_admission and self._try_add_simple(connection, is_one_recv=bool(commands)):
+            return True
+        return may_join and self._try_add_admitted(connection)
+
+    def _try_add_fast_path(self, connection: Connection, commands: Any) -> bool:
+        """Add ``FastPathCommands``, which stay in their columns."""
+        client, kind = connection.client, commands.kind
+        if len(commands.keys) > REQUEST_COMMANDS_MAX or not self._admits_all(client, kind):
+            return False
+        if client.database and kind == "write":
+            commands = parse_commands([*commands])
+        request = Request(client, commands, kind, connection)
+        connection.transition("begin_batch")
+        if request.size == 1 or is_short(request):
+            self._add(request)
+        else:
+            self._add_in_turn(request)
+        return True
+
+    def _try_add_simple(self, connection: Connection, *, is_one_recv: bool) -> bool:
+        """Add the first quantum of the items if they are simple, with one admission for all.
+
+        ``is_one_recv`` says that they are all the RESP of one recv, and so whole and short.
+        """
+        client = connection.client
+        items: list[Any] = connection.items  # Commands, as far as they are simple
+        kind: Any = simple_request_kind(items[:1])
+        if not kind or len(items) > REQUEST_COMMANDS_MAX or not self._admits_all(client, kind):
+            return False
+        if client.wire_protocol == "lines" and not self._service.node.is_leader:
+            return False
+        if not is_one_recv and connection.has_partial_request:
+            return False
+        count, cost_s = first_quantum(client, items, kind)
+        commands = items[:count]
+        size_bytes = 0 if is_one_recv else queued_commands_size_bound(commands)
+        if size_bytes > STEP_ITEM_BYTES_MAX:
+            return False
+        if client.session_mode and kind == "read" and any(map(precedes_write, commands)):
+            return False  # admission sends it through the log, where its reply is kept
+        if count > 1 and not simple_request_kind(commands):
+            return False
+        if count > 1 and kind == "write" and self._service.blocked_clients.count:
+            pipeline = self._service.blocked_clients.pipeline_splitter(client.database)
+            if any(map(pipeline.must_split_before, commands)):
+                return False  # blocked clients must be served between these commands
+        request = Request(client, commands, kind, connection)
+        request.cost_s, request.size_bytes = cost_s + BYTE_S * size_bytes, size_bytes
+        connection.items = items[count:]
+        connection.transition("begin_batch")
+        if is_short(request):
+            self._add(request)
+        else:
+            self._add_in_turn(request)
+        return True
+
+    def _admits_all(self, client: Client, kind: str) -> bool:
+        """Whether admission would now pass every simple command of this kind."""
+        if kind == "read":
+            if self._fast_reads_allowed is None:
+                self._fast_reads_allowed = self._service.store.migrated_error is None
+            return self._fast_reads_allowed and not (
+                client.is_readonly and client.allows_stale_reads
+            )
+        if self._fast_writes_allowed is None:
+            self._fast_writes_allowed = self._service.allows_fast_path_writes()
+        return self._fast_writes_allowed
+
+    def _try_add_admitted(self, connection: Connection) -> bool:
+        """Admit the items' first request, and add it unless it could stall the event loop."""
+        client, items = connection.client, connection.items
+        if not 0 < len(items) <= REQUEST_COMMANDS_MAX or not (
+            self._service.node.is_leader or client.is_served_by_any_node
+        ):
+            return False
+        if not _may_begin_request(client, items):
+            return False
+        first = items[0]
+        spec = admit(client, first)
+        if isinstance(spec, KVError) or isinstance(first, KVError):
+            return False
+        if client.queue is None:
+            request, end = next_request(client, items, 0, spec)
+        elif client.queue.size_bytes <= STEP_ITEM_BYTES_MAX:
+            request, end = connection.executor.exec_request(first), 1
+        else:
+            return False
+        # The client's thread reads a long pipeline in larger pieces, and makes fewer requests of it.
+        if request is None or (end < len(items) and connection.has_partial_request):
+            return False
+        if not _can_run_on_loop(request):
+            return False
+        request.reply_target = connection
+        connection.items = items[end:]
+        connection.transition("begin_batch")
+        if request.kind == "wait":
+            Attempt([request], partial(_answer, self._service.clock.now_s())).start()
+        elif is_short(request):
+            self._add(request)
+        else:
+            self._add_in_turn(request)
+        return True
+
+    def _add_in_turn(self, request: Request) -> None:
+        """Add a request now, or when its turn has come. The turn ends just before it is answered."""
+        start = partial(self._on_granted, request)
+        if self._fair_queue.try_take(request.client.flow, request.cost_s, start):
+            self._add(request)
+
+    def _on_granted(self, request: Request) -> None:
+        """Continues in ``_add_granted``. Any thread."""
+        self._granted.append(request)
+        self.step.schedule()
+
+    def _add_granted(self) -> None:
+        while self._granted:
+            request = self._granted.popleft()
+            is_same_leader = request.client.last_request.leader_changes == self._leader_changes
+            if _may_go_on(request, is_same_leader=is_same_leader):
+                self._add(request)
+
+    def _add(self, request: Request) -> None:
+        if request.kind == "read":
+            self._add_read(request)
+        elif request.kind == "write":
+            self._add_write(request)
+        else:
+            track_reads(request)
+            self._scripts.append(request)
+
+    def _add_write(self, request: Request) -> None:
+        if request.client.cache is not None:
+            track_reads(request)
+        request.ack_before_apply = self._is_async and request.can_ack_before_apply()
+        self._writes.setdefault(request.ack_before_apply, []).append(request)
+
+    def _add_read(self, request: Request) -> None:
+        """Queue a read, after any blocked clients that are being served from its keys."""
+        blocked_clients = self._service.blocked_clients
+        if blocked_clients.has_pops_in_flight:
+            read = partial(self._resume_read, request)
+            blocked_clients.call_after_pops(request.commands_with_databases(), read)
+        else:
+            self._queue_read(request)
+
+    def _resume_read(self, request: Request) -> None:
+        self._queue_read(request)
+        self.step.schedule()
+
+    def _queue_read(self, request: Request) -> None:
+        client = request.client
+        if client.cache is not None:
+            track_reads(request)
+        forward_to_leader = client.is_readonly or client.is_served_by_any_node
+        self._reads.setdefault(forward_to_leader, []).append(request)
+
+    # ---- Submitting requests ----
+
+    def start(self) -> None:
+        """Submit the collected reads, writes and scripts.
+
+        Continues in ``_answer``.
+        """
+        self._fast_reads_allowed = self._fast_writes_allowed = None
+        leader_changes = self._service.node.internal.leader_changes
+        if self._leader_changes != leader_changes and self._has_held_writes:
+            for ack_before_apply in [*self._writes]:
+                self._requeue_writes(self._writes.pop(ack_before_apply))
+        self._leader_changes = leader_changes
+        if self._granted:
+            self._add_granted()
+        now_s, next_s = self._service.clock.now_s(), math.inf
+        for forward_to_leader in [*self._reads]:
+            next_s = min(next_s, self._start_reads(forward_to_leader, now_s))
+        for ack_before_apply in [*self._writes]:
+            next_s = min(next_s, self._start_writes(ack_before_apply, now_s))
+        while self._scripts:
+            count = _fitting_count(self._scripts)
+            scripts, self._scripts = self._scripts[:count], self._scripts[count:]
+            Attempt(scripts, partial(_answer, now_s)).start()
+        self._has_held_writes = bool(self._writes)
+        if next_s < self.step.timer.when_s:
+            self.step.timer.reschedule(next_s)
+
+    def _start_reads(self, forward_to_leader: bool, now_s: float) -> float:
+        """Submit these reads, unless they must wait. Returns until when they do, or infinity."""
+        due_s = self._reads_in_flight.get(forward_to_leader, -math.inf) + LATE_S
+        if now_s < due_s:
+            return due_s
+        self._reads_in_flight[forward_to_leader] = now_s
+        on_done = partial(self._on_reads_done, forward_to_leader, now_s)
+        Attempt(self._reads.pop(forward_to_leader), on_done).start()
+        return math.inf
+
+    def _start_writes(self, ack_before_apply: bool, now_s: float) -> float:
+        """Propose these writes, unless they must wait. Returns until when some do, or infinity."""
+        if (began_s := self._writes_in_flight.get(ack_before_apply)) is not None:
+            is_distant = self._service.node.network_delay_s >= DISTANT_LATE_S
+            due_s = began_s + (DISTANT_LATE_S if is_distant else LATE_S)
+            if now_s < due_s:
+                return due_s
+        self._writes_in_flight[ack_before_apply] = now_s
+        writes = self._writes.pop(ack_before_apply)
+        count = _fitting_count(writes)
+        if rest := writes[count:]:
+            self._writes[ack_before_apply] = rest
+        Attempt(writes[:count], partial(self._on_writes_done, ack_before_apply, now_s)).start()
+        if self._service.blocked_clients.count:
+            self._service.blocked_clients.start_early_pops(
+                [*request.commands_with_databases()]
+                for request in writes[:count]
+                if type(request.argvs) is not FastPathSets
+                and len(request.argvs) <= EARLY_POP_COMMANDS_MAX
+            )
+        self._service.pop_acks.share_commit()
+        return now_s if rest else math.inf
+
+    def _on_reads_done(
+        self, forward_to_leader: bool, began_s: float, reads: Sequence[Request], last_index: int
+    ) -> None:
+        _end_flight(self._reads_in_flight, forward_to_leader, began_s)
+        _answer(began_s, reads, last_index)
+        if self._reads:
+            self.step.schedule()
+
+    def _on_writes_done(
+        self, ack_before_apply: bool, began_s: float, writes: Sequence[Request], last_index: int
+    ) -> None:
+        _end_flight(self._writes_in_flight, ack_before_apply, began_s)
+        if isinstance(writes[0].failure, AskAgainError):  # ahead of those that arrived since
+            self._requeue_writes([*writes, *self._writes.pop(ack_before_apply, [])])
+        else:
+            _answer(began_s, writes, last_index)
+        if self._writes:
+            self.step.schedule()
+
+    def _requeue_writes(self, writes: list[Request]) -> None:
+        """Queue writes for a new primary, and fail those whose clients have given up."""
+        for request in writes:
+            request.failure = None
+            if _may_go_on(request, is_same_leader=False):
+                self._writes.setdefault(request.ack_before_apply, []).append(request)
+
+
+def _may_go_on(request: Request, *, is_same_leader: bool) -> bool:
+    """Whether a request that has waited stays in the batch. If not, it has been dealt with."""
+    if refuse_if_abandoned(request):
+        _answer(request.client.service.clock.now_s(), [request], 0)
+    elif is_same_leader or request.client.is_served_by_any_node:
+        return True
+    else:
+        _return_to_client_thread(request)  # it must be redirected, not forwarded
+    return False
+
+
+def _end_flight(in_flight: dict[bool, float], key: bool, began_s: float) -> None:
+    """Let the next batch start, unless a later one than that of ``began_s`` is in flight."""
+    if in_flight.get(key) == began_s:
+        in_flight.pop(key, None)
+
+
+def _may_begin_request(client: Client, items: Sequence[ParsedRequest]) -> bool:
+    """Whether the first item may be, or begin, a request for the store. Spares others a second admission."""
+    first = items[0]
+    if type(first) is not Command:
+        return False
+    spec = first.spec
+    if client.queue is not None:
+        return spec.name == "EXEC"
+    if spec.node_subcommands and len(first) > 1 and first[1].upper() in spec.node_subcommands:
+        return False
+    return "on_loop" not in spec.flags or (spec.name == "MULTI" and len(items) > 2)
+
+
+def _fitting_count(requests: Sequence[Request]) -> int:
+    """Return how many of the first requests fit in one message to the primary."""
+    if len(requests) <= _ALWAYS_FITTING_COUNT:
+        return len(requests)
+    sizes = itertools.accumulate([request.size_bytes or RECEIVE_BYTES for request in requests])
+    return bisect_right([*sizes], DATA_BYTES_MAX)
+
+
+def _can_run_on_loop(request: Request) -> bool:
+    """Whether the request is quick enough for the event loop. Otherwise the client's thread runs it."""
+    client = request.client
+    if request.calls_count:
+        return False
+    if request.kind in ("write", "script"):
+        request.size_bytes = queued_commands_size_bound(request.argvs)
+        if request.watched:
+            request.size_bytes += client.watched.size_bytes
+        if request.size_bytes > STEP_ITEM_BYTES_MAX:
+            return False
+    match request.kind:
+        case "wait":  # a tracking client may get invalidations while it is blocked
+            is_short = len(request.argvs[0]) <= BLOCKING_ARGS_MAX
+            return is_short and client.wire_protocol == "resp" and client.cache is None
+        case "script":
+            return client.wire_protocol == "resp"
+        case "read":
+            return not (client.allows_stale_reads or request.has_long_read)
+    return not clock_entry_for(request)
+
+
+def _return_to_client_thread(request: Request) -> None:
+    assert request.reply_target is not None
+    request.client.service.fair_queue.end_turn(request.client.flow)
+    request.reply_target.retry_on_client_thread(request.sent_commands())
+
+
+def _answer(began_s: float, requests: Sequence[Request], last_index: int) -> None:
+    """Answer the requests of an attempt, or hand those that may be retried to their threads."""
+    service, is_read = requests[0].client.service, requests[0].kind == "read"
+    answered, done = [], []
+    for request in requests:
+        if request.client.flow.turn is not None:
+            service.fair_queue.end_turn(request.client.flow)
+        if request.failure is not None:
+            request.error = final_error(request, service.clock.now_s() - began_s)
+            if request.error is None:
+                _return_to_client_thread(request)
+                continue
+        answered.append(request)
+        if request.error is None:
+            done.append(request)
+    if not is_read:
+        request_stats.record_completion(service, done, began_s, last_index)
+    for request in answered:
+        assert request.reply_target is not None
+        request.reply_target.send_results(request)
+    if is_read:
+        request_stats.record_completion(service, done, began_s)

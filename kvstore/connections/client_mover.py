@@ -1,0 +1,160 @@
+"""``ClientMover``: a node that is about to stop sends its clients to the others, a few at a time.
+
+Only connections in session mode are moved: their clients reconnect and resume by themselves.
+
+Rule 1: a connection is moved if it subscribes, is blocked, or was active lately. Probing connections
+stay until the end, like idle ones, those of plain clients, and those with MONITOR or FOLLOW.
+Rule 2: the node answers what a connection has sent, and then closes it. That does not count as a
+close on purpose. It waits for that: a client whose probe fails leaves at once, and repeats a PUBLISH.
+Rule 3: a subscriber gets a ticket instead (``kvstore/feeds/handover.py``), and closes the
+connection itself. A close by the node could destroy messages that are still on their way.
+Rule 4: it takes MOVE_S_MAX at most, and ends as soon as waiting helps nobody.
+Rule 5: a subscription either gets a ticket, or is refused and so begins at the next node.
+
+See docs/adr/0055. Runs on the thread ``main``.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable, Iterable
+from typing import Final
+
+from kvstore.client_state.client import Client
+from kvstore.client_state.client_states import OPEN
+from kvstore.connections.connection import Connection
+from kvstore.service.service import Service
+from raft.status import Availability
+
+log = logging.getLogger(__name__)
+
+# With the wait for the last replies and the last save, this fits into the 10 s of Docker and kv-cluster.
+MOVE_S_MAX: Final = 4.0
+# One connection in each step, or as many as MOVE_S_MAX demands. Any faster, and their TLS handshakes
+# would queue at the next node.
+STEP_S: Final = 0.02
+ACTIVE_S: Final = 10.0
+GRACE_S: Final = 1.0  # for which subscribers wait for a majority that can serve
+SCAN_INTERVAL_S: Final = 0.5  # between two searches for connections that have become active
+
+
+class ClientMover:
+    """Ends a stopping node's session connections at a pace."""
+
+    def __init__(self, service: Service, connections: Callable[[], Iterable[Connection]]) -> None:
+        self._service, self._connections = service, connections
+        self._clock, self._handover = service.clock, service.feeds.handover
+        self._deadline_s = self._clock.now_s() + MOVE_S_MAX
+        self._due: list[Connection] = []  # the most urgent one last
+        self._next_scan_s = 0.0
+        self._moved: set[Client] = set()
+
+    def run(self) -> bool:
+        """Move the clients. Blocks until that is over, and returns whether it had to wait."""
+        never, has_waited = threading.Event(), False
+        while self.step():
+            self._clock.wait_until(self._clock.now_s() + STEP_S, never.wait)
+            has_waited = True
+        return has_waited
+
+    def step(self) -> bool:
+        """Move the connections that are due. Returns whether another step is to follow."""
+        now_s = self._clock.now_s()
+        if obstacle := self._obstacle(now_s):
+            self._scan(now_s)
+            if self._may_outwait_obstacle(now_s):
+                return True
+            if self._due:
+                log.info("not moving clients count=%d reason=%r", len(self._due), obstacle)
+            return False
+        if now_s >= self._next_scan_s:
+            self._scan(now_s)
+        steps_left = max(1, int((self._deadline_s - now_s) / STEP_S))
+        self._move(max(1, round(len(self._due) / steps_left)))
+        if not self._due and not any(map(self._is_leaving, self._moved)):
+            self._scan(now_s)
+            return bool(self._due)
+        return True
+
+    def _obstacle(self, now_s: float) -> str:
+        """Why the move has to end; empty if it can go on."""
+        if not self._service.stopping_nodes.can_others_serve():
+            return "no majority would be left"
+        if self._service.node.internal.availability() is Availability.UNAVAILABLE:
+            return "this node can't serve"
+        return "the time is up" if now_s >= self._deadline_s else ""
+
+    def _may_outwait_obstacle(self, now_s: float) -> bool:
+        """In a rolling restart, the link to the previous node may be just about to come up."""
+        is_early = now_s < self._deadline_s - MOVE_S_MAX + GRACE_S
+        has_subscribers = any(each.client.is_subscribed for each in self._due)
+        return is_early and has_subscribers and bool(self._service.node.peers.other_nodes())
+
+    def _scan(self, now_s: float) -> None:
+        found = (each for each in self._connections() if self._should_move(each.client, now_s))
+        self._due, self._next_scan_s = sorted(found, key=_urgency), now_s + SCAN_INTERVAL_S
+
+    def _should_move(self, client: Client, now_s: float) -> bool:
+        if client.session_mode is None or client.state is not OPEN or client.is_probing:
+            return False
+        if client in self._moved:
+            return False
+        if client.is_listening:
+            return self._handover.is_supported and _only_subscribes(client)
+        return client.activity.is_executing() or now_s - client.last_request.at_s <= ACTIVE_S
+
+    def _move(self, count: int) -> None:
+        now_s, postponed = self._clock.now_s(), []
+        is_prepared: bool | None = None
+        while count and self._due:
+            connection = self._due.pop()
+            client = connection.client
+            if client.id not in self._service.clients or not self._should_move(client, now_s):
+                continue
+            if client.is_subscribed:
+                is_prepared = self._handover.prepare() if is_prepared is None else is_prepared
+                if not (is_prepared and self._handover.release(client)):
+                    postponed.append(connection)
+                    continue
+            elif not self._try_end(connection):
+                postponed.append(connection)
+                continue
+            self._moved.add(client)
+            count -= 1
+        self._due += reversed(postponed)
+        self._service.pause.wake()
+
+    def _try_end(self, connection: Connection) -> bool:
+        """End a connection, unless it is about to subscribe. From then on it can't (rule 5)."""
+        client, tracking = connection.client, self._service.feeds.tracking
+        with tracking.lock:
+            is_tracking = client.cache is not None or tracking.is_target(client)
+            if client.output_buffer is not None and not is_tracking:
+                return False
+            client.drain()
+        connection.stop_reading()
+        return True
+
+    def _is_leaving(self, client: Client) -> bool:
+        """Whether a moved client may still lack its last replies, or its ticket."""
+        if client.id not in self._service.clients:
+            return False
+        # A proxy leaves as soon as it has the ticket. A library may not be reading just now.
+        output = client.output_buffer
+        return (
+            client.state is not OPEN or client.is_proxied or not (output is None or output.is_empty)
+        )
+
+
+def _only_subscribes(client: Client) -> bool:
+    """Whether a ticket covers all pushes that a listening client gets."""
+    feeds = client.service.feeds
+    is_tracking = client.cache is not None or feeds.tracking.is_target(client)
+    return not (is_tracking or client in feeds.monitors or client.watcher is not None)
+
+
+def _urgency(connection: Connection) -> tuple[bool, bool, float]:
+    """Subscribers go first: only they lose something if the time runs out."""
+    client = connection.client
+    return client.is_subscribed, client.is_blocked, client.last_request.at_s

@@ -1,0 +1,118 @@
+"""The client threads: one for each connection, reused when the connection ends.
+
+Starting a thread costs more than serving a short connection. Most connections never wake theirs,
+because the event loop answers them (``kvstore/connections/reader.py``). Threads are woken, and stopped, through
+a ``Pacer``.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import threading
+from collections import deque
+from collections.abc import Callable
+from queue import SimpleQueue
+from typing import Final
+
+from kvstore.overload.thread_starter import ThreadStarter
+from raft.transport.event_loop import EventLoop
+from raft.transport.pacer import Pacer
+
+log = logging.getLogger(__name__)
+
+IDLE_S_MAX: Final = 1.0  # a thread without a connection exits after this long
+
+
+class ClientThread:
+    """A thread that sleeps until it is given a task."""
+
+    def __init__(self, name: str, starter: ThreadStarter) -> None:
+        """Have the thread started. Raises RuntimeError if the system has none left."""
+        self._tasks: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
+        self.thread = threading.Thread(target=self._run, name=name, daemon=True)
+        self._starter = starter
+        starter.start(self._start)
+
+    def _start(self) -> None:
+        try:
+            self.thread.start()
+        except RuntimeError:  # since Python 3.13, that object can't be started again
+            self.thread = threading.Thread(target=self._run, name=self.thread.name, daemon=True)
+            raise
+
+    def cancel_start(self) -> bool:
+        """Give the thread up, if it has not started and has no task."""
+        return self.thread.ident is None and self._starter.cancel(self._start)
+
+    def submit(self, task: Callable[[], None]) -> None:
+        """Run ``task`` after the earlier ones. Any thread."""
+        self._tasks.put(task)
+        if self.thread.ident is None:
+            self._starter.hurry(self._start)
+
+    def stop(self) -> None:
+        """Exit after the submitted tasks."""
+        self._tasks.put(None)
+
+    def _run(self) -> None:
+        while (task := self._tasks.get()) is not None:
+            try:
+                task()
+            except Exception:  # a bug, which must not leave a dead thread in the pool
+                log.exception("a client thread's task failed")
+            del task  # or it would keep a closed connection in memory
+
+
+class ClientThreadPool:
+    """Hands out client threads, and keeps released ones briefly. Any thread."""
+
+    def __init__(self, loop: EventLoop, exits: Pacer) -> None:
+        self._clock, self._exits = loop.clock, exits
+        self._expiry = loop.call_at(math.inf, self._stop_idle_threads)
+        self.starter = ThreadStarter()
+        self._lock = threading.Lock()  # guards the next two
+        self._idle: deque[tuple[float, ClientThread]] = deque()  # since when; the latest last
+        self._is_closed = False
+
+    @property
+    def has_idle_thread(self) -> bool:
+        """Whether ``acquire`` would need no new thread."""
+        return bool(self._idle)
+
+    def acquire(self, number: int) -> ClientThread:
+        """Return a thread for connection ``number``. Raises RuntimeError if the system has none left."""
+        with self._lock:
+            idle = self._idle.pop()[1] if self._idle else None
+        if idle is None:
+            return ClientThread(name=f"client-{number}", starter=self.starter)
+        idle.thread.name = f"client-{number}"
+        return idle
+
+    def release(self, released: ClientThread) -> None:
+        """Take back the thread of a closed connection."""
+        if released.cancel_start():
+            return
+        released.thread.name = "client-idle"
+        with self._lock:
+            if self._is_closed:
+                released.stop()
+            else:
+                self._idle.append((self._clock.now_s(), released))
+                if self._expiry.when_s == math.inf:
+                    self._expiry.reschedule(self._idle[0][0] + IDLE_S_MAX)
+
+    def _stop_idle_threads(self) -> None:
+        """Stop the threads that have been idle for IDLE_S_MAX."""
+        with self._lock:
+            while self._idle and self._idle[0][0] + IDLE_S_MAX <= self._clock.now_s():
+                self._exits.call(self._idle.popleft()[1].stop)
+            if self._idle:
+                self._expiry.reschedule(self._idle[0][0] + IDLE_S_MAX)
+
+    def close(self) -> None:
+        """Stop the idle threads now, and the others when they are released."""
+        with self._lock:
+            self._is_closed = True
+            while self._idle:
+                self._idle.pop()[1].stop()

@@ -1,0 +1,687 @@
+"""A client connection, shared between the event loop and the client's own thread.
+
+Each connection has a thread, ``client-N``, that sleeps whenever it can: with many clients, waking a
+thread per request would cost more than the request. The event loop (thread ``raft-loop``) reads for
+all sleeping connections, and answers every request that can't block (``kvstore/connections/reader.py``,
+docs/adr/0018).
+
+The client thread does whatever may be slow: a long pipeline, a long command, a large value, or
+waiting for a primary. Then it sleeps again. ``connection_states.py`` says who owns the requests.
+
+A connection ends in one of these ways. In the first three, received requests are answered first.
+1. The client sends QUIT or closes its side. If it is blocked, the element goes to another client.
+2. The client violates the protocol. The error is the last reply.
+3. This node steps down or stops: ``stop_reading``. The client then looks for the new primary.
+4. The client is gone, by the rules of ``kvstore/system/keepalive.py``.
+5. The client stalls for STALL_S, in mid-request or with a reply unread. A listener has no such limit.
+6. A reply can't be sent in full, which would corrupt all later ones.
+"""
+
+from __future__ import annotations
+
+import errno
+import logging
+import math
+import socket
+import struct
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Final, Protocol, TypeVar, TypeVarTuple, cast
+
+from kvstore.client_state.client import Client
+from kvstore.client_state.client_states import OPEN
+from kvstore.commands import registry
+from kvstore.commands.dispatch import parse_commands
+from kvstore.commands.request_parser import RequestParser
+from kvstore.connections.client_threads import ClientThread
+from kvstore.connections.connection_limit import log_connection_error
+from kvstore.connections.connection_states import (
+    AWAKE,
+    BATCHED,
+    CLOSED,
+    IDLE,
+    LISTENING,
+    RETURNED,
+    TRANSITIONS,
+    ConnectionState,
+)
+from kvstore.errors import KVError, NoPrimaryError, NotPrimaryError
+from kvstore.execution import admission, engine, request_stats
+from kvstore.execution.executor import Executor
+from kvstore.execution.pipeline import REQUEST_COMMANDS_MAX, unfinished_multi_length
+from kvstore.execution.reply_encoding import encode
+from kvstore.execution.request import Request
+from kvstore.execution.request_stats import record_arrival
+from kvstore.execution.timed_out_clients import is_abandoned_handshake
+from kvstore.feeds.client_sockets import receive_some, wait_readable
+from kvstore.feeds.output_buffers import DuplexSocket, coalesce_replies
+from kvstore.overload.client_pacers import ClientPacers
+from kvstore.protocol import resp
+from kvstore.protocol.fast_path import FAST_PATH_TYPES
+from kvstore.protocol.parser import ParsedRequest
+from kvstore.protocol.replies import (
+    REPLIES_BYTES_MAX,
+    Argv,
+    ChunkedBytes,
+    Encoded,
+    result_size_bytes,
+)
+from kvstore.protocol.timeouts import POP_TIMEOUT_S, STALL_S
+from kvstore.service.runtime_config import PendingConfigSet
+from kvstore.service.service import Service
+from kvstore.state.store import Result
+from kvstore.system.keepalive import POP_OVERDUE, PROMPT_S, has_timed_out
+from kvstore.system.listen_queues import ListenQueues
+from raft.core.limits import STEP_BYTES_MAX, STEP_ITEM_BYTES_MAX
+from raft.transport.sockets import SocketReader, send_nonblocking, set_option, shutdown_socket
+from raft.transport.tls import TlsSocket
+from raft.util.clock import RealDeadline
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+Ts = TypeVarTuple("Ts")
+
+RECEIVE_BYTES: Final = STEP_BYTES_MAX
+# The read size while a request is incomplete. Larger pipelines cost less per command.
+PIPELINE_BYTES: Final = 1024 * 1024
+BUDGETED_READ_BYTES: Final = 256 * 1024  # instead, under --max-memory
+TRANSACTION_HOLD_S: Final = 0.05  # how long an open MULTI waits for the rest of a partial request
+_STALLED: Final = f"it has stalled for {STALL_S} s in the middle of a request or a reply"
+LINGER_S: Final = 10.0
+# Plain-text replies check values for JSON, at 0.3 s per MiB. The event loop encodes no more than
+# this, because it also reads from peers, and a peer that seems silent is presumed dead.
+TEXT_REPLY_BYTES_MAX: Final = 64 * 1024
+
+
+class Reader(Protocol):
+    """The event loop's side of a connection: see ``ClientReader``."""
+
+    pacers: ClientPacers
+    listen_queues: ListenQueues
+
+    def register(self, connection: Connection) -> None: ...
+    def resume(self, connection: Connection) -> None: ...
+
+
+class Connection:
+    """One client's connection. ``kvstore/connections/reader.py`` reads for it while its thread sleeps."""
+
+    def __init__(
+        self,
+        sock: socket.socket,
+        address: str,
+        service: Service,
+        reader: Reader,
+        thread: ClientThread,
+        on_closed: Callable[[Connection], None],
+    ) -> None:
+        """``on_closed`` releases the socket and the thread. It must not block."""
+        self.fd = sock.fileno()
+        self._sock = sock
+        self._service = service
+        self._reader, self._loop = reader, service.node.loop
+        self._thread, self._on_closed = thread, on_closed
+        traffic = service.statistics.traffic
+        self._record_received, self._record_sent = traffic.received.record, traffic.sent.record
+        self.client = Client(service, sock, address)
+        self.executor = Executor(self.client)
+        self._activity = self.client.activity
+        self._awaits_client = False  # the client thread waits for it to send, or to read
+        self._reply_socket = self.client.reply_socket = DuplexSocket(
+            sock, service.replies, STALL_S, self._may_read_ahead
+        )
+        # Owned by whichever thread is reading: ``raft-loop`` or the client thread.
+        self._parser = self.client.parser = RequestParser(service.settings.request_bytes_max)
+        self.items: list[ParsedRequest] = []  # received, but not yet answered or batched
+        self._at_eof = False
+        self._was_reset = False  # by the client's host, and not after a FIN
+        self._watches_disconnect = False  # instead of reading, while it is blocked
+        self._lock = threading.Lock()  # guards ``state``
+        self.state = AWAKE
+        # The work that a batch has handed back, in state RETURNED.
+        self._returned: Sequence[Argv] = ()
+        self._unsent: Iterator[Encoded] | None = None
+        self._failure: Exception | None = None  # a bug on the event loop, for the client thread
+
+    def transition(self, event: str) -> ConnectionState:
+        """Change the state as TRANSITIONS says, and return the previous one. Any thread."""
+        with self._lock:
+            previous = self.state
+            following = TRANSITIONS[event].get(previous)
+            assert following is not None, f"{event} in state {previous.name}"
+            self.state = following
+        return previous
+
+    def stop_reading(self) -> None:
+        """Answer what has arrived, then close. From any thread."""
+        self.client.socket.record_close("this node stops, or can't serve it now", on_purpose=False)
+        self.client.drain()
+        with suppress(OSError):
+            self._sock.shutdown(socket.SHUT_RD)
+
+    def disconnect_if_stalled(self, now_s: float) -> None:
+        """Disconnect a client that has stopped in mid-request while the event loop reads. Any thread."""
+        # Every request is partial while it is parsed, so read the time afterwards.
+        is_partial = self.state is IDLE and self._parser.has_partial
+        if is_partial and now_s > self.client.last_request.at_s + STALL_S:
+            self.client.socket.disconnect(_STALLED, on_purpose=False)
+
+    def _is_executing(self) -> bool:
+        """Whether the client has to wait for this node, and not the reverse. Any thread."""
+        is_at_rest = self.state in (IDLE, LISTENING, CLOSED)
+        return not (is_at_rest or self._awaits_client)
+
+    # ---- Opening and closing, by the thread that owns the connection ----
+
+    def open(self) -> None:
+        """Register the client, and begin to serve it. Does not block."""
+        service = self._service
+        service.clients[self.client.id] = self.client
+        self.client.wake_for_pushes = partial(service.node.call_soon, self._wake_for_pushes)
+        self._activity.is_executing = self._is_executing
+        service.statistics.connections_count += 1
+        try:
+            service.access.log_in_as_default(self.client)
+            self.client.socket.configure(service.settings.dead_peer_timeout_s)
+            _set_receive_timeout(self._sock, STALL_S)
+            if isinstance(self._sock, TlsSocket):
+                # The first request may have arrived with the end of the handshake, where poll can't
+                # see it.
+                with suppress(BlockingIOError):
+                    self._feed_parser(self._sock.recv_all(may_wait=False))
+            if self._parser.has_partial or self._should_close():
+                self._wake_thread()
+            elif not self.items:
+                self._hand_to_loop()
+            elif self._may_run_on_loop:
+                self.transition("open_with_requests")
+                self._reader.register(self)
+                self._reader.resume(self)
+            else:
+                self._wake_thread()
+        except Exception as error:  # noqa: BLE001  # the client is gone, or a bug ends this connection
+            self._close(error)
+
+    @property
+    def _may_run_on_loop(self) -> bool:
+        """Whether the event loop may execute its requests at all."""
+        return True
+
+    def _should_close(self) -> bool:
+        return self.client.is_closing or self._parser.broken or self._at_eof
+
+    def _close(self, error: Exception | None = None) -> None:
+        """Release everything. Blocks only for an output buffer, or a popped element in transit."""
+        client, service = self.client, self._service
+        self.transition("close")
+        if error is not None:
+            log_connection_error(client.socket.address, error)
+            self._record_failure(error)
+        try:
+            client.end_transaction()
+            engine.requeue_unsent(client)
+            engine.finish(client)
+            client.unacked_pops.on_disconnect(
+                was_reset=self._was_reset, output_buffer=client.output_buffer
+            )
+            if client.is_proxied and client.socket.is_closed_on_purpose:
+                service.closed_tokens.add(self._activity.token)
+            del service.clients[client.id]
+            service.blocked.pop(client.id, None)
+            # Break the reference cycles.
+            client.wake_for_pushes, self._activity.is_executing = lambda: None, lambda: False
+            if client.output_buffer is not None:
+                client.cancel_push_feeds()
+                client.output_buffer.close()
+            service.feeds.tracking.on_target_closed(client)
+            self._reply_socket.close()
+        finally:
+            self._on_closed(self)
+
+    def _record_failure(self, error: Exception) -> None:
+        """Note what an error of the socket says about the client."""
+        self._was_reset |= isinstance(error, ConnectionResetError)
+        if isinstance(error, BlockingIOError):
+            reason = _STALLED if self.client.delivery is None else POP_OVERDUE
+            self.client.socket.record_close(reason, on_purpose=False)
+        elif isinstance(error, TimeoutError):
+            reason = "its host has answered nothing for twice tcp-keepalive"
+            self.client.socket.record_close(reason, on_purpose=False)
+
+    def _hand_to_loop(self) -> None:
+        """Let the event loop read until there is work for the client thread."""
+        client = self.client
+        client.update_output_buffer()
+        self._watches_disconnect = False
+        is_idle = not (client.receives_pushes or client.replies_to_skip)
+        self.transition("sleep" if is_idle else "listen")
+        self._reader.register(self)
+        if self._service.feeds.tracking.is_target(client):  # it may have just become one
+            client.wake_for_pushes()
+
+    # ---- The client thread ----
+
+    def _serve(self, config_set: PendingConfigSet | None = None) -> None:
+        """Do the work that this thread was woken for. Then sleep again, or close the connection."""
+        try:
+            if config_set is not None:
+                with config_set:
+                    self._answer([self.items.pop(0)])
+            if self.state is RETURNED:
+                self._loop.unregister(self.fd)
+                returned = cast("Sequence[list[bytes]]", self._returned)
+                self.items[:0] = parse_commands([*returned])
+                self._returned = ()
+                self.transition("take_back")
+                self._send_unsent()
+            if self._failure is not None:
+                raise self._failure
+            self._execute_items()
+            self._drain_partial_requests()
+            if not self._should_close():
+                self._hand_to_loop()
+                return
+            if self._parser.broken:
+                self.client.socket.record_close("it has violated the protocol")
+                lingering_close(self._sock)
+        except Exception as error:  # noqa: BLE001  # the client is gone, or a bug ends this connection
+            self._failure = None  # its traceback refers to this connection
+            self._close(error)
+        else:
+            self._close()
+
+    def _send_unsent(self) -> None:
+        """Send any replies that the batch has handed to this thread."""
+        replies, self._unsent = self._unsent, None
+        if replies is None:
+            return
+        try:
+            for group in coalesce_replies(replies):
+                self._send(group)
+        except OSError as error:
+            self._on_send_failure(error)
+            shutdown_socket(self._sock)  # the client may have stalled for STALL_S
+        engine.finish(self.client)
+
+    def _execute_items(self, *, is_sending: bool = True) -> None:
+        """Execute and answer ``items``. ``is_sending`` means that the rest of a partial request is
+        coming.
+        """
+        items, self.items = self.items, []
+        may_hold = is_sending and self.client.user is not None and not self._should_close()
+        if may_hold and self._parser.has_partial:
+            # An open transaction can wait for its EXEC, and run together with what follows.
+            end = len(items) - unfinished_multi_length(items)
+            items, self.items = items[:end], items[end:]
+        self._answer(items)
+
+    def _answer(self, items: Sequence[ParsedRequest]) -> None:
+        for replies in coalesce_replies(self.executor.execute(items)):
+            self._send(replies)
+        if items:
+            engine.finish(self.client)
+
+    def _drain_partial_requests(self) -> None:
+        """Keep reading and answering until no partial request remains."""
+        while not self._should_close():
+            if self._parser.is_paused:
+                self._parse()
+            elif self._reply_socket.has_received:
+                self._feed_parser(self._reply_socket.pop_received())
+            elif self.items and not wait_readable(self._sock, TRANSACTION_HOLD_S):
+                # The client may be waiting for the reply to MULTI.
+                self._execute_items(is_sending=False)
+                continue
+            elif self._parser.has_partial:
+                self._feed_parser(self._receive_more())
+            else:
+                return
+            self._execute_items()
+
+    def _receive_more(self) -> bytes:
+        """Wait for more of a partial request, and until ``--max-memory`` allows reading it."""
+        budget = self._service.request_budget
+        if not budget.is_limited:
+            return self._await_client(receive_some, self._sock, PIPELINE_BYTES)
+        client = self.client
+        if client.user is None:  # its requests are short, and must not hold up a long one
+            return self._await_client(receive_some, self._sock, RECEIVE_BYTES)
+        lane = budget.lane(client, self._parser.bytes_needed)
+        if not wait_readable(self._sock, 0):
+            lane.await_client(client)
+            if not self._await_client(wait_readable, self._sock, STALL_S):
+                raise BlockingIOError(errno.EAGAIN, "the client has stalled in mid-request")
+        lane.reserve(client, BUDGETED_READ_BYTES)
+        data = receive_some(self._sock, BUDGETED_READ_BYTES)
+        lane.adjust(client, len(data) - BUDGETED_READ_BYTES)
+        return data
+
+    def _send(self, replies: Encoded) -> None:
+        self.client.unacked_pops.confirm(self.client.delivery)
+        chunks = replies if isinstance(replies, ChunkedBytes) else (replies,)
+        self._activity.sent_bytes += sum(map(len, chunks))
+        sock, output_buffer = self._reply_socket, self.client.output_buffer
+        has_element = self.client.delivery is not None
+        sock.stall_s = POP_TIMEOUT_S if has_element else STALL_S
+        if output_buffer is None:
+            disconnect = self.client.socket.disconnect_for_unread_replies
+            self._await_client(self._service.replies.send, sock, replies, disconnect)
+        else:
+            stall_s = math.inf if self.client.is_listening and not has_element else sock.stall_s
+            self._await_client(output_buffer.send, replies, sock.receive_now, stall_s)
+
+    def _await_client(self, transfer: Callable[[*Ts], T], *args: *Ts) -> T:
+        """Call a function that blocks until the client sends or reads."""
+        self._awaits_client = True
+        try:
+            return transfer(*args)
+        finally:
+            self._awaits_client = False
+
+    def _may_read_ahead(self) -> bool:
+        """Whether requests may be buffered while replies are sent."""
+        return self.client.user is not None
+
+    def _on_send_failure(self, error: OSError) -> None:
+        self._record_failure(error)
+        engine.requeue_unsent(self.client)
+
+    # ---- Whichever thread is reading ----
+
+    def _feed_parser(self, data: bytes) -> None:
+        """Parse received bytes into ``items``. Empty data means EOF."""
+        if data:
+            self._record_received(len(data))
+            self._activity.received_bytes += len(data)
+            self._parser.feed(data)
+            self._parse()
+        else:
+            self._at_eof = True
+            # After ``stop_reading`` the last line may be truncated, so it is not executed.
+            is_open = self.client.state is OPEN
+            self._add_items(self._parser.take_at_eof() if is_open else [])
+            if self.state is BATCHED and is_open and not self.client.is_blocked:
+                self._on_left_unanswered()
+
+    def _on_left_unanswered(self) -> None:
+        """The client has closed its side while the event loop has its request."""
+        client, now_s = self.client, self._service.clock.now_s()
+        if now_s >= client.last_request.at_s + PROMPT_S or has_timed_out(self._sock):
+            served_s = client.last_request.at_s - client.began_s
+            self._reader.listen_queues.on_timed_out(now_s, served_s=served_s)
+        if is_abandoned_handshake(self._sock, self.items):
+            self.items.clear()
+
+    def _parse(self) -> None:
+        """Add the complete requests, under the size limit that applies to this client now."""
+        self._parser.set_authenticated(self.client.user is not None)
+        self._add_items(self._parser.take())
+
+    def _add_items(self, items: list[ParsedRequest]) -> None:
+        self.client.wire_protocol = self._parser.wire_protocol
+        if (session := self.client.session_mode) is not None:
+            items = session.take(self.client, items)
+            if self._parser.broken:  # its error is the last reply, after those before it
+                items += session.release_held(self.client)
+            self._parser.broken |= session.is_broken
+        if items:
+            record_arrival(self.client, items)
+            self.items += parse_commands(items)
+
+    # ---- Thread raft-loop ----
+
+    def read(
+        self,
+        receiver: SocketReader,
+        add_to_batch: Callable[[Connection, Sequence[list[bytes]]], bool],
+        run_local: Callable[[Connection], bool],
+    ) -> bool:
+        """Read from the socket and route the requests. Returns False if the event loop must let go."""
+        if self.state is RETURNED:
+            return False  # the client thread is about to read
+        try:
+            data = receiver.receive(self._sock)
+        except BlockingIOError:
+            return True
+        except OSError as error:  # a silent host may only have lost its network
+            data = b""
+            self._record_failure(error)
+        parser = self._parser
+        commands: Sequence[list[bytes]]
+        if self.state is not IDLE:
+            commands = []
+        elif (session := self.client.session_mode) is None:
+            commands = parser.parse_resp_fast_path(data)
+        else:
+            commands = session.parse_fast_path(self.client, data, parser.parse_resp_fast_path)
+        if type(commands) in FAST_PATH_TYPES or commands:
+            self._record_received(len(data))
+            self._activity.received_bytes += len(data)
+            record_arrival(self.client, commands)
+        else:
+            if data:  # part of a request counts as activity; first: see ``disconnect_if_stalled``
+                self.client.last_request.at_s = self._service.clock.now_s()
+            self._feed_parser(data)
+            if self._may_await_rest and self._try_reserve(len(data)):
+                return True
+        if self.state is not IDLE or self._at_eof or parser.broken or parser.is_paused:
+            self.items += commands
+            return False
+        # Continues in ``Batch.try_add``, or in ``ClientReader._try_run_local``.
+        return add_to_batch(self, commands) or run_local(self)
+
+    @property
+    def has_partial_request(self) -> bool:
+        """Whether a request has begun to arrive, behind the ``items``."""
+        return self._parser.has_partial
+
+    @property
+    def _may_await_rest(self) -> bool:
+        """Whether all that has arrived is part of a request that the event loop may read to its end."""
+        if self.items or self.state is not IDLE or self._should_close() or self.client.user is None:
+            return False
+        return self._parser.has_partial_within(STEP_ITEM_BYTES_MAX, REQUEST_COMMANDS_MAX)
+
+    def _try_reserve(self, size_bytes: int) -> bool:
+        """Count part of a request against ``--max-memory``. False: its thread must wait for that."""
+        lane = self._service.request_budget.lane(self.client, self._parser.bytes_needed)
+        is_reserved = lane.try_reserve(self.client, size_bytes)
+        lane.await_client(self.client)
+        return is_reserved
+
+    def execute_on_loop(self) -> bytes:
+        """Execute the leading ``items`` that can't block, and return their replies, if any.
+
+        Raises BarrierNeededError.
+        """
+        client = self.client
+        if client.output_buffer is not None or client.cache is not None:
+            return b""  # its replies must be ordered with its pushes
+        if client.state is not OPEN:
+            return b""
+        if self._parser.has_partial or len(self.items) > REQUEST_COMMANDS_MAX:
+            return b""  # a long pipeline
+        replies = self.executor.execute_on_loop(self.items)
+        del self.items[: len(replies)]
+        return b"".join(replies)
+
+    def end_batch(self) -> bool:
+        """Become IDLE after a batch. Returns False if it closes, or its thread is woken instead."""
+        if self.transition("end_batch") is BATCHED:
+            return True
+        if self._watches_disconnect:
+            self.client.socket.unwatch_disconnect()
+        if self._failure is None and self._can_close_on_loop:
+            self._reader.pacers.closes.call(self._close)
+        else:
+            self._wake_thread()
+        return False
+
+    def leave_loop(self, failure: Exception | None = None) -> None:
+        """Stop reading on the event loop. Close the connection, or wake its thread after any batch."""
+        self._loop.unregister(self.fd)
+        if self.state is IDLE and failure is None and self._can_close_on_loop:
+            self._reader.pacers.closes.call(self._close)
+            return
+        self._failure = failure
+        previous = self.transition("leave_loop")
+        if previous in (IDLE, LISTENING):
+            self._wake_thread()
+        elif previous is BATCHED and (blocked := self.client.blocked):
+            # It sent more or disconnected: keep watching for a disconnect.
+            self._watches_disconnect = True
+            unblock = partial(self._service.blocked_clients.unblock, blocked)
+            self.client.socket.watch_disconnect(unblock)
+
+    @property
+    def _has_ended(self) -> bool:
+        """Whether the connection has ended, with nothing to answer."""
+        return self.client.is_closing or (self._at_eof and not self.items)
+
+    @property
+    def _can_close_on_loop(self) -> bool:
+        """Whether the connection has ended, with nothing to wait for."""
+        client = self.client
+        must_linger = self._parser.broken or client.unacked_pops.has_reply_in_transit
+        return self._has_ended and not must_linger and client.output_buffer is None
+
+    def _wake_thread(self) -> None:
+        # Here, and not on the thread: an INFO that arrives later must find it.
+        pending = self._service.runtime_config.pending_config_sets
+        config_set = (
+            PendingConfigSet(pending, self._service.clock)
+            if self._executes_config_set_next
+            else None
+        )
+        pacers, task = self._reader.pacers, partial(self._serve, config_set)
+        pacer = pacers.exits if self._has_ended else pacers.requests
+        pacer.call(partial(self._thread.submit, task))
+
+    @property
+    def _executes_config_set_next(self) -> bool:
+        """Whether the next request is a CONFIG SET that is neither refused, queued nor paused."""
+        client, item = self.client, self.items[0] if self.items else None
+        if not isinstance(item, list) or registry.full_command_name(item) != "CONFIG|SET":
+            return False
+        if self._failure is not None or client.queue is not None:
+            return False
+        is_refused = isinstance(admission.admit(client, item), KVError)
+        return not (is_refused or admission.is_paused(client, item))
+
+    def _wake_for_pushes(self) -> None:
+        """Wake the client thread so that it sets up for push messages."""
+        sleeps = self.state in (IDLE, BATCHED, LISTENING)
+        if sleeps and not self.client.receives_pushes and self._loop.unregister(self.fd):
+            self.leave_loop()
+
+    # ---- The thread that completes a batch: it must not block ----
+
+    def retry_on_client_thread(self, commands: Sequence[Argv]) -> None:
+        """Hand the commands of a failed batch to the client thread. None of them was proposed."""
+        self._returned = commands
+        self._return_to_thread()
+
+    def _defer_replies(self, replies: Iterator[Encoded]) -> None:
+        """Hand these replies to the client thread. Continues in ``_send_unsent``."""
+        self._unsent = replies
+        self._return_to_thread()
+
+    def _return_to_thread(self) -> None:
+        self.transition("return")
+        self._reader.pacers.requests.call(partial(self._thread.submit, self._serve))
+
+    def send_results(self, request: Request) -> None:
+        """Send a batched request's replies. Commands without a result have yet to run.
+
+        A client that does not read can't block this thread: anything slow, and anything that the
+        socket does not accept immediately, goes to the client thread.
+        """
+        client, data = self.client, b""
+        if request.is_fast_path:
+            if request.kind == "write":
+                data = resp.OK_LINE * request.size
+            elif not (data := resp.encode_strings(request.strings, client.protocol)):
+                request.results = [(value, 0) for value in request.strings]
+        data = data or self._encode_or_defer(request)
+        if data:
+            self.send_batch_reply(data)
+
+    def _encode_or_defer(self, request: Request) -> bytes:
+        """Return the encoded replies, or nothing if the client thread is to send them."""
+        client, commands = self.client, request.sent_commands()
+        results = request_stats.replies_of(request)
+        is_complete = len(results) == len(commands)
+        is_resp = client.wire_protocol == "resp"
+        if (
+            is_complete
+            and is_resp
+            and (data := resp.encode_short_replies(results, client.protocol))
+        ):
+            return data
+        self.executor.runner.reset_pipeline_timeout()  # the remaining commands get a fresh timeout
+        limit_bytes = TEXT_REPLY_BYTES_MAX if client.wire_protocol == "lines" else REPLIES_BYTES_MAX
+        if self.items and (refusal := _first_refusal(results)):
+            self.executor.runner.refuse_rest_of_pipeline(refusal)
+        elif is_complete and sum(map(result_size_bytes, results)) <= limit_bytes:
+            answered = zip(commands, results, strict=True)
+            return b"".join([encode(client, argv, *result) for argv, result in answered])
+        self._defer_replies(self.executor.encode_results(commands, results))
+        return b""
+
+    def send_batch_reply(self, data: bytes) -> None:
+        """Send encoded replies without blocking, and finish the batch."""
+        cache, output_buffer = self.client.cache, self.client.output_buffer
+        if cache is not None:
+            data += self._service.feeds.tracking.take_messages(cache)
+        try:
+            # Nothing is added to the output buffer before ``stop_holding_invalidations``.
+            is_free = output_buffer is None or output_buffer.is_empty
+            if (delivery := self.client.delivery) and self.client.unacked_pops.is_in_doubt(
+                delivery
+            ):
+                is_free = False
+            count = send_nonblocking(self._sock, data) if is_free else 0
+            self._record_sent(count)
+            self._activity.sent_bytes += count
+        except BlockingIOError:
+            count = 0
+        except OSError as error:
+            count = len(data)  # the client is gone, which its thread will notice
+            self._on_send_failure(error)
+        if count < len(data):
+            self._defer_replies(iter((data[count:],)))
+            return
+        engine.finish(self.client)
+        if self.items or self.client.is_closing:
+            self._reader.resume(self)
+        else:
+            self.end_batch()
+
+
+def _set_receive_timeout(sock: socket.socket, seconds: int) -> None:
+    """Set a kernel timeout for each receive, which costs nothing until it fires."""
+    set_option(sock, socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("ll", seconds, 0))
+
+
+def lingering_close(sock: socket.socket) -> None:
+    """Drain the socket so that the client can read the error. Closing with unread input sends a reset."""
+    try:
+        sock.shutdown(socket.SHUT_WR)
+    except OSError:
+        return  # the client has reset the connection: ENOTCONN, which is no ConnectionError
+    _set_receive_timeout(sock, 1)
+    # A client that is still sending an oversized request reads the reply only afterwards.
+    deadline = RealDeadline(LINGER_S)
+    while deadline.left_s and sock.recv(RECEIVE_BYTES):
+        pass
+
+
+def _first_refusal(results: Sequence[Result]) -> KVError | None:
+    """The first error that says that this node can't serve now, though it may a moment later."""
+    for reply, _ in results:
+        if isinstance(reply, NoPrimaryError) or type(reply) is NotPrimaryError:
+            return reply
+    return None

@@ -1,0 +1,145 @@
+"""The server's periodic tasks, like Redis' ``serverCron``. They run on the thread ``server-cron``.
+
+They run ten times a second, but only once a second while the node is idle (``raft/driver/idleness.py``)
+and no task has anything to watch. What merely waits for a deadline is a timer of the event loop instead.
+
+A task must not block. Tasks that use the disk are in ``kvstore/watchdog/watchdog.py``, and Raft's own are in
+``raft/driver/cron.py``.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterable, Iterator
+from typing import Final
+
+from kvstore.connections.connection import Connection
+from kvstore.connections.connection_states import ConnectionState
+from kvstore.connections.tls_handshakes import TlsHandshakes
+from kvstore.execution.request_cost import COMMAND_S
+from kvstore.health.codes import Code
+from kvstore.overload.saturation import SaturationMonitor, Work
+from kvstore.protocol.arguments import printable
+from kvstore.protocol.timeouts import CLIENT_CHECK_INTERVAL_S
+from kvstore.server_commands.discovery_commands import SwitchMasterNotifier
+from kvstore.service.health_report import check_health
+from kvstore.service.service import Service
+from kvstore.system.listen_queues import ListenQueues
+from raft.util.fatal import FatalErrorGuard
+
+INTERVAL_S: Final = 0.1
+
+
+class ServerCron:
+    """Runs the periodic tasks."""
+
+    def __init__(
+        self,
+        service: Service,
+        connections: Callable[[], Iterable[Connection]],
+        close_clients: Callable[[], None],
+        listen_queues: ListenQueues,
+        handshakes: TlsHandshakes,
+    ) -> None:
+        self._service = service
+        self._connections = connections
+        self._close_clients = close_clients
+        self._listen_queues = listen_queues
+        self._handshakes = handshakes
+        self._switch_notifier = SwitchMasterNotifier(service)
+        self._saturation = SaturationMonitor(
+            service.node.loop, service.fair_queue, self._current_work
+        )
+        self._was_halted = False  # at the last tick
+        self._had_primary_s = service.clock.now_s()  # when this node last had one
+        self._checks_due_s = (
+            service.clock.now_s() + CLIENT_CHECK_INTERVAL_S
+        )  # of clients and health
+        self._received = service.statistics.traffic.received.totals()  # before the last sleep
+        self._resumed = threading.Event()  # ends the long sleep of an idle node
+        service.node.internal.call_when_idleness_ends(self._resumed.set)
+        self._stopped = threading.Event()
+        self._thread: threading.Thread | None = None
+
+    def start(self, on_fatal: Callable[[BaseException], None]) -> None:
+        """Start the thread. ``on_fatal`` is called if a task raises."""
+        run = FatalErrorGuard(on_fatal)(self._run)
+        self._thread = threading.Thread(target=run, name="server-cron", daemon=True)
+        self._thread.start()
+
+    def stop(self) -> None:
+        """Stop the thread, and wait for the tick in progress."""
+        self._stopped.set()
+        self._resumed.set()
+        if self._thread is not None:
+            self._thread.join()
+        self._service.machine.background.share = 1.0  # the last save has no clients to yield to
+
+    def _run(self) -> None:
+        while True:
+            self._sleep()
+            if self._stopped.is_set():
+                return
+            self.tick()
+
+    def _sleep(self) -> None:
+        service = self._service
+        self._resumed.clear()  # first, so that no end of what is checked below is missed
+        # Raft does not see all requests: not PUBLISH, for example, or one that is still arriving.
+        before, self._received = self._received, service.statistics.traffic.received.totals()
+        is_idle = service.node.internal.is_idle and before == self._received
+        if not is_idle or service.needs_cron or self._listen_queues.needs_cron:
+            self._stopped.wait(INTERVAL_S)
+        elif not self._stopped.is_set():
+            self._resumed.wait(max(INTERVAL_S, self._checks_due_s - service.clock.now_s()))
+            self._had_primary_s = service.clock.now_s()  # its loss ends the idleness
+
+    def tick(self) -> None:
+        """Run every task once."""
+        service = self._service
+        service.replies.enforce_limit()
+        is_halted = bool(service.node.halt_reason)
+        if is_halted and not self._was_halted:
+            self._close_clients()  # another node can answer them
+        self._was_halted = is_halted
+        self._disconnect_clients_if_cut_off()
+        self._listen_queues.cron(service.clock.now_s())
+        service.cron()
+        self._switch_notifier.cron()
+        service.health.set_alarm(Code.SATURATED, self._saturation.cron())
+        if (now_s := service.clock.now_s()) >= self._checks_due_s:
+            self._checks_due_s = now_s + CLIENT_CHECK_INTERVAL_S
+            self._close_idle_clients()
+            status = service.node.status()
+            service.statistics.recent.probes.read_links_and_cpu(status)
+            check_health(service, status)
+
+    def _current_work(self) -> Iterator[Work]:
+        """Yield the request of each client that waits for this node."""
+        for connection in self._connections():
+            client = connection.client
+            if client.activity.is_executing() and not client.is_blocked:
+                who, turn = client.socket.address.rpartition(":")[0], client.flow.turn
+                if client.name:
+                    who += f" named {printable(client.name)}"
+                yield Work(who, client.last_request.command, turn.cost_s if turn else COMMAND_S)
+
+    def _disconnect_clients_if_cut_off(self) -> None:
+        service = self._service
+        now_s, timeout_s = service.clock.now_s(), service.settings.election_timeout_max_s
+        if service.node.has_leader:
+            self._had_primary_s = now_s
+        elif (silent_s := now_s - self._had_primary_s) > timeout_s:
+            # An election may have to be repeated. Other requests wait for two of these times as well.
+            service.disconnect_waiting_clients(is_sure=silent_s > 2 * timeout_s)
+
+    def _close_idle_clients(self) -> None:
+        limit_s, now_s = self._service.settings.idle_s_max, self._service.clock.now_s()
+        self._handshakes.disconnect_overdue(now_s)
+        for connection in self._connections():
+            idle_s = now_s - connection.client.last_request.at_s
+            connection.disconnect_if_stalled(now_s)
+            connection.client.unacked_pops.requeue_if_overdue(now_s)
+            if connection.state is ConnectionState.IDLE and 0 < limit_s < idle_s:
+                connection.client.socket.record_close("it was idle for the setting timeout")
+                connection.stop_reading()

@@ -1,0 +1,33 @@
+"""A further listening socket for clients: another address of ``bind``, or the Unix socket.
+
+Each has a thread ``accept-extra``. Its clients share the connection slots of the ``TCPServer``.
+"""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Callable
+
+from kvstore.connections.accept_loop import AcceptLoopServer
+from kvstore.connections.connection_limit import LimitedTCPServer
+
+
+class ExtraListener(AcceptLoopServer):
+    """Accepts clients on a socket that listens already. Those that connect early wait in the backlog."""
+
+    def __init__(self, listening: socket.socket, port: LimitedTCPServer) -> None:
+        super().__init__(listening)
+        self._port = port
+        self.between_accepts: Callable[[], None] = lambda: None
+
+    def get_request(self) -> tuple[socket.socket, object]:
+        """Accept a client."""
+        return self._port.accept(self.socket)
+
+    def service_actions(self) -> None:
+        """Run between two accepts."""
+        self.between_accepts()
+
+    def process_request(self, request: object, client_address: object) -> None:
+        """Hand the connection to the TCP server, which assigns its slot."""
+        self._port.process_request(request, client_address)

@@ -1,0 +1,415 @@
+"""The listener for the client port.
+
+Runs on the threads ``accept-clients`` and ``accept-extra``, or on the event loop in their place
+(``kvstore/connections/loop_acceptor.py``). Each connection continues in
+``kvstore/connections/connection.py``.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import socket
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from kvstore.aliases import SERVER_KEYWORDS, SERVER_MEMBERS
+from kvstore.commands import text_protocol
+from kvstore.connections import reserved_connections
+from kvstore.connections.client_mover import ClientMover
+from kvstore.connections.client_threads import ClientThread, ClientThreadPool
+from kvstore.connections.connection import Connection, lingering_close
+from kvstore.connections.connection_limit import ConnectionSlot, LimitedTCPServer, accept_client
+from kvstore.connections.cron import ServerCron
+from kvstore.connections.extra_listener import ExtraListener
+from kvstore.connections.loop_acceptor import LoopAcceptor
+from kvstore.connections.reader import ClientReader
+from kvstore.connections.reserved_connections import ReservedConnection, ReservedSlot
+from kvstore.connections.tls_handshakes import TLS_HANDSHAKE_S, Handshake
+from kvstore.connections.unix_socket import UnixSocketListener
+from kvstore.errors import AccessError
+from kvstore.execution.timed_out_clients import has_sent_only_a_handshake
+from kvstore.feeds.client_sockets import wait_readable
+from kvstore.protocol import resp
+from kvstore.server_commands.script_commands import ScriptCaller
+from kvstore.service.service import Service
+from kvstore.settings.config import SOCKET_MODE
+from kvstore.system.keepalive import has_timed_out, seconds_since_close
+from kvstore.system.listen_queues import ListenQueues
+from raft.transport.sockets import AddressError, listen
+from raft.transport.tls import HELLO_BYTE, TlsSocket
+from raft.util.aliases import alias_members, old_keywords
+from raft.util.clock import REAL_CLOCK, Clock
+from raft.util.fatal import FatalErrorGuard
+
+log = logging.getLogger(__name__)
+
+SHUTDOWN_DRAIN_S: Final = 3.0  # how long a stopping node waits for the last replies
+POLL_INTERVAL_S: Final = 0.1  # after an accept, until its thread tries again to lend the socket
+# The event loop accepts only with this many slots and threads free: an accepting thread may take some meanwhile.
+SPARE_SLOTS: Final = 16
+BURST_ACCEPTS_MAX: Final = 8  # new threads in one iteration: a write takes several iterations
+
+
+def _refuse_plaintext(sock: socket.socket, peer_port: int) -> None:
+    """Tell a non-TLS client to use TLS, in its own protocol. A peer also learns the peer port."""
+    error = AccessError("this port speaks TLS: use rediss://, or redis-cli --tls")
+    error.peer_port = peer_port
+    is_redis = sock.recv(1, socket.MSG_PEEK) == b"*"
+    sock.sendall(resp.encode_reply(error) if is_redis else text_protocol.encode_reply([], error, 0))
+    lingering_close(sock)
+
+
+class TCPServer(LimitedTCPServer):
+    """Accepts clients, once ``serve`` is called."""
+
+    def __init__(
+        self, host: str, port: int, *, clock: Clock = REAL_CLOCK, is_open: bool = True
+    ) -> None:
+        """Unless ``is_open``, the port never listens: clients then use the Unix socket."""
+        super().__init__(host, port, clock)
+        self._is_open = is_open
+        # Set by ``serve``. ``service`` is needed as soon as the node runs: see ``close_clients``.
+        self.service: Service
+        self.reader: ClientReader
+        self.cron: ServerCron
+        self._client_threads: ClientThreadPool
+        self._unix_listener: UnixSocketListener | None = None
+        self._extra_listeners: list[ExtraListener] = []  # with that one
+        self._acceptors: list[LoopAcceptor] = []  # for each of ``sockets``
+        self._listen_queues = ListenQueues(lambda: self.sockets, self.request_queue_size)
+        self._connections: set[Connection] = set()
+        # The slots beyond the limit, by accepted socket. Guarded by ``_slot_freed``.
+        self._reserved: dict[object, ReservedSlot] = {}
+        self._uses_thread_reserve = False  # a reserved connection got a thread that no other could
+        self._is_shut = False  # set before ``close_clients`` iterates over the connections
+
+    def open_unix_socket(self, path: Path, mode: int = SOCKET_MODE, group: str = "") -> None:
+        """Also accept clients on a Unix socket, once ``serve`` is called. Raises AddressError."""
+        self._unix_listener = UnixSocketListener(path, self, mode, group)
+        self._extra_listeners.append(self._unix_listener)
+
+    def open_address(self, host: str) -> None:
+        """Also accept clients at this address. As in ``bind``, one after a dash may be skipped.
+
+        Raises AddressError.
+        """
+        try:
+            listening = listen(host.removeprefix("-"), self.socket.getsockname()[1])
+        except AddressError as error:
+            if not host.startswith("-"):
+                raise
+            log.info("skipped an optional address: %s", error)
+        else:
+            self._extra_listeners.append(ExtraListener(listening, self))
+
+    @property
+    def sockets(self) -> tuple[socket.socket, ...]:
+        """The listening sockets."""
+        own = (self.socket,) if self._is_open else ()
+        return (*own, *(each.socket for each in self._extra_listeners))
+
+    def remove_unix_socket(self) -> None:
+        """Remove the Unix socket's file, if any."""
+        if self._unix_listener is not None:
+            self._unix_listener.remove_file()
+
+    def serve(self, service: Service, on_fatal: Callable[[BaseException], None]) -> None:
+        """Listen and accept. ``on_fatal`` is called if a thread that all clients need has died."""
+        self.service = service
+        self.reader = ClientReader(service, self._listen_queues)
+        self._client_threads = ClientThreadPool(service.node.loop, self.reader.pacers.exits)
+        self.cron = ServerCron(
+            service,
+            self._connections.copy,
+            self.close_clients,
+            self._listen_queues,
+            self.reader.handshakes,
+        )
+        service.scripts.start(on_fatal, ScriptCaller(service).call)
+        service.cluster_queries.start()
+        self.cron.start(on_fatal)
+        if self._is_open:
+            self.server_activate()
+        self._acceptors = [
+            LoopAcceptor(
+                service.node.loop,
+                each,
+                self._can_accept_on_loop,
+                partial(self._accept_on_loop, each),
+            )
+            for each in self.sockets
+        ]
+        guard = FatalErrorGuard(on_fatal)
+        if self._is_open:
+            run = partial(guard(self.serve_forever), POLL_INTERVAL_S)
+            threading.Thread(target=run, name="accept-clients", daemon=True).start()
+        for each in self._extra_listeners:
+            each.between_accepts = partial(self._lend, self.sockets.index(each.socket))
+            run = partial(guard(each.serve_forever), POLL_INTERVAL_S)
+            threading.Thread(target=run, name="accept-extra", daemon=True).start()
+
+    def _move_clients(self) -> bool:
+        """Refuse new connections, and serve on while clients move. Returns whether that took time."""
+        self._stop_accepting()
+        self._close_listening_sockets()
+        return ClientMover(self.service, self._connections.copy).run()
+
+    def shutdown(self) -> None:
+        """Stop accepting connections, and stop the periodic tasks."""
+        self._stop_accepting()
+        self.cron.stop()
+
+    def _stop_accepting(self) -> None:
+        self._is_shut = True
+        for acceptor in self._acceptors:
+            acceptor.stop()
+        for each in self._extra_listeners:
+            each.shutdown()
+        if self._is_open:
+            super().shutdown()
+
+    def _close_listening_sockets(self) -> None:
+        for each in self._extra_listeners:
+            each.server_close()
+        super().server_close()
+
+    def server_close(self) -> None:
+        """Close the listening sockets, and stop cluster queries and the script worker."""
+        self._close_listening_sockets()
+        self.reader.pacers.close()
+        self.service.fair_queue.close()
+        self._client_threads.close()
+        self.service.cluster_queries.stop()
+        self.service.scripts.stop()
+
+    def close_clients(self) -> None:
+        """Let every client look for the new primary: answer what has arrived, then close."""
+        for connection in self._connections.copy():
+            connection.stop_reading()
+        if self._is_shut:
+            self.reader.handshakes.disconnect_overdue(math.inf)
+        self.service.pause.wake()
+
+    def await_clients(self) -> None:
+        """After ``close_clients``, wait briefly for the outstanding replies."""
+        with self._slot_freed:
+            self._slot_freed.wait_for(lambda: not self._slots, SHUTDOWN_DRAIN_S)
+
+    def step_down(self) -> None:
+        """Close the clients that need the primary itself, now that another node leads."""
+        if self.service.settings.witness:
+            return  # no client took a witness for the primary
+        if not self.service.serves_as_secondary:
+            self.close_clients()
+            return
+        for connection in self._connections.copy():
+            if not connection.client.is_served_by_any_node and connection.client.watcher is None:
+                connection.stop_reading()
+        self.service.pause.wake()
+
+    # ---- Thread accept-clients, or the event loop in its place ----
+
+    def service_actions(self) -> None:
+        """Let the event loop accept while it can. Runs between two accepts."""
+        self._lend(0)
+
+    def _lend(self, index: int) -> None:
+        """Lend one of ``sockets`` to the event loop. In a burst, threads then start in the background."""
+        if not self._client_threads.has_idle_thread and wait_readable(self.sockets[index], 0):
+            self._client_threads.starter.activate()
+        self._acceptors[index].lend()
+
+    def _can_accept_on_loop(self, accepted_count: int) -> bool:
+        threads = self._client_threads
+        may_defer = threads.starter.is_active and accepted_count < BURST_ACCEPTS_MAX
+        return len(self._slots) + SPARE_SLOTS < self.slots_max and (
+            self._may_reuse_thread() or (may_defer and self._allows(SPARE_SLOTS))
+        )
+
+    def _may_reuse_thread(self) -> bool:
+        return self._client_threads.has_idle_thread and self._is_thread_reserve_free()
+
+    def _is_thread_reserve_free(self) -> bool:
+        """Whether no client thread belongs to the reserve. A regular connection would keep it."""
+        if self._uses_thread_reserve and self._allows(1):
+            self._uses_thread_reserve = False
+        return not self._uses_thread_reserve
+
+    def _allows(self, threads_count: int) -> bool:
+        """Whether the task limit has room for so many threads, after those that have yet to start."""
+        pending_count = self._client_threads.starter.pending_count
+        return self._task_limit.allows_thread(count=pending_count + threads_count)
+
+    def _accept_on_loop(self, listening: socket.socket) -> None:
+        self.process_request(*accept_client(listening))
+
+    def process_request(self, request: object, client_address: object) -> None:
+        """Serve a new connection, unless its client has given up in the listen queue."""
+        assert isinstance(request, socket.socket)
+        if has_timed_out(request):
+            self._listen_queues.on_timed_out(
+                self.clock.now_s(), gone_s=seconds_since_close(request)
+            )
+            if has_sent_only_a_handshake(request):
+                request.close()
+                return
+        super().process_request(request, client_address)
+
+    @property
+    def slots_max(self) -> int:
+        """The ``--max-clients`` limit, minus the clients on ``--http-port``, plus the reserved ones."""
+        service = self.service
+        return service.settings.max_clients - service.http_clients_count + len(self._reserved)
+
+    def _acquire_reserved_slot(self, sock: socket.socket, *, has_thread: bool) -> bool:
+        """Take a reserved slot. May wait for EVICTION_WAIT_S."""
+        may_run = self._client_threads.has_idle_thread or self._task_limit.allows_thread(
+            reserved_connections.TASK_RESERVE_SHARE, self._client_threads.starter.pending_count + 1
+        )
+        with self._slot_freed:
+            if not may_run and not self._evict_reserved():
+                return False
+            # The other accepting thread may take the freed slot first.
+            while len(self._reserved) >= reserved_connections.RESERVED_SLOTS:
+                if not self._evict_reserved():
+                    return False
+            self._uses_thread_reserve |= not has_thread
+            slot = ReservedSlot(sock, self.service, partial(self._try_promote, sock))
+            self._slots[sock] = self._reserved[sock] = slot
+            return True
+
+    def _evict_reserved(self) -> bool:
+        if not self._reserved:
+            return False
+        request = reserved_connections.next_to_evict(self._reserved)
+        self._reserved[request].refuse()
+        return self._evict(request)
+
+    @old_keywords(SERVER_KEYWORDS)
+    def refuse(self, request: socket.socket, reason: str) -> None:
+        """Refuse with a RESP error, as the client's protocol is not known yet."""
+        self.service.statistics.record_refusal()
+        log.info("refused a client: %s", reason)
+        with suppress(OSError):
+            request.sendall(f"-ERR {reason}\r\n".encode())
+        super().refuse(request, reason)
+
+    def has_thread_left(self) -> bool:
+        """Whether a new connection can have a thread, new or reused."""
+        return self._may_reuse_thread() or self._allows(1)
+
+    def start_serving(self, request: socket.socket, client_address: object) -> None:
+        """Give a connection its thread, which stays asleep unless opening it may block."""
+        assert isinstance(client_address, tuple)
+        address = f"{client_address[0]}:{client_address[1]}"
+        thread = self._client_threads.acquire(self.service.statistics.connections_count + 1)
+        if request in self._reserved:
+            self._open_on_thread(request, address, thread)
+        elif self._may_speak_tls(request):
+            handshake = Handshake(
+                self.slot_of(request),
+                address,
+                on_done=lambda sock: self._open(request, sock, address, thread),
+                on_failed=partial(self._release, request, thread),
+                on_blocking=partial(self._open_on_thread, request, address, thread),
+            )
+            self.reader.handshakes.add(handshake)
+        else:
+            self._open(request, request, address, thread)
+
+    # ---- Any thread ----
+
+    def _open_on_thread(self, request: socket.socket, address: str, thread: ClientThread) -> None:
+        task = partial(self._open_when_ready, request, address, thread)
+        self.reader.pacers.requests.call(partial(thread.submit, task))
+
+    def _may_speak_tls(self, request: socket.socket) -> bool:
+        return self.service.certificates is not None and request.family != socket.AF_UNIX
+
+    def _try_promote(self, request: object) -> bool:
+        """Make a reserved connection a regular one if there is room. Returns whether it is one."""
+        with self._slot_freed:
+            if (slot := self._reserved.get(request)) is None:
+                return True
+            has_slot = len(self._slots) < self.slots_max and self._is_thread_reserve_free()
+            if has_slot and not slot.is_refused:
+                self._unauthenticated[request] = self._reserved.pop(request)
+                slot.is_promoted = True
+            return slot.is_promoted
+
+    def close_request(self, request: object) -> None:
+        """Release a connection's slot. A regular one goes to a reserved connection, operators first."""
+        if not self._reserved:
+            super().close_request(request)
+            return
+        with self._slot_freed:
+            super().close_request(request)
+            self._reserved.pop(request, None)
+            for each in sorted(self._reserved, key=lambda key: not self._reserved[key].is_operator):
+                self._try_promote(each)
+
+    def _open(
+        self, request: socket.socket, sock: socket.socket, address: str, thread: ClientThread
+    ) -> None:
+        """Begin to serve a client on ``sock``: the accepted socket ``request``, or its TLS wrapper."""
+
+        def on_closed(closed: Connection) -> None:
+            self._connections.remove(closed)
+            self._release(request, thread)
+
+        slot = self.slot_of(request)
+        args = sock, address, self.service, self.reader, thread, on_closed
+        connection = (
+            ReservedConnection(slot, *args) if isinstance(slot, ReservedSlot) else Connection(*args)
+        )
+        slot.client = connection.client
+        self._connections.add(connection)
+        if self._is_shut:  # the handshake took until now
+            connection.stop_reading()
+        connection.open()
+
+    def _release(self, request: socket.socket, thread: ClientThread) -> None:
+        self._client_threads.release(thread)  # first: the slot's next owner may need it
+        self.shutdown_request(request)
+
+    # ---- Threads client-N ----
+
+    def _open_when_ready(self, request: socket.socket, address: str, thread: ClientThread) -> None:
+        """Open a connection after any TLS handshake, and a reserved one only if its client speaks."""
+        slot = self.slot_of(request)
+        sock = request if slot.await_client() else None
+        if sock is not None and self._may_speak_tls(request):
+            sock = self._negotiate_tls(slot.sock, address, slot)
+            if sock is not None and not slot.await_client():
+                sock = None
+        if sock is None:
+            self._release(request, thread)
+        else:
+            self._open(request, sock, address, thread)
+
+    def _negotiate_tls(
+        self, sock: socket.socket, client: str, slot: ConnectionSlot
+    ) -> socket.socket | None:
+        """Return the socket, wrapped in TLS if needed, or None if the client fails the TLS requirements."""
+        handshakes, settings = self.reader.handshakes, self.service.settings
+        try:
+            sock.settimeout(TLS_HANDSHAKE_S)
+            if not isinstance(sock, TlsSocket) and sock.recv(1, socket.MSG_PEEK) == HELLO_BYTE:
+                sock = handshakes.start_tls(slot)
+            if isinstance(sock, TlsSocket):
+                sock.handshake(TLS_HANDSHAKE_S)
+            sock.settimeout(None)
+            if isinstance(sock, TlsSocket) or settings.access_optional:
+                return sock
+            _refuse_plaintext(sock, settings.advertise_peer_port)
+        except OSError as error:
+            handshakes.log_failure(slot, client, error)
+        return None
+
+
+alias_members(TCPServer, SERVER_MEMBERS)

@@ -1,0 +1,178 @@
+"""``ClientReader``: the event loop's side of all client connections.
+
+It reads the socket of each client whose thread is asleep, and takes the received commands in order:
+
+1. A request for the store joins a batch (``kvstore/connections/batch.py``).
+2. A command that can't block, such as PING, PUBLISH or a step of a transaction, runs at once
+   (``Executor.execute_on_loop``). The flag ``on_loop`` of its spec says so.
+3. AUTH, and EXEC after WATCH, first pass a barrier (``kvstore/service/barriers.py``). Then 1 or 2
+   follows.
+4. Anything else goes to the client's thread, with the commands after it.
+
+Everything here runs on the thread ``raft-loop``, and must not block.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import NamedTuple
+
+from kvstore.connections.batch import Batch
+from kvstore.connections.connection import RECEIVE_BYTES, Connection
+from kvstore.connections.tls_handshakes import TlsHandshakes
+from kvstore.overload.client_pacers import ClientPacers
+from kvstore.service.barriers import Barrier, BarrierNeededError
+from kvstore.service.service import Service
+from kvstore.system.listen_queues import ListenQueues
+from raft.core.errors import RaftError
+from raft.transport.event_loop import Step
+from raft.transport.sockets import SocketReader
+
+
+class _Waiting(NamedTuple):
+    """The connections behind a barrier that has started."""
+
+    barrier: Barrier
+    connections: list[Connection]
+    deadline_s: float
+
+
+class ClientReader:
+    """Reads client sockets on the event loop, and routes the commands that arrive."""
+
+    def __init__(self, service: Service, listen_queues: ListenQueues) -> None:
+        self._service, self.listen_queues = service, listen_queues
+        self._loop = service.node.loop
+        self.pacers = ClientPacers(self._loop)
+        self.handshakes = TlsHandshakes(service, listen_queues)
+        self._feeds = service.feeds
+        self._receiver = SocketReader(RECEIVE_BYTES)
+        self._batch = Batch(service)
+        # Calls for the next iteration, just before its batch starts. Any thread may append.
+        self._deferred: deque[Callable[[], None]] = deque()
+        # The connections that have reached a barrier in this iteration, and share it.
+        self._new_barriers: dict[Barrier, list[Connection]] = {}
+        self._timed_barriers: deque[_Waiting] = deque()  # of earlier iterations, oldest first
+        self._deferred_step = Step(self._loop, self._run_deferred)
+        self._barrier_step = Step(self._loop, self._advance_barriers)
+        self._loop.steps = self._order_steps()
+        self._loop.wake()  # some may have been scheduled already
+
+    def _order_steps(self) -> list[Step]:
+        """The store's part of an iteration, which is step 4 of ``Driver.run_iteration``."""
+        return [
+            # Serve blocked clients. Precedes the batch: they have waited longer for an element.
+            self._service.blocked_clients.step,
+            # Go on with pipelines and logins. Precedes the batch, which their requests join.
+            self._deferred_step,
+            self._barrier_step,
+            # Send what was published so far, and answer the publishers.
+            self._feeds.step,
+            # Start the batch. Precedes the pops' acknowledgments, which can share its commit.
+            self._batch.step,
+            self._service.pop_acks.step,
+            # Go on with new connections. Follows the batch: established ones are served first.
+            self.handshakes.step,
+            self.pacers.closes.step,
+            # Wake the clients' threads. Comes last, because they compete with this one for the GIL.
+            self.pacers.requests.step,
+            self.pacers.exits.step,
+        ]
+
+    # ---- Any thread ----
+
+    def register(self, connection: Connection) -> None:
+        """Read from this connection on the event loop until its thread is woken."""
+        self._loop.register(connection.fd, partial(self._on_readable, connection))
+
+    def resume(self, connection: Connection) -> None:
+        """Go on with the rest of a pipeline, whose first request has been answered."""
+        self._defer(self._resume, connection)
+
+    def _defer(self, call: Callable[..., None], *args: object) -> None:
+        self._deferred.append(partial(call, *args))
+        self._deferred_step.schedule()
+
+    # ---- Thread raft-loop ----
+
+    def _run_deferred(self) -> None:
+        """Run the deferred calls. New ones wait for the next iteration, so that no pipeline starves others."""
+        for _ in range(len(self._deferred)):
+            self._deferred.popleft()()
+
+    def _on_readable(self, connection: Connection) -> None:
+        try:
+            if connection.read(self._receiver, self._batch.try_add, self._try_run_local):
+                return
+        except Exception as error:  # noqa: BLE001  # a bug, which ends this connection only
+            connection.leave_loop(error)
+        else:
+            connection.leave_loop()
+
+    def _resume(self, connection: Connection, passed_barrier: Barrier | None = None) -> None:
+        if not connection.end_batch():
+            return
+        client = connection.client
+        client.passed_barrier = passed_barrier
+        try:
+            # After a failover, the client's thread decides whether the rest may still run.
+            is_same_leader = client.last_request.leader_changes == self._leader_changes
+            may_run = is_same_leader and not client.is_closing
+            if may_run and (self._batch.try_add(connection, ()) or self._try_run_local(connection)):
+                return
+        except Exception as error:  # noqa: BLE001  # a bug, which ends this connection only
+            connection.leave_loop(error)
+        else:
+            connection.leave_loop()
+        finally:
+            client.passed_barrier = None
+
+    @property
+    def _leader_changes(self) -> int:
+        return self._service.node.internal.leader_changes
+
+    def _try_run_local(self, connection: Connection) -> bool:
+        """Answer the connection's next commands if they can't block. False: its thread must run them."""
+        try:
+            replies = connection.execute_on_loop()
+        except BarrierNeededError as needed:
+            connection.transition("begin_batch")
+            self._new_barriers.setdefault(needed.barrier, []).append(connection)
+            self._barrier_step.schedule()
+            return True  # continues in ``_advance_barriers``
+        if not replies:
+            return False
+        connection.transition("begin_batch")
+        if self._feeds.has_deferred_messages:
+            # A publisher is answered after its message has left.
+            self._feeds.call_after_flush(partial(connection.send_batch_reply, replies))
+        else:
+            connection.send_batch_reply(replies)
+        return True
+
+    # ---- Barriers before a command ----
+
+    def _advance_barriers(self) -> None:
+        """Start the new barriers, and let overdue commands go on without theirs."""
+        now_s, timed = self._service.clock.now_s(), self._timed_barriers
+        while timed and (not timed[0].connections or timed[0].deadline_s <= now_s):
+            self._on_passed(timed.popleft(), None)
+        new, self._new_barriers = self._new_barriers, {}
+        for barrier, connections in new.items():
+            waiting = _Waiting(barrier, connections, now_s + barrier.timeout_s)
+            if barrier.timeout_s < math.inf:
+                timed.append(waiting)
+            barrier.start(partial(self._defer, self._on_passed, waiting))
+        self._barrier_step.timer.reschedule(timed[0].deadline_s if timed else math.inf)
+
+    def _on_passed(self, waiting: _Waiting, error: RaftError | None) -> None:
+        """Resume the connections, and forget them: both the barrier and its deadline end up here."""
+        due, waiting.connections[:] = waiting.connections[:], []
+        for connection in due:
+            if error is None:
+                self._resume(connection, waiting.barrier)
+            else:
+                connection.retry_on_client_thread(())

@@ -1,0 +1,207 @@
+"""Reserved connections: a few beyond ``--max-clients``, so that an operator can reach a full node.
+
+PostgreSQL keeps such connections for superusers. Here applications and operators often share one
+user, so the commands decide.
+
+Rule 1: a reserved connection may send a client library's handshake and probe, and administration commands
+that its user may run. At any other command it gets Redis' error for too many clients, and is
+closed. So it is if it sends nothing for SILENCE_S.
+Rule 2: it never waits for a CLIENT PAUSE. A command that a pause would hold is refused as in rule 1.
+Rule 3: if all reserved slots are taken, a new connection evicts another: see ``next_to_evict``.
+Rule 4: it is promoted to a regular connection as soon as there is room.
+
+``kvstore/connections/listener.py`` hands out the slots. Commands run on the client's thread.
+"""
+
+from __future__ import annotations
+
+import socket
+import ssl
+import threading
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from typing import Final
+
+from kvstore.client_state.client import Client
+from kvstore.commands import registry
+from kvstore.connections.client_threads import ClientThread
+from kvstore.connections.connection import Connection, Reader
+from kvstore.connections.connection_limit import TOO_MANY_CLIENTS, ConnectionSlot
+from kvstore.errors import KVError
+from kvstore.execution import admission
+from kvstore.feeds.client_sockets import wait_readable
+from kvstore.protocol.parser import ParsedRequest
+from kvstore.protocol.replies import Argv
+from kvstore.service.service import Service
+from raft.transport.sockets import SocketReader, send_nonblocking
+from raft.transport.tls import TlsSocket
+
+RESERVED_SLOTS: Final = 16
+SILENCE_S: Final = 1.0
+# Their threads leave this share of the thread reserve free, which is more than health checks leave.
+TASK_RESERVE_SHARE: Final = 0.75
+
+_HANDSHAKE_COMMANDS: Final = frozenset((b"AUTH", b"HELLO", b"SELECT", b"COMMAND", b"QUIT"))
+_HANDSHAKE_CLIENT_SUBCOMMANDS: Final = frozenset(
+    (b"SETINFO", b"SETNAME", b"ID", b"MAINT_NOTIFICATIONS")
+)
+# A name without a subcommand stands for all of them.
+_ADMINISTRATION_COMMANDS: Final = frozenset(
+    (
+        *("STATUS", "INFO", "ROLE", "TOP", "MEMORY", "SLOWLOG", "LATENCY", "HELP"),
+        *("CONFIG", "ACL", "MEMBER", "FAILOVER", "SCRIPT|KILL", "FUNCTION|KILL"),
+        *(f"CLIENT|{name}" for name in ("LIST", "INFO", "KILL", "UNBLOCK", "PAUSE", "UNPAUSE")),
+    )
+)
+
+
+def is_administration(client: Client, argv: list[bytes]) -> bool:
+    """Whether this is an administration command that the client may run, and no pause holds."""
+    name = registry.command_name(argv[0])
+    is_listed = not _ADMINISTRATION_COMMANDS.isdisjoint((name, registry.full_command_name(argv)))
+    # With a subcommand, CLUSTER is the discovery of an application's cluster client.
+    if not (is_listed or (name == "CLUSTER" and len(argv) == 1)):
+        return False
+    client.refresh_user()
+    is_denied = admission.permission_error(client, [(registry.COMMANDS[name], argv)])
+    return not (is_denied or admission.is_paused(client, argv))
+
+
+def _is_handshake(argv: Argv) -> bool:
+    name = argv[0].upper()
+    if name == b"CLIENT" and len(argv) > 1:
+        return argv[1].upper() in _HANDSHAKE_CLIENT_SUBCOMMANDS
+    # A probe concerns connections that the node has accepted.
+    return name in _HANDSHAKE_COMMANDS or [*argv[:2]] == [b"ONCE", b"PROBE"]
+
+
+class ReservedSlot(ConnectionSlot):
+    """The slot of a connection that came when the node was full. Any thread."""
+
+    def __init__(
+        self, sock: socket.socket, service: Service, try_promote: Callable[[], bool]
+    ) -> None:
+        """``try_promote`` returns whether the connection is a regular one now."""
+        super().__init__(sock)
+        self.try_promote = try_promote
+        self.is_promoted = False
+        self.is_operator = False  # it has sent an administration command
+        self.used_s = service.clock.now_s()  # when it connected, or sent its last command
+        self._service = service
+        # Guards setting the next three: a refusal is not sent for a command that runs, nor within a
+        # reply or a TLS handshake.
+        self._lock = threading.Lock()
+        self.is_refused = False
+        self._is_answering = False
+        self._is_in_handshake = False
+
+    def start_tls(self, context: ssl.SSLContext) -> TlsSocket:
+        with self._lock:
+            self._is_in_handshake = True
+        return super().start_tls(context)
+
+    def await_client(self) -> bool:
+        """Wait for the first bytes, or for those after the TLS handshake. Refuses a silent client."""
+        self._is_in_handshake = False
+        has_sent = isinstance(self.sock, TlsSocket) and self.sock.has_buffered
+        if not (has_sent or wait_readable(self.sock, SILENCE_S) or self.try_promote()):
+            self.refuse()
+        return not self.is_refused
+
+    @contextmanager
+    def answering(self) -> Iterator[bool]:
+        """A context for one command and its reply. Gives False if the client has been refused."""
+        with self._lock:
+            self.used_s, self._is_answering = self._service.clock.now_s(), True
+            may_run = not self.is_refused
+        try:
+            yield may_run
+        finally:
+            self._is_answering = False
+
+    def refuse(self) -> None:
+        """Run no further command, and tell the client why if it can read that now. Does not block."""
+        with self._lock:
+            if self.is_refused:
+                return
+            self.is_refused = True
+            self._service.statistics.record_refusal()
+            if not (self._is_answering or self._is_in_handshake):
+                with suppress(OSError):
+                    send_nonblocking(self.sock, f"-ERR {TOO_MANY_CLIENTS}\r\n".encode())
+
+
+def next_to_evict(slots: Mapping[object, ReservedSlot]) -> object:
+    """The key of a slot that is closing anyway, or else of the least recently used one.
+
+    Operators are exempt, but with half of the slots at most: some libraries send INFO on connecting.
+    """
+    by_use = sorted(slots, key=lambda key: (not slots[key].is_refused, slots[key].used_s))
+    operators = [key for key in by_use if slots[key].is_operator and not slots[key].is_refused]
+    exempt = operators[::-1][: len(slots) // 2]
+    return next(key for key in by_use if key not in exempt)
+
+
+class ReservedConnection(Connection):
+    """A connection in a ``ReservedSlot``. Until it is promoted, each of its commands is checked."""
+
+    def __init__(
+        self,
+        slot: ReservedSlot,
+        sock: socket.socket,
+        address: str,
+        service: Service,
+        reader: Reader,
+        thread: ClientThread,
+        on_closed: Callable[[Connection], None],
+    ) -> None:
+        super().__init__(sock, address, service, reader, thread, on_closed)
+        self._slot = slot
+
+    @property
+    def _may_run_on_loop(self) -> bool:
+        return self._slot.is_promoted
+
+    def read(
+        self,
+        receiver: SocketReader,
+        add_to_batch: Callable[[Connection, Sequence[list[bytes]]], bool],
+        run_local: Callable[[Connection], bool],
+    ) -> bool:
+        """Like ``Connection.read``, but the event loop leaves all commands to the client thread."""
+        if self._may_run_on_loop:
+            return super().read(receiver, add_to_batch, run_local)
+
+        def keep(_: Connection, commands: Sequence[list[bytes]]) -> bool:
+            self.items += commands
+            return False
+
+        return super().read(receiver, keep, lambda _: False)
+
+    def _answer(self, items: Sequence[ParsedRequest]) -> None:
+        slot = self._slot
+        for position, item in enumerate(items):
+            if slot.try_promote():
+                super()._answer(items[position:])
+                return
+            if self.client.is_closing:
+                return
+            if not self._allows(item):
+                slot.refuse()
+            with slot.answering() as may_run:
+                if not may_run:
+                    # As after a protocol error, the rest is drained so that the error can be read.
+                    self._parser.broken = True
+                    self.client.close_after_reply()
+                    return
+                super()._answer([item])
+
+    def _allows(self, item: ParsedRequest) -> bool:
+        if isinstance(item, KVError):
+            return False
+        if is_administration(self.client, item):
+            self._slot.is_operator = True
+            return True
+        # An application's PING must not find a full node healthy.
+        is_harmless = _is_handshake(item) or (self._slot.is_operator and item[0].upper() == b"PING")
+        return is_harmless and not admission.is_paused(self.client, item)

@@ -1,0 +1,1 @@
+"""Executes a client's requests, from admission to the encoded reply."""

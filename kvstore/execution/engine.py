@@ -1,0 +1,291 @@
+"""The request engine: each request for the store is executed by an ``Attempt``, and ends in ``finish``.
+
+An attempt submits its requests to the log, the primary, the script worker or the wait queues, and
+turns the outcome into results. It never waits. The event loop makes one attempt for many clients
+(``batch.py``). A client's thread makes one for a request that may be slow, and sleeps between its
+steps (``retrying_runner.py``, which also has the rules for another attempt).
+"""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from kvstore.client_state.client import Client
+from kvstore.commands import registry
+from kvstore.commands.dispatch import parse_command
+from kvstore.errors import ForbiddenError, KVError, StaleAdmissionError
+from kvstore.execution.admission import admit
+from kvstore.execution.reads import execute_reads
+from kvstore.execution.request import PopAck, Request, Transaction, Watch
+from kvstore.feeds.blocking.blocked_client import BlockedClient
+from kvstore.persistence.state_machine import needs_new_admission, write_results
+from kvstore.protocol.batch_tag import BatchTag
+from kvstore.protocol.fast_path import FastPathGets, FastPathSets
+from kvstore.protocol.replies import OK, Argv, without_traceback
+from kvstore.scripts.script_request import Outcome, ScriptRequest, StepFailedError
+from kvstore.state.entry_payload import Write
+from kvstore.state.internal_entries import due_clock_entry
+from kvstore.state.store import Result
+from raft.core.errors import AskAgainError, OutdatedError, RaftError
+from raft.requests.pending import PendingRequest
+
+_size_of: Final = operator.attrgetter("size")
+_acl_revision_of: Final = operator.attrgetter("acl_revision")
+
+
+class Attempt:
+    """One attempt at requests of the same kind, which share a proposal or a read barrier."""
+
+    __slots__ = ("_is_batched", "_on_done", "_requests", "_run", "_service")
+
+    def __init__(
+        self,
+        requests: list[Request],
+        on_done: Callable[[Sequence[Request], int], None],
+        *,
+        run_on_thread: Callable[..., None] | None = None,
+    ) -> None:
+        """``on_done`` gets requests that have their results or a ``failure``, and their log index.
+
+        ``run_on_thread(step, *args)`` hands each later step to the client's thread. A batch has
+        none, and its steps run at once.
+        """
+        self._requests, self._on_done = requests, on_done
+        self._run: Callable[..., None] = run_on_thread or operator.call
+        self._service = requests[0].client.service
+        self._is_batched = run_on_thread is None
+
+    def start(self) -> None:
+        match self._requests[0].kind:
+            case "write":
+                gate = self._service.scripts.gate
+                if not (gate.is_closed and gate.defer_if_closed(partial(self._run, self._propose))):
+                    self._propose()
+            case "read":
+                self._request_barrier()
+            case "script":
+                self._service.run_scripts([*map(self._to_script_request, self._requests)])
+            case _:
+                self._block(*self._requests)
+
+    def _fail(self, error: RaftError | KVError) -> None:
+        for request in self._requests:
+            request.failure = without_traceback(error)
+        self._on_done(self._requests, 0)
+
+    # ---- Writes ----
+
+    def _propose(self) -> None:
+        """Propose the writes, sorting the requests into log order. Continues in ``_on_applied``."""
+        requests, first, node = self._requests, self._requests[0], self._service.node
+        writes: list[Write] = []
+        sets: list[FastPathSets] = []
+        tagged_sets: list[tuple[BatchTag, FastPathSets]] = []
+        for request in requests:
+            if type(request.argvs) is not FastPathSets:
+                writes += request.log_commands()
+            elif request.tags and (tag := request.tags[0]):
+                tagged_sets.append((tag, request.argvs))
+            else:
+                sets.append(request.argvs)
+        if tagged_sets or (sets and writes):
+            requests.sort(key=lambda r: bool(r.tags) if type(r.argvs) is FastPathSets else 2)
+        # An element that was popped before a pause must reach its client.
+        is_exempt = type(first) is PopAck and not self._is_batched
+        try:
+            if not self._is_batched:  # a batch takes no request that needs these steps
+                if not first.client.is_served_by_any_node:
+                    node.check_leading()
+                if clock := clock_entry_for(first):
+                    with suppress(RaftError):  # the write itself will meet the same error
+                        node.propose_later(clock, lambda _: None)
+            self._service.proposer.propose_later(
+                writes,
+                partial(self._run, self._on_applied),
+                sets=sets,
+                tagged_sets=tagged_sets,
+                ack_before_apply=first.ack_before_apply,
+                acl_revision=None if is_exempt else min(map(_acl_revision_of, requests)),
+                # A batch has many users. If it is refused, each client's thread tries again.
+                user=b"" if self._is_batched else first.client.user_name,
+            )
+        except RaftError as error:
+            self._fail(error)
+
+    def _on_applied(self, pending: PendingRequest) -> None:
+        # Raft has done a batch's waiting, so other errors are its results. A thread may retry them.
+        is_refused = isinstance(pending.error, (AskAgainError, OutdatedError))
+        if pending.error is not None and (is_refused or not self._is_batched):
+            self._fail(pending.error)
+            return
+        results = write_results(pending, sum(map(_size_of, self._requests)))
+        are_sets = results[0][0] is OK and results.count(results[0]) == len(results)
+        begin = 0
+        for request in self._requests:
+            found = results[begin : begin + request.size]
+            begin += request.size
+            if are_sets and type(request.argvs) is FastPathSets:
+                request.results, request.is_fast_path = found, True
+            elif needs_new_admission(found):
+                request.failure = StaleAdmissionError()
+                continue
+            else:
+                request.set_results(found)
+            request.client.record_proposal(pending)
+        if not self._is_batched and (cache := self._requests[0].client.cache) is not None:
+            own = range(pending.last_index - len(pending.commands) + 1, pending.last_index + 1)
+            self._service.feeds.tracking.skip_own_writes(cache, own)
+        self._on_done(self._requests, pending.last_index)
+
+    # ---- Reads ----
+
+    def _request_barrier(self) -> None:
+        first, node = self._requests[0], self._service.node
+        client = first.client
+        if first.is_local:
+            self._read(None)
+            return
+        try:
+            node.read_later(
+                partial(self._run, self._read),
+                forward_to_leader=client.is_readonly or client.is_served_by_any_node,
+                needs_timestamp=first.has_expired_key,
+            )
+        except RaftError as error:
+            self._fail(error)
+
+    def _read(self, barrier: PendingRequest | None) -> None:
+        if barrier is not None and barrier.error is not None:
+            self._fail(barrier.error)
+        elif error := execute_reads(self._requests, barrier, is_on_loop=self._is_batched):
+            self._fail(error)
+        else:
+            self._on_done(self._requests, 0)
+
+    # ---- Scripts, which run here or on the primary ----
+
+    def _to_script_request(self, request: Request) -> ScriptRequest:
+        client, on_done = request.client, partial(self._run, self._on_script_done, request)
+        return ScriptRequest(
+            request.enveloped_commands(),
+            client.user,
+            client.protocol,
+            request.watched,
+            on_done,
+            client.socket.address,
+            client.name,
+            steps=request.steps,
+            touches=client.touches_keys,
+            began_s=client.service.clock.now_s(),
+        )
+
+    def _on_script_done(self, request: Request, outcome: Outcome, last_index: int) -> None:
+        request.client.record_write(last_index)
+        if isinstance(outcome, RaftError):
+            request.failure = outcome
+        elif isinstance(outcome, StepFailedError):
+            request.fail_step(outcome.step, outcome.error)
+        elif isinstance(outcome, KVError):
+            request.fail_scripts(outcome)
+        else:
+            request.set_script_replies(outcome)
+        self._on_done([request], last_index)
+
+    # ---- Blocking commands ----
+
+    def _block(self, request: Request) -> None:
+        """Start a command that blocks if no element is available. Continues in ``_on_unblocked``."""
+        client, (argv,) = request.client, request.argvs
+
+        def refusal() -> KVError | None:
+            client.refresh_user()
+            found = admit(client, parse_command(argv))
+            if isinstance(found, ForbiddenError):
+                client.service.access.record_denial(client, found)
+            return found if isinstance(found, KVError) else None
+
+        callbacks = refusal, partial(track_reads, request), partial(self._run, self._on_unblocked)
+        client.blocked = BlockedClient(
+            argv,
+            request.database,
+            *callbacks,
+            client.cache,
+            *request.tags,
+            user=client.user_name,
+            began_s=client.service.clock.now_s(),
+            is_silent=client.socket.is_silent,
+        )
+        client.socket.start_probing(client.service.settings.dead_peer_timeout_s)
+        client.update_blocked_index()
+        client.feed_monitors([argv])
+        request.was_monitored = True
+        self._service.blocked_clients.block(client.blocked)
+
+    def _on_unblocked(self, result: Result | None, last_index: int) -> None:
+        (request,) = self._requests
+        client, blocked = request.client, request.client.blocked
+        assert blocked is not None
+        client.finish_blocking()
+        if result is None or client.unacked_pops.requeue_if_disconnected(blocked.delivery):
+            client.close_after_reply()  # it has left, so nothing more is executed
+        else:
+            if not blocked.wait_entries:  # it never blocked, so it is timed like any other command
+                request.kind = "read" if blocked.is_reading else "write"
+            client.record_write(last_index)
+            client.delivery = blocked.delivery
+            request.set_results([result])
+        self._on_done(self._requests, last_index)
+
+
+def requeue_unsent(client: Client) -> None:
+    """Requeue the popped element, if any, of a reply that could not be sent in full."""
+    if client.delivery is not None:
+        client.service.pop_acks.requeue(client.delivery)
+        client.delivery = None
+
+
+def finish(client: Client, *, is_idle: bool = True) -> None:
+    """Release what a client's requests hold, once their replies are sent or never can be.
+
+    Unless ``is_idle``, more of its pipeline follows, which keeps its share of ``--max-memory``.
+    """
+    if client.cache is not None:
+        client.service.feeds.tracking.stop_holding_invalidations(client.cache)
+    if client.delivery is not None:
+        client.unacked_pops.on_sent(client.delivery)
+        client.delivery = None
+    if is_idle and (budget := client.service.request_budget).was_limited:
+        budget.on_idle(client, keeps=client.queue is not None)
+
+
+def clock_entry_for(request: Request) -> list[bytes]:
+    """Return the clock-offset entry that must precede a write with an expiry in Unix time, if any."""
+    if not any(map(registry.has_absolute_expiry, request.argvs)):
+        return []
+    return due_clock_entry(request.client.service.node, request.client.service.store)
+
+
+def track_reads(request: Request) -> None:
+    """For client-side caching, register the keys that this request is about to read."""
+    cache = request.client.cache
+    if cache is None:
+        return
+    is_read = request.kind != "write" and type(request) is not Watch
+    reads: Sequence[Argv] = request.argvs if is_read else ()
+    if isinstance(request, Transaction) or request.tags:  # tracking too many keys is harmless
+        reads = [argv for argv in request.argvs if "write" not in registry.lookup(argv).flags]
+    elif cache.mode.opts_in:
+        reads = reads[:1] if cache.has_caching_override else ()
+    elif cache.mode.opts_out and cache.has_caching_override:
+        reads = reads[1:]
+    cache.has_caching_override = False
+    keys: Iterable[bytes] = ()
+    if isinstance(reads, FastPathGets):
+        keys = reads.keys
+    elif not cache.mode.broadcasts:
+        keys = (key for argv in reads for key in registry.keys_of(registry.lookup(argv), argv))
+    request.client.service.feeds.tracking.begin_reply(cache, keys)

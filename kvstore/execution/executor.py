@@ -1,0 +1,453 @@
+"""Executes a client's commands: any on a thread that may block, and the quick ones on the event loop.
+
+It groups the commands into requests (``pipeline.py``), runs those for the store (``retrying_runner.py``), and
+calls a handler for each of the others (``kvstore/server_commands/handler_table.py``).
+"""
+
+from __future__ import annotations
+
+import socket
+import sys
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from itertools import chain, groupby, islice, repeat
+from typing import Final, cast
+
+from kvstore.access.users import default_user
+from kvstore.client_state.batch_session import ResumeRequest
+from kvstore.client_state.client import Client
+from kvstore.client_state.client_states import OPEN
+from kvstore.commands import registry
+from kvstore.commands.registry import redact_secrets
+from kvstore.errors import (
+    BadRequestError,
+    ForbiddenError,
+    KVError,
+    NoPrimaryError,
+    NotYetKnownError,
+)
+from kvstore.execution import admission, engine, request_stats
+from kvstore.execution.multi import TRANSACTION_COMMANDS, TransactionHandler
+from kvstore.execution.pipeline import next_request
+from kvstore.execution.reply_encoding import encode, encode_all
+from kvstore.execution.request import NOT_DONE, Request
+from kvstore.execution.resume import Replay
+from kvstore.execution.retrying_runner import RequestRunner
+from kvstore.feeds.psync.replica_server import RedisReplica
+from kvstore.peers.cluster_secret import REPAIR_CALLER_ID
+from kvstore.protocol.command_spec import CommandSpec
+from kvstore.protocol.parser import ParsedRequest
+from kvstore.protocol.replies import OK, Argv, Encoded, Reply, join_encoded
+from kvstore.protocol.resp import encode_short_replies
+from kvstore.protocol.would_block import WouldBlockError
+from kvstore.server_commands import (
+    acl_commands,
+    admin_commands,
+    discovery_commands,
+    pubsub_commands,
+)
+from kvstore.server_commands.handler_table import FUNCTIONS
+from kvstore.service.barriers import BarrierNeededError
+from kvstore.service.proposals import RECHECK_ADMISSION
+from kvstore.service.service import Service
+from kvstore.state.store import Result
+from kvstore.text.manual_links import cluster_command
+from raft.core.errors import NoLeaderError
+from raft.transport.listener import ADMIN_CALLER
+
+_MULTI: Final = registry.COMMANDS["MULTI"]
+# Never in the slow log. EXEC's commands are logged individually. Tools repeat the others, which
+# would push out the entries that their user is looking for.
+_UNLOGGED: Final = frozenset(("EXEC", "TOP", "MEMORY|SCAN", "ONCE|PROBE"))
+
+
+class Executor:
+    """Executes the commands of one client."""
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+        self._service = client.service
+        self._node = client.service.node
+        self.runner = RequestRunner(client)
+        self._transactions = TransactionHandler(client, self.runner)
+
+    def execute(self, items: Sequence[ParsedRequest]) -> Iterator[Encoded]:
+        """Execute the items lazily, yielding replies. Each runs once the previous reply is consumed."""
+        self.runner.reset_pipeline_timeout()
+        return self._execute_all(items)
+
+    def execute_on_loop(self, items: Sequence[ParsedRequest]) -> list[bytes]:
+        """Execute the leading items that can't block, and return one encoded reply for each.
+
+        Raises BarrierNeededError if the first item does. The client must have no output buffer.
+        """
+        client = self._client
+        replies: list[bytes] = []
+        self.runner.reset_pipeline_timeout()
+        client.transition("run_on_loop")
+        try:
+            for item in items:
+                if admission.is_paused(client, item):
+                    break
+                spec = self._admit(item)
+                # A later MULTI may begin a whole transaction, which is cheaper as one request.
+                if replies and (client.is_closing or spec is _MULTI):
+                    break
+                replies.append(join_encoded(self._execute_admitted([item], 0, spec)[1]))
+        except WouldBlockError as error:
+            if not replies and isinstance(error, BarrierNeededError):
+                raise
+        finally:
+            client.transition("finish")
+        return replies
+
+    def exec_request(self, argv: Argv) -> Request | None:
+        """Return the transaction that this EXEC ends, or None if the event loop can't run it."""
+        self.runner.reset_pipeline_timeout()  # or an earlier refusal would fail a queued PUBLISH
+        return self._transactions.exec_request(argv, self)
+
+    def _execute_all(self, items: Sequence[ParsedRequest]) -> Iterator[Encoded]:
+        position = 0
+        while position < len(items) and not self._client.is_closing:
+            if self._client.output_buffer is not None:
+                yield b""  # flush, so that a push follows the replies so far
+            if self._client.disconnected_while_waiting and not _has_flag(
+                items[position], "no_effect"
+            ):
+                yield from self._reject([items[position]], NoPrimaryError())
+                position += 1
+                continue
+            if self._service.pause.is_active and admission.is_paused(self._client, items[position]):
+                yield b""
+                writes = admission.paused_kind(self._client, items[position]) == "write"
+                error = self.runner.wait_out_pause(writes=writes)
+                if error is not None and not self._client.is_closing:
+                    yield from self._reject_paused(items[position], error)
+                    position += 1
+                continue
+            if self._client.replies_to_skip:  # one at a time, as the next command may want a reply
+                count, replies = self._execute_next([items[position]], 0)
+                position += count
+            else:
+                position, replies = self._execute_next(items, position)
+            if self._client.replies_to_skip:
+                self._client.replies_to_skip -= 1
+                # Drain the generator to run the command, but keep the flushes for earlier replies.
+                yield from (reply for reply in replies if reply == b"")
+            else:
+                yield from replies
+            if self._client.cache is not None or self._client.delivery is not None:
+                yield from self._finish(items[position - 1])
+
+    def _reject_paused(self, item: ParsedRequest, error: KVError) -> list[bytes]:
+        """Answer a paused command of a client that must move to another node."""
+        self.runner.refuse_rest_of_pipeline(error)
+        return self._reject([item], self._transactions.on_rejected(item, error))
+
+    def _execute_next(
+        self, items: Sequence[ParsedRequest], start: int
+    ) -> tuple[int, Iterable[Encoded]]:
+        """Execute as many items from ``start`` as go together. Returns the next index and the replies."""
+        self._client.refresh_user()
+        return self._execute_admitted(items, start, self._admit(items[start]))
+
+    def _execute_admitted(
+        self, items: Sequence[ParsedRequest], start: int, spec: CommandSpec | KVError
+    ) -> tuple[int, Iterable[Encoded]]:
+        """Like ``_execute_next``. ``spec`` is the result of the first item's admission."""
+        client, first = self._client, items[start]
+        if client.queue is not None and not _has_flag(first, "immediate"):
+            reply = self._transactions.enqueue(client.queue, first, spec)
+            if isinstance(reply, KVError):
+                return start + 1, self._reject([first], reply)
+            return start + 1, [encode(client, [], reply)]
+        if isinstance(spec, KVError):
+            if type(first) is ResumeRequest:
+                client.close_after_reply()  # without a fence, its batch must not execute
+            return start + 1, self._reject([first], self._transactions.on_rejected(first, spec))
+        assert not isinstance(first, KVError)
+        if client.output_buffer is not None and (
+            refusal := pubsub_commands.subscribed_mode_error(client, spec, first)
+        ):
+            return start + 1, self._reject([first], refusal)
+        has_ticket = spec.name == "ONCE" and pubsub_commands.has_ticket(first)
+        if client.is_on_loop:
+            if has_ticket or not spec.runs_on_loop(first):
+                raise WouldBlockError
+            return start + 1, self._execute_local(spec, first)
+        request, end = next_request(client, items, start, spec)
+        if request is not None:
+            return self._execute_request(request, start)
+        if spec.name in _FINAL_COMMANDS:
+            return end, _FINAL_COMMANDS[spec.name](self, first)
+        if type(first) is ResumeRequest:
+            return self._resume(first, items, start)
+        if has_ticket or "subscribes" in spec.flags:
+            handler = pubsub_commands.redeem_ticket if has_ticket else FUNCTIONS[spec.name]
+            return end, self._subscribe(handler, first)
+        return end, self._execute_local(spec, first)
+
+    def _admit(self, item: ParsedRequest) -> CommandSpec | KVError:
+        """Like ``admit``, but catches up first if the cluster level seems too low."""
+        spec = admission.admit(self._client, item)
+        if isinstance(spec, NotYetKnownError):
+            refusal = self.runner.cluster_level_error(spec.needed)
+            return refusal or admission.admit(self._client, item)
+        if isinstance(spec, ForbiddenError):
+            self._service.access.record_denial(self._client, spec)
+        return spec
+
+    def _reject(self, commands: Iterable[ParsedRequest | Argv], error: KVError) -> list[bytes]:
+        commands = [*commands]
+        request_stats.record_rejection(self._client, commands, error)
+        args = ([] if isinstance(item, KVError) else item for item in commands)
+        return [encode(self._client, argv, error) for argv in args]
+
+    def _resume(
+        self, resume: ResumeRequest, items: Sequence[ParsedRequest], start: int
+    ) -> tuple[int, Iterable[Encoded]]:
+        """Answer ONCE RESUME, and the requests after it that earlier attempts have processed."""
+        client, header = self._client, resume.header
+        client.writes.has_inherited = True  # the answered part of the batch may have had some
+        found = [Replay(0, {})]  # without a write, everything can simply execute again
+        if resume.has_writes and (
+            error := self.runner.run_with_retry(
+                lambda: found.append(Replay.after_fence(client, header))
+            )
+        ):
+            client.close_after_reply()
+            return len(items), self._reject([items[start]], error)
+        batch = items[start + 1 : start + 1 + header.requests_count]
+        done = [*zip(range(header.position, found[-1].done_count), batch, strict=False)]
+        replies = found[-1].replies(client, done, self._execute_all, self._transactions, self)
+        return start + 1 + len(done), chain([encode(client, [], OK)], replies)
+
+    # ---- Requests for the store ----
+
+    def _execute_request(self, request: Request, start: int) -> tuple[int, Iterable[Encoded]]:
+        """Run a store request. Returns the next index and the replies; a slow request stops early."""
+        if request.kind == "wait":
+            return start + 1, self._execute_blocking(request)
+        with self.runner.turn(request):
+            if request.has_long_read:
+                return self._execute_long_reads(request, start)
+            self.runner.execute(request)
+        return self._replies_to(request, start)
+
+    def _execute_long_reads(self, request: Request, start: int) -> tuple[int, Iterable[Encoded]]:
+        """Execute reads and encode the first reply, which may compute it. Measures their cost."""
+        read_cpu_s = self._service.clock.thread_cpu_s
+        began_s = read_cpu_s()
+        self.runner.execute(request)
+        end, replies = self._replies_to(request, start)
+        rest = iter(replies)
+        first = [*islice(rest, 1)]
+
+        def measure() -> Iterator[Encoded]:
+            yield from chain(first, rest)
+            self._client.flow.read_s = (read_cpu_s() - began_s) / max(1, end - start)
+
+        return end, measure()
+
+    def _replies_to(self, request: Request, start: int) -> tuple[int, Iterable[Encoded]]:
+        """Return the next index, and the replies to an executed request."""
+        results = request_stats.replies_of(request)
+        count = len(results)
+        is_resp = self._client.wire_protocol == "resp"
+        if results and is_resp and (data := encode_short_replies(results, self._client.protocol)):
+            return start + count, [data]  # the common case
+        while count and results[count - 1] is NOT_DONE:
+            count -= 1
+        return start + count, self.encode_results(islice(request.sent_commands(), count), results)
+
+    def _execute_blocking(self, request: Request) -> Iterator[Encoded]:
+        yield b""  # flush all earlier replies first
+        self.runner.execute(request)
+        if not self._client.is_closing:
+            yield from self.encode_results(request.argvs, request_stats.replies_of(request))
+
+    def encode_results(
+        self, commands: Iterable[Argv], results: Sequence[Result]
+    ) -> Iterator[Encoded]:
+        """Yield the encoded replies. Commands without a result are executed now."""
+        pairs = zip(commands, chain(results, repeat(NOT_DONE)), strict=False)
+        for is_done, group in groupby(pairs, lambda pair: pair[1] is not NOT_DONE):
+            if is_done:
+                yield from encode_all(self._client, group)
+            else:
+                yield from self._execute_all([cast("list[bytes]", argv) for argv, _ in group])
+
+    def _finish(self, item: ParsedRequest) -> Iterator[bytes]:
+        """Flush a reply that holds something, and release that. ``item`` is the last one answered."""
+        if (cache := self._client.cache) is not None:
+            name = "" if isinstance(item, KVError) else registry.command_name(item[0])
+            if name not in ("CLIENT", "ONCE"):  # a proxy may put ONCE FENCE before the read
+                cache.has_caching_override = False
+            yield self._service.feeds.tracking.take_messages(cache)
+        yield b""  # when this returns, all of it is sent
+        engine.finish(self._client, is_idle=False)
+
+    # ---- Local commands, which do not touch the store ----
+
+    def _execute_local(self, spec: CommandSpec, argv: Argv) -> Iterable[Encoded]:
+        if "primary" in spec.flags and (
+            error := self.runner.run_with_retry(self._check_can_publish)
+        ):
+            return self._reject([argv], error)
+        reply, busy_s = self.call_handler(spec.name, argv)
+        return self._yield_local_command_reply(argv, reply, busy_s)
+
+    def _yield_local_command_reply(
+        self, argv: Argv, reply: Reply, busy_s: float
+    ) -> Iterator[Encoded]:
+        yield encode(self._client, argv, reply)
+        if self._service.feeds.monitors:
+            yield b""  # a monitoring client sees its own command after the reply
+        request_stats.record_local_command(self._client, argv, reply, busy_s)
+
+    def call_handler(self, name: str, argv: Argv) -> tuple[Reply, float]:
+        """Run a local command's handler. Returns the reply and the CPU time spent."""
+        self._client.is_cluster_aware |= name == "CLUSTER"
+        if name in discovery_commands.FUNCTIONS and discovery_commands.depends_on_primary(argv):
+            # On timeout, the reply says that there is none.
+            self.runner.run_with_retry(self._require_known_primary)
+        replies: list[Reply] = []
+        # Waiting must not count. The CPU clock costs a system call, and the event loop never waits.
+        clock = self._service.clock
+        read_s = clock.now_s if self._client.is_on_loop else clock.thread_cpu_s
+        began_s = read_s()
+        error = self.runner.run_with_retry(
+            lambda: replies.append(self._dispatch(name, argv)),
+            needs_primary="primary" in registry.COMMANDS[name].flags,
+        )
+        busy_s = read_s() - began_s
+        slow_log = self._service.machine.slow_log
+        if busy_s >= slow_log.slower_than_s and registry.full_command_name(argv) not in _UNLOGGED:
+            slow_log.record(
+                busy_s, [redact_secrets(argv)], self._client.socket.address, self._client.name
+            )
+        return error or replies[0], busy_s
+
+    def _dispatch(self, name: str, argv: Argv) -> Reply:
+        if name in TRANSACTION_COMMANDS:
+            return self._transactions.execute(name, argv, self)
+        if self._client.is_on_loop:  # which waits for no log entry
+            return FUNCTIONS[name](self._client, argv)
+        token = RECHECK_ADMISSION.set(partial(admission.recheck_local_command, self._client, argv))
+        try:
+            return FUNCTIONS[name](self._client, argv)
+        finally:
+            RECHECK_ADMISSION.reset(token)
+
+    def _require_known_primary(self) -> None:
+        """Raise NoLeaderError unless a primary is known for certain, or waiting can't help."""
+        if self._node.halt_reason:
+            return
+        if self._node.is_leader:
+            self._node.read_barrier()  # a node that was suspended may have been replaced
+        if discovery_commands.known_primary(self._node.status()) is None:
+            raise NoLeaderError
+
+    def _check_can_publish(self) -> None:
+        """Raise a RaftError unless this client's messages would reach the subscribers on all nodes."""
+        if not (self._client.is_served_by_any_node and self._node.has_leader):
+            self._node.check_leading()
+
+    # ---- Commands that turn the connection into a stream ----
+
+    def _subscribe(self, handler: Callable[[Client, Argv], Reply], argv: Argv) -> Iterable[Encoded]:
+        """Run a subscribing command. Its replies are pushes, like the messages that follow."""
+        if (
+            self._client.wire_protocol == "lines"
+            and "resp" in (spec := registry.lookup(argv)).flags
+        ):
+            text = f"{spec.name} needs Redis' protocol: use redis-cli"
+            yield from self._reject([argv], BadRequestError(text))
+            return
+        yield b""  # flush all earlier replies first
+
+        def subscribe() -> None:
+            self._prepare_for_pushes()
+            handler(self._client, argv)
+            self._service.access.check_subscriptions(self._client)
+
+        if error := self.runner.run_with_retry(subscribe, needs_primary=False):
+            yield from self._reject([argv], error)
+        else:
+            request_stats.record_local_command(self._client, argv, None)
+
+    def _prepare_for_pushes(self) -> None:
+        """Open the output buffer. Raises NoPrimaryError if the client is to subscribe elsewhere."""
+        client = self._client
+        with self._service.feeds.tracking.lock:  # see ``ClientMover._try_end``
+            if client.state is not OPEN and client.session_mode and not client.is_listening:
+                raise NoPrimaryError("this node is closing its connections")
+            client.open_output_buffer()
+        client.socket.stop_probing(self._service.settings.dead_peer_timeout_s)
+
+    def _stream_backup(self, argv: Argv) -> Iterable[Encoded]:
+        options = [arg.upper() for arg in argv[1:]]
+        if self._client.wire_protocol != "lines" or options not in ([], [b"WHOLE"]):
+            text = f"BACKUP needs the plain-text protocol: use {cluster_command('backup')}"
+            return self._reject([argv], BadRequestError(text))
+        self._client.close_after_reply()
+        request_stats.record_local_command(self._client, argv, None)
+        return admin_commands.stream_backup(
+            self._node, self._service.machine, self._service.backups, whole=bool(options)
+        )
+
+    def _serve_redis_replica(self, argv: Argv) -> Iterator[Encoded]:
+        client = self._client
+        assert client.reply_socket is not None
+        request_stats.record_local_command(client, argv, None)
+        client.replication.replica = RedisReplica(
+            client.socket.host,
+            client.replication.port,
+            client.reply_socket,
+            client.service.clock,
+            rdb_only=client.replication.rdb_only,
+            rdb_filter=client.replication.rdb_filter,
+            dialect=client.replication.dialect,
+        )
+        try:
+            yield from self._service.redis_replicas.serve(client.replication.replica, argv)
+        finally:
+            client.close_after_reply()
+
+
+# The connection closes after these commands. Bound methods in the executor would form a reference
+# cycle.
+_FINAL_COMMANDS: Final[Mapping[str, Callable[[Executor, Argv], Iterable[Encoded]]]] = {
+    "BACKUP": Executor._stream_backup,
+    "PSYNC": Executor._serve_redis_replica,
+    "SYNC": Executor._serve_redis_replica,
+}
+
+
+def _has_flag(item: ParsedRequest, flag: str) -> bool:
+    """Whether the command has this flag, even if its arguments are invalid."""
+    spec = None if isinstance(item, KVError) else registry.SPECS_BY_NAME.get(item[0].upper())
+    return spec is not None and flag in spec.flags
+
+
+def answer_admin_request(service: Service, line: bytes) -> bytes:
+    """Answer an admin request from a node or a tool that has proved the cluster secret.
+
+    The request is a plain-text line without quotes: STATUS, CLUSTER, MEMBER JOIN or ACL SETUSER.
+    """
+    args = line.split()
+    with socket.socket() as unused:
+        client = Client(service, unused, "a node")
+        client.wire_protocol = "lines"
+        client.user, client.acl_revision = default_user(), sys.maxsize  # whatever the ACL says
+        executor = Executor(client)
+        host, caller_id = ADMIN_CALLER.get()
+        is_setuser = len(args) > 2 and [arg.upper() for arg in args[:2]] == [b"ACL", b"SETUSER"]
+        if is_setuser and caller_id == REPAIR_CALLER_ID:
+            # Without admission: a pause must not hold it, since nobody may be left to end that.
+            repair = partial(acl_commands.repair_user, service, args, host)
+            error = executor.runner.run_with_retry(repair)
+            return join_encoded([encode(client, args, error or OK)])
+        if not args or args[0].upper() not in (b"STATUS", b"CLUSTER", b"MEMBER"):
+            args = [b"HELP"]
+        return join_encoded(executor.execute([args]))

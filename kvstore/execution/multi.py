@@ -1,0 +1,307 @@
+"""MULTI, EXEC, DISCARD, WATCH and UNWATCH.
+
+``kvstore/state/transactions.py`` defines how a transaction is stored in the log and applied.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import partial
+from typing import Final, Protocol
+
+from kvstore.client_state.client import Client
+from kvstore.errors import BadRequestError, ForbiddenError, KVError, NotPrimaryError, TooLargeError
+from kvstore.execution import admission, request_stats
+from kvstore.execution.reply_encoding import is_resumable
+from kvstore.execution.request import QueuedTransaction
+from kvstore.execution.retrying_runner import RequestRunner
+from kvstore.protocol.arguments import NoDatabaseError
+from kvstore.protocol.command_spec import CommandSpec
+from kvstore.protocol.parser import ParsedRequest
+from kvstore.protocol.replies import (
+    NULL_ARRAY,
+    OK,
+    Argv,
+    EncodedReply,
+    Reply,
+    SimpleString,
+    without_traceback,
+)
+from kvstore.protocol.would_block import WouldBlockError
+from kvstore.service.proposals import as_logged
+from kvstore.state.batch_sessions import WATCH_FAILED, KeptReply
+from kvstore.state.transactions import (
+    WATCHED_BYTES_MAX,
+    CommandQueue,
+    ExecAbortError,
+    QueuedCommand,
+    watched_key_size_bound,
+)
+from kvstore.version import USERS_LEVEL
+
+TRANSACTION_COMMANDS: Final = frozenset(("MULTI", "EXEC", "DISCARD", "WATCH", "UNWATCH"))
+_NEVER_QUEUED: Final = frozenset(("BACKUP", "SAVE", "PSYNC", "SYNC"))
+_QUEUED: Final = SimpleString("QUEUED")
+_DISCARDED: Final = "Transaction discarded because of previous errors."
+
+
+class TransactionExecutor(Protocol):
+    """The interface that transactions need from the client's ``Executor``."""
+
+    def call_handler(self, name: str, argv: Argv) -> tuple[Reply, float]:
+        """Run a local command's handler. Returns the reply and the CPU time spent."""
+
+
+class TransactionHandler:
+    """Handles one client's transaction commands."""
+
+    def __init__(self, client: Client, runner: RequestRunner) -> None:
+        self._client = client
+        self._service = client.service
+        self._node = client.service.node
+        self._runner = runner
+
+    def execute(self, name: str, argv: Argv, caller: TransactionExecutor) -> Reply:
+        """Execute one of TRANSACTION_COMMANDS. EXEC uses ``caller`` for queued local commands."""
+        client = self._client
+        match name:
+            case "MULTI":
+                self._multi()
+            case "EXEC":
+                return self._exec(argv, caller)
+            case "DISCARD":
+                if client.queue is None:
+                    raise BadRequestError("DISCARD without MULTI")
+                client.end_transaction()
+            case "WATCH":  # one without an error is a request for the store
+                raise watch_error(client, argv) or AssertionError
+            case "UNWATCH":
+                client.unwatch()
+        return OK
+
+    def _multi(self) -> None:
+        client = self._client
+        if client.queue is not None:
+            raise BadRequestError("MULTI calls can not be nested")
+        client.queue = CommandQueue(client.database, self._service.store.databases.check)
+
+    def enqueue(
+        self, queue: CommandQueue, item: ParsedRequest, spec: CommandSpec | KVError
+    ) -> Reply:
+        """Queue a command, or mark the transaction as failed. Returns the reply.
+
+        ``spec`` is the result of admission: the command's spec, or the error.
+        """
+        if isinstance(spec, KVError):
+            has_no_database = isinstance(spec, NoDatabaseError)
+            # As in Redis, EXEC reports a bad argument and runs the other commands.
+            is_for_exec = has_no_database or admission.has_wrong_arguments(item)
+            refusal = None if is_for_exec else spec
+        else:
+            refusal = self._check_queueable(spec)
+        if refusal is None:
+            assert not isinstance(item, KVError)
+            try:
+                queue.add(spec, item if isinstance(spec, KVError) else as_logged(item))
+            except TooLargeError as error:
+                refusal = without_traceback(error)
+        if refusal is not None:
+            queue.abort()
+            return refusal
+        return _QUEUED
+
+    def on_rejected(self, item: ParsedRequest, error: KVError) -> KVError:
+        """Fail the transaction after EXEC or another unqueued command was rejected. Returns the reply."""
+        if self._client.queue is not None:
+            self._client.queue.abort()
+        if isinstance(item, KVError) or item[0].upper() != b"EXEC":
+            return error
+        self._client.end_transaction()
+        return ExecAbortError.because_of(error)
+
+    def _check_queueable(self, spec: CommandSpec) -> KVError | None:
+        if "subscribes" in spec.flags or spec.name in _NEVER_QUEUED:
+            return BadRequestError("Command not allowed inside a transaction")
+        if not spec.is_for_store and "primary" not in spec.flags:
+            return None
+        if self._client.is_served_by_any_node or self._service.is_starting:
+            return None
+        if self._client.is_readonly and "read" in spec.flags:
+            return None
+        # Redirect cluster clients at the first command.
+        primary = None if self._node.is_leader else self._node.status().leader
+        if primary is None:
+            return None
+        return NotPrimaryError(primary.node_id, primary.host, primary.port)
+
+    # ---- EXEC ----
+
+    def _exec(self, argv: Argv, caller: TransactionExecutor) -> Reply:
+        client, watched = self._client, self._client.watched
+        if client.queue is None:
+            raise BadRequestError("EXEC without MULTI")
+        if client.is_on_loop:  # which runs EXEC only as a request: see ``exec_request``
+            self._catch_up()
+            raise WouldBlockError
+        try:
+            request = self._build_request(client.queue, argv, caller)
+            if request.watched and request.kind != "read":
+                if error := self._runner.run_with_retry(self._catch_up):
+                    raise error
+                request.watch_failed = watched.is_touched
+            if (request.argvs or request.watched) and not request.watch_failed:
+                self._preload_scripts(client.queue)
+                with self._runner.turn(request):
+                    self._runner.execute(request)
+            return self._finish(caller, request)
+        except ForbiddenError as error:
+            self._service.access.record_denial(client, error)
+            raise
+        finally:
+            client.end_transaction()
+
+    def _catch_up(self) -> None:
+        """Apply the changes of watched keys that the client may have seen on any node."""
+        if self._client.watched.versions:
+            self._client.pass_barrier(self._service.proposer.barrier)
+
+    def exec_request(self, argv: Argv, caller: TransactionExecutor) -> QueuedTransaction | None:
+        """Return the admitted EXEC as a request for a batch, or None if it is not ready for one.
+
+        A batch takes only transactions whose local commands can't block. Nothing is changed here.
+        """
+        client, queue = self._client, self._client.queue
+        assert queue is not None
+        must_catch_up = client.watched.versions and (
+            client.passed_barrier is not self._service.proposer.barrier
+        )
+        if must_catch_up or client.watched.is_touched or client.cache is not None:
+            return None
+        specs = (each.command for each in queue.commands if not isinstance(each, KVError))
+        if not all(spec.is_for_store or "in_batch" in spec.flags for spec in specs):
+            return None
+        try:
+            request = self._build_request(queue, argv, caller)
+        except KVError:
+            return None
+        is_known = self._service.store.cluster_level.level >= USERS_LEVEL
+        return request if is_known and request.argvs else None
+
+    def _build_request(
+        self, queue: CommandQueue, exec_argv: Argv, caller: TransactionExecutor
+    ) -> QueuedTransaction:
+        """Return the queue's store commands as one request. Raises KVError if none may run."""
+        client = self._client
+        if queue.is_aborted:
+            raise ExecAbortError(_DISCARDED)
+        queued = (
+            (each.command, each.argv) for each in queue.commands if not isinstance(each, KVError)
+        )
+        if error := admission.permission_error(client, queued):
+            denied = (error.reason, error.what) if isinstance(error, ForbiddenError) else ()
+            text = "the rules of this user have changed since MULTI: nothing was done"
+            raise ForbiddenError(text, *denied)
+        request = QueuedTransaction(
+            client, queue.store_commands(), exec_argv, partial(self._reply, caller)
+        )
+        # Memory or disk may have run out since they were queued.
+        error = admission.check_queued(client, [*request.commands_with_specs()])
+        if error := error or self._service.rewrite_error(request.commands_with_databases()):
+            raise ExecAbortError.because_of(error)
+        return request
+
+    def _reply(self, caller: TransactionExecutor, request: QueuedTransaction) -> Reply:
+        """``_finish`` for a batched request, whose EXEC no handler records."""
+        reply = self._finish(caller, request)
+        if request.error is None:
+            request_stats.record_local_command(self._client, [b"EXEC"], reply)
+        return reply
+
+    def _finish(self, caller: TransactionExecutor, request: QueuedTransaction) -> Reply:
+        """End the transaction after its store commands: run the local ones, and return EXEC's reply."""
+        client = self._client
+        # The log checks the watched keys of a write.
+        watch_failed = request.watch_failed or (
+            request.kind == "read" and client.watched.is_touched
+        )
+        queue = self._end_transaction()
+        if request.error is not None or watch_failed:
+            return request.error or NULL_ARRAY
+        return self._run_queue(queue, (reply for reply, _ in request.results), caller)
+
+    def replay(self, kept: KeptReply, caller: TransactionExecutor, *, if_lost: KVError) -> Reply:
+        """Return the reply to an EXEC that an earlier attempt at its batch has executed."""
+        queue = self._end_transaction()
+        if kept is None:
+            return if_lost
+        if tuple(kept) == WATCH_FAILED:
+            return NULL_ARRAY
+        if len(kept) != len(queue.store_commands()):  # this node has refused to queue one
+            return if_lost
+        return self._run_queue(queue, map(EncodedReply, kept), caller)
+
+    def replay_unexecuted(self, caller: TransactionExecutor) -> Reply:
+        """Return the reply to an EXEC that an earlier attempt has passed without executing it."""
+        was_watching = bool(self._client.watched.versions)
+        queue = self._end_transaction()
+        if was_watching and not queue.is_aborted:
+            return NULL_ARRAY
+        if queue.is_aborted or queue.store_commands():
+            return ExecAbortError(_DISCARDED)
+        return self._run_queue(queue, iter(()), caller)
+
+    def _end_transaction(self) -> CommandQueue:
+        queue = self._client.end_transaction()
+        assert queue is not None
+        return queue
+
+    def _run_queue(
+        self, queue: CommandQueue, replies: Iterator[Reply], caller: TransactionExecutor
+    ) -> Reply:
+        """Run the queue's local commands, and merge their replies with those of the store commands."""
+        client, cache = self._client, self._client.cache
+        client.transition("run_queue")
+        try:
+            exec_replies = [self._reply_to(queued, replies, caller) for queued in queue.commands]
+        finally:
+            client.transition("finish")
+        # CLIENT TRACKING ON takes effect after the reads of the same transaction.
+        if client.cache not in (cache, None):
+            self._service.feeds.tracking.invalidate_cache(client.cache)
+        if client.session_mode is not None:
+            # A PUBLISH may have found no primary. A replay runs the local commands again.
+            return next(filter(is_resumable, exec_replies), exec_replies)
+        return exec_replies
+
+    def _preload_scripts(self, queue: CommandQueue) -> None:
+        """Cache the scripts of queued SCRIPT LOADs, because store commands such as EVALSHA run first."""
+        for queued in queue.commands:
+            if not isinstance(queued, KVError) and queued.command.name == "SCRIPT":
+                subcommand, *rest = queued.argv[1:]
+                if subcommand.upper() == b"LOAD" and len(rest) == 1:
+                    self._service.scripts.cache.add_local(*rest)
+
+    def _reply_to(
+        self, queued: QueuedCommand | KVError, replies: Iterator[Reply], caller: TransactionExecutor
+    ) -> Reply:
+        """Return the reply to one queued command. ``replies`` yields those of the store commands."""
+        if isinstance(queued, KVError):
+            return queued
+        spec, _, argv = queued
+        if spec.is_for_store:
+            self._client.feed_monitors([argv])
+            return next(replies)
+        reply, busy_s = caller.call_handler(spec.name, argv)
+        request_stats.record_local_command(self._client, argv, reply, busy_s)
+        return reply
+
+
+def watch_error(client: Client, argv: Argv) -> KVError | None:
+    """Return the error that this WATCH gets, if any."""
+    if client.queue is not None:
+        return BadRequestError("WATCH inside MULTI is not allowed")
+    watched = client.watched
+    added = {key for key in argv[1:] if (client.database, key) not in watched.versions}
+    if watched.size_bytes + sum(map(watched_key_size_bound, added)) > WATCHED_BYTES_MAX:
+        return TooLargeError(f"the watched keys may have {WATCHED_BYTES_MAX} bytes at most")
+    return None

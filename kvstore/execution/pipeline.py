@@ -1,0 +1,350 @@
+"""Splits a client's pipeline into requests: the longest sequences that can execute together, in order.
+
+Both request paths use this, so they split at the same points. Each request costs a round trip
+between nodes, so consecutive writes, scripts and transactions form one request (``TransactionPipeline``),
+along with the short reads between them. While other clients are active, a request also ends when it
+has a quantum of work (``kvstore/overload/fair_queue.py``). A transaction is never split.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import cache
+from itertools import islice
+from typing import Final, NamedTuple, cast
+
+from kvstore.client_state.client import Client
+from kvstore.commands import registry
+from kvstore.errors import KVError, TooLargeError
+from kvstore.execution.admission import admit, check_request
+from kvstore.execution.multi import watch_error
+from kvstore.execution.request import (
+    MixedPipeline,
+    PipelinedTransaction,
+    PopAck,
+    Request,
+    RequestKind,
+    TransactionPipeline,
+    Watch,
+)
+from kvstore.execution.request_cost import command_cost_s, request_cost_s
+from kvstore.persistence.rewrites import is_swap
+from kvstore.protocol.command_spec import CommandSpec
+from kvstore.protocol.parser import ParsedRequest
+from kvstore.protocol.replies import Argv
+from kvstore.service.proposals import as_logged
+from kvstore.state.transactions import CommandQueue
+from kvstore.version import STEPS_LEVEL
+
+# A longer pipeline is split into several proposals.
+REQUEST_COMMANDS_MAX: Final = 1024
+_ITEMS_MAX: Final = 3 * REQUEST_COMMANDS_MAX  # each command may be wrapped in MULTI and EXEC
+PIPELINE_REQUEST_BYTES_MAX: Final = 4 * 1024 * 1024
+# The most consecutive reads and short local commands that are grouped with writes. More run
+# separately.
+READS_BETWEEN_WRITES_MAX: Final = 10
+# The most other commands between two scripts: the log executes them faster than the script worker.
+COMMANDS_BETWEEN_SCRIPTS_MAX: Final = 50
+
+_STORE_KINDS: Final[Sequence[RequestKind]] = ("write", "read", "script")
+_READ_ONLY_KINDS: Final = ("read", "call")  # they change nothing and run no script
+
+
+def next_request(
+    client: Client, items: Sequence[ParsedRequest], start: int, spec: CommandSpec
+) -> tuple[Request | None, int]:
+    """Return the request that starts at ``start``, and its end index. None means a local command.
+
+    ``spec`` belongs to the first command, which is already admitted.
+    """
+    first = items[start]
+    assert not isinstance(first, KVError)
+    if may_block(spec, first):
+        return Request(client, [first], "wait"), start + 1
+    if not (spec.is_for_store or spec.name == "MULTI"):
+        is_watch = spec.name == "WATCH" and watch_error(client, first) is None
+        return Watch(client, first) if is_watch else None, start + 1
+    if spec.name == "ONCE":
+        return PopAck(client, [first], "write"), start + 1
+    if len(items) == start + 1:  # the common case
+        request_kind = _grouping_traits_of(spec).kind
+        return Request(client, [first], request_kind) if request_kind else None, start + 1
+    pipeline = _RequestBuilder(client, items[start : start + _ITEMS_MAX], spec)
+    request = pipeline.build(is_last=start + _ITEMS_MAX >= len(items))
+    return request, start + (len(request.sent_commands()) if request else 1)
+
+
+def may_block(spec: CommandSpec, argv: Argv) -> bool:
+    """Whether an admitted command blocks when no element is available."""
+    return "blocking" in spec.flags and registry.wait_ms(argv) is not None
+
+
+def unfinished_multi_length(items: Sequence[ParsedRequest]) -> int:
+    """Return how many trailing items belong to a MULTI whose EXEC has not arrived.
+
+    Returns 0 if they exceed the size of one request.
+    """
+    size_bytes = 0
+    for count, item in enumerate(islice(reversed(items), REQUEST_COMMANDS_MAX), 1):
+        if isinstance(item, KVError) or item[0].upper() in (b"EXEC", b"DISCARD"):
+            return 0
+        size_bytes += sum(map(len, item))
+        if size_bytes > PIPELINE_REQUEST_BYTES_MAX:
+            return 0
+        if item[0].upper() == b"MULTI":
+            return count
+    return 0
+
+
+class _GroupingTraits(NamedTuple):
+    """The properties of a command or transaction that decide what it can be grouped with."""
+
+    kind: RequestKind | None  # None: it runs alone
+    is_long: bool  # a read that may be too slow to sit between other commands
+    excludes_scripts: bool  # it can't share a script request with scripts
+
+
+@cache  # there are only a few hundred specs
+def _grouping_traits_of(spec: CommandSpec) -> _GroupingTraits:
+    flags, name = spec.flags, spec.name
+    request_kind = next(
+        (request_kind for request_kind in _STORE_KINDS if request_kind in flags),
+        "call" if "in_batch" in flags else None,
+    )
+    # Next to scripts, DBSIZE would make the worker fetch all key names.
+    is_slow = "fast" not in flags or name == "DBSIZE"
+    # The worker knows no sessions, and published messages would follow those of later scripts.
+    excludes_scripts = spec.group == "session" or "primary" in flags
+    excludes_scripts |= is_slow and "logged" in flags
+    return _GroupingTraits(request_kind, is_slow and request_kind == "read", excludes_scripts)
+
+
+class _RequestBuilder:
+    """Builds one request from the longest prefix of ``items`` that can execute together."""
+
+    def __init__(self, client: Client, items: Sequence[ParsedRequest], first: CommandSpec) -> None:
+        """``first`` is the spec of the first item."""
+        self._client = client
+        self._items = items
+        self._may_mix_kinds = _may_mix_kinds(client)
+        # During an upgrade, each command's level has to be checked.
+        level = client.service.store.cluster_level.level
+        self._check = (
+            check_request if self._may_mix_kinds and level >= registry.COMMANDS_LEVEL else admit
+        )
+        self._may_inline_transactions = _may_inline_transactions(client)
+        self._split_points = client.service.blocked_clients.pipeline_splitter(client.database)
+        self._next_spec: CommandSpec | KVError = first
+        self._count = 0  # items consumed so far
+        # Each write that uses the consumer reserve must be counted before the next is admitted.
+        uses_reserve = client.reserve_claim.writes_left and client.service.write_rejection()
+        self._commands_left = 1 if uses_reserve else REQUEST_COMMANDS_MAX
+        self._size_bytes = 0
+        self._cost_s = 0.0
+        self._quantum_s = client.service.fair_queue.quantum_for(client.flow)
+        # Transactions, and the commands between them with their kinds.
+        self._segments: list[
+            PipelinedTransaction | tuple[Sequence[Argv], Sequence[RequestKind]]
+        ] = []
+        # The commands since the last transaction.
+        self._commands: list[Argv] = []
+        self._kinds: list[RequestKind] = []
+        # The kind that all commands share, unless they are scripts.
+        self._uniform_kind: RequestKind | None = None
+        self._included_count = 0  # commands included for certain: up to the last write or script
+        self._has_long = False  # a slow read was consumed
+        self._has_script = self._excludes_scripts = False
+        self._since_script_count = 0  # commands since the last script
+
+    def build(self, *, is_last: bool) -> Request | None:
+        """Return the first request, or None for a transaction that must be queued command by command.
+
+        ``is_last`` means that no input is known to follow these items.
+        """
+        while self._consume_next():
+            if self._count < len(self._items):
+                self._next_spec = self._check(self._client, self._items[self._count])
+        is_end = is_last and self._count == len(self._items)
+        if not (self._segments or self._included_count):
+            # Only reads, possibly followed by local commands.
+            self._included_count = (*self._kinds, "call").index("call")
+        elif is_end and not self._has_long and "call" not in self._kinds[self._included_count :]:
+            # Include trailing reads, which saves them a round trip.
+            self._included_count = len(self._commands)
+        self._close_segment()
+        members = [
+            each if isinstance(each, Request) else self._build_non_multi_request(*each)
+            for each in self._segments
+        ]
+        if not members:
+            return None
+        request = TransactionPipeline(self._client, members) if len(members) > 1 else members[0]
+        request.cost_s = self._cost_s
+        return request
+
+    def _build_non_multi_request(
+        self, commands: Sequence[Argv], kinds: Sequence[RequestKind]
+    ) -> Request:
+        """Build the request for the commands between transactions. Mixed kinds need a ``MixedPipeline``."""
+        only_reads = self._uniform_kind == "read" or len(self._segments) == 1
+        is_uniform = len({*kinds}) == 1 and (kinds[0] not in _READ_ONLY_KINDS or only_reads)
+        return (
+            Request(self._client, commands, kinds[0])
+            if is_uniform
+            else MixedPipeline(self._client, commands, kinds)
+        )
+
+    def _close_segment(self) -> None:
+        """End the current sequence of commands, before a transaction or at the end."""
+        if self._included_count:
+            self._segments.append(
+                (self._commands[: self._included_count], self._kinds[: self._included_count])
+            )
+        self._commands, self._kinds, self._included_count = [], [], 0
+
+    def _consume_next(self) -> bool:
+        """Consume the next command or transaction. Returns False if there is none or it must run
+        separately.
+
+        If a blocked client may be served between two commands, the request ends before the second.
+        """
+        is_full = self._commands_left <= 0 or self._size_bytes >= PIPELINE_REQUEST_BYTES_MAX
+        if is_full or self._cost_s >= self._quantum_s or self._count == len(self._items):
+            return False
+        item, spec = self._items[self._count], self._next_spec
+        if isinstance(item, KVError) or isinstance(spec, KVError):
+            return False
+        if spec.name == "MULTI":
+            return self._consume_transaction()
+        if self._count and is_swap(spec, item):
+            return False  # only the first command is sure to have had a full admission
+        traits = _grouping_traits_of(spec)
+        if (
+            traits.kind is None
+            or spec.name == "ONCE"
+            or may_block(spec, item)
+            or not self._fits(traits, 1)
+        ):
+            return False
+        if self._split_points.must_split_before(item):
+            return False
+        self._commands.append(item)
+        self._kinds.append(traits.kind)
+        size_bytes = sum(map(len, item))
+        self._cost_s += command_cost_s(self._client, spec, item, size_bytes)
+        self._record_consumed(traits, 1, size_bytes)
+        self._count += 1
+        if traits.kind not in _READ_ONLY_KINDS:
+            self._included_count = len(self._commands)
+        return True
+
+    def _consume_transaction(self) -> bool:
+        """Consume MULTI ... EXEC if it holds only store commands.
+
+        Otherwise return False, and ``multi.py`` queues the commands one by one.
+        """
+        if not (self._may_inline_transactions and self._may_mix_kinds):
+            return False
+        client = self._client
+        queue = CommandQueue(client.database, client.service.store.databases.check)
+        argvs: list[Argv] = []
+        is_long = excludes_scripts = is_cut = False
+        for at in range(self._count + 1, len(self._items)):
+            item = self._items[at]
+            spec = self._check(client, item)
+            if isinstance(item, KVError) or isinstance(spec, KVError):
+                return False
+            if spec.name == "EXEC":
+                break
+            if not spec.is_for_store or "immediate" in spec.flags:
+                return False
+            try:
+                queue.add(spec, as_logged(item))
+            except TooLargeError:
+                return False
+            argvs.append(item)
+            traits = _grouping_traits_of(spec)
+            is_long |= traits.is_long
+            excludes_scripts |= traits.excludes_scripts
+            is_cut |= self._split_points.must_split_before(item)  # it must see every command
+        else:
+            return False
+        if not argvs:
+            return False
+        sent = cast("Sequence[Argv]", self._items[self._count : at + 1])
+        transaction = PipelinedTransaction(client, queue.store_commands(), sent)
+        if client.service.rewrite_error(transaction.commands_with_databases()):
+            return False
+        traits = _GroupingTraits(
+            transaction.kind, is_long and transaction.kind == "read", excludes_scripts
+        )
+        if self._count and (is_cut or not self._fits(traits, len(argvs))):
+            return False
+        self._included_count = len(self._commands)
+        self._close_segment()
+        self._segments.append(transaction)
+        self._cost_s += request_cost_s(transaction)
+        self._record_consumed(traits, len(argvs), queue.size_bytes)
+        self._count = at + 1
+        return True
+
+    def _fits(self, traits: _GroupingTraits, count: int) -> bool:
+        """Whether ``count`` more commands can execute together with those consumed so far."""
+        if traits.kind == self._uniform_kind or not self._count:
+            return True
+        between = len(self._commands) - self._included_count
+        if traits.kind in _READ_ONLY_KINDS:
+            between += count
+        if (
+            self._has_long
+            or traits.is_long
+            or between > READS_BETWEEN_WRITES_MAX
+            or not self._may_mix_kinds
+        ):
+            return False
+        beside = (
+            self._since_script_count
+            if traits.kind == "script"
+            else self._since_script_count + count
+        )
+        is_near = beside <= COMMANDS_BETWEEN_SCRIPTS_MAX and not (
+            self._excludes_scripts or traits.excludes_scripts
+        )
+        return is_near or not (self._has_script or traits.kind == "script")
+
+    def _record_consumed(self, traits: _GroupingTraits, count: int, size_bytes: int) -> None:
+        if not self._count and traits.kind != "script":
+            self._uniform_kind = traits.kind
+        elif traits.kind != self._uniform_kind:
+            self._uniform_kind = None
+        self._commands_left -= count
+        self._size_bytes += size_bytes
+        self._has_long |= traits.is_long
+        self._excludes_scripts |= traits.excludes_scripts
+        if traits.kind == "script":
+            self._has_script, self._since_script_count = True, 0
+        else:
+            self._since_script_count += count
+
+
+def _may_mix_kinds(client: Client) -> bool:
+    """Whether commands of different kinds may share a request.
+
+    Not for READONLY clients, clients that get pushes or have tracking on, during CLIENT PAUSE, or
+    while a member is older than 0.6.0. Nor while memory is full: each command must then see what
+    earlier ones have freed.
+    """
+    service = client.service
+    is_quiet = client.output_buffer is None and client.cache is None and not service.pause.is_active
+    is_known = service.store.cluster_level.level >= STEPS_LEVEL
+    accepts_writes = service.write_rejection() is None and not service.store.migrated_error
+    return is_quiet and is_known and accepts_writes and not client.is_readonly
+
+
+def _may_inline_transactions(client: Client) -> bool:
+    """Whether the client's transactions can execute without being queued first."""
+    # A nested MULTI is an error. And a node that does not serve the client must redirect at the
+    # first command.
+    is_free = not client.watched.versions and client.queue is None
+    is_here = client.service.node.is_leader or client.is_served_by_any_node
+    return client.wire_protocol == "resp" and is_free and is_here

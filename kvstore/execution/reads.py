@@ -1,0 +1,179 @@
+"""Executes read requests under the store lock, after their read barrier. Any thread."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from operator import attrgetter
+from typing import Final
+
+from kvstore.data.engine.execution_context import ExpiredKeysError
+from kvstore.errors import KVError, NoPrimaryError, StaleAdmissionError
+from kvstore.execution.reply_encoding import LoadingError
+from kvstore.execution.request import Request, Watch
+from kvstore.persistence.state_machine import LOADING_TEXT
+from kvstore.protocol.fast_path import FastPathGets
+from kvstore.protocol.replies import Argv
+from kvstore.state.store import KeyValueStore, Result
+from raft.core.limits import STEP_S_MAX
+from raft.requests.pending import PendingRequest
+
+FAST_GET_S_MAX: Final = 0.001  # an upper bound for a fast-path GET, which therefore needs no timing
+LOOKUP_KEYS_MAX: Final = 4096  # keys per bulk lookup: about 2 ms
+READ_COST_FACTOR: Final = 3  # to encode and send a reply takes about twice as long as to read it
+_acl_revision_of: Final = attrgetter("acl_revision")
+
+
+class ReadAgainError(NoPrimaryError):
+    """Nothing was read, but another attempt can follow at once. It never reaches a client."""
+
+
+def execute_reads(
+    requests: Sequence[Request], barrier: PendingRequest | None, *, is_on_loop: bool
+) -> KVError | None:
+    """Execute as many of the reads as fit in STEP_S_MAX, or return why none can be.
+
+    ``barrier`` is the completed read barrier, or None for a stale read of the local state.
+    """
+    service = requests[0].client.service
+    machine, clock = service.machine, service.clock
+    now_ms = (barrier and barrier.cluster_ms) or service.node.cluster_clock.now_ms()
+    if requests[0].has_expired_key:
+        now_ms = 0  # only keys that the log has expired count as gone, which is permanent
+    may_wait = not (is_on_loop or machine.is_loading)
+    if not (machine.lock.acquire() if may_wait else machine.try_lock(STEP_S_MAX)):
+        loading = LoadingError if barrier is None else NoPrimaryError  # no cluster is down for it
+        return loading(LOADING_TEXT) if machine.is_loading else ReadAgainError("the store is busy")
+    try:
+        if barrier is not None and service.node.is_outdated(barrier):
+            return ReadAgainError("another node may have led since the read barrier")
+        if _is_admission_stale(requests):
+            return StaleAdmissionError()
+        until_s, remaining = clock.now_s() + STEP_S_MAX, requests
+        if machine.slow_log.slower_than_s >= FAST_GET_S_MAX:
+            remaining = _read_fast_path_gets(
+                machine.store, requests, now_ms, lambda: clock.now_s() > until_s
+            )
+        for request in remaining:
+            is_read = _read(
+                request, now_ms, until_s, is_stale=barrier is None, is_on_loop=is_on_loop
+            )
+            if not is_read and len(requests) == 1:
+                request.has_expired_key = True
+                return ReadAgainError("a key seems expired, which only the log can confirm")
+            if clock.now_s() > until_s:
+                break
+    finally:
+        machine.lock.release()
+    return None
+
+
+def _is_admission_stale(requests: Sequence[Request]) -> bool:
+    """Whether clients have been paused, or a request's user has changed, since their admission."""
+    service = requests[0].client.service
+    store = service.machine.store
+    return service.pause.pauses_all or (
+        min(map(_acl_revision_of, requests)) < store.acl_revision
+        and any(store._has_user_changed(r.client.user_name, r.acl_revision) for r in requests)
+    )
+
+
+def _read(
+    request: Request, now_ms: int, until_s: float, *, is_stale: bool, is_on_loop: bool
+) -> bool:
+    """Execute and time a request's commands until ``until_s``. False if the first met an expired key."""
+    machine, clock = request.client.service.machine, request.client.service.clock
+    results: list[Result] = []
+    began_s, commands, is_done = clock.now_s(), request.read_commands(), True
+    is_timed_as_one = len(commands) == 1 or (
+        type(commands) is FastPathGets and machine.slow_log.slower_than_s >= FAST_GET_S_MAX
+    )
+    try:
+        machine.store.read_commands(
+            commands if is_timed_as_one else _timed_commands(request, commands, until_s),
+            now_ms,
+            results,
+            database=request.database,
+            stale=is_stale,
+            is_on_loop=is_on_loop,
+        )
+    except ExpiredKeysError:
+        is_done = bool(results)
+    if results:
+        request.set_results(results)
+    took_s = clock.now_s() - began_s
+    request.client.flow.read_s = READ_COST_FACTOR * took_s / (len(results) or 1)
+    if is_timed_as_one:
+        argv = (request.argvs if type(request) is Watch else commands)[0]
+        machine.slow_log.command_times.totals_s[argv[0]] += took_s
+        if len(commands) == 1:
+            _log_if_slow(request, argv, took_s)
+    return is_done
+
+
+def _read_fast_path_gets(
+    store: KeyValueStore, requests: Sequence[Request], now_ms: int, is_late: Callable[[], bool]
+) -> list[Request]:
+    """Look up all fast-path GETs in bulk, until ``is_late``. Returns the requests to read one by one."""
+    remaining: list[Request] = []
+    gets: list[Request] = []
+    names: list[bytes] = []
+    for request in requests:
+        commands = request.argvs
+        if type(commands) is not FastPathGets:
+            remaining.append(request)
+            continue
+        if gets and (request.database != gets[0].database or len(names) >= LOOKUP_KEYS_MAX):
+            remaining += _bulk_lookup(store, gets, names, now_ms)
+            if is_late():
+                return remaining
+            gets, names = [], []
+        gets.append(request)
+        names += commands.keys
+    return remaining + _bulk_lookup(store, gets, names, now_ms) if gets else remaining
+
+
+def _bulk_lookup(
+    store: KeyValueStore, gets: list[Request], names: list[bytes], now_ms: int
+) -> list[Request]:
+    """Set each request's ``strings``. Returns those with an expired key or a value that is not a
+    short string.
+    """
+    slow_log = store.local.slow_log
+    began_s = slow_log.clock.now_s()
+    values = store.get_strings(gets[0].database, names, now_ms)
+    slow_log.command_times.totals_s[b"GET"] += slow_log.clock.now_s() - began_s
+    if values is None and len(gets) == 1:
+        return gets
+    remaining, begin = [], 0
+    for request in gets:
+        end = begin + request.size
+        if values is None:
+            remaining += _bulk_lookup(store, [request], names[begin:end], now_ms)
+        else:
+            request.strings, request.is_fast_path = values[begin:end], True
+        begin = end
+    return remaining
+
+
+def _timed_commands(request: Request, commands: Iterable[Argv], until_s: float) -> Iterator[Argv]:
+    """Yield a request's commands until ``until_s``, timing each for the slow log."""
+    service = request.client.service
+    clock, totals_s = service.clock, service.machine.slow_log.command_times.totals_s
+    now_s = clock.now_s()
+    for argv in commands:
+        began_s = now_s
+        try:
+            yield argv
+        finally:  # also if a large reply makes this the last command
+            now_s = clock.now_s()
+            totals_s[argv[0]] += now_s - began_s
+            _log_if_slow(request, argv, now_s - began_s)
+        if now_s > until_s:
+            return
+
+
+def _log_if_slow(request: Request, argv: Argv, took_s: float) -> None:
+    client = request.client
+    slow_log = client.service.machine.slow_log
+    if took_s >= slow_log.slower_than_s:
+        slow_log.record(took_s, [argv], client.socket.address, client.name)

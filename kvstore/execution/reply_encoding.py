@@ -1,0 +1,133 @@
+"""Reply encoding in each client's protocol: RESP or plain text."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterable, Iterator
+from functools import partial
+from typing import Final
+
+from kvstore.client_state.client import Client
+from kvstore.commands import registry, text_protocol
+from kvstore.errors import (
+    BadRequestError,
+    KVError,
+    MovedAwayError,
+    NoPrimaryError,
+    NotPrimaryError,
+    StaleAdmissionError,
+)
+from kvstore.protocol import resp
+from kvstore.protocol.replies import (
+    REPLIES_BYTES_MAX,
+    Argv,
+    ChunkedBytes,
+    ChunkedList,
+    Encoded,
+    LazyReply,
+    Reply,
+    SimpleString,
+    result_size_bytes,
+)
+from kvstore.state.batch_sessions import BatchExpiredError, ResumeError
+from kvstore.state.local.slow_log import truncated_args
+from kvstore.state.migration import WritesPausedError
+from kvstore.state.store import Result
+from kvstore.text.manual_links import cluster_command
+
+# Reply types that are never large. They are the most common, so they are checked first.
+_SMALL: Final = frozenset({SimpleString, int, type(None)})
+# Held while encoding a large plain-text reply, which briefly needs several times its size.
+_LARGE_LINE: Final = threading.Lock()
+# The codes of temporary errors and unknown outcomes. Those of forwarded scripts have no other mark.
+_RESUMABLE_CODES: Final = frozenset(
+    ("LOADING", "CLUSTERDOWN", "MOVED", "BUSY", "UNKNOWN", "RESUME")
+)
+
+
+class LoadingError(NoPrimaryError):
+    """NoPrimaryError as LOADING, for Redis clients that have not requested the cluster's slot map.
+
+    Applications such as Celery workers exit on CLUSTERDOWN, but retry on LOADING.
+    """
+
+    resp_code = resp.LOADING
+
+
+def error_for_client(client: Client, error: KVError) -> KVError:
+    """Replace MOVED or CLUSTERDOWN with LOADING if the client is not cluster-aware."""
+    if type(error) not in (NoPrimaryError, NotPrimaryError, StaleAdmissionError, WritesPausedError):
+        return error
+    if client.is_cluster_aware or client.is_readonly or not client.may_be_served_by_any_node:
+        return error
+    node = client.service.node
+    reason = node.halt_reason or node.stall_reason or str(error).rstrip(".")
+    return LoadingError(f"{reason}. To find out more: {cluster_command('status')}")
+
+
+def encode(client: Client, argv: Argv, reply: Reply, revision: int = 0) -> bytes:
+    """Encode the reply to a command. An empty ``argv`` selects no command-specific format."""
+    if isinstance(reply, KVError):
+        reply = error_for_client(client, reply)
+        if client.session_mode is not None:
+            reply = _end_batch_if_resumable(client, reply)
+    if client.wire_protocol == "lines":
+        return text_protocol.encode_reply(argv, reply, revision)
+    slot = _hash_slot(argv) if isinstance(reply, NotPrimaryError) else 0
+    return resp.encode_reply(reply, client.protocol, slot)
+
+
+def is_resumable(reply: Reply) -> bool:
+    """Whether this is an error after which a batch session tries again, preferably elsewhere."""
+    is_final = isinstance(reply, BadRequestError | MovedAwayError)
+    return isinstance(reply, KVError) and reply.resp_code in _RESUMABLE_CODES and not is_final
+
+
+def _end_batch_if_resumable(client: Client, error: KVError) -> KVError:
+    """Replace a temporary error with RESUME, and close: the rest of the batch must not overtake."""
+    if error.resp_code == BatchExpiredError.resp_code:
+        client.close_after_reply()
+    elif is_resumable(error):
+        client.close_after_reply()
+        return ResumeError(f"{error} (continue with ONCE RESUME)")
+    return error
+
+
+def encode_all(client: Client, answered: Iterable[tuple[Argv, Result]]) -> Iterator[Encoded]:
+    """Yield the encoded reply to each command."""
+    for argv, result in answered:
+        reply, revision = result
+        if type(reply) in _SMALL or result_size_bytes(result) <= REPLIES_BYTES_MAX:
+            yield encode(client, argv, reply, revision)
+        elif client.wire_protocol == "lines":
+            with _LARGE_LINE:
+                line = encode(client, argv, reply, revision)
+            yield _record_large(client, argv, line)
+        elif isinstance(reply, LazyReply | ChunkedList):  # a copy for each client
+            budget = client.service.request_budget
+            build = partial(_build_long_reply, client, reply)
+            yield _record_large(client, argv, budget.build_reply(client, build))
+            budget.release(client)
+        else:
+            yield _record_large(client, argv, resp.encode_chunked(reply, client.protocol))
+
+
+def _record_large(client: Client, argv: Argv, reply: Encoded) -> Encoded:
+    """Record a reply that may be large for TOP, and return it."""
+    size_bytes = sum(map(len, reply)) if isinstance(reply, ChunkedBytes) else len(reply)
+    if argv and size_bytes > REPLIES_BYTES_MAX:
+        args = truncated_args(registry.unwrap_session(argv))
+        client.service.statistics.recent.record_large_reply(size_bytes, args)
+    return reply
+
+
+def _build_long_reply(client: Client, reply: Reply) -> ChunkedBytes:
+    with client.service.node.long_work():
+        return resp.encode_chunked(reply, client.protocol)
+
+
+def _hash_slot(argv: Argv) -> int:
+    """The hash slot that MOVED names for cluster clients; there is one shard with all slots."""
+    argv = registry.unwrap_session(argv)
+    keys = registry.keys_of(registry.lookup(argv), argv)
+    return registry.crc16_slot(keys[0]) if keys else 0

@@ -1,0 +1,278 @@
+"""Request accounting: statistics, samples for TOP, MONITOR, key access (LRU/LFU), and claims to the
+consumer reserve. Any thread.
+
+Rule 1: each request is recorded here exactly once, whichever request path it took. So it appears in
+all of the counters, MONITOR and the key access data, or in none.
+Rule 2: requests that finish together are recorded together. A fast-path pipeline costs as much as
+one command.
+Rule 3: the event loop answers reads before it records them, so their clients don't wait for that.
+
+``record_arrival`` records what must be visible as soon as a request arrives, however long it then
+takes.
+"""
+
+from __future__ import annotations
+
+import re
+from bisect import bisect
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import accumulate
+from operator import attrgetter
+from typing import Final
+
+from kvstore.client_state.client import Client
+from kvstore.commands import registry
+from kvstore.commands.key_stats import record_key_access
+from kvstore.errors import BadRequestError, KVError
+from kvstore.execution.admission import has_wrong_arguments
+from kvstore.execution.reply_encoding import error_for_client
+from kvstore.execution.request import NOT_DONE, Request
+from kvstore.protocol.command import Command
+from kvstore.protocol.fast_path import FAST_PATH_TYPES
+from kvstore.protocol.parser import ParsedRequest
+from kvstore.protocol.replies import Argv, EncodedReply, Reply, SimpleString
+from kvstore.service.service import Service
+from kvstore.state.local.slow_log import truncated_arg
+from kvstore.state.store import Result
+from kvstore.statistics.recent import (
+    SAMPLED_KEYS_MAX,
+    TOOL_COMMANDS,
+    RecentActivity,
+    RequestSample,
+)
+
+
+def record_arrival(client: Client, requests: Sequence[ParsedRequest]) -> None:
+    """Record the client's latest command, and treat its earlier pops as acknowledged."""
+    client.unacked_pops.ack_all()
+    last = client.last_request
+    if type(requests) in FAST_PATH_TYPES:
+        last.command = requests.name  # type: ignore[attr-defined]
+    elif isinstance(item := requests[-1], list):
+        last.command = registry.full_command_name(item)
+    last.at_s = client.service.clock.now_s()
+    last.leader_changes = client.service.node.internal.leader_changes
+
+
+# The most common reply types. None of them is an error.
+_SUCCESS_TYPES: Final[frozenset[type]] = frozenset((bytes, int, list, SimpleString, type(None)))
+_size_of: Final = attrgetter("size")
+_members_of: Final = attrgetter("members")
+_ERROR: Final = re.compile(rb"-(?:([A-Za-z0-9_-]{1,30}) )?")  # the error code in a script's reply
+
+
+def record_completion(
+    service: Service, requests: Sequence[Request], began_s: float, last_index: int = 0
+) -> None:
+    """Record requests that ran together from ``began_s``. ``last_index`` is their log index, if any."""
+    if not requests:
+        return
+    service.fair_queue.record_served(requests[0].client.flow)
+    if len(requests) > 1:
+        service.fair_queue.record_served(requests[-1].client.flow)
+    is_script = requests[0].kind == "script"  # timed by ``ScriptStats.record_latency``
+    reads_count, writes_count, others = _record_fast_path(service, requests)
+    if others:
+        if any(map(_members_of, others)):
+            others = [*_flatten_groups(others)]
+            requests = [*(each for each in requests if each.is_fast_path), *others]
+        reads, writes = _record_slow_path_requests(service, others)
+        reads_count, writes_count = reads_count + reads, writes_count + writes
+    for request in requests:
+        claim = request.client.reserve_claim
+        if request.kind != "read" and (claim.writes_left or not request.is_fast_path):
+            claim.record(request.argvs, request.results)
+    if writes_count and not is_script:
+        service.statistics.record_writes(writes_count, requests[0].argvs, began_s, last_index)
+    if reads_count and not is_script:
+        service.statistics.reads.record(service.clock.now_s() - began_s, reads_count)
+    if last_index and service.machine.slow_log.unclaimed:
+        whose = ((each.argvs, each.client.socket.address, each.client.name) for each in requests)
+        service.machine.slow_log.attribute_to_clients(last_index, whose)
+    if service.feeds.monitors.clients:
+        _feed_monitors(requests)
+    sampler = service.statistics.recent.request_sampler
+    sampler.left -= reads_count + writes_count or sum(map(_size_of, requests))
+    if sampler.left < 1:
+        _sample_requests(service.statistics.recent, requests)
+
+
+def _sample_requests(recent: RecentActivity, requests: Sequence[Request]) -> None:
+    """Record the samples that are due, each of a random one of these commands."""
+    ends, random = [*accumulate(map(_size_of, requests))], recent.rng.random
+    for weight in recent.request_sampler.take_weights():
+        request = requests[min(bisect(ends, random() * ends[-1]), len(ends) - 1)]
+        argvs = request.argvs
+        keys: Sequence[bytes] = ()
+        if type(argvs) in FAST_PATH_TYPES:
+            names = argvs.keys  # type: ignore[attr-defined]
+            keys = (truncated_arg(names[int(random() * len(names))]),)
+        elif argvs:  # a transaction may be empty
+            argv = argvs[int(random() * len(argvs))]
+            if argv[0] == b"MEMORY" and _stats_name(argv) in TOOL_COMMANDS:
+                continue
+            keys = _sampled_keys(argv)
+        _record_sample(recent, weight, request.client, request.database, keys)
+
+
+def _sampled_keys(argv: Argv) -> tuple[bytes, ...]:
+    try:
+        argv = registry.unwrap_session(argv)
+        keys = registry.keys_of(registry.lookup(argv), argv)
+    except KVError:  # it has failed for its arguments
+        return ()
+    return (*{*map(truncated_arg, keys[:SAMPLED_KEYS_MAX])},)
+
+
+def _record_sample(
+    recent: RecentActivity, weight: int, client: Client, database: int, keys: Sequence[bytes]
+) -> None:
+    user = client.user  # another thread may change it meanwhile
+    fields = weight, client.socket.address, client.name, user.name if user else "", database, keys
+    recent.current.samples.append(RequestSample._make(fields))
+
+
+def _record_fast_path(
+    service: Service, requests: Sequence[Request]
+) -> tuple[int, int, list[Request]]:
+    """Record the fast-path requests in bulk. Returns their read and write counts, and the other requests."""
+    key_access, others = service.machine.local.key_access, []
+    used: defaultdict[int, list[bytes]] = defaultdict(list)
+    reads_count = writes_count = 0
+    for request in requests:
+        if not request.is_fast_path:
+            others.append(request)
+            continue
+        if request.kind == "read":
+            reads_count += request.size
+        else:
+            writes_count += request.size
+            if not key_access.is_lfu:
+                continue  # a key's version already gives the time of its last write
+        if request.client.touches_keys:
+            used[request.database] += request.argvs.keys  # type: ignore[attr-defined]
+    for database, keys in used.items():
+        key_access.record(database, keys)
+    if reads_count:
+        service.statistics.record_success("GET", reads_count)
+    if writes_count:
+        service.statistics.record_success("SET", writes_count)
+    return reads_count, writes_count, others
+
+
+def _record_slow_path_requests(service: Service, requests: Sequence[Request]) -> tuple[int, int]:
+    """Record requests that are not on the fast path. Returns their read and write counts."""
+    reads_count = writes_count = 0
+    key_access = service.machine.local.key_access
+    names: list[str] = []  # of each successful command
+    accesses: defaultdict[int, list[Argv]] = defaultdict(list)  # by database
+    for request in requests:
+        _count_results(request, names)
+        if request.kind == "write":
+            writes_count += len(request.results) - request.reads_count - request.calls_count
+            reads_count += request.reads_count
+        elif request.kind == "read":
+            reads_count += len(request.results)
+        for database, done in request.key_accesses():
+            if type(done) is list:
+                accesses[database] += done
+            else:
+                record_key_access(key_access, database, done)
+    for name in dict.fromkeys(names):
+        service.statistics.record_success(name, names.count(name))
+    for database, commands in accesses.items():
+        record_key_access(key_access, database, commands)
+    return reads_count, writes_count
+
+
+def _feed_monitors(requests: Iterable[Request]) -> None:
+    """Send the executed commands to MONITOR clients."""
+    for request in requests:
+        if request.is_fast_path:
+            request.client.feed_monitors([*request.argvs])
+        elif request.results and not request.was_monitored:
+            done = zip(request.argvs, request.results, strict=False)
+            shown = [argv for argv, result in done if result is not NOT_DONE]
+            request.client.feed_monitors([*request.frame[:1], *shown, *request.frame[1:]])
+
+
+def _flatten_groups(requests: Iterable[Request]) -> Iterator[Request]:
+    """Yield the requests, replacing each ``TransactionPipeline`` with its members."""
+    for request in requests:
+        for member in request.members or (request,):
+            if member.error is not None:  # only this member failed
+                record_rejection(member.client, member.failed_commands(), member.error)
+            yield member
+
+
+def _count_results(request: Request, names: list[str]) -> None:
+    """Append the names of successful commands to ``names``, and count the rest directly."""
+    commands, results = request.argvs, request.results
+    # Commands without a result are recorded later.
+    for argv, result in zip(commands, results):  # noqa: B905  # ``strict`` costs as much as a command
+        reply = result[0]
+        is_success = type(reply) in _SUCCESS_TYPES
+        if type(reply) is EncodedReply:
+            is_success = not reply.data.startswith(b"-")
+        if is_success:
+            # SESSION has no keys, and counts under the name of the command inside.
+            if type(argv) is Command and argv.keys and not argv.spec.subcommands:
+                names.append(argv.spec.name)
+            else:
+                names.append(_stats_name(argv))
+        elif result is not NOT_DONE:
+            _count_reply(request.client, _stats_name(argv), reply)
+    if request.frame and results:
+        names += "MULTI", "EXEC"
+
+
+def record_local_command(client: Client, argv: Argv, reply: Reply, busy_s: float = 0.0) -> None:
+    """Record a command that does not touch the store and took ``busy_s`` of CPU time."""
+    name = _stats_name(argv)
+    client.service.statistics.record_cpu_time(name, busy_s)
+    _count_reply(client, name, reply)
+    if name == "ONCE|PROBE":  # every proxy sends it once a second
+        return
+    client.feed_monitors([argv])
+    if name in TOOL_COMMANDS:
+        return
+    recent = client.service.statistics.recent
+    recent.request_sampler.left -= 1
+    for weight in recent.request_sampler.take_weights():
+        _record_sample(recent, weight, client, client.database, ())
+
+
+def record_rejection(client: Client, items: Iterable[ParsedRequest | Argv], error: KVError) -> None:
+    """Record rejected commands. As in Redis, a bad argument counts as a failed call, not a rejection."""
+    code = error_for_client(client, error).resp_code
+    for item in items:
+        if isinstance(error, BadRequestError) and has_wrong_arguments(item):
+            client.service.statistics.record_error(_stats_name(item), code)
+            client.feed_monitors([item])
+        else:
+            client.service.statistics.record_error(_stats_name(item), code, was_rejected=True)
+
+
+def replies_of(request: Request) -> Sequence[Result]:
+    """Return the request's replies, and record its rejection if it has an error."""
+    if request.error is not None:
+        record_rejection(request.client, request.failed_commands(), request.error)
+    return request.replies()
+
+
+def _count_reply(client: Client, name: str, reply: Reply) -> None:
+    statistics = client.service.statistics
+    if isinstance(reply, KVError):
+        statistics.record_error(name, error_for_client(client, reply).resp_code)
+    elif isinstance(reply, EncodedReply) and (error := _ERROR.match(reply.data)):
+        statistics.record_error(name, (error[1] or b"ERR").decode())
+    else:
+        statistics.record_success(name)
+
+
+def _stats_name(item: ParsedRequest | Argv) -> str:
+    """Return the name under which a command is counted, ignoring any SESSION wrapper."""
+    if isinstance(item, KVError):
+        return registry.command_name(b"")
+    return registry.full_command_name(registry.unwrap_session(item))

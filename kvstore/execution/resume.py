@@ -1,0 +1,153 @@
+"""ONCE RESUME: continues a batch that its client began on another connection.
+
+The node commits a fence, after which no earlier attempt can execute anything more. The session then
+says how far they got. Up to there the kept replies are replayed, and the rest executes as usual.
+
+Rule 1: no store command executes at a position that an earlier attempt has passed. Without a kept
+reply it had been refused, or had timed out. To execute it now would reorder the batch.
+Rule 2: commands that only concern the connection, such as SELECT and MULTI, execute again.
+Rule 3: a reply claims only what the session proves. If this node has discarded the replies, a
+request before ``done_count`` may have been executed or refused.
+Rule 4: a read whose reply was too large to keep is executed again if its keys are unchanged.
+
+Runs on the client's thread. ``kvstore/client_state/batch_session.py`` has the wire protocol.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Final
+
+from kvstore.client_state.batch_session import BatchHeader
+from kvstore.client_state.client import Client
+from kvstore.commands import registry
+from kvstore.errors import BadRequestError, KVError
+from kvstore.execution import admission
+from kvstore.execution.multi import TransactionExecutor, TransactionHandler
+from kvstore.execution.pipeline import may_block
+from kvstore.execution.reply_encoding import encode
+from kvstore.persistence.state_machine import write_results
+from kvstore.protocol.parser import ParsedRequest
+from kvstore.protocol.replies import NULL_ARRAY, Argv, Encoded, EncodedReply, Reply
+from kvstore.state.batch_sessions import KeptReply, ResumeError
+from kvstore.state.entry_payload import NO_ENVELOPE
+from kvstore.state.read_versions import versions_digest
+
+
+class ReplyLostError(KVError):
+    """An earlier attempt has passed the request, but its reply was not kept."""
+
+    resp_code = "REPLYLOST"
+
+
+# Clients tell these two apart by the words "was executed once".
+_EXECUTED: Final = "the request was executed once, but its reply was not kept"
+_UNKNOWN: Final = "the reply was not kept: the request took effect once or not at all"
+_NOT_EXECUTED: Final = "not executed: it had failed before the connection was lost; send it again"
+
+
+class Replay:
+    """What the earlier attempts at a batch have done."""
+
+    def __init__(
+        self,
+        done_count: int,
+        replies: Mapping[int, KeptReply] | None,
+        read_versions: Mapping[int, bytes] | None = None,
+    ) -> None:
+        self.done_count = done_count
+        self._replies = replies  # see ``BatchSession.replies``
+        self._read_versions = {**(read_versions or {})}
+
+    @classmethod
+    def after_fence(cls, client: Client, header: BatchHeader) -> Replay:
+        """Commit the fence, and read the session. Raises KVError or RaftError."""
+        service = client.service
+        numbers = (b"%d" % number for number in (header.session, header.batch, header.attempt))
+        pending = service.proposer.propose([(NO_ENVELOPE, [b"FENCE", *numbers])])
+        ((reply, _),) = write_results(pending, 1)
+        if isinstance(reply, KVError):
+            raise reply
+        with service.machine.lock:
+            session = service.store.sessions.batches.get(header.session)
+            if session is None or (session.batch, session.attempt) != header[1:3]:
+                raise ResumeError("the session has changed since the fence")
+            replies = None if session.replies is None else {**session.replies}
+            return cls(session.done_count, replies, session.read_versions)
+
+    def replies(
+        self,
+        client: Client,
+        items: Sequence[tuple[int, ParsedRequest]],
+        execute: Callable[[Sequence[ParsedRequest]], Iterator[Encoded]],
+        transactions: TransactionHandler,
+        executor: TransactionExecutor,
+    ) -> Iterator[Encoded]:
+        """Yield the reply to each (position, item) before ``done_count``."""
+        for position, item in items:
+            if client.is_closing:
+                return
+            name = b"" if isinstance(item, KVError) else item[0].upper()
+            if name == b"EXEC" and client.queue is not None:
+                yield encode(client, [], self._exec_reply(position, transactions, executor))
+            elif position in self._read_versions and not isinstance(item, KVError):
+                yield from self._read_again(client, position, item, execute)
+            elif (client.queue is None or name == b"ONCE") and (
+                reply := self._store_reply(client, position, item)
+            ) is not None:
+                yield encode(client, [], reply)
+            else:
+                yield from execute([item])
+                if name == b"WATCH":  # it has missed whatever changed since the first attempt
+                    client.fail_watch()
+
+    def _read_again(
+        self,
+        client: Client,
+        position: int,
+        read: Argv,
+        execute: Callable[[Sequence[ParsedRequest]], Iterator[Encoded]],
+    ) -> Sequence[Encoded]:
+        """Rule 4. The versions are compared after the read, so they held during it too."""
+        service, reply = client.service, [*execute([[*read]])]
+        now_ms = service.node.cluster_clock.now_ms()
+        with service.machine.lock, (store := service.store).viewed_at(now_ms):
+            digest = versions_digest(store.context, store.databases[client.database], read)
+        if digest == self._read_versions[position] or client.is_closing:
+            return reply
+        return [encode(client, [], ReplyLostError(_EXECUTED))]
+
+    def _store_reply(self, client: Client, position: int, item: ParsedRequest) -> Reply:
+        """The reply to a command outside MULTI; None if it is to execute, or be refused, as usual."""
+        if isinstance(item, KVError):
+            return None
+        spec = admission.check_request(client, item)
+        is_ack = not isinstance(spec, KVError) and registry.full_command_name(item) == "ONCE|ACK"
+        if is_ack and (self._replies is None or position in self._replies):
+            # The state knows better: the element may have been requeued since.
+            with client.service.machine.lock:
+                batches = client.service.store.sessions.batches
+                return int(batches.is_pop_settled(int(item[2]), int(item[3])))
+        if self._replies is not None and position in self._replies:
+            kept = self._replies[position]
+            return EncodedReply(kept[0]) if kept else ReplyLostError(_EXECUTED)
+        if not (isinstance(spec, KVError) or spec.is_for_store):
+            return None
+        if self._replies is None:
+            return ReplyLostError(_UNKNOWN)
+        if isinstance(spec, KVError):
+            return spec
+        if may_block(spec, item):
+            # A pop without a kept reply got nothing. What XREAD got is never in the log.
+            return ReplyLostError(_UNKNOWN) if "logged" in spec.flags else NULL_ARRAY
+        return admission.check_availability(client, spec, item) or BadRequestError(_NOT_EXECUTED)
+
+    def _exec_reply(
+        self, position: int, transactions: TransactionHandler, executor: TransactionExecutor
+    ) -> Reply:
+        if self._replies is None:
+            return transactions.replay(None, executor, if_lost=ReplyLostError(_UNKNOWN))
+        if position not in self._replies:
+            return transactions.replay_unexecuted(executor)
+        kept = self._replies[position]
+        return transactions.replay(kept, executor, if_lost=ReplyLostError(_EXECUTED))

@@ -1,0 +1,307 @@
+"""The retry policy, and the runner that applies it on a thread that may block.
+
+Rule 1: a write gets a definite error only if it was not proposed (promise G4).
+Rule 2: while no primary is known, a request is held briefly instead of refused. So a failover is a
+pause, not an error.
+Rule 3: the event loop never waits to retry. It hands the request to its client's thread.
+Rule 4: a request is admitted again only a bounded number of times (promise G8).
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from queue import SimpleQueue
+from typing import Final
+
+from kvstore.client_state.client import Client
+from kvstore.client_state.client_states import OPEN
+from kvstore.commands import registry
+from kvstore.errors import (
+    KVError,
+    NoPrimaryError,
+    NotYetKnownError,
+    StaleAdmissionError,
+    TooLargeError,
+    from_raft,
+)
+from kvstore.execution import admission, request_stats
+from kvstore.execution.engine import Attempt, track_reads
+from kvstore.execution.reads import ReadAgainError
+from kvstore.execution.request import Request, Transaction
+from kvstore.execution.request_cost import is_short
+from kvstore.execution.timed_out_clients import refuse_if_abandoned
+from kvstore.persistence.state_machine import STALE_ATTEMPTS_MAX
+from kvstore.protocol.replies import without_traceback
+from kvstore.version import USERS_LEVEL
+from raft.core.errors import AskAgainError, NoLeaderError, NotLeaderError, RaftError
+
+PRIMARY_WAIT_S: Final = 1.5
+STALE_ADMISSION_RETRY_S: Final = 0.02
+# How many changes of users may refuse one request. Each can cost an entry as long as the request.
+USER_CHANGES_MAX: Final = 16
+PAUSE_POLL_S: Final = 5.0  # how often to check that a paused client is still connected
+# The most arguments of a blocking command. The event loop handles each of its keys and must not
+# stall: with a million keys, a primary would be presumed dead.
+BLOCKING_ARGS_MAX: Final = 10_000
+
+
+def final_error(request: Request, waited_s: float) -> KVError | None:
+    """The error for a request whose batch has failed, or None if its client's thread is to retry."""
+    failure = request.failure
+    error = from_raft(failure) if isinstance(failure, RaftError) else failure
+    if error is None or isinstance(error, StaleAdmissionError | ReadAgainError):
+        return None
+    if request.kind == "read":
+        return None if waited_s < PRIMARY_WAIT_S else error
+    return error if request.kind == "script" and not error.definite else None
+
+
+class RequestRunner:
+    """Runs one client's requests against the replicated store, waiting and retrying as needed."""
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+        self._service = client.service
+        self._node = client.service.node
+        self._machine = client.service.machine
+        self._held_until_s: float | None = None  # the deadline for a primary to appear
+        # The error of a command in this pipeline that timed out. Later commands get it too.
+        self._refusal: KVError | None = None
+        self._is_mid_pipeline = False  # the next commands continue a pipeline that a batch began
+
+    def reset_pipeline_timeout(self) -> None:
+        """Reset the timeout for a new pipeline.
+
+        A closing client's last commands count as one pipeline, however they arrive.
+        """
+        if self._is_mid_pipeline:
+            self._is_mid_pipeline = False
+        elif self._refusal is None or self._client.state is OPEN:
+            self._held_until_s = self._refusal = None
+
+    def refuse_rest_of_pipeline(self, error: KVError) -> None:
+        """Give the next commands the error that a batch gave to the first of their pipeline."""
+        self._refusal, self._is_mid_pipeline = error, True
+
+    @contextmanager
+    def turn(self, request: Request) -> Iterator[None]:
+        """Wait for the request's turn, and hold that. The body must not wait for the client."""
+        client, queue = self._client, self._service.fair_queue
+        if not is_short(request) or request.has_long_read:
+            granted: SimpleQueue[None] = SimpleQueue()
+            start = partial(granted.put, None)
+            if not queue.try_take(client.flow, request.cost_s, start, is_on_thread=True):
+                granted.get()
+                refuse_if_abandoned(request)
+        try:
+            yield
+        finally:
+            queue.end_turn(client.flow)
+
+    def execute(self, request: Request) -> None:
+        """Execute a request for the store, and set its results or its error."""
+        began_s = self._service.clock.now_s()
+        if request.kind != "wait":
+            track_reads(request)
+        is_async = self._service.settings.replication == "async"
+        request.ack_before_apply = is_async and request.can_ack_before_apply()
+        error, attempt = request.error or self._prepare(request), partial(self._attempt, request)
+        stale_revisions: list[int] = []  # the ACL revision of each attempt that was refused
+        while error is None:
+            error = self.run_with_retry(attempt, needs_primary=not request.is_local)
+            if isinstance(error, StaleAdmissionError):
+                request.has_expired_key = False
+                stale_revisions.append(request.acl_revision)
+                error = (
+                    self._admit_again(request)
+                    or self._give_up(error, stale_revisions)
+                    or self._prepare(request)
+                )
+            elif isinstance(error, ReadAgainError):
+                error = None
+            else:
+                break
+        if error is not None and request.has_expired_key:  # which concerns only that command
+            request.set_results([(error, 0)])
+        elif error is not None:
+            request.error = error
+        if request.error is None:
+            last_index = self._client.writes.last_index
+            if request.client.is_recorded:
+                request_stats.record_completion(self._service, [request], began_s, last_index)
+
+    def _prepare(self, request: Request) -> KVError | None:
+        """Do the slow work that follows admission. Returns the error, if any."""
+        if request.kind == "write" and isinstance(request, Transaction):
+            return self.cluster_level_error(USERS_LEVEL)
+        if request.kind == "wait":
+            (argv,) = request.argvs
+            request.is_local = self._client.is_readonly and "read" in registry.lookup(argv).flags
+            if len(argv) > BLOCKING_ARGS_MAX:
+                text = f"a blocking command can have {BLOCKING_ARGS_MAX} arguments at most"
+                return TooLargeError(text)
+        if request.kind == "read":
+            request.is_local = self._client.allows_stale_reads and not self._node.is_leader
+            if request.is_local and (reason := self._node.halt_reason):
+                return NoPrimaryError(reason)
+        return None
+
+    def _attempt(self, request: Request) -> None:
+        """Make one attempt. Raises its failure.
+
+        The traceback keeps this frame, so no variable here may lead back to the failure.
+        """
+        self._run_steps(request)
+        if request.failure is not None:
+            try:
+                raise request.failure
+            finally:
+                request.failure = None
+
+    def _run_steps(self, request: Request) -> None:
+        """Run all steps of an attempt on this thread."""
+        client, blocked_clients = self._client, self._service.blocked_clients
+        steps: SimpleQueue[Callable[[], None]] = SimpleQueue()
+        done: list[object] = []
+
+        def run(step: Callable[..., None], *args: object) -> None:
+            steps.put(partial(step, *args))
+
+        kind = request.kind
+        attempt = Attempt([request], lambda *outcome: done.append(outcome), run_on_thread=run)
+        if kind == "wait" and not (client.is_served_by_any_node or request.is_local):
+            self._node.check_leading()
+        if kind == "read" and not request.is_local:
+            start = partial(run, attempt.start)
+            blocked_clients.call_after_pops(request.commands_with_databases(), start)
+        else:
+            attempt.start()
+        if kind == "wait" and (blocked := client.blocked):
+            client.socket.watch_disconnect(partial(blocked_clients.unblock, blocked))
+        while not done:
+            step = steps.get()
+            if kind == "wait":
+                client.socket.unwatch_disconnect()
+            step()
+
+    # ---- Pauses, and permissions that change while a request is in flight ----
+
+    def _admit_again(self, request: Request) -> KVError | None:
+        """Repeat the checks that have turned out to be stale. Returns the error, if any."""
+        client = self._client
+        if error := self.wait_out_pause(writes=request.kind != "read"):
+            return error
+        error = admission.recheck_permissions(client, request.commands_with_specs())
+        if request.acl_revision == client.acl_revision:
+            time.sleep(STALE_ADMISSION_RETRY_S)  # this node, or its clock, may be behind
+        request.acl_revision = client.acl_revision
+        return error
+
+    def _give_up(self, error: KVError, stale_revisions: Sequence[int]) -> KVError | None:
+        """Refuse a request and the rest of its pipeline with ``error``, if it has no attempt left."""
+        if len(stale_revisions) < STALE_ATTEMPTS_MAX and len({*stale_revisions}) < USER_CHANGES_MAX:
+            return None
+        self._refusal = error
+        return error
+
+    def wait_out_pause(self, *, writes: bool) -> KVError | None:
+        """Wait while a pause holds this kind of request. Returns an error if the connection ends first."""
+        client, pause = self._client, self._service.pause
+        if not pause.wait_if_paused(writes=writes, wait_s=0.0):
+            return None
+        self._service.fair_queue.end_turn(client.flow)
+        client.transition("pause")
+        client.update_blocked_index()
+        is_ending = False
+        while not is_ending and pause.wait_if_paused(
+            writes=writes, wait_s=PAUSE_POLL_S, gives_up=lambda: client.state is not OPEN
+        ):
+            is_ending = pause.is_active and (
+                client.state is not OPEN or client.socket.is_read_closed()
+            )
+        client.transition("finish")
+        client.update_blocked_index()
+        if is_ending and client.state is not OPEN:
+            return NoPrimaryError("clients are paused, and this node is closing its connections")
+        # An operator may have killed the connection meanwhile to cancel this command.
+        # And a Redis client that has closed it may have sent the command again.
+        has_given_up = client.wire_protocol == "resp" and client.socket.has_peer_closed()
+        if is_ending or has_given_up or not client.socket.sleep_while_connected(0):
+            client.close_after_reply()
+            return NoPrimaryError("the connection has ended during a pause")
+        return None
+
+    # ---- Retries ----
+
+    def run_with_retry(
+        self, attempt: Callable[[], object], *, needs_primary: bool = True
+    ) -> KVError | None:
+        """Call ``attempt``, retrying for up to PRIMARY_WAIT_S on leadership errors. Returns its error.
+
+        The timeout covers a whole pipeline, so a thousand requests wait only once. After one is
+        refused, so are the rest, even if a primary has appeared: a client's commands execute in
+        order.
+
+        Commands that may not need a primary are still attempted: skipping a SELECT would send later
+        writes to the wrong database.
+        """
+        while True:
+            has_waited = (self._held_until_s or math.inf) < self._service.clock.now_s()
+            if has_waited and needs_primary and not self._node.has_leader:
+                self._refusal = NoPrimaryError()  # the attempt itself might wait as long again
+            if needs_primary and self._refusal is not None:
+                return self._refusal
+            try:
+                attempt()
+            except (NoLeaderError, NotLeaderError) as error:
+                if self._is_final_error(error):
+                    refusal = from_raft(error)
+                    self._refusal = refusal if self._client.state is not OPEN else None
+                    return refusal
+                if not self._wait_for_primary(error):
+                    self._refusal = from_raft(error)
+                    return self._refusal
+            except RaftError as error:
+                return from_raft(error)
+            except KVError as error:
+                return without_traceback(error)
+            else:
+                return None
+
+    def _wait_for_primary(self, error: RaftError) -> bool:
+        """Wait until another attempt makes sense. Returns False if the pipeline's time is up."""
+        self._client.require_thread()
+        if isinstance(error, AskAgainError):
+            return True  # the attempt waited, and there is a primary now
+        if self._node.stall_reason:
+            return False  # other nodes serve
+        if self._held_until_s is None:
+            self._held_until_s = self._service.clock.now_s() + PRIMARY_WAIT_S
+        left_s = self._held_until_s - self._service.clock.now_s()
+        if left_s <= 0 or self._node.wait_for_leader(left_s) is None:
+            return False
+        time.sleep(min(0.01, left_s))
+        return True
+
+    def _is_final_error(self, error: RaftError) -> bool:
+        """Whether retrying on this node is useless for this client."""
+        client = self._client
+        if client.is_served_by_any_node:
+            # The client may have retried on another node by now.
+            return client.socket.has_peer_closed() or self._node.internal.is_stopping
+        return isinstance(error, NotLeaderError) and not client.may_be_served_by_any_node
+
+    def cluster_level_error(self, needed: int) -> KVError | None:
+        """Return an error if the cluster level is below ``needed``, even after catching up."""
+        if self._machine.store.cluster_level.level >= needed:
+            return None
+        self._client.require_thread()
+        # A node that has just started may not have applied the level yet.
+        if error := self.run_with_retry(self._service.proposer.catch_up):
+            return error
+        level = self._machine.store.cluster_level.level
+        return None if level >= needed else NotYetKnownError.at(level, needed)

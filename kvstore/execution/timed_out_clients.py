@@ -1,0 +1,63 @@
+"""Load shedding for clients that have timed out and closed their connections (G17).
+
+After a stall, the listen queue is full of them. To serve them would take so long that the next
+clients time out too, and the node would never recover.
+
+A handshake is dropped, because it changes nothing but its own connection. A read that has waited for
+its turn is refused. Any other command executes, as in Redis: ``kvstore/system/listen_queues.py`` limits those.
+"""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Sequence
+from typing import Final
+
+from kvstore.commands.request_parser import RequestParser
+from kvstore.errors import BusyError, NoPrimaryError
+from kvstore.execution.request import Request
+from kvstore.protocol.parser import ParsedRequest
+from kvstore.system.keepalive import has_timed_out
+from raft.transport.tls import HELLO_BYTE
+
+PEEK_BYTES_MAX: Final = 1024
+_COMMANDS: Final = (b"AUTH", b"HELLO", b"SELECT", b"READONLY")
+_SUBCOMMANDS: Final = (
+    *([b"CLIENT", each] for each in (b"SETINFO", b"SETNAME", b"MAINT_NOTIFICATIONS")),
+    *([b"ONCE", each] for each in (b"PROXY", b"PROBE", b"HELLO", b"ID", b"NODES", b"FROM")),
+)
+
+
+def refuse_if_abandoned(request: Request) -> bool:
+    """Give a request that has waited, for its turn or a primary, an error if its client has left."""
+    if request.client.disconnected_while_waiting:
+        request.error = NoPrimaryError()
+    elif request.kind == "read" and has_timed_out(request.client.socket.sock):
+        request.error = BusyError("this node is overloaded, and the client has closed its side")
+    return request.error is not None
+
+
+def is_abandoned_handshake(sock: socket.socket, unanswered: Sequence[ParsedRequest]) -> bool:
+    """Whether these last requests of a connection are a handshake whose client has timed out."""
+    return bool(unanswered) and all(map(_is_handshake, unanswered)) and has_timed_out(sock)
+
+
+def has_sent_only_a_handshake(sock: socket.socket) -> bool:
+    """Whether a connection that was just accepted, and has ended, has no other request. It reads nothing."""
+    try:
+        data = sock.recv(PEEK_BYTES_MAX, socket.MSG_PEEK | socket.MSG_DONTWAIT)
+    except OSError:
+        return True
+    if not data or data.startswith(HELLO_BYTE):
+        return True
+    parser = RequestParser(PEEK_BYTES_MAX)
+    parser.feed(data)
+    is_handshake = all(map(_is_handshake, parser.take()))
+    return is_handshake and len(data) < PEEK_BYTES_MAX and not parser.has_partial
+
+
+def _is_handshake(item: ParsedRequest) -> bool:
+    if not isinstance(item, list):
+        return False
+    words = [word.upper() for word in item[:2]]
+    return words[0] in _COMMANDS or words in _SUBCOMMANDS

@@ -1,0 +1,228 @@
+"""``SubscriberHandover``: moves subscribers off a stopping node, with no message lost or repeated.
+
+1. The stopping node broadcasts a marker. At its first marker of a stop, each node begins a backlog
+   (``kvstore/feeds/message_backlog.py``) and broadcasts its own, as in a Chandy-Lamport snapshot.
+2. Once the stopping node has all markers, every backlog reaches back to its position. It ends each
+   subscriber's messages with a *ticket*, which has that position and the subscriptions.
+3. The client shows the ticket to another node, which waits until it has reached the position. It
+   then subscribes the client, and sends what its backlog has beyond the position.
+
+Rule 1: a node that can't prove that it has every message refuses the ticket.
+Rule 2: the lock of ``PubSub`` guards all state here, so a position is exact for every subscriber.
+
+See docs/adr/0057. Any thread.
+"""
+
+from __future__ import annotations
+
+import threading
+from base64 import b64decode, b64encode
+from collections.abc import Sequence
+from contextlib import AbstractContextManager
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final, NamedTuple
+
+from kvstore.errors import BadRequestError, ChangesGoneError
+from kvstore.feeds.message_backlog import LOG, MessageBacklog, Position, has_reached
+from kvstore.feeds.pubsub import Message, PubSub, Subscriber, Subscription, SubscriptionKind
+from kvstore.persistence.state_machine import StoreMachine
+from kvstore.protocol.resp import OK_LINE
+from kvstore.protocol.timeouts import FAILOVER_TIMEOUT_S
+from kvstore.state.entry_payload import encode_payload
+from kvstore.version import STOPPING_LEVEL
+from raft.core.membership import MemberId
+from raft.node import RaftNode
+
+MARKER_MESSAGE: Final = b"MARKER"  # the app message's type
+BACKLOG_S: Final = FAILOVER_TIMEOUT_S  # as long as a client searches for a node by default
+CATCH_UP_S_MAX: Final = 2.0
+_CATCH_UP_POLL_S: Final = 0.005
+# Clients before 0.10.0 take this for an interrupted batch, and so for a failure of the connection.
+_TICKET_REPLY: Final = (
+    b"-RESUME this node is stopping: continue with ONCE RESUME elsewhere, after ONCE FROM %b\r\n"
+)
+TICKET_PREFIX: Final = b"ticket/"
+
+
+class Ticket(NamedTuple):
+    """What a subscriber needs to continue at another node. It grants no permission."""
+
+    stop_id: bytes  # the boot id of the node that has stopped
+    position: Position
+    subscriptions: Sequence[Subscription]
+
+    def encode(self) -> bytes:
+        """One word, which fits into an error reply."""
+        position = b",".join(b"%b=%d" % each for each in self.position.items())
+        names = b",".join(kind.value + b":" + b64encode(name) for kind, name in self.subscriptions)
+        return TICKET_PREFIX + b";".join((self.stop_id, position, names))
+
+    @classmethod
+    def parse(cls, text: bytes) -> Ticket:
+        """The inverse of ``encode``. Raises BadRequestError."""
+        try:
+            stop_id, position, names = text.removeprefix(TICKET_PREFIX).split(b";")
+            numbers = (each.split(b"=") for each in position.split(b","))
+            kinds = (each.split(b":") for each in names.split(b","))
+            return cls(
+                stop_id,
+                {source: int(number) for source, number in numbers},
+                [(SubscriptionKind(kind), b64decode(name, validate=True)) for kind, name in kinds],
+            )
+        except ValueError:
+            raise BadRequestError("invalid ticket: use the one that a node has sent") from None
+
+
+@dataclass(eq=False)
+class _Stop:
+    """What this node knows of one planned stop."""
+
+    backlog: MessageBacklog
+    # By member, the log index in its marker. Its backlog has the events after that.
+    markers: dict[MemberId, int] = field(default_factory=dict)
+
+
+class SubscriberHandover:
+    """Numbers this node's messages, keeps the backlogs, and issues and redeems tickets."""
+
+    def __init__(
+        self,
+        node: RaftNode,
+        machine: StoreMachine,
+        pubsub: PubSub,
+        lock: AbstractContextManager[object],
+        bytes_max: int,
+    ) -> None:
+        """``lock`` is that of ``pubsub``."""
+        self._node, self._machine, self._pubsub, self._lock = node, machine, pubsub, lock
+        self.bytes_max = bytes_max  # of a backlog. Those of several stops share their messages.
+        self._source = node.boot_id.encode()
+        self._published_count = 0
+        self._stops: dict[bytes, _Stop] = {}
+        # The last entry of which some events may be published. Up to the machine's
+        # ``notified_index`` all are, and that goes on while there are no events.
+        self._started_index = 0
+
+    @property
+    def is_recording(self) -> bool:
+        return bool(self._stops)
+
+    def _forget(self, stop_id: bytes) -> None:
+        """Drop a backlog that nobody will ask for any more."""
+        with self._lock:
+            del self._stops[stop_id]
+
+    # ---- Messages ----
+
+    def broadcast_locked(self, message: Message, defer: bool) -> None:
+        """Send a message that was published here to the other nodes."""
+        kind, channel, payload = message
+        args = [kind.value, channel, payload]
+        # A marker shows that the cluster has the level, even if this node has yet to apply that.
+        if self._stops or self._machine.store.cluster_level.level >= STOPPING_LEVEL:
+            self._published_count += 1
+            args += self._source, b"%d" % self._published_count
+            self.record_locked(self._source, self._published_count, message)
+        self._node.peers.broadcast(encode_payload(0, args), defer=defer)
+
+    def record_locked(self, source: bytes, number: int, message: Message) -> None:
+        """Add a message to the backlogs, as it is delivered."""
+        for stop in self._stops.values():
+            stop.backlog.add(source, number, message)
+
+    def begin_events(self, *, is_snapshot: bool) -> None:
+        """Note that entries were applied, whose events are published next."""
+        with self._lock:
+            self._started_index = self._machine.started_index
+            for stop in self._stops.values() if is_snapshot else ():
+                stop.backlog.mark(LOG, self._started_index)
+
+    # ---- Markers ----
+
+    def on_marker(
+        self, stop_id: bytes, member_id: bytes, source: bytes, number: bytes, log_index: bytes
+    ) -> None:
+        """Handle another node's marker, which follows its message with this number."""
+        with self._lock:
+            stop = self._stop_locked(stop_id)
+            stop.backlog.mark(source, int(number))
+            stop.markers[member_id.decode()] = int(log_index)
+
+    def _stop_locked(self, stop_id: bytes) -> _Stop:
+        """Find a stop. For a new one, begin the backlog and send this node's marker."""
+        if (stop := self._stops.get(stop_id)) is None:
+            node, count = self._node, self._published_count
+            index = max(self._started_index, self._machine.notified_index)
+            backlog = MessageBacklog(self.bytes_max, index)
+            backlog.mark(self._source, count)
+            stop = self._stops[stop_id] = _Stop(backlog)
+            node.loop.call_at(node.clock.now_s() + BACKLOG_S, partial(self._forget, stop_id))
+            sender = node.identity.member_id.encode(), self._source
+            args = MARKER_MESSAGE, stop_id, *sender, b"%d" % count, b"%d" % index
+            node.peers.broadcast(encode_payload(0, args), level=STOPPING_LEVEL)
+        return stop
+
+    # ---- On the node that stops ----
+
+    @property
+    def is_supported(self) -> bool:
+        return self._machine.store.cluster_level.level >= STOPPING_LEVEL
+
+    def prepare(self) -> bool:
+        """Have all nodes begin their backlogs. Returns whether ``release`` may be called yet."""
+        peers = self._node.peers
+        peers.expect_commits()
+        running = [each for each in peers.other_nodes() if peers.is_alive(each)]
+        with self._lock:
+            markers = self._stop_locked(self._source).markers
+            has_all = all(each in markers for each in running)
+            return has_all and self._machine.notified_index >= max(markers.values(), default=0)
+
+    def release(self, subscriber: Subscriber) -> bool:
+        """End a subscriber's messages with a ticket. Returns False if that has to be tried again."""
+
+        def ticket_reply(subscriptions: Sequence[Subscription]) -> bytes:
+            index = self._machine.notified_index
+            if index < self._started_index:  # no position is inside an entry
+                return b""
+            position = self._stop_locked(self._source).backlog.position(index)
+            return _TICKET_REPLY % Ticket(self._source, position, subscriptions).encode()
+
+        return self._pubsub.detach(subscriber, ticket_reply)
+
+    # ---- On the next node ----
+
+    def catch_up(self, ticket: Ticket) -> None:
+        """Wait until this node has reached the ticket's position. Raises ChangesGoneError."""
+        clock, never = self._node.clock, threading.Event()
+        deadline_s = clock.now_s() + CATCH_UP_S_MAX
+        while True:
+            with self._lock:
+                position = self._backlog_locked(ticket).position(self._machine.notified_index)
+            if has_reached(position, ticket.position):
+                return
+            if clock.now_s() >= deadline_s:
+                raise _gone("lags behind the node that has stopped")
+            self._node.peers.expect_commits()
+            clock.wait_until(clock.now_s() + _CATCH_UP_POLL_S, never.wait)
+
+    def redeem(self, subscriber: Subscriber, ticket: Ticket) -> None:
+        """After ``catch_up``: subscribe, and push OK and the missed messages. Raises a KVError."""
+
+        def missed() -> list[Message]:
+            messages = self._backlog_locked(ticket).since(ticket.position)
+            if messages is None:
+                raise _gone("lacks some of the messages since the ticket")
+            return messages
+
+        self._pubsub.attach(subscriber, ticket.subscriptions, OK_LINE, missed)
+
+    def _backlog_locked(self, ticket: Ticket) -> MessageBacklog:
+        if (stop := self._stops.get(ticket.stop_id)) is None:
+            raise _gone("keeps no messages for this ticket")
+        return stop.backlog
+
+
+def _gone(reason: str) -> ChangesGoneError:
+    return ChangesGoneError(f"this node {reason}: try another, or subscribe again")

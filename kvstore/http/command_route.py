@@ -1,0 +1,158 @@
+"""``POST /command``: runs one command, given as a JSON list of arguments.
+
+``/command?database=3`` runs it in that database, for users who may run SELECT.
+
+Rule 1: until it has read the response, the caller is a client like those on the client port. CLIENT
+can list and kill it, and it does not take a slot from health checks. Only CONFIG on a full node runs
+without that, as on a reserved connection (``kvstore/connections/reserved_connections.py``).
+Rule 2: a command's result has status 200, even if it is an error: see
+``kvstore/protocol/resp_to_json.py``. Any other status means that nothing was executed.
+Rule 3: an executed command always gets its response, which may have any length and is encoded while
+it is sent.
+Rule 4: the element of a blocking pop is requeued if the response does not reach the client's host
+within POP_TIMEOUT_S (``kvstore/feeds/blocking/pop_acks.py``).
+
+Arguments can hold any byte: one that is not valid UTF-8 is a lone surrogate (PEP 383).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import nullcontext
+from http import HTTPStatus
+from typing import Final
+from urllib.parse import parse_qsl
+
+from kvstore.client_state.client import Client
+from kvstore.commands import registry
+from kvstore.commands.dispatch import parse_commands
+from kvstore.connections.reserved_connections import is_administration
+from kvstore.errors import BadRequestError, KVError
+from kvstore.execution.engine import requeue_unsent
+from kvstore.execution.executor import Executor
+from kvstore.execution.request_stats import record_arrival
+from kvstore.feeds.output_buffers import DuplexSocket, Sendable, rechunk
+from kvstore.http.base_handler import READ_S, BaseHttpHandler, HttpError
+from kvstore.protocol.arguments import parse_database
+from kvstore.protocol.replies import ChunkedBytes, Encoded, Reply, join_encoded
+from kvstore.protocol.resp import ReplyParser
+from kvstore.protocol.resp_to_json import RespToJsonConverter
+from kvstore.protocol.timeouts import POP_TIMEOUT_S, STALL_S
+from raft.util.json_input import parse_json
+
+BODY_DIGITS_MAX: Final = 6  # limits the body to under 1 MB
+
+
+def handle(request: BaseHttpHandler, query: str) -> None:
+    """Execute the posted command. Raises HttpError, or OSError if the client is gone."""
+    body = _read_body(request)
+    client = request.authenticate()
+    if client.user is None:  # first: an unauthenticated client's body is never parsed
+        text = str(request.service.access.unauthenticated_error())
+        raise HttpError(HTTPStatus.UNAUTHORIZED, text)
+    argv = _parse_argv(body)
+    prepare_client(client, query)
+    is_full = len(client.service.clients) >= client.service.settings.max_clients
+    is_reserved = is_full and is_administration(client, argv)
+    with nullcontext() if is_reserved else request.registered_client(client):
+        record_arrival(client, [argv])
+        _execute(request, client, argv)
+
+
+def prepare_client(client: Client, query: str) -> None:
+    """Set up a client for the commands of the status page, in ``database=``. Raises HttpError."""
+    client.is_readonly = True  # so a secondary's page can show keys as well
+    client.wire_protocol = "resp"  # which has values as they are stored
+    select_database(client, dict(parse_qsl(query)).get("database", "0").encode())
+
+
+def select_database(client: Client, number: bytes) -> None:
+    """Move a new client to this database, if its user may run that SELECT. Raises HttpError."""
+    if number == b"0":
+        return
+    if refusal := client.service.access.refusal(client, [b"SELECT", number]):
+        raise HttpError(HTTPStatus.FORBIDDEN, str(refusal))
+    try:
+        client.database = client.service.store.databases.check(parse_database(number))
+    except BadRequestError as error:
+        raise HttpError(HTTPStatus.BAD_REQUEST, str(error)) from None
+
+
+def execute_pipeline(client: Client, commands: Sequence[list[bytes]]) -> list[Reply]:
+    """The replies to a pipeline. Raises HttpError if one is an error."""
+    parser = ReplyParser()
+    parser.feed(join_encoded(Executor(client).execute(parse_commands([*commands]))))
+    replies = parser.take()
+    for reply in replies:
+        if isinstance(reply, KVError):
+            is_wrong = isinstance(reply, BadRequestError)
+            status = HTTPStatus.BAD_REQUEST if is_wrong else HTTPStatus.SERVICE_UNAVAILABLE
+            raise HttpError(status, str(reply))
+    return replies
+
+
+def _read_body(request: BaseHttpHandler) -> bytes:
+    if request.is_cross_site():
+        raise HttpError(HTTPStatus.FORBIDDEN, "a page of another site may not ask this")
+    if request.headers.get_content_type() != "application/json":
+        raise HttpError(HTTPStatus.UNSUPPORTED_MEDIA_TYPE, "send JSON: a list of strings")
+    size = request.headers.get("Content-Length", "")
+    if not (size.isascii() and size.isdigit()):
+        raise HttpError(HTTPStatus.LENGTH_REQUIRED, "Content-Length header is required")
+    if len(size) > BODY_DIGITS_MAX:
+        raise HttpError(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, "the request is too long")
+    if request.headers.get("Expect", "").lower() == "100-continue":
+        request.wfile.write(b"HTTP/1.1 100 Continue\r\n\r\n")  # else curl waits for a second
+    return request.rfile.read(int(size))
+
+
+def _parse_argv(body: bytes) -> list[bytes]:
+    try:
+        args = parse_json(body)
+        if not args or not isinstance(args, list) or not all(isinstance(w, str) for w in args):
+            raise ValueError("send a list of strings")
+        argv = [arg.encode("utf-8", "surrogateescape") for arg in args]
+    except ValueError as error:
+        raise HttpError(HTTPStatus.BAD_REQUEST, f"no request: {error}") from None
+    spec = registry.SPECS_BY_NAME.get(argv[0].upper())
+    if spec is not None and not spec.is_for_store and spec.name != "CONFIG":
+        raise HttpError(HTTPStatus.BAD_REQUEST, f"{spec.name} is not for this page")
+    return argv
+
+
+def _execute(request: BaseHttpHandler, client: Client, argv: list[bytes]) -> None:
+    request.connection.settimeout(None)  # a blocking command may take long
+    was_reset = False
+    try:
+        for reply in Executor(client).execute(parse_commands([argv])):
+            if reply:
+                _send_reply(request, client, reply)
+        request.linger(POP_TIMEOUT_S if client.unacked_pops else READ_S)
+    except OSError as error:
+        was_reset = isinstance(error, ConnectionResetError)
+        raise
+    finally:
+        requeue_unsent(client)
+        client.unacked_pops.on_disconnect(was_reset=was_reset)
+
+
+class _RespToJsonSocket:
+    """A socket wrapper that converts a RESP reply to JSON."""
+
+    def __init__(self, sock: Sendable) -> None:
+        self._sock = sock
+        self._reply = RespToJsonConverter()
+
+    def sendall(self, data: bytes | memoryview, /) -> None:
+        self._sock.sendall(self._reply.feed(data))
+
+
+def _send_reply(request: BaseHttpHandler, client: Client, reply: Encoded) -> None:
+    replies, measured = request.service.replies, RespToJsonConverter()
+    pieces = reply if isinstance(reply, ChunkedBytes) else (reply,)
+    size_bytes = sum(len(measured.feed(part)) for part in rechunk(pieces))
+    client.unacked_pops.confirm(client.delivery)
+    request.send_head(HTTPStatus.OK, size_bytes, "application/json")
+    stall_s = STALL_S if client.delivery is None else POP_TIMEOUT_S
+    sock = DuplexSocket(request.connection, replies, stall_s, lambda: False)
+    replies.send(_RespToJsonSocket(sock), reply, client.socket.disconnect_for_unread_replies)

@@ -1,0 +1,66 @@
+"""Finds the data files of a Redis in its directory, by its directives."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import NamedTuple
+
+from kvstore.in_place_of_redis.readers.aof_reader import manifest_files
+from kvstore.settings.redis_data_files import RedisDataFiles
+
+
+class FoundFiles(NamedTuple):
+    """The data files that exist, whether or not Redis would load them."""
+
+    dump: Path | None
+    single_aof: Path | None  # of Redis 6 or older
+    manifest: Path | None
+    aof_parts: tuple[Path, ...]  # beside the manifest; their directory, if that can't be listed
+
+    @property
+    def aof(self) -> list[Path]:
+        """All append-only files, and their manifest."""
+        return [*filter(None, (self.single_aof, self.manifest)), *self.aof_parts]
+
+    @property
+    def paths(self) -> list[Path]:
+        return [*filter(None, (self.dump,)), *self.aof]
+
+    def aof_in_order(self) -> list[Path]:
+        """The append-only files that Redis would replay. Raises AofError or OSError."""
+        if self.manifest is None:
+            return [*filter(None, (self.single_aof,))]
+        paths = [
+            self.manifest.with_name(name) for name in manifest_files(self.manifest.read_bytes())
+        ]
+        # Redis 7 adopts an older file by writing the manifest first, and then moving the file.
+        if self.single_aof and [path.name for path in paths] == [self.single_aof.name]:
+            return paths if paths[0].exists() else [self.single_aof]
+        return paths
+
+
+def find_files(files: RedisDataFiles) -> FoundFiles:
+    """Look for the files that the directives name."""
+    directory = files.dir / files.appenddirname
+    manifest = directory / f"{files.appendfilename}.manifest"
+    try:
+        parts = [
+            path
+            for path in sorted(directory.iterdir())
+            if f"{path.name}.".startswith(f"{files.appendfilename}.") and path != manifest
+        ]
+    except (FileNotFoundError, NotADirectoryError):
+        parts = []
+    except OSError:
+        parts = [directory] if os.path.isdir(directory) else []
+    return FoundFiles(
+        _if_file(files.dir / files.dbfilename),
+        _if_file(files.dir / files.appendfilename),
+        _if_file(manifest),
+        tuple(parts),
+    )
+
+
+def _if_file(path: Path) -> Path | None:
+    return path if os.path.isfile(path) else None

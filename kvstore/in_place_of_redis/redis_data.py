@@ -1,0 +1,467 @@
+"""What a starting node does about the dump and the append-only files (AOF) in Redis' directory.
+
+Rule 1: the first start of a single node loads what Redis would load. It builds the state in memory,
+saves it, and only then founds a cluster. Until that has its id, each start begins again.
+Rule 2: the node changes none of those files. A save renames a dump that it has not written.
+Rule 3: no file is passed over silently. One that has changed since the node last saw it stops a
+single node, and gets a warning from any other.
+
+Runs on thread ``main``. ``redis_replay.py`` reads the files, and ADR 60 has the reasons.
+"""
+
+from __future__ import annotations
+
+import gc
+import logging
+import os
+import shlex
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import nullcontext, suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Final
+
+from kvstore.data.engine.dirty_rows import RowSlice
+from kvstore.in_place_of_redis.known_files import KnownFile, KnownFiles, Origin
+from kvstore.in_place_of_redis.readers.aof_reader import AofError
+from kvstore.in_place_of_redis.readers.layout import FoundFiles, find_files
+from kvstore.in_place_of_redis.readers.rdb_file_reader import (
+    has_keys,
+    is_aborted_copy,
+    is_written_by_this_store,
+)
+from kvstore.in_place_of_redis.redis_replay import Replay, ReplayError
+from kvstore.persistence.load_progress import LOG_INTERVAL_S
+from kvstore.persistence.state_db import StateDb
+from kvstore.persistence.state_schema import StateHeader
+from kvstore.settings.config import ConfigError, Settings
+from kvstore.settings.redis_data_files import DUMP_NAME, KEEPS_DUMP_FILE, OWNER_FILE
+from kvstore.state.memory_budget import data_bytes_max, release_freed_memory_to_os
+from kvstore.state.store import KeyValueStore
+from kvstore.system.sd_notify import extend_start_timeout
+from kvstore.text import manual_links
+from raft.storage.disk import sync_directory, write_atomically
+from raft.storage.wal import ReplicationLog
+from raft.util.clock import Clock
+
+log = logging.getLogger(__name__)
+
+_UNFINISHED: Final = "unfinished-load"  # a file: the state and the log may hold a part of a load
+_LOADED: Final = "loaded-from-redis"  # a file: the store began with Redis' data
+_REDIS_SAVE_POINTS: Final = ((3600, 1), (300, 100), (60, 10000))  # its default
+_MEMORY_STEP_BYTES: Final = 16 << 20  # to which a recommended maxmemory is rounded up
+
+
+class RedisDataError(Exception):
+    """Redis' files keep this node from starting. The message says what to do."""
+
+
+def _names(paths: Iterable[Path]) -> str:
+    return ", ".join(map(str, paths))
+
+
+# ---- Each start ----------------------------------------------------------------------------------
+
+
+def discard_unfinished_load(settings: Settings, disk: ReplicationLog) -> None:
+    """Empty a directory without a cluster id, if a load was interrupted in it. Raises OSError."""
+    if (settings.data_dir / _UNFINISHED).exists():
+        log.info("the last start was interrupted while it loaded Redis' data: that is discarded")
+        StateDb.remove(settings.data_dir)
+        disk.reset(0, 0)
+        finish_load(settings)
+
+
+def check_redis_files(settings: Settings, *, has_cluster: bool, is_dry_run: bool = False) -> bool:
+    """Apply rule 3, and return whether the node has to ``load_redis_data``.
+
+    A dry run records nothing. Otherwise the data directory is locked, and its state not open yet.
+    Raises RedisDataError, ConfigError or OSError.
+    """
+    files = settings.redis_files
+    found = find_files(files)
+    has_dir = "data-dir" in settings.origins
+    saves_apart = not has_dir and files.save_dir != files.dir
+    is_shared = saves_apart and (has_cluster or not settings.redis.is_single_node)
+    if is_shared and found.dump and is_written_by_this_store(found.dump):
+        found = found._replace(dump=None)  # a node that runs in the same directory has saved it
+    if has_cluster:
+        with suppress(OSError):  # a node starts on a full disk too
+            _check_for_changes(settings, found, is_dry_run=is_dry_run)
+            _claim_store(settings, is_new=False, is_dry_run=is_dry_run)
+        return False
+    may_load = settings.redis.is_single_node and settings.restore_from is None
+    # A cluster may be set up with the redis.conf of a Redis that still runs, and its own --data-dir.
+    is_elsewhere = has_dir and files.dir != files.data_dir
+    if settings.redis.is_given and found.paths and not (may_load or is_elsewhere):
+        raise ConfigError(
+            f"a Redis has left data in {_names(found.paths)}, which only a single node loads. Start "
+            "one node without --join, --bootstrap-expect and --restore-from, and let the others join "
+            "it. If the cluster has this data, or does not need it, move it to another directory. "
+            f"See {manual_links.REPLACING_REDIS}"
+        )
+    _claim_store(settings, is_new=True, is_dry_run=is_dry_run)
+    if may_load and found.paths:
+        if not is_dry_run:
+            (settings.data_dir / _LOADED).touch()
+        return True
+    if not is_dry_run:
+        (settings.data_dir / _LOADED).unlink(missing_ok=True)  # after a load that has failed
+    _check_for_changes(settings, found, is_dry_run=is_dry_run)
+    return False
+
+
+def with_default_save_points(settings: Settings, *, will_load: bool = False) -> Settings:
+    """The settings, with Redis' default for ``save`` if the store began with Redis' data.
+
+    That Redis has renewed its dump, and a backup job may rely on it.
+    """
+    files = settings.redis_files
+    is_unset = settings.redis.is_given and not (files.has_save_directive or settings.in_memory)
+    if is_unset and (will_load or (settings.data_dir / _LOADED).exists()):
+        return replace(settings, save_points=_REDIS_SAVE_POINTS)
+    return settings
+
+
+def _claim_store(settings: Settings, *, is_new: bool, is_dry_run: bool) -> None:
+    """Record the ``dbfilename`` that this store is for, unless it has one."""
+    files, owner = settings.redis_files, settings.data_dir / OWNER_FILE
+    if owner.exists():
+        return
+    if is_new and (others := files.stores_of_other_names()):
+        log.warning(
+            "dbfilename %s gets a new store in %s, without the keys of %s. If you want those, start "
+            "the node with their dbfilename: see %s",
+            files.dbfilename,
+            settings.data_dir,
+            _names(others),
+            manual_links.REPLACING_REDIS,
+        )
+    if is_dry_run or not settings.redis.is_given:
+        return
+    if not is_new and files.save_dir != files.dir:
+        (settings.data_dir / KEEPS_DUMP_FILE).touch()
+    write_atomically(owner, os.fsencode(files.dbfilename))
+    if not is_new and files.dbfilename != DUMP_NAME:
+        log.warning(
+            "the store in %s now belongs to dbfilename %s: a configuration with another name gets "
+            "its own",
+            settings.data_dir,
+            files.dbfilename,
+        )
+    old_dump = settings.data_dir / DUMP_NAME
+    if not is_new and old_dump.exists() and old_dump.resolve() != files.saved_dump.resolve():
+        log.warning("SAVE now writes %s, and no longer %s", files.saved_dump, old_dump)
+
+
+def _check_for_changes(settings: Settings, found: FoundFiles, *, is_dry_run: bool) -> None:
+    """Refuse or warn of files whose data this node lacks, and bring the record up to date."""
+    files, record = settings.redis_files, KnownFiles(settings.data_dir)
+    paths = [*found.paths]
+    if files.save_dir != files.dir and files.saved_dump.is_file():
+        paths.append(files.saved_dump)
+    known = {path: record.identify(path) for path in paths}
+    if not record.exists:  # earlier versions saved without a record
+        own = [path for path in paths if path not in found.aof and is_written_by_this_store(path)]
+        known |= {path: known[path]._replace(origin=Origin.SAVED) for path in own}
+    for path in known.keys() - {*found.aof}:
+        if known[path].origin is Origin.NEW and is_aborted_copy(path):
+            log.warning("%s is incomplete, and so no backup: make it again. It is not loaded", path)
+            del known[path]
+    new = [path for path, each in known.items() if each.origin is Origin.NEW]
+    matters = found.dump in new or (new and files.appendonly)
+    if matters and record.exists and settings.redis.is_single_node:
+        raise RedisDataError(
+            f"a Redis or somebody else has written {_names(new)} since the node last ran, and "
+            f"the node has keys of its own. {_cure(settings, found, new)}"
+        )
+    known |= {path: known[path]._replace(origin=Origin.IGNORED) for path in new}
+    _warn_of_ignored(settings, found, known)
+    _warn_of_stale(settings, found, known)
+    copied = [
+        path
+        for path, each in known.items()
+        if record.exists and each not in record.files and each.origin is not Origin.IGNORED
+    ]
+    if copied:
+        log.warning(
+            "%s: this was copied or touched, or `redis-cli --rdb` wrote it. The node knows its content, "
+            "and keeps its own keys. After a backup job, you need to do nothing. %s",
+            _names(copied),
+            _cure(settings, found, copied),
+        )
+    if not is_dry_run and (known or record.exists or settings.redis.is_given):
+        record.replace([*known.values(), *record.sent_copies_among(known.values())])
+
+
+def _warn_of_stale(settings: Settings, found: FoundFiles, known: Mapping[Path, KnownFile]) -> None:
+    """Name the files from before the switch that nothing renews. A backup job may still copy them."""
+    seen = {path for path, each in known.items() if each.origin is Origin.ORIGINAL}
+    if not seen.isdisjoint(found.aof):
+        log.warning(
+            "%s keeps the keys from before this node's first start, because a node writes no "
+            "append-only file. Back up %s instead, and move the former away when you no longer need "
+            "it. To go back to Redis, see %s",
+            _names(_aof_roots(settings, found)),
+            settings.redis_files.saved_dump,
+            manual_links.BACK_TO_REDIS,
+        )
+    if found.dump in seen and found.dump != settings.redis_files.saved_dump:
+        log.warning(
+            "%s keeps the keys from before this node's first start, because saves write %s. Back "
+            "that up instead",
+            found.dump,
+            settings.redis_files.saved_dump,
+        )
+    elif found.dump in seen and not with_default_save_points(settings).save_points:
+        log.warning(
+            "%s keeps the keys from before this node's first start, because no save point renews "
+            "it. If you back it up, add one, such as `save 3600 1`, or send BGSAVE first",
+            found.dump,
+        )
+
+
+def _warn_of_ignored(
+    settings: Settings, found: FoundFiles, known: Mapping[Path, KnownFile]
+) -> None:
+    if ignored := [path for path, each in known.items() if each.origin is Origin.IGNORED]:
+        log.warning(
+            "%s: this node has not loaded this data of a Redis. %s",
+            _names(ignored),
+            _cure(settings, found, ignored),
+        )
+
+
+def _cure(settings: Settings, found: FoundFiles, paths: Sequence[Path]) -> str:
+    """How to dismiss these files, and then, as that may discard keys, how to load them after all."""
+    files = settings.redis_files
+    if settings.redis.is_single_node:
+        store = shlex.quote(str(files.separate_store))
+        steps = [f"run `mkdir -p {store}`"]
+        if settings.data_dir == files.separate_store:
+            steps = [f"run `mv {store} {store}.$(date +%s) && mkdir {store}`"]
+        wants_aof = not {*paths}.isdisjoint(found.aof)
+        if wants_aof and not files.appendonly:
+            steps.append("set appendonly yes")
+        elif not wants_aof and found.aof and files.appendonly:
+            steps.append(f"move the older {_names(_aof_roots(settings, found))} away")
+        if wants_aof and found.dump and is_written_by_this_store(found.dump):
+            steps.append(f"move the node's own {found.dump} away")
+        load = f"To replace the node's keys with that data, {', '.join(steps)}, and start the node anew"
+    else:
+        load = f"To add that data, use {manual_links.cluster_command('import')}"
+    return (
+        "To go on with the node's keys alone, move "
+        f"{'that file' if len(paths) == 1 else 'those files'} to another directory. {load}. See "
+        f"{manual_links.RESTORE_A_DUMP}"
+    )
+
+
+def _aof_roots(settings: Settings, found: FoundFiles) -> list[Path]:
+    """The files and directories in Redis' directory that hold its log."""
+    top = settings.redis_files.dir
+    return [*dict.fromkeys(path if path.parent == top else path.parent for path in found.aof)]
+
+
+# ---- The first start -----------------------------------------------------------------------------
+
+
+def load_redis_data(
+    settings: Settings, state: StateDb, clock: Clock, on_progress: Callable[[str], None]
+) -> StateHeader:
+    """Make Redis' data the saved state of a directory that belongs to no cluster yet.
+
+    ``on_progress`` is called often with what the node does, and may raise. Raises RedisDataError,
+    StateDbError or OSError.
+    """
+    load, store, known = read_redis_data(settings, clock, on_progress)
+    (settings.data_dir / _UNFINISHED).touch()
+    sync_directory(settings.data_dir)
+    header = load.save(store, state)
+    KnownFiles(settings.data_dir).replace(known)
+    del load, store  # the node loads the saved state next, and must not have the keys twice
+    gc.collect()
+    release_freed_memory_to_os()
+    return header
+
+
+def read_redis_data(
+    settings: Settings, clock: Clock, on_progress: Callable[[str], None]
+) -> tuple[_Load, KeyValueStore, list[KnownFile]]:
+    """Read Redis' data into memory, and change no file. Raises RedisDataError or OSError."""
+    found, record = find_files(settings.redis_files), KnownFiles(settings.data_dir)
+    try:
+        # Before the load: if a Redis still writes to the files, the next start notices that.
+        known = {
+            path: record.identify(path)._replace(origin=Origin.ORIGINAL) for path in found.paths
+        }
+        paths = _files_to_load(settings, found)
+        if found.dump not in paths and paths:
+            _check_aof_is_current(settings, found, paths)
+        load = _Load(settings, paths, clock, on_progress)
+        store = load.read(found.dump)
+    except (ReplayError, PermissionError, FileNotFoundError) as error:
+        cure = (
+            "" if isinstance(error, ReplayError) else ". Put it where this node's user can read it"
+        )
+        raise RedisDataError(
+            f"Redis' data was not loaded, and is unchanged. {error}{cure}. Then start this node "
+            f"again. To start it empty, move {_names(filter(None, (found.dump, *_aof_roots(settings, found))))} "
+            f"away. See {manual_links.REPLACING_REDIS}"
+        ) from None
+    if found.dump and found.dump not in paths:
+        is_odd = not len(store) and has_keys(found.dump)
+        known[found.dump] = known[found.dump]._replace(
+            origin=Origin.IGNORED if is_odd else Origin.ORIGINAL
+        )
+        log.info(
+            "with appendonly yes, Redis does not load %s, and neither does this node", found.dump
+        )
+    if not settings.redis_files.appendonly:
+        known |= {path: known[path]._replace(origin=Origin.IGNORED) for path in found.aof}
+    _warn_of_ignored(settings, found, known)
+    _warn_of_stale(settings, found, known)
+    return load, store, [*known.values()]
+
+
+def finish_load(settings: Settings) -> None:
+    """From now on, no start discards the state. Raises OSError."""
+    if (unfinished := settings.data_dir / _UNFINISHED).exists():
+        unfinished.unlink()
+        sync_directory(settings.data_dir)
+
+
+def _check_aof_is_current(settings: Settings, found: FoundFiles, paths: Sequence[Path]) -> None:
+    """Raises RedisDataError if a node has served these keys since. It would not have renewed the log."""
+    aof = _names(_aof_roots(settings, found))
+    for store in settings.redis_files.stores_of_other_names():
+        record = KnownFiles(store)
+        if all(record.identify(path).origin is Origin.ORIGINAL for path in paths):
+            raise RedisDataError(
+                f"{aof} is out of date: the store in {store} has loaded it, under another dbfilename, "
+                f"and has the later writes. To use that store, set the dbfilename that is in "
+                f"{store / OWNER_FILE}. To start without its keys, move {aof} away. See "
+                f"{manual_links.REPLACING_REDIS}"
+            )
+    if found.dump and is_written_by_this_store(found.dump):
+        raise RedisDataError(
+            f"{aof} may be out of date: a node has saved {found.dump}, and nodes write no append-only "
+            f"file. To load the dump, move {aof} away. If a Redis has run here since that save, move "
+            f"the dump away instead. See {manual_links.REPLACING_REDIS}"
+        )
+
+
+def _files_to_load(settings: Settings, found: FoundFiles) -> list[Path]:
+    """The append-only files in order, or else the dump. Raises ReplayError or OSError."""
+    if settings.redis_files.appendonly and found.aof:
+        try:
+            paths = found.aof_in_order()
+        except AofError as error:
+            raise ReplayError(f"{found.manifest}: {error}. Replace it with a good copy") from None
+        if not paths:
+            raise ReplayError(
+                f"{_names(found.aof_parts)}: the manifest is missing, or this node's user may not "
+                "read it. Correct that"
+            )
+        if found.single_aof and found.single_aof not in paths:
+            log.warning(
+                "%s is not loaded: as in Redis, %s counts", found.single_aof, found.manifest
+            )
+        return paths
+    if settings.redis_files.appendonly and found.dump:
+        log.warning(
+            "appendonly is yes, but there is no append-only file: loading %s, where Redis would "
+            "start empty",
+            found.dump,
+        )
+    return [*filter(None, (found.dump,))]
+
+
+class _Load:
+    """Reads the files, saves the result, and reports how far it is."""
+
+    def __init__(
+        self,
+        settings: Settings,
+        paths: Sequence[Path],
+        clock: Clock,
+        on_progress: Callable[[str], None],
+    ) -> None:
+        self._settings = settings
+        self._paths = paths
+        self._clock = clock
+        self._on_progress = on_progress
+        self._began_s = self._logged_s = clock.now_s()
+        self._total_bytes = sum(path.stat().st_size for path in paths)
+        self._done_bytes = 0  # of the files before the current one
+        self._is_dump = False
+        self._replay = Replay(time.time_ns(), settings.databases, self._on_read)
+
+    def read(self, dump: Path | None) -> KeyValueStore:
+        """Raises ReplayError or OSError."""
+        extend_start_timeout("loading Redis' data")
+        for path in self._paths:
+            log.info("loading Redis' data path=%s bytes=%d", path, path.stat().st_size)
+            self._is_dump = path == dump
+            if self._is_dump:
+                self._replay.load_dump(path)
+            else:
+                is_tail = path == self._paths[-1] and self._settings.redis_files.aof_load_truncated
+                self._replay.load_aof(path, may_be_cut_off=is_tail)
+            self._done_bytes += path.stat().st_size
+        store = self._replay.finish()
+        self._check_memory(1.0)
+        return store
+
+    def save(self, store: KeyValueStore, state: StateDb) -> StateHeader:
+        """Raises StateDbError or OSError."""
+        rows_count, flush = store.dirty_count, store.begin_flush()
+        header = StateHeader.of(flush, applied_term=1, membership=b"", membership_index=0)
+        # A save that also upgrades the new file's format would compact it in slow, small steps.
+        state.save(header, ())
+        slices = self._reported(flush.slices(nullcontext()), rows_count)
+        try:
+            state.save(header, slices, flush.chunks, self._on_compaction_step)
+        finally:
+            self._on_compaction_step()  # within sqlite, an exception only ends the statement
+        took_s = self._clock.now_s() - self._began_s
+        log.info("loaded Redis' data keys=%d took=%.1f", header.keys, took_s)
+        return header
+
+    def _reported(self, slices: Iterable[RowSlice], rows_count: int) -> Iterator[RowSlice]:
+        saved_count = 0
+        for row_slice in slices:
+            yield row_slice
+            saved_count += len(row_slice.rows) + len(row_slice.deleted)
+            self._report("saving", saved_count / max(rows_count, saved_count, 1))
+
+    def _on_compaction_step(self) -> None:
+        self._report("compacting")
+
+    def _on_read(self, offset: int) -> None:
+        share = (self._done_bytes + offset) / max(self._total_bytes, 1)
+        if self._is_dump and len(self._replay.store):  # a log may delete keys again
+            self._check_memory(share)
+        self._report("reading", share)
+
+    def _report(self, step: str, share: float | None = None) -> None:
+        progress = step if share is None else f"{step}, {share:.0%}"
+        self._on_progress(f"this node is loading Redis' data ({progress})")
+        if self._clock.now_s() - self._logged_s >= LOG_INTERVAL_S:
+            self._logged_s = self._clock.now_s()
+            log.info("loading Redis' data (%s) keys=%d", progress, len(self._replay.store))
+            extend_start_timeout(f"loading Redis' data ({progress})")
+
+    def _check_memory(self, share: float) -> None:
+        """Raises ReplayError if the node would evict keys or refuse writes as soon as it serves."""
+        limit_bytes, used_bytes = self._settings.memory_bytes_max, self._replay.store.memory_bytes
+        if not limit_bytes or used_bytes <= data_bytes_max(limit_bytes):
+            return
+        needed_bytes = _MEMORY_STEP_BYTES
+        while data_bytes_max(needed_bytes) < used_bytes / share:
+            needed_bytes += _MEMORY_STEP_BYTES
+        raise ReplayError(
+            f"Its keys do not fit into maxmemory, which here includes the process itself. Raise that "
+            f"to about {needed_bytes >> 20}mb or more"
+        )

@@ -1,0 +1,1 @@
+"""Keeps a node within ``--max-memory``."""

@@ -1,0 +1,182 @@
+"""``Defragmenter``: moves the data together, so that the memory of deleted values is returned.
+
+Python keeps small objects in pools of one size, and those in arenas of 1 MiB. One survivor pins its
+arena, which no larger value can use. As Redis' ``activedefrag`` does, this replaces each object by a
+copy, in short steps under the store lock. Nothing that is replicated changes.
+
+A run has two passes. In the first, copies fill the holes of some pools, which empties the others.
+But the full pools may be in any arena. So the second keeps the originals for a while: its copies
+then go to new pools, which Python takes from its fullest arenas. ``free_pools.py`` returns most of
+the arenas that stay pinned.
+
+It runs on the thread ``defragmenter``, or for MEMORY PURGE on a client's thread.
+"""
+
+from __future__ import annotations
+
+import logging
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from itertools import chain
+from typing import Final
+
+from kvstore.data.table.moved_objects import Originals
+from kvstore.memory.free_pools import FreePools
+from kvstore.memory.resident_memory import resident_bytes
+from kvstore.persistence.background_work import DutyCycle
+from kvstore.persistence.state_machine import StoreMachine
+from kvstore.state import memory_budget
+from kvstore.statistics.recent import RecentActivity
+from kvstore.text.units import format_bytes
+
+log = logging.getLogger(__name__)
+
+# Shares of --max-memory. The process is *near* its bound within the first. A run is due if the data,
+# grown to its limit, would take it there. It is repeated only after growth by the second.
+_NEAR_SHARE: Final = 1 / 8
+_GROWTH_SHARE: Final = 1 / 16
+_KEPT_SHARE: Final = 1 / 64  # originals are kept until the process has grown by so much of itself
+_BALANCE_S_MAX: Final = 0.1  # for the free pools, in each run of the cron
+_LOCK_HANDOVER_S: Final = 0.0001  # or this thread would take the store lock again at once
+
+
+class Defragmenter:
+    """Defragments one node's memory when that is due, and reports what it can't free."""
+
+    def __init__(
+        self,
+        machine: StoreMachine,
+        activity: RecentActivity,
+        measure: Callable[[], int] = resident_bytes,
+    ) -> None:
+        self._machine, self._activity, self._measure = machine, activity, measure
+        self._running = threading.Lock()
+        self._limit_bytes = 0
+        self._lowest_bytes = 0  # projected, since the last run began
+        self._began_bytes = 0  # the size of the process when the last run began
+        self._pools = FreePools()
+        self._exhausted_bytes = 0  # the size of the process when no unused pool was left
+        self._problem = ""
+
+    @property
+    def is_running(self) -> bool:
+        return self._running.locked()
+
+    @property
+    def _near_bytes(self) -> float:
+        return memory_budget.peak_bytes(self._limit_bytes) - _NEAR_SHARE * self._limit_bytes
+
+    # ---- Thread server-cron ----
+
+    def cron(self, limit_bytes: int) -> str:
+        """Do what is due under this ``--max-memory``. Returns the text of the problem, or ""."""
+        self._limit_bytes = limit_bytes
+        self._balance_pools()
+        if not limit_bytes or self._machine.is_loading:
+            return ""
+        size_bytes = self._measure()
+        room_bytes = memory_budget.data_bytes_max(limit_bytes) - self._machine.store.memory_bytes
+        projected_bytes = size_bytes + max(0, room_bytes)
+        self._lowest_bytes = min(self._lowest_bytes, projected_bytes)
+        due_bytes = max(self._near_bytes, self._lowest_bytes + _GROWTH_SHARE * limit_bytes)
+        if not self.is_running and projected_bytes > due_bytes:
+            with suppress(RuntimeError):  # no thread is left
+                threading.Thread(target=self.run, name="defragmenter", daemon=True).start()
+                self._lowest_bytes = projected_bytes
+        elif not self.is_running or self._problem:
+            self._problem = _describe(size_bytes, limit_bytes)
+        return self._problem
+
+    def _balance_pools(self) -> None:
+        """Take unused pools while the process is near its bound, and give them back once it is not."""
+        limit_bytes, is_bounded = self._limit_bytes, memory_budget.covers_process(self._limit_bytes)
+        until_s = self._machine.clock.now_s() + _BALANCE_S_MAX
+        while self._machine.clock.now_s() < until_s:
+            if not is_bounded or (size_bytes := self._measure()) < limit_bytes:
+                self._exhausted_bytes = 0
+                if not self._pools.give_back_batch():
+                    return
+            elif size_bytes < max(self._near_bytes, self._exhausted_bytes * (1 + _KEPT_SHARE)):
+                return
+            elif not self._pools.take_batch():
+                self._exhausted_bytes = size_bytes
+                return
+
+    # ---- Thread defragmenter, or that of a client ----
+
+    def run(self) -> None:
+        """Defragment all data once. It waits for a run in progress first."""
+        with self._running:
+            began_s, self._began_bytes = self._machine.clock.now_s(), self._measure()
+            self._move_all(keeps_originals=False)
+            self._move_all(keeps_originals=True)
+            self._exhausted_bytes = 0
+            cycle = DutyCycle(self._machine.background, self._can_wait)
+            for _ in self._pools.renew():
+                cycle.pause_if_due()
+            took_s = self._machine.clock.now_s() - began_s
+            log.info(
+                "defragmented bytes=%d before=%d took=%.1f",
+                self._measure(),
+                self._began_bytes,
+                took_s,
+            )
+
+    def _move_all(self, *, keeps_originals: bool) -> None:
+        cycle = DutyCycle(self._machine.background, self._can_wait)
+        kept: list[Originals] = []
+        kept_max = sys.maxsize if keeps_originals else 0
+        limit_bytes = (1 + _KEPT_SHARE) * self._measure()
+        others = self._activity, self._machine.slow_log, self._machine.key_access
+        for originals in chain(*(each.defragment() for each in others), self._move_data()):
+            kept.append(originals)
+            if kept_max and self._measure() > limit_bytes:  # the fullest arenas have no more room
+                kept_max = len(kept) // 2
+                limit_bytes = (1 + _KEPT_SHARE) * self._measure()
+            if len(kept) > kept_max:
+                _free(kept, cycle)
+            cycle.pause_if_due()
+        _free(kept, cycle)
+        memory_budget.release_freed_memory_to_os()
+
+    def _move_data(self) -> Iterator[Originals]:
+        """Take each step of the store under its lock. A snapshot that replaces it ends them."""
+        machine, store = self._machine, self._machine.store
+        steps = chain(
+            chain.from_iterable(keys.defragment() for keys in store.databases),
+            store.keys.blocks.defragment(),
+        )
+        while not machine.is_loading:
+            with machine.lock:
+                originals = next(steps, None) if machine.store is store else None
+            if originals is None:
+                return
+            yield originals
+            time.sleep(_LOCK_HANDOVER_S)
+
+    def _can_wait(self) -> bool:
+        """Whether the process has no bound, or is neither near it nor growing towards it."""
+        if not (self._limit_bytes and memory_budget.covers_process(self._limit_bytes)):
+            return True
+        growing_bytes = max(self._limit_bytes, self._began_bytes) * (1 + 2 * _KEPT_SHARE)
+        return self._measure() < min(self._near_bytes, growing_bytes)
+
+
+def _free(kept: list[Originals], cycle: DutyCycle) -> None:
+    while kept:
+        kept.pop()
+        cycle.pause_if_due()
+
+
+def _describe(size_bytes: int, limit_bytes: int) -> str:
+    """The problem of a process beyond its bound. A limit that covers only the data promises none."""
+    is_beyond = size_bytes > memory_budget.peak_bytes(limit_bytes)
+    if not (is_beyond and memory_budget.covers_process(limit_bytes)):
+        return ""
+    return (
+        f"the process has {format_bytes(size_bytes)}, or {size_bytes / limit_bytes:.2f} times "
+        "--max-memory, and defragmentation frees no more"
+    )

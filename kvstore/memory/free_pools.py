@@ -1,0 +1,137 @@
+"""``FreePools``: returns the memory of the unused pools in Python's arenas to the system.
+
+Python unmaps an arena of 1 MiB only when all its pools are unused. After a spike nearly every arena
+has some small object that nobody can move, such as a statistic. So this allocates the unused pools
+through Python's public allocator, and tells the kernel that their contents don't matter. The first
+page of each pool has its header, and stays: three quarters are returned.
+
+Rule: it discards only a pool of which it holds every block. With any other allocator or page size
+it finds none, and does nothing.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import mmap
+import resource
+import threading
+from array import array
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from functools import cache
+from itertools import chain, repeat
+from typing import Any, Final
+
+from kvstore.memory.resident_memory import resident_bytes
+from raft.util.libc import IS_LINUX
+
+POOL_BYTES: Final = 16 * 1024
+_HEADER_BYTES: Final = 48
+_BLOCK_BYTES: Final = 512  # the largest in a pool
+_OFFSETS: Final = range(_HEADER_BYTES, POOL_BYTES - _BLOCK_BYTES + 1, _BLOCK_BYTES)
+BATCH_POOLS: Final = 64  # an arena has as many; to take them needs a few milliseconds
+_BATCH_BLOCKS: Final = BATCH_POOLS * len(_OFFSETS)
+BATCH_BYTES: Final = BATCH_POOLS * (POOL_BYTES - mmap.PAGESIZE)  # that it returns
+_RENEWED_POOLS: Final = 4 * BATCH_POOLS  # neighbors, among which are whole arenas
+_HUGE_PAGE_BYTES: Final = 2 << 20
+IS_SUPPORTED: Final = IS_LINUX and mmap.PAGESIZE < POOL_BYTES and hasattr(ctypes, "pythonapi")
+
+
+class FreePools:
+    """The pools that this process holds unused. Any thread."""
+
+    def __init__(self) -> None:
+        self._batches: list[array[int]] = []  # of the pools' addresses
+        self._lock = threading.Lock()
+
+    def take_batch(self) -> bool:
+        """Take some unused pools, and return their memory. False if there are no more."""
+        if not (IS_SUPPORTED and _has_calls()):
+            return False
+        allocate, free, advise = _functions()
+        with self._lock:
+            has_mapped_arena = _watch_for_new_arena()
+            blocks, pools = array("Q"), set[int]()
+
+            def allocate_batch() -> Iterable[int]:
+                blocks.extend(map(allocate, repeat(_BLOCK_BYTES, _BATCH_BLOCKS)))
+                return blocks[-_BATCH_BLOCKS:]
+
+            while not pools and not has_mapped_arena():  # first come the holes of used pools
+                pools = _find_whole_pools(allocate_batch())
+            # Python keeps an empty arena, which it uses last. That must stay, or it maps another.
+            allocate_batch()
+            allocate_batch()
+            if has_mapped_arena():
+                pools.clear()
+            for each in blocks:
+                if each - each % POOL_BYTES not in pools:
+                    free(each)
+            for pool in pools:
+                advise(pool + mmap.PAGESIZE, POOL_BYTES - mmap.PAGESIZE, mmap.MADV_DONTNEED)
+            if pools:
+                self._batches.append(array("Q", pools))
+            return bool(pools)
+
+    def give_back_batch(self) -> bool:
+        """Let Python use some pools again, or unmap their arena. False if there are none."""
+        with self._lock:
+            if not self._batches:
+                return False
+            _give_back(self._batches.pop())
+            return True
+
+    def renew(self) -> Iterator[None]:
+        """Give back all pools and take them again, in steps: their arenas may no longer be pinned."""
+        with self._lock:
+            pools, self._batches = sorted(chain.from_iterable(self._batches)), []
+        for start in range(0, len(pools), _RENEWED_POOLS):
+            _give_back(pools[start : start + _RENEWED_POOLS])
+            while self.take_batch():
+                yield
+
+
+def _give_back(pools: Iterable[int]) -> None:
+    _, free, _ = _functions()
+    for pool in pools:
+        for offset in _OFFSETS:
+            free(pool + offset)
+
+
+def _watch_for_new_arena() -> Callable[[], bool]:
+    """Return a function that tells whether this thread has touched new memory since this call."""
+
+    def count_faults() -> int:
+        return resource.getrusage(resource.RUSAGE_THREAD).ru_minflt
+
+    faults_max = count_faults() + BATCH_BYTES // 2 // mmap.PAGESIZE
+    limit_bytes = resident_bytes() + _HUGE_PAGE_BYTES  # which takes only one fault
+    return lambda: count_faults() > faults_max or resident_bytes() >= limit_bytes
+
+
+def _find_whole_pools(blocks: Iterable[int]) -> set[int]:
+    """The addresses of the pools that consist of these blocks."""
+    counts = Counter(each - each % POOL_BYTES for each in blocks if each % POOL_BYTES in _OFFSETS)
+    return {pool for pool, count in counts.items() if count == len(_OFFSETS)}
+
+
+@cache
+def _has_calls() -> bool:
+    """A static Python exports no functions, and a sandbox may not count a thread's page faults."""
+    try:
+        _functions()
+        _watch_for_new_arena()
+    except (AttributeError, OSError, ValueError):
+        return False
+    return True
+
+
+@cache
+def _functions() -> tuple[Any, Any, Any]:
+    """``PyObject_Malloc``, ``PyObject_Free`` and ``madvise``. They keep the GIL."""
+    address, size, library = ctypes.c_size_t, ctypes.c_size_t, ctypes.pythonapi
+    return (
+        ctypes.PYFUNCTYPE(address, size)(("PyObject_Malloc", library)),
+        ctypes.PYFUNCTYPE(None, address)(("PyObject_Free", library)),
+        ctypes.PYFUNCTYPE(ctypes.c_int, address, size, ctypes.c_int)(("madvise", library)),
+    )

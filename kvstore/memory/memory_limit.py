@@ -1,0 +1,258 @@
+"""``--max-memory``: memory accounting and eviction.
+
+Only the primary evicts, through log entries (``kvstore/memory/eviction.py``). What writes have added
+beyond the limit is evicted at their pace. Any other excess, as after the limit was lowered, is a
+*backlog*: the cron evicts it in short batches, and no write waits for it.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from itertools import chain, islice
+from random import Random
+from typing import Final
+
+from kvstore.memory.eviction import Evictor, has_candidates
+from kvstore.persistence.state_machine import StoreMachine
+from kvstore.settings.config import MemoryPolicy
+from kvstore.state import memory_budget
+from kvstore.state.entry_payload import Write
+from kvstore.state.memory_budget import data_bytes_max
+from kvstore.version import MEMORY_GUARD_LEVEL
+from raft.node import RaftNode
+
+EVICTED_BYTES_MIN: Final = 1024 * 1024  # a small key takes many times the bytes of its command
+EVICT_WAIT_S: Final = 0.05  # for the store lock: all clients may be waiting meanwhile
+RETRY_WAIT_MS: Final = 10_000  # so long eviction makes and keeps room for a refused command
+_MEASURED_KEYS_MAX: Final = 1000  # the other keys with an expiry are taken to be like these
+_MEASURE_INTERVAL_S: Final = 1.0
+
+
+class MemoryLimit:
+    """A node's memory limit. 0 means no limit."""
+
+    def __init__(
+        self, node: RaftNode, machine: StoreMachine, has_caught_up: Callable[[], bool]
+    ) -> None:
+        """``has_caught_up`` reports whether the node has applied everything committed before it started."""
+        self._node = node
+        self._machine = machine
+        self._bytes_max = 0
+        self.is_set = False  # without a limit, a request asks nothing else here
+        self._has_caught_up = has_caught_up
+        self._forwarded_bytes = 0  # forwarded write bytes that eviction has already covered
+        self._left_bytes = 0  # of the data from before the limit was lowered, until it is evicted
+        # By client of a batch session: the popped element that is kept for an UNACK.
+        self.popped_bytes: dict[object, int] = {}
+        self._lasting_bytes = 0  # of the keys without an expiry, under a volatile policy
+        self._measured_s = -math.inf
+        self.evictor = Evictor("noeviction", Random(), machine.key_access)
+
+    def configure(self, bytes_max: int, policy: MemoryPolicy) -> None:
+        """Set the limit and the eviction policy, and size the caches to fit."""
+        if bytes_max != self._bytes_max:
+            self._bytes_max, self._left_bytes = bytes_max, self._machine.store.memory_bytes
+        self.is_set = bytes_max > 0
+        if policy != self.evictor.policy:
+            self._machine.set_access_tracking(is_lfu=policy.endswith("lfu"))
+            self.evictor = Evictor(policy, Random(), self._machine.key_access)
+        self._machine.key_access.bytes_max = memory_budget.key_access_bytes_max(bytes_max)
+        self._machine.key_access.has_archive = bool(bytes_max) and policy.endswith(("lru", "lfu"))
+        self._machine.set_cache_bytes(memory_budget.cache_bytes(bytes_max))
+        self._machine.saves.memory_bytes_max = memory_budget.save_bytes_max(bytes_max)
+        self._machine.local.kept_replies_bytes_max = memory_budget.kept_replies_bytes_max(bytes_max)
+        self._node.limit_log_cache(memory_budget.log_cache_bytes(bytes_max))
+        if bytes_max:
+            memory_budget.unmap_large_buffers_when_freed()
+
+    @property
+    def _counted_bytes(self) -> int:
+        """The data, and the popped elements that would be data again if their clients died."""
+        return self._machine.store.memory_bytes + sum(self.popped_bytes.copy().values())
+
+    @property
+    def excess_bytes(self) -> int:
+        """The number of bytes by which the data exceeds its share of the limit.
+
+        A starting node may yet learn from the log that CONFIG SET raised the limit. Until it has
+        caught up it reports no excess, or it could evict keys needlessly.
+        """
+        limit = self._bytes_max
+        excess_bytes = self._counted_bytes - data_bytes_max(limit) if limit else 0
+        return excess_bytes if excess_bytes <= 0 or self._has_caught_up() else 0
+
+    def command_bytes_max(self, level: int) -> int:
+        """The limit that this node's entries carry: see ``kvstore/data/engine/memory_guard.py``. 0: none."""
+        limit = self._bytes_max
+        if not limit or level < MEMORY_GUARD_LEVEL or not self._has_caught_up():
+            return 0
+        return self._ceiling_bytes() + memory_budget.command_margin_bytes(limit)
+
+    def _ceiling_bytes(self) -> int:
+        """What the data may take: its share, or the least that it has taken since the limit fell."""
+        data_bytes = data_bytes_max(self._bytes_max)
+        if self._left_bytes > data_bytes:
+            self._left_bytes = min(self._left_bytes, self._counted_bytes)
+        return max(data_bytes, self._left_bytes)
+
+    @property
+    def overflow_bytes(self) -> int:
+        """The part of the excess that writes have added."""
+        if self.excess_bytes <= 0:
+            return 0
+        return max(0, self._counted_bytes - self._ceiling_bytes())
+
+    @property
+    def reserve_bytes(self) -> int:
+        """The size of the consumer reserve: see ``kvstore/memory/consumer_reserve.py``."""
+        return memory_budget.consumer_reserve_bytes(self._bytes_max)
+
+    @property
+    def _bytes_to_evict(self) -> int:
+        """The excess, plus the room that a command needs which was refused lately."""
+        guard = self._machine.store.keys.blocks.memory_guard
+        if (
+            guard.wanted_bytes
+            and self._bytes_max
+            and self._has_caught_up()
+            and self._node.cluster_clock.now_ms() < guard.wanted_ms + RETRY_WAIT_MS
+        ):
+            # Half of the margin is left for what others write meanwhile.
+            spare_bytes = memory_budget.command_margin_bytes(self._bytes_max) // 2
+            return self.excess_bytes + max(0, guard.wanted_bytes - spare_bytes)
+        return self.excess_bytes
+
+    @property
+    def used_bytes(self) -> int:
+        """The memory that counts toward the limit: the data, plus the reserved overhead if a limit
+        is set.
+        """
+        limit = self._bytes_max
+        return self._counted_bytes + limit - data_bytes_max(limit)
+
+    @property
+    def is_out_of_memory(self) -> bool:
+        """Whether the limit is exceeded and neither eviction nor expiry will help. May take the
+        store lock.
+        """
+        if self.excess_bytes <= 0:
+            return False
+        if self.may_evict:
+            return not self._eviction_will_free_enough()
+        return not self._expiry_will_free_enough()
+
+    @property
+    def may_evict(self) -> bool:
+        """Whether the limit is exceeded and the policy has keys to evict."""
+        store = self._machine.store
+        return (
+            self._bytes_to_evict > 0
+            and store.cluster_level.level > 1
+            and has_candidates(self.evictor.policy, store.databases)
+        )
+
+    def _eviction_will_free_enough(self) -> bool:
+        """Whether the keys that the policy may evict take as much as the excess. May take the store lock.
+
+        Of very many keys only some are measured. Such an estimate is compared with the overflow, so
+        that it can't stop a cache whose limit was lowered.
+        """
+        store = self._machine.store
+        if not self.evictor.policy.startswith("volatile"):
+            return True
+        count = sum(keys.expiring_count for keys in store.databases)
+        wanted_bytes = self.excess_bytes if count <= _MEASURED_KEYS_MAX else self.overflow_bytes
+        if count * store.keys.overheads.key_bytes >= wanted_bytes:
+            return True  # the common case in a cache
+        if not self._machine.try_lock(EVICT_WAIT_S):
+            return True  # the next write checks again
+        try:
+            wanted_bytes = min(wanted_bytes, self.excess_bytes)  # evictions may have been applied
+            return self._expiring_bytes() >= wanted_bytes
+        finally:
+            self._machine.lock.release()
+
+    def _expiring_bytes(self) -> int:
+        """What the keys with an expiry take, going by some of them. The caller holds the store lock."""
+        databases = self._machine.store.databases
+        sizes = chain.from_iterable(keys.expiring_memory_usages() for keys in databases)
+        scale = max(1.0, sum(keys.expiring_count for keys in databases) / _MEASURED_KEYS_MAX)
+        return int(scale * sum(islice(sizes, _MEASURED_KEYS_MAX)))
+
+    def cron(self) -> None:
+        """Keep ``unevictable_bytes`` up to date. It measures keys only if the memory is filling up."""
+        if (now_s := self._node.clock.now_s()) < self._measured_s + _MEASURE_INTERVAL_S:
+            return
+        is_filling = 0 < data_bytes_max(self._bytes_max) // 2 < self._counted_bytes
+        if not (is_filling and self.evictor.policy.startswith("volatile")):
+            self._lasting_bytes = 0
+        elif self._machine.try_lock(0):
+            try:
+                self._lasting_bytes = self._counted_bytes - self._expiring_bytes()
+                self._measured_s = now_s
+            finally:
+                self._machine.lock.release()
+
+    @property
+    def unevictable_bytes(self) -> int:
+        """The data that the policy may not evict. While that is far below the limit, it may be 0."""
+        if has_candidates(self.evictor.policy, self._machine.store.databases):
+            return min(self._lasting_bytes, self._counted_bytes)
+        return data_bytes_max(self._bytes_max) + self.excess_bytes
+
+    def _expiry_will_free_enough(self) -> bool:
+        """Whether deleting the expired keys will remove the excess. Takes the store lock.
+
+        With TTLs in use a few expired keys always exist, so their mere presence is not enough.
+        """
+        if not self._machine.try_lock(EVICT_WAIT_S):
+            return True  # the next write checks again
+        try:
+            excess_bytes, now_ms = self.excess_bytes, self._node.cluster_clock.now_ms()
+            if excess_bytes <= 0:  # a deletion was applied before this thread had the lock
+                return True
+            return self._machine.store.expired_bytes(now_ms, excess_bytes) >= excess_bytes
+        finally:
+            self._machine.lock.release()
+
+    def with_evictions(self, writes: Sequence[Write], others_bytes: int = 0) -> Sequence[Write]:
+        """Return ``writes`` plus the evictions that they and ``others_bytes`` need, if over the limit."""
+        if not (self.overflow_bytes and self._node.is_leader):
+            return writes
+        added_bytes = others_bytes + sum(len(arg) for _, argv in writes for arg in argv)
+        if not self._machine.try_lock(EVICT_WAIT_S):
+            return writes  # later writes will evict
+        try:
+            return [*writes, *self._choose_evictions(2 * added_bytes)]
+        finally:
+            self._machine.lock.release()
+
+    def due_evictions(self) -> list[Write]:
+        """Return a batch of the backlog, and the evictions for writes forwarded since the last call.
+
+        Secondaries don't evict. The caller holds the store lock.
+        """
+        before, self._forwarded_bytes = (
+            self._forwarded_bytes,
+            self._node.internal.forwarded_bytes,
+        )
+        return self._choose_evictions(2 * (self._forwarded_bytes - before), with_backlog=True)
+
+    def _choose_evictions(self, bytes_max: int, *, with_backlog: bool = False) -> list[Write]:
+        """Return commands that bring the data toward the limit, if the policy allows any.
+
+        Of the overflow they free up to ``bytes_max``, or EVICTED_BYTES_MIN if that is more. Writers
+        ask for twice what they add, so none can outrun eviction and none waits long. What commands
+        such as COPY have created since the last call counts likewise. Nothing is evicted during a
+        migration or CLIENT PAUSE. The caller holds the store lock.
+        """
+        store = self._machine.store
+        guard = store.keys.blocks.memory_guard
+        bytes_max, guard.granted_bytes = bytes_max + 2 * guard.granted_bytes, 0
+        wanted_bytes = min(self.overflow_bytes, max(bytes_max, EVICTED_BYTES_MIN))
+        is_paused = self._node.cluster_clock.now_ms() < store.pause.ends_ms
+        if is_paused or store.migration is not None or not self.may_evict:
+            return []
+        backlog_bytes = self._bytes_to_evict - wanted_bytes if with_backlog else 0
+        return list(self.evictor.choose(store.databases, wanted_bytes, backlog_bytes))

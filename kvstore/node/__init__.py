@@ -1,1 +1,0 @@
-"""A node's life cycle: joining a cluster, its secret, health checks, backups and logging."""

@@ -1,0 +1,1 @@
+"""Lets the nodes act as one server in matters outside the log."""

@@ -1,0 +1,82 @@
+"""Routing information: the advertised master, and the target shards after a migration.
+
+A full node reads both from its store. A witness has no store, but must give the same Sentinel and
+Cluster replies. So the leader sends them to it, repeatedly, because an app message can be lost.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from kvstore.persistence.state_machine import StoreMachine
+from kvstore.protocol.slot_map import Shard
+from kvstore.state.entry_payload import encode_payload
+from kvstore.state.internal_entries import ADVERTISED_MASTER
+from kvstore.state.migration import MIGRATION_KEY, MigrationState
+from kvstore.version import WITNESS_LEVEL
+from raft.core.membership import MemberId
+from raft.node import RaftNode
+
+ROUTING_MESSAGE: Final = b"SIGNPOSTS"  # the app message's type
+REPEAT_S: Final = 0.5
+
+
+class _LeaderRouting(NamedTuple):
+    """The routing information last received from a leader."""
+
+    applied_index: int
+    master: MemberId
+    other_shards: Sequence[Shard]
+
+
+class Routing:
+    """This node's view of where to send clients. Any thread may read it."""
+
+    def __init__(self, node: RaftNode, machine: StoreMachine) -> None:
+        self._node = node
+        self._machine = machine
+        self._received: _LeaderRouting | None = None  # on a witness
+        self._last_sent: Sequence[bytes] = ()  # on a leader
+        self._last_sent_s = 0.0
+
+    @property
+    def is_known(self) -> bool:
+        """False on a witness that has just started."""
+        return self._received is not None or not self._node.disk.is_witness
+
+    @property
+    def master(self) -> MemberId:
+        """The advertised master, or "" if there is none."""
+        if self._received is not None:
+            return self._received.master
+        return (self._machine.store.system_value(ADVERTISED_MASTER) or b"").decode()
+
+    @property
+    def other_shards(self) -> Sequence[Shard]:
+        """The shards of the store that all keys have migrated to. Empty if the keys are here."""
+        return (
+            self._machine.store.migrated_shards
+            if self._received is None
+            else self._received.other_shards
+        )
+
+    def cron(self) -> None:
+        """If this node leads, send the routing to the witness. Called several times a second."""
+        witness_id = self._node.membership.witness_id
+        if witness_id is None or not self._node.is_leader:
+            return
+        store = self._machine.store
+        applied_index = store.applied_index  # first, so that the values are at least this recent
+        texts = [store.system_value(name) or b"" for name in (ADVERTISED_MASTER, MIGRATION_KEY)]
+        if texts != self._last_sent or self._node.clock.now_s() > self._last_sent_s + REPEAT_S:
+            self._last_sent, self._last_sent_s = texts, self._node.clock.now_s()
+            message = encode_payload(0, [ROUTING_MESSAGE, b"%d" % applied_index, *texts])
+            self._node.peers.send(witness_id, message, level=WITNESS_LEVEL)
+
+    def on_message(self, applied_index: bytes, master: bytes, encoded_migration: bytes) -> None:
+        """Store routing sent to this witness, unless it is older: the sender may be a deposed leader."""
+        if self._received is None or self._received.applied_index <= int(applied_index):
+            migration = MigrationState.decode(encoded_migration)
+            shards = migration.shards if migration else ()
+            self._received = _LeaderRouting(int(applied_index), master.decode(), shards)

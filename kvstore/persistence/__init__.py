@@ -1,0 +1,1 @@
+"""Keeps the replicated state on a node's disk."""

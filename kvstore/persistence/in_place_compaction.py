@@ -1,0 +1,128 @@
+"""Compacts a state file in place, on a disk that has no space for a copy of it.
+
+A transaction needs disk space for every page that it changes, even if it only deletes. So the work
+is done in steps, each a transaction that fits into a share of the free space.
+
+Rule: no step changes the state that the file holds. A crash or a full disk may end the work
+anywhere, and the next save goes on with it.
+
+``StateDb`` calls this after a save, with its lock held.
+"""
+
+from __future__ import annotations
+
+import errno
+import sqlite3
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from functools import partial
+from typing import Final
+
+from kvstore.persistence import state_schema
+
+# A step may take this fraction of the free space. The log needs some too.
+_FREE_SPACE_DIVISOR: Final = 4
+_STEP_BYTES_MAX: Final = 8 << 20  # a statement keeps the pages that it overwrites in memory
+# The first step assumes the highest cost of a row. Later ones go by the cost of the last.
+_ROW_COST_BYTES_MAX: Final = 32 << 10
+_ROW_COST_BYTES_MIN: Final = 512
+_STEP_GROWTH_MAX: Final = 4
+# To cut a page off the file's end, sqlite may move it, and change the page that points to it.
+_PAGE_COST_BYTES: Final = 8 << 10
+# sqlite frees a page only when it is two thirds empty. So rows are packed anew when less than this
+# share of those that were inserted is left.
+_PACKED_SHARE_MIN: Final = 0.75
+
+
+class InPlaceCompaction:
+    """Merges a file's changes, and returns its unused space to the file system."""
+
+    def __init__(
+        self,
+        connection: sqlite3.Connection,
+        free_bytes: Callable[[], int],
+        wanted_bytes: int,
+        transaction: Callable[[], AbstractContextManager[None]],
+        checkpoint: Callable[[], int],
+    ) -> None:
+        """The file shrinks only while the disk has less than ``wanted_bytes`` free.
+
+        A ``transaction`` raises OSError if it does not fit. ``checkpoint`` empties the -wal, and
+        returns the size that it had.
+        """
+        self._connection = connection
+        self._free_bytes = free_bytes
+        self._wanted_bytes = wanted_bytes
+        self._transaction = transaction
+        self._checkpoint = checkpoint
+        self.can_shrink = self._number("PRAGMA auto_vacuum") > 0  # not a file of 0.9.0 or before
+
+    def run(self) -> None:
+        """Empty the table ``change``, and shrink the file. Raises sqlite3.Error or OSError."""
+        connection = self._connection
+        self._release_free_pages()
+        if state_schema.cleared_databases(connection):
+            self._for_rows("key", partial(state_schema.delete_cleared_rows, connection))
+            state_schema.delete_range_tombstones(connection)
+            self._checkpoint()
+        self._for_rows("change", partial(state_schema.merge_oldest_changes, connection))
+        if self._should_shrink():
+            first, last = self._rowid_range("key")
+            if self._number("SELECT count(*) FROM key") < _PACKED_SHARE_MIN * (last - first + 1):
+                self._for_rows("key", self._pack_rows, goes_on=self._should_shrink)
+
+    def _should_shrink(self) -> bool:
+        return self.can_shrink and self._free_bytes() < self._wanted_bytes
+
+    def _release_free_pages(self) -> None:
+        while self._should_shrink() and self._number("PRAGMA freelist_count"):
+            count = max(1, self._step_bytes() // _PAGE_COST_BYTES)
+            # ``execute`` would stop after the first page.
+            self._connection.executescript(f"PRAGMA incremental_vacuum({count})")
+            self._checkpoint()
+
+    def _pack_rows(self, first: int, last: int) -> None:
+        """Move these rows to the table's end, where they fill their pages."""
+        self._connection.execute(
+            "INSERT OR REPLACE INTO key SELECT * FROM key WHERE rowid BETWEEN ? AND ?",
+            (first, last),
+        )
+
+    def _for_rows(
+        self,
+        table: str,
+        step: Callable[[int, int], None],
+        goes_on: Callable[[], bool] = lambda: True,
+    ) -> None:
+        """Call ``step`` with the first and last rowid of each slice of the table's present rows."""
+        first, end = self._rowid_range(table)
+        count = self._step_bytes() // _ROW_COST_BYTES_MAX
+        while first <= end and goes_on():
+            count = max(1, min(count, self._step_bytes() // _ROW_COST_BYTES_MIN))
+            rowids = (
+                f"SELECT rowid AS id FROM {table} WHERE id BETWEEN {first} AND {end} ORDER BY id"
+            )
+            last = self._number(f"SELECT ifnull(max(id), {end}) FROM ({rowids} LIMIT {count})")
+            try:
+                with self._transaction():
+                    step(first, last)
+            except OSError as error:
+                if error.errno != errno.ENOSPC or count == 1:
+                    raise
+                self._checkpoint()
+                count //= _STEP_GROWTH_MAX
+                continue
+            first, taken_bytes = last + 1, max(1, self._checkpoint())
+            self._release_free_pages()
+            count = int(count * min(self._step_bytes() / taken_bytes, _STEP_GROWTH_MAX))
+
+    def _rowid_range(self, table: str) -> tuple[int, int]:
+        first = self._number(f"SELECT ifnull(min(rowid), 1) FROM {table}")
+        return first, self._number(f"SELECT ifnull(max(rowid), 0) FROM {table}")
+
+    def _step_bytes(self) -> int:
+        return min(self._free_bytes() // _FREE_SPACE_DIVISOR, _STEP_BYTES_MAX)
+
+    def _number(self, query: str) -> int:
+        (number,) = self._connection.execute(query).fetchone()
+        return int(number)

@@ -1,0 +1,86 @@
+"""Reports how much of its saved state a starting node has loaded.
+
+The node answers no client until it has loaded all keys. So it logs its progress, tells it to the members
+that ask on its peer port, and keeps it in the file ``load-progress`` of its data directory, where the
+manager reads it:
+
+    pid, keys loaded, keys in all
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Final
+
+from kvstore.commands.text_protocol import encode_line
+from kvstore.errors import NoPrimaryError
+from kvstore.health.node_checks import loading_text
+from kvstore.persistence.state_schema import LoadProgress
+from kvstore.system.sd_notify import extend_start_timeout
+from raft.util.clock import Clock
+
+log = logging.getLogger(__name__)
+
+FILE_NAME: Final = "load-progress"
+LOG_INTERVAL_S: Final = 2.0
+
+
+@contextmanager
+def report_load_progress(directory: Path, clock: Clock) -> Iterator[LoadProgress]:
+    """Provide the callback for a load, and remove the file afterwards. Disk errors are ignored."""
+    path = directory / FILE_NAME
+    logged_s = clock.now_s()
+
+    def report(loaded: int, total: int) -> None:
+        nonlocal logged_s
+        # Overwritten in place, so that a reader never finds it empty. The line never gets shorter.
+        with suppress(OSError), open(os.open(path, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
+            file.write(b"%d %d %d\n" % (os.getpid(), loaded, total))
+        if clock.now_s() - logged_s >= LOG_INTERVAL_S:
+            logged_s = clock.now_s()
+            percent = 100 * loaded // max(total, 1)
+            log.info("loading the state percent=%d keys=%d total=%d", percent, loaded, total)
+            extend_start_timeout(f"loading the state ({percent}%)")
+
+    def remove() -> None:
+        with suppress(OSError):
+            path.unlink()
+
+    remove()  # that of a process that was killed
+    report(0, 1)  # the first keys may take a while
+    try:
+        yield report
+    finally:
+        remove()
+
+
+def read_load_progress(directory: Path, pid: int) -> float | None:
+    """The share of its keys that the process ``pid`` has loaded; None if it is not loading."""
+    with suppress(OSError, ValueError, ZeroDivisionError):
+        writer_pid, loaded, total = map(int, (directory / FILE_NAME).read_bytes().split())
+        if writer_pid == pid:
+            return loaded / total
+    return None
+
+
+def own_loading_text(directory: Path) -> str:
+    """Why this process is not ready while it loads its state, and just after that."""
+    return f"this node {loading_text(read_load_progress(directory, os.getpid()) or 0.0)}"
+
+
+def loading_reply(directory: Path, member_id: str, request: bytes) -> bytes:
+    """The reply of this process to any admin request while it loads its state."""
+    error = {"status": "ERROR", "code": NoPrimaryError.code, "message": "it is loading its data"}
+    share = read_load_progress(directory, os.getpid()) or 0.0
+    return encode_line(error | {"loading": {member_id: share}})
+
+
+def share_in_reply(reply: Mapping[str, object], member_id: str) -> float | None:
+    """The share of its keys that this member has loaded; None unless it sent a ``loading_reply``."""
+    shares = reply.get("loading")
+    share = shares.get(member_id) if isinstance(shares, dict) else None
+    return share if isinstance(share, float) else None

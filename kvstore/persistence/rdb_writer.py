@@ -1,0 +1,227 @@
+"""Converts a saved state to an RDB file, for the full sync of Redis replicas.
+
+A separate low-priority process does it, while the node keeps serving. It streams the rows, and
+the blocks of large values. Only a hash with fields that expire, and a stream's consumer groups, are
+in memory whole.
+
+    header | function libraries | for each database its number, and for each key: expiry, type, key,
+    value | end, no checksum
+
+Redis 7.0 and later read the file, unless a hash field has an expiry. Then the ``Dialect`` decides:
+the file is for Redis 7.4 or Valkey 9, or it has the expiry in auxiliary fields that only this store
+reads (``kvstore/data/rdb/file_format.py``).
+"""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+import subprocess
+import sys
+from collections.abc import Iterable, Iterator
+from contextlib import closing
+from enum import StrEnum
+from itertools import chain, starmap
+from pathlib import Path
+from typing import BinaryIO, Final
+
+from kvstore.data.dump import VERSION
+from kvstore.data.engine.blocks import (
+    BlockDirectory,
+    Blocks,
+    block_info,
+    block_key_range,
+    is_pointer,
+    value_id_of,
+)
+from kvstore.data.engine.databases import BLOCK_TABLE, SYSTEM_TABLE, Databases, database_of
+from kvstore.data.engine.dirty_rows import KeyRow
+from kvstore.data.engine.execution_context import ExecutionContext, ExpiryTime
+from kvstore.data.engine.keyspace import Keyspace
+from kvstore.data.engine.value_types import EXPIRING_HASH, type_of, unpack
+from kvstore.data.rdb.file_format import DATABASE, END, EXPIRES_MS, MAGIC, field_expiry_record
+from kvstore.data.rdb.serialization import (
+    ExpiringHashValue,
+    strip_field_expiries,
+    write_length,
+    write_string,
+    write_value,
+    write_value_for_valkey,
+)
+from kvstore.data.rdb_value_conversion import export_value, write_value_pieces
+from kvstore.persistence import state_schema
+from kvstore.persistence.snapshots import SnapshotReader
+from kvstore.state.function_libraries import decode_libraries, libraries_to_rdb_records
+from kvstore.state.system_keys import LIBRARIES
+from kvstore.system.background_process import in_background, start_module
+from raft.storage.disk import create_owner_only_file
+from raft.storage.large_files import await_freed, freed_in_steps
+
+_NO_CHECKSUM: Final = bytes(8)
+_BUFFER_BYTES: Final = 1 << 20
+_URGENT: Final = "urgent"
+
+
+class Dialect(StrEnum):
+    """The RDB variant to write. They differ only in the expiry of hash fields."""
+
+    REDIS_7_0 = "redis-7.0"  # has it in auxiliary fields, which Redis and Valkey skip
+    REDIS_7_4 = "redis-7.4"
+    VALKEY_9 = "valkey-9"
+
+
+# How a file begins, and how it does if it has fields that expire. All have the same length.
+_DEFAULT_HEADER: Final = MAGIC + b"%03d" % VERSION
+_EXPIRY_HEADERS: Final = {Dialect.REDIS_7_4: MAGIC + b"012", Dialect.VALKEY_9: b"VALKEY080"}
+
+
+def start_rdb_writer(
+    snapshot: SnapshotReader,
+    path: Path,
+    dialect: Dialect = Dialect.REDIS_7_0,
+    is_urgent: bool = False,
+) -> subprocess.Popen[bytes]:
+    """Start a process that writes the keys of a saved state to ``path``.
+
+    The file exists once the process has exited with 0; otherwise stderr says why. Meanwhile there
+    are two files beside it: a copy of the state, and the partial output. The snapshot may be closed
+    at once. Unless it ``is_urgent``, the process has a low priority. Raises OSError.
+    """
+    about = str(path.absolute()), str(os.getpid()), dialect, *[_URGENT] * is_urgent
+    return start_module("kvstore.persistence.rdb_writer", about, stdin=snapshot.fileno())
+
+
+def write_rdb(state: Path, file: BinaryIO, dialect: Dialect = Dialect.REDIS_7_0) -> None:
+    """Write the keys of a database that no node uses. Raises StateDbError or OSError."""
+    with (
+        state_schema.translate_sqlite_errors(state, state_schema.DAMAGED_COPY_ADVICE),
+        closing(state_schema.connect(state, "mode=ro&immutable=1")) as connection,
+    ):
+        state_schema.check_format(connection, state, state_schema.DAMAGED_COPY_ADVICE)
+        saved = _RecordEncoder(connection, state, dialect)
+        file.write(_DEFAULT_HEADER)
+        databases = state_schema.key_rows(connection)
+        for name, _, _, text in databases.get(SYSTEM_TABLE, ()):  # the system keys
+            if name == LIBRARIES:
+                assert isinstance(text, bytes)
+                file.write(libraries_to_rdb_records(decode_libraries(text)))
+        for number, rows in sorted(databases.items()):
+            if (database := database_of(number)) is not None:
+                file.write(bytes((DATABASE,)) + write_length(database))
+                for row in rows:
+                    file.writelines(saved.record(row))
+        file.write(bytes((END,)) + _NO_CHECKSUM)
+        if saved.has_field_expiry:
+            file.seek(0)
+            file.write(_EXPIRY_HEADERS[dialect])
+
+
+class _RecordEncoder:
+    """Encodes a saved state's rows as RDB records, as of its last entry's time."""
+
+    def __init__(self, connection: sqlite3.Connection, path: Path, dialect: Dialect) -> None:
+        self.has_field_expiry = False  # in one of the records so far
+        self._dialect = dialect
+        header = state_schema.read_header(connection, path, state_schema.DAMAGED_COPY_ADVICE)
+        connection.text_factory = state_schema.VALUES_AS_TEXT
+        self._blocks = _SavedBlocks(connection)
+        self._context = ExecutionContext()
+        self._context.now_ms = header.last_stamp_ms
+        self._context.set_cluster_settings(
+            header.cluster_level.level, header.cluster_level.clock_offset_ms
+        )
+        self._keys = Databases(self._new_database)[0]
+
+    def _new_database(self, number: int) -> Keyspace:
+        return Keyspace(self._context, number, Databases(self._new_database), self._blocks)
+
+    def record(self, row: KeyRow) -> Iterable[bytes | memoryview]:
+        """The RDB record of a key, in pieces; empty if the key has expired."""
+        key, _, number, value = row
+        expiry, key_expiry = b"", ExpiryTime(number)
+        if key_expiry:
+            if self._context.has_passed(key_expiry):
+                return ()
+            unix_ms = self._context.to_cluster_ms(key_expiry) + self._context.clock_offset_ms
+            expiry = bytes((EXPIRES_MS,)) + unix_ms.to_bytes(8, "little")
+        if not isinstance(value, bytes) and any(map(is_pointer, unpack(value))):
+            self._blocks.directories.clear()
+            if type_of(value) is not EXPIRING_HASH:
+                pieces = write_value_pieces(self._keys, value)
+                first = next(pieces)
+                return chain((expiry, first[:1], write_string(key), first[1:]), pieces)
+        content = export_value(self._keys, value)
+        if isinstance(content, list) and not content:  # all fields of a hash have expired
+            return ()
+        if self._dialect is Dialect.REDIS_7_0 and isinstance(content, ExpiringHashValue):
+            expiry = field_expiry_record(key, content) + expiry
+            content = strip_field_expiries(content)
+        self.has_field_expiry |= isinstance(content, ExpiringHashValue)
+        is_valkey = self._dialect is Dialect.VALKEY_9
+        data = write_value_for_valkey(content) if is_valkey else write_value(content)
+        return expiry, data[:1], write_string(key), memoryview(data)[1:]
+
+
+class _SavedBlocks(Blocks):
+    """The blocks of a saved state, read-only. Each is read from the database when it is needed."""
+
+    def __init__(self, connection: sqlite3.Connection) -> None:
+        super().__init__(BLOCK_TABLE)
+        self._connection = connection
+        self.directories: dict[bytes, BlockDirectory] = {}  # a cache, by pointer
+
+    def _between(self, first: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        for key, _, _, block in state_schema.rows_between(
+            self._connection, BLOCK_TABLE, first, end
+        ):
+            assert isinstance(block, bytes)
+            yield key, block
+
+    def _block(self, key: bytes) -> bytes:
+        ((_, block),) = self._between(key, key + b"\0")
+        return block
+
+    def directory(self, pointer: bytes) -> BlockDirectory:
+        if pointer not in self.directories:
+            infos = sorted(starmap(block_info, self._between(*block_key_range(pointer))))
+            self.directories[pointer] = BlockDirectory(value_id_of(pointer[1:]), infos)
+        return self.directories[pointer]
+
+    def read(self, directory: BlockDirectory, at: int) -> bytes:
+        return self._block(directory.keys[at])
+
+    def string_chunks(self, pointer: bytes) -> Iterator[bytes]:
+        return map(self._block, self.chunk_keys(pointer))
+
+
+def _copy(source: int, path: Path) -> None:
+    """Give the saved state a name again, which sqlite needs."""
+    with create_owner_only_file(path) as file:
+        at = 0
+        while data := os.pread(source, _BUFFER_BYTES, at):
+            at += file.write(data)
+
+
+def main() -> None:
+    """Write the state that is open as stdin to the file that the first argument names."""
+    path = Path(sys.argv[1])
+    # An upgrade replaces this file under a running node, and before 0.7.0 nodes named no dialect.
+    dialect = Dialect(sys.argv[3]) if len(sys.argv) > 3 else Dialect.REDIS_7_0
+    state, partial = (path.with_name(f"{path.name}.{part}") for part in ("state", "partial"))
+    try:
+        with in_background(int(sys.argv[2]), is_urgent=_URGENT in sys.argv[4:]):
+            _copy(sys.stdin.fileno(), state)
+            with create_owner_only_file(partial) as file:
+                write_rdb(state, file, dialect)
+        partial.replace(path)
+    except (OSError, state_schema.StateDbError) as error:
+        sys.exit(f"the state was not written for replicas: {error}")
+    finally:
+        partial.unlink(missing_ok=True)
+        with freed_in_steps(state):
+            state.unlink(missing_ok=True)
+        await_freed()
+
+
+if __name__ == "__main__":
+    main()

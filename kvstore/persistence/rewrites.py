@@ -1,0 +1,65 @@
+"""The refusal of an atomic write that changes more rows than the disk can save.
+
+A save writes each changed row anew, even if only its expiry or its database has changed. Between
+single commands a save can come early. Within SWAPDB, a transaction or a script it can't, and a save
+that never fits would keep the space of deleted keys for ever.
+
+The blocks of large collections do not count: most commands on many of them are deletions.
+
+Any thread. Without the store lock, the sizes are those of about this moment.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Final
+
+from kvstore.commands import registry
+from kvstore.data.engine.keyspace import Keyspace
+from kvstore.errors import NoSpaceError
+from kvstore.persistence.disk_budget import Disk
+from kvstore.protocol.command_spec import CommandSpec
+from kvstore.protocol.replies import Argv
+from kvstore.state.store import KeyValueStore
+from kvstore.text.units import format_bytes
+
+_DELETIONS: Final = frozenset(("DEL", "DELETE", "UNLINK", "GETDEL", "DELEX", "DELIFEQ"))
+
+
+def rewrite_error(
+    store: KeyValueStore, disk: Disk, commands: Iterable[tuple[int, Argv]]
+) -> NoSpaceError | None:
+    """The error for these commands, each with its database, if no save could follow them."""
+    if disk.state_bytes + disk.unsaved_bytes <= disk.rewrite_bytes_max:
+        return None  # the common case: all data would fit
+    size_bytes = _rewritten_bytes({keys.number: keys for keys in store.databases}, commands)
+    if size_bytes <= max(disk.rewrite_bytes_max, 2 * disk.unsaved_bytes_max):
+        return None
+    return NoSpaceError(
+        f"this would change {format_bytes(size_bytes)} of values at once, and the disk has too "
+        "little free space to save them. Change fewer keys at a time, delete some, or enlarge it"
+    )
+
+
+def is_swap(spec: CommandSpec, argv: Argv) -> bool:
+    """Whether an admitted command is SWAPDB, perhaps in a session."""
+    is_candidate = spec.name in ("SWAPDB", "SESSION")
+    return is_candidate and registry.unwrap_session(argv)[0].upper() == b"SWAPDB"
+
+
+def _rewritten_bytes(databases: dict[int, Keyspace], commands: Iterable[tuple[int, Argv]]) -> int:
+    swapped: set[int] = set()
+    names: set[tuple[int, bytes]] = set()
+    for database, wrapped in commands:
+        argv = registry.unwrap_session(wrapped)
+        spec = registry.lookup(argv)
+        if spec.name == "SWAPDB" and int(argv[1]) != int(argv[2]):
+            swapped.update(map(int, argv[1:]))
+        elif "write" in spec.flags and spec.name not in _DELETIONS:
+            names.update((database, key) for key in registry.keys_of(spec, argv))
+    size_bytes = sum(keys.rows_bytes for number, keys in databases.items() if number in swapped)
+    for number, key in names:
+        with suppress(KeyError):  # there is no such database, or the key has just been deleted
+            size_bytes += 0 if number in swapped else databases[number].stored_bytes(key)
+    return size_bytes

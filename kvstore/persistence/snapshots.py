@@ -1,0 +1,278 @@
+"""Snapshots: a saved state as a byte stream, for other nodes and for backups.
+
+A snapshot is a copy of the database, followed by a trailer:
+
+    trailer         magic, format version, bytes of the database (big-endian), their BLAKE2b
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import sqlite3
+import struct
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, suppress
+from hashlib import blake2b
+from pathlib import Path
+from typing import BinaryIO, Final, NamedTuple
+
+from kvstore.data.engine.databases import SYSTEM_TABLE
+from kvstore.persistence import state_schema
+from kvstore.persistence.state_schema import StateDbError, StateHeader, UnknownStateVersionError
+from kvstore.state.store import KeyValueStore
+from raft.storage.large_files import (
+    WRITE_STEP_BYTES,
+    close_in_steps,
+    freed_in_steps,
+    written_back_in_steps,
+)
+from raft.util.libc import write_back
+
+_COPY_BYTES: Final = 1 << 20
+# A snapshot is synced in chunks of this size. Clients wait for the log, whose syncs come in
+# between: with chunks of 256 KiB they take twice as long, with 1 MiB four times.
+SYNC_BYTES: Final = 64 << 10
+_SIGNAL_CHECK_STEPS: Final = 100_000  # of sqlite's virtual machine
+
+
+def failpoint(name: str) -> None:
+    """Marks a step at which the process may die without any loss. Tests let it die there."""
+
+
+_TRAILER = struct.Struct(">4sIQ16s")  # magic, format version, bytes before it, BLAKE2b of those
+_TRAILER_MAGIC: Final = b"KVSS"
+_NO_STATE: Final = "it holds no state of this store, or was cut short"
+
+
+def _digest(fd: int, size_bytes: int, pause: Callable[[], None] | None = None) -> bytes:
+    """BLAKE2b of the first ``size_bytes`` of a file."""
+    digest = blake2b(digest_size=16)
+    offset = 0
+    while data := os.pread(fd, min(_COPY_BYTES, size_bytes - offset), offset):
+        digest.update(data)
+        offset += len(data)
+        if pause is not None:
+            pause()
+    return digest.digest()
+
+
+def _check_trailer(fd: int, path: Path) -> int:
+    """Verify a snapshot's trailer, and return the size of its database. Raises StateDbError."""
+    size_bytes = os.fstat(fd).st_size - _TRAILER.size
+    if size_bytes < 0:
+        raise StateDbError(path, _NO_STATE, state_schema.DAMAGED_COPY_ADVICE)
+    magic, version, sealed_bytes, digest = _TRAILER.unpack(os.pread(fd, _TRAILER.size, size_bytes))
+    if magic != _TRAILER_MAGIC:
+        raise StateDbError(path, _NO_STATE, state_schema.DAMAGED_COPY_ADVICE)
+    if version not in state_schema.FORMATS:
+        raise UnknownStateVersionError(path, version)
+    if sealed_bytes != size_bytes or digest != _digest(fd, size_bytes):
+        raise StateDbError(path, "its checksum is wrong", state_schema.DAMAGED_COPY_ADVICE)
+    return size_bytes
+
+
+@contextmanager
+def _open_read_only(path: Path) -> Iterator[sqlite3.Connection]:
+    with (
+        state_schema.translate_sqlite_errors(path, state_schema.DAMAGED_COPY_ADVICE),
+        closing(state_schema.connect(path, "mode=ro&immutable=1")) as connection,
+    ):
+        yield connection
+
+
+def load_state_from_db_file(path: Path) -> tuple[StateHeader, KeyValueStore]:
+    """Load the state from a database that no node uses. The file is not changed."""
+    with _open_read_only(path) as connection:
+        return state_schema.load(connection, path, state_schema.DAMAGED_COPY_ADVICE)
+
+
+def read_header(path: Path) -> StateHeader:
+    """Read only the header of a database that no node uses."""
+    with _open_read_only(path) as connection:
+        state_schema.check_format(connection, path, state_schema.DAMAGED_COPY_ADVICE)
+        return state_schema.read_header(connection, path, state_schema.DAMAGED_COPY_ADVICE)
+
+
+def read_system_version(path: Path, name: bytes) -> int:
+    """The revision that set a system key in a backup; 0 if it is not set. Raises StateDbError."""
+    with _open_read_only(path) as connection:
+        # A backup is compacted, so it has no changes.
+        query = "SELECT version FROM key WHERE database = ? AND key = ?"
+        row = connection.execute(query, (SYSTEM_TABLE, name)).fetchone()
+        return int(row[0]) if row else 0
+
+
+def read_backup_header(path: Path) -> StateHeader | None:
+    """The header of a backup; None if the file is something else, which its first bytes tell.
+
+    Raises StateDbError if the backup can't be used, or OSError.
+    """
+    if not path.is_file():  # a pipe could keep its reader waiting for ever
+        return None
+    with path.open("rb") as file:
+        if not state_schema.has_state_db_magic(file.read(state_schema.FILE_HEADER_BYTES)):
+            return None
+        file.seek(-_TRAILER.size, os.SEEK_END)
+        if not file.read().startswith(_TRAILER_MAGIC):
+            raise StateDbError(path, _NO_STATE, state_schema.DAMAGED_COPY_ADVICE)
+    return read_header(path)
+
+
+def verify_backup(path: Path) -> StateHeader:
+    """Check a backup to its last byte, and return its header.
+
+    Raises StateDbError or OSError. Takes seconds, but little memory.
+    """
+    with path.open("rb") as file:
+        _check_trailer(file.fileno(), path)
+    with _open_read_only(path) as connection:
+        return state_schema.verify(connection, path, state_schema.DAMAGED_COPY_ADVICE)
+
+
+class StateCopy(NamedTuple):
+    """A copy of a node's state for another process to make: see ``StateDb.pause_saves``."""
+
+    source: Path
+    target: Path  # the node removes this name
+    cache_bytes: int
+
+    def write(self) -> tuple[StateHeader, int]:
+        """Write the compacted copy, and return its header and the open file.
+
+        Raises OSError or StateDbError.
+        """
+        with (
+            state_schema.translate_sqlite_errors(self.source),
+            closing(state_schema.connect(self.source, "mode=ro&immutable=1")) as connection,
+            written_back_in_steps(self.target),
+        ):
+            # Signal handlers run only in Python code, and one statement may take a minute.
+            connection.set_progress_handler(lambda: 0, _SIGNAL_CHECK_STEPS)
+            state_schema.write_compacted_copy(connection, self.target, self.cache_bytes)
+        header, fd = read_header(self.target), os.open(self.target, os.O_RDWR)
+        write_back(fd, WRITE_STEP_BYTES)
+        return header, fd
+
+
+class SnapshotReader:
+    """A saved state as bytes, which no later save changes. Any thread may read it."""
+
+    def __init__(
+        self, header: StateHeader, fd: int, pause: Callable[[], None] | None = None
+    ) -> None:
+        """Takes ownership of ``fd``, an open database, and appends the trailer to it.
+
+        ``pause`` is called often meanwhile, and by ``chunks``. It may sleep.
+        """
+        self._pause = pause
+        self.header = header
+        self.index = header.applied_index
+        # Guards _fd: once it is closed, its number may stand for another file.
+        self._lock = threading.Lock()
+        self._fd = fd
+        database_bytes = os.fstat(fd).st_size
+        digest = _digest(fd, database_bytes, pause)
+        trailer = _TRAILER.pack(
+            _TRAILER_MAGIC, state_schema.common_format_version(header), database_bytes, digest
+        )
+        os.pwrite(fd, trailer, database_bytes)
+        self.size_bytes = database_bytes + len(trailer)
+
+    def read(self, offset: int, bytes_max: int) -> bytes:
+        """Bytes from ``offset`` on; none at the end. Raises OSError, also after ``close``."""
+        with self._lock:
+            return os.pread(self._fd, bytes_max, offset)
+
+    def fileno(self) -> int:
+        """The open file, to hand it to another process. Raises OSError after ``close``."""
+        with self._lock:
+            if self._fd < 0:
+                raise OSError(errno.EBADF, "the snapshot was closed")
+            return self._fd
+
+    def chunks(self) -> Iterator[bytes]:
+        """Yield the whole snapshot in chunks. Raises OSError."""
+        offset = 0
+        while data := self.read(offset, _COPY_BYTES):
+            yield data
+            offset += len(data)
+            if self._pause is not None:
+                self._pause()
+
+    def close(self) -> None:
+        """Free the space on the disk."""
+        with self._lock:
+            fd, self._fd = self._fd, -1
+        if fd >= 0:
+            close_in_steps(fd)
+
+
+class SnapshotWriter:
+    """An incoming snapshot: ``write`` all of it, ``finish``, ``install``, ``load``, then ``abort``."""
+
+    def __init__(
+        self, path: Path, sync: Callable[[int], None], replace: Callable[[Path], None]
+    ) -> None:
+        """``sync`` gets a file descriptor. ``replace`` makes a synced file the saved state."""
+        self._path, self._sync, self._replace = path, sync, replace
+        self._file: BinaryIO = path.open("w+b")
+        self.received_bytes = 0
+        # From ``finish`` on: once the old state is gone, ``load`` must not fail for lack of files.
+        self._connection: sqlite3.Connection | None = None
+
+    def write(self, data: bytes) -> None:
+        """Add the next bytes. Raises OSError."""
+        for start in range(0, len(data), SYNC_BYTES):
+            self._file.write(data[start : start + SYNC_BYTES])
+            self._file.flush()
+            self._sync(self._file.fileno())
+        self.received_bytes += len(data)
+
+    def write_file(self, file: BinaryIO) -> None:
+        """Add all that is in another file."""
+        while data := file.read(_COPY_BYTES):
+            self.write(data)
+
+    def finish(self) -> StateHeader:
+        """Check what was received to its last byte, sync it, and return its header.
+
+        Takes little memory. Raises StateDbError if ``load`` would, or OSError.
+        """
+        with self._file as file:
+            failpoint("snapshot-received")
+            file.truncate(_check_trailer(file.fileno(), self._path))
+            self._sync(file.fileno())
+        failpoint("snapshot-synced")
+        with state_schema.translate_sqlite_errors(self._path, state_schema.DAMAGED_COPY_ADVICE):
+            self._connection = state_schema.connect(self._path, "mode=ro&immutable=1")
+            self._header = state_schema.verify(
+                self._connection, self._path, state_schema.DAMAGED_COPY_ADVICE
+            )
+        failpoint("snapshot-verified")
+        return self._header
+
+    def install(self) -> None:
+        """Replace the saved state by the one that ``finish`` has checked. Raises OSError."""
+        self._replace(self._path)
+
+    def load(self) -> KeyValueStore:
+        """Load the state that ``finish`` has checked, before any save. Raises StateDbError or OSError."""
+        assert self._connection is not None
+        failpoint("snapshot-loading")
+        with state_schema.translate_sqlite_errors(self._path):
+            store = state_schema.load_rows(
+                self._connection, self._header, self._path, state_schema.DAMAGED_STATE_ADVICE
+            )
+        failpoint("snapshot-loaded")
+        return store
+
+    def abort(self) -> None:
+        """Remove what is left. Does nothing to a state that was installed."""
+        if self._connection is not None:
+            self._connection.close()
+        with suppress(OSError):  # what a full disk has not taken is tried once more
+            self._file.close()
+        with freed_in_steps(self._path):
+            self._path.unlink(missing_ok=True)

@@ -1,0 +1,472 @@
+"""Adapts the store and its state file to Raft's ``StateMachine``.
+
+Only this module knows both sides: ``raft/core/state_machine.py``, whose interface it implements,
+and the store with its file. It also owns the store lock. Entries are applied under it, and every
+reader takes it, because one entry may write several keys.
+
+Rule: a node never has two states in memory. To install a snapshot, it drops its keys and then loads
+the new ones. It holds the store lock meanwhile, so nobody sees that the keys are gone. What needs no
+keys, such as the status, takes ``metadata_lock`` instead, and goes on.
+"""
+
+from __future__ import annotations
+
+import itertools
+import logging
+import re
+import threading
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial
+from operator import attrgetter
+from pathlib import Path
+from typing import Final
+from weakref import finalize
+
+from kvstore.data.engine.local_key_state import WatchedKeys
+from kvstore.data.engine.lru_lfu_tracking import KeyAccessTracker
+from kvstore.errors import StaleAdmissionError, from_raft
+from kvstore.persistence.background_work import BackgroundWork, Compactions
+from kvstore.persistence.disk_budget import SAVE_COPIES
+from kvstore.persistence.saves import Saves
+from kvstore.persistence.snapshots import SnapshotReader, SnapshotWriter, StateCopy
+from kvstore.persistence.state_db import StateDb
+from kvstore.persistence.state_schema import LoadProgress, StateHeader
+from kvstore.protocol.replies import OK, Argv
+from kvstore.state.entry_payload import decode_payload, encode_payload, with_timestamp
+from kvstore.state.internal_entries import purge_request
+from kvstore.state.local.apply_observers import AppliedChanges, ApplyObserver
+from kvstore.state.local.local_state import LocalState
+from kvstore.state.memory_budget import release_freed_memory_to_os
+from kvstore.state.migration import MIGRATION_KEY
+from kvstore.state.pause import PAUSE_KEY
+from kvstore.state.store import Flush, KeyValueStore, Result
+from kvstore.state.system_keys import SETTINGS, USER
+from kvstore.state.transactions import watched_key_size_bound
+from kvstore.version import CHUNKS_LEVEL
+from raft.core.chunks import ChunkAssembler
+from raft.core.entries import Entry, EntryKind
+from raft.core.errors import NewerProgramNeededError, StateError
+from raft.core.limits import STEP_S_MAX
+from raft.core.membership import Membership, Snapshot
+from raft.core.state_machine import StateMachine
+from raft.requests.pending import PendingRequest
+from raft.util.clock import REAL_CLOCK, Clock
+
+log = logging.getLogger(__name__)
+
+# An entry that sets one of these system keys has its name just after that of the command.
+_REFUSING_COMMAND: Final = re.compile(b"SYSTEM(?:%b|%b|%b)" % (MIGRATION_KEY, PAUSE_KEY, USER))
+# After so many attempts that end in StaleAdmissionError, the client gets that error.
+STALE_ATTEMPTS_MAX: Final = 250
+LOADING_TEXT: Final = "this node is loading a snapshot: use another node, or try again"
+
+
+def commands_in(data: bytes) -> Sequence[Argv]:
+    """The commands of an entry, for the slow log."""
+    return [argv for _, argv in decode_payload(data)[1]]
+
+
+class _EntryInProgress:
+    """An entry that is being applied, possibly over several calls."""
+
+    def __init__(self, index: int, steps: Iterator[Result]) -> None:
+        self.results: list[Result] = []
+        self._index = index
+        self._steps = steps
+
+    def resume(self, until_s: float, local: LocalState) -> bool:
+        """Execute at least one more command. False if ``until_s`` passed, and more may be left."""
+        slow_log = local.slow_log
+        clock, times = slow_log.clock, slow_log.command_times
+        now_s, slow_s = clock.now_s(), slow_log.slower_than_s
+        next_check_s = min(until_s, now_s + slow_s)  # before that no command can have been slow
+        for result in self._steps:
+            self.results.append(result)
+            before_s, now_s = now_s, clock.now_s()
+            times.update_mean(local.applied_command[0], now_s - before_s)
+            if times.counts_applied:
+                times.totals_s[local.applied_command[0]] += now_s - before_s
+            if now_s >= next_check_s:
+                if now_s - before_s >= slow_s:
+                    slow_log.record(now_s - before_s, [local.applied_command], index=self._index)
+                if now_s > until_s:
+                    return False
+                next_check_s = min(until_s, now_s + slow_s)
+        return True
+
+
+class StoreMachine(StateMachine):
+    """Raft's state machine for this node: the store, its lock and its state file."""
+
+    def __init__(
+        self, file: StateDb, clock: Clock = REAL_CLOCK, progress: LoadProgress | None = None
+    ) -> None:
+        """Load the saved state. Raises StateDbError or OSError."""
+        self.clock = clock
+        self._file = file
+        # Guards ``store``: what it holds, and which one it is.
+        self.lock = threading.Lock()
+        # Whether a snapshot is being loaded: ``lock`` is held for long, and ``store`` has no keys.
+        self.is_loading = False
+        self._loading_lock = threading.Lock()  # guards ``is_loading``; see ``metadata_lock``
+        header, self.store = file.load(progress)  # replaced when a snapshot is installed
+        self.position = snapshot_position(header)
+        self.local = self.store.local  # outlives the store
+        self.slow_log = self.local.slow_log
+        self.slow_log.clock = clock
+        self._in_progress: _EntryInProgress | None = None
+        self._applied_term = 0
+        self.notified_index = (
+            self.store.applied_index
+        )  # observers have handled the entries up to it
+        self._unwatched: deque[WatchedKeys] = deque()  # until the lock is free
+        self.background = BackgroundWork(clock)
+        self.compactions = file.compactions = Compactions(clock)
+        self.disk = file.disk
+        self.disk.count_unsaved = lambda: self.store.unsaved_bytes
+        self.saves = Saves(lambda: self.store, self.disk, self.background)
+
+    # ---- By one thread at a time ----
+
+    def apply(self, entries: Sequence[Entry]) -> list[Sequence[Result]]:
+        """Implements ``StateMachine.apply``. Each entry's result is a list, one for each command."""
+        changes = self.local.changes
+        with self.lock:
+            changes.event_classes = self.local.event_classes
+            self.store.context.events = changes.events if changes.event_classes else None
+            due = self.saves.until_overdue(entries) if self.disk.is_tight else entries
+            applied = self._apply_locked(changes.track(due) if changes.event_classes else due)
+        if applied:
+            changes.term = entries[len(applied) - 1].term
+            changes.is_new_term = changes.term > self._applied_term
+            self._applied_term = changes.term
+        self.local.notify_applied(self.local.take_changes())
+        self.notified_index = self.store.applied_index
+        return applied
+
+    @property
+    def started_index(self) -> int:
+        """The index of the last entry that is applied, if only in part. For observers."""
+        return self.store.applied_index + (self._in_progress is not None)
+
+    def _apply_locked(self, entries: Iterable[Entry]) -> list[Sequence[Result]]:
+        applied: list[Sequence[Result]] = []
+        until_s = self.clock.now_s() + STEP_S_MAX
+        for index, _, kind, data in entries:
+            if kind is not EntryKind.COMMAND:
+                self.store.skip(index)
+                applied.append(())
+                continue
+            if self._in_progress is None:
+                began_s = self.clock.now_s()
+                if results := self.store.apply_fast_path_sets(index, data):
+                    applied.append(results)
+                    busy_s = self.clock.now_s() - began_s
+                    if (times := self.slow_log.command_times).counts_applied:
+                        times.totals_s[b"SET"] += busy_s
+                    if busy_s >= self.slow_log.slower_than_s * len(results):
+                        self.slow_log.record(busy_s, commands_in(data), index=index)
+                    continue
+                self._in_progress = _EntryInProgress(index, self.store.apply_steps(index, data))
+            try:
+                if not self._in_progress.resume(until_s, self.local):
+                    break
+            except NewerProgramNeededError as error:
+                if self._in_progress.results:
+                    raise StateError(f"half of entry {index} was applied: {error}") from error
+                self._in_progress = None
+                if applied:
+                    break  # it is passed again, as the first
+                raise
+            applied.append(self._in_progress.results)
+            self._in_progress = None
+            if SETTINGS in self.local.changes.system_keys:
+                break  # the next entries may cause the first events that somebody subscribes to
+        return applied
+
+    def begin_save(self, position: Snapshot) -> Callable[[], None]:
+        assert self._in_progress is None, "half of an entry must not be saved"
+        with self.lock:
+            flush, size_bytes = self.store.begin_flush(), self.store.memory_bytes
+            self.saves.on_begun(flush)
+        membership = position.membership.encode()
+        header = StateHeader.of(flush, position.term, membership, position.membership_index)
+        return partial(self._save, self.store, header, flush, size_bytes)
+
+    def _save(
+        self, store: KeyValueStore, header: StateHeader, flush: Flush, size_bytes: int
+    ) -> None:
+        is_saved = False
+
+        def on_saved() -> None:  # entries need not wait for a compaction too
+            nonlocal is_saved
+            is_saved = True
+            with self.lock:
+                store.end_flush(saved=True)
+            self.saves.on_ended()
+
+        try:
+            self.disk.reclaim()
+            slices = self.saves.pace(flush.slices(self.lock))
+            self._file.save(header, slices, flush.chunks, self.saves.pace_copy(), on_saved)
+            self.disk.measure()
+        finally:
+            if not is_saved:
+                with self.lock:
+                    store.end_flush(saved=False)
+                self.saves.on_ended(size_bytes)
+
+    def throttle(self, entries: Sequence[Entry]) -> None:
+        self.saves.throttle(entries)
+
+    def replace_store(self, load: Callable[[], KeyValueStore]) -> None:
+        """Drop the keys, and switch to the store that ``load`` returns. The file has its state.
+
+        If ``load`` raises, the store lock stays held: the node has no state, and must exit.
+        """
+        assert self._in_progress is None, "the rest of an entry would be lost"
+        # The databases refer to each other, and the garbage collector ignores those that were
+        # frozen at startup. So break the cycle when the last reader releases their store.
+        finalize(self.store, self.store.databases.clear)
+        with self._loading_lock:
+            self.lock.acquire()
+            self.is_loading = True
+            free_keys = self.store._unload()
+        free_keys()
+        release_freed_memory_to_os()
+        store = load()
+        with self._loading_lock:
+            store.attach(self.local)
+            self.store = store
+            self.saves.on_ended()
+            self.local.touch_all_watches()
+            store.restart_observers()
+            self.is_loading = False
+            self.lock.release()
+        self.local.notify_applied(AppliedChanges(is_snapshot=True))
+        self.notified_index = store.applied_index
+
+    # ---- Any thread ----
+
+    @contextmanager
+    def metadata_lock(self) -> Iterator[None]:
+        """Like ``lock``, for work that reads no keys: it does not wait while a snapshot is loaded."""
+        with self._loading_lock, nullcontext() if self.is_loading else self.lock:
+            yield
+
+    @property
+    def key_access(self) -> KeyAccessTracker:
+        """LRU/LFU data, from the clients of all nodes."""
+        return self.local.key_access
+
+    @property
+    def last_stamp_ms(self) -> int:
+        return self.store.last_stamp_ms
+
+    def stamp(self, now_ms: int) -> bytes:
+        return encode_payload(now_ms, purge_request(()))
+
+    def stamped(self, command: bytes, now_ms: int) -> bytes:
+        return with_timestamp(command, now_ms)
+
+    def may_refuse_others(self, command: bytes) -> bool:
+        return _REFUSING_COMMAND.search(command) is not None  # a false positive does no harm
+
+    def may_refuse(self, command: bytes) -> bool:
+        return self.store.migration is not None or self.store.is_admission_stale(command)
+
+    @property
+    def clock_offset_ms(self) -> int:
+        return self.store.cluster_level.clock_offset_ms
+
+    @property
+    def level(self) -> int:
+        return self.store.cluster_level.level
+
+    @property
+    def protocol(self) -> int:
+        return min(self.level, CHUNKS_LEVEL)  # up to there, each level added its protocol
+
+    @property
+    def parts(self) -> ChunkAssembler:
+        return self.store.parts
+
+    def is_busy(self, wait_s: float) -> bool:
+        if self.saves.is_behind or self.saves.is_overdue:
+            return True
+        is_free = self.try_lock(wait_s)
+        if is_free:
+            self.lock.release()
+        return not is_free
+
+    @property
+    def wants_save(self) -> bool:
+        return self.saves.is_due
+
+    @property
+    def wants_save_retry(self) -> bool:
+        return self.saves.is_retry_due
+
+    def hash_at(self, index: int) -> int | None:
+        with self.metadata_lock():
+            return self.store.hash_at(index)
+
+    def add_observer(self, observer: ApplyObserver) -> None:
+        """Add an observer, by default after earlier ones. See ``LocalState.set_subscribed`` too."""
+        with self.metadata_lock():
+            observers = *self.local.observers, observer
+            self.local.observers = sorted(observers, key=attrgetter("answers_writes"))
+            self.store.update_observers()
+
+    def remove_observer(self, observer: ApplyObserver) -> None:
+        with self.metadata_lock():
+            self.local.observers = [each for each in self.local.observers if each is not observer]
+            self.store.update_observers()
+
+    def watch_locked(self, watched: WatchedKeys, database: int, key: bytes, version: int) -> None:
+        """Add a key to a client's WATCH, under the same hold of the lock that read its version."""
+        if (database, key) not in watched.versions:
+            watched.versions[database, key] = version
+            watched.size_bytes += watched_key_size_bound(key)
+        self.local.watches[database].setdefault(key, set()).add(watched)
+
+    def unwatch(self, watched: WatchedKeys) -> None:
+        """Unregister a client's WATCH, now or once the lock is free. Never blocks."""
+        self._unwatched.append(watched)
+        self.drop_unwatched()
+
+    def drop_unwatched(self) -> None:
+        """Complete ``unwatch`` if the lock is free. Also called periodically."""
+        if not (self._unwatched and self.lock.acquire(blocking=False)):
+            return
+        try:
+            while self._unwatched:
+                watched = self._unwatched.popleft()
+                for number, key in watched.versions:
+                    watches = self.local.watches[number]
+                    watches.get(key, set()).discard(watched)
+                    if not watches.get(key):
+                        watches.pop(key, None)
+        finally:
+            self.lock.release()
+
+    def set_access_tracking(self, *, is_lfu: bool) -> None:
+        """Track key access frequency (LFU) if ``is_lfu``, otherwise recency (LRU)."""
+        with self.metadata_lock():
+            if is_lfu != self.key_access.is_lfu:
+                self.local.key_access = KeyAccessTracker(
+                    is_lfu=is_lfu, revision_times=self.key_access.revision_times
+                )
+
+    def try_lock(self, timeout_s: float) -> bool:
+        """Acquire ``lock``. False if another thread holds it for longer than ``timeout_s``."""
+        if self.lock.acquire(False):
+            return True
+        return not self.is_loading and self.clock.wait_until(
+            self.clock.now_s() + timeout_s, lambda left_s: self.lock.acquire(timeout=left_s)
+        )
+
+    def require_program(self) -> None:
+        self.store.check_version_supported()
+
+    @property
+    def refused_when_short(self) -> str:
+        return "all but deletions"
+
+    def is_urgent(self, command: bytes) -> bool:
+        """Whether it is a CLIENT UNPAUSE, without which a full disk could keep reads paused too."""
+        return PAUSE_KEY in command and any(
+            argv[0] == b"SYSTEM" and argv[1] == PAUSE_KEY and not argv[3]
+            for _, argv in decode_payload(command)[1]
+        )
+
+    def bytes_free(self) -> int:
+        """The free space, less what it takes to save the rows that have changed.
+
+        Raft refuses writes by this figure. So if writes have outrun ``DataDisk.reclaim``, they wait for it.
+        """
+        disk = self.disk.measure()
+        if disk.is_almost_full:
+            self.disk.reclaim()
+            disk = self.disk.measure()
+        return max(0, disk.free_bytes - SAVE_COPIES * disk.unsaved_bytes)
+
+    def set_cache_bytes(self, cache_bytes: int) -> None:
+        """Keep at most so much of the saved state in memory, from the next save on."""
+        self._file.cache_bytes = cache_bytes
+
+    def file_bytes(self) -> int:
+        """The size of the saved state on disk."""
+        return self._file.used_bytes
+
+    def open_snapshot(self) -> SnapshotReader:
+        return self._file.open_snapshot(self.saves.pace_copy())
+
+    def pause_saves(self) -> AbstractContextManager[StateCopy]:
+        """See ``StateDb.pause_saves``."""
+        return self._file.pause_saves()
+
+    def receive_snapshot(self) -> _IncomingSnapshot:
+        return _IncomingSnapshot(self, self._file.receive_snapshot())
+
+
+class _IncomingSnapshot:
+    """A snapshot being received from another node."""
+
+    def __init__(self, to: StoreMachine, file: SnapshotWriter) -> None:
+        self._machine = to
+        self._file = file
+
+    @property
+    def received_bytes(self) -> int:
+        return self._file.received_bytes
+
+    def write(self, data: bytes) -> None:
+        self._file.write(data)
+
+    def finish(self) -> Snapshot:
+        return snapshot_position(self._file.finish())
+
+    def install(self) -> None:
+        self._file.install()
+        self._machine.replace_store(self._file.load)
+
+    def abort(self) -> None:
+        self._file.abort()
+
+
+def write_results(pending: PendingRequest, count: int) -> Sequence[Result]:
+    """The results of ``count`` writes that were proposed together."""
+    if pending.error is not None:
+        return [(from_raft(pending.error), 0)] * count
+    if not pending.results:  # acknowledged before it was applied: the reply to such a write is OK
+        return [(OK, 0)] * count
+    # There is a list for each entry, and behind these results may be those of evictions.
+    return list(itertools.chain.from_iterable(pending.results))[:count]
+
+
+def needs_new_admission(results: Sequence[Result]) -> bool:
+    """Whether none of these writes was executed, because users have changed or writes are paused."""
+    first, last = results[0][0], results[-1][0]
+    return isinstance(first, StaleAdmissionError) and isinstance(last, StaleAdmissionError)
+
+
+def snapshot_position(header: StateHeader) -> Snapshot:
+    """The log position and membership of a saved state."""
+    membership = Membership.decode(header.membership) if header.membership else Membership()
+    return Snapshot(header.applied_index, header.applied_term, membership, header.membership_index)
+
+
+def restore_backup(path: Path, file: StateDb) -> StateHeader:
+    """Make a backup the state of a directory that belongs to no cluster yet.
+
+    Raises StateDbError or OSError.
+    """
+    header = file.install_backup(path)
+    # Its members are those of the old cluster. A follower that gets this state would dial them. And
+    # replicas follow that cluster, which may have gone on.
+    header = header._replace(membership=b"", membership_index=0, stream=None)
+    file.save(header, ())
+    return header

@@ -1,1 +1,0 @@
-"""The request path: accepting connections, batching and executing requests, and sending replies."""

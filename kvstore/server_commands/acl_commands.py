@@ -1,0 +1,344 @@
+"""AUTH and ACL.
+
+The handlers follow the conventions of ``kvstore/server_commands/server_commands.py``. Users are defined in
+``kvstore/access/users.py``. SETUSER and DELUSER compute the resulting user first, and log only
+that: no password, and nothing that two versions could interpret differently.
+"""
+
+from __future__ import annotations
+
+import logging
+import secrets
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from itertools import chain
+from operator import itemgetter
+from typing import Final
+
+from kvstore.access.command_rules import CATEGORIES, categories_of
+from kvstore.access.copied_passwords import suspects, without_hashes
+from kvstore.access.file_users import first_text
+from kvstore.access.users import User, hash_password, new_user, replicated_user, with_rules
+from kvstore.client_state.client import Client
+from kvstore.commands import registry
+from kvstore.errors import BadRequestError, NoPrimaryError, NotYetKnownError
+from kvstore.peers.cluster_query import ClusterQuery
+from kvstore.protocol.arguments import decode_arg, encode_arg, parse_int, printable, syntax_error
+from kvstore.protocol.command_spec import CommandSpec
+from kvstore.protocol.replies import OK, Argv, Reply, SetReply
+from kvstore.server_commands.subcommands import Subcommand, SubcommandTable, check_max_args
+from kvstore.service.service import Service
+from kvstore.settings.passwords import DEFAULT_USER
+from kvstore.state.entry_payload import decode_argvs, encode_argvs
+from kvstore.state.system_keys import FILE_USER, OLD_DEFAULT_USER, USER
+from kvstore.version import USERS_LEVEL
+
+log = logging.getLogger(__name__)
+
+PASSWORD_BITS: Final = 256
+PASSWORD_BITS_MAX: Final = 4096
+
+
+def auth(client: Client, argv: Argv) -> Reply:
+    if len(argv) > 3:
+        raise syntax_error()
+    access = client.service.access
+    if len(argv) == 2:
+        default = access.find_user(DEFAULT_USER)
+        if default is not None and not default.needs_password:
+            raise BadRequestError(
+                "AUTH <password> called without any password configured for the default user. Are "
+                "you sure your configuration is correct?"
+            )
+    name = argv[1] if len(argv) == 3 else DEFAULT_USER.encode()
+    client.service.log_in(client, name, argv[-1])
+    return OK
+
+
+# ---- ACL -----------------------------------------------------------------------------------------
+
+
+def _all_users(client: Client) -> list[User]:
+    service = client.service
+    service.proposer.try_catch_up()
+    with service.machine.lock:
+        names = {DEFAULT_USER, *map(decode_arg, service.store.user_names())}
+    return [user for name in sorted(names) if (user := service.access.find_user(name)) is not None]
+
+
+def _update_user(
+    service: Service, name: bytes, change: Callable[[User | None], User | None]
+) -> bool:
+    """Replace a user with ``change(user)``; None deletes it. Returns False if there was nothing to do.
+
+    ``change`` gets the replicated user, without this node's own passwords.
+    """
+
+    def change_text(old: bytes) -> bytes | None:
+        new = change(replicated_user(decode_arg(name), old))
+        if new is None:
+            return b"" if old else None
+        level = service.store.cluster_level.level
+        if level < new.level:
+            raise NotYetKnownError.at(level, new.level)
+        text = encode_arg(new.stored_text)
+        return None if text == old else text
+
+    update = service.proposer.update_system_key
+    if line := first_text(service.store, name):  # it is about to lose its record
+        update(FILE_USER + name, USERS_LEVEL, lambda old: None if old else line)
+    return update(USER + name, USERS_LEVEL, change_text)
+
+
+def _apply_rules(service: Service, name: bytes, rules: Sequence[bytes]) -> bool:
+    """Apply the rules of ACL SETUSER; returns whether the user has changed. Raises KVError or a RaftError."""
+    if name != DEFAULT_USER.encode():
+        return _update_user(
+            service, name, lambda old: with_rules(old or new_user(decode_arg(name)), rules)
+        )
+    own = service.access.node_hashes
+    is_changed = _update_user(service, name, partial(_changed_default_user, rules, own))
+    if given := suspects(service.store) & _hashes_of(rules, b">"):  # so these are no copies
+        forget = partial(without_hashes, hashes=given)
+        service.proposer.update_system_key(OLD_DEFAULT_USER, USERS_LEVEL, forget)
+    return is_changed
+
+
+def _changed_default_user(rules: Sequence[bytes], own: Collection[str], old: User | None) -> User:
+    """The replicated ``default`` after these rules, at a node whose own passwords have these hashes."""
+    assert old is not None
+    removed = _hashes_of(rules, b"<") | _hashes_of(rules, b"!")
+    if removed & {*own} - {*old.passwords}:
+        raise BadRequestError(
+            "The password you are trying to remove comes from --password-file, requirepass or a "
+            "variable: remove it there"
+        )
+    new = with_rules(old, rules)
+    # ACL LIST shows the hashes of the node's own passwords, and tools send its lines back.
+    echoed = {*own} - {*old.passwords} - _hashes_of(rules, b">")
+    return replace(new, passwords=tuple(each for each in new.passwords if each not in echoed))
+
+
+def _hashes_of(rules: Sequence[bytes], sign: bytes) -> set[str]:
+    """The hashes of the passwords in the rules that begin with ``sign``."""
+    rests = (rule[1:] for rule in rules if rule[:1] == sign)
+    return {*map(decode_arg if sign == b"!" else hash_password, rests)}
+
+
+def _finish_change(client: Client, what: str, name: bytes) -> None:
+    by = client.user.name if client.user else ""
+    log.info("user %s user=%s by=%s from=%s", what, printable(name), by, client.socket.origin)
+    # Once the primary has applied this, it accepts nothing under the old permissions.
+    client.service.proposer.catch_up()
+
+
+def _set_user(client: Client, argv: Argv) -> Reply:
+    if _apply_rules(client.service, argv[2], argv[3:]):
+        _finish_change(client, "set", argv[2])
+    return OK
+
+
+def repair_user(service: Service, argv: Argv, host: str) -> None:
+    """ACL SETUSER for a tool on ``host`` that has the cluster secret. Raises KVError or a RaftError."""
+    if service.settings.witness:
+        raise NoPrimaryError("a witness has no users: ask another node")
+    # First, because the change may be committed although this node fails to say so.
+    log.warning("user repair by the cluster secret user=%s from=%s", printable(argv[2]), host)
+    _apply_rules(service, argv[2], argv[3:])
+    service.proposer.catch_up()
+
+
+def _delete_users(client: Client, argv: Argv) -> Reply:
+    if DEFAULT_USER.encode() in argv[2:]:
+        raise BadRequestError("The 'default' user cannot be removed")
+    if client.user is not None and encode_arg(client.user.name) in argv[2:]:
+        client.close_after_reply()
+    count = 0
+    for name in argv[2:]:
+        if _update_user(client.service, name, lambda _: None):
+            _finish_change(client, "deleted", name)
+            count += 1
+    return count
+
+
+def _find_user(client: Client, name: bytes) -> User | None:
+    """Return a user, even one that another node has just set."""
+    client.service.proposer.try_catch_up()
+    return client.service.access.find_user(decode_arg(name))
+
+
+def _get_user(client: Client, argv: Argv) -> Reply:
+    user = _find_user(client, argv[2])
+    if user is None:
+        return None
+    return {
+        b"flags": SetReply(flag.encode() for flag in user.flags),
+        b"passwords": [password.encode() for password in user.passwords],
+        **_permission_fields(user),
+        b"selectors": [_permission_fields(selector) for selector in user.selectors],
+    }
+
+
+def _permission_fields(user: User) -> dict[bytes, Reply]:
+    return {
+        b"commands": encode_arg(" ".join(user.command_rules)),
+        b"keys": encode_arg(user.keys_text),
+        b"channels": encode_arg(user.channels_text),
+    }
+
+
+def _acl_cat(client: Client, argv: Argv) -> Reply:
+    if len(argv) == 2:
+        return [name.encode() for name in CATEGORIES]
+    check_max_args(argv, 3)
+    wanted = printable(argv[2]).lower()
+    if wanted not in CATEGORIES:
+        raise BadRequestError(f"Unknown category '{printable(argv[2])}'")
+    return [
+        name.lower().encode()
+        for spec in registry.TABLE
+        for name in _acl_cat_command_names(wanted, spec)
+    ]
+
+
+def _acl_cat_command_names(category: str, spec: CommandSpec) -> list[str]:
+    """Return the names that ACL CAT lists for a command and its subcommands."""
+    names = [
+        f"{spec.name}|{sub}" for sub in spec.subcommands if category in categories_of(spec, sub)
+    ]
+    # In Redis a container is only @slow. COMMAND can be sent without a subcommand.
+    is_listed = not spec.subcommands or category == "slow" or spec.name == "COMMAND"
+    return [spec.name, *names] if is_listed and category in categories_of(spec) else names
+
+
+def _dry_run(client: Client, argv: Argv) -> Reply:
+    user = _find_user(client, argv[2])
+    if user is None:
+        raise BadRequestError(f"User '{printable(argv[2])}' not found")
+    if argv[3].upper() not in registry.SPECS_BY_NAME:
+        raise BadRequestError(f"Command '{printable(argv[3])}' not found")
+    denial = user.denial(registry.lookup(argv[3:]), argv[3:])
+    if denial is None or denial.option:
+        return OK
+    if denial.reason == "command":
+        return f"This user has no permissions to run the '{denial.object}' command".encode()
+    return f"This user has no permissions to access the '{denial.object}' {denial.reason}".encode()
+
+
+def _local_denials(service: Service, args: Argv) -> Sequence[bytes]:
+    """Return this node's newest ACL denials, up to the given count, encoded for ``_acl_log``."""
+    now_s = service.clock.now_s()
+    newest = list(service.access.denials)[::-1][: int(args[0])]
+    return [
+        encode_argvs(
+            round(1000 * (now_s - record.began_s)),
+            [
+                [
+                    b"%d" % record.count,
+                    *(record.reason.encode(), record.context.encode(), record.object.encode()),
+                    record.user.encode("utf-8", "replace"),
+                    record.client.encode("utf-8", "replace"),
+                ]
+            ],
+        )
+        for record in newest
+    ]
+
+
+def _reset_local_denials(service: Service, args: Argv) -> Sequence[bytes]:
+    service.access.denials.clear()
+    return []
+
+
+_DENIALS_QUERY: Final = ClusterQuery("DENIALS", _local_denials, reads=True)
+_RESET_DENIALS_QUERY: Final = ClusterQuery("FORGET DENIALS", _reset_local_denials)
+
+
+def _acl_log(client: Client, argv: Argv) -> Reply:
+    ask, count = client.service.cluster_queries.query_all, 10
+    check_max_args(argv, 3)
+    if len(argv) == 3:
+        if argv[2].upper() == b"RESET":
+            ask(_RESET_DENIALS_QUERY)
+            return OK
+        count = max(0, parse_int(argv[2]))
+    found = chain.from_iterable(ask(_DENIALS_QUERY, b"%d" % count).found)
+    newest = sorted(map(decode_argvs, found), key=itemgetter(0))[:count]
+    return [
+        {
+            b"count": int(times),
+            b"reason": reason,
+            b"context": context,
+            b"object": what,
+            b"username": user,
+            b"age-seconds": b"%.3f" % (age_ms / 1000),
+            b"client-info": info,
+        }
+        for age_ms, [(times, reason, context, what, user, info)] in newest
+    ]
+
+
+def _reject_acl_file(client: Client, argv: Argv) -> Reply:
+    raise BadRequestError(
+        "This Redis instance is not configured to use an ACL file. You may want to specify users via the "
+        "ACL SETUSER command and then issue a CONFIG REWRITE (assuming you have a Redis configuration file "
+        "set) in order to store users in the Redis configuration."
+    )
+
+
+def _generate_password(client: Client, argv: Argv) -> Reply:
+    bits = parse_int(argv[2]) if len(argv) > 2 else PASSWORD_BITS
+    if not 0 < bits <= PASSWORD_BITS_MAX:
+        raise BadRequestError(
+            "ACL GENPASS argument must be the number of bits for the output password, a positive "
+            f"number up to {PASSWORD_BITS_MAX}"
+        )
+    digits = (bits + 3) // 4
+    return secrets.token_hex((digits + 1) // 2)[:digits].encode()
+
+
+_acl: Final = SubcommandTable(
+    "ACL",
+    Subcommand("CAT [<category>]", -2, "Lists the categories, or the commands of one.", _acl_cat),
+    Subcommand("DELUSER <user> [<user> ...]", -3, "Deletes users.", _delete_users),
+    Subcommand(
+        "DRYRUN <user> <command> [<arg> ...]",
+        -4,
+        "Checks whether a user may send a request.",
+        _dry_run,
+    ),
+    Subcommand("GENPASS [<bits>]", -2, "Returns a strong random password.", _generate_password),
+    Subcommand("GETUSER <user>", 3, "Shows what a user may do.", _get_user),
+    Subcommand(
+        "LIST",
+        2,
+        "Lists all users with their rules.",
+        lambda client, _: [
+            encode_arg(f"user {each.name} {each.text}") for each in _all_users(client)
+        ],
+    ),
+    Subcommand("LOAD", 2, "Not supported: all nodes store the users anyway.", _reject_acl_file),
+    Subcommand("LOG [<count>|RESET]", -2, "Shows what was refused, or clears that log.", _acl_log),
+    Subcommand("SAVE", 2, "Not supported, like LOAD.", _reject_acl_file),
+    Subcommand(
+        "SETUSER <user> [<rule> ...]",
+        -3,
+        "Creates or changes a user: on, >password, ~keys, &channels, +command, -@category, ...",
+        _set_user,
+    ),
+    Subcommand(
+        "USERS",
+        2,
+        "Lists the names of all users.",
+        lambda client, _: [encode_arg(each.name) for each in _all_users(client)],
+    ),
+    Subcommand(
+        "WHOAMI",
+        2,
+        "Returns the user of this connection.",
+        lambda client, _: encode_arg(client.user.name if client.user else ""),
+    ),
+)
+
+FUNCTIONS: Final[Mapping[str, Callable[[Client, Argv], Reply]]] = {"AUTH": auth, "ACL": _acl}

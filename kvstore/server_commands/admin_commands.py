@@ -1,0 +1,568 @@
+"""Cluster administration: STATUS, CLUSTER, MEMBER, FAILOVER and BACKUP.
+
+Any node reports on itself. Only the primary can change the membership.
+
+The handlers follow the conventions of ``kvstore/server_commands/server_commands.py``. Two are not in
+FUNCTIONS: BACKUP replies with a stream, and CLUSTER is dispatched by
+``kvstore/server_commands/discovery_commands.py``, which has Redis' subcommands.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import struct
+import time
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from dataclasses import replace
+from enum import StrEnum
+from threading import Semaphore
+from typing import Final, TypeVar
+
+from kvstore.backups.backup_state import BackupState
+from kvstore.client_state.client import Client
+from kvstore.errors import (
+    BadRequestError,
+    BusyError,
+    KVError,
+    NoPrimaryError,
+    NoSpaceError,
+    NotPrimaryError,
+    from_raft,
+)
+from kvstore.health.codes import Code
+from kvstore.health.node_checks import unready_reason
+from kvstore.health.problems import Problem, to_json
+from kvstore.persistence.snapshots import SnapshotReader
+from kvstore.persistence.state_machine import StoreMachine
+from kvstore.persistence.state_schema import StateDbError
+from kvstore.protocol.replies import Argv, Reply
+from kvstore.protocol.slot_map import Shard
+from kvstore.service.health_report import HealthReport, health_report
+from kvstore.service.service import Service
+from kvstore.settings.address import Address, parse_host, parse_port
+from kvstore.settings.config import Settings
+from kvstore.settings.value_types import parse_node_id
+from kvstore.state.store import KeyValueStore
+from kvstore.text import manual_links
+from kvstore.version import PROGRAM, WITNESS_LEVEL
+from raft.core.entries import encode_entries
+from raft.core.errors import NotLeaderError, RaftError
+from raft.core.membership import Identity, Member, MemberId, Membership, new_id
+from raft.core.messages import FIRST_VERSION
+from raft.core.ready import Role
+from raft.node import RaftNode
+from raft.status import MemberStatus, NodeStatus
+from raft.transport.frames import FrameError, Hello
+
+log = logging.getLogger(__name__)
+
+NO_WITNESS_YET: Final = "a witness can join once every node runs version 0.6.0 or later"
+_CHUNK_LENGTH = struct.Struct(">I")
+
+_Value = TypeVar("_Value")
+
+
+# ---- Status ------------------------------------------------------------------------------------
+
+
+class NodeRole(StrEnum):
+    """A node's role, as users see it."""
+
+    PRIMARY = "PRIMARY"
+    SECONDARY = "SECONDARY"
+    CANDIDATE = "CANDIDATE"  # campaigning: it knows no primary
+    LEARNER = "LEARNER"  # holds the data, or is catching up; has no vote
+    WITNESS = "WITNESS"  # votes and keeps the newest log; has no data
+
+    @classmethod
+    def of(cls, status: NodeStatus) -> NodeRole:
+        """The role of a node with this status."""
+        if status.is_witness:
+            return cls.WITNESS
+        if status.role is Role.LEADER:
+            return cls.PRIMARY
+        if status.role is not Role.FOLLOWER:
+            return cls.CANDIDATE
+        return cls.SECONDARY if status.is_voter else cls.LEARNER
+
+
+def status(client: Client, argv: Argv) -> Reply:
+    """STATUS: this node's state as JSON."""
+    return json.dumps(_service_status_fields(client.service, client.service.node.status())).encode()
+
+
+def cluster(client: Client, argv: Argv) -> Reply:
+    """CLUSTER: like STATUS, plus all members."""
+    return json.dumps(cluster_fields(client.service)).encode()
+
+
+def cluster_fields(service: Service) -> dict[str, object]:
+    """Return the fields of the reply to CLUSTER."""
+    status = service.node.status()
+    loading = service.health.loading_members
+    members = [_member_fields(each, loading.get(each.member.node_id)) for each in status.members]
+    return _service_status_fields(service, status) | {"members": members}
+
+
+def _service_status_fields(service: Service, status: NodeStatus) -> dict[str, object]:
+    health = health_report(service, status)
+    with service.machine.metadata_lock():
+        return _status_fields(
+            health,
+            service.store,
+            service.settings,
+            service.statistics.uptime_s,
+            service.restorable_since_ms,
+            service.runtime_config.effective_overrides(),
+            service.routing.other_shards,
+            service.backup_state,
+        )
+
+
+def unjoined_fields(
+    identity: Identity,
+    waits_for: str,
+    settings: Settings,
+    uptime_s: float,
+    *,
+    is_loading: bool = False,
+) -> dict[str, object]:
+    """Return the STATUS and CLUSTER fields of a node that has not joined a cluster yet."""
+    status = NodeStatus(identity, waits_for, is_witness=settings.witness)
+    code = Code.CATCHING_UP if is_loading else Code.NOT_JOINED
+    problem = Problem.of(code, waits_for, identity.node_id)
+    health = HealthReport(status, [replace(problem, since=int(time.time() - uptime_s))], {})
+    return _status_fields(health, KeyValueStore(), settings, uptime_s) | {"members": []}
+
+
+def _status_fields(
+    health: HealthReport,
+    store: KeyValueStore,
+    settings: Settings,
+    uptime_s: float,
+    restorable_since_ms: int | None = None,
+    config_set: Mapping[str, str] | None = None,
+    other_shards: Sequence[Shard] = (),
+    backup: BackupState | None = None,
+) -> dict[str, object]:
+    status = health.status
+    primary, unready = status.leader, unready_reason(status)
+    applied_index, state_hash = applied_index_and_hash(store)
+    return {
+        "status": "OK",
+        "node_id": status.identity.node_id,
+        "member_id": status.identity.member_id,
+        "cluster_id": status.identity.cluster_id or None,  # none while it waits to join one
+        "host": settings.advertise_host,
+        "port": settings.advertise_port,
+        "peer_port": settings.advertise_peer_port,
+        "role": NodeRole.of(status),
+        "term": status.term,
+        "primary": None if primary is None else address_fields(primary),
+        "commit_index": status.commit_index,
+        "applied_index": status.applied_index if status.is_witness else applied_index,
+        "first_index": status.first_index,
+        "last_index": status.last_index,
+        "last_term": status.last_term,
+        "state_hash": None if status.is_witness else f"{state_hash:016x}",
+        "keys": len(store),
+        "databases": store.databases.count,
+        "moved_to": str(other_shards[0].master) if other_shards else None,  # it has the keys now
+        "sessions": len(store.sessions) + len(store.sessions.batches),
+        "voters": status.voters,
+        "failures_tolerated": health.failures_tolerated,
+        "serving": status.is_serving,
+        "ready": not unready,
+        "unready_reason": unready or None,
+        "disk": "stuck" if status.is_disk_stuck else "slow" if status.is_disk_slow else "ok",
+        "sync_ms": round(1000 * status.sync_s, 1),
+        "busy": status.is_busy,
+        "cut_links": status.cut_links,
+        "trouble": health.trouble or None,
+        "headline": health.headline,
+        "problems": to_json(health.problems),
+        "own_problems": to_json(health.own),
+        "level": None if status.is_witness else store.cluster_level.level,
+        "program_level": PROGRAM.level,
+        "memory_bytes": store.memory_bytes,
+        "restorable_since_ms": restorable_since_ms,
+        "backup": None if backup is None else backup.status_fields(),
+        "config_set": config_set or {},  # cluster-wide settings
+        "uptime_seconds": round(uptime_s, 1),
+        "version": PROGRAM.version,
+    }
+
+
+def applied_index_and_hash(store: KeyValueStore) -> tuple[int, int]:
+    """Return the last entry that is wholly applied, and the state hash after it.
+
+    The store's own hash may include half of the next entry. The caller holds the store lock.
+    """
+    state_hash = store.hash_at(store.applied_index)
+    assert state_hash is not None
+    return store.applied_index, state_hash
+
+
+def _member_fields(status: MemberStatus, loading: float | None = None) -> dict[str, object]:
+    member = status.member
+    role = "WITNESS" if member.witness else "SECONDARY" if member.voter else "LEARNER"
+    return {
+        "node_id": member.node_id,
+        "member_id": member.member_id,
+        "host": member.host,
+        "port": member.port,
+        "peer_port": member.peer_port,
+        "role": "PRIMARY" if status.is_leader else role,
+        "voter": member.voter,
+        "stays_learner": member.stays_learner,
+        "witness": member.witness,
+        "match_index": status.match_index,
+        "lag": status.lag,
+        "link": status.link,
+        "loading": None if status.link == "up" else loading,
+        "round_trip_ms": status.round_trip_ms,
+        "slow": status.is_slow,
+        "busy": status.is_busy,
+        "bad_disk": status.has_bad_disk,
+        "snapshot": status.snapshot,
+        "level": None if status.program is None else status.program.level,
+        "version": None if status.program is None else status.program.version,
+        "clock_ahead_seconds": (
+            None if status.clock_ahead_ms is None else round(status.clock_ahead_ms / 1000, 1)
+        ),
+    }
+
+
+def address_fields(member: Member) -> dict[str, object]:
+    """Return a member's name and client address."""
+    return {"node_id": member.node_id, "host": member.host, "port": member.port}
+
+
+# ---- Primary-only commands ----
+
+
+class PrimaryRequiredError(NotPrimaryError):
+    """Only the primary can change the cluster. Waiting or retrying on this node is useless."""
+
+
+def _run_on_primary(change: Callable[[], Reply]) -> Reply:
+    """Run a cluster change. Raises PrimaryRequiredError on a secondary."""
+    try:
+        return change()
+    except NotLeaderError as error:
+        leader = error.leader
+        raise PrimaryRequiredError(leader.node_id, leader.host, leader.port) from None
+
+
+# ---- Members -----------------------------------------------------------------------------------
+
+
+def member(client: Client, argv: Argv) -> Reply:
+    return _run_on_primary(lambda: change_members(client.service.node, argv))
+
+
+def change_members(node: RaftNode, argv: Argv) -> Reply:
+    """MEMBER LIST, ADD, JOIN and REMOVE, as JSON. Raises KVError."""
+    subcommand = argv[1].upper()
+    if subcommand == b"LIST" and len(argv) == 2:
+        return json.dumps({"members": [_member_fields(m) for m in node.status().members]}).encode()
+    if subcommand == b"REMOVE" and len(argv) == 3:
+        _remove_member(node, _decode_ascii(argv[2]))
+        return json.dumps({"removed": _decode_ascii(argv[2])}).encode()
+    role = argv[-1].upper() if argv[-1].upper() in (b"LEARNER", b"WITNESS") else b""
+    args = list(map(_decode_ascii, argv[2:-1] if role else argv[2:]))
+    if subcommand == b"ADD" and len(args) == 4:
+        _add_placeholder_learner(node, _parse_newcomer(args[0], new_id(), *args[1:], role=role))
+        return _identity_reply(node)
+    if subcommand == b"JOIN" and len(args) == 6:
+        _join_member(node, _parse_newcomer(*args[:5], role=role), args[5])
+        return _identity_reply(node)
+    raise BadRequestError(
+        "usage: MEMBER LIST, MEMBER REMOVE node-id, or MEMBER ADD node-id host port peer-port "
+        "[LEARNER|WITNESS]"
+    )
+
+
+def _identity_reply(node: RaftNode) -> bytes:
+    identity = node.identity
+    return json.dumps({"cluster_id": identity.cluster_id, "node_id": identity.node_id}).encode()
+
+
+def _add_placeholder_learner(node: RaftNode, newcomer: Member) -> None:
+    """Add a learner that will be started later. It replaces this placeholder when it joins."""
+    members = node.settled_membership()
+    known = _find_by_name(members, newcomer.node_id)
+    if known is not None and newcomer[2:5] == known[2:5]:  # host and ports
+        return
+    _add_member(node, members, newcomer)
+
+
+def _join_member(node: RaftNode, newcomer: Member, boot_id: str) -> None:
+    """Add a node that asks to join. Idempotent.
+
+    A new node becomes a learner, and a voter once it has caught up. If its name belongs to a dead
+    member, that member has lost its data directory and is removed first, so that its vote never
+    counts again. If that member is alive, the newcomer needs another name.
+
+    For an existing member, the address is updated. But if another process is running as that
+    member, one of the two has a copied data directory, and the request is refused.
+    """
+    node.settled_membership()  # raises if this node can't change the membership now
+    _check_newcomer_reachable(node, newcomer, boot_id)
+    members = node.settled_membership()
+    known = members.get(newcomer.member_id)
+    if known is not None:
+        if node.peers.is_alive(known.member_id, except_boot_id=boot_id):
+            raise BadRequestError(
+                f"{known.node_id} is already running as the same member, at {known.host}:{known.port}: "
+                "never start a copy of a data directory"
+            )
+        if newcomer.witness != known.witness:
+            raise BadRequestError(
+                f"{known.node_id} can't change its role: it needs an empty directory"
+            )
+        moved = newcomer._replace(voter=known.voter, stays_learner=known.stays_learner)
+        if moved != known:
+            update_member_address(node, moved)
+        return
+    former = _find_by_name(members, newcomer.node_id)
+    if former is not None and not node.peers.is_alive(former.member_id):
+        others = members.without_member(former.member_id)
+        _check_newcomer(node, others, newcomer)
+        # Otherwise the old directory, should it come back, could no longer help form a majority.
+        if not others.has_quorum(
+            {node.identity.member_id, *filter(node.peers.is_alive, others.voters)}
+        ):
+            raise BusyError(f"too few nodes run to replace {former.node_id}: start the others")
+        log.warning("node=%s returns as a new member: the old one is removed", former.node_id)
+        node.change_members(members, others)
+        members = node.settled_membership()
+    _add_member(node, members, newcomer)
+
+
+def _check_newcomer_reachable(node: RaftNode, newcomer: Member, boot_id: str) -> None:
+    """Raise BusyError unless the newcomer is reachable at its peer address and supports the cluster
+    level.
+
+    An unreachable member would never hear from a primary. The newcomer may retry, since a firewall
+    can be opened.
+    """
+    try:
+        answer = node.peers.probe_address(newcomer)
+    except (OSError, FrameError, ValueError) as error:  # ValueError: no host can have that name
+        found = getattr(error, "strerror", None) or str(error)
+    else:
+        if answer is None or (answer.sender, answer.boot_id) == (newcomer.member_id, boot_id):
+            # Version 0.1.0 leaves connections waiting while it joins.
+            peer_version = answer.peer_version if isinstance(answer, Hello) else FIRST_VERSION
+            if peer_version.level >= (level := node.internal.cluster_level):
+                return
+            raise BusyError(
+                f"{newcomer.node_id} runs version {peer_version.version} of level {peer_version.level}, or does "
+                f"not answer in time; the members have agreed on level {level}: start a newer version"
+            )
+        found = "another node answers"
+    where = Address(newcomer.host, newcomer.peer_port)
+    raise BusyError(
+        f"{newcomer.node_id} can't be reached by its peers at {where} ({found}): start it with an "
+        "address that the other machines reach (--host, --advertise-host, --advertise-peer-port), "
+        "and let them through the firewall"
+    )
+
+
+def _add_member(node: RaftNode, members: Membership, newcomer: Member) -> None:
+    _check_newcomer(node, members, newcomer)
+    node.change_members(members, members.with_member(newcomer))
+
+
+def _check_newcomer(node: RaftNode, members: Membership, newcomer: Member) -> None:
+    """Raise BadRequestError if the newcomer can't be added, or BusyError if not yet."""
+    for member in members.members:
+        if member[2:4] == newcomer[2:4] and member.witness != newcomer.witness:  # host and port
+            its, flag = (
+                ("the witness", "with") if member.witness else ("a node with data", "without")
+            )
+            raise BadRequestError(
+                f"{member.node_id} at this address is {its}: start it {flag} --witness. To change the role, "
+                f"first run {manual_links.cluster_command('remove', member.node_id, '--node-id')}"
+            )
+    if objection := members.reason_not_to_add(newcomer):
+        raise BadRequestError(objection)
+    if newcomer.witness and node.internal.cluster_level < WITNESS_LEVEL:
+        raise BusyError(NO_WITNESS_YET)
+    # One node and a witness are worse than one node.
+    if newcomer.witness and len(members.voters) < 2:
+        raise BusyError("a witness can join once two nodes with data vote: start the second one")
+
+
+def update_member_address(node: RaftNode, moved: Member) -> None:
+    """Change a member's name and address. Raises KVError or RaftError.
+
+    Learners are named after their addresses. If two have swapped addresses, they swap names too,
+    because names are unique.
+    """
+    members = node.settled_membership()
+    changed = members.with_member(moved)
+    known, namesake = members.get(moved.member_id), _find_by_name(members, moved.node_id)
+    if known is not None and namesake is not None and namesake.member_id != known.member_id:
+        changed = changed.with_member(namesake._replace(node_id=known.node_id))
+    node.change_members(members, changed)
+
+
+def _remove_member(node: RaftNode, node_id: str) -> None:
+    members = node.settled_membership()
+    member = _find_by_name(members, node_id)
+    if member is None:
+        raise BadRequestError(f"there is no member {node_id}")
+    objection = members.reason_not_to_remove(member.member_id)
+    if objection:
+        raise BadRequestError(objection)
+    node.change_members(members, members.without_member(member.member_id))
+
+
+def _find_by_name(membership: Membership, node_id: str) -> Member | None:
+    return next((m for m in membership.members if m.node_id == node_id), None)
+
+
+def _parse_newcomer(
+    node_id: str, member_id: str, host: str, port: str, peer_port: str, *, role: bytes
+) -> Member:
+    return Member(
+        _checked_member_id(member_id),
+        _parse_field(parse_node_id, node_id),
+        _parse_field(parse_host, host),
+        _parse_field(parse_port, port),
+        _parse_field(parse_port, peer_port),
+        voter=False,
+        stays_learner=role == b"LEARNER",
+        witness=role == b"WITNESS",
+    )
+
+
+def _parse_field(parse: Callable[[str], _Value], text: str) -> _Value:
+    """Parse part of an address by the same rules as the settings, because every node will dial it."""
+    try:
+        return parse(text)
+    except ValueError as error:
+        raise BadRequestError(f"{error}, not '{text}'") from None
+
+
+def _decode_ascii(arg: bytes) -> str:
+    try:
+        return arg.decode("ascii")
+    except UnicodeDecodeError:
+        raise BadRequestError("names and addresses are ASCII") from None
+
+
+def _checked_member_id(member_id: str) -> MemberId:
+    if len(member_id) != 16 or not set(member_id) <= set("0123456789abcdef"):
+        raise BadRequestError("a member id is 16 hex digits")
+    return member_id
+
+
+# ---- Failover ----------------------------------------------------------------------------------
+
+
+def failover(client: Client, argv: Argv) -> Reply:
+    return _run_on_primary(lambda: _fail_over(client.service.node, argv))
+
+
+def _fail_over(node: RaftNode, argv: Argv) -> Reply:
+    """``FAILOVER [TO node-id]``: transfer leadership, and return the new primary as JSON."""
+    if len(argv) == 1:
+        primary = node.transfer_leadership(None)
+    elif len(argv) == 3 and argv[1].upper() == b"TO":
+        target = _find_by_name(node.membership, _decode_ascii(argv[2]))
+        if target is None or not target.voter:
+            raise BadRequestError(f"there is no voter {_decode_ascii(argv[2])}")
+        if target.witness:
+            raise BadRequestError(f"{target.node_id} is the witness: it has no data to serve")
+        leads = target.member_id == node.identity.member_id and node.is_leader
+        primary = target if leads else node.transfer_leadership(target.member_id)
+    else:
+        raise BadRequestError("usage: FAILOVER, or FAILOVER TO node-id")
+    return json.dumps({"primary": address_fields(primary)}).encode()
+
+
+# ---- Backup ------------------------------------------------------------------------------------
+
+
+def open_backup(node: RaftNode, machine: StoreMachine, *, whole: bool = False) -> SnapshotReader:
+    """Open a snapshot with every write acknowledged so far on any node. Raises KVError.
+
+    With ``whole``, use whatever this node has, even without a majority.
+    """
+    try:
+        if not whole:
+            node.read_barrier(forward_to_leader=True)
+        node.save_state()
+        return machine.open_snapshot()
+    except RaftError as error:
+        raise NoPrimaryError(
+            f"this node may lack the last writes, and can't ask for them: {from_raft(error)}. To save what it has: "
+            f"{manual_links.cluster_command('backup', 'FILE', '--to')} --from-node HOST:PORT"
+        ) from error
+    except (OSError, StateDbError) as error:
+        raise NoSpaceError(f"the state can't be copied: {error}") from error
+
+
+def stream_backup(
+    node: RaftNode, machine: StoreMachine, slots: Semaphore, *, whole: bool = False
+) -> Generator[bytes]:
+    """Yield a JSON line, then the node's state in length-prefixed chunks, ending with length 0.
+
+    ``whole`` appends the rest of the log in the same format. Those entries may be uncommitted:
+    without a majority, nobody knows. If no slot is free or the disk is too full for the copy, the
+    only output is an error line.
+    """
+    if not slots.acquire(blocking=False):
+        yield _error_line(BusyError("too many backups are in progress: try again later"))
+        return
+    try:
+        yield from _backup_chunks(node, machine, whole=whole)
+    finally:
+        slots.release()
+
+
+def _error_line(error: KVError) -> bytes:
+    fields = {"status": "ERROR", "code": error.code, "message": str(error)}
+    return json.dumps(fields).encode() + b"\n"
+
+
+def _backup_chunks(node: RaftNode, machine: StoreMachine, *, whole: bool) -> Iterator[bytes]:
+    try:
+        reader = open_backup(node, machine, whole=whole)
+    except KVError as error:
+        yield _error_line(error)
+        return
+    try:
+        header = reader.header
+        fields = {
+            "status": "OK",
+            "bytes": reader.size_bytes,
+            "keys": header.keys,
+            "applied_index": header.applied_index,
+            "state_hash": f"{header.state_hash:016x}",
+        }
+        yield json.dumps(fields).encode() + b"\n"
+        for data in reader.chunks():
+            yield _CHUNK_LENGTH.pack(len(data)) + data
+        yield _CHUNK_LENGTH.pack(0)
+        if whole:
+            for entries in node.log_after(header.applied_index):
+                data = encode_entries(entries)
+                yield _CHUNK_LENGTH.pack(len(data)) + data
+            yield _CHUNK_LENGTH.pack(0)
+    except (IndexError, OSError) as error:
+        # The log was compacted, or the disk can't be read. The receiver notices the missing end.
+        log.warning("backup aborted: %s", error)
+    finally:
+        reader.close()
+
+
+FUNCTIONS: Final[Mapping[str, Callable[[Client, Argv], Reply]]] = {
+    "STATUS": status,
+    "MEMBER": member,
+    "FAILOVER": failover,
+}

@@ -1,0 +1,179 @@
+"""CONFIG GET, SET, REWRITE and RESETSTAT.
+
+The parameter table is in ``kvstore/server_commands/config_parameters.py``. Flags and --config FILE
+(``kvstore/settings/config.py``) give a node's startup values.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+from kvstore.client_state.client import Client
+from kvstore.errors import BadRequestError, NotYetKnownError
+from kvstore.peers.cluster_query import ClusterQuery
+from kvstore.protocol.arguments import printable, syntax_error
+from kvstore.protocol.glob_patterns import glob_match
+from kvstore.protocol.replies import OK, Argv, Reply
+from kvstore.server_commands import replicated_config
+from kvstore.server_commands.config_parameters import (
+    FOR_ALL_NODES,
+    PARAMETERS,
+    ApplyChange,
+    current_value,
+    prepare_change,
+)
+from kvstore.server_commands.subcommands import Subcommand, SubcommandTable
+from kvstore.service.service import Service
+from kvstore.settings.noop_redis_settings import ALIASES
+
+log = logging.getLogger(__name__)
+
+SETTING_BYTES_MAX: Final = 1024  # every node stores every value
+
+
+def _config_get(client: Client, argv: Argv) -> Reply:
+    """CONFIG GET. As in Redis, a name that is not a pattern is echoed as the client spelled it."""
+    found: dict[str, bytes] = {}
+    for arg in argv[2:]:
+        name = printable(arg).lower()
+        if name in PARAMETERS:
+            found.setdefault(name, arg)
+        elif re.search(rb"[*?[]", arg):
+            for each in PARAMETERS:
+                if each not in found and glob_match(arg.lower(), each.encode()):
+                    found[each] = each.encode()
+    if any(_canonical_name(name) in FOR_ALL_NODES for name in found):
+        client.service.proposer.try_catch_up()
+    hidden = ("replicaof",) if client.is_proxied else ()  # see ``as_standalone``
+    return {
+        arg: b"" if _canonical_name(name) in hidden else current_value(client.service, name)
+        for name, arg in found.items()
+    }
+
+
+def _canonical_name(name: str) -> str:
+    return ALIASES.get(name, name)
+
+
+def _config_set(client: Client, argv: Argv) -> Reply:
+    """CONFIG SET. Either all new values take effect, or none."""
+    service = client.service
+    appliers: dict[str, ApplyChange] = {}
+    for_all: dict[str, bytes | None] = {}  # None: each node's own value
+    for name, value in _parse_new_values(service, argv).items():
+        newer = _canonical_name(name)
+        new: bytes | None
+        try:
+            new = PARAMETERS[newer].complete(service, value)
+            appliers[newer] = prepare_change(service, newer, new)
+        except ValueError as error:
+            # If "default" is itself a valid value, as for proc-title-template, it is taken
+            # literally.
+            own = service.runtime_config.startup_values.get(newer)
+            if own is None or value.lower() != b"default":
+                raise _set_failed_error(name, str(error)) from None
+            appliers[newer], new = prepare_change(service, newer, own), None
+        if newer in FOR_ALL_NODES:
+            for_all[newer] = new
+    if for_all and _set_cluster_wide(client, for_all):
+        appliers = {name: apply for name, apply in appliers.items() if name not in for_all}
+    with service.runtime_config.lock:
+        for apply in appliers.values():
+            apply()
+    return OK
+
+
+def _set_cluster_wide(client: Client, new: Mapping[str, bytes | None]) -> bool:
+    """Set values on all nodes. Returns False if a member is too old, so that they must stay local."""
+    try:
+        if replicated_config.set_cluster_wide(client.service, new):
+            by = client.user.name if client.user else ""
+            names, host = " ".join(new), client.socket.origin
+            log.info("settings of all nodes changed names=%s by=%s from=%s", names, by, host)
+    except NotYetKnownError:
+        return False
+    return True
+
+
+def _parse_new_values(service: Service, argv: Argv) -> dict[str, bytes]:
+    if len(argv) % 2:
+        raise syntax_error()
+    new: dict[str, bytes] = {}
+    for arg, value in zip(argv[2::2], argv[3::2], strict=True):
+        name = printable(arg).lower()
+        if name not in PARAMETERS:
+            raise BadRequestError(
+                f"Unknown option or number of arguments for CONFIG SET - '{printable(arg)}'"
+            )
+        if PARAMETERS[name].set is None and current_value(service, name) != value:
+            raise _set_failed_error(printable(arg), PARAMETERS[name].immutable_reason)
+        if name in new:
+            raise _set_failed_error(printable(arg), "duplicate parameter")
+        if len(value) > SETTING_BYTES_MAX:
+            raise _set_failed_error(
+                printable(arg), f"a value has {SETTING_BYTES_MAX} bytes at most"
+            )
+        new[name] = value
+    return new
+
+
+def _set_failed_error(name: str, reason: str) -> BadRequestError:
+    return BadRequestError(f"CONFIG SET failed (possibly related to argument '{name}') - {reason}")
+
+
+def _reset_local_stats(service: Service, args: Argv) -> Sequence[bytes]:
+    """Reset the same statistics as Redis. LATENCY and SLOWLOG keep their entries."""
+    replicas = service.redis_replicas
+    service.statistics.reset()
+    service.rdb_saver.count = 0
+    replicas.full_count = replicas.partial_count = replicas.partial_error_count = 0
+    with service.machine.lock:
+        context = service.store.context
+        context.local.hits = context.local.misses = 0
+        context.local.removed_counts.update(expired=0, evicted=0)
+    return []
+
+
+_RESET_QUERY: Final = ClusterQuery("RESETSTAT", _reset_local_stats)
+
+
+def _reset_statistics(client: Client, argv: Argv) -> Reply:
+    client.service.cluster_queries.query_all(_RESET_QUERY)
+    return OK
+
+
+def _rewrite(client: Client, argv: Argv) -> Reply:
+    """CONFIG REWRITE: nothing to write, as cluster-wide settings are always persisted."""
+    if names := replicated_config.unpersisted_names(client.service):
+        raise BadRequestError(
+            f"{', '.join(names)}: the new value holds until this node stops. To keep it, set it where "
+            "the node is started. All else that CONFIG SET has changed is kept"
+        )
+    return OK
+
+
+config: Final = SubcommandTable(
+    "CONFIG",
+    Subcommand(
+        "GET <pattern> [<pattern> ...]",
+        -3,
+        "Returns the settings that match, with their values.",
+        _config_get,
+    ),
+    Subcommand(
+        "SET <name> <value> [<name> <value> ...]",
+        -4,
+        "Changes settings, most of them permanently and on all nodes. The value default undoes that.",
+        _config_set,
+    ),
+    Subcommand(
+        "REWRITE",
+        2,
+        "Answers OK if a restart undoes nothing that CONFIG SET has changed.",
+        _rewrite,
+    ),
+    Subcommand("RESETSTAT", 2, "Resets the counters of INFO at all nodes.", _reset_statistics),
+)

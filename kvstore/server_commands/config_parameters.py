@@ -1,0 +1,228 @@
+"""The parameters of CONFIG: the rows of ``Settings`` that have a Redis name, and Redis' other ones.
+
+Some of those others describe this store's guarantees. ``kvstore/settings/noop_redis_settings.py`` has
+the ones without effect. ``kvstore/server_commands/replicated_config.py`` replicates new values to all nodes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from functools import partial
+from typing import Final, NamedTuple
+
+from kvstore.server_commands.advertised_master import advertised_status
+from kvstore.server_commands.discovery_commands import (
+    guaranteed_copies,
+    is_serving_primary,
+    known_primary,
+)
+from kvstore.service.service import Service
+from kvstore.settings.buffer_limits import format_limits, parse_limits
+from kvstore.settings.config import BY_REDIS_NAME
+from kvstore.settings.noop_redis_settings import ALIASES, FIXED, IMMUTABLE, SETTABLE
+from kvstore.settings.redis_values import (
+    INT32_MAX,
+    YES_OR_NO,
+    ValueParser,
+    enum_parser,
+    parse_bytes,
+    parse_number,
+)
+from kvstore.settings.rows import Scope, Setting
+
+ApplyChange = Callable[[], None]
+
+
+class Parameter(NamedTuple):
+    """One CONFIG parameter's getter and setter."""
+
+    get: Callable[[Service], object]
+    # Validates a new value and returns a function that applies it, or raises ValueError. None: the
+    # parameter can't change at runtime.
+    set: Callable[[Service, bytes], ApplyChange] | None = None
+    immutable_reason: str = IMMUTABLE
+    # Merges a partial value with the current one. Raises ValueError.
+    complete: Callable[[Service, bytes], bytes] = lambda service, text: text
+
+
+def _parameter_of(row: Setting) -> Parameter:
+    """Return the parameter for a row of ``Settings``."""
+
+    def get(service: Service) -> str:
+        return row.type.show(getattr(service.settings, row.field))
+
+    def change(service: Service, text: bytes) -> ApplyChange:
+        value = row.parse(str(row.type.from_redis(text)))
+        if row.check is not None:
+            row.check(service.settings, value)
+        return lambda: service.apply_settings(replace(service.settings, **{row.field: value}))
+
+    reason = f"{row.flag} sets it when the node starts" if row.help else IMMUTABLE
+    return Parameter(get, None if row.scope is Scope.START else change, reason)
+
+
+# ---- Parameters that describe this store's guarantees ------------------------------------------
+
+
+def _no_change() -> None:
+    """Apply nothing."""
+
+
+def _accept_as_noop_if(is_satisfied: object, reason: str) -> ApplyChange:
+    """Accept, as a no-op, a value that promises no more than is true. Otherwise raise ValueError."""
+    if not is_satisfied:
+        raise ValueError(reason)
+    return _no_change
+
+
+def _guarantee(
+    get: Callable[[Service], str], weakest: str, flag: str, parse: ValueParser = YES_OR_NO
+) -> Parameter:
+    """Return a parameter that can't promise more than ``weakest`` once ``flag`` has lowered it to that."""
+
+    def accept(service: Service, text: bytes) -> ApplyChange:
+        is_satisfied = parse(text) == weakest or get(service) != weakest
+        return _accept_as_noop_if(is_satisfied, f"this node was started with {flag}")
+
+    return Parameter(get, accept)
+
+
+def _accept_max_bulk_len(service: Service, text: bytes) -> ApplyChange:
+    limit_bytes = service.settings.request_bytes_max
+    reason = f"a request has at most {limit_bytes} bytes here (--max-request-bytes)"
+    return _accept_as_noop_if(parse_bytes(text, 1024 * 1024) <= limit_bytes, reason)
+
+
+def _accept_query_buffer_limit(service: Service, text: bytes) -> ApplyChange:
+    """Accepted without effect: ``--max-request-bytes`` bounds what is buffered for a client."""
+    parse_bytes(text, 1024 * 1024)
+    return _no_change
+
+
+def _merge_buffer_limits(service: Service, text: bytes) -> bytes:
+    """The limits of all classes, with new ones for those in ``text``."""
+    limits = parse_limits(text)
+    service.proposer.try_catch_up()  # another node may just have set another class
+    return format_limits({**service.settings.buffer_limits, **limits}).encode()
+
+
+def _accept_empty_requirepass(service: Service, text: bytes) -> ApplyChange:
+    return _accept_as_noop_if(not text, "use ACL SETUSER default >PASSWORD, or --password-file")
+
+
+def _get_replica_read_only(service: Service) -> str:
+    """StackExchange.Redis sends no write to a replica that says yes."""
+    return "no" if service.serves_as_secondary else "yes"
+
+
+def _accept_replica_read_only(service: Service, text: bytes) -> ApplyChange:
+    return _accept_as_noop_if(
+        YES_OR_NO(text) == "yes" or service.serves_as_secondary, "writes go to the primary"
+    )
+
+
+def _get_replicaof(service: Service) -> str:
+    """Return the master's address as in INFO and ROLE, or "" on the master."""
+    status = advertised_status(service)
+    primary = None if is_serving_primary(status) else known_primary(status)
+    return f"{primary.host} {primary.port}" if primary else ""
+
+
+def _guaranteed_replicas(service: Service) -> int:
+    """Return how many other nodes have a write when it is acknowledged."""
+    is_sure = service.settings.replication == "quorum"
+    return guaranteed_copies(service.node.membership) if is_sure else 0
+
+
+def _accept_min_replicas(service: Service, text: bytes) -> ApplyChange:
+    sure = _guaranteed_replicas(service)
+    reason = f"a write is answered when {sure} others have it: for more use WAIT"
+    return _accept_as_noop_if(parse_number(text, 0, INT32_MAX) <= sure, reason)
+
+
+def _ignored_parameter(name: str, parser: ValueParser, default: str) -> Parameter:
+    """Return a parameter without effect, whose value tools can set and read back."""
+
+    def check(service: Service, text: bytes) -> ApplyChange:
+        return partial(service.runtime_config.ignored.__setitem__, name, parser(text))
+
+    return Parameter(lambda s: s.runtime_config.ignored.get(name, default), check)
+
+
+def _yes_or_no(value: object) -> str:
+    return "yes" if value else "no"
+
+
+def _fixed_parameter(value: str, reason: str) -> Parameter:
+    return Parameter(lambda _: value, immutable_reason=reason)
+
+
+# ---- The table ---------------------------------------------------------------------------------
+
+_FROM_ROWS: Final = {name: _parameter_of(row) for name, row in BY_REDIS_NAME.items()}
+_TLS: Final = _FROM_ROWS["tls-cert-file"].immutable_reason
+_OWN: Final[dict[str, Parameter]] = {
+    **_FROM_ROWS,
+    # These report this store's guarantees. Libraries read some on every connect.
+    "appendonly": _guarantee(lambda s: _yes_or_no(not s.settings.in_memory), "no", "--in-memory"),
+    "appendfsync": _guarantee(
+        lambda s: s.settings.fsync, "no", "--fsync no", enum_parser("everysec", "always", "no")
+    ),
+    "databases": Parameter(lambda s: s.store.databases.count),
+    "requirepass": Parameter(lambda s: "", _accept_empty_requirepass),
+    "protected-mode": _guarantee(
+        lambda s: _yes_or_no(s.settings.redis.is_protected), "no", "protected-mode no"
+    ),
+    "proto-max-bulk-len": Parameter(lambda s: s.settings.request_bytes_max, _accept_max_bulk_len),
+    "client-query-buffer-limit": Parameter(
+        lambda s: s.settings.request_bytes_max, _accept_query_buffer_limit
+    ),
+    "client-output-buffer-limit": _FROM_ROWS["client-output-buffer-limit"]._replace(
+        complete=_merge_buffer_limits
+    ),
+    "replicaof": Parameter(_get_replicaof),
+    "replica-read-only": Parameter(_get_replica_read_only, _accept_replica_read_only),
+    "min-replicas-to-write": Parameter(_guaranteed_replicas, _accept_min_replicas),
+    "unixsocketperm": _FROM_ROWS["unixsocketperm"]._replace(
+        immutable_reason="the group of the directory says who may connect"
+    ),
+    "bind": _FROM_ROWS["bind"]._replace(
+        get=lambda s: " ".join((s.settings.host, *s.settings.redis.more_hosts))
+    ),
+    "replica-serve-stale-data": _guarantee(
+        lambda s: _yes_or_no(s.settings.replica_reads == "stale"), "yes", "--replica-reads stale"
+    ),
+    "dir": _FROM_ROWS["dir"]._replace(get=lambda s: s.settings.redis_files.save_dir.absolute()),
+    "dbfilename": Parameter(
+        lambda s: s.settings.redis_files.dbfilename, immutable_reason="can't set protected config"
+    ),
+    "tls-port": Parameter(lambda s: s.settings.port if s.settings.tls else 0, None, _TLS),
+    "tls-cluster": Parameter(lambda s: _yes_or_no(s.settings.tls), None, _TLS),
+    "tls-replication": Parameter(lambda s: _yes_or_no(s.settings.tls), None, _TLS),
+    **{name: _ignored_parameter(name, *row) for name, row in SETTABLE.items()},
+    **{name: _fixed_parameter(*row) for name, row in FIXED.items()},
+}
+PARAMETERS: Final[Mapping[str, Parameter]] = dict(
+    sorted((_OWN | {older: _OWN[newer] for older, newer in ALIASES.items()}).items())
+)
+
+# What CONFIG SET changes, and where.
+SCOPES: Final = {
+    **dict.fromkeys(SETTABLE, Scope.CLUSTER),
+    **{name: row.scope for name, row in BY_REDIS_NAME.items() if row.scope is not Scope.START},
+}
+FOR_ALL_NODES: Final = frozenset(name for name, scope in SCOPES.items() if scope is Scope.CLUSTER)
+
+
+def current_value(service: Service, name: str) -> bytes:
+    """Return a parameter's value as CONFIG GET shows it."""
+    return str(PARAMETERS[name].get(service)).encode()
+
+
+def prepare_change(service: Service, name: str, value: bytes) -> ApplyChange:
+    """Validate a new value, and return the function that applies it. Raises ValueError."""
+    change = PARAMETERS[name].set
+    if change is None or current_value(service, name) == value:
+        return _no_change  # tools write back what they have read
+    return change(service, value)

@@ -1,0 +1,294 @@
+"""Connection commands, such as PING, HELLO, SELECT and CLIENT.
+
+The handlers follow the conventions of ``kvstore/server_commands/server_commands.py``.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from kvstore.client_state.client import Client
+from kvstore.client_state.client_states import IN_EXEC
+from kvstore.errors import BadRequestError, TooLargeError
+from kvstore.protocol.arguments import (
+    parse_database,
+    parse_timeout_ms,
+    printable,
+    syntax_error,
+)
+from kvstore.protocol.replies import (
+    OK,
+    Argv,
+    Reply,
+    SimpleString,
+    Verbatim,
+)
+from kvstore.server_commands import client_commands
+from kvstore.server_commands import tracking_commands as tracking
+from kvstore.server_commands.advertised_master import advertised_status
+from kvstore.server_commands.discovery_commands import is_serving_primary
+from kvstore.server_commands.subcommands import Subcommand, SubcommandTable, check_max_args
+
+# redis-py and Jedis enable client-side caching only from this version on (docs/adr/0025).
+HELLO_VERSION: Final = b"7.4.0"
+
+
+class NoProtoError(BadRequestError):
+    """HELLO asked for a version of RESP that is neither 2 nor 3."""
+
+    resp_code = "NOPROTO"
+
+
+def ping(client: Client, argv: Argv) -> Reply:
+    if client.protocol == 2 and client.is_subscribed:
+        return [b"pong", *argv[1:]] if len(argv) > 1 else [b"pong", b""]
+    return argv[1] if len(argv) > 1 else SimpleString("PONG")
+
+
+def echo(client: Client, argv: Argv) -> Reply:
+    return argv[1]
+
+
+def select(client: Client, argv: Argv) -> Reply:
+    number, service = parse_database(argv[1]), client.service
+    if service.settings.witness:
+        return OK  # clients send it before they ask for the master
+    if service.store.databases.count <= number < service.settings.databases:
+        client.require_thread()
+        # The periodic health checks would do this soon anyway.
+        service.proposer.add_databases(service.settings.databases)
+    client.database = service.store.databases.check(number)
+    return OK
+
+
+def quit_(client: Client, argv: Argv) -> Reply:
+    client.close_after_reply()
+    return OK
+
+
+def readonly(client: Client, argv: Argv) -> Reply:
+    client.is_readonly = True
+    return OK
+
+
+def readwrite(client: Client, argv: Argv) -> Reply:
+    client.is_readonly = False
+    return OK
+
+
+def asking(client: Client, argv: Argv) -> Reply:
+    return OK
+
+
+def reset(client: Client, argv: Argv) -> Reply:
+    client.reset()
+    return SimpleString("RESET")
+
+
+def hello(client: Client, argv: Argv) -> Reply:
+    protocol, name, login = client.protocol, client.name, None
+    if len(argv) > 1:
+        if not argv[1].isdigit():
+            raise BadRequestError("Protocol version is not an integer or out of range")
+        if argv[1] not in (b"2", b"3"):
+            raise NoProtoError("unsupported protocol version")
+        protocol = int(argv[1])
+    options = iter(argv[2:])
+    for option in options:
+        match option.upper():
+            case b"SETNAME" if (value := next(options, None)) is not None:
+                name = _checked_name(value)
+            case b"AUTH" if len(args := list(itertools.islice(options, 2))) == 2:
+                login = args
+            case _:
+                raise BadRequestError(f"Syntax error in HELLO option '{printable(option)}'")
+    if login is not None:
+        client.service.log_in(client, *login)
+    if client.user is None and not client.service.access.allows_anonymous_sentinel:
+        raise client.service.access.unauthenticated_error(
+            "HELLO must be called with the client already authenticated, otherwise the HELLO <proto> "
+            "AUTH <user> <pass> option can be used to authenticate the client and select the RESP "
+            "protocol version at the same time"
+        )
+    if client.cache is not None:  # no message in the old protocol may come after the reply
+        client.service.feeds.tracking.begin_reply(client.cache)
+    client.protocol, client.name = protocol, name
+    return {
+        b"server": b"redis",
+        b"version": HELLO_VERSION,
+        b"proto": protocol,
+        b"id": client.id,
+        b"mode": b"standalone",
+        b"role": _hello_role(client),
+        b"modules": [],
+    }
+
+
+def _hello_role(client: Client) -> bytes:
+    if client.service.settings.witness:
+        return b"sentinel"  # as in ROLE: it has no data to be a master or a replica of
+    is_master = client.is_proxied or is_serving_primary(advertised_status(client.service))
+    return b"master" if is_master else b"replica"
+
+
+# ---- CLIENT --------------------------------------------------------------------------------------
+
+
+NAME_BYTES_MAX: Final = 1024  # many lists keep a copy of a client's name
+
+
+def _checked_name(name: bytes) -> bytes:
+    if len(name) > NAME_BYTES_MAX:
+        raise TooLargeError(f"a client name may have {NAME_BYTES_MAX} bytes at most")
+    if any(not 0x21 <= byte <= 0x7E for byte in name):
+        raise BadRequestError("Client names cannot contain spaces, newlines or special characters.")
+    return name
+
+
+def _set_name(client: Client, argv: Argv) -> Reply:
+    client.name = _checked_name(argv[2])
+    return OK
+
+
+def _accept_on_off(client: Client, argv: Argv) -> Reply:
+    if argv[2].upper() not in {b"ON", b"OFF"}:
+        raise syntax_error()
+    return OK
+
+
+def _client_no_touch(client: Client, argv: Argv) -> Reply:
+    reply = _accept_on_off(client, argv)
+    client.touches_keys = argv[2].upper() == b"OFF"
+    return reply
+
+
+def _client_info(client: Client, argv: Argv) -> Reply:
+    return Verbatim(client.describe(argv) + "\n")
+
+
+def _pause(client: Client, argv: Argv) -> Reply:
+    check_max_args(argv, 4)
+    kind = argv[3].upper() if len(argv) == 4 else b"ALL"
+    if kind not in (b"WRITE", b"ALL"):
+        raise BadRequestError("CLIENT PAUSE mode must be WRITE or ALL")
+    user = client.user.name if client.user else "default"
+    origin = f"CLIENT PAUSE of the user {user} at {client.socket.origin}"
+    if client.name:
+        origin += f" ({printable(client.name)})"
+    duration_ms = parse_timeout_ms(argv[2])
+    client.service.pause_clients(duration_ms, only_writes=kind == b"WRITE", origin=origin)
+    return OK
+
+
+def _unpause(client: Client, argv: Argv) -> Reply:
+    client.service.pause_clients(None)
+    return OK
+
+
+# How many replies each mode skips, including its own.
+_REPLIES_TO_SKIP: Final = {b"ON": 0, b"SKIP": 2, b"OFF": math.inf}
+
+
+def _client_reply(client: Client, argv: Argv) -> Reply:
+    mode = argv[2].upper()
+    if mode not in _REPLIES_TO_SKIP:
+        raise syntax_error()
+    if client.command_state is IN_EXEC and mode != b"ON":  # it would swallow the reply to EXEC
+        raise BadRequestError(
+            f"CLIENT REPLY {mode.decode()} is not allowed inside a transaction: send it before MULTI"
+        )
+    # After OFF, SKIP changes nothing.
+    client.replies_to_skip = (
+        0 if mode == b"ON" else max(client.replies_to_skip, _REPLIES_TO_SKIP[mode])
+    )
+    return OK
+
+
+client_: Final = SubcommandTable(
+    "CLIENT",
+    Subcommand(
+        "CACHING YES|NO",
+        3,
+        "Says whether the client caches what it reads next.",
+        tracking.client_caching,
+    ),
+    Subcommand(
+        "GETNAME", 2, "Returns the name of this connection.", lambda client, _: client.name or None
+    ),
+    Subcommand(
+        "GETREDIR",
+        2,
+        "Returns the connection that receives the invalidations for this one.",
+        tracking.client_getredir,
+    ),
+    Subcommand("ID", 2, "Returns the id of this connection.", lambda client, _: client.id),
+    Subcommand("INFO", 2, "Returns this connection's line of LIST.", _client_info),
+    Subcommand(
+        "KILL <ip:port>|<filter> <value> [<filter> <value> ...]",
+        -3,
+        "Closes connections, to any node, that match: ID, ADDR, LADDR, USER, MAXAGE, TYPE normal|pubsub|replica; SKIPME"
+        " no: this one too.",
+        client_commands.client_kill,
+    ),
+    Subcommand(
+        "LIST [TYPE <type>|ID <id> ...]",
+        -2,
+        "Lists the clients of all nodes. laddr is the address of the node.",
+        client_commands.client_list,
+    ),
+    Subcommand(
+        "NO-EVICT ON|OFF",
+        3,
+        "Does nothing: only clients that do not read are disconnected.",
+        _accept_on_off,
+    ),
+    Subcommand(
+        "NO-TOUCH ON|OFF",
+        3,
+        "ON: reads of this connection do not count as uses, for OBJECT IDLETIME and eviction.",
+        _client_no_touch,
+    ),
+    Subcommand(
+        "PAUSE <timeout-ms> [WRITE|ALL]", -3, "Makes the clients of all nodes wait.", _pause
+    ),
+    Subcommand(
+        "REPLY ON|OFF|SKIP", 3, "Switches replies on or off, or skips the next one.", _client_reply
+    ),
+    Subcommand("SETINFO <option> <value>", 4, "Does nothing.", lambda client, _: OK),
+    Subcommand("SETNAME <name>", 3, "Names this connection for LIST.", _set_name),
+    Subcommand(
+        "TRACKING ON|OFF [REDIRECT <id>] [PREFIX <prefix> ...] [BCAST] [OPTIN] [OPTOUT] [NOLOOP]",
+        -3,
+        "Tells the client when something changes that it has read.",
+        tracking.client_tracking,
+    ),
+    Subcommand(
+        "TRACKINGINFO",
+        2,
+        "Shows the options of TRACKING for this connection.",
+        tracking.client_trackinginfo,
+    ),
+    Subcommand(
+        "UNBLOCK <id> [TIMEOUT|ERROR]",
+        -3,
+        "Ends the blocking command of a client at any node.",
+        client_commands.client_unblock,
+    ),
+    Subcommand("UNPAUSE", 2, "Ends a PAUSE.", _unpause),
+)
+
+FUNCTIONS: Final[Mapping[str, Callable[[Client, Argv], Reply]]] = {
+    "PING": ping,
+    "ECHO": echo,
+    "SELECT": select,
+    "QUIT": quit_,
+    "READONLY": readonly,
+    "READWRITE": readwrite,
+    "ASKING": asking,
+    "RESET": reset,
+    "HELLO": hello,
+    "CLIENT": client_,
+}

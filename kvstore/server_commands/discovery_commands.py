@@ -1,0 +1,676 @@
+"""Master discovery: SENTINEL, and Redis' CLUSTER subcommands.
+
+To a Sentinel client, every node is a Sentinel that monitors one master. To a Cluster client, the
+nodes are a Redis Cluster with one shard that owns all slots. The master is the advertised one, or
+else the primary: see ``kvstore/server_commands/advertised_master.py``.
+
+Rule 1: a node names a master only while it can serve. If it is cut off or stalled, the others may
+have chosen another one.
+Rule 2: Sentinel clients are told of replicas only if every node serves every client. They read from
+replicas without READONLY, which a secondary may refuse. With no replicas, most read from the
+master.
+Rule 3: the witness is only a Sentinel. It appears in no list of replicas or cluster nodes.
+Rule 4: a proxy's client gets no answer, which would lead it around the proxy.
+
+The replies match Redis 7.0. Pure functions build them from a status in which the master is the
+leader, and the two tables at the end supply that status. ``kvstore/execution/retrying_runner.py`` holds a
+request while no primary is known.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final
+
+from kvstore.access.users import NO_PERMISSIONS_USER
+from kvstore.client_state.client import Client
+from kvstore.commands.registry import crc16_slot
+from kvstore.errors import BadRequestError, KVError, NoPrimaryError
+from kvstore.protocol.arguments import parse_int, printable
+from kvstore.protocol.keyless_command_checks import SWITCH_CHANNEL
+from kvstore.protocol.replies import Argv, Reply, SimpleString, Verbatim
+from kvstore.protocol.slot_map import SLOTS, Shard, ShardNode
+from kvstore.server_commands import admin_commands
+from kvstore.server_commands.advertised_master import advertised_status, await_advertised_status
+from kvstore.server_commands.subcommands import Subcommand, SubcommandTable
+from kvstore.service.service import Service
+from kvstore.settings.address import Address
+from kvstore.settings.config import PEER_PORT_OFFSET
+from raft.core.membership import Member, MemberId, Membership
+from raft.core.ready import Role
+from raft.status import MemberStatus, NodeStatus
+
+log = logging.getLogger(__name__)
+
+_USE_FAILOVER: Final = "To make another node the primary, use FAILOVER [TO node-id]."
+REPLICA_CHANNEL: Final = b"+slave"  # where a Sentinel announces each replica of a new master
+# The replies to these subcommands depend on who the primary is.
+_ABOUT_THE_PRIMARY: Final = frozenset(
+    (
+        *(b"MASTERS", b"MASTER", b"GET-MASTER-ADDR-BY-NAME", b"REPLICAS", b"SLAVES"),
+        *(b"SLOTS", b"SHARDS", b"NODES", b"INFO"),
+    )
+)
+
+
+class NoQuorumError(KVError):
+    """Too few voters can be reached to elect another primary."""
+
+    resp_code = "NOQUORUM"
+
+
+def depends_on_primary(argv: Argv) -> bool:
+    """Whether this subcommand should wait while no primary is known."""
+    return len(argv) > 1 and argv[1].upper() in _ABOUT_THE_PRIMARY
+
+
+def known_primary(status: NodeStatus) -> Member | None:
+    """Return the leader, or None if it is unknown or this node can't serve now."""
+    return status.leader if status.is_serving else None
+
+
+def is_serving_primary(status: NodeStatus) -> bool:
+    """Whether this node may call itself the master."""
+    return status.role is Role.LEADER and status.is_serving
+
+
+def to_redis_node_id(member_id: MemberId) -> str:
+    """Pad a member id to the 40 hex digits of a Redis node id."""
+    return f"{member_id:0<40}"
+
+
+def _is_up(member: MemberStatus) -> bool:
+    return member.link in ("", "up")  # "": this node itself
+
+
+def _data_members(status: NodeStatus) -> list[MemberStatus]:
+    """All members but the witness."""
+    return [each for each in status.members if not each.member.witness]
+
+
+def connected_secondaries(status: NodeStatus) -> list[MemberStatus]:
+    """Return the other data members that this node is connected to."""
+    return [member for member in _data_members(status) if member.link == "up"]
+
+
+def guaranteed_copies(members: Membership) -> int:
+    """Return how many voters besides the primary must have a committed write, excluding the witness."""
+    return max(0, members.quorum - 1 - (len(members.voters) - len(members.full.voters)))
+
+
+def replica_offset_of(replica: MemberStatus, status: NodeStatus) -> int:
+    """Return a replica's offset. Only the leader knows it; other nodes report the commit index."""
+    return status.commit_index if replica.match_index is None else replica.match_index
+
+
+# ---- SENTINEL ------------------------------------------------------------------------------------
+
+
+def sentinel_masters(
+    status: NodeStatus, service_name: str, *, has_replicas: bool
+) -> list[dict[bytes, Reply]]:
+    """Return the SENTINEL MASTERS entry, if the master is known."""
+    primary = known_primary(status)
+    if primary is None:
+        return []
+    more: dict[bytes, Reply] = {
+        b"role-reported": b"master",
+        b"config-epoch": b"%d" % status.term,
+        b"num-slaves": b"%d" % (len(sentinel_replicas(status)) if has_replicas else 0),
+        b"num-other-sentinels": b"%d" % (len(status.members) - 1),
+        b"quorum": b"%d" % _majority(status),
+    }
+    return [_instance_fields(service_name, primary, "master") | more]
+
+
+def sentinel_replicas(status: NodeStatus) -> list[Reply]:
+    """Return the other members, described as replicas of the master."""
+    master = known_primary(status)
+    return (
+        []
+        if master is None
+        else [_replica_entry(other, master) for other in _replica_members(status)]
+    )
+
+
+def _replica_members(status: NodeStatus) -> list[MemberStatus]:
+    """Return all data members except the master."""
+    return [each for each in _data_members(status) if not each.is_leader]
+
+
+def _replica_entry(status: MemberStatus, master: Member) -> Reply:
+    member, is_up = status.member, _is_up(status)
+    more: dict[bytes, Reply] = {
+        b"role-reported": b"slave",
+        b"master-link-status": b"ok" if is_up else b"err",
+        b"master-host": master.host.encode(),
+        b"master-port": b"%d" % master.port,
+        b"slave-priority": b"100",
+        b"replica-announced": b"1",
+    }
+    name = str(Address(member.host, member.port))
+    return _instance_fields(name, member, "slave" if is_up else "slave,s_down,disconnected") | more
+
+
+def sentinels(status: NodeStatus) -> Reply:
+    """Return all other nodes, described as Sentinels."""
+    me = status.identity.member_id
+    return [_sentinel_entry(m) for m in status.members if m.member.member_id != me]
+
+
+def _sentinel_entry(member: MemberStatus) -> Reply:
+    flags = "sentinel" if _is_up(member) else "sentinel,s_down,disconnected"
+    return _instance_fields(to_redis_node_id(member.member.member_id), member.member, flags)
+
+
+def _instance_fields(name: str, member: Member, flags: str) -> dict[bytes, Reply]:
+    """Return the fields that Sentinel reports for any server. Clients expect numbers as strings."""
+    return {
+        b"name": name.encode(),
+        b"ip": member.host.encode(),
+        b"port": b"%d" % member.port,
+        b"runid": to_redis_node_id(member.member_id).encode(),
+        b"flags": flags.encode(),
+        b"link-pending-commands": b"0",
+        b"link-refcount": b"1",
+        b"last-ping-sent": b"0",
+        b"last-ok-ping-reply": b"0",
+        b"last-ping-reply": b"0",
+    }
+
+
+def _majority(status: NodeStatus) -> int:
+    return status.voters // 2 + 1
+
+
+def check_quorum(status: NodeStatus) -> Reply:
+    """SENTINEL CKQUORUM. Raises NoQuorumError unless this node reaches a majority of voters."""
+    usable = sum(1 for m in status.members if m.member.voter and _is_up(m))
+    if usable < _majority(status):
+        raise NoQuorumError(
+            f"{usable} usable Sentinels. Not enough available Sentinels to reach the majority and "
+            "authorize a failover"
+        )
+    if status.is_stranded:
+        raise NoQuorumError(f"{usable} usable Sentinels, but {status.trouble}")
+    return SimpleString(
+        f"OK {usable} usable Sentinels. Quorum and failover authorization can be reached"
+    )
+
+
+class SwitchMasterNotifier:
+    """Publishes +switch-master to local subscribers when the master changes, as a Sentinel does.
+
+    Some clients continue only after that. As with Sentinel, each node publishes what it has seen
+    itself, and forwards nothing.
+    """
+
+    def __init__(self, service: Service) -> None:
+        self._service = service
+        self._seen = 0, ""  # the leader change count and the advertised master
+        self._address: Address | None = None  # of the last known master
+
+    def cron(self) -> None:
+        """Publish the events if the master has changed. Called periodically by one thread."""
+        service, (changes, _) = self._service, self._seen
+        seen = service.node.internal.leader_changes, service.routing.master
+        if seen == self._seen:
+            return
+        status = advertised_status(service)
+        if (master := known_primary(status)) is None:
+            return
+        self._seen = seen
+        # Another node may have led since the last call, and clients may have been sent there. That
+        # is harmless if it still serves them.
+        is_back = seen[0] > changes + 1 and not service.full_nodes_serve_as_secondaries
+        new = Address(master.host, master.port)
+        # Clients that asked before any master was known wait for an event about the first one too.
+        old = self._address or new
+        if new != self._address or is_back:
+            log.info("announced to Redis clients master=%s", master.node_id)
+            name = service.settings.service_name
+            self._publish(SWITCH_CHANNEL, name, *old, *new)
+            # node-redis needs an event for each replica too.
+            for other in (
+                _replica_members(status) if service.full_nodes_serve_as_secondaries else ()
+            ):
+                address = Address(other.member.host, other.member.port)
+                self._publish(REPLICA_CHANNEL, "slave", address, *address, "@", name, *new)
+        self._address = new
+
+    def _publish(self, channel: bytes, *fields: object) -> None:
+        self._service.feeds.pubsub.publish(channel, " ".join(map(str, fields)).encode())
+
+
+# ---- CLUSTER -------------------------------------------------------------------------------------
+
+
+def cluster_slots(status: NodeStatus) -> Reply:
+    """Return the single slot range, with the master before the replicas. Raises NoPrimaryError."""
+    return [[0, SLOTS - 1, *map(_address, _shard_members(status))]]
+
+
+def _shard_members(status: NodeStatus) -> list[MemberStatus]:
+    """The master, then the other members that this node reaches. Raises NoPrimaryError."""
+    if known_primary(status) is None:
+        raise NoPrimaryError
+    reached = [m for m in _data_members(status) if m.is_leader or _is_up(m)]
+    return sorted(reached, key=lambda m: not m.is_leader)
+
+
+def _address(status: MemberStatus) -> Reply:
+    member = status.member
+    return [member.host.encode(), member.port, to_redis_node_id(member.member_id).encode(), {}]
+
+
+def cluster_shards(status: NodeStatus) -> Reply:
+    """Return the reply to CLUSTER SHARDS. Raises NoPrimaryError."""
+    nodes: Reply = [
+        {
+            b"id": to_redis_node_id(each.member.member_id).encode(),
+            b"port": each.member.port,
+            b"ip": each.member.host.encode(),
+            b"endpoint": each.member.host.encode(),
+            b"role": b"master" if each.is_leader else b"replica",
+            b"replication-offset": status.commit_index,
+            b"health": b"online",
+        }
+        for each in _shard_members(status)
+    ]
+    return [{b"slots": [0, SLOTS - 1], b"nodes": nodes}]
+
+
+def cluster_nodes(status: NodeStatus) -> Reply:
+    """Return the reply to CLUSTER NODES: a line per data member."""
+    return Verbatim("".join(f"{_node_line(status, each)}\n" for each in _data_members(status)))
+
+
+def _node_line(status: NodeStatus, each: MemberStatus) -> str:
+    member, primary = each.member, known_primary(status)
+    leads = member == primary
+    flags = "master" if leads else "slave"
+    if member.member_id == status.identity.member_id:
+        flags = f"myself,{flags}"
+    elif not _is_up(each):
+        flags += ",fail"
+    return " ".join(
+        [
+            to_redis_node_id(member.member_id),
+            f"{Address(member.host, member.port)}@{member.peer_port}",
+            flags,
+            "-" if leads or primary is None else to_redis_node_id(primary.member_id),
+            "0 0",  # when it was last pinged, and when it answered
+            str(status.term),
+            "connected" if _is_up(each) else "disconnected",
+            *([f"0-{SLOTS - 1}"] if leads else []),
+        ]
+    )
+
+
+def cluster_replicas(status: NodeStatus, wanted: str) -> Reply:
+    """The lines of all members but the master, if ``wanted`` is its id. Raises BadRequestError."""
+    primary = known_primary(status)
+    if primary is not None and wanted == to_redis_node_id(primary.member_id):
+        return [
+            _node_line(status, m).encode() for m in _data_members(status) if m.member != primary
+        ]
+    if wanted in (to_redis_node_id(m.member.member_id) for m in _data_members(status)):
+        raise BadRequestError("The specified node is not a master")
+    raise BadRequestError(f"Unknown node {wanted}")
+
+
+def cluster_info(status: NodeStatus) -> Reply:
+    """Return the reply to CLUSTER INFO."""
+    is_ok = known_primary(status) is not None
+    return _format_cluster_info(
+        is_ok=is_ok, nodes_count=len(_data_members(status)), size=1, epoch=status.term
+    )
+
+
+def _format_cluster_info(*, is_ok: bool, nodes_count: int, size: int, epoch: int) -> Reply:
+    fields = {
+        "cluster_state": "ok" if is_ok else "fail",
+        "cluster_slots_assigned": SLOTS,
+        "cluster_slots_ok": SLOTS,
+        "cluster_slots_pfail": 0,
+        "cluster_slots_fail": 0,
+        "cluster_known_nodes": nodes_count,
+        "cluster_size": size,
+        "cluster_current_epoch": epoch,
+        "cluster_my_epoch": epoch,
+    }
+    return Verbatim("".join(f"{name}:{value}\r\n" for name, value in fields.items()))
+
+
+def cluster_links(status: NodeStatus) -> Reply:
+    """Return this node's connections to its peers."""
+    return [
+        {
+            b"direction": b"to",
+            b"node": to_redis_node_id(each.member.member_id).encode(),
+            b"create-time": 0,
+            b"events": b"r",
+            b"send-buffer-allocated": 0,
+            b"send-buffer-used": 0,
+        }
+        for each in status.members
+        if each.link == "up"
+    ]
+
+
+# ---- CLUSTER after a migration to another store ----
+
+
+def target_store_cluster_slots(shards: Sequence[Shard]) -> Reply:
+    """Return the target store's slots, so that clients continue there."""
+    return [
+        [s.first, s.last, *([n.host.encode(), n.port, n.id.encode(), {}] for n in s.nodes)]
+        for s in shards
+    ]
+
+
+def _slot_ranges_by_master(shards: Sequence[Shard]) -> dict[ShardNode, list[Shard]]:
+    """The ranges of slots that each master has."""
+    found: dict[ShardNode, list[Shard]] = {}
+    for shard in shards:
+        found.setdefault(shard.master, []).append(shard)
+    return found
+
+
+def migrated_shards(shards: Sequence[Shard]) -> Reply:
+    """Return the target store's shards. Each master appears once, with all its ranges."""
+    return [
+        {
+            b"slots": [slot for each in ranges for slot in (each.first, each.last)],
+            b"nodes": [
+                {
+                    b"id": node.id.encode(),
+                    b"port": node.port,
+                    b"ip": node.host.encode(),
+                    b"endpoint": node.host.encode(),
+                    b"role": b"master" if node == master else b"replica",
+                    b"replication-offset": 0,
+                    b"health": b"online",
+                }
+                for node in dict.fromkeys(node for each in ranges for node in each.nodes)
+            ],
+        }
+        for master, ranges in _slot_ranges_by_master(shards).items()
+    ]
+
+
+def target_store_cluster_nodes(shards: Sequence[Shard], myself: str) -> Reply:
+    """Return a line per node of the target store, after ``myself`` for this node."""
+    lines = [
+        myself,
+        *(
+            line
+            for master in _slot_ranges_by_master(shards)
+            for line in _target_store_node_lines(shards, master)
+        ),
+    ]
+    return Verbatim("".join(f"{line}\n" for line in lines))
+
+
+def _target_store_node_lines(shards: Sequence[Shard], master: ShardNode) -> list[str]:
+    """The line of a master, and then those of its replicas."""
+    ranges = _slot_ranges_by_master(shards)[master]
+    slots = " ".join(
+        f"{each.first}-{each.last}" if each.first < each.last else f"{each.first}"
+        for each in ranges
+    )
+    lines = []
+    for node in dict.fromkeys(node for each in ranges for node in each.nodes):
+        role, more = ("master -", f" {slots}") if node == master else (f"slave {master.id}", "")
+        address = f"{node}@{node.port + PEER_PORT_OFFSET}"
+        lines.append(f"{node.id} {address} {role} 0 0 0 connected{more}")
+    return lines
+
+
+def target_store_cluster_replicas(shards: Sequence[Shard], wanted: str) -> Reply:
+    """The lines of a master's replicas. Raises BadRequestError."""
+    for master in _slot_ranges_by_master(shards):
+        if master.id == wanted:
+            return [line.encode() for line in _target_store_node_lines(shards, master)[1:]]
+    if wanted in (node.id for shard in shards for node in shard.nodes):
+        raise BadRequestError("The specified node is not a master")
+    raise BadRequestError(f"Unknown node {wanted}")
+
+
+def target_store_cluster_info(shards: Sequence[Shard]) -> Reply:
+    """Return CLUSTER INFO for the target store, counting this node as one of its nodes."""
+    nodes = {node for shard in shards for node in shard.nodes}
+    return _format_cluster_info(
+        is_ok=True, nodes_count=len(nodes) + 1, size=len(_slot_ranges_by_master(shards)), epoch=0
+    )
+
+
+# ---- The commands --------------------------------------------------------------------------------
+
+_Function = Callable[[Client, Argv], Reply]
+
+
+def _status_handler(reply: Callable[[NodeStatus], Reply]) -> _Function:
+    """Return a handler that builds its reply from the advertised status."""
+    return lambda client, argv: reply(await_advertised_status(client.service))
+
+
+def _local_or_migrated(
+    here: Callable[[NodeStatus], Reply], elsewhere: Callable[[Sequence[Shard]], Reply]
+) -> _Function:
+    """Return a handler that uses ``here``, or ``elsewhere`` after a migration."""
+
+    def answer(client: Client, argv: Argv) -> Reply:
+        if shards := client.service.routing.other_shards:
+            return elsewhere(shards)
+        return here(await_advertised_status(client.service))
+
+    return answer
+
+
+def _require_service_name(function: _Function) -> _Function:
+    """Wrap a handler to reject any other service name."""
+
+    def answer(client: Client, argv: Argv) -> Reply:
+        if argv[2] != client.service.settings.service_name.encode():
+            raise BadRequestError("No such master with that name")
+        return function(client, argv)
+
+    return answer
+
+
+def _sentinel_replicas_command(client: Client, argv: Argv) -> Reply:
+    service = client.service
+    return (
+        sentinel_replicas(await_advertised_status(service))
+        if service.full_nodes_serve_as_secondaries
+        else []
+    )
+
+
+def _sentinel_masters_command(client: Client, argv: Argv) -> list[dict[bytes, Reply]]:
+    service = client.service
+    name, status = service.settings.service_name, await_advertised_status(service)
+    return sentinel_masters(status, name, has_replicas=service.full_nodes_serve_as_secondaries)
+
+
+def _sentinel_master_command(client: Client, argv: Argv) -> Reply:
+    for found in _sentinel_masters_command(client, argv):
+        return found
+    raise NoPrimaryError
+
+
+def _master_address(client: Client, argv: Argv) -> Reply:
+    for found in _sentinel_masters_command(client, argv):
+        if found[b"name"] == argv[2]:
+            return [found[b"ip"], found[b"port"]]
+    return None
+
+
+def _my_id(client: Client, argv: Argv) -> Reply:
+    return to_redis_node_id(client.service.node.identity.member_id).encode()
+
+
+_SENTINEL: Final = SubcommandTable(
+    "SENTINEL",
+    Subcommand("MASTERS", 2, "Describes the master, in a list of one.", _sentinel_masters_command),
+    Subcommand(
+        "MASTER <service>",
+        3,
+        "Describes the master.",
+        _require_service_name(_sentinel_master_command),
+    ),
+    Subcommand(
+        "GET-MASTER-ADDR-BY-NAME <service>",
+        3,
+        "Returns the master's host and port.",
+        _master_address,
+    ),
+    Subcommand(
+        "SENTINELS <service>",
+        3,
+        "Describes the other nodes, as Sentinels.",
+        _require_service_name(_status_handler(sentinels)),
+    ),
+    Subcommand(
+        "REPLICAS <service>",
+        3,
+        "Describes the other nodes, as replicas that serve all clients.",
+        _require_service_name(_sentinel_replicas_command),
+    ),
+    Subcommand(
+        "SLAVES <service>",
+        3,
+        "The same as REPLICAS.",
+        _require_service_name(_sentinel_replicas_command),
+    ),
+    Subcommand(
+        "CKQUORUM <service>",
+        3,
+        "Checks whether this node reaches a majority of the voters.",
+        _require_service_name(_status_handler(check_quorum)),
+    ),
+    Subcommand("MYID", 2, "Returns the id of this node.", _my_id),
+    alternatives={b"FAILOVER": _USE_FAILOVER},
+)
+
+
+def _nodes(client: Client, argv: Argv) -> Reply:
+    service, settings = client.service, client.service.settings
+    # Some clients look for themselves in the map. A master without slots gets no request about keys.
+    name = to_redis_node_id(service.node.identity.member_id)
+    address = Address(settings.advertise_host, settings.advertise_port)
+    myself = f"{name} {address}@{settings.advertise_peer_port} myself,master - 0 0 0 connected"
+    if shards := service.routing.other_shards:
+        return target_store_cluster_nodes(shards, myself)
+    lines = cluster_nodes(await_advertised_status(service))
+    return Verbatim(f"{myself}\n{lines}") if settings.witness else lines
+
+
+def _cluster_replicas_command(client: Client, argv: Argv) -> Reply:
+    if shards := client.service.routing.other_shards:
+        return target_store_cluster_replicas(shards, printable(argv[2]))
+    return cluster_replicas(await_advertised_status(client.service), printable(argv[2]))
+
+
+def _key_slot(client: Client, argv: Argv) -> Reply:
+    return crc16_slot(argv[2])
+
+
+def _count_keys_in_slot(client: Client, argv: Argv) -> Reply:
+    return len(_all_keys_in_slot(client, _parse_slot(argv[2])))
+
+
+def _get_keys_in_slot(client: Client, argv: Argv) -> Reply:
+    slot, count = _parse_slot(argv[2]), parse_int(argv[3])
+    if count < 0:
+        raise BadRequestError("Invalid slot or number of keys")
+    # Monitoring users have +cluster, which must not list the keys of others.
+    user = client.user or NO_PERMISSIONS_USER
+    return [*filter(user.can_read_key, _all_keys_in_slot(client, slot))][:count]
+
+
+def _parse_slot(text: bytes) -> int:
+    slot = parse_int(text)
+    if not 0 <= slot < SLOTS:
+        raise BadRequestError("Invalid slot")
+    return slot
+
+
+def _all_keys_in_slot(client: Client, slot: int) -> list[bytes]:
+    with client.service.machine.lock:
+        return [key for key in client.service.store.databases[0] if crc16_slot(key) == slot]
+
+
+_CLUSTER: Final = SubcommandTable(
+    "CLUSTER",
+    Subcommand(
+        "SLOTS",
+        2,
+        "Lists the nodes. Each has all slots.",
+        _local_or_migrated(cluster_slots, target_store_cluster_slots),
+    ),
+    Subcommand(
+        "SHARDS",
+        2,
+        "Like SLOTS, with more about each node.",
+        _local_or_migrated(cluster_shards, migrated_shards),
+    ),
+    Subcommand("NODES", 2, "Returns a line for each node.", _nodes),
+    Subcommand(
+        "REPLICAS <id>",
+        3,
+        "Returns the lines of this master's replicas.",
+        _cluster_replicas_command,
+    ),
+    Subcommand("SLAVES <id>", 3, "The same as REPLICAS.", _cluster_replicas_command),
+    Subcommand(
+        "INFO",
+        2,
+        "Returns the state of the cluster.",
+        _local_or_migrated(cluster_info, target_store_cluster_info),
+    ),
+    Subcommand(
+        "LINKS", 2, "Lists this node's connections to the others.", _status_handler(cluster_links)
+    ),
+    Subcommand("MYID", 2, "Returns the id of this node.", _my_id),
+    Subcommand("KEYSLOT <key>", 3, "Returns the slot of a key.", _key_slot),
+    Subcommand(
+        "COUNTKEYSINSLOT <slot>",
+        3,
+        "Returns how many keys of database 0 are in a slot.",
+        _count_keys_in_slot,
+    ),
+    Subcommand(
+        "GETKEYSINSLOT <slot> <count>",
+        4,
+        "Returns up to that many keys of a slot, of those that the user may read.",
+        _get_keys_in_slot,
+    ),
+    alternatives={
+        b"FAILOVER": _USE_FAILOVER,
+        b"MEET": "To add a node, start it with --join, or use kv-cluster add.",
+        b"FORGET": "To remove a node, use MEMBER REMOVE node-id, or kv-cluster remove.",
+    },
+)
+
+
+def _cluster(client: Client, argv: Argv) -> Reply:
+    """CLUSTER. Without a subcommand, or in the plain-text protocol, it is this store's own command."""
+    if len(argv) == 1 or client.wire_protocol == "lines":
+        return admin_commands.cluster(client, argv)
+    if client.is_proxied:
+        raise BadRequestError("This instance has cluster support disabled")  # as in Redis
+    return _CLUSTER(client, argv)
+
+
+def _sentinel(client: Client, argv: Argv) -> Reply:
+    if client.is_proxied:
+        raise BadRequestError(
+            "unknown command 'SENTINEL': this is kv-proxy, so connect as to a standalone Redis"
+        )
+    return _SENTINEL(client, argv)
+
+
+FUNCTIONS: Final[Mapping[str, _Function]] = {"SENTINEL": _sentinel, "CLUSTER": _cluster}

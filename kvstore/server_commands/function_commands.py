@@ -1,0 +1,214 @@
+"""FUNCTION: manages the libraries whose functions FCALL calls.
+
+The script worker first loads a library and reports its functions. The cluster's libraries are then
+updated by a compare-and-swap log entry, like users in ``kvstore/server_commands/acl_commands.py``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final
+
+from kvstore.client_state.client import Client
+from kvstore.errors import BadRequestError
+from kvstore.peers.cluster_query import ClusterQuery
+from kvstore.protocol.arguments import printable
+from kvstore.protocol.glob_patterns import glob_match
+from kvstore.protocol.replies import OK, Argv, Reply, SetReply, SimpleString
+from kvstore.server_commands.script_commands import (
+    check_flush_args,
+    decode_worker_reply,
+    kill,
+    run_in_worker,
+)
+from kvstore.server_commands.subcommands import Subcommand, SubcommandTable, check_max_args
+from kvstore.service.service import Service
+from kvstore.state import function_libraries
+from kvstore.state.function_libraries import Library
+from kvstore.state.system_keys import LIBRARIES
+from kvstore.version import FUNCTIONS_LEVEL
+
+
+def _current_libraries(client: Client) -> list[Library]:
+    """Catch up, and return the cluster's libraries."""
+    service = client.service
+    service.proposer.catch_up()
+    with service.machine.lock:
+        text = service.store.system_value(LIBRARIES)
+    return function_libraries.decode_libraries(text or b"")
+
+
+def _update_libraries(client: Client, change: Callable[[list[Library]], Sequence[Library]]) -> None:
+    """Replace the libraries with ``change(libraries)``."""
+
+    def change_text(old: bytes) -> bytes | None:
+        new = function_libraries.encode_libraries(change(function_libraries.decode_libraries(old)))
+        return None if new == old else new
+
+    client.service.proposer.update_system_key(LIBRARIES, FUNCTIONS_LEVEL, change_text)
+
+
+def _load_in_worker(client: Client, codes: Sequence[bytes]) -> list[Library]:
+    """Load each library in the script worker, and return their descriptions. Raises KVError."""
+    for code in codes:
+        function_libraries.library_name(code)
+    replies = run_in_worker(client, [[b"FUNCTION", b"LOAD", code] for code in codes])
+    return [
+        function_libraries.library_from_report(code, decode_worker_reply(reply))
+        for code, reply in zip(codes, replies, strict=True)
+    ]
+
+
+def _check_writable(client: Client) -> None:
+    """Raise the out-of-memory or disk error if writes that add data are rejected."""
+    if rejection := client.service.write_rejection():
+        raise rejection
+
+
+def _load(client: Client, argv: Argv) -> Reply:
+    _check_writable(client)
+    for option in argv[2:-1]:
+        if option.upper() != b"REPLACE":
+            raise BadRequestError(f"Unknown option given: {printable(option)}")
+    (library,) = _load_in_worker(client, argv[-1:])
+
+    def change(old: list[Library]) -> Sequence[Library]:
+        if len(argv) == 3 and any(each.name == library.name for each in old):
+            raise BadRequestError(f"Library '{printable(library.name)}' already exists")
+        return function_libraries.merge_libraries(old, [library])
+
+    _update_libraries(client, change)
+    return library.name
+
+
+def _delete(client: Client, argv: Argv) -> Reply:
+    def change(old: list[Library]) -> Sequence[Library]:
+        left = [library for library in old if library.name != argv[2]]
+        if len(left) == len(old):
+            raise BadRequestError("Library not found")
+        return left
+
+    _update_libraries(client, change)
+    return OK
+
+
+def _flush(client: Client, argv: Argv) -> Reply:
+    check_max_args(argv, 3)
+    check_flush_args("FUNCTION FLUSH only supports", argv)
+    _update_libraries(client, lambda _: [])
+    return OK
+
+
+def _dump(client: Client, argv: Argv) -> Reply:
+    return function_libraries.dump_libraries(_current_libraries(client))
+
+
+def _restore(client: Client, argv: Argv) -> Reply:
+    check_max_args(argv, 4)
+    _check_writable(client)
+    policy = argv[3].upper() if len(argv) > 3 else b"APPEND"
+    if policy not in (b"APPEND", b"FLUSH", b"REPLACE"):
+        raise BadRequestError(
+            "Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE."
+        )
+    codes = function_libraries.library_sources_in_dump(argv[2])
+    new = _load_in_worker(client, codes) if codes else []
+
+    def change(old: list[Library]) -> Sequence[Library]:
+        names = {library.name for library in old}
+        for library in new:
+            if policy == b"APPEND" and library.name in names:
+                raise BadRequestError(f"Library {printable(library.name)} already exists")
+        return function_libraries.merge_libraries([] if policy == b"FLUSH" else old, new)
+
+    _update_libraries(client, change)
+    return OK
+
+
+def _list(client: Client, argv: Argv) -> Reply:
+    pattern, has_code = None, False
+    args = iter(argv[2:])
+    for arg in args:
+        if arg.upper() == b"WITHCODE" and not has_code:
+            has_code = True
+        elif arg.upper() == b"LIBRARYNAME" and pattern is None:
+            pattern = next(args, None)
+            if pattern is None:
+                raise BadRequestError("library name argument was not given")
+        else:
+            raise BadRequestError(f"Unknown argument {printable(arg)}")
+    return [
+        _library_entry(library, has_code=has_code)
+        for library in _current_libraries(client)
+        if pattern is None or glob_match(pattern.lower(), library.name.lower())
+    ]
+
+
+def _library_entry(library: Library, *, has_code: bool) -> Reply:
+    shown: dict[bytes, Reply] = {
+        b"library_name": library.name,
+        b"engine": b"LUA",
+        b"functions": [
+            {
+                b"name": function.name,
+                b"description": function.description,
+                b"flags": SetReply(SimpleString(flag.decode()) for flag in function.flags),
+            }
+            for function in library.functions
+        ],
+    }
+    return shown | ({b"library_code": library.code} if has_code else {})
+
+
+def _statistics(client: Client, argv: Argv) -> Reply:
+    found = _current_libraries(client)
+    counts: dict[bytes, Reply] = {
+        b"libraries_count": len(found),
+        b"functions_count": sum(len(library.functions) for library in found),
+    }
+    return {b"running_script": _running_function(client, found), b"engines": {b"LUA": counts}}
+
+
+def _local_running_function(service: Service, args: Argv) -> Sequence[bytes]:
+    """Return the duration in ms and the argv of a long-running function on this node, if any."""
+    commands, took_s = service.scripts.running_step or ((), 0.0)
+    for argv in commands:
+        if argv[0].upper() in (b"FCALL", b"FCALL_RO"):
+            return [b"%d" % round(1000 * took_s), *argv]
+    return []
+
+
+_RUNNING_QUERY: Final = ClusterQuery("FUNCTION", _local_running_function, reads=True)
+
+
+def _running_function(client: Client, found: Sequence[Library]) -> Reply:
+    """Describe the long-running function, under its registered name, or return None."""
+    names = {each.name.lower(): each.name for library in found for each in library.functions}
+    for answer in client.service.cluster_queries.query_all(_RUNNING_QUERY).found:
+        if answer:  # of the primary
+            took_ms, *args = answer
+            name = names.get(args[1].lower(), args[1])
+            return {b"name": name, b"command": [*args], b"duration_ms": int(took_ms)}
+    return None
+
+
+function: Final = SubcommandTable(
+    "FUNCTION",
+    Subcommand("DELETE <library>", 3, "Deletes a library.", _delete),
+    Subcommand("DUMP", 2, "Returns all libraries in the form that RESTORE accepts.", _dump),
+    Subcommand("FLUSH [ASYNC|SYNC]", -2, "Deletes all libraries.", _flush),
+    Subcommand("KILL", 2, "Stops the running function. None of its writes is done.", kill),
+    Subcommand("LIST [LIBRARYNAME pattern] [WITHCODE]", -2, "Lists the libraries.", _list),
+    Subcommand("LOAD [REPLACE] <code>", -3, "Stores a library. Returns its name.", _load),
+    Subcommand(
+        "RESTORE <dump> [APPEND|FLUSH|REPLACE]",
+        -3,
+        "Loads what DUMP has returned, here or in Redis.",
+        _restore,
+    ),
+    Subcommand(
+        "STATS", 2, "Shows the running function, and how many functions are loaded.", _statistics
+    ),
+)
+
+FUNCTIONS: Final[Mapping[str, Callable[[Client, Argv], Reply]]] = {"FUNCTION": function}

@@ -1,0 +1,145 @@
+"""The MEMORY subcommands that take no key. They answer from this node's copy of the data.
+
+OVERVIEW and SCAN reply with a JSON object: ``kvstore/commands/memory_report.py`` makes a report of
+them. The handlers follow the conventions of ``kvstore/server_commands/server_commands.py``.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final
+
+from kvstore.access.users import NO_PERMISSIONS_USER
+from kvstore.client_state.client import Client
+from kvstore.commands.memory_report import Document, summarize_page
+from kvstore.data.engine.scan_options import parse_cursor
+from kvstore.data.key_sizes import LARGE_BYTES_MIN, page_of_keys, page_of_large_keys
+from kvstore.errors import BadRequestError
+from kvstore.memory.resident_memory import resident_bytes
+from kvstore.peers.cluster_query import ClusterQuery
+from kvstore.protocol.arguments import parse_database, parse_int, syntax_error
+from kvstore.protocol.replies import OK, Argv, Reply, Verbatim
+from kvstore.server_commands.info import memory_stats
+from kvstore.server_commands.subcommands import Subcommand, SubcommandTable
+from kvstore.service.service import Service
+from kvstore.state.memory_budget import process_memory_limit_bytes
+
+
+def _diagnose(client: Client, argv: Argv) -> Reply:
+    rejection = client.service.write_rejection()
+    return Verbatim(f"{rejection or 'There is enough memory. INFO memory has the figures.'}\n")
+
+
+# ---- OVERVIEW ------------------------------------------------------------------------------------
+
+
+def _local_counters(service: Service, args: Argv) -> Sequence[bytes]:
+    local = service.machine.local
+    return [b"%d" % each for each in (local.hits, local.misses, local.removed_counts["evicted"])]
+
+
+_COUNTERS_QUERY: Final = ClusterQuery("CACHE COUNTERS", _local_counters, reads=True)
+
+
+def overview(service: Service) -> Document:
+    """This node's memory beside its limit, and the cluster's hits and evictions. Queries all nodes."""
+    answers = service.cluster_queries.query_all(_COUNTERS_QUERY)
+    hits, misses, evicted = zip(*(map(int, found) for found in answers.found), strict=True)
+    lookups_count = sum(hits) + sum(misses)
+    return {
+        "node_id": service.node.identity.node_id,
+        "used_bytes": service.memory.used_bytes,
+        "limit_bytes": service.settings.memory_bytes_max or None,
+        "data_bytes": service.store.memory_bytes,
+        "resident_bytes": resident_bytes(),
+        "machine_bytes": process_memory_limit_bytes(),
+        "policy": service.settings.memory_policy,
+        # Every node applies each eviction, but counts only since its own start.
+        "evicted_keys": max(evicted),
+        "hits": sum(hits),
+        "misses": sum(misses),
+        "hit_rate": sum(hits) / lookups_count if lookups_count else None,
+        "uncounted_nodes": [*service.cluster_queries.absent_nodes(answers)],
+        "databases": [
+            {"database": keys.number, "keys": count}
+            for keys in service.store.databases
+            if (count := len(keys))
+        ],
+    }
+
+
+# ---- SCAN ----------------------------------------------------------------------------------------
+
+
+def _scan(client: Client, argv: Argv) -> Reply:
+    database, position = parse_database(argv[2]), parse_cursor(argv[3])
+    stratum, large_bytes = _parse_stratum(argv[4:])
+    machine = client.service.machine
+    with machine.lock:
+        keys = machine.store.databases[machine.store.databases.check(database)]
+        if stratum == b"LARGE":
+            sizes, position = page_of_large_keys(keys, position, large_bytes)
+        else:
+            sizes, position = page_of_keys(keys, position)
+    if stratum == b"SMALL":
+        sizes = (size for size in sizes if not size.is_large(large_bytes))
+    page = summarize_page(sizes, _read_permission(client, database))
+    return json.dumps({"cursor": position, **page}).encode()
+
+
+def _parse_stratum(options: Argv) -> tuple[bytes, int]:
+    """Parse ``[LARGE|SMALL bytes]``. Raises BadRequestError."""
+    if not options:
+        return b"", 0
+    if len(options) != 2 or options[0].upper() not in (b"LARGE", b"SMALL"):
+        raise syntax_error()
+    if (large_bytes := parse_int(options[1])) < LARGE_BYTES_MIN:
+        raise BadRequestError(f"the size of a large key must be at least {LARGE_BYTES_MIN} bytes")
+    return options[0].upper(), large_bytes
+
+
+def _read_permission(client: Client, database: int) -> Callable[[bytes], bool] | None:
+    """Which keys of a database the client may read; None: all. Nothing goes into ACL LOG."""
+    user = client.user or NO_PERMISSIONS_USER
+    if user.is_unrestricted:
+        return None
+    return (user if user.can_use_database(database) else NO_PERMISSIONS_USER).can_read_key
+
+
+def _purge(client: Client, argv: Argv) -> Reply:
+    client.service.defragmenter.run()
+    return OK
+
+
+memory: Final[SubcommandTable[Client]] = SubcommandTable(
+    "MEMORY",
+    Subcommand("DOCTOR", 2, "Says whether there is enough memory.", _diagnose),
+    Subcommand(
+        "MALLOC-STATS",
+        2,
+        "Not supported.",
+        lambda client, _: b"Stats not supported for the current allocator",
+    ),
+    Subcommand(
+        "OVERVIEW",
+        2,
+        "Shows this node's memory beside its limit, and the cluster's hits and evictions.",
+        lambda client, _: json.dumps(overview(client.service)).encode(),
+    ),
+    Subcommand("PURGE", 2, "Defragments this node's memory, and returns what is free.", _purge),
+    Subcommand(
+        "SCAN <database> <cursor> [LARGE|SMALL <bytes>]",
+        -4,
+        "Returns the totals of some keys, and the next cursor.",
+        _scan,
+    ),
+    Subcommand(
+        "STATS",
+        2,
+        "Shows how this node uses its memory.",
+        lambda client, _: memory_stats(client.service),
+    ),
+)
+
+FUNCTIONS: Final[Mapping[str, Callable[[Client, Argv], Reply]]] = {"MEMORY": memory}

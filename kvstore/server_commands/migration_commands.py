@@ -1,0 +1,243 @@
+"""HANDOVER: the server side of ``kv-cluster move``, which migrates all keys.
+
+Each phase is stored in a system key, so it applies on all nodes across failovers. See
+``kvstore/state/migration.py``.
+"""
+
+from __future__ import annotations
+
+import json
+import struct
+import time
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final, NamedTuple, cast
+
+from kvstore.client_state.client import Client
+from kvstore.commands.dispatch import COMMAND_FUNCTIONS as KEY_FUNCTIONS
+from kvstore.data.dump import encode_dump
+from kvstore.data.engine.keyspace import Keyspace
+from kvstore.data.rdb_value_conversion import export_value
+from kvstore.errors import BadRequestError, BusyError, MismatchError, NotYetKnownError
+from kvstore.protocol.arguments import parse_int
+from kvstore.protocol.replies import OK, Argv, Reply
+from kvstore.protocol.slot_map import parse_shards
+from kvstore.server_commands.subcommands import Subcommand, SubcommandTable
+from kvstore.service.service import Service
+from kvstore.state.migration import MIGRATION_KEY, MigrationState
+from kvstore.version import MIGRATION_LEVEL
+
+SCANNED_KEYS: Final = 1000
+READ_BYTES_MAX: Final = 1 << 20
+STOP_MS_MAX: Final = 10_000
+# How long to wait for unacknowledged pops, which may still be requeued. Most settle immediately.
+POP_ACK_WAIT_S: Final = 0.5
+
+
+def _handover_status(client: Client, argv: Argv) -> Reply:
+    service = client.service
+    service.proposer.catch_up()
+    with service.machine.lock:
+        store = service.store
+        if store.cluster_level.level < MIGRATION_LEVEL:  # fail now, not after hours of copying
+            raise NotYetKnownError.at(store.cluster_level.level, MIGRATION_LEVEL)
+        fields = {
+            "keys": len(store.databases[0]),
+            "other_databases": [
+                keys.number for keys in store.databases if keys.number and len(keys)
+            ],
+            "cluster_id": service.node.identity.cluster_id,
+            "expiring_hashes": sum(keys.expiring_hashes_count for keys in store.databases),
+            "shards": store.migrated_shards,
+        }
+    return json.dumps(fields).encode()
+
+
+def _changed_keys(client: Client, argv: Argv) -> Reply:
+    """Return the revision range that this node has tracked, and the keys changed in it."""
+    client.service.proposer.catch_up()
+    since, revision, keys = client.service.changed_keys.changed_after(parse_int(argv[2]))
+    return [since, revision, keys]
+
+
+class _KeySnapshot(NamedTuple):
+    """The values of some keys at one instant."""
+
+    strings: dict[bytes, bytes]  # strings without expiry, as most keys are
+    others: dict[bytes, int]  # with the reply to PEXPIRETIME
+    frozen: Keyspace  # holds the values of ``others``
+    remaining: list[bytes]  # names beyond the size limit, to request again
+
+    def encode(self) -> list[Reply]:
+        """Encode the reply. Call it without the store lock.
+
+        The strings are two blobs, which are fast to parse: the lengths of all names and then all
+        values, followed by the data. Each other key has a row with its name, value and expiry in
+        Unix time. There, a string is inline, and any other type is a DUMP payload in a list.
+        """
+        args = [*self.strings, *self.strings.values()]
+        lengths = struct.pack(f">{len(args)}I", *map(len, args))
+        rows = [
+            [name, _read_value(self.frozen, name), ends_ms] for name, ends_ms in self.others.items()
+        ]
+        return [lengths, b"".join(args), rows, self.remaining]
+
+
+def _snapshot_keys(keys: Keyspace, names: Sequence[bytes]) -> _KeySnapshot:
+    strings, others = dict[bytes, bytes](), dict[bytes, int]()
+    size_bytes = seen = 0
+    for name in names:
+        value = keys.get(name)
+        if type(value) is bytes and keys.expiry_of(name) is None:
+            strings[name] = value
+            size_bytes += len(name) + len(value)
+        else:
+            others[name] = cast(int, KEY_FUNCTIONS["PEXPIRETIME"](keys, [b"PEXPIRETIME", name]))
+            size_bytes += keys.memory_usage(name) if value is not None else 0
+        seen += 1
+        if size_bytes > READ_BYTES_MAX:
+            break
+    return _KeySnapshot(strings, others, keys.snapshot(others), [*names[seen:]])
+
+
+def _read(client: Client, argv: Argv) -> Reply:
+    service = client.service
+    service.proposer.catch_up()
+    with service.machine.lock, service.store.viewed_at(service.node.cluster_clock.now_ms()):
+        snapshot = _snapshot_keys(service.store.databases[0], argv[2:])
+    return snapshot.encode()
+
+
+def _scan(client: Client, argv: Argv) -> Reply:
+    """Return the next cursor, and the next keys as in READ. Works after the migration too."""
+    service = client.service
+    service.proposer.catch_up()
+    with service.machine.lock, service.store.viewed_at(service.node.cluster_clock.now_ms()):
+        keys = service.store.databases[0]
+        args = [b"SCAN", argv[2], b"COUNT", b"%d" % SCANNED_KEYS]
+        cursor, names = cast("tuple[bytes, list[bytes]]", KEY_FUNCTIONS["SCAN"](keys, args))
+        snapshot = _snapshot_keys(keys, names)
+    return [cursor, *snapshot.encode()]
+
+
+def _missing_keys(client: Client, argv: Argv) -> Reply:
+    service = client.service
+    service.proposer.catch_up()
+    with service.machine.lock, service.store.viewed_at(service.node.cluster_clock.now_ms()):
+        keys = service.store.databases[0]
+        return [name for name in argv[2:] if not keys.is_alive(name)]
+
+
+def _read_value(keys: Keyspace, name: bytes) -> Reply:
+    value = keys.get(name)
+    if value is None:
+        return None
+    content = export_value(keys, value)
+    return content if isinstance(content, bytes) else [encode_dump(content)]
+
+
+def _stop_writes(client: Client, argv: Argv) -> Reply:
+    """Stop all writes for the given time. The reply identifies this stop for FINISH."""
+    service, duration_ms = client.service, parse_int(argv[2])
+    if not 0 < duration_ms <= STOP_MS_MAX:
+        raise BadRequestError(f"writes can stop for 1 to {STOP_MS_MAX} ms")
+    name = b""
+
+    def stop(old: bytes) -> bytes:
+        nonlocal name
+        last = MigrationState.decode(old)
+        if last is not None and last.is_done:
+            raise BadRequestError("all keys have moved already")
+        # An expired stop stays in the system key until the next log entry.
+        if last is not None and not last.is_pause_over(service.node.cluster_clock.now_ms()):
+            raise BusyError("writes have stopped already")
+        name = MigrationState(service.node.cluster_clock.now_ms() + duration_ms).encode()
+        return name
+
+    service.proposer.update_system_key(MIGRATION_KEY, MIGRATION_LEVEL, stop)
+    _await_pop_acks(service)
+    return name
+
+
+def _await_pop_acks(service: Service) -> None:
+    """Wait until no element can be requeued. Raises BusyError on timeout."""
+    until_s = service.clock.now_s() + POP_ACK_WAIT_S
+    while service.store.deliveries:
+        if service.clock.now_s() > until_s:
+            _end_write_pause(service)
+            raise BusyError("a client has yet to read an element that it has taken; try again")
+        time.sleep(0.005)
+
+
+def _finish(client: Client, argv: Argv) -> Reply:
+    """Redirect all keys to the given shards, unless writes have resumed since the named stop."""
+    try:
+        done = MigrationState(shards=parse_shards(argv[3])).encode()
+    except ValueError as error:
+        raise BadRequestError(f"no shards of a store: {error}") from None
+
+    def finish(old: bytes) -> bytes | None:
+        if old == done:
+            return None  # an earlier attempt has done it
+        if old != argv[2]:  # a different stop says nothing about what this caller has copied
+            raise MismatchError("there were more writes in the meantime, so all keys stay here", 0)
+        return done
+
+    client.service.proposer.update_system_key(MIGRATION_KEY, MIGRATION_LEVEL, finish)
+    return OK
+
+
+def _resume_writes(client: Client, argv: Argv) -> Reply:
+    _end_write_pause(client.service)
+    return OK
+
+
+def _end_write_pause(service: Service) -> None:
+    """Allow writes again, unless the keys have migrated."""
+    service.proposer.update_system_key(
+        MIGRATION_KEY, MIGRATION_LEVEL, lambda old: b"" if _is_write_pause(old) else None
+    )
+
+
+def _is_write_pause(text: bytes) -> bool:
+    migration = MigrationState.decode(text)
+    return migration is not None and not migration.is_done
+
+
+def _undo_migration(client: Client, argv: Argv) -> Reply:
+    client.service.proposer.update_system_key(
+        MIGRATION_KEY, MIGRATION_LEVEL, lambda old: b"" if old else None
+    )
+    return OK
+
+
+_HANDOVER: Final = SubcommandTable(
+    "HANDOVER",
+    Subcommand("SHOW", 2, "Shows the progress as JSON.", _handover_status),
+    Subcommand("SCAN <cursor>", 3, "Returns the next keys with their values.", _scan),
+    Subcommand("READ <key> [<key> ...]", -3, "Returns the values of these keys.", _read),
+    Subcommand(
+        "MISSING <key> [<key> ...]",
+        -3,
+        "Returns which of these keys do not exist here.",
+        _missing_keys,
+    ),
+    Subcommand(
+        "CHANGED <revision>",
+        3,
+        "Returns the keys that were changed after a revision.",
+        _changed_keys,
+    ),
+    Subcommand(
+        "STOP <milliseconds>",
+        3,
+        "Stops writes for this time. Returns the number of the stop.",
+        _stop_writes,
+    ),
+    Subcommand(
+        "FINISH <stop> <shards>", 4, "Ends the migration: these shards have the keys now.", _finish
+    ),
+    Subcommand("END", 2, "Allows writes again, unless the keys have moved.", _resume_writes),
+    Subcommand("RETURN", 2, "Makes this cluster serve its keys again.", _undo_migration),
+)
+
+FUNCTIONS: Final[Mapping[str, Callable[[Client, Argv], Reply]]] = {"HANDOVER": _HANDOVER}

@@ -1,0 +1,253 @@
+"""ONCE: the subcommands that concern the connection. See ``kvstore/client_state/batch_session.py``.
+
+    ONCE ID                          a token for this connection
+    ONCE PROBE READ|LOCAL token...   whether this node works, and what those connections are doing
+    ONCE PROBE STATE [token...]      the same without waiting: one more item says how the node is
+    ONCE NODES                       the cluster's id, and the addresses of the members with data
+    ONCE FROM token                  WAIT is to cover the batches of that connection too
+    ONCE FROM ticket                 continue a stopping node's subscriber: see ``pubsub_commands.py``
+    ONCE PROXY [host:port]           the connection is a proxy's, for a remote client at that address
+    ONCE FENCE session batch...      end all attempts at these batches, whose clients have left
+    ONCE SCRIPTS sha...              1 for each script that this node has, else 0
+    ONCE SCRIPT text                 cache a script as EVAL does, without running it
+
+PROBE returns for each of up to 10,000 tokens ``[is_executing, bytes_received, bytes_sent, ms since
+the last push or -1]``; ``[]`` if the connection has ended; nil if it is another node's.
+``is_executing`` is 1 while the node owes a reply that it has not produced yet. With READ, it first
+waits or fails like a read. NODES has each ``host:port``, this node's first. After a restore, the
+batches of FROM count as lost. A token begins with the cluster's id and a colon.
+
+STATE is for failure detectors. Its last item is SERVING, however busy the node is; ELECTING if it
+has no primary just now, but no other node does better; UNAVAILABLE if it is cut off or refuses
+requests; or STOPPING. Nodes before version 0.10.0 answer it with a syntax error.
+
+PROBE and PROXY need no login, so that neither a revoked password nor the throttle for wrong ones
+makes a node look failed. Nobody can guess a token.
+
+PROXY returns ``[token, --max-request-bytes, is logged in, is serving]``. From then on the node looks
+like a standalone master, and PROBE says CLOSED once the node has closed the connection on purpose.
+An address takes away the trust that the proxy's own host or certificate gave. It is shown in place
+of the proxy's, but nothing is decided by it: anybody can claim one.
+
+They run on the event loop unless they have to wait, and never take the store lock: a busy node must
+answer too.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+import secrets
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from kvstore.client_state.batch_session import BatchHeader, BatchSessionMode
+from kvstore.client_state.client import Client, local_clients
+from kvstore.commands import registry
+from kvstore.errors import BadRequestError, KVError, NotYetKnownError, TooLargeError
+from kvstore.persistence.state_machine import write_results
+from kvstore.protocol.limits import SESSION_BATCH_ATTEMPTS_MAX
+from kvstore.protocol.replies import OK, Argv, Reply, SimpleString
+from kvstore.server_commands.subcommands import check_max_args
+from kvstore.service.service import Service
+from kvstore.settings.address import Address
+from kvstore.state.entry_payload import NO_ENVELOPE
+from kvstore.version import BATCH_SESSIONS_LEVEL
+from raft.status import Availability
+
+FENCES_MAX: Final = 50_000  # more than a proxy has connections
+_CLOSED: Final = SimpleString("CLOSED")
+_AFTER_ALL_ATTEMPTS: Final = b"%d" % (SESSION_BATCH_ATTEMPTS_MAX + 1)
+_IP_AND_PORT: Final = re.compile(rb"([\d.]{7,15}|\[[\da-f:.]{2,45}\]):\d{1,5}")
+
+
+class _Token(NamedTuple):
+    """The name of a connection in all clusters and for all time."""
+
+    cluster_id: str
+    member_id: str
+    client_id: int
+    nonce: str  # so that no other client can guess it, and no later process repeats it
+
+    def encode(self) -> bytes:
+        return ":".join(map(str, self)).encode()
+
+    @classmethod
+    def parse(cls, text: bytes) -> _Token:
+        """The inverse of ``encode``. Raises BadRequestError."""
+        with suppress(ValueError):
+            cluster_id, member_id, client_id, nonce = text.decode().split(":")
+            return cls(cluster_id, member_id, int(client_id), nonce)
+        raise BadRequestError("invalid token: use the reply to ONCE ID")
+
+
+def once(client: Client, argv: Argv) -> Reply:
+    """Run a subcommand. A valid BATCH or RESUME does not get here, nor does one that is a write."""
+    subcommand = argv[1].upper()
+    if client.parser is None or client.wire_protocol != "resp":
+        raise BadRequestError("ONCE needs a connection in Redis' protocol")
+    if handler := _SUBCOMMANDS.get(subcommand):
+        return handler(client, argv)
+    raise BadRequestError(
+        f"ONCE {subcommand.decode()} must be in upper case, after ONCE HELLO and outside a batch"
+    )
+
+
+def _hello(client: Client, argv: Argv) -> int:
+    """Begin session mode, and return the lowest batch number that can open a session."""
+    service = client.service
+    _require_batch_sessions(client)
+    client.session_mode = client.session_mode or BatchSessionMode(service.scripts.cache.added_count)
+    store = service.store
+    now_ms = max(service.node.cluster_clock.now_ms(), store.last_stamp_ms)
+    return max(now_ms * 10**6, store.sessions.batches.floor) + 1
+
+
+def _require_batch_sessions(client: Client) -> None:
+    """Raise a RaftError or NotYetKnownError unless the cluster level allows batch sessions."""
+    service = client.service
+    if service.store.cluster_level.level < BATCH_SESSIONS_LEVEL:
+        client.require_thread()
+        service.proposer.catch_up()  # this node may have just started
+    if (level := service.store.cluster_level.level) < BATCH_SESSIONS_LEVEL:
+        raise NotYetKnownError.at(level, BATCH_SESSIONS_LEVEL)
+
+
+def _fail_watch(client: Client, argv: Argv) -> Reply:
+    client.fail_watch()
+    return OK
+
+
+def _id(client: Client, argv: Argv) -> bytes:
+    if not client.activity.token:
+        identity = client.service.node.identity
+        token = _Token(identity.cluster_id, identity.member_id, client.id, secrets.token_hex(8))
+        client.activity.token = token.encode()
+    return client.activity.token
+
+
+def _from(client: Client, argv: Argv) -> Reply:
+    if _Token.parse(argv[2]).cluster_id == client.service.node.identity.cluster_id:
+        client.writes.has_inherited = True
+    else:  # a restore may have lost them: like an entry of term 0, which is never committed
+        client.writes.uncommitted[0] = 1
+    return OK
+
+
+def _fence(client: Client, argv: Argv) -> Reply:
+    """Commit one entry, after which no command of these batches can execute."""
+    _require_batch_sessions(client)
+    pairs = [*zip(argv[2::2], argv[3::2], strict=True)]
+    if len(pairs) > FENCES_MAX:
+        raise TooLargeError(f"ONCE FENCE takes {FENCES_MAX} batches at most")
+    if not all(BatchHeader(int(session), int(batch), 0, 0, 1).is_valid for session, batch in pairs):
+        raise BadRequestError("a session or a batch is out of range")
+    fences = [(NO_ENVELOPE, [b"FENCE", *pair, _AFTER_ALL_ATTEMPTS]) for pair in pairs]
+    for reply, _ in write_results(client.service.proposer.propose(fences), len(fences)):
+        # A batch that refuses its fence refuses its commands too.
+        if isinstance(reply, KVError) and reply.resp_code not in ("EXPIRED", "RESUME"):
+            raise reply
+    return OK
+
+
+def _scripts(client: Client, argv: Argv) -> Reply:
+    cache = client.service.scripts.cache
+    return [int(cache.get(sha.lower()) is not None) for sha in argv[2:]]
+
+
+def _script(client: Client, argv: Argv) -> Reply:
+    """Cache a script for a user who could also do that with EVAL or SCRIPT LOAD."""
+    service, text = client.service, argv[2]
+    ways = [b"EVAL", text, b"0"], [b"EVAL_RO", text, b"0"], [b"SCRIPT", b"LOAD", text]
+    errors = [service.access.permission_error(client, registry.lookup(way), way) for way in ways]
+    if errors[0] is not None and None not in errors:
+        raise errors[0]
+    return service.scripts.cache.add_local(text)
+
+
+def _probe(client: Client, argv: Argv) -> Reply:
+    """Describe the connections with these tokens. With READ, first wait as a linearizable read does."""
+    service, mode = client.service, argv[2].upper()
+    client.is_probing = True
+    state: list[Reply] = []
+    if mode == b"STATE":
+        state.append(
+            SimpleString("STOPPING" if service.is_stopping else _availability(service).name)
+        )
+    elif mode == b"READ":
+        client.require_thread()
+        forward_to_leader = client.is_readonly or client.is_served_by_any_node
+        service.node.read_barrier(forward_to_leader=forward_to_leader)
+    else:
+        _require_batch_sessions(client)
+    return [_describe_connection(service, text) for text in argv[3:]] + state
+
+
+def _availability(service: Service) -> Availability:
+    """The node's availability for clients with batch sessions."""
+    found = service.node.internal.availability()
+    is_redirecting = not (service.node.is_leader or service.serves_as_secondary)
+    if service.store.cluster_level.level < BATCH_SESSIONS_LEVEL or (
+        is_redirecting and found is Availability.SERVING
+    ):
+        return Availability.UNAVAILABLE
+    return found
+
+
+def _describe_connection(service: Service, text: bytes) -> Reply:
+    """One connection's item in the reply to PROBE."""
+    token = _Token.parse(text)
+    if token.member_id != service.node.identity.member_id:
+        return None
+    found = local_clients(service).get(token.client_id)
+    if found is None or found.activity.token != text:
+        return _CLOSED if text in service.closed_tokens else []
+    if found.is_proxied and found.socket.is_closed_on_purpose:
+        return _CLOSED
+    activity = found.activity
+    pushed_s = activity.pushed_s
+    push_age_ms = -1 if pushed_s is None else math.ceil((service.clock.now_s() - pushed_s) * 1000)
+    # In this order, a reply that is produced meanwhile shows in one of the two.
+    return [int(activity.is_executing()), activity.received_bytes, activity.sent_bytes, push_age_ms]
+
+
+def _proxy(client: Client, argv: Argv) -> Reply:
+    check_max_args(argv, 3)
+    service = client.service
+    if len(argv) == 3:
+        if not _IP_AND_PORT.fullmatch(argv[2]):
+            raise BadRequestError("give the client's address as IP:port or [IPv6]:port")
+        client.socket.set_remote_client(argv[2].decode())
+        service.access.log_in_as_default(client)
+    client.is_proxied = True
+    is_logged_in = client.user is not None
+    is_serving = (
+        service.node.internal.availability() is Availability.SERVING and not service.is_stopping
+    )
+    limit_bytes = service.settings.request_bytes_max
+    return [_id(client, argv), limit_bytes, int(is_logged_in), int(is_serving)]
+
+
+def _nodes(client: Client, argv: Argv) -> Reply:
+    """The cluster's id, then the client addresses of this node, the other voters and the learners."""
+    node = client.service.node
+    own_id = node.identity.member_id
+    members = sorted(node.membership.members, key=lambda m: (m.member_id != own_id, not m.voter))
+    addresses = [str(Address(each.host, each.port)) for each in members if not each.witness]
+    return [text.encode() for text in (node.identity.cluster_id, *addresses)]
+
+
+_SUBCOMMANDS: Final[Mapping[bytes, Callable[[Client, Argv], Reply]]] = {
+    b"FAILWATCH": _fail_watch,
+    b"FENCE": _fence,
+    b"FROM": _from,
+    b"HELLO": _hello,
+    b"ID": _id,
+    b"NODES": _nodes,
+    b"PROBE": _probe,
+    b"PROXY": _proxy,
+    b"SCRIPT": _script,
+    b"SCRIPTS": _scripts,
+}
+FUNCTIONS: Final[Mapping[str, Callable[[Client, Argv], Reply]]] = {"ONCE": once}

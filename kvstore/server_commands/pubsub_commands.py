@@ -1,0 +1,178 @@
+"""Pub/sub commands: the SUBSCRIBE and UNSUBSCRIBE variants, PUBLISH and PUBSUB.
+
+The handlers follow the conventions of ``kvstore/server_commands/server_commands.py``. Subscribing commands
+reply with one push per channel, and return None. ``kvstore/feeds/pubsub.py`` tracks the
+subscriptions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from itertools import chain
+from typing import Final, Protocol
+
+from kvstore.client_state.client import Client
+from kvstore.errors import BadRequestError
+from kvstore.feeds.handover import TICKET_PREFIX, Ticket
+from kvstore.feeds.pubsub import SubscriptionKind
+from kvstore.peers.cluster_query import ClusterQuery
+from kvstore.protocol.arguments import printable
+from kvstore.protocol.command_spec import CommandSpec
+from kvstore.protocol.replies import Argv, Reply
+from kvstore.server_commands.subcommands import Subcommand, SubcommandTable, check_max_args
+from kvstore.service.service import Service
+
+
+class Caller(Protocol):
+    """A client or a script: PUBSUB needs only the node."""
+
+    @property
+    def service(self) -> Service: ...
+
+
+def _subscribe(kind: SubscriptionKind, client: Client, argv: Argv) -> Reply:
+    client.service.feeds.pubsub.subscribe(client, kind, argv[1:])
+    client.service.commit_waiters.renew()
+    return None
+
+
+def _unsubscribe(kind: SubscriptionKind, client: Client, argv: Argv) -> Reply:
+    client.service.feeds.pubsub.unsubscribe(client, kind, argv[1:])
+    return None
+
+
+def has_ticket(argv: Argv) -> bool:
+    """Whether a valid ONCE is ``ONCE FROM ticket``, which subscribes."""
+    return argv[1].upper() == b"FROM" and argv[2].startswith(TICKET_PREFIX)
+
+
+def redeem_ticket(client: Client, argv: Argv) -> Reply:
+    """Continue the subscriptions that a stopping node has ended. OK is pushed, before the messages."""
+    service, ticket = client.service, Ticket.parse(argv[2])
+    if client.session_mode is None or client.is_subscribed:
+        raise BadRequestError("send a ticket after ONCE HELLO, and before any subscription")
+    service.feeds.handover.catch_up(ticket)
+    for kind, name in ticket.subscriptions:
+        if error := service.access.refusal(client, [kind.value.upper() + b"SUBSCRIBE", name]):
+            raise error
+    service.feeds.handover.redeem(client, ticket)
+    service.commit_waiters.renew()
+    return None
+
+
+def _publish(client: Client, argv: Argv) -> Reply:
+    return client.service.feeds.publish(argv, defer=client.is_on_loop)
+
+
+def _local_channels(service: Service, args: Argv) -> Sequence[bytes]:
+    kind, *pattern = args
+    return service.feeds.pubsub.names(SubscriptionKind(kind), *pattern)
+
+
+def _local_subscriber_counts(service: Service, args: Argv) -> Sequence[bytes]:
+    kind, *names = args
+    return [
+        b"%d" % service.feeds.pubsub.listener_count(SubscriptionKind(kind), name) for name in names
+    ]
+
+
+_CHANNELS_QUERY: Final = ClusterQuery("SUBSCRIBED", _local_channels, reads=True)
+_COUNTS_QUERY: Final = ClusterQuery("SUBSCRIBERS", _local_subscriber_counts, reads=True)
+
+
+def _list_channels(kind: SubscriptionKind, client: Caller, argv: Argv) -> Reply:
+    check_max_args(argv, 3)
+    found = client.service.cluster_queries.query_all(_CHANNELS_QUERY, kind.value, *argv[2:]).found
+    return [*dict.fromkeys(chain.from_iterable(found))]
+
+
+def _count_subscribers(kind: SubscriptionKind, client: Caller, argv: Argv) -> Reply:
+    if len(argv) == 2:
+        return []
+    found = client.service.cluster_queries.query_all(_COUNTS_QUERY, kind.value, *argv[2:]).found
+    counts: list[Reply] = []
+    for name, column in zip(argv[2:], zip(*found, strict=True), strict=True):
+        counts += (name, sum(map(int, column)))
+    return counts
+
+
+def _count_patterns(client: Caller, argv: Argv) -> Reply:
+    found = client.service.cluster_queries.query_all(
+        _CHANNELS_QUERY, SubscriptionKind.PATTERN.value
+    ).found
+    return len({*chain.from_iterable(found)})
+
+
+pubsub: Final = SubcommandTable(
+    "PUBSUB",
+    Subcommand(
+        "CHANNELS [<pattern>]",
+        -2,
+        "Lists the channels that have subscribers.",
+        partial(_list_channels, SubscriptionKind.CHANNEL),
+    ),
+    Subcommand("NUMPAT", 2, "Returns how many patterns have subscribers.", _count_patterns),
+    Subcommand(
+        "NUMSUB [<channel> ...]",
+        -2,
+        "Returns how many subscribers each channel has, not counting patterns.",
+        partial(_count_subscribers, SubscriptionKind.CHANNEL),
+    ),
+    Subcommand(
+        "SHARDCHANNELS [<pattern>]",
+        -2,
+        "Lists the shard channels that have subscribers.",
+        partial(_list_channels, SubscriptionKind.SHARD),
+    ),
+    Subcommand(
+        "SHARDNUMSUB [<channel> ...]",
+        -2,
+        "Returns how many subscribers each shard channel has.",
+        partial(_count_subscribers, SubscriptionKind.SHARD),
+    ),
+)
+
+
+SUBSCRIPTIONS: Final = {
+    "SUBSCRIBE": partial(_subscribe, SubscriptionKind.CHANNEL),
+    "PSUBSCRIBE": partial(_subscribe, SubscriptionKind.PATTERN),
+    "SSUBSCRIBE": partial(_subscribe, SubscriptionKind.SHARD),
+    "UNSUBSCRIBE": partial(_unsubscribe, SubscriptionKind.CHANNEL),
+    "PUNSUBSCRIBE": partial(_unsubscribe, SubscriptionKind.PATTERN),
+    "SUNSUBSCRIBE": partial(_unsubscribe, SubscriptionKind.SHARD),
+}
+
+
+def subscribed_mode_error(client: Client, spec: CommandSpec, argv: Argv) -> BadRequestError | None:
+    """Return the error for a command that a subscribed or monitoring client may not send.
+
+    In RESP2, its reply could be mistaken for a message.
+    """
+    is_monitor = client in client.service.feeds.monitors
+    if is_monitor and spec.flags & {"read", "write", "script", "primary"}:
+        return BadRequestError("Replica can't interact with the keyspace")
+    if client.protocol == 3 or not client.is_subscribed:
+        return None
+    # A fence precedes the write that is to get this error.
+    if spec.name in _ALLOWED_WHILE_SUBSCRIBED or [*argv[:2]] == [b"ONCE", b"FENCE"]:
+        return None
+    name = spec.name.lower()
+    if spec.name in _CONTAINERS and len(argv) > 1:
+        name += f"|{printable(argv[1]).lower()}"
+    return BadRequestError(
+        f"Can't execute '{name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are "
+        "allowed in this context"
+    )
+
+
+_ALLOWED_WHILE_SUBSCRIBED: Final = frozenset(("PING", "QUIT", "RESET", *SUBSCRIPTIONS))
+# The commands whose subcommands Redis counts as commands.
+_CONTAINERS: Final = frozenset(("CLIENT", "CLUSTER", "COMMAND", "CONFIG", "PUBSUB"))
+
+FUNCTIONS: Final[Mapping[str, Callable[[Client, Argv], Reply]]] = {
+    **SUBSCRIPTIONS,
+    "PUBLISH": _publish,
+    "SPUBLISH": _publish,
+    "PUBSUB": pubsub,
+}

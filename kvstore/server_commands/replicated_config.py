@@ -1,0 +1,130 @@
+"""Cluster-wide CONFIG SET. The values are in one system key, so new nodes get them too.
+
+Rule 1: a cluster-wide value overrides the node's startup value, until ``CONFIG SET NAME default``
+removes it.
+Rule 2: a value is validated on the node that receives it. Another node may run another version or
+have less memory. If it can't use the value, it logs that and keeps its own.
+
+``apply_changes`` runs on the apply thread, the rest on client threads.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection, Mapping
+from functools import partial
+
+from kvstore.protocol.arguments import printable
+from kvstore.server_commands.config_parameters import (
+    SCOPES,
+    current_value,
+    prepare_change,
+)
+from kvstore.service.service import Service
+from kvstore.settings.config import BY_REDIS_NAME
+from kvstore.state.entry_payload import decode_argvs, encode_argvs
+from kvstore.state.system_keys import SETTINGS
+from kvstore.version import SETTINGS_LEVEL
+from raft.core.errors import AskAgainError, NoLeaderError
+
+log = logging.getLogger(__name__)
+
+
+def _encode(values: Mapping[str, bytes]) -> bytes:
+    """Encode the values for the system key; empty if there are none."""
+    rows = [(name.encode(), value) for name, value in sorted(values.items())]
+    return encode_argvs(0, rows) if rows else b""
+
+
+def _decode(text: bytes) -> dict[str, bytes]:
+    return {name.decode(): value for name, value in decode_argvs(text)[1]} if text else {}
+
+
+def start(service: Service) -> None:
+    """Apply the cluster-wide settings, now and on every change. Called before the node starts."""
+    service.runtime_config.startup_values = {name: current_value(service, name) for name in SCOPES}
+    service.machine.local.system_key_hooks.add(partial(apply_changes, service), SETTINGS)
+    apply_changes(service)
+    # The values include those of a restored backup.
+    if cluster_values := service.runtime_config.cluster_values:
+        values = " ".join(f"{name}={printable(value)!r}" for name, value in cluster_values.items())
+        log.info("CONFIG SET has set for all nodes: %s", values)
+
+
+def apply_changes(service: Service, names: Collection[str] = ()) -> None:
+    """Apply the cluster-wide settings that have changed, and reapply ``names``."""
+    config = service.runtime_config
+    with config.lock:
+        with service.machine.lock:
+            cluster_values = _decode(service.store.system_value(SETTINGS) or b"")
+        before, config.cluster_values = config.cluster_values, cluster_values
+        for name in sorted({*before, *cluster_values, *names}):
+            if before.get(name) != cluster_values.get(name) or name in names:
+                _apply_value(service, name, cluster_values.get(name))
+
+
+def _apply_value(service: Service, name: str, value: bytes | None) -> None:
+    """Apply a cluster-wide value, or this node's startup value if it is None."""
+    own = service.runtime_config.startup_values.get(name)
+    if own is None:
+        log.warning("CONFIG SET %s has no effect here: this version does not know it", name)
+        return
+    had_effect = current_value(service, name) == own
+    try:
+        prepare_change(service, name, own if value is None else value)()
+    except ValueError as error:
+        log.warning("CONFIG SET %s is invalid at this node: %s", name, error)
+        prepare_change(service, name, own)()
+    except Exception:  # a bug, which would otherwise crash all nodes after every restart
+        log.exception("CONFIG SET %s has failed at this node", name)
+    # Warn once, without the value: a starting node may replay every earlier value.
+    origin = name in BY_REDIS_NAME and service.settings.origins.get(BY_REDIS_NAME[name].name)
+    if origin and had_effect and current_value(service, name) != own:
+        log.warning(
+            "%s has no effect: CONFIG SET %s holds at all nodes. To undo that: CONFIG SET %s default",
+            origin,
+            name,
+            name,
+        )
+    elif origin and not had_effect and value is None:
+        # A starting node may warn about a value that was later undone, so the last line must be
+        # true.
+        log.info("%s has effect again: CONFIG SET %s was undone", origin, name)
+
+
+def set_cluster_wide(service: Service, new: Mapping[str, bytes | None]) -> bool:
+    """Set validated values on all nodes; None restores each node's own. Returns False if unchanged.
+
+    Returns once they apply on this node. Raises NotYetKnownError while a member runs an older
+    version, or a RaftError.
+    """
+
+    def changed(text: bytes) -> bytes | None:
+        values: dict[str, bytes | None] = {**_decode(text), **new}
+        new_text = _encode({name: each for name, each in values.items() if each is not None})
+        return None if new_text == text else new_text
+
+    try:
+        is_new = service.proposer.update_system_key(
+            SETTINGS, SETTINGS_LEVEL, changed, forward_to_leader=True
+        )
+    except AskAgainError:
+        raise
+    except NoLeaderError as error:
+        raise NoLeaderError(
+            f"{error.reason or 'no primary is known'}. Nothing was changed: CONFIG SET is for all nodes, so it "
+            "needs a majority of them. Bring back the missing nodes, then try again"
+        ) from None
+    if not is_new:  # this node may still have a local value from when a member ran an older version
+        apply_changes(service, new)
+    return is_new
+
+
+def unpersisted_names(service: Service) -> list[str]:
+    """Return the settings changed on this node only, which a restart would lose."""
+    config = service.runtime_config
+    return [
+        name
+        for name, own in sorted(config.startup_values.items())
+        if name not in config.cluster_values and current_value(service, name) != own
+    ]

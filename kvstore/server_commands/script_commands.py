@@ -1,0 +1,217 @@
+"""The SCRIPT command, and helpers that run a request in the script worker synchronously.
+
+EVAL, EVALSHA and FCALL take the normal request path: ``kvstore/execution/engine.py``.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from queue import SimpleQueue
+from typing import Final, NamedTuple
+
+from kvstore.client_state.client import Client
+from kvstore.commands import registry
+from kvstore.errors import BadRequestError, KVError
+from kvstore.peers.cluster_query import ClusterQuery
+from kvstore.persistence.state_machine import write_results
+from kvstore.protocol.replies import OK, Argv, EncodedReply, Reply
+from kvstore.protocol.resp import ReplyParser, encode_reply
+from kvstore.scripts.script_cache import SCRIPTS_BYTES_MAX, SCRIPTS_MAX, encode_script, sha_of
+from kvstore.scripts.script_request import Outcome, ScriptRequest
+from kvstore.server_commands.info import info_text
+from kvstore.server_commands.pubsub_commands import pubsub
+from kvstore.server_commands.subcommands import Subcommand, SubcommandTable
+from kvstore.service.service import Service
+from kvstore.state.entry_payload import NO_ENVELOPE
+from kvstore.state.store import KeyValueStore
+from kvstore.state.system_keys import SCRIPT, SCRIPTS_FLUSHED
+from kvstore.version import KILL_LEVEL, LOADED_SCRIPTS_LEVEL
+
+SCRIPTS_NEED_RESP: Final = "scripts need Redis' protocol: use redis-cli"
+
+
+def run_in_worker(
+    client: Client,
+    commands: Sequence[Argv],
+    submit: Callable[[Sequence[ScriptRequest]], None] | None = None,
+) -> Sequence[Reply]:
+    """Run commands as one script request, and wait for their replies.
+
+    ``submit`` replaces ``Service.run_scripts``. Raises KVError or RaftError.
+    """
+    if client.wire_protocol == "lines":
+        raise BadRequestError(SCRIPTS_NEED_RESP)
+    done: SimpleQueue[tuple[Outcome, int]] = SimpleQueue()
+    who = client.socket.address, client.name
+    writes = [(NO_ENVELOPE, argv) for argv in commands]
+    request = ScriptRequest(
+        writes,
+        client.user,
+        client.protocol,
+        {},
+        lambda *end: done.put(end),
+        *who,
+        began_s=client.service.clock.now_s(),
+    )
+    (submit or client.service.run_scripts)([request])
+    outcome, last_index = done.get()
+    client.record_write(last_index)
+    if isinstance(outcome, Exception):
+        raise outcome
+    assert outcome is not None  # no key is watched, so none has changed
+    return outcome
+
+
+def decode_worker_reply(reply: Reply) -> bytes:
+    """Return the bulk string in a script worker's reply, or raise its error."""
+    assert isinstance(reply, EncodedReply)
+    parser = ReplyParser()
+    parser.feed(reply.data)
+    (answer,) = parser.take()
+    if isinstance(answer, KVError):
+        raise answer
+    assert isinstance(answer, bytes)
+    return answer
+
+
+# ---- SCRIPT --------------------------------------------------------------------------------------
+
+
+def _load(client: Client, argv: Argv) -> Reply:
+    """SCRIPT LOAD: compile the script in the worker, then replicate it through the log."""
+    service, code = client.service, argv[2]
+    if not _scripts_are_replicated(service):
+        if service.node.is_leader:
+            _compile(client, code)
+        return service.scripts.cache.add_local(code)
+    sha = sha_of(code)
+    service.proposer.catch_up_for_change()
+    if service.scripts.cache.get_replicated(sha) is None:
+        _compile(client, code)
+        new = SCRIPT + sha, encode_script(code)
+        _update_loaded_scripts(
+            service, lambda store: [*_evict_oldest_scripts(store, len(code)), new]
+        )
+    return sha
+
+
+def _compile(client: Client, code: bytes) -> None:
+    """Raise KVError if the script does not compile."""
+    decode_worker_reply(run_in_worker(client, [[b"SCRIPT", b"LOAD", code]])[0])
+
+
+def _scripts_are_replicated(service: Service) -> bool:
+    """Whether the cluster level allows loaded scripts in the replicated state."""
+    return service.store.cluster_level.level >= LOADED_SCRIPTS_LEVEL
+
+
+def _evict_oldest_scripts(store: KeyValueStore, size_bytes: int) -> Iterator[tuple[bytes, bytes]]:
+    """Yield deletions of the oldest loaded scripts until one more of this size fits."""
+    count, size_bytes = len(store.scripts) + 1, sum(store.scripts.values()) + size_bytes
+    for sha, its_bytes in store.scripts.items():
+        if count <= SCRIPTS_MAX and size_bytes <= SCRIPTS_BYTES_MAX:
+            break
+        yield SCRIPT + sha, b""
+        count, size_bytes = count - 1, size_bytes - its_bytes
+
+
+def _update_loaded_scripts(
+    service: Service, texts: Callable[[KeyValueStore], Iterable[tuple[bytes, bytes]]]
+) -> None:
+    """Set these system keys, each unless another client changed it first."""
+    with service.machine.lock:
+        store = service.store
+        changes = [
+            (NO_ENVELOPE, [b"SYSTEM", name, b"%d" % store.system_version(name), text])
+            for name, text in texts(store)
+        ]
+    for reply, _ in write_results(service.proposer.propose(changes), len(changes)):
+        if isinstance(reply, KVError):
+            raise reply
+
+
+def _local_eval_scripts_exist(service: Service, args: Argv) -> Sequence[bytes]:
+    """Report which scripts came with EVAL. Only the primary answers, as it has seen them all."""
+    cache = service.scripts.cache
+    return [b"%d" % (service.node.is_leader and cache.get_local(sha) is not None) for sha in args]
+
+
+_EXISTS_QUERY: Final = ClusterQuery("SCRIPTS", _local_eval_scripts_exist, reads=True)
+
+
+def _exists(client: Client, argv: Argv) -> Reply:
+    service = client.service
+    cache, names = service.scripts.cache, [sha.lower() for sha in argv[2:]]
+    if not _scripts_are_replicated(service):
+        return [int(cache.get_local(sha) is not None) for sha in names]
+    service.proposer.catch_up()
+    found = {sha for sha in names if cache.get(sha) is not None}
+    if unsure := [sha for sha in names if sha not in found]:
+        for answer in service.cluster_queries.query_all(_EXISTS_QUERY, *unsure).found:
+            found |= {sha for sha, exists in zip(unsure, answer, strict=True) if exists == b"1"}
+    return [int(sha in found) for sha in names]
+
+
+def _flush(client: Client, argv: Argv) -> Reply:
+    check_flush_args("SCRIPT FLUSH only support", argv)
+    service = client.service
+    if not _scripts_are_replicated(service):
+        service.scripts.cache.clear()
+        return OK
+    service.proposer.catch_up_for_change()
+    mark = SCRIPTS_FLUSHED, secrets.token_bytes(8)
+    _update_loaded_scripts(
+        service, lambda store: [*((SCRIPT + sha, b"") for sha in store.scripts), mark]
+    )
+    return OK
+
+
+def check_flush_args(text: str, argv: Argv) -> None:
+    """Raise the error that begins with ``text`` unless only SYNC or ASYNC follows."""
+    if len(argv) > 3 or (len(argv) == 3 and argv[2].upper() not in {b"SYNC", b"ASYNC"}):
+        raise BadRequestError(f"{text} SYNC|ASYNC option")
+
+
+def kill(client: Client, argv: Argv) -> Reply:
+    """SCRIPT KILL and FUNCTION KILL: stop the script that is running on the primary."""
+    service = client.service
+    is_known = service.store.cluster_level.level >= KILL_LEVEL
+    if service.node.is_leader or not (service.serves_as_secondary and is_known):
+        service.scripts.kill(registry.command_name(argv[0]))
+        return OK
+    return run_in_worker(client, [argv], service.forwarded_scripts.forward)[0]
+
+
+script = SubcommandTable(
+    "SCRIPT",
+    Subcommand(
+        "EXISTS <sha1> [<sha1> ...]",
+        -3,
+        "Returns for each script whether EVALSHA can run it.",
+        _exists,
+    ),
+    Subcommand("FLUSH [ASYNC|SYNC]", -2, "Deletes all scripts.", _flush),
+    Subcommand("KILL", 2, "Stops the running script. None of its writes is done.", kill),
+    Subcommand("LOAD <script>", 3, "Stores a script for EVALSHA. Returns its sha1.", _load),
+)
+
+
+class ScriptCaller(NamedTuple):
+    """Executes INFO and PUBSUB for the scripts that run on this node. Thread ``script-scheduler``."""
+
+    service: Service
+
+    def call(self, argv: Argv) -> bytes:
+        """Return the encoded reply or error. The worker has checked the arity and permissions."""
+        try:
+            if argv[0].upper() == b"INFO":
+                return encode_reply(info_text(self.service, argv))
+            return encode_reply(pubsub(self, argv))
+        except KVError as error:
+            return encode_reply(error)
+
+
+FUNCTIONS: Final[Mapping[str, Callable[[Client, Argv], Reply]]] = {
+    "SCRIPT": script,
+}

@@ -1,0 +1,206 @@
+"""One node's share of TOP: its recent activity, summarized for the node that asks.
+
+Nothing is filtered here: that node applies the ACL. The work grows with the samples of a minute,
+some thousands, and with the connected clients. It holds no lock.
+"""
+
+from __future__ import annotations
+
+import heapq
+import json
+import time
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Sequence
+from operator import attrgetter, itemgetter
+from typing import Final, NamedTuple, NotRequired, TypedDict, TypeVar, cast
+
+from kvstore.client_state.client import Client
+from kvstore.client_state.client_states import PAUSED
+from kvstore.commands import registry
+from kvstore.health.top_report import Node, Writes
+from kvstore.peers.cluster_query import ClusterQuery
+from kvstore.protocol.arguments import decode_arg
+from kvstore.protocol.replies import Argv
+from kvstore.service.service import Service
+from kvstore.state.entry_payload import decode_argvs, encode_argvs
+from kvstore.state.local.slow_log import SlowLogEntry, truncated_arg, truncated_args
+from kvstore.statistics.recent import TOOL_COMMANDS, WINDOW_S, Interval, RequestSample
+from raft.util.json_input import parse_json
+
+ROWS_MAX: Final = 100  # of each list; more than are shown, because nodes add up and the ACL hides
+SLOW_LOG_S: Final = 3600  # as far back as the status page's chart
+SLOW_ENTRIES_MAX: Final = 10
+# A key or client with fewer samples may have been drawn by chance, and would weigh far too much.
+SAMPLES_MIN: Final = 3
+
+_Item = TypeVar("_Item")
+
+
+class Summary(TypedDict):
+    """The part of a node's answer that travels as JSON, where a tuple becomes a list."""
+
+    node: Node
+    window_s: float
+    is_disk_stuck: bool  # for nodes of 0.8.0
+    commands: list[tuple[str, int, float]]  # name, calls, seconds
+    clients: list[tuple[str, str, str, int, str]]  # host, name, user, requests, busiest address
+    keys: list[tuple[int, str, int]]  # database, key, requests
+    blocked: list[tuple[str, int, str | None, int, float]]  # as ``BlockedClients``
+    largest_reply: tuple[int, float, list[str]] | None  # bytes, age in seconds, arguments
+    running_script: tuple[float, list[str]] | None  # seconds so far, arguments
+    errors: NotRequired[dict[str, int]]  # by kind
+    connections: NotRequired[list[tuple[str, str, str, int]]]  # as ``ConnectionGroup``
+
+
+class NodeActivity(NamedTuple):
+    """One node's answer."""
+
+    summary: Summary
+    slow_entries: Sequence[SlowLogEntry]  # the longest of the last hour, and of the window
+
+    @classmethod
+    def decode(cls, answer: Argv) -> NodeActivity:
+        """Decode the answer of ``ACTIVITY_QUERY``."""
+        _, [(summary,), *entries] = decode_argvs(*answer)
+        return cls(cast("Summary", parse_json(summary)), [*map(SlowLogEntry.decode, entries)])
+
+
+def _answer(service: Service, args: Argv) -> Sequence[bytes]:
+    summary = _summarize(service)
+    entries = _longest_slow_entries(service)
+    return [encode_argvs(0, [[json.dumps(summary).encode()], *map(SlowLogEntry.encode, entries)])]
+
+
+ACTIVITY_QUERY: Final = ClusterQuery("TOP", _answer, reads=True)
+HISTORY_QUERY: Final = ClusterQuery[Service](
+    "HISTORY",
+    lambda service, _: [json.dumps(list(service.statistics.history.samples)).encode()],
+    reads=True,
+)
+
+
+def _summarize(service: Service) -> Summary:
+    service.collect_command_times()
+    recent, now_s = service.statistics.recent, service.clock.now_s()
+    intervals, probes = recent.intervals, recent.probes
+    since_s = now_s - WINDOW_S
+    samples = [sample for interval in intervals for sample in interval.samples]
+    calls, busy_s = recent.command_totals(intervals[0])
+    sync_s, cpu_share = probes.sync_s(since_s), probes.cpu_share
+    reply = max(filter(None, (each.largest_reply for each in intervals)), default=None)
+    script = service.scripts.running_step
+    return Summary(
+        node=Node(
+            node_id=service.node.identity.node_id,
+            is_primary=service.node.is_leader,
+            clients=len(service.clients),
+            requests=sum(sample.weight for sample in samples),
+            writes=_mean_phases(intervals),
+            cpu_percent=None if cpu_share is None else round(100 * cpu_share),
+            sync_ms=None if sync_s is None else round(1000 * sync_s, 3),
+            round_trips_ms=probes.round_trips_ms(since_s),
+            clients_max=service.settings.max_clients,
+            memory_bytes=service.memory.used_bytes,
+            memory_bytes_max=service.settings.memory_bytes_max,
+        ),
+        window_s=now_s - intervals[0].began_s,
+        is_disk_stuck=service.node.internal.is_disk_stuck,
+        commands=[(name, calls[name], busy_s.get(name, 0.0)) for name in {*calls, *busy_s}],
+        clients=_busiest_clients(samples),
+        keys=_hottest_keys(samples),
+        blocked=_blocked_clients(cast("list[Client]", list(service.blocked.values())), now_s),
+        largest_reply=reply
+        and (reply.size_bytes, now_s - reply.at_s, [*map(decode_arg, reply.args)]),
+        running_script=script and (script[1], [*map(decode_arg, truncated_args(script[0][0]))]),
+        errors=recent.error_totals(intervals[0]),
+        connections=_connection_groups(cast("list[Client]", list(service.clients.values()))),
+    )
+
+
+def _connection_groups(clients: Iterable[Client]) -> list[tuple[str, str, str, int]]:
+    groups = Counter(
+        (
+            each.socket.address.rpartition(":")[0],
+            each.name,
+            user.name if (user := each.user) else "",
+        )
+        for each in clients
+        if each.last_request.command not in TOOL_COMMANDS
+    )
+    return [
+        (host, decode_arg(truncated_arg(name)), user, count)
+        for (host, name, user), count in groups.most_common(ROWS_MAX)
+    ]
+
+
+def _mean_phases(intervals: Sequence[Interval]) -> Writes | None:
+    count = sum(each.traced_count for each in intervals)
+    totals_s = map(sum, zip(*(each.phases_s for each in intervals), strict=True))
+    return mean_writes(count, (1000 * total_s for total_s in totals_s))
+
+
+def mean_writes(count: int, totals_ms: Iterable[float]) -> Writes | None:
+    """The means of ``count`` writes, from their total time in each phase; None without any."""
+    if not count:
+        return None
+    queue, disk, majority, apply = (round(total_ms / count, 3) for total_ms in totals_ms)
+    return Writes(count=count, queue_ms=queue, disk_ms=disk, majority_ms=majority, apply_ms=apply)
+
+
+def _heaviest(weighted: Iterable[tuple[_Item, int]]) -> list[tuple[_Item, int]]:
+    """The sampled items with the highest total weight, without those that chance can explain."""
+    weights: defaultdict[_Item, list[int]] = defaultdict(list)
+    for item, weight in weighted:
+        weights[item].append(weight)
+    totals = (
+        (item, sum(each))
+        for item, each in weights.items()
+        if len(each) >= SAMPLES_MIN or max(each) == 1
+    )
+    return heapq.nlargest(ROWS_MAX, totals, key=itemgetter(1))
+
+
+def _busiest_clients(samples: Sequence[RequestSample]) -> list[tuple[str, str, str, int, str]]:
+    """Group the connections: a pool has many, and some applications open one for each request."""
+    connections = Counter[tuple[str, bytes, str]]()
+    for weight, address, name, user, _, _ in samples:
+        connections[address, name, user] += weight
+    groups = {each: (each[0].rpartition(":")[0], *each[1:]) for each in connections}
+    busiest = {groups[each]: each[0] for each, _ in reversed(connections.most_common())}
+    return [
+        (host, decode_arg(truncated_arg(name)), user, requests, busiest[host, name, user])
+        for (host, name, user), requests in _heaviest((groups[s[1:4]], s.weight) for s in samples)
+    ]
+
+
+def _hottest_keys(samples: Iterable[RequestSample]) -> list[tuple[int, str, int]]:
+    found = _heaviest(((s.database, key), s.weight) for s in samples for key in s.keys)
+    return [(database, decode_arg(key), requests) for (database, key), requests in found]
+
+
+def _blocked_clients(
+    clients: Iterable[Client], now_s: float
+) -> list[tuple[str, int, str | None, int, float]]:
+    waits_s: defaultdict[tuple[str, int, str | None], list[float]] = defaultdict(list)
+    for client in clients:
+        state, key = client.command_state, None
+        command = "PAUSE" if state is PAUSED else "WAIT" if state > PAUSED else ""
+        if (blocked := client.blocked) is not None and not command:
+            spec = registry.lookup(blocked.argv)
+            command = spec.name
+            key = decode_arg(truncated_arg(registry.keys_of(spec, blocked.argv)[0]))
+        if command:  # else it has been served meanwhile
+            waits_s[command, client.database, key].append(now_s - client.last_request.at_s)
+    rows = [(*group, len(each), max(each)) for group, each in waits_s.items()]
+    return heapq.nlargest(ROWS_MAX, rows, key=lambda row: row[3])
+
+
+def _longest_slow_entries(service: Service) -> list[SlowLogEntry]:
+    entries, now_us = service.machine.slow_log.entries.copy(), time.time_ns() // 1000
+
+    def longest(count: int, within_s: float) -> list[SlowLogEntry]:
+        recent = (each for each in entries if each.id >= now_us - 1e6 * within_s)
+        return heapq.nlargest(count, recent, key=attrgetter("duration_us"))
+
+    found = longest(SLOW_ENTRIES_MAX, SLOW_LOG_S)
+    return found + [each for each in longest(1, WINDOW_S) if each not in found]

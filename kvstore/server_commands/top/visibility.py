@@ -1,0 +1,54 @@
+"""What of TOP's report a user may see.
+
+Rule: TOP shows no more than the user could find out with the usual commands, and no key that the
+user may not read. Nothing is refused, so nothing reaches ACL LOG.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+
+from kvstore.access.users import NO_PERMISSIONS_USER
+from kvstore.client_state.client import Client
+from kvstore.commands import registry
+from kvstore.errors import KVError
+from kvstore.protocol.arguments import decode_arg, encode_arg
+from kvstore.state.local.slow_log import SLOW_ARG_BYTES_MAX
+
+
+class Visibility:
+    """One user's permissions, as they were when the report began."""
+
+    def __init__(self, client: Client) -> None:
+        self._user = client.user or NO_PERMISSIONS_USER
+        self.has_commands = self._user.can_run([b"INFO"])
+        self.has_slow_log = self._user.can_run([b"SLOWLOG", b"GET"])
+        self.has_clients = self._user.can_run([b"CLIENT", b"LIST"])
+
+    def has_key(self, text: str, database: int | None = None) -> bool:
+        """Whether the user may read this key. None: it may be in any database."""
+        user, key = self._user, encode_arg(text)
+        is_whole = len(key) <= SLOW_ARG_BYTES_MAX  # else it can't be matched with a pattern
+        can_read = user.can_read_key(key) if is_whole else user.can_read_all_keys
+        return can_read and user.can_use_database(database)
+
+    def arguments(self, args: Sequence[str]) -> list[str]:
+        """A slow command as the user may see it. Any argument could reveal a key or its value."""
+        has_all_keys = self._user.can_read_all_keys and self._user.can_use_database(None)
+        return [*args] if has_all_keys else self._name_and_key(args)
+
+    def describe(self, args: Sequence[str]) -> str:
+        """A command in a few words, for a sentence."""
+        name, *key = self._name_and_key(args)
+        spec = registry.COMMANDS.get(name)
+        if spec is not None and "script" in spec.flags:
+            return f"A script ({' on '.join((name, *key))})"
+        return " ".join((name, *key))
+
+    def _name_and_key(self, args: Sequence[str]) -> list[str]:
+        argv, keys = [*map(encode_arg, args)], []
+        # It may be an internal command, or one whose arguments were cut off.
+        with suppress(KVError, LookupError, ValueError):
+            keys = [*map(decode_arg, registry.keys_of(registry.lookup(argv), argv)[:1])]
+        return [args[0].upper(), *filter(self.has_key, keys)]

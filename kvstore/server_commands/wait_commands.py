@@ -1,0 +1,258 @@
+"""WAIT and WAITAOF: how many nodes have all of a connection's writes.
+
+Rule 1: only connected voters with data count. A witness, a learner and a dead node do not.
+Rule 2: the node that the client is connected to is "local". All others are replicas, even the
+primary.
+Rule 3: WAITAOF counts a node only if its running process has reported that it syncs its log.
+Rule 4: if a failover has lost one of the writes, no node counts, even if later ones have succeeded.
+That holds until the client, which has then been told, writes again.
+Rule 5: a secondary asks the primary only if the client wants more copies than a commit proves.
+
+The handlers run on the client's thread, like those of ``kvstore/server_commands/server_commands.py``.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence, Set
+from functools import partial
+from typing import Any, Final, cast
+
+from kvstore.client_state.client import Client
+from kvstore.client_state.client_states import IN_EXEC, WAIT_FAILED, WAIT_TIMED_OUT
+from kvstore.commands.blocking_conditions import UNBLOCKED, UnblockedError
+from kvstore.errors import BadRequestError
+from kvstore.peers.cluster_query import ClusterQuery
+from kvstore.protocol.arguments import parse_int, parse_timeout_ms
+from kvstore.protocol.keyless_command_checks import parse_waitaof
+from kvstore.protocol.replies import Argv, Reply
+from kvstore.server_commands.discovery_commands import guaranteed_copies
+from kvstore.service.service import Service
+from kvstore.version import MATCH_INDEXES_LEVEL
+from raft.core.membership import MemberId
+from raft.core.ready import Role
+from raft.status import NodeStatus
+
+WAIT_S_MAX: Final = 3600.0
+
+
+def wait(client: Client, argv: Argv) -> Reply:
+    """How many other voters have this connection's last write; waits for ``numreplicas``."""
+    wanted = parse_int(argv[1])
+    [count] = _wait_for_counts(
+        client, [wanted], parse_timeout_ms(argv[2]), lambda: [_count_replicas(client, wanted)]
+    )
+    return count
+
+
+def waitaof(client: Client, argv: Argv) -> Reply:
+    """Whether this node has synced the connection's last write to disk, and how many other voters have."""
+    local, replicas, timeout_ms = parse_waitaof(argv)
+    if local and client.service.settings.in_memory:
+        raise BadRequestError(
+            "WAITAOF cannot be used when numlocal is set but appendonly is disabled."
+        )
+    count = partial(_count_synced, client, replicas)
+    return [*_wait_for_counts(client, [local, replicas], timeout_ms, count)]
+
+
+def _wait_for_counts(
+    client: Client, wanted: Sequence[int], timeout_ms: int, count: Callable[[], Sequence[int]]
+) -> Sequence[int]:
+    """Poll ``count`` until each number reaches ``wanted``, or the wait ends."""
+    _cover_inherited_writes(client)
+    if client.command_state is IN_EXEC:  # as in Redis, nothing waits within a transaction
+        return count()
+    # In Redis 0 means no timeout; here it means an hour. As in Redis, the wait ends when the client
+    # disconnects, so that abandoned threads don't pile up.
+    deadline_s = client.service.clock.now_s() + (timeout_ms / 1000 if timeout_ms else WAIT_S_MAX)
+    client.transition("wait")
+    client.update_blocked_index()
+    try:
+        pause_s = 0.001
+        while True:
+            counts = count()
+            if client.command_state is WAIT_FAILED:
+                raise UnblockedError(UNBLOCKED)
+            is_enough = all(got >= needed for got, needed in zip(counts, wanted, strict=True))
+            is_over = (
+                client.command_state is WAIT_TIMED_OUT or client.service.clock.now_s() >= deadline_s
+            )
+            if is_enough or is_over or client.socket.is_read_closed():
+                return counts
+            client.service.node.replicate_promptly()
+            time.sleep(pause_s)
+            pause_s = min(1.2 * pause_s, 0.05)
+    finally:
+        client.transition("finish")
+        client.update_blocked_index()
+
+
+def _count_replicas(client: Client, wanted: int) -> int:
+    """How many other voters have the last write. The count may stop at ``wanted``."""
+    status = _status_or_require_primary(client)
+    replicas, sure = _connected_replicas(status), 0
+    if _is_committed_on_secondary(client, status):
+        # A majority has the write. Only the primary knows about the rest.
+        membership = client.service.node.membership
+        sure = max(guaranteed_copies(membership), membership.witness_id is not None)
+        sure = min(sure, len(replicas))
+        if wanted <= sure:
+            return sure
+    return max(sure, len(replicas & _members_with_write(client, status)))
+
+
+def _count_synced(client: Client, wanted: int) -> Sequence[int]:
+    """Return WAITAOF's local and replica counts. The latter may stop at ``wanted``."""
+    status, service = _status_or_require_primary(client), client.service
+    replicas, is_local, sure = _connected_replicas(status), False, 0
+    if _is_committed_on_secondary(client, status):
+        is_local, sure = _copies_of_committed(service, client.writes.last_index, replicas)
+        if wanted <= sure:
+            return int(is_local and _fsyncs_before_ack(service)), sure
+    holders = _members_with_write(client, status)
+    is_local |= status.identity.member_id in holders
+    synced = max(sure, len(_fsyncing_nodes(service, holders & replicas)))
+    return int(is_local and _fsyncs_before_ack(service)), synced
+
+
+def _is_committed_on_secondary(client: Client, status: NodeStatus) -> bool:
+    """Whether this is a secondary that knows all of the client's writes to be committed."""
+    is_committed = client.writes.last_index <= status.commit_index and not _may_be_lost(client)
+    return status.role is not Role.LEADER and is_committed
+
+
+def _copies_of_committed(service: Service, index: int, replicas: Set[MemberId]) -> tuple[bool, int]:
+    """Whether this node has written a committed entry, and how many ``replicas`` must have synced it."""
+    is_local = service.node.internal.is_stable(index)
+    membership = service.node.internal.membership_if_settled()
+    if membership is None:  # a majority of the former voters may have committed it
+        return is_local, 0
+    # A majority has it. Assume that this includes every voter that does not count.
+    # The primary may have removed a voter since, and committed it with a majority of the others.
+    quorum = (len(membership.voters) + 1) // 2
+    uncounted = set(membership.voters) - _fsyncing_nodes(service, replicas)
+    return is_local, max(0, quorum - len(uncounted))
+
+
+def _status_or_require_primary(client: Client) -> NodeStatus:
+    """Return the node's status. Raises a RaftError if the client needs the primary and this is not it."""
+    status = client.service.node.status()
+    if status.role is not Role.LEADER and not client.is_served_by_any_node:
+        client.service.node.read_barrier()
+    return status
+
+
+def _connected_replicas(status: NodeStatus) -> set[MemberId]:
+    """The other voters with data that this node can reach."""
+    return {
+        each.member.member_id
+        for each in status.members
+        if each.member.voter and not each.member.witness and each.link == "up"
+    }
+
+
+def _may_be_lost(client: Client) -> bool:
+    """Whether a new primary may have replaced any write that was answered before its commit."""
+    is_in_doubt = False
+    for term, index in [*client.writes.uncommitted.items()]:
+        outcome = client.service.committed_terms.outcome(term, index)
+        is_in_doubt |= outcome == "in doubt"
+        client.writes.has_lost |= outcome == "lost"
+        if outcome in ("committed", "lost"):
+            del client.writes.uncommitted[term]
+    return is_in_doubt or client.writes.has_lost
+
+
+def _cover_inherited_writes(client: Client) -> None:
+    """Raise the last write's index above those of earlier connections. Raises a RaftError.
+
+    These were in batches, so they were committed before their replies.
+    """
+    if client.writes.has_inherited:
+        service = client.service
+        service.node.read_barrier(forward_to_leader=client.is_served_by_any_node)
+        client.writes.last_index = max(client.writes.last_index, service.store.applied_index)
+        client.writes.has_inherited = False
+
+
+# ---- Which nodes have the write ----
+
+
+def _members_with_write(client: Client, status: NodeStatus) -> set[MemberId]:
+    """The members that have written the last write to their logs, as far as the primary knows."""
+    is_primary = status.role is Role.LEADER
+    progress = _match_indexes(status) if is_primary else _query_primary(client.service, status)
+    if _may_be_lost(client):  # checked last: the primary may have changed meanwhile
+        return set()
+    return {member for member, match in progress.items() if match >= client.writes.last_index}
+
+
+def _match_indexes(status: NodeStatus) -> dict[MemberId, int]:
+    """On the primary, its own match index and those of the connected members; elsewhere none."""
+    return {
+        each.member.member_id: each.match_index
+        for each in status.members
+        if each.match_index is not None and each.link in ("", "up")
+    }
+
+
+def _report_match_indexes(service: Service, args: Argv) -> Iterator[bytes]:
+    for member_id, index in _match_indexes(service.node.status()).items():
+        yield member_id.encode()
+        yield b"%d" % index
+
+
+_MATCH_QUERY: Final = ClusterQuery("MATCH INDEXES", _report_match_indexes, reads=True)
+
+
+def _query_primary(service: Service, status: NodeStatus) -> dict[MemberId, int]:
+    """Ask the primary for its ``_match_indexes``. Empty if there is none, or it does not answer."""
+    primary = next((each for each in status.members if each.member == status.leader), None)
+    if primary is None:
+        return {}
+    if primary.program and primary.program.level >= MATCH_INDEXES_LEVEL:
+        answer = service.cluster_queries.query_one(primary.member.member_id, _MATCH_QUERY) or ()
+        pairs = zip(answer[::2], answer[1::2], strict=True)
+        return {member_id.decode(): int(index) for member_id, index in pairs}
+    # An older version has no such query, so it is asked over a new connection to its peer port.
+    cluster_info = service.query_member(primary.member, "CLUSTER") or {}
+    return {
+        each["member_id"]: each["match_index"]
+        for each in cast("Sequence[Mapping[str, Any]]", cluster_info.get("members") or ())
+        if each["match_index"] is not None and each["link"] in ("", "up")
+    }
+
+
+# ---- Which nodes fsync ----
+
+
+def _fsyncs_before_ack(service: Service) -> bool:
+    """Whether this node syncs each entry to a disk before it acknowledges it."""
+    return service.settings.fsync == "always" and not service.settings.in_memory
+
+
+def _report_fsync_policy(service: Service, args: Argv) -> Iterator[bytes]:
+    yield service.node.identity.member_id.encode()
+    yield service.node.boot_id.encode()
+    yield b"%d" % _fsyncs_before_ack(service)
+
+
+_FSYNC_QUERY: Final = ClusterQuery("SYNCS", _report_fsync_policy, reads=True)
+
+
+def _fsyncing_nodes(service: Service, members: Set[MemberId]) -> set[MemberId]:
+    """Those of these other nodes that sync their logs. Each process is asked once."""
+    known = service.syncing_processes
+
+    def syncs(member: MemberId) -> bool | None:
+        boot_id, answer = known.get(member, ("", False))
+        return answer if service.node.peers.is_process_running(member, boot_id) else None
+
+    if any(syncs(member) is None for member in members):
+        for member_id, boot_id, answer in service.cluster_queries.query_all(_FSYNC_QUERY).found:
+            known[member_id.decode()] = boot_id.decode(), answer == b"1"
+    return {member for member in members if syncs(member)}
+
+
+FUNCTIONS: Final[Mapping[str, Callable[[Client, Argv], Reply]]] = {"WAIT": wait, "WAITAOF": waitaof}

@@ -1,0 +1,65 @@
+"""The commands that a witness answers, and its redirects for all others.
+
+A witness has no data and therefore no ACL, so it can't check permissions. It answers only commands
+about the topology, and those that client libraries send on connect. ``raft/apply/witness.py`` has
+its role in the cluster.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from kvstore.access.access_control import REDIS_PY_PROBE_COMMAND, SENTINEL_CLIENT_USER
+from kvstore.access.users import with_rules
+from kvstore.client_state.client import Client
+from kvstore.errors import (
+    NO_DATA_AT_WITNESS,
+    BadRequestError,
+    KVError,
+    NoPrimaryError,
+    WitnessError,
+)
+from kvstore.health.node_checks import raft_problems, trouble_text
+from kvstore.protocol.command_spec import CommandSpec
+from kvstore.protocol.replies import Argv
+from kvstore.server_commands.advertised_master import advertised_status
+
+_WITNESS_PERMISSIONS: Final = with_rules(
+    SENTINEL_CLIENT_USER,
+    b"""
+    +status +info +role +help +command +echo +select +readonly +readwrite
+    +cluster -cluster|countkeysinslot -cluster|getkeysinslot +client|id +client|getname +client|info
+    &[-+]*
+    """.split(),
+)
+# Some Sentinel clients subscribe to "*". Other channels are refused, as no message would arrive
+# here.
+_MATCH_ALL: Final = [b"*"]
+
+
+def rejection(client: Client, spec: CommandSpec, argv: Argv) -> KVError | None:
+    """Return the redirect or error for a command that a witness can't answer, or None."""
+    denial = _WITNESS_PERMISSIONS.denial(spec, argv)
+    if denial is None or denial.object == REDIS_PY_PROBE_COMMAND:
+        return None
+    if spec.name == "PSUBSCRIBE" and [*argv[1:]] == _MATCH_ALL:
+        return None
+    if [arg.upper() for arg in argv[:3]] == [b"ONCE", b"PROBE", b"STATE"]:
+        return None
+    service = client.service
+    follows_redirects = _follows_redirects(client) or spec.name == "ONCE"
+    # Plain-text clients need the real primary.
+    status = (
+        service.node.status() if client.wire_protocol == "lines" else advertised_status(service)
+    )
+    if (primary := status.leader) is None:
+        why = trouble_text(raft_problems(status)) or "no primary is known"
+        reason = f"{NO_DATA_AT_WITNESS}, and {why}"
+        return NoPrimaryError(reason) if follows_redirects else BadRequestError(reason)
+    error = WitnessError(primary.node_id, primary.host, primary.port)
+    return error if follows_redirects else BadRequestError(str(error))
+
+
+def _follows_redirects(client: Client) -> bool:
+    """Whether the client handles MOVED and CLUSTERDOWN. Others get a human-readable error."""
+    return client.wire_protocol == "lines" or client.is_cluster_aware

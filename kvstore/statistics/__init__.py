@@ -1,0 +1,1 @@
+"""Counts what a node does, for INFO, TOP or the metrics."""

@@ -1,0 +1,166 @@
+"""What a node's clients have done in the last minute: commands, keys, and the phases of writes.
+
+Rule 1: nothing is switched on for a viewer, so a slowdown can be explained after it is over.
+Rule 2: a request costs a subtraction. Commands are counted anyway, and their totals are copied at
+the start of each interval. Clients, keys and write phases come from samples.
+Rule 3: nothing is locked. An occasional lost count is harmless.
+"""
+
+from __future__ import annotations
+
+import math
+import random
+from collections import Counter, deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Final, NamedTuple
+
+from kvstore.data.table.moved_objects import Originals, move_bytes
+from kvstore.statistics.probes import Probes
+from kvstore.statistics.sampler import Sampler
+from raft.apply.write_latency import WritePhases
+from raft.node import RaftNode
+
+INTERVAL_S: Final = 10.0
+INTERVALS: Final = 6  # complete ones that are kept
+WINDOW_S: Final = INTERVALS * INTERVAL_S
+# Slower writes are all traced: a few of them can outweigh all others.
+TRACE_ALL_S: Final = 0.02
+# See ``Sampler``. A mean needs fewer samples than a ranking.
+REQUEST_DENSITY: Final = 100
+WRITE_DENSITY: Final = 10
+SAMPLED_KEYS_MAX: Final = 8  # of one request
+# What ``kv-cluster`` polls, and which would otherwise lead the reports of an idle cluster.
+TOOL_COMMANDS: Final = frozenset(("STATUS", "CLUSTER", "TOP", "MEMORY|SCAN", "MEMORY|OVERVIEW"))
+
+
+class RequestSample(NamedTuple):
+    """One request, which stands for ``weight`` of them."""
+
+    weight: int
+    address: str  # of its client
+    client_name: bytes
+    user: str
+    database: int
+    keys: Sequence[bytes]  # its first ones, shortened as in the slow log
+
+
+class LargeReply(NamedTuple):
+    """A reply that took more than one buffer."""
+
+    size_bytes: int
+    at_s: float
+    args: Sequence[bytes]  # of its command, shortened as in the slow log
+
+
+class Interval:
+    """The activity of ten seconds."""
+
+    def __init__(
+        self,
+        began_s: float,
+        calls: Mapping[str, int],
+        busy_s: Mapping[str, float],
+        errors: Counter[str],
+    ) -> None:
+        self.began_s = began_s
+        # The node's totals by command at that time.
+        self.calls_before, self.busy_before_s = dict(calls), dict(busy_s)
+        self.errors_before = errors  # by kind
+        self.samples: list[RequestSample] = []
+        self.traced_count = 0  # the writes that ``phases_s`` stands for
+        self.phases_s = [0.0] * len(WritePhases._fields)  # their total time in each phase
+        self.largest_reply: LargeReply | None = None
+
+
+class RecentActivity:
+    """The newest intervals. Any thread may record and read."""
+
+    def __init__(
+        self,
+        node: RaftNode,
+        calls: Mapping[str, int],
+        busy_s: Mapping[str, float],
+        errors: Callable[[], Counter[str]],
+    ) -> None:
+        """``calls`` and ``busy_s`` are the node's growing totals by command, ``errors`` by kind."""
+        self._clock = node.clock
+        self._node = node
+        self._calls, self._busy_s, self._errors = calls, busy_s, errors
+        self.probes = Probes(node)
+        self.rng = random.Random(0)  # for the choice of samples
+        self._interval_end = node.loop.call_at(math.inf, self._rotate)
+        self.reset()
+
+    def reset(self) -> None:
+        """Forget all activity."""
+        self._intervals = deque([self._begin_interval()], INTERVALS + 1)
+
+    def _begin_interval(self) -> Interval:
+        self.request_sampler = Sampler(self.rng, REQUEST_DENSITY)
+        self.write_sampler = Sampler(self.rng, WRITE_DENSITY)
+        self.current = Interval(self._clock.now_s(), self._calls, self._busy_s, self._errors())
+        self._interval_end.reschedule(self.current.began_s + INTERVAL_S)
+        return self.current
+
+    def _rotate(self) -> None:
+        self._intervals.append(self._begin_interval())
+
+    def defragment(self) -> Iterator[Originals]:
+        """Move the samples, whose keys lie among the data. Others may append meanwhile."""
+        self._node.internal.forget_write_phases()
+        for interval in self.intervals:
+            originals = interval.samples[:]
+            interval.samples[: len(originals)] = [
+                each._replace(keys=(*map(move_bytes, each.keys),)) for each in originals
+            ]
+            yield tuple(originals)
+
+    # ---- Recording ----
+
+    def trace_writes(self, count: int, last_index: int, began_s: float, ended_s: float) -> None:
+        """Record the phases of ``count`` writes that ended together, if they are slow or sampled."""
+        if ended_s - began_s < TRACE_ALL_S:
+            sampler = self.write_sampler
+            sampler.left -= count
+            if sampler.left > 0:
+                return
+            count = sum(sampler.take_weights())
+        phases = self._node.internal.write_phases(last_index, began_s, ended_s)
+        if phases is None:
+            return
+        # On a secondary, a write has gone to the primary and back before its sync begins.
+        network_s = min(phases.queue, self.probes.primary_round_trip_s)
+        phases = phases._replace(
+            queue=phases.queue - network_s, majority=phases.majority + network_s
+        )
+        interval = self.current
+        interval.traced_count += count
+        for at, took_s in enumerate(phases):
+            interval.phases_s[at] += count * took_s
+
+    def record_large_reply(self, size_bytes: int, args: Sequence[bytes]) -> None:
+        """Keep the reply if it is the interval's largest."""
+        interval = self.current
+        if interval.largest_reply is None or size_bytes >= interval.largest_reply.size_bytes:
+            interval.largest_reply = LargeReply(size_bytes, self._clock.now_s(), args)
+
+    # ---- Reading ----
+
+    @property
+    def intervals(self) -> Sequence[Interval]:
+        """The intervals of the window, the oldest first."""
+        return list(self._intervals)
+
+    def command_totals(self, since: Interval) -> tuple[Counter[str], dict[str, float]]:
+        """The calls and the execution time of each command, from the start of an interval."""
+        calls = Counter(dict(self._calls)) - Counter(since.calls_before)
+        busy_s = {
+            name: total_s - before_s
+            for name, total_s in dict(self._busy_s).items()
+            if total_s > (before_s := since.busy_before_s.get(name, 0.0))
+        }
+        return calls, busy_s
+
+    def error_totals(self, since: Interval) -> Counter[str]:
+        """The errors of each kind, from the start of an interval."""
+        return self._errors() - since.errors_before

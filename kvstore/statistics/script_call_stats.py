@@ -1,0 +1,65 @@
+"""Records the commands that scripts call in statistics and MONITOR, as if clients had sent them.
+
+Calls are counted on the node where the script ran: the primary, or the client's node for a
+read-only script. MONITOR output and latency belong to the client's node.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from kvstore.feeds.monitor import Monitors
+from kvstore.persistence.state_machine import StoreMachine
+from kvstore.scripts.call_observer import Call, CallReport
+from kvstore.statistics.stats import Statistics
+
+
+class ScriptStats:
+    """Implements ``ScriptObserver`` of ``kvstore/scripts/call_observer.py``, which names the threads."""
+
+    def __init__(
+        self,
+        machine: StoreMachine,
+        statistics: Statistics,
+        monitors: Monitors,
+    ) -> None:
+        self._machine = machine
+        self._statistics = statistics
+        self._monitors = monitors
+
+    @property
+    def wants_argv(self) -> bool:
+        """Whether this node has a MONITOR client."""
+        return len(self._monitors) > 0
+
+    def record_calls(self, calls: CallReport) -> None:
+        """Count the calls of scripts that ran on this node."""
+        statistics = self._statistics
+        for name, count in calls.counts:
+            statistics.record_success(name, count)
+        for name, code, was_refused, count in calls.errors:
+            statistics.record_success(name, -count)
+            statistics.record_error(name, code, count, was_rejected=was_refused)
+        for code, count in calls.propagated:
+            statistics.propagated_errors[code] += count
+        store = self._machine.store
+        store.context.local.hits += calls.hits
+        store.context.local.misses += calls.misses
+        for database, keys in calls.keys:
+            self._machine.key_access.record(database, keys)
+
+    def feed_monitors(self, calls: Iterable[Call]) -> None:
+        """Send the calls of a local client's script to MONITOR clients."""
+        for database, argv in calls:
+            self._monitors.broadcast([argv], database, "lua")
+
+    def record_latency(self, began_s: float, count: int, write_index: int) -> None:
+        """Record how long a local client waited for a script request of ``count`` commands.
+
+        ``write_index`` is the log entry with its writes; 0 if it made none.
+        """
+        statistics, now_s = self._statistics, self._machine.clock.now_s()
+        statistics.scripts.record(now_s - began_s, count)
+        (statistics.writes if write_index else statistics.reads).record(now_s - began_s, count)
+        if write_index:
+            statistics.recent.trace_writes(count, write_index, began_s, now_s)

@@ -1,0 +1,257 @@
+"""Inspects the host: port owners, file ownership, standard streams and resource limits.
+
+Used by the server and by the manager, on any thread.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import pwd
+import sys
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from importlib.util import find_spec
+from itertools import pairwise
+from pathlib import Path
+from tempfile import TemporaryFile
+from typing import Final
+
+from kvstore.settings.config import LOG_BYTES_MIN, MEMORY_DIR, Settings
+from kvstore.settings.fd_limit import fit_clients_to_fd_limit, open_files_limit
+from kvstore.system.thread_limit import TaskLimit, reserved_tasks
+from raft.storage.disk import bytes_total
+from raft.util.json_input import parse_json
+
+log = logging.getLogger(__name__)
+
+# The manager's record of a cluster, beside the directories of its nodes.
+RECORD_NAME: Final = "cluster.json"
+ORDINARY_USERS_FROM: Final = 1000  # users with lower ids are the system's
+# The share of a small disk that one node may plan for. Several nodes may share the disk, and each
+# keeps its latest data in its log, in its state, and briefly in a temporary file.
+LOG_SHARE_MAX: Final = 1 / 64
+WITNESS_LOG_SHARE_MAX: Final = 1 / 4  # it keeps nothing else
+REQUEST_SHARE_MAX: Final = 1 / 16
+
+
+def port_owner(port: int) -> str:
+    """Describe the process that listens on ``port``, as far as this user may see."""
+    if found := _process_listening_on(port):
+        return describe_process(*found)
+    hidden = "a process that this user may not see" if find_spec("psutil") else "another process"
+    return f"{hidden}, or an outgoing connection"  # systems take the ports from 32768 on for these
+
+
+def data_dir_of_port_owner(port: int) -> Path | None:
+    """Where the node that listens on ``port`` has its data, if its flags say so."""
+    _, command, directory = _process_listening_on(port) or (0, (), "")
+    for arg, after in pairwise((*command, "")):
+        name, has_value, value = arg.partition("=")
+        if name == "--data-dir":
+            return Path(directory, value if has_value else after)
+    return None
+
+
+def is_being_restored(data_dir: Path) -> bool:
+    """Whether the manager restores the cluster of this directory, or was killed while it did."""
+    return bool(_manager_record(data_dir).get("aside"))
+
+
+def recorded_ports(data_dir: Path) -> list[int]:
+    """Where the manager has nodes on this host whose data is beside this directory."""
+    nodes = _manager_record(data_dir).get("nodes")
+    rows = nodes.values() if isinstance(nodes, dict) else ()
+    return [
+        row["port"] for row in rows if isinstance(row, dict) and isinstance(row.get("port"), int)
+    ]
+
+
+def _manager_record(data_dir: Path) -> Mapping[str, object]:
+    with suppress(OSError, ValueError):
+        record = parse_json((data_dir.absolute().parent / RECORD_NAME).read_bytes())
+        if isinstance(record, dict):
+            return record
+    return {}
+
+
+def root_warning(directory: Path) -> str:
+    """A warning if root would create files in another user's directory; otherwise empty."""
+    if os.geteuid() != 0:
+        return ""
+    there = next(path for path in (directory, *directory.absolute().parents) if path.is_dir())
+    owner = there.stat().st_uid
+    if owner == 0 or _owner_of_new_files(there) == owner:
+        return ""
+    user = _user_name(owner)
+    return (
+        f"this node runs as root, but {there} belongs to the user {user}, who can't open files "
+        f"that root creates. Before {user} starts the node again: chown -R {user} {directory}"
+    )
+
+
+def foreign_files_hint(directory: Path) -> str:
+    """Advice on regaining a directory that has another user's files; empty if it has none."""
+    for path in (directory, *directory.glob("*")):
+        is_others = os.path.exists(path) and path.stat().st_uid != os.geteuid()
+        if is_others and not os.access(path, os.R_OK | os.W_OK):
+            return (
+                f"{path} belongs to another user, perhaps after a start with sudo. To get the files back: "
+                f"sudo chown -R {os.getuid()} {directory}"
+            )
+    return ""
+
+
+def _owner_of_new_files(directory: Path) -> int | None:
+    """The uid that new files get (fixed in a VM's shared folder); None if not writable."""
+    with suppress(OSError), TemporaryFile(dir=directory) as file:
+        return os.fstat(file.fileno()).st_uid
+    return None
+
+
+def _user_name(uid: int) -> str:
+    with suppress(KeyError):
+        return pwd.getpwuid(uid).pw_name
+    return str(uid)
+
+
+def _process_listening_on(port: int) -> tuple[int, Sequence[str], str] | None:
+    """The pid, command line and directory of the process that listens on ``port``."""
+    try:
+        import psutil  # the server also runs without it
+    except ImportError:
+        return None
+    # macOS shows connections to root only. psutil raises the others if /proc is missing or short.
+    with suppress(psutil.Error, OSError, RuntimeError):
+        for connection in psutil.net_connections(kind="tcp"):
+            listens = connection.status == psutil.CONN_LISTEN
+            if listens and connection.pid and connection.laddr and connection.laddr[1] == port:
+                process = psutil.Process(connection.pid)
+                return process.pid, process.cmdline(), process.cwd()
+    return None
+
+
+def ports_of_lock_holder(lock: Path) -> set[int] | None:
+    """The ports on which the node with this lock file listens; None if this user can't see that."""
+    try:
+        import psutil
+    except ImportError:
+        return None
+    with suppress(OSError, ValueError, RuntimeError, psutil.Error):
+        process = psutil.Process(int(lock.read_bytes()))
+        if str(lock.resolve()) in (each.path for each in process.open_files()):
+            method = "net_connections" if psutil.version_info >= (6,) else "connections"
+            connections = getattr(process, method)("tcp")
+            return {each.laddr.port for each in connections if each.status == psutil.CONN_LISTEN}
+    return None
+
+
+def describe_process(pid: int, command: Sequence[str], directory: str) -> str:
+    """Describe a process so that an operator can find it."""
+    text = " ".join(" ".join(command).split())
+    return f"pid {pid} ({text[:160]}), started in {directory}"
+
+
+def open_standard_streams() -> None:
+    """Open /dev/null for each standard stream that is closed, as after ``2>&-`` in a shell.
+
+    Otherwise the next file that is opened gets the stream's number, and text for the terminal ends
+    up in it. And Python has None for the stream, so that every use of it fails.
+    """
+    for fd, name in enumerate(("stdin", "stdout", "stderr")):
+        if getattr(sys, name) is None:
+            null = os.open(os.devnull, os.O_RDWR)
+            if null != fd:
+                os.dup2(null, fd)
+                os.close(null)
+            setattr(sys, name, open(fd, "r" if fd == 0 else "w", closefd=False))  # noqa: SIM115
+
+
+def logout_data_loss_warning(uid: int, root: Path = Path("/")) -> str:
+    """What a logout of this user would do to ``--in-memory``; empty if it does no harm.
+
+    systemd-logind then deletes what ordinary users have in /dev/shm, unless they may linger.
+    """
+    if uid < ORDINARY_USERS_FROM or not (root / "run/systemd/seats").exists():
+        return ""
+    with suppress(KeyError):
+        if (root / "var/lib/systemd/linger" / pwd.getpwuid(uid).pw_name).exists():
+            return ""
+    return (
+        "--in-memory: when you log out, systemd deletes your files in /dev/shm, and the nodes "
+        "stop. To prevent that: loginctl enable-linger"
+    )
+
+
+# ---- Limits --------------------------------------------------------------------------------------
+
+
+def clamp_settings_to_host(settings: Settings) -> Settings:
+    """The settings, with limits lowered to what this host allows. Raises OSError."""
+    settings = _choose_writable_backup_dir(
+        _clamp_limits_to_disk_size(_clamp_clients_to_fd_limit(settings))
+    )
+    limit = TaskLimit().lowest()
+    if limit is not None and limit - reserved_tasks(limit) < settings.max_clients:
+        log.warning(
+            "fewer than %d clients can connect, though --max-clients is %d: each takes a thread, and "
+            "the task limit is %d (--pids-limit of a container, TasksMax of systemd, ulimit -u)",
+            limit - reserved_tasks(limit),
+            settings.max_clients,
+            limit,
+        )
+    return settings
+
+
+def _choose_writable_backup_dir(settings: Settings) -> Settings:
+    """Put backups into the data directory if this process may write only there, as under systemd."""
+    beside = settings.redis_files.data_dir.parent / "backups"
+    directory_to_check = beside if beside.exists() else beside.parent
+    if (
+        settings.backup_to != beside
+        or not directory_to_check.exists()
+        or os.access(directory_to_check, os.W_OK)
+    ):
+        return settings
+    return replace(settings, backup_to=settings.data_dir / "backups")
+
+
+def _clamp_clients_to_fd_limit(settings: Settings) -> Settings:
+    """Lower --max-clients to what the limit of open files allows."""
+    fitting = fit_clients_to_fd_limit(settings.max_clients)
+    if fitting == settings.max_clients:
+        return settings
+    log.warning(
+        "--max-clients is %d instead of %d: the system allows %d open files (ulimit -n)",
+        fitting,
+        settings.max_clients,
+        open_files_limit(),
+    )
+    return replace(settings, max_clients=fitting)
+
+
+def _clamp_limits_to_disk_size(settings: Settings) -> Settings:
+    """Lower --max-log and --max-request-bytes if the disk is too small for them.
+
+    Otherwise the log alone could fill it, and a single request could fill what is kept in reserve.
+    """
+    total_bytes = bytes_total(settings.data_dir)
+    log_share = WITNESS_LOG_SHARE_MAX if settings.witness else LOG_SHARE_MAX
+    log_bytes = max(LOG_BYTES_MIN, int(total_bytes * log_share))
+    request_bytes = max(LOG_BYTES_MIN, int(total_bytes * REQUEST_SHARE_MAX))
+    fitting = replace(
+        settings,
+        log_bytes_max=min(settings.log_bytes_max, log_bytes),
+        request_bytes_max=min(settings.request_bytes_max, request_bytes),
+    )
+    if fitting != settings:
+        log.warning(
+            "%s has only %d MiB of space (%s): --max-log is %d KiB, --max-request-bytes %d KiB",
+            MEMORY_DIR if settings.in_memory else settings.data_dir,
+            total_bytes >> 20,
+            "in a container, --shm-size gives more" if settings.in_memory else "see df, ulimit -f",
+            fitting.log_bytes_max >> 10,
+            fitting.request_bytes_max >> 10,
+        )
+    return fitting

@@ -1,0 +1,1 @@
+"""Checks periodically for trouble that no request would reveal."""

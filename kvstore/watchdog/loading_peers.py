@@ -1,0 +1,63 @@
+"""Finds the members that are loading their data, so that nobody takes them for dead.
+
+Such a member has no links yet, but answers admin requests on its peer port
+(``kvstore/persistence/load_progress.py``). A request to a machine that is off takes seconds, so the requests
+have a thread of their own, ``loading-peers``, which exists only while a member is missing.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final
+
+from kvstore.persistence.load_progress import share_in_reply
+from kvstore.service.service import Service
+from raft.core.membership import Member
+
+# A load that gets no further for this long hangs, or begins again and again: the member counts as down.
+STALLED_S: Final = 300.0
+
+
+class LoadingPeers:
+    """Keeps ``HealthMonitor.loading_members`` up to date."""
+
+    def __init__(self, service: Service) -> None:
+        self._service = service
+        self._thread: threading.Thread | None = None
+        self._furthest: dict[
+            str, tuple[float, float]
+        ] = {}  # by name: the highest share, and its time
+
+    def check(self) -> None:
+        """Ask the members without a link, unless the last round still runs. Thread ``watchdog``."""
+        if self._thread is not None and self._thread.is_alive():
+            return
+        node = self._service.node
+        missing = [m for m in node.membership.members if not node.peers.is_alive(m.member_id)]
+        names = {member.node_id for member in missing}
+        self._furthest = {name: best for name, best in self._furthest.items() if name in names}
+        if not missing:
+            self._service.health.loading_members = {}
+            return
+        self._thread = threading.Thread(
+            target=self._ask, args=[missing], name="loading-peers", daemon=True
+        )
+        with suppress(RuntimeError):  # no thread is left: the next check tries again
+            self._thread.start()
+
+    def _ask(self, members: Sequence[Member]) -> None:
+        shares = {}
+        for member in members:
+            reply = self._service.query_member(member, "STATUS") or {}
+            share = share_in_reply(reply, member.member_id)
+            if share is not None and self._is_advancing(member.node_id, share):
+                shares[member.node_id] = share
+        self._service.health.loading_members = shares
+
+    def _is_advancing(self, name: str, share: float) -> bool:
+        now_s = self._service.clock.now_s()
+        if name not in self._furthest or share > self._furthest[name][0]:
+            self._furthest[name] = share, now_s
+        return now_s - self._furthest[name][1] < STALLED_S

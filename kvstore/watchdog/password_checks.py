@@ -1,0 +1,116 @@
+"""Checks a node's own passwords: those of ``--password-file``, ``requirepass`` or a variable.
+
+Rule 1: nodes compare their passwords by a fingerprint, which is keyed with the cluster secret and
+goes to other nodes only. Clients learn just which nodes differ.
+Rule 2: a node reports itself if no more nodes agree with it than disagree.
+Rule 3: a copy that an older version has stored is removed only while every node with data has the
+same passwords of its own. So the removal refuses no client.
+
+``check`` runs on the thread ``watchdog``.
+"""
+
+from __future__ import annotations
+
+import hmac
+import logging
+import math
+from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from kvstore.access.copied_passwords import suspects, without_hashes
+from kvstore.errors import KVError
+from kvstore.health.codes import Code
+from kvstore.service.service import Service
+from kvstore.settings.passwords import DEFAULT_USER
+from kvstore.state.entry_payload import encode_payload
+from kvstore.state.system_keys import OLD_DEFAULT_USER, USER
+from kvstore.text.progress_reports import pluralize
+from kvstore.version import PASSWORD_SOURCES_LEVEL
+from raft.core.errors import RaftError
+from raft.core.membership import Member, MemberId
+
+log = logging.getLogger(__name__)
+
+PASSWORDS_MESSAGE: Final = b"PASSWORDS"  # the app message type
+REPEAT_S: Final = 2.0  # of a fingerprint that has not changed, for nodes that have missed it
+
+
+class PasswordChecks:
+    """Compares this node's passwords with the other nodes', and with the replicated ``default``."""
+
+    def __init__(self, service: Service, secrets: Callable[[], Sequence[bytes]]) -> None:
+        """``secrets`` returns the cluster secrets, this node's own first."""
+        self._service = service
+        self._node = service.node
+        self._secrets = secrets
+        self._received: dict[MemberId, bytes] = {}  # fingerprints; written by raft-loop
+        self._sent, self._sent_s = b"", -math.inf
+        service.message_handlers[PASSWORDS_MESSAGE] = self._on_message
+
+    def _on_message(self, member_id: bytes, fingerprint: bytes) -> None:
+        self._received[member_id.decode()] = fingerprint
+
+    def check(self) -> None:
+        """Exchange fingerprints, remove the certain copies, and set the alarms."""
+        service, me = self._service, self._node.identity.member_id
+        hashes = service.access.node_hashes
+        # While the secret is rotated, another node may use any of them.
+        own = [_fingerprint(secret, hashes) for secret in self._secrets()]
+        others = [each for each in self._node.membership.members if each.member_id != me]
+        if self._service.settings.witness and not hashes:
+            return  # it has no data to protect
+        self._send(others, own[0])
+        heard = {
+            each: self._received[each.member_id] in own
+            for each in others
+            if each.member_id in self._received and self._node.peers.is_alive(each.member_id)
+        }
+        differing = sorted(each.node_id for each, agrees in heard.items() if not agrees)
+        alarm = ""
+        if 2 * len(differing) > len(heard):
+            what = "its passwords differ from those of" if hashes else "it has no password, unlike"
+            alarm = f"{what} {' and '.join(differing)}"
+        service.health.set_alarm(Code.PASSWORDS_DIFFER, alarm)
+        if service.has_caught_up:
+            if self._node.is_leader and all(heard.get(each, each.witness) for each in others):
+                with suppress(KVError, RaftError):  # the next check tries again
+                    self._remove_copies(hashes)
+            service.health.set_alarm(Code.PASSWORD_COPIED, self._copies_alarm() if hashes else "")
+
+    def _send(self, others: Sequence[Member], fingerprint: bytes) -> None:
+        now_s = self._service.clock.now_s()
+        if fingerprint != self._sent or now_s >= self._sent_s + REPEAT_S:
+            self._sent, self._sent_s = fingerprint, now_s
+            args = PASSWORDS_MESSAGE, self._node.identity.member_id.encode(), fingerprint
+            message = encode_payload(0, args)
+            for each in others:  # a broadcast would leave out the witness
+                self._node.peers.send(each.member_id, message, level=PASSWORD_SOURCES_LEVEL)
+
+    def _remove_copies(self, hashes: Collection[str]) -> None:
+        """Raises KVError or a RaftError, also while an older node could make new copies."""
+        store = self._service.store
+        copies = suspects(store) & {*hashes}
+        if copies and store.cluster_level.level >= PASSWORD_SOURCES_LEVEL:
+            for key in (USER + DEFAULT_USER.encode(), OLD_DEFAULT_USER):
+                self._service.proposer.update_system_key(
+                    key, PASSWORD_SOURCES_LEVEL, partial(without_hashes, hashes=copies)
+                )
+            log.warning(
+                "removed the copies of the nodes' own passwords from the user default count=%d: these "
+                "passwords now end when they leave their file",
+                len(copies),
+            )
+
+    def _copies_alarm(self) -> str:
+        count = len(suspects(self._service.store))
+        text = (
+            f"the user default has {pluralize(count, 'stored password')} that a version before 0.10.0 "
+            "may have copied from a file, and no change of that file revokes a copy"
+        )
+        return text if count else ""
+
+
+def _fingerprint(secret: bytes, hashes: Collection[str]) -> bytes:
+    return hmac.digest(secret, " ".join(["passwords", *sorted({*hashes})]).encode(), "sha256")

@@ -1,0 +1,311 @@
+"""Periodic health checks, on the thread ``watchdog``.
+
+1. State files were deleted: the process exits, because what it saves from then on is lost.
+2. The certificate nears its expiry: this is reported. The password file has changed: it is reloaded.
+3. This node, or every node, has a new address: the cluster is informed.
+4. --join leads to another cluster: this one takes no writes as long as it is empty.
+5. The node was removed from the cluster while it was down: the process exits.
+6. The log says that peers must authenticate from now on: the secret is recorded with the data.
+7. --databases asks for more databases than there are: the increase is proposed.
+8. The archived log or old backups take space that the node needs: the oldest are deleted.
+9. A ``dump.rdb`` is due under CONFIG SET save: a thread writes it.
+10. The nodes' passwords differ, or the users are not as the ACL file says: this is reported.
+11. A member has no link: it is asked whether it is loading its data.
+
+It queries other nodes through ``kvstore/bootstrap/admin_client.py``. In a partition each query waits for
+its timeout, so what must be punctual belongs in ``kvstore/connections/cron.py``.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+from kvstore.bootstrap.admin_client import AdminClient
+from kvstore.bootstrap.joining import joining_member
+from kvstore.errors import KVError, NoPrimaryError, NotPrimaryError
+from kvstore.health.codes import Code
+from kvstore.peers.cluster_secret import PeerAuthPolicy, SecretFile
+from kvstore.persistence.state_db import StateDb
+from kvstore.server_commands import admin_commands
+from kvstore.server_commands.admin_commands import NodeRole
+from kvstore.service.service import Service
+from kvstore.settings.address import Address
+from kvstore.settings.config import EXIT_CONFIG, EXIT_REMOVED
+from kvstore.settings.passwords import PasswordFileError
+from kvstore.state.system_keys import PEER_AUTH_REQUIRED
+from kvstore.text import manual_links
+from kvstore.version import DATABASES_LEVEL
+from kvstore.watchdog.loading_peers import LoadingPeers
+from kvstore.watchdog.password_checks import PasswordChecks
+from kvstore.watchdog.user_files import UserFiles
+from raft.core.errors import RaftError
+from raft.core.membership import Member
+from raft.storage.wal_format import DataFilesDeletedError
+
+log = logging.getLogger(__name__)
+
+INTERVAL_S: Final = 0.5
+OTHER_CLUSTERS_INTERVAL_S: Final = 2.0
+CERTIFICATE_INTERVAL_S: Final = 2.0
+FIRST_CONTACT_S: Final = 5.0  # by then a newly added node has heard from the primary
+
+
+class HealthChecks:
+    """Runs a node's periodic health checks until ``stop``."""
+
+    def __init__(
+        self,
+        service: Service,
+        files: StateDb,
+        admin_client: AdminClient,
+        auth_policy: PeerAuthPolicy,
+        secret: SecretFile,
+        user_files: UserFiles,
+        request_exit: Callable[[int], None],
+    ) -> None:
+        """``request_exit`` makes the process exit with the given status."""
+        self._service = service
+        self._settings = service.settings
+        self._node = service.node
+        self._files = files
+        self._admin_client = admin_client
+        self._auth_policy = auth_policy
+        self._secret = secret
+        self._user_files = user_files
+        self._password_checks = PasswordChecks(service, secret.secrets)
+        self._request_exit = request_exit
+        self._stopping = threading.Event()
+        self._loading_peers = LoadingPeers(service)
+        self._databases_message = ""
+        self._next_certificate_check_s = 0.0  # the next time (monotonic)
+        # When this was last so (monotonic):
+        self._asked_for_clusters_s = -OTHER_CLUSTERS_INTERVAL_S
+        self._heard_s = self._service.clock.now_s()  # the node was a member, and heard of a leader
+        self._unremoved_s = self._heard_s  # no leader said that the node was removed
+
+    def stop(self) -> None:
+        """Stop the checks. Any thread."""
+        self._stopping.set()
+
+    # ---- Thread watchdog ----
+
+    def run(self) -> None:
+        """Run all checks periodically. Raises DataFilesDeletedError."""
+        while not self._stopping.wait(INTERVAL_S):
+            if path := self._files.missing_file():
+                raise DataFilesDeletedError(path)
+            self._check_databases()
+            self._reload_passwords()
+            self._password_checks.check()
+            self._user_files.check()
+            self._check_certificate()
+            self._loading_peers.check()
+            self._files.disk.reclaim()
+            self._service.rdb_saver.cron()
+            if self._service.store.system_value(PEER_AUTH_REQUIRED):
+                self._auth_policy.require()
+            # A node that hears a leader has the right secret. In-memory data does not outlive the
+            # process.
+            if (
+                self._node.has_leader
+                and self._auth_policy.is_required()
+                and not self._settings.in_memory
+            ):
+                self._secret.record_in_data_dir()
+            me = self._node.membership.get(self._node.identity.member_id)
+            self._check_address(me)
+            self._check_for_other_clusters()
+            self._check_membership(me)
+
+    def _check_databases(self) -> None:
+        """Raise the number of databases to --databases, once the cluster level allows it."""
+        if not self._node.has_leader or self._service.is_starting or self._settings.witness:
+            return
+        wanted, count = self._settings.databases, self._service.store.databases.count
+        message = ""
+        if wanted < count:
+            message = f"the cluster keeps its {count} databases: --databases {wanted} can't lower their number"
+        elif wanted > count and self._service.store.cluster_level.level < DATABASES_LEVEL:
+            message = (
+                f"--databases {wanted} takes effect once every node runs version 0.6.0 or later. Until "
+                f"then there are {count} databases"
+            )
+        elif wanted > count:
+            with suppress(KVError, RaftError):  # the next check tries again
+                self._service.proposer.add_databases(wanted)
+        if message and message != self._databases_message:
+            log.info("%s", message)
+        self._databases_message = message
+
+    def _reload_passwords(self) -> None:
+        """Reload the password file. If it can't be read, the old passwords stay in force."""
+        alarm = ""
+        try:
+            if self._service.access.reload_password_file():
+                log.info("the password file has changed: its passwords now apply")
+                self._service.on_acl_change()
+        except PasswordFileError as error:
+            alarm = str(error)
+        self._service.health.set_alarm(Code.PASSWORD_FILE, alarm)
+
+    def _check_certificate(self) -> None:
+        certificates = self._service.certificates
+        if certificates is None or self._service.clock.now_s() < self._next_certificate_check_s:
+            return
+        self._next_certificate_check_s = self._service.clock.now_s() + CERTIFICATE_INTERVAL_S
+        alarm = certificates.alarm(time.time())
+        self._service.health.set_alarm(Code.CERTIFICATE, alarm)
+
+    # ---- Addresses ----
+
+    def _check_address(self, me: Member | None) -> None:
+        """Report this node's address until the cluster has it. ``me`` is the cluster's record."""
+        here = joining_member(self._node.identity, self._settings)
+        alarm = ""
+        if me is not None:
+            here = here._replace(voter=me.voter, stays_learner=me.stays_learner)
+            if here != me:
+                alarm = self._report_address(here)
+        elif not (self._node.has_leader or self._node.membership.members):
+            # It was added, but has not heard from any member since. At first that is no cause for
+            # alarm.
+            alarm = self._report_address(here)
+            if not alarm and self._service.clock.now_s() - self._heard_s > FIRST_CONTACT_S:
+                alarm = (
+                    "it has joined the cluster, but has not received anything from the primary yet"
+                )
+        self._service.health.set_alarm(Code.ADDRESS_UNKNOWN, alarm)
+
+    def _report_address(self, here: Member) -> str:
+        """Report the new address to the cluster. Returns why that failed; "" on success."""
+        if self._node.is_leader:  # the others would only send it back to its old address
+            with suppress(KVError, RaftError):
+                admin_commands.update_member_address(self._node, here)
+            return ""
+        others = [m for m in self._node.membership.members if m.member_id != here.member_id]
+        addresses = dict.fromkeys(
+            (*(Address(m.host, m.port) for m in others), *self._settings.join)
+        )
+        unknown = "the cluster does not know the address of this node"
+        alarm = f"{unknown}: no node of its cluster answers"
+        for address in addresses:
+            if self._query_cluster_id(address) != self._node.identity.cluster_id:
+                continue
+            answer = self._admin_client.request_join(address, here) or {}
+            if answer.get("status") == "OK":
+                log.info("the cluster knows the address of this node")
+                return ""
+            if answer.get("code") in (NotPrimaryError.code, NoPrimaryError.code):
+                alarm = "this node is reporting its address: this clears once it reaches a primary"
+            elif answer:
+                alarm = f"{unknown}: {answer.get('message')}"
+            if answer.get("code") == "BAD_REQUEST":
+                log.error("this node exits: %s", answer.get("message"))
+                self._request_exit(EXIT_CONFIG)
+                break
+        return alarm
+
+    def _query_cluster_id(self, address: Address) -> object:
+        return (self._admin_client.request(address, "STATUS") or {}).get("cluster_id")
+
+    def _discover_moved_members(self) -> None:
+        """If all nodes have moved, no address in the log is right any more. --join may have them."""
+        identity = self._node.identity
+        for address in self._settings.join:
+            answer = self._admin_client.request(address, "STATUS") or {}
+            known = self._node.membership.get(str(answer.get("member_id")))
+            if known is None or known.member_id == identity.member_id:
+                continue
+            if answer.get("cluster_id") == identity.cluster_id:
+                port, peer_port = int(str(answer["port"])), int(str(answer["peer_port"]))
+                host = str(answer["host"])
+                self._node.peers.connect_to(
+                    known._replace(host=host, port=port, peer_port=peer_port)
+                )
+
+    # ---- Other clusters ----
+
+    def _check_for_other_clusters(self) -> None:
+        """Detect a second cluster that was bootstrapped by mistake: they must not both take writes."""
+        if self._service.clock.now_s() - self._asked_for_clusters_s < OTHER_CLUSTERS_INTERVAL_S:
+            return
+        self._asked_for_clusters_s = self._service.clock.now_s()
+        identity = self._node.identity
+        members = {
+            (member.host, member.port)
+            for member in self._node.membership.members
+            if self._node.peers.is_alive(member.member_id)
+        }
+        named = self._settings.join if self._settings.join_is_given else ()
+        found = ""
+        for address in named:
+            answer = None if address in members else self._admin_client.request(address, "STATUS")
+            if answer is not None and answer.get("cluster_id") is None:
+                # That node waits for a cluster, and may know of none. Asking it tells it of this
+                # one.
+                self._admin_client.request_join(address, joining_member(identity, self._settings))
+            elif answer is None or answer["cluster_id"] == identity.cluster_id:
+                continue
+            elif answer.get("role") == "WITNESS":
+                found = found or (
+                    f"the witness {address} in --join belongs to another cluster. If that one is gone, stop "
+                    "the witness, move its data directory away, and start it again"
+                )
+            else:
+                found = (
+                    f"there are two clusters: {address} in --join belongs to the other one. Stop all nodes of "
+                    "one cluster, move their data directories away, and start them again: they join the "
+                    f"other cluster. While this one is empty, it takes no writes. See {manual_links.SPLIT_BRAIN}"
+                )
+        self._service.health.set_alarm(Code.TWO_CLUSTERS, found)
+
+    # ---- Removal ----
+
+    def _check_membership(self, me: Member | None) -> None:
+        """Exit if the node was removed from the cluster."""
+        # A removed node that starts from a later state hears a leader now and then, but is no
+        # member.
+        if self._node.has_leader and me is not None:
+            self._heard_s = self._unremoved_s = self._service.clock.now_s()
+        timeout_s = self._settings.election_timeout_max_s
+        silent_s = self._service.clock.now_s() - self._heard_s
+        is_cut_off = silent_s > 2 * timeout_s  # an election may have to be repeated
+        if silent_s > timeout_s:
+            self._discover_moved_members()
+        if not is_cut_off or not self._primary_reports_removal():
+            self._unremoved_s = self._service.clock.now_s()
+        # Wait for a while: the leader that says so may be about to lose the leadership, and with it
+        # the entry that removes this node.
+        if (
+            self._node.internal.is_removed
+            or self._service.clock.now_s() - self._unremoved_s > timeout_s
+        ):
+            log.error(
+                "this node was removed from the cluster, so it stops. To let it join again, move its "
+                "data directory away first"
+            )
+            self._request_exit(EXIT_REMOVED)
+
+    def _primary_reports_removal(self) -> bool:
+        """Whether a primary says that this node was removed. Raft can't tell a node that was down."""
+        identity = self._node.identity
+        for member in self._node.membership.members:
+            answer = self._admin_client.request(Address(member.host, member.port), "CLUSTER")
+            if answer is not None and isinstance(primary := answer.get("primary"), dict):
+                # The primary may have joined later, so that this node does not know it.
+                answer = self._admin_client.request(
+                    Address(primary["host"], primary["port"]), "CLUSTER"
+                )
+            if (
+                answer is not None
+                and answer.get("cluster_id") == identity.cluster_id
+                and answer.get("role") == NodeRole.PRIMARY
+                and isinstance(members := answer.get("members"), list)
+            ):
+                return all(m["member_id"] != identity.member_id for m in members)
+        return False

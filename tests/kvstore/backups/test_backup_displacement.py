@@ -1,0 +1,185 @@
+"""Only a newer backup displaces a backup, and an empty cluster's backup is not the newest."""
+
+from __future__ import annotations
+
+import shutil
+from itertools import count
+from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+
+from kvstore.backups import backup_schedule
+from kvstore.backups.backup_folder import BackupFolder
+from kvstore.backups.backup_schedule import BackupSchedule
+from kvstore.backups.point_in_time import last_backups
+from kvstore.persistence.data_disk import DataDisk, NoRoomError
+from kvstore.persistence.disk_budget import Disk
+from kvstore.state.store import KeyValueStore
+from kvstore.state.system_keys import PEER_AUTH_REQUIRED
+from kvstore.version import PROGRAM
+from raft.core.errors import StateError
+from raft.core.membership import Identity, Member, Membership
+from tests.kvstore.backups.test_backup_schedule import mock_service
+from tests.support import states
+from tests.support.states import flush, open_db, snapshot, write
+
+MEMBER = Member("a", "node1", "host", 1, 2, voter=True)
+
+
+class Node:
+    """Makes one backup a day, and is restarted before each."""
+
+    def __init__(self, directory: Path, db, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.folder, self._db = directory / "backups", db
+        self.store, self.fails = KeyValueStore(), False
+        self._days, self._free_bytes = count(1), 0
+        write(self.store, b"LEVEL", b"%d" % PROGRAM.level, b"test")
+        write(self.store, b"SYSTEM", PEER_AUTH_REQUIRED, b"0", b"yes")
+        write(self.store, b"SET", b"k", b"v")
+        flush(self.store, db)
+        self._size_bytes = len(snapshot(db))
+        disk = DataDisk(directory, lambda measured: measured._replace(state_bytes=self._size_bytes))
+        settings = Mock(backup_to=self.folder, data_dir=directory, backup_keep=8)
+        self.service = mock_service(settings=settings, machine=Mock(disk=disk), store=self.store)
+        self.found("old", MEMBER)
+        monkeypatch.setattr(states, "MEMBERSHIP", Membership((MEMBER,)).encode())
+        monkeypatch.setattr(Disk, "needed_bytes", self._size_bytes)
+        monkeypatch.setattr(BackupFolder, "new_path", self._new_path)
+        monkeypatch.setattr(backup_schedule, "back_up_in_child", self._write)
+        monkeypatch.setattr(shutil, "disk_usage", self._report_usage)
+
+    def found(self, cluster_id: str, member: Member) -> None:
+        self.service.node.identity = Identity(cluster_id, member.member_id, member.node_id)
+        self.service.node.membership = Membership((member,))
+
+    def _new_path(self) -> Path:
+        owner = self.service.node.identity.cluster_id
+        return self.folder / f"kv-202001{next(self._days):02}T000000Z-{owner}.backup"
+
+    def _report_usage(self, _) -> SimpleNamespace:
+        return SimpleNamespace(total=1, free=self._free_bytes)
+
+    def _write(self, path: Path, *_, **__) -> None:
+        if self.fails:
+            raise StateError("its check failed")
+        self._free_bytes = 1 << 40
+        flush(self.store, self._db)
+        path.write_bytes(snapshot(self._db))
+
+    def back_up(self, lacking: float = 0) -> Path:
+        """The disk lacks so many times the size of a backup for it."""
+        self._free_bytes = int((2 - lacking) * self._size_bytes)
+        return BackupSchedule(self.service).make_backup()
+
+    def assert_refused(self, lacking: float) -> None:
+        before = self.backups()
+        with pytest.raises(NoRoomError):
+            self.back_up(lacking)
+        assert self.backups() == before
+
+    def backups(self) -> list[Path]:
+        return sorted(self.folder.glob("*.backup"))
+
+
+@pytest.fixture
+def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    with open_db(tmp_path) as db:
+        yield Node(tmp_path, db, monkeypatch)
+
+
+@pytest.mark.parametrize("is_on_data_disk", [True, False])
+def test_oldest_goes_only_if_the_new_one_then_fits(node, monkeypatch, is_on_data_disk):
+    if not is_on_data_disk:
+        monkeypatch.setattr(backup_schedule, "is_same_disk", lambda *_: False)
+        monkeypatch.setattr("kvstore.persistence.data_disk.bytes_free", lambda _: 1 << 40)
+    _, *others = (node.back_up() for _ in range(3))
+
+    node.assert_refused(1.5)
+    new = node.back_up(0.5)
+
+    assert node.backups() == [*others, new]
+
+
+def test_last_good_backup_stays_even_if_a_damaged_one_is_newer(node):
+    good = node.back_up()
+    node.assert_refused(0.5)
+    node.back_up().write_bytes(good.read_bytes()[:-1])
+
+    new = node.back_up(0.5)
+
+    assert node.backups() == [good, new]
+
+
+def test_no_second_backup_goes_until_a_new_one_is_verified(node):
+    _, second, _ = (node.back_up() for _ in range(3))
+    node.fails = True
+    with pytest.raises(StateError, match="its check failed"):
+        node.back_up(0.5)
+    node.fails = False
+
+    node.assert_refused(0.5)
+    node.back_up()
+    node.back_up(0.5)
+
+    assert not second.exists()
+
+
+def test_backup_whose_deletion_frees_nothing_stays(node):
+    (node.folder / "monday.kv").hardlink_to(node.back_up())
+    node.back_up()
+
+    node.assert_refused(0.5)
+
+
+def test_backups_from_before_a_restore_go_first_but_only_for_lack_of_space(node):
+    _, second = node.back_up(), node.back_up()
+    node.found("new", MEMBER._replace(member_id="b"))
+    node.service.settings.backup_keep = 1
+
+    node.back_up()
+    assert len(node.backups()) == 3
+    new = node.back_up(0.5)
+
+    assert node.backups() == [second, new]
+
+
+@pytest.mark.parametrize(("port", "has_same_data"), [(7000, True), (MEMBER.port, False)])
+def test_backups_of_any_other_cluster_stay(node, port, has_same_data):
+    node.back_up()
+    node.back_up()
+
+    node.found("new", MEMBER._replace(member_id="b", port=port))
+    if not has_same_data:
+        node.service.store = Mock(system_version=lambda _: 12345)
+
+    node.assert_refused(0.5)
+
+
+def test_backups_of_a_running_cluster_with_the_same_data_and_address_stay(node):
+    copy = MEMBER._replace(member_id="b")
+    first = node.back_up()
+    node.found("staging", copy)
+    node.back_up()
+    node.found("old", MEMBER)
+    second = node.back_up()
+    node.found("staging", copy)
+    kept = node.back_up()
+
+    new = node.back_up(0.5)
+
+    assert node.backups() == [first, second, kept, new]
+
+
+def test_backup_without_keys_is_the_newest_only_if_its_cluster_has_had_some(node):
+    node.back_up()
+    write(node.store, b"DEL", b"k")
+    emptied = node.back_up()
+    node.found("new", MEMBER)
+
+    empty = [node.back_up(), node.back_up()]
+
+    assert node.backups()[-1] == emptied
+    assert BackupFolder(node.service).list_paths() == empty
+    assert {*last_backups([node.folder], 1 << 41)} == {emptied, empty[-1]}

@@ -1,0 +1,106 @@
+"""How long a node keeps its log for restores."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from kvstore.backups.backup_state import KnownBackup
+from kvstore.backups.log_retention import remove_archive, remove_expired_segments
+from kvstore.persistence.data_disk import DataDisk
+from tests.raft.support.clock import SteppedClock
+
+NOW_S = 1_700_000_000
+SIZE_BYTES = 1000
+
+
+class RetainingNode:
+    """A node with five kept segments, one for each of the last hours."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        for hour in range(1, 6):
+            path = directory / f"log-{hour:08x}-{hour:016x}-{hour + 1:016x}.kept"
+            path.write_bytes(bytes(SIZE_BYTES))
+            os.utime(path, (NOW_S - 3600 * (5 - hour),) * 2)
+        (directory / f"log-{6:08x}-{6:016x}.seg").touch()
+        self.clock = Mock(
+            now_ms=lambda: NOW_S * 1000 - 500, agreed_offset_ms=500, is_synchronized=True
+        )
+        settings = Mock(data_dir=directory, backup_every_s=3600.0, backup_keep=8, backup_log_s=None)
+        self.service = Mock(
+            clock=SteppedClock(), settings=settings, node=Mock(cluster_clock=self.clock)
+        )
+
+    def left(self) -> list[int]:
+        """The segments that are kept."""
+        assert len(list(self.directory.glob("*.seg"))) == 1
+        return sorted(int(path.name[4:12], 16) for path in self.directory.glob("*.kept"))
+
+    def remove_old(self, *backups: tuple[int, int]) -> list[int]:
+        """What is left, with backups of so many entries that are so many hours old."""
+        bases = [KnownBackup(index, "", 1000 * (NOW_S - 3600 * hours)) for index, hours in backups]
+        remove_expired_segments(self.service, bases)
+        return self.left()
+
+
+@pytest.fixture
+def retaining(tmp_path: Path) -> RetainingNode:
+    return RetainingNode(tmp_path)
+
+
+def test_kept_log_when_nothing_is_said_then_as_long_as_the_backups(
+    retaining: RetainingNode,
+) -> None:
+    assert retaining.remove_old((1, 4), (3, 2)) == [1, 2, 3, 4, 5]
+    retaining.service.settings.backup_keep = 2
+    assert retaining.remove_old((3, 2), (5, 0)) == [3, 4, 5]
+
+
+def test_kept_log_when_a_dead_node_had_an_old_backup_then_that_keeps_nothing(
+    retaining: RetainingNode,
+) -> None:
+    retaining.service.settings.backup_keep = 2
+    assert retaining.remove_old((0, 30), (4, 1), (5, 0)) == [3, 4, 5]
+
+
+def test_kept_log_when_a_time_is_set_then_older_segments_go(retaining: RetainingNode) -> None:
+    """But for those that follow the backup with which the oldest restore begins."""
+    retaining.service.settings.backup_log_s = 5400.0
+    assert retaining.remove_old((1, 4), (2, 3), (4, 1)) == [3, 4, 5]
+    assert retaining.remove_old() == [4, 5]
+
+
+def test_kept_log_when_the_clock_was_a_year_ahead_then_old_segments_go_all_the_same(
+    retaining: RetainingNode,
+) -> None:
+    """The first one would keep all that follow."""
+    first = min(retaining.directory.glob("*.kept"))
+    os.utime(first, (NOW_S + 10**7,) * 2)
+    retaining.service.settings.backup_keep = 1
+
+    assert retaining.remove_old((3, 2), (5, 0)) == [4, 5]
+
+
+def test_kept_log_when_no_backup_was_made_for_long_then_all_since_the_last_one_stays(
+    retaining: RetainingNode,
+) -> None:
+    retaining.service.settings.backup_keep = 1
+    assert retaining.remove_old((2, 30)) == [3, 4, 5]
+
+
+def test_kept_log_when_the_node_has_just_started_then_its_own_clock_removes_nothing(
+    retaining: RetainingNode,
+) -> None:
+    """That clock may be a year ahead."""
+    retaining.service.settings.backup_log_s = 1.0
+    retaining.clock.is_synchronized = False
+    assert retaining.remove_old() == [1, 2, 3, 4, 5]
+
+
+def test_kept_log_when_it_is_turned_off_then_nothing_stays(retaining: RetainingNode) -> None:
+    remove_archive(DataDisk(retaining.directory, lambda measured: measured))
+    assert retaining.left() == []

@@ -1,0 +1,302 @@
+"""The rules by which a node founds, restores, joins, waits or refuses, one case at a time."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from kvstore.bootstrap.bootstrap import (
+    BACKUPS_DIFFER_S,
+    RESTORE_WAIT_S,
+    Bootstrap,
+    Disk,
+    Found,
+    Join,
+    LocalFiles,
+    Refuse,
+    RequestJoin,
+    Restore,
+    Wait,
+    restored_cluster_id,
+)
+from kvstore.bootstrap.bootstrap_answers import (
+    Admission,
+    ClusterMember,
+    Silence,
+    UnidentifiedNode,
+    UnjoinedNode,
+)
+from kvstore.settings.address import Address
+from kvstore.settings.parsing import parse_settings
+from raft.core.membership import new_id
+from tests.support.first_starts import decide
+
+HERE, THERE, ELSEWHERE = (Address(f"10.0.0.{number}", 6379) for number in (1, 2, 3))
+ALIAS = Address("here.example", 6379)
+ME = UnjoinedNode("node1", "m1", "b1", may_found=True)
+OTHER = UnjoinedNode("node2", "m2", "b2", may_found=True, heard=("b1",))
+THIRD = UnjoinedNode("node3", "m3", "b3", may_found=True, heard=("b1",))
+RESTORER = replace(OTHER, restores=True, backup="monday")
+MONDAY, NO_FILE = LocalFiles(backup="monday"), LocalFiles(backup_error="can't read b.kv")
+OLD = ClusterMember("m2", "c" * 16)
+RESTORED = ClusterMember("m2", restored_cluster_id("0123456789abcdef", "monday"))
+EXPECT, ALONE = "--bootstrap-expect=2 --restore-from=b.kv", "--primary --restore-from=b.kv"
+
+
+def node(flags, join=(THERE,), files=LocalFiles()):  # noqa: B008
+    named = [f"--join={','.join(map(str, join))}"] if join else []
+    settings = parse_settings(["--host=10.0.0.1", "--node-id=node1", *named, *flags.split()], {})
+    return Bootstrap(settings, "m1", "b1", files)
+
+
+def next_round(bootstrap, answers, files=MONDAY, elapsed_s=1000):
+    bootstrap.begin_round(elapsed_s, files)
+    return decide(bootstrap, answers)
+
+
+# ---- Founding ------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("answers", "expected", "objection"),
+    [
+        ({HERE: None}, 0, ""),
+        ({THERE: OTHER, ELSEWHERE: THIRD}, 3, ""),
+        ({THERE: OTHER, ELSEWHERE: Silence.REFUSED}, 0, "waiting for 10.0.0.3:6379: the cluster"),
+        ({THERE: OTHER}, 3, "waiting for 3 nodes with --bootstrap-expect: so far there is only no"),
+        ({THERE: replace(OTHER, may_found=False)}, 2, "there is only this one"),
+        ({THERE: replace(OTHER, node_id="node0")}, 2, "waiting for node0 to create"),
+        ({THERE: replace(OTHER, node_id="node0", may_found=False)}, 0, ""),
+        ({THERE: replace(OTHER, node_id="node1")}, 2, "2 nodes are called node1"),
+        ({THERE: replace(OTHER, heard=())}, 2, "until node2 can reach this node"),
+        ({ALIAS: ME, THERE: OTHER}, 2, ""),
+        ({THERE: OTHER, ELSEWHERE: OTHER}, 3, "so far there is only node1, node2"),
+        ({THERE: RESTORER}, 2, "waiting for node2 to create"),
+        ({THERE: replace(OTHER, backup=None)}, 2, ""),
+        ({THERE: replace(OTHER, known=(ELSEWHERE,))}, 2, "waiting for 10.0.0.3:6379, where"),
+        ({THERE: UnidentifiedNode("another secret")}, 0, "10.0.0.2:6379 says: another secret"),
+    ],
+    ids=[
+        *("alone", "all are there", "one is silent", "too few", "no founder", "not the first"),
+        *("first, but joins only", "namesakes", "one-way", "itself", "one node at two addresses"),
+        *("backup", "older version", "named by another", "unidentified"),
+    ],
+)
+def test_bootstrap_when_another_might_do_it_too_then_waits_and_says_for_whom(
+    answers, expected, objection
+):
+    """Each node decides by the same rule, from the answers of all others."""
+    action = decide(
+        node(f"--bootstrap-expect={expected}" if expected else "--primary", answers), answers
+    )
+
+    assert objection in action.reason if objection else action == Found()
+    assert isinstance(action, Wait) == bool(objection)
+
+
+def test_learner_when_there_is_no_cluster_then_only_primary_creates_one():
+    """Machines may share settings with ``bootstrap-expect`` or ``learner``, but --primary is explicit."""
+    waits = decide(node("--learner --bootstrap-expect=1", [HERE]), {})
+
+    assert "a learner does not count for --bootstrap-expect" in waits.reason
+    assert decide(node("--learner --primary", [HERE]), {}) == Found()
+
+
+def test_caller_that_has_gone_is_forgotten_unless_it_may_have_created_a_cluster():
+    for may_found in (False, True):
+        bootstrap = node("--primary", [HERE])
+        bootstrap.on_request("m2", THERE)
+        assert isinstance(
+            decide(bootstrap, {THERE: replace(OTHER, may_found=may_found, heard=())}), Wait
+        )
+
+        assert isinstance(next_round(bootstrap, {}, LocalFiles()), Wait if may_found else Found)
+
+
+def test_node_that_returns_at_another_address_is_not_missed_at_its_former_one():
+    bootstrap = node("--primary", [HERE])
+    bootstrap.on_request("m2", THERE)
+    decide(bootstrap, {THERE: replace(OTHER, heard=())})
+
+    bootstrap.on_request("m2", ELSEWHERE)
+    bootstrap.begin_round(1, LocalFiles())
+
+    assert decide(bootstrap, {THERE: Silence.UNREACHABLE, ELSEWHERE: OTHER}) == Found()
+
+
+def test_node_behind_a_shared_address_is_not_forgotten_when_another_answers_there():
+    balancer = Address("kv.example", 6379)
+    bootstrap = node("--primary", [balancer])
+    bootstrap.on_request("m2", THERE)
+    decide(bootstrap, {balancer: replace(OTHER, heard=())})
+
+    assert "10.0.0.2:6379" in next_round(bootstrap, {balancer: THIRD}, LocalFiles()).reason
+
+
+# ---- Joining -------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("admission", "expected"),
+    [
+        (Admission.GRANTED, Join(THERE, OLD.cluster_id)),
+        (Admission.DEFERRED, Wait("waiting to join: 10.0.0.2:6379 says: why")),
+        (Admission.DENIED, Refuse("10.0.0.2:6379 refuses this node: why")),
+    ],
+)
+def test_member_is_asked_for_admission_before_any_further_address(admission, expected):
+    bootstrap = node("--primary", [THERE, ELSEWHERE])
+    assert decide(bootstrap, {THERE: OLD}) == RequestJoin(THERE, OLD)
+
+    bootstrap.on_answer(THERE, replace(OLD, admission=admission, message="why"))
+
+    assert decide(bootstrap, {}) == expected
+
+
+# ---- Restoring -----------------------------------------------------------------------------------
+
+
+def test_restores_of_one_backup_have_different_ids_of_the_usual_form():
+    first, second = (restored_cluster_id(new_id(), "monday") for _ in range(2))
+
+    assert first != second
+    assert len(bytes.fromhex(first)) == len(bytes.fromhex(new_id()))
+    assert restored_cluster_id(first, "monday") == first != restored_cluster_id(first, "tuesday")
+
+
+@pytest.mark.parametrize(
+    "answer", [OLD, RESTORED, UnidentifiedNode("", True)], ids=["old", "restored before", "locked"]
+)
+def test_restore_with_primary_when_a_cluster_answers_then_it_is_refused(answer):
+    """Also if the cluster has no primary now: its nodes may come back."""
+    for join in ([THERE], [HERE, THERE], []):
+        there = THERE if join else Address(HERE.host, 6380)
+
+        action = decide(node(ALONE, join, MONDAY), {there: answer})
+
+        assert isinstance(action, Refuse)
+        assert f"{there} already belongs to one" in action.reason
+        assert action.reason.endswith("--join 10.0.0.1:6379")
+    assert decide(node(ALONE, [HERE], MONDAY), {THERE: answer}) == Restore("monday")
+
+
+@pytest.mark.parametrize(
+    ("flags", "join"), [(EXPECT, [THERE]), (ALONE, [THERE, HERE]), (ALONE, [THERE, ALIAS])]
+)
+def test_node_with_a_backup_joins_only_a_cluster_that_was_restored_from_it(flags, join):
+    def beside(member):
+        return decide(node(flags, join, MONDAY), {THERE: member, ALIAS: ME})
+
+    assert beside(RESTORED) == RequestJoin(THERE, RESTORED)
+    assert isinstance(beside(OLD), Wait if flags == EXPECT else Refuse)
+
+
+def test_admission_to_another_cluster_than_the_one_that_was_asked_is_not_taken():
+    bootstrap = node(EXPECT, files=MONDAY)
+    decide(bootstrap, {THERE: RESTORED})
+
+    bootstrap.on_answer(THERE, replace(OLD, admission=Admission.GRANTED))
+
+    assert "Nothing is restored while that node has" in decide(bootstrap, {}).reason
+
+
+@pytest.mark.parametrize(
+    ("join", "waits"),
+    [
+        ([THERE, HERE], True),
+        ([THERE, ALIAS], True),
+        ([HERE, THERE], False),
+        ([ALIAS, THERE], False),
+        ([THERE], False),
+    ],
+)
+def test_survivor_with_primary_restores_alone_but_gives_the_first_in_join_time(join, waits):
+    """The other machines may be lost."""
+    bootstrap, restore = node(ALONE, join, MONDAY), Restore("monday", (THERE,))
+
+    assert (next_round(bootstrap, {ALIAS: ME}, elapsed_s=RESTORE_WAIT_S) != restore) == waits
+    assert next_round(bootstrap, {ALIAS: ME}, elapsed_s=RESTORE_WAIT_S + 1) == restore
+
+
+@pytest.mark.parametrize("silence", Silence)
+@pytest.mark.parametrize(
+    "first", [replace(RESTORER, heard=(), is_creating=True), UnidentifiedNode("another secret")]
+)
+def test_no_node_restores_once_another_has_answered_however_long_that_is_silent(first, silence):
+    bootstrap = node(ALONE, [THERE, HERE], MONDAY)
+    assert isinstance(decide(bootstrap, {THERE: first}), Wait)
+
+    assert "may have created the cluster" in next_round(bootstrap, {THERE: silence}).reason
+
+
+def test_no_node_restores_beside_a_process_that_accepts_connections_and_says_nothing():
+    assert isinstance(next_round(node(ALONE, files=MONDAY), {THERE: Silence.HUNG}), Wait)
+
+
+@pytest.mark.parametrize(("backup", "text"), [("tuesday", "a different backup"), (None, "version")])
+def test_restore_when_another_node_may_have_another_backup_then_it_is_refused(backup, text):
+    bootstrap, answers = node(EXPECT, files=MONDAY), {THERE: replace(RESTORER, backup=backup)}
+    assert isinstance(decide(bootstrap, answers), Wait)
+
+    action = next_round(bootstrap, answers, elapsed_s=BACKUPS_DIFFER_S)
+
+    assert isinstance(action, Refuse)
+    assert text in action.reason
+
+
+def test_shared_backup_that_one_node_has_yet_to_hash_again_is_no_reason_to_refuse():
+    bootstrap = node(EXPECT, files=MONDAY)
+    decide(bootstrap, {THERE: replace(RESTORER, backup="sunday")})
+
+    assert next_round(bootstrap, {THERE: RESTORER}) == Restore("monday")
+
+
+def test_node_without_the_file_joins_the_restore_that_it_has_heard_of_and_no_other():
+    bootstrap = node(EXPECT, files=NO_FILE)
+    assert "can't read b.kv" in decide(bootstrap, {THERE: RESTORED}).reason
+    assert "waiting for node2 to create" in next_round(bootstrap, {THERE: RESTORER}, NO_FILE).reason
+
+    assert next_round(bootstrap, {THERE: RESTORED}, NO_FILE) == RequestJoin(THERE, RESTORED)
+
+
+def test_restore_when_no_node_has_the_file_then_that_is_a_wrong_setting():
+    action = decide(node(EXPECT, files=NO_FILE), {THERE: replace(RESTORER, backup="")})
+
+    assert action == Refuse("can't read b.kv. No other node has the backup either", True)
+
+
+def test_node_with_a_backup_lets_no_node_without_one_bootstrap():
+    """Not even one of 0.8.0, which only asks whether all others have heard it."""
+    bootstrap = node(EXPECT, files=MONDAY)
+
+    assert decide(bootstrap, {THERE: replace(OTHER, node_id="node0")}) == Restore("monday")
+    assert bootstrap.on_request("m2", THERE).heard == ()
+
+
+def test_unused_data_does_not_stand_in_the_way_of_a_restore():
+    bootstrap = node("", files=LocalFiles(unused_data_error="data/old"))
+
+    assert isinstance(decide(bootstrap, {THERE: RESTORER}), Wait)
+    assert bootstrap.on_request("m2", THERE).heard == ("b2",)
+
+
+# ---- After a crash -------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("disk", "flags", "files", "answer", "expected"),
+    [
+        (Disk.HALF_FOUNDED, "", LocalFiles(), OTHER, Found),
+        (Disk.HALF_RESTORED, "--primary", LocalFiles(), OTHER, Refuse),
+        (Disk.HALF_RESTORED, EXPECT, MONDAY, RESTORER, Restore),
+        (Disk.HALF_RESTORED, EXPECT, MONDAY, RESTORED, Refuse),
+        (Disk.HALF_RESTORED, EXPECT, NO_FILE, RESTORER, Refuse),
+    ],
+)
+def test_interrupted_creation_is_finished_or_refused_and_never_joins(
+    disk, flags, files, answer, expected
+):
+    assert isinstance(
+        decide(node(flags, files=replace(files, disk=disk)), {THERE: answer}), expected
+    )

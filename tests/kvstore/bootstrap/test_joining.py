@@ -1,0 +1,239 @@
+"""What a node reads and asks before it belongs to a cluster. ``test_bootstrap.py`` has the rules."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import socket
+import threading
+from contextlib import closing
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from kvstore.bootstrap import admin_client, joining
+from kvstore.bootstrap.admin_client import AdminClient, request_as_client
+from kvstore.bootstrap.bootstrap import Disk, Restore
+from kvstore.bootstrap.bootstrap_answers import Silence, UnjoinedNode
+from kvstore.bootstrap.joining import JoinError, await_decision, load_or_create_identity
+from kvstore.bootstrap.unjoined_listener import UnjoinedNodeListener
+from kvstore.errors import AccessError
+from kvstore.server_commands.admin_commands import update_member_address
+from kvstore.settings.address import Address
+from kvstore.settings.parsing import parse_settings
+from raft.core.membership import Identity, Member, Membership, new_id
+from raft.storage.wal import ReplicationLog
+from raft.transport.admin_requests import HANDSHAKE_TIMEOUT_S
+from raft.transport.frames import Refused, encode_handshake
+from raft.transport.handshake import receive_handshake
+from raft.transport.peer_auth import PeerAuth
+from raft.util.clock import REAL_CLOCK
+
+THERE = Address("10.0.0.2", 6379)
+MEMBER = {"status": "OK", "cluster_id": "c" * 16, "role": "CANDIDATE"}
+LOCKED = {"status": "ERROR", "code": "AUTH", "message": "log in"}
+
+
+class Killed(BaseException):
+    """This node's process was killed."""
+
+
+# ---- Who it is ---------------------------------------------------------------------------------
+
+
+def test_identity_when_a_learner_is_named_by_its_address_then_a_new_one_renames_it(
+    tmp_path: Path,
+) -> None:
+    """Any other name is a mistake: the directory is another node's."""
+    with closing(ReplicationLog(tmp_path)) as disk:
+        before = load_or_create_identity(disk, "10.0.0.8-6379")
+        with pytest.raises(JoinError, match="belongs to 10"):
+            load_or_create_identity(disk, "10.0.0.9-6379")
+        assert disk.identity == before
+
+        after = load_or_create_identity(disk, "10.0.0.9-6379", may_be_renamed=True)
+
+        assert after == disk.identity == before._replace(node_id="10.0.0.9-6379")
+
+
+def test_members_when_a_learner_gets_the_address_of_another_then_each_has_a_name_of_its_own() -> (
+    None
+):
+    """``MEMBER REMOVE`` must never hit the wrong one."""
+    voter = Member("a", "node1", "10.0.0.1", 6379, 16379, voter=True)
+    here, there = (
+        Member(name, f"{host}-6379", host, 6379, 16379, voter=False, stays_learner=True)
+        for name, host in (("b", "10.0.0.8"), ("c", "10.0.0.9"))
+    )
+    node = Mock()
+    node.settled_membership.return_value = Membership((voter, here, there))
+
+    update_member_address(node, there._replace(node_id=here.node_id, host=here.host))
+
+    _, changed = node.change_members.call_args.args
+    names = {member.member_id: member.node_id for member in changed.members}
+    assert names == {"a": "node1", "b": "10.0.0.9-6379", "c": "10.0.0.8-6379"}
+
+
+# ---- Admin requests ------------------------------------------------------------------------------
+
+
+def test_join_request_when_the_answer_is_nested_without_end_then_it_is_none() -> None:
+    """Anybody may have got the address of a node, and the thread that asks must not die of it."""
+    with socket.create_server(("127.0.0.1", 0)) as there:
+
+        def answer() -> None:
+            sock, _ = there.accept()
+            with sock:
+                sock.recv(100)
+                sock.sendall(b"[" * 50_000 + b"\n")
+
+        thread = threading.Thread(target=answer)
+        thread.start()
+        caller = AdminClient(Identity("", "m", "node1"), "boot", PeerAuth())
+        assert caller.request(there.getsockname(), "STATUS") is None
+        thread.join()
+
+
+def test_join_request_when_a_member_runs_the_first_version_then_the_refusal_says_what_to_do() -> (
+    None
+):
+    """A refusal is not silence, after which this node might bootstrap a cluster."""
+    here = "127.0.0.1", 0
+    with socket.create_server(here) as clients, socket.create_server(here) as peers:
+
+        def answer() -> None:
+            sock, _ = clients.accept()
+            with sock:
+                sock.recv(100)
+                sock.sendall(b'{"status": "OK", "peer_port": %d}\n' % peers.getsockname()[1])
+            sock, _ = peers.accept()
+            with sock:
+                hello = receive_handshake(sock, HANDSHAKE_TIMEOUT_S)
+                ids = ("0c" * 8, "0b" * 8, hello.sender, "0d" * 8)
+                sock.sendall(encode_handshake(Refused(*ids, "not of that cluster")))
+                sock.recv(100)  # nothing: it would not understand the request
+
+        thread = threading.Thread(target=answer)
+        thread.start()
+        trust = PeerAuth(lambda: [b"secret"], is_required=lambda: True)
+        caller = AdminClient(Identity("", "0a" * 8, "node1"), "0e" * 8, trust)
+        output = caller.request(Address(*clients.getsockname()), "MEMBER JOIN")
+        thread.join()
+
+    assert output is not None
+    assert output["code"] == AccessError.code
+    assert "--access-optional" in str(output["message"])
+
+
+def test_waiting_when_others_refuse_the_certificate_then_status_says_so() -> None:
+    """Else one only sees that they do not answer."""
+    trust = PeerAuth(certificates=Mock(alarm=lambda now_s: "its certificate is for servers only"))
+    settings = parse_settings(["--join", "127.0.0.1:1"], {})
+    me = Member("m", "node1", "127.0.0.1", 6379, 1, voter=False)
+    listener = UnjoinedNodeListener(me, settings, REAL_CLOCK)
+    caller = AdminClient(Identity("", "m", "node1"), "boot", trust)
+
+    with pytest.raises(Killed):
+        await_decision(listener, caller, Disk.EMPTY, Mock(side_effect=Killed))
+
+    assert listener.waits_for.startswith("its certificate is for servers only; waiting for ")
+
+
+# ---- A node that asks ----------------------------------------------------------------------------
+
+
+def test_answer_when_only_the_cluster_speaks_tls_then_says_what_the_node_lacks(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Before, the node seemed to wait for a cluster that was not there."""
+    reported = {**LOCKED, "message": "this port speaks TLS: use rediss://", "peer_port": 16379}
+    monkeypatch.setattr(admin_client, "request_as_client", lambda *_: reported)
+    monkeypatch.setattr(admin_client, "send_admin_request", Mock(side_effect=ConnectionResetError))
+    caller = AdminClient(Identity("", new_id(), "n"), new_id(), PeerAuth(is_required=lambda: True))
+
+    answer = caller.request(THERE, "STATUS")
+
+    assert answer is not None
+    assert "10.0.0.2:6379 speaks TLS, and this node does not" in str(answer["message"])
+
+
+def test_silence_tells_a_closed_port_from_a_process_that_hangs(monkeypatch):
+    monkeypatch.setattr(admin_client, "JOIN_TIMEOUT_S", 0.05)
+    with socket.socket() as there:
+        there.bind(("127.0.0.1", 0))
+        assert request_as_client(there.getsockname(), "STATUS") is Silence.REFUSED
+        there.listen()
+        assert request_as_client(there.getsockname(), "STATUS") is Silence.HUNG
+
+
+def test_description_of_a_node_of_0_9_0_does_not_say_which_backup():
+    waiter = {"node_id": "n", "boot_id": "b", "may_found": True, "restores": True, "heard": ["a"]}
+
+    found = UnjoinedNode.from_reply({"waiter": {**waiter, "known": [[*THERE]]}}, "m")
+
+    assert found == UnjoinedNode("n", "m", "b", True, (THERE,), ("a",), restores=True, backup=None)
+
+
+# ---- A restore -----------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def restore(tmp_path, monkeypatch):
+    """A function that gives the decision of a node with a backup, from what client ports answer."""
+
+    def decide(public, *flags, pause=None):
+        monkeypatch.setattr(
+            joining, "request_as_client", lambda at, _: public.get(at.port, Silence.REFUSED)
+        )
+        flags = "--primary", f"--restore-from={tmp_path / 'b.kv'}", "--port=7000", *flags
+        me = Member("m", "node1", "127.0.0.1", 7000, 1, voter=False)
+        listener = UnjoinedNodeListener(me, parse_settings(flags, {}), REAL_CLOCK)
+        caller = AdminClient(Identity("", "m", "node1"), "boot", PeerAuth(is_required=lambda: True))
+        return await_decision(listener, caller, Disk.EMPTY, pause)
+
+    (tmp_path / "b.kv").write_bytes(b"monday")
+    return decide
+
+
+@pytest.mark.parametrize("answer", [MEMBER, LOCKED], ids=["open", "with passwords"])
+def test_restore_when_a_cluster_answers_without_proof_then_it_bootstraps_none_beside_it(
+    restore, answer
+):
+    with pytest.raises(JoinError, match=r"6380 already belongs to one.*--join 127\.0\.0\.1:7000"):
+        restore({6380: answer})
+
+    assert isinstance(restore({6380: answer}, "--join=127.0.0.1:7000"), Restore)
+
+
+def test_restore_when_the_manager_has_a_cluster_beside_it_then_its_nodes_are_asked(
+    restore, tmp_path
+):
+    (tmp_path / "cluster.json").write_text('{"nodes": {"node1": {"port": 7500}, "node2": 5}}')
+
+    with pytest.raises(JoinError, match="7500 already belongs to one"):
+        restore({7500: MEMBER}, f"--data-dir={tmp_path / 'node9'}")
+
+
+def test_restore_when_another_program_has_a_default_port_then_it_is_no_obstacle(restore):
+    assert restore({6380: {"hello": "world"}}) == Restore(hashlib.sha256(b"monday").hexdigest())
+
+
+def test_backup_that_is_replaced_while_the_node_waits_is_hashed_again(restore, tmp_path):
+    public = {7001: Silence.HUNG}
+
+    def pause():
+        public.clear()
+        (tmp_path / "b.kv").write_bytes(b"tuesday")
+
+    decision = restore(public, "--join=127.0.0.1:7001", pause=pause)
+
+    assert decision.backup == hashlib.sha256(b"tuesday").hexdigest()
+
+
+def test_backup_in_a_pipe_is_left_for_the_restore_to_read(restore, tmp_path):
+    (tmp_path / "b.kv").unlink()
+    os.mkfifo(tmp_path / "b.kv")  # opening it would block
+
+    assert isinstance(restore({}), Restore)

@@ -1,0 +1,62 @@
+"""A client's states, and the barriers that its commands pass on a thread and on the event loop."""
+
+import socket
+
+import pytest
+
+from kvstore.client_state.client import Client
+from kvstore.client_state.client_states import CLOSING, DRAINING, ON_THREAD, WAIT_TIMED_OUT
+from kvstore.protocol.would_block import WouldBlockError
+from kvstore.service.barriers import Barrier, BarrierNeededError
+from raft.core.errors import NoLeaderError
+
+
+@pytest.fixture
+def client(server):
+    with socket.socket() as unused:
+        yield Client(server.service, unused, "a test")
+
+
+def test_state_never_goes_back(client):
+    client.drain()
+    assert client.state is DRAINING
+
+    client.close_after_reply()
+    client.drain()
+
+    assert client.state is CLOSING
+
+
+def test_unblock_counts_only_during_a_wait_and_only_once(client):
+    assert not client.transition("time_out_wait")
+    client.transition("wait")
+    assert client.is_blocked
+
+    assert client.transition("time_out_wait")
+    assert not client.transition("fail_wait")
+    assert client.command_state is WAIT_TIMED_OUT
+
+    client.transition("finish")
+    assert client.command_state is ON_THREAD
+    assert not client.is_blocked
+
+
+def test_barrier_on_a_thread_waits_until_it_is_passed_fails_or_times_out(client):
+    client.pass_barrier(Barrier(lambda on_passed: on_passed(None)))
+    client.pass_barrier(Barrier(lambda _: None, timeout_s=0))
+    with pytest.raises(NoLeaderError):
+        client.pass_barrier(Barrier(lambda on_passed: on_passed(NoLeaderError())))
+
+
+def test_barrier_on_the_loop_is_needed_until_that_very_one_is_passed(client):
+    login, watch = Barrier(pytest.fail, 0.1), Barrier(pytest.fail)
+    client.transition("run_on_loop")
+    client.passed_barrier = login
+
+    client.pass_barrier(login)
+    with pytest.raises(BarrierNeededError) as raised:
+        client.pass_barrier(watch)
+
+    assert raised.value.barrier is watch
+    with pytest.raises(WouldBlockError):
+        client.require_thread()

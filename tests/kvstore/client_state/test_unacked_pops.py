@@ -1,0 +1,43 @@
+"""A popped element that a batch session keeps, in case its client dies, counts against the limit."""
+
+from __future__ import annotations
+
+from kvstore.connections.listener import TCPServer
+from kvstore.version import PROGRAM
+from tests.raft.support.clock import SteppedClock
+from tests.raft.support.waits import eventually
+from tests.support.prompt_node import PromptNode, RawClient, agree_on, client_of
+
+ELEMENT_BYTES = 200_000
+
+
+def test_popped_element_of_a_plain_client_is_not_kept(
+    clock: SteppedClock, node: PromptNode, server: TCPServer
+) -> None:
+    agree_on(node.store, PROGRAM.level)
+    with client_of(server) as client:
+        client.rpush("tasks", "x" * ELEMENT_BYTES)
+        client.blpop(["tasks"])
+
+        clock.advance_until(lambda: not node.store.deliveries, "the element has left the state")
+
+        assert server.service.memory.used_bytes < ELEMENT_BYTES
+
+
+def test_popped_element_of_a_batch_session_counts_until_its_client_leaves(
+    node: PromptNode, server: TCPServer
+) -> None:
+    agree_on(node.store, PROGRAM.level)
+    held = server.service.memory.popped_bytes
+    client_of(server).rpush("tasks", "x" * ELEMENT_BYTES)
+    client = RawClient(server)
+    client.send_lines("ONCE HELLO")
+    batch = int(client.file.readline()[1:])
+
+    client.send_lines(f"ONCE BATCH 1 {batch} 1", "BLPOP tasks 0")
+    client.expect(f"*2 $5 tasks ${ELEMENT_BYTES} {'x' * ELEMENT_BYTES}")
+    eventually(lambda: sum(held.values()) > ELEMENT_BYTES, "it counts")
+
+    client.file.close()
+    client.sock.close()
+    eventually(lambda: not held, "it no longer counts")

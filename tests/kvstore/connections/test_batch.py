@@ -1,0 +1,348 @@
+"""Batched requests of many clients: no client is affected by the others."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack
+from functools import partial
+from random import Random
+from typing import Any
+
+import pytest
+
+from kvstore.connections import batch
+from kvstore.connections.listener import TCPServer
+from kvstore.protocol.resp import encode_request
+from kvstore.state.entry_payload import decode_payload
+from kvstore.version import PROGRAM
+from raft.core.errors import AskAgainError, NotLeaderError
+from raft.core.membership import Member
+from raft.requests.pending import PendingRequest
+from tests.raft.support.clock import SteppedClock
+from tests.raft.support.waits import in_thread
+from tests.support.cluster import WAIT_TIMEOUT_S, eventually
+from tests.support.prompt_node import PromptNode, agree_on, connect
+from tests.support.states import read_one, write
+
+
+class HoldingNode(PromptNode):
+    """A node that keeps the first request in flight until ``let_go``, so that more accumulate."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.held: list[Callable[[], None]] = []
+        self.holds = False
+        self.then_refuses = 0  # proposals after those
+
+    def _start_held(self) -> None:
+        if self.held:
+            while self.held:
+                self.held.pop(0)()
+            self.refusals = self.then_refuses
+
+    def propose_later(
+        self, commands: Sequence[bytes], on_done: Callable[[PendingRequest], None], **options: Any
+    ) -> None:
+        self._begin(partial(super().propose_later, commands, on_done, **options))
+
+    def read_later(self, on_done: Callable[[PendingRequest], None], **options: bool) -> None:
+        self._begin(partial(super().read_later, on_done, **options))
+
+    def _begin(self, request: Callable[[], None]) -> None:
+        if self.holds:
+            self.held.append(request)
+        else:
+            request()
+
+    def let_go(self) -> None:
+        self.holds = False
+        self.loop.call_at(0, self._start_held)
+
+
+@pytest.fixture
+def node() -> HoldingNode:
+    return HoldingNode()
+
+
+@pytest.fixture
+def clients(server: TCPServer, node: HoldingNode) -> Iterator[list[socket.socket]]:
+    """RESP clients whose requests are batched behind a write and a read that stay in flight."""
+    agree_on(node.store, PROGRAM.level)
+    with ExitStack() as stack:
+        made = [stack.enter_context(connect(server)) for _ in range(20)]
+        for sock in made:
+            sock.settimeout(WAIT_TIMEOUT_S)
+            sock.sendall(encode_request([b"PING"]))
+            assert sock.recv(100) == b"+PONG\r\n"
+        first = stack.enter_context(connect(server))
+        node.holds = True
+        for kind in (b"SET first 1\n", b"GET first\n"):
+            first.sendall(kind)
+            first = stack.enter_context(connect(server))
+        eventually(lambda: len(node.held) == 2, "a write and a read are under way")
+        yield made
+        node.let_go()
+
+
+def gathered(server: TCPServer) -> int:
+    batch = server.reader._batch
+    return sum(map(len, (*batch._writes.values(), *batch._reads.values())))
+
+
+def receive(sock: socket.socket, size: int) -> bytes:
+    data = b""
+    while len(data) < size:
+        data += sock.recv(size - len(data))
+    return data
+
+
+def bulk(value: bytes | None) -> bytes:
+    return b"$-1\r\n" if value is None else b"$%d\r\n%b\r\n" % (len(value), value)
+
+
+def test_requests_of_many_clients_then_each_gets_its_own_replies(
+    server: TCPServer, node: HoldingNode, clients: Sequence[socket.socket]
+) -> None:
+    """One request, or several, some for keys that there are not."""
+    for number in range(0, 40, 2):
+        write(node.store, b"SET", b"key %d" % number, b"value %d" % number)
+    random = Random(1)
+    asked = [random.sample(range(40), random.choice((1, 1, 3))) for _ in clients]
+
+    for sock, numbers in zip(clients, asked, strict=True):
+        sock.sendall(b"".join(encode_request([b"GET", b"key %d" % n]) for n in numbers))
+    eventually(lambda: gathered(server) == len(clients), "all are read")
+    node.let_go()
+
+    for sock, numbers in zip(clients, asked, strict=True):
+        wanted = b"".join(bulk(None if n % 2 else b"value %d" % n) for n in numbers)
+        assert receive(sock, len(wanted)) == wanted
+
+
+@pytest.mark.parametrize("line", [b"SET a 1\n", b"GET a\n"])
+def test_batch_in_flight_when_it_is_late_then_the_next_one_does_not_wait_for_it(
+    node: HoldingNode, clients: Sequence[socket.socket], clock: SteppedClock, line: bytes
+) -> None:
+    clients[0].sendall(encode_request(line.split()))
+    clock.advance(0.9 * batch.LATE_S)
+    assert len(node.held) == 2
+
+    clock.advance(0.2 * batch.LATE_S)
+
+    eventually(lambda: len(node.held) == 3, "it is in flight too")
+
+
+def test_sets_of_many_clients_then_they_share_an_entry(
+    server: TCPServer, node: HoldingNode, clients: Sequence[socket.socket]
+) -> None:
+    before = len(node.entries) + 1  # that of the first SET
+    for number, sock in enumerate(clients):
+        sock.sendall(encode_request([b"SET", b"key %d" % number, b"%d" % number]) * 2)
+    eventually(lambda: gathered(server) == len(clients), "all are read")
+
+    node.let_go()
+
+    assert [receive(sock, 10) for sock in clients] == [b"+OK\r\n" * 2] * len(clients)
+    assert len(node.entries) == before + 1
+    assert read_one(node.store, [b"GET", b"key 7"], 0) == b"7"
+
+
+def test_writes_when_there_are_many_then_no_more_are_proposed_than_a_message_holds(
+    server: TCPServer,
+    node: HoldingNode,
+    clients: list[socket.socket],
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(batch, "_ALWAYS_FITTING_COUNT", 0)
+    monkeypatch.setattr(batch, "DATA_BYTES_MAX", 6 * batch.RECEIVE_BYTES)
+    for sock in clients:
+        sock.sendall(encode_request([b"INCR", b"n"]))
+    eventually(lambda: gathered(server) == len(clients), "all wait")
+    before = len(node.entries)
+
+    def all_are_in_flight() -> bool:
+        node.let_go()
+        return not gathered(server)
+
+    eventually(all_are_in_flight, "all are proposed")
+
+    assert {receive(sock, 3)[:1] for sock in clients} == {b":"}
+    counts = [len(decode_payload(entry)[1]) for entry in node.entries[before:]]
+    assert counts == [1, 6, 6, 6, 2]
+
+
+def test_value_when_it_looks_like_a_request_and_comes_late_then_it_is_no_request(
+    node: HoldingNode, clients: Sequence[socket.socket]
+) -> None:
+    """What was sent before it is answered by then."""
+    node.let_go()
+    value = b"*3\r\n$3\r\nSET\r\n$5\r\nadmin\r\n$3\r\nyes"
+    request = encode_request([b"SET", b"b", value])
+    begin = len(request) - len(value) - 2
+
+    clients[0].sendall(encode_request([b"SET", b"a", b"1"]) + request[:begin])
+    assert receive(clients[0], 5) == b"+OK\r\n"
+    clients[0].sendall(request[begin:])
+
+    assert receive(clients[0], 5) == b"+OK\r\n"
+    assert read_one(node.store, [b"GET", b"admin"], 0) is None
+    assert read_one(node.store, [b"GET", b"b"], 0) == value
+
+
+@pytest.mark.slow
+def test_large_values_of_many_clients_then_each_is_stored_as_it_was_sent(
+    node: HoldingNode, clients: Sequence[socket.socket]
+) -> None:
+    """They arrive in chunks, while others are answered."""
+    node.let_go()
+    random = Random(2)
+
+    for _ in range(10):
+        values = [random.randbytes(random.randrange(60_000, 200_000)) for _ in clients]
+        sending = [
+            in_thread(partial(sock.sendall, encode_request([b"SET", b"key %d" % number, value])))
+            for number, (sock, value) in enumerate(zip(clients, values, strict=True))
+        ]
+        for each in sending:
+            each.result(WAIT_TIMEOUT_S)
+
+        assert {receive(sock, 5) for sock in clients} == {b"+OK\r\n"}
+        for number, value in enumerate(values):
+            clients[0].sendall(encode_request([b"GET", b"key %d" % number]))
+            assert receive(clients[0], len(bulk(value))) == bulk(value)
+
+
+def test_other_writes_when_sets_never_stop_then_they_are_not_starved(
+    server: TCPServer, node: HoldingNode, clients: Sequence[socket.socket]
+) -> None:
+    """All writes that have gathered go together, whatever they are."""
+    clients[0].sendall(encode_request([b"INCR", b"n"]))
+    for sock in clients[1:]:
+        sock.sendall(encode_request([b"SET", b"a", b"1"]))
+    eventually(lambda: gathered(server) == len(clients), "all are read")
+    before = len(node.entries)
+
+    node.let_go()
+
+    assert receive(clients[0], 4) == b":1\r\n"
+    assert len(node.entries) <= before + 3  # the first SET, the others, INCR
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("odd", [b"\r\n", b"*3\r\n$3\r\nSET\r\n$1\r\na\r\n$1\r\nx", b"x" * 5000])
+def test_value_when_it_is_odd_then_it_is_set_as_it_is_and_others_are_not_harmed(
+    server: TCPServer, node: HoldingNode, clients: Sequence[socket.socket], odd: bytes
+) -> None:
+    """Its lines may look like requests, or it is too long for the fast path."""
+    values = [odd if number % 5 == 0 else b"%d" % number for number in range(len(clients))]
+    for number, (sock, value) in enumerate(zip(clients, values, strict=True)):
+        sock.sendall(encode_request([b"SET", b"key %d" % number, value]))
+    eventually(lambda: gathered(server) >= 16, "those that are whole are read")
+    node.let_go()
+
+    assert {receive(sock, 5) for sock in clients} == {b"+OK\r\n"}
+    stored = [read_one(node.store, [b"GET", b"key %d" % n], 0) for n in range(len(clients))]
+    assert stored == values
+
+
+def test_sets_when_the_leadership_is_lost_then_their_outcome_is_unknown(
+    server: TCPServer, node: HoldingNode, clients: Sequence[socket.socket]
+) -> None:
+    """None is refused as if it was not done: the next primary may have it."""
+    node.loses_leadership = True
+    for sock in clients:
+        sock.sendall(encode_request([b"SET", b"a", b"1"]))
+    eventually(lambda: gathered(server) == len(clients), "all are read")
+
+    node.let_go()
+
+    assert {sock.recv(1000).split()[0] for sock in clients} == {b"-UNKNOWN"}
+
+
+def test_requests_when_nothing_was_proposed_then_they_are_tried_again(
+    server: TCPServer, node: HoldingNode, clients: Sequence[socket.socket]
+) -> None:
+    """The clients' own threads do that, and the connections go on."""
+    node.then_refuses = 1
+    for number, sock in enumerate(clients):
+        sock.sendall(encode_request([b"SET", b"key %d" % number, b"1"]))
+    eventually(lambda: gathered(server) == len(clients), "all are read")
+
+    node.let_go()
+
+    assert {receive(sock, 5) for sock in clients} == {b"+OK\r\n"}
+    clients[0].sendall(encode_request([b"GET", b"key 3"]))
+    assert receive(clients[0], 7) == bulk(b"1")
+
+
+def test_set_when_only_a_part_of_its_value_is_here_then_it_waits_for_the_rest(
+    node: HoldingNode, clients: Sequence[socket.socket]
+) -> None:
+    """What is here ends with a line, and has as many lines as a whole request."""
+    value = b"ab\r\ncdef"
+    request = encode_request([b"SET", b"a", value])
+    node.let_go()
+
+    clients[0].sendall(request[:-6])
+    clients[1].sendall(encode_request([b"GET", b"a"]))
+    assert receive(clients[1], 5) == bulk(None)
+    clients[0].sendall(request[-6:])
+
+    assert receive(clients[0], 5) == b"+OK\r\n"
+    assert read_one(node.store, [b"GET", b"a"], 0) == value
+
+
+def test_requests_when_more_come_before_the_first_are_answered_then_the_replies_keep_their_order(
+    server: TCPServer, node: HoldingNode, clients: Sequence[socket.socket]
+) -> None:
+    """The connection's own thread answers what comes later."""
+    for sock in clients:
+        sock.sendall(encode_request([b"SET", b"a", b"1"]))
+    eventually(lambda: gathered(server) == len(clients), "all are read")
+    for sock in clients:
+        sock.sendall(encode_request([b"GET", b"a"]) + encode_request([b"PING"]))
+
+    node.let_go()
+
+    assert {receive(sock, 19) for sock in clients} == {b"+OK\r\n" + bulk(b"1") + b"+PONG\r\n"}
+
+
+def test_write_when_its_client_left_before_the_next_primary_came_then_it_is_not_done(
+    server: TCPServer, node: HoldingNode, clients: list[socket.socket]
+) -> None:
+    """The client has timed out, and may have sent the same write to another node."""
+    for client, key in zip(clients, (b"gone", b"here"), strict=False):
+        client.sendall(encode_request([b"SET", key, b"1"]))
+    eventually(lambda: gathered(server) == 2, "both wait behind another write")
+    clients[0].close()
+    eventually(lambda: any(c._at_eof for c in [*server._connections]), "one has left")
+
+    node.driver.leader_changes += 1
+    node.let_go()
+
+    assert clients[1].recv(100) == b"+OK\r\n"
+    assert [node.store.keys.get(key) for key in (b"gone", b"here")] == [None, b"1"]
+
+
+def test_plain_text_write_when_the_leadership_is_lost_meanwhile_then_is_not_forwarded(
+    server: TCPServer, node: HoldingNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Only the primary serves the plain-text protocol."""
+    agree_on(node.store, PROGRAM.level)
+
+    def check_leading() -> None:
+        raise NotLeaderError(Member("n", "node2", "127.0.0.1", 6380, 16380, voter=True))
+
+    def lose_leadership(commands: object, on_done: Any, **options: object) -> None:
+        monkeypatch.undo()  # the next proposal would be forwarded, and succeed
+        node.is_leader, node.check_leading = False, check_leading
+        pending = PendingRequest(1, 0.0, on_done)
+        pending.error = AskAgainError()
+        pending.finish()
+
+    monkeypatch.setattr(node, "propose_later", lose_leadership)
+    with socket.create_connection(server.socket.getsockname(), WAIT_TIMEOUT_S) as sock:
+        sock.sendall(b"SET owner late\n")
+
+        assert b'"NOT_PRIMARY"' in sock.recv(1000)

@@ -1,0 +1,459 @@
+"""Connections and the threads that serve them, on a node that hangs, fails or refuses on command."""
+
+from __future__ import annotations
+
+import errno
+import gc
+import json
+import logging
+import socket
+import threading
+import time
+import weakref
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from kvstore.access.users import default_user
+from kvstore.client_state.client import Client
+from kvstore.commands import text_protocol as lines
+from kvstore.connections.connection import Connection
+from kvstore.connections.connection_limit import ACCEPT_PAUSE_S
+from kvstore.connections.connection_states import ConnectionState
+from kvstore.connections.listener import TCPServer
+from kvstore.execution.executor import Executor
+from kvstore.execution.request import Request
+from kvstore.feeds.output_buffers import ReplySender, Sendable
+from kvstore.persistence.state_machine import StoreMachine, write_results
+from kvstore.protocol.replies import (
+    REPLIES_BYTES_MAX,
+    Argv,
+    Encoded,
+    Reply,
+    join_encoded,
+    reply_size_bytes,
+)
+from kvstore.protocol.resp import encode_request
+from kvstore.state.entry_payload import encode_payload
+from kvstore.version import FORWARDING_LEVEL
+from raft.apply.cluster_clock import ClusterClock
+from raft.core.errors import NoLeaderError, NotLeaderError
+from raft.core.limits import STEP_S_MAX
+from raft.core.membership import Member
+from raft.core.messages import ClockReport
+from raft.requests.pending import PendingRequest
+from raft.requests.tracker import RequestTracker
+from raft.storage.wal import ReplicationLog
+from raft.transport.listener import PeerListener
+from raft.util.clock import REAL_CLOCK
+from tests.raft.support.clock import SteppedClock
+from tests.support.cluster import WAIT_TIMEOUT_S, eventually
+from tests.support.prompt_node import PromptNode, agree_on, serving
+
+HOUR_MS = 3_600_000
+
+
+@pytest.fixture
+def node() -> Iterator[PromptNode]:
+    node = PromptNode()
+    node.disk_hangs = True
+    yield node
+    node.may_go_on.set()
+
+
+def connect(server: TCPServer) -> socket.socket:
+    return socket.create_connection(server.socket.getsockname(), timeout=WAIT_TIMEOUT_S)
+
+
+def test_client_when_the_node_stops_during_its_handshake_then_is_sent_away(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise the node waits for it in vain, and its last write ends with UNKNOWN."""
+    begun, may_end = threading.Event(), threading.Event()
+
+    def shake_hands(request: socket.socket, *_: object) -> socket.socket:
+        begun.set()
+        may_end.wait(WAIT_TIMEOUT_S)
+        return request
+
+    with serving(PromptNode(), tmp_path) as server:
+        monkeypatch.setattr(server.service, "certificates", Mock())
+        monkeypatch.setattr(server, "_negotiate_tls", shake_hands)
+        with connect(server) as client:
+            client.sendall(b"\n")  # no TLS, so the client's thread takes over
+            assert begun.wait(WAIT_TIMEOUT_S)
+            server.shutdown()
+            server.close_clients()
+            may_end.set()
+            assert client.recv(1) == b""
+
+
+def test_read_when_another_clients_write_hangs_in_the_disk_then_it_is_answered(
+    server: TCPServer, node: PromptNode
+) -> None:
+    """When the disk goes on, the write is answered too, and its connection still works."""
+    with connect(server) as writer, connect(server) as reader:
+        writer.sendall(b"SET a 1\n")
+        assert node.hangs.wait(WAIT_TIMEOUT_S)
+        reader.sendall(b"GET a\n")
+
+        assert b"NOT_FOUND" in reader.recv(1000)
+
+        node.may_go_on.set()
+        assert b"UNKNOWN" in writer.recv(1000)
+        writer.sendall(b"GET a\n")
+        assert b"NOT_FOUND" in writer.recv(1000)
+
+
+def test_read_when_a_node_learns_meanwhile_that_it_serves_all_then_it_is_answered(
+    server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It has just started, and does not know yet on which level the members have agreed."""
+    asked = []
+
+    def read_later(on_done: Any, *, forward_to_leader: bool, needs_timestamp: bool) -> None:
+        asked.append(forward_to_leader)
+        if not forward_to_leader:
+            agree_on(node.store, FORWARDING_LEVEL)
+            raise NoLeaderError
+        PendingRequest(0, 0.0, on_done).finish()
+
+    monkeypatch.setattr(node, "read_later", read_later)
+    monkeypatch.setattr(node, "wait_for_leader", lambda _: Member("m", "n", "h", 1, 2, True))
+    with connect(server) as client:
+        client.sendall(b"*2\r\n$4\r\nKEYS\r\n$1\r\na\r\n")
+        assert client.recv(1000) == b"*0\r\n"
+
+    assert asked == [False, True]
+
+
+def test_read_when_a_node_needs_a_snapshot_first_then_a_non_cluster_client_is_asked_to_wait(
+    server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The client could not handle MOVED. The reply in the plain-text protocol is unchanged."""
+    node.has_caught_up = False
+    error = NotLeaderError(Member("m", "node2", "h", 1, 2, True))
+    monkeypatch.setattr(node, "read_later", Mock(side_effect=error))
+    with connect(server) as client:
+        client.sendall(b"*2\r\n$4\r\nKEYS\r\n$1\r\na\r\n")
+        answer = client.recv(1000)
+        assert answer.startswith(
+            b"-LOADING This node is not primary; the primary is node2 at h:1. To"
+        )
+    with connect(server) as client:
+        client.sendall(b"GET a\n")
+        assert b"NOT_PRIMARY" in client.recv(1000)
+
+
+@pytest.mark.parametrize("request_", ["FAILOVER", "MEMBER REMOVE node2"])
+def test_change_of_the_cluster_when_another_node_leads_then_clients_are_sent_there_at_once(
+    server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch, request_: str
+) -> None:
+    """Also clients whose reads and writes this node serves: LOADING would let them ask here again."""
+    error = NotLeaderError(Member("m", "node2", "h", 1, 2, True))
+    for name in ("transfer_leadership", "settled_membership"):
+        monkeypatch.setattr(node, name, Mock(side_effect=error))
+    monkeypatch.setattr(node, "wait_for_leader", Mock(side_effect=AssertionError))
+    with connect(server) as client:
+        client.sendall(encode_request(request_.encode().split()))
+        assert client.recv(1000) == b"-MOVED 0 h:1\r\n"
+    with connect(server) as client:
+        client.sendall(f"{request_}\n".encode())
+        answer = json.loads(client.recv(1000))
+        assert answer["code"] == "NOT_PRIMARY"
+        assert answer["primary"] == {"node_id": "node2", "host": "h", "port": 1}
+
+
+def test_read_when_its_round_fails_then_it_is_tried_again_and_the_connection_goes_on(
+    server: TCPServer, node: PromptNode
+) -> None:
+    """A majority may be late once. The client must not notice."""
+    node.read_errors.append(NoLeaderError())
+    with connect(server) as client, client.makefile("rb") as replies:
+        for _ in range(3):
+            client.sendall(b"GET a\n")
+            assert b"NOT_FOUND" in replies.readline()
+
+    assert not node.read_errors
+
+
+class ElectedNode(PromptNode):
+    """Becomes primary while a write is held, and only then learns that its clock was wrong."""
+
+    def assemble(self, disk: ReplicationLog, machine: StoreMachine, listener: PeerListener) -> None:
+        super().assemble(disk, machine, listener)
+        self.cluster_clock = ClusterClock("a" * 16, 0, 0, steady=lambda: 0, wall=lambda: HOUR_MS)
+
+    def propose_later(self, commands: Sequence[bytes], on_done: Any, **options: Any) -> None:
+        if not self.cluster_clock.is_synchronized:
+            raise NoLeaderError
+        super().propose_later(commands, on_done)
+
+    def wait_for_leader(self, timeout_s: float) -> Member:
+        self.cluster_clock.on_report(ClockReport("b" * 16, "a" * 16, 1, 5, 5, is_synchronized=True))
+        return Member("a" * 16, "node1", "127.0.0.1", 1, 1, voter=True)
+
+
+def test_write_when_held_until_this_node_leads_then_its_timestamp_is_no_guess(
+    tmp_path: Path,
+) -> None:
+    """If the guess of a clock that is an hour ahead got into the log, all locks would expire."""
+    with serving(node := ElectedNode(), tmp_path) as server:
+        client = Client(server.service, socket.socket(), "a test")
+        client.user = default_user()
+
+        reply = join_encoded(Executor(client).execute([[b"SET", b"lock", b"me"]]))
+
+        assert reply == b"+OK\r\n"
+        assert node.store.last_stamp_ms == 5
+
+
+def ask(client: socket.socket, *requests: bytes) -> None:
+    client.sendall(b"".join(b"*2\r\n$3\r\nGET\r\n$%d\r\n%b\r\n" % (len(k), k) for k in requests))
+
+
+def test_pipeline_of_reads_when_it_takes_long_then_others_are_not_starved(
+    clock: SteppedClock, server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A thousand KEYS would hold the store for as long as a thousand times one."""
+    barriers: list[int] = []
+    read_later = node.read_later
+
+    def count(on_done: Any, **options: bool) -> None:
+        barriers.append(1)
+        read_later(on_done, **options)
+
+    def take_time(commands: Iterable[Argv]) -> Iterator[Argv]:
+        for argv in commands:
+            clock.skip(durations_s[-1])
+            yield argv
+
+    def read_slowly(commands: Iterable[Argv], *args: Any, **options: Any) -> None:
+        read(take_time(commands), *args, **options)
+
+    durations_s, read = list[float](), node.store.read_commands
+    monkeypatch.setattr(node.store, "read_commands", read_slowly)
+    monkeypatch.setattr(node, "read_later", count)
+    with connect(server) as client, client.makefile("rb") as replies:
+        for each_s, expected in ((0, 1), (2 * STEP_S_MAX, 10)):
+            durations_s.append(each_s)
+            barriers.clear()
+            client.sendall(b"*2\r\n$4\r\nKEYS\r\n$1\r\n*\r\n" * 10)
+            assert [replies.readline() for _ in range(10)] == [b"*0\r\n"] * 10
+            assert len(barriers) == expected
+
+
+def test_pipeline_of_reads_when_very_many_keys_are_due_then_one_timestamp_expires_them(
+    server: TCPServer, node: PromptNode
+) -> None:
+    """Once the log says what time it is, it has let go of all of them."""
+    store, keys = server.service.store, [b"%04d" % number for number in range(900)]
+    for index, key in enumerate(keys, 1):
+        store.apply(index, encode_payload(1000, [b"SET", key, b"v", b"PX", b"1"]))
+    node.disk_hangs = False
+
+    with connect(server) as client:
+        ask(client, *keys)
+        with client.makefile("rb") as replies:
+            assert [replies.readline() for _ in keys] == [b"$-1\r\n"] * len(keys)
+
+    assert store.applied_index == len(keys) + 1
+
+
+def test_large_json_for_a_line_then_no_thread_that_others_need_takes_it_apart(
+    server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """For a few MiB that takes longer than a leader may be silent."""
+    threads: dict[int, str] = {}
+
+    def noted(value: Reply) -> object:
+        assert isinstance(value, bytes)
+        threads[len(value)] = threading.current_thread().name
+        return len(value)
+
+    monkeypatch.setattr(lines, "value_to_json", noted)
+    store = server.service.store
+    store.apply(1, encode_payload(1, [b"SET", b"small", bytes(10)]))
+    store.apply(2, encode_payload(1, [b"SET", b"large", bytes(1_000_000)]))
+    with connect(server) as client, client.makefile("rb") as replies:
+        for key in (b"small", b"large"):
+            client.sendall(b"GET %b\n" % key)
+            assert b'"status":"OK"' in replies.readline().replace(b" ", b"")
+
+    assert threads == {10: "raft-loop", 1_000_000: "client-1"}
+
+
+def test_short_pipeline_that_replaces_large_values_then_their_replies_are_made_in_chunks(
+    server: TCPServer, node: PromptNode
+) -> None:
+    """A few KiB can ask for gigabytes, which must not be in memory at once."""
+    node.disk_hangs, store = False, node.store
+    store.apply(1, encode_payload(1, [b"SET", b"k", bytes(REPLIES_BYTES_MAX)]))
+    run = [b"SET k v NX GET".split()] * 20
+    server.service.replies = recorder = Recorder()
+    with socket.socket() as sock:
+        connection = Connection(sock, "a test", server.service, server.reader, Mock(), Mock())
+        connection.client.user = default_user()
+        by_its_thread = [*map(reply_size_bytes, Executor(connection.client).execute(run))]
+
+        connection.state = ConnectionState.BATCHED
+        pending = node.propose([encode_payload(1, argv) for argv in run])
+        request = Request(connection.client, run, "write")
+        request.set_results(write_results(pending, len(run)))
+        connection.send_results(request)
+        assert connection.state is ConnectionState.RETURNED
+        connection._send_unsent()  # as its own thread does
+
+    for sizes in (by_its_thread, recorder.sizes):
+        assert sum(sizes) > 20 * REPLIES_BYTES_MAX
+        assert max(sizes) < 3 * REPLIES_BYTES_MAX
+
+
+class Recorder(ReplySender):
+    """Sends nothing, and records the sizes of what it should send."""
+
+    def __init__(self) -> None:
+        super().__init__(REAL_CLOCK)
+        self.sizes: list[int] = []
+
+    def send(self, sock: Sendable, replies: Encoded, disconnect: Callable[[], None]) -> None:
+        self.sizes.append(reply_size_bytes(replies))
+
+
+@pytest.mark.slow
+def test_pipeline_behind_a_write_that_hangs_then_the_replies_keep_their_order(
+    server: TCPServer, node: PromptNode
+) -> None:
+    """Requests that arrive while a write hangs are read by another thread. They wait for their turn."""
+    with connect(server) as client, connect(server) as other:
+        client.sendall(b"SET a 1\n")
+        assert node.hangs.wait(WAIT_TIMEOUT_S)
+        other.sendall(b"GET a\n")
+        assert b"NOT_FOUND" in other.recv(1000)  # by now another thread reads
+        client.sendall(b"GET b\n")
+        client.settimeout(0.2)
+        with pytest.raises(TimeoutError):
+            client.recv(1000)
+        client.settimeout(WAIT_TIMEOUT_S)
+
+        node.may_go_on.set()
+
+        lines = client.makefile("rb")
+        assert b"UNKNOWN" in lines.readline()
+        assert b"NOT_FOUND" in lines.readline()
+
+
+def test_disk_when_almost_full_then_deletions_alone_are_accepted(
+    server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Deletions free disk space. All other writes get a definite refusal."""
+    monkeypatch.setattr(RequestTracker, "disk_space_alarm", "the disk is almost full")
+    node.may_go_on.set()
+    with connect(server) as client:
+        lines = client.makefile("rb")
+        client.sendall(b"SET a 1\nINCR n\n")
+        assert b'"code": "NO_SPACE"' in lines.readline()
+        assert b'"code": "NO_SPACE"' in lines.readline()
+        assert not node.hangs.is_set()  # nothing was proposed
+
+        client.sendall(b"DELETE a\n")
+        lines.readline()
+        assert node.hangs.is_set()
+
+
+def test_connection_when_it_has_ended_then_its_memory_goes_with_it(
+    server: TCPServer, node: PromptNode
+) -> None:
+    """Half a request, too. That must not wait for the garbage collector, which seldom runs when much
+    data is loaded.
+    """
+    node.may_go_on.set()
+    gc.collect()
+    gc.disable()
+    try:
+        with connect(server) as client:
+            client.sendall(b"GET a\n")
+            client.recv(1000)
+            (connection,) = server._connections
+            parts = (connection, connection.client, connection.client.parser)
+            kept = [*map(weakref.ref, parts)]
+            del connection, parts
+        eventually(lambda: not any(each() for each in kept), "nothing holds the connection")
+    finally:
+        gc.enable()
+
+
+@pytest.mark.slow
+def test_long_reply_when_no_thread_can_be_started_then_it_is_sent_whole(
+    server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Under a task limit, each connection has only the thread that it got when it was accepted."""
+    node.may_go_on.set()
+    server.service.store.apply(1, encode_payload(1, [b"SET", b"large", b"x" * (8 << 20)]))
+    with connect(server) as greedy, connect(server) as other, greedy.makefile("rb") as replies:
+        eventually(lambda: len(server.service.clients) == 2, "both have their threads")
+        monkeypatch.setattr(threading.Thread, "start", Mock(side_effect=RuntimeError))
+        greedy.sendall(b"GET large\n")
+        assert replies.readline().count(b"x") == 8 << 20
+        other.sendall(b"GET a\n")
+        assert b"NOT_FOUND" in other.recv(1000)
+
+
+def test_client_when_its_host_is_gone_then_the_log_has_no_error(
+    server: TCPServer, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """This can happen to any client. A traceback would suggest a bug."""
+
+    def fail(*_: object) -> bytes:
+        raise OSError(errno.EHOSTUNREACH, "No route to host")
+
+    monkeypatch.setattr("kvstore.connections.connection.receive_some", fail)
+    with connect(server) as client:
+        client.sendall(b"*2\r\n$4\r\nECHO\r\n$1000000\r\n")  # so large that its thread reads it
+        assert client.recv(1000) == b""
+
+    assert not [record for record in caplog.records if record.levelno >= logging.ERROR]
+
+
+@pytest.mark.slow
+def test_client_when_there_is_no_thread_for_it_then_it_gets_an_error(
+    server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The server goes on to accept others."""
+
+    def fail(thread: threading.Thread) -> None:
+        raise RuntimeError("can't start new thread")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(threading.Thread, "start", fail)
+        with connect(server) as refused:
+            assert refused.recv(1000).startswith(b"-ERR the server has no thread left")
+
+    with connect(server) as client:
+        client.sendall(b"GET a\n")
+        assert b"NOT_FOUND" in client.recv(1000)
+
+
+@pytest.mark.slow
+def test_clients_when_the_files_run_out_then_they_wait_and_are_served_in_the_end(
+    server: TCPServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Without a free file, ``accept`` fails at once each time. So the server rests in between."""
+    attempts: list[float] = []
+    accept = socket.socket.accept
+
+    def fail_at_first(listening: socket.socket) -> object:
+        attempts.append(time.monotonic())
+        if len(attempts) <= 6:  # the event loop may try once between two rests
+            raise OSError(errno.EMFILE, "Too many open files")
+        return accept(listening)
+
+    monkeypatch.setattr(socket.socket, "accept", fail_at_first)
+    with connect(server) as client:
+        client.sendall(b"GET a\n")
+        assert b"NOT_FOUND" in client.recv(1000)
+
+    assert attempts[6] - attempts[0] >= 3 * ACCEPT_PAUSE_S

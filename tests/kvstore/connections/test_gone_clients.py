@@ -1,0 +1,238 @@
+"""A client is gone only when it closes, or its host stays silent. One that has left costs little.
+
+These run on the simulator, where minutes pass in a second.
+"""
+
+from __future__ import annotations
+
+import re
+import socket
+import time
+from contextlib import suppress
+
+import pytest
+
+from kvstore.overload.fair_queue import FairQueue
+from kvstore.system.keepalive import KEEPALIVE_S
+from kvstore.system.listen_queues import SHORT_BACKLOG
+from kvstore.system.log_limit import BURST_LINES
+from tests.whole_system.cluster import PROXY_PORT, Cluster, Node, add_machine, eventually
+from tests.whole_system.connections import Address, Connection, Error, encode
+from tests.whole_system.history import history
+from tests.whole_system.kernel.network import network
+from tests.whole_system.kernel.processes import Program
+from tests.whole_system.simulated import simulated, simulator  # noqa: F401
+
+pytestmark = pytest.mark.proof
+
+EITHER_WAY = pytest.mark.parametrize("way", ["node", "proxy"])
+
+
+def serve(way: str) -> tuple[Node, Address, Program]:
+    """A single node, where its clients connect, and the process that accepts them."""
+    (node,) = (cluster := Cluster.found(count=1)).nodes
+    if way == "node":
+        return node, node.address, node.program
+    address = (machine := add_machine("proxy")).address, PROXY_PORT
+    proxy = cluster.start_proxy(machine, f"--host={machine.address}")
+    eventually(lambda: Connection(address).call("PING") == "PONG", "the proxy serves")
+    return node, address, proxy
+
+
+def closes() -> list[str]:
+    return [each.text for each in history.events if each.text.startswith("closed a client")]
+
+
+def accepted_count(client: Connection) -> int:
+    return int(re.search(rb"total_connections_received:(\d+)", client.call("INFO", "stats"))[1])
+
+
+@EITHER_WAY
+@pytest.mark.parametrize("pause_s", [70, pytest.param(KEEPALIVE_S, marks=pytest.mark.exhaustive)])
+@simulated
+def test_worker_whose_machine_is_paused_gets_no_job_until_it_goes_on(way, pause_s) -> None:
+    """In the longer pause, Linux' count of probes wraps around."""
+    node, address, _ = serve(way)
+    machine, jobs = add_machine("paused"), []
+    Program(
+        machine,
+        "worker",
+        lambda: jobs.append(Connection(address, timeout_s=None).call("BLPOP", "q", 0)),
+    )
+    time.sleep(1)
+
+    with network.cut((machine, None)):
+        time.sleep(4)
+        node.call("RPUSH", "q", "job")
+        for _ in range(pause_s // 10):
+            time.sleep(10)
+            assert node.call("LLEN", "q") == 1
+
+    assert eventually(lambda: jobs, "it gets the job", 5) == [[b"q", b"job"]]
+    assert closes() == []
+
+
+@simulated
+def test_worker_whose_host_stays_silent_is_closed_after_twice_tcp_keepalive() -> None:
+    node, address, _ = serve("node")
+    assert node.call("CONFIG", "SET", "tcp-keepalive", 10) == "OK"
+    machine = add_machine("dead")
+    Program(machine, "worker", lambda: Connection(address, timeout_s=None).call("BLPOP", "q", 0))
+    time.sleep(1)
+
+    with network.cut((machine, None)):
+        time.sleep(18)
+        assert closes() == []
+        assert "twice tcp-keepalive" in eventually(closes, "it is closed", 4)[0]
+
+
+@EITHER_WAY
+@simulated
+def test_subscriber_that_is_behind_for_minutes_gets_every_message(way) -> None:
+    network.buffer_bytes = 64 << 10
+    node, address, _ = serve(way)
+    subscriber = Connection(address)
+    subscriber.call("SUBSCRIBE", "news")
+    messages = [b"%d" % number * 100_000 for number in range(10)]
+
+    with node.connect() as publisher:
+        publisher.pipeline([("PUBLISH", "news", each) for each in messages])
+    time.sleep(130)
+
+    assert [subscriber.read()[2] for _ in messages] == messages
+
+
+@simulated
+def test_cache_that_does_not_read_its_reply_is_closed_like_any_client() -> None:
+    network.buffer_bytes = 64 << 10
+    node, _, _ = serve("node")
+    cache = node.connect()
+    cache.pipeline([("HELLO", 3), ("CLIENT", "TRACKING", "ON"), ("SET", "k", "x" * 1_000_000)])
+
+    cache.send("GET", "k")
+
+    assert "stalled for 60 s" in eventually(closes, "it is closed", 62)[0]
+
+
+@simulated
+def test_listen_queue_is_short_while_clients_time_out_in_it_and_then_long_again() -> None:
+    node, address, _ = serve("node")
+
+    def count_connections() -> int:
+        """Of a hundred clients that write and time out while the node hangs, how many get in."""
+        clients = []
+        with node.frozen(), suppress(TimeoutError):
+            while len(clients) < 100:
+                clients.append(Connection(address, timeout_s=0.01))
+                clients[-1].send("INCR", "n")
+            time.sleep(0.2)
+            for each in clients:
+                each.close()
+        time.sleep(0.1)
+        return len(clients)
+
+    counts = [count_connections()]
+    while counts[-1] == 100 and len(counts) < 10:
+        counts.append(count_connections())
+    time.sleep(2)
+
+    assert counts[:2] == [100, 100]  # one burst is no storm
+    assert [counts[-1], count_connections()] == [SHORT_BACKLOG + 1, 100]
+    assert node.call("GET", "n") == b"%d" % (sum(counts) + 100)
+
+
+@pytest.mark.parametrize("command", ["HGETALL", "SORT"])  # on the event loop, and on a thread
+@simulated
+def test_read_that_waits_for_its_turn_is_refused_if_its_client_has_timed_out(command) -> None:
+    _, address, _ = serve("node")
+    clients = timed_out, patient = Connection(address), Connection(address)
+    fits = FairQueue._fits_locked
+    FairQueue._fits_locked = lambda *_: False
+
+    for each in clients:
+        each.sock.sendall(encode([command, "k"]) * 50)
+    time.sleep(0.2)
+    timed_out.sock.shutdown(socket.SHUT_WR)
+    time.sleep(0.01)
+    FairQueue._fits_locked = fits
+
+    assert patient.read() == []
+    assert timed_out.read().code == "BUSY"
+
+
+@simulated
+def test_node_drops_handshakes_that_timed_out_in_its_queue_and_executes_all_else() -> None:
+    node, address, _ = serve("node")
+    observer = node.connect()
+    count = accepted_count(observer)
+
+    with node.frozen():
+        logins, writer, half_closed = (
+            [Connection(address) for _ in range(50)],
+            *(Connection(address) for _ in range(2)),
+        )
+        for each in logins:
+            each.send("AUTH", "password")
+        writer.send("AUTH", "password")
+        writer.send("INCR", "n")
+        half_closed.send("SELECT", 1)
+        half_closed.sock.shutdown(socket.SHUT_WR)
+        time.sleep(0.25)
+        for each in *logins, writer:
+            each.close()
+        time.sleep(0.1)
+
+    assert half_closed.read() == "OK"
+    assert eventually(lambda: observer.call("GET", "n"), "the write is executed") == b"1"
+    assert accepted_count(observer) == count + 2
+
+
+@simulated
+def test_proxy_drops_a_write_that_timed_out_in_its_queue_but_not_one_that_was_only_sent() -> None:
+    node, address, proxy = serve("proxy")
+
+    proxy.freeze()
+    timed_out, only_sent = Connection(address), Connection(address)
+    timed_out.send("RPUSH", "q", "timed out")
+    only_sent.send("RPUSH", "q", "only sent")
+    only_sent.close()
+    time.sleep(1)
+    timed_out.close()
+    time.sleep(0.1)
+    proxy.thaw()
+    time.sleep(1)
+
+    assert node.call("LRANGE", "q", 0, -1) == [b"only sent"]
+
+
+@EITHER_WAY
+@simulated
+def test_closes_are_logged_at_a_bounded_rate(way) -> None:
+    _, address, _ = serve(way)
+
+    for pause_s in (*[0] * (BURST_LINES + 2), 11):
+        time.sleep(pause_s)
+        with Connection(address) as client:
+            client.sock.sendall(b"*1\r\n$x\r\n")
+            assert isinstance(client.read(), Error)
+        time.sleep(0.1)
+
+    first, *others, second = closes()
+    assert len(others) == BURST_LINES - 1
+    assert "violated the protocol" in first
+    assert second.endswith("similar_lines_omitted=2")
+
+
+@simulated
+def test_password_that_was_just_used_stops_working_at_once_at_every_node() -> None:
+    """The primary shares one read barrier among the logins of a tenth of a second."""
+    cluster = Cluster.found()
+
+    for remover in cluster.nodes:
+        for node in cluster.nodes:
+            with remover.connect() as admin, node.connect() as first, node.connect() as second:
+                assert admin.call("ACL", "SETUSER", "app", "on", ">secret") == "OK"
+                assert first.call("AUTH", "app", "secret") == "OK"
+                assert admin.call("ACL", "SETUSER", "app", "resetpass") == "OK"
+                assert second.call("AUTH", "app", "secret").code == "WRONGPASS"
+                time.sleep(2)  # the throttle for wrong passwords

@@ -1,0 +1,264 @@
+"""An operator can reach a node that is full of clients, and an application can't."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import socket
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Final
+
+import pytest
+import redis
+
+from kvstore.connections import reserved_connections
+from kvstore.connections.listener import TCPServer
+from kvstore.connections.reserved_connections import RESERVED_SLOTS
+from kvstore.protocol.replies import OK
+from kvstore.protocol.resp import encode_request
+from kvstore.version import PROGRAM
+from raft.transport.tls import Certificates
+from tests.raft.support.certificates import make_certificates
+from tests.support.cluster import SHORT_TIMERS, WAIT_TIMEOUT_S, Cluster, eventually
+from tests.support.program import ROOT
+from tests.support.prompt_node import PromptNode, agree_on, serving
+
+REFUSAL: Final = b"-ERR max number of clients reached\r\n"
+LIMIT: Final = 2
+
+
+class Wire:
+    """A connection that sends lines as RESP, and reads replies of one line."""
+
+    def __init__(self, sock: socket.socket) -> None:
+        self.sock, self.replies = sock, sock.makefile("rb")
+
+    def send(self, *lines: str) -> None:
+        self.sock.sendall(b"".join(encode_request(line.encode().split()) for line in lines))
+
+    def ask(self, line: str) -> bytes:
+        """The reply's first line, or the content of a bulk string."""
+        self.send(line)
+        first = self.replies.readline()
+        return self.replies.read(int(first[1:]) + 2) if first[:1] == b"$" else first
+
+    def close(self) -> None:
+        self.replies.close()
+        self.sock.close()
+
+
+class FullNode:
+    """A server with a password, whose slots are all taken by ``application``."""
+
+    def __init__(self, server: TCPServer, stack: ExitStack) -> None:
+        self.server, self._stack = server, stack
+        self.port = server.socket.getsockname()[1]
+        self.application = [self.log_in() for _ in range(LIMIT)]
+
+    def connect(self) -> Wire:
+        sock = socket.create_connection(("127.0.0.1", self.port), WAIT_TIMEOUT_S)
+        return self._stack.enter_context(closing(Wire(sock)))
+
+    def log_in(self, login: str = "pw") -> Wire:
+        wire = self.connect()
+        assert wire.ask(f"AUTH {login}") == b"+OK\r\n"
+        return wire
+
+
+@pytest.fixture
+def full(node: PromptNode, tmp_path_factory: pytest.TempPathFactory) -> Iterator[FullNode]:
+    directory = tmp_path_factory.mktemp("r")  # short, for the path of a socket file
+    (directory / "passwords").write_text("pw\n")
+    flags = f"--password-file={directory}/passwords", f"--unix-socket={directory}/s"
+    with serving(node, directory, *flags, f"--max-clients={LIMIT}") as server, ExitStack() as stack:
+        agree_on(node.store, PROGRAM.level)
+        yield FullNode(server, stack)
+
+
+@pytest.fixture(autouse=True)
+def _patience(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A busy machine may keep a test from sending for any time."""
+    monkeypatch.setattr(reserved_connections, "SILENCE_S", WAIT_TIMEOUT_S)
+
+
+@pytest.mark.parametrize("protocol", [2, 3])
+@pytest.mark.parametrize("transport", ["tcp", "unix", pytest.param("tls", marks=pytest.mark.slow)])
+def test_operator_sees_what_is_wrong_and_ends_it_but_an_application_is_refused(
+    full: FullNode, tmp_path: Path, transport: str, protocol: int
+) -> None:
+    options = {"password": "pw", "protocol": protocol, "db": 1, "client_name": "ops", "retry": None}
+    if transport == "unix":
+        options["unix_socket_path"] = str(full.server.service.settings.unix_socket)
+    elif transport == "tls":
+        files = make_certificates(tmp_path)
+        full.server.service.certificates = Certificates(files)
+        options |= {"ssl": True, "ssl_ca_certs": str(files.authority)}
+    with redis.Redis(port=full.port, **options) as client:
+        with pytest.raises(redis.ConnectionError, match="max number of clients reached"):
+            client.set("k", "v")
+
+        assert client.info()["maxclients"] == LIMIT
+        assert client.ping()
+        assert "full of clients" in json.loads(client.execute_command("STATUS"))["trouble"]
+        assert client.config_get("maxclients") == {"maxclients": str(LIMIT)}
+        assert client.client_unpause()
+        assert client.client_kill_filter(_id=client.client_list()[0]["id"]) == 1
+        eventually(lambda: not full.server._reserved, "it has the slot of the killed client")
+        assert client.get("k") is None
+
+
+def test_operator_who_raises_the_limit_goes_on_as_a_regular_client(full: FullNode) -> None:
+    operator = full.connect()
+
+    operator.send("AUTH pw", f"CONFIG SET maxclients {LIMIT + 1}", "SET k v")
+
+    assert [operator.replies.readline() for _ in range(3)] == [b"+OK\r\n"] * 3
+    assert operator.ask("GET k") == b"v\r\n"
+    assert full.log_in().ask("GET k") == REFUSAL
+
+
+def test_line_protocol_has_the_same_reserve(full: FullNode) -> None:
+    wire = full.connect()
+
+    wire.sock.sendall(b"AUTH pw\nCLUSTER\nSET k v\nSTATUS\n")
+
+    login, cluster, refusal = wire.replies.readlines()
+    assert json.loads(login)["status"] == json.loads(cluster)["status"] == "OK"
+    assert refusal == REFUSAL
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        *("SET k v", "GET k", "PING", "MULTI", "BLPOP q 0", "SUBSCRIBE c", "MONITOR", "EVAL x 0"),
+        *("ONCE HELLO", "CLUSTER SLOTS", "CLIENT TRACKING ON", "SCRIPT LOAD x", "CLIENT", "NOSUCH"),
+    ],
+)
+@pytest.mark.slow
+def test_other_command_is_refused_and_nothing_after_it_runs(full: FullNode, line: str) -> None:
+    wire = full.log_in()
+
+    wire.send(line, "CONFIG SET maxclients 99")
+
+    assert wire.replies.read() == REFUSAL
+    assert full.application[0].ask("DBSIZE") == b":0\r\n"
+    assert full.server.service.settings.max_clients == LIMIT
+    assert full.server.service.statistics.refusals_count == 1
+
+
+def test_administration_is_refused_without_a_login_or_the_permission(full: FullNode) -> None:
+    assert full.application[0].ask("ACL SETUSER app on >x ~* +@all -@admin") == b"+OK\r\n"
+    guesser = full.connect()
+
+    assert guesser.ask("AUTH wrong").startswith(b"-WRONGPASS")
+    assert guesser.ask("INFO") == REFUSAL
+    assert full.log_in("app x").ask("CLIENT UNPAUSE") == REFUSAL
+
+
+def test_command_that_a_pause_would_hold_does_not_keep_a_reserved_slot(full: FullNode) -> None:
+    assert full.application[0].ask("CLIENT PAUSE 100000 ALL") == b"+OK\r\n"
+    full.application[1].send("INCR n")
+
+    assert full.log_in().ask("INFO") == REFUSAL
+    assert full.log_in().ask("CLIENT UNPAUSE") == b"+OK\r\n"
+    assert full.application[1].replies.readline() == b":1\r\n"
+
+
+@pytest.mark.parametrize("speaks_tls", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_client_that_sends_nothing_is_refused(
+    full: FullNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, speaks_tls: bool
+) -> None:
+    if speaks_tls:
+        certificates = full.server.service.certificates = Certificates(make_certificates(tmp_path))
+        wait_readable = reserved_connections.wait_readable
+        # Only the wait after the handshake ends at once.
+        monkeypatch.setattr(
+            reserved_connections,
+            "wait_readable",
+            lambda sock, within_s: type(sock) is socket.socket and wait_readable(sock, within_s),
+        )
+        with certificates.client_context().wrap_socket(full.connect().sock) as sock:
+            assert sock.recv(100) == REFUSAL
+    else:
+        monkeypatch.setattr(reserved_connections, "SILENCE_S", 0)
+        assert full.connect().replies.read() == REFUSAL
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("sent", [(), ("AUTH pw",), ("AUTH pw", "ROLE")], ids=len)
+def test_idle_connections_give_way_to_new_ones_and_stay_few(
+    full: FullNode, sent: tuple[str, ...]
+) -> None:
+    idle = []
+    for _ in range(3 * RESERVED_SLOTS):
+        idle.append(full.connect())
+        for line in sent:
+            idle[-1].ask(line)
+
+    assert full.log_in().ask("CLIENT UNPAUSE") == b"+OK\r\n"
+    assert idle[0].replies.read().endswith(REFUSAL)
+    assert len(full.server._slots) == LIMIT + RESERVED_SLOTS
+    assert all(each.ask("PING") == b"+PONG\r\n" for each in full.application)
+
+
+def test_operator_outlasts_connections_that_only_log_in(full: FullNode) -> None:
+    operator = full.log_in()
+    operator.ask("STATUS")
+
+    for _ in range(2 * RESERVED_SLOTS):
+        full.log_in()
+
+    assert operator.ask("CLIENT UNPAUSE") == b"+OK\r\n"
+
+
+def test_operator_gets_in_when_the_limit_is_lowered_below_the_clients(full: FullNode) -> None:
+    service = full.server.service
+    service.apply_settings(replace(service.settings, max_clients=1))
+
+    assert full.log_in().ask("CONFIG SET maxclients 9") == b"+OK\r\n"
+
+
+@pytest.mark.cluster
+def test_tools_end_a_pause_while_a_pool_keeps_opening_connections() -> None:
+    """Each held request makes the pool open another one."""
+    if shutil.which("redis-cli") is None:
+        pytest.skip("redis-cli is not installed")
+    with Cluster(*SHORT_TIMERS, "--max-clients=20", nodes=1) as cluster, ExitStack() as stack:
+        address, stops = cluster.address("node1"), threading.Event()
+        held: list[Wire] = []
+
+        def run(*argv: object) -> str:
+            return subprocess.run(
+                [*map(str, argv)], cwd=ROOT, capture_output=True, text=True, check=False
+            ).stdout
+
+        def open_connections() -> None:
+            while not stops.wait(0.01):
+                held.append(Wire(socket.create_connection(address, WAIT_TIMEOUT_S)))
+                with suppress(OSError):
+                    held[-1].send("INCR n")
+                if len(held) > 20 + 4 * RESERVED_SLOTS:
+                    held.pop(20 + RESERVED_SLOTS).close()
+
+        with cluster.resp("node1") as client:
+            assert client.ask("CLIENT", "PAUSE", "1000000", "WRITE") == OK
+        pool = threading.Thread(target=open_connections)
+        pool.start()
+        stack.callback(lambda: [each.close() for each in held])
+        stack.callback(pool.join)
+        stack.callback(stops.set)
+        eventually(lambda: len(held) > 20 + 2 * RESERVED_SLOTS, "the node is full")
+        cli = "redis-cli", "-p", address.port
+
+        status = run(sys.executable, "cluster_manager.py", "status", f"--endpoints={address}")
+        assert "it is full of clients" in status
+        assert "max number of clients reached" in run(*cli, "GET", "n")
+        assert run(*cli, "-3", "CLIENT", "LIST").count("flags=b") == 20
+        assert run(*cli, "CLIENT", "UNPAUSE") == "OK\n"
+        assert held[0].replies.readline().startswith(b":")

@@ -1,0 +1,623 @@
+"""The server as its users meet it: processes, sockets, signals, tools, and whatever arrives.
+
+Rule: a test that is about bytes writes them out; all others send requests.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import re
+import shutil
+import signal
+import socket
+import subprocess
+import time
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Final
+from unittest.mock import Mock
+
+import pytest
+import redis
+
+from kvstore.connections.connection import lingering_close
+from kvstore.errors import BadRequestError, KVError
+from kvstore.health.codes import Code
+from kvstore.manager.ports import find_free_ports
+from kvstore.watchdog.watchdog import FIRST_CONTACT_S, HealthChecks
+from raft.core.membership import Identity, Member, Membership
+from raft.util.clock import REAL_CLOCK
+from tests.raft.support.clock import SteppedClock
+from tests.support.cluster import (
+    SHORT_TIMERS,
+    WAIT_TIMEOUT_S,
+    Cluster,
+    LineConnection,
+    RespConnection,
+    ask,
+    eventually,
+)
+from tests.support.single_node import SingleNode
+from tests.support.usages import requests
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+
+REQUEST_BYTES_MAX = 1024 * 1024
+EXIT_USAGE = 2
+EXIT_CONFIG = 78
+# How much a process may grow without a leak: by caches, memory arenas and thread stacks.
+GROWTH_BYTES_MAX = 24 * 1024 * 1024
+
+Start = Callable[..., SingleNode]
+
+
+@pytest.fixture(scope="module")
+def single() -> Iterator[Cluster]:
+    """One node that leads itself, with a small limit for requests."""
+    limit = ("--max-request-bytes", str(REQUEST_BYTES_MAX))
+    with Cluster(*SHORT_TIMERS, *limit, nodes=1, forks=False) as cluster:
+        yield cluster
+
+
+def exchange(address: tuple[str, int], data: bytes, timeout_s: float = 10.0) -> bytes:
+    """Send ``data`` and close the sending side; returns all that the server answers."""
+    with socket.create_connection(address, timeout=timeout_s) as sock:
+        with contextlib.suppress(OSError):  # a reset may be seen as ENOTCONN, no ConnectionError
+            sock.sendall(data)
+            sock.shutdown(socket.SHUT_WR)
+        return receive_all(sock)
+
+
+def receive_all(sock: socket.socket) -> bytes:
+    """All bytes until the other side closes."""
+    received = b""
+    with contextlib.suppress(ConnectionError):
+        while data := sock.recv(65536):
+            received += data
+    return received
+
+
+# ---- Both protocols ----------------------------------------------------------------------------
+
+
+def _as_resp(argv: Sequence[str]) -> bytes:
+    args = b"".join(b"$%d\r\n%s\r\n" % (len(arg), arg.encode()) for arg in argv)
+    return b"*%d\r\n%s" % (len(argv), args)
+
+
+def test_line_when_the_client_ends_without_a_newline_then_it_changes_nothing(
+    single: Cluster,
+) -> None:
+    """It may be cut. ``printf 'GET x' | nc -N`` gets its answer all the same."""
+    address = single.address("node1")
+
+    assert exchange(address, b"SET last 1\n").startswith(b'{"status": "OK"')
+    assert b"not done: the last line has no newline" in exchange(address, b"SET last 10")
+    assert b'"value": 1' in exchange(address, b"PING\nGET last")
+    assert exchange(address, _as_resp(["SET", "last", "2"])[:-2]) == b""
+    assert ask(address, "GET last")["value"] == 1
+
+
+# ---- Redis' clients and tools ------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("protocol", [2, 3])
+def test_redis_py_when_it_asks_about_the_server_then_it_understands_the_answers(
+    single: Cluster, protocol: int
+) -> None:
+    """INFO, CONFIG GET, COMMAND, CLIENT and ROLE, as monitoring and tools read them."""
+    _, port = single.address("node1")
+    with redis.Redis(
+        port=port, protocol=protocol, client_name="tests", decode_responses=True
+    ) as client:
+        info = client.info()
+        assert (info["role"], info["tcp_port"]) == ("master", port)
+        assert info["raft_role"] == "PRIMARY"
+        assert client.info("replication").keys() >= {"role", "connected_slaves"}
+        assert client.config_get("max*")["maxclients"] == "10000"
+        assert client.client_getname() == "tests"
+        assert any(row["name"] == "tests" for row in client.client_list())
+        assert client.command_count() == len(client.command())
+        assert client.role()[0] == "master"
+        assert len(client.time()) == 2
+
+
+# What some commands answer without a value, or while the same is being done. The request is right all the same.
+AS_THINGS_ARE: Final = re.compile(
+    "no such key|requires the key to exist|key does not exist|already in progress", re.IGNORECASE
+)
+
+
+def test_help_when_followed_in_either_protocol_then_no_request_is_refused_as_wrong(
+    single: Cluster,
+) -> None:
+    """Each command and each option that HELP teaches on a connection works on that connection."""
+    for line in single.ask("node1", "HELP")["commands"]:
+        for args in requests(line):
+            if args[0] in {"EXEC", "DISCARD"}:
+                continue  # they end a transaction, and each line here has a connection of its own
+            single.ask("node1", "SET k v" if "RENAME" in args[0] else "DEL k")
+            answer = single.ask("node1", " ".join(args))
+            is_wrong = answer.get("code") == "BAD_REQUEST"
+            assert not is_wrong or AS_THINGS_ARE.search(answer["message"]), args
+
+    assert "redis-cli" in single.ask("node1", "HELP FCALL")["syntax"]
+
+    with single.resp("node1") as connection:
+        taught = connection.ask("HELP")
+    assert isinstance(taught, list)
+    for usage in taught[::2]:
+        assert isinstance(usage, bytes)
+        if usage.startswith((b"EVALSHA", b"FCALL", b"RESTORE", b"PSYNC", b"SYNC")):
+            continue  # they need a script or a function that was loaded, a dump, or are for replicas
+        for args in requests(usage.decode()):
+            with single.resp("node1") as connection:
+                connection.ask(*("SET k v" if "RENAME" in args[0] else "DEL k").split())
+                if args[0] in {"EXEC", "DISCARD"}:
+                    connection.ask("MULTI")
+                reply = connection.ask(*args)
+                assert not isinstance(reply, BadRequestError) or AS_THINGS_ARE.search(str(reply)), (
+                    args
+                )
+
+
+def test_start_when_the_host_is_of_ipv6_then_clients_and_peers_reach_it(start: Start) -> None:
+    """The settings accept such a host, so it has to work."""
+    (port,) = find_free_ports(1)
+    start("--host=::1", f"--join=[::1]:{port}", port=port).await_output("serving")
+
+    assert ask(("::1", port), "SET k 1")["status"] == "OK"
+
+
+def _tool(name: str) -> str:
+    path = shutil.which(name)
+    if path is None:
+        pytest.skip(f"{name} is not installed")
+    return path
+
+
+def test_redis_benchmark_when_run_then_it_measures(single: Cluster) -> None:
+    """It asks CONFIG GET first, and stops at any error reply."""
+    _, port = single.address("node1")
+    command = [_tool("redis-benchmark"), "-p", str(port), "-q", "-n", "500", "-c", "5"]
+
+    # Without -t it begins with an inline PING.
+    for more in (["-t", "ping,set,get,incr,mset"], ["-t", "set", "-P", "16"]):
+        run = subprocess.run(
+            [*command, *more], capture_output=True, text=True, timeout=WAIT_TIMEOUT_S, check=True
+        )
+        assert "requests per second" in run.stdout
+        assert "ERR" not in run.stdout + run.stderr
+
+
+# ---- Start, stop, exit status ------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+def test_signal_when_it_asks_to_stop_then_the_server_exits_cleanly_and_keeps_its_data(
+    start: Start, number: signal.Signals
+) -> None:
+    """The exit status is 0, and the next start has all acknowledged writes."""
+    node = start("--log-format=json")
+    node.serves()
+
+    node.popen.send_signal(number)
+
+    assert node.exit_status() == 0
+    for line in node.output.splitlines():  # so that programs can collect them
+        assert json.loads(line).keys() >= {"time", "level", "thread", "message"}
+    _, port = node.address
+    start(port=port).await_output("serving")
+    eventually(lambda: ask(node.address, "GET k").get("value") == 1, "it is there")
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+def test_signal_when_the_server_waits_for_a_cluster_then_it_exits_cleanly_too(
+    start: Start, number: signal.Signals
+) -> None:
+    """Until then it says what it waits for."""
+    (nobody,) = find_free_ports(1)
+    node = start(f"--join=127.0.0.1:{nobody}", founds=False)
+    node.await_output(f"waiting for a cluster at 127.0.0.1:{nobody}")
+
+    node.popen.send_signal(number)
+
+    assert node.exit_status() == 0
+    assert "Traceback" not in node.output
+
+
+def members_at(port: int) -> dict[str, int]:
+    """The members' client ports as this node knows them; none while there is no primary."""
+    with contextlib.suppress(OSError):
+        answer = ask(("127.0.0.1", port), "CLUSTER")
+        if answer["primary"] is not None:
+            return {member["node_id"]: member["port"] for member in answer["members"]}
+    return {}
+
+
+def test_address_when_the_primarys_changed_then_the_cluster_knows_the_new_one(start: Start) -> None:
+    """The others would only redirect it to its old address, so the primary changes it by itself."""
+    old = start()
+    old.serves()
+    old.stop()
+
+    host, port = start().address
+
+    eventually(lambda: members_at(port) == {"node1": port}, "it is known there")
+    assert ask((host, port), "GET k")["value"] == 1
+
+
+def test_ports_when_they_are_mapped_then_the_external_ones_are_advertised(start: Start) -> None:
+    """Clients and other nodes get the addresses where they can reach the node."""
+    port, peer_port = find_free_ports(2)
+    node = start(
+        f"--advertise-port={port}",
+        f"--advertise-peer-port={peer_port}",
+        f"--join=127.0.0.1:{port}",
+    )
+    node.serves()
+
+    (member,) = ask(node.address, "CLUSTER")["members"]
+    assert (member["port"], member["peer_port"]) == (port, peer_port)
+    assert ask(node.address, "STATUS")["port"] == port
+
+
+def test_address_when_all_have_moved_then_they_find_each_other_by_join(start: Start) -> None:
+    """No address in their logs is right any more, but --join has the new ones."""
+    ports = find_free_ports(6)
+    for after in (ports[:3], ports[3:]):
+        expected = {f"node{number}": port for number, port in enumerate(after, 1)}
+        join = ",".join(f"127.0.0.1:{port}" for port in after)
+        nodes = [
+            start(
+                f"--node-id={name}",
+                f"--data-dir={name}",
+                f"--join={join}",
+                port=port,
+                founds=name == "node1",
+            )
+            for name, port in expected.items()
+        ]
+        for port in after:
+            eventually(lambda: members_at(port) == expected, "all are known there")  # noqa: B023
+        for node in nodes:
+            node.popen.terminate()
+        for node in nodes:
+            node.exit_status()
+
+
+@pytest.mark.parametrize(
+    ("wrong", "message"),
+    [
+        ("--port=many", "--port"),
+        *(
+            (f"{flag}=missing", f"{flag}: can't read missing: No such file or directory")
+            for flag in ("--password-file", "--cluster-secret-file", "--restore-from")
+        ),
+    ],
+)
+def test_settings_when_wrong_then_the_server_says_which_exits_with_2_and_enters_no_cluster(
+    start: Start, wrong: str, message: str
+) -> None:
+    """A member that can't start would count for the majority."""
+    node = start(wrong)
+
+    assert node.exit_status() == EXIT_USAGE
+    assert message in node.output
+    assert "bootstrapped" not in node.output
+    assert "Traceback" not in node.output
+
+
+def test_data_directory_when_it_is_a_file_then_the_server_says_so(
+    start: Start, tmp_path: Path
+) -> None:
+    (tmp_path / "file").touch()
+
+    node = start("--data-dir=file")
+
+    assert node.exit_status() == 1
+    assert "--data-dir: file is not a directory" in node.output
+
+
+def test_data_directory_when_it_is_another_nodes_then_the_server_exits_with_78(
+    start: Start,
+) -> None:
+    """A member's log and votes belong to that member alone."""
+    first = start()
+    first.serves()
+    first.kill()
+
+    node = start("--node-id=node7", f"--data-dir={first.directory}")
+
+    assert node.exit_status() == EXIT_CONFIG
+    assert "belongs to node1, not to node7" in node.output
+
+
+def test_data_directory_when_a_restore_was_interrupted_then_the_server_names_the_next_command(
+    start: Start, tmp_path: Path
+) -> None:
+    """Its data may be that of the old cluster, while another node has the restored data."""
+    (tmp_path / "cluster.json").write_text('{"aside": "before-restore-20261223T103207Z"}')
+
+    node = start("--data-dir=node1")
+
+    assert node.exit_status() == EXIT_CONFIG
+    assert f"cluster_manager.py start --data-dir {tmp_path}\n" in node.output
+
+
+def test_log_when_damaged_then_the_server_names_the_file_and_exits_with_78(start: Start) -> None:
+    """A node never serves from a log that is known to be wrong. A person has to look."""
+    first = start()
+    first.serves()
+    for i in range(20):
+        ask(first.address, f"SET k{i} {'x' * 100}")
+    first.kill()
+    segment = max(first.directory.iterdir(), key=lambda path: path.stat().st_size)
+    content = bytearray(segment.read_bytes())
+    content[len(content.rstrip(b"\0")) // 2] ^= 1  # behind the records are zeros
+    segment.write_bytes(content)
+
+    node = start()
+
+    assert node.exit_status() == EXIT_CONFIG
+    assert segment.name in node.output
+    assert "Traceback" not in node.output
+
+
+def test_files_when_the_system_allows_few_then_fewer_clients_are_taken(start: Start) -> None:
+    """The node needs files for its log. If clients took the last one, it would exit."""
+    node = start(through=("sh", "-c", 'ulimit -n 268 && exec "$@"', "sh"))
+
+    node.serves()
+
+    assert "--max-clients is 12 instead of 10000" in node.output
+
+
+# ---- Limits ------------------------------------------------------------------------------------
+
+
+def test_max_clients_when_reached_then_the_next_is_refused_and_others_continue() -> None:
+    """The error is that of Redis. A freed connection slot goes to the next client."""
+    with Cluster(*SHORT_TIMERS, "--max-clients", "5", nodes=1) as cluster:
+        address = cluster.address("node1")
+        with contextlib.ExitStack() as stack:
+            # The connection that waited for the start may briefly still hold a slot.
+            clients = [
+                stack.enter_context(cluster.eventually(lambda: _welcome(address), "there is room"))
+                for _ in range(5)
+            ]
+            with socket.create_connection(address, timeout=WAIT_TIMEOUT_S) as sixth:
+                assert receive_all(sixth) == b"-ERR max number of clients reached\r\n"
+            assert all(client.ask("PING") == "PONG" for client in clients)
+
+        cluster.eventually(lambda: _welcome(address), "disk space is available again").close()
+
+
+def _welcome(address: tuple[str, int]) -> RespConnection | None:
+    """An accepted connection; None if there is no free connection slot."""
+    client = RespConnection(address)
+    with contextlib.suppress(OSError, KVError):
+        if client.ask("PING") == "PONG":
+            return client
+    client.close()
+    return None
+
+
+@pytest.mark.parametrize("size_bytes", [REQUEST_BYTES_MAX + 1, 40 * REQUEST_BYTES_MAX])
+def test_request_when_too_large_then_the_client_library_reports_that(
+    single: Cluster, size_bytes: int
+) -> None:
+    """The node closes while the client still sends. The client must look for the reason, and not
+    assume that the node has died."""
+    with single.client() as client:
+        with pytest.raises(BadRequestError, match="larger than"):
+            client.set("big", "x" * size_bytes)
+
+        client.set("small", "x")
+
+
+# ---- Whatever arrives (promise G8) -------------------------------------------------------------
+
+
+class Baseline:
+    """The threads, descriptors and memory of a server's process, to compare with later."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        process = cluster.process("node1")
+        assert process is not None
+        self._cluster = cluster
+        self._process = process
+        self._before = self._counts()
+        self._before_bytes = process.memory_info().rss
+
+    def _counts(self) -> tuple[int, int]:
+        # The log's segments come and go with what is written.
+        segments = sum(file.path.endswith(".seg") for file in self._process.open_files())
+        return self._process.num_threads(), self._process.num_fds() - segments
+
+    def check(self) -> None:
+        """Check that the same process answers, and holds no more than before."""
+        assert self._cluster.ask("node1", "PING")["status"] == "OK"
+        assert self._process.is_running()
+        self._cluster.eventually(
+            lambda: all(
+                now <= then for now, then in zip(self._counts(), self._before, strict=True)
+            ),
+            "threads and descriptors are back where they were",
+        )
+        grown_bytes = self._process.memory_info().rss - self._before_bytes
+        assert grown_bytes < GROWTH_BYTES_MAX, f"grew by {grown_bytes} bytes"
+
+
+def test_close_when_the_client_has_reset_the_connection_then_no_error() -> None:
+    """A client may send nonsense and go away before it gets the error (found by fuzzing)."""
+    with socket.create_server(("127.0.0.1", 0)) as listening:
+        client = socket.create_connection(listening.getsockname())
+        served, _ = listening.accept()
+    client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\1\0\0\0\0\0\0\0")
+    client.close()
+    with served:
+        with pytest.raises(ConnectionResetError):
+            served.recv(1)
+
+        lingering_close(served)
+
+
+def test_connection_when_dropped_at_any_byte_then_nothing_of_it_stays(single: Cluster) -> None:
+    """Half a request is not done. A whole one is."""
+    address = single.address("node1")
+    baseline = Baseline(single)
+    whole = _as_resp(["INCR", "whole"])
+    half = _as_resp(["SET", "half", "1"])
+
+    for cut in range(len(half)):
+        with socket.create_connection(address, timeout=WAIT_TIMEOUT_S) as sock:
+            sock.sendall(whole + half[:cut])
+
+    def counted() -> bool:
+        return bool(ask(address, "GET whole").get("value") == len(half))
+
+    eventually(counted, "every whole request is done, though nobody waited for the reply")
+    assert ask(address, "GET half")["status"] == "NOT_FOUND"
+    baseline.check()
+
+
+def test_wait_when_its_client_has_gone_then_nothing_waits_for_it(single: Cluster) -> None:
+    """Else the threads of clients that ask and go would gather for an hour (found by fuzzing)."""
+    address = single.address("node1")
+    baseline = Baseline(single)
+
+    for timeout_ms in ("0", "65535", "9" * 18):
+        for _ in range(5):
+            with socket.create_connection(address, timeout=WAIT_TIMEOUT_S) as sock:
+                sock.sendall(_as_resp(["WAIT", "3", timeout_ms]) + _as_resp(["PING"]))
+        assert exchange(address, _as_resp(["WAIT", "3", timeout_ms])) == b":0\r\n"
+
+    baseline.check()
+
+
+def test_slow_senders_when_many_then_others_are_served(single: Cluster) -> None:
+    """A connection that says next to nothing costs one thread, and costs other clients nothing."""
+    address = single.address("node1")
+    baseline = Baseline(single)
+    with contextlib.ExitStack() as stack:
+        slow = [stack.enter_context(socket.create_connection(address)) for _ in range(200)]
+        request = _as_resp(["SET", "slow", "1"])
+        for byte in range(5):
+            for sock in slow:
+                sock.sendall(request[byte : byte + 1])
+
+            assert ask(address, "SET fast 1")["status"] == "OK"
+    baseline.check()
+
+
+def test_replies_when_nobody_reads_them_then_they_are_not_made(single: Cluster) -> None:
+    """A short pipeline can ask for gigabytes. Replies are made only as fast as they are read (G8)."""
+    count, size = 2000, 500_000
+    with single.resp("node1") as connection:
+        assert connection.ask("SET", "big", "x" * size) == "OK"
+    process = single.process("node1")
+    assert process is not None
+    before_bytes = peak_bytes = process.memory_info().rss
+    with single.resp("node1") as connection:
+        connection.sock.sendall(_as_resp(["GET", "big"]) * count)  # 1 GB, if all were made
+        watched_until_s = time.monotonic() + 2.0
+        while time.monotonic() < watched_until_s:
+            peak_bytes = max(peak_bytes, process.memory_info().rss)
+            assert single.ask("node1", "GET nothing")["status"] == "NOT_FOUND"
+        assert peak_bytes - before_bytes < 2 * GROWTH_BYTES_MAX
+
+        replies = connection.replies()
+        assert all(len(next(replies)) == size for _ in range(50)), "whoever reads gets them"  # type: ignore[arg-type]
+    single.ask("node1", "DELETE big")
+
+
+def test_connections_when_many_come_and_go_then_nothing_is_left_of_them(single: Cluster) -> None:
+    """No thread, no descriptor, and no line in CLIENT LIST stays."""
+    baseline = Baseline(single)
+    address = single.address("node1")
+
+    def come_and_go(_: int) -> None:
+        with LineConnection(address) as connection:
+            assert connection.ask("PING")["status"] == "OK"
+
+    with ThreadPoolExecutor(8) as pool:
+        list(pool.map(come_and_go, range(400)))
+
+    baseline.check()
+    with redis.Redis(port=address[1]) as client:
+        eventually(lambda: len(client.client_list()) == 1, "only the client that asks is listed")
+
+
+def test_removed_node_when_the_primary_joined_after_it_left_then_a_secondary_names_the_primary() -> (
+    None
+):
+    """Only a primary's answer counts, and it may have joined after this node's last membership."""
+    members = [{"member_id": "00000000000000bb"}, {"member_id": "00000000000000cc"}]
+    primary = {"node_id": "c", "host": "127.0.0.1", "port": 3}
+    common = {"cluster_id": "x", "primary": primary, "members": members}
+    nodes = {2: {**common, "role": "SECONDARY"}, 3: {**common, "role": "PRIMARY"}}
+    caller = Mock(request=lambda address, line: nodes.get(address[1]))
+    known = Membership((Member("00000000000000bb", "b", "127.0.0.1", 2, 12, voter=True),))
+    node = Mock(membership=known, identity=Identity("x", "00000000000000aa", "a"))
+    watch = HealthChecks(
+        Mock(node=node, clock=REAL_CLOCK, message_handlers={}),
+        Mock(),
+        caller,
+        Mock(),
+        Mock(),
+        Mock(),
+        Mock(),
+    )
+
+    assert watch._primary_reports_removal()
+    members.append({"member_id": "00000000000000aa"})
+    assert not watch._primary_reports_removal()
+
+
+@pytest.mark.parametrize(
+    ("answer", "message"),
+    [
+        ({"code": "NOT_PRIMARY", "message": "Writes not allowed."}, "once it reaches a primary"),
+        ({"code": "NO_PRIMARY", "message": "no primary"}, "once it reaches a primary"),
+        ({"code": "BUSY", "message": "a change is in progress"}, ": a change is in progress"),
+        (None, ": no node of its cluster answers"),
+    ],
+)
+def test_moved_node_says_why_its_address_is_not_known_yet(
+    answer: dict[str, str] | None, message: str
+) -> None:
+    known = Membership((Member("00000000000000bb", "b", "127.0.0.1", 2, 12, voter=True),))
+    node = Mock(membership=known, is_leader=False, identity=Identity("x", "aa", "a"))
+    caller = Mock(request=lambda *_: {"cluster_id": "x"}, request_join=lambda *_: answer)
+    watch = HealthChecks(
+        Mock(node=node, clock=REAL_CLOCK, message_handlers={}),
+        Mock(),
+        caller,
+        Mock(),
+        Mock(),
+        Mock(),
+        Mock(),
+    )
+    watch._settings = Mock(join=())
+
+    assert watch._report_address(Mock()).endswith(message)
+
+
+def test_new_node_when_it_has_not_heard_from_the_primary_then_complains_only_after_a_while(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Every node is briefly in this state. A newly bootstrapped cluster is not degraded."""
+    node = Mock(membership=Membership(), has_leader=False, identity=Identity("x", "aa", "a"))
+    service = Mock(node=node, clock=SteppedClock(), message_handlers={})
+    watch = HealthChecks(service, Mock(), Mock(), Mock(), Mock(), Mock(), Mock())
+    monkeypatch.setattr(watch, "_report_address", lambda _: "")  # the others know it
+
+    watch._check_address(None)
+    service.health.set_alarm.assert_called_with(Code.ADDRESS_UNKNOWN, "")
+
+    service.clock.advance(FIRST_CONTACT_S + 1)
+    watch._check_address(None)
+    assert "has not received anything" in service.health.set_alarm.call_args.args[1]

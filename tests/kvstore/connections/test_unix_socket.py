@@ -1,0 +1,302 @@
+"""Clients that connect through the file of ``--unix-socket``."""
+
+from __future__ import annotations
+
+import os
+import socket
+import stat
+from collections.abc import Callable, Iterator
+from contextlib import closing, suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+import redis
+from redis.backoff import NoBackoff
+from redis.retry import Retry
+
+from kvstore.connections.listener import TCPServer
+from kvstore.connections.unix_socket import SocketTakenError, UnixSocketListener, listen_at
+from kvstore.feeds.client_sockets import await_arrival, is_reply_lost
+from kvstore.manager.local_node_registry import LocalNodes
+from kvstore.protocol.resp import encode_request
+from kvstore.settings.config import ConfigError
+from kvstore.settings.parsing import parse_settings
+from kvstore.settings.validation import SOCKET_PATH_BYTES_MAX
+from kvstore.version import PROGRAM
+from raft.transport.sockets import AddressError, is_closed_by_peer
+from raft.util.libc import IS_LINUX
+from tests.raft.support.clock import SteppedClock
+from tests.support.cluster import WAIT_TIMEOUT_S, eventually
+from tests.support.prompt_node import PromptNode, agree_on, client_of, serving
+from tests.support.single_node import SingleNode
+
+
+@pytest.fixture
+def path(tmp_path: Path) -> Path:
+    return tmp_path / "kv.sock"
+
+
+@pytest.fixture
+def server(
+    clock: SteppedClock, node: PromptNode, tmp_path: Path, path: Path
+) -> Iterator[TCPServer]:
+    with serving(node, tmp_path, f"--unix-socket={path}", clock=clock) as server:
+        agree_on(node.store, PROGRAM.level)
+        yield server
+
+
+def connect(path: Path) -> socket.socket:
+    sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+    sock.settimeout(WAIT_TIMEOUT_S)
+    sock.connect(str(path))
+    return sock
+
+
+def redis_at(path: Path) -> redis.Redis:
+    return redis.Redis(
+        unix_socket_path=str(path), decode_responses=True, retry=Retry(NoBackoff(), 0)
+    )
+
+
+# ---- The file ------------------------------------------------------------------------------------
+
+
+def test_file_then_its_group_can_use_it_and_others_cannot(path: Path) -> None:
+    with closing(listen_at(path)):
+        assert stat.S_IMODE(path.stat().st_mode) == 0o660
+
+
+def test_file_when_the_directory_hands_its_group_on_then_the_file_has_that_group(
+    path: Path,
+) -> None:
+    if os.getuid():
+        pytest.skip("only root can give a directory to another group")
+    os.chown(path.parent, -1, 12345)
+    path.parent.chmod(0o2750)
+
+    with closing(listen_at(path)):
+        assert path.stat().st_gid == 12345
+
+
+def test_listen_when_a_killed_process_has_left_its_file_then_it_is_replaced(path: Path) -> None:
+    listen_at(path).close()
+
+    with closing(listen_at(path)), connect(path):
+        pass
+
+
+def test_listen_when_another_process_listens_then_its_file_stays(path: Path) -> None:
+    with closing(listen_at(path)):
+        with pytest.raises(SocketTakenError, match="another process does"):
+            listen_at(path)
+
+        connect(path).close()
+
+
+def test_listen_when_a_file_of_another_kind_is_there_then_it_stays(path: Path) -> None:
+    path.write_text("data")
+
+    with pytest.raises(AddressError, match="a file that is not a socket is in its place"):
+        listen_at(path)
+
+    assert path.read_text() == "data"
+
+
+def test_listen_when_the_directory_is_missing_then_the_error_says_so(path: Path) -> None:
+    with pytest.raises(AddressError, match=f"there is no directory {path}"):
+        listen_at(path / "kv.sock")
+
+
+def test_close_then_the_file_is_gone_unless_another_process_has_replaced_it(path: Path) -> None:
+    first = UnixSocketListener(path, Mock())
+    path.unlink()
+    second = UnixSocketListener(path, Mock())
+
+    first.server_close()
+    connect(path).close()
+    second.server_close()
+
+    assert not path.exists()
+
+
+def test_path_that_is_too_long_then_the_setting_is_refused() -> None:
+    longest = "/" + "x" * (SOCKET_PATH_BYTES_MAX - 1)
+    assert str(parse_settings([f"--unix-socket={longest}"], {}).unix_socket) == longest
+
+    with pytest.raises(ConfigError, match="use a shorter path"):
+        parse_settings([f"--unix-socket={longest}x"], {})
+
+
+def test_nodes_of_one_manager_then_the_first_has_the_path_and_each_other_one_of_its_own(
+    tmp_path: Path,
+) -> None:
+    nodes = LocalNodes(3, 7001, tmp_path / "data", ["--unix-socket=/run/kv.sock"])
+
+    flags = [nodes.server_arguments(node)[-1] for node in nodes.nodes]
+
+    assert flags == [f"--unix-socket=/run/{name}.sock" for name in ("kv", "kv-node2", "kv-node3")]
+
+
+# ---- Its clients ---------------------------------------------------------------------------------
+
+
+def test_client_then_it_is_shown_as_redis_shows_it(server: TCPServer, path: Path) -> None:
+    client = redis_at(path)
+
+    (row,) = client.client_list()
+
+    address = f"{path}:0"
+    assert (row["addr"], row["laddr"], row["flags"]) == (address, address, "U")
+    assert client.config_get("unixsocket*") == {"unixsocket": str(path), "unixsocketperm": "660"}
+    client.config_set("slowlog-log-slower-than", 0)
+    client.get("a")
+    assert client.slowlog_get(1)[0]["client_address"].decode() == address
+
+
+def test_monitor_then_the_source_is_the_path(server: TCPServer, path: Path) -> None:
+    client: Any = redis_at(path)
+    with client.monitor() as monitor:
+        redis_at(path).get("b")
+        seen = next(each for each in monitor.listen() if each["command"] == "GET b")
+
+    assert (seen["client_type"], seen["client_port"]) == ("unix", str(path))
+
+
+def test_kill_by_address_then_the_clients_of_the_file_are_cut_off(
+    server: TCPServer, path: Path
+) -> None:
+    with connect(path) as sock:
+        sock.sendall(encode_request([b"PING"]))
+        assert sock.recv(100) == b"+PONG\r\n"
+
+        assert client_of(server).client_kill_filter(addr=f"{path}:0") == 1
+
+        assert sock.recv(100) == b""
+
+
+def test_lines_then_they_are_answered_after_the_client_has_closed_its_direction(
+    server: TCPServer, path: Path
+) -> None:
+    with connect(path) as sock, sock.makefile("rb") as answers:
+        sock.sendall(b"SET a 1\nGET a\n")
+        sock.shutdown(socket.SHUT_WR)
+
+        assert [b'"OK"' in line for line in answers] == [True, True]
+
+
+def test_client_without_tls_then_it_is_served_where_the_port_speaks_it(
+    server: TCPServer, path: Path
+) -> None:
+    server.service.certificates = Mock()
+
+    assert redis_at(path).ping()
+
+
+def test_connection_slots_are_shared_by_clients_of_the_file_and_of_the_port(
+    server: TCPServer, path: Path
+) -> None:
+    clients = [redis_at(path), client_of(server)]
+    assert all(client.ping() for client in clients)
+    server.service.apply_settings(replace(server.service.settings, max_clients=2))
+
+    with connect(path) as third:
+        third.sendall(b"PING\r\n")
+        assert third.recv(100) == b"-ERR max number of clients reached\r\n"
+
+
+@pytest.mark.skipif(not IS_LINUX, reason="only Linux tells what was not read")
+@pytest.mark.parametrize("reads", [False, True])
+def test_element_then_it_is_requeued_if_the_client_leaves_without_having_read_it(
+    server: TCPServer,
+    node: PromptNode,
+    path: Path,
+    clock: SteppedClock,
+    *,
+    reads: bool,
+) -> None:
+    with connect(path) as sock:
+        sock.sendall(encode_request([b"BLPOP", b"q", b"0"]))
+        eventually(lambda: server.service.blocked_clients._queues[0].by_key, "it waits")
+        client_of(server).rpush("q", "element")
+        eventually(lambda: not len(node.store), "it is taken")
+        if reads:
+            assert sock.recv(100).endswith(b"element\r\n")
+
+    clock.advance_until(lambda: not node.store.deliveries, "it is known what became of it")
+    assert client_of(server).lrange("q", 0, -1) == ([] if reads else ["element"])
+
+
+def test_has_closed_then_only_what_the_other_side_does_counts() -> None:
+    here, there = socket.socketpair()
+    with here:
+        with there:
+            assert not is_closed_by_peer(here)
+            here.shutdown(socket.SHUT_RD)
+            assert not is_closed_by_peer(here)
+        assert is_closed_by_peer(here)
+    assert is_closed_by_peer(here)
+
+
+@pytest.mark.skipif(not IS_LINUX, reason="only Linux tells what was not read")
+@pytest.mark.parametrize(
+    ("read_bytes", "later", "ends", "is_lost"),
+    [
+        (0, b"", True, True),
+        (7, b"", True, False),
+        (7, b"more", True, False),
+        (0, b"", False, False),
+    ],
+    ids=["unread", "read", "a later reply is unread", "it may still read"],
+)
+def test_reply_is_lost_only_if_its_client_has_closed_without_reading_it(
+    read_bytes: int, later: bytes, *, ends: bool, is_lost: bool
+) -> None:
+    here, there = socket.socketpair()
+    with here, there:
+        here.sendall(b"element" + later)
+        assert there.recv(read_bytes) == b"element"[:read_bytes]
+        if ends:
+            there.close()
+
+        was_reset = await_arrival(here, len(later))
+
+        assert is_reply_lost(here, len(later), was_reset=was_reset) == is_lost
+
+
+# ---- A node --------------------------------------------------------------------------------------
+
+
+@pytest.mark.cluster
+def test_node_that_waits_for_a_cluster_then_it_says_so_and_leaves_no_file(
+    start: Callable[..., SingleNode], path: Path
+) -> None:
+    waiting = start(f"--unix-socket={path}", founds=False)
+    waiting.await_output("waiting for a cluster")
+
+    with pytest.raises(redis.ResponseError, match="has not joined a cluster yet"):
+        redis_at(path).get("a")
+
+    assert waiting.stop() == 0
+    assert not path.exists()
+
+
+@pytest.mark.cluster
+def test_node_that_was_killed_then_the_next_one_serves_at_its_file(
+    start: Callable[..., SingleNode], path: Path
+) -> None:
+    killed = start(f"--unix-socket={path}")
+    killed.serves()
+    killed.kill()
+    with suppress(redis.ConnectionError):
+        redis_at(path).ping()
+        pytest.fail("nobody should listen")
+
+    following = start(f"--unix-socket={path}")
+    following.serves()
+
+    assert redis_at(path).set("a", "1")
+    assert following.stop() == 0
+    assert not path.exists()

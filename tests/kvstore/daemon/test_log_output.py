@@ -1,0 +1,236 @@
+"""The log of a node: how its lines look, and that no thread waits if nobody reads them."""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from datetime import UTC, datetime
+from pathlib import Path
+
+import pytest
+
+from kvstore.daemon.log_output import FLUSH_S, RECORDS_MAX, LogQueue, formatter_for
+from kvstore.manager.manager import SERVER_SCRIPT
+from kvstore.manager.ports import find_free_ports
+from kvstore.settings.parsing import parse_settings
+from kvstore.system.log_limit import BURST_LINES
+from tests.support.cluster import SHORT_TIMERS, WAIT_TIMEOUT_S, ask, eventually
+
+
+@pytest.mark.parametrize("log_format", ["text", "json"])
+def test_log_times_when_read_then_have_their_zone(log_format: str) -> None:
+    """Times are ISO 8601 with the offset, so that logs of several machines can be compared."""
+    formatter = formatter_for(parse_settings(["--log-format", log_format], {}))
+    record = logging.LogRecord("kv", logging.INFO, "", 0, "text", (), None)
+
+    line = formatter.format(record)
+
+    shown = json.loads(line)["time"] if log_format == "json" else line.split()[0]
+    time = datetime.fromisoformat(shown)
+    assert time.utcoffset() == datetime.now(UTC).astimezone().utcoffset()
+    assert abs(time.timestamp() - record.created) < 0.0011  # it ends at the millisecond
+
+
+class Pipe:
+    """A pipe that stands for stderr. It is read only when a test reads it."""
+
+    def __init__(self) -> None:
+        self.reader, self.writer = os.pipe()
+
+    def fill(self) -> None:
+        os.set_blocking(self.writer, False)
+        with suppress(BlockingIOError):
+            while os.write(self.writer, b"x" * 4096):
+                pass
+        os.set_blocking(self.writer, True)
+
+    def read(self) -> str:
+        """All that is there now."""
+        os.set_blocking(self.reader, False)
+        text = b""
+        with suppress(BlockingIOError):
+            while piece := os.read(self.reader, 65536):
+                text += piece
+        return text.decode()
+
+
+@pytest.fixture
+def pipe() -> Iterator[Pipe]:
+    pipe = Pipe()
+    yield pipe
+    pipe.read()  # a thread that waits to write goes on
+    os.close(pipe.reader)
+    os.close(pipe.writer)
+
+
+@pytest.fixture
+def queue(pipe: Pipe) -> LogQueue:
+    queue = LogQueue(pipe.writer)
+    queue.setFormatter(logging.Formatter("%(levelname)s %(threadName)s %(message)s"))
+    return queue
+
+
+@pytest.fixture
+def logger(queue: LogQueue) -> Iterator[logging.Logger]:
+    """Logs to the pipe through the queue."""
+    logger = logging.getLogger("a test of the queue")
+    logger.addHandler(queue)
+    yield logger
+    logger.removeHandler(queue)
+
+
+def test_line_when_logged_then_it_is_written_as_its_caller_logged_it(
+    pipe: Pipe, queue: LogQueue, logger: logging.Logger
+) -> None:
+    """The line has the name of the caller's thread, the arguments as they were, and the traceback."""
+    argument = ["as it was"]
+    try:
+        raise ValueError("a bug")
+    except ValueError:
+        logger.exception("failed %s", argument)
+    argument[0] = "changed"
+    queue.flush()
+
+    text = pipe.read()
+    assert text.startswith(f"ERROR {threading.current_thread().name} failed ['as it was']\n")
+    assert text.endswith("ValueError: a bug\n")
+
+
+@pytest.mark.parametrize(
+    ("name", "shown"),
+    [
+        ("ann", "ann"),
+        ("a\n2026-12-17 INFO main forged", r"a\x0a2026-12-17\x20INFO\x20main\x20forged"),
+        ("x from=8.8.8.8:1", r"x\x20from\x3d8.8.8.8:1"),
+        ("\x1b[2J\u2028\\x20", r"\x1b[2J\x2028\x5cx20"),
+    ],
+)
+def test_line_when_an_unauthenticated_client_chose_a_name_in_it_then_it_can_not_forge_lines(
+    pipe: Pipe, queue: LogQueue, logger: logging.Logger, name: str, shown: str
+) -> None:
+    """Programs that read the log block addresses that they find in it."""
+    logger.warning("%d %% wrong user=%s from=%s: %s", 1, name, "10.0.0.1:1", "a\nb c")
+    queue.flush()
+
+    text = pipe.read().partition("wrong ")[2]
+    assert text == f"user={shown} from=10.0.0.1:1: a\\x0ab c\n"
+
+
+@pytest.mark.slow
+def test_lines_when_nobody_reads_them_then_nobody_waits_and_their_loss_is_reported(
+    pipe: Pipe, queue: LogQueue, logger: logging.Logger
+) -> None:
+    """The timer of Raft logs too: it must never wait for a disk or a reader."""
+    queue.filters.clear()  # many kinds of lines together could fill the queue
+    pipe.fill()
+    logger.warning("number 0")
+    eventually(queue._records.empty, "stderr-writer has taken it, and waits for the pipe")
+    began_s = time.monotonic()
+    for number in range(1, 5 * RECORDS_MAX):
+        logger.warning("number %d", number)
+    assert time.monotonic() - began_s < WAIT_TIMEOUT_S
+
+    text = pipe.read()
+    queue.flush()
+    logger.warning("the next")
+    queue.flush()
+    lines = (text.lstrip("x") + pipe.read()).splitlines()
+
+    *kept, reported, last = [line.split(" ", 2)[2] for line in lines]
+    assert kept == [f"number {number}" for number in range(len(kept))]
+    assert f"{5 * RECORDS_MAX - len(kept)} lines" in reported
+    assert len(kept) == RECORDS_MAX + 1
+    assert last == "the next"
+
+
+def test_line_that_is_repeated_does_not_fill_the_log(
+    pipe: Pipe, queue: LogQueue, logger: logging.Logger
+) -> None:
+    for number in range(RECORDS_MAX):
+        logger.warning("number %d", number)
+    queue.flush()
+
+    assert len(pipe.read().splitlines()) == BURST_LINES
+
+
+@pytest.mark.slow
+def test_flush_when_nobody_reads_then_it_gives_up(
+    pipe: Pipe, queue: LogQueue, logger: logging.Logger
+) -> None:
+    """Else a process that should end would not."""
+    pipe.fill()
+    logger.warning("the last words")
+    began_s = time.monotonic()
+
+    queue.flush()
+
+    assert FLUSH_S <= time.monotonic() - began_s < FLUSH_S + WAIT_TIMEOUT_S
+
+
+@pytest.fixture
+def unread(pipe: Pipe, tmp_path: Path) -> Iterator[Callable[..., subprocess.Popen[bytes]]]:
+    """Starts servers whose stderr is a pipe that nobody reads."""
+    processes: list[subprocess.Popen[bytes]] = []
+
+    def start(port: int, *more: str) -> subprocess.Popen[bytes]:
+        flags = ("--primary", "--port", str(port), "--join", f"127.0.0.1:{port}", *SHORT_TIMERS)
+        command = [sys.executable, str(SERVER_SCRIPT), *flags, "--data-dir", str(tmp_path / "data")]
+        processes.append(subprocess.Popen([*command, *more], stderr=pipe.writer))
+        return processes[-1]
+
+    yield start
+
+    for process in processes:
+        process.kill()
+        process.wait()
+
+
+@pytest.mark.cluster
+@pytest.mark.slow
+def test_server_when_nobody_reads_its_log_then_it_serves_and_exits_cleanly(
+    pipe: Pipe, unread: Callable[..., subprocess.Popen[bytes]]
+) -> None:
+    """The program that starts a node may keep its stderr and never read it."""
+    pipe.fill()
+    (port,) = find_free_ports(1)
+    process = unread(port)
+    eventually(lambda: _says_ok(port, "SET k v"), "it serves")
+
+    process.send_signal(signal.SIGTERM)
+
+    assert process.wait(WAIT_TIMEOUT_S) == 0
+
+
+@pytest.mark.cluster
+@pytest.mark.slow
+@pytest.mark.parametrize("is_full", [False, True])
+def test_server_when_a_fault_stops_it_then_its_last_message_is_written_if_possible(
+    pipe: Pipe, unread: Callable[..., subprocess.Popen[bytes]], tmp_path: Path, is_full: bool
+) -> None:
+    """The last message says what to do."""
+    (port,) = find_free_ports(1)
+    process = unread(port)
+    eventually(lambda: _says_ok(port, "SET k v"), "it serves")
+    if is_full:
+        pipe.fill()
+
+    shutil.rmtree(tmp_path / "data")
+
+    assert process.wait(WAIT_TIMEOUT_S) == 1
+    assert is_full or "the process exits" in pipe.read()
+
+
+def _says_ok(port: int, line: str) -> bool:
+    try:
+        return ask(("127.0.0.1", port), line).get("status") == "OK"
+    except OSError:
+        return False

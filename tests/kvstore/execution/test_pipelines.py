@@ -1,0 +1,644 @@
+"""Pipelines: on every request path, the replies are those of one request at a time.
+
+The node is a stand-in that applies each entry at once.
+"""
+
+from __future__ import annotations
+
+import gc
+import itertools
+import math
+import socket
+import time
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from kvstore.access.users import default_user
+from kvstore.client_state.client import Client
+from kvstore.commands import dispatch, registry
+from kvstore.connections.batch import Batch
+from kvstore.connections.connection import Connection
+from kvstore.connections.connection_states import ConnectionState
+from kvstore.connections.listener import TCPServer
+from kvstore.data.engine.value_types import Value
+from kvstore.execution.executor import Executor
+from kvstore.execution.request import Request
+from kvstore.execution.retrying_runner import PRIMARY_WAIT_S
+from kvstore.feeds.pubsub import SubscriptionKind
+from kvstore.protocol.replies import join_encoded
+from kvstore.protocol.resp import encode_request
+from kvstore.service.service import Service
+from kvstore.state.entry_payload import decode_payload
+from kvstore.version import PROGRAM, STEPS_LEVEL, USERS_LEVEL
+from raft.core.errors import NoLeaderError, OutcomeUnknownError, RaftError
+from raft.requests.pending import PendingRequest
+from tests.raft.support.clock import SteppedClock
+from tests.support.cluster import WAIT_TIMEOUT_S, eventually
+from tests.support.prompt_node import PromptNode, RawClient, agree_on, connect
+from tests.support.states import read_one, write
+
+NO_INTEGER = "-ERR value is not an integer or out of range"
+
+
+def requests(*lines: str) -> list[bytes]:
+    return [encode_request(line.encode().split()) for line in lines]
+
+
+# Requests and their replies, which must not depend on how the requests arrive. "|" ends a line.
+PIPELINES: dict[str, dict[str, str]] = {
+    "plain writes": {"SET a 1": "+OK|", "INCR a": ":2|", "APPEND a 5": ":2|", "DEL a": ":1|"},
+    "reads behind writes": {
+        "SET a 1": "+OK|",
+        "GET a": "$1|1|",
+        "INCR a": ":2|",
+        "MGET a": "*1|$1|2|",
+    },
+    "one that fails": {
+        "SET a x": "+OK|",
+        "INCR a": f"{NO_INTEGER}|",
+        "SET b 1": "+OK|",
+        "INCR b": ":2|",
+    },
+    "one that is no request": {
+        "SET a 1": "+OK|",
+        "GET": "-ERR wrong number of arguments for 'get' command|",
+        "INCR a": ":2|",
+    },
+    "options among plain ones": {"SET a 1": "+OK|", "SET a 2 NX": "$-1|", "SET a 3": "+OK|"},
+    "another kind of command": {"INCR a": ":1|", "PING": "+PONG|", "DECR a": ":0|"},
+    "nothing after QUIT": {"SET a 1": "+OK|", "QUIT": "+OK|", "SET a 2": ""},
+    "a transaction": {
+        "MULTI": "+OK|",
+        "INCR a": "+QUEUED|",
+        "GET a": "+QUEUED|",
+        "EXEC": "*2|:1|$1|1|",
+        "DECR a": ":0|",
+    },
+    "nothing waits in a transaction": {
+        "MULTI": "+OK|",
+        "WAIT 5 0": "+QUEUED|",
+        "EXEC": "*1|:0|",
+    },
+    "a transaction that is given up": {
+        "MULTI": "+OK|",
+        "INCR a": "+QUEUED|",
+        "DISCARD": "+OK|",
+        "DECR a": ":-1|",
+    },
+    "other databases": {
+        "SET a 1": "+OK|",
+        "SELECT 15": "+OK|",
+        "INCRBY a 5": ":5|",
+        "GET a": "$1|5|",
+        "SELECT 0": "+OK|",
+        "MGET a": "*1|$1|1|",
+    },
+    "a reader of old data that writes": {"READONLY": "+OK|", "INCR a": ":1|", "GET a": "$1|1|"},
+}
+
+
+@pytest.mark.parametrize("pieces", ["together", "apart", "cut"])
+@pytest.mark.parametrize("name", PIPELINES)
+@pytest.mark.slow
+def test_replies_when_requests_come_together_or_apart_are_the_same(
+    server: TCPServer, node: PromptNode, name: str, pieces: str
+) -> None:
+    """Each request sees what those before it have done, and fails alone."""
+    agree_on(node.store, PROGRAM.level)
+    sent = requests(*PIPELINES[name])
+    expected = [reply.replace("|", "\r\n").encode() for reply in PIPELINES[name].values()]
+    if pieces != "apart":
+        whole, expected = b"".join(sent), [b"".join(expected)]
+        sent = [whole]
+    with connect(server) as client, client.makefile("rb") as replies:
+        if pieces == "cut":
+            client.sendall(sent[0][:-5])
+            sent = [sent[0][-5:]]
+        for piece, reply in zip(sent, expected, strict=True):
+            if reply:
+                client.sendall(piece)
+            for line in reply.splitlines(keepends=True):  # one that never comes is not waited for
+                assert replies.readline() == line
+
+        if "QUIT" in name:
+            assert replies.read() == b""
+            assert read_one(node.store, [b"GET", b"a"], 0) == b"1"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("level", [STEPS_LEVEL, PROGRAM.level])
+def test_reads_between_writes_share_their_entry(
+    server: TCPServer, node: PromptNode, level: int
+) -> None:
+    """To wait for each write before the next read would take thirty times as long as writes alone.
+
+    Many reads together are not worth a place in the log. It is so too while a member runs 0.6.0: an
+    upgrade makes nobody wait.
+    """
+    agree_on(node.store, level)
+    assert server.service.allows_fast_path_writes() == (level >= registry.COMMANDS_LEVEL)
+    pairs = [(f"SET a {n}", "GET a", "GETS a", "INCR a", "TTL a") for n in range(10, 60)]
+    sent = requests(*itertools.chain(*pairs), *["GET a"] * 1000, "SET a 1", "GET a")
+    before = len(node.entries)
+    with connect(server) as client, client.makefile("rb") as replies:
+        client.sendall(b"".join(sent))
+
+        for number in range(10, 60):
+            assert replies.read(14) == b"+OK\r\n$2\r\n%d\r\n" % number + b"*"
+            versions = [replies.readline() for _ in range(4)]
+            assert versions[2] == b"%d\r\n" % number
+            assert replies.read(10) == b":%d\r\n:-1\r\n" % (number + 1)
+        assert replies.read(8000) == b"$2\r\n60\r\n" * 1000
+        assert replies.read(12) == b"+OK\r\n$1\r\n1\r\n"
+
+    logged = [argv for data in node.entries[before:] for _, argv in decode_payload(data)[1]]
+    assert len(node.entries) - before == 2
+    assert len(logged) == 200 + 1
+
+
+def test_transaction_whose_end_has_not_come_yet_then_it_goes_with_what_follows(
+    server: TCPServer, node: PromptNode
+) -> None:
+    """A long pipeline arrives in chunks. Queuing what is at a boundary would take an entry per chunk."""
+    agree_on(node.store, PROGRAM.level)
+    first, second, third = (requests("MULTI", f"INCR {key}", "EXEC") for key in "abc")
+    reply = b"+OK\r\n+QUEUED\r\n*1\r\n:1\r\n"
+    before = len(node.entries)
+    with connect(server) as client, client.makefile("rb") as replies:
+        client.sendall(b"".join([*first, *second[:2]]) + second[2][:5])
+        assert replies.read(len(reply)) == reply
+
+        client.sendall(second[2][5:] + b"".join(third))
+        assert replies.read(2 * len(reply)) == 2 * reply
+    assert len(node.entries) - before == 2
+
+
+def test_client_waits_for_the_reply_to_multi_before_it_sends_the_rest_then_it_gets_that(
+    server: TCPServer, node: PromptNode
+) -> None:
+    agree_on(node.store, PROGRAM.level)
+    multi, write, end = requests("MULTI", "INCR a", "EXEC")
+    with connect(server) as client, client.makefile("rb") as replies:
+        client.sendall(multi + write + write[:5])
+        assert replies.read(14) == b"+OK\r\n+QUEUED\r\n"
+
+        client.sendall(write[5:] + end)
+        assert replies.read(21) == b"+QUEUED\r\n*2\r\n:1\r\n:2\r\n"
+
+
+class _Counted(list[list[bytes]]):
+    """Knows how many of its items were copied."""
+
+    copied = 0
+
+    def __getitem__(self, at: Any) -> Any:
+        found = super().__getitem__(at)
+        if isinstance(at, slice):
+            self.copied += len(found)
+        return found
+
+
+@pytest.mark.parametrize(("muted", "reply"), [(0, b"+PONG\r\n"), (math.inf, b"")])
+def test_many_requests_that_go_one_by_one_then_the_others_are_not_copied_for_each(
+    server: TCPServer, muted: float, reply: bytes
+) -> None:
+    """A pipeline of 100,000 PINGs took 11 s."""
+    with socket.socket() as unused:
+        client = Client(server.service, unused, "a client")
+        client.wire_protocol, client.user, client.replies_to_skip = "resp", default_user(), muted
+        items = _Counted([[b"PING"]] * 1000)
+
+        assert join_encoded(Executor(client).execute(items)) == reply * 1000
+
+    assert items.copied <= 1000
+
+
+@pytest.mark.parametrize("error", [NoLeaderError(), OutcomeUnknownError("leadership was lost")])
+def test_reads_between_writes_while_there_is_no_primary_wait_once_for_all(
+    server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch, error: RaftError
+) -> None:
+    """Neither is each write tried alone: to look for the others each time takes minutes in all."""
+    agree_on(node.store, PROGRAM.level)
+    clock_s = [0.0]
+
+    def wait_for_leader(timeout_s: float) -> None:
+        clock_s[0] += timeout_s
+
+    propose = Mock(side_effect=[NoLeaderError, error])  # the event loop's, and the thread's
+    monkeypatch.setattr(node, "propose_later", propose)
+    monkeypatch.setattr(node, "read_later", Mock(side_effect=NoLeaderError))
+    monkeypatch.setattr(node, "wait_for_leader", wait_for_leader)
+    monkeypatch.setattr(
+        "kvstore.execution.retrying_runner.time", Mock(wraps=time, monotonic=lambda: clock_s[0])
+    )
+    with connect(server) as client, client.makefile("rb") as replies:
+        client.sendall(b"".join(requests("SET a 1", "GET a") * 50))
+        codes = [replies.readline().split()[0] for _ in range(100)]
+
+    is_unknown = isinstance(error, OutcomeUnknownError)
+    assert codes == [b"-UNKNOWN" if is_unknown else b"-LOADING"] * 100
+    assert propose.call_count == 2
+    assert clock_s[0] == (0 if is_unknown else PRIMARY_WAIT_S)
+
+
+def test_requests_behind_one_that_was_refused_are_not_done_when_there_is_a_primary_again(
+    server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A client's requests are executed in order. The next pipeline starts afresh."""
+    agree_on(node.store, PROGRAM.level)
+    monkeypatch.setattr("kvstore.execution.pipeline.REQUEST_COMMANDS_MAX", 1)
+    node.refusals = 2  # of the event loop, and of the client's thread
+    with connect(server) as client, client.makefile("rb") as replies:
+        client.sendall(b"".join(requests("SET a 1", "PING", "SET a 2", "PING")))
+        answers = [replies.readline() for _ in range(4)]
+        client.sendall(b"".join(requests("SET a 3", "PING", "SET a 4", "PING")))
+        later = [replies.readline() for _ in range(4)]
+
+    assert [answer[:8] for answer in answers] == [b"-LOADING", b"+PONG\r\n"] * 2
+    assert later == [b"+OK\r\n", b"+PONG\r\n"] * 2
+
+
+def test_read_of_what_has_expired_when_an_earlier_request_was_refused_then_has_its_own_answer(
+    clock: SteppedClock, server: TCPServer, node: PromptNode
+) -> None:
+    """Such a read begins on the loop, and is left to a thread that may wait."""
+    agree_on(node.store, PROGRAM.level)
+    client = RawClient(server)
+    node.read_errors = [NoLeaderError(), NoLeaderError()]
+    client.send_lines("GET a")
+    assert client.file.readline().startswith(b"-LOADING")
+
+    client.send_lines("SET a 1 PX 1")
+    client.expect("+OK")
+    clock.skip(0.01)
+    client.send_lines("GET a")
+    client.expect("$-1")
+
+
+def test_pipeline_when_the_node_stops_reading_from_its_client_then_all_of_it_is_done(
+    server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Another node leads by then, and this one forwards the writes. The client has not left."""
+    agree_on(node.store, PROGRAM.level)
+    monkeypatch.setattr("kvstore.execution.pipeline.REQUEST_COMMANDS_MAX", 1)
+    propose = node.propose_later
+
+    def stop_reading(*args: Any, **options: Any) -> None:
+        if not node.refusals:
+            monkeypatch.setattr(node, "propose_later", propose)
+            server.close_clients()
+            node.driver.leader_changes = 7
+        propose(*args, **options)
+
+    monkeypatch.setattr(node, "propose_later", stop_reading)
+    node.refusals = 1  # so that the client's thread takes over
+    with connect(server) as client, client.makefile("rb") as replies:
+        client.sendall(b"".join(requests("INCR a", "PING") * 20))
+
+        assert replies.read() == b"".join(b":%d\r\n+PONG\r\n" % n for n in range(1, 21))
+
+
+@pytest.mark.parametrize("wire_protocol", ["lines", "resp"])
+def test_requests_about_the_node_are_answered_after_one_that_found_no_primary(
+    server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch, wire_protocol: str
+) -> None:
+    """``nc`` would wait for ever after a QUIT that is refused. And SELECT must not be left out."""
+    agree_on(node.store, PROGRAM.level)
+    monkeypatch.setattr(node, "propose_later", Mock(side_effect=NoLeaderError))
+    monkeypatch.setattr("kvstore.execution.retrying_runner.PRIMARY_WAIT_S", -1.0)
+    lines = ["SET a 1", "PING", "STATUS", "SELECT 3", "MULTI", "DISCARD", "CLUSTER", "HELP", "QUIT"]
+    with socket.create_connection(server.socket.getsockname(), WAIT_TIMEOUT_S) as client:
+        sent = (
+            requests(*lines)
+            if wire_protocol == "resp"
+            else [f"{line}\n".encode() for line in lines]
+        )
+        client.sendall(b"".join(sent))
+        with client.makefile("rb") as replies:
+            answers = replies.read()  # the connection ends
+
+    refusal = b"NO_PRIMARY" if wire_protocol == "lines" else b"-LOADING"
+    assert answers.count(refusal) == 1
+    assert answers.find(refusal) < 50
+    assert b"PONG" in answers
+    assert answers.count(b"member_id") >= 2
+    assert answers.endswith(b'"OK"}\n' if wire_protocol == "lines" else b"+OK\r\n")
+
+
+def test_messages_between_writes_are_sent_after_these_and_hold_them_up_no_more_than_reads(
+    server: TCPServer, node: PromptNode
+) -> None:
+    """Caches are notified of each key this way. A notified client can read the change."""
+    agree_on(node.store, PROGRAM.level)
+    found: list[Value | None] = []
+    listener = Mock(protocol=2, push=lambda _: found.append(node.store.keys.get(b"a")))
+    server.service.feeds.pubsub.subscribe(listener, SubscriptionKind.CHANNEL, [b"changes"])
+    before = len(node.entries)
+    with connect(server) as client, client.makefile("rb") as replies:
+        client.sendall(b"".join(requests("SET a 1", "PUBLISH changes a", "PING", "GET a") * 9))
+
+        assert replies.read(9 * 23) == b"+OK\r\n:1\r\n+PONG\r\n$1\r\n1\r\n" * 9
+        client.sendall(requests("INCR a")[0])  # any sooner, it might share the entry of the SETs
+        assert replies.readline() == b":2\r\n"
+
+    assert found == [None] + [b"1"] * 9  # the first push confirms the subscription
+    assert len(node.entries) - before == 2
+
+
+def test_reads_between_writes_when_the_outcome_is_unknown_then_no_write_is_proposed_again(
+    server: TCPServer, node: PromptNode
+) -> None:
+    """It may be done."""
+    agree_on(node.store, PROGRAM.level)
+    node.loses_leadership = True
+    with connect(server) as client, client.makefile("rb") as replies:
+        client.sendall(b"".join(requests("INCR a", "GET a", "INCR a", "GET a", "INCR a")))
+
+        answers = [replies.readline().split()[0] for _ in range(5)]
+
+    assert answers == [b"-UNKNOWN"] * 5
+    assert sum(data.count(b"INCR") for data in node.entries) == 3
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "lines",
+    [
+        {"GET a": "-UNKNOWN", "SET a new": "-UNKNOWN"},
+        {"SET b 1": "-UNKNOWN", "EXISTS a": "-UNKNOWN", "TTL a": "-UNKNOWN", "DEL a": "-UNKNOWN"},
+        {"GET a": "-UNKNOWN", "PING": "+PONG", "SET a new": "-UNKNOWN"},  # on the client's thread
+        {
+            "GET a": "-UNKNOWN",
+            "MULTI": "+OK",
+            "SET a new": "+QUEUED",
+            "SET b 1": "+QUEUED",
+            "EXEC": "-UNKNOWN",
+        },
+        {"SET b 1": "-UNKNOWN", "GET a": "-UNKNOWN", "EVAL redis.call('del','a') 0": "-UNKNOWN"},
+    ],
+    ids=["get", "several reads", "with a call", "transaction", "script"],
+)
+def test_read_before_a_write_that_is_applied_but_unknown_then_it_does_not_see_that_write(
+    server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch, lines: dict[str, str]
+) -> None:
+    """The entry commits just after its proposal has timed out."""
+    if any(line.startswith("EVAL") for line in lines):
+        pytest.importorskip("lupa")
+    agree_on(node.store, PROGRAM.level)
+    write(node.store, b"SET", b"a", b"old")
+    apply = node._apply
+
+    def apply_too_late(payloads: Sequence[bytes], pending: PendingRequest) -> None:
+        apply(payloads, pending)
+        pending.results, pending.error = [], OutcomeUnknownError("no majority in time")
+
+    monkeypatch.setattr(node, "_apply", apply_too_late)
+    with connect(server) as client, client.makefile("rb") as replies:
+        client.sendall(b"".join(requests(*lines)))
+
+        assert [replies.readline().split()[0].decode() for _ in lines] == [*lines.values()]
+    assert read_one(node.store, [b"GET", b"a"], 0) != b"old"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("who_sends", ["client-N", "after a batch", "outbox"])
+def test_pipeline_when_all_is_sent_before_a_reply_is_read_then_it_goes_through(
+    server: TCPServer, node: PromptNode, who_sends: str
+) -> None:
+    """Most libraries do that. Here neither requests nor replies fit into the buffers of a connection."""
+    agree_on(node.store, PROGRAM.level)
+    key, reply = b"k" * 60_000, b"$60000\r\n" + b"v" * 60_000 + b"\r\n"
+    write(node.store, b"SET", key, b"v" * 60_000)
+    write(node.store, b"SET", b"a", b"v" * 60_000)
+    with connect(server) as client:
+        if who_sends == "outbox":  # this client gets pushes
+            client.sendall(b"".join(requests("HELLO 3", "SUBSCRIBE c")))
+            received = b""
+            while not received.endswith(b"subscribe\r\n$1\r\nc\r\n:1\r\n"):
+                received += client.recv(1000)
+        count = 200 if who_sends == "after a batch" else 0  # few bytes ask for many
+        client.sendall(requests("GET a")[0] * count)
+        client.sendall(encode_request([b"GET", key]) * 500 + requests("ECHO end")[0])
+
+        with client.makefile("rb") as replies:
+            for _ in range(count + 500):
+                assert replies.read(len(reply)) == reply
+            assert replies.read(9) == b"$3\r\nend\r\n"
+    eventually(lambda: not server.service.clients, "the connection has ended")
+    assert server.service.replies.requests_bytes == 0
+
+
+@pytest.fixture
+def clients(server: TCPServer) -> Iterator[list[tuple[Connection, socket.socket]]]:
+    """Connections whose requests a test puts into a batch, each with the client's end."""
+    made = []
+    for _ in range(2):
+        ours, theirs = socket.socketpair()
+        theirs.settimeout(WAIT_TIMEOUT_S)
+        connection = Connection(ours, "a test", server.service, server.reader, Mock(), Mock())
+        connection.state, connection.client.wire_protocol = ConnectionState.IDLE, "resp"
+        connection.client.user = default_user()
+        made.append((connection, theirs))
+    yield made
+    for connection, theirs in made:
+        connection._sock.close()
+        theirs.close()
+
+
+CLIENT_COMMANDS = [["INCR n", "SET a x", "INCR a"], ["INCR n", "GETDEL a"]]
+
+
+def start(
+    service: Service, clients: Sequence[tuple[Connection, socket.socket]]
+) -> list[tuple[Connection, socket.socket]]:
+    """Let each client write its commands, all in one batch."""
+    batch = Batch(service)
+    for (connection, _), lines in zip(clients, CLIENT_COMMANDS, strict=True):
+        assert batch.try_add(connection, [line.encode().split() for line in lines])
+    batch.start()
+    return [*clients]
+
+
+@pytest.mark.parametrize("level", [1, USERS_LEVEL, PROGRAM.level])
+def test_writes_of_several_clients_then_each_gets_its_own_results(
+    server: TCPServer,
+    node: PromptNode,
+    clients: list[tuple[Connection, socket.socket]],
+    level: int,
+) -> None:
+    """They share an entry as soon as all members understand that, and not before."""
+    agree_on(node.store, level)
+
+    (_, first), (_, second) = start(server.service, clients)
+
+    assert first.recv(1000) == f":1\r\n+OK\r\n{NO_INTEGER}\r\n".encode()
+    assert second.recv(1000) == b":2\r\n$1\r\nx\r\n"
+    counts = [len(decode_payload(data)[1]) for data in node.entries]
+    assert counts == ([1] * 5 if level == 1 else [5])
+
+
+def test_writes_when_the_leadership_is_lost_then_no_client_believes_that_they_are_done(
+    server: TCPServer, node: PromptNode, clients: list[tuple[Connection, socket.socket]]
+) -> None:
+    """They may be: the next primary may have their entry."""
+    agree_on(node.store, PROGRAM.level)
+    node.loses_leadership = True
+
+    for (_, client), lines in zip(start(server.service, clients), CLIENT_COMMANDS, strict=True):
+        replies = client.recv(1000).splitlines()
+        assert [reply.split()[0] for reply in replies] == [b"-UNKNOWN"] * len(lines)
+
+
+def test_read_when_it_waits_for_others_while_users_change_then_admitted_again(
+    server: TCPServer,
+    node: PromptNode,
+    clients: list[tuple[Connection, socket.socket]],
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The read must not get the permissions of the later reads in its batch."""
+    agree_on(node.store, PROGRAM.level)
+    service, batch = server.service, Batch(server.service)
+    (early, _), (late, _) = clients
+    waiting = Mock(has_pops_in_flight=True)
+    with monkeypatch.context() as patch:
+        patch.setattr(service, "blocked_clients", waiting)
+        assert batch.try_add(early, [[b"GET", b"a"]])
+    client = RawClient(server)
+    client.send_lines("ACL SETUSER default -keys")
+    client.expect("+OK")
+
+    assert batch.try_add(late, [[b"GET", b"a"]])
+    _, begin = waiting.call_after_pops.call_args.args
+    begin()
+    batch.start()
+
+    assert early.state is ConnectionState.RETURNED
+
+
+def test_read_when_users_change_while_it_is_checked_then_admitted_again(
+    server: TCPServer,
+    node: PromptNode,
+    clients: list[tuple[Connection, socket.socket]],
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Another thread may apply that."""
+    agree_on(node.store, PROGRAM.level)
+    batch, client = Batch(server.service), RawClient(server)
+
+    def check(run: Sequence[list[bytes]]) -> str:
+        if run[0][0] != b"GET":
+            return ""
+        client.send_lines("ACL SETUSER default -keys")
+        client.expect("+OK")
+        return "read"
+
+    monkeypatch.setattr("kvstore.connections.batch.simple_request_kind", check)
+    assert batch.try_add(clients[0][0], [[b"GET", b"a"]])
+    batch.start()
+
+    assert clients[0][0].state is ConnectionState.RETURNED
+
+
+def test_writes_when_refused_for_a_moment_then_done_once(
+    server: TCPServer, node: PromptNode
+) -> None:
+    """What was not proposed may be tried again."""
+    agree_on(node.store, PROGRAM.level)
+    node.refusals = 1
+    with connect(server) as client:
+        client.sendall(b"".join(requests("INCR n", "INCR n", "INCR n")))
+
+        assert client.makefile("rb").read(12) == b":1\r\n:2\r\n:3\r\n"
+    assert node.refusals == 0
+
+
+def test_fast_path_writes_when_memory_is_used_up_then_only_those_that_free_some_are_done(
+    server: TCPServer, node: PromptNode
+) -> None:
+    agree_on(node.store, PROGRAM.level)
+    bytes_max = node.store.memory_bytes  # of the system keys
+    write(node.store, b"SET", b"a", b"1", stamp_ms=0)
+    service = server.service
+    service.apply_settings(replace(service.settings, memory_bytes_max=bytes_max))
+    with connect(server) as client, client.makefile("rb") as replies:
+        for line, reply in (("SET b 1", b"-OOM"), ("INCR a", b"-OOM"), ("GET a", b"$1")):
+            client.sendall(requests(line)[0])
+            assert replies.readline().split()[0] == reply
+        assert replies.readline() == b"1\r\n"
+        client.sendall(b"".join(requests("SET b 1", "DEL a", "SET b 1")))
+        assert replies.readline().startswith(b"-OOM")
+        assert replies.readline() == b":1\r\n"
+        assert replies.readline() == b"+OK\r\n"  # there is free memory again
+
+
+def test_command_that_may_write_goes_to_the_log_only_with_the_option_for_it(
+    server: TCPServer, node: PromptNode
+) -> None:
+    agree_on(node.store, PROGRAM.level)
+    client = RawClient(server)
+    client.send_lines("RPUSH a 2 1", "SORT a", "SORT a STORE b", "SORT b", "BITFIELD c GET u8 0")
+
+    client.expect(":2 *2 $1 1 $1 2 :2 *2 $1 1 $1 2 *1 :0")
+    logged = [argv for data in node.entries for _, argv in decode_payload(data)[1]]
+    assert [argv[0] for argv in logged] == [b"RPUSH", b"SORT"]
+
+
+def test_group_is_read_by_the_fast_path_unless_the_client_may_block() -> None:
+    request = b"XREADGROUP GROUP group consumer %b 1 STREAMS stream >"
+
+    assert (
+        dispatch.simple_request_kind(dispatch.parse_commands([(request % b"COUNT").split()]))
+        == "write"
+    )
+    assert (
+        dispatch.simple_request_kind(dispatch.parse_commands([(request % b"BLOCK").split()])) == ""
+    )
+
+
+def test_read_that_needs_a_level_goes_through_admission() -> None:
+    """Else it would be answered or refused during an upgrade, depending on the thread that gets it."""
+    assert dispatch.simple_request_kind(dispatch.parse_commands([[b"STRLEN", b"k"]])) == "read"
+    assert dispatch.simple_request_kind(dispatch.parse_commands([[b"DIGEST", b"k"]])) == ""
+
+
+@pytest.mark.slow
+@given(
+    st.sampled_from([*[""] * 3, "SESSION DO 7 2 1", "SESSION DO 7 1 2", "SESSION DO 7 x 1"]),
+    st.sampled_from(sorted(registry.SPECS_BY_NAME)),
+    st.lists(st.binary(max_size=9), max_size=4),
+)
+def test_request_on_the_fast_path_has_nothing_left_to_check(
+    session: str, name: bytes, args: list[bytes]
+) -> None:
+    argv = [*session.encode().split(), name, *args]
+    if way := dispatch.simple_request_kind(dispatch.parse_commands([argv])):
+        assert way in dispatch.validate(argv).flags
+        assert not registry.has_absolute_expiry(argv)
+
+
+@pytest.mark.parametrize("size_bytes", [10, 2_000_000], ids=["on the loop", "on its thread"])
+def test_refused_write_is_freed_without_the_garbage_collector(
+    server: TCPServer, node: PromptNode, size_bytes: int
+) -> None:
+    """It would stay in memory beyond ``--max-memory``, just when the node is overloaded."""
+    agree_on(node.store, PROGRAM.level)
+    node.refusals = 2
+    gc.collect()
+    gc.disable()
+    try:
+        client = RawClient(server)
+        client.send_lines("SET refused " + "v" * size_bytes)
+        assert client.file.readline().startswith(b"-LOADING")
+        client.send_lines("PING")
+        client.expect("+PONG")
+
+        requests_left = [each for each in gc.get_objects() if type(each) is Request]
+        assert not [each for each in requests_left if each.client.service is server.service]
+    finally:
+        gc.enable()

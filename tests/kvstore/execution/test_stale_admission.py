@@ -1,0 +1,593 @@
+"""A request that a lagging node has admitted, although users have changed or clients are paused.
+
+The change is applied between the request's admission and its execution, on every request path.
+"""
+
+from __future__ import annotations
+
+from unittest.mock import patch
+
+import pytest
+
+from kvstore.access.users import new_user, with_rules
+from kvstore.errors import StaleAdmissionError
+from kvstore.protocol.batch_tag import BatchTag
+from kvstore.protocol.fast_path import parse_fast_path_sets
+from kvstore.protocol.resp import encode_request
+from kvstore.state.entry_payload import (
+    IN_DATABASE,
+    decode_payload,
+    encode_batch,
+    encode_payload,
+    encode_set_commands,
+    payload_acl_revision,
+    payload_memory_limit,
+    payload_user,
+    with_timestamp,
+)
+from kvstore.state.pause import PAUSE_KEY, Pause
+from kvstore.state.store import KeyValueStore
+from kvstore.state.system_keys import USER
+from kvstore.version import ACL_REVISION_LEVEL, ENTRY_USER_LEVEL, PROGRAM
+from raft.core.entries import Entry, EntryKind
+from raft.core.errors import OutdatedError
+from tests.raft.support.waits import eventually
+from tests.support.prompt_node import (
+    RawClient,
+    agree_on,
+    blocked,
+    client_of,
+    forward_scripts_to_itself,
+)
+from tests.support.states import NOW, write
+
+pytestmark = pytest.mark.slow
+
+SCRIPT = "redis.call('SET',KEYS[1],'v')"
+# The lines that a client sends, one round after the other, and the number of lines of each round's
+# replies. The last round writes the key ``k``.
+WRITES = {
+    "fast path": [(["SET k v"], 1)],
+    "alone": [(["APPEND k v"], 1)],
+    "on its thread": [(["SET k " + "v" * 600_000], 1)],
+    "pipelined": [(["APPEND k v", "APPEND other v"], 2)],
+    "pipelined with a read": [(["APPEND k v", "STRLEN k", "APPEND other v"], 3)],
+    "pipelined transaction": [(["MULTI", "APPEND k v", "APPEND other v", "EXEC"], 4)],
+    "queued transaction": [(["MULTI", "APPEND k v"], 2), (["EXEC"], 1)],
+    "watched transaction": [(["WATCH k", "MULTI", "APPEND k v"], 3), (["EXEC"], 1)],
+    "session": [(["SESSION DO 7 1 1 APPEND k v"], 1)],
+    "blocking": [(["BLMOVE q k LEFT LEFT 0"], 1)],
+    "script": [([f"EVAL {SCRIPT} 1 k"], 1)],
+}
+# A script starts a worker process.
+PATHS = [pytest.param(path, marks=pytest.mark.slow if path == "script" else ()) for path in WRITES]
+
+
+def set_system_key(node, name, text):
+    """Apply what a client of another node has set."""
+    store = node.store
+    argv = [b"SYSTEM", name, b"%d" % store.system_version(name), text]
+    entry = Entry(store.applied_index + 1, 1, EntryKind.COMMAND, encode_payload(0, argv))
+    assert node.machine.apply([entry]) == [[(1, store.revision)]]
+
+
+def set_user(node, name, rules):
+    user = with_rules(new_user(name), [b"on", b">pw", *rules.encode().split()])
+    set_system_key(node, USER + name.encode(), user.stored_text.encode())
+
+
+def pause(node, *, only_writes=True):
+    ends_ms = node.cluster_clock.now_ms() + 600_000
+    set_system_key(node, PAUSE_KEY, Pause(ends_ms, only_writes).encode())
+
+
+@pytest.fixture
+def ann(server, node):
+    """A client whose user may do everything."""
+    agree_on(node.store, PROGRAM.level)
+    write(node.store, b"RPUSH", b"q", b"v", stamp_ms=0)
+    write(node.store, b"SESSION", b"OPEN", b"7", stamp_ms=node.stamp_ms())
+    set_user(node, "ann", "~* &* +@all")
+    client = RawClient(server)
+    client.send_lines("AUTH ann pw")
+    client.expect("+OK")
+    return client
+
+
+@pytest.fixture
+def before(node, monkeypatch):
+    """Makes a change just before the first of some methods of the node is called."""
+
+    def patch(change, *methods):
+        due = [change]
+
+        def wrap(method):
+            def call(*args, **options):
+                while due:
+                    due.pop()()
+                return method(*args, **options)
+
+            return call
+
+        for name in methods:
+            monkeypatch.setattr(node, name, wrap(getattr(node, name)))
+
+    return patch
+
+
+def send_write(client, path, change, before):
+    """Send the rounds, with ``change`` between the last one's admission and its entry."""
+    *earlier, (lines, _) = WRITES[path]
+    for sent, count in earlier:
+        client.send_lines(*sent)
+        assert not any(client.file.readline().startswith(b"-") for _ in range(count))
+    before(change, *(["wait_until_applied"] if path == "script" else ["propose", "propose_later"]))
+    client.send_lines(*lines)
+
+
+def denials(server):
+    """The reason and the object of each entry of ACL LOG."""
+    return [(each.reason, each.object) for each in server.service.access.denials]
+
+
+def replies_to(client):
+    """All replies that are due, as text."""
+    client.send_lines("AUTH default any", "ECHO last")
+    return b"".join(iter(client.file.readline, b"last\r\n")).decode()
+
+
+@pytest.mark.parametrize("rules", ["~public:* +@all", "~* +@connection +@transaction"])
+@pytest.mark.parametrize("path", PATHS)
+def test_write_when_its_permission_was_revoked_then_it_is_refused(
+    ann, server, node, before, path, rules
+):
+    send_write(ann, path, lambda: set_user(node, "ann", rules), before)
+
+    replies = replies_to(ann)
+
+    assert "-NOPERM" in replies or "The user executing the script can't" in replies
+    assert [*node.store.keys] == [b"q"]
+    if path != "script":
+        assert {reason for reason, _ in denials(server)} == {
+            "key" if "@all" in rules else "command"
+        }
+
+
+@pytest.mark.parametrize("path", PATHS)
+def test_write_when_another_user_has_changed_then_it_executes_once(ann, node, before, path):
+    send_write(ann, path, lambda: set_user(node, "bob", "+get"), before)
+
+    assert "\n-" not in "\n" + replies_to(ann)
+    assert_written_once(node, path)
+
+
+@pytest.fixture
+def before_each(node, monkeypatch):
+    """Sets a user's rules anew before each call of a method of the node. Returns the calls so far."""
+
+    def patch(method, name, rules):
+        calls, real = [], getattr(node, method)
+
+        def call(*args, **options):
+            calls.append(args)
+            set_user(node, name, f"{rules} >{len(calls)}")
+            return real(*args, **options)
+
+        monkeypatch.setattr(node, method, call)
+        return calls
+
+    return patch
+
+
+UNSCRIPTED = [path for path in WRITES if path != "script"]
+
+
+@pytest.mark.parametrize("user", ["ann", "default"])
+@pytest.mark.parametrize("path", UNSCRIPTED)
+def test_write_when_another_user_changes_all_the_time_then_it_executes_once(
+    ann, server, node, before_each, path, user
+):
+    client = ann if user == "ann" else RawClient(server)
+
+    send_write(client, path, None, lambda *_: before_each("propose_later", "bob", "+get"))
+
+    assert "\n-" not in "\n" + replies_to(client)
+    assert_written_once(node, path)
+    assert len(node.entries) <= (1 if path == "on its thread" else 4)
+
+
+@pytest.mark.parametrize("path", UNSCRIPTED)
+def test_write_when_its_user_changes_all_the_time_then_it_ends_with_a_definite_error(
+    ann, node, before_each, path
+):
+    send_write(ann, path, None, lambda *_: before_each("propose_later", "ann", "~* +@all"))
+
+    assert "not executed, try again" in replies_to(ann)
+    assert [*node.store.keys] == [b"q"]
+
+
+@pytest.mark.parametrize("path", UNSCRIPTED)
+def test_write_when_its_user_was_deleted_then_it_is_not_executed(ann, server, node, before, path):
+    send_write(ann, path, lambda: set_system_key(node, USER + b"ann", b""), before)
+
+    eventually(lambda: node.entries and not server.service.clients, "the connection has ended")
+    assert [*node.store.keys] == [b"q"]
+
+
+def test_write_when_the_store_refuses_it_for_ever_then_it_ends_with_a_definite_error(
+    ann, node, monkeypatch
+):
+    """As if this node's clock had passed the end of a pause long before the primary's."""
+    monkeypatch.setattr("kvstore.execution.retrying_runner.STALE_ADMISSION_RETRY_S", 0.0)
+    monkeypatch.setattr(node.store, "is_admission_stale", lambda _: True)
+    ann.send_lines("INCR k")
+
+    assert "not executed, try again" in replies_to(ann)
+
+
+def test_setuser_when_it_changes_nothing_then_nothing_is_logged(ann, node):
+    ann.send_lines(*["ACL SETUSER bob on >pw ~b:* +@read"] * 3)
+    ann.expect("+OK +OK +OK")
+
+    assert len(node.entries) == 1
+
+
+def test_setuser_when_it_always_loses_to_another_then_it_ends_with_a_definite_error(
+    ann, before_each, monkeypatch
+):
+    monkeypatch.setattr("kvstore.service.proposals.CONFLICTS_MAX", 3)
+    calls = before_each("propose_later", "bob", "+get")
+    ann.send_lines("ACL SETUSER bob off")
+
+    assert "nothing was done, try again" in replies_to(ann)
+    assert len(calls) == 3
+
+
+def assert_written_once(node, path):
+    expected = 600_000 if path == "on its thread" else 1
+    assert write(
+        node.store, b"EXEC", b"", b"0", b"2", b"LLEN" if path == "blocking" else b"STRLEN", b"k"
+    ) == [expected]
+
+
+@pytest.mark.parametrize("path", PATHS)
+def test_write_when_a_pause_has_begun_then_it_waits_and_executes_once(
+    ann, server, node, before, path
+):
+    send_write(ann, path, lambda: pause(node), before)
+
+    with client_of(server) as operator:
+        eventually(lambda: node.store.pause.ends_ms and server.service.blocked, "the client waits")
+        assert not operator.exists("k")
+        operator.client_unpause()
+
+    assert "\n-" not in "\n" + replies_to(ann)
+    assert_written_once(node, path)
+
+
+def test_forwarded_script_when_a_pause_has_begun_then_it_waits_at_its_own_node(
+    ann, server, node, before, monkeypatch
+):
+    forward_scripts_to_itself(server, monkeypatch)
+    before(lambda: pause(node), "propose_later")
+    ann.send_lines(f"EVAL {SCRIPT} 1 k")
+
+    with client_of(server) as operator:
+        eventually(lambda: server.service.blocked, "the client waits")
+        assert not operator.exists("k")
+        operator.client_unpause()
+
+    assert "\n-" not in "\n" + replies_to(ann)
+    assert_written_once(node, "script")
+
+
+def test_paused_write_when_its_client_has_given_up_then_it_is_not_executed(ann, server, node):
+    """That client may have sent it again."""
+    pause(node)
+    ann.send_lines("INCR k")
+    eventually(lambda: server.service.blocked, "the client waits")
+    [client] = server.service.blocked.values()
+    ann.file.close()
+    ann.sock.close()
+    eventually(client.socket.has_peer_closed, "the server's host knows it")
+
+    with client_of(server) as operator:
+        operator.client_unpause()
+        eventually(lambda: client.id not in server.service.clients, "the connection has ended")
+        assert not operator.exists("k")
+
+
+def test_script_when_its_user_may_no_longer_run_scripts_then_it_writes_nothing(ann, node, before):
+    send_write(ann, "script", lambda: set_user(node, "ann", "~* +@all -@scripting"), before)
+
+    assert replies_to(ann).startswith("-")
+    assert b"k" not in node.store.keys
+
+
+READS = ["GET k", "STRLEN k", "KEYS *", "MULTI|GET k|EXEC", "WATCH k", "XREAD BLOCK 0 STREAMS x 0"]
+
+
+@pytest.mark.parametrize("how", ["entry", "snapshot"])
+@pytest.mark.parametrize("level", [ACL_REVISION_LEVEL - 1, ACL_REVISION_LEVEL])
+@pytest.mark.parametrize("lines", READS)
+def test_read_when_its_permission_was_revoked_then_it_is_refused(
+    server, node, before, lines, level, how
+):
+    agree_on(node.store, level)
+    write(node.store, b"XADD", b"x", b"1-1", b"f", b"v", stamp_ms=0)
+    set_user(node, "ann", "~* +@all")
+    node.save_state()
+    node.machine.replace_store(lambda: node.machine._file.load()[1])  # as after a restart
+    client = RawClient(server)
+    client.send_lines("AUTH ann pw")
+    client.expect("+OK")
+
+    def revoke():
+        if how != "snapshot":
+            set_user(node, "ann", "+@connection +multi +exec")
+        else:
+            with patch.object(node.machine.local, "notify_applied"):  # it does not see the entry
+                set_user(node, "ann", "+@connection +multi +exec")
+            node.save_state()
+            node.machine.replace_store(lambda: node.machine._file.load()[1])
+
+    before(revoke, "read_later", "read_barrier")
+    client.send_lines(*lines.split("|"))
+
+    replies = replies_to(client)
+    assert "-NOPERM" in replies
+    assert [each.count for each in server.service.access.denials] == [1]
+
+
+@pytest.mark.parametrize("lines", READS[:5])
+def test_read_when_another_user_changes_all_the_time_then_it_needs_one_barrier(
+    ann, before_each, lines
+):
+    calls = before_each("read_later", "bob", "+get")
+    ann.send_lines(*lines.split("|"))
+    eventually(ann.has_reply, "it is answered")
+
+    assert len(calls) == 1
+    assert "\n-" not in "\n" + replies_to(ann)
+
+
+@pytest.mark.parametrize("line", READS[:3])
+def test_read_when_a_pause_of_all_has_begun_then_it_waits(ann, server, node, before, line):
+    before(lambda: pause(node, only_writes=False), "read_later", "read_barrier")
+    ann.send_lines(line)
+
+    eventually(lambda: server.service.blocked, "the client waits")
+    with client_of(server) as operator:
+        operator.client_unpause()
+    assert "-" not in replies_to(ann).replace("$-1", "")
+
+
+# The local commands that change replicated state. Those that need the script worker first, such as
+# FUNCTION LOAD, end like FUNCTION FLUSH.
+CHANGES = [
+    *("ACL SETUSER eve on", "ACL DELUSER eve", "CONFIG SET maxmemory 1gb"),
+    *("FUNCTION FLUSH", "FUNCTION DELETE lib", "SCRIPT FLUSH", "SCRIPT LOAD return(1)"),
+    *(
+        "CLIENT PAUSE 99999",
+        "CLIENT UNPAUSE",
+        "HANDOVER STOP 10",
+        "HANDOVER END",
+        "HANDOVER RETURN",
+    ),
+]
+
+
+@pytest.mark.parametrize("line", CHANGES)
+def test_change_of_the_cluster_when_its_permission_was_revoked_then_it_is_refused(
+    ann, server, node, before, line
+):
+    before(lambda: set_user(node, "ann", "+auth +echo"), "call_when_applied")
+    ann.send_lines(line)
+
+    assert replies_to(ann).startswith("-NOPERM")
+    assert not node.entries
+    assert denials(server) == [("command", "|".join(line.lower().split()[:2]))]
+
+
+@pytest.mark.parametrize("line", ["SCRIPT FLUSH", "SCRIPT LOAD return(1)", "FUNCTION FLUSH"])
+def test_change_of_the_cluster_when_a_pause_has_begun_then_it_is_refused(ann, node, before, line):
+    before(lambda: pause(node, only_writes=False), "call_when_applied")
+    ann.send_lines(line)
+
+    assert b"clients are paused" in ann.file.readline()
+    assert not node.entries
+
+
+@pytest.mark.parametrize(
+    ("first", "then", "denied"),
+    [
+        (["MULTI", "SET k v"], ["EXEC"], ("multi", "key", "k")),
+        (["MULTI", "GET k"], ["EXEC"], ("multi", "key", "k")),
+        (["MULTI", "PUBLISH news v"], ["EXEC"], ("multi", "channel", "news")),
+        (["BLPOP jobs 0"], [], ("toplevel", "key", "jobs")),
+        (["XREAD BLOCK 0 STREAMS x $"], [], ("toplevel", "key", "x")),
+        (["SUBSCRIBE news"], [], ("toplevel", "channel", "news")),
+    ],
+)
+def test_waiting_command_when_it_loses_its_permission_then_acl_log_has_it(
+    ann, server, node, first, then, denied
+):
+    ann.send_lines(*first)
+    if then:
+        ann.expect("+OK +QUEUED")
+    else:
+        eventually(lambda: blocked(server) or ann.has_reply(), "it waits")
+
+    set_user(node, "ann", "+@all")
+    ann.send_lines(*then)
+    with client_of(server) as other:
+        other.rpush("jobs", 1)
+        other.xadd("x", {"f": "v"})
+
+    [record] = eventually(lambda: [*server.service.access.denials], "it is refused")
+    assert (record.context, record.reason, record.object, record.user) == (*denied, "ann")
+
+
+@pytest.mark.parametrize("has_leader", [True, False])
+@pytest.mark.parametrize(
+    "line", ["ACL SETUSER eve on", "CONFIG SET maxmemory 1gb", "SCRIPT FLUSH", "CLIENT PAUSE 1"]
+)
+def test_change_of_the_cluster_when_a_script_runs_then_it_waits_at_the_write_gate(
+    ann, server, node, line, has_leader
+):
+    """Or each change would make that script run again."""
+    gate = server.service.scripts.gate
+    gate.close()
+    ann.send_lines(line)
+    eventually(lambda: gate._deferred or node.entries, "it has come to the gate")
+    assert not node.entries
+    node.refusals = not has_leader
+
+    gate.open()
+
+    assert ann.file.readline().startswith(b"+OK" if has_leader else b"-")
+
+
+# ---- Below ACL_REVISION_LEVEL ----
+
+
+def test_old_level_when_an_entry_of_users_is_applied_in_steps_then_earlier_writes_are_rejected(
+    server, node, monkeypatch
+):
+    """The users change while ``applied_index`` is still that of the entry before."""
+    agree_on(node.store, ACL_REVISION_LEVEL - 1)
+    admitted_at = node.store.applied_index
+    monkeypatch.setattr("kvstore.persistence.state_machine.STEP_S_MAX", -1.0)
+
+    with client_of(server) as client:
+        client.acl_setuser("ann", enabled=True)
+
+    assert node.driver.tracker.min_admitted_index == admitted_at + 1
+
+
+def test_old_level_then_a_write_carries_an_index_and_no_acl_revision(server, node, monkeypatch):
+    agree_on(node.store, ACL_REVISION_LEVEL - 1)
+    proposed, stale = [], node.store.acl_revision
+    set_user(node, "ann", "+get")
+    monkeypatch.setattr(node, "propose_later", lambda data, _, **how: proposed.append((data, how)))
+    writes = [(IN_DATABASE[0], [b"INCR", b"n"])]
+
+    with pytest.raises(OutdatedError):
+        server.service.proposer.propose_later(writes, print, acl_revision=stale)
+    server.service.proposer.propose_later(writes, print, acl_revision=node.store.acl_revision)
+
+    [([payload], how)] = proposed
+    assert payload_acl_revision(payload) is None
+    assert how["admitted_index"] == node.store.applied_index
+
+
+@pytest.mark.parametrize("level", [ENTRY_USER_LEVEL - 1, ENTRY_USER_LEVEL])
+def test_entry_names_its_user_only_once_all_members_know_that(server, node, level):
+    agree_on(node.store, level)
+
+    with client_of(server) as client:
+        client.set("k", "v" * 600_000)
+
+    assert payload_user(node.entries[-1]) == (b"default" if level == ENTRY_USER_LEVEL else b"")
+
+
+# ---- Entries ----
+
+
+def payloads(acl_revision, now_ms=NOW, user=b""):
+    """One of each kind of entry that clients' writes have."""
+    data = encode_request([b"SET", b"k", b"v"])
+    sets = parse_fast_path_sets(data, data.split(b"\r\n"))
+    return [
+        encode_set_commands(now_ms, sets, (), acl_revision, user),
+        encode_set_commands(now_ms, sets, [(BatchTag(1, 1, 0, 0, 0), 1)], acl_revision, user),
+        *(
+            encode_batch(
+                now_ms, [(each, [b"INCR", b"n"])], PROGRAM.level, acl_revision, limit, user
+            )
+            for each, limit in zip(IN_DATABASE, (0, 0, 2**30), strict=False)
+        ),
+    ]
+
+
+@pytest.mark.parametrize("user", [b"", b"ann", b"\xff" * 70_000], ids=["none", "short", "long"])
+def test_acl_revision_and_user_of_an_entry_change_nothing_else_in_it(user):
+    for plain, payload in zip(payloads(None), payloads(2**53, 0, user), strict=True):
+        stamped = with_timestamp(payload, NOW)
+
+        assert (payload_acl_revision(plain), payload_acl_revision(stamped)) == (None, 2**53)
+        assert payload_user(stamped) == user
+        assert payload_memory_limit(stamped) == payload_memory_limit(plain)
+        assert decode_payload(stamped) == decode_payload(plain)
+
+
+@pytest.mark.parametrize(
+    ("user", "changes", "is_stale"),
+    [
+        ("ann", ["bob on"], False),
+        ("ann", ["bob"], False),
+        ("default", ["ann off"], False),
+        ("", ["bob on"], True),
+        ("ann", ["ann off", "bob on"], True),
+        ("ann", ["ann"], True),
+        ("ann", ["ann", "ann on"], True),
+        ("default", ["default off"], True),
+    ],
+)
+def test_entry_is_stale_if_its_user_was_set_or_deleted(user, changes, is_stale):
+    store = KeyValueStore()
+    agree_on(store, PROGRAM.level)
+
+    def change(line):
+        name, _, text = line.encode().partition(b" ")
+        write(store, b"SYSTEM", USER + name, b"%d" % store.system_version(USER + name), text)
+
+    change("bob off")
+    change("ann on")
+    entries = payloads(store.acl_revision, user=user.encode())
+    for line in changes:
+        change(line)
+
+    for payload in entries:
+        [(reply, _)] = store.apply(store.applied_index + 1, payload)
+        assert isinstance(reply, StaleAdmissionError) == is_stale
+
+
+def test_store_refuses_writes_until_the_timestamp_at_which_a_pause_ends():
+    store = KeyValueStore()
+    agree_on(store, PROGRAM.level)
+    write(store, b"SYSTEM", PAUSE_KEY, b"0", Pause(NOW + 10).encode())
+    state_hash = store.state_hash
+
+    for payload in payloads(store.acl_revision, NOW + 9):
+        [(reply, _)] = store.apply(store.applied_index + 1, payload)
+        assert isinstance(reply, StaleAdmissionError)
+    assert store.state_hash == state_hash
+    for payload in payloads(store.acl_revision, NOW + 10):
+        [(reply, _)] = store.apply(store.applied_index + 1, payload)
+        assert reply in ("OK", 1)
+
+
+def test_async_write_is_answered_early_only_if_nothing_can_refuse_it(node, ann):
+    """Raft asks these two questions with ``--replication async``."""
+    machine, admitted = node.machine, node.store.acl_revision
+    for name in (USER + b"ann", PAUSE_KEY):
+        argv = [b"SYSTEM", name, b"0", b"x" * 60_000]
+        assert machine.may_refuse_others(encode_batch(1, [(IN_DATABASE[0], argv)], PROGRAM.level))
+    assert not any(map(machine.may_refuse, payloads(admitted)))
+
+    set_user(node, "bob", "+get")
+    assert all(map(machine.may_refuse, payloads(admitted)))
+    assert not any(map(machine.may_refuse, payloads(node.store.acl_revision)))
+    pause(node)
+    assert all(map(machine.may_refuse, payloads(node.store.acl_revision)))
+
+
+def test_pause_ends_when_its_backup_is_restored():
+    store = KeyValueStore()
+    agree_on(store, PROGRAM.level)
+    write(store, b"SYSTEM", PAUSE_KEY, b"0", Pause(2 * NOW).encode())
+
+    write(store, b"RENEW", b"1")
+
+    assert (store.pause, store.system_value(PAUSE_KEY)) == (Pause(), None)

@@ -1,0 +1,360 @@
+"""Who gets an answer from --http-port: a server in this process."""
+
+from __future__ import annotations
+
+import base64
+import http.client
+import socket
+import ssl
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, closing, contextmanager, suppress
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from kvstore.access.users import new_user, with_rules
+from kvstore.client_state.client import Client
+from kvstore.connections.connection_limit import SLOTS_MAX, ConnectionSlot
+from kvstore.http.server import HttpServer
+from kvstore.manager.ports import find_free_ports
+from kvstore.protocol.slot_map import SLOTS, Shard, ShardNode
+from kvstore.settings.parsing import parse_settings
+from kvstore.state.migration import MIGRATION_KEY, MigrationState
+from kvstore.state.system_keys import USER
+from kvstore.version import PROGRAM
+from raft.core.membership import Identity
+from raft.status import NodeStatus
+from raft.transport.tls import Certificates
+from tests.raft.support.certificates import make_certificates
+from tests.support.prompt_node import PromptNode, agree_on, serving
+from tests.support.states import write
+
+ME = Identity("c", "m", "node1")
+OWN = "127.0.0.1:80"
+WRONG_LOGIN = "GET / HTTP/1.1\r\nAuthorization: Basic ZGVmYXVsdDp4\r\n\r\n"  # which has to wait
+
+
+@contextmanager
+def http_port(directory: Path, *flags: str) -> Iterator[HttpServer]:
+    """The port of a node that is started with ``flags``."""
+    given = (*flags, f"--http-port={find_free_ports(1)[0]}")
+    settings = parse_settings(["--port", "1", *given], {})
+    certificates = None if settings.tls is None else Certificates(settings.tls)
+    with serving(PromptNode(), directory, *given) as server:
+        port = HttpServer(settings, certificates, server.clock)
+        port.service = server.service
+        port.start()
+        yield port
+        port.shutdown()
+        port.server_close()
+
+
+@pytest.fixture(scope="module")
+def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[HttpServer]:
+    """The port of a node that was started without a password."""
+    with http_port(tmp_path_factory.mktemp("open")) as port:
+        yield port
+
+
+@pytest.fixture
+def guarded(tmp_path: Path) -> Iterator[HttpServer]:
+    """The port of a node with the password "open sesame"."""
+    (tmp_path / "passwords").write_text("open sesame\n")
+    with http_port(tmp_path, f"--password-file={tmp_path}/passwords") as port:
+        yield port
+
+
+def ask(
+    port: HttpServer,
+    path: str,
+    body: str | None = None,
+    headers: Mapping[str, str] | None = None,
+    tls: ssl.SSLContext | None = None,
+) -> int:
+    """The status of the answer."""
+    return answer(port, path, body, headers, tls)[0]
+
+
+def answer(
+    port: HttpServer,
+    path: str,
+    body: str | None = None,
+    headers: Mapping[str, str] | None = None,
+    tls: ssl.SSLContext | None = None,
+) -> tuple[int, str]:
+    """The status of the answer, and its text."""
+    kind = {} if body is None else {"Content-Type": "application/json"}
+    host, number = port.socket.getsockname()
+    if tls is None:
+        there = http.client.HTTPConnection(host, number, timeout=30.0)
+    else:
+        there = http.client.HTTPSConnection(host, number, timeout=30.0, context=tls)
+    with closing(there) as connection:
+        connection.request(
+            "GET" if body is None else "POST", path, body, {**kind, **(headers or {})}
+        )
+        response = connection.getresponse()
+        return response.status, response.read().decode()
+
+
+def login(password: str, user: str = "default") -> dict[str, str]:
+    code = base64.b64encode(f"{user}:{password}".encode()).decode()
+    return {"Authorization": f"Basic {code}"}
+
+
+@pytest.mark.parametrize(("path", "body"), [("/", None), ("/command", '["GET", "k"]')])
+def test_name_of_another_site_when_it_leads_here_then_a_made_up_login_does_not_help(
+    port: HttpServer, path: str, body: str | None
+) -> None:
+    """A page may let its own name lead to this host, and send what it likes."""
+    evil = {"Host": "evil.example"}
+    assert ask(port, path, body, evil) == 403
+    assert ask(port, path, body, evil | login("nonsense")) == 403
+    assert ask(port, path, body, login("nonsense")) == 200
+
+
+@pytest.mark.slow
+def test_password_when_there_is_one_then_all_but_health_needs_it(guarded: HttpServer) -> None:
+    name = {"Host": "kv.example"}  # any will do then
+    assert ask(guarded, "/readyz", headers=name) == 200
+    for path in ("/", "/metrics", "/status.json", "/backup", "/changes?keys=a"):
+        assert ask(guarded, path, headers=name) == 401, "so that the browser asks for it"
+        assert ask(guarded, path, headers=name | login("wrong")) == 401
+    assert ask(guarded, "/", headers=name | login("open sesame")) == 200
+
+
+@pytest.mark.slow
+def test_node_when_it_is_not_ready_then_unauthenticated_clients_see_no_other_members(
+    port: HttpServer, guarded: HttpServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    why = (503, "another node is the primary\n")
+    ready = NodeStatus(ME, is_serving=True, is_voter=True, has_caught_up=True)
+    for each in (port, guarded):
+        assert each.service is not None
+        monkeypatch.setattr(each.service.node, "is_leader", False)
+        monkeypatch.setattr(each.service.node, "status", lambda: ready)
+    assert answer(port, "/readyz?primary") == why
+    assert answer(port, "/readyz?primary", headers={"Host": "evil.example"}) == (503, "not ready\n")
+    assert answer(guarded, "/readyz?primary") == (503, "not ready\n")
+    assert answer(guarded, "/readyz?primary", headers=login("open sesame")) == why
+    for each in (port, guarded):
+        monkeypatch.setattr(each, "service", None)
+        monkeypatch.setattr(each, "startup_status", lambda: "waiting for 10.0.0.1:6379")
+    for path in ("/readyz", "/", "/metrics", "/status.json"):
+        assert answer(port, path) == (503, "waiting for 10.0.0.1:6379\n")
+        assert answer(guarded, path) == (503, "not ready\n")
+
+
+@pytest.mark.slow
+def test_backup_when_a_user_may_not_read_all_keys_then_it_gets_none(guarded: HttpServer) -> None:
+    assert guarded.service is not None
+    bob = with_rules(new_user("bob"), b"on >pw ~a:* +@all".split())
+    write(guarded.service.store, b"SYSTEM", USER + b"bob", b"0", bob.text.encode())
+    assert ask(guarded, "/", headers=login("pw", "bob")) == 200
+    assert ask(guarded, "/backup", headers=login("pw", "bob")) == 403
+
+
+@pytest.mark.parametrize(
+    ("headers", "status"),
+    [
+        ({}, 200),
+        ({"Origin": f"http://{OWN}"}, 200),
+        ({"Origin": "https://kv.example", "Sec-Fetch-Site": "same-origin"}, 200),
+        ({"Origin": "http://evil.example"}, 403),
+        ({"Origin": "null"}, 403),
+        ({"Sec-Fetch-Site": "cross-site"}, 403),
+        ({"Sec-Fetch-Site": "same-site"}, 403),
+        ({"Content-Type": "text/plain"}, 415),  # as a form of any site can send it
+    ],
+)
+def test_command_when_the_browser_names_another_site_then_it_is_refused(
+    port: HttpServer, headers: dict[str, str], status: int
+) -> None:
+    assert ask(port, "/command", '["GET", "k"]', {"Host": OWN, **headers}) == status
+
+
+@pytest.mark.parametrize("code", ["é", "abc"])
+def test_login_when_it_is_no_base64_then_it_is_refused(port: HttpServer, code: str) -> None:
+    assert ask(port, "/", headers={"Authorization": f"Basic {code}"}) == 400
+
+
+def test_command_when_it_is_nested_without_end_then_it_is_refused(
+    port: HttpServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Python's reader would end the process."""
+    reader = Mock()
+    monkeypatch.setattr("json.JSONDecoder.decode", reader)
+    assert ask(port, "/command", "[" * 100_000) == 400
+    assert not reader.mock_calls
+
+
+@pytest.mark.slow
+def test_command_when_nobody_is_logged_in_then_it_is_not_even_read(guarded: HttpServer) -> None:
+    assert ask(guarded, "/command", "no JSON") == 401
+    assert ask(guarded, "/command", "no JSON", login("open sesame")) == 400
+
+
+@pytest.mark.slow
+def test_certificate_when_clients_have_to_show_one_then_all_but_health_needs_it(
+    tmp_path: Path,
+) -> None:
+    """Load balancers have none."""
+    files = make_certificates(tmp_path)
+    passwords = tmp_path / "passwords"
+    passwords.write_text("open sesame\n")
+    tls = (
+        f"--tls-cert={files.certificate}",
+        f"--tls-key={files.key}",
+        f"--tls-ca={files.authority}",
+    )
+    flags = (*tls, "--tls-auth-clients=yes", f"--password-file={passwords}")
+    password = login("open sesame")
+    plain = ssl.create_default_context(cafile=files.authority)
+    shown = ssl.create_default_context(cafile=files.authority)
+    shown.load_cert_chain(files.certificate, files.key)
+    with http_port(tmp_path, *flags) as port:
+        assert ask(port, "/livez", tls=plain) == 200
+        assert ask(port, "/readyz", tls=plain) == 200
+        assert ask(port, "/livez") == ask(port, "/readyz?primary") == 200
+        for path, body in (("/status.json", None), ("/command", '["GET", "k"]'), ("/livez", "[]")):
+            with pytest.raises(ConnectionError):  # without TLS
+                ask(port, path, body, password)
+        for path, body in (("/", None), ("/backup", None), ("/command", '["GET", "k"]')):
+            assert ask(port, path, body, password, plain) == 403
+        assert ask(port, "/", None, password, shown) == 200
+        assert ask(port, "/", tls=shown) == 401
+
+
+@pytest.mark.slow
+def test_changes_when_followed_over_tls_then_a_user_gets_the_keys_that_it_may_read(
+    tmp_path: Path,
+) -> None:
+    files = make_certificates(tmp_path)
+    flags = (
+        f"--tls-cert={files.certificate}",
+        f"--tls-key={files.key}",
+        f"--tls-ca={files.authority}",
+    )
+    tls = ssl.create_default_context(cafile=files.authority)
+    ann = base64.b64encode(b"ann:secret").decode()
+    with http_port(tmp_path, *flags) as port:
+        assert port.service is not None
+        agree_on(port.service.store, PROGRAM.level)
+        user = with_rules(new_user("ann"), (b"on", b">secret", b"~a*", b"+follow"))
+        write(port.service.store, b"SYSTEM", USER + b"ann", b"0", user.text.encode())
+        host, number = port.socket.getsockname()
+        with closing(http.client.HTTPSConnection(host, number, timeout=30.0, context=tls)) as there:
+            there.request("GET", "/changes?keys=*", headers={"Authorization": f"Basic {ann}"})
+            answer = there.getresponse()
+            for key in ("b", "a"):
+                assert ask(port, "/command", f'["SET", "{key}", "1"]', tls=tls) == 200
+            lines = iter(answer.readline, b"")
+            reported = next(line for line in lines if line.startswith(b"data"))
+            assert b'"key": "a"' in reported
+
+
+@pytest.mark.slow
+def test_changes_when_the_user_is_deleted_after_the_login_then_they_are_not_sent(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Just before the node knows who it is that follows."""
+    ann = base64.b64encode(b"ann:secret").decode()
+    with http_port(tmp_path) as port:
+        service = port.service
+        assert service is not None
+        agree_on(service.store, PROGRAM.level)
+        user = with_rules(new_user("ann"), (b"on", b">secret", b"~*", b"+follow"))
+        write(service.store, b"SYSTEM", USER + b"ann", b"0", user.text.encode())
+
+        def add_client(client: Client, slot: ConnectionSlot) -> bool:
+            version = b"%d" % service.store.system_version(USER + b"ann")
+            assert write(service.store, b"SYSTEM", USER + b"ann", version, b"")
+            service.on_acl_change()
+            service.clients[client.id] = client
+            return True
+
+        monkeypatch.setattr(port, "add_client", add_client)
+        host, number = port.socket.getsockname()
+        there = http.client.HTTPConnection(host, number, timeout=30.0)
+        with closing(there), suppress(ConnectionError):
+            there.request("GET", "/changes?keys=*", headers={"Authorization": f"Basic {ann}"})
+            assert not there.getresponse().read(), "the connection ends"
+
+
+def test_changes_when_only_the_head_is_asked_for_then_it_ends(port: HttpServer) -> None:
+    assert port.service is not None
+    agree_on(port.service.store, PROGRAM.level)
+    with socket.create_connection(port.socket.getsockname(), timeout=30.0) as there:
+        there.sendall(b"HEAD /changes?keys=a HTTP/1.0\r\nHost: localhost\r\n\r\n")
+        assert there.makefile("rb").read().endswith(b"\r\n\r\n"), "there is no body"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("message", ["GET /livez HTTP/1.1\r\n", WRONG_LOGIN])
+def test_health_when_all_connection_slots_are_taken_then_is_still_answered(
+    guarded: HttpServer, message: str
+) -> None:
+    """Somebody would take the node for dead, and restart it."""
+    with ExitStack() as stack:
+        for _ in range(SLOTS_MAX + 10):
+            sock = socket.create_connection(guarded.socket.getsockname(), timeout=30.0)
+            stack.enter_context(sock).sendall(message.encode())
+        assert ask(guarded, "/livez") == 200
+
+
+@pytest.mark.slow
+def test_changes_when_all_keys_have_moved_away_then_nobody_waits_for_them_here(
+    guarded: HttpServer,
+) -> None:
+    assert guarded.service is not None
+    agree_on(guarded.service.store, PROGRAM.level)
+    moved = MigrationState(shards=[Shard(0, SLOTS - 1, [ShardNode("10.0.0.1", 7001)])]).encode()
+    write(guarded.service.store, b"SYSTEM", MIGRATION_KEY, b"0", moved)
+
+    assert ask(guarded, "/changes?keys=a", headers=login("open sesame")) == 503
+
+
+def add_user(port: HttpServer, rules: str) -> dict[str, str]:
+    """Create the user ann, and return the headers of her login."""
+    assert port.service is not None
+    agree_on(port.service.store, PROGRAM.level)
+    ann = with_rules(new_user("ann"), [b"on", b">pw", *rules.encode().split()])
+    write(port.service.store, b"SYSTEM", USER + b"ann", b"0", ann.stored_text.encode())
+    return login("pw", "ann")
+
+
+IN_DATABASE_1 = [
+    ("/command?database=1", '["GET", "k"]'),
+    ("/keys?database=1", None),
+    ("/changes?keys=*&database=1", None),
+]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("path", "body"), IN_DATABASE_1)
+def test_database_when_the_user_may_not_select_it_then_no_route_shows_it(
+    guarded: HttpServer, path: str, body: str | None
+) -> None:
+    status, text = answer(guarded, path, body, add_user(guarded, "~* +@all -select"))
+
+    assert (status, "'select' command" in text) == (403, True)
+
+
+@pytest.mark.parametrize(
+    ("path", "body"),
+    [
+        *IN_DATABASE_1,
+        *((path, None) for path in ("/", "/metrics", "/top.json", "/backup", "/memory")),
+        ("/command", '["SET", "k", "v"]'),
+    ],
+)
+@pytest.mark.slow
+def test_route_when_it_is_forbidden_then_acl_log_has_it(
+    guarded: HttpServer, path: str, body: str | None
+) -> None:
+    assert guarded.service is not None
+
+    answer(guarded, path, body, add_user(guarded, "~* +get +scan +follow"))
+
+    assert [(each.user, each.count) for each in guarded.service.access.denials] == [("ann", 1)]

@@ -1,0 +1,215 @@
+"""POST /command: whoever asks is a client like all others. A server in this process."""
+
+from __future__ import annotations
+
+import json
+import socket
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from dataclasses import replace
+from http.client import HTTPResponse
+from unittest.mock import Mock
+
+import pytest
+
+from kvstore.access.users import new_user, with_rules
+from kvstore.connections.connection_limit import SLOTS_MAX
+from kvstore.feeds.client_sockets import reset_on_close
+from kvstore.http import command_route
+from kvstore.http.server import HttpServer
+from kvstore.service.service import Service
+from kvstore.state.system_keys import USER
+from kvstore.version import PROGRAM
+from tests.kvstore.http.test_access import answer, ask, http_port, login
+from tests.raft.support.clock import SteppedClock
+from tests.support.cluster import WAIT_TIMEOUT_S, eventually
+from tests.support.prompt_node import agree_on
+from tests.support.states import write
+
+
+@pytest.fixture(scope="module")
+def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[HttpServer]:
+    with http_port(tmp_path_factory.mktemp("node")) as port:
+        agree_on(service_of(port).store, PROGRAM.level)
+        yield port
+
+
+def service_of(port: HttpServer) -> Service:
+    assert port.service is not None
+    return port.service
+
+
+def clock_of(port: HttpServer) -> SteppedClock:
+    assert isinstance(port.clock, SteppedClock)
+    return port.clock
+
+
+def begin(port: HttpServer, *args: str, head: str = "") -> socket.socket:
+    """A connection that has asked this."""
+    body = json.dumps(args)
+    sock = socket.create_connection(port.socket.getsockname(), timeout=WAIT_TIMEOUT_S)
+    sock.sendall(
+        f"POST /command HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
+        f"Content-Length: {len(body)}\r\n{head}\r\n{body}".encode()
+    )
+    return sock
+
+
+def wait(port: HttpServer, *args: str, head: str = "") -> socket.socket:
+    """A connection whose request is blocked."""
+    clients = service_of(port).clients
+    known = set(clients)
+    sock = begin(port, *args, head=head)
+
+    def waits() -> bool:
+        new = [clients[each] for each in [*clients] if each not in known]
+        return any(each.blocked and each.blocked.wait_entries for each in new)
+
+    eventually(waits, "it waits")
+    return sock
+
+
+def value(sock: socket.socket) -> object:
+    """What was answered."""
+    with closing(sock), HTTPResponse(sock) as response:
+        response.begin()
+        assert response.status == 200
+        fields = json.loads(response.read())
+        assert fields["status"] == "OK"
+        return fields["value"]
+
+
+def do(port: HttpServer, *args: str) -> object:
+    return value(begin(port, *args))
+
+
+@pytest.mark.slow
+def test_long_value_when_its_client_does_not_read_then_others_go_on_and_none_of_it_is_lost(
+    port: HttpServer,
+) -> None:
+    """GETDEL has deleted it, so nobody else could get it."""
+    text = "\udcff2345678" * 1_000_000  # more than the kernel takes
+    stored = text.encode("utf-8", "surrogateescape")
+    assert write(service_of(port).store, b"SET", b"long", stored)
+    sock = begin(port, "GETDEL", "long")
+    sock.recv(1, socket.MSG_PEEK)
+
+    assert do(port, "SET", "other", "1") == "OK"
+    assert do(port, "EXISTS", "long") == 0
+
+    assert value(sock) == text
+
+
+def test_element_when_its_response_can_not_be_sent_then_the_next_client_gets_it(
+    port: HttpServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert do(port, "RPUSH", "jobs1", "1") == 1
+    with monkeypatch.context() as patch:
+        patch.setattr(command_route, "_send_reply", Mock(side_effect=BrokenPipeError))
+        with closing(begin(port, "BLPOP", "jobs1", "0")) as sock:
+            assert not sock.recv(1)
+
+    clock_of(port).advance_until(lambda: do(port, "EXISTS", "jobs1"), "the element is back")
+    assert do(port, "LPOP", "jobs1") == "1"
+
+
+def test_element_when_its_client_has_ended_while_it_waited_then_it_stays(port: HttpServer) -> None:
+    wait(port, "BLPOP", "jobs2", "0").close()
+    eventually(lambda: not service_of(port).clients, "the wait has ended")
+    assert do(port, "RPUSH", "jobs2", "1") == 1
+    assert do(port, "LLEN", "jobs2") == 1
+
+
+@pytest.mark.parametrize("resets", [False, True])
+def test_element_when_it_was_read_then_it_does_not_come_back(
+    port: HttpServer, *, resets: bool
+) -> None:
+    sock = wait(port, "BLPOP", "jobs3", "0")
+    if resets:
+        reset_on_close(sock)
+    assert do(port, "RPUSH", "jobs3", "1") == 1
+    assert value(sock) == ["jobs3", "1"]
+    service = service_of(port)
+    service.clock.advance_until(
+        lambda: not service.store.deliveries, "it is known that it was read", step_s=0.001
+    )
+    assert do(port, "EXISTS", "jobs3") == 0
+
+
+@pytest.mark.slow
+def test_user_when_it_is_deleted_while_it_waits_then_it_gets_nothing(port: HttpServer) -> None:
+    service = service_of(port)
+    ann = with_rules(new_user("ann"), b"on >pw ~* +@all".split())
+    write(service.store, b"SYSTEM", USER + b"ann", b"0", ann.text.encode())
+    code = login("pw", "ann")["Authorization"]
+    sock = wait(port, "BLPOP", "jobs4", "0", head=f"Authorization: {code}\r\n")
+
+    version = b"%d" % service.store.system_version(USER + b"ann")
+    assert write(service.store, b"SYSTEM", USER + b"ann", version, b"")
+    service.on_acl_change()
+
+    assert not sock.recv(1), "the connection has ended"
+    assert do(port, "RPUSH", "jobs4", "1") == 1
+    assert do(port, "LLEN", "jobs4") == 1
+
+
+@pytest.mark.slow
+def test_waits_when_there_are_many_then_health_is_answered_until_there_are_too_many_clients(
+    port: HttpServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each counts towards --max-clients, and takes no connection slot from other HTTP requests."""
+    with ExitStack() as stack:
+        for _ in range(SLOTS_MAX + 1):
+            stack.enter_context(begin(port, "BLPOP", "none", "0"))
+        clients = service_of(port).clients
+        eventually(lambda: len(clients) == SLOTS_MAX + 1, "all of them wait")
+        assert ask(port, "/livez") == 200
+
+        full = replace(port.settings, max_clients=SLOTS_MAX + 1)
+        monkeypatch.setattr(service_of(port), "settings", full)
+        assert answer(port, "/command", '["SET", "late", "1"]') == (
+            503,
+            "max number of clients reached\n",
+        )
+        assert do(port, "CONFIG", "GET", "maxclients") == ["maxclients", str(SLOTS_MAX + 1)]
+        assert ask(port, "/livez") == 200
+    eventually(lambda: not clients, "they have gone")
+    assert do(port, "EXISTS", "late") == 0
+
+
+@pytest.mark.parametrize(
+    ("args", "message"),
+    [
+        (["GET"], "wrong number of arguments for 'get' command"),
+        (["NONSENSE"], "unknown command 'NONSENSE', with args beginning with: "),
+        (["EXPIRE", "k", "soon"], "value is not an integer or out of range"),
+    ],
+)
+def test_command_when_it_is_wrong_then_the_error_is_that_of_other_clients(
+    port: HttpServer, args: list[str], message: str
+) -> None:
+    status, text = answer(port, "/command", json.dumps(args))
+    assert status == 200
+    assert json.loads(text) == {"status": "ERROR", "code": "BAD_REQUEST", "message": message}
+
+
+def test_request_when_the_client_has_sent_more_than_is_read_then_it_gets_the_answer(
+    port: HttpServer,
+) -> None:
+    """A connection that is closed on unread bytes is reset, and the answer lost."""
+    assert ask(port, "/command", " " * 2_000_000) == 413
+    sock = begin(port, "SET", "k", "1")
+    sock.sendall(b"POST /command HTTP/1.1\r\n" + b"x" * 100_000)
+    assert value(sock) == "OK"
+
+
+@pytest.mark.slow
+def test_body_when_the_client_asks_whether_to_send_it_then_it_may(port: HttpServer) -> None:
+    with socket.create_connection(port.socket.getsockname(), timeout=WAIT_TIMEOUT_S) as sock:
+        sock.sendall(
+            b"POST /command HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
+            b"Content-Length: 14\r\nExpect: 100-continue\r\n\r\n"
+        )
+        assert sock.recv(100) == b"HTTP/1.1 100 Continue\r\n\r\n"
+        sock.sendall(b'["LLEN", "no"]')
+        assert value(sock) == 0

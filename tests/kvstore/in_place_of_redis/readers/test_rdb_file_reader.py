@@ -1,0 +1,188 @@
+"""Reading Redis' RDB files."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from mmap import ACCESS_READ, mmap
+from pathlib import Path
+from typing import cast
+
+import pytest
+
+from kvstore.client.aof_detection import find_aof
+from kvstore.data.rdb.crc64 import crc64
+from kvstore.data.rdb.serialization import HashValue, RdbError
+from kvstore.in_place_of_redis.readers.rdb_file_reader import (
+    LibraryCode,
+    read_records,
+    verify_checksum,
+)
+from tests.support.rdb_values import VALUES
+
+_VECTOR_SET = bytes.fromhex("81bde72da2bb1eb400")  # the number of that module's type
+_MODULE = b"\x07\x01m" + _VECTOR_SET + b"\x02\x07" + b"\x04" + bytes(8) + b"\x05\x03abc\x00"
+_ARRAY = bytes.fromhex("1c01610401010301780201050000000000000003020000000000002940090003616263")
+_PARTS = (
+    b"REDIS0015\xfa\x09redis-ver\x058.1.0" + b"\xf5\x03lib" + b"\xfe\x00\xfb\x02\x01",
+    *(data[:1] + b"\x01k" + data[1:] for data in VALUES),
+    b"\xfe\x03\xfc" + (5).to_bytes(8, "little") + b"\xf9\x07\xf8\x07" + b"\x00\x01k\x01v",
+    b"\xfd" + (5).to_bytes(4, "little") + b"\x00\x01k\x01v",
+    _MODULE,
+    _ARRAY,
+    b"\x01\x01k\x00",
+    b"\xff",
+)
+
+
+@contextmanager
+def written(path: Path, content: bytes) -> Iterator[mmap]:
+    path.write_bytes(content + crc64(content).to_bytes(8, "little"))
+    with path.open("rb") as file, mmap(file.fileno(), 0, access=ACCESS_READ) as mapped:
+        yield mapped
+
+
+@pytest.fixture
+def data(tmp_path: Path) -> Iterator[mmap]:
+    with written(tmp_path / "dump.rdb", b"".join(_PARTS)) as mapped:
+        yield mapped
+
+
+def test_all_keys_of_a_dump_are_read(data: mmap) -> None:
+    """What can't be stored says why."""
+    verify_checksum(data)
+    found = [*read_records(data, 0, 0)]
+
+    assert [record.content for record in found[1 : len(VALUES) + 1]] == [*VALUES.values()]
+    assert [record[1:-1] for record in found[len(VALUES) + 1 :]] == [
+        (3, b"k", b"v", 5),
+        (3, b"k", b"v", 5000),
+        (3, b"m", "its type is vectorset, which can't be stored here", 0),
+        (3, b"a", "its type is array, which can't be stored here", 0),
+        (3, b"k", "it is empty, as old versions of Redis left some", 0),
+    ]
+    assert found[0].content == LibraryCode(b"lib")
+    assert len({sentence for record in found for sentence in record.dropped}) == 1
+
+
+# Hashes of which the file has the names of fields only once, as Redis 8.10 writes them, and what modules know of a key.
+_WITH_TEMPLATE = (
+    b"REDIS0015\xf2\x05\x02\x01a\x01b\xf5\x03lib\xfe\x00"
+    b"\x1e\x01k" + bytes.fromhex("0f0f00000003000501813502817802ff") + b"\xfe\x02"
+    b"\xf3\x01abcd\x02\x07\x00\x20\x01l\x05\xc0\x05\x01x\xff"
+)
+# One whose server was getting the slots of "foo" (12182) and "bar" (5061) when Valkey wrote it.
+_WITH_SLOTS_COMING = (
+    b"VALKEY080\xf3\x04name\x02\x6f\x96\x6f\x96\x53\xc5\x53\xc6\xfe\x00\xf4\x00\x01\x00"
+    b"\x00\x03foo\x01x\x00\x03bar\x01x\x00\x03baz\x01x\xff"
+)
+
+
+def test_dump_when_hashes_share_names_then_each_gets_them(tmp_path: Path) -> None:
+    with written(tmp_path / "dump.rdb", _WITH_TEMPLATE) as data:
+        _, *found = read_records(data, 0, 0)
+
+    assert [(record.database, record.content) for record in found] == [
+        (0, HashValue([(b"a", b"5"), (b"b", b"x")])),
+        (2, HashValue([(b"a", b"5"), (b"b", b"x")])),
+    ]
+
+
+def test_dump_when_slots_were_being_imported_then_their_keys_are_skipped(tmp_path: Path) -> None:
+    """They may be incomplete, and the file of the other shard has them."""
+    with written(tmp_path / "dump.rdb", _WITH_SLOTS_COMING) as data:
+        found = {record.key: record.content for record in read_records(data, 0, 0)}
+
+    assert found.pop(b"baz") == b"x"
+    assert {str(why)[:8] for why in found.values()} == {"its slot"}
+
+
+@pytest.mark.parametrize("content", [b"".join(_PARTS), _WITH_TEMPLATE, _WITH_SLOTS_COMING])
+def test_reading_can_resume_after_any_key(tmp_path: Path, content: bytes) -> None:
+    with written(tmp_path / "dump.rdb", content) as data:
+        found = [*read_records(data, 0, 0)]
+
+        for at, record in enumerate(found):
+            assert [*read_records(data, record.end, record.database)] == found[at + 1 :]
+
+
+@pytest.mark.parametrize(
+    ("beginning", "kind"),
+    [(b"REDIS0099", 99), (b"REDIS0099", 241), (b"VALKEY080", 26), (b"REDIS0009", 31)],
+)
+def test_dump_when_a_type_is_unknown_then_the_key_is_named_behind_all_others(
+    tmp_path: Path, beginning: bytes, kind: int
+) -> None:
+    """Valkey gives numbers of its own, and so does Dragonfly, whose files look like those of an old Redis."""
+    content = beginning + b"\xfe\x00\x00\x01k\x01v" + bytes([kind]) + b"\x03new\x01v\xff"
+    with written(tmp_path / "dump.rdb", content) as data:
+        found = read_records(data, 0, 0)
+
+        assert next(found).key == b"k"
+        with pytest.raises(RdbError, match=f'(at "new"|after "k"): the type {kind}'):
+            next(found)
+
+
+def test_dump_that_is_damaged_or_cut_off_is_refused(tmp_path: Path, data: mmap) -> None:
+    path = tmp_path / "damaged.rdb"
+    for damaged in (data[:-9], data[:50] + b"x" + data[51:], data[:12]):
+        path.write_bytes(damaged)
+        with (
+            path.open("rb") as file,
+            mmap(file.fileno(), 0, access=ACCESS_READ) as mapped,
+            pytest.raises(RdbError),
+        ):
+            verify_checksum(mapped)
+
+
+def test_dump_may_end_with_the_mark_that_redis_cli_leaves_on_stdout(data: mmap) -> None:
+    marked = data[:] + b"0123456789abcdef0123" * 2
+    verify_checksum(cast(mmap, marked))
+
+    with pytest.raises(RdbError):
+        verify_checksum(cast(mmap, marked[:-1]))
+
+
+def test_dump_that_ends_within_a_key_is_refused(data: mmap) -> None:
+    """Also without a checksum, as Redis may write it."""
+    with pytest.raises(RdbError):
+        [*read_records(cast(mmap, data[:100]), 0, 0)]
+
+
+_DUMP = b"REDIS0010\xfa\x05ctime\x04" + b"1000" + b"\xff" + bytes(8)
+
+
+@pytest.mark.parametrize("name", ["appendonly.aof", "appendonlydir/appendonly.aof.1.incr.aof"])
+def test_dump_when_a_log_is_beside_it_then_that_is_found_whatever_its_time(
+    tmp_path: Path, name: str
+) -> None:
+    """Times only tell whether it seems newer. A copy may be newer than what it is of."""
+    path, log = tmp_path / "dump.rdb", tmp_path / name
+    path.write_bytes(_DUMP)
+    log.parent.mkdir(exist_ok=True)
+    log.write_bytes(b"*1\r\n$5\r\nMULTI\r\n")
+    found = []
+    for times in ((1000, 999), (1000, 1000), (1000, 1000.5), (5000, 4000), (1001, 1000)):
+        for file, time_s in zip((path, log), times, strict=True):
+            os.utime(file, (time_s, time_s))
+        found.append(find_aof(path))
+    assert found == [(log, is_newer) for is_newer in (False, False, True, True, False)]
+    log.write_bytes(b"")
+    assert find_aof(path) is None
+
+
+def test_dump_when_the_log_was_rewritten_then_its_base_is_found(tmp_path: Path) -> None:
+    """The base itself has all data, as long as its increment is empty."""
+    path, base = tmp_path / "dump.rdb", tmp_path / "appendonlydir/appendonly.aof.2.base.rdb"
+    increment = base.with_name("appendonly.aof.2.incr.aof")
+    base.parent.mkdir()
+    path.write_bytes(_DUMP)
+    base.write_bytes(_DUMP)
+    increment.touch()
+
+    assert find_aof(path) == (base, False)
+    assert find_aof(base) is None
+    increment.write_bytes(b"*1\r\n$5\r\nMULTI\r\n")
+    os.utime(increment, (1, 1))
+    assert find_aof(base) == (increment, True)

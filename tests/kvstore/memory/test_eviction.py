@@ -1,0 +1,326 @@
+"""Eviction: which keys are chosen, and that the data stays at its limit."""
+
+from __future__ import annotations
+
+from itertools import islice
+from random import Random
+
+import pytest
+import redis
+
+from kvstore.connections.listener import TCPServer
+from kvstore.data.engine.lru_lfu_tracking import KeyAccessTracker
+from kvstore.memory.eviction import Evictor
+from kvstore.persistence.state_machine import commands_in
+from kvstore.settings.config import MemoryPolicy
+from kvstore.state.entry_payload import inline_envelope
+from kvstore.state.store import KeyValueStore
+from kvstore.version import PROGRAM
+from tests.support.prompt_node import PromptNode, agree_on, client_of
+from tests.support.states import NOW, read_one, write, write_lines
+
+KEYS = 1000
+
+
+def filled(*options: str) -> KeyValueStore:
+    """A store with the keys 0 to 999, the oldest first."""
+    store = KeyValueStore()
+    write(store, b"LEVEL", b"4", b"0.4.0")
+    write_lines(store, *(f"SET {number} v {' '.join(options)}" for number in range(KEYS)))
+    return store
+
+
+def evictor_of(store: KeyValueStore, policy: MemoryPolicy) -> Evictor:
+    store.context.local.key_access = KeyAccessTracker(is_lfu=policy.endswith("lfu"))
+    return Evictor(policy, Random(1), store.context.local.key_access)
+
+
+def evicted(store: KeyValueStore, evictor: Evictor, count: int) -> set[int]:
+    """The keys that are evicted to free memory for this many."""
+    wanted_bytes = count * store.keys.memory_usage(b"999")
+    for chosen in list(evictor.choose(store.databases, wanted_bytes)):
+        assert write(store, *inline_envelope(chosen)) == 1
+    left = {int(key) for key in store.keys}
+    return set(range(KEYS)) - left
+
+
+def test_lru_when_old_keys_are_read_then_others_go() -> None:
+    """The last use counts, be it a read or a write."""
+    store = filled()
+    evictor = evictor_of(store, "allkeys-lru")
+    store.context.local.key_access.revision_times.record(store.keys.version(b"499"), NOW - 1000)
+    store.context.local.key_access.record(0, (b"%d" % number for number in range(100)))
+
+    gone = evicted(store, evictor, 300)
+
+    assert 295 <= len(gone) <= 305
+    assert len([number for number in gone if number < 100]) <= 5
+    assert len([number for number in gone if number < 500]) > 200
+
+
+def test_keys_that_are_read_when_most_earlier_ones_are_gone_then_others_go() -> None:
+    """The evictor knows the old keys, but not yet the new ones."""
+    store = filled()
+    evictor = evictor_of(store, "allkeys-lru")
+    evicted(store, evictor, 1)
+    write_lines(store, "FLUSHALL", *(f"SET {number} v" for number in range(100)))
+    write_lines(store, *(f"SET new{number} v" for number in range(KEYS)))
+    store.context.local.key_access.record(0, (b"%d" % number for number in range(100)))
+
+    wanted_bytes = 300 * store.keys.memory_usage(b"new99")
+    gone = [argv[1] for _, argv in evictor.choose(store.databases, wanted_bytes)]
+
+    assert len({*gone}) == len(gone) >= 295
+    assert len([key for key in gone if not key.startswith(b"new")]) <= 5
+
+
+@pytest.mark.parametrize("policy", ["allkeys-lru", "volatile-ttl"])
+def test_keys_when_far_more_memory_is_wanted_then_each_is_evicted_once(
+    policy: MemoryPolicy,
+) -> None:
+    store = filled("PX", "100000")
+
+    gone = [argv[1] for _, argv in evictor_of(store, policy).choose(store.databases, 10**9)]
+
+    assert sorted(gone) == sorted(store.keys)
+
+
+def test_lfu_when_some_keys_are_read_often_then_others_go() -> None:
+    """Several reads keep a key longer than one that came later."""
+    store = filled()
+    evictor = evictor_of(store, "allkeys-lfu")
+    store.context.local.key_access.record(0, [b"%d" % number for number in range(200)] * 3)
+    store.context.local.key_access.record(0, (b"%d" % number for number in range(200, KEYS)))
+
+    assert len([number for number in evicted(store, evictor, 300) if number < 200]) <= 3
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("policy", ["volatile-ttl", "allkeys-lfu"])
+def test_keys_worth_keeping_when_others_come_and_go_then_stay(policy: MemoryPolicy) -> None:
+    """The others are newer than every key that was there when eviction began."""
+    store = filled("PX", "1000")
+    evictor = evictor_of(store, policy)
+    write_lines(store, *(f"PEXPIRE {number} 9000" for number in range(500)))
+    store.context.local.key_access.record(0, [b"%d" % number for number in range(500)] * 5)
+
+    for start in range(0, 2 * KEYS, 20):
+        write_lines(store, *(f"SET {KEYS + start + at} v PX 1000" for at in range(20)))
+        wanted_bytes = (len(store) - KEYS) * store.keys.memory_usage(b"%d" % (KEYS + start))
+        for _, argv in [*evictor.choose(store.databases, wanted_bytes)]:
+            write(store, *argv)
+
+    assert sum(b"%d" % number in store.keys for number in range(500)) >= 498
+
+
+def test_chosen_key_when_its_entry_is_lost_then_can_be_chosen_again() -> None:
+    store = filled()
+    evictor = evictor_of(store, "allkeys-lru")
+
+    for _ in range(2):
+        assert len([*evictor.choose(store.databases, 10**9)]) == KEYS
+
+
+@pytest.mark.parametrize("line", ["DEL 7", "FLUSHDB", "FLUSHALL"])
+def test_lfu_when_a_key_is_deleted_then_its_name_starts_afresh(line: str) -> None:
+    store = filled()
+    evictor_of(store, "allkeys-lfu")
+    store.context.local.key_access.record(0, [b"7"] * 100)
+
+    write_lines(store, line, "SET 7 v")
+
+    assert read_one(store, [b"OBJECT", b"FREQ", b"7"], NOW) == 5
+
+
+def test_ttl_when_keys_expire_then_those_that_expire_first_go() -> None:
+    store = filled()
+    write_lines(store, *(f"PEXPIRE {number} {10**6 - number}" for number in range(500)))
+
+    gone = evicted(store, evictor_of(store, "volatile-ttl"), 100)
+
+    assert max(gone) < 500
+    assert sum(gone) / len(gone) > 350
+
+
+@pytest.mark.parametrize("policy", ["volatile-lru", "volatile-lfu", "volatile-random"])
+def test_volatile_when_few_keys_expire_then_no_other_goes(policy: MemoryPolicy) -> None:
+    """If they are not enough, less is freed."""
+    store = filled()
+    write_lines(store, "PEXPIRE 7 100000", "PEXPIRE 8 100000")
+
+    assert evicted(store, evictor_of(store, policy), 5) == {7, 8}
+
+
+def test_random_when_several_databases_have_keys_then_all_lose_some() -> None:
+    store = filled()
+    write_lines(store, *(f"IN 5 SET {number} v" for number in range(KEYS)))
+
+    gone = evicted(store, evictor_of(store, "allkeys-random"), 300)
+
+    assert len(gone) > 50
+    assert KEYS - len(store.databases[5]) > 50
+
+
+@pytest.mark.parametrize("policy", ["allkeys-lru", "allkeys-lfu", "volatile-ttl"])
+def test_keys_that_have_expired_go_before_those_that_live(policy: MemoryPolicy) -> None:
+    store = filled("PX", "1000")
+    write_lines(store, *(f"PEXPIRE {number} 2000" for number in range(500)))
+    write(store, b"PURGE", stamp_ms=NOW + 1000)
+
+    for _, argv in evictor_of(store, policy).choose(store.databases, 100_000):
+        write(store, *argv, stamp_ms=NOW + 1000)
+
+    assert len([key for key in store.keys if int(key) < 500]) > 480
+
+
+def test_evict_when_the_key_has_changed_since_then_it_stays() -> None:
+    """The client that wrote the key after it was chosen got an acknowledgement."""
+    store = filled()
+    ((_, argv),) = evictor_of(store, "allkeys-lru").choose(store.databases, 1)
+    write(store, b"SET", argv[1], b"new")
+
+    assert write(store, *argv) == 0
+    assert read_one(store, [b"GET", argv[1]], NOW) == b"new"
+
+
+# ---- On a node ---------------------------------------------------------------------------------
+
+
+@pytest.mark.slow
+def test_cache_when_clients_write_on_then_the_data_stays_at_its_limit(
+    node: PromptNode, server: TCPServer
+) -> None:
+    """No write is refused, on the fast path or any other, and frequently read keys stay."""
+    agree_on(node.store, PROGRAM.level)
+    with client_of(server) as client:
+        client.config_set("maxmemory", 1_000_000, "maxmemory-policy", "allkeys-lru")
+        client.set("hot", "1")
+
+        for number in range(50):
+            with client.pipeline(transaction=number % 2 == 0) as pipeline:
+                for key in range(100):
+                    pipeline.set(f"{number}:{key}", "v" * 400)
+                assert pipeline.execute() == [True] * 100
+            assert client.get("hot") == "1"
+            assert node.store.memory_bytes < 1_000_000 + 100 * 600
+
+        assert node.store.memory_bytes > 800_000
+        assert client.info("stats")["evicted_keys"] > 3000
+
+
+def test_cache_when_other_nodes_forward_much_then_the_primary_evicts_as_much(
+    node: PromptNode, server: TCPServer
+) -> None:
+    """They evict nothing by themselves, and must not fill its memory."""
+    agree_on(node.store, PROGRAM.level)
+    with client_of(server) as client:
+        client.config_set("maxmemory", 1_000_000, "maxmemory-policy", "allkeys-lru")
+    for number in range(2000):
+        write(node.store, b"SET", b"%d" % number, b"v" * 3800)
+
+    node.driver.tracker.forwarded_bytes = 2_000_000
+
+    assert 950 <= len(server.service.memory.due_evictions()) <= 1050
+    assert 250 <= len(server.service.memory.due_evictions()) <= 275, "what is done without them"
+
+
+def test_cache_when_nothing_may_go_then_writes_are_refused(
+    node: PromptNode, server: TCPServer
+) -> None:
+    """A key can be evicted as soon as it has an expiry."""
+    agree_on(node.store, PROGRAM.level)
+    with client_of(server) as client:
+        client.config_set("maxmemory", 1000, "maxmemory-policy", "volatile-lru")
+        client.set("a", "1" * 1000)
+
+        with pytest.raises(redis.exceptions.OutOfMemoryError):
+            client.set("b", "1")
+        client.expire("a", 100)
+
+        assert client.set("b", "1")
+        assert client.keys() == ["b"]
+
+
+def test_keys_that_have_expired_free_memory_for_writes(node: PromptNode, server: TCPServer) -> None:
+    """Without an eviction policy too. All of them are deleted in one go, by entries that are short."""
+    agree_on(node.store, PROGRAM.level)
+    names = [b"%d" % number for number in range(1700)]
+    for name in names:
+        write(node.store, b"SET", name, b"v", b"PX", b"1", stamp_ms=0)
+    with client_of(server) as client:
+        client.config_set("maxmemory", node.store.memory_bytes - 10_000)
+        assert client.set("a", "1")
+        counts = []
+        for payloads in server.service.proposer.cron_payloads(lambda: None):
+            commands = [argv for data in payloads for argv in commands_in(data)]
+            counts += [len(argv) // 2 for argv in commands if argv[0] == b"PURGE"]
+            node.propose(payloads)
+
+        assert (sum(counts), max(counts)) == (len(names), 500)
+        assert client.keys() == ["a"]
+
+
+def test_cache_when_some_key_has_just_expired_keeps_its_limit(
+    node: PromptNode, server: TCPServer
+) -> None:
+    """Where clients use expiries, there always is such a key. It frees only its own size."""
+    agree_on(node.store, PROGRAM.level)
+    write(node.store, b"SET", b"old", b"v", b"PX", b"1", stamp_ms=0)
+    write(node.store, b"HSET", b"long", b"f", b"v" * 10_000, b"g", b"v")
+    write(node.store, b"HPEXPIRE", b"long", b"1", b"FIELDS", b"1", b"g", stamp_ms=0)
+    with client_of(server) as client:
+        client.config_set("maxmemory", node.store.memory_bytes - 1000)
+
+        with pytest.raises(redis.exceptions.OutOfMemoryError):
+            client.set("a", "1")
+
+
+def test_cache_when_its_limit_falls_then_is_soon_below_it(
+    node: PromptNode, server: TCPServer
+) -> None:
+    """However little is written meanwhile."""
+    agree_on(node.store, PROGRAM.level)
+    for number in range(60):
+        write(node.store, b"SET", b"%d" % number, b"v" * 100_000)
+    with client_of(server) as client:
+        client.config_set("maxmemory", 1_000_000, "maxmemory-policy", "allkeys-lru")
+
+        for payloads in server.service.proposer.cron_payloads(lambda: None):
+            node.propose(payloads)
+
+    assert node.store.memory_bytes < 1_000_000
+
+
+def test_cache_when_all_keys_move_elsewhere_then_evicts_none(
+    node: PromptNode, server: TCPServer
+) -> None:
+    """The log refuses that, so a primary that retried until memory is free would fill the disk."""
+    agree_on(node.store, PROGRAM.level)
+    write(node.store, b"SET", b"k", b"v" * 100_000)
+    with client_of(server) as client:
+        client.config_set("maxmemory", 10_000, "maxmemory-policy", "allkeys-lru")
+        client.execute_command("HANDOVER", "STOP", 10_000)
+
+    proposed = []
+    for payloads in islice(server.service.proposer.cron_payloads(lambda: None), 3):
+        proposed += [argv[0] for data in payloads for argv in commands_in(data)]
+        node.propose(payloads)
+
+    assert b"EVICT" not in proposed
+
+
+def test_expired_keys_while_writes_are_paused_then_they_stay(
+    node: PromptNode, server: TCPServer
+) -> None:
+    """As in Redis, so that a replica can catch up."""
+    agree_on(node.store, PROGRAM.level)
+    write(node.store, b"SET", b"old", b"v", b"PX", b"1", stamp_ms=0)
+    server.service.pause_clients(60_000, only_writes=True)
+
+    def proposed() -> set[bytes]:
+        lots = islice(server.service.proposer.cron_payloads(lambda: None), 2)
+        return {argv[0] for payloads in lots for data in payloads for argv in commands_in(data)}
+
+    assert b"PURGE" not in proposed()
+    server.service.pause_clients(None)
+    assert b"PURGE" in proposed()

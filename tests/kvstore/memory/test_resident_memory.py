@@ -1,0 +1,29 @@
+"""When the heap is trimmed."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvstore.memory.resident_memory import HeapTrimmer
+
+
+@pytest.mark.parametrize(
+    ("limit", "sizes", "trimmed"),
+    [
+        (0, [4000], []),
+        (3200, [3000, 3200], []),
+        (3200, [3300, 3400, 3401], [3300, 3401]),  # a trim that frees nothing is not repeated
+        (3200, [4000, 3300, 3401], [4000, 3401]),
+    ],
+)
+def test_heap_is_trimmed_when_the_process_is_above_the_limit_and_has_grown(
+    limit: int, sizes: list[int], trimmed: list[int]
+) -> None:
+    seen, trims = list[int](), list[int]()
+    trimmer = HeapTrimmer(lambda: seen[-1], lambda: trims.append(seen[-1]))
+
+    for size in sizes:
+        seen.append(size)
+        trimmer.cron(limit)
+
+    assert trims == trimmed

@@ -1,0 +1,58 @@
+"""When a node says that it is saturated, and whom it names."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from kvstore.overload.saturation import WINDOW_S, SaturationMonitor, Work
+from tests.raft.support.clock import SteppedClock
+
+BATCH = [Work("10.0.0.5 named import", "ZADD", 0.012)] * 8
+WEB = [Work(f"10.0.1.{number}", "GET", 0.00003) for number in range(50)]
+
+
+class Node:
+    def __init__(self, work):
+        self.loop = SimpleNamespace(clock=SteppedClock(), busy_s=0.0)
+        self.queue = SimpleNamespace(waiting_count=0)
+        self.monitor = SaturationMonitor(self.loop, self.queue, lambda: work)
+
+    def run(self, seconds, *, waiting=0, loop_share=0.0, tick_s=0.1):
+        """The problem's text at each tick."""
+        self.queue.waiting_count, texts = waiting, []
+        for _ in range(round(seconds / tick_s)):
+            self.loop.clock.skip(tick_s)
+            self.loop.busy_s += tick_s * loop_share
+            texts.append(self.monitor.cron())
+        return texts
+
+
+@pytest.mark.parametrize("load", [{"waiting": 6}, {"loop_share": 0.95}])
+def test_lasting_queue_names_the_costly_client_and_not_the_many_cheap_ones(load):
+    node = Node(BATCH + WEB)
+
+    assert not any(node.run(WINDOW_S * 0.5, **load))
+    assert node.run(WINDOW_S * 0.2, **load)[-1].endswith("ZADD from 10.0.0.5 named import (98%)")
+
+
+def test_equal_clients_are_named_by_their_command():
+    assert Node(WEB).run(WINDOW_S, loop_share=1)[-1].endswith("GET from many clients (100%)")
+
+
+def test_problem_outlasts_a_short_break_and_ends_after_a_long_one():
+    node = Node(BATCH)
+    node.run(WINDOW_S, waiting=6)
+
+    assert all(node.run(WINDOW_S * 0.3))
+    assert not node.run(WINDOW_S * 0.4)[-1]
+
+
+def test_bursts_and_a_loop_with_room_are_no_problem():
+    node = Node(BATCH)
+
+    for _ in range(20):
+        assert not any(node.run(1, waiting=6) + node.run(1, loop_share=0.8))
+
+
+def test_frozen_process_is_not_saturated():
+    assert not any(Node(BATCH).run(60, loop_share=1, tick_s=60))

@@ -1,0 +1,170 @@
+"""The file with the cluster's secret: made once, renewed while nodes run."""
+
+from __future__ import annotations
+
+import os
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from kvstore.peers import cluster_secret
+from kvstore.peers.cluster_secret import PeerAuthPolicy, SecretFile, SecretFileError
+
+
+def test_default_file_when_many_nodes_start_at_once_then_all_have_the_same(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(
+        cluster_secret, "default_paths", lambda: [tmp_path / "home" / "cluster-secret"]
+    )
+    with ThreadPoolExecutor(20) as pool:
+        files = list(pool.map(lambda n: SecretFile(None, tmp_path / f"node{n}"), range(40)))
+    assert len({file.secrets() for file in files}) == 1
+    (path,) = (tmp_path / "home").iterdir()
+    assert path.stat().st_mode & 0o777 == 0o600
+
+
+def test_default_file_when_there_is_no_home_then_nodes_still_find_the_same(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As in containers and services."""
+
+    def no_home() -> Path:
+        raise RuntimeError("Could not determine home directory.")
+
+    paths = cluster_secret.default_paths()
+    assert len(paths) == 2
+    monkeypatch.setattr(Path, "home", no_home)
+    assert cluster_secret.default_paths() == paths[1:]
+    monkeypatch.setattr(
+        cluster_secret, "default_paths", lambda: [Path("/proc/no/s"), tmp_path / "shared" / "s"]
+    )
+    nodes = [SecretFile(None, tmp_path / name) for name in "ab"]
+    assert nodes[0].path == nodes[1].path == tmp_path / "shared" / "s"
+
+
+def test_default_file_when_no_directory_is_shared_then_it_is_with_the_data(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(
+        cluster_secret, "default_paths", lambda: [Path("/proc/nobody/cluster-secret")]
+    )
+    assert SecretFile(None, tmp_path).path == tmp_path / "cluster-secret"
+
+
+@pytest.mark.parametrize("planted", ["link", "directory", "file", "in a place for everybody"])
+def test_default_file_when_somebody_else_may_have_put_it_there_then_another_path_is_used(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, planted: str
+) -> None:
+    """Everybody may write to /var/tmp, and could let root believe in a secret of theirs."""
+    if os.getuid() != 0 and planted != "in a place for everybody":
+        pytest.skip("only root can make files of others")
+    theirs, default_path = tmp_path / "theirs", tmp_path / "place"
+    theirs.mkdir()
+    (theirs / "cluster-secret").write_text("a secret that somebody else knows\n")
+    if planted == "link":
+        default_path.symlink_to(theirs)
+        os.chown(default_path, 1, 1, follow_symlinks=False)
+    else:
+        theirs.rename(default_path)
+    if planted == "in a place for everybody":
+        default_path.chmod(0o1777)
+    elif planted != "link":
+        os.chown(default_path if planted == "directory" else default_path / "cluster-secret", 1, 1)
+    monkeypatch.setattr(cluster_secret, "default_paths", lambda: [default_path / "cluster-secret"])
+
+    assert SecretFile(None, tmp_path / "data").path == tmp_path / "data" / "cluster-secret"
+
+
+@pytest.mark.parametrize("text", [None, "", "short\n"])
+def test_given_file_when_it_has_no_secret_then_the_error_says_how_to_make_one(
+    tmp_path: Path, text: str | None
+) -> None:
+    path = tmp_path / "secret"
+    if text is not None:
+        path.write_text(text)
+    with pytest.raises(SecretFileError, match="openssl rand -hex 32"):
+        SecretFile(path, tmp_path)
+
+
+def test_file_when_it_changes_then_the_new_secrets_count_and_a_damage_does_not(
+    tmp_path: Path,
+) -> None:
+    path = tmp_path / "secret"
+    path.write_text("the first secret of all\n")
+    file = SecretFile(path, tmp_path)
+    path.write_text("another secret, which is newer\nthe first secret of all\n")
+    both = file.secrets()
+    assert both[:2] == (b"another secret, which is newer", b"the first secret of all")
+    path.write_text("")
+    assert file.secrets() == both
+    path.unlink()
+    assert file.secrets() == both
+
+
+def test_file_when_another_has_the_same_time_and_size_then_its_secret_counts(
+    tmp_path: Path,
+) -> None:
+    path = tmp_path / "secret"
+    path.write_text("the first secret of all\n")
+    file = SecretFile(path, tmp_path)
+    before = path.stat()
+    path.write_text("the other secret of all\n")
+    os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
+    assert file.secrets()[0] == b"the other secret of all"
+
+
+def test_file_when_an_editor_has_put_a_mark_before_it_then_nodes_with_and_without_agree(
+    tmp_path: Path,
+) -> None:
+    """Versions that took the byte order mark as part of the secret still authenticate, both ways."""
+    plain, marked, other = (tmp_path / name for name in ("plain", "marked", "other"))
+    plain.write_bytes(b"the first secret of all\n")
+    marked.write_bytes(b"\xef\xbb\xbfthe first secret of all \r\n")
+    known = [SecretFile(path, tmp_path).secrets() for path in (plain, marked)]
+    assert known[0][0] in known[1]
+    assert known[1][0] in known[0]
+    assert known[1][0] == b"\xef\xbb\xbfthe first secret of all"
+    other.write_text("the first secret of all", encoding="utf-16")
+    with pytest.raises(SecretFileError, match="save it as UTF-8"):
+        SecretFile(other, tmp_path)
+
+
+def test_secret_when_recorded_then_the_data_finds_it_whoever_starts_the_node(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """sudo and cron have other home directories, and that of a container may be new each time."""
+    data, home = tmp_path / "data", tmp_path / "home" / "cluster-secret"
+    data.mkdir()
+    monkeypatch.setattr(cluster_secret, "default_paths", lambda: [home])
+    SecretFile(None, data).record_in_data_dir()
+    known = SecretFile(None, data).secrets()
+    monkeypatch.setattr(
+        cluster_secret, "default_paths", lambda: [tmp_path / "root" / "cluster-secret"]
+    )
+    assert SecretFile(None, data).path == home
+    assert SecretFile(None, tmp_path / "new").path == home, "a new node beside it"
+    assert SecretFile(None, tmp_path / "elsewhere" / "new").secrets() != known
+    tmp_path.chmod(0o777)
+    assert SecretFile(None, tmp_path / "new").secrets() != known, "anybody could have put it there"
+    tmp_path.chmod(0o700)
+    home.write_text("renewed, while this node was down\n")
+    file = SecretFile(None, data)
+    assert file.secrets()[0] == b"renewed, while this node was down"
+    file.record_in_data_dir()
+    known = file.secrets()
+    home.unlink()
+    SecretFile(None, data).record_in_data_dir()
+    home.write_text("that of another cluster\n")
+    assert SecretFile(None, data).secrets() == known
+    assert SecretFile(None, tmp_path / "newer").secrets() == known
+
+
+def test_peer_authentication_when_required_once_then_also_after_a_crash(tmp_path: Path) -> None:
+    """The data directory of a cluster from before 0.4.0 does not want them at first."""
+    rule = PeerAuthPolicy(tmp_path)
+    assert not rule.is_required()
+    rule.require()
+    assert rule.is_required()
+    assert PeerAuthPolicy(tmp_path).is_required()

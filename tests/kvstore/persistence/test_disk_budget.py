@@ -1,0 +1,121 @@
+"""The budget of a disk, as tables. All sizes are in MiB."""
+
+import re
+import tomllib
+from pathlib import Path
+
+import pytest
+
+from kvstore.persistence.disk_budget import Disk, Purpose, required_disk_bytes
+from kvstore.settings.value_types import parse_size
+from kvstore.state.memory_budget import data_bytes_max
+
+ROOT = Path(__file__).resolve().parents[3]
+MIB = 1 << 20
+LOG_BYTES = 64 * MIB
+
+
+def disk(free, total=8000, log=64, log_max=64, state=100, unsaved=0, granted=0, archive=0):
+    """With these defaults, 80 must be free for writes, and 512 are wanted."""
+    return Disk(
+        *(each * MIB for each in (total, free, log, log_max, state, unsaved, granted, archive))
+    )
+
+
+@pytest.mark.parametrize(
+    ("measured", "copy", "excess"),
+    [
+        pytest.param(disk(1512, archive=1000), 0, 0, id="it leaves its size and 512 free"),
+        pytest.param(disk(1500, archive=1000), 0, 6, id="what goes counts twice"),
+        pytest.param(disk(1512, archive=1000), 200, 100, id="a copy comes first"),
+        pytest.param(disk(612, archive=100, unsaved=60), 0, 20, id="so does the next save"),
+        pytest.param(disk(612, archive=100, log_max=100), 0, 44, id="and the log"),
+        pytest.param(disk(20, archive=100), 0, 100, id="a full disk"),
+    ],
+)
+def test_how_much_of_the_archive_goes(measured, copy, excess):
+    assert measured.excess_archive_bytes(copy * MIB) == excess * MIB
+
+
+def test_archive_counts_as_free_for_an_atomic_write():
+    assert disk(100, archive=900).rewrite_bytes_max == disk(1000).rewrite_bytes_max
+
+
+@pytest.mark.parametrize(
+    ("measured", "copy", "purpose", "missing"),
+    [
+        pytest.param(disk(64), 300, Purpose.BACKUP, 0, id="it fits once all has gone"),
+        pytest.param(disk(64), 301, Purpose.BACKUP, 1, id="writes would be refused"),
+        pytest.param(disk(64), 301, Purpose.DUMP, 1, id="for a dump too"),
+        pytest.param(disk(64), 372, Purpose.SNAPSHOT, 0, id="a snapshot may take the reserve"),
+        pytest.param(disk(64), 373, Purpose.SNAPSHOT, 1, id="but not the room for deletions"),
+        pytest.param(
+            disk(64, unsaved=10), 372, Purpose.SNAPSHOT, 20, id="nor that of the next save"
+        ),
+        pytest.param(disk(64, granted=50), 300, Purpose.BACKUP, 50, id="nor that of another copy"),
+    ],
+)
+def test_whether_a_copy_may_begin(measured, copy, purpose, missing):
+    assert (
+        measured._replace(archive_bytes=316 * MIB).missing_bytes(copy * MIB, purpose)
+        == missing * MIB
+    )
+
+
+@pytest.mark.parametrize(
+    ("measured", "is_tight", "has_room_to_compact", "can_wait"),
+    [
+        (disk(1600), False, True, True),
+        (disk(1600, unsaved=1), True, True, True),
+        (disk(1600, log=257), False, True, False),
+        (disk(420), True, True, True),
+        (disk(419), True, True, False),
+        (disk(319), True, False, False),
+        (disk(1999, state=1000), True, False, True),
+        (disk(255, state=0), True, False, False),
+    ],
+)
+def test_saves_and_compactions(measured, is_tight, has_room_to_compact, can_wait):
+    found = measured.is_tight, measured.has_room_to_compact, measured.can_wait
+
+    assert found == (is_tight, has_room_to_compact, can_wait)
+
+
+@pytest.mark.parametrize("free", [1, 32, 1000])
+def test_overdue_save_and_one_more_entry_take_half_of_the_free_space_at_most(free):
+    measured = disk(free)
+
+    rows_bytes = 2 * measured.unsaved_bytes_max + measured.entry_commands_max * 64 * 1024
+
+    assert 2 * rows_bytes <= measured.free_bytes / 2
+
+
+@pytest.mark.parametrize("data", [1, 50, 3000])
+@pytest.mark.parametrize("keep", [2, 8, 24])
+def test_disk_of_the_required_size_keeps_all_backups_and_the_archive(data, keep):
+    """Even just before a compaction, when the state file is half as large again as the data."""
+    total = required_disk_bytes(data * MIB, LOG_BYTES, keep, 500 * MIB) // MIB
+    state = data * 3 // 2
+    measured = disk(total - state - 64 - keep * data - 500, total, state=state, archive=500)
+
+    assert measured.missing_bytes(state * MIB, Purpose.BACKUP) == 0
+    assert measured.excess_archive_bytes(state * MIB) == 0
+
+
+def test_chart_has_a_volume_for_its_memory_and_its_backups():
+    values = (ROOT / "deploy/helm/values.yaml").read_text()
+    memory, volume = (
+        int(each) << 30 for each in re.findall(r"(?m)^(?:memory|  size): (\d+)Gi", values)
+    )
+    keep = int(re.search(r"(?m)^  keep: (\d+)", values)[1])
+
+    assert required_disk_bytes(data_bytes_max(memory * 3 // 4), LOG_BYTES, keep) < volume
+
+
+def test_machines_of_the_production_guide_have_a_disk_for_its_settings():
+    text = (ROOT / "docs/PRODUCTION.md").read_text()
+    settings = tomllib.loads("\n".join(re.findall(r"(?m)^(?:max-memory|backup-keep) = .*", text)))
+    data_bytes = data_bytes_max(parse_size(settings["max-memory"]))
+    disk_bytes = int(re.search(r"an SSD with (\d+) GB", text)[1]) * 10**9
+
+    assert required_disk_bytes(data_bytes, LOG_BYTES, settings["backup-keep"]) < disk_bytes

@@ -1,0 +1,35 @@
+"""A load reports how many keys it has read."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from kvstore.persistence import state_schema
+from kvstore.persistence.state_db import StateDb
+from kvstore.state.store import KeyValueStore
+from kvstore.version import PROGRAM
+from tests.support.prompt_node import agree_on
+from tests.support.states import flush, write
+
+
+def test_load_reports_the_keys_after_each_batch(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Blocks and system keys do not count."""
+    monkeypatch.setattr(state_schema, "_PROGRESS_ROWS", 10)
+    store, path = KeyValueStore(), tmp_path / "state.db"
+    agree_on(store, PROGRAM.level)
+    for number in range(24):
+        write(store, b"SET", b"%d" % number, b"v")
+    write(store, b"SET", b"long", b"v" * 100_000)
+    with closing(StateDb(tmp_path, fsync=False)) as file:
+        flush(store, file)
+    reports = []
+
+    with closing(state_schema.connect(path, "mode=ro&immutable=1")) as connection:
+        state_schema.load(connection, path, progress=lambda *report: reports.append(report))
+
+    assert reports == [(10, 25), (20, 25), (25, 25)]

@@ -1,0 +1,236 @@
+"""The memory that a save takes: old values, batches, and the names of unsaved rows."""
+
+from __future__ import annotations
+
+import itertools
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+from unittest import mock
+
+import pytest
+
+from kvstore.data.engine.dirty_rows import SLICE_BYTES_MAX
+from kvstore.persistence import background_work, saves, state_db, state_schema
+from kvstore.persistence.state_db import StateDb
+from kvstore.persistence.state_machine import StoreMachine
+from kvstore.persistence.state_schema import coalesce_slices
+from kvstore.state.entry_payload import encode_payload
+from kvstore.state.store import FLUSH_ROWS_MAX, Flush, KeyValueStore
+from kvstore.version import PROGRAM
+from raft.core.entries import Entry, EntryKind
+from raft.core.membership import Membership, Snapshot
+from raft.driver.snapshots import Snapshotter
+from raft.storage.disk_health import DISK_WARNING_BYTES
+from raft.util.clock import REAL_CLOCK, Clock
+
+LOCK = threading.Lock()
+
+
+@pytest.fixture
+def machine(tmp_path: Path) -> Iterator[StoreMachine]:
+    file = StateDb(tmp_path, fsync=False)
+    machine = StoreMachine(file)
+    apply(machine.store, b"LEVEL", b"%d" % PROGRAM.level, PROGRAM.version.encode())
+    assert machine.level == PROGRAM.level
+    yield machine
+    file.close()
+
+
+def apply(store: KeyValueStore, *argv: bytes) -> None:
+    store.apply(store.applied_index + 1, encode_payload(1, argv))
+
+
+def set_all(store: KeyValueStore, count: int, value: bytes) -> None:
+    for number in range(count):
+        apply(store, b"SET", b"%d" % number, value)
+
+
+def copied_bytes(flush: Flush) -> int:
+    return sum(table.copied_bytes for table in flush.keys)
+
+
+def test_old_value_is_kept_only_until_the_flush_hands_it_out(machine: StoreMachine) -> None:
+    store, old = machine.store, bytes(50_000)
+    set_all(store, 10, old)
+    flush = store.begin_flush()
+    batches = flush.slices(LOCK, 4)
+    next(batches)
+
+    set_all(store, 10, b"new")
+    assert copied_bytes(flush) // len(old) == 6
+    assert [row[-1] for row in next(batches).rows] == [old] * 4
+    assert copied_bytes(flush) // len(old) == 2
+
+
+def test_row_when_a_failed_flush_has_handed_it_out_then_the_next_one_preserves_it(
+    machine: StoreMachine,
+) -> None:
+    store = machine.store
+    set_all(store, 1, b"old")
+    list(store.begin_flush().slices(LOCK))
+    store.end_flush(saved=False)
+    flush = store.begin_flush()
+
+    set_all(store, 1, b"new")
+
+    assert [row[-1] for row in next(flush.slices(LOCK)).rows] == [b"old"]
+
+
+@pytest.mark.parametrize("is_saved", [False, True])
+def test_deleted_long_value_is_kept_only_if_it_is_unsaved(
+    machine: StoreMachine, is_saved: bool
+) -> None:
+    store = machine.store
+    set_all(store, 1, bytes(200_000))
+    if is_saved:
+        store.begin_flush()
+        store.end_flush(saved=True)
+    flush = store.begin_flush()
+
+    apply(store, b"DEL", b"0")
+
+    assert copied_bytes(flush) // 200_000 == (not is_saved)
+
+
+def test_batches_of_a_save_when_values_are_large_have_few_rows(machine: StoreMachine) -> None:
+    set_all(machine.store, 200, bytes(50_000))
+
+    batches = coalesce_slices(machine.store.begin_flush().slices(LOCK))
+
+    assert max(len(batch.rows) for batch in batches) * 50_000 < 4 * SLICE_BYTES_MAX
+
+
+def test_applying_when_a_save_holds_too_many_old_values_is_throttled(
+    machine: StoreMachine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    machine.saves.memory_bytes_max = 100_000
+    set_all(machine.store, 10, bytes(50_000))
+    save = machine.begin_save(Snapshot(machine.store.applied_index, 1, Membership(), 0))
+    entries = [Entry(1, 1, EntryKind.COMMAND, bytes(saves.THROTTLED_BYTES_PER_S // 8))]
+    wait = mock.Mock()
+    monkeypatch.setattr(machine.saves._progress, "wait_for", wait)
+    assert not machine.is_busy(0)
+
+    set_all(machine.store, 3, b"new")
+    assert machine.is_busy(0), "the event loop leaves the entries to raft-applier"
+    machine.throttle(entries)
+    save()
+    machine.throttle(entries)
+
+    wait.assert_called_once_with(mock.ANY, 1 / 8)
+    assert not machine.is_busy(0)
+
+
+def test_save_when_many_rows_are_dirty_is_due_early(machine: StoreMachine) -> None:
+    machine.saves.memory_bytes_max = (machine.store.dirty_count + 10) * saves.DIRTY_ROW_BYTES
+    disk = mock.Mock(size_bytes=0, bytes_free=lambda: 1 << 40)
+    host = mock.Mock(is_disk_almost_full=False)
+    snapshotter = Snapshotter("a", disk, machine, host, 1 << 20, REAL_CLOCK)
+
+    set_all(machine.store, 10, b"")
+    assert not snapshotter._is_save_due()
+    set_all(machine.store, 11, b"")
+    assert snapshotter._is_save_due()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("writes_count", "pauses_count"), [(FLUSH_ROWS_MAX // 3, 3), (2 * FLUSH_ROWS_MAX // 3, 0)]
+)
+def test_save_pauses_only_while_it_is_ahead_of_the_writes(
+    machine: StoreMachine, writes_count: int, pauses_count: int
+) -> None:
+    store, steps = machine.store, []
+    set_all(store, 3 * FLUSH_ROWS_MAX, b"v")
+    machine.background.share = 0.5
+    machine.background.clock = Clock(lambda: len(steps), thread_cpu_s=lambda: len(steps))
+
+    with mock.patch.object(background_work, "time") as time:
+        for batch in machine.saves.pace(store.begin_flush().slices(LOCK)):
+            if len(batch.rows) == FLUSH_ROWS_MAX:
+                steps.append(batch)
+                for number in range(writes_count):
+                    apply(store, b"SET", b"%d:%d" % (len(steps), number), b"v")
+
+    assert time.sleep.call_count == pauses_count
+
+
+@pytest.mark.slow
+def test_compaction_waits_for_that_of_another_node_unless_it_is_overdue(
+    machine: StoreMachine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(state_db, "_COMPACT_BYTES_MIN", 0)
+
+    def count_saves_until_compaction() -> int:
+        for count in range(1, 100):
+            set_all(machine.store, 1000 if machine.file_bytes() < 100_000 else 100, bytes(400))
+            before_bytes = machine.file_bytes()
+            machine.begin_save(Snapshot(machine.store.applied_index, 1, Membership(), 0))()
+            if machine.file_bytes() < before_bytes:
+                return count
+        pytest.fail("it is never compacted")
+
+    count_saves_until_compaction()
+    usual_count = count_saves_until_compaction()
+    monkeypatch.setattr(background_work.Compactions, "is_another_running", True)
+
+    assert 1.5 * usual_count <= count_saves_until_compaction() <= 2.5 * usual_count
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("work", ["compaction", "snapshot"])
+@pytest.mark.parametrize("situation", ["writes", "idle", "disk fills up", "memory fills up"])
+def test_copy_of_the_state_file_pauses_beside_writes_unless_the_next_save_is_urgent(
+    machine: StoreMachine, monkeypatch: pytest.MonkeyPatch, work: str, situation: str
+) -> None:
+    """Full syncs, backups by hand and BGSAVE all begin with a snapshot."""
+    store, copy = machine.store, state_schema.write_compacted_copy
+    monkeypatch.setattr(state_db, "_COMPACT_BYTES_MIN", 0)
+    monkeypatch.setattr(state_db, "_COMPACT_FACTOR", 0)
+    monkeypatch.setattr(machine._file, "_is_short_of_space", lambda: False)
+    readings = itertools.count()
+    machine.background.clock = Clock(readings.__next__, thread_cpu_s=readings.__next__)  # steps end
+
+    def save() -> None:
+        machine.begin_save(Snapshot(store.applied_index, 1, Membership(), 0))()
+
+    def write(_pause_s: float = 0) -> None:
+        if situation != "idle":
+            apply(store, b"SET", b"key", b"value")
+
+    def copy_beside_writes(*args: object) -> None:
+        write()
+        time.sleep.reset_mock()  # the save has paused too
+        time.sleep.side_effect = write
+        if situation == "disk fills up":
+            machine.disk.last = machine.disk.last._replace(free_bytes=DISK_WARNING_BYTES)
+        if situation == "memory fills up":
+            machine.saves.memory_bytes_max = 0
+        copy(*args)
+
+    save()  # which upgrades the file's format
+    set_all(store, 1000, bytes(100))
+    if work == "snapshot":
+        save()
+    machine.background.share = 1 if situation == "idle" else 0.5
+    with (
+        mock.patch.object(background_work, "time") as time,
+        mock.patch.object(state_schema, "write_compacted_copy", wraps=copy_beside_writes) as copied,
+    ):
+        save() if work == "compaction" else machine.open_snapshot().close()
+
+    assert copied.call_count == 1
+    assert time.sleep.call_count > 1 if situation == "writes" else not time.sleep.called
+    assert len(machine._file.load()[1]) == 1000
+
+
+def test_snapshot_is_copied_with_a_cache_in_proportion_to_the_state(machine: StoreMachine) -> None:
+    machine._file.used_bytes = 160 << 20
+
+    with mock.patch.object(
+        state_schema, "write_compacted_copy", wraps=state_schema.write_compacted_copy
+    ) as write_copy:
+        machine.open_snapshot().close()
+
+    assert write_copy.call_args.args[-1] == 10 << 20

@@ -1,0 +1,278 @@
+"""The order of steps where the store's file is restored, saved, or received from a leader.
+
+Each of these was found missing by a mutant that no other test noticed (see
+``tests/mutants/table.py``).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import nullcontext
+from itertools import pairwise
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from kvstore.data.engine.dirty_rows import RowSlice
+from kvstore.persistence.state_db import StateDb
+from kvstore.persistence.state_machine import StoreMachine, restore_backup
+from kvstore.persistence.state_schema import StateHeader
+from kvstore.state.store import KeyValueStore
+from raft.core.entries import HardState
+from raft.core.membership import MemberId, Membership, Snapshot
+from raft.core.messages import (
+    Message,
+    SnapshotChunk,
+    SnapshotOutcome,
+)
+from raft.driver.bootstrap import bootstrap_cluster, reset_log_after
+from raft.driver.snapshots import Snapshotter
+from raft.storage.wal import ReplicationLog
+from raft.util.clock import REAL_CLOCK
+from tests.raft.support.log_files import VOTE, entry, open_log
+from tests.raft.support.raft_servers import member
+from tests.support.states import TERM, flush, open_db, snapshot, state, write, write_lines
+
+
+def test_restore_when_one_of_a_later_term_was_interrupted_then_an_older_backup_can_be_taken(
+    tmp_path: Path,
+) -> None:
+    """No term may be reused, and the bootstrap entry has the term that was reached."""
+    store, backup = KeyValueStore(), tmp_path / "backup"
+    write_lines(store, "SET k v")
+    with open_db(tmp_path) as db:
+        flush(store, db)
+        backup.write_bytes(snapshot(db))
+    with open_log(tmp_path) as log, open_db(tmp_path) as db:
+        log.append(HardState(TERM + 2, None), [])
+        log.reset(50, TERM + 2)
+
+        header = restore_backup(backup, db)
+        reset_log_after(log, header.applied_index, header.applied_term)
+        bootstrap_cluster(log, member("a"))
+
+        assert (log.last_index, log.term_at(log.last_index)) == (2, TERM + 2)
+
+
+def test_restore_when_the_backup_names_members_then_the_new_cluster_has_none_of_them(
+    tmp_path: Path,
+) -> None:
+    """A follower that is sent the restored state would dial the nodes of the old cluster."""
+    store, backup = KeyValueStore(), tmp_path / "backup"
+    write_lines(store, "SET k v")
+    with open_db(tmp_path) as db:
+        flush(store, db)
+        assert db.load()[0].membership
+        backup.write_bytes(snapshot(db))
+
+    with open_db(tmp_path) as db:
+        restore_backup(backup, db)
+
+        header, restored = db.load()
+        assert (header.membership, header.membership_index) == (b"", 0)
+        assert restored.state_hash == store.state_hash
+
+
+class FakeHost:
+    """The node as its snapshotter sees it: a state machine, and the calls that it got."""
+
+    def __init__(self, disk: ReplicationLog, machine: StoreMachine) -> None:
+        self.machine = machine
+        self.is_state_corrupt = self.is_disk_almost_full = False
+        self.did: list[str] = []
+        self.answers: list[tuple[int, int, SnapshotOutcome]] = []  # transfer, received bytes, how
+        self._disk = disk
+
+    @property
+    def applied_index(self) -> int:
+        return self.machine.store.applied_index
+
+    def begin_save(self) -> tuple[int, Callable[[], None]]:
+        index = self.applied_index
+        return index, self.machine.begin_save(Snapshot(index, 1, Membership(), 0))
+
+    def position_for(self, member_id: MemberId, index: int) -> None:
+        """No follower is a witness."""
+
+    def live_match_indexes(self) -> list[int]:
+        return []
+
+    def compact_log(self, index: int) -> None:
+        self.did.append("log dropped")
+        self._disk.drop_before(index)
+
+    def snapshot_ended(self, member_id: MemberId, index: int | None) -> None:
+        """No transfer begins here."""
+
+    def post(self, message: Message) -> None:
+        """Nobody listens."""
+
+    def reply_to_snapshot_chunk(
+        self, chunk: SnapshotChunk, received_bytes: int, outcome: SnapshotOutcome
+    ) -> None:
+        self.answers.append((chunk.snapshot_id, received_bytes, outcome))
+
+    def install(self, snapshot: Snapshot, replace_state: Callable[[], None]) -> bool:
+        replace_state()
+        return True
+
+
+@pytest.fixture
+def log(tmp_path: Path) -> Iterator[ReplicationLog]:
+    """Thirty entries in many segments, of which most may go once they are in the state."""
+    with open_log(tmp_path, segment_bytes_max=300) as log:
+        log.append(VOTE, [])
+        for index in range(1, 31):
+            log.append(None, [entry(index)])
+        yield log
+
+
+def snapshotter_of(log: ReplicationLog, db: StateDb) -> tuple[Snapshotter, FakeHost]:
+    machine = StoreMachine(db)
+    host = FakeHost(log, machine)
+    return Snapshotter("a" * 16, log, machine, host, 1000, REAL_CLOCK), host
+
+
+def test_save_when_the_state_can_not_be_saved_then_the_log_stays_whole(
+    tmp_path: Path, log: ReplicationLog, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Entries are dropped from the log only when the saved state has them."""
+
+    def fail(header: StateHeader, slices: Iterator[RowSlice], *rest: object) -> None:
+        host.did.append("tried")
+        raise OSError("no space")
+
+    with open_db(tmp_path) as db:
+        snapshotter, host = snapshotter_of(log, db)
+        for number in range(30):
+            write(host.machine.store, b"SET", b"key", b"%d" % number)
+        with monkeypatch.context() as patch:
+            patch.setattr(db, "save", fail)
+            snapshotter.save()
+        assert host.did == ["tried"]
+        assert (log.first_index, snapshotter.alarm) == (1, "the state can't be saved: no space")
+        snapshotter.save()
+
+        assert host.did[1:] == ["log dropped"]
+        assert log.first_index > 1
+        assert state(db.load()[1]) == state(host.machine.store)
+
+
+@pytest.mark.parametrize("wants_retry", [False, True])
+def test_save_when_it_has_failed_then_is_repeated_at_once_only_on_request(
+    tmp_path: Path, log: ReplicationLog, monkeypatch: pytest.MonkeyPatch, wants_retry: bool
+) -> None:
+    """``wants_save`` stays true while saves fail, and must not make them come twice a second."""
+    monkeypatch.setattr(StoreMachine, "wants_save", True)
+    monkeypatch.setattr(StoreMachine, "wants_save_retry", wants_retry)
+    with open_db(tmp_path) as db:
+        snapshotter, host = snapshotter_of(log, db)
+        write(host.machine.store, b"SET", b"key", b"value")
+        assert snapshotter._is_save_due()
+        monkeypatch.setattr(db, "save", Mock(side_effect=OSError("no space")))
+
+        snapshotter.save()
+
+        assert snapshotter._is_save_due() == wants_retry
+
+
+def chunks(db: StateDb, store: KeyValueStore, *cuts: int, transfer: int = 1) -> list[SnapshotChunk]:
+    """The chunks that a leader with this state would send, cut at these offsets."""
+    begun = store.begin_flush()
+    header = StateHeader.of(begun, 1, Membership().encode(), 0)
+    db.save(header, begun.slices(nullcontext()))
+    store.end_flush(saved=True)
+    data = snapshot(db)
+    return [
+        SnapshotChunk("b" * 16, "a" * 16, 1, transfer, start, data[start:end], end == len(data))
+        for start, end in pairwise((0, *cuts, len(data)))
+    ]
+
+
+MORE, REFUSED, INSTALLED = SnapshotOutcome.MORE, SnapshotOutcome.REFUSED, SnapshotOutcome.INSTALLED
+
+
+def test_install_when_the_last_save_has_failed_then_its_alarm_ends(
+    tmp_path: Path, log: ReplicationLog, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The installed state is saved. With the alarm, an overdue save would wait for its interval."""
+    sent = KeyValueStore()
+    write_lines(sent, "SET a 1", "SET b 2")
+    with open_db(tmp_path) as db:
+        snapshotter, host = snapshotter_of(log, db)
+        [whole] = chunks(db, sent)
+        write(host.machine.store, b"SET", b"a", b"1")
+        monkeypatch.setattr(db, "save", Mock(side_effect=OSError("no space")))
+        snapshotter.save()
+        assert snapshotter.alarm
+
+        snapshotter.on_chunk(whole)
+        snapshotter._install_received()
+
+    assert not snapshotter.alarm
+
+
+def test_chunk_of_another_transfer_while_one_is_installed_gets_no_answer_yet(
+    tmp_path: Path, log: ReplicationLog
+) -> None:
+    """The answer "installed" names the state that was installed: leaders change in these seconds.
+
+    Told that the follower has *its* state, a new leader would count on entries that are not there.
+    """
+    sent = KeyValueStore()
+    write(sent, b"SET", b"key", b"value")
+    with open_db(tmp_path) as db:
+        [whole] = chunks(db, sent, transfer=7)
+        other, _ = chunks(db, sent, 100, transfer=8)
+        snapshotter, host = snapshotter_of(log, db)
+
+        for chunk in (whole, whole, other):
+            snapshotter.on_chunk(chunk)
+        assert host.answers == [(7, len(whole.data), MORE)], "the leader hears that this node lives"
+        snapshotter._install_received()
+        snapshotter.on_chunk(other)
+
+    assert host.answers[1:] == [(7, len(whole.data), INSTALLED), (8, 100, MORE)]
+
+
+def test_chunk_of_another_transfer_starts_over_and_the_old_one_is_refused(
+    tmp_path: Path, log: ReplicationLog
+) -> None:
+    """Two leaders' states are two databases: their chunks do not fit together."""
+    store = KeyValueStore()
+    with open_db(tmp_path) as db:
+        write(store, b"SET", b"key", b"value 1")
+        first, first_rest = chunks(db, store, 100, transfer=1)
+        write(store, b"SET", b"key", b"value 2")
+        second, second_rest = chunks(db, store, 100, transfer=2)
+        snapshotter, host = snapshotter_of(log, db)
+
+        for chunk in (first, second, first_rest, second_rest):
+            snapshotter.on_chunk(chunk)
+        snapshotter._install_received()
+
+    assert host.answers[:-1] == [(1, 100, MORE), (2, 100, MORE), (1, 0, REFUSED)]
+    assert host.answers[-1][::2] == (2, INSTALLED)
+    assert state(host.machine.store) == state(store)
+
+
+def test_chunk_when_it_is_repeated_or_too_early_then_it_is_not_written(
+    tmp_path: Path, log: ReplicationLog
+) -> None:
+    """The stream is put together in its order, whatever comes twice or too soon."""
+    sent = KeyValueStore()
+    write(sent, b"SET", b"key", b"value")
+    with open_db(tmp_path) as db:
+        first, second, last = chunks(db, sent, 100, 200)
+        snapshotter, host = snapshotter_of(log, db)
+
+        for chunk in (second, first, first, last, second, first, second, last):
+            snapshotter.on_chunk(chunk)
+        snapshotter._install_received()
+
+    assert host.answers[0] == (1, 0, REFUSED)
+    got = [received_bytes for _, received_bytes, _ in host.answers[1:]]
+    assert got == [100, 100, 100, 200, 200, 200, last.offset + len(last.data)]
+    assert host.answers[-1][2] is INSTALLED
+    assert state(host.machine.store) == state(sent)

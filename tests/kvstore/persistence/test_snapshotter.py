@@ -1,0 +1,142 @@
+"""The store's file under the snapshotter: backups, and snapshots that the disk refuses."""
+
+from __future__ import annotations
+
+import errno
+import io
+import json
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NoReturn
+
+import pytest
+
+from kvstore.persistence import snapshots as state_snapshots
+from kvstore.persistence.state_db import StateDb
+from kvstore.persistence.state_machine import StoreMachine
+from kvstore.server_commands.admin_commands import stream_backup
+from raft.core.messages import SnapshotChunk, SnapshotOutcome
+from raft.requests.pending import PendingRequest
+from tests.raft.support.snapshotter_harness import SnapshotterHarness, no_space
+from tests.support.prompt_node import PromptNode
+
+CHUNK = SnapshotChunk("leader", "me", 1, 5, 0, bytes(100), False)
+
+
+def broken(*_: object) -> NoReturn:
+    raise OSError(errno.EIO, "Input/output error")
+
+
+class FullFile(io.RawIOBase):
+    """Takes nothing: what is buffered for it is tried again when it is closed."""
+
+    def writable(self) -> bool:
+        return True
+
+    def write(self, data: object) -> int:
+        no_space()
+
+
+class KeptStore(SnapshotterHarness):
+    """A snapshotter with a store and its file."""
+
+    def __init__(self, directory: Path) -> None:
+        self.state = StateDb(directory)
+        self.store_machine = StoreMachine(self.state)
+        super().__init__(directory, self.store_machine)
+
+
+class KeptNode(PromptNode):
+    """A node that saves its state with this snapshotter."""
+
+    def __init__(self, kept: SnapshotterHarness) -> None:
+        super().__init__()
+        self._kept = kept
+
+    def read_barrier(
+        self, *, forward_to_leader: bool = False, needs_timestamp: bool = False
+    ) -> PendingRequest:
+        return PendingRequest(1, 0.0, lambda _: None)
+
+    def save_state(self) -> None:
+        self._kept.snapshotter.save()
+
+
+@pytest.fixture
+def kept(tmp_path: Path) -> Iterator[KeptStore]:
+    kept = KeptStore(tmp_path)
+    yield kept
+    kept.state.close()
+    kept.disk.close()
+
+
+def test_reader_when_closed_then_reads_no_more(kept: KeptStore, tmp_path: Path) -> None:
+    """The descriptor's number may be another file's by then: its bytes are not to be sent."""
+    reader = kept.state.open_snapshot()
+    reader.close()
+    with (tmp_path / "another").open("wb"), pytest.raises(OSError, match="Bad file descriptor"):
+        reader.read(0, 100)
+
+    reader.close()
+
+
+def test_backup_when_the_disk_is_full_or_too_many_are_in_flight_then_it_is_refused(
+    kept: KeptStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each holds a copy of the state on the disk, however slowly its client reads.
+
+    The reason is sent: a connection that just closes would leave the manager to guess.
+    """
+    slots = threading.Semaphore(1)
+    with monkeypatch.context() as patch:
+        patch.setattr(kept.state, "open_snapshot", no_space)
+        (refused,) = map(json.loads, stream_backup(KeptNode(kept), kept.store_machine, slots))
+    # What is refused takes no slot.
+    first = stream_backup(KeptNode(kept), kept.store_machine, slots)
+    assert json.loads(next(first))["status"] == "OK"
+    (busy,) = map(json.loads, stream_backup(KeptNode(kept), kept.store_machine, slots))
+
+    assert (refused["code"], busy["code"]) == ("NO_SPACE", "BUSY")
+    assert "no room" in refused["message"]
+    first.close()  # its client has gone
+    again = stream_backup(KeptNode(kept), kept.store_machine, slots)
+    assert json.loads(next(again))["status"] == "OK"
+    again.close()
+
+
+def test_backup_when_the_disk_can_not_be_read_then_the_log_says_why_it_broke_off(
+    kept: KeptStore, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Its client sees only that the end is missing."""
+    stream = stream_backup(KeptNode(kept), kept.store_machine, threading.Semaphore(1))
+    assert json.loads(next(stream))["status"] == "OK"
+
+    monkeypatch.setattr(state_snapshots.SnapshotReader, "read", broken)
+
+    assert not list(stream)
+    assert "backup aborted: [Errno 5] Input/output error" in caplog.text
+
+
+@pytest.mark.parametrize("can_make_a_file", [False, True])
+def test_receiving_when_the_disk_is_full_then_the_leader_is_notified(
+    kept: KeptStore, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, can_make_a_file: bool
+) -> None:
+    """A refusal, so that it comes again later, instead of the end of this process.
+
+    Closing a file writes what is left of it: that it can't is no news, and ends nothing.
+    """
+    with monkeypatch.context() as patch:
+        if can_make_a_file:
+            full = kept.state.receive_snapshot()
+            full._file.close()
+            full._file = io.BufferedWriter(FullFile())
+            patch.setattr(kept.state, "receive_snapshot", lambda: full)
+        else:
+            patch.setattr(kept.state, "receive_snapshot", no_space)
+        kept.snapshotter.on_chunk(CHUNK)
+        assert not (tmp_path / "incoming.db").exists()
+
+    kept.snapshotter.on_chunk(CHUNK)
+
+    assert kept.host.answers == [SnapshotOutcome.REFUSED, SnapshotOutcome.MORE]

@@ -1,0 +1,84 @@
+"""A starting node reports its progress in its log and in a file, and the manager waits for it."""
+
+from __future__ import annotations
+
+import logging
+import os
+from pathlib import Path
+
+import pytest
+
+from kvstore.health.cluster_checks import ClusterStatus, summarize
+from kvstore.health.reports import NodeReport
+from kvstore.manager.remote_cluster import Deadline
+from kvstore.persistence.load_progress import (
+    FILE_NAME,
+    LOG_INTERVAL_S,
+    read_load_progress,
+    report_load_progress,
+)
+from tests.raft.support.clock import SteppedClock
+
+
+def test_file_has_the_progress_of_this_process_until_the_load_ends(tmp_path: Path) -> None:
+    pid = os.getpid()
+    (tmp_path / FILE_NAME).write_text(f"{pid} 1000000 2000000\n")
+    with report_load_progress(tmp_path, SteppedClock()) as progress:
+        assert read_load_progress(tmp_path, pid) == 0, "not what a killed process has left"
+        progress(5, 100)
+        progress(43, 100)
+
+        assert read_load_progress(tmp_path, pid) == 0.43
+        assert read_load_progress(tmp_path, pid + 1) is None
+    assert not list(tmp_path.iterdir())
+
+
+def test_log_has_a_line_for_each_interval_even_if_no_file_can_be_written(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    clock = SteppedClock()
+    with caplog.at_level(logging.INFO), report_load_progress(tmp_path / "gone", clock) as progress:
+        for loaded in range(1, 6):
+            clock.skip(LOG_INTERVAL_S / 2)
+            progress(loaded, 5)
+
+    assert caplog.messages == [
+        "loading the state percent=40 keys=2 total=5",
+        "loading the state percent=80 keys=4 total=5",
+    ]
+
+
+def loading(share: float) -> ClusterStatus:
+    return summarize([NodeReport("node1", 1, loading=share)], None, ())
+
+
+def test_deadline_runs_from_the_last_progress() -> None:
+    clock = SteppedClock()
+    deadline = Deadline(clock.now_s, 60)
+    for share in (0.1, 0.2, 0.3):
+        clock.skip(50)
+        deadline.extend_on_progress(loading(share))
+    assert not deadline.has_passed
+
+    for share in (0.3, 0.1):
+        clock.skip(31)
+        deadline.extend_on_progress(loading(share))
+    assert deadline.has_passed
+
+
+@pytest.mark.parametrize(("backlogs", "has_passed"), [((9, 5, 2), False), ((9, 9, 12), True)])
+def test_deadline_runs_from_the_shortest_backlog(
+    backlogs: tuple[int, ...], has_passed: bool
+) -> None:
+    clock = SteppedClock()
+    deadline = Deadline(clock.now_s, 60)
+    for backlog in backlogs:
+        clock.skip(50)
+        node = NodeReport("node1", 1, commit_index=backlog, applied_index=0, unready_reason="late")
+        deadline.extend_on_progress(summarize([node], None, ()))
+
+    assert deadline.has_passed is has_passed
+
+
+def test_node_that_is_loading_is_not_lost() -> None:
+    assert not loading(0.5).has_lost_majority

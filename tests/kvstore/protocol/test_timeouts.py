@@ -1,0 +1,87 @@
+"""Times that must be shorter than another. ``kvstore/protocol/timeouts.py`` asserts its own."""
+
+from __future__ import annotations
+
+from pkgutil import resolve_name
+from types import SimpleNamespace
+
+import pytest
+
+from kvstore.settings.config import Settings
+from kvstore.system import keepalive
+
+# Each chain of names below ``kvstore``, and what would happen in another order.
+ORDERS = {
+    "a stopping node would exit before it knows whether a job has arrived": (
+        "timeouts.FINAL_ACK_WAIT_S < server.listener.SHUTDOWN_DRAIN_S"
+    ),
+    "the manager would kill a node that still returns jobs": (
+        "server.client_mover.MOVE_S_MAX + server.listener.SHUTDOWN_DRAIN_S"
+        " + feeds.blocking.pop_acks.DRAIN_S < manager.manager.STOP_TIMEOUT_S"
+    ),
+    "a migration would not wait for a job that has arrived": (
+        "feeds.blocking.pop_acks.POLL_S + feeds.blocking.pop_acks.ACK_DELAY_S"
+        " < handlers.migration_commands.POP_ACK_WAIT_S"
+    ),
+    "a subscriber's ticket would expire during its move": (
+        "server.client_mover.MOVE_S_MAX + service.handover.CATCH_UP_S_MAX"
+        " < service.handover.BACKLOG_S"
+    ),
+    "a stopping proxy would notice an undelivered job too late": (
+        "proxy.watchdog.TICK_S_MAX + proxy.pops._ARRIVAL_S + proxy.pops._RETRY_S"
+        " < proxy.pops.RETURN_S"
+    ),
+    "the proxy would give up before it leaves a silent node": (
+        "failover.delays.SILENCE_S_MIN < proxy.command_line.SILENCE_TIMEOUT_S"
+        " < timeouts.FAILOVER_TIMEOUT_S"
+    ),
+    "the library would give up before it leaves a silent node": (
+        "failover.delays.SILENCE_S_MIN < redis.options.SILENCE_TIMEOUT_S"
+        " < timeouts.FAILOVER_TIMEOUT_S"
+    ),
+    "a client would give up behind a stuck handshake, or before it retries a silent node": (
+        "failover.handshakes.TURN_S_MAX + failover.detector.SILENT_S_MAX"
+        " < timeouts.FAILOVER_TIMEOUT_S"
+    ),
+    "a node that works on an answer would count as silent": (
+        "service.cluster_query.KEEPALIVE_INTERVAL_S < service.cluster_query.TIMEOUT_S"
+    ),
+    "a health report would expire before the next one": (
+        "timeouts.CLIENT_CHECK_INTERVAL_S < service.health_monitor.EXPIRY_S"
+    ),
+    "each pause between heartbeats would count as a suspension": (
+        "feeds.tracking.redirects.HEARTBEAT_S + server.cron.INTERVAL_S"
+        " < feeds.tracking.redirects.HEARTBEAT_GAP_S_MAX"
+    ),
+    "a forwarded script would time out before it is sent again": (
+        "scripts.forwarded.RESEND_S_MAX < scripts.forward_encoding.WAIT_S_MAX"
+    ),
+}
+
+
+@pytest.mark.parametrize("harm", ORDERS)
+def test_times_are_in_order(harm: str) -> None:
+    times_s = [
+        sum(resolve_name(f"kvstore.{name}") for name in term.split(" + "))
+        for term in ORDERS[harm].split(" < ")
+    ]
+    assert times_s == sorted({*times_s})
+
+
+@pytest.mark.parametrize("keepalive_s", [0, 1, 2, 300, 32_768, 2**31 - 1])
+@pytest.mark.parametrize("configure", [keepalive.keep_alive, keepalive.probe_often])
+@pytest.mark.parametrize("has_user_timeout", [True, False])
+def test_probes_are_within_the_limits_of_linux_for_any_tcp_keepalive(
+    monkeypatch, keepalive_s, configure, has_user_timeout
+) -> None:
+    calls = []
+    monkeypatch.setattr(keepalive, "_set_probes", lambda _, *args: calls.append(args))
+    monkeypatch.setattr(keepalive, "_set_user_timeout", lambda *_: has_user_timeout)
+    timeout_s = Settings.dead_peer_timeout_s.fget(SimpleNamespace(keepalive_s=keepalive_s))
+
+    configure(None, timeout_s)
+
+    [(idle_s, interval_s, count)] = calls
+    assert 0 < idle_s < timeout_s < 2**31 / 1000
+    assert interval_s > 0 and max(idle_s, interval_s) < 2**15
+    assert 0 < count < 2**7

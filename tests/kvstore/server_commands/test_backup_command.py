@@ -1,0 +1,37 @@
+"""Backups that somebody asks a node for."""
+
+from __future__ import annotations
+
+import json
+from threading import Semaphore
+from unittest.mock import Mock, call
+
+import pytest
+
+from kvstore.errors import NoPrimaryError
+from kvstore.server_commands.admin_commands import open_backup, stream_backup
+from raft.core.errors import NoLeaderError
+
+
+def test_backup_when_a_secondary_is_asked_then_it_first_gets_all_that_was_answered() -> None:
+    """It may be behind the primary, which has answered the writes."""
+    node, machine = Mock(), Mock()
+    node.attach_mock(machine, "machine")
+
+    open_backup(node, machine)
+
+    read = call.read_barrier(forward_to_leader=True)
+    assert node.mock_calls == [read, call.save_state(), call.machine.open_snapshot()]
+
+
+def test_backup_when_no_majority_is_left_then_only_a_rescue_gets_what_the_node_has() -> None:
+    """A file without the last writes looks like any other."""
+    node = Mock(read_barrier=Mock(side_effect=NoLeaderError()))
+    machine = Mock()
+
+    with pytest.raises(NoPrimaryError, match="--from-node"):
+        open_backup(node, machine)
+    (line,) = stream_backup(node, machine, Semaphore())
+    assert json.loads(line)["code"] == "NO_PRIMARY"
+
+    assert open_backup(node, machine, whole=True) is machine.open_snapshot()

@@ -1,0 +1,238 @@
+"""CONFIG: what can change while a node runs."""
+
+from __future__ import annotations
+
+import logging
+import socket
+
+import pytest
+import redis
+
+from kvstore.connections.listener import TCPServer
+from kvstore.version import PROGRAM
+from tests.raft.support.clock import SteppedClock
+from tests.support.prompt_node import RawClient, agree_on, client_of, connect
+
+
+def test_config_when_several_are_set_and_one_is_wrong_then_none_changes(server: TCPServer) -> None:
+    """All or nothing, with Redis' own texts."""
+    with client_of(server) as client:
+        assert client.config_set("maxmemory", "1gb", "maxclients", 7)
+        assert client.config_get("MAXmemory", "maxc*") == {
+            "MAXmemory": "1073741824",
+            "maxclients": "7",
+        }
+
+        with pytest.raises(redis.ResponseError, match="must be between 1 and 4294967295"):
+            client.config_set("maxmemory", 1, "maxclients", 0)
+
+        assert client.config_get("maxmemory") == {"maxmemory": "1073741824"}
+
+
+@pytest.mark.parametrize(
+    ("line", "error"),
+    [
+        (
+            "Daemonize yes",
+            "(possibly related to argument 'Daemonize') - can't set immutable config",
+        ),
+        ("port 2", "(possibly related to argument 'port') - --port sets it when the node starts"),
+        ("dir /tmp", "--data-dir sets it when the node starts"),
+        ("min-replicas-to-write 1", "a write is answered when 0 others have it: for more use WAIT"),
+        ("appendfsync sometimes", "must be one of the following: everysec, always, no"),
+        ("maxmemory-clients 200%", "percentage argument must be less or equal to 100"),
+        ("latency-tracking-info-percentiles 101", "should sit between [0.0,100.0]"),
+        ("requirepass secret", "use ACL SETUSER default >PASSWORD, or --password-file"),
+        ("replica-read-only no", "writes go to the primary"),
+        ("protected-mode off", "argument must be 'yes' or 'no'"),
+        ("client-output-buffer-limit pubsub", "arguments in buffer limit configuration."),
+        ("proto-max-bulk-len 100gb", "bytes here (--max-request-bytes)"),
+        ("lua-time-limit -1", "argument must be between 0 and 9223372036854775807 inclusive"),
+        ("lua-time-limit soon", "argument couldn't be parsed into an integer"),
+    ],
+)
+@pytest.mark.slow
+def test_config_set_when_it_can_not_be_done_here_then_the_error_says_why(
+    server: TCPServer, line: str, error: str
+) -> None:
+    with client_of(server) as client, pytest.raises(redis.ResponseError) as caught:
+        client.execute_command("CONFIG SET", *line.split())
+
+    assert str(caught.value).endswith(error)
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("tcp-keepalive", "60"),
+        ("loglevel", "warning"),
+        ("save", "900 1 60 10000"),
+        ("save", ""),
+        ("hash-max-listpack-entries", "100"),
+        ("lazyfree-lazy-eviction", "yes"),
+        ("latency-tracking-info-percentiles", "0 50 99.9"),
+        ("maxmemory-clients", "5%"),
+        ("requirepass", ""),
+        ("lua-time-limit", "10000"),
+        ("busy-reply-threshold", "0"),
+        ("protected-mode", "yes"),
+        ("cluster-enabled", "no"),
+        ("activedefrag", "yes"),
+        ("acllog-max-len", "1000"),
+        ("client-output-buffer-limit", "normal 0 0 0 slave 0 0 0 pubsub 1000 100 5"),
+    ],
+)
+@pytest.mark.slow
+def test_config_when_a_tool_sets_it_then_it_reads_the_same(
+    server: TCPServer, name: str, value: str
+) -> None:
+    """Some of these mean nothing here, and no value of theirs does harm."""
+    root = logging.getLogger()
+    level = root.level
+    with client_of(server) as client:
+        assert client.config_set(name, value)
+        assert client.config_get(name) == {name: value}
+    root.setLevel(level)
+
+
+def test_config_set_maxmemory_when_the_host_has_less_then_it_is_said_as_at_the_start(
+    server: TCPServer, caplog: pytest.LogCaptureFixture
+) -> None:
+    with client_of(server) as client:
+        assert client.config_set("maxmemory", "1000000gb")
+
+    assert "may then kill the node" in caplog.text
+
+
+def test_config_when_a_setting_has_two_names_then_both_read_the_same(server: TCPServer) -> None:
+    """ioBroker sets the older name of this one whenever it connects."""
+    with client_of(server) as client:
+        assert client.config_set("lua-time-limit", 10_000)
+        assert client.config_set("hash-max-listpack-value", 7)
+        found = client.config_get("busy-*") | client.config_get("hash-max-ziplist-value")
+
+    assert found == {"busy-reply-threshold": "10000", "hash-max-ziplist-value": "7"}
+
+
+def test_config_when_a_name_is_asked_for_then_it_comes_back_as_it_was_written(
+    server: TCPServer,
+) -> None:
+    """Of a pattern all names come but those that are there already."""
+    with client_of(server) as client:
+        found = client.config_get("SLAVEOF", "*of", "slaveof", "nosuch")
+
+    assert found == {"SLAVEOF": "", "replicaof": ""}
+
+
+def test_config_when_a_size_has_one_letter_then_its_unit_is_decimal(server: TCPServer) -> None:
+    """So it is in Redis: 1k is 1000, and 1kb 1024."""
+    with client_of(server) as client:
+        assert client.config_set("maxmemory", "5g", "repl-backlog-size", "5gb")
+        found = client.config_get("maxmemory", "repl-backlog-size")
+
+    assert found == {"maxmemory": "5000000000", "repl-backlog-size": "5368709120"}
+
+
+def test_config_when_a_size_is_empty_then_it_is_0_as_in_redis(server: TCPServer) -> None:
+    with client_of(server) as client:
+        client.config_set("maxmemory", "1gb")
+        client.config_set("maxmemory", "")
+
+        assert client.config_get("maxmemory") == {"maxmemory": "0"}
+
+
+def test_config_when_a_size_means_nothing_here_then_it_reads_in_bytes_too(
+    server: TCPServer,
+) -> None:
+    """Tools compare it with what they wanted."""
+    with client_of(server) as client:
+        assert client.config_set("repl-backlog-size", "10mb")
+        assert client.config_get("repl-backlog-size") == {"repl-backlog-size": "10485760"}
+
+
+def test_config_when_all_is_set_to_what_it_is_then_ok(server: TCPServer) -> None:
+    """Tools read the settings of one server and write them to another."""
+    with client_of(server) as client:
+        for name, value in client.config_get("*").items():
+            assert client.config_set(name, value), name
+
+
+def test_config_when_less_is_asked_than_what_is_promised_then_ok(server: TCPServer) -> None:
+    """And what was promised stays."""
+    with client_of(server) as client:
+        assert client.config_set("appendonly", "no", "appendfsync", "everysec")
+        found = client.config_get("appendonly", "appendfsync")
+        assert found == {"appendonly": "yes", "appendfsync": "always"}
+
+
+@pytest.mark.skipif(not hasattr(socket, "TCP_USER_TIMEOUT"), reason="Linux has it")
+def test_config_when_clients_are_often_asked_for_a_sign_of_life_then_they_may_read_as_slowly(
+    server: TCPServer,
+) -> None:
+    """Firewalls forget silent connections, so people set it low."""
+    with client_of(server) as client:
+        assert client.config_set("tcp-keepalive", 5)
+    with connect(server):
+        (connection,) = (
+            each for each in [*server._connections] if each.client.last_request.command == "PING"
+        )
+        idle_s, read_ms = (
+            connection._sock.getsockopt(socket.IPPROTO_TCP, option)
+            for option in (socket.TCP_KEEPIDLE, socket.TCP_USER_TIMEOUT)
+        )
+        assert idle_s <= 5
+        assert read_ms == 0  # no limit
+
+
+def test_config_when_a_timeout_is_set_then_idle_clients_end_and_listeners_stay(
+    clock: SteppedClock, server: TCPServer
+) -> None:
+    idle, listener = RawClient(server), RawClient(server)
+    listener.send_lines("SUBSCRIBE a")
+    listener.expect("*3 $9 subscribe $1 a :1")
+    with client_of(server) as client:
+        assert client.config_set("timeout", 50)
+        clock.advance(49)
+        assert client.ping()
+        assert not idle.has_reply()
+        clock.advance(2)
+
+        assert idle.sock.recv(1) == b""
+        assert client.publish("a", "b") == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("protected-mode", "no"),
+        ("client-query-buffer-limit", "1gb"),
+        ("slave-serve-stale-data", "yes"),
+    ],
+)
+def test_config_set_when_it_would_lift_a_guard_then_it_is_accepted_and_changes_nothing(
+    server: TCPServer, name: str, value: str
+) -> None:
+    with client_of(server) as client:
+        before = client.config_get("*")
+        assert client.config_set(name, value)
+        assert client.config_get("*") == before
+
+
+def test_buffer_limit_when_classes_are_set_one_by_one_then_all_nodes_get_all_of_them(
+    server: TCPServer,
+) -> None:
+    name, both = "client-output-buffer-limit", "normal 0 0 0 slave 1 2 3 pubsub 1048576 1000 60"
+    agree_on(server.service.store, PROGRAM.level)
+    with client_of(server) as client:
+        before = client.config_get(name)
+        client.config_set(name, "PubSub 1mb 1k 60")
+        client.config_set(name, "replica 1 2 3")
+        for wrong in ("master 1 1 1", "pubsub x 1 1", "pubsub 1 1 -1", "normal 1 1 1 pubsub"):
+            with pytest.raises(redis.ResponseError, match="buffer limit configuration"):
+                client.config_set(name, wrong)
+
+        assert client.config_get(name) == {name: both}
+        assert server.service.runtime_config.cluster_values == {name: both.encode()}
+        client.config_set(name, "default")
+        assert client.config_get(name) == before

@@ -1,0 +1,266 @@
+"""CLIENT: who is connected, whom to cut off, and who wants no replies."""
+
+from __future__ import annotations
+
+import socket
+
+import pytest
+import redis
+
+from kvstore.connections.listener import TCPServer
+from kvstore.execution.executor import answer_admin_request
+from kvstore.protocol.resp import encode_request
+from kvstore.server_commands.connection_commands import NAME_BYTES_MAX
+from kvstore.state.pause import Pause
+from kvstore.version import PROGRAM
+from tests.raft.support.clock import SteppedClock
+from tests.support.cluster import WAIT_TIMEOUT_S, eventually
+from tests.support.prompt_node import PromptNode, RawClient, agree_on, client_of, connect
+
+# Of Redis 7.0.15.
+FIELDS = """id addr laddr fd name age idle flags db sub psub ssub multi qbuf qbuf-free argv-mem multi-mem
+    rbs rbp obl oll omem tot-mem events cmd user redir resp"""
+
+
+def test_list_when_asked_then_shows_what_each_client_does(
+    clock: SteppedClock, server: TCPServer, node: PromptNode
+) -> None:
+    """In the fields that libraries read, and by kind or number."""
+    agree_on(node.store, PROGRAM.level)
+    listener = RawClient(server)
+    listener.send_lines("SUBSCRIBE news")
+    listener.expect("*3 $9 subscribe $4 news :1")
+
+    with client_of(server) as client:
+        client.client_setname("me")
+        client.select(3)
+        mine, other = sorted(client.client_list(), key=lambda row: row["name"], reverse=True)
+
+        assert list(mine) == FIELDS.split()
+        assert (mine["name"], mine["db"], mine["flags"]) == ("me", "3", "N")
+        assert (mine["cmd"], mine["qbuf"], mine["argv-mem"]) == ("client|list", "26", "10")
+        assert mine["laddr"] == f"127.0.0.1:{server.socket.getsockname()[1]}"
+        assert (other["cmd"], other["flags"], other["sub"]) == ("subscribe", "P", "1")
+        assert client.client_list(_type="pubsub") == [other | {"idle": "0", "age": "0"}]
+        clock.advance(3)
+        assert client.client_list(_type="pubsub") == [other | {"idle": "3", "age": "3"}]
+        assert [row["name"] for row in client.client_list(client_id=[mine["id"]])] == ["me"]
+
+
+def test_list_when_a_client_invents_a_subcommand_then_it_adds_no_line(server: TCPServer) -> None:
+    """Each client has one line, and its command is the last field but two."""
+    with connect(server) as sock, client_of(server) as client:
+        sock.sendall(encode_request([b"CLIENT", b"x\nid=7 addr=10.0.0.1:1 name=forged"]))
+        assert sock.recv(1000).startswith(b"-ERR")
+
+        assert sorted(row["cmd"] for row in client.client_list()) == ["client", "client|list"]
+
+
+def test_kill_when_a_filter_matches_then_that_client_is_cut_off(server: TCPServer) -> None:
+    """The one that asks is spared unless it says otherwise, and gets its answer even then."""
+    victim, bystander = connect(server), connect(server)
+    host, port = victim.getsockname()
+    with client_of(server) as client:
+        assert client.client_kill(f"{host}:{port}")
+        assert victim.recv(1) == b""
+        eventually(lambda: len(client.client_list()) == 2, "it is gone from the list")
+
+        assert client.client_kill_filter(_type="normal") == 1
+        assert bystander.recv(1) == b""
+
+    eventually(lambda: not server.service.clients, "all are gone")
+    raw = RawClient(server)
+    raw.send_lines("CLIENT KILL TYPE normal SKIPME no")
+    raw.expect(":1")
+    assert raw.sock.recv(1) == b""
+
+
+def test_kill_when_by_user_age_or_own_address_then_only_those_end(server: TCPServer) -> None:
+    """Filters of Redis 7.0, and MAXAGE of 7.4: whoever is connected at least so long."""
+    victim = connect(server)
+    host, port = server.socket.getsockname()
+    with client_of(server) as client:
+        for none in ("LADDR 127.0.0.1:1", "MAXAGE 1000", "USER default ID 99999"):
+            assert client.execute_command("CLIENT KILL", *none.split()) == 0
+        for line, says in (
+            ("USER nobody", "No such user 'nobody'"),
+            ("MAXAGE x", "maxage is not an integer or out of range"),
+            ("MAXAGE 0", "maxage should be greater than 0"),
+        ):
+            with pytest.raises(redis.ResponseError, match=says):
+                client.execute_command("CLIENT KILL", *line.split())
+
+        assert client.execute_command("CLIENT KILL", "LADDR", f"{host}:{port}") == 1
+        assert victim.recv(1) == b""
+        # Its own thread removes a killed client. Until then, another KILL would count it again.
+        eventually(lambda: len(client.client_list()) == 1, "it is gone from the list")
+        victim = connect(server)
+        assert client.execute_command("CLIENT KILL", "USER", "default") == 1
+        assert victim.recv(1) == b""
+
+
+@pytest.mark.parametrize(
+    ("lines", "at_once", "later"),
+    [
+        (["GET n", "INCR n"], "$-1", ":1"),
+        (
+            ["MULTI", "GET n", "EXEC", "MULTI", "DEL n", "EXEC"],
+            "+OK +QUEUED *1 $-1 +OK",
+            "+QUEUED *1 :0",
+        ),
+        (["PUBLISH a b"], "", ":0"),
+    ],
+)
+def test_pause_when_it_is_for_writes_then_reads_go_on(
+    server: TCPServer, node: PromptNode, lines: list[str], at_once: str, later: str
+) -> None:
+    """A write waits on every request path. The longer of two pauses counts."""
+    agree_on(node.store, PROGRAM.level)
+    with client_of(server) as operator:
+        assert operator.execute_command("CLIENT PAUSE 100000 WRITE") == "OK"
+        assert operator.execute_command("CLIENT PAUSE 1 WRITE") == "OK"
+        writer = RawClient(server)
+        writer.send_lines(*lines)
+        if at_once:
+            writer.expect(at_once)
+        eventually(lambda: operator.info("clients")["blocked_clients"] == 1, "it waits")
+        assert operator.get("n") is None
+        waiting = next(row["id"] for row in operator.client_list() if "b" in row["flags"])
+        assert operator.client_unblock(waiting) == 0  # as that is for WAIT
+
+        assert operator.client_unpause()
+        writer.expect(later)
+
+
+def test_admin_request_when_its_handshake_was_not_for_a_repair_then_it_changes_no_user(server):
+    """Whoever has a member's address could relay the handshake of a node."""
+    assert b'"commands"' in answer_admin_request(server.service, b"ACL SETUSER eve on nopass +@all")
+
+    assert server.service.access.find_user("eve") is None
+
+
+def test_pause_when_it_is_for_all_then_the_cluster_goes_on(server: TCPServer) -> None:
+    """STATUS is what operators and other nodes ask. And the one who paused can take it back."""
+    with client_of(server) as operator:
+        operator.execute_command("CLIENT PAUSE 100000")
+        reader = RawClient.__new__(RawClient)
+        reader.sock = socket.create_connection(server.socket.getsockname(), timeout=WAIT_TIMEOUT_S)
+        reader.file = reader.sock.makefile("rb")
+        reader.send_lines("PING")
+        eventually(lambda: any(c.is_blocked for c in list(server.service.clients.values())), "wait")
+        assert b"node1" in operator.execute_command("STATUS").encode()
+        assert answer_admin_request(server.service, b"STATUS")
+
+        assert operator.client_unpause()
+        reader.expect("+PONG")
+
+
+def test_pause_when_a_client_is_killed_meanwhile_then_its_write_is_not_done(
+    server: TCPServer,
+) -> None:
+    """That may be why the operator has paused them."""
+    with client_of(server) as operator:
+        operator.execute_command("CLIENT PAUSE 100000 WRITE")
+        writer = RawClient(server)
+        writer.send_lines("INCR n")
+        eventually(lambda: operator.info("clients")["blocked_clients"] == 1, "it waits")
+        host, port = writer.sock.getsockname()
+        assert operator.client_kill(f"{host}:{port}")
+        assert operator.client_unpause()
+
+        eventually(lambda: len(operator.client_list()) == 1, "it is gone")
+        assert operator.get("n") is None
+
+
+def test_pause_when_the_node_closes_its_clients_then_they_are_refused(
+    server: TCPServer, node: PromptNode
+) -> None:
+    """The pause holds at the other nodes too, so their writes must not execute here."""
+    agree_on(node.store, PROGRAM.level)
+    client = RawClient(server)
+    client.send_lines("CLIENT PAUSE 100000 WRITE", "INCR n", "INCR n")
+    client.expect("+OK")
+
+    server.close_clients()
+
+    assert [line.split()[0] for line in client.file] == [b"-LOADING"] * 2
+    assert b"n" not in node.store.keys
+
+
+def test_unblock_when_a_client_waits_for_others_then_it_gets_its_answer(server: TCPServer) -> None:
+    """WAIT is the only command here that blocks."""
+    waiter = RawClient(server)
+    with client_of(server) as client:
+        number = next(c.id for c in server.service.clients.values())
+        assert client.client_unblock(number) == 0
+
+        for line, answer in (("", ":0"), (" ERROR", "-UNBLOCKED")):
+            waiter.send_lines("WAIT 5 0")
+            eventually(lambda: client.info("clients")["blocked_clients"] == 1, "it waits")
+            assert client.execute_command(f"CLIENT UNBLOCK {number}{line}") == 1
+            assert waiter.file.readline().decode().startswith(answer)
+
+
+def test_reply_when_it_is_off_then_requests_are_done_in_silence(server: TCPServer) -> None:
+    """Also those that came with the one that turns replies on again."""
+    client = RawClient(server)
+    client.send_lines(
+        "CLIENT REPLY OFF", "INCR n", "GET n", "NOSUCH", "INCR n", "CLIENT REPLY ON", "GET n"
+    )
+    client.expect("+OK $1 2")
+
+    client.send_lines("CLIENT REPLY OFF")
+    client.send_lines("INCR n")
+    client.send_lines("CLIENT REPLY ON")
+    client.expect("+OK")
+    client.send_lines("GET n")
+    client.expect("$1 3")
+
+
+def test_reply_when_one_is_skipped_then_the_next_request_has_none(server: TCPServer) -> None:
+    """Nor has CLIENT REPLY SKIP itself."""
+    client = RawClient(server)
+    client.send_lines("CLIENT REPLY SKIP", "INCR n", "INCR n")
+    client.expect(":2")
+    client.send_lines("CLIENT REPLY SKIP")
+    client.sock.sendall(encode_request([b"INCR", b"n"]))
+    client.send_lines("INCR n")
+    client.expect(":4")
+
+
+def test_reply_that_is_skipped_when_replies_are_off_then_they_stay_off(
+    server: TCPServer, node: PromptNode
+) -> None:
+    client = RawClient(server)
+    client.send_lines(
+        "CLIENT REPLY OFF", "CLIENT REPLY SKIP", "PING", "PING", "CLIENT REPLY ON", "ECHO end"
+    )
+
+    client.expect("+OK $3 end")
+
+
+def test_name_when_it_is_very_long_then_refused(server: TCPServer) -> None:
+    """ACL LOG and the slow log keep copies of it."""
+    with connect(server) as sock:
+        sock.sendall(encode_request([b"CLIENT", b"SETNAME", b"n" * (NAME_BYTES_MAX + 1)]))
+        assert sock.recv(1000).startswith(b"-ERR a client name may have")
+
+
+def test_pause_when_an_earlier_one_has_expired_unnoticed_then_only_the_new_one_counts() -> None:
+    pause = Pause().extended(5, 0, only_writes=False)
+
+    assert pause.extended(5, 1000, only_writes=True) == Pause(1005, only_writes=True)
+
+
+@pytest.mark.parametrize("mode", ["SKIP", "OFF"])
+def test_client_reply_when_queued_in_multi_then_every_request_still_gets_its_reply(
+    server: TCPServer, mode: str
+) -> None:
+    agree_on(server.service.store, PROGRAM.level)
+    client = RawClient(server)
+
+    client.send_lines("MULTI", f"CLIENT REPLY {mode}", "SET a 1", "EXEC", "GET a")
+
+    client.expect("+OK +QUEUED +QUEUED *2")
+    assert b"not allowed inside a transaction" in client.file.readline()
+    client.expect("+OK $1 1")

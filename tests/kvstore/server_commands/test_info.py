@@ -1,0 +1,252 @@
+"""INFO: which sections and fields there are, and that what they say is true."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+import redis
+
+from kvstore.connections.listener import TCPServer
+from kvstore.feeds.output_buffers import ByteCounter
+from kvstore.state.function_libraries import Function, Library, encode_libraries
+from kvstore.state.system_keys import LIBRARIES
+from kvstore.statistics.stats import OverLimitTimer
+from kvstore.version import PROGRAM
+from raft.util.clock import Clock
+from tests.raft.support.waits import WAIT_TIMEOUT_S, in_thread
+from tests.support.prompt_node import PromptNode, agree_on, blocked, client_of, connect
+from tests.support.states import write
+
+EXPORTER_FIELDS = Path(__file__).with_name("exporter_fields.txt")
+DEFAULT = (
+    *("Server", "Clients", "Memory", "Persistence", "Stats", "Replication", "CPU", "Modules"),
+    *("Errorstats", "Raft", "Cluster", "Keyspace"),
+)
+
+
+@pytest.fixture
+def client(server: TCPServer, node: PromptNode) -> Iterator[redis.Redis]:
+    agree_on(node.store, PROGRAM.level)
+    with client_of(server) as client:
+        yield client
+
+
+def titles(client: redis.Redis, *sections: str) -> list[str]:
+    client.set_response_callback("INFO", lambda text, **_: text)
+    text: str = client.execute_command("INFO", *sections)  # type: ignore[no-untyped-call]
+    return [line.removeprefix("# ") for line in text.splitlines() if line.startswith("#")]
+
+
+# ---- Sections ------------------------------------------------------------------------------------
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("asked", "shown"),
+    [
+        ("", DEFAULT),
+        ("default", DEFAULT),
+        ("SERVER cpu", ("Server", "CPU")),
+        ("cpu server cpu", ("Server", "CPU")),
+        ("nosuch", ()),
+        ("nosuch server", ("Server",)),
+        ("latencystats", ("Latencystats",)),
+        ("default commandstats", (*DEFAULT[:8], "Commandstats", *DEFAULT[8:])),
+    ],
+)
+def test_sections_when_named_then_these_come_in_their_order(
+    client: redis.Redis, asked: str, shown: tuple[str, ...]
+) -> None:
+    assert titles(client, *asked.split()) == [*shown]
+
+
+@pytest.mark.parametrize("asked", ["all", "everything", "nosuch ALL"])
+def test_sections_when_all_are_wanted_then_those_on_request_come_too(
+    client: redis.Redis, asked: str
+) -> None:
+    assert {*titles(client, *asked.split())} == {*DEFAULT, "Commandstats", "Latencystats"}
+
+
+# ---- Fields that others read ---------------------------------------------------------------------
+
+
+def test_info_has_all_that_redis_exporter_reads_unless_there_is_a_reason(
+    client: redis.Redis, node: PromptNode
+) -> None:
+    lines = EXPORTER_FIELDS.read_text().splitlines()
+    rows = [line.split(maxsplit=1) for line in lines if line and not line.startswith("#")]
+    wanted = {name: reason for name, *reason in rows}
+    found = {*client.info("everything")}
+    node.is_leader = False
+    found |= {*client.info("everything"), "master_host", "master_port"}  # it has no master
+
+    assert {name for name, reason in wanted.items() if not reason} <= found
+    assert found.isdisjoint(name for name, reason in wanted.items() if reason)
+
+
+# ---- What they say -------------------------------------------------------------------------------
+
+
+def test_traffic_when_a_request_comes_then_its_bytes_and_those_of_the_reply_count(
+    server: TCPServer,
+) -> None:
+    with connect(server) as sock:  # whose PING was read, so it is counted
+        traffic = server.service.statistics.traffic
+        received_before, sent_before = traffic.received.totals(), traffic.sent.totals()
+        sock.sendall(b"*2\r\n$4\r\nECHO\r\n$2\r\nab\r\n")
+        assert sock.recv(100) == b"$2\r\nab\r\n"
+        sock.sendall(b"*1\r\n$4\r\nPING\r\n")  # by its reply, the one before it is counted
+        assert sock.recv(100) == b"+PONG\r\n"
+
+    received_bytes, receives_count = traffic.received.totals()
+    assert received_bytes - received_before[0] == 22 + 14
+    assert receives_count - received_before[1] == 2
+    assert traffic.sent.totals()[0] - sent_before[0] >= 8
+
+
+def test_traffic_when_a_client_takes_nothing_then_no_sending_counts() -> None:
+    sent = ByteCounter()
+    sent.record(0)
+    sent.record(5)
+    assert sent.totals() == (5, 1)
+
+
+def test_blocked_clients_when_one_waits_then_it_counts_until_it_leaves(
+    server: TCPServer, client: redis.Redis
+) -> None:
+    """Those with a time limit count once more."""
+    with connect(server) as forever, connect(server) as limited:
+        forever.sendall(b"*3\r\n$5\r\nBLPOP\r\n$1\r\nq\r\n$1\r\n0\r\n")
+        while blocked(server) < 1:  # so that it is first in the queue
+            pass
+        limited.sendall(b"*3\r\n$5\r\nBLPOP\r\n$1\r\nq\r\n$2\r\n99\r\n")
+        while blocked(server) < 2:
+            pass
+        clients = client.info("clients")
+        assert (clients["blocked_clients"], clients["clients_in_timeout_table"]) == (2, 1)
+
+        client.rpush("q", "a")
+        assert forever.recv(100)
+        while client.info("clients")["blocked_clients"] != 1:
+            pass
+    while client.info("clients")["blocked_clients"]:
+        pass
+    assert not server.service.blocked
+
+
+def test_commandstats_when_a_command_has_subcommands_then_each_has_a_line(
+    client: redis.Redis,
+) -> None:
+    """As in Redis. An unknown subcommand gets none."""
+    client.set("a", "x")
+    client.config_get("maxmemory")
+    client.object("encoding", "a")
+    with pytest.raises(redis.ResponseError):
+        client.execute_command("CONFIG", "no:such")  # type: ignore[no-untyped-call]
+
+    rows = client.info("commandstats")
+    assert rows["cmdstat_config|get"]["calls"] == rows["cmdstat_object|encoding"]["calls"] == 1
+    assert not any("no:such" in name for name in rows)
+
+
+def test_latencystats_when_most_are_fast_then_only_the_last_percentile_is_slow(
+    server: TCPServer, client: redis.Redis
+) -> None:
+    """The figures are the upper bounds of buckets that double in size."""
+    server.service.statistics.reads.reset()
+    server.service.statistics.reads.record(100e-6, 990)
+    server.service.statistics.reads.record(0.1, 10)
+
+    row = client.info("latencystats")["latency_percentiles_usec_read"]
+    assert row == {"p50": 128, "p99": 128, "p99.9": 131072}
+
+
+@pytest.mark.slow
+def test_avg_ttl_when_keys_expire_then_it_is_their_mean(client: redis.Redis) -> None:
+    for number in range(200):
+        client.set(f"short{number}", "", ex=1000)
+        client.set(f"long{number}", "", exat=2**32)
+    client.set("for ever", "")
+    assert client.info("keyspace")["db0"]["expires"] == 400
+    assert client.info("keyspace")["db0"]["avg_ttl"] > 10**11
+
+    for number in range(200):
+        client.delete(f"long{number}")
+    assert 900_000 < client.info("keyspace")["db0"]["avg_ttl"] <= 1_000_000
+    client.flushall()
+    client.set("for ever", "")
+    assert client.info("keyspace")["db0"]["avg_ttl"] == 0
+
+
+def test_excess_when_it_comes_and_goes_then_all_times_are_added() -> None:
+    times = iter((1.0, 3.0, 6.0, 6.5, 6.5))
+    excess = OverLimitTimer(Clock(lambda: next(times)))
+    for is_too_much in (False, True, True, False, True):
+        excess.sample(is_over_limit=is_too_much)
+    assert (excess.current_s, excess.total_s) == (0.5, 2.5)
+
+    excess.reset()
+    assert excess.total_s == 0
+
+
+def test_excess_when_it_is_reset_meanwhile_then_there_is_none() -> None:
+    """CONFIG RESETSTAT runs on another thread than the sampler, whose failure stops the node."""
+
+    def read_clock() -> float:
+        if has_begun:
+            excess.reset()
+        return 5.0
+
+    has_begun = False
+    excess = OverLimitTimer(Clock(read_clock))
+    excess.sample(is_over_limit=True)
+    has_begun = True
+
+    excess.sample(is_over_limit=False)
+
+    assert excess.current_s == 0
+
+
+def test_errors_when_scripts_add_others_meanwhile_then_they_are_counted(
+    server: TCPServer,
+) -> None:
+    class ErrorCode(str):
+        """An error code that adds another one while it is hashed."""
+
+        __slots__ = ()
+        __eq__ = str.__eq__
+
+        def __hash__(self) -> int:
+            passed[f"OTHER{len(passed)}"] = 1
+            return super().__hash__()
+
+    statistics = server.service.statistics
+    passed = statistics.propagated_errors
+    passed[ErrorCode("WRONGTYPE")] = 1
+    statistics.record_error("GET", "ERR", 3)
+
+    assert statistics.errors_by_code() == {"ERR": 3}
+
+
+def test_scripts_when_the_store_is_busy_then_they_are_counted_without_it(
+    server: TCPServer, node: PromptNode
+) -> None:
+    """ioredis sends INFO whenever it connects."""
+    with node.machine.lock:
+        usage = in_thread(server.service.scripts.cache.usage)
+        assert usage.result(WAIT_TIMEOUT_S) == (0, 0)
+
+
+def test_functions_when_there_are_libraries_then_they_are_counted(
+    client: redis.Redis, node: PromptNode
+) -> None:
+    found = [
+        Library(b"one", b"code", [Function(b"a", [], None), Function(b"b", [], None)]),
+        Library(b"two", b"code", [Function(b"c", [], None)]),
+    ]
+    write(node.store, b"SYSTEM", LIBRARIES, b"0", encode_libraries(found), stamp_ms=0)
+
+    memory = client.info("memory")
+    assert (memory["number_of_libraries"], memory["number_of_functions"]) == (2, 3)

@@ -1,0 +1,151 @@
+"""ONCE PROBE STATE: a node says at once whether its clients should stay."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack
+from dataclasses import replace
+
+import pytest
+
+from kvstore.connections.client_threads import ClientThread
+from kvstore.testing import Cluster
+from kvstore.version import PROGRAM
+from raft.status import Availability, availability
+from tests.kvstore.execution.test_resume import Wire
+from tests.raft.support.waits import eventually
+from tests.support.prompt_node import PromptNode, RawClient, agree_on, client_of, serving
+
+PROBE = "ONCE PROBE STATE"
+
+
+def test_probe_when_paused_and_not_logged_in_then_the_loop_answers(server, node, monkeypatch):
+    agree_on(node.store, PROGRAM.level)
+    with client_of(server) as operator:
+        operator.execute_command("ACL", "SETUSER", "default", ">secret")
+        operator.client_pause(600_000)
+    monkeypatch.setattr(ClientThread, "submit", lambda *_: pytest.fail("a thread was woken"))
+    prober = RawClient(server, pings=False)
+
+    with prober.sock, prober.file:
+        prober.send_lines(PROBE, f"{PROBE} c:other:1:x")
+        prober.expect("*1 +SERVING *2 $-1 +SERVING")
+        server.service.is_stopping = True
+        prober.send_lines(PROBE)
+        prober.expect("*1 +STOPPING")
+    assert not server.service.access.denials
+    monkeypatch.undo()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("flags", [[], ["--secondaries", "refuse"]], ids=["level", "redirects"])
+def test_node_when_it_refuses_sessions_then_is_unavailable(tmp_path, flags, monkeypatch):
+    node = PromptNode()
+    with serving(node, tmp_path, *flags) as server:
+        if flags:
+            agree_on(node.store, PROGRAM.level)
+            monkeypatch.setattr(node.internal, "availability", lambda: Availability.SERVING)
+            node.is_leader = False
+        with client_of(server) as client:
+            assert client.execute_command(*PROBE.split()) == ["UNAVAILABLE"]
+
+
+def test_full_node_spares_probing_connections_up_to_a_share_of_its_slots(tmp_path):
+    (tmp_path / "password").write_text("secret\n")
+    flags = "--max-clients", "4", "--password-file", str(tmp_path / "password")
+    with serving(PromptNode(), tmp_path, *flags) as server, ExitStack() as stack:
+        probers = []
+        for _ in range(5):
+            probers.append(prober := RawClient(server, pings=False))
+            stack.enter_context(prober.sock), stack.enter_context(prober.file)
+            prober.send_lines(PROBE)
+            prober.expect("*1 +UNAVAILABLE")
+
+        assert probers[1].file.read() == b""
+        probers[0].send_lines(PROBE)
+        probers[0].expect("*1 +UNAVAILABLE")
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[Cluster]:
+    with Cluster(3) as running:
+        yield running
+
+
+def await_state(wire: Wire, state: str) -> None:
+    eventually(lambda: wire.ask(PROBE) == [[state]] or None, state)
+
+
+@pytest.mark.cluster
+@pytest.mark.parametrize("is_primary", [True, False])
+def test_node_when_cut_off_then_is_unavailable_until_healed(cluster, is_primary):
+    cluster.reset()
+    primary = cluster.primary()
+    node = next(each for each in cluster.nodes if (each is primary) == is_primary)
+    wire = Wire(node.port)
+    with wire.sock:
+        await_state(wire, "SERVING")
+        cluster.partition(node)
+        await_state(wire, "UNAVAILABLE")
+        cluster.heal()
+        await_state(wire, "SERVING")
+
+
+@pytest.mark.cluster
+def test_secondary_when_its_primary_is_frozen_then_is_electing_and_serves_again(cluster):
+    cluster.reset()
+    primary = cluster.primary()
+    wire = Wire(next(each for each in cluster.nodes if each is not primary).port)
+    with wire.sock:
+        await_state(wire, "SERVING")
+        cluster.freeze(primary)
+        await_state(wire, "ELECTING")
+        await_state(wire, "SERVING")
+
+
+def test_witness_does_not_redirect_a_probe(server, monkeypatch):
+    monkeypatch.setattr(server.service, "settings", replace(server.service.settings, witness=True))
+
+    with client_of(server) as client:
+        assert client.execute_command(*PROBE.split()) == ["UNAVAILABLE"]
+
+
+@pytest.mark.parametrize(
+    ("part", "name", "value"),
+    [
+        ("core", "is_witness", True),
+        ("applier", "halt_reason", "halted"),
+        ("hash_check", "halt_reason", "halted"),
+        ("disk_health", "is_stuck", True),
+        ("snapshotter", "is_installing", True),
+        ("tracker", "is_refusing", True),
+    ],
+)
+@pytest.mark.slow
+def test_raft_node_when_it_refuses_requests_then_is_unavailable(
+    server, node, monkeypatch, part, name, value
+):
+    driver = node.driver
+    driver.core.leader_id = "another"
+    monkeypatch.setattr(type(driver), "has_caught_up_once", False)
+    assert availability(driver) is Availability.UNAVAILABLE
+    monkeypatch.setattr(type(driver), "has_caught_up_once", True)
+    assert availability(driver) is Availability.SERVING
+
+    monkeypatch.setattr(type(getattr(driver, part)), name, property(lambda _: value), raising=False)
+
+    assert availability(driver) is Availability.UNAVAILABLE
+
+
+@pytest.mark.slow
+def test_follower_is_unavailable_until_it_has_applied_its_backlog(server, node, monkeypatch):
+    """After a snapshot, a proxy that moved there would wait for seconds."""
+    driver = node.driver
+    monkeypatch.setattr(type(driver), "has_caught_up_once", True)
+    driver.core.leader_id = "another"
+    driver.core.leaders_commit_index = driver.applied_index + 1
+    assert availability(driver) is Availability.UNAVAILABLE
+
+    driver.backlog.is_applied = True
+
+    assert availability(driver) is Availability.SERVING

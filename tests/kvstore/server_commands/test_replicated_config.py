@@ -1,0 +1,464 @@
+"""CONFIG SET for all nodes: what is in the state, what each node does with it, and who may still answer."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+import redis
+
+from kvstore.connections.listener import TCPServer
+from kvstore.errors import KVError
+from kvstore.feeds.recent_changes import RecentChanges
+from kvstore.protocol.replies import OK
+from kvstore.server_commands.config_parameters import FOR_ALL_NODES, PARAMETERS
+from kvstore.settings.noop_redis_settings import SETTABLE
+from kvstore.state.entry_payload import encode_argvs, encode_payload
+from kvstore.state.system_keys import SETTINGS
+from kvstore.version import PROGRAM, SETTINGS_LEVEL
+from raft.core.entries import Entry, EntryKind
+from tests.support.cluster import STEADY_TIMERS, Cluster, ask
+from tests.support.prompt_node import PromptNode, RawClient, agree_on, client_of, serving
+
+
+@pytest.fixture
+def client(node: PromptNode, server: TCPServer) -> Iterator[redis.Redis]:
+    """A client of a node whose cluster knows settings for all."""
+    agree_on(node.store, PROGRAM.level)
+    with client_of(server) as client:
+        yield client
+
+
+def setting(version: int, *pairs: tuple[bytes, bytes]) -> list[bytes]:
+    """The command of the log that sets these."""
+    return [b"SYSTEM", SETTINGS, b"%d" % version, encode_argvs(0, pairs)]
+
+
+def value(client: redis.Redis, name: str) -> str:
+    return str(client.config_get(name)[name])
+
+
+def test_default_when_it_is_set_then_the_node_has_its_own_value_again(
+    node: PromptNode, tmp_path: Path
+) -> None:
+    with serving(node, tmp_path, "--max-memory=1gb", "--max-clients=70") as server:
+        agree_on(node.store, PROGRAM.level)
+        with client_of(server) as client:
+            client.config_set("maxmemory", "2gb", "hz", 50, "maxclients", 7)
+            assert client.config_get("maxmemory", "hz", "maxclients") == {
+                "maxmemory": "2147483648",
+                "hz": "50",
+                "maxclients": "7",
+            }
+
+            client.config_set("maxmemory", "default", "hz", "DEFAULT", "maxclients", "default")
+
+            assert client.config_get("maxmemory", "hz", "maxclients") == {
+                "maxmemory": "1073741824",
+                "hz": "10",
+                "maxclients": "70",
+            }
+            assert node.store.system_value(SETTINGS) is None
+
+
+def test_events_when_their_letters_are_empty_then_there_are_none(
+    node: PromptNode, tmp_path: Path
+) -> None:
+    """As in Redis. It is not the same as the default, which may be a flag."""
+    with serving(node, tmp_path, "--notify-keyspace-events=KEA") as server:
+        agree_on(node.store, PROGRAM.level)
+        with client_of(server) as client:
+            client.config_set("notify-keyspace-events", "")
+            assert value(client, "notify-keyspace-events") == ""
+            assert not node.machine.local.event_classes
+
+            client.config_set("notify-keyspace-events", "default")
+            assert value(client, "notify-keyspace-events") == "AKE"
+
+
+def test_default_when_redis_takes_it_for_a_text_then_it_is_one(client: redis.Redis) -> None:
+    """All other settings refuse "default" as a value, so there it can mean something else."""
+    texts = {name for name in SETTABLE if _is_text(name)}
+    assert texts == {"ignore-warnings", "proc-title-template"}
+
+    client.config_set("proc-title-template", "default")
+
+    assert value(client, "proc-title-template") == "default"
+
+
+def _is_text(name: str) -> bool:
+    form, _ = SETTABLE[name]
+    try:
+        form(b"default")
+    except ValueError:
+        return False
+    return True
+
+
+def test_default_when_the_setting_can_not_change_then_it_is_no_password(
+    client: redis.Redis,
+) -> None:
+    """To answer OK would make somebody believe that the node has one."""
+    with pytest.raises(redis.ResponseError, match="use ACL SETUSER default"):
+        client.config_set("requirepass", "default")
+
+
+def test_names_that_hold_at_all_nodes_can_change() -> None:
+    assert all(PARAMETERS[name].set is not None for name in FOR_ALL_NODES)
+
+
+def test_config_set_when_one_value_is_wrong_then_the_state_stays(
+    node: PromptNode, client: redis.Redis
+) -> None:
+    with pytest.raises(redis.ResponseError, match="between 1 and 4294967295"):
+        client.config_set("maxmemory", 1, "maxclients", 0)
+
+    assert node.store.system_value(SETTINGS) is None
+
+
+def test_setting_that_fails_at_a_node_then_the_log_goes_on(
+    server: TCPServer,
+    client: redis.Redis,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    """All nodes follow it on the thread that applies entries, and again when they start."""
+
+    def fail(keys_max: int) -> None:
+        raise RuntimeError(keys_max)
+
+    monkeypatch.setattr(server.service.feeds.tracking, "limit_keys", fail)
+
+    assert client.config_set("tracking-table-max-keys", 5, "hz", 50)
+
+    assert "CONFIG SET tracking-table-max-keys has failed at this node" in caplog.messages
+    assert value(client, "hz") == "50"
+
+
+def test_config_set_when_all_is_so_already_then_the_log_gets_nothing(
+    node: PromptNode, client: redis.Redis
+) -> None:
+    """Some libraries set the same whenever they connect."""
+    client.config_set("notify-keyspace-events", "KEA")
+    count = len(node.entries)
+
+    client.config_set("notify-keyspace-events", "KEA")
+
+    assert len(node.entries) == count
+
+
+def test_info_when_config_set_is_not_answered_yet_then_it_waits(
+    node: PromptNode, server: TCPServer, client: redis.Redis
+) -> None:
+    """ioBroker connects again while it waits for CONFIG SET, and misses a connection that is ready before."""
+    live = server.service.runtime_config
+    threads: list[threading.Thread] = []
+    were_answered: list[bool] = []
+
+    def connect_again() -> None:
+        (pending,) = live.pending_config_sets
+
+        def ready() -> None:
+            live.wait_for_config_sets()
+            were_answered.append(pending.answered.is_set())
+
+        threads.append(threading.Thread(target=ready))
+        threads[0].start()
+
+    node.machine.local.system_key_hooks.add(connect_again, SETTINGS)
+    with patch("kvstore.service.runtime_config.CONFIG_SET_WAIT_S_MAX", 60):
+        client.config_set("notify-keyspace-events", "Exe")
+        threads[0].join()
+
+    assert were_answered == [True]
+    with patch.object(live, "wait_for_config_sets") as wait:
+        client.info()
+    wait.assert_called_once()
+
+
+def test_config_set_when_a_member_is_older_then_it_holds_for_this_node(
+    node: PromptNode, server: TCPServer
+) -> None:
+    agree_on(node.store, SETTINGS_LEVEL - 1)
+    with client_of(server) as client:
+        client.config_set("maxmemory", 5, "lua-time-limit", 7)
+        assert client.config_get("maxmemory", "busy-*") == {
+            "maxmemory": "5",
+            "busy-reply-threshold": "7",
+        }
+        assert node.store.system_value(SETTINGS) is None
+
+        agree_on(node.store, SETTINGS_LEVEL)
+        assert value(client, "maxmemory") == "5"
+        client.config_set("maxmemory", "default")
+        assert value(client, "maxmemory") == "0"
+
+
+def test_events_when_writes_come_together_with_the_setting_then_none_is_missing(
+    node: PromptNode, server: TCPServer
+) -> None:
+    """A node that was behind gets many entries at once, and clients elsewhere know that events are on."""
+    agree_on(node.store, PROGRAM.level)
+    listener = RawClient(server)
+    listener.send_lines("SUBSCRIBE __keyspace@0__:a")
+    listener.expect("*3 $9 subscribe $16 __keyspace@0__:a :1")
+    start = node.store.applied_index + 1
+    commands = [setting(0, (b"notify-keyspace-events", b"KEA")), [b"APPEND", b"a", b"1"]]
+    entries = [
+        Entry(index, 1, EntryKind.COMMAND, encode_payload(0, argv))
+        for index, argv in enumerate(commands, start)
+    ]
+
+    while entries:
+        entries = entries[len(node.machine.apply(entries)) :]
+
+    listener.expect("*3 $7 message $16 __keyspace@0__:a $6 append")
+
+
+def test_value_when_another_version_has_set_it_then_this_node_goes_on_with_its_own(
+    node: PromptNode, client: redis.Redis, caplog: pytest.LogCaptureFixture
+) -> None:
+    """A value was checked at the node that was asked, which may know more, or have known less."""
+    client.config_set("maxmemory-policy", "allkeys-lru")
+    version = node.store.system_version(SETTINGS)
+    rows = (b"maxmemory-policy", b"allkeys-new"), (b"of-tomorrow", b"1"), (b"hz", b"20")
+    node.propose([encode_payload(0, setting(version, *rows))])
+
+    assert client.config_get("maxmemory-policy", "hz") == {
+        "maxmemory-policy": "noeviction",
+        "hz": "20",
+    }
+    assert "CONFIG SET maxmemory-policy is invalid at this node" in caplog.text
+    assert "of-tomorrow has no effect here" in caplog.text
+
+
+def test_flag_when_it_is_overruled_then_the_log_says_once_how_to_undo_that(
+    node: PromptNode, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Otherwise somebody would edit a unit file in vain."""
+    with serving(node, tmp_path, "--max-memory=1gb") as server, client_of(server) as client:
+        agree_on(node.store, PROGRAM.level)
+        client.config_set("maxmemory", "1gb", "maxmemory-policy", "allkeys-lru")
+        assert "has no effect" not in caplog.text
+
+        client.config_set("maxmemory", "2gb")
+        client.config_set("maxmemory", "3gb")
+
+    text = (
+        "--max-memory has no effect: CONFIG SET maxmemory holds at all nodes. "
+        "To undo that: CONFIG SET maxmemory default"
+    )
+    assert caplog.text.count(text) == 1
+
+
+def test_flag_when_its_setting_is_undone_then_the_log_ends_with_that(
+    node: PromptNode, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """A node that starts reads old entries again, and warns of settings that were undone since."""
+    caplog.set_level("INFO")
+    with serving(node, tmp_path, "--max-memory=1gb") as server, client_of(server) as client:
+        agree_on(node.store, PROGRAM.level)
+        client.config_set("maxmemory", "2gb")
+        client.config_set("maxmemory", "default")
+
+    last = [each for each in caplog.messages if each.startswith("--max-memory ")][-1]
+    assert last == "--max-memory has effect again: CONFIG SET maxmemory was undone"
+
+
+def test_status_when_settings_hold_at_all_nodes_then_names_those_that_mean_something(
+    client: redis.Redis, server: TCPServer
+) -> None:
+    client.config_set("maxmemory", "2gb", "hz", 20, "loglevel", "warning")
+
+    assert ask(server.socket.getsockname(), "STATUS")["config_set"] == {"maxmemory": "2gb"}
+
+
+def test_rewrite_when_all_is_kept_then_ok(client: redis.Redis) -> None:
+    client.config_set("maxmemory", "2gb", "maxclients", 7)
+    with pytest.raises(redis.ResponseError, match="maxclients: the new value holds until this"):
+        client.config_rewrite()
+
+    client.config_set("maxclients", "default")
+
+    assert client.config_rewrite()
+
+
+def test_maxmemory_when_it_changes_then_caches_follow(
+    node: PromptNode, client: redis.Redis, server: TCPServer
+) -> None:
+    """What they take is part of the limit."""
+    recent: RecentChanges = server.service.feeds.changes._recent
+    before = recent.bytes_max, node.machine._file.cache_bytes
+
+    client.config_set("maxmemory", "320mb")
+    assert (recent.bytes_max, node.machine._file.cache_bytes) == (10 << 20, (20 << 20) // 3)
+    node.save_state()
+
+    client.config_set("maxmemory", "default")
+    assert (recent.bytes_max, node.machine._file.cache_bytes) == before
+
+
+def test_limit_when_the_node_has_yet_to_catch_up_then_no_key_goes(
+    node: PromptNode, tmp_path: Path
+) -> None:
+    """Its flag may be older than what CONFIG SET has said, which is still to come from the log."""
+    node.has_caught_up = False
+    flags = "--max-memory=1000", "--max-memory-policy=allkeys-lru"
+    with serving(node, tmp_path, *flags) as server, client_of(server) as client:
+        agree_on(node.store, PROGRAM.level)
+        client.set("a", "1" * 2000)
+        client.set("b", "1")
+        assert client.dbsize() == 2
+
+        node.has_caught_up = True
+        client.set("c", "1")
+        assert client.dbsize() < 3
+
+
+def test_value_when_it_is_very_long_then_it_is_refused(client: redis.Redis) -> None:
+    """Each node keeps all of them in memory."""
+    with pytest.raises(redis.ResponseError, match="a value has 1024 bytes at most"):
+        client.config_set("ignore-warnings", "x" * 1025)
+
+
+# ---- Three nodes ---------------------------------------------------------------------------------
+
+
+def clients_of(trio: Cluster) -> dict[str, redis.Redis]:
+    return {
+        node_id: redis.Redis(*trio.address(node_id), decode_responses=True)
+        for node_id in trio.node_ids
+    }
+
+
+def await_level(trio: Cluster) -> None:
+    """Wait until the cluster level has reached that of this version."""
+    primary = trio.primary()
+    trio.eventually(
+        lambda: (status := trio.status(primary)) and status["level"] == PROGRAM.level,
+        "the members agree on the level",
+    )
+
+
+@pytest.mark.cluster
+def test_setting_when_a_node_has_answered_then_all_others_show_it(trio: Cluster) -> None:
+    """Applications set a value at one node and read it at another."""
+    await_level(trio)
+    clients = clients_of(trio)
+    for number in range(1, 10):
+        for setter in clients.values():
+            setter.config_set("timeout", number)
+            assert {value(client, "timeout") for client in clients.values()} == {str(number)}
+            setter.config_set("timeout", "default")
+            assert {value(client, "timeout") for client in clients.values()} == {"0"}
+
+
+@pytest.mark.cluster
+def test_setting_when_it_is_sent_in_a_transaction_then_all_nodes_have_it(
+    trio: Cluster,
+) -> None:
+    await_level(trio)
+    clients = clients_of(trio)
+    secondary = trio.secondaries()[0]
+
+    with clients[secondary].pipeline() as pipeline:
+        pipeline.set("k", 1)
+        pipeline.config_set("hz", 20)
+        pipeline.config_get("hz")
+        assert pipeline.execute() == [True, True, {"hz": "20"}]
+    assert {value(client, "hz") for client in clients.values()} == {"20"}
+
+
+@pytest.mark.cluster
+def test_setting_when_secondaries_refuse_clients_then_it_works_there_too(
+    refusing_trio: Cluster,
+) -> None:
+    """So it did when each node had settings of its own."""
+    await_level(refusing_trio)
+    clients = clients_of(refusing_trio)
+
+    clients[refusing_trio.secondaries()[0]].config_set("hz", 20)
+
+    assert {value(client, "hz") for client in clients.values()} == {"20"}
+
+
+@pytest.mark.cluster
+@pytest.mark.proof
+def test_setting_when_nodes_start_again_or_join_then_it_wins_over_their_flags() -> None:
+    """And their logs say so."""
+    with Cluster(*STEADY_TIMERS, "--max-memory=1gb") as cluster:
+        await_level(cluster)
+        first = clients_of(cluster)["node1"]
+        first.config_set("maxmemory", "2gb", "notify-keyspace-events", "KEA")
+        cluster.kill(*cluster.node_ids)
+        cluster.heal()
+        cluster.manager.add("node4", report=lambda line: None)
+
+        for client in clients_of(cluster).values():
+            assert client.config_get("maxmemory", "notify-keyspace-events") == {
+                "maxmemory": "2147483648",
+                "notify-keyspace-events": "AKE",
+            }
+        for node_id in cluster.node_ids:
+            log = cluster.node(node_id).log.read_text()
+            last_start = log.rpartition(" starting version=")[2]
+            assert "--max-memory has no effect: CONFIG SET maxmemory holds at all" in last_start
+
+
+@pytest.mark.cluster
+def test_config_when_there_is_no_primary_then_get_answers_and_set_says_what_to_do(
+    trio: Cluster,
+) -> None:
+    """Some libraries send CONFIG GET whenever they connect."""
+    await_level(trio)
+    node_id = trio.secondaries()[0]
+    clients_of(trio)[node_id].config_set("hz", 30)
+    trio.leave_alone(node_id)
+    with trio.resp(node_id) as client:
+        assert client.ask("CONFIG", "GET", "hz") == [b"hz", b"30"]
+        error = client.ask("CONFIG", "SET", "hz", "40")
+        assert isinstance(error, KVError)
+        assert "Nothing was changed" in str(error)
+        assert "Bring back the missing nodes" in str(error)
+        assert client.ask("CONFIG", "SET", "maxclients", "5000") == OK
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("before", "after", "pattern", "stays"),
+    [
+        *((off, off, "*", True) for off in ("", "KE", "A")),
+        ("KA", "KA", "__keyevent@*", True),
+        ("KA", "KA", "*", False),
+        ("Ex", "", "*", False),
+        ("", "Ex", "*", False),
+    ],
+)
+def test_subscriber_when_a_snapshot_is_installed_then_it_stays_unless_it_may_miss_events(
+    client: redis.Redis,
+    server: TCPServer,
+    node: PromptNode,
+    before: str,
+    after: str,
+    pattern: str,
+    stays: bool,
+) -> None:
+    client.config_set("notify-keyspace-events", after)
+    node.save_state()
+    _, snapshot = node.machine._file.load()
+    client.config_set("notify-keyspace-events", before)
+    subscriber = RawClient(server)
+    subscriber.send_lines(f"PSUBSCRIBE {pattern}")
+    subscriber.expect(f"*3 $10 psubscribe ${len(pattern)} {pattern} :1")
+
+    node.machine.replace_store(lambda: snapshot)
+
+    reply = b""
+    with suppress(ConnectionError):
+        subscriber.send_lines("PING")
+        reply = subscriber.file.readline()
+    assert bool(reply) == stays

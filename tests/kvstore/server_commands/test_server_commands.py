@@ -1,0 +1,175 @@
+"""What tools for Redis ask a server: whether all is saved, which commands there are."""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+import redis
+
+from kvstore.connections.listener import TCPServer
+from kvstore.version import PROGRAM
+from raft.core.membership import Member
+from raft.status import MemberStatus
+from tests.support.prompt_node import PromptNode, agree_on, client_of, serving
+
+
+@pytest.mark.parametrize("name", ["SAVE", "BGSAVE", "BGREWRITEAOF", "LASTSAVE"])
+def test_save_when_a_node_uses_no_disk_then_refused(
+    node: PromptNode, tmp_path: Path, name: str
+) -> None:
+    """The error says what saves the data instead."""
+    with serving(node, tmp_path, "--in-memory") as server, client_of(server) as client:
+        with pytest.raises(redis.ResponseError, match=r"cluster_manager\.py backup"):
+            client.execute_command(name)
+        assert client.config_get("appendonly") == {"appendonly": "no"}
+
+
+def test_bgrewriteaof_when_nothing_waits_for_the_disk_then_this_does(
+    node: PromptNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With ``--fsync no`` only the operating system has the newest writes."""
+    monkeypatch.setattr(os, "sync", sync := Mock())
+    with serving(node, tmp_path, "--fsync", "no") as server, client_of(server) as client:
+        assert client.bgrewriteaof()
+
+    assert sync.called
+
+
+def test_secondaries_when_one_is_gone_then_it_is_not_counted(
+    server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """INFO and ROLE are what monitoring of Redis looks at."""
+    members = tuple(
+        MemberStatus(
+            Member(str(port), f"node{port}", "127.0.0.1", port, port, voter=True),
+            link == "",
+            7,
+            0,
+            link,
+            None,
+            None,
+            None,
+        )
+        for port, link in enumerate(("", "up", "Connection refused", "connected, but silent"), 1)
+    )
+    status = replace(node.status(), members=members)
+    monkeypatch.setattr(node, "status", lambda: status)
+
+    with client_of(server) as client:
+        replication = client.info("replication")
+        assert replication["connected_slaves"] == 1
+        assert replication["slave0"]["port"] == 2
+        assert "slave1" not in replication
+        assert client.execute_command("ROLE")[2] == [["127.0.0.1", "2", "7"]]
+
+
+def test_commands_when_listed_by_category_then_those_of_the_category(server: TCPServer) -> None:
+    """The categories are those of ACL."""
+    with client_of(server) as client:
+        bitmaps = client.command_list(category="bitmap")
+        assert {"setbit", "bitop"} < {*bitmaps} == {*client.acl_cat("bitmap")}
+        assert {"config|set", "acl|log"} < {*client.command_list(category="admin")}
+
+
+def test_commands_when_listed_then_each_subcommand_has_a_name(server: TCPServer) -> None:
+    with client_of(server) as client:
+        assert {"set", "client", "client|list"} < {*client.command_list()}
+        assert client.command_list(pattern="config|re*") == ["config|resetstat", "config|rewrite"]
+
+
+def test_memory_when_it_is_not_about_a_key_then_every_node_answers(
+    server: TCPServer, node: PromptNode
+) -> None:
+    """It is about the node, so a secondary does not send the client away."""
+    with client_of(server) as client:
+        client.set("a", "x" * 100)
+        stats = client.memory_stats()
+        assert (stats["keys.count"], stats["dataset.bytes"]) == (1, client.memory_usage("a"))
+        assert 0 < float(stats["peak.percentage"]) <= 100
+
+        node.is_leader = False
+        assert client.memory_stats()["keys.count"] == 1
+        assert client.memory_purge()
+        assert client.execute_command("MEMORY DOCTOR")
+
+
+def test_info_when_asked_what_commands_did_then_each_has_its_line(
+    server: TCPServer, node: PromptNode
+) -> None:
+    """Calls that were refused, and calls that failed, are told apart as in Redis."""
+    agree_on(node.store, PROGRAM.level)
+    with client_of(server) as client:
+        client.mset({"a": "x", "b": "y"})
+        client.config_resetstat()
+        for line in ("GET a", "GET a", "GET", "INCR a", "NOSUCH"):
+            with suppress(redis.ResponseError):
+                client.execute_command(*line.split())
+
+        found = client.info("commandstats")
+        assert found["cmdstat_get"] | {"usec": 0, "usec_per_call": 0} == {
+            "calls": 2,
+            "usec": 0,
+            "usec_per_call": 0,
+            "rejected_calls": 1,
+            "failed_calls": 0,
+        }
+        assert (found["cmdstat_incr"]["calls"], found["cmdstat_incr"]["failed_calls"]) == (1, 1)
+        assert "cmdstat_unknown" not in found
+        assert client.info("errorstats") == {"errorstat_ERR": {"count": 3}}
+        assert client.info("stats")["total_error_replies"] == 3
+
+        with client.pipeline() as transaction:
+            transaction.execute_command("INCR", "a").get("c")
+            with suppress(redis.ResponseError):
+                transaction.execute()
+        assert client.info("commandstats")["cmdstat_incr"]["failed_calls"] == 2
+        assert client.info("stats")["keyspace_misses"] == 1
+
+        client.config_resetstat()
+        assert client.info("stats")["keyspace_misses"] == 0
+        assert client.info("errorstats") == {}
+        assert "cmdstat_get" not in client.info("commandstats")
+
+
+def test_config_resetstat_resets_all_stats_that_redis_does(
+    server: TCPServer,
+) -> None:
+    """Otherwise the time of each call would still be the mean since the start."""
+    service = server.service
+    for timer in (service.statistics.reads, service.statistics.writes, service.statistics.scripts):
+        timer.record(1.0, 100)
+    service.redis_replicas.full_count = service.redis_replicas.partial_count = 7
+    service.redis_replicas.partial_error_count = 7
+    service.statistics.commands_rate.sample(0)
+    with client_of(server) as client:
+        client.set("a", 1)
+        client.config_resetstat()
+        client.set("a", 1)
+        client.get("a")
+        commands, stats = client.info("commandstats"), client.info("stats")
+
+        assert commands["cmdstat_write"]["calls"] == commands["cmdstat_read"]["calls"] == 1
+        assert max(row["usec_per_call"] for row in commands.values()) < 900_000
+        assert {stats[name] for name in stats if name.startswith("sync_")} == {0}
+        assert sum(service.statistics.scripts.counts) == 0
+        assert service.statistics.commands_rate.per_second == 0
+
+
+def test_command_when_about_keys_of_a_script_then_reports_movable_keys(
+    server: TCPServer,
+) -> None:
+    """Where they are depends on the request: clients then send COMMAND GETKEYS."""
+    with client_of(server) as client:
+        assert "movablekeys" in client.command()["eval"]["flags"]
+        assert client.command_getkeys("EVAL", "return 1", 1, "k") == ["k"]
+
+
+def test_command_when_asked_about_very_many_then_refused(server: TCPServer) -> None:
+    """Each name adds to the reply, however often it is repeated."""
+    with client_of(server) as client, pytest.raises(redis.ResponseError, match="may name"):
+        client.execute_command("COMMAND INFO", *["get"] * 1000)

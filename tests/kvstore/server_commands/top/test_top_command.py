@@ -1,0 +1,259 @@
+"""TOP at one node whose clock the test moves: the window, the samples, and the ACL."""
+
+from __future__ import annotations
+
+import json
+import random
+
+import pytest
+import redis
+
+from kvstore.statistics import recent
+from kvstore.statistics.sampler import Sampler
+from kvstore.version import PROGRAM
+from tests.support.cluster import ask, eventually
+from tests.support.prompt_node import RawClient, agree_on, blocked, client_of
+
+
+@pytest.fixture
+def client(server, node):
+    agree_on(node.store, PROGRAM.level)
+    with client_of(server) as connected:
+        yield connected
+
+
+def top(client):
+    return json.loads(client.execute_command("TOP"))
+
+
+def calls(report):
+    return {row["name"]: row["calls"] for row in report["commands"]}
+
+
+def send(client, commands):
+    with client.pipeline(transaction=False) as pipeline:
+        for command in commands:
+            pipeline.execute_command(*command)
+        pipeline.execute()
+
+
+def test_top_when_the_node_is_healthy_then_it_names_no_cause(client, clock):
+    send(client, [("SET", f"k{n}", "v") for n in range(100)])
+    clock.advance(3)
+
+    report = top(client)
+
+    assert (report["cause"], report["slow_log"], report["missing_nodes"]) == (None, [], {})
+    assert (report["window_s"], calls(report)["SET"]) == (3, 100)
+
+
+def test_top_forgets_what_is_older_than_a_minute(client, clock):
+    send(client, [("INCR", "old")] * 50)
+    for _ in range(recent.INTERVALS):
+        clock.advance(recent.INTERVAL_S)
+    report = top(client)
+    assert (calls(report)["INCR"], report["hot_keys"][0]["key"]) == (50, "old")
+
+    clock.advance(recent.INTERVAL_S)
+
+    report = top(client)
+    assert ("INCR" in calls(report), report["hot_keys"], report["window_s"]) == (False, [], 60)
+
+
+def test_top_after_resetstat_then_it_begins_anew(client, clock):
+    send(client, [("INCR", "old")] * 50)
+    clock.advance(recent.INTERVAL_S)
+    client.config_resetstat()
+    send(client, [("INCR", "new")])
+
+    report = top(client)
+
+    assert calls(report)["INCR"] == 1
+    assert "old" not in str(report)
+
+
+@pytest.mark.slow
+def test_hot_keys_when_one_has_a_third_of_the_requests_then_only_it_stands_out(client):
+    """It is every third request, so a fixed gap between samples could miss it altogether."""
+    send(client, [("GET", "hot" if n % 3 == 0 else f"cold:{n}") for n in range(15_000)])
+    client.ping()  # reads are recorded after their reply
+
+    (row,) = top(client)["hot_keys"]
+
+    assert row["key"] == "hot"
+    assert 18 < row["percent"] < 49  # a third, within 4.5 standard deviations
+
+
+@pytest.mark.slow
+def test_hot_keys_when_a_command_names_many_then_its_first_ones_count_in_full(client):
+    send(client, [("MGET", "hot", *(f"cold:{n}:{m}" for m in range(50))) for n in range(500)])
+    client.ping()
+
+    row = top(client)["hot_keys"][0]
+
+    assert (row["key"], row["percent"] > 90) == ("hot", True)
+
+
+def test_commands_when_they_run_in_a_transaction_then_its_time_is_not_counted_again(server):
+    times = server.service.machine.slow_log.command_times
+    times.totals_s.update({b"EXEC": 3.0, b"incr": 2.0, b"GET": 1.0})
+
+    assert dict(times.take()) == {"GET": 1.0, "INCR": 2.0}
+
+
+def test_clients_when_each_request_has_a_new_connection_then_they_add_up(server, client):
+    for _ in range(30):
+        with client_of(server) as brief:
+            brief.client_setname("php")
+            send(brief, [("SET", "k", "v")] * 30)
+
+    first = top(client)["clients"][0]
+
+    assert (first["name"], first["host"], first["user"]) == ("php", "127.0.0.1", "default")
+    assert first["percent"] > 60
+
+
+def test_blocked_clients_are_grouped_by_command_and_key(server, client, clock):
+    workers = [RawClient(server) for _ in range(3)]
+    for worker, key in zip(workers, ("jobs", "jobs", "mail"), strict=True):
+        worker.send_lines(f"BLPOP {key} other 0")
+    eventually(lambda: blocked(server) == 3, "they block")
+    clock.advance(4)
+
+    assert top(client)["blocked"] == [
+        {"command": "BLPOP", "database": 0, "key": "jobs", "clients": 2, "longest_s": 4},
+        {"command": "BLPOP", "database": 0, "key": "mail", "clients": 1, "longest_s": 4},
+    ]
+    client.rpush("other", 1, 2, 3)
+
+
+def test_top_during_client_pause_then_it_answers_and_names_the_pause(server, client):
+    writer = RawClient(server)
+    client.execute_command("CLIENT PAUSE", 60_000, "ALL")
+    writer.send_lines("SET k v")
+
+    cause = eventually(lambda: top(client)["cause"], "the pause is named")
+
+    assert (cause["code"], "all requests are paused" in cause["text"]) == ("PAUSED", True)
+    client.client_unpause()
+
+
+def test_top_in_a_transaction_or_in_plain_text_then_it_is_the_same_document(server, client):
+    client.set(b"\xff\x1b", "v")
+    (queued,) = client.pipeline().execute_command("TOP").execute()
+    line = ask(server.socket.getsockname(), "TOP")
+
+    assert line.pop("status") == "OK"
+    assert line.keys() == json.loads(queued).keys() == top(client).keys()
+
+
+def test_reports_when_they_are_repeated_then_they_push_nothing_out_of_the_slow_log(client):
+    client.config_set("slowlog-log-slower-than", 0)
+    top(client)
+    client.execute_command("memory", "scan", 0, 0)
+    client.execute_command("MEMORY", "DOCTOR")
+
+    logged = {entry["command"].upper() for entry in client.slowlog_get()}
+
+    assert logged & {b"TOP", b"MEMORY SCAN 0 0", b"MEMORY DOCTOR"} == {b"MEMORY DOCTOR"}
+
+
+# ---- The ACL ----
+
+
+@pytest.fixture
+def secrets(server, client):
+    """Traffic in which every key, value and name with "secret" is not for the user `app`."""
+    client.client_setname("secret-client")
+    long_key = "app:" + "x" * 200 + ":secret"
+    send(client, [("GET", key) for key in ("app:hot", "secret:hot", long_key) * 300])
+    slow_log = server.service.machine.slow_log
+    slow_log.record(0.5, [[b"MSET", b"app:1", b"v", b"secret:2", b"v"]], "a:1", b"secret-client")
+    slow_log.record(2.0, [[b"SORT", b"secret:list"]])
+    slow_log.record(0.4, [[b"EVAL", b"return 'secret'", b"0"]])
+    slow_log.record(0.3, [[b"XREAD", b"STREAMS", *[b"secret:stream"] * 50, *[b"0"] * 50]])
+    worker = RawClient(server)
+    worker.send_lines("BLPOP secret:jobs 0")
+    eventually(lambda: blocked(server), "it blocks")
+    yield
+    client.rpush("secret:jobs", 1)
+
+
+def top_of(server, client, *rules):
+    client.execute_command("ACL SETUSER", "app", "on", ">pw", *rules)
+    with redis.Redis(port=server.socket.getsockname()[1], username="app", password="pw") as app:
+        client.acl_log_reset()
+        return top(app)
+
+
+def test_top_when_the_user_may_do_everything_then_nothing_is_hidden(client, secrets):
+    report = top(client)
+
+    assert report["cause"]["text"].startswith("SORT secret:list ran for 2 s, ")
+    assert report["slow_log"][1]["args"] == ["MSET", "app:1", "v", "secret:2", "v"]
+    assert report["slow_log"][1]["client"] == "secret-client"
+    assert len(report["hot_keys"]) == 3
+    assert report["blocked"][0]["key"] == "secret:jobs"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("keys", ["~app:*", "%R~app:*", "(+get ~app:*)"])
+def test_top_when_the_user_may_read_some_keys_then_no_other_is_named(server, client, secrets, keys):
+    report = top_of(server, client, "+@all", "%W~secret:*", keys)
+
+    assert "secret:" not in str(report)
+    assert report["cause"]["text"].startswith("SORT ran for 2 s, ")
+    assert [row["args"] for row in report["slow_log"]] == [
+        *(["SORT"], ["MSET", "app:1"], ["EVAL"], ["XREAD"])
+    ]
+    assert [row["key"] for row in report["hot_keys"]] == ["app:hot"]
+    assert [(row["key"], row["clients"]) for row in report["blocked"]] == [(None, 1)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("denied", "hidden"),
+    [
+        ("info", {"commands", "errors"}),
+        ("slowlog|get", {"slow_log"}),
+        ("client|list", {"clients", "blocked", "connections"}),
+    ],
+)
+def test_top_when_the_user_may_not_run_a_command_then_its_list_is_hidden(
+    server, client, secrets, denied, hidden
+):
+    report = top_of(server, client, "+@all", "~*", f"-{denied}")
+
+    assert {name for name, value in report.items() if value is None} - {"writes"} == hidden
+    assert ("secret-client" in str(report)) == ("clients" not in hidden)
+    assert client.acl_log() == []
+
+
+@pytest.mark.parametrize(("rule", "shown"), [("-select", 0), ("+select|3", 1), ("+select", 1)])
+def test_top_names_no_key_of_a_database_that_the_user_may_not_select(server, client, rule, shown):
+    send(client, [("SELECT", 3), *[("GET", "secret")] * 100, ("SELECT", 0)])
+
+    report = top_of(server, client, "+@all", "~*", "-select", rule)
+
+    assert str(report).count("secret") == shown
+
+
+def test_top_is_a_dangerous_command_like_info(server, client):
+    with pytest.raises(redis.exceptions.NoPermissionError):
+        top_of(server, client, "+@all", "-@dangerous", "~*")
+
+
+# ---- The sampler ----
+
+
+@pytest.mark.parametrize("batch", [1, 7, 1000])
+def test_sampler_takes_few_samples_whose_weights_add_up(batch):
+    sampler, weights, events = Sampler(random.Random(batch), recent.REQUEST_DENSITY), [], 280_000
+    for _ in range(events // batch):
+        sampler.left -= batch
+        if sampler.left < 1:
+            weights += sampler.take_weights()
+
+    assert weights[:2] == [1, 1]
+    assert 0.98 * events < sum(weights) <= events
+    assert len(weights) < 1000

@@ -1,0 +1,353 @@
+"""A node on a host that misbehaves: late addresses, signals, deleted files, small and odd disks.
+
+Rule: the operating system makes the host misbehave (by a mount, a limit, a filter of system calls),
+not a patch of the server.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import platform
+import pwd
+import shlex
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+import psutil
+import pytest
+
+from kv_store_server import EXIT_FAULT
+from kvstore.manager.manager import SERVER_SCRIPT
+from kvstore.manager.ports import find_free_ports
+from kvstore.settings.config import PEER_PORT_OFFSET
+from kvstore.system.host_checks import (
+    data_dir_of_port_owner,
+    logout_data_loss_warning,
+    port_owner,
+    root_warning,
+)
+from tests.manager.managed import command
+from tests.support.cluster import WAIT_TIMEOUT_S, RespConnection, ask, eventually
+from tests.support.single_node import SingleNode
+
+ROOT = SERVER_SCRIPT.parent
+
+
+# ---- Real processes ----------------------------------------------------------------------------
+
+
+@pytest.mark.cluster
+def test_signal_when_it_is_no_order_to_stop_then_the_node_goes_on(
+    start: Callable[..., SingleNode],
+) -> None:
+    """A closed terminal or logrotate sends SIGHUP. By default each of these signals ends a process."""
+    node = start()
+    node.serves()
+
+    for number in (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGPIPE):
+        node.popen.send_signal(number)
+
+    for name in ("SIGHUP", "SIGUSR1", "SIGUSR2"):
+        node.await_output(f"{name} has no effect")
+    node.serves()
+    assert node.stop() == 0
+
+
+@pytest.mark.cluster
+@pytest.mark.parametrize("what", [".", "lock", "identity.json", "log-*.seg", "state.db"])
+def test_files_when_deleted_under_a_node_then_it_says_so_and_exits(
+    start: Callable[..., SingleNode], what: str
+) -> None:
+    """Else it would acknowledge writes that no restart finds again."""
+    node = start()
+    node.serves()
+
+    if what == ".":
+        shutil.rmtree(node.directory)
+    else:
+        for path in node.directory.glob(what):
+            path.unlink()
+
+    assert node.exit_status() == EXIT_FAULT
+    assert "the process exits: data/node1" in node.output
+    assert "was deleted or replaced while this node was using it" in node.output
+    assert "Traceback" not in node.output
+
+
+@pytest.mark.cluster
+@pytest.mark.parametrize(
+    ("host", "message"),
+    [("192.0.2.1", "does not have that address"), ("no-such-host.invalid", "no address is known")],
+)
+def test_start_when_the_host_has_no_such_address_yet_then_it_waits(
+    start: Callable[..., SingleNode], host: str, message: str
+) -> None:
+    """At boot the network may come later than the node. SIGTERM ends the wait."""
+    node = start("--host", host)
+    node.await_output(message)
+
+    assert node.popen.poll() is None
+    assert node.stop() == 0
+
+
+@pytest.mark.cluster
+@pytest.mark.parametrize("offset", [0, PEER_PORT_OFFSET], ids=["clients", "peers"])
+def test_start_when_another_process_has_the_port_then_it_waits_for_its_exit(
+    start: Callable[..., SingleNode], offset: int
+) -> None:
+    """A node may be restarted before the old process has exited."""
+    (port,) = find_free_ports(1)
+    with socket.create_server(("127.0.0.1", port + offset)):
+        node = start(port=port)
+        node.await_output(f"127.0.0.1:{port + offset}: the port is in use by pid {os.getpid()} ")
+
+    node.serves()
+
+
+@pytest.mark.cluster
+@pytest.mark.proof
+def test_start_when_the_old_process_still_has_the_directory_then_it_waits_for_its_exit(
+    start: Callable[..., SingleNode],
+) -> None:
+    """The directory is what a process frees last."""
+    old = start()
+    old.serves()
+    new = start()
+    new.await_output(f"is used by another process (pid {old.popen.pid})")
+    assert old.stop() == 0
+
+    new.serves()
+
+
+@pytest.mark.cluster
+@pytest.mark.proof
+def test_start_when_the_port_stays_taken_then_the_exit_status_allows_another_try(
+    start: Callable[..., SingleNode],
+) -> None:
+    """With 78 a supervisor would never start the node again."""
+    (port,) = find_free_ports(1)
+    with socket.create_server(("127.0.0.1", port)):
+        node = start(port=port)
+
+        assert node.exit_status() == EXIT_FAULT
+    assert f"can't start: can't listen on 127.0.0.1:{port}" in node.output
+
+
+@pytest.mark.cluster
+def test_start_when_sudo_has_left_files_of_root_then_says_how_to_get_them_back(
+    start: Callable[..., SingleNode],
+) -> None:
+    """SQLite only says that it can't open the file, which looked like a broken disk."""
+    if os.getuid() != 0 or shutil.which("setpriv") is None:
+        pytest.skip("only root can make files of others")
+    node = start()
+    node.serves()
+    assert node.stop() == 0
+    os.chown(node.directory / "state.db", 1, 1)
+    limits = "--bounding-set=-dac_override,-dac_read_search"  # root may not read everything then
+
+    node = start(through=("setpriv", limits))
+
+    assert node.exit_status() == EXIT_FAULT
+    assert "state.db belongs to another user" in node.output
+    assert "sudo chown -R 0 data/node1" in node.output
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can make files of others")
+def test_root_when_it_works_in_another_users_directory_then_is_warned_to_give_it_back(
+    tmp_path: Path,
+) -> None:
+    """That user could not start the node any more."""
+    assert not root_warning(tmp_path / "new")
+    assert not root_warning(tmp_path)
+
+    os.chown(tmp_path, 1234, 1234)
+
+    assert f"chown -R 1234 {tmp_path}" in root_warning(tmp_path)
+    assert f"chown -R 1234 {tmp_path}/new/node1" in root_warning(tmp_path / "new" / "node1")
+
+
+@pytest.mark.cluster
+def test_manager_when_sudo_has_left_files_of_root_then_says_how_to_get_them_back(
+    tmp_path: Path,
+) -> None:
+    """As a node does. "Permission denied" alone does not tell what to do."""
+    if os.getuid() != 0 or shutil.which("setpriv") is None:
+        pytest.skip("only root can make files of others")
+    lock = tmp_path / "cluster.lock"
+    lock.touch(0o644)
+    os.chown(lock, 1, 1)
+    limits = "--bounding-set=-dac_override,-dac_read_search"  # root may not write everything then
+    manager = [sys.executable, str(ROOT / "cluster_manager.py"), "--data-dir", str(tmp_path)]
+
+    done = subprocess.run(
+        ["setpriv", limits, *manager, "--action", "start"], capture_output=True, text=True
+    )
+
+    assert done.returncode == 1
+    assert f"{lock} belongs to another user" in done.stderr
+    assert f"sudo chown -R 0 {tmp_path}" in done.stderr
+
+
+# ---- Disks -------------------------------------------------------------------------------------
+
+SMALL_MEMORY = "mount -t tmpfs -o size=64m tmpfs /dev/shm"
+
+
+def test_port_when_psutil_is_missing_then_its_user_is_not_said_to_be_hidden(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setitem(sys.modules, "psutil", None)
+    assert port_owner(1) == "another process, or an outgoing connection"
+
+
+def test_memory_when_a_logout_would_clear_it_then_the_user_is_warned(tmp_path: Path) -> None:
+    """systemd spares its own users, and those that may linger."""
+    nobody = pwd.getpwnam("nobody")
+    (tmp_path / "run/systemd/seats").mkdir(parents=True)
+
+    assert "loginctl enable-linger" in logout_data_loss_warning(nobody.pw_uid, tmp_path)
+    assert logout_data_loss_warning(999, tmp_path) == ""
+    (tmp_path / "var/lib/systemd/linger/nobody").mkdir(parents=True)
+    assert logout_data_loss_warning(nobody.pw_uid, tmp_path) == ""
+
+
+def test_data_dir_at_when_no_process_is_seen_then_none() -> None:
+    """So it is for an ordinary user, if another one has started the node."""
+    assert data_dir_of_port_owner(find_free_ports(1)[0]) is None
+
+
+@pytest.mark.cluster
+def test_memory_when_it_has_64_mib_as_in_a_container_then_writes_are_taken(
+    start: Callable[..., SingleNode],
+) -> None:
+    """The reserve is a share of the whole memory. The log says how to get more."""
+    mounts = ("unshare", "--mount", "sh", "-c")
+    if subprocess.run([*mounts, SMALL_MEMORY], capture_output=True, check=False).returncode:
+        pytest.skip("a test may not mount a disk here")
+    node = start("--in-memory", through=(*mounts, f'{SMALL_MEMORY} && exec "$@"', "sh"))
+
+    node.serves()
+
+    assert (
+        "/dev/shm has only 64 MiB of space (in a container, --shm-size gives more)" in node.output
+    )
+    assert ask(node.address, "STATUS")["trouble"] is None
+
+
+# As systemd's ProtectSystem=strict, and as a container with a volume for the data.
+ONLY_THE_DATA = (
+    "mkdir -p data/node1 && mount --bind data data && mount --bind data/node1 data/node1"
+    " && mount -o remount,bind,ro data"
+)
+
+
+@pytest.mark.cluster
+def test_backups_when_only_the_data_directory_can_be_written_then_they_go_there(
+    start: Callable[..., SingleNode], tmp_path: Path
+) -> None:
+    mounts = ("unshare", "--mount", "sh", "-c")
+    done = subprocess.run([*mounts, ONLY_THE_DATA], cwd=tmp_path, capture_output=True, check=False)
+    if done.returncode:
+        pytest.skip("a test may not mount a disk here")
+    node = start("--backup-every=1s", through=(*mounts, f'{ONLY_THE_DATA} && exec "$@"', "sh"))
+
+    node.await_output("backup path=data/node1/backups/kv-")
+
+
+@pytest.mark.cluster
+def test_file_size_when_its_limit_is_reached_then_writes_are_refused_until_it_is_raised(
+    start: Callable[..., SingleNode],
+) -> None:
+    """As on a full disk, the node lives on and answers reads."""
+    node = start()
+    node.serves()
+    process = psutil.Process(node.popen.pid)
+    unlimited = process.rlimit(psutil.RLIMIT_FSIZE)
+    state_bytes = (node.directory / "state.db").stat().st_size
+    process.rlimit(psutil.RLIMIT_FSIZE, (state_bytes, unlimited[1]))
+    node.await_output("the disk is almost full")
+
+    eventually(lambda: ask(node.address, "SET more 1").get("code") == "NO_SPACE", "it refuses")
+    assert ask(node.address, "GET k")["value"] == 1
+    process.rlimit(psutil.RLIMIT_FSIZE, unlimited)
+    eventually(lambda: ask(node.address, "SET more 1")["status"] == "OK", "it takes writes again")
+
+
+@pytest.mark.cluster
+def test_open_files_when_none_is_left_then_the_node_lives_and_goes_on_when_there_are(
+    start: Callable[..., SingleNode],
+) -> None:
+    """Whatever it has to open meanwhile: a segment of the log, the state, a connection."""
+    node = start("--max-log=1MiB")
+    node.serves()
+    process = psutil.Process(node.popen.pid)
+    limits = process.rlimit(psutil.RLIMIT_NOFILE)
+    with RespConnection(node.address) as client:
+        assert client.ask("PING") == "PONG"  # it is accepted
+        process.rlimit(psutil.RLIMIT_NOFILE, (8, limits[1]))  # poll needs some
+        for _ in range(3):
+            client.send("SET", "k", "x" * 100_000)
+        node.await_output("the limit of open files is reached (ulimit -n)")
+        with socket.create_connection(node.address):
+            node.await_output("can't accept a client")
+        process.rlimit(psutil.RLIMIT_NOFILE, limits)
+
+    eventually(lambda: ask(node.address, "SET more 1")["status"] == "OK", "it takes writes again")
+
+
+# The numbers of Linux' system calls depend on the processor.
+PWRITEV2 = {"x86_64": 328, "aarch64": 287}.get(platform.machine())
+# A filter of system calls (seccomp): one call fails with an errno, all others are allowed.
+WITHOUT_PWRITEV2 = """
+import ctypes, os, struct, sys
+number, code = int(sys.argv[1]), int(sys.argv[2])
+libc = ctypes.CDLL(None, use_errno=True)
+steps = (0x20, 0, 0, 0), (0x15, 0, 1, number), (0x06, 0, 0, 0x50000 | code), (0x06, 0, 0, 0x7FFF0000)
+program = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *step) for step in steps))
+filter_ = ctypes.create_string_buffer(struct.pack("HxxxxxxP", len(steps), ctypes.addressof(program)))
+PR_SET_NO_NEW_PRIVS, PR_SET_SECCOMP, SECCOMP_MODE_FILTER = 38, 22, 2
+assert libc.prctl(PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0) == 0
+assert libc.prctl(PR_SET_SECCOMP, SECCOMP_MODE_FILTER, filter_) == 0, ctypes.get_errno()
+os.execvp(sys.argv[3], sys.argv[3:])
+"""
+
+
+@pytest.mark.cluster
+@pytest.mark.proof
+@pytest.mark.skipif(PWRITEV2 is None, reason="the number of pwritev2 is not known here")
+@pytest.mark.parametrize("code", [errno.EOPNOTSUPP, errno.ENOSYS, errno.EPERM])
+def test_disk_when_the_system_refuses_pwritev2_then_the_node_does_without(
+    start: Callable[..., SingleNode], code: int
+) -> None:
+    """gVisor, old kernels and containers with a strict filter refuse it."""
+    node = start(through=(sys.executable, "-c", WITHOUT_PWRITEV2, str(PWRITEV2), str(code)))
+
+    node.serves()
+    assert node.output.count("fdatasync instead") == 1
+
+
+# ---- The manager -------------------------------------------------------------------------------
+
+
+@pytest.mark.cluster
+@pytest.mark.proof
+@pytest.mark.parametrize("closed", ["2>&-", "<&- >&- 2>&-"])
+def test_manager_when_its_standard_streams_are_closed_then_it_works(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, closed: str
+) -> None:
+    """Cron jobs and daemons may start it like that."""
+    monkeypatch.setenv("PYTHONPATH", str(ROOT))
+    shape = ("--nodes", 1, "--base-port", find_free_ports(1)[0], "--data-dir", tmp_path / "data")
+
+    def manage(action: str) -> int:
+        line = f"{shlex.join(command('--action', action, *shape))} {closed}"
+        return subprocess.run(["sh", "-c", line], timeout=WAIT_TIMEOUT_S, check=False).returncode
+
+    assert [manage(action) for action in ("start", "status", "stop")] == [0, 0, 0]
