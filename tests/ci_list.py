@@ -56,6 +56,7 @@ IN_CI: Final = {
         kvstore/state/test_levels.py
     """,
     "G6: all nodes have the same data": """
+        kvstore/persistence
         kvstore/state
         raft/test_halt.py
     """,
@@ -66,7 +67,9 @@ IN_CI: Final = {
     "G8: bad input does no harm": """
         fuzzing/test_fuzzing.py
         kvstore/protocol
-        kvstore/server
+        kvstore/connections
+        kvstore/execution
+        kvstore/http
         raft/transport
     """,
     "G9: upgrades, restores and other routine operations lose no data": """
@@ -113,9 +116,10 @@ IN_CI: Final = {
         whole_system/test_seeds.py
     """,
     "G19: a cure does less harm than its trouble, and background work ends": """
-        kvstore/node
+        kvstore/backups
+        kvstore/bootstrap
         kvstore/connections/test_login_limit.py
-        kvstore/service
+        kvstore/memory
         whole_system/test_seeds.py
     """,
     "Commands, files and client libraries work as with Redis": """

@@ -22,29 +22,14 @@ from tests.support.program import ROOT, sources
 
 # Imports run downwards only: the programs, the packages of ``kvstore`` in this order, its own modules,
 # ``raft``.
-LAYERS: Final = (
-    "programs",
-    *("kvstore.cli", "kvstore.testing"),
-    *(
-        "kvstore.manager",
-        "kvstore.server",
-        "kvstore.node",
-        "kvstore.server_commands",
-        "kvstore.service",
-    ),
-    *("kvstore.scripts", "kvstore.feeds", "kvstore.access", "kvstore.state", "kvstore.django"),
-    *("kvstore.redis", "kvstore.proxy", "kvstore.failover", "kvstore.client", "kvstore.health"),
-    *(
-        "kvstore.in_place_of_redis.readers",
-        "kvstore.settings",
-        "kvstore.commands",
-        "kvstore.data",
-        "kvstore.protocol",
-        "kvstore.text",
-        "kvstore",
-        "raft",
-    ),
-)
+PACKAGES: Final = """
+    cli testing manager
+    http connections execution daemon watchdog bootstrap server_commands client_state service
+    backups in_place_of_redis peers memory overload statistics scripts feeds access persistence state
+    django redis proxy failover client
+    health in_place_of_redis.readers system settings commands data protocol text
+"""
+LAYERS: Final = ("programs", *(f"kvstore.{name}" for name in PACKAGES.split()), "kvstore", "raft")
 # These hand on names of the client library, so they are above all.
 FACES: Final = ("kvstore", "kvstore.lock", "kvstore.login")
 
@@ -99,31 +84,16 @@ SHARED: Final = (
 PURE: Final = (
     *("kvstore.commands", "kvstore.data", "kvstore.protocol", "kvstore.errors", "kvstore.health"),
     *("kvstore.state", "raft.core", "raft.apply", "raft.requests"),
+    *("kvstore.persistence.disk_budget", "kvstore.persistence.rewrites", "kvstore.memory.eviction"),
     *("kvstore.feeds.pubsub", "kvstore.scripts.prefetch"),
     *("kvstore.bootstrap.bootstrap", "kvstore.bootstrap.bootstrap_answers"),
     *("raft.transport.frames", "raft.driver.legacy_chunks"),
 )
 NOT_PURE: Final = (
-    # They keep the state on disk, or read it from there.
-    *(
-        "kvstore.persistence.state_db",
-        "kvstore.persistence.state_schema",
-        "kvstore.persistence.snapshots",
-    ),
-    *("kvstore.persistence.in_place_compaction", "kvstore.persistence.rdb_writer"),
-    *(
-        "kvstore.system.background_process",
-        "kvstore.persistence.background_work",
-        "kvstore.persistence.data_disk",
-    ),
-    *("kvstore.backups.log_replay", "kvstore.backups.point_in_time"),
+    # They keep the state on disk.
     *("raft.apply.file_state", "raft.apply.halt_file", "raft.apply.witness"),
     # They have the threads and locks around the pure code.
-    *(
-        "kvstore.persistence.state_machine",
-        "kvstore.state.replica_stream",
-        "kvstore.persistence.saves",
-    ),
+    "kvstore.state.replica_stream",
     *("raft.apply.applier", "raft.requests.pending"),
     # They concern one process: its memory, its durations, and request ids seeded by its boot id.
     *("kvstore.state.memory_budget", "kvstore.state.local.slow_log", "raft.requests.tracker"),
@@ -558,9 +528,7 @@ def test_packages_in_the_guide_are_the_packages_of_the_code() -> None:
     picture = guide.partition("\n kvstore/ ")[2].partition("\n\n")[0]
     packages = re.findall(r" (\w+)/", picture)
 
-    assert packages == [
-        name.removeprefix("kvstore.") for name in LAYERS if name.startswith("kvstore.")
-    ]
+    assert packages == [name for name in PACKAGES.split() if "." not in name]
 
 
 @pytest.mark.slow

@@ -1,6 +1,6 @@
 """The times that a node, ``kv-proxy`` and ``kvstore.redis`` must agree on, and their order.
 
-No setting changes one of them, except FAILOVER_TIMEOUT_S. Whatever that is, a job is lost if an outage
+No setting changes one of them, except the two defaults. Whatever those are, a job is lost if an outage
 hides the reply to its ONCE ACK for longer than BATCH_SESSION_TTL_S.
 ``tcp-keepalive`` can only end a connection sooner, which returns its job too.
 ``tests/kvstore/protocol/test_timeouts.py`` has the order of the times whose modules can't import each other.
@@ -17,6 +17,7 @@ REQUEUE_S_MAX: Final = BATCH_SESSION_TTL_S  # a client repeats ONCE NACK for as 
 
 FAILOVER_TIMEOUT_S: Final = 30.0  # how long a client searches for a node by default
 
+KEEPALIVE_S: Final = 300  # the default of ``tcp-keepalive``, as in Redis
 STALL_S: Final = 60  # for a partial request to continue, or a reply to be read
 
 POP_RETURN_S: Final = 60  # the manual's promise: by then an unacknowledged element is back

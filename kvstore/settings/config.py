@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Final, Literal, get_args
 
 from kvstore.protocol.arguments import DATABASES, DATABASES_MAX
+from kvstore.protocol.timeouts import KEEPALIVE_S
 from kvstore.settings import value_types as types
 from kvstore.settings.address import Address
 from kvstore.settings.buffer_limits import BufferLimits
@@ -21,7 +22,6 @@ from kvstore.settings.fd_limit import fit_clients_to_fd_limit
 from kvstore.settings.redis_data_files import RedisDataFiles
 from kvstore.settings.redis_values import INT32_MAX
 from kvstore.settings.rows import Scope, directive, flag, rows_of
-from kvstore.system.keepalive import KEEPALIVE_S
 from raft.transport.tls import TlsFiles
 
 Replication = Literal["quorum", "async"]

@@ -22,9 +22,9 @@ import sys
 from contextlib import suppress
 from typing import Final, NamedTuple
 
+from kvstore.protocol.timeouts import KEEPALIVE_S as KEEPALIVE_S  # released here
 from kvstore.protocol.timeouts import POP_TIMEOUT_S
 
-KEEPALIVE_S: Final = 300  # Redis' default
 PROBE_INTERVAL_S: Final = 1  # the least that the kernel takes
 SILENT_PROBES_MIN: Final = 2  # the answer to one may be on its way
 PROMPT_S: Final = 0.1  # a client that closes sooner after its request has not timed out

@@ -23,7 +23,7 @@ MODULES = (
     *("kvstore/failover/*.py", "kvstore/redis/*.py", "kvstore/proxy/*.py"),
     *("kvstore/protocol/__init__.py", "kvstore/protocol/inline.py", "kvstore/protocol/timeouts.py"),
     *("kvstore/protocol/limits.py", "kvstore/system/keepalive.py", "kvstore/system/sd_notify.py"),
-    *("kvstore/settings/__init__.py", "kvstore/settings/address.py"),
+    *("kvstore/system/__init__.py", "kvstore/settings/__init__.py", "kvstore/settings/address.py"),
     *(
         "kvstore/settings/endpoints.py",
         "kvstore/system/log_limit.py",

@@ -12,7 +12,7 @@ from functools import partial, wraps
 from importlib import import_module
 from importlib.machinery import ModuleSpec
 from operator import attrgetter
-from types import ModuleType
+from types import CodeType, ModuleType
 from typing import Any, Final, TypeVar, cast
 
 MethodT = TypeVar("MethodT", bound=Callable[..., Any])
@@ -164,7 +164,15 @@ class OldModules:
         return getattr(module, name if hasattr(module, name) else self._renamed.get(name, name))
 
     def find_spec(self, name: str, *_: object) -> ModuleSpec | None:
-        return ModuleSpec(name, self) if name in self._moved else None  # type: ignore[arg-type]
+        if name not in self._moved:
+            return None
+        is_package = any(old.startswith(f"{name}.") for old in self._moved)
+        return ModuleSpec(name, self, is_package=is_package)  # type: ignore[arg-type]
+
+    def get_code(self, name: str) -> CodeType:
+        """The code for ``python -m``, by which a running node starts its children after an upgrade of its files."""
+        source = f"import runpy; runpy.run_module({self._moved[name]!r}, run_name='__main__', alter_sys=True)"
+        return compile(source, name, "exec")
 
     def create_module(self, spec: ModuleSpec) -> None:
         """Use the default module type."""

@@ -4,7 +4,7 @@
 
 The process kills itself with SIGKILL when it comes to the named step:
 
-    save-committed                      a failpoint of the package kvstore/state
+    save-committed                      a failpoint of the package kvstore/persistence
     append before fdatasync             a method of the log is about to make this call to the disk
     append torn                         half of a record's sectors are written
     before Applier._apply              a method is called
@@ -99,7 +99,7 @@ CALLS: dict[str, tuple[type, Callable[..., bool]]] = {
 
 def points() -> set[str]:
     """The names of all steps."""
-    source = "".join(path.read_text() for path in (ROOT / "kvstore/state").glob("*.py"))
+    source = "".join(path.read_text() for path in (ROOT / "kvstore/persistence").glob("*.py"))
     steps = set(re.findall(r'failpoint\("([a-z-]+)"\)', source))
     calls = {f"{name} before {call}" for name in OPERATIONS for call in DISK_CALLS}
     methods = {f"{when} {name}" for name in (*METHODS, *CALLS) for when in ("before", "after")}

@@ -340,7 +340,7 @@ def test_point_when_it_does_not_exist_then_the_server_does_not_start() -> None:
 
 
 def test_points_when_state_db_gets_a_new_step_then_a_test_dies_there() -> None:
-    """The lists above have every step of ``kvstore/state/`` that is not tested elsewhere."""
+    """The lists above have every step of ``kvstore/persistence/`` that is not tested elsewhere."""
     steps = {point for point in points() if "-" in point and " " not in point}
 
     # In tests/kvstore/persistence/test_state_db.py.

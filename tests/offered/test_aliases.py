@@ -26,8 +26,9 @@ PACKAGES = {"raft.core": "RaftCore", "raft.driver": "Driver"}
 def test_old_module_path_has_the_objects_of_the_new_module(old, new):
     old_module, new_module = map(importlib.import_module, (old, new))
     names = [PACKAGES[old]] if old in PACKAGES else [n for n in vars(new_module) if n[0] != "_"]
+    names = [n for n in names if f"{old}.{n}" not in aliases.MOVED_MODULES]  # each has its own case
 
-    assert names
+    assert names or hasattr(new_module, "__path__")
     assert [n for n in names if getattr(old_module, n) is not getattr(new_module, n)] == []
 
 
@@ -40,6 +41,14 @@ def test_old_module_path_works_as_the_first_import_of_a_program():
     code = "from raft.errors import BusyError; import raft; assert raft.BusyError is BusyError"
 
     subprocess.run([sys.executable, "-c", code], cwd=ROOT, check=True)
+
+
+def test_old_module_path_runs_as_a_program():
+    argv = [sys.executable, "-m", "kvstore.node.backup_process", *"abc", "0", "0"]
+
+    done = subprocess.run(argv, cwd=ROOT, capture_output=True, text=True, check=False)
+
+    assert done.stderr == "the node has exited\n"
 
 
 def test_old_keyword_reaches_the_new_parameter():

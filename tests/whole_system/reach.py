@@ -8,7 +8,19 @@ from collections.abc import Collection, Iterator
 from tests.whole_system.kernel.instrumentation import ROOT, list_functions
 
 PACKAGES = (
-    *(f"kvstore/{name}" for name in ("server", "service", "feeds", "scripts", "proxy", "failover")),
+    *(
+        f"kvstore/{name}"
+        for name in (
+            "connections",
+            "execution",
+            "client_state",
+            "service",
+            "feeds",
+            "scripts",
+            "proxy",
+            "failover",
+        )
+    ),
     *(f"raft/{name}" for name in ("core", "driver", "storage", "transport")),
 )
 

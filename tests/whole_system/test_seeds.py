@@ -136,7 +136,9 @@ def test_forty_seeds_pass_and_call_three_quarters_of_each_package() -> None:
     assert len(traces_in(done.stdout)) == 40, done.stdout
     assert done.returncode == 0, done.stdout
     assert [name for name, *_ in counts] == [
-        "server",
+        "connections",
+        "execution",
+        "client_state",
         "service",
         "feeds",
         "scripts",

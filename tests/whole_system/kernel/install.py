@@ -287,8 +287,10 @@ def _replace_seams(version: str = "") -> None:
         "kvstore.system.host_checks": {"_process_listening_on": _do_nothing},
         "kvstore.daemon.log_output": {"configure_logging": _do_nothing},
     }
+    moved = importlib.import_module("kvstore.aliases").MOVED_MODULES
+    former = {new: old for old, new in moved.items()} if version else {}
     for module, members in seams.items():
-        _replace_members(name_in_release(module, version), members)
+        _replace_members(name_in_release(former.get(module, module), version), members)
 
 
 def _replace_members(module: str, members: dict[str, object]) -> None:
