@@ -161,7 +161,7 @@ MOVED_MODULES: Final = {
     "kvstore.state.state_schema": "kvstore.persistence.state_schema",
 }
 # Names in those modules.
-RENAMED: Final = {"Node": "LocalNode", "counted": "pluralize"}
+RENAMED: Final = {"Connection": "ClientConnection", "Node": "LocalNode", "counted": "pluralize"}
 
 STATUS_MEMBERS: Final = {
     "full_voters": "data_voters",

@@ -25,7 +25,7 @@ from rich.text import Text
 from kvstore.cli.output import stdout_console
 from kvstore.client.terminal_output import escaped_line, print_text
 from kvstore.health.problems import from_json
-from kvstore.health.top_report import BusyClient, HotKey, Node, TopReport, Writes
+from kvstore.health.top_report import BusyClient, HotKey, NodeSummary, TopReport, Writes
 from kvstore.manager.data_nodes import DataNodes
 from kvstore.manager.remote_cluster import ClusterOperator
 from kvstore.manager.status_table import headline_lines, problem_lines
@@ -168,7 +168,7 @@ def _rate(count: float, report: TopReport) -> str:
     return f"{rate:,.0f}" if rate >= 10 or not rate else f"{rate:.2f}" if rate >= 0.005 else "<0.01"
 
 
-def _memory_cell(node: Node) -> str:
+def _memory_cell(node: NodeSummary) -> str:
     if "memory_bytes" not in node:
         return ""
     used, limit = format_bytes(node["memory_bytes"]), node.get("memory_bytes_max")
@@ -176,7 +176,7 @@ def _memory_cell(node: Node) -> str:
 
 
 def _nodes_table(report: TopReport) -> Table | None:
-    def cells(node: Node) -> tuple[str, ...]:
+    def cells(node: NodeSummary) -> tuple[str, ...]:
         trips_ms = node["round_trips_ms"].values()
         return (
             node["node_id"] + "*" * node["is_primary"],

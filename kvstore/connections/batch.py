@@ -19,7 +19,7 @@ from kvstore.client_state.batch_session import precedes_write
 from kvstore.client_state.client import Client
 from kvstore.client_state.client_states import OPEN
 from kvstore.commands.dispatch import parse_commands, simple_request_kind
-from kvstore.connections.connection import RECEIVE_BYTES, Connection
+from kvstore.connections.connection import RECEIVE_BYTES, ClientConnection
 from kvstore.errors import KVError
 from kvstore.execution import request_stats
 from kvstore.execution.admission import admit
@@ -79,7 +79,7 @@ class Batch:
 
     # ---- Collecting requests ----
 
-    def try_add(self, connection: Connection, commands: Sequence[list[bytes]]) -> bool:
+    def try_add(self, connection: ClientConnection, commands: Sequence[list[bytes]]) -> bool:
         """Add ``commands``, or else the first request of the connection's ``items``.
 
         If it returns False, ``commands`` have joined the ``items``.
@@ -101,7 +101,7 @@ class Batch:
             return True
         return may_join and self._try_add_admitted(connection)
 
-    def _try_add_fast_path(self, connection: Connection, commands: Any) -> bool:
+    def _try_add_fast_path(self, connection: ClientConnection, commands: Any) -> bool:
         """Add ``FastPathCommands``, which stay in their columns."""
         client, kind = connection.client, commands.kind
         if len(commands.keys) > REQUEST_COMMANDS_MAX or not self._admits_all(client, kind):
@@ -116,7 +116,7 @@ class Batch:
             self._add_in_turn(request)
         return True
 
-    def _try_add_simple(self, connection: Connection, *, is_one_recv: bool) -> bool:
+    def _try_add_simple(self, connection: ClientConnection, *, is_one_recv: bool) -> bool:
         """Add the first quantum of the items if they are simple, with one admission for all.
 
         ``is_one_recv`` says that they are all the RESP of one recv, and so whole and short.
@@ -165,7 +165,7 @@ class Batch:
             self._fast_writes_allowed = self._service.allows_fast_path_writes()
         return self._fast_writes_allowed
 
-    def _try_add_admitted(self, connection: Connection) -> bool:
+    def _try_add_admitted(self, connection: ClientConnection) -> bool:
         """Admit the items' first request, and add it unless it could stall the event loop."""
         client, items = connection.client, connection.items
         if not 0 < len(items) <= REQUEST_COMMANDS_MAX or not (

@@ -23,7 +23,7 @@ from typing import Final
 
 from kvstore.client_state.client import Client
 from kvstore.client_state.client_states import OPEN
-from kvstore.connections.connection import Connection
+from kvstore.connections.connection import ClientConnection
 from kvstore.service.service import Service
 from raft.status import Availability
 
@@ -42,11 +42,13 @@ SCAN_INTERVAL_S: Final = 0.5  # between two searches for connections that have b
 class ClientMover:
     """Ends a stopping node's session connections at a pace."""
 
-    def __init__(self, service: Service, connections: Callable[[], Iterable[Connection]]) -> None:
+    def __init__(
+        self, service: Service, connections: Callable[[], Iterable[ClientConnection]]
+    ) -> None:
         self._service, self._connections = service, connections
         self._clock, self._handover = service.clock, service.feeds.handover
         self._deadline_s = self._clock.now_s() + MOVE_S_MAX
-        self._due: list[Connection] = []  # the most urgent one last
+        self._due: list[ClientConnection] = []  # the most urgent one last
         self._next_scan_s = 0.0
         self._moved: set[Client] = set()
 
@@ -125,7 +127,7 @@ class ClientMover:
         self._due += reversed(postponed)
         self._service.pause.wake()
 
-    def _try_end(self, connection: Connection) -> bool:
+    def _try_end(self, connection: ClientConnection) -> bool:
         """End a connection, unless it is about to subscribe. From then on it can't (rule 5)."""
         client, tracking = connection.client, self._service.feeds.tracking
         with tracking.lock:
@@ -154,7 +156,7 @@ def _only_subscribes(client: Client) -> bool:
     return not (is_tracking or client in feeds.monitors or client.watcher is not None)
 
 
-def _urgency(connection: Connection) -> tuple[bool, bool, float]:
+def _urgency(connection: ClientConnection) -> tuple[bool, bool, float]:
     """Subscribers go first: only they lose something if the time runs out."""
     client = connection.client
     return client.is_subscribed, client.is_blocked, client.last_request.at_s

@@ -102,11 +102,11 @@ class Reader(Protocol):
     pacers: ClientPacers
     listen_queues: ListenQueues
 
-    def register(self, connection: Connection) -> None: ...
-    def resume(self, connection: Connection) -> None: ...
+    def register(self, connection: ClientConnection) -> None: ...
+    def resume(self, connection: ClientConnection) -> None: ...
 
 
-class Connection:
+class ClientConnection:
     """One client's connection. ``kvstore/connections/reader.py`` reads for it while its thread sleeps."""
 
     def __init__(
@@ -116,7 +116,7 @@ class Connection:
         service: Service,
         reader: Reader,
         thread: ClientThread,
-        on_closed: Callable[[Connection], None],
+        on_closed: Callable[[ClientConnection], None],
     ) -> None:
         """``on_closed`` releases the socket and the thread. It must not block."""
         self.fd = sock.fileno()
@@ -436,8 +436,8 @@ class Connection:
     def read(
         self,
         receiver: SocketReader,
-        add_to_batch: Callable[[Connection, Sequence[list[bytes]]], bool],
-        run_local: Callable[[Connection], bool],
+        add_to_batch: Callable[[ClientConnection, Sequence[list[bytes]]], bool],
+        run_local: Callable[[ClientConnection], bool],
     ) -> bool:
         """Read from the socket and route the requests. Returns False if the event loop must let go."""
         if self.state is RETURNED:

@@ -13,7 +13,7 @@ import threading
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
-from kvstore.connections.connection import Connection
+from kvstore.connections.connection import ClientConnection
 from kvstore.connections.connection_states import ConnectionState
 from kvstore.connections.tls_handshakes import TlsHandshakes
 from kvstore.execution.request_cost import COMMAND_S
@@ -36,7 +36,7 @@ class ServerCron:
     def __init__(
         self,
         service: Service,
-        connections: Callable[[], Iterable[Connection]],
+        connections: Callable[[], Iterable[ClientConnection]],
         close_clients: Callable[[], None],
         listen_queues: ListenQueues,
         handshakes: TlsHandshakes,

@@ -22,7 +22,7 @@ from kvstore.commands import text_protocol
 from kvstore.connections import reserved_connections
 from kvstore.connections.client_mover import ClientMover
 from kvstore.connections.client_threads import ClientThread, ClientThreadPool
-from kvstore.connections.connection import Connection, lingering_close
+from kvstore.connections.connection import ClientConnection, lingering_close
 from kvstore.connections.connection_limit import ConnectionSlot, LimitedTCPServer, accept_client
 from kvstore.connections.cron import ServerCron
 from kvstore.connections.extra_listener import ExtraListener
@@ -82,7 +82,7 @@ class TCPServer(LimitedTCPServer):
         self._extra_listeners: list[ExtraListener] = []  # with that one
         self._acceptors: list[LoopAcceptor] = []  # for each of ``sockets``
         self._listen_queues = ListenQueues(lambda: self.sockets, self.request_queue_size)
-        self._connections: set[Connection] = set()
+        self._connections: set[ClientConnection] = set()
         # The slots beyond the limit, by accepted socket. Guarded by ``_slot_freed``.
         self._reserved: dict[object, ReservedSlot] = {}
         self._uses_thread_reserve = False  # a reserved connection got a thread that no other could
@@ -358,14 +358,16 @@ class TCPServer(LimitedTCPServer):
     ) -> None:
         """Begin to serve a client on ``sock``: the accepted socket ``request``, or its TLS wrapper."""
 
-        def on_closed(closed: Connection) -> None:
+        def on_closed(closed: ClientConnection) -> None:
             self._connections.remove(closed)
             self._release(request, thread)
 
         slot = self.slot_of(request)
         args = sock, address, self.service, self.reader, thread, on_closed
         connection = (
-            ReservedConnection(slot, *args) if isinstance(slot, ReservedSlot) else Connection(*args)
+            ReservedConnection(slot, *args)
+            if isinstance(slot, ReservedSlot)
+            else ClientConnection(*args)
         )
         slot.client = connection.client
         self._connections.add(connection)

@@ -21,7 +21,7 @@ from functools import partial
 from typing import NamedTuple
 
 from kvstore.connections.batch import Batch
-from kvstore.connections.connection import RECEIVE_BYTES, Connection
+from kvstore.connections.connection import RECEIVE_BYTES, ClientConnection
 from kvstore.connections.tls_handshakes import TlsHandshakes
 from kvstore.overload.client_pacers import ClientPacers
 from kvstore.service.barriers import Barrier, BarrierNeededError
@@ -36,7 +36,7 @@ class _Waiting(NamedTuple):
     """The connections behind a barrier that has started."""
 
     barrier: Barrier
-    connections: list[Connection]
+    connections: list[ClientConnection]
     deadline_s: float
 
 
@@ -54,7 +54,7 @@ class ClientReader:
         # Calls for the next iteration, just before its batch starts. Any thread may append.
         self._deferred: deque[Callable[[], None]] = deque()
         # The connections that have reached a barrier in this iteration, and share it.
-        self._new_barriers: dict[Barrier, list[Connection]] = {}
+        self._new_barriers: dict[Barrier, list[ClientConnection]] = {}
         self._timed_barriers: deque[_Waiting] = deque()  # of earlier iterations, oldest first
         self._deferred_step = Step(self._loop, self._run_deferred)
         self._barrier_step = Step(self._loop, self._advance_barriers)
@@ -84,11 +84,11 @@ class ClientReader:
 
     # ---- Any thread ----
 
-    def register(self, connection: Connection) -> None:
+    def register(self, connection: ClientConnection) -> None:
         """Read from this connection on the event loop until its thread is woken."""
         self._loop.register(connection.fd, partial(self._on_readable, connection))
 
-    def resume(self, connection: Connection) -> None:
+    def resume(self, connection: ClientConnection) -> None:
         """Go on with the rest of a pipeline, whose first request has been answered."""
         self._defer(self._resume, connection)
 
@@ -103,7 +103,7 @@ class ClientReader:
         for _ in range(len(self._deferred)):
             self._deferred.popleft()()
 
-    def _on_readable(self, connection: Connection) -> None:
+    def _on_readable(self, connection: ClientConnection) -> None:
         try:
             if connection.read(self._receiver, self._batch.try_add, self._try_run_local):
                 return
@@ -112,7 +112,7 @@ class ClientReader:
         else:
             connection.leave_loop()
 
-    def _resume(self, connection: Connection, passed_barrier: Barrier | None = None) -> None:
+    def _resume(self, connection: ClientConnection, passed_barrier: Barrier | None = None) -> None:
         if not connection.end_batch():
             return
         client = connection.client
@@ -134,7 +134,7 @@ class ClientReader:
     def _leader_changes(self) -> int:
         return self._service.node.internal.leader_changes
 
-    def _try_run_local(self, connection: Connection) -> bool:
+    def _try_run_local(self, connection: ClientConnection) -> bool:
         """Answer the connection's next commands if they can't block. False: its thread must run them."""
         try:
             replies = connection.execute_on_loop()

@@ -25,7 +25,7 @@ from typing import Final
 from kvstore.client_state.client import Client
 from kvstore.commands import registry
 from kvstore.connections.client_threads import ClientThread
-from kvstore.connections.connection import Connection, Reader
+from kvstore.connections.connection import ClientConnection, Reader
 from kvstore.connections.connection_limit import TOO_MANY_CLIENTS, ConnectionSlot
 from kvstore.errors import KVError
 from kvstore.execution import admission
@@ -142,7 +142,7 @@ def next_to_evict(slots: Mapping[object, ReservedSlot]) -> object:
     return next(key for key in by_use if key not in exempt)
 
 
-class ReservedConnection(Connection):
+class ReservedConnection(ClientConnection):
     """A connection in a ``ReservedSlot``. Until it is promoted, each of its commands is checked."""
 
     def __init__(
@@ -153,7 +153,7 @@ class ReservedConnection(Connection):
         service: Service,
         reader: Reader,
         thread: ClientThread,
-        on_closed: Callable[[Connection], None],
+        on_closed: Callable[[ClientConnection], None],
     ) -> None:
         super().__init__(sock, address, service, reader, thread, on_closed)
         self._slot = slot
@@ -165,14 +165,14 @@ class ReservedConnection(Connection):
     def read(
         self,
         receiver: SocketReader,
-        add_to_batch: Callable[[Connection, Sequence[list[bytes]]], bool],
-        run_local: Callable[[Connection], bool],
+        add_to_batch: Callable[[ClientConnection, Sequence[list[bytes]]], bool],
+        run_local: Callable[[ClientConnection], bool],
     ) -> bool:
-        """Like ``Connection.read``, but the event loop leaves all commands to the client thread."""
+        """Like ``ClientConnection.read``, but the event loop leaves all commands to the client thread."""
         if self._may_run_on_loop:
             return super().read(receiver, add_to_batch, run_local)
 
-        def keep(_: Connection, commands: Sequence[list[bytes]]) -> bool:
+        def keep(_: ClientConnection, commands: Sequence[list[bytes]]) -> bool:
             self.items += commands
             return False
 

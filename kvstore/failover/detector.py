@@ -47,7 +47,7 @@ _PROBE_READ: Final = pack(b"ONCE", b"PROBE", b"READ")
 
 
 class ProbedNode(Protocol):
-    """Where a verdict goes: the ``Node``, whose module imports this one."""
+    """Where a verdict goes: the ``KnownNode``, whose module imports this one."""
 
     failed_s: float
 

@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from kvstore.failover.commands import pack
 from kvstore.failover.errors import NodeUnavailableError, SilenceError
-from kvstore.failover.nodes import Cluster, Node, parse_nodes, shared_node
+from kvstore.failover.nodes import KnownCluster, KnownNode, parse_nodes, shared_node
 
 log = logging.getLogger(__name__)
 
@@ -27,22 +27,24 @@ REFRESH_INTERVAL_S: Final = 1.0
 RECHECK_ROUNDS: Final = 5  # between attempts to reach an address that has never answered
 
 
-class DiscoveringCluster(Cluster):
+class DiscoveringCluster(KnownCluster):
     """The given nodes, followed by those that the cluster has named."""
 
-    def __init__(self, given: list[Node]) -> None:
+    def __init__(self, given: list[KnownNode]) -> None:
         super().__init__(given)
-        self.learned: list[Node] = []
+        self.learned: list[KnownNode] = []
         # Whether a learned node has ever answered. Absent until the refresher has tried it.
-        self.is_reachable: dict[Node, bool] = {}
-        self._leads_to: dict[Node, Node] = {}  # the own address of the node at each given one
-        self._misrouting: frozenset[Node] = frozenset()
-        self._last_learned: tuple[Node, Any] | None = None  # most connections get the same reply
+        self.is_reachable: dict[KnownNode, bool] = {}
+        # The own address of the node at each given one.
+        self._leads_to: dict[KnownNode, KnownNode] = {}
+        self._misrouting: frozenset[KnownNode] = frozenset()
+        # Most connections get the same reply.
+        self._last_learned: tuple[KnownNode, Any] | None = None
 
-    def is_known(self, node: Node) -> bool:
+    def is_known(self, node: KnownNode) -> bool:
         return node in self.given or self.is_reachable.get(node, False)
 
-    def on_connect(self, node: Node, reply: Any) -> Node:
+    def on_connect(self, node: KnownNode, reply: Any) -> KnownNode:
         """Take a new connection's reply to ``NODES``, and return the node's own address.
 
         A node before 0.8.0 gives an error reply.
@@ -51,13 +53,13 @@ class DiscoveringCluster(Cluster):
             self.learn(node, reply)
         return self._leads_to.get(node, node)
 
-    def on_misrouted(self, node: Node) -> None:
+    def on_misrouted(self, node: KnownNode) -> None:
         if node in self._leads_to and node not in self._misrouting:
             log.info("using the nodes' own addresses, since %s leads to several nodes", node)
             self._misrouting |= {node}
             self._update_nodes()
 
-    def learn(self, source: Node, reply: Any) -> None:
+    def learn(self, source: KnownNode, reply: Any) -> None:
         """Replace the learned nodes by those in a reply to ``NODES``."""
         named = self.parse(source, reply)
         self._last_learned = source, reply
@@ -77,13 +79,13 @@ class DiscoveringCluster(Cluster):
         }
         self._update_nodes()
 
-    def parse(self, source: Node, reply: Any) -> list[Node]:
+    def parse(self, source: KnownNode, reply: Any) -> list[KnownNode]:
         """The nodes to dial in a reply to ``NODES``. Raises a LinkError for another cluster's."""
         cluster_id, *texts = (each.decode() if isinstance(each, bytes) else each for each in reply)
         self.check_id(source, cluster_id)
         return [shared_node(each) for each in parse_nodes(texts) if _may_dial(each[0], source.host)]
 
-    def set_reachable(self, node: Node, is_reachable: bool) -> None:
+    def set_reachable(self, node: KnownNode, is_reachable: bool) -> None:
         self.is_reachable[node] = is_reachable
         self._update_nodes()
 
@@ -115,7 +117,7 @@ class Refresher:
 
     def __init__(self, cluster: DiscoveringCluster) -> None:
         self._cluster = cluster
-        self._source: tuple[Node, Any] | None = None  # the node that answered last, connected
+        self._source: tuple[KnownNode, Any] | None = None  # the node that answered last, connected
         self._rounds = 0
         self.last_error = ""  # of the last node that did not answer
 
@@ -184,7 +186,7 @@ class Refresher:
         """Whether the round is to go on."""
         return True
 
-    def _io_new_connection(self, node: Node) -> Any:
+    def _io_new_connection(self, node: KnownNode) -> Any:
         """A connection that connects at its first request."""
         raise NotImplementedError
 

@@ -9,7 +9,7 @@ Rule 2: connections with a request go first.
 Rule 3: the oldest goes first, until a caller gives up. If the queue is longer than the callers'
 timeout, each would otherwise get its turn just too late, and join again. So until the queue is empty
 the newest goes first, unless the oldest has proved to be more patient.
-Rule 4: nobody waits for a turn that can't end meanwhile: see ``Cluster.handshakes``, and ``join``.
+Rule 4: nobody waits for a turn that can't end meanwhile: see ``KnownCluster.handshakes``, and ``join``.
 
 Each change is a single operation on a list, so there is no lock. A race admits one too many at worst.
 """

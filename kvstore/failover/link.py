@@ -26,7 +26,7 @@ from kvstore.failover.errors import (
     SilenceError,
     VerdictError,
 )
-from kvstore.failover.nodes import Cluster, Node
+from kvstore.failover.nodes import KnownCluster, KnownNode
 from kvstore.failover.outage import Deadline, Outage
 from kvstore.failover.session import Session
 from kvstore.failover.silence import Silence
@@ -47,7 +47,7 @@ class FailoverOptions:
     failover_s: float = FAILOVER_TIMEOUT_S
     keeps_watches: bool = True
     connect_timeout_s: float | None = None
-    accepts_rebuilt_cluster: bool = False  # see ``Cluster.is_replaced_by``
+    accepts_rebuilt_cluster: bool = False  # see ``KnownCluster.is_replaced_by``
     is_adaptive: bool = False  # ``silence_s`` is only the longest wait: see ``delays.py``
 
     @property
@@ -60,7 +60,7 @@ class Link:
     """The connection to the current node. ``FailoverConnection`` adds the move to the next."""
 
     def __init__(
-        self, cluster: Cluster, session: Session, options: FailoverOptions, /, **others: Any
+        self, cluster: KnownCluster, session: Session, options: FailoverOptions, /, **others: Any
     ) -> None:
         """``others`` are for the next base class."""
         self._cluster, self._session, self._options = cluster, session, options
@@ -76,7 +76,7 @@ class Link:
         self._outage: Outage | None = None
         super().__init__(**others)
 
-    def _use_node(self, node: Node) -> None:
+    def _use_node(self, node: KnownNode) -> None:
         """Obey what the detector finds of this node from now on."""
         self._node = self._own_address = node
         self._epoch, self._verdict_epoch = node.epoch, node.verdict_epoch
@@ -241,7 +241,7 @@ class Link:
             for node in alternatives:
                 node.detector.ask(self._io_prober())
 
-    def _alternatives(self, silence: Silence) -> list[Node]:
+    def _alternatives(self, silence: Silence) -> list[KnownNode]:
         """The other nodes, if a request could move there from one that can't serve (rule 3)."""
         is_stuck = silence.is_answered and self._node.detector.unavailable_s < math.inf
         if is_stuck and not self._is_listening() and self._is_safe_to_move():

@@ -1,6 +1,6 @@
 """Node addresses, the choice of a node, and what a process knows about each node.
 
-All connections of a process share one ``Node`` for each address, and with it one failure detector.
+All connections of a process share one ``KnownNode`` for each address, and with it one failure detector.
 Each update is a single assignment: there is no lock that a fork could leave held.
 """
 
@@ -30,7 +30,7 @@ Address = tuple[str, int]
 
 
 @dataclass(eq=False, slots=True)
-class Node:
+class KnownNode:
     """One address. Times are those of ``now_s``."""
 
     host: str
@@ -63,13 +63,14 @@ class IdleSession(NamedTuple):
     pid: int  # uWSGI forks without calling ``_after_fork``
 
 
-class Cluster:
+class KnownCluster:
     """The nodes that one URL names."""
 
-    def __init__(self, nodes: list[Node]) -> None:
+    def __init__(self, nodes: list[KnownNode]) -> None:
         self.given = nodes
         self.nodes = nodes  # in order of preference; discovery replaces the list
-        self.balancers: frozenset[Node] = frozenset()  # given addresses that are the last choice
+        # The given addresses that are the last choice.
+        self.balancers: frozenset[KnownNode] = frozenset()
         self.id: str | None = None  # as the first node that was reached has said
         self.has_sessions: bool | None = None  # as of the last connection; None before the first
         self.has_warned = False
@@ -78,7 +79,7 @@ class Cluster:
         # The batch of each session that was closed with a write in flight, until it is fenced.
         self.abandoned: dict[int, int] = {}
         self._handshakes: dict[tuple[int, int], Handshakes] = {}
-        self._chosen: tuple[Node, float] | None = None  # with its ``failed_s`` at that time
+        self._chosen: tuple[KnownNode, float] | None = None  # with its ``failed_s`` at that time
 
     def handshakes(self, *, is_blocking: bool) -> Handshakes:
         """The queue of this process' blocking connections, or else that of this thread's event loop."""
@@ -86,7 +87,7 @@ class Cluster:
         return self._handshakes.get(key) or self._handshakes.setdefault(key, Handshakes())
 
     @property
-    def node_in_use(self) -> Node:
+    def node_in_use(self) -> KnownNode:
         """The node for all connections. It stays the same until it fails.
 
         The next is one that has just restarted, because a rolling restart is done with it. Otherwise
@@ -98,7 +99,7 @@ class Cluster:
             chosen = self._chosen = node, node.failed_s
         return chosen[0]
 
-    def best_node(self, rounds: Callable[[Node], int] = lambda _: 0) -> Node:
+    def best_node(self, rounds: Callable[[KnownNode], int] = lambda _: 0) -> KnownNode:
         """The node in use, unless it is silent, or has had more ``rounds`` of a connection's search."""
         in_use = self.node_in_use
         return min(
@@ -109,17 +110,17 @@ class Cluster:
             ),
         )
 
-    def _rank(self, node: Node) -> tuple[bool, bool, float]:
+    def _rank(self, node: KnownNode) -> tuple[bool, bool, float]:
         return node in self.balancers, not node.detector.has_restarted, node.failed_s
 
-    def is_known(self, node: Node) -> bool:
+    def is_known(self, node: KnownNode) -> bool:
         """Whether the address is known to lead to this cluster, so that its refusal counts."""
         return node in self.given
 
-    def on_misrouted(self, node: Node) -> None:
+    def on_misrouted(self, node: KnownNode) -> None:
         """Two connections to this address have reached different nodes."""
 
-    def check_id(self, node: Node, cluster_id: str) -> None:
+    def check_id(self, node: KnownNode, cluster_id: str) -> None:
         """Raise a LinkError if a node names another cluster than the first one did."""
         if self.id not in (None, cluster_id):
             raise LinkError(
@@ -130,7 +131,7 @@ class Cluster:
             self.abandoned = _abandoned.setdefault(cluster_id, {})
         self.id = cluster_id
 
-    def is_replaced_by(self, cluster_id: str, answers: Mapping[Node, str | None]) -> bool:
+    def is_replaced_by(self, cluster_id: str, answers: Mapping[KnownNode, str | None]) -> bool:
         """Whether the cluster was rebuilt at the same addresses, going by ``Outage.cluster_ids``.
 
         A single reused address of three is not enough, even while the other two are down.
@@ -144,20 +145,20 @@ def cluster_id_of(token: bytes) -> str:
     return token.partition(b":")[0].decode(errors="replace")
 
 
-_nodes: Final[dict[Address, Node]] = {}
-_clusters: Final[dict[tuple[Address, ...], Cluster]] = {}
+_nodes: Final[dict[Address, KnownNode]] = {}
+_clusters: Final[dict[tuple[Address, ...], KnownCluster]] = {}
 _abandoned: Final[dict[str, dict[int, int]]] = {}  # by cluster id
 
 
-def shared_node(address: Address) -> Node:
-    """This process' ``Node`` for an address."""
-    return _nodes.setdefault(address, Node(*address))
+def shared_node(address: Address) -> KnownNode:
+    """This process' ``KnownNode`` for an address."""
+    return _nodes.setdefault(address, KnownNode(*address))
 
 
-def shared_cluster(host: str, port: int | str, others: str | Iterable[str]) -> Cluster:
-    """This process' ``Cluster`` for a first node and the option ``nodes``."""
+def shared_cluster(host: str, port: int | str, others: str | Iterable[str]) -> KnownCluster:
+    """This process' ``KnownCluster`` for a first node and the option ``nodes``."""
     addresses = tuple(dict.fromkeys([(host, int(port)), *parse_nodes(others)]))
-    return _clusters.setdefault(addresses, Cluster([shared_node(each) for each in addresses]))
+    return _clusters.setdefault(addresses, KnownCluster([shared_node(each) for each in addresses]))
 
 
 def _after_fork() -> None:
@@ -210,3 +211,8 @@ def split_url(url: str) -> tuple[str, list[str]]:
         )
     before, after = surroundings.pop()
     return before + hosts[0] + after, hosts[1:]
+
+
+# The released names.
+Node = KnownNode
+Cluster = KnownCluster

@@ -16,7 +16,7 @@ from kvstore.failover.errors import (
     SilenceError,
     VerdictError,
 )
-from kvstore.failover.nodes import Cluster, Node
+from kvstore.failover.nodes import KnownCluster, KnownNode
 from kvstore.failover.silence import Silence
 
 PAUSE_S: Final = 0.05  # after each round through all nodes
@@ -58,20 +58,20 @@ class Deadline:
 class Outage:
     """The failures of one connection since it last worked."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: KnownCluster) -> None:
         self.last_failure: LinkError | None = None
         self.refusal: RefusedError | None = None  # the last one
         # By the last attempt at each node that has answered. None: it did not serve.
-        self.cluster_ids: dict[Node, str | None] = {}
+        self.cluster_ids: dict[KnownNode, str | None] = {}
         self.has_logged_in = False  # at some node with data
         self.dead_connections = 0
-        self.timeouts: Counter[Node] = Counter()  # of handshakes
+        self.timeouts: Counter[KnownNode] = Counter()  # of handshakes
         self.question: Silence | None = (
             None  # that the detector is to answer before the next attempt
         )
         self._cluster = cluster
-        self._failures: Counter[Node] = Counter()
-        self._refusals: Counter[Node] = Counter()  # and verdicts
+        self._failures: Counter[KnownNode] = Counter()
+        self._refusals: Counter[KnownNode] = Counter()  # and verdicts
         self._elapsed_s = self._wait_s = 0.0
         self._wait_began_s = now_s()
 
@@ -84,14 +84,14 @@ class Outage:
         """Count the time from now on as that of a wait with this timeout."""
         self._elapsed_s, self._wait_s, self._wait_began_s = self.elapsed_s, timeout_s, now_s()
 
-    def add(self, node: Node, failure: LinkError, *, is_refusal: bool = False) -> None:
+    def add(self, node: KnownNode, failure: LinkError, *, is_refusal: bool = False) -> None:
         self.last_failure = failure
         self.dead_connections += isinstance(failure, DeadConnectionError)
         self.timeouts[node] += isinstance(failure, SilenceError)
         self._failures[node] += 1
         self._refusals[node] += is_refusal or isinstance(failure, VerdictError)
 
-    def rounds(self, node: Node) -> int:
+    def rounds(self, node: KnownNode) -> int:
         """How often this connection's search is through with a node.
 
         One broken connection says nothing about its node, but two say something about the way there.
@@ -101,7 +101,7 @@ class Outage:
         breaks = self._failures[node] - refusals - timeouts
         return refusals + breaks // _BREAKS_PER_ROUND + timeouts // _TIMEOUTS_PER_ROUND
 
-    def is_move_to(self, node: Node) -> bool:
+    def is_move_to(self, node: KnownNode) -> bool:
         """Whether the connection has failed elsewhere, and at this node only by a timeout, if at all."""
         return self._failures.total() > self._failures[node] == self.timeouts[node]
 

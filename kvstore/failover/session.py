@@ -44,7 +44,7 @@ from kvstore.failover.errors import (
     is_lost_reply,
     is_unknown_subcommand,
 )
-from kvstore.failover.nodes import Cluster, IdleSession
+from kvstore.failover.nodes import IdleSession, KnownCluster
 from kvstore.failover.sent_scripts import SCRIPTING, SentScripts, may_publish
 from kvstore.protocol.limits import (
     SESSION_BATCH_ATTEMPTS_MAX,
@@ -88,7 +88,7 @@ class Session:
 
     def __init__(
         self,
-        cluster: Cluster,
+        cluster: KnownCluster,
         database: int = 0,
         make_pop: Callable[[list[bytes], bytes], Pop] = Pop,
     ) -> None:

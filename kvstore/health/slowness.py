@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 from kvstore.health.codes import OUTAGES, Code
 from kvstore.health.problems import Problem
-from kvstore.health.top_report import Cause, Node
+from kvstore.health.top_report import Cause, NodeSummary
 from kvstore.text import manual_links
 from kvstore.text.units import format_bytes, format_duration, format_latency
 
@@ -40,7 +40,7 @@ class Incident(NamedTuple):
 class Evidence(NamedTuple):
     """What the causes are chosen from."""
 
-    nodes: Sequence[Node] = ()
+    nodes: Sequence[NodeSummary] = ()
     problems: Sequence[Problem] = ()  # the worst first
     slowest_command: Incident | None = None
     largest_reply: Incident | None = None
@@ -72,7 +72,7 @@ def likely_cause(evidence: Evidence) -> Cause | None:
 _Delay = tuple[float, str, str]
 
 
-def _lasting_delays(nodes: Sequence[Node], excused: Collection[str]) -> Iterator[_Delay]:
+def _lasting_delays(nodes: Sequence[NodeSummary], excused: Collection[str]) -> Iterator[_Delay]:
     answering = {node["node_id"] for node in nodes}
     for node in nodes:
         name, sync_ms = node["node_id"], node["sync_ms"] or 0.0

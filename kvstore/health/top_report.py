@@ -28,7 +28,7 @@ class Writes(TypedDict):
     apply_ms: float
 
 
-class Node(TypedDict):
+class NodeSummary(TypedDict):
     """One node that has answered."""
 
     node_id: str
@@ -114,7 +114,7 @@ class TopReport(TypedDict):
     headline: NotRequired[str]  # as in STATUS
     problems: NotRequired[list[dict[str, Any]]]  # as in STATUS
     cause: Cause | None
-    nodes: list[Node]
+    nodes: list[NodeSummary]
     missing_nodes: dict[str, str]  # why each other member with data is not in the report
     writes: Writes | None
     commands: list[Command] | None  # INFO; the longest time first
@@ -124,3 +124,6 @@ class TopReport(TypedDict):
     blocked: list[BlockedClients] | None  # CLIENT LIST
     errors: NotRequired[list[ErrorCount] | None]  # INFO
     connections: NotRequired[list[ConnectionGroup] | None]  # CLIENT LIST; the most first
+
+
+Node = NodeSummary  # the released name

@@ -1,4 +1,4 @@
-"""``Client``: an application's connection to the proxy.
+"""``ProxyClient``: an application's connection to the proxy.
 
 Its bytes wait in ``_input``, then as requests in ``_backlog``, then in the session of its
 ``Upstream``. ``_advance`` moves them on after each event. ``client_states.py`` has its states.
@@ -66,11 +66,11 @@ _POP_AT_EXIT: Final = "kv-proxy stops, and a popped element has not reached its 
 _NAME: Final = itemgetter(0)  # of a request
 
 
-class Client(asyncio.Protocol):
+class ProxyClient(asyncio.Protocol):
     """One application's connection."""
 
     def __init__(
-        self, shared: Shared, transport: asyncio.Transport, on_closed: Callable[[Client], None]
+        self, shared: Shared, transport: asyncio.Transport, on_closed: Callable[[ProxyClient], None]
     ) -> None:
         self._shared, self._transport, self._on_closed = shared, transport, on_closed
         self._scanner = RequestScanner()
@@ -532,3 +532,6 @@ def _remote_address(transport: asyncio.BaseTransport) -> str:
     if there[0] == here[0] or address.is_loopback:
         return ""
     return f"[{address}]:{there[1]}" if address.version == 6 else f"{address}:{there[1]}"
+
+
+Client = ProxyClient  # the released name

@@ -1,4 +1,4 @@
-"""The states of a ``Client``, an application's connection to the proxy, and all their transitions."""
+"""The states of a ``ProxyClient``, an application's connection to the proxy, and all their transitions."""
 
 from __future__ import annotations
 

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from kvstore.failover.commands import pack
 from kvstore.failover.errors import LinkError, ReplyError
-from kvstore.failover.nodes import Node
+from kvstore.failover.nodes import KnownNode
 
 
 class Greeting(NamedTuple):
@@ -27,7 +27,7 @@ def greeting_request(remote_address: str = "") -> bytes:
     return pack(b"ONCE", b"PROXY", *[remote_address.encode()] * bool(remote_address))
 
 
-def parse_greeting(reply: Any, node: Node, *, is_remote: bool = False) -> Greeting | None:
+def parse_greeting(reply: Any, node: KnownNode, *, is_remote: bool = False) -> Greeting | None:
     """The decoded reply; None from a node before 0.9.0. Raises a LinkError."""
     match reply:
         case [bytes(token), int(size_bytes), int(is_logged_in), int(is_serving), *_]:

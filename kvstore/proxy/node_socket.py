@@ -19,7 +19,7 @@ from kvstore.failover.errors import (
     failure_of_os_error,
     failure_of_reply,
 )
-from kvstore.failover.nodes import Node
+from kvstore.failover.nodes import KnownNode
 from kvstore.failover.tls_sessions import SharedContext
 from kvstore.proxy.reply_scanner import ReplyScanner, decode
 
@@ -41,7 +41,7 @@ class FrameHandler(Protocol):
 class NodeSocket(asyncio.Protocol):
     """A connection to a node. Its frames wait for ``read``, until a handler takes over."""
 
-    def __init__(self, node: Node, connector: Connector) -> None:
+    def __init__(self, node: KnownNode, connector: Connector) -> None:
         self.node, self._connector = node, connector
         self._transport: asyncio.Transport | None = None
         self._handler: FrameHandler | None = None
@@ -249,7 +249,9 @@ class Connector:
         except OSError:
             return  # one is being replaced
 
-    async def connect(self, node: Node, make: Callable[[], asyncio.Protocol]) -> asyncio.Transport:
+    async def connect(
+        self, node: KnownNode, make: Callable[[], asyncio.Protocol]
+    ) -> asyncio.Transport:
         """Raises OSError."""
         loop = asyncio.get_running_loop()
         context: Any = self._context and self._context.towards(node.host, node.port)
@@ -257,7 +259,7 @@ class Connector:
         limit_reads(transport)
         return transport
 
-    def keep_session(self, node: Node, connection: ssl.SSLObject) -> None:
+    def keep_session(self, node: KnownNode, connection: ssl.SSLObject) -> None:
         """Let later connections to the node resume this one's TLS session."""
         assert self._context is not None
         self._context.towards(node.host, node.port).keep_session(connection)

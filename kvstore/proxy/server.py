@@ -21,7 +21,7 @@ from typing import Final, cast
 
 from kvstore.failover.clock import now_s
 from kvstore.failover.errors import TOO_MANY_CLIENTS, GaveUpError
-from kvstore.proxy.client import PIPELINE_END_S, Client
+from kvstore.proxy.client import PIPELINE_END_S, ProxyClient
 from kvstore.proxy.monitor import Monitor
 from kvstore.proxy.pops import RETURN_S
 from kvstore.proxy.reply_scanner import encode_error
@@ -54,7 +54,7 @@ class Proxy:
 
     def __init__(self, shared: Shared) -> None:
         self.shared = shared
-        self.clients: dict[Client, float] = {}  # with the time at which each was accepted
+        self.clients: dict[ProxyClient, float] = {}  # with the time at which each was accepted
         self.clients_max = (_raise_file_limit() - _RESERVED_FILES) // 2
         self.monitor = Monitor(shared)
         self.watchdog = Watchdog(shared, self.clients)
@@ -109,14 +109,14 @@ class Proxy:
             transport.abort()
         elif len(self.clients) < self.clients_max:
             shared.counters.connections += 1
-            self.clients[Client(shared, transport, self._forget)] = now_s()
+            self.clients[ProxyClient(shared, transport, self._forget)] = now_s()
         else:
             shared.counters.refused_connections += 1
             log.warning("refused a client: %d are connected (see ulimit -n)", len(self.clients))
             transport.write(encode_error(f"ERR {TOO_MANY_CLIENTS}"))
             transport.close()
 
-    def _forget(self, client: Client) -> None:
+    def _forget(self, client: ProxyClient) -> None:
         self.clients.pop(client, None)
 
     async def serve(self, stop: asyncio.Event) -> None:
@@ -198,7 +198,7 @@ class Proxy:
 
 
 class _NewConnection(asyncio.Protocol):
-    """Stands in for a ``Client`` until the connection has a transport."""
+    """Stands in for a ``ProxyClient`` until the connection has a transport."""
 
     def __init__(self, admit: Callable[[asyncio.Transport], None]) -> None:
         self._admit = admit

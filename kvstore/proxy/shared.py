@@ -13,7 +13,7 @@ from typing import Any, Final, Protocol
 from kvstore.failover.discovery import DiscoveringCluster
 from kvstore.failover.errors import LinkError
 from kvstore.failover.link import FailoverOptions
-from kvstore.failover.nodes import Node
+from kvstore.failover.nodes import KnownNode
 from kvstore.failover.session import Session
 from kvstore.proxy.node_socket import Connector, NodeSocket
 from kvstore.proxy.write_barrier import WriteBarrier
@@ -74,7 +74,7 @@ class Shared:
     counters: Counters = field(default_factory=Counters)
     is_ready: bool | None = None  # whether a node serves, once the ``Monitor`` has asked
     exit_s: float = math.inf  # after SIGTERM, the time by which the process exits
-    node: Node | None = None  # the last one that took a connection
+    node: KnownNode | None = None  # the last one that took a connection
     last_failure: LinkError | None = None  # of that node
     request_bytes_max: int = REQUEST_BYTES_MAX  # as that node has said
     input_bytes: int = 0  # that wait unparsed, of all clients
@@ -129,11 +129,11 @@ class Shared:
         self.counters.failed_requests += failed_count
         log.warning("gave up on a connection reason=%r", str(error))
 
-    def on_failure(self, node: Node, failure: LinkError) -> None:
+    def on_failure(self, node: KnownNode, failure: LinkError) -> None:
         if node is self.node and self.last_failure is None:
             self.last_failure = failure
 
-    def on_connected(self, node: Node) -> None:
+    def on_connected(self, node: KnownNode) -> None:
         """Log one line for each move, however many connections take part in it."""
         if self.node is None or (self.node in self.cluster.balancers and node is not self.node):
             log.info("using node=%s", node)
@@ -156,7 +156,7 @@ class TaskProber:
     def start(self, run: Callable[[], Coroutine[Any, Any, None]]) -> None:
         self._shared.start(run())
 
-    async def open(self, node: Node, timeout_s: float) -> NodeSocket:
+    async def open(self, node: KnownNode, timeout_s: float) -> NodeSocket:
         connection = NodeSocket(node, self._shared.connector)
         await connection.connect(timeout_s)
         return connection
@@ -168,6 +168,6 @@ class TaskProber:
     async def sleep(self, duration_s: float) -> None:
         await asyncio.sleep(duration_s)
 
-    def on_verdict(self, node: Node, failure: LinkError) -> None:
+    def on_verdict(self, node: KnownNode, failure: LinkError) -> None:
         self._shared.on_failure(node, failure)
         self._shared.watchdog_is_due.set()

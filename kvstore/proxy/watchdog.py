@@ -11,7 +11,7 @@ from contextlib import suppress
 from typing import Final
 
 from kvstore.failover.clock import now_s
-from kvstore.proxy.client import Client
+from kvstore.proxy.client import ProxyClient
 from kvstore.proxy.shared import Shared
 
 TICK_S_MAX: Final = 0.1
@@ -23,7 +23,7 @@ _TICKS_PER_SILENCE: Final = 5
 class Watchdog:
     """Checks the connections periodically, and at once after a verdict."""
 
-    def __init__(self, shared: Shared, clients: Collection[Client]) -> None:
+    def __init__(self, shared: Shared, clients: Collection[ProxyClient]) -> None:
         self._shared, self._clients = shared, clients
         self._is_reading_ahead = False
 

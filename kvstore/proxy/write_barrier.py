@@ -21,7 +21,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from typing import Any, Final, Protocol
 
-from kvstore.failover.nodes import Cluster
+from kvstore.failover.nodes import KnownCluster
 
 ORDERED_LEAVERS_MAX: Final = 32
 _CHECK_S: Final = 0.05
@@ -44,7 +44,7 @@ class WriteBarrier:
     """The leavers, and the writers that wait for them."""
 
     def __init__(
-        self, cluster: Cluster, start: Callable[[Coroutine[Any, Any, None]], None]
+        self, cluster: KnownCluster, start: Callable[[Coroutine[Any, Any, None]], None]
     ) -> None:
         self._cluster, self._start = cluster, start
         self._leavers: dict[Writer, None] = {}  # both in order of arrival

@@ -15,7 +15,7 @@ import celery
 from celery.app import utils as celery_utils
 from kombu.utils import url as kombu_url
 
-from kvstore.failover.nodes import DEFAULT_PORT, Address, Node, parse_nodes, split_url
+from kvstore.failover.nodes import DEFAULT_PORT, Address, KnownNode, parse_nodes, split_url
 from kvstore.redis import Redis, SSLConnection
 from kvstore.redis.options import OWN_OPTIONS
 from kvstore.redis.urls import is_redis_url, join_urls, mask_passwords
@@ -105,7 +105,7 @@ def url_for_flower(url: str, connection: Any) -> BrokerUrl:
 def hook_redbeat(app_class: type, transport_class: type) -> None:
     """Give applications ``redbeat_redis``. RedBeat makes a plain client only while that is None."""
 
-    class Client:
+    class LazyRedbeatClient:
         def __get__(self, app: Any, owner: type | None = None) -> Any:
             redbeat = sys.modules.get("redbeat.schedulers")
             if app is None or redbeat is None:
@@ -123,7 +123,7 @@ def hook_redbeat(app_class: type, transport_class: type) -> None:
             app.redbeat_redis = _redbeat_client(redbeat, conf, url, broker if is_shared else None)
             return app.redbeat_redis
 
-    celery.Celery.redbeat_redis = Client()
+    celery.Celery.redbeat_redis = LazyRedbeatClient()
 
 
 def _require_supported_redbeat(conf: Any) -> None:
@@ -154,7 +154,7 @@ def _redbeat_client(redbeat: Any, conf: Any, url: str, broker: Any) -> Any:
     options = {**given, "decode_responses": True}
     tls = (broker and broker.ssl) or {}
     if broker is not None:
-        nodes = [str(Node(*address)) for address in _broker_nodes(broker)]
+        nodes = [str(KnownNode(*address)) for address in _broker_nodes(broker)]
         options |= own_options({**broker.transport_options, "nodes": nodes}, given)
     if tls or url.startswith("rediss:"):
         own_tls = conf.redis_use_ssl if isinstance(conf.redis_use_ssl, dict) else {}

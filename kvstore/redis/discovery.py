@@ -19,7 +19,7 @@ import redis
 import redis.asyncio
 
 from kvstore.failover.discovery import NODES, REFRESH_INTERVAL_S, DiscoveringCluster, Refresher
-from kvstore.failover.nodes import Cluster, Node
+from kvstore.failover.nodes import KnownCluster, KnownNode
 from kvstore.failover.session import HELLO
 from kvstore.redis.blocking import complete
 from kvstore.redis.failures import failure_of
@@ -34,7 +34,7 @@ _TRANSPORT_METHODS: Final = {"_connect", "_wrap_socket_with_ssl", "_connection_a
 class RefreshedCluster(DiscoveringCluster):
     """The nodes that the cluster has named to one login, and the thread that asks for them."""
 
-    def __init__(self, given: list[Node], make_connection: Callable[..., Any]) -> None:
+    def __init__(self, given: list[KnownNode], make_connection: Callable[..., Any]) -> None:
         super().__init__(given)
         self.make_connection = make_connection  # a blocking one, from host and port
         self.connections: weakref.WeakSet[object] = weakref.WeakSet()  # open or not
@@ -42,7 +42,7 @@ class RefreshedCluster(DiscoveringCluster):
         self.has_connected = False
         self._has_warned_of_version = False
 
-    def on_connect(self, node: Node, reply: Any) -> Node:
+    def on_connect(self, node: KnownNode, reply: Any) -> KnownNode:
         if isinstance(reply, Exception) and not self._has_warned_of_version:
             self._has_warned_of_version = True
             text = (
@@ -87,7 +87,7 @@ class _RefresherThread(Refresher):
         # With gevent this is a greenlet, and so runs on in a forked child.
         return bool(self._shared.connections) and self._pid == os.getpid()
 
-    def _io_new_connection(self, node: Node) -> Any:
+    def _io_new_connection(self, node: KnownNode) -> Any:
         return self._shared.make_connection(host=node.host, port=node.port)
 
     async def _io_ask_nodes(self, connection: Any) -> Any:
@@ -110,7 +110,7 @@ _clusters: Final[dict[object, RefreshedCluster]] = {}
 
 
 def refreshed_cluster(
-    cluster: Cluster, connection: object, options: dict[str, Any]
+    cluster: KnownCluster, connection: object, options: dict[str, Any]
 ) -> RefreshedCluster:
     """This process' ``RefreshedCluster`` for a new connection with the nodes of ``cluster``.
 

@@ -15,13 +15,13 @@ from typing import Any
 
 from kvstore.failover.errors import LinkError, RefusedError
 from kvstore.failover.link import FailoverOptions
-from kvstore.failover.nodes import Node
+from kvstore.failover.nodes import KnownNode
 from kvstore.failover.session import Session
 from kvstore.redis.blocking import complete
 from kvstore.redis.failures import failure_of
 
 
-def address_count(node: Node) -> int:
+def address_count(node: KnownNode) -> int:
     """How many addresses a blocking connection tries, each with the whole timeout."""
     try:
         return len(socket.getaddrinfo(node.host, node.port, type=socket.SOCK_STREAM)) or 1
@@ -78,7 +78,7 @@ class ThreadProber:
         except RuntimeError:  # the interpreter is exiting, or the process may have no more threads
             complete(run())
 
-    async def open(self, node: Node, timeout_s: float) -> _Probe:
+    async def open(self, node: KnownNode, timeout_s: float) -> _Probe:
         each_s = timeout_s / address_count(node)
         timeouts = {"socket_timeout": timeout_s, "socket_connect_timeout": each_s}
         with _as_link_errors():
@@ -96,5 +96,5 @@ class ThreadProber:
     async def sleep(self, duration_s: float) -> None:
         threading.Event().wait(duration_s)  # a mock of ``time.sleep`` would make the detector spin
 
-    def on_verdict(self, node: Node, failure: LinkError) -> None:
+    def on_verdict(self, node: KnownNode, failure: LinkError) -> None:
         """Connections that wait look for the verdict by themselves."""

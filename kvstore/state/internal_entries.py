@@ -41,7 +41,7 @@ class Peers(Protocol):
     def unauthenticated_members(self) -> Sequence[str]: ...
 
 
-class Node(Protocol):
+class PrimaryNode(Protocol):
     """The part of a ``RaftNode`` that is needed here."""
 
     cluster_clock: ClusterClock
@@ -56,7 +56,7 @@ class Node(Protocol):
 
 
 def due_payloads(
-    node: Node,
+    node: PrimaryNode,
     store: KeyValueStore,
     evictions: Sequence[Write] = (),
     new_master: MemberId | None = None,
@@ -110,7 +110,7 @@ def purge_request(pairs: Iterable[tuple[bytes, int]]) -> list[bytes]:
     return request
 
 
-def due_level_entry(node: Node, store: KeyValueStore) -> list[bytes]:
+def due_level_entry(node: PrimaryNode, store: KeyValueStore) -> list[bytes]:
     """A LEVEL entry, if all members support a higher level than the cluster level."""
     if store.cluster_level.level == PROGRAM.level:
         return []
@@ -121,7 +121,7 @@ def due_level_entry(node: Node, store: KeyValueStore) -> list[bytes]:
     return [encode_payload(node.cluster_clock.now_ms(), argv)]
 
 
-def due_clock_entry(node: Node, store: KeyValueStore) -> list[bytes]:
+def due_clock_entry(node: PrimaryNode, store: KeyValueStore) -> list[bytes]:
     """A CLOCK entry, if the members' wall clocks have moved away from what was agreed."""
     if store.cluster_level.level == 1:
         return []
@@ -131,7 +131,7 @@ def due_clock_entry(node: Node, store: KeyValueStore) -> list[bytes]:
     return [encode_payload(node.cluster_clock.now_ms(), [b"CLOCK", b"%d" % offset_ms])]
 
 
-def due_peer_auth_entry(node: Node, store: KeyValueStore) -> list[bytes]:
+def due_peer_auth_entry(node: PrimaryNode, store: KeyValueStore) -> list[bytes]:
     """The entry that makes peer authentication mandatory, once all members have authenticated."""
     if store.cluster_level.level == 1 or store.system_value(PEER_AUTH_REQUIRED):
         return []
@@ -143,7 +143,7 @@ def due_peer_auth_entry(node: Node, store: KeyValueStore) -> list[bytes]:
 _PEER_AUTH_REQUEST: Final = (b"SYSTEM", PEER_AUTH_REQUIRED, b"0", b"yes")
 
 
-def due_node_numbers_entry(node: Node, store: KeyValueStore) -> list[bytes]:
+def due_node_numbers_entry(node: PrimaryNode, store: KeyValueStore) -> list[bytes]:
     """The entry that assigns a node number to each member that has none."""
     if store.cluster_level.level < NODE_NUMBERS_LEVEL:
         return []
@@ -186,3 +186,6 @@ def empty_state_payloads(now_ns: int, databases: int) -> list[bytes]:
     """
     level, renew, _, *others = bootstrap_payloads(now_ns, is_restored=False, databases=databases)
     return [level, renew, *others]
+
+
+Node = PrimaryNode  # the released name

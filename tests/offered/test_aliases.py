@@ -37,6 +37,21 @@ def test_renamed_name_is_found_in_an_old_module(name):
     assert any(hasattr(importlib.import_module(old), name) for old in MOVED_MODULES)
 
 
+@pytest.mark.parametrize(
+    ("module", "old", "new"),
+    [
+        ("kvstore.failover.nodes", "Cluster", "KnownCluster"),
+        ("kvstore.failover.nodes", "Node", "KnownNode"),
+        ("kvstore.health.top_report", "Node", "NodeSummary"),
+        ("kvstore.proxy.client", "Client", "ProxyClient"),
+        ("kvstore.server.connection", "Connection", "ClientConnection"),
+        ("kvstore.state.internal_entries", "Node", "PrimaryNode"),
+    ],
+)
+def test_renamed_class_keeps_its_released_name(module, old, new):
+    assert getattr(importlib.import_module(module), old).__name__ == new
+
+
 def test_old_module_path_works_as_the_first_import_of_a_program():
     code = "from raft.errors import BusyError; import raft; assert raft.BusyError is BusyError"
 

@@ -17,7 +17,7 @@ from typing import Final, NamedTuple, NotRequired, TypedDict, TypeVar, cast
 from kvstore.client_state.client import Client
 from kvstore.client_state.client_states import PAUSED
 from kvstore.commands import registry
-from kvstore.health.top_report import Node, Writes
+from kvstore.health.top_report import NodeSummary, Writes
 from kvstore.peers.cluster_query import ClusterQuery
 from kvstore.protocol.arguments import decode_arg
 from kvstore.protocol.replies import Argv
@@ -39,7 +39,7 @@ _Item = TypeVar("_Item")
 class Summary(TypedDict):
     """The part of a node's answer that travels as JSON, where a tuple becomes a list."""
 
-    node: Node
+    node: NodeSummary
     window_s: float
     is_disk_stuck: bool  # for nodes of 0.8.0
     commands: list[tuple[str, int, float]]  # name, calls, seconds
@@ -90,7 +90,7 @@ def _summarize(service: Service) -> Summary:
     reply = max(filter(None, (each.largest_reply for each in intervals)), default=None)
     script = service.scripts.running_step
     return Summary(
-        node=Node(
+        node=NodeSummary(
             node_id=service.node.identity.node_id,
             is_primary=service.node.is_leader,
             clients=len(service.clients),

@@ -20,7 +20,7 @@ import pytest
 from kvstore.access.users import default_user
 from kvstore.client_state.client import Client
 from kvstore.commands import text_protocol as lines
-from kvstore.connections.connection import Connection
+from kvstore.connections.connection import ClientConnection
 from kvstore.connections.connection_limit import ACCEPT_PAUSE_S
 from kvstore.connections.connection_states import ConnectionState
 from kvstore.connections.listener import TCPServer
@@ -295,7 +295,7 @@ def test_short_pipeline_that_replaces_large_values_then_their_replies_are_made_i
     run = [b"SET k v NX GET".split()] * 20
     server.service.replies = recorder = Recorder()
     with socket.socket() as sock:
-        connection = Connection(sock, "a test", server.service, server.reader, Mock(), Mock())
+        connection = ClientConnection(sock, "a test", server.service, server.reader, Mock(), Mock())
         connection.client.user = default_user()
         by_its_thread = [*map(reply_size_bytes, Executor(connection.client).execute(run))]
 

@@ -13,7 +13,7 @@ from types import FunctionType, ModuleType
 
 import pytest
 
-from kvstore.connections.connection import Connection
+from kvstore.connections.connection import ClientConnection
 from kvstore.connections.listener import TCPServer
 from kvstore.protocol.replies import Argv
 from kvstore.protocol.resp import ReplyParser, encode_request
@@ -63,7 +63,7 @@ def reachable(roots: Sequence[object], seen: set[int]) -> Iterator[object]:
             left += (thing.__closure__ or ()) if is_function else gc.get_referents(thing)
 
 
-def kept_bytes(connection: Connection, shared: Sequence[object]) -> int:
+def kept_bytes(connection: ClientConnection, shared: Sequence[object]) -> int:
     """The memory that a connection and its thread refer to, beside ``shared``."""
     # In a burst of connections, a client is served before its thread has started.
     frame = sys._current_frames().get(connection._thread.thread.ident or 0)
@@ -113,5 +113,5 @@ def test_connection_when_it_is_idle_then_keeps_nothing_of_its_requests(
             eventually(partial(keeps_at_most, connection, shared, bytes_max), "it keeps nothing")
 
 
-def keeps_at_most(connection: Connection, shared: Sequence[object], bytes_max: int) -> bool:
+def keeps_at_most(connection: ClientConnection, shared: Sequence[object], bytes_max: int) -> bool:
     return kept_bytes(connection, shared) <= bytes_max

@@ -15,7 +15,7 @@ from kvstore.client_state.client_states import OPEN
 from kvstore.commands import registry
 from kvstore.connections import connection
 from kvstore.connections.client_threads import IDLE_S_MAX, ClientThread, ClientThreadPool
-from kvstore.connections.connection import Connection
+from kvstore.connections.connection import ClientConnection
 from kvstore.connections.connection_states import ConnectionState
 from kvstore.connections.listener import TCPServer
 from kvstore.feeds.feeds import Feeds
@@ -478,7 +478,7 @@ def test_client_thread_when_a_task_fails_then_it_runs_the_next_one() -> None:
 
 def _connection_after_a_long_silence(
     clock: SteppedClock, server: TCPServer, sock: socket.socket
-) -> Connection:
+) -> ClientConnection:
     ask(sock, "PING")
     (found,) = server._connections
     eventually(lambda: found.state is ConnectionState.IDLE, "the reply is finished")

@@ -23,7 +23,7 @@ from kvstore.access.users import default_user
 from kvstore.client_state.client import Client
 from kvstore.commands import dispatch, registry
 from kvstore.connections.batch import Batch
-from kvstore.connections.connection import Connection
+from kvstore.connections.connection import ClientConnection
 from kvstore.connections.connection_states import ConnectionState
 from kvstore.connections.listener import TCPServer
 from kvstore.data.engine.value_types import Value
@@ -435,13 +435,13 @@ def test_pipeline_when_all_is_sent_before_a_reply_is_read_then_it_goes_through(
 
 
 @pytest.fixture
-def clients(server: TCPServer) -> Iterator[list[tuple[Connection, socket.socket]]]:
+def clients(server: TCPServer) -> Iterator[list[tuple[ClientConnection, socket.socket]]]:
     """Connections whose requests a test puts into a batch, each with the client's end."""
     made = []
     for _ in range(2):
         ours, theirs = socket.socketpair()
         theirs.settimeout(WAIT_TIMEOUT_S)
-        connection = Connection(ours, "a test", server.service, server.reader, Mock(), Mock())
+        connection = ClientConnection(ours, "a test", server.service, server.reader, Mock(), Mock())
         connection.state, connection.client.wire_protocol = ConnectionState.IDLE, "resp"
         connection.client.user = default_user()
         made.append((connection, theirs))
@@ -455,8 +455,8 @@ CLIENT_COMMANDS = [["INCR n", "SET a x", "INCR a"], ["INCR n", "GETDEL a"]]
 
 
 def start(
-    service: Service, clients: Sequence[tuple[Connection, socket.socket]]
-) -> list[tuple[Connection, socket.socket]]:
+    service: Service, clients: Sequence[tuple[ClientConnection, socket.socket]]
+) -> list[tuple[ClientConnection, socket.socket]]:
     """Let each client write its commands, all in one batch."""
     batch = Batch(service)
     for (connection, _), lines in zip(clients, CLIENT_COMMANDS, strict=True):
@@ -469,7 +469,7 @@ def start(
 def test_writes_of_several_clients_then_each_gets_its_own_results(
     server: TCPServer,
     node: PromptNode,
-    clients: list[tuple[Connection, socket.socket]],
+    clients: list[tuple[ClientConnection, socket.socket]],
     level: int,
 ) -> None:
     """They share an entry as soon as all members understand that, and not before."""
@@ -484,7 +484,7 @@ def test_writes_of_several_clients_then_each_gets_its_own_results(
 
 
 def test_writes_when_the_leadership_is_lost_then_no_client_believes_that_they_are_done(
-    server: TCPServer, node: PromptNode, clients: list[tuple[Connection, socket.socket]]
+    server: TCPServer, node: PromptNode, clients: list[tuple[ClientConnection, socket.socket]]
 ) -> None:
     """They may be: the next primary may have their entry."""
     agree_on(node.store, PROGRAM.level)
@@ -498,7 +498,7 @@ def test_writes_when_the_leadership_is_lost_then_no_client_believes_that_they_ar
 def test_read_when_it_waits_for_others_while_users_change_then_admitted_again(
     server: TCPServer,
     node: PromptNode,
-    clients: list[tuple[Connection, socket.socket]],
+    clients: list[tuple[ClientConnection, socket.socket]],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The read must not get the permissions of the later reads in its batch."""
@@ -524,7 +524,7 @@ def test_read_when_it_waits_for_others_while_users_change_then_admitted_again(
 def test_read_when_users_change_while_it_is_checked_then_admitted_again(
     server: TCPServer,
     node: PromptNode,
-    clients: list[tuple[Connection, socket.socket]],
+    clients: list[tuple[ClientConnection, socket.socket]],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Another thread may apply that."""

@@ -11,7 +11,7 @@ from kvstore.failover import commands
 from kvstore.failover import session as sessions
 from kvstore.failover.commands import pack, parse_request, unpack
 from kvstore.failover.errors import LinkError, RefusedError, ReplyError, UnresumableError
-from kvstore.failover.nodes import Cluster, Node
+from kvstore.failover.nodes import KnownCluster, KnownNode
 from kvstore.failover.session import PENDING, Session
 
 
@@ -20,8 +20,8 @@ def request(line: str):
     return arguments[0].upper(), pack(*arguments)
 
 
-def session_with(*lines: str, cluster: Cluster | None = None) -> Session:
-    session = Session(cluster or Cluster([Node("a", 1)]))
+def session_with(*lines: str, cluster: KnownCluster | None = None) -> Session:
+    session = Session(cluster or KnownCluster([KnownNode("a", 1)]))
     session.submit([*map(request, lines)])
     return session
 
@@ -97,7 +97,7 @@ def test_expired_resumption_restarts_only_what_is_safe():
 
 
 def test_session_with_a_request_in_flight_is_not_reused():
-    cluster = Cluster([Node("a", 1)])
+    cluster = KnownCluster([KnownNode("a", 1)])
     session = session_with("INCR n", cluster=cluster)
     session.next_batch()
     session.close()
@@ -107,7 +107,7 @@ def test_session_with_a_request_in_flight_is_not_reused():
 
 def test_idle_session_is_reused_but_not_by_a_forked_process(monkeypatch):
     """uWSGI forks without Python's hooks."""
-    cluster = Cluster([Node("a", 1)])
+    cluster = KnownCluster([KnownNode("a", 1)])
 
     def session_of_a_connection():
         session = session_with("INCR n", cluster=cluster)
@@ -214,7 +214,7 @@ def test_suspicion_moves_a_request_only_if_a_resume_neither_repeats_nor_skips_an
     [("INCR n", True), ("EVAL x 0", True), ("GET n", False), ("BLPOP q 0", False)],
 )
 def test_write_waits_for_the_fence_of_one_that_was_abandoned(line, is_fenced):
-    cluster = Cluster([Node("a", 1)])
+    cluster = KnownCluster([KnownNode("a", 1)])
     abandoned = session_with(line, cluster=cluster)
     header = requests_in(abandoned.next_batch())[0]
     abandoned.close()

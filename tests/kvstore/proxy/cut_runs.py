@@ -38,8 +38,8 @@ from typing import Any, Final, NamedTuple, cast
 from kvstore.failover.commands import pack
 from kvstore.failover.discovery import DiscoveringCluster
 from kvstore.failover.link import FailoverOptions
-from kvstore.failover.nodes import Node
-from kvstore.proxy.client import Client
+from kvstore.failover.nodes import KnownNode
+from kvstore.proxy.client import ProxyClient
 from kvstore.proxy.command_line import SILENCE_TIMEOUT_S
 from kvstore.proxy.shared import Shared
 from kvstore.proxy.watchdog import Watchdog
@@ -180,10 +180,10 @@ class _Network:
     def __init__(self, node: DrivenNode, cuts: Sequence[Cut], late_after: float) -> None:
         self._node, self._late_after = node, late_after
         self.cutter = Cutter(cuts, self._on_cut)
-        self.links: dict[Transport, Node] = {}  # by the proxy's end
-        self._failures: dict[Node, str] = {}
+        self.links: dict[Transport, KnownNode] = {}  # by the proxy's end
+        self._failures: dict[KnownNode, str] = {}
 
-    async def connect(self, node: Node, make: Callable[[], asyncio.Protocol]) -> Transport:
+    async def connect(self, node: KnownNode, make: Callable[[], asyncio.Protocol]) -> Transport:
         await asyncio.sleep(2 * LATENCY_S)
         if self._failures.get(node) == "hang":
             await asyncio.Event().wait()
@@ -232,19 +232,19 @@ class _Run:
     ) -> None:
         self._node, self._scenario, self._network = node, scenario, network
         self._loop, self._kernel_timeout_s = asyncio.get_running_loop(), kernel_timeout_s
-        cluster = DiscoveringCluster([Node(name, 1) for name in ("node1", "node2", "node3")])
+        cluster = DiscoveringCluster([KnownNode(name, 1) for name in ("node1", "node2", "node3")])
         options = FailoverOptions(SILENCE_TIMEOUT_S, failover_s=_REPLY_TIMEOUT_S / 2)
         self._shared = Shared(cluster, options, cast("Any", network))
         self.cutter = Cutter(client_cuts, self._on_client_cut)
         self._end, far = link(self.cutter, scenario.send_buffer_bytes)
         self._application = _Application(far)
-        self._clients: set[Client] = set()
+        self._clients: set[ProxyClient] = set()
         self._has_left = asyncio.Event()
         self._is_cut = False
-        self._clients.add(Client(self._shared, self._end, self._on_closed))
+        self._clients.add(ProxyClient(self._shared, self._end, self._on_closed))
         self._watchdog = self._loop.create_task(Watchdog(self._shared, self._clients).run())
 
-    def _on_closed(self, client: Client) -> None:
+    def _on_closed(self, client: ProxyClient) -> None:
         self._clients.remove(client)
         self._has_left.set()
 
@@ -313,7 +313,7 @@ class _Run:
         application.transport.close()
         end, far = link(self.cutter)
         application = _Application(far)
-        self._clients.add(Client(self._shared, end, self._on_closed))
+        self._clients.add(ProxyClient(self._shared, end, self._on_closed))
         login = [call for call in scenario.calls if call.line.startswith("AUTH")]
         for pipeline in (login, resent):
             assert await application.exchange(pipeline), application.received

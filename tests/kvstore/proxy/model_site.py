@@ -19,7 +19,7 @@ from kvstore.connections.client_mover import STEP_S
 from kvstore.failover.commands import pack, unpack
 from kvstore.failover.discovery import DiscoveringCluster
 from kvstore.failover.link import FailoverOptions
-from kvstore.failover.nodes import Node
+from kvstore.failover.nodes import KnownNode
 from kvstore.proxy.command_line import SILENCE_TIMEOUT_S
 from kvstore.proxy.monitor import Monitor
 from kvstore.proxy.ordered_writer import OrderedWriter
@@ -231,7 +231,7 @@ class Site:
         self.errors: list[bytes] = []
         self.proxies = [
             Shared(
-                DiscoveringCluster([Node(name, 1) for name in self.nodes]),
+                DiscoveringCluster([KnownNode(name, 1) for name in self.nodes]),
                 FailoverOptions(SILENCE_TIMEOUT_S),
                 self,
             )
@@ -243,7 +243,7 @@ class Site:
         self._random = random.Random(95)
         self._tasks: list[asyncio.Task[None]] = []
 
-    async def connect(self, node: Node, make: Callable[[], asyncio.Protocol]) -> Transport:
+    async def connect(self, node: KnownNode, make: Callable[[], asyncio.Protocol]) -> Transport:
         return await self.nodes[node.host].accept(make)
 
     def reload_files(self) -> None:

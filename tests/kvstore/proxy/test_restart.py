@@ -16,7 +16,7 @@ import pytest
 
 from kvstore.failover.discovery import DiscoveringCluster
 from kvstore.failover.link import FailoverOptions
-from kvstore.failover.nodes import Node
+from kvstore.failover.nodes import KnownNode
 from kvstore.manager.ports import find_free_ports
 from kvstore.proxy import server
 from kvstore.proxy.node_socket import Connector
@@ -213,7 +213,7 @@ def test_connection_is_served_or_left_in_the_queue_whenever_the_stop_comes(
 
     async def story(listener, sock):
         loop, stop = asyncio.get_running_loop(), asyncio.Event()
-        cluster = DiscoveringCluster([Node("127.0.0.1", node.port)])
+        cluster = DiscoveringCluster([KnownNode("127.0.0.1", node.port)])
         proxy = server.Proxy(Shared(cluster, FailoverOptions(ANSWER_S), Connector()))
         await proxy.adopt(listener.dup())
         serving = asyncio.create_task(proxy.serve(stop))

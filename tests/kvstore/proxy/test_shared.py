@@ -5,13 +5,13 @@ from __future__ import annotations
 from kvstore.failover.discovery import DiscoveringCluster
 from kvstore.failover.errors import LinkError
 from kvstore.failover.link import FailoverOptions
-from kvstore.failover.nodes import Node
+from kvstore.failover.nodes import KnownNode
 from kvstore.proxy.node_socket import Connector
 from kvstore.proxy.shared import Shared
 
 
 def test_move_names_its_reason_though_a_late_connection_has_reached_the_failed_node(caplog):
-    first, second = Node("127.0.0.1", 1), Node("127.0.0.1", 2)
+    first, second = KnownNode("127.0.0.1", 1), KnownNode("127.0.0.1", 2)
     shared = Shared(DiscoveringCluster([first, second]), FailoverOptions(1.0), Connector())
     shared.on_connected(first)
 

@@ -59,7 +59,7 @@ def test_connection_is_dead_if_its_node_owes_it_nothing(clock, awaits_reply, rep
 
 
 def test_outage_does_not_count_the_time_in_which_the_process_was_stopped(clock):
-    outage = Outage(nodes.Cluster([]))
+    outage = Outage(nodes.KnownCluster([]))
     for took_s in (1, 3600, 1):
         outage.begin_wait(1)
         clock.time_s += took_s
@@ -90,7 +90,7 @@ def test_handshakes_start_slowly_and_those_with_a_request_go_first():
 
 
 def test_nobody_waits_for_a_turn_that_can_not_end_meanwhile():
-    cluster = nodes.Cluster([])
+    cluster = nodes.KnownCluster([])
     queue = cluster.handshakes(is_blocking=True)
     turns = [handshakes.Turn(queue) for _ in range(2 * HANDSHAKES_MIN)]
     for turn in turns:
