@@ -20,9 +20,11 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from kvstore.service.service import Service
+from kvstore.settings.config import Settings
 from kvstore.system.child_process import run_supervised
 from kvstore.text import manual_links
+from raft.node import RaftNode
+from raft.util.clock import Clock
 
 log = logging.getLogger(__name__)
 
@@ -45,9 +47,8 @@ def with_path(args: Sequence[str], path: str) -> list[str]:
 class BackupCommand:
     """Runs the command in the background, and remembers how that went."""
 
-    def __init__(self, service: Service) -> None:
-        self._service = service
-        self._settings = service.settings
+    def __init__(self, settings: Settings, node: RaftNode, clock: Clock) -> None:
+        self._settings, self._node, self._clock = settings, node, clock
         # The backup that the command is reading. While it is set, thread ``backup-command`` owns
         # the fields below.
         self.in_use: Path | None = None
@@ -57,7 +58,7 @@ class BackupCommand:
 
     @property
     def _record(self) -> Path:
-        return self._settings.backup_to / f"kv-{self._service.node.identity.cluster_id}.copied"
+        return self._settings.backup_to / f"kv-{self._node.identity.cluster_id}.copied"
 
     def last_copied(self) -> str:
         """The name of the last backup for which the command has succeeded, or "". Raises OSError."""
@@ -75,7 +76,7 @@ class BackupCommand:
             return
         if backup is None or backup.name == self.last_copied():
             self._failure = ""  # another node has taken over
-        elif backup != self._failed or self._service.clock.now_s() >= self._retry_s:
+        elif backup != self._failed or self._clock.now_s() >= self._retry_s:
             self.in_use = backup
             try:
                 threading.Thread(
@@ -109,7 +110,7 @@ class BackupCommand:
         if failure and any(PLACEHOLDER in arg for arg in argv):
             log.error("%s", _SCRIPT_HINT)
         if not failure:
-            draft = self._record.with_suffix(f".{self._service.node.identity.member_id}")
+            draft = self._record.with_suffix(f".{self._node.identity.member_id}")
             try:
                 draft.write_text(f"{backup.name}\n")
                 draft.replace(self._record)  # no sync: at worst the command runs again
@@ -120,5 +121,5 @@ class BackupCommand:
 
     def _finish(self, backup: Path, failure: str) -> None:
         self._failure, self._failed = failure, backup if failure else None
-        self._retry_s = self._service.clock.now_s() + RETRY_S
+        self._retry_s = self._clock.now_s() + RETRY_S
         self.in_use = None

@@ -28,10 +28,12 @@ from typing import Final, NamedTuple
 from kvstore.backups.backup_state import KnownBackup
 from kvstore.backups.point_in_time import EMPTY_PREFIX, BaseBackup
 from kvstore.persistence.snapshots import read_backup_header, read_header, read_system_version
+from kvstore.persistence.state_machine import StoreMachine
 from kvstore.persistence.state_schema import StateDbError, UnknownStateVersionError
-from kvstore.service.service import Service
+from kvstore.settings.config import Settings
 from kvstore.state.system_keys import PEER_AUTH_REQUIRED
 from raft.core.membership import Membership
+from raft.node import RaftNode
 from raft.storage.disk import sync_directory
 
 log = logging.getLogger(__name__)
@@ -61,13 +63,13 @@ class Backup(NamedTuple):
 class BackupFolder:
     """Lists the backups, and remembers their headers."""
 
-    def __init__(self, service: Service) -> None:
-        self._service, self._settings = service, service.settings
+    def __init__(self, settings: Settings, node: RaftNode, machine: StoreMachine) -> None:
+        self._settings, self._node, self._machine = settings, node, machine
         self._good: dict[File, Backup] = {}
 
     def new_path(self) -> Path:
         """The name for a backup that is made now."""
-        owner = self._service.node.identity.cluster_id
+        owner = self._node.identity.cluster_id
         return self._settings.backup_to / f"kv-{datetime.now(UTC):{TIME_FORMAT}}-{owner}{SUFFIX}"
 
     def list_paths(self) -> list[Path]:
@@ -79,13 +81,13 @@ class BackupFolder:
             return False  # somebody has made it by hand
         _, owner = _split_name(path.name)
         if owner:
-            return owner == self._service.node.identity.cluster_id
+            return owner == self._node.identity.cluster_id
         # Older names have no owner. But a backup lists its members, and nobody is in two clusters.
         try:
             membership = read_header(path).membership
         except (OSError, StateDbError):
             return False  # another user's, most likely: it must not be removed
-        members = self._service.node.status().members
+        members = self._node.status().members
         return any(each.member.member_id.encode() in membership for each in members)
 
     def list_backups(self) -> list[Backup]:
@@ -130,17 +132,17 @@ class BackupFolder:
             origin = read_system_version(path, PEER_AUTH_REQUIRED)
         except (OSError, ValueError, StateDbError):
             return False
-        if not origin or origin != self._service.store.system_version(PEER_AUTH_REQUIRED):
+        if not origin or origin != self._machine.store.system_version(PEER_AUTH_REQUIRED):
             return False
         return any(
             (old.host, old.port) == (new.host, new.port) and old.member_id != new.member_id
             for old in former
-            for new in self._service.node.membership.members
+            for new in self._node.membership.members
         )
 
     @property
     def _displaced_mark(self) -> Path:
-        return self._settings.backup_to / f"kv-{self._service.node.identity.cluster_id}.displaced"
+        return self._settings.backup_to / f"kv-{self._node.identity.cluster_id}.displaced"
 
     def find_displaceable(self) -> Path | None:
         """The backup that a new one may displace now, if there is one. Raises OSError."""

@@ -22,24 +22,35 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from itertools import chain
 from pathlib import Path
-from typing import Final
+from typing import Final, Protocol
 
 from kvstore.backups import log_retention
 from kvstore.backups.backup_command import BackupCommand
 from kvstore.backups.backup_folder import Backup, BackupFolder, find_superseded, named_unix_s
 from kvstore.backups.backup_process import back_up_in_child
-from kvstore.backups.backup_state import ANNOUNCEMENT_S, BackupState, backup_member, is_backup_node
+from kvstore.backups.backup_state import (
+    ANNOUNCEMENT_S,
+    BackupState,
+    PeerBackups,
+    backup_member,
+    is_backup_node,
+)
 from kvstore.backups.point_in_time import EMPTY_PREFIX
 from kvstore.health.codes import Code
+from kvstore.peers.health_monitor import HealthMonitor
 from kvstore.persistence.data_disk import NoRoomError
 from kvstore.persistence.disk_budget import Disk, Purpose, required_disk_bytes
 from kvstore.persistence.snapshots import read_header
-from kvstore.service.service import Service
+from kvstore.persistence.state_machine import StoreMachine
+from kvstore.settings.config import Settings
+from kvstore.statistics.stats import Statistics
 from kvstore.text.units import format_bytes
 from raft.core.errors import StateError
+from raft.node import RaftNode
 from raft.storage.disk import bytes_free, bytes_total, is_same_disk, sync_directory
 from raft.storage.large_files import await_freed, freed_in_steps
 from raft.storage.log_archive import first_contiguous_index
+from raft.util.clock import Clock
 
 log = logging.getLogger(__name__)
 
@@ -48,20 +59,35 @@ RETRY_S: Final = 60.0
 CLOCK_SKEW_S: Final = 60.0  # between nodes that share a folder
 
 
+class BackupHost(Protocol):
+    """What the schedule needs of its node."""
+
+    settings: Settings
+    clock: Clock
+    node: RaftNode
+    machine: StoreMachine
+    health: HealthMonitor
+    statistics: Statistics
+    peer_backups: PeerBackups
+    # The schedule sets these, for STATUS.
+    backup_state: BackupState | None
+    restorable_since_ms: int | None
+
+
 class BackupSchedule:
     """Makes a backup whenever the newest one is too old, and deletes what has expired."""
 
-    def __init__(self, service: Service) -> None:
-        self._service = service
-        self._settings = service.settings
-        self._disk = service.machine.disk
+    def __init__(self, host: BackupHost) -> None:
+        self._host = host
+        self._settings = host.settings
+        self._disk = host.machine.disk
         self._stopping = threading.Event()
         self._failed_s = -RETRY_S
         self._made_s = float("-inf")  # when this node made the last one (monotonic)
-        self._folder = BackupFolder(service)
+        self._folder = BackupFolder(host.settings, host.node, host.machine)
         self._backups: Sequence[Backup] = ()  # as last listed, the oldest first
         self._is_on_data_disk = False
-        self._command = BackupCommand(service)
+        self._command = BackupCommand(host.settings, host.node, host.clock)
         self._good_unix_s: float | None = None  # as in ``BackupState``
 
     def start(self) -> None:
@@ -73,7 +99,7 @@ class BackupSchedule:
                 log_retention.remove_archive(self._disk)
         if self._settings.backup_every_s:
             # Before the thread looks at the folder: if that hangs, the alerts must still fire.
-            self._service.backup_state = BackupState(self._settings.backup_every_s)
+            self._host.backup_state = BackupState(self._settings.backup_every_s)
             threading.Thread(target=self._run, name="backups", daemon=True).start()
 
     def stop(self) -> None:
@@ -97,7 +123,7 @@ class BackupSchedule:
             self._list_backups()
         self.update_state()
         while not self._stopping.wait(POLL_INTERVAL_S):
-            if self._service.clock.now_s() - self._failed_s >= RETRY_S:
+            if self._host.clock.now_s() - self._failed_s >= RETRY_S:
                 self.back_up_if_due()
             with suppress(OSError):
                 self.remove_expired()
@@ -109,29 +135,29 @@ class BackupSchedule:
     @property
     def _draft(self) -> Path:
         """The same for each attempt: a node that dies at it again and again would fill the disk."""
-        return self._settings.backup_to / f"kv-{self._service.node.identity.member_id}.partial"
+        return self._settings.backup_to / f"kv-{self._host.node.identity.member_id}.partial"
 
     def _list_backups(self) -> None:
         """Look at the folder, and tell the other nodes what it has. Raises OSError."""
         self._backups = self._folder.list_backups()
         self._is_on_data_disk = is_same_disk(self._settings.backup_to, self._settings.data_dir)
-        self._service.peer_backups.announce([each.known for each in self._backups if each.is_good])
+        self._host.peer_backups.announce([each.known for each in self._backups if each.is_good])
 
     def back_up_if_due(self) -> None:
         """Make a backup if this node should make one now. If that fails, STATUS says so."""
         try:
             # Even to look for the others may fail: the folder may be on another machine.
-            if self.is_due() and is_backup_node(self._service.node.status()):
+            if self.is_due() and is_backup_node(self._host.node.status()):
                 path = self.make_backup()
                 log.info("backup path=%s bytes=%d", path, path.stat().st_size)
         except (OSError, StateError) as error:
-            self._failed_s = self._service.clock.now_s()
+            self._failed_s = self._host.clock.now_s()
             text = f"no backup could be made in {self._settings.backup_to}: {error}"
             if isinstance(error, NoRoomError):
                 text += self._advise_on_room()
-            self._service.health.set_alarm(Code.BACKUP_FAILS, text)
+            self._host.health.set_alarm(Code.BACKUP_FAILS, text)
         else:
-            self._service.health.set_alarm(Code.BACKUP_FAILS, "")  # another node may have made it
+            self._host.health.set_alarm(Code.BACKUP_FAILS, "")  # another node may have made it
 
     def _advise_on_room(self) -> str:
         text = f". To keep all backups takes {self._settings.backup_keep + 1} times the size of one"
@@ -146,7 +172,7 @@ class BackupSchedule:
         """Whether the newest backup is old enough. Another node may have made it."""
         every_s, now_s = self._settings.backup_every_s, time.time()
         # The clock of a folder on another machine may be ahead, even by more than that.
-        if self._service.clock.now_s() - self._made_s < every_s:
+        if self._host.clock.now_s() - self._made_s < every_s:
             return False
         with suppress(FileNotFoundError):  # another node has just deleted one
             paths = self._folder.list_paths()
@@ -160,10 +186,10 @@ class BackupSchedule:
         draft.unlink(missing_ok=True)
         self._list_backups()
         path = self._folder.new_path()
-        self._service.node.save_state()
+        self._host.node.save_state()
         try:
             with self._make_room():
-                pause = self._service.machine.pause_saves()
+                pause = self._host.machine.pause_saves()
                 back_up_in_child(
                     draft,
                     pause,
@@ -177,7 +203,7 @@ class BackupSchedule:
             sync_directory(directory)
         finally:
             draft.unlink(missing_ok=True)
-        self._made_s = self._service.clock.now_s()
+        self._made_s = self._host.clock.now_s()
         self._list_backups()
         others = [each for each in self._backups if each.file.path != path]
         self._delete_backups(others[: max(0, len(others) + 1 - self._settings.backup_keep)])
@@ -187,7 +213,7 @@ class BackupSchedule:
         """Whether the new backup or an earlier one of this cluster has keys."""
         if read_header(draft).keys:
             return True
-        known = chain((each.known for each in self._backups), self._service.peer_backups.list_all())
+        known = chain((each.known for each in self._backups), self._host.peer_backups.list_all())
         return any(not each.name.startswith(EMPTY_PREFIX) for each in known)
 
     @contextmanager
@@ -220,18 +246,20 @@ class BackupSchedule:
     def remove_expired(self) -> None:
         """Delete the backups and the log that no restore needs, and update STATUS. Raises OSError."""
         self._list_backups()
-        keep, others = self._settings.backup_keep, self._service.peer_backups.list_recent()
+        keep, others = self._settings.backup_keep, self._host.peer_backups.list_recent()
         oldest_unix_s = time.time() - keep * self._settings.backup_every_s
         self._delete_backups(find_superseded(self._backups, others, keep, oldest_unix_s))
         if self._settings.backup_log_s == 0:
             return
         own = [each.known for each in self._backups if each.is_good]
-        known = [*own, *self._service.peer_backups.list_all()]
-        if known or self._service.statistics.uptime_s > ANNOUNCEMENT_S:
-            log_retention.remove_expired_segments(self._service, known)
+        known = [*own, *self._host.peer_backups.list_all()]
+        if known or self._host.statistics.uptime_s > ANNOUNCEMENT_S:
+            log_retention.remove_expired_segments(
+                self._settings, self._host.node.cluster_clock, self._disk, known
+            )
         first_index = first_contiguous_index(self._settings.data_dir)
         usable = (each.unix_ms for each in own if each.applied_index + 1 >= first_index)
-        self._service.restorable_since_ms = min(usable, default=None)
+        self._host.restorable_since_ms = min(usable, default=None)
 
     def _delete_backups(self, backups: Sequence[Backup]) -> None:
         for each in backups:
@@ -244,7 +272,7 @@ class BackupSchedule:
 
     def check_retention(self) -> None:
         """Name the problem if the disk keeps less than the settings promise. Raises OSError."""
-        health, settings = self._service.health, self._settings
+        health, settings = self._host.health, self._settings
         size_bytes = max((each.file.size_bytes for each in self._backups), default=0)
         size_bytes = max(size_bytes, self._disk.last.state_bytes)
         # Any node may have to make the backups.
@@ -269,7 +297,7 @@ class BackupSchedule:
     def _lacks_room_for_backups(self) -> bool:
         """Whether fewer than promised are kept, and the next one would not add to them."""
         is_few = 0 < len(self._backups) < self._settings.backup_keep
-        if not (is_few and is_backup_node(self._service.node.status())):
+        if not (is_few and is_backup_node(self._host.node.status())):
             return False
         size_bytes = self._disk.measure().state_bytes
         return self._missing_bytes(size_bytes) > 0 and not self._folder.list_replaced()
@@ -281,14 +309,14 @@ class BackupSchedule:
         if not self._settings.backup_command:
             return
         # Its maker copies a new backup even after a failover: no other node may have the file.
-        is_maker = self._service.clock.now_s() - self._made_s < self._settings.backup_every_s
-        is_responsible = is_maker or is_backup_node(self._service.node.status())
+        is_maker = self._host.clock.now_s() - self._made_s < self._settings.backup_every_s
+        is_responsible = is_maker or is_backup_node(self._host.node.status())
         with suppress(OSError):  # the backup's age shows a folder that stays out of reach
             self._command.run_if_due(self._newest_backup() if is_responsible else None)
 
     def update_state(self) -> None:
         """Publish the last good backup and any failure, for STATUS and the metrics."""
-        service, has_command = self._service, bool(self._settings.backup_command)
+        host, has_command = self._host, bool(self._settings.backup_command)
         with suppress(OSError):  # then the last known backup keeps aging
             if has_command:
                 self._good_unix_s = _made_unix_s(self._command.last_copied())
@@ -296,13 +324,13 @@ class BackupSchedule:
                 newest = self._newest_backup()
                 self._good_unix_s = None if newest is None else _made_unix_s(newest.name)
         alarm = self._command.alarm_text() if has_command else ""
-        service.health.set_alarm(Code.BACKUP_COPY_FAILS, alarm)
-        member = backup_member(service.node.status())
-        service.backup_state = BackupState(
+        host.health.set_alarm(Code.BACKUP_COPY_FAILS, alarm)
+        member = backup_member(host.node.status())
+        host.backup_state = BackupState(
             self._settings.backup_every_s,
             None if member is None else member.node_id,
             self._good_unix_s,
-            bool(alarm or service.health.alarms.get(Code.BACKUP_FAILS)),
+            bool(alarm or host.health.alarms.get(Code.BACKUP_FAILS)),
         )
 
     def _newest_backup(self) -> Path | None:

@@ -16,8 +16,8 @@ from collections.abc import Sequence
 
 from kvstore.backups.backup_state import KnownBackup
 from kvstore.persistence.data_disk import DataDisk
-from kvstore.service.service import Service
 from kvstore.settings.config import Settings
+from raft.apply.cluster_clock import ClusterClock
 from raft.storage.log_archive import archived_ranges
 
 
@@ -26,12 +26,13 @@ def retention_s(settings: Settings) -> float:
     return settings.backup_log_s or settings.backup_every_s * settings.backup_keep
 
 
-def remove_expired_segments(service: Service, backups: Sequence[KnownBackup]) -> None:
+def remove_expired_segments(
+    settings: Settings, clock: ClusterClock, disk: DataDisk, backups: Sequence[KnownBackup]
+) -> None:
     """Remove what no restore needs any more. Raises OSError.
 
     Age is measured in the cluster's time: a clock that jumps removes nothing.
     """
-    settings, clock = service.settings, service.node.cluster_clock
     if not clock.is_synchronized:
         return
     oldest_ms = clock.now_ms() + clock.agreed_offset_ms - int(1000 * retention_s(settings))
@@ -41,7 +42,7 @@ def remove_expired_segments(service: Service, backups: Sequence[KnownBackup]) ->
     before = (base for base in backups if base.unix_ms <= oldest_ms)
     needed = max(before, key=lambda base: base.unix_ms, default=oldest)
     if needed is not None:
-        service.machine.disk.forget_cut(needed.applied_index + 1)
+        disk.forget_cut(needed.applied_index + 1)
     ranges = archived_ranges(settings.data_dir)
     unneeded = [each for each in ranges if needed is None or each.end <= needed.applied_index + 1]
     # The date of a file is from this host's clock, which may have been ahead. So all segments go that
@@ -51,7 +52,7 @@ def remove_expired_segments(service: Service, backups: Sequence[KnownBackup]) ->
         unneeded.pop()
     for segment_range in unneeded:
         segment_range.path.unlink(missing_ok=True)
-    service.machine.disk.measure_archive()  # or the freed space would count twice
+    disk.measure_archive()  # or the freed space would count twice
 
 
 def remove_archive(disk: DataDisk) -> None:

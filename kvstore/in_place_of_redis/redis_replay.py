@@ -43,12 +43,12 @@ from kvstore.protocol.arguments import Expiry, parse_int, printable
 from kvstore.protocol.keyless_command_checks import KEY_BYTES_MAX
 from kvstore.protocol.replies import Argv
 from kvstore.scripts.library_process import load_libraries
-from kvstore.service.service import REDIS_VERSION
 from kvstore.state import function_libraries
 from kvstore.state.entry_payload import encode_payload
 from kvstore.state.internal_entries import empty_state_payloads
 from kvstore.state.store import KeyValueStore
 from kvstore.state.system_keys import LIBRARIES
+from kvstore.version import REDIS_VERSION
 
 log = logging.getLogger(__name__)
 

@@ -44,12 +44,12 @@ from kvstore.server_commands.discovery_commands import (
     replica_offset_of,
     to_redis_node_id,
 )
-from kvstore.service.service import REDIS_VERSION, Service
+from kvstore.service.service import Service
 from kvstore.state.function_libraries import decode_libraries
 from kvstore.state.memory_budget import physical_memory_bytes
 from kvstore.state.system_keys import LIBRARIES
 from kvstore.statistics.stats import quantile_us
-from kvstore.version import PROGRAM
+from kvstore.version import PROGRAM, REDIS_VERSION
 from raft.core.membership import Member
 from raft.status import MemberStatus, NodeStatus
 from raft.util.histogram import LatencyHistogram

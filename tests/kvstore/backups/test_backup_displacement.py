@@ -181,5 +181,8 @@ def test_backup_without_keys_is_the_newest_only_if_its_cluster_has_had_some(node
     empty = [node.back_up(), node.back_up()]
 
     assert node.backups()[-1] == emptied
-    assert BackupFolder(node.service).list_paths() == empty
+    assert (
+        BackupFolder(node.service.settings, node.service.node, node.service.machine).list_paths()
+        == empty
+    )
     assert {*last_backups([node.folder], 1 << 41)} == {emptied, empty[-1]}

@@ -43,7 +43,7 @@ class RetainingNode:
     def remove_old(self, *backups: tuple[int, int]) -> list[int]:
         """What is left, with backups of so many entries that are so many hours old."""
         bases = [KnownBackup(index, "", 1000 * (NOW_S - 3600 * hours)) for index, hours in backups]
-        remove_expired_segments(self.service, bases)
+        remove_expired_segments(self.service.settings, self.clock, self.service.machine.disk, bases)
         return self.left()
 
 
