@@ -18,7 +18,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
-from kvstore.data.basic_types.string_conditions import hex_digest
+from kvstore.data.basic_types.strings import hex_digest
 from kvstore.protocol.resp import encode_request
 from tests.differential.servers import Address, Connection, our_server
 

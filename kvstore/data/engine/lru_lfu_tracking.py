@@ -8,7 +8,7 @@ Rule 1: a key never looks idle for longer than it was. Where the records end, ID
 there, as Redis counts from its start: see ``KeyAccessTracker.since_ms``. So deleting idle keys
 never deletes one that is in use.
 Rule 2: a write is an access too. A key's version gives its time
-(``kvstore/data/engine/revision_times.py``), so it is known as long as the key exists.
+(``kvstore/data/engine/lru_lfu_tracking.py``), so it is known as long as the key exists.
 Rule 3: other accesses are stored by *fingerprint*, the CRC-32 of database and key, because reads
 may name keys that are long or missing. There are two generations. One ends when it has as many
 fingerprints as there are keys, and at least FINGERPRINTS_MIN. Each takes about 80 bytes. So all
@@ -22,9 +22,11 @@ turn has come, eviction does not see it. If the next generation ends first, one 
 
 from __future__ import annotations
 
+from array import array
+from bisect import bisect_left
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from itertools import chain, islice, repeat
+from itertools import chain, islice, pairwise, repeat
 from math import isqrt
 from threading import Lock
 from typing import Final
@@ -32,7 +34,6 @@ from zlib import crc32
 
 from kvstore.data.engine.access_archive import AccessArchive
 from kvstore.data.engine.access_generation import AccessGeneration
-from kvstore.data.engine.revision_times import JUST_NOW, RevisionTimes
 from kvstore.data.table.moved_objects import Originals
 from kvstore.errors import BadRequestError
 
@@ -63,6 +64,50 @@ _LFU_LOG_FACTOR: Final = 10
 # Keys by database, with access counts under LFU.
 _Keys = set[bytes] | Counter[bytes]
 _KeysByDatabase = defaultdict[int, _Keys]
+
+JUST_NOW: Final = 2**63  # later than any time
+_ERROR_SHARE: Final = 50
+_POINTS_MAX: Final = 2000  # of which about half are left when they get more
+
+
+class RevisionTimes:
+    """Samples of (revision, time in ms). One thread records, and another may merge."""
+
+    def __init__(self) -> None:
+        # Revisions, and their times. Invariant: both grow from one point to the next.
+        self._points: tuple[array[int], array[int]] = array("q"), array("q")
+
+    def record(self, revision: int, now_ms: int) -> None:
+        """Record that the store had reached ``revision`` at ``now_ms``."""
+        if len(self._points[0]) >= _POINTS_MAX:
+            self.merge(())
+        revisions, times_ms = self._points
+        if not revisions or revision > revisions[-1]:
+            times_ms.append(now_ms)  # first, so that nobody finds a revision without a time
+            revisions.append(revision)
+
+    def time_of(self, revision: int) -> int:
+        """A time by which ``revision`` existed; JUST_NOW if it is newer than the last sample."""
+        revisions, times_ms = self._points
+        index = bisect_left(revisions, revision)
+        return times_ms[index] if index < len(revisions) else JUST_NOW
+
+    def points(self) -> list[tuple[int, int]]:
+        """All samples, as (revision, time)."""
+        return [*zip(*self._points, strict=False)]
+
+    def merge(self, points: Iterable[tuple[int, int]]) -> None:
+        """Merge another node's samples, and drop those that the error bound does not need."""
+        every = sorted({*self.points(), *points}, reverse=True)
+        kept = every[:1]
+        for (revision, time_ms), (_, before_ms) in pairwise([*every[1:], (0, 0)]):
+            # Without this point, what came just after the one before it would get the time of the next.
+            next_ms = kept[-1][1]
+            error_ms, age_ms = next_ms - before_ms, every[0][1] - next_ms
+            if time_ms < next_ms and error_ms * _ERROR_SHARE > age_ms:
+                kept.append((revision, time_ms))
+        kept.reverse()
+        self._points = array("q", [at for at, _ in kept]), array("q", [ms for _, ms in kept])
 
 
 class KeyAccessTracker:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from random import Random
 
 from kvstore.data.engine import revision_times
-from kvstore.data.engine.revision_times import JUST_NOW, RevisionTimes
+from kvstore.data.engine.lru_lfu_tracking import JUST_NOW, RevisionTimes
 
 CRON_INTERVAL_MS = 100
 

@@ -9,7 +9,7 @@ import pytest
 import redis
 
 from kvstore.statistics import recent
-from kvstore.statistics.sampler import Sampler
+from kvstore.statistics.recent import Sampler
 from kvstore.version import PROGRAM
 from tests.support.cluster import ask, eventually
 from tests.support.prompt_node import RawClient, agree_on, blocked, client_of
