@@ -2,7 +2,7 @@
 
 from typing import Final
 
-# Pickles of errors and values name these modules.
+# Each released module that has moved. Pickles of errors and values name some of them too.
 MOVED_MODULES: Final = {
     "kvstore.client_nodes": "kvstore.settings.address",
     "kvstore.cluster_commands": "kvstore.server_commands.admin_commands",

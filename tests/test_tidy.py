@@ -122,7 +122,7 @@ IMPURE_CALLS = {"open", "input", "print", "exec", "eval", "__import__", "hash", 
 
 SOURCES = list(sources())
 ALL_SOURCES = sorted([*SOURCES, *ROOT.glob("tests/**/*.py"), *ROOT.glob("benchmarks/**/*.py")])
-PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), ROOT / "kvstore/README.md"])
+PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("kvstore/*.md")])
 SETTINGS = [ROOT / name for name in ("pyproject.toml", "Makefile", ".ci/run", ".gitignore")]
 
 
@@ -520,6 +520,12 @@ def test_threads_in_the_guide_are_the_threads_in_the_code() -> None:
 
     assert in_code
     assert in_guide - {"main"} == in_code
+
+
+def test_map_names_every_package() -> None:
+    named = set(re.findall(r"`(\w+)/`", (ROOT / "kvstore/README.md").read_text()))
+
+    assert named - {"raft"} == {path.parent.name for path in ROOT.glob("kvstore/*/__init__.py")}
 
 
 def test_packages_in_the_guide_are_the_packages_of_the_code() -> None:

@@ -1,1 +1,1 @@
-"""Authentication and access control lists (ACL)."""
+"""Decides who may log in, with which permissions (ACL)."""

@@ -1,1 +1,1 @@
-"""The command line of ``kv-cluster``: subcommands, their parsers, shell completion, and the manual."""
+"""The command line of ``kv-cluster``."""

@@ -1,1 +1,1 @@
-"""The command table, and the parsing, validation and dispatch of requests."""
+"""Finds the command that a request names."""

@@ -1,1 +1,1 @@
-"""The data types, their commands, and the storage engine."""
+"""The commands on keys, by data type, with their storage engine."""

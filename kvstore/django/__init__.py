@@ -1,1 +1,1 @@
-"""Django integration: a backend for ``django.tasks``, and its worker command."""
+"""Runs ``django.tasks`` on the store."""

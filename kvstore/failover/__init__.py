@@ -1,4 +1,4 @@
-"""A client's failover, without I/O: sessions, the failure detector, the choice of a node, and restoring a connection.
+"""A client's failover, without I/O.
 
 It has two drivers, ``kvstore.redis`` and ``kvstore.proxy``, and needs only the standard library.
 

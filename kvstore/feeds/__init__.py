@@ -1,1 +1,1 @@
-"""Feeds that push data to clients: pub/sub, blocking commands, tracking, FOLLOW and PSYNC."""
+"""Pushes data to waiting clients, such as subscribers, blocked workers or Redis replicas."""

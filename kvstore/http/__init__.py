@@ -1,1 +1,1 @@
-"""The HTTP port: health checks, metrics, the status page and commands as JSON."""
+"""Serves the HTTP port."""

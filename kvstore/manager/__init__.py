@@ -1,1 +1,1 @@
-"""The cluster manager: starts, monitors and changes nodes, through processes and client ports."""
+"""Operates a cluster from outside, as any program could."""

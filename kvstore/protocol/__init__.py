@@ -1,1 +1,1 @@
-"""The client protocols: RESP, argument parsing, reply types and command specs."""
+"""What clients exchange with a node on the wire."""

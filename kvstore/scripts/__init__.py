@@ -1,1 +1,1 @@
-"""Lua scripting: the scheduler, the sandboxed worker process, and the replication of script writes."""
+"""Runs Lua scripts."""

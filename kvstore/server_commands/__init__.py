@@ -1,1 +1,1 @@
-"""Handlers of the commands that are not about keys: connection, server, cluster, ACL, pub/sub."""
+"""The commands that are not about keys."""

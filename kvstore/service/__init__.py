@@ -1,1 +1,1 @@
-"""The state and services that all connections of a node share."""
+"""What all connections of a node share."""

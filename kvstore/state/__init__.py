@@ -1,1 +1,1 @@
-"""The replicated state: the store, its log entries, and its files on disk."""
+"""The replicated state, which changes only by applying the log."""

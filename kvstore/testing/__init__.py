@@ -1,4 +1,4 @@
-"""Real nodes for the tests of an application: ``Cluster``, and a pytest plugin with fixtures.
+"""Real nodes for the tests of an application.
 
     from kvstore.testing import Cluster
 

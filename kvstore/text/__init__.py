@@ -1,1 +1,1 @@
-"""Parts of messages: manual links, durations and sizes."""
+"""Parts of messages to people."""
