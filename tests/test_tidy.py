@@ -525,7 +525,9 @@ def test_threads_in_the_guide_are_the_threads_in_the_code() -> None:
 def test_map_names_every_package() -> None:
     named = set(re.findall(r"`(\w+)/`", (ROOT / "kvstore/README.md").read_text()))
 
-    assert named - {"raft"} == {path.parent.name for path in ROOT.glob("kvstore/*/__init__.py")}
+    assert named - {"raft", "kvstore"} == {
+        path.parent.name for path in ROOT.glob("kvstore/*/__init__.py")
+    }
 
 
 def test_packages_in_the_guide_are_the_packages_of_the_code() -> None:

@@ -71,7 +71,12 @@ _POINTS_MAX: Final = 2000  # of which about half are left when they get more
 
 
 class RevisionTimes:
-    """Samples of (revision, time in ms). One thread records, and another may merge."""
+    """Maps revisions, and so key versions, to the approximate time of the write.
+
+    The state does not store a time for each change. Instead each node samples the current revision now
+    and then, and thins out older samples. A time may be too late by a fiftieth of its age, plus the
+    sampling interval. It is never too early.
+    """
 
     def __init__(self) -> None:
         # Revisions, and their times. Invariant: both grow from one point to the next.

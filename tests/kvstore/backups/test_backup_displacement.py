@@ -42,7 +42,7 @@ class Node:
         self._size_bytes = len(snapshot(db))
         disk = DataDisk(directory, lambda measured: measured._replace(state_bytes=self._size_bytes))
         settings = Mock(backup_to=self.folder, data_dir=directory, backup_keep=8)
-        self.service = mock_service(settings=settings, machine=Mock(disk=disk), store=self.store)
+        self.service = mock_service(settings=settings, machine=Mock(disk=disk, store=self.store))
         self.found("old", MEMBER)
         monkeypatch.setattr(states, "MEMBERSHIP", Membership((MEMBER,)).encode())
         monkeypatch.setattr(Disk, "needed_bytes", self._size_bytes)
@@ -152,7 +152,7 @@ def test_backups_of_any_other_cluster_stay(node, port, has_same_data):
 
     node.found("new", MEMBER._replace(member_id="b", port=port))
     if not has_same_data:
-        node.service.store = Mock(system_version=lambda _: 12345)
+        node.service.machine.store = Mock(system_version=lambda _: 12345)
 
     node.assert_refused(0.5)
 
