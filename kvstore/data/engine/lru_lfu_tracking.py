@@ -8,7 +8,7 @@ Rule 1: a key never looks idle for longer than it was. Where the records end, ID
 there, as Redis counts from its start: see ``KeyAccessTracker.since_ms``. So deleting idle keys
 never deletes one that is in use.
 Rule 2: a write is an access too. A key's version gives its time
-(``kvstore/data/engine/lru_lfu_tracking.py``), so it is known as long as the key exists.
+(``RevisionTimes``), so it is known as long as the key exists.
 Rule 3: other accesses are stored by *fingerprint*, the CRC-32 of database and key, because reads
 may name keys that are long or missing. There are two generations. One ends when it has as many
 fingerprints as there are keys, and at least FINGERPRINTS_MIN. Each takes about 80 bytes. So all
@@ -75,7 +75,7 @@ class RevisionTimes:
 
     The state does not store a time for each change. Instead each node samples the current revision now
     and then, and thins out older samples. A time may be too late by a fiftieth of its age, plus the
-    sampling interval. It is never too early.
+    sampling interval. It is never too early. One thread records, and another may merge.
     """
 
     def __init__(self) -> None:
