@@ -26,6 +26,7 @@ from kvstore.protocol.arguments import (
 from kvstore.protocol.command import options_of
 from kvstore.protocol.glob_patterns import Matcher, compile_glob
 from kvstore.protocol.replies import OK, Argv, LazyReply, Reply, SimpleString
+from kvstore.protocol.subcommand_spec import Subcommand, SubcommandTable
 
 commands: Final = CommandGroup("generic")
 # No client may send these: they are for the log, and for WATCH.
@@ -135,35 +136,31 @@ def randomkey(keys: Keyspace) -> Reply:
 
 # ---- About one key -----------------------------------------------------------------------------
 
-_OBJECT_HELP: Final = (
-    "OBJECT <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
-    "ENCODING <key>",
-    "    Returns Redis' name for the value's encoding, such as int, listpack or hashtable.",
-    "FREQ <key>",
-    "    Returns how often clients of any node use the key, from 0 to 255. Needs an LFU maxmemory policy.",
-    "IDLETIME <key>",
-    "    Returns the seconds since a client of any node has used the key. Not with an LFU policy.",
-    "REFCOUNT <key>",
-    "    Returns 1.",
-    "HELP",
-    "    Print this help.",
+_OBJECT_SUBCOMMANDS: Final = SubcommandTable(
+    Subcommand(
+        "ENCODING <key>",
+        "Returns Redis' name for the value's encoding, such as int, listpack or hashtable.",
+    ),
+    Subcommand(
+        "FREQ <key>",
+        "Returns how often clients of any node use the key, from 0 to 255. Needs an LFU "
+        "maxmemory policy.",
+    ),
+    Subcommand(
+        "IDLETIME <key>",
+        "Returns the seconds since a client of any node has used the key. Not with an LFU policy.",
+    ),
+    Subcommand("REFCOUNT <key>", "Returns 1."),
+    Subcommand("HELP", "Print this help."),
 )
 
 
-_OBJECT_SUBCOMMANDS: Final = {
-    **dict.fromkeys((b"ENCODING", b"FREQ", b"IDLETIME", b"REFCOUNT"), 3),
-    b"HELP": 2,
-}
-
-
-@commands.read(
-    "OBJECT subcommand [key]", "2.2.3: RO", subcommands="ENCODING FREQ HELP IDLETIME REFCOUNT"
-)
+@commands.read("OBJECT subcommand [key]", "2.2.3: RO", subcommands=_OBJECT_SUBCOMMANDS)
 def object_(keys: Keyspace, argv: Argv) -> Reply:
     """Returns the ENCODING, FREQ, IDLETIME or REFCOUNT of a value."""
-    subcommand = parse_subcommand(argv, _OBJECT_SUBCOMMANDS)
+    subcommand = parse_subcommand(argv, _OBJECT_SUBCOMMANDS.arities)
     if subcommand == b"HELP":
-        return [*map(SimpleString, _OBJECT_HELP)]
+        return _OBJECT_SUBCOMMANDS.help_reply("OBJECT")
     value = keys.get(argv[2])
     if value is None:
         return None
@@ -179,43 +176,56 @@ def object_(keys: Keyspace, argv: Argv) -> Reply:
             return 1
 
 
+# Those with the flag ``node`` are handled in ``kvstore/server_commands/memory_commands.py``.
+_MEMORY_SUBCOMMANDS: Final = SubcommandTable(
+    Subcommand("DOCTOR", "Says whether there is enough memory.", flags="node"),
+    Subcommand("MALLOC-STATS", flags="node"),
+    Subcommand(
+        "OVERVIEW",
+        "Shows this node's memory beside its limit, and the cluster's hits and evictions, as JSON.",
+        flags="node",
+    ),
+    Subcommand(
+        "PURGE",
+        "Defragments this node's memory, and returns what is free to the system.",
+        flags="node",
+    ),
+    Subcommand(
+        "SCAN <database> <cursor> [LARGE|SMALL <bytes>]",
+        "Returns the next cursor and the totals of some keys, as JSON. kv-cluster memory adds them up.\n"
+        "LARGE finds only the values of at least this size, quickly. SMALL leaves them out.",
+        flags="node",
+    ),
+    Subcommand("STATS", "Shows how this node uses its memory.", flags="node"),
+    Subcommand(
+        "USAGE <key> [SAMPLES <count>]",
+        "Returns how many bytes a key and its value take. SAMPLES has no effect.",
+    ),
+    Subcommand("HELP", "Print this help."),
+)
+_MEMORY_STORE_ARITIES: Final = {
+    name: arity
+    for name, arity in _MEMORY_SUBCOMMANDS.arities.items()
+    if name.decode() not in _MEMORY_SUBCOMMANDS.names_with("node")
+}
+
+
 @commands.read(
     "MEMORY subcommand [key [SAMPLES count]]",
     "4.0.0: RO",
     group="server",
-    subcommands="DOCTOR HELP MALLOC-STATS OVERVIEW PURGE SCAN STATS USAGE",
-    node_subcommands="DOCTOR MALLOC-STATS OVERVIEW PURGE SCAN STATS",
+    subcommands=_MEMORY_SUBCOMMANDS,
 )
 def memory(keys: Keyspace, argv: Argv) -> Reply:
     """Shows how much memory is used: by a key and its value (USAGE), or by this node (STATS, DOCTOR)."""
-    if parse_subcommand(argv, {b"USAGE": -3, b"HELP": 2}) == b"HELP":
-        return [*map(SimpleString, _MEMORY_HELP)]
+    if parse_subcommand(argv, _MEMORY_STORE_ARITIES) == b"HELP":
+        return _MEMORY_SUBCOMMANDS.help_reply("MEMORY")
     samples = argv[3:]
     if samples and (
         len(samples) != 2 or samples[0].upper() != b"SAMPLES" or parse_int(samples[1]) < 0
     ):
         raise syntax_error()
     return None if keys.get(argv[2]) is None else keys.memory_usage(argv[2])
-
-
-_MEMORY_HELP: Final = (
-    "MEMORY <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
-    "DOCTOR",
-    "    Says whether there is enough memory.",
-    "OVERVIEW",
-    "    Shows this node's memory beside its limit, and the cluster's hits and evictions, as JSON.",
-    "PURGE",
-    "    Defragments this node's memory, and returns what is free to the system.",
-    "SCAN <database> <cursor> [LARGE|SMALL <bytes>]",
-    "    Returns the next cursor and the totals of some keys, as JSON. kv-cluster memory adds them up.",
-    "    LARGE finds only the values of at least this size, quickly. SMALL leaves them out.",
-    "STATS",
-    "    Shows how this node uses its memory.",
-    "USAGE <key> [SAMPLES <count>]",
-    "    Returns how many bytes a key and its value take. SAMPLES has no effect.",
-    "HELP",
-    "    Print this help.",
-)
 
 
 # ---- Moving and copying ------------------------------------------------------------------------

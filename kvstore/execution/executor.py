@@ -308,7 +308,7 @@ class Executor:
     def call_handler(self, name: str, argv: Argv) -> tuple[Reply, float]:
         """Run a local command's handler. Returns the reply and the CPU time spent."""
         self._client.is_cluster_aware |= name == "CLUSTER"
-        if name in discovery_commands.FUNCTIONS and discovery_commands.depends_on_primary(argv):
+        if discovery_commands.depends_on_primary(name, argv):
             # On timeout, the reply says that there is none.
             self.runner.run_with_retry(self._require_known_primary)
         replies: list[Reply] = []

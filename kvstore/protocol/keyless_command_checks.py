@@ -5,11 +5,13 @@ Each raises BadRequestError or TooLargeError. ``kvstore/commands/server_command_
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Final
 
 from kvstore.errors import BadRequestError, TooLargeError
 from kvstore.protocol.arguments import (
     INT64_MAX,
+    matches_arity,
     parse_int,
     parse_timeout_ms,
     printable,
@@ -22,23 +24,6 @@ from kvstore.version import BATCH_SESSIONS_LEVEL, NACK_LEVEL
 # SESSION DO id serial first-unanswered; the command itself follows.
 SESSION_PREFIX_ARGS: Final = 5
 PROBE_TOKENS_MAX: Final = 10_000
-# The arity of each subcommand of ONCE, as in ``CommandSpec``.
-_ONCE_ARITIES: Final = {
-    b"ACK": 4,
-    b"BATCH": -2,
-    b"FAILWATCH": 2,
-    b"FENCE": -4,
-    b"FROM": 3,
-    b"HELLO": 2,
-    b"ID": 2,
-    b"NACK": 4,
-    b"NODES": 2,
-    b"PROBE": -3,
-    b"PROXY": -2,
-    b"RESUME": -2,
-    b"SCRIPT": 3,
-    b"SCRIPTS": -3,
-}
 
 # While KEYS compares its pattern with one key, no other thread runs. Only new writes are refused. A
 # log from before this limit may hold longer keys.
@@ -84,14 +69,14 @@ def validate_eval_numkeys(argv: Argv) -> int:
     return count
 
 
-def check_session(argv: Argv) -> None:
+def check_session(arities: Mapping[bytes, int], argv: Argv) -> None:
     """Validate SESSION OPEN, CLOSE or DO. The command after DO is validated separately."""
     subcommand = argv[1].upper()
     if subcommand == b"DO":
         _check_session_do(argv)
-    elif subcommand not in {b"OPEN", b"CLOSE"}:
+    elif subcommand not in arities:
         raise BadRequestError(f"unknown subcommand '{printable(argv[1])}'. Try HELP SESSION.")
-    elif len(argv) != (2 if subcommand == b"OPEN" else 3):
+    elif not matches_arity(arities[subcommand], argv):
         raise wrong_arity(f"session|{subcommand.decode()}")
     elif subcommand == b"CLOSE":
         parse_int(argv[2])
@@ -106,7 +91,7 @@ def _check_session_do(argv: Argv) -> None:
         len(session_id) + len(serial) + len(first_unanswered) > 60
     ):
         raise BadRequestError("session, serial and first unanswered serial are positive integers")
-    if not 1 <= int(first_unanswered) <= int(serial) <= INT64_MAX >= int(session_id):
+    if not 1 <= int(first_unanswered) <= int(serial) <= INT64_MAX or int(session_id) > INT64_MAX:
         raise BadRequestError("serials begin with 1, and the first unanswered is not after its own")
     if argv[SESSION_PREFIX_ARGS].upper() == b"SESSION":
         raise BadRequestError("SESSION DO cannot run another SESSION")
@@ -114,14 +99,14 @@ def _check_session_do(argv: Argv) -> None:
         raise BadRequestError("SESSION DO cannot run ONCE")
 
 
-def check_once(argv: Argv) -> None:
+def check_once(arities: Mapping[bytes, int], argv: Argv) -> None:
     """Validate ONCE. ``kvstore/client_state/batch_session.py`` parses the numbers of BATCH and RESUME."""
     subcommand = argv[1].upper()
-    arity = _ONCE_ARITIES.get(subcommand)
+    arity = arities.get(subcommand)
     if arity is None:
         raise BadRequestError(f"unknown subcommand '{printable(argv[1])}'. Try HELP ONCE.")
-    is_unpaired = subcommand == b"FENCE" and len(argv) % 2
-    if is_unpaired or (len(argv) != arity and not 0 < -arity <= len(argv)):
+    is_unpaired = subcommand == b"FENCE" and len(argv) % 2 == 1
+    if is_unpaired or not matches_arity(arity, argv):
         raise wrong_arity(f"once|{subcommand.decode()}")
     numbers = argv[2:] if subcommand in (b"ACK", b"NACK", b"FENCE") else ()
     if not all(number.isdigit() and len(number) < 20 for number in numbers):

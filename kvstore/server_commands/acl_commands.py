@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 import secrets
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import chain
@@ -27,7 +27,8 @@ from kvstore.peers.cluster_query import ClusterQuery
 from kvstore.protocol.arguments import decode_arg, encode_arg, parse_int, printable, syntax_error
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.replies import OK, Argv, Reply, SetReply
-from kvstore.server_commands.subcommands import Subcommand, SubcommandTable, check_max_args
+from kvstore.server_commands.registration import handles
+from kvstore.server_commands.subcommands import check_max_args
 from kvstore.service.service import Service
 from kvstore.settings.passwords import DEFAULT_USER
 from kvstore.state.entry_payload import decode_argvs, encode_argvs
@@ -40,6 +41,7 @@ PASSWORD_BITS: Final = 256
 PASSWORD_BITS_MAX: Final = 4096
 
 
+@handles("AUTH")
 def auth(client: Client, argv: Argv) -> Reply:
     if len(argv) > 3:
         raise syntax_error()
@@ -133,6 +135,7 @@ def _finish_change(client: Client, what: str, name: bytes) -> None:
     client.service.proposer.catch_up()
 
 
+@handles("ACL SETUSER")
 def _set_user(client: Client, argv: Argv) -> Reply:
     if _apply_rules(client.service, argv[2], argv[3:]):
         _finish_change(client, "set", argv[2])
@@ -149,6 +152,7 @@ def repair_user(service: Service, argv: Argv, host: str) -> None:
     service.proposer.catch_up()
 
 
+@handles("ACL DELUSER")
 def _delete_users(client: Client, argv: Argv) -> Reply:
     if DEFAULT_USER.encode() in argv[2:]:
         raise BadRequestError("The 'default' user cannot be removed")
@@ -168,6 +172,7 @@ def _find_user(client: Client, name: bytes) -> User | None:
     return client.service.access.find_user(decode_arg(name))
 
 
+@handles("ACL GETUSER")
 def _get_user(client: Client, argv: Argv) -> Reply:
     user = _find_user(client, argv[2])
     if user is None:
@@ -188,6 +193,7 @@ def _permission_fields(user: User) -> dict[bytes, Reply]:
     }
 
 
+@handles("ACL CAT")
 def _acl_cat(client: Client, argv: Argv) -> Reply:
     if len(argv) == 2:
         return [name.encode() for name in CATEGORIES]
@@ -212,6 +218,7 @@ def _acl_cat_command_names(category: str, spec: CommandSpec) -> list[str]:
     return [spec.name, *names] if is_listed and category in categories_of(spec) else names
 
 
+@handles("ACL DRYRUN")
 def _dry_run(client: Client, argv: Argv) -> Reply:
     user = _find_user(client, argv[2])
     if user is None:
@@ -255,6 +262,7 @@ _DENIALS_QUERY: Final = ClusterQuery("DENIALS", _local_denials, reads=True)
 _RESET_DENIALS_QUERY: Final = ClusterQuery("FORGET DENIALS", _reset_local_denials)
 
 
+@handles("ACL LOG")
 def _acl_log(client: Client, argv: Argv) -> Reply:
     ask, count = client.service.cluster_queries.query_all, 10
     check_max_args(argv, 3)
@@ -279,6 +287,8 @@ def _acl_log(client: Client, argv: Argv) -> Reply:
     ]
 
 
+@handles("ACL LOAD")
+@handles("ACL SAVE")
 def _reject_acl_file(client: Client, argv: Argv) -> Reply:
     raise BadRequestError(
         "This Redis instance is not configured to use an ACL file. You may want to specify users via the "
@@ -287,6 +297,7 @@ def _reject_acl_file(client: Client, argv: Argv) -> Reply:
     )
 
 
+@handles("ACL GENPASS")
 def _generate_password(client: Client, argv: Argv) -> Reply:
     bits = parse_int(argv[2]) if len(argv) > 2 else PASSWORD_BITS
     if not 0 < bits <= PASSWORD_BITS_MAX:
@@ -298,47 +309,16 @@ def _generate_password(client: Client, argv: Argv) -> Reply:
     return secrets.token_hex((digits + 1) // 2)[:digits].encode()
 
 
-_acl: Final = SubcommandTable(
-    "ACL",
-    Subcommand("CAT [<category>]", -2, "Lists the categories, or the commands of one.", _acl_cat),
-    Subcommand("DELUSER <user> [<user> ...]", -3, "Deletes users.", _delete_users),
-    Subcommand(
-        "DRYRUN <user> <command> [<arg> ...]",
-        -4,
-        "Checks whether a user may send a request.",
-        _dry_run,
-    ),
-    Subcommand("GENPASS [<bits>]", -2, "Returns a strong random password.", _generate_password),
-    Subcommand("GETUSER <user>", 3, "Shows what a user may do.", _get_user),
-    Subcommand(
-        "LIST",
-        2,
-        "Lists all users with their rules.",
-        lambda client, _: [
-            encode_arg(f"user {each.name} {each.text}") for each in _all_users(client)
-        ],
-    ),
-    Subcommand("LOAD", 2, "Not supported: all nodes store the users anyway.", _reject_acl_file),
-    Subcommand("LOG [<count>|RESET]", -2, "Shows what was refused, or clears that log.", _acl_log),
-    Subcommand("SAVE", 2, "Not supported, like LOAD.", _reject_acl_file),
-    Subcommand(
-        "SETUSER <user> [<rule> ...]",
-        -3,
-        "Creates or changes a user: on, >password, ~keys, &channels, +command, -@category, ...",
-        _set_user,
-    ),
-    Subcommand(
-        "USERS",
-        2,
-        "Lists the names of all users.",
-        lambda client, _: [encode_arg(each.name) for each in _all_users(client)],
-    ),
-    Subcommand(
-        "WHOAMI",
-        2,
-        "Returns the user of this connection.",
-        lambda client, _: encode_arg(client.user.name if client.user else ""),
-    ),
-)
+@handles("ACL LIST")
+def _acl_list(client: Client, argv: Argv) -> Reply:
+    return [encode_arg(f"user {each.name} {each.text}") for each in _all_users(client)]
 
-FUNCTIONS: Final[Mapping[str, Callable[[Client, Argv], Reply]]] = {"AUTH": auth, "ACL": _acl}
+
+@handles("ACL USERS")
+def _acl_users(client: Client, argv: Argv) -> Reply:
+    return [encode_arg(each.name) for each in _all_users(client)]
+
+
+@handles("ACL WHOAMI")
+def _acl_whoami(client: Client, argv: Argv) -> Reply:
+    return encode_arg(client.user.name if client.user else "")

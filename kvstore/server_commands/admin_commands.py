@@ -2,8 +2,8 @@
 
 Any node reports on itself. Only the primary can change the membership.
 
-The handlers follow the conventions of ``kvstore/server_commands/server_commands.py``. Two are not in
-FUNCTIONS: BACKUP replies with a stream, and CLUSTER is dispatched by
+The handlers follow the conventions of ``kvstore/server_commands/server_commands.py``. Two have no
+``@handles``: BACKUP replies with a stream, and CLUSTER is dispatched by
 ``kvstore/server_commands/discovery_commands.py``, which has Redis' subcommands.
 """
 
@@ -38,6 +38,7 @@ from kvstore.persistence.state_machine import StoreMachine
 from kvstore.persistence.state_schema import StateDbError
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.protocol.slot_map import Shard
+from kvstore.server_commands.registration import handles
 from kvstore.service.health_report import HealthReport, health_report
 from kvstore.service.service import Service
 from kvstore.settings.address import Address, parse_host, parse_port
@@ -87,6 +88,7 @@ class NodeRole(StrEnum):
         return cls.SECONDARY if status.is_voter else cls.LEARNER
 
 
+@handles("STATUS")
 def status(client: Client, argv: Argv) -> Reply:
     """STATUS: this node's state as JSON."""
     return json.dumps(_service_status_fields(client.service, client.service.node.status())).encode()
@@ -258,6 +260,7 @@ def _run_on_primary(change: Callable[[], Reply]) -> Reply:
 # ---- Members -----------------------------------------------------------------------------------
 
 
+@handles("MEMBER")
 def member(client: Client, argv: Argv) -> Reply:
     return _run_on_primary(lambda: change_members(client.service.node, argv))
 
@@ -289,11 +292,19 @@ def _identity_reply(node: RaftNode) -> bytes:
     return json.dumps({"cluster_id": identity.cluster_id, "node_id": identity.node_id}).encode()
 
 
+def _has_same_client_address(one: Member, other: Member) -> bool:
+    return one.host == other.host and one.port == other.port
+
+
 def _add_placeholder_learner(node: RaftNode, newcomer: Member) -> None:
     """Add a learner that will be started later. It replaces this placeholder when it joins."""
     members = node.settled_membership()
     known = _find_by_name(members, newcomer.node_id)
-    if known is not None and newcomer[2:5] == known[2:5]:  # host and ports
+    if (
+        known is not None
+        and _has_same_client_address(newcomer, known)
+        and newcomer.peer_port == known.peer_port
+    ):
         return
     _add_member(node, members, newcomer)
 
@@ -379,12 +390,13 @@ def _add_member(node: RaftNode, members: Membership, newcomer: Member) -> None:
 def _check_newcomer(node: RaftNode, members: Membership, newcomer: Member) -> None:
     """Raise BadRequestError if the newcomer can't be added, or BusyError if not yet."""
     for member in members.members:
-        if member[2:4] == newcomer[2:4] and member.witness != newcomer.witness:  # host and port
-            its, flag = (
+        if _has_same_client_address(member, newcomer) and member.witness != newcomer.witness:
+            role, with_or_without = (
                 ("the witness", "with") if member.witness else ("a node with data", "without")
             )
             raise BadRequestError(
-                f"{member.node_id} at this address is {its}: start it {flag} --witness. To change the role, "
+                f"{member.node_id} at this address is {role}: start it {with_or_without} --witness. "
+                "To change the role, "
                 f"first run {manual_links.cluster_command('remove', member.node_id, '--node-id')}"
             )
     if objection := members.reason_not_to_add(newcomer):
@@ -464,6 +476,7 @@ def _checked_member_id(member_id: str) -> MemberId:
 # ---- Failover ----------------------------------------------------------------------------------
 
 
+@handles("FAILOVER")
 def failover(client: Client, argv: Argv) -> Reply:
     return _run_on_primary(lambda: _fail_over(client.service.node, argv))
 
@@ -559,10 +572,3 @@ def _backup_chunks(node: RaftNode, machine: StoreMachine, *, whole: bool) -> Ite
         log.warning("backup aborted: %s", error)
     finally:
         reader.close()
-
-
-FUNCTIONS: Final[Mapping[str, Callable[[Client, Argv], Reply]]] = {
-    "STATUS": status,
-    "MEMBER": member,
-    "FAILOVER": failover,
-}

@@ -18,6 +18,7 @@ from kvstore.errors import BadRequestError
 from kvstore.peers.cluster_query import ClusterQuery, unanswered_error
 from kvstore.protocol.arguments import decode_arg, parse_int, printable, syntax_error
 from kvstore.protocol.replies import NULL_ARRAY, OK, Argv, Reply, Verbatim
+from kvstore.server_commands.registration import handles
 from kvstore.server_commands.subcommands import check_max_args
 from kvstore.service.service import Service
 
@@ -44,6 +45,7 @@ def _client_type_filter(text: bytes) -> Filter:
 LINES_PER_CHUNK: Final = 100  # about a millisecond's work, between yields to other threads
 
 
+@handles("CLIENT LIST")
 def client_list(client: Client, argv: Argv) -> Reply:
     """CLIENT LIST. The clients of a node that does not answer are omitted."""
     own = [*_format_lines(_select_clients(client.service, argv[2:]), {client: argv})]
@@ -90,6 +92,7 @@ def _format_lines(clients: Sequence[Client], requests: Mapping[Client, Argv]) ->
 # ---- KILL ----------------------------------------------------------------------------------------
 
 
+@handles("CLIENT KILL")
 def client_kill(client: Client, argv: Argv) -> Reply:
     """CLIENT KILL by ``ip:port``, or by filters, which replies with the number killed."""
     service = client.service
@@ -224,6 +227,7 @@ _FILTERS: Final[Mapping[bytes, Callable[[bytes], Filter]]] = {
 _ELSEWHERE, _UNBLOCKED, _NOT_BLOCKED = range(3)  # a node's answer about a client
 
 
+@handles("CLIENT UNBLOCK")
 def client_unblock(client: Client, argv: Argv) -> Reply:
     """CLIENT UNBLOCK: returns 1 if the client was in WAIT or a blocking command."""
     check_max_args(argv, 4)

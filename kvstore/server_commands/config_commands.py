@@ -25,7 +25,7 @@ from kvstore.server_commands.config_parameters import (
     current_value,
     prepare_change,
 )
-from kvstore.server_commands.subcommands import Subcommand, SubcommandTable
+from kvstore.server_commands.registration import handles
 from kvstore.service.service import Service
 from kvstore.settings.noop_redis_settings import ALIASES
 
@@ -34,6 +34,7 @@ log = logging.getLogger(__name__)
 SETTING_BYTES_MAX: Final = 1024  # every node stores every value
 
 
+@handles("CONFIG GET")
 def _config_get(client: Client, argv: Argv) -> Reply:
     """CONFIG GET. As in Redis, a name that is not a pattern is echoed as the client spelled it."""
     found: dict[str, bytes] = {}
@@ -58,6 +59,7 @@ def _canonical_name(name: str) -> str:
     return ALIASES.get(name, name)
 
 
+@handles("CONFIG SET")
 def _config_set(client: Client, argv: Argv) -> Reply:
     """CONFIG SET. Either all new values take effect, or none."""
     service = client.service
@@ -140,11 +142,13 @@ def _reset_local_stats(service: Service, args: Argv) -> Sequence[bytes]:
 _RESET_QUERY: Final = ClusterQuery("RESETSTAT", _reset_local_stats)
 
 
+@handles("CONFIG RESETSTAT")
 def _reset_statistics(client: Client, argv: Argv) -> Reply:
     client.service.cluster_queries.query_all(_RESET_QUERY)
     return OK
 
 
+@handles("CONFIG REWRITE")
 def _rewrite(client: Client, argv: Argv) -> Reply:
     """CONFIG REWRITE: nothing to write, as cluster-wide settings are always persisted."""
     if names := replicated_config.unpersisted_names(client.service):
@@ -153,27 +157,3 @@ def _rewrite(client: Client, argv: Argv) -> Reply:
             "the node is started. All else that CONFIG SET has changed is kept"
         )
     return OK
-
-
-config: Final = SubcommandTable(
-    "CONFIG",
-    Subcommand(
-        "GET <pattern> [<pattern> ...]",
-        -3,
-        "Returns the settings that match, with their values.",
-        _config_get,
-    ),
-    Subcommand(
-        "SET <name> <value> [<name> <value> ...]",
-        -4,
-        "Changes settings, most of them permanently and on all nodes. The value default undoes that.",
-        _config_set,
-    ),
-    Subcommand(
-        "REWRITE",
-        2,
-        "Answers OK if a restart undoes nothing that CONFIG SET has changed.",
-        _rewrite,
-    ),
-    Subcommand("RESETSTAT", 2, "Resets the counters of INFO at all nodes.", _reset_statistics),
-)

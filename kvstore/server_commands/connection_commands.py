@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Callable, Mapping
 from typing import Final
 
 from kvstore.client_state.client import Client
@@ -26,11 +25,10 @@ from kvstore.protocol.replies import (
     SimpleString,
     Verbatim,
 )
-from kvstore.server_commands import client_commands
-from kvstore.server_commands import tracking_commands as tracking
 from kvstore.server_commands.advertised_master import advertised_status
 from kvstore.server_commands.discovery_commands import is_serving_primary
-from kvstore.server_commands.subcommands import Subcommand, SubcommandTable, check_max_args
+from kvstore.server_commands.registration import handles
+from kvstore.server_commands.subcommands import check_max_args
 
 # redis-py and Jedis enable client-side caching only from this version on (docs/adr/0025).
 HELLO_VERSION: Final = b"7.4.0"
@@ -42,16 +40,19 @@ class NoProtoError(BadRequestError):
     resp_code = "NOPROTO"
 
 
+@handles("PING")
 def ping(client: Client, argv: Argv) -> Reply:
     if client.protocol == 2 and client.is_subscribed:
         return [b"pong", *argv[1:]] if len(argv) > 1 else [b"pong", b""]
     return argv[1] if len(argv) > 1 else SimpleString("PONG")
 
 
+@handles("ECHO")
 def echo(client: Client, argv: Argv) -> Reply:
     return argv[1]
 
 
+@handles("SELECT")
 def select(client: Client, argv: Argv) -> Reply:
     number, service = parse_database(argv[1]), client.service
     if service.settings.witness:
@@ -64,30 +65,36 @@ def select(client: Client, argv: Argv) -> Reply:
     return OK
 
 
+@handles("QUIT")
 def quit_(client: Client, argv: Argv) -> Reply:
     client.close_after_reply()
     return OK
 
 
+@handles("READONLY")
 def readonly(client: Client, argv: Argv) -> Reply:
     client.is_readonly = True
     return OK
 
 
+@handles("READWRITE")
 def readwrite(client: Client, argv: Argv) -> Reply:
     client.is_readonly = False
     return OK
 
 
+@handles("ASKING")
 def asking(client: Client, argv: Argv) -> Reply:
     return OK
 
 
+@handles("RESET")
 def reset(client: Client, argv: Argv) -> Reply:
     client.reset()
     return SimpleString("RESET")
 
 
+@handles("HELLO")
 def hello(client: Client, argv: Argv) -> Reply:
     protocol, name, login = client.protocol, client.name, None
     if len(argv) > 1:
@@ -148,27 +155,32 @@ def _checked_name(name: bytes) -> bytes:
     return name
 
 
+@handles("CLIENT SETNAME")
 def _set_name(client: Client, argv: Argv) -> Reply:
     client.name = _checked_name(argv[2])
     return OK
 
 
+@handles("CLIENT NO-EVICT")
 def _accept_on_off(client: Client, argv: Argv) -> Reply:
     if argv[2].upper() not in {b"ON", b"OFF"}:
         raise syntax_error()
     return OK
 
 
+@handles("CLIENT NO-TOUCH")
 def _client_no_touch(client: Client, argv: Argv) -> Reply:
     reply = _accept_on_off(client, argv)
     client.touches_keys = argv[2].upper() == b"OFF"
     return reply
 
 
+@handles("CLIENT INFO")
 def _client_info(client: Client, argv: Argv) -> Reply:
     return Verbatim(client.describe(argv) + "\n")
 
 
+@handles("CLIENT PAUSE")
 def _pause(client: Client, argv: Argv) -> Reply:
     check_max_args(argv, 4)
     kind = argv[3].upper() if len(argv) == 4 else b"ALL"
@@ -183,6 +195,7 @@ def _pause(client: Client, argv: Argv) -> Reply:
     return OK
 
 
+@handles("CLIENT UNPAUSE")
 def _unpause(client: Client, argv: Argv) -> Reply:
     client.service.pause_clients(None)
     return OK
@@ -192,6 +205,7 @@ def _unpause(client: Client, argv: Argv) -> Reply:
 _REPLIES_TO_SKIP: Final = {b"ON": 0, b"SKIP": 2, b"OFF": math.inf}
 
 
+@handles("CLIENT REPLY")
 def _client_reply(client: Client, argv: Argv) -> Reply:
     mode = argv[2].upper()
     if mode not in _REPLIES_TO_SKIP:
@@ -207,88 +221,16 @@ def _client_reply(client: Client, argv: Argv) -> Reply:
     return OK
 
 
-client_: Final = SubcommandTable(
-    "CLIENT",
-    Subcommand(
-        "CACHING YES|NO",
-        3,
-        "Says whether the client caches what it reads next.",
-        tracking.client_caching,
-    ),
-    Subcommand(
-        "GETNAME", 2, "Returns the name of this connection.", lambda client, _: client.name or None
-    ),
-    Subcommand(
-        "GETREDIR",
-        2,
-        "Returns the connection that receives the invalidations for this one.",
-        tracking.client_getredir,
-    ),
-    Subcommand("ID", 2, "Returns the id of this connection.", lambda client, _: client.id),
-    Subcommand("INFO", 2, "Returns this connection's line of LIST.", _client_info),
-    Subcommand(
-        "KILL <ip:port>|<filter> <value> [<filter> <value> ...]",
-        -3,
-        "Closes connections, to any node, that match: ID, ADDR, LADDR, USER, MAXAGE, TYPE normal|pubsub|replica; SKIPME"
-        " no: this one too.",
-        client_commands.client_kill,
-    ),
-    Subcommand(
-        "LIST [TYPE <type>|ID <id> ...]",
-        -2,
-        "Lists the clients of all nodes. laddr is the address of the node.",
-        client_commands.client_list,
-    ),
-    Subcommand(
-        "NO-EVICT ON|OFF",
-        3,
-        "Does nothing: only clients that do not read are disconnected.",
-        _accept_on_off,
-    ),
-    Subcommand(
-        "NO-TOUCH ON|OFF",
-        3,
-        "ON: reads of this connection do not count as uses, for OBJECT IDLETIME and eviction.",
-        _client_no_touch,
-    ),
-    Subcommand(
-        "PAUSE <timeout-ms> [WRITE|ALL]", -3, "Makes the clients of all nodes wait.", _pause
-    ),
-    Subcommand(
-        "REPLY ON|OFF|SKIP", 3, "Switches replies on or off, or skips the next one.", _client_reply
-    ),
-    Subcommand("SETINFO <option> <value>", 4, "Does nothing.", lambda client, _: OK),
-    Subcommand("SETNAME <name>", 3, "Names this connection for LIST.", _set_name),
-    Subcommand(
-        "TRACKING ON|OFF [REDIRECT <id>] [PREFIX <prefix> ...] [BCAST] [OPTIN] [OPTOUT] [NOLOOP]",
-        -3,
-        "Tells the client when something changes that it has read.",
-        tracking.client_tracking,
-    ),
-    Subcommand(
-        "TRACKINGINFO",
-        2,
-        "Shows the options of TRACKING for this connection.",
-        tracking.client_trackinginfo,
-    ),
-    Subcommand(
-        "UNBLOCK <id> [TIMEOUT|ERROR]",
-        -3,
-        "Ends the blocking command of a client at any node.",
-        client_commands.client_unblock,
-    ),
-    Subcommand("UNPAUSE", 2, "Ends a PAUSE.", _unpause),
-)
+@handles("CLIENT GETNAME")
+def _client_getname(client: Client, argv: Argv) -> Reply:
+    return client.name or None
 
-FUNCTIONS: Final[Mapping[str, Callable[[Client, Argv], Reply]]] = {
-    "PING": ping,
-    "ECHO": echo,
-    "SELECT": select,
-    "QUIT": quit_,
-    "READONLY": readonly,
-    "READWRITE": readwrite,
-    "ASKING": asking,
-    "RESET": reset,
-    "HELLO": hello,
-    "CLIENT": client_,
-}
+
+@handles("CLIENT ID")
+def _client_id(client: Client, argv: Argv) -> Reply:
+    return client.id
+
+
+@handles("CLIENT SETINFO")
+def _client_setinfo(client: Client, argv: Argv) -> Reply:
+    return OK

@@ -1,4 +1,4 @@
-"""SLOWLOG, LATENCY, MONITOR and PFSELFTEST.
+"""SLOWLOG, LATENCY, MONITOR, TOP and PFSELFTEST.
 
 The handlers follow the conventions of ``kvstore/server_commands/server_commands.py``.
 """
@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Sequence
 from itertools import chain
 from operator import attrgetter
 from typing import Final, NamedTuple
@@ -18,13 +18,16 @@ from kvstore.errors import BadRequestError
 from kvstore.peers.cluster_query import ClusterQuery
 from kvstore.protocol.arguments import parse_int
 from kvstore.protocol.replies import OK, Argv, Reply, Verbatim
-from kvstore.server_commands.subcommands import Subcommand, SubcommandTable, check_max_args
+from kvstore.server_commands.registration import handles
+from kvstore.server_commands.subcommands import check_max_args
+from kvstore.server_commands.top.command import top
 from kvstore.service.service import Service
 from kvstore.state.entry_payload import decode_argvs, encode_argvs
 from kvstore.state.local.slow_log import SlowLogEntry, merge_slow_logs
 from kvstore.statistics.stats import LatencyTracker
 
 
+@handles("MONITOR")
 def monitor(client: Client, argv: Argv) -> Reply:
     """MONITOR. The reply is a push, like everything that follows."""
     client.service.feeds.monitors.add(client)
@@ -83,6 +86,7 @@ def _query_slow_logs(client: Client, count: int) -> tuple[Sequence[_NodeSlowLog]
     return answers, next((each for each in answers if each.is_leader), answers[0])
 
 
+@handles("SLOWLOG GET")
 def _slowlog_get(client: Client, argv: Argv) -> Reply:
     check_max_args(argv, 3)
     count = SLOWLOG_DEFAULT_COUNT
@@ -109,28 +113,16 @@ def _slowlog_get(client: Client, argv: Argv) -> Reply:
     ]
 
 
+@handles("SLOWLOG LEN")
 def _slowlog_len(client: Client, argv: Argv) -> Reply:
     answers, primary = _query_slow_logs(client, 0)
     return sum(each.own_count for each in answers) + primary.log_count
 
 
+@handles("SLOWLOG RESET")
 def _slowlog_reset(client: Client, argv: Argv) -> Reply:
     client.service.cluster_queries.query_all(_RESET_SLOWLOG_QUERY)
     return OK
-
-
-slowlog: Final = SubcommandTable(
-    "SLOWLOG",
-    Subcommand(
-        "GET [<count>]",
-        -2,
-        "Shows the latest commands that kept a node busy for long; -1: all. Each has its number, Unix"
-        " time, microseconds, arguments, and the client's address and name.",
-        _slowlog_get,
-    ),
-    Subcommand("LEN", 2, "Returns how many there are.", _slowlog_len),
-    Subcommand("RESET", 2, "Deletes them.", _slowlog_reset),
-)
 
 
 # ---- LATENCY -------------------------------------------------------------------------------------
@@ -141,6 +133,7 @@ def _latency_trackers(client: Client) -> dict[bytes, LatencyTracker]:
     return {b"read": client.service.statistics.reads, b"write": client.service.statistics.writes}
 
 
+@handles("LATENCY LATEST")
 def _latency_latest(client: Client, argv: Argv) -> Reply:
     return [
         [name, *timer.spikes[-1], timer.longest_spike_ms]
@@ -149,11 +142,13 @@ def _latency_latest(client: Client, argv: Argv) -> Reply:
     ]
 
 
+@handles("LATENCY HISTORY")
 def _latency_history(client: Client, argv: Argv) -> Reply:
     timer = _latency_trackers(client).get(argv[2].lower())
     return [list(spike) for spike in timer.spikes.copy()] if timer else []
 
 
+@handles("LATENCY RESET")
 def _latency_reset(client: Client, argv: Argv) -> Reply:
     names = {arg.lower() for arg in argv[2:]}
     return sum(
@@ -163,6 +158,7 @@ def _latency_reset(client: Client, argv: Argv) -> Reply:
     )
 
 
+@handles("LATENCY HISTOGRAM")
 def _latency_histogram(client: Client, argv: Argv) -> Reply:
     names = {arg.lower() for arg in argv[2:]}
     return {
@@ -178,6 +174,7 @@ def _cumulative_histogram(timer: LatencyTracker) -> dict[bytes, Reply]:
     return {b"%d" % 2**power: total for power, total in enumerate(sums) if timer.counts[power]}
 
 
+@handles("LATENCY DOCTOR")
 def _latency_doctor(client: Client, argv: Argv) -> Reply:
     node_id = client.service.node.identity.node_id
     if client.service.statistics.reads.spike_s == math.inf:
@@ -193,38 +190,11 @@ def _latency_doctor(client: Client, argv: Argv) -> Reply:
     return Verbatim("".join([*rows, advice]))
 
 
-latency: Final = SubcommandTable(
-    "LATENCY",
-    Subcommand("DOCTOR", 2, "Returns a human-readable report about this node.", _latency_doctor),
-    Subcommand(
-        "HISTOGRAM [read|write ...]",
-        -2,
-        "Counts the requests that took up to 1, 2, 4 ... microseconds at this node.",
-        _latency_histogram,
-    ),
-    Subcommand(
-        "HISTORY read|write",
-        3,
-        "Shows the longest latency of each second that had a spike at this node.",
-        _latency_history,
-    ),
-    Subcommand(
-        "LATEST",
-        2,
-        "Shows the latest spike of reads and of writes at this node, and the longest.",
-        _latency_latest,
-    ),
-    Subcommand(
-        "RESET [read|write ...]",
-        -2,
-        "Deletes the history of this node. Returns how many kinds had one.",
-        _latency_reset,
-    ),
-)
+@handles("PFSELFTEST")
+def _pfselftest(client: Client, argv: Argv) -> Reply:
+    return self_test()
 
-FUNCTIONS: Final[Mapping[str, Callable[[Client, Argv], Reply]]] = {
-    "MONITOR": monitor,
-    "SLOWLOG": slowlog,
-    "LATENCY": latency,
-    "PFSELFTEST": lambda client, argv: self_test(),
-}
+
+@handles("TOP")
+def _top(client: Client, argv: Argv) -> Reply:
+    return top(client, argv)

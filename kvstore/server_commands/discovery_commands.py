@@ -13,14 +13,14 @@ Rule 3: the witness is only a Sentinel. It appears in no list of replicas or clu
 Rule 4: a proxy's client gets no answer, which would lead it around the proxy.
 
 The replies match Redis 7.0. Pure functions build them from a status in which the master is the
-leader, and the two tables at the end supply that status. ``kvstore/execution/retrying_runner.py`` holds a
+leader, and the handlers at the end supply that status. ``kvstore/execution/retrying_runner.py`` holds a
 request while no primary is known.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Sequence
 from typing import Final
 
 from kvstore.access.users import NO_PERMISSIONS_USER
@@ -33,7 +33,8 @@ from kvstore.protocol.replies import Argv, Reply, SimpleString, Verbatim
 from kvstore.protocol.slot_map import SLOTS, Shard, ShardNode
 from kvstore.server_commands import admin_commands
 from kvstore.server_commands.advertised_master import advertised_status, await_advertised_status
-from kvstore.server_commands.subcommands import Subcommand, SubcommandTable
+from kvstore.server_commands.registration import handles
+from kvstore.server_commands.subcommands import run_subcommand
 from kvstore.service.service import Service
 from kvstore.settings.address import Address
 from kvstore.settings.config import PEER_PORT_OFFSET
@@ -60,9 +61,11 @@ class NoQuorumError(KVError):
     resp_code = "NOQUORUM"
 
 
-def depends_on_primary(argv: Argv) -> bool:
-    """Whether this subcommand should wait while no primary is known."""
-    return len(argv) > 1 and argv[1].upper() in _ABOUT_THE_PRIMARY
+def depends_on_primary(name: str, argv: Argv) -> bool:
+    """Whether this is a discovery request that should wait while no primary is known."""
+    return (
+        name in ("SENTINEL", "CLUSTER") and len(argv) > 1 and argv[1].upper() in _ABOUT_THE_PRIMARY
+    )
 
 
 def known_primary(status: NodeStatus) -> Member | None:
@@ -96,7 +99,8 @@ def connected_secondaries(status: NodeStatus) -> list[MemberStatus]:
 
 def guaranteed_copies(members: Membership) -> int:
     """Return how many voters besides the primary must have a committed write, excluding the witness."""
-    return max(0, members.quorum - 1 - (len(members.voters) - len(members.full.voters)))
+    witnesses = len(members.voters) - len(members.full.voters)
+    return max(0, members.quorum - 1 - witnesses)
 
 
 def replica_offset_of(replica: MemberStatus, status: NodeStatus) -> int:
@@ -448,39 +452,16 @@ def target_store_cluster_info(shards: Sequence[Shard]) -> Reply:
 
 # ---- The commands --------------------------------------------------------------------------------
 
-_Function = Callable[[Client, Argv], Reply]
+
+def _check_service_name(client: Client, name: bytes) -> None:
+    if name != client.service.settings.service_name.encode():
+        raise BadRequestError("No such master with that name")
 
 
-def _status_handler(reply: Callable[[NodeStatus], Reply]) -> _Function:
-    """Return a handler that builds its reply from the advertised status."""
-    return lambda client, argv: reply(await_advertised_status(client.service))
-
-
-def _local_or_migrated(
-    here: Callable[[NodeStatus], Reply], elsewhere: Callable[[Sequence[Shard]], Reply]
-) -> _Function:
-    """Return a handler that uses ``here``, or ``elsewhere`` after a migration."""
-
-    def answer(client: Client, argv: Argv) -> Reply:
-        if shards := client.service.routing.other_shards:
-            return elsewhere(shards)
-        return here(await_advertised_status(client.service))
-
-    return answer
-
-
-def _require_service_name(function: _Function) -> _Function:
-    """Wrap a handler to reject any other service name."""
-
-    def answer(client: Client, argv: Argv) -> Reply:
-        if argv[2] != client.service.settings.service_name.encode():
-            raise BadRequestError("No such master with that name")
-        return function(client, argv)
-
-    return answer
-
-
+@handles("SENTINEL REPLICAS")
+@handles("SENTINEL SLAVES")
 def _sentinel_replicas_command(client: Client, argv: Argv) -> Reply:
+    _check_service_name(client, argv[2])
     service = client.service
     return (
         sentinel_replicas(await_advertised_status(service))
@@ -489,18 +470,22 @@ def _sentinel_replicas_command(client: Client, argv: Argv) -> Reply:
     )
 
 
+@handles("SENTINEL MASTERS")
 def _sentinel_masters_command(client: Client, argv: Argv) -> list[dict[bytes, Reply]]:
     service = client.service
     name, status = service.settings.service_name, await_advertised_status(service)
     return sentinel_masters(status, name, has_replicas=service.full_nodes_serve_as_secondaries)
 
 
+@handles("SENTINEL MASTER")
 def _sentinel_master_command(client: Client, argv: Argv) -> Reply:
+    _check_service_name(client, argv[2])
     for found in _sentinel_masters_command(client, argv):
         return found
     raise NoPrimaryError
 
 
+@handles("SENTINEL GET-MASTER-ADDR-BY-NAME")
 def _master_address(client: Client, argv: Argv) -> Reply:
     for found in _sentinel_masters_command(client, argv):
         if found[b"name"] == argv[2]:
@@ -508,54 +493,28 @@ def _master_address(client: Client, argv: Argv) -> Reply:
     return None
 
 
+@handles("SENTINEL MYID")
+@handles("CLUSTER MYID")
 def _my_id(client: Client, argv: Argv) -> Reply:
     return to_redis_node_id(client.service.node.identity.member_id).encode()
 
 
-_SENTINEL: Final = SubcommandTable(
-    "SENTINEL",
-    Subcommand("MASTERS", 2, "Describes the master, in a list of one.", _sentinel_masters_command),
-    Subcommand(
-        "MASTER <service>",
-        3,
-        "Describes the master.",
-        _require_service_name(_sentinel_master_command),
-    ),
-    Subcommand(
-        "GET-MASTER-ADDR-BY-NAME <service>",
-        3,
-        "Returns the master's host and port.",
-        _master_address,
-    ),
-    Subcommand(
-        "SENTINELS <service>",
-        3,
-        "Describes the other nodes, as Sentinels.",
-        _require_service_name(_status_handler(sentinels)),
-    ),
-    Subcommand(
-        "REPLICAS <service>",
-        3,
-        "Describes the other nodes, as replicas that serve all clients.",
-        _require_service_name(_sentinel_replicas_command),
-    ),
-    Subcommand(
-        "SLAVES <service>",
-        3,
-        "The same as REPLICAS.",
-        _require_service_name(_sentinel_replicas_command),
-    ),
-    Subcommand(
-        "CKQUORUM <service>",
-        3,
-        "Checks whether this node reaches a majority of the voters.",
-        _require_service_name(_status_handler(check_quorum)),
-    ),
-    Subcommand("MYID", 2, "Returns the id of this node.", _my_id),
-    alternatives={b"FAILOVER": _USE_FAILOVER},
-)
+@handles("SENTINEL SENTINELS")
+def _sentinel_sentinels_command(client: Client, argv: Argv) -> Reply:
+    _check_service_name(client, argv[2])
+    return sentinels(await_advertised_status(client.service))
 
 
+@handles("SENTINEL CKQUORUM")
+def _sentinel_ckquorum_command(client: Client, argv: Argv) -> Reply:
+    _check_service_name(client, argv[2])
+    return check_quorum(await_advertised_status(client.service))
+
+
+_SENTINEL_ALTERNATIVES: Final = {b"FAILOVER": _USE_FAILOVER}
+
+
+@handles("CLUSTER NODES")
 def _nodes(client: Client, argv: Argv) -> Reply:
     service, settings = client.service, client.service.settings
     # Some clients look for themselves in the map. A master without slots gets no request about keys.
@@ -568,20 +527,25 @@ def _nodes(client: Client, argv: Argv) -> Reply:
     return Verbatim(f"{myself}\n{lines}") if settings.witness else lines
 
 
+@handles("CLUSTER REPLICAS")
+@handles("CLUSTER SLAVES")
 def _cluster_replicas_command(client: Client, argv: Argv) -> Reply:
     if shards := client.service.routing.other_shards:
         return target_store_cluster_replicas(shards, printable(argv[2]))
     return cluster_replicas(await_advertised_status(client.service), printable(argv[2]))
 
 
+@handles("CLUSTER KEYSLOT")
 def _key_slot(client: Client, argv: Argv) -> Reply:
     return crc16_slot(argv[2])
 
 
+@handles("CLUSTER COUNTKEYSINSLOT")
 def _count_keys_in_slot(client: Client, argv: Argv) -> Reply:
     return len(_all_keys_in_slot(client, _parse_slot(argv[2])))
 
 
+@handles("CLUSTER GETKEYSINSLOT")
 def _get_keys_in_slot(client: Client, argv: Argv) -> Reply:
     slot, count = _parse_slot(argv[2]), parse_int(argv[3])
     if count < 0:
@@ -603,74 +567,53 @@ def _all_keys_in_slot(client: Client, slot: int) -> list[bytes]:
         return [key for key in client.service.store.databases[0] if crc16_slot(key) == slot]
 
 
-_CLUSTER: Final = SubcommandTable(
-    "CLUSTER",
-    Subcommand(
-        "SLOTS",
-        2,
-        "Lists the nodes. Each has all slots.",
-        _local_or_migrated(cluster_slots, target_store_cluster_slots),
-    ),
-    Subcommand(
-        "SHARDS",
-        2,
-        "Like SLOTS, with more about each node.",
-        _local_or_migrated(cluster_shards, migrated_shards),
-    ),
-    Subcommand("NODES", 2, "Returns a line for each node.", _nodes),
-    Subcommand(
-        "REPLICAS <id>",
-        3,
-        "Returns the lines of this master's replicas.",
-        _cluster_replicas_command,
-    ),
-    Subcommand("SLAVES <id>", 3, "The same as REPLICAS.", _cluster_replicas_command),
-    Subcommand(
-        "INFO",
-        2,
-        "Returns the state of the cluster.",
-        _local_or_migrated(cluster_info, target_store_cluster_info),
-    ),
-    Subcommand(
-        "LINKS", 2, "Lists this node's connections to the others.", _status_handler(cluster_links)
-    ),
-    Subcommand("MYID", 2, "Returns the id of this node.", _my_id),
-    Subcommand("KEYSLOT <key>", 3, "Returns the slot of a key.", _key_slot),
-    Subcommand(
-        "COUNTKEYSINSLOT <slot>",
-        3,
-        "Returns how many keys of database 0 are in a slot.",
-        _count_keys_in_slot,
-    ),
-    Subcommand(
-        "GETKEYSINSLOT <slot> <count>",
-        4,
-        "Returns up to that many keys of a slot, of those that the user may read.",
-        _get_keys_in_slot,
-    ),
-    alternatives={
-        b"FAILOVER": _USE_FAILOVER,
-        b"MEET": "To add a node, start it with --join, or use kv-cluster add.",
-        b"FORGET": "To remove a node, use MEMBER REMOVE node-id, or kv-cluster remove.",
-    },
-)
+@handles("CLUSTER SLOTS")
+def _cluster_slots_command(client: Client, argv: Argv) -> Reply:
+    if shards := client.service.routing.other_shards:
+        return target_store_cluster_slots(shards)
+    return cluster_slots(await_advertised_status(client.service))
 
 
+@handles("CLUSTER SHARDS")
+def _cluster_shards_command(client: Client, argv: Argv) -> Reply:
+    if shards := client.service.routing.other_shards:
+        return migrated_shards(shards)
+    return cluster_shards(await_advertised_status(client.service))
+
+
+@handles("CLUSTER INFO")
+def _cluster_info_command(client: Client, argv: Argv) -> Reply:
+    if shards := client.service.routing.other_shards:
+        return target_store_cluster_info(shards)
+    return cluster_info(await_advertised_status(client.service))
+
+
+@handles("CLUSTER LINKS")
+def _cluster_links_command(client: Client, argv: Argv) -> Reply:
+    return cluster_links(await_advertised_status(client.service))
+
+
+_CLUSTER_ALTERNATIVES: Final = {
+    b"FAILOVER": _USE_FAILOVER,
+    b"MEET": "To add a node, start it with --join, or use kv-cluster add.",
+    b"FORGET": "To remove a node, use MEMBER REMOVE node-id, or kv-cluster remove.",
+}
+
+
+@handles("CLUSTER")
 def _cluster(client: Client, argv: Argv) -> Reply:
     """CLUSTER. Without a subcommand, or in the plain-text protocol, it is this store's own command."""
     if len(argv) == 1 or client.wire_protocol == "lines":
         return admin_commands.cluster(client, argv)
     if client.is_proxied:
         raise BadRequestError("This instance has cluster support disabled")  # as in Redis
-    return _CLUSTER(client, argv)
+    return run_subcommand("CLUSTER", client, argv, _CLUSTER_ALTERNATIVES)
 
 
+@handles("SENTINEL")
 def _sentinel(client: Client, argv: Argv) -> Reply:
     if client.is_proxied:
         raise BadRequestError(
             "unknown command 'SENTINEL': this is kv-proxy, so connect as to a standalone Redis"
         )
-    return _SENTINEL(client, argv)
-
-
-FUNCTIONS: Final[Mapping[str, _Function]] = {"SENTINEL": _sentinel, "CLUSTER": _cluster}
+    return run_subcommand("SENTINEL", client, argv, _SENTINEL_ALTERNATIVES)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
@@ -12,6 +12,7 @@ from kvstore.errors import BadRequestError, TooLargeError
 from kvstore.feeds.change_feed import Watcher
 from kvstore.protocol.arguments import parse_canonical_int
 from kvstore.protocol.replies import Argv, Reply
+from kvstore.server_commands.registration import handles
 from kvstore.state.system_keys import CHANGES_KEPT
 from kvstore.version import USERS_LEVEL
 
@@ -19,6 +20,7 @@ _SINCE: Final = b"SINCE"
 PATTERNS_MAX: Final = 1000  # each is matched against the keys that may concern its watcher
 
 
+@handles("FOLLOW")
 def follow(client: Client, argv: Argv) -> Reply:
     """FOLLOW. The reply is a push, like the changes."""
     if client.watcher is not None:
@@ -93,6 +95,3 @@ def parse_since(arg: bytes) -> int:
     if since is None or since < 0:
         raise BadRequestError("SINCE needs the revision up to which you know everything, or 0")
     return since
-
-
-FUNCTIONS: Final[Mapping[str, Callable[[Client, Argv], Reply]]] = {"FOLLOW": follow}

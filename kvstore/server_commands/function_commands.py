@@ -6,7 +6,7 @@ updated by a compare-and-swap log entry, like users in ``kvstore/server_commands
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from kvstore.client_state.client import Client
@@ -15,13 +15,13 @@ from kvstore.peers.cluster_query import ClusterQuery
 from kvstore.protocol.arguments import printable
 from kvstore.protocol.glob_patterns import glob_match
 from kvstore.protocol.replies import OK, Argv, Reply, SetReply, SimpleString
+from kvstore.server_commands.registration import handles
 from kvstore.server_commands.script_commands import (
     check_flush_args,
     decode_worker_reply,
-    kill,
     run_in_worker,
 )
-from kvstore.server_commands.subcommands import Subcommand, SubcommandTable, check_max_args
+from kvstore.server_commands.subcommands import check_max_args
 from kvstore.service.service import Service
 from kvstore.state import function_libraries
 from kvstore.state.function_libraries import Library
@@ -65,6 +65,7 @@ def _check_writable(client: Client) -> None:
         raise rejection
 
 
+@handles("FUNCTION LOAD")
 def _load(client: Client, argv: Argv) -> Reply:
     _check_writable(client)
     for option in argv[2:-1]:
@@ -81,6 +82,7 @@ def _load(client: Client, argv: Argv) -> Reply:
     return library.name
 
 
+@handles("FUNCTION DELETE")
 def _delete(client: Client, argv: Argv) -> Reply:
     def change(old: list[Library]) -> Sequence[Library]:
         left = [library for library in old if library.name != argv[2]]
@@ -92,6 +94,7 @@ def _delete(client: Client, argv: Argv) -> Reply:
     return OK
 
 
+@handles("FUNCTION FLUSH")
 def _flush(client: Client, argv: Argv) -> Reply:
     check_max_args(argv, 3)
     check_flush_args("FUNCTION FLUSH only supports", argv)
@@ -99,10 +102,12 @@ def _flush(client: Client, argv: Argv) -> Reply:
     return OK
 
 
+@handles("FUNCTION DUMP")
 def _dump(client: Client, argv: Argv) -> Reply:
     return function_libraries.dump_libraries(_current_libraries(client))
 
 
+@handles("FUNCTION RESTORE")
 def _restore(client: Client, argv: Argv) -> Reply:
     check_max_args(argv, 4)
     _check_writable(client)
@@ -125,6 +130,7 @@ def _restore(client: Client, argv: Argv) -> Reply:
     return OK
 
 
+@handles("FUNCTION LIST")
 def _list(client: Client, argv: Argv) -> Reply:
     pattern, has_code = None, False
     args = iter(argv[2:])
@@ -160,6 +166,7 @@ def _library_entry(library: Library, *, has_code: bool) -> Reply:
     return shown | ({b"library_code": library.code} if has_code else {})
 
 
+@handles("FUNCTION STATS")
 def _statistics(client: Client, argv: Argv) -> Reply:
     found = _current_libraries(client)
     counts: dict[bytes, Reply] = {
@@ -190,25 +197,3 @@ def _running_function(client: Client, found: Sequence[Library]) -> Reply:
             name = names.get(args[1].lower(), args[1])
             return {b"name": name, b"command": [*args], b"duration_ms": int(took_ms)}
     return None
-
-
-function: Final = SubcommandTable(
-    "FUNCTION",
-    Subcommand("DELETE <library>", 3, "Deletes a library.", _delete),
-    Subcommand("DUMP", 2, "Returns all libraries in the form that RESTORE accepts.", _dump),
-    Subcommand("FLUSH [ASYNC|SYNC]", -2, "Deletes all libraries.", _flush),
-    Subcommand("KILL", 2, "Stops the running function. None of its writes is done.", kill),
-    Subcommand("LIST [LIBRARYNAME pattern] [WITHCODE]", -2, "Lists the libraries.", _list),
-    Subcommand("LOAD [REPLACE] <code>", -3, "Stores a library. Returns its name.", _load),
-    Subcommand(
-        "RESTORE <dump> [APPEND|FLUSH|REPLACE]",
-        -3,
-        "Loads what DUMP has returned, here or in Redis.",
-        _restore,
-    ),
-    Subcommand(
-        "STATS", 2, "Shows the running function, and how many functions are loaded.", _statistics
-    ),
-)
-
-FUNCTIONS: Final[Mapping[str, Callable[[Client, Argv], Reply]]] = {"FUNCTION": function}

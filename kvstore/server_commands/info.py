@@ -44,6 +44,7 @@ from kvstore.server_commands.discovery_commands import (
     replica_offset_of,
     to_redis_node_id,
 )
+from kvstore.server_commands.registration import handles
 from kvstore.service.service import Service
 from kvstore.state.function_libraries import decode_libraries
 from kvstore.state.memory_budget import physical_memory_bytes
@@ -310,6 +311,7 @@ class _Node:
         return as_advertised(self.service, self.status, is_proxied=self._is_proxied)
 
 
+@handles("INFO")
 def info(client: Client, argv: Argv) -> Reply:
     """INFO: the named sections, or the default ones."""
     if client.service.node.has_leader:  # otherwise no CONFIG SET will be answered soon

@@ -7,7 +7,7 @@ them. The handlers follow the conventions of ``kvstore/server_commands/server_co
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from kvstore.access.users import NO_PERMISSIONS_USER
@@ -21,11 +21,12 @@ from kvstore.peers.cluster_query import ClusterQuery
 from kvstore.protocol.arguments import parse_database, parse_int, syntax_error
 from kvstore.protocol.replies import OK, Argv, Reply, Verbatim
 from kvstore.server_commands.info import memory_stats
-from kvstore.server_commands.subcommands import Subcommand, SubcommandTable
+from kvstore.server_commands.registration import handles
 from kvstore.service.service import Service
 from kvstore.state.memory_budget import process_memory_limit_bytes
 
 
+@handles("MEMORY DOCTOR")
 def _diagnose(client: Client, argv: Argv) -> Reply:
     rejection = client.service.write_rejection()
     return Verbatim(f"{rejection or 'There is enough memory. INFO memory has the figures.'}\n")
@@ -72,6 +73,7 @@ def overview(service: Service) -> Document:
 # ---- SCAN ----------------------------------------------------------------------------------------
 
 
+@handles("MEMORY SCAN")
 def _scan(client: Client, argv: Argv) -> Reply:
     database, position = parse_database(argv[2]), parse_cursor(argv[3])
     stratum, large_bytes = _parse_stratum(argv[4:])
@@ -107,39 +109,22 @@ def _read_permission(client: Client, database: int) -> Callable[[bytes], bool] |
     return (user if user.can_use_database(database) else NO_PERMISSIONS_USER).can_read_key
 
 
+@handles("MEMORY PURGE")
 def _purge(client: Client, argv: Argv) -> Reply:
     client.service.defragmenter.run()
     return OK
 
 
-memory: Final[SubcommandTable[Client]] = SubcommandTable(
-    "MEMORY",
-    Subcommand("DOCTOR", 2, "Says whether there is enough memory.", _diagnose),
-    Subcommand(
-        "MALLOC-STATS",
-        2,
-        "Not supported.",
-        lambda client, _: b"Stats not supported for the current allocator",
-    ),
-    Subcommand(
-        "OVERVIEW",
-        2,
-        "Shows this node's memory beside its limit, and the cluster's hits and evictions.",
-        lambda client, _: json.dumps(overview(client.service)).encode(),
-    ),
-    Subcommand("PURGE", 2, "Defragments this node's memory, and returns what is free.", _purge),
-    Subcommand(
-        "SCAN <database> <cursor> [LARGE|SMALL <bytes>]",
-        -4,
-        "Returns the totals of some keys, and the next cursor.",
-        _scan,
-    ),
-    Subcommand(
-        "STATS",
-        2,
-        "Shows how this node uses its memory.",
-        lambda client, _: memory_stats(client.service),
-    ),
-)
+@handles("MEMORY MALLOC-STATS")
+def _memory_malloc_stats(client: Client, argv: Argv) -> Reply:
+    return b"Stats not supported for the current allocator"
 
-FUNCTIONS: Final[Mapping[str, Callable[[Client, Argv], Reply]]] = {"MEMORY": memory}
+
+@handles("MEMORY OVERVIEW")
+def _memory_overview(client: Client, argv: Argv) -> Reply:
+    return json.dumps(overview(client.service)).encode()
+
+
+@handles("MEMORY STATS")
+def _memory_stats(client: Client, argv: Argv) -> Reply:
+    return memory_stats(client.service)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import struct
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Sequence
 from typing import Final, NamedTuple, cast
 
 from kvstore.client_state.client import Client
@@ -21,7 +21,7 @@ from kvstore.errors import BadRequestError, BusyError, MismatchError, NotYetKnow
 from kvstore.protocol.arguments import parse_int
 from kvstore.protocol.replies import OK, Argv, Reply
 from kvstore.protocol.slot_map import parse_shards
-from kvstore.server_commands.subcommands import Subcommand, SubcommandTable
+from kvstore.server_commands.registration import handles
 from kvstore.service.service import Service
 from kvstore.state.migration import MIGRATION_KEY, MigrationState
 from kvstore.version import MIGRATION_LEVEL
@@ -33,6 +33,7 @@ STOP_MS_MAX: Final = 10_000
 POP_ACK_WAIT_S: Final = 0.5
 
 
+@handles("HANDOVER SHOW")
 def _handover_status(client: Client, argv: Argv) -> Reply:
     service = client.service
     service.proposer.catch_up()
@@ -52,6 +53,7 @@ def _handover_status(client: Client, argv: Argv) -> Reply:
     return json.dumps(fields).encode()
 
 
+@handles("HANDOVER CHANGED")
 def _changed_keys(client: Client, argv: Argv) -> Reply:
     """Return the revision range that this node has tracked, and the keys changed in it."""
     client.service.proposer.catch_up()
@@ -99,6 +101,7 @@ def _snapshot_keys(keys: Keyspace, names: Sequence[bytes]) -> _KeySnapshot:
     return _KeySnapshot(strings, others, keys.snapshot(others), [*names[seen:]])
 
 
+@handles("HANDOVER READ")
 def _read(client: Client, argv: Argv) -> Reply:
     service = client.service
     service.proposer.catch_up()
@@ -107,6 +110,7 @@ def _read(client: Client, argv: Argv) -> Reply:
     return snapshot.encode()
 
 
+@handles("HANDOVER SCAN")
 def _scan(client: Client, argv: Argv) -> Reply:
     """Return the next cursor, and the next keys as in READ. Works after the migration too."""
     service = client.service
@@ -119,6 +123,7 @@ def _scan(client: Client, argv: Argv) -> Reply:
     return [cursor, *snapshot.encode()]
 
 
+@handles("HANDOVER MISSING")
 def _missing_keys(client: Client, argv: Argv) -> Reply:
     service = client.service
     service.proposer.catch_up()
@@ -135,6 +140,7 @@ def _read_value(keys: Keyspace, name: bytes) -> Reply:
     return content if isinstance(content, bytes) else [encode_dump(content)]
 
 
+@handles("HANDOVER STOP")
 def _stop_writes(client: Client, argv: Argv) -> Reply:
     """Stop all writes for the given time. The reply identifies this stop for FINISH."""
     service, duration_ms = client.service, parse_int(argv[2])
@@ -168,6 +174,7 @@ def _await_pop_acks(service: Service) -> None:
         time.sleep(0.005)
 
 
+@handles("HANDOVER FINISH")
 def _finish(client: Client, argv: Argv) -> Reply:
     """Redirect all keys to the given shards, unless writes have resumed since the named stop."""
     try:
@@ -186,6 +193,7 @@ def _finish(client: Client, argv: Argv) -> Reply:
     return OK
 
 
+@handles("HANDOVER END")
 def _resume_writes(client: Client, argv: Argv) -> Reply:
     _end_write_pause(client.service)
     return OK
@@ -203,41 +211,9 @@ def _is_write_pause(text: bytes) -> bool:
     return migration is not None and not migration.is_done
 
 
+@handles("HANDOVER RETURN")
 def _undo_migration(client: Client, argv: Argv) -> Reply:
     client.service.proposer.update_system_key(
         MIGRATION_KEY, MIGRATION_LEVEL, lambda old: b"" if old else None
     )
     return OK
-
-
-_HANDOVER: Final = SubcommandTable(
-    "HANDOVER",
-    Subcommand("SHOW", 2, "Shows the progress as JSON.", _handover_status),
-    Subcommand("SCAN <cursor>", 3, "Returns the next keys with their values.", _scan),
-    Subcommand("READ <key> [<key> ...]", -3, "Returns the values of these keys.", _read),
-    Subcommand(
-        "MISSING <key> [<key> ...]",
-        -3,
-        "Returns which of these keys do not exist here.",
-        _missing_keys,
-    ),
-    Subcommand(
-        "CHANGED <revision>",
-        3,
-        "Returns the keys that were changed after a revision.",
-        _changed_keys,
-    ),
-    Subcommand(
-        "STOP <milliseconds>",
-        3,
-        "Stops writes for this time. Returns the number of the stop.",
-        _stop_writes,
-    ),
-    Subcommand(
-        "FINISH <stop> <shards>", 4, "Ends the migration: these shards have the keys now.", _finish
-    ),
-    Subcommand("END", 2, "Allows writes again, unless the keys have moved.", _resume_writes),
-    Subcommand("RETURN", 2, "Makes this cluster serve its keys again.", _undo_migration),
-)
-
-FUNCTIONS: Final[Mapping[str, Callable[[Client, Argv], Reply]]] = {"HANDOVER": _HANDOVER}

@@ -38,7 +38,6 @@ from __future__ import annotations
 import math
 import re
 import secrets
-from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Final, NamedTuple
 
@@ -49,6 +48,7 @@ from kvstore.errors import BadRequestError, KVError, NotYetKnownError, TooLargeE
 from kvstore.persistence.state_machine import write_results
 from kvstore.protocol.limits import SESSION_BATCH_ATTEMPTS_MAX
 from kvstore.protocol.replies import OK, Argv, Reply, SimpleString
+from kvstore.server_commands.registration import SUBCOMMAND_HANDLERS, handles
 from kvstore.server_commands.subcommands import check_max_args
 from kvstore.service.service import Service
 from kvstore.settings.address import Address
@@ -82,18 +82,20 @@ class _Token(NamedTuple):
         raise BadRequestError("invalid token: use the reply to ONCE ID")
 
 
+@handles("ONCE")
 def once(client: Client, argv: Argv) -> Reply:
     """Run a subcommand. A valid BATCH or RESUME does not get here, nor does one that is a write."""
     subcommand = argv[1].upper()
     if client.parser is None or client.wire_protocol != "resp":
         raise BadRequestError("ONCE needs a connection in Redis' protocol")
-    if handler := _SUBCOMMANDS.get(subcommand):
+    if handler := SUBCOMMAND_HANDLERS["ONCE"].get(subcommand):
         return handler(client, argv)
     raise BadRequestError(
         f"ONCE {subcommand.decode()} must be in upper case, after ONCE HELLO and outside a batch"
     )
 
 
+@handles("ONCE HELLO")
 def _hello(client: Client, argv: Argv) -> int:
     """Begin session mode, and return the lowest batch number that can open a session."""
     service = client.service
@@ -114,11 +116,13 @@ def _require_batch_sessions(client: Client) -> None:
         raise NotYetKnownError.at(level, BATCH_SESSIONS_LEVEL)
 
 
+@handles("ONCE FAILWATCH")
 def _fail_watch(client: Client, argv: Argv) -> Reply:
     client.fail_watch()
     return OK
 
 
+@handles("ONCE ID")
 def _id(client: Client, argv: Argv) -> bytes:
     if not client.activity.token:
         identity = client.service.node.identity
@@ -127,6 +131,7 @@ def _id(client: Client, argv: Argv) -> bytes:
     return client.activity.token
 
 
+@handles("ONCE FROM")
 def _from(client: Client, argv: Argv) -> Reply:
     if _Token.parse(argv[2]).cluster_id == client.service.node.identity.cluster_id:
         client.writes.has_inherited = True
@@ -135,6 +140,7 @@ def _from(client: Client, argv: Argv) -> Reply:
     return OK
 
 
+@handles("ONCE FENCE")
 def _fence(client: Client, argv: Argv) -> Reply:
     """Commit one entry, after which no command of these batches can execute."""
     _require_batch_sessions(client)
@@ -151,11 +157,13 @@ def _fence(client: Client, argv: Argv) -> Reply:
     return OK
 
 
+@handles("ONCE SCRIPTS")
 def _scripts(client: Client, argv: Argv) -> Reply:
     cache = client.service.scripts.cache
     return [int(cache.get(sha.lower()) is not None) for sha in argv[2:]]
 
 
+@handles("ONCE SCRIPT")
 def _script(client: Client, argv: Argv) -> Reply:
     """Cache a script for a user who could also do that with EVAL or SCRIPT LOAD."""
     service, text = client.service, argv[2]
@@ -166,6 +174,7 @@ def _script(client: Client, argv: Argv) -> Reply:
     return service.scripts.cache.add_local(text)
 
 
+@handles("ONCE PROBE")
 def _probe(client: Client, argv: Argv) -> Reply:
     """Describe the connections with these tokens. With READ, first wait as a linearizable read does."""
     service, mode = client.service, argv[2].upper()
@@ -212,6 +221,7 @@ def _describe_connection(service: Service, text: bytes) -> Reply:
     return [int(activity.is_executing()), activity.received_bytes, activity.sent_bytes, push_age_ms]
 
 
+@handles("ONCE PROXY")
 def _proxy(client: Client, argv: Argv) -> Reply:
     check_max_args(argv, 3)
     service = client.service
@@ -229,6 +239,7 @@ def _proxy(client: Client, argv: Argv) -> Reply:
     return [_id(client, argv), limit_bytes, int(is_logged_in), int(is_serving)]
 
 
+@handles("ONCE NODES")
 def _nodes(client: Client, argv: Argv) -> Reply:
     """The cluster's id, then the client addresses of this node, the other voters and the learners."""
     node = client.service.node
@@ -236,18 +247,3 @@ def _nodes(client: Client, argv: Argv) -> Reply:
     members = sorted(node.membership.members, key=lambda m: (m.member_id != own_id, not m.voter))
     addresses = [str(Address(each.host, each.port)) for each in members if not each.witness]
     return [text.encode() for text in (node.identity.cluster_id, *addresses)]
-
-
-_SUBCOMMANDS: Final[Mapping[bytes, Callable[[Client, Argv], Reply]]] = {
-    b"FAILWATCH": _fail_watch,
-    b"FENCE": _fence,
-    b"FROM": _from,
-    b"HELLO": _hello,
-    b"ID": _id,
-    b"NODES": _nodes,
-    b"PROBE": _probe,
-    b"PROXY": _proxy,
-    b"SCRIPT": _script,
-    b"SCRIPTS": _scripts,
-}
-FUNCTIONS: Final[Mapping[str, Callable[[Client, Argv], Reply]]] = {"ONCE": once}

@@ -7,12 +7,12 @@ subscriptions.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from functools import partial
+from collections.abc import Sequence
 from itertools import chain
-from typing import Final, Protocol
+from typing import Final, Protocol, cast
 
 from kvstore.client_state.client import Client
+from kvstore.commands.registry import command_name
 from kvstore.errors import BadRequestError
 from kvstore.feeds.handover import TICKET_PREFIX, Ticket
 from kvstore.feeds.pubsub import SubscriptionKind
@@ -20,8 +20,18 @@ from kvstore.peers.cluster_query import ClusterQuery
 from kvstore.protocol.arguments import printable
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.replies import Argv, Reply
-from kvstore.server_commands.subcommands import Subcommand, SubcommandTable, check_max_args
+from kvstore.server_commands.registration import handles
+from kvstore.server_commands.subcommands import check_max_args, run_subcommand
 from kvstore.service.service import Service
+
+_SUBSCRIPTION_KINDS: Final = {
+    "SUBSCRIBE": SubscriptionKind.CHANNEL,
+    "UNSUBSCRIBE": SubscriptionKind.CHANNEL,
+    "PSUBSCRIBE": SubscriptionKind.PATTERN,
+    "PUNSUBSCRIBE": SubscriptionKind.PATTERN,
+    "SSUBSCRIBE": SubscriptionKind.SHARD,
+    "SUNSUBSCRIBE": SubscriptionKind.SHARD,
+}
 
 
 class Caller(Protocol):
@@ -31,14 +41,24 @@ class Caller(Protocol):
     def service(self) -> Service: ...
 
 
-def _subscribe(kind: SubscriptionKind, client: Client, argv: Argv) -> Reply:
-    client.service.feeds.pubsub.subscribe(client, kind, argv[1:])
+@handles("SUBSCRIBE")
+@handles("PSUBSCRIBE")
+@handles("SSUBSCRIBE")
+def _subscribe(client: Client, argv: Argv) -> Reply:
+    client.service.feeds.pubsub.subscribe(
+        client, _SUBSCRIPTION_KINDS[command_name(argv[0])], argv[1:]
+    )
     client.service.commit_waiters.renew()
     return None
 
 
-def _unsubscribe(kind: SubscriptionKind, client: Client, argv: Argv) -> Reply:
-    client.service.feeds.pubsub.unsubscribe(client, kind, argv[1:])
+@handles("UNSUBSCRIBE")
+@handles("PUNSUBSCRIBE")
+@handles("SUNSUBSCRIBE")
+def _unsubscribe(client: Client, argv: Argv) -> Reply:
+    client.service.feeds.pubsub.unsubscribe(
+        client, _SUBSCRIPTION_KINDS[command_name(argv[0])], argv[1:]
+    )
     return None
 
 
@@ -61,6 +81,8 @@ def redeem_ticket(client: Client, argv: Argv) -> Reply:
     return None
 
 
+@handles("PUBLISH")
+@handles("SPUBLISH")
 def _publish(client: Client, argv: Argv) -> Reply:
     return client.service.feeds.publish(argv, defer=client.is_on_loop)
 
@@ -97,6 +119,7 @@ def _count_subscribers(kind: SubscriptionKind, client: Caller, argv: Argv) -> Re
     return counts
 
 
+@handles("PUBSUB NUMPAT")
 def _count_patterns(client: Caller, argv: Argv) -> Reply:
     found = client.service.cluster_queries.query_all(
         _CHANNELS_QUERY, SubscriptionKind.PATTERN.value
@@ -104,44 +127,29 @@ def _count_patterns(client: Caller, argv: Argv) -> Reply:
     return len({*chain.from_iterable(found)})
 
 
-pubsub: Final = SubcommandTable(
-    "PUBSUB",
-    Subcommand(
-        "CHANNELS [<pattern>]",
-        -2,
-        "Lists the channels that have subscribers.",
-        partial(_list_channels, SubscriptionKind.CHANNEL),
-    ),
-    Subcommand("NUMPAT", 2, "Returns how many patterns have subscribers.", _count_patterns),
-    Subcommand(
-        "NUMSUB [<channel> ...]",
-        -2,
-        "Returns how many subscribers each channel has, not counting patterns.",
-        partial(_count_subscribers, SubscriptionKind.CHANNEL),
-    ),
-    Subcommand(
-        "SHARDCHANNELS [<pattern>]",
-        -2,
-        "Lists the shard channels that have subscribers.",
-        partial(_list_channels, SubscriptionKind.SHARD),
-    ),
-    Subcommand(
-        "SHARDNUMSUB [<channel> ...]",
-        -2,
-        "Returns how many subscribers each shard channel has.",
-        partial(_count_subscribers, SubscriptionKind.SHARD),
-    ),
-)
+@handles("PUBSUB CHANNELS")
+def _pubsub_channels(client: Caller, argv: Argv) -> Reply:
+    return _list_channels(SubscriptionKind.CHANNEL, client, argv)
 
 
-SUBSCRIPTIONS: Final = {
-    "SUBSCRIBE": partial(_subscribe, SubscriptionKind.CHANNEL),
-    "PSUBSCRIBE": partial(_subscribe, SubscriptionKind.PATTERN),
-    "SSUBSCRIBE": partial(_subscribe, SubscriptionKind.SHARD),
-    "UNSUBSCRIBE": partial(_unsubscribe, SubscriptionKind.CHANNEL),
-    "PUNSUBSCRIBE": partial(_unsubscribe, SubscriptionKind.PATTERN),
-    "SUNSUBSCRIBE": partial(_unsubscribe, SubscriptionKind.SHARD),
-}
+@handles("PUBSUB NUMSUB")
+def _pubsub_numsub(client: Caller, argv: Argv) -> Reply:
+    return _count_subscribers(SubscriptionKind.CHANNEL, client, argv)
+
+
+@handles("PUBSUB SHARDCHANNELS")
+def _pubsub_shardchannels(client: Caller, argv: Argv) -> Reply:
+    return _list_channels(SubscriptionKind.SHARD, client, argv)
+
+
+@handles("PUBSUB SHARDNUMSUB")
+def _pubsub_shardnumsub(client: Caller, argv: Argv) -> Reply:
+    return _count_subscribers(SubscriptionKind.SHARD, client, argv)
+
+
+def pubsub(caller: Caller, argv: Argv) -> Reply:
+    """Run PUBSUB for a script. The handlers of its subcommands accept any ``Caller``."""
+    return run_subcommand("PUBSUB", cast("Client", caller), argv)
 
 
 def subscribed_mode_error(client: Client, spec: CommandSpec, argv: Argv) -> BadRequestError | None:
@@ -166,13 +174,6 @@ def subscribed_mode_error(client: Client, spec: CommandSpec, argv: Argv) -> BadR
     )
 
 
-_ALLOWED_WHILE_SUBSCRIBED: Final = frozenset(("PING", "QUIT", "RESET", *SUBSCRIPTIONS))
+_ALLOWED_WHILE_SUBSCRIBED: Final = frozenset(("PING", "QUIT", "RESET", *_SUBSCRIPTION_KINDS))
 # The commands whose subcommands Redis counts as commands.
 _CONTAINERS: Final = frozenset(("CLIENT", "CLUSTER", "COMMAND", "CONFIG", "PUBSUB"))
-
-FUNCTIONS: Final[Mapping[str, Callable[[Client, Argv], Reply]]] = {
-    **SUBSCRIPTIONS,
-    "PUBLISH": _publish,
-    "SPUBLISH": _publish,
-    "PUBSUB": pubsub,
-}

@@ -6,7 +6,7 @@ EVAL, EVALSHA and FCALL take the normal request path: ``kvstore/execution/engine
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from queue import SimpleQueue
 from typing import Final, NamedTuple
 
@@ -21,7 +21,7 @@ from kvstore.scripts.script_cache import SCRIPTS_BYTES_MAX, SCRIPTS_MAX, encode_
 from kvstore.scripts.script_request import Outcome, ScriptRequest
 from kvstore.server_commands.info import info_text
 from kvstore.server_commands.pubsub_commands import pubsub
-from kvstore.server_commands.subcommands import Subcommand, SubcommandTable
+from kvstore.server_commands.registration import handles
 from kvstore.service.service import Service
 from kvstore.state.entry_payload import NO_ENVELOPE
 from kvstore.state.store import KeyValueStore
@@ -78,6 +78,7 @@ def decode_worker_reply(reply: Reply) -> bytes:
 # ---- SCRIPT --------------------------------------------------------------------------------------
 
 
+@handles("SCRIPT LOAD")
 def _load(client: Client, argv: Argv) -> Reply:
     """SCRIPT LOAD: compile the script in the worker, then replicate it through the log."""
     service, code = client.service, argv[2]
@@ -140,6 +141,7 @@ def _local_eval_scripts_exist(service: Service, args: Argv) -> Sequence[bytes]:
 _EXISTS_QUERY: Final = ClusterQuery("SCRIPTS", _local_eval_scripts_exist, reads=True)
 
 
+@handles("SCRIPT EXISTS")
 def _exists(client: Client, argv: Argv) -> Reply:
     service = client.service
     cache, names = service.scripts.cache, [sha.lower() for sha in argv[2:]]
@@ -153,6 +155,7 @@ def _exists(client: Client, argv: Argv) -> Reply:
     return [int(sha in found) for sha in names]
 
 
+@handles("SCRIPT FLUSH")
 def _flush(client: Client, argv: Argv) -> Reply:
     check_flush_args("SCRIPT FLUSH only support", argv)
     service = client.service
@@ -173,6 +176,8 @@ def check_flush_args(text: str, argv: Argv) -> None:
         raise BadRequestError(f"{text} SYNC|ASYNC option")
 
 
+@handles("FUNCTION KILL")
+@handles("SCRIPT KILL")
 def kill(client: Client, argv: Argv) -> Reply:
     """SCRIPT KILL and FUNCTION KILL: stop the script that is running on the primary."""
     service = client.service
@@ -181,20 +186,6 @@ def kill(client: Client, argv: Argv) -> Reply:
         service.scripts.kill(registry.command_name(argv[0]))
         return OK
     return run_in_worker(client, [argv], service.forwarded_scripts.forward)[0]
-
-
-script = SubcommandTable(
-    "SCRIPT",
-    Subcommand(
-        "EXISTS <sha1> [<sha1> ...]",
-        -3,
-        "Returns for each script whether EVALSHA can run it.",
-        _exists,
-    ),
-    Subcommand("FLUSH [ASYNC|SYNC]", -2, "Deletes all scripts.", _flush),
-    Subcommand("KILL", 2, "Stops the running script. None of its writes is done.", kill),
-    Subcommand("LOAD <script>", 3, "Stores a script for EVALSHA. Returns its sha1.", _load),
-)
 
 
 class ScriptCaller(NamedTuple):
@@ -210,8 +201,3 @@ class ScriptCaller(NamedTuple):
             return encode_reply(pubsub(self, argv))
         except KVError as error:
             return encode_reply(error)
-
-
-FUNCTIONS: Final[Mapping[str, Callable[[Client, Argv], Reply]]] = {
-    "SCRIPT": script,
-}

@@ -4,15 +4,14 @@ A handler takes the client and ``argv``, and returns the reply or raises a KVErr
 client's own thread, so it may block, unless its command has the flag ``on_loop``. If it raises Raft's
 NoLeaderError, it is called again once there is a primary (``kvstore/execution/retrying_runner.py``).
 
-FUNCTIONS, at the end, maps command names to handlers. Their syntax is in
+``@handles`` names the command or subcommand of a handler. Its usage, flags and help text are in
 ``kvstore/commands/server_command_specs.py``.
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Mapping
-from typing import Final
+from collections.abc import Callable
 
 from kvstore.access.command_rules import CATEGORIES, categories_of
 from kvstore.access.users import key_flags
@@ -26,21 +25,21 @@ from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.glob_patterns import glob_match
 from kvstore.protocol.replies import OK, Argv, Reply, SetReply, SimpleString
 from kvstore.server_commands.advertised_master import advertised_status
-from kvstore.server_commands.config_commands import config
 from kvstore.server_commands.discovery_commands import (
     connected_secondaries,
     is_serving_primary,
     known_primary,
     replica_offset_of,
 )
-from kvstore.server_commands.info import info
-from kvstore.server_commands.subcommands import Subcommand, SubcommandTable
+from kvstore.server_commands.registration import handles
+from kvstore.server_commands.subcommands import run_subcommand
 from kvstore.text.manual_links import cluster_command
 from raft.core.errors import AskAgainError, NoLeaderError, RaftError
 
 # ---- The server ----------------------------------------------------------------------------------
 
 
+@handles("TIME")
 def time_(client: Client, argv: Argv) -> Reply:
     return [b"%d" % part for part in divmod(client.service.unique_clock.next_us(), 1_000_000)]
 
@@ -63,6 +62,7 @@ def _requested_names(client: Client, argv: Argv) -> list[str]:
     return [arg.upper().decode(errors="replace") for arg in argv[2:]]
 
 
+@handles("COMMAND INFO")
 def _command_info(client: Client, argv: Argv) -> Reply:
     known = {spec.name: spec for spec in _visible_commands(client)}
     names = _requested_names(client, argv)
@@ -114,6 +114,7 @@ def _redis_flags(spec: CommandSpec) -> list[str]:
     return [flag for flag, is_true in flags.items() if is_true]
 
 
+@handles("COMMAND DOCS")
 def _command_docs(client: Client, argv: Argv) -> Reply:
     names = _requested_names(client, argv)
     shown = [spec for spec in _visible_commands(client) if not names or spec.name in names]
@@ -131,6 +132,7 @@ def _docs_entry(spec: CommandSpec) -> Reply:
     }
 
 
+@handles("COMMAND LIST")
 def _command_list(client: Client, argv: Argv) -> Reply:
     is_wanted = _parse_list_filter(argv[2:])
     return [
@@ -174,10 +176,12 @@ def _extract_command_keys(argv: Argv) -> tuple[CommandSpec, list[bytes]]:
     return spec, keys
 
 
+@handles("COMMAND GETKEYS")
 def _command_getkeys(client: Client, argv: Argv) -> Reply:
     return _extract_command_keys(argv)[1]
 
 
+@handles("COMMAND GETKEYSANDFLAGS")
 def _command_getkeysandflags(client: Client, argv: Argv) -> Reply:
     spec, keys = _extract_command_keys(argv)
     first, others = key_flags(spec, argv[2:])
@@ -187,43 +191,17 @@ def _command_getkeysandflags(client: Client, argv: Argv) -> Reply:
     ]
 
 
-_command: Final = SubcommandTable(
-    "COMMAND",
-    Subcommand(
-        "COUNT",
-        2,
-        "Returns the number of commands.",
-        lambda client, _: len(_visible_commands(client)),
-    ),
-    Subcommand("DOCS [<command> ...]", -2, "Explains commands.", _command_docs),
-    Subcommand(
-        "GETKEYS <command> [<arg> ...]", -3, "Returns the keys in a request.", _command_getkeys
-    ),
-    Subcommand(
-        "GETKEYSANDFLAGS <command> [<arg> ...]",
-        -4,
-        "Like GETKEYS, with what is done with each key.",
-        _command_getkeysandflags,
-    ),
-    Subcommand(
-        "INFO [<command> ...]",
-        -2,
-        "Returns facts about commands for client libraries.",
-        _command_info,
-    ),
-    Subcommand(
-        "LIST [FILTERBY PATTERN <pattern>|ACLCAT <category>|MODULE <name>]",
-        -2,
-        "Lists the names of commands.",
-        _command_list,
-    ),
-)
+@handles("COMMAND COUNT")
+def _command_count(client: Client, argv: Argv) -> Reply:
+    return len(_visible_commands(client))
 
 
+@handles("COMMAND")
 def command(client: Client, argv: Argv) -> Reply:
-    return _command(client, argv) if len(argv) > 1 else _command_info(client, argv)
+    return run_subcommand("COMMAND", client, argv) if len(argv) > 1 else _command_info(client, argv)
 
 
+@handles("HELP")
 def help_(client: Client, argv: Argv) -> Reply:
     wanted = {arg.upper().decode(errors="replace") for arg in argv[1:]}
     rows = registry.help_entries(client.wire_protocol or "resp")
@@ -237,24 +215,28 @@ def help_(client: Client, argv: Argv) -> Reply:
 # ---- Commands that Redis' tools use ----
 
 
+@handles("SAVE")
 def save(client: Client, argv: Argv) -> Reply:
     _catch_up(client)
     client.service.rdb_saver.save()
     return OK
 
 
+@handles("BGSAVE")
 def bgsave(client: Client, argv: Argv) -> Reply:
     _catch_up(client)
     client.service.rdb_saver.start_background_save()
     return SimpleString("Background saving started")
 
 
+@handles("BGREWRITEAOF")
 def bgrewriteaof(client: Client, argv: Argv) -> Reply:
     """BGREWRITEAOF: nothing to rewrite, as the log is complete and compacts itself."""
     _sync_to_disk(client)
     return SimpleString("Background append only file rewriting started")
 
 
+@handles("LASTSAVE")
 def lastsave(client: Client, argv: Argv) -> Reply:
     _require_disk(client)
     return client.service.rdb_saver.last_save_s
@@ -291,12 +273,12 @@ def _require_disk(client: Client) -> None:
         )
 
 
-module: Final[SubcommandTable[Client]] = SubcommandTable(
-    "MODULE",
-    Subcommand("LIST", 2, "Returns an empty list: there are no modules.", lambda client, _: []),
-)
+@handles("MODULE LIST")
+def _module_list(client: Client, argv: Argv) -> Reply:
+    return []
 
 
+@handles("ROLE")
 def role(client: Client, argv: Argv) -> Reply:
     status = advertised_status(client.service, is_proxied=client.is_proxied)
     if status.is_witness:
@@ -313,6 +295,7 @@ def role(client: Client, argv: Argv) -> Reply:
     return [b"slave", host.encode(), port, state, status.applied_index]
 
 
+@handles("REPLCONF")
 def replconf(client: Client, argv: Argv) -> Reply:
     for option, value in zip(argv[1::2], argv[2::2], strict=False):
         if option.lower() == b"listening-port":
@@ -336,19 +319,3 @@ def _parse_rdb_filter(text: bytes) -> RdbFilter:
         if option.lower() != b"functions":
             raise BadRequestError(f"Unrecognized rdb-filter-only option: {printable(option)}")
     return "functions" if text.split() else "nothing"
-
-
-FUNCTIONS: Final[Mapping[str, Callable[[Client, Argv], Reply]]] = {
-    "REPLCONF": replconf,
-    "TIME": time_,
-    "COMMAND": command,
-    "HELP": help_,
-    "CONFIG": config,
-    "ROLE": role,
-    "MODULE": module,
-    "SAVE": save,
-    "BGSAVE": bgsave,
-    "BGREWRITEAOF": bgrewriteaof,
-    "LASTSAVE": lastsave,
-    "INFO": info,
-}

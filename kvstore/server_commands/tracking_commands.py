@@ -15,10 +15,12 @@ from kvstore.feeds.tracking.tracking_table import TrackingMode
 from kvstore.peers.cluster_query import ClusterQuery, unanswered_error
 from kvstore.protocol.arguments import parse_int, printable, syntax_error
 from kvstore.protocol.replies import OK, Argv, Reply, SetReply
+from kvstore.server_commands.registration import handles
 from kvstore.service.service import Service
 from raft.core.membership import MemberId
 
 
+@handles("CLIENT TRACKING")
 def client_tracking(client: Client, argv: Argv) -> Reply:
     """CLIENT TRACKING ON|OFF."""
     mode = _parse_mode(argv)
@@ -136,6 +138,7 @@ def _check_prefixes(new: Sequence[bytes], old: Sequence[bytes]) -> None:
                     )
 
 
+@handles("CLIENT CACHING")
 def client_caching(client: Client, argv: Argv) -> Reply:
     """CLIENT CACHING YES|NO."""
     cache = client.cache
@@ -161,10 +164,12 @@ def client_caching(client: Client, argv: Argv) -> Reply:
     return OK
 
 
+@handles("CLIENT GETREDIR")
 def client_getredir(client: Client, argv: Argv) -> Reply:
     return client.cache.mode.redirect if client.cache else -1
 
 
+@handles("CLIENT TRACKINGINFO")
 def client_trackinginfo(client: Client, argv: Argv) -> Reply:
     cache = client.cache
     flags = [b"on" if cache else b"off"]

@@ -27,6 +27,7 @@ from kvstore.protocol.arguments import parse_int, parse_timeout_ms
 from kvstore.protocol.keyless_command_checks import parse_waitaof
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.server_commands.discovery_commands import guaranteed_copies
+from kvstore.server_commands.registration import handles
 from kvstore.service.service import Service
 from kvstore.version import MATCH_INDEXES_LEVEL
 from raft.core.membership import MemberId
@@ -36,6 +37,7 @@ from raft.status import NodeStatus
 WAIT_S_MAX: Final = 3600.0
 
 
+@handles("WAIT")
 def wait(client: Client, argv: Argv) -> Reply:
     """How many other voters have this connection's last write; waits for ``numreplicas``."""
     wanted = parse_int(argv[1])
@@ -45,6 +47,7 @@ def wait(client: Client, argv: Argv) -> Reply:
     return count
 
 
+@handles("WAITAOF")
 def waitaof(client: Client, argv: Argv) -> Reply:
     """Whether this node has synced the connection's last write to disk, and how many other voters have."""
     local, replicas, timeout_ms = parse_waitaof(argv)
@@ -253,6 +256,3 @@ def _fsyncing_nodes(service: Service, members: Set[MemberId]) -> set[MemberId]:
         for member_id, boot_id, answer in service.cluster_queries.query_all(_FSYNC_QUERY).found:
             known[member_id.decode()] = boot_id.decode(), answer == b"1"
     return {member for member in members if syncs(member)}
-
-
-FUNCTIONS: Final[Mapping[str, Callable[[Client, Argv], Reply]]] = {"WAIT": wait, "WAITAOF": waitaof}

@@ -45,7 +45,8 @@ from kvstore.protocol.arguments import (
     syntax_error,
     wrong_subcommand,
 )
-from kvstore.protocol.replies import NULL_ARRAY, OK, Argv, MapReply, Reply, SimpleString
+from kvstore.protocol.replies import NULL_ARRAY, OK, Argv, MapReply, Reply
+from kvstore.protocol.subcommand_spec import Subcommand, SubcommandTable
 from kvstore.version import STREAM_CLAIMS_LEVEL
 
 commands: Final = CommandGroup("stream", level=6)
@@ -88,28 +89,27 @@ def open_group(
 
 # ---- Groups ------------------------------------------------------------------------------------
 
-_XGROUP_ARITIES: Final = {
-    b"CREATE": -5,
-    b"SETID": -5,
-    b"DESTROY": 4,
-    b"CREATECONSUMER": 5,
-    b"DELCONSUMER": 5,
-    b"HELP": 2,
-}
-_XGROUP_HELP: Final = (
-    "XGROUP <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
-    "CREATE <key> <group> <id|$> [MKSTREAM] [ENTRIESREAD <count>]",
-    "    Creates a group that reads the entries after an id. $ is the last id.",
-    "CREATECONSUMER <key> <group> <consumer>",
-    "    Creates a consumer, as its first XREADGROUP does.",
-    "DELCONSUMER <key> <group> <consumer>",
-    "    Deletes a consumer. Returns how many pending entries it had.",
-    "DESTROY <key> <group>",
-    "    Deletes a group.",
-    "SETID <key> <group> <id|$> [ENTRIESREAD <count>]",
-    "    Makes a group continue after another id.",
-    "HELP",
-    "    Print this help.",
+_XGROUP_SUBCOMMANDS: Final = SubcommandTable(
+    Subcommand(
+        "CREATE <key> <group> <id|$> [MKSTREAM] [ENTRIESREAD <count>]",
+        "Creates a group that reads the entries after an id. $ is the last id.",
+    ),
+    Subcommand(
+        "CREATECONSUMER <key> <group> <consumer>",
+        "Creates a consumer, as its first XREADGROUP does.",
+    ),
+    Subcommand(
+        "DELCONSUMER <key> <group> <consumer>",
+        "Deletes a consumer. Returns how many pending entries it had.",
+        flags="allow_oom",
+    ),
+    Subcommand("DESTROY <key> <group>", "Deletes a group.", flags="allow_oom"),
+    Subcommand(
+        "SETID <key> <group> <id|$> [ENTRIESREAD <count>]",
+        "Makes a group continue after another id.",
+        flags="allow_oom",
+    ),
+    Subcommand("HELP", "Print this help.", flags="allow_oom"),
 )
 
 
@@ -125,7 +125,7 @@ class XgroupOptions:
 
 def parse_xgroup(argv: Argv) -> XgroupOptions:
     """Raises BadRequestError."""
-    options = XgroupOptions(parse_subcommand(argv, _XGROUP_ARITIES))
+    options = XgroupOptions(parse_subcommand(argv, _XGROUP_SUBCOMMANDS.arities))
     if options.subcommand not in {b"CREATE", b"SETID"}:
         return options
     rest = iter(argv[5:])
@@ -153,14 +153,13 @@ def parse_xgroup(argv: Argv) -> XgroupOptions:
     "XGROUP subcommand [key [argument ...]]",
     "5.0.0: RW update",
     parse_xgroup,
-    allow_oom_subcommands="DELCONSUMER DESTROY HELP SETID",
     only_reads=lambda argv: argv[1].upper() == b"HELP",
-    subcommands="CREATE CREATECONSUMER DELCONSUMER DESTROY HELP SETID",
+    subcommands=_XGROUP_SUBCOMMANDS,
 )
 def xgroup(keys: Keyspace, argv: Argv, options: XgroupOptions) -> Reply:
     """Manages the consumer groups of a stream: CREATE, SETID, DESTROY, CREATECONSUMER or DELCONSUMER."""
     if options.subcommand == b"HELP":
-        return [*map(SimpleString, _XGROUP_HELP)]
+        return _XGROUP_SUBCOMMANDS.help_reply("XGROUP")
     stream = open_stream(keys, argv[2])
     if not stream.exists and not options.makes_stream:
         raise BadRequestError(

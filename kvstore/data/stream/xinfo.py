@@ -21,40 +21,38 @@ from kvstore.data.stream.stream_commands import entries_reply
 from kvstore.data.stream.stream_state import Stream, open_stream
 from kvstore.errors import BadRequestError
 from kvstore.protocol.arguments import parse_int, parse_subcommand, wrong_subcommand
-from kvstore.protocol.replies import Argv, Reply, SimpleString
+from kvstore.protocol.replies import Argv, Reply
+from kvstore.protocol.subcommand_spec import Subcommand, SubcommandTable
 
 commands: Final = CommandGroup("stream")
 
-_ARITIES: Final = {b"STREAM": -3, b"GROUPS": 3, b"CONSUMERS": 4, b"HELP": 2}
-_HELP: Final = (
-    "XINFO <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
-    "CONSUMERS <key> <group>",
-    "    Lists the consumers of a group.",
-    "GROUPS <key>",
-    "    Lists the consumer groups of a stream.",
-    "STREAM <key> [FULL [COUNT <count>]]",
-    "    Describes a stream. FULL adds its first entries, and all about its groups.",
-    "HELP",
-    "    Print this help.",
+_XINFO_SUBCOMMANDS: Final = SubcommandTable(
+    Subcommand("CONSUMERS <key> <group>", "Lists the consumers of a group."),
+    Subcommand("GROUPS <key>", "Lists the consumer groups of a stream."),
+    Subcommand(
+        "STREAM <key> [FULL [COUNT <count>]]",
+        "Describes a stream. FULL adds its first entries, and all about its groups.",
+    ),
+    Subcommand("HELP", "Print this help."),
 )
 _FULL_ENTRIES: Final = 10  # without COUNT
 
 
 def parse_xinfo(argv: Argv) -> bytes:
     """The subcommand. Raises BadRequestError."""
-    return parse_subcommand(argv, _ARITIES)
+    return parse_subcommand(argv, _XINFO_SUBCOMMANDS.arities)
 
 
 @commands.read(
     "XINFO subcommand [key [argument ...]]",
     "5.0.0 brief",
     parse_xinfo,
-    subcommands="CONSUMERS GROUPS HELP STREAM",
+    subcommands=_XINFO_SUBCOMMANDS,
 )
 def xinfo(keys: Keyspace, argv: Argv, subcommand: bytes) -> Reply:
     """Describes a stream: STREAM, GROUPS or CONSUMERS."""
     if subcommand == b"HELP":
-        return [*map(SimpleString, _HELP)]
+        return _XINFO_SUBCOMMANDS.help_reply("XINFO")
     stream = open_stream(keys, argv[2])
     if not stream.exists:
         raise BadRequestError("no such key")

@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import time
 from collections import Counter, defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Sequence
 from operator import attrgetter, itemgetter
 from typing import Final
 
@@ -84,9 +84,6 @@ def top_report(client: Client) -> TopReport:
         errors=_merge_errors(summaries) if visible.has_commands else None,
         connections=_merge_connections(summaries) if visible.has_clients else None,
     )
-
-
-FUNCTIONS: Final[Mapping[str, Callable[[Client, Argv], Reply]]] = {"TOP": top}
 
 
 # ---- Evidence ----

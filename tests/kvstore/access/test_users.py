@@ -14,8 +14,6 @@ from kvstore.errors import BadRequestError
 from kvstore.protocol import glob_patterns
 from kvstore.protocol.glob_patterns import Matcher
 from kvstore.protocol.unsupported_commands import MISSING_TOP_LEVEL_COMMANDS
-from kvstore.server_commands.handler_table import FUNCTIONS
-from kvstore.server_commands.subcommands import SubcommandTable
 
 HASH = "30c952fab122c3f9759f02a6d95c3758b246b4fee239957b2d4fee46e26170c4"  # of "pw"
 
@@ -313,11 +311,7 @@ def test_rule_when_it_is_wrong_then_the_error_says_why(rule: str, says: str):
     assert "other" not in str(failure.value), "a password in an error"
 
 
-def test_subcommands_when_a_client_can_send_them_then_rules_know_them():
-    """And no command is in both tables: one that comes to exist leaves the other."""
-    for name, function in FUNCTIONS.items():
-        if isinstance(function, SubcommandTable):
-            assert set(function.names) <= set(registry.COMMANDS[name].subcommands), name
+def test_command_when_it_exists_then_it_is_not_listed_as_missing():
     assert not registry.COMMANDS.keys() & MISSING_TOP_LEVEL_COMMANDS.keys()
 
 

@@ -1,0 +1,42 @@
+"""The declarations of server commands and their handlers fit together."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvstore.commands import registry, server_command_specs
+from kvstore.execution.executor import _FINAL_COMMANDS
+from kvstore.execution.multi import TRANSACTION_COMMANDS
+from kvstore.server_commands.handler_table import FUNCTIONS
+from kvstore.server_commands.registration import SUBCOMMAND_HANDLERS, handles
+
+# The store or the batch session executes these.
+WITHOUT_HANDLER = {"MEMORY": {b"USAGE"}, "ONCE": {b"ACK", b"NACK", b"BATCH", b"RESUME"}}
+
+
+def test_local_command_when_it_is_declared_then_it_has_a_handler():
+    local = {spec.name for spec in server_command_specs.TABLE if not spec.is_for_store}
+
+    assert local - FUNCTIONS.keys() == {*TRANSACTION_COMMANDS, *_FINAL_COMMANDS}
+
+
+def test_subcommand_when_it_is_declared_then_it_has_a_handler():
+    for command, handlers in SUBCOMMAND_HANDLERS.items():
+        declared = registry.COMMANDS[command].subcommand_table.arities.keys() - {b"HELP"}
+
+        assert declared - handlers.keys() == WITHOUT_HANDLER.get(command, set()), command
+
+
+@pytest.mark.parametrize(
+    ("name", "says"),
+    [
+        ("PONG", "declare PONG"),
+        ("CONFIG PUT", "declare CONFIG PUT"),
+        ("CLUSTER MEET", "declare CLUSTER MEET"),
+        ("PING", "has a handler already"),
+        ("CONFIG GET", "has a handler already"),
+    ],
+)
+def test_handler_when_its_name_is_undeclared_or_taken_then_it_is_refused(name: str, says: str):
+    with pytest.raises(AssertionError, match=says):
+        handles(name)(lambda client, argv: None)
