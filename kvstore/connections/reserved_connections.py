@@ -5,7 +5,7 @@ user, so the commands decide.
 
 Rule 1: a reserved connection may send a client library's handshake and probe, and administration commands
 that its user may run. At any other command it gets Redis' error for too many clients, and is
-closed. So it is if it sends nothing for SILENCE_S.
+closed. The same happens if it sends nothing for SILENCE_S.
 Rule 2: it never waits for a CLIENT PAUSE. A command that a pause would hold is refused as in rule 1.
 Rule 3: if all reserved slots are taken, a new connection evicts another: see ``next_to_evict``.
 Rule 4: it is promoted to a regular connection as soon as there is room.
@@ -24,6 +24,7 @@ from typing import Final
 
 from kvstore.client_state.client import Client
 from kvstore.commands import registry
+from kvstore.commands.handshake import Treatment, handshake_treatment
 from kvstore.connections.client_threads import ClientThread
 from kvstore.connections.connection import ClientConnection, Reader
 from kvstore.connections.connection_limit import TOO_MANY_CLIENTS, ConnectionSlot
@@ -41,10 +42,6 @@ SILENCE_S: Final = 1.0
 # Their threads leave this share of the thread reserve free, which is more than health checks leave.
 TASK_RESERVE_SHARE: Final = 0.75
 
-_HANDSHAKE_COMMANDS: Final = frozenset((b"AUTH", b"HELLO", b"SELECT", b"COMMAND", b"QUIT"))
-_HANDSHAKE_CLIENT_SUBCOMMANDS: Final = frozenset(
-    (b"SETINFO", b"SETNAME", b"ID", b"MAINT_NOTIFICATIONS")
-)
 # A name without a subcommand stands for all of them.
 _ADMINISTRATION_COMMANDS: Final = frozenset(
     (
@@ -67,12 +64,10 @@ def is_administration(client: Client, argv: list[bytes]) -> bool:
     return not (is_denied or admission.is_paused(client, argv))
 
 
-def _is_handshake(argv: Argv) -> bool:
-    name = argv[0].upper()
-    if name == b"CLIENT" and len(argv) > 1:
-        return argv[1].upper() in _HANDSHAKE_CLIENT_SUBCOMMANDS
+def _is_handshake_or_probe(argv: Argv) -> bool:
     # A probe concerns connections that the node has accepted.
-    return name in _HANDSHAKE_COMMANDS or [*argv[:2]] == [b"ONCE", b"PROBE"]
+    is_probe = [*argv[:2]] == [b"ONCE", b"PROBE"]
+    return is_probe or Treatment.ALLOWED_WHEN_FULL in handshake_treatment(argv)
 
 
 class ReservedSlot(ConnectionSlot):
@@ -203,5 +198,6 @@ class ReservedConnection(ClientConnection):
             self._slot.is_operator = True
             return True
         # An application's PING must not find a full node healthy.
-        is_harmless = _is_handshake(item) or (self._slot.is_operator and item[0].upper() == b"PING")
+        is_operators_ping = self._slot.is_operator and item[0].upper() == b"PING"
+        is_harmless = is_operators_ping or _is_handshake_or_probe(item)
         return is_harmless and not admission.is_paused(self.client, item)

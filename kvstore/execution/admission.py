@@ -22,6 +22,7 @@ from kvstore.commands.dispatch import (
     parse_command,
     validate_args,
 )
+from kvstore.commands.handshake import Treatment, handshake_treatment
 from kvstore.data.keys import databases_of
 from kvstore.errors import BadRequestError, KVError, NotYetKnownError, StaleAdmissionError
 from kvstore.memory.consumer_reserve import is_acknowledgment
@@ -40,9 +41,6 @@ from kvstore.version import PROGRAM, USERS_LEVEL
 
 # The flags of commands that are redirected once all keys have migrated to another store.
 _REDIRECTED_FLAGS: Final = frozenset({"read", "write", "script", "primary", "subscribes"})
-# A pause outlasts restarts, so an operator must be able to connect and end it. Like AUTH, HELLO and
-# SELECT, the last three are part of the handshake of client libraries.
-_UNPAUSED_CLIENT_SUBCOMMANDS: Final = (b"UNPAUSE", b"SETINFO", b"SETNAME", b"MAINT_NOTIFICATIONS")
 
 
 def admit(client: Client, item: ParsedRequest) -> CommandSpec | KVError:
@@ -171,10 +169,12 @@ def has_wrong_arguments(item: ParsedRequest | Argv) -> TypeGuard[Argv]:
 def paused_kind(client: Client, item: ParsedRequest) -> Literal["write", "read"] | None:
     """How CLIENT PAUSE treats a request; None if it is exempt, or will be rejected anyway."""
     spec = admit(client, item)
-    if isinstance(spec, KVError) or spec.flags & {"unpaused", "no_auth"} or spec.name == "SELECT":
+    if isinstance(spec, KVError) or spec.flags & {"unpaused", "no_auth"}:
         return None
     assert not isinstance(item, KVError)
-    if spec.name == "CLIENT" and item[1].upper() in _UNPAUSED_CLIENT_SUBCOMMANDS:
+    # A pause outlasts restarts, so an operator must be able to connect and end it.
+    ends_pause = spec.name == "CLIENT" and item[1].upper() == b"UNPAUSE"
+    if ends_pause or Treatment.UNPAUSED in handshake_treatment(item):
         return None
     commands: Iterable[tuple[CommandSpec, Argv]] = [(spec, item)]
     if spec.name == "EXEC" and client.queue:

@@ -13,6 +13,7 @@ import socket
 from collections.abc import Sequence
 from typing import Final
 
+from kvstore.commands.handshake import Treatment, handshake_treatment
 from kvstore.commands.request_parser import RequestParser
 from kvstore.errors import BusyError, NoPrimaryError
 from kvstore.execution.request import Request
@@ -21,11 +22,6 @@ from kvstore.system.keepalive import has_timed_out
 from raft.transport.tls import HELLO_BYTE
 
 PEEK_BYTES_MAX: Final = 1024
-_COMMANDS: Final = (b"AUTH", b"HELLO", b"SELECT", b"READONLY")
-_SUBCOMMANDS: Final = (
-    *([b"CLIENT", each] for each in (b"SETINFO", b"SETNAME", b"MAINT_NOTIFICATIONS")),
-    *([b"ONCE", each] for each in (b"PROXY", b"PROBE", b"HELLO", b"ID", b"NODES", b"FROM")),
-)
 
 
 def refuse_if_abandoned(request: Request) -> bool:
@@ -57,7 +53,4 @@ def has_sent_only_a_handshake(sock: socket.socket) -> bool:
 
 
 def _is_handshake(item: ParsedRequest) -> bool:
-    if not isinstance(item, list):
-        return False
-    words = [word.upper() for word in item[:2]]
-    return words[0] in _COMMANDS or words in _SUBCOMMANDS
+    return isinstance(item, list) and Treatment.DROPPED_IF_ABANDONED in handshake_treatment(item)
