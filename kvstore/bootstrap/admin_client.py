@@ -13,6 +13,7 @@ from typing import Final
 
 from kvstore.bootstrap.bootstrap_answers import Silence
 from kvstore.errors import AccessError, BusyError
+from kvstore.protocol.error_kinds import ErrorKind, error_kind
 from kvstore.server_commands import admin_commands
 from kvstore.settings.address import Address
 from kvstore.version import PROGRAM
@@ -76,7 +77,8 @@ class AdminClient:
                 refusal = {"status": "ERROR", "code": AccessError.code, "message": message}
             except (OSError, ValueError, FrameError) as error:
                 log.debug("no answer from peers=%s:%d error=%s", *to, error)
-                if "TLS" in str(found.get("message")) and not self.auth.uses_tls:
+                requires_tls = error_kind(found.get("message")) is ErrorKind.TLS_REQUIRED
+                if requires_tls and not self.auth.uses_tls:
                     message = (
                         f"{address} speaks TLS, and this node does not: give it --tls-cert, --tls-key and "
                         "--tls-ca"
@@ -102,7 +104,7 @@ class AdminClient:
         if answer is None:
             return None
         # Older versions answer with their usage text.
-        if me.witness and "MEMBER LIST" in str(answer.get("message")):
+        if me.witness and error_kind(answer.get("message")) is ErrorKind.MEMBER_USAGE:
             return {"code": BusyError.code, "message": admin_commands.NO_WITNESS_YET}
         primary = answer.get("primary")
         if answer.get("code") == "NOT_PRIMARY" and isinstance(primary, dict) and redirects:

@@ -33,6 +33,10 @@ from raft.transport.tls import CertificateError, TlsSocket, load_authority, load
 LOGIN_VARIABLES: Final = ("KV_USER", "KV_PASSWORD", "KV_PASSWORD_FILE", *TLS_VARIABLES)
 
 
+class TlsFileError(AccessError):
+    """One of the client's own TLS files is missing or unusable. No password would help."""
+
+
 @dataclass(frozen=True, slots=True)
 class Login:
     """A client's credentials, TLS files and database."""
@@ -109,7 +113,7 @@ class Login:
         return sock
 
     def _tls_context(self) -> ssl.SSLContext:
-        """Raises AccessError: a bad file is the client's fault, not a node's."""
+        """Raises TlsFileError."""
         try:
             if self.authority is not None:  # for its error, which names the cause
                 load_authority(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), self.authority)
@@ -122,7 +126,7 @@ class Login:
             files = filter(None, (self.authority, self.certificate, self.key))
             missing = ", ".join(str(path) for path in files if not os.path.exists(path))
             why = f"is missing: {missing}" if missing else f"can't be used ({error})"
-            raise AccessError(
+            raise TlsFileError(
                 f"a file for TLS {why} (see KV_TLS_CA, KV_TLS_CERT and KV_TLS_KEY)"
             ) from None
         return context

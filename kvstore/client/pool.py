@@ -27,6 +27,7 @@ from kvstore.errors import (
     MovedAwayError,
     ProtocolError,
 )
+from kvstore.protocol.error_kinds import ErrorKind, error_kind
 from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import ReplyParser, encode_request
 from kvstore.protocol.slot_map import SLOTS
@@ -65,7 +66,10 @@ class NodeConnection:
         try:
             for request in ([auth] if auth else []) + select:
                 reply = self.ask(request, time.monotonic() + timeout_s)
-                if isinstance(reply, AccessError) and str(reply) == UNKNOWN_AT_WITNESS:
+                if (
+                    isinstance(reply, AccessError)
+                    and error_kind(reply) is ErrorKind.WITNESS_HAS_NO_USERS
+                ):
                     raise ConnectionError(UNKNOWN_AT_WITNESS)
                 if isinstance(reply, KVError):
                     raise reply
@@ -175,7 +179,7 @@ class ClusterView(NamedTuple):
         """From the answer to CLUSTER. Raises ConnectionError."""
         if type(reply) is AccessError:
             needed = "KV_PASSWORD_FILE to the name of a file that has it"
-            if "TLS" in str(reply):
+            if error_kind(reply) is ErrorKind.TLS_REQUIRED:
                 needed = "KV_TLS_CA to the file with the CA certificate"
             raise AccessError(f"{str(reply).rstrip('.')}. Set {needed}.")
         if isinstance(reply, AccessError):

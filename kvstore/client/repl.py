@@ -38,6 +38,7 @@ from kvstore.errors import (
 )
 from kvstore.protocol.arguments import parse_int
 from kvstore.protocol.command_spec import CommandSpec
+from kvstore.protocol.error_kinds import ErrorKind, error_kind
 from kvstore.protocol.json_values import json_or_text, text_or_json_bytes
 from kvstore.protocol.replies import (
     OK,
@@ -217,20 +218,18 @@ def _format_error(argv: Argv, error: KVError) -> str:
 
 def error_advice(argv: Argv, error: KVError, *, at_prompt: bool = True) -> Iterator[str]:
     """Hints on what to type instead, if there are any."""
-    name, text = argv[0].decode(errors="replace").upper(), str(error)
-    if type(error) is AccessError and "TLS" not in text and at_prompt:
+    name, kind = argv[0].decode(errors="replace").upper(), error_kind(error)
+    if type(error) is AccessError and kind is not ErrorKind.TLS_REQUIRED and at_prompt:
         yield f"Or log in here: {COMMANDS['AUTH'].usage}"
-    elif text.startswith("unknown command"):
-        # For a command of a module, the error has the hint already, unless an older node has sent it.
-        if "Redis module" not in text:
-            yield _unknown_command_hint(name)
-    elif text.startswith(("wrong number", "syntax error")) and name in COMMANDS:
+    elif kind is ErrorKind.UNKNOWN_COMMAND:  # the error for a MODULE_COMMAND has its hint already
+        yield _unknown_command_hint(name)
+    elif kind is ErrorKind.WRONG_USAGE and name in COMMANDS:
         yield f"Usage: {COMMANDS[name].usage}"
     elif type(error) is NoPrimaryError:
         yield f"See what is wrong: {manual_links.cluster_command('status')}"
     elif isinstance(error, OutcomeUnknownError):
         yield "The write may have been done. Read the key before you repeat it."
-    elif text.startswith("WRONGTYPE"):
+    elif str(error).startswith("WRONGTYPE"):
         yield "TYPE shows what type a key has. HELP @list shows the commands for lists."
 
 

@@ -20,6 +20,7 @@ from typing import Protocol, cast, overload
 
 from kvstore.client.pool import JSONValue, expect_type
 from kvstore.errors import BadRequestError
+from kvstore.protocol.error_kinds import ErrorKind, error_kind
 from kvstore.protocol.json_values import json_or_text, text_or_json_bytes
 from kvstore.protocol.replies import Reply
 
@@ -157,7 +158,7 @@ class StoredList(Sequence[JSONValue]):
         try:
             self._execute("LSET", self._key, index, text_or_json_bytes(value))
         except BadRequestError as error:
-            if str(error) in ("index out of range", "no such key"):
+            if error_kind(error) is ErrorKind.NO_SUCH_ELEMENT:
                 raise IndexError("the list has no such element") from None
             raise
 

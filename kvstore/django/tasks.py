@@ -42,7 +42,8 @@ from redis.backoff import NoBackoff
 from redis.exceptions import AskError, ClusterDownError, ReadOnlyError, TryAgainError
 from redis.retry import Retry
 
-from kvstore.errors import NO_DATA_AT_WITNESS, UNKNOWN_AT_WITNESS
+from kvstore.errors import NO_DATA_AT_WITNESS
+from kvstore.protocol.error_kinds import ErrorKind, error_kind
 from raft.util.json_input import parse_json
 
 try:
@@ -160,7 +161,9 @@ def _is_retryable(error: redis.RedisError) -> bool:
     """Whether another node may answer, or the same one later."""
     if isinstance(error, redis.ResponseError):
         return isinstance(error, _RETRYABLE_CLASSES) or bool(_RETRYABLE_PATTERN.search(str(error)))
-    return not isinstance(error, redis.AuthenticationError) or UNKNOWN_AT_WITNESS in str(error)
+    if isinstance(error, redis.AuthenticationError):
+        return error_kind(error) is ErrorKind.WITNESS_HAS_NO_USERS
+    return True
 
 
 class ClaimedTask(NamedTuple):

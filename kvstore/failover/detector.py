@@ -27,7 +27,6 @@ from kvstore.failover.clock import TIMER_ERROR_S, now_s, ran_late
 from kvstore.failover.commands import READ, pack
 from kvstore.failover.delays import PATIENCE_S_MAX, Delays
 from kvstore.failover.errors import (
-    TOO_MANY_CLIENTS,
     LinkError,
     NotServingError,
     RefusedError,
@@ -35,6 +34,7 @@ from kvstore.failover.errors import (
     SilenceError,
 )
 from kvstore.failover.silence import Silence
+from kvstore.protocol.error_kinds import ErrorKind, error_kind
 
 T = TypeVar("T")
 
@@ -214,7 +214,7 @@ class Detector:
             self._close()
         except LinkError as error:
             self._close()
-            if isinstance(error, RefusedError) or TOO_MANY_CLIENTS in str(error):
+            if isinstance(error, RefusedError) or error_kind(error) is ErrorKind.TOO_MANY_CLIENTS:
                 self.heard_s = now_s()
             else:
                 failure = error.with_traceback(None)

@@ -8,6 +8,8 @@ from __future__ import annotations
 import ssl
 from typing import Final
 
+from kvstore.protocol.error_kinds import ErrorKind, error_kind
+
 TOO_MANY_CLIENTS: Final = "max number of clients reached"
 _TLS_CLOSED: Final = (ssl.SSLEOFError, ssl.SSLZeroReturnError, ssl.SSLSyscallError)
 
@@ -62,11 +64,13 @@ class UnresumableError(Exception):
 
 def failure_of_reply(text: str) -> LinkError:
     """The meaning of an error reply to one of a driver's own requests."""
-    if text.startswith("MOVED ") or "this node is a witness" in text:
+    kind = error_kind(text)
+    is_witness = kind in (ErrorKind.WITNESS_HAS_NO_DATA, ErrorKind.WITNESS_HAS_NO_USERS)
+    if text.startswith("MOVED ") or is_witness:
         return NodeUnavailableError(text)
-    if text.startswith(("LOADING ", "CLUSTERDOWN ")) or is_interrupted_batch(text):
+    if text.startswith(("LOADING ", "CLUSTERDOWN ")) or kind is ErrorKind.INTERRUPTED_BATCH:
         return NotServingError(text)
-    return LinkError(text) if TOO_MANY_CLIENTS in text else ReplyError(text)
+    return LinkError(text) if kind is ErrorKind.TOO_MANY_CLIENTS else ReplyError(text)
 
 
 def failure_of_os_error(error: BaseException) -> type[LinkError]:
@@ -77,29 +81,34 @@ def failure_of_os_error(error: BaseException) -> type[LinkError]:
     return RefusedError if is_setup and not isinstance(error, _TLS_CLOSED) else LinkError
 
 
-# A script can return an error with any code, so these compare the text too.
+# Every error reply passes here, and its code rules out most of them cheaply. The code alone is not
+# enough, because a script can return an error with any code.
 
 
 def is_expired_batch(text: str) -> bool:
     """Whether an error reply says that the rest of the batch was refused."""
-    return text.startswith("EXPIRED ") and "the batch is older than a session" in text
+    return text.startswith("EXPIRED ") and error_kind(text) is ErrorKind.EXPIRED_BATCH
 
 
 def is_interrupted_batch(text: str) -> bool:
     """Whether an error reply says that the batch must be resumed elsewhere."""
-    return text.startswith("RESUME ") and "continue with ONCE RESUME" in text
+    return text.startswith("RESUME ") and error_kind(text) is ErrorKind.INTERRUPTED_BATCH
 
 
 def is_unknown_subcommand(text: str) -> bool:
     """Whether an error reply to ONCE says that the node is too old for the request."""
-    return "unknown subcommand" in text
+    return error_kind(text) is ErrorKind.UNKNOWN_SUBCOMMAND
 
 
 def is_lost_reply(text: str) -> bool:
     """Whether an error reply stands for one that a resumed batch has not kept."""
-    return text.startswith("REPLYLOST ") and ("not kept" in text or "not at all" in text)
+    return text.startswith("REPLYLOST ") and error_kind(text) in (
+        ErrorKind.REPLY_LOST,
+        ErrorKind.REPLY_LOST_AFTER_EXECUTION,
+        ErrorKind.REPLY_LOST_OUTCOME_UNKNOWN,
+    )
 
 
 def was_executed(lost_reply: str) -> bool:
     """Whether the request of a lost reply is known to have been executed."""
-    return "was executed once" in lost_reply and "not at all" not in lost_reply
+    return error_kind(lost_reply) is ErrorKind.REPLY_LOST_AFTER_EXECUTION

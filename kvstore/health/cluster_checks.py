@@ -27,6 +27,7 @@ from kvstore.health.problems import (
     version_problems,
 )
 from kvstore.health.reports import MemberReport, NodeReport, observed_problems
+from kvstore.protocol.error_kinds import ErrorKind, error_kind
 from kvstore.text import manual_links
 from raft.util.aliases import alias_members
 
@@ -255,7 +256,7 @@ def outage(status: ClusterStatus) -> Problem:
             "run with empty data directories" if empty[1:] else "runs with an empty data directory"
         )
         text += f": {listed(empty)} {what}"
-    elif any(node.dns or "timed out" in (node.problem or "") for node in status.nodes):
+    elif any(node.dns or error_kind(node.problem) is ErrorKind.TIMED_OUT for node in status.nodes):
         text += ", unless it is this machine that is cut off"
     return Problem.of(Code.NO_MAJORITY, text)
 
@@ -378,7 +379,7 @@ def _unready_nodes(
 def _absence_code(node: NodeReport) -> Code:
     """The code of a node that does not count."""
     if node.locked:
-        has_expired = "certificate has expired" in (node.problem or "")  # OpenSSL's words
+        has_expired = error_kind(node.problem) is ErrorKind.CERTIFICATE_EXPIRED
         return Code.CERTIFICATE if has_expired else Code.LOGIN_REFUSED
     if node.loading is not None:
         return Code.CATCHING_UP

@@ -13,6 +13,7 @@ from kvstore.health.node_checks import ALL_PAUSED
 from kvstore.health.reports import NodeReport, observed_problems
 from kvstore.manager.node_client import current_login
 from kvstore.manager.remote_cluster import COMMAND_TIMEOUT_S, ClusterOperator
+from kvstore.protocol.error_kinds import ErrorKind, error_kind
 from kvstore.protocol.replies import Argv
 from kvstore.text.manual_links import cluster_command
 from kvstore.text.progress_reports import ManagerError
@@ -77,6 +78,6 @@ def _answering_nodes(operator: ClusterOperator) -> list[NodeReport]:
 
 
 def _failure_text(node: NodeReport, error: Exception) -> str:
-    if isinstance(error, KVError) and str(error).startswith("unknown "):  # command or subcommand
+    if error_kind(error) in (ErrorKind.UNKNOWN_COMMAND, ErrorKind.UNKNOWN_SUBCOMMAND):
         return f"{node.node_id} runs version {node.version}, and needs an upgrade to {VERSION}"
     return f"{node.node_id}: {error}"

@@ -15,6 +15,7 @@ from typing import Final
 from kvstore.client.login import Login
 from kvstore.errors import AccessError, NoPrimaryError
 from kvstore.manager.secret_login import ClusterSecret
+from kvstore.protocol.error_kinds import ErrorKind, error_kind
 from kvstore.protocol.parser import quoted
 from kvstore.settings.address import PORT_MAX, Address
 from kvstore.text.manual_links import cluster_command
@@ -26,10 +27,10 @@ from raft.util.json_input import parse_json
 
 REPLY_TIMEOUT_S: Final = 1.0
 REPLY_BYTES_MAX: Final = 1024**2
-# In RESP, because a node refuses a connection before it knows the protocol.
-_TOO_MANY_CLIENTS: Final = (b"-ERR max number of clients", b"-ERR the server has no thread left")
+_FULL_OF_CLIENTS: Final = (ErrorKind.TOO_MANY_CLIENTS, ErrorKind.NO_THREAD_LEFT)
 # OpenSSL's numbers: the certificate is for another name, or address.
 _HOSTNAME_MISMATCH_CODES: Final = (62, 64)
+_NEEDS_AUTHORITY: Final = " (to use TLS, set KV_TLS_CA to the file with the CA certificate)"
 _NEEDS_CERTIFICATE: Final = " (set KV_TLS_CA, KV_TLS_CERT and KV_TLS_KEY; a node's files will do)"
 
 
@@ -65,10 +66,11 @@ def _awaiting_reply() -> Iterator[None]:
 
 
 def _login_hint(message: str) -> str:
-    if "--password-file" in message:
+    kind = error_kind(message)
+    if kind in (ErrorKind.NODE_HAS_NO_PASSWORD, ErrorKind.WITNESS_HAS_NO_USERS):
         return ""  # it is the node that has to change
-    if "TLS" in message:
-        return " (to use TLS, set KV_TLS_CA to the file with the CA certificate)"
+    if kind is ErrorKind.TLS_REQUIRED:
+        return _NEEDS_AUTHORITY
     return (
         " (set KV_PASSWORD_FILE to the file with the password, and KV_USER for another user than "
         "default)"
@@ -88,7 +90,7 @@ def query_node(
             return _request_with_secret(_secret, address, command, timeout_s)
         return _request(connect_node(address, timeout_s), command, timeout_s)
     except ssl.SSLCertVerificationError as error:
-        hint = None
+        hint = _NEEDS_AUTHORITY
         if error.verify_code in _HOSTNAME_MISMATCH_CODES:
             hint = f". Make one with this name: {cluster_command('certs', 'certs', '--to')} --hosts {address.host}"
         raise LoginError(f"its TLS certificate is refused: {error.verify_message}", hint) from None
@@ -98,7 +100,7 @@ def query_node(
                 return status
             why = "it is still waiting for its cluster. Its log says why"
             raise LoginError(f"no TLS with it: {why}", hint="") from None
-        raise LoginError(f"no TLS with it: {error.reason}") from None
+        raise LoginError(f"no TLS with it: {error.reason}", _NEEDS_AUTHORITY) from None
 
 
 def _status_of_waiting_node(address: Address, timeout_s: float) -> Mapping[str, object] | None:
@@ -140,15 +142,16 @@ def _request_with_secret(
     """Send the command to the peer port of the node with this client address."""
     # A node names that port even when it refuses a client for lack of a password or TLS.
     greeting = _exchange(dial(address, timeout_s), "STATUS", timeout_s)
-    fields = None
+    fields = {}
     with suppress(ValueError):
-        fields = parse_json(greeting)
-    port = fields.get("peer_port") if isinstance(fields, dict) else None
+        if isinstance(found := parse_json(greeting), dict):
+            fields = found
+    port = fields.get("peer_port")
     if not (isinstance(port, int) and 0 < port <= PORT_MAX):
         parse_reply(greeting)
         raise ValueError("it does not name its peer port")
     login = _logins.get(address, _login)
-    if b"this port speaks TLS" in greeting and login.certificate is None:
+    if error_kind(fields.get("message")) is ErrorKind.TLS_REQUIRED and login.certificate is None:
         raise LoginError("its peer port needs a certificate", hint=_NEEDS_CERTIFICATE)
     try:
         with _awaiting_reply():
@@ -237,7 +240,8 @@ def parse_reply(line: bytes) -> Mapping[str, object]:
     Raises RefusedError for an error, OverloadedError if the node has too many clients, and ValueError
     for anything else.
     """
-    if line.startswith(_TOO_MANY_CLIENTS):
+    # This error is in RESP, because a node refuses a connection before it knows the protocol.
+    if line.startswith(b"-ERR ") and error_kind(line.decode(errors="replace")) in _FULL_OF_CLIENTS:
         raise OverloadedError("it is full of clients (see --max-clients, and its log)")
     if not line:
         raise ValueError("it has closed the connection without an answer")

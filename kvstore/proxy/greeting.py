@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 from kvstore.failover.commands import pack
 from kvstore.failover.errors import LinkError, ReplyError
 from kvstore.failover.nodes import KnownNode
+from kvstore.protocol.error_kinds import ErrorKind, error_kind
 
 
 class Greeting(NamedTuple):
@@ -32,13 +33,13 @@ def parse_greeting(reply: Any, node: KnownNode, *, is_remote: bool = False) -> G
     match reply:
         case [bytes(token), int(size_bytes), int(is_logged_in), int(is_serving), *_]:
             return Greeting(token, size_bytes, bool(is_logged_in), bool(is_serving))
-        case ReplyError() if str(reply).startswith("ERR unknown command"):
+        case ReplyError() if error_kind(reply) is ErrorKind.UNKNOWN_COMMAND:
             raise ReplyError(
                 f"ERR kv-proxy: {node} is not a KV Store node, but Redis, a proxy, or older than 0.7.0"
             )
-        case ReplyError() if "speaks TLS" in str(reply):
+        case ReplyError() if error_kind(reply) is ErrorKind.TLS_REQUIRED:
             raise ReplyError(f"ERR kv-proxy: {node} speaks TLS: start kv-proxy with --tls-ca")
-        case ReplyError() if not str(reply).startswith("ERR unknown subcommand"):
+        case ReplyError() if error_kind(reply) is not ErrorKind.UNKNOWN_SUBCOMMAND:
             raise reply
         case ReplyError() if is_remote:  # the node would trust it as it trusts this host (G10)
             raise ReplyError("DENIED kv-proxy serves other hosts only with nodes of 0.9.0 or newer")

@@ -21,6 +21,7 @@ from kvstore.failover.errors import (
 )
 from kvstore.failover.nodes import KnownNode
 from kvstore.failover.tls_sessions import SharedContext
+from kvstore.protocol.error_kinds import ErrorKind, error_kind
 from kvstore.proxy.reply_scanner import ReplyScanner, decode
 
 log = logging.getLogger(__name__)
@@ -109,7 +110,7 @@ class NodeSocket(asyncio.Protocol):
             self._tls = None
         reply = decode(self._frames.popleft())
         if isinstance(reply, ReplyError):
-            if "this port speaks TLS" in str(reply) and self._connector.on_tls_demanded():
+            if error_kind(reply) is ErrorKind.TLS_REQUIRED and self._connector.on_tls_demanded():
                 raise LinkError(f"{self.node} demands TLS")
             raise failure_of_reply(str(reply))
         return reply

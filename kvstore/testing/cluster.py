@@ -20,6 +20,7 @@ from urllib.parse import quote, urlencode
 
 from kvstore.client.login import Login
 from kvstore.errors import AccessError
+from kvstore.protocol.error_kinds import ErrorKind, error_kind
 from kvstore.protocol.parser import quoted
 from kvstore.settings.address import Address
 from kvstore.settings.config import ConfigError, Settings
@@ -85,6 +86,9 @@ class Node:
     def log(self) -> str:
         """All that the node has logged, also before restarts."""
         return self._log_file.read_text(errors="replace") if self._log_file.exists() else ""
+
+    def _last_log_line(self) -> str:
+        return self.log.rstrip().rpartition("\n")[2]
 
     def _status(self) -> dict[str, Any]:
         """The node's STATUS; empty if it does not answer, or another server has taken its port."""
@@ -328,7 +332,7 @@ class Cluster:
         while not (result := condition()):
             exited = self._call("exit_statuses")
             for node in self.nodes:
-                if node.pid and "the port is in use" in node.log.rstrip().rpartition("\n")[2]:
+                if node.pid and error_kind(node._last_log_line()) is ErrorKind.PORT_IN_USE:
                     raise _PortTakenError(f"a port of {node.name} is in use\n{self.logs()}")
                 if node.pid and exited.get(node.name):
                     status = exited[node.name]

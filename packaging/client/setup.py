@@ -25,6 +25,7 @@ MODULES = (
     *("kvstore/protocol/limits.py", "kvstore/system/keepalive.py", "kvstore/system/sd_notify.py"),
     *("kvstore/system/__init__.py", "kvstore/settings/__init__.py", "kvstore/settings/address.py"),
     *(
+        "kvstore/protocol/error_kinds.py",
         "kvstore/settings/endpoints.py",
         "kvstore/system/log_limit.py",
         "kvstore/system/listen_queues.py",

@@ -51,7 +51,7 @@ class ImportRecord:
         try:
             self._db.execute("PRAGMA journal_mode = WAL")
         except sqlite3.OperationalError as error:
-            if "locked" in str(error):
+            if error.sqlite_errorname.startswith(("SQLITE_BUSY", "SQLITE_LOCKED")):
                 raise OSError(f"another import is at work on {path}") from error
             raise
         self._db.execute("PRAGMA synchronous = NORMAL")

@@ -1,0 +1,57 @@
+"""``error_kind``: turns the text of an error into a type, where its code does not say enough.
+
+Many errors share the code ERR or NOAUTH, and old nodes will never send another. Callers decide by an
+``ErrorKind``, and only this module knows the words. Released clients look for the same words, so a
+node must keep them.
+
+The client package ships this module, so it imports nothing of ours.
+"""
+
+from __future__ import annotations
+
+import re
+from enum import Enum
+from typing import Final
+
+
+class ErrorKind(Enum):
+    """What an error means. Each value is the pattern of its text, and the first match counts."""
+
+    # These are known by their beginning. They come first, because the rest may quote a request.
+    EXPIRED_BATCH = r"^EXPIRED .*the batch is older than a session"
+    INTERRUPTED_BATCH = r"^RESUME .*continue with ONCE RESUME"
+    REPLY_LOST_OUTCOME_UNKNOWN = r"^REPLYLOST .*not at all"
+    REPLY_LOST_AFTER_EXECUTION = r"^REPLYLOST (?=.*was executed once).*not kept"
+    REPLY_LOST = r"^REPLYLOST .*not kept"
+    MODULE_COMMAND = r"^(ERR )?unknown command.*Redis module"
+    UNKNOWN_COMMAND = r"^(ERR )?unknown command"
+    UNKNOWN_SUBCOMMAND = r"^(ERR )?unknown subcommand"
+    WRONG_USAGE = r"^(ERR )?(wrong number|syntax error)"
+    NO_SUCH_ELEMENT = r"^(ERR )?(index out of range|no such key)$"
+
+    # A node refuses a connection or a login. A library may have put its own words around these.
+    TLS_REQUIRED = r"this port speaks TLS"
+    TOO_MANY_CLIENTS = r"max number of clients reached"
+    NO_THREAD_LEFT = r"the server has no thread left"
+    WITNESS_HAS_NO_USERS = r"this node is a witness, which knows no users"
+    WITNESS_HAS_NO_DATA = r"this node is a witness"
+    NODE_HAS_NO_PASSWORD = r"--password-file"
+
+    # A node answers with the usage of MEMBER if it is too old for one of the arguments.
+    MEMBER_USAGE = r"MEMBER LIST"
+
+    # Errors of the system or of OpenSSL, of which a report or a log has kept only the text.
+    CERTIFICATE_EXPIRED = r"certificate has expired"
+    PORT_IN_USE = r"the port is in use"
+    TIMED_OUT = r"timed out"
+
+    OTHER = r""
+
+
+_PATTERNS: Final = {kind: re.compile(kind.value, re.DOTALL) for kind in ErrorKind}
+
+
+def error_kind(error: object) -> ErrorKind:
+    """The kind of an exception or of an error's text, with or without the code ERR."""
+    text = str(error)
+    return next(kind for kind, pattern in _PATTERNS.items() if pattern.search(text))
