@@ -95,6 +95,8 @@ NOT_PURE: Final = (
     # They have the threads and locks around the pure code.
     "kvstore.state.replica_stream",
     *("raft.apply.applier", "raft.requests.pending"),
+    # Tools and nodes share it, so it lies below both.
+    "kvstore.protocol.line_client",
     # They concern one process: its memory, its durations, and request ids seeded by its boot id.
     *("kvstore.state.memory_budget", "kvstore.state.local.slow_log", "raft.requests.tracker"),
 )

@@ -14,6 +14,7 @@ from typing import Final
 from kvstore.bootstrap.bootstrap_answers import Silence
 from kvstore.errors import AccessError, BusyError
 from kvstore.protocol.error_kinds import ErrorKind, error_kind
+from kvstore.protocol.line_client import LineClient
 from kvstore.server_commands import admin_commands
 from kvstore.settings.address import Address
 from kvstore.version import PROGRAM
@@ -119,9 +120,7 @@ def request_as_client(address: Address, line: str) -> dict[str, object] | Silenc
     try:
         with socket.create_connection(address, timeout=JOIN_TIMEOUT_S) as sock:
             is_connected = True
-            sock.sendall(line.encode() + b"\n")
-            with sock.makefile("rb") as lines:
-                answer = parse_json(lines.readline(JOIN_REPLY_BYTES_MAX))
+            answer = parse_json(LineClient(sock, JOIN_REPLY_BYTES_MAX).ask(line))
     except (OSError, ValueError) as error:
         log.debug("no answer from=%s:%d error=%s", *address, error)
         if isinstance(error, ConnectionRefusedError):

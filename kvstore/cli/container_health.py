@@ -18,6 +18,7 @@ from typing import Final
 
 import psutil
 
+from kvstore.protocol.line_client import LineClient
 from kvstore.protocol.resp import encode_request
 from kvstore.settings.config import ConfigError
 from kvstore.settings.parsing import parse_settings
@@ -39,13 +40,13 @@ def node_problem(argv: Sequence[str], environ: Mapping[str, str], stdin: Path | 
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
         context.load_cert_chain(settings.tls_cert, settings.tls_key)
         sock = context.wrap_socket(sock)
-    with sock, sock.makefile("rb") as replies:
-        sock.sendall(encode_request([b"ONCE", b"PROXY"]))
-        first = replies.readline()
+    with sock:
+        client = LineClient(sock)
+        first = client.request(encode_request([b"ONCE", b"PROXY"]))
         if not first.startswith(b"*"):
             knows_primary = settings.witness and first.startswith(b"-MOVED")
             return "" if knows_primary else _shown(first)
-        *_, is_serving = (replies.readline() for _ in range(_PROXY_REPLY_LINES - 1))
+        *_, is_serving = (client.read_line() for _ in range(_PROXY_REPLY_LINES - 1))
     return "" if is_serving == b":1\r\n" else "the node serves no requests: see kv-cluster status"
 
 
@@ -57,9 +58,8 @@ def proxy_problem(argv: Sequence[str]) -> str:
     parser.add_argument("--unix-socket")
     args, _ = parser.parse_known_args(argv)
     host = {**_LOOPBACK, "::": "::1"}.get(args.host, args.host)
-    with _connect(host, args.port, args.unix_socket) as sock, sock.makefile("rb") as replies:
-        sock.sendall(encode_request([b"PING"]))
-        reply = replies.readline()
+    with _connect(host, args.port, args.unix_socket) as sock:
+        reply = LineClient(sock).request(encode_request([b"PING"]))
     return "" if reply.startswith((b"+PONG", b"-NOAUTH", b"-NOPERM")) else _shown(reply)
 
 

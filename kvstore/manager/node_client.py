@@ -1,13 +1,12 @@
-"""Sends single commands to a node's client port, in the plain-text protocol.
+"""The manager's commands to one node: logs in, asks through ``LineClient``, and explains a failure.
 
-After ``use_cluster_secret`` they go to its peer port instead, where no user is needed.
+After ``use_cluster_secret`` they go to the node's peer port instead, where no user is needed.
 """
 
 from __future__ import annotations
 
 import socket
 import ssl
-import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Final
@@ -16,7 +15,8 @@ from kvstore.client.login import Login
 from kvstore.errors import AccessError, NoPrimaryError
 from kvstore.manager.secret_login import ClusterSecret
 from kvstore.protocol.error_kinds import ErrorKind, error_kind
-from kvstore.protocol.parser import quoted
+from kvstore.protocol.line_client import REPLY_BYTES_MAX as REPLY_BYTES_MAX
+from kvstore.protocol.line_client import LineClient
 from kvstore.settings.address import PORT_MAX, Address
 from kvstore.text.manual_links import cluster_command
 from kvstore.text.progress_reports import ManagerError
@@ -26,7 +26,6 @@ from raft.transport.sockets import dial
 from raft.util.json_input import parse_json
 
 REPLY_TIMEOUT_S: Final = 1.0
-REPLY_BYTES_MAX: Final = 1024**2
 _FULL_OF_CLIENTS: Final = (ErrorKind.TOO_MANY_CLIENTS, ErrorKind.NO_THREAD_LEFT)
 # OpenSSL's numbers: the certificate is for another name, or address.
 _HOSTNAME_MISMATCH_CODES: Final = (62, 64)
@@ -88,7 +87,7 @@ def query_node(
     try:
         if _secret is not None:
             return _request_with_secret(_secret, address, command, timeout_s)
-        return _request(connect_node(address, timeout_s), command, timeout_s)
+        return _request(connect_node(address, timeout_s), command)
     except ssl.SSLCertVerificationError as error:
         hint = _NEEDS_AUTHORITY
         if error.verify_code in _HOSTNAME_MISMATCH_CODES:
@@ -109,31 +108,27 @@ def _status_of_waiting_node(address: Address, timeout_s: float) -> Mapping[str, 
     No password is sent. Anybody could have sent the answer, so only "I am waiting" is believed.
     """
     with suppress(ValueError):
-        status = _request(dial(address, timeout_s), "CLUSTER", timeout_s)
+        status = _request(dial(address, timeout_s), "CLUSTER")
         is_member = status.get("cluster_id") or status.get("members") or status.get("serving")
         if not is_member and status.get("role") in ("LEARNER", "WITNESS"):
             return status
     return None
 
 
-def _request(connection: socket.socket, command: str, timeout_s: float) -> Mapping[str, object]:
+def _request(connection: socket.socket, command: str) -> Mapping[str, object]:
     """Send the command, close the connection, and return the answer."""
-    return parse_reply(_exchange(connection, command, timeout_s))
+    return parse_reply(_exchange(connection, command))
 
 
-def _exchange(connection: socket.socket, command: str, timeout_s: float) -> bytes:
-    line, deadline = b"", time.monotonic() + timeout_s
+def _exchange(connection: socket.socket, command: str) -> bytes:
     with connection, _awaiting_reply():
-        connection.sendall(command.encode() + b"\n")
-        while not line.endswith(b"\n"):
-            connection.settimeout(max(0.001, deadline - time.monotonic()))
-            received = connection.recv(65536)
-            if not received:
-                raise ConnectionResetError("it closed the connection")
-            line += received
-            if len(line) > REPLY_BYTES_MAX:
-                raise ValueError("its answer is too long")
-    return line
+        client = LineClient(connection)
+        reply = client.ask(command)
+        while client.has_unread_bytes:  # another program answers, and the error will quote it
+            reply += client.read_line()
+    if not reply.endswith(b"\n"):
+        raise ConnectionResetError("it closed the connection")
+    return reply
 
 
 def _request_with_secret(
@@ -141,7 +136,7 @@ def _request_with_secret(
 ) -> Mapping[str, object]:
     """Send the command to the peer port of the node with this client address."""
     # A node names that port even when it refuses a client for lack of a password or TLS.
-    greeting = _exchange(dial(address, timeout_s), "STATUS", timeout_s)
+    greeting = _exchange(dial(address, timeout_s), "STATUS")
     fields = {}
     with suppress(ValueError):
         if isinstance(found := parse_json(greeting), dict):
@@ -203,7 +198,7 @@ def connect_node(address: Address, timeout_s: float) -> socket.socket:
     """
     login = _logins.get(address, _login)
     try:
-        auth = b" ".join(map(quoted, login.words))
+        auth = login.words
         connection = login.connect(address, timeout_s)
     except AccessError as error:  # a file of ours is missing
         raise ManagerError(str(error)) from None
@@ -216,22 +211,14 @@ def connect_node(address: Address, timeout_s: float) -> socket.socket:
     return connection
 
 
-def _log_in(connection: socket.socket, auth: bytes) -> None:
+def _log_in(connection: socket.socket, auth: list[bytes]) -> None:
     try:
         with _awaiting_reply():
-            connection.sendall(auth + b"\n")
-            parse_reply(_first_line(connection))
+            parse_reply(LineClient(connection).log_in(auth))
     except RefusedError as error:
         # A node that waits for its cluster has no users yet, and tells its status to anybody.
         if error.code != NoPrimaryError.code:
             raise
-
-
-def _first_line(connection: socket.socket) -> bytes:
-    line = b""
-    while not line.endswith(b"\n") and (chunk := connection.recv(4096)):
-        line += chunk
-    return line
 
 
 def parse_reply(line: bytes) -> Mapping[str, object]:

@@ -21,7 +21,7 @@ from urllib.parse import quote, urlencode
 from kvstore.client.login import Login
 from kvstore.errors import AccessError
 from kvstore.protocol.error_kinds import ErrorKind, error_kind
-from kvstore.protocol.parser import quoted
+from kvstore.protocol.line_client import LineClient
 from kvstore.settings.address import Address
 from kvstore.settings.config import ConfigError, Settings
 from kvstore.settings.parsing import merged_flags, parse_settings
@@ -99,15 +99,14 @@ class Node:
         """The reply to a command in the plain-text protocol; empty if none comes."""
         login = _login(self._settings)
         # If a file is missing, the node exits, and its log says why.
-        with suppress(OSError, ValueError, AccessError, PasswordFileError):
-            lines = [*filter(None, [b" ".join(map(quoted, login.words))]), command.encode()]
-            with login.connect(Address(HOST, self.port), REPLY_S) as sock:
-                sock.settimeout(REPLY_S)
-                sock.sendall(b"".join(line + b"\n" for line in lines))
-                received = b""
-                while received.count(b"\n") < len(lines) and (data := sock.recv(65536)):
-                    received += data
-            if isinstance(reply := parse_json(received.rstrip().rpartition(b"\n")[2]), dict):
+        with (
+            suppress(OSError, ValueError, AccessError, PasswordFileError),
+            login.connect(Address(HOST, self.port), REPLY_S) as sock,
+        ):
+            client = LineClient(sock)
+            if auth := login.words:
+                client.log_in(auth)
+            if isinstance(reply := parse_json(client.ask(command)), dict):
                 return reply
         return {}
 

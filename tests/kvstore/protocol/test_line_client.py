@@ -1,0 +1,35 @@
+"""``LineClient`` on a socket that delivers given pieces."""
+
+from unittest.mock import Mock
+
+import pytest
+
+from kvstore.protocol.line_client import LineClient
+
+
+def receiving(*pieces: bytes) -> Mock:
+    return Mock(**{"gettimeout.return_value": 7.0, "recv.side_effect": [*pieces, b""]})
+
+
+def test_lines_are_whole_until_the_connection_is_closed():
+    client = LineClient(receiving(b"o", b"ne\ntwo\nth", b"r"))
+
+    assert client.ask("STATUS") == b"one\n"
+    assert client.read_line() == b"two\n"
+    assert client.read_line() == b"thr"
+
+
+def test_limit_counts_for_each_reply():
+    client = LineClient(receiving(b"one\n", b"two\n", b"thr", b"ee\n"), reply_bytes_max=4)
+
+    assert [client.ask("STATUS"), client.ask("STATUS")] == [b"one\n", b"two\n"]
+    with pytest.raises(ValueError, match="too long"):
+        client.ask("STATUS")
+
+
+def test_socket_keeps_its_timeout_after_a_login():
+    sock = receiving(b"{}\n")
+
+    LineClient(sock).log_in([b"AUTH", b"default", b"secret"])
+
+    sock.settimeout.assert_called_with(7.0)
