@@ -27,14 +27,13 @@ from kvstore.failover.errors import (
     is_expired_batch,
     is_interrupted_batch,
 )
-from kvstore.failover.handshakes import Turn
+from kvstore.failover.handshakes import TaskWaiter, ThreadWaiter, Turn
 from kvstore.failover.link import Link
 from kvstore.failover.nodes import cluster_id_of
 from kvstore.failover.outage import Deadline, Outage
 from kvstore.failover.session import FAILWATCH, HELLO
 from kvstore.failover.silence import Silence
 from kvstore.failover.tickets import ticket_request
-from kvstore.failover.waiters import TaskWaiter, ThreadWaiter
 
 _ID: Final = pack(b"ONCE", b"ID")
 _QUEUE_CHECK_S: Final = 1.0  # how often a connection that waits for its turn may give up

@@ -25,10 +25,9 @@ from kvstore.failover.nodes import shared_node
 from kvstore.protocol.timeouts import FAILOVER_TIMEOUT_S
 from kvstore.proxy.health import HealthServer
 from kvstore.proxy.node_socket import Connector, TlsFiles
-from kvstore.proxy.server import ListenError, Proxy
+from kvstore.proxy.server import ListenError, Proxy, inherited_sockets
 from kvstore.proxy.shared import Shared
 from kvstore.proxy.signals import OTHER_SIGNALS
-from kvstore.proxy.systemd import inherited_sockets
 from kvstore.settings.address import Address
 from kvstore.settings.endpoints import DEFAULT_PORT, ENDPOINTS_VARIABLE, read_endpoints, tls_paths
 from kvstore.system.log_limit import INTERVAL_S, LogLimit

@@ -36,6 +36,7 @@ DRAIN_S: Final = 10.0
 # A stop leaves a connection alone until it is this old, so that one that was opened for a single
 # request can log in and send it. The next process starts so much later, and libraries wait only 1 s.
 NEW_CLIENT_S: Final = 0.5
+_FIRST_FD: Final = 3  # of the sockets that systemd passes
 _RESERVED_FILES: Final = 64  # for listeners, probes, HTTP and the resolver
 _FILES_MAX: Final = 65_536
 _LAST_REPLIES_S: Final = 0.5  # the end of DRAIN_S, for the errors of unanswered requests
@@ -240,3 +241,23 @@ def _raise_file_limit() -> int:
             return wanted
         wanted //= 2
     return _FILES_MAX if soft == resource.RLIM_INFINITY else soft
+
+
+def inherited_sockets() -> list[socket.socket]:
+    """The listening sockets that systemd holds for this process. Raises ListenError."""
+    count = os.environ.get("LISTEN_FDS", "")
+    if os.environ.get("LISTEN_PID") != str(os.getpid()) or not count.isdecimal():
+        return []  # they may be meant for a parent
+    sockets = []
+    for fd in range(_FIRST_FD, _FIRST_FD + int(count)):
+        try:
+            sockets.append(sock := socket.socket(fileno=fd))
+            if sock.type != socket.SOCK_STREAM:
+                raise OSError("it is no stream socket")
+            sock.listen(socket.SOMAXCONN)  # fails for a connection
+        except OSError as error:
+            raise ListenError(
+                f"can't listen on the inherited descriptor {fd}: {error.strerror or error}."
+                " The socket unit needs ListenStream= and Accept=no"
+            ) from None
+    return sockets

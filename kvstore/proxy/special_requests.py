@@ -7,14 +7,14 @@ exact state, and its reply needs no reordering.
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from typing import Final
 
-from kvstore.failover.commands import STREAMING, Request, pack, unpack
+from kvstore.failover.commands import STREAMING, Request, may_block, pack, unpack
 from kvstore.failover.connection_state import ABORTS_TRANSACTION
 from kvstore.proxy.relay import ReplyEditor
-from kvstore.proxy.reply_scanner import ERROR, encode_error
+from kvstore.proxy.reply_scanner import ERROR, decode, encode_error
 from kvstore.proxy.shared import Shared
-from kvstore.proxy.stream_reads import new_entry_streams, send_from_last_ids
 from kvstore.proxy.upstream import Upstream
 
 OK: Final = b"+OK\r\n"
@@ -28,6 +28,7 @@ _REFUSALS: Final = {
     },
 }
 MAY_BE_SPECIAL: Final = STREAMING | {b"CLIENT", b"RESET", b"QUIT", b"XREAD", *_REFUSALS}
+STREAMS_MAX: Final = 16  # in an XREAD whose ``$`` are replaced: each takes a round trip
 # How many further replies each mode of CLIENT REPLY drops.
 _REPLY_MODES: Final = {b"ON": 0, b"SKIP": 1, b"OFF": math.inf}
 _REPLY_ON: Final[Request] = b"CLIENT", pack(b"CLIENT", b"REPLY", b"ON")
@@ -138,3 +139,46 @@ class SpecialRequests:
                 if before_id == b"REDIRECT":
                     named.become_redirect_target()
         return pack(*arguments)
+
+
+# ---- A blocking XREAD gets the stream's last id in place of ``$`` ----
+# Sent again after a move, ``$`` would stand for a later entry, and those in between would be skipped.
+
+
+def new_entry_streams(request: Request) -> list[tuple[bytes, int]]:
+    """The streams whose ``$`` is to be replaced, each with the index of that argument."""
+    if request[0] != b"XREAD" or b"\n$\r" not in request[1] or not may_block(request):
+        return []
+    arguments = unpack(request[1])
+    start = next((at + 1 for at, each in enumerate(arguments) if each.upper() == b"STREAMS"), 0)
+    count, is_odd = divmod(len(arguments) - start, 2)
+    ids = range(start + count, len(arguments))
+    found = [(arguments[at - count], at) for at in ids if arguments[at] == b"$"]
+    return found if start and not is_odd and len(found) <= STREAMS_MAX else []
+
+
+def send_from_last_ids(
+    request: Request, send: Callable[[Request, ReplyEditor | None], None]
+) -> None:
+    """Ask for each stream's last entry, and then send the XREAD. Only its reply is passed on."""
+    arguments, streams = unpack(request[1]), new_entry_streams(request)
+
+    def send_next() -> None:
+        if streams:
+            send(
+                (b"XREVRANGE", pack(b"XREVRANGE", streams[-1][0], b"+", b"-", b"COUNT", b"1")), take
+            )
+        else:
+            send((b"XREAD", pack(*arguments)), None)
+
+    def take(reply: bytes) -> bytes:
+        _, at = streams.pop()
+        match decode(reply):  # after an error, such as NOPERM, "$" stays
+            case []:
+                arguments[at] = b"0-0"
+            case [[bytes(entry_id), _]]:
+                arguments[at] = entry_id
+        send_next()
+        return b""
+
+    send_next()
