@@ -118,7 +118,9 @@ def _tables(report: Document, console: Console) -> Iterator[Table]:
         return name, f"{row['keys']:,}", format_bytes(row["bytes"]), share, without_ttl
 
     def key_cells(row: Document) -> tuple[str, ...]:
-        name = row["key"][:_NAME_CHARS_MAX] + "..." * (len(row["key"]) > _NAME_CHARS_MAX)
+        name = row["key"]
+        if len(name) > _NAME_CHARS_MAX:
+            name = name[:_NAME_CHARS_MAX] + "..."
         size, share = format_bytes(row["bytes"]), _percent(row["bytes"], total_bytes)
         ttl = "yes" if row["has_ttl"] else "no"
         length = "" if row["length"] is None else f"{row['length']:,}"

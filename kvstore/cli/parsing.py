@@ -129,7 +129,7 @@ def _did_you_mean(typed: str, known: Iterable[str]) -> str:
 def build_parser(name: str) -> argparse.ArgumentParser:
     """The parser of one subcommand. The options of the other subcommands get their defaults."""
     row = SUBCOMMANDS[name]
-    usage = ("%(prog)s", row.operand, "[FLAGS]" * bool(row.flags))
+    usage = ("%(prog)s", row.operand, "[FLAGS]" if row.flags else "")
     examples = "".join(f"\n  {CLUSTER} {example}" for example in row.examples)
     server_flags = f"{_fill(_SERVER_FLAGS_HELP)}\n\n" * row.starts_nodes
     parser = ArgumentParser(

@@ -89,7 +89,8 @@ class Outage:
         self.dead_connections += isinstance(failure, DeadConnectionError)
         self.timeouts[node] += isinstance(failure, SilenceError)
         self._failures[node] += 1
-        self._refusals[node] += is_refusal or isinstance(failure, VerdictError)
+        if is_refusal or isinstance(failure, VerdictError):
+            self._refusals[node] += 1
 
     def rounds(self, node: KnownNode) -> int:
         """How often this connection's search is through with a node.

@@ -253,7 +253,9 @@ def outage(status: ClusterStatus) -> Problem:
         return Problem.of(Code.NOT_SERVING, text)
     if empty := status.empty_nodes:
         what = (
-            "run with empty data directories" if empty[1:] else "runs with an empty data directory"
+            "run with empty data directories"
+            if len(empty) > 1
+            else "runs with an empty data directory"
         )
         text += f": {listed(empty)} {what}"
     elif any(node.dns or error_kind(node.problem) is ErrorKind.TIMED_OUT for node in status.nodes):

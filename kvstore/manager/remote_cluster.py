@@ -234,7 +234,7 @@ class ClusterOperator:
         if to == status.primary:
             report(f"{to} is the primary already.")
         elif len(status.data_voters) == 1:
-            with_data = " with data" * (status.voters > 1)
+            with_data = " with data" if status.voters > 1 else ""
             raise ManagerError(
                 f"{status.primary} is the only voter{with_data}: no other node can be the primary"
             )

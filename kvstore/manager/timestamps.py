@@ -21,7 +21,7 @@ def parse_time(text: str, now: datetime) -> datetime:
         if text.endswith("ago"):
             return now - timedelta(seconds=parse_duration(text.removesuffix("ago")))
         if re.fullmatch(r"\d?\d:\d\d([:Z+-].*)?", text):
-            text = "0" * (text[1] == ":") + text
+            text = f"0{text}" if text[1] == ":" else text
             zone = time.fromisoformat(text).tzinfo
             text = f"{now.astimezone(zone):%Y-%m-%d} {text}"  # today there
         if ":" in text:  # a date alone is not enough

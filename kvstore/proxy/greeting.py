@@ -25,7 +25,9 @@ class Greeting(NamedTuple):
 
 def greeting_request(remote_address: str = "") -> bytes:
     """ONCE PROXY, with the application's address if it is on another host."""
-    return pack(b"ONCE", b"PROXY", *[remote_address.encode()] * bool(remote_address))
+    if remote_address:
+        return pack(b"ONCE", b"PROXY", remote_address.encode())
+    return pack(b"ONCE", b"PROXY")
 
 
 def parse_greeting(reply: Any, node: KnownNode, *, is_remote: bool = False) -> Greeting | None:

@@ -96,4 +96,5 @@ async def _requeue(shared: Shared, pops: Sequence[Pop]) -> None:
                 log.warning("the element of an abandoned blocking pop may be lost reply=%r", reply)
                 break
             await asyncio.sleep(_RETRY_S)
-        shared.counters.requeued_pops += reply == b":1\r\n"
+        if reply == b":1\r\n":
+            shared.counters.requeued_pops += 1
