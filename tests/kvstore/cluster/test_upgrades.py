@@ -40,7 +40,7 @@ def newer_version(directory: Path) -> Path:
     level = PROGRAM.level + 1
     edits = {
         "kvstore/version.py": [
-            (r'VERSION: Final = "[^"]*"', 'VERSION: Final = "9.9"'),
+            (r'\bVERSION: Final = "[^"]*"', 'VERSION: Final = "9.9"'),
             (rf"level={PROGRAM.level},", f"level={level},"),
         ],
         "kvstore/data/basic_types/strings.py": [

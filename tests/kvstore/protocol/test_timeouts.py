@@ -13,19 +13,19 @@ from kvstore.system import keepalive
 # Each chain of names below ``kvstore``, and what would happen in another order.
 ORDERS = {
     "a stopping node would exit before it knows whether a job has arrived": (
-        "timeouts.FINAL_ACK_WAIT_S < server.listener.SHUTDOWN_DRAIN_S"
+        "protocol.timeouts.FINAL_ACK_WAIT_S < connections.listener.SHUTDOWN_DRAIN_S"
     ),
     "the manager would kill a node that still returns jobs": (
-        "server.client_mover.MOVE_S_MAX + server.listener.SHUTDOWN_DRAIN_S"
+        "connections.client_mover.MOVE_S_MAX + connections.listener.SHUTDOWN_DRAIN_S"
         " + feeds.blocking.pop_acks.DRAIN_S < manager.manager.STOP_TIMEOUT_S"
     ),
     "a migration would not wait for a job that has arrived": (
         "feeds.blocking.pop_acks.POLL_S + feeds.blocking.pop_acks.ACK_DELAY_S"
-        " < handlers.migration_commands.POP_ACK_WAIT_S"
+        " < server_commands.migration_commands.POP_ACK_WAIT_S"
     ),
     "a subscriber's ticket would expire during its move": (
-        "server.client_mover.MOVE_S_MAX + service.handover.CATCH_UP_S_MAX"
-        " < service.handover.BACKLOG_S"
+        "connections.client_mover.MOVE_S_MAX + feeds.handover.CATCH_UP_S_MAX"
+        " < feeds.handover.BACKLOG_S"
     ),
     "a stopping proxy would notice an undelivered job too late": (
         "proxy.watchdog.TICK_S_MAX + proxy.pops._ARRIVAL_S + proxy.pops._RETRY_S"
@@ -33,24 +33,24 @@ ORDERS = {
     ),
     "the proxy would give up before it leaves a silent node": (
         "failover.delays.SILENCE_S_MIN < proxy.command_line.SILENCE_TIMEOUT_S"
-        " < timeouts.FAILOVER_TIMEOUT_S"
+        " < protocol.timeouts.FAILOVER_TIMEOUT_S"
     ),
     "the library would give up before it leaves a silent node": (
         "failover.delays.SILENCE_S_MIN < redis.options.SILENCE_TIMEOUT_S"
-        " < timeouts.FAILOVER_TIMEOUT_S"
+        " < protocol.timeouts.FAILOVER_TIMEOUT_S"
     ),
     "a client would give up behind a stuck handshake, or before it retries a silent node": (
         "failover.handshakes.TURN_S_MAX + failover.detector.SILENT_S_MAX"
-        " < timeouts.FAILOVER_TIMEOUT_S"
+        " < protocol.timeouts.FAILOVER_TIMEOUT_S"
     ),
     "a node that works on an answer would count as silent": (
-        "service.cluster_query.KEEPALIVE_INTERVAL_S < service.cluster_query.TIMEOUT_S"
+        "peers.cluster_query.KEEPALIVE_INTERVAL_S < peers.cluster_query.TIMEOUT_S"
     ),
     "a health report would expire before the next one": (
-        "timeouts.CLIENT_CHECK_INTERVAL_S < service.health_monitor.EXPIRY_S"
+        "protocol.timeouts.CLIENT_CHECK_INTERVAL_S < peers.health_monitor.EXPIRY_S"
     ),
     "each pause between heartbeats would count as a suspension": (
-        "feeds.tracking.redirects.HEARTBEAT_S + server.cron.INTERVAL_S"
+        "feeds.tracking.redirects.HEARTBEAT_S + connections.cron.INTERVAL_S"
         " < feeds.tracking.redirects.HEARTBEAT_GAP_S_MAX"
     ),
     "a forwarded script would time out before it is sent again": (
