@@ -28,11 +28,10 @@ SAVE_S: Final = 65  # nodes save a state that is a minute old
 
 # A range tombstone is written only on a disk that is filling up, and lasts until the compaction that
 # follows the save. With this module, the file stays as a crash between the two leaves it.
+# It runs in earlier commits, so it uses their import paths, which later commits keep as aliases.
 SITECUSTOMIZE: Final = """
 try:
-    from kvstore.persistence import in_place_compaction
-    from kvstore.persistence import state_db
-    from kvstore.persistence import state_schema
+    from kvstore.state import in_place_compaction, state_db, state_schema
 except ImportError:  # before 83ae68c7
     pass
 else:
