@@ -38,7 +38,7 @@ ROOT = Path(__file__).resolve().parents[2]
 sys.path.insert(0, str(ROOT))
 
 import kv_store_server  # noqa: E402
-from kvstore.state import snapshots as state_snapshots  # noqa: E402
+from kvstore.persistence import snapshots as state_snapshots  # noqa: E402
 from raft.apply.applier import Applier  # noqa: E402
 from raft.core.consensus import RaftCore  # noqa: E402
 from raft.core.messages import AppendEntries  # noqa: E402
