@@ -754,7 +754,7 @@ def test_open_when_another_process_has_the_state_then_it_says_so(
     """The log's lock forbids it already; a person with sqlite3 at hand may have got in all the same."""
     with open_db(tmp_path) as db:
         flush(store, db)
-        program = "import sys, pathlib; from kvstore.state import state_db; state_db.StateDb(pathlib.Path(sys.argv[1]))"
+        program = "import sys, pathlib; from kvstore.persistence import state_db; state_db.StateDb(pathlib.Path(sys.argv[1]))"
         other = subprocess.run(
             [sys.executable, "-c", program, str(tmp_path)], cwd=ROOT, capture_output=True, text=True
         )

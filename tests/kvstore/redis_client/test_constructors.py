@@ -109,7 +109,7 @@ def test_import_loads_no_server_code():
     client = ("kvstore.redis", "kvstore.failover")
     shared = {"kvstore", "kvstore.startup", "kvstore.protocol", "kvstore.protocol.limits"}
     shared |= {"kvstore.settings", "kvstore.settings.address", "kvstore.settings.endpoints"}
-    shared |= {"kvstore.protocol.timeouts"}
+    shared |= {"kvstore.protocol.timeouts", "kvstore.protocol.error_kinds"}
     assert {name for name in ours if not name.startswith(client)} == shared
 
 

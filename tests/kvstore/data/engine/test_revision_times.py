@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from random import Random
 
-from kvstore.data.engine import revision_times
+from kvstore.data.engine import lru_lfu_tracking
 from kvstore.data.engine.lru_lfu_tracking import JUST_NOW, RevisionTimes
 
 CRON_INTERVAL_MS = 100
@@ -31,7 +31,7 @@ def test_time_of_an_old_revision_is_late_by_a_fiftieth_at_most() -> None:
             made_ms[revision] = now_ms - random.randrange(CRON_INTERVAL_MS)
         times.record(revision, now_ms)
 
-    assert len(times.points()) <= revision_times._POINTS_MAX
+    assert len(times.points()) <= lru_lfu_tracking._POINTS_MAX
     for revision, then_ms in made_ms.items():
         assert 0 <= times.time_of(revision) - then_ms <= CRON_INTERVAL_MS + (now_ms - then_ms) / 50
 
