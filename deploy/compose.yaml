@@ -1,4 +1,5 @@
-# Three nodes on one machine, for development and trials. deploy/README.md ("Docker Compose") explains it.
+# Three nodes on one machine, for development and trials. deploy/README.md ("Docker Compose") starts it.
+# Sentinel and Cluster clients must resolve the names kv1 to kv3, so add such an application here as a service.
 name: kv-store
 
 # All nodes have the same command: each finds its own name in --join.

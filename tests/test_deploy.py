@@ -131,12 +131,12 @@ def test_proxy_unit_when_the_proxy_exits_then_only_wrong_arguments_prevent_a_res
 def test_proxy_unit_when_the_settings_are_those_of_the_page_then_the_proxy_takes_them(
     monkeypatch: pytest.MonkeyPatch,
 ):
-    service, page = proxy_service(), (DEPLOY / "README.md").read_text()
+    service, page = proxy_service(), (ROOT / "docs/PRODUCTION.md").read_text()
     lines = page.partition(f"cat > {service['EnvironmentFile']} ")[2].partition("\nEND")[0]
     variables = dict(line.split("=", 1) for line in lines.splitlines()[1:])
-    _, *flags = service["ExecStart"].replace("$FLAGS", variables.pop("FLAGS")).split()
-    for name, value in variables.items():
-        monkeypatch.setenv(name, value)
+    (more_flags,) = re.findall(r"(?m)^# FLAGS=(.+)", PROXY_UNIT.read_text())
+    _, *flags = service["ExecStart"].replace("$FLAGS", more_flags).split()
+    monkeypatch.setenv("KV_ENDPOINTS", variables["KV_ENDPOINTS"])
 
     args = proxy_command_line._parser().parse_args(flags)
 

@@ -11,7 +11,8 @@ _DEPLOY_SUFFIXES: Final = (
     *("service", "socket", "logrotate"),
 )
 _PATTERNS: Final = (
-    *("README.md", "docs/*.md", "CHANGELOG.md", "docs/adr/*.md", "deploy/Dockerfile"),
+    *("README.md", "docs/*.md", "CHANGELOG.md", "docs/adr/*.md"),
+    *("deploy/Dockerfile", "deploy/nodes.sh"),
     *(f"deploy/*.{suffix}" for suffix in _DEPLOY_SUFFIXES),
 )
 

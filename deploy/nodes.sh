@@ -1,0 +1,237 @@
+#!/bin/bash
+# Installs, configures, upgrades and restores nodes that run under systemd. It logs in to them as root with ssh.
+# docs/PRODUCTION.md and docs/DISASTER_RECOVERY.md use it, and tests/guides runs it.
+set -euo pipefail
+
+usage() {
+    cat <<'END_OF_TEXT'
+Usage: nodes.sh COMMAND ARGUMENTS
+
+  install HOST...
+      Turn empty machines into nodes, but do not start them. They get the
+      commit that this clone has checked out.
+  configure HOST...
+      Copy kv-store.toml and nodes/* to one node at a time, check the settings,
+      and restart the node.
+  upgrade COMMIT HOST...
+      Replace the code on one node at a time, and restart the node. An older
+      COMMIT rolls an upgrade back.
+  restore FILE HOST...
+      Stop the nodes, move their data to /var/lib/kv-store.before-*, and start
+      them as a new cluster with the data of this backup. Name all nodes.
+  restore-alone FILE HOST
+      Restore the backup on one node, while the other machines are gone.
+  keep-newer FILE BUCKET
+      Replace FILE, which was saved from a surviving node, with the cluster's
+      newest backup in rclone's BUCKET if that has more writes.
+
+kv-cluster must be on the PATH, with the variables for the cluster's password
+and TLS. Run install, configure and the restores in the directory that has
+kv-store.toml. After step 1 of docs/PRODUCTION.md, ". ~/kv/env" does all that.
+
+Example:
+  deploy/nodes.sh upgrade HEAD 10.0.0.1 10.0.0.2
+END_OF_TEXT
+}
+
+CLONE=$(dirname "$(dirname "$(realpath "$0")")")
+PORT=6379
+TIMEOUT_S=900  # for a node to load or copy its data
+
+# ---- Checks, which come before any change ---------------------------------------------------------
+
+fail() {
+    echo "nodes.sh: $*" >&2
+    exit 1
+}
+
+fail_with_usage() {
+    usage >&2
+    exit 2
+}
+
+need_program() {
+    command -v "$1" >/dev/null || fail "$1 is not on the PATH. Have you run '. ~/kv/env' in this shell?"
+}
+
+need_settings() {
+    [[ -f kv-store.toml && -d nodes ]] || fail "$PWD lacks kv-store.toml or nodes/. Run '. ~/kv/env' first."
+}
+
+need_commit() {
+    git -C "$CLONE" cat-file -e "$1:./kv_store_server.py" 2>/dev/null ||
+        fail "$CLONE has no commit $1 of KV Store. Run this script from a git clone that has it."
+}
+
+# ---- Steps on one machine -------------------------------------------------------------------------
+
+run_on() {  # HOST COMMANDS
+    ssh "root@$1" "set -e; $2" </dev/null
+}
+
+copy_code() {  # HOST COMMIT
+    # The old code goes only once the new code has arrived. Leftover modules would hide the right ones.
+    git -C "$CLONE" archive "$2" | ssh "root@$1" "mkdir -p /opt/kv-store && cat > /opt/kv-store/release.tar" &&
+        run_on "$1" "cd /opt/kv-store; rm -rf kvstore raft; tar -xf release.tar; rm release.tar"
+}
+
+copy_settings() {  # HOST TARGET
+    scp -q nodes/* "root@$1:/etc/kv-store/" &&
+        scp -q kv-store.toml "root@$1:$2" &&
+        run_on "$1" "chown -R kv-store /etc/kv-store; chmod 644 $2"
+}
+
+wait_for() {  # HOST
+    local report
+    if ! report=$(kv-cluster status --wait --timeout $TIMEOUT_S --endpoints "$1:$PORT" 2>&1); then
+        echo "$report" >&2
+        return 1
+    fi
+}
+
+restart() {  # HOST
+    run_on "$1" "systemctl restart kv-store" && wait_for "$1" ||
+        fail "the cluster is not healthy after the restart of $1. Read 'journalctl -u kv-store' there." \
+            "When you try again, name $1 first, so that no second node stops."
+}
+
+# ---- Commands -------------------------------------------------------------------------------------
+
+install_nodes() {  # HOST...
+    need_settings
+    need_commit HEAD
+    for host; do
+        [[ -d certs/$host ]] || fail "$host has no certificate. Run: kv-cluster certs certs --hosts $host"
+    done
+    for host; do
+        copy_code "$host" HEAD || fail "could not copy the code to $host."
+        run_on "$host" "
+            apt-get update
+            apt-get install -y python3-venv rclone
+            python3 -m venv /opt/kv-store/.venv
+            /opt/kv-store/.venv/bin/pip install -q -r /opt/kv-store/requirements.txt
+            getent passwd kv-store >/dev/null ||
+                useradd --system --home-dir /var/lib/kv-store --shell /usr/sbin/nologin kv-store
+            install -d -m 700 /etc/kv-store
+            cp /opt/kv-store/deploy/kv-store.service /etc/systemd/system/
+        " || fail "the installation on $host has failed."
+        scp -q "certs/$host"/* "root@$host:/etc/kv-store/" && copy_settings "$host" /etc/kv-store.toml ||
+            fail "could not copy the certificate and the settings to $host."
+    done
+}
+
+configure() {  # HOST...
+    need_program kv-cluster
+    need_settings
+    for host; do
+        copy_settings "$host" /etc/kv-store.new.toml || fail "could not copy the settings to $host."
+        run_on "$host" "
+            cd /opt/kv-store
+            runuser -u kv-store -- .venv/bin/python kv_store_server.py --check-config \
+                --config /etc/kv-store.new.toml --data-dir /var/lib/kv-store
+            mv /etc/kv-store.new.toml /etc/kv-store.toml
+        " || fail "$host refuses the new settings, so its node was not restarted."
+        restart "$host"
+    done
+}
+
+upgrade() {  # COMMIT HOST...
+    local commit=$1
+    shift
+    need_program kv-cluster
+    need_commit "$commit"
+    for host; do
+        copy_code "$host" "$commit" && run_on "$host" "cd /opt/kv-store; .venv/bin/pip install -q -r requirements.txt" ||
+            fail "could not install $commit on $host, so its node was not restarted."
+        restart "$host"
+        echo "$host runs $commit."
+    done
+}
+
+restore() {  # EXTRA_SETTING FILE HOST...
+    local extra_setting=$1 file=$2
+    shift 2
+    need_program kv-cluster
+    need_settings
+    kv-cluster verify "$file" >/dev/null || fail "$file is not an intact backup. No node was stopped."
+    for host; do
+        scp -q "$file" "root@$host:/srv/restore.kv" && run_on "$host" "chown kv-store /srv/restore.kv" ||
+            fail "could not give $file to the user kv-store on $host. No node was stopped."
+    done
+    # All nodes stop before any starts. Otherwise a new node could join what is left of an earlier restore.
+    for host; do
+        run_on "$host" "systemctl stop kv-store" || fail "could not stop the node on $host. No data was moved."
+    done
+    for host; do
+        # The directory itself stays, because it may be a mount point.
+        run_on "$host" '
+            mkdir -p -m 700 /var/lib/kv-store
+            old=$(mktemp -d /var/lib/kv-store.before-$(date +%Y%m%dT%H%M)-XXXXXX)
+            find /var/lib/kv-store -mindepth 1 -maxdepth 1 ! -name lost+found -exec mv -t $old {} +
+        ' || fail "could not move all old data aside on $host. Do not start its node on the remaining files." \
+            "Make room in /var/lib, and run this command again."
+    done
+    for host; do
+        scp -q kv-store.toml "root@$host:/etc/" && run_on "$host" "
+            printf '\n%s\n' 'restore-from = \"/srv/restore.kv\"' '$extra_setting' >> /etc/kv-store.toml
+            systemctl enable --quiet --now kv-store
+        " || fail "could not start the node on $host."
+    done
+    echo "The old data is in /var/lib/kv-store.before-*. Waiting for the new cluster..."
+    for host; do
+        wait_for "$host" || fail "the restore has not finished. 'journalctl -u kv-store' on $host says why." \
+            "If it finishes later, run 'nodes.sh configure $*' to remove the restore's settings."
+    done
+    # With these settings, a node that later loses its disk would need the file, or might restore it again.
+    for host; do
+        scp -q kv-store.toml "root@$host:/etc/" && run_on "$host" "rm -f /srv/restore.kv" ||
+            fail "the data is restored, but $host still has the restore's settings. Run: nodes.sh configure $*"
+    done
+    echo "$file is restored. Now restart every kv-proxy."
+}
+
+last_entry() {  # FILE
+    kv-cluster verify "$1" | sed -n 's/.*after entry \([0-9]*\).*/\1/p'
+}
+
+keep_newer() {  # FILE BUCKET
+    local file=$1 bucket=$2 cluster_id newest saved_entry bucket_entry
+    need_program kv-cluster
+    need_program rclone
+    saved_entry=$(last_entry "$file") || fail "$file is not an intact backup."
+    # Entry numbers compare only within one cluster. Without a majority, status exits with 1.
+    cluster_id=$( (kv-cluster status --json || true) | sed -n 's/.*"cluster_id": "\(.*\)".*/\1/p' | tail -n 1)
+    [[ $cluster_id ]] || fail "no node answers with the cluster's id. Fetch the newest backup yourself," \
+        "and compare the times that 'kv-cluster verify' prints for both files."
+    newest=$(rclone lsf "$bucket" | grep "$cluster_id" | sort | tail -n 1) ||
+        fail "found no backup of the cluster $cluster_id in $bucket. $file is unchanged."
+    rclone copyto "$bucket/$newest" "$file.bucket" && bucket_entry=$(last_entry "$file.bucket") ||
+        fail "could not fetch an intact $newest. $file is unchanged."
+    if ((bucket_entry > saved_entry)); then
+        cp "$file" "$file.survivor"
+        mv "$file.bucket" "$file"
+        echo "The backup was newer, and is now $file. The survivor's data is in $file.survivor."
+    else
+        rm "$file.bucket"
+        echo "The survivor has everything that the backup has."
+    fi
+}
+
+(($# >= 1)) || fail_with_usage
+for argument; do
+    case $argument in
+        -h | --help) usage; exit ;;
+        -*) fail_with_usage ;;
+    esac
+done
+command=$1
+shift
+case $command in
+    install)       (($# >= 1)) || fail_with_usage; install_nodes "$@" ;;
+    configure)     (($# >= 1)) || fail_with_usage; configure "$@" ;;
+    upgrade)       (($# >= 2)) || fail_with_usage; upgrade "$@" ;;
+    restore)       (($# >= 2)) || fail_with_usage; restore "" "$@" ;;
+    restore-alone) (($# == 2)) || fail_with_usage; restore "primary = true" "$@" ;;
+    keep-newer)    (($# == 2)) || fail_with_usage; keep_newer "$@" ;;
+    *)             fail_with_usage ;;
+esac

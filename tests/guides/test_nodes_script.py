@@ -1,0 +1,98 @@
+"""deploy/nodes.sh stops at the first fault, and says what it is. The programs that it calls are stubs here.
+
+``test_guides.py`` and ``tests/offered/test_rollback.py`` run the script against real nodes.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tests.support.program import ROOT
+
+pytestmark = pytest.mark.slow
+
+# It logs each call, and fails if the call contains $FAILING. A backup's content is its last entry.
+STUB = """#!/bin/bash
+call="${0##*/} $*"
+echo "$call" >> calls
+case $call in
+    *"$FAILING"*) exit 1 ;;
+    "kv-cluster verify"*) echo "$2 is intact: 2 keys, the state after entry $(cat $2)." ;;
+    "kv-cluster status --json") echo '"cluster_id": "ours",'; exit 1 ;;
+    "rclone lsf"*) printf '%s\\n' kv-1-ours kv-2-ours kv-3-other ;;
+    "rclone copyto bucket/kv-2-ours"*) echo 10 > $3 ;;
+esac
+"""
+
+
+@pytest.fixture
+def admin(tmp_path: Path) -> Path:
+    for name in ("bin", "nodes", "certs/one"):
+        (tmp_path / name).mkdir(parents=True)
+    for name in ("calls", "kv-store.toml", "a.kv"):
+        (tmp_path / name).touch()
+    for name in ("git", "kv-cluster", "rclone", "scp", "ssh"):
+        (tmp_path / "bin" / name).write_text(STUB)
+        (tmp_path / "bin" / name).chmod(0o755)
+    return tmp_path
+
+
+def run(admin: Path, arguments: str, failing: str = "no call") -> subprocess.CompletedProcess[str]:
+    environ = {"PATH": f"{admin}/bin:{os.defpath}", "FAILING": failing}
+    command = [ROOT / "deploy/nodes.sh", *arguments.split()]
+    return subprocess.run(command, cwd=admin, env=environ, capture_output=True, text=True)
+
+
+@pytest.mark.parametrize(
+    "arguments", ["", "start one", "upgrade HEAD", "restore-alone a.kv one two", "configure one -n"]
+)
+def test_script_when_arguments_are_wrong_then_it_only_prints_its_usage(admin: Path, arguments: str):
+    done = run(admin, arguments)
+
+    assert (done.returncode, done.stderr) == (2, run(admin, "restore --help").stdout)
+    assert not (admin / "calls").read_text()
+
+
+@pytest.mark.parametrize(
+    ("arguments", "failing", "error", "never_called"),
+    [
+        ("install one two", "no call", "two has no certificate", "ssh"),
+        ("configure one two", "--check-config", "one refuses the new settings", "systemctl"),
+        ("configure one two", "status --wait", "name one first", "root@two"),
+        ("upgrade typo one", "cat-file", "no commit typo", "ssh"),
+        ("upgrade HEAD one", " archive ", "could not install", "rm -rf"),
+        ("upgrade HEAD one two", "pip install", "could not install", "systemctl"),
+        ("upgrade HEAD one two", "status --wait", "name one first", "root@two"),
+        ("restore a.kv one two", "verify", "not an intact backup", "ssh"),
+        ("restore a.kv one two", "root@two", "No node was stopped", "systemctl"),
+        ("restore a.kv one two", "systemctl stop", "No data was moved", "mv -t"),
+        ("restore a.kv one two", "mv -t", "Do not start its node", "systemctl enable"),
+        ("restore a.kv one two", "status --wait", "has not finished", "rm -f"),
+        ("keep-newer a.kv bucket", "status --json", "no node answers", "rclone"),
+        ("keep-newer a.kv bucket", "lsf", "found no backup", "copyto"),
+    ],
+)
+def test_script_when_a_step_fails_then_it_goes_no_further(
+    admin: Path, arguments: str, failing: str, error: str, never_called: str
+):
+    done = run(admin, arguments, failing)
+
+    assert done.returncode == 1
+    assert error in done.stderr
+    assert never_called not in (admin / "calls").read_text()
+
+
+@pytest.mark.parametrize(
+    ("entry", "files"), [(9, {"a.kv": 10, "a.kv.survivor": 9}), (11, {"a.kv": 11})]
+)
+def test_keep_newer_keeps_the_file_with_the_later_entry(
+    admin: Path, entry: int, files: dict[str, int]
+):
+    (admin / "a.kv").write_text(str(entry))
+
+    assert run(admin, "keep-newer a.kv bucket").returncode == 0
+    assert {path.name: int(path.read_text()) for path in admin.glob("a.kv*")} == files
