@@ -16,7 +16,6 @@ from kvstore.commands.registry import COMMANDS
 from kvstore.health.codes import Code, Severity
 from kvstore.settings import redis_directives
 from kvstore.settings.config import GROUPS
-from kvstore.settings.noop_redis_settings import NOT_HONORED
 from kvstore.text.manual_links import MESSAGES_SECTION
 
 DOCS: Final = Path(__file__).resolve().parent
@@ -34,6 +33,10 @@ _PURPOSES: Final = {
     "docs/": "The manual, and the program that writes its tables",
     "docs/adr/": "Design decisions, each with its costs and what was rejected",
     "docs/monitoring/": "Earlier paths of the monitoring files in `deploy/`",
+    "examples/": "Tested programs that connect to a cluster, in five languages",
+    "examples/proxy/": "Clients of `kv-proxy`",
+    "examples/redis_py/": "Recipes for `kvstore.redis`",
+    "examples/sentinel/": "Clients in Sentinel mode",
     "packaging/": "Further distributions for pip",
     "packaging/client/": "The distribution that has only `kvstore.redis` and `kv-proxy`",
     "tests/": "All tests: the [testing guide](TESTING_GUIDE.md) explains each kind",
@@ -89,7 +92,6 @@ def render_tables() -> dict[str, str]:
     return {
         "settings": _settings_table(),
         "redis.conf": _redis_conf_table(),
-        "not honored": _not_honored_table(),
         "commands": _commands_tables(),
         "problems": _problems_table(),
         "decisions": _decisions_table(),
@@ -117,15 +119,6 @@ def _redis_conf_table() -> str:
         for row in redis_directives.TABLE
     )
     return _table(("`redis.conf`", "KV Store"), rows)
-
-
-def _not_honored_table() -> str:
-    """List the directives that get a warning, with its text. Older spellings are left out."""
-    names: dict[str, list[str]] = {}
-    for name, (_, instead) in NOT_HONORED.items():
-        if "_" not in name:
-            names.setdefault(instead, []).append(f"`{name}`")
-    return _table(("directive", "instead"), ((", ".join(v), k) for k, v in names.items()))
 
 
 def _commands_tables() -> str:

@@ -28,7 +28,7 @@ from kvstore.text.progress_reports import ManagerError
 _ROOT: Final = Path(MANUAL_ROOT)
 # Pages for developers, history and files to copy are found only where a user's page says less.
 _SECONDARY: Final = re.compile(
-    r"changelog|adr/|deploy/(?!readme)|file_m|impl|archit|testing_g|raft_t|bench"
+    r"changelog|adr/|examples/|deploy/(?!readme)|file_m|impl|archit|testing_g|raft_t|bench"
 )
 _ANCHOR: Final = re.compile(r'<a id="[\w-]+"></a>\n*')  # for links to a former heading
 _FOR_USERS: Final = "Test your application"  # a section of such a page

@@ -14,6 +14,7 @@ _PATTERNS: Final = (
     *("README.md", "docs/*.md", "CHANGELOG.md", "docs/adr/*.md"),
     *("deploy/Dockerfile", "deploy/nodes.sh"),
     *(f"deploy/*.{suffix}" for suffix in _DEPLOY_SUFFIXES),
+    *(f"examples/*/*.{suffix}" for suffix in ("py", "mjs", "rb", "php", "go")),
 )
 
 

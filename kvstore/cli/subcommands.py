@@ -304,8 +304,11 @@ SUBCOMMANDS: Final[Mapping[str, Subcommand]] = {
     ),
     "import": Subcommand(
         "Copy keys or users from a file, or keys from Redis",
-        "The file is an export, a dump.rdb or a users.acl. Its keys or users replace existing ones. For a Redis with a password, set REDISCLI_AUTH. Repeat "
-        "an import from Redis in the same directory to copy only what has changed since.",
+        "The file is an export, a dump.rdb or a users.acl. Its keys or users replace existing ones. "
+        "For a Redis with a password, set REDISCLI_AUTH. For TLS, write rediss://, and name the CA's "
+        "file in SSL_CERT_FILE. For a Redis Cluster, name any node. Behind Sentinel or a proxy, name "
+        "the master itself. Repeat an import from Redis in the same directory to copy only what has "
+        "changed since.",
         ("import all.jsonl", "import dump.rdb", "import users.acl", "import redis://10.0.0.9:6379"),
         {
             "--force": "From a running Redis: copy even if some keys exist here. These keep their "
@@ -319,7 +322,9 @@ SUBCOMMANDS: Final[Mapping[str, Subcommand]] = {
     "move": Subcommand(
         "Move all keys to a Redis or Valkey Cluster",
         "This cluster keeps serving. At the end, writes pause for less than a second, and clients are "
-        "redirected.",
+        "redirected. If the move is interrupted, the keys stay here: run it again. Give the target's "
+        "password in REDISCLI_AUTH, and its CA's file in SSL_CERT_FILE. A single server can be the "
+        "target too, but then take your clients out of Cluster mode.",
         ("move redis://10.0.0.9:7000 --dry-run", "move redis://10.0.0.9:7000"),
         {
             "--dry-run": "Only check what does not fit, and what your programs must change.",

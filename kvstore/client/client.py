@@ -168,13 +168,27 @@ class KVStoreClient:
 
     ``nodes`` are addresses of the cluster (``"host:port"``, or
     ``"rediss://user:password@host:port/3"``).
-    At least one of them has to be alive at the first call; the client learns the others. Without a
-    URL or a ``login``, a password or TLS is taken from the environment: see
+    ``DEFAULT_NODES`` has the ports 6379 to 6381 of this host. At least one node has to be alive at the
+    first call; the client learns the others. Behind NAT, give an address for each node. Without a URL
+    or a ``login``, a password or TLS is taken from the environment: see ``LOGIN_VARIABLES`` in
     ``kvstore/client/login.py``.
 
     ``timeout_s`` covers a whole call with all its attempts. Every method may raise
     ``NoPrimaryError`` (not done in time) or another error of ``kvstore.errors``. Writes may raise
-    ``OutcomeUnknownError`` if no answer came in time.
+    ``OutcomeUnknownError`` if no answer came in time. Scripts, messages and administrative commands
+    are sent only once.
+
+    A value is a ``JSONValue``, and comes back as it was stored. What other clients have stored is read
+    as JSON if it is JSON, and otherwise as text. A stored ``1.10`` becomes a subclass of ``float``, for
+    which orjson needs ``default=float``.
+
+    A user with ACL rules for single commands also needs:
+
+        any call                                +cluster
+        writes                                  +session
+        ttl_s in incr, decr, append and cas     +multi +exec +set
+        keep_ttl in cas                         those, and +pexpiretime
+        locks                                   +set +gets +exists +delex
     """
 
     def __init__(
@@ -461,10 +475,11 @@ class KVStoreClient:
     # ---- The whole store and its nodes ----
 
     def dbsize(self) -> int:
+        """The number of keys in this client's database."""
         return expect_type(int, self.execute("DBSIZE"))
 
     def flushall(self) -> None:
-        """Delete every key."""
+        """Delete every key of every database."""
         self.execute("FLUSHALL")
 
     def ping(self) -> bool:
@@ -517,7 +532,10 @@ class KVStoreClient:
             raise NoPrimaryError(f"{address}: {_describe_os_error(error)}") from error
 
     def execute(self, *argv: Argument) -> Reply:
-        """Execute one Redis command, as in ``execute("SET", "k", "v")``, and return its reply."""
+        """Execute one Redis command, as in ``execute("SET", "k", "v")``, and return its reply.
+
+        ``UNSUITABLE_COMMANDS``, such as MULTI and SUBSCRIBE, need ``open_connection`` instead.
+        """
         reply = self.execute_many([argv])[0]
         if isinstance(reply, KVError):
             raise reply

@@ -39,7 +39,11 @@ class TlsFileError(AccessError):
 
 @dataclass(frozen=True, slots=True)
 class Login:
-    """A client's credentials, TLS files and database."""
+    """A client's credentials, TLS files and database.
+
+    ``user`` logs in with ``password`` or ``password_file``. With ``speaks_tls``, ``authority`` is the CA's
+    file, and ``certificate`` and ``key`` are the client's own.
+    """
 
     user: str = ""
     password: str = field(default="", repr=False)

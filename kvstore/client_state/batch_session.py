@@ -22,8 +22,16 @@
         was requeued. It is sent in another session, and works after the ACK too, until the next
         batch of the pop's session: for the newest 64 MiB of pops, or 3 % of ``--max-memory``.
 
-If a request gets EXPIRED, nothing from there on was done: the client reconnects, and sends the rest
-as a new batch. ``kvstore/server_commands/once_commands.py`` has the subcommands about the connection.
+Every logged-in user may send these, also during CLIENT PAUSE. A request in a batch has three more errors:
+
+    RESUME      Send the unanswered requests again, after ONCE RESUME.
+    EXPIRED     Nothing from there on was done. Reconnect, and send the rest as a new batch.
+    REPLYLOST   The reply was not kept: it was over the batch's limit, or came from KEYS, SCAN or a
+                long SORT. Unless the text says "was executed once", the request took effect once
+                or not at all.
+
+``kvstore/server_commands/once_commands.py`` has the subcommands about the connection: probes, fences,
+scripts and discovery.
 
 Rule 1: one batch is in flight at a time, and it is held until all of it has arrived. Only then is
 it known which reads precede a write. Those go through the log, and their replies are kept: run

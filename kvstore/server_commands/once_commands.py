@@ -19,7 +19,8 @@ batches of FROM count as lost. A token begins with the cluster's id and a colon.
 
 STATE is for failure detectors. Its last item is SERVING, however busy the node is; ELECTING if it
 has no primary just now, but no other node does better; UNAVAILABLE if it is cut off or refuses
-requests; or STOPPING. Nodes before version 0.10.0 answer it with a syntax error.
+requests; or STOPPING. A client stays in the first two cases, and moves in the others.
+Nodes before version 0.10.0 answer it with a syntax error.
 
 PROBE and PROXY need no login, so that neither a revoked password nor the throttle for wrong ones
 makes a node look failed. Nobody can guess a token.

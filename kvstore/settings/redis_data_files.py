@@ -7,6 +7,9 @@ Redis servers may share a ``dir`` if their ``dbfilename`` differs, so each name 
 
 The file ``dbfilename`` in a store says whose it is. Stores of 0.9.0 and earlier lack it, and belong
 to the first configuration that starts on them.
+
+To give a store to another name, stop its node, delete the store's file ``dbfilename``, and start the
+node with the new name. A store in ``kv-stores`` also needs its directory renamed.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The programs of docs/PROXY.md, run through a real proxy. Each is skipped without its library."""
+"""The programs in examples/proxy, run through a real proxy. Each is skipped without its library."""
 
 from __future__ import annotations
 
@@ -14,21 +14,21 @@ import redis
 from benchmarks.harness.libraries import build_go, go_path
 from benchmarks.harness.library_tables import LIBRARY_DEFAULTS
 from kvstore.testing import Cluster
-from tests.offered.examples import todays_examples
+from tests.offered.examples import example_files
 from tests.support.cluster import WAIT_TIMEOUT_S
 from tests.support.proxy import ProxyProcess
 
-# In the order of the page.
-LANGUAGES = {
-    "redis-py": "python",
-    "ioredis": "javascript",
-    "redis-rb": "ruby",
-    "Sidekiq": "ruby",
-    "phpredis": "php",
-    "go-redis": "go",
+FILES = {
+    "redis-py": "redis_py.py",
+    "ioredis": "ioredis.mjs",
+    "redis-rb": "redis_rb.rb",
+    "Sidekiq": "sidekiq.rb",
+    "phpredis": "phpredis.php",
+    "go-redis": "go_redis.go",
 }
-PROGRAMS = [e for e in todays_examples() if e.page == "docs/PROXY.md" and not e.is_shell]
-EXAMPLES = {library: each.text for library, each in zip(LANGUAGES, PROGRAMS, strict=False)}
+LANGUAGES = {".py": "python", ".mjs": "javascript", ".rb": "ruby", ".php": "php", ".go": "go"}
+PROGRAMS = example_files("proxy")
+EXAMPLES = {library: PROGRAMS[file] for library, file in FILES.items()}
 # Commands that succeed if the library is installed.
 PROBES = {
     "ioredis": ["npm", "--version"],
@@ -39,8 +39,8 @@ PROBES = {
 }
 
 
-def test_each_program_of_the_page_is_run_here_and_has_the_cure_of_its_table() -> None:
-    assert [each.language for each in PROGRAMS] == [*LANGUAGES.values()]
+def test_each_program_is_run_here_and_has_the_cure_that_the_manual_advises() -> None:
+    assert {*PROGRAMS} == {*FILES.values()}
     for library, text in EXAMPLES.items():
         assert LIBRARY_DEFAULTS[library].cure in text, library
 
@@ -66,10 +66,7 @@ def is_installed(library: str) -> bool:
 @pytest.mark.parametrize(
     "library",
     # Go compiles its standard library first, which can take a minute.
-    [
-        pytest.param(name, marks=[pytest.mark.exhaustive] * (name == "go-redis"))
-        for name in LANGUAGES
-    ],
+    [pytest.param(name, marks=[pytest.mark.exhaustive] * (name == "go-redis")) for name in FILES],
 )
 def test_example_increments_once_through_the_proxy(
     library: str, request: pytest.FixtureRequest, tmp_path: Path
@@ -77,7 +74,7 @@ def test_example_increments_once_through_the_proxy(
     if not is_installed(library):
         pytest.skip(f"{library} is not installed")
     proxy = request.getfixturevalue("proxy")
-    language = LANGUAGES[library]
+    language = LANGUAGES[Path(FILES[library]).suffix]
     assert EXAMPLES[library].count("6379") == 1
     source = EXAMPLES[library].replace("6379", str(proxy.port))
     if language == "go":

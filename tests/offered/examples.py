@@ -74,6 +74,11 @@ def todays_examples() -> tuple[Example, ...]:
     )
 
 
+def example_files(folder: str) -> dict[str, str]:
+    """The texts of the programs in a folder of examples/, by file name."""
+    return {path.name: path.read_text() for path in (ROOT / "examples" / folder).glob("*.*")}
+
+
 def on_page(version: str, page: str) -> list[Example]:
     return [each for each in all_examples() if (each.version, each.page) == (version, page)]
 

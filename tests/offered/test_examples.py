@@ -25,6 +25,7 @@ from tests.offered.examples import (
     RUN_BY_PAGE,
     Example,
     all_examples,
+    example_files,
     matches,
     on_page,
     released_recipes,
@@ -110,7 +111,7 @@ def test_recipes_of_a_release_are_among_those_that_run_today() -> None:
     recipes = {each.text for each in all_examples() if matches(RECIPES, each)}
 
     assert recipes
-    assert recipes - {*released_recipes("0.7.0").values()} <= {e.text for e in todays_examples()}
+    assert recipes - {*released_recipes("0.7.0").values()} <= {*example_files("redis_py").values()}
 
 
 def start_machines(terminal: Terminal, command: str = "") -> None:

@@ -1,4 +1,4 @@
-"""The programs and PHP's settings in docs/LIBRARIES.md, run as printed while a node is down.
+"""The programs in examples/sentinel and PHP's settings in docs/LIBRARIES.md, run while a node is down.
 
 Each is skipped without its library. ``test_examples.py`` runs the settings for Django.
 """
@@ -16,35 +16,36 @@ import pytest
 from benchmarks.harness.libraries import build_go
 from tests.libraries.conftest import node_modules
 from tests.libraries.test_proxy_examples import is_installed
-from tests.offered.examples import all_examples, todays_examples
+from tests.offered.examples import all_examples, example_files, todays_examples
 from tests.offered.terminal import HOSTS, Terminal
 
 __all__ = ["node_modules"]  # a fixture
 
 PAGE: Final = [each for each in todays_examples() if each.page == "docs/LIBRARIES.md"]
-# In the order of the page, with the command that runs a file.
+# Each library's file, and the command that runs it.
 COMMANDS: Final = {
-    "redis-py": "python",
-    "ioredis": "node",
-    "node-redis": "node",
-    "phpredis": "php",
-    "redis-rb": "ruby",
-    "go-redis": "",
+    "redis-py": ("redis_py.py", "python"),
+    "ioredis": ("ioredis.mjs", "node"),
+    "node-redis": ("node_redis.mjs", "node"),
+    "phpredis": ("phpredis.php", "php"),
+    "redis-rb": ("redis_rb.rb", "ruby"),
+    "go-redis": ("go_redis.go", ""),
 }
-PROGRAMS: Final = [each.text for each in PAGE if "visits" in each.text]
+PROGRAMS: Final = example_files("sentinel")
 JOIN: Final = ",".join(f"{host}:6379" for host in HOSTS)
 VISIT: Final = (
     "session_id('ann'); session_start(); echo $_SESSION['n'] = ($_SESSION['n'] ?? 0) + 1;"
 )
 
 
-def test_each_program_of_the_page_is_run_here() -> None:
-    assert len(PROGRAMS) == len(COMMANDS)
+def test_each_program_is_run_here() -> None:
+    assert {*PROGRAMS} == {file for file, _ in COMMANDS.values()}
+    assert {each.text for each in PAGE if "visits" in each.text} <= {*PROGRAMS.values()}
 
 
 @pytest.mark.slow
 def test_programs_and_settings_of_a_release_are_among_those_that_run_here() -> None:
-    """When one changes on the page, run its released text here too."""
+    """When one changes, run its released text here too."""
     released = {
         each.text
         for each in all_examples()
@@ -53,7 +54,7 @@ def test_programs_and_settings_of_a_release_are_among_those_that_run_here() -> N
     }
 
     assert released
-    assert released <= {each.text for each in PAGE}
+    assert released <= {*PROGRAMS.values(), *(each.text for each in PAGE)}
 
 
 def start_nodes(terminal: Terminal) -> None:
@@ -81,10 +82,10 @@ def without_first_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Ter
 def test_sentinel_client_increments_once_while_the_first_node_is_down(
     library: str, without_first_node: Terminal, request: pytest.FixtureRequest, tmp_path: Path
 ) -> None:
-    terminal, command = without_first_node, COMMANDS[library]
+    terminal, (file, command) = without_first_node, COMMANDS[library]
     if not is_installed("ioredis" if command == "node" else library):
         pytest.skip(f"{library} is not installed")
-    source = PROGRAMS[[*COMMANDS].index(library)]
+    source = PROGRAMS[file]
     program = tmp_path / ("program.mjs" if command == "node" else "program")
     program.write_text(source)
     if command == "node":

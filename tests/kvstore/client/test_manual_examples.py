@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import doctest
 import inspect
+import pydoc
 import re
 from dataclasses import fields, replace
 
@@ -37,29 +38,23 @@ def test_examples_show_what_happens(
     assert doctest.DocTestRunner().run(examples).failed == 0
 
 
-def test_every_public_name_of_the_client_is_there() -> None:
-    kinds = (name for name, each in vars(errors).items() if inspect.isclass(each))
-    names = {*client.__all__, *lock.__all__, *login.__all__, *kinds}
+def test_every_public_name_of_the_client_is_explained_by_help() -> None:
+    """A class has its own docstring. Other names appear in those of the client or its login."""
+    named = {name: each for name, each in vars(errors).items() if inspect.isclass(each)}
+    named |= {name: getattr(each, name) for each in (client, lock, login) for name in each.__all__}
+    names = {name for name, each in named.items() if not (inspect.isclass(each) and each.__doc__)}
     names |= {field.name for field in fields(login.Login)} - {"database"}
+    shown = pydoc.render_doc(KVStoreClient) + pydoc.render_doc(login.Login)
 
-    assert {name for name in names if not re.search(rf"\b{name}\b", PAGE)} == set()
+    assert {name for name in names if f"``{name}``" not in shown} == set()
 
 
-def test_every_method_is_there_with_its_arguments() -> None:
-    """As ``get(key, default=None)``."""
-    missing = []
-    for name, each in vars(KVStoreClient).items():
-        if name.startswith("_"):
-            continue
-        call = f"`{name}`"
-        if inspect.isfunction(each):
-            _, *parameters = inspect.signature(each).parameters.values()
-            bare = [each.replace(annotation=inspect.Parameter.empty) for each in parameters]
-            call = f"`{name}{inspect.Signature(bare)}`".replace("=inf", "=math.inf")
-        if call not in PAGE:
-            missing.append(call)
+def test_every_method_is_on_the_page_and_has_a_docstring() -> None:
+    public = {name: each for name, each in vars(KVStoreClient).items() if not name.startswith("_")}
 
-    assert missing == []
+    assert [
+        name for name, each in public.items() if not (each.__doc__ and f"`{name}`" in PAGE)
+    ] == []
 
 
 def test_every_error_code_is_documented() -> None:

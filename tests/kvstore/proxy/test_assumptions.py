@@ -1,7 +1,7 @@
 """What a library may conclude from one Redis holds behind ``kv-proxy``, on real nodes.
 
-``test_cuts.py`` has the impatient client at every byte. The table of a connection's state is in
-docs/REDIS_PY.md.
+``test_cuts.py`` has the impatient client at every byte. docs/PROXY.md says what a failover does to a
+connection's state.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""The recipes of docs/REDIS_PY.md, run as written while their node is killed and the next is frozen.
+"""The recipes in examples/redis_py, run as written while their node is killed and the next is frozen.
 
 All recipes run at once on one cluster, each in its own processes. A second cluster has TLS and the
-page's restricted users, and there each URL is rewritten as a list with a URL for each node.
+users of docs/REDIS_PY.md, and there each URL is rewritten as a list with a URL for each node.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ from kvstore.redis import Redis
 from kvstore.testing import Cluster, Node
 from tests.libraries.queues.projects import Process
 from tests.libraries.recipes.servers import secure_server
-from tests.offered.examples import released_recipes
+from tests.offered.examples import example_files, released_recipes
 from tests.support.program import run_program
 
 ROOT = Path(__file__).parents[3]
 PROGRAMS = Path(__file__).with_name("programs")
 PAGE = (ROOT / "docs" / "REDIS_PY.md").read_text(encoding="utf-8").partition("\n## Recipes\n")[2]
-FILES = {name: code for code, name in re.findall(r"```python\n(# (\S+)\n.*?)```", PAGE, re.DOTALL)}
+FILES = example_files("redis_py")
 STEPS = 3  # of each recipe, before and after each fault
 GIVE_UP_S = 120.0
 PASSWORD = "p@ss,w;rd/"
@@ -43,15 +43,15 @@ pytest.importorskip("celery")
 
 @dataclass(frozen=True)
 class Recipe:
-    """A file of the page, and how the test uses it."""
+    """An example file, and how the test uses it."""
 
     file: str
     workload: str
-    flags: Sequence[str] = ()  # added to the page's command
+    flags: Sequence[str] = ()  # added to the file's command
     packages: Sequence[str] = ()  # for this recipe alone: they need an older redis-py
     has_jobs: bool = False
     subcommand: str = "worker"
-    commands: Sequence[str] = ()  # in place of the page's
+    commands: Sequence[str] = ()  # in place of the file's
 
 
 def celery_recipe(*packages: str) -> Recipe:
@@ -247,7 +247,8 @@ def test_recipe_when_its_node_fails_then_it_has_no_error_loss_or_duplicate(
 
 def test_every_recipe_of_the_page_is_run() -> None:
     assert {recipe.file for recipe in RECIPES.values()} == set(FILES)
-    assert len(FILES) == PAGE.count("```python")
+    assert {*re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)} <= {*FILES.values()}
+    assert [name for name in FILES if name not in PAGE] == []
 
 
 def test_every_celery_release_that_the_adapter_accepts_is_run() -> None:

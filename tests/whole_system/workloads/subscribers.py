@@ -1,6 +1,6 @@
 """Publishers and subscribers. Each subscriber gets each message once and in order, or has a reason not to (G16).
 
-The reasons are those of docs/COMMANDS.md ("Pub/sub") and docs/PROXY.md ("Subscribers").
+The reasons are those of docs/COMMANDS.md ("Pub/sub") and docs/PROXY.md ("What the proxy can't hide").
 """
 
 from __future__ import annotations
