@@ -344,7 +344,12 @@ class Executor:
         if self._node.halt_reason:
             return
         if self._node.is_leader:
-            self._node.read_barrier()  # a node that was suspended may have been replaced
+            # A node that was suspended may have been replaced. A new one may have to wait for the
+            # last primary's lease, and then this waits as long as any read does.
+            has_leases = self._service.settings.read_mode == "lease"
+            self._node.read_barrier(
+                forward_to_leader=has_leases and self._client.is_served_by_any_node
+            )
         if discovery_commands.known_primary(self._node.status()) is None:
             raise NoLeaderError
 

@@ -1,0 +1,26 @@
+"""With leases, a new primary answers nothing until the old one's lease has ended."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.whole_system.cluster import Cluster, eventually
+from tests.whole_system.simulated import simulated, simulator  # noqa: F401
+
+pytestmark = pytest.mark.proof
+
+
+@simulated
+def test_discovery_at_a_new_primary_waits_for_the_lease_like_a_read() -> None:
+    cluster = Cluster.found("--read-mode=lease")
+    old, new = cluster.primary(), cluster.secondaries()[0]
+    sentinel_client, cluster_client = new.connect(60), new.connect(60)
+    old.connect(60).send("FAILOVER", "TO", new.name)
+    eventually(lambda: new.status()["role"] == "PRIMARY", f"{new} leads")
+    assert not new.status()["serving"]
+
+    sentinel_client.send("SENTINEL", "GET-MASTER-ADDR-BY-NAME", "mymaster")
+    cluster_client.send("CLUSTER", "SLOTS")
+
+    assert sentinel_client.read()[1] == b"%d" % new.port
+    assert cluster_client.read()[0][:2] == [0, 16383]
