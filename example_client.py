@@ -36,7 +36,8 @@ sys.path.append(str(Path(__file__).resolve().parent))  # PYTHONSAFEPATH leaves i
 from kvstore.client import JSONValue, KVStoreClient
 from kvstore.client.command_line import parse_command_line
 from kvstore.client.loader import LoadError, load
-from kvstore.client.repl import help_text, interact
+from kvstore.client.prompt_help import help_text
+from kvstore.client.repl import interact
 from kvstore.client.single_command import run_command, scan_keys
 from kvstore.client.terminal_output import print_error, print_text
 from kvstore.errors import AccessError, KVError, MismatchError, NoPrimaryError, NotPrimaryError
@@ -424,7 +425,7 @@ def _run(client: KVStoreClient, options: argparse.Namespace, command: Sequence[s
     if options.demo not in (None, "interactive"):
         run_demos(client, list(DEMOS) if options.demo == "all" else [options.demo])
     elif command and command[0].upper() == "HELP":
-        say(help_text(command[1].upper() if command[1:] else None))
+        say(help_text(command[1].upper() if command[1:] else None, on_terminal=sys.stdout.isatty()))
     else:
         _require_reachable_node(client)
         is_raw = not sys.stdout.isatty() if options.raw is None else options.raw

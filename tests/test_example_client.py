@@ -28,10 +28,9 @@ from kvstore.client import DEFAULT_NODES, repl
 from kvstore.client.loader import LoadPosition
 from kvstore.client.loader import load as load_file
 from kvstore.client.pool import NodeConnection
+from kvstore.client.prompt_help import completions, help_text
 from kvstore.client.repl import (
-    completions,
     format_reply,
-    help_text,
     lines_from_terminal,
     parse_line,
 )

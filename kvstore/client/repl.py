@@ -18,16 +18,23 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from textwrap import fill, indent
+from textwrap import indent
 from typing import Final, cast
 
-from kvstore.client import UNSUITABLE_COMMANDS, KVStoreClient
+from kvstore.client import KVStoreClient
 from kvstore.client.node_commands import execute_at, is_node_command, monitor
-from kvstore.client.prompt_transaction import TRANSACTION_COMMANDS, PromptTransaction
-from kvstore.client.subscription import SUBSCRIBE_COMMANDS, subscribe
+from kvstore.client.prompt_help import (
+    ENDLESS_COMMANDS,
+    completions,
+    help_text,
+    unknown_command_hint,
+)
+from kvstore.client.prompt_status import format_status
+from kvstore.client.prompt_transaction import PromptTransaction
+from kvstore.client.subscription import subscribe
 from kvstore.client.terminal_output import escaped, print_error
 from kvstore.commands.dispatch import validate
-from kvstore.commands.registry import COMMANDS, matches_help_topic, redact_secrets, unwrap_session
+from kvstore.commands.registry import COMMANDS, redact_secrets, unwrap_session
 from kvstore.commands.text_protocol import PROMPT_ARG, split_line
 from kvstore.errors import (
     AccessError,
@@ -37,7 +44,6 @@ from kvstore.errors import (
     OutcomeUnknownError,
 )
 from kvstore.protocol.arguments import parse_int
-from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.error_kinds import ErrorKind, error_kind
 from kvstore.protocol.json_values import json_or_text, text_or_json_bytes
 from kvstore.protocol.replies import (
@@ -50,12 +56,10 @@ from kvstore.protocol.replies import (
     NullArray,
     Reply,
 )
-from kvstore.protocol.unsupported_commands import MISSING_TOP_LEVEL_COMMANDS, module_hint
 from kvstore.settings.address import Address
 from kvstore.text import manual_links
 from raft.util.text_file import strip_bom
 
-HELP_WIDTH: Final = 100
 WAIT_NOTICE_DELAY_S: Final = 1.0  # after which the prompt says that it still waits
 _NEEDS_CONFIRMATION: Final = frozenset(("FLUSHALL", "FLUSHDB"))
 # Commands whose reply is a flat list of names and values, or a list of such lists.
@@ -64,7 +68,6 @@ _MAP_COMMANDS: Final = (
     *(b"XINFO STREAM", b"XINFO GROUPS", b"XINFO CONSUMERS", b"PUBSUB NUMSUB"),
     *(b"SENTINEL MASTER", b"SENTINEL MASTERS", b"SENTINEL REPLICAS", b"SENTINEL SENTINELS"),
 )
-_ENDLESS_COMMANDS: Final = SUBSCRIBE_COMMANDS | {"MONITOR"}
 HISTORY_FILE: Final = Path("~/.kvstore_history")
 
 Printer = Callable[[str], object]
@@ -86,6 +89,7 @@ def interact(
     """
     # Scripts get what they have always got.
     paired = _MAP_COMMANDS if lines is None else () if is_legacy_script else (b"HGETALL",)
+    on_terminal = lines is None and sys.stdout.isatty()
     with ExitStack() as clients_to_close:
         session = _PromptState(client, node, clients_to_close)
         clients_to_close.callback(session.transaction.reset)
@@ -102,13 +106,14 @@ def interact(
                 case ["QUIT" | "EXIT"]:
                     break
                 case ["HELP", *tokens]:
-                    output(escaped(help_text(tokens[0] if tokens else None)))
-                case [name, *_] if name in _ENDLESS_COMMANDS and not (
+                    topic = tokens[0] if tokens else None
+                    output(escaped(help_text(topic, on_terminal=on_terminal)))
+                case [name, *_] if name in ENDLESS_COMMANDS and not (
                     is_legacy_script or session.transaction.handles(argv)
                 ):
                     _show_messages(session, argv, output)
                 case _:
-                    output(_execute_and_format(session, argv, paired))
+                    output(_execute_and_format(session, argv, paired, on_terminal=on_terminal))
         if session.transaction.queued is not None:
             output("The transaction was discarded: there was no EXEC.")
 
@@ -185,7 +190,11 @@ def _show_messages(session: _PromptState, argv: Argv, output: Printer) -> None:
 
 
 def _execute_and_format(
-    session: _PromptState, argv: Argv, paired: Collection[bytes] = _MAP_COMMANDS
+    session: _PromptState,
+    argv: Argv,
+    paired: Collection[bytes] = _MAP_COMMANDS,
+    *,
+    on_terminal: bool = False,
 ) -> str:
     """The reply as text, with the node that gave it and the time it took."""
     started_s = time.monotonic()
@@ -200,7 +209,7 @@ def _execute_and_format(
         elif queued is not None and argv[0].upper() == b"EXEC":
             shown = f"{format_reply(reply)}\n  A watched key has changed, so nothing was done."
         else:
-            shown = format_reply(_annotate_reply(argv, reply, paired))
+            shown = format_reply_to(argv, reply, paired, on_terminal=on_terminal)
         shown = escaped(shown)
     except KVError as error:
         shown = _format_error(argv, error)
@@ -222,7 +231,7 @@ def error_advice(argv: Argv, error: KVError, *, at_prompt: bool = True) -> Itera
     if type(error) is AccessError and kind is not ErrorKind.TLS_REQUIRED and at_prompt:
         yield f"Or log in here: {COMMANDS['AUTH'].usage}"
     elif kind is ErrorKind.UNKNOWN_COMMAND:  # the error for a MODULE_COMMAND has its hint already
-        yield _unknown_command_hint(name)
+        yield unknown_command_hint(name)
     elif kind is ErrorKind.WRONG_USAGE and name in COMMANDS:
         yield f"Usage: {COMMANDS[name].usage}"
     elif type(error) is NoPrimaryError:
@@ -231,24 +240,6 @@ def error_advice(argv: Argv, error: KVError, *, at_prompt: bool = True) -> Itera
         yield "The write may have been done. Read the key before you repeat it."
     elif str(error).startswith("WRONGTYPE"):
         yield "TYPE shows what type a key has. HELP @list shows the commands for lists."
-
-
-def _unknown_command_hint(name: str) -> str:
-    """What to do instead of a command that is not here."""
-    if hint := module_hint(name.encode()):
-        text = hint.removeprefix("- ")
-        return f"{text[0].upper()}{text[1:]}."
-    if name == "SHUTDOWN":
-        return f"To stop a node, run on its machine: {manual_links.CLUSTER} stop NAME"
-    if name in MISSING_TOP_LEVEL_COMMANDS:
-        return f"{name} is a command of Redis that KV Store does not have. HELP lists the commands."
-    names = [*(spec.name for spec in _available_commands()), *MISSING_TOP_LEVEL_COMMANDS]
-    swapped = [known for known in names if sorted(known) == sorted(name)]
-    for meant in swapped or difflib.get_close_matches(name, names, n=1):
-        return f"Did you mean {meant}?" + (
-            f" {_unknown_command_hint(meant)}" if meant in MISSING_TOP_LEVEL_COMMANDS else ""
-        )
-    return "HELP lists the commands."
 
 
 def _red(text: str) -> str:
@@ -448,9 +439,17 @@ _BLANKS_IN_JSON: Final = re.compile(r'("(?:[^"\\]|\\.)*")|\s+')
 _LISTS_KEYS: Final = frozenset((b"KEYS", b"SCAN", b"RANDOMKEY"))
 
 
-def format_reply_to(argv: Argv, reply: Reply) -> str:
+def format_reply_to(
+    argv: Argv,
+    reply: Reply,
+    paired: Collection[bytes] = _MAP_COMMANDS,
+    *,
+    on_terminal: bool = False,
+) -> str:
     """The reply to this command for a person."""
-    return format_reply(_annotate_reply(argv, reply))
+    if on_terminal and argv[0].upper() == b"STATUS" and isinstance(reply, bytes):
+        return format_status(json.loads(reply))
+    return format_reply(_annotate_reply(argv, reply, paired))
 
 
 def format_key(key: bytes) -> str:
@@ -545,56 +544,3 @@ def _format_value(stored: bytes) -> str:
         if _BLANKS_IN_JSON.sub(r"\1", pretty) == _BLANKS_IN_JSON.sub(r"\1", text):
             return pretty
     return text
-
-
-# ---- Help and completion -------------------------------------------------------------------------
-
-# The commands that the prompt does itself.
-_LOCAL_COMMANDS: Final = {"QUIT", "AUTH", "SELECT"} | TRANSACTION_COMMANDS | _ENDLESS_COMMANDS
-
-
-def help_text(name: str | None) -> str:
-    """The names of all commands, or what those of a group do, or how one is used."""
-    specs = _available_commands()
-    if name is not None:
-        asked = [spec for spec in specs if matches_help_topic(spec.name, {name})]
-        if asked and name not in COMMANDS:
-            width = max(len(spec.name) for spec in asked)
-            return "\n".join(f"{spec.name:<{width}} {spec.summary}" for spec in asked)
-        why = UNSUITABLE_COMMANDS.get(name.encode())
-        unknown = f"{name} does not work at this prompt: {why}." if why else f"No command {name}."
-        if name not in COMMANDS:
-            unknown += f" {_unknown_command_hint(name)}"
-        return _format_help_entry(asked[0]) if asked else unknown
-    lines = [
-        (
-            "Values are JSON or text. Put text in 'quotes' if it contains words such as NX that are "
-            "options."
-        ),
-        "HELP GET explains GET, HELP @hash lists the commands for hashes, QUIT ends the prompt.",
-    ]
-    for group in dict.fromkeys(spec.group for spec in specs):
-        names = " ".join(spec.name for spec in specs if spec.group == group)
-        row_text = f"@{group:<12} {names}"
-        lines.append(fill(row_text, HELP_WIDTH, subsequent_indent=" " * 14, break_on_hyphens=False))
-    return "\n".join(lines)
-
-
-def completions() -> dict[str, dict[str, None] | None]:
-    """The words that Tab offers as the first one, and after it as the second."""
-    names = [spec.name for spec in _available_commands()]
-    # The first word is looked up as it was typed, so help needs both spellings.
-    return {**dict.fromkeys(names), "HELP": dict.fromkeys(names), "help": dict.fromkeys(names)}
-
-
-def _available_commands() -> list[CommandSpec]:
-    """The commands that work at the prompt."""
-    return [
-        spec
-        for name, spec in COMMANDS.items()
-        if name in _LOCAL_COMMANDS or name.encode() not in UNSUITABLE_COMMANDS
-    ]
-
-
-def _format_help_entry(spec: CommandSpec) -> str:
-    return f"{spec.usage}\n  {spec.summary}\n  Group {spec.group}: HELP @{spec.group}"

@@ -56,8 +56,10 @@ def run_command(client: KVStoreClient, argv: Argv, node: Address | None, *, is_r
         return EXIT_OUTCOME_UNKNOWN if isinstance(error, OutcomeUnknownError) else EXIT_FAILED
     if name == "CLIENT" and isinstance(reply, bytes) and is_raw:
         _show([*reply.splitlines()], None)  # one line for each client, so that `wc -l` counts them
+    elif is_raw:
+        _show(reply, None)
     else:
-        _show(reply, None if is_raw else format_reply_to(argv, reply))
+        _show(reply, format_reply_to(argv, reply, on_terminal=sys.stdout.isatty()))
     return EXIT_NIL if reply is None or isinstance(reply, NullArray) else 0
 
 

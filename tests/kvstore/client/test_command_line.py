@@ -16,6 +16,7 @@ from example_client import main
 from kvstore.client import KVStoreClient, subscription
 from kvstore.client.node_commands import monitor
 from kvstore.client.pool import NodeConnection
+from kvstore.client.prompt_help import EXAMPLES
 from kvstore.client.repl import interact
 from kvstore.errors import OutcomeUnknownError
 from kvstore.settings.address import Address
@@ -41,10 +42,40 @@ def kv(cluster: Cluster, monkeypatch) -> Iterator[KVStoreClient]:
         yield client
 
 
-def replies(kv: KVStoreClient, lines: Iterable[str]) -> list[str]:
+def replies(kv: KVStoreClient, lines: Iterable[str] | None) -> list[str]:
     output: list[str] = []
     interact(kv, lines, output.append)
     return [re.sub(r"\n  \[.*ms\]$", "", text) for text in output]
+
+
+def replies_on_a_terminal(kv: KVStoreClient, *lines: str) -> list[str]:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("kvstore.client.repl.lines_from_terminal", lambda *_: lines)
+        patch.setattr("sys.stdout.isatty", lambda: True)
+        return replies(kv, None)
+
+
+def test_help_on_a_terminal_is_a_screen_of_examples_that_work(kv, capsys) -> None:
+    short, everything, *results = replies_on_a_terminal(kv, "help", "help all", *EXAMPLES)
+
+    assert all(example in short for example in EXAMPLES) and "HELP ALL" in short
+    assert short.count("\n") < 24 and max(map(len, short.splitlines())) <= 80
+    assert [everything] == replies(kv, ["help"]) and "XAUTOCLAIM" in everything
+    assert results[:4] == ["OK", '{\n  "name": "Ada"\n}', "1", "OK"]
+    assert 0 < int(results[4]) <= 60 and results[5] == "1" and "visits" in results[6]
+
+
+def test_status_is_a_table_on_a_terminal_and_json_in_a_pipe(kv, capsys, monkeypatch) -> None:
+    kv.set("a", 1)
+
+    (table,) = replies_on_a_terminal(kv, "status")
+    assert {"role     PRIMARY", "keys     1"} <= {*table.splitlines()}
+    assert json.loads(replies(kv, ["status"])[0])["keys"] == 1
+    assert main(["--no-raw", "status"]) == 0
+    assert json.loads(capsys.readouterr().out)["keys"] == 1
+    monkeypatch.setattr("sys.stdout.isatty", lambda: True)
+    assert main(["status"]) == 0
+    assert "keys     1\n" in capsys.readouterr().out
 
 
 def test_single_command_prints_raw_lines_and_a_status_for_scripts(kv, capsysbinary) -> None:
