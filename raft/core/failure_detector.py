@@ -301,7 +301,7 @@ class FailureDetector:
         config, report = self._core.config, leader.report
         if report is not None and report.is_in_long_work:
             return config.election_ticks_min
-        wait_ms: float = ROUND_TRIPS_MIN * (leader.median_ms or 0)
+        wait_ms: float = ROUND_TRIPS_MIN * leader.distance_ms
         if report is not None and report.is_busy:
             # A stall that it has survived as the leader is load. An earlier one may have been a hang.
             longest_ms = leader.longest_since_ms(max(self._led_since_ms, self._awake_since_ms))

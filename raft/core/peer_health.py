@@ -30,6 +30,7 @@ HANG_MS: Final = 1000  # a longer stall is a failure
 HANG_TICKS: Final = 100  # the same, as silence
 NOISE_SAMPLES_MIN: Final = 10  # before the noise is known
 NOISE_DECAY: Final = 0.5 ** (1 / 1200)  # for each sample: it halves in two minutes of pings
+HEALED_MS: Final = 1000  # a link whose answers were all quick for this long is no longer slow
 REPORT_MS_MAX: Final = 1000  # an older report is stale
 
 
@@ -128,6 +129,13 @@ class PeerHealth:
         """The median round trip in the window; None if there is none."""
         durations = sorted(took_ms for _, took_ms in self._link_trips)
         return durations[len(durations) // 2] if durations else None
+
+    @property
+    def distance_ms(self) -> int:
+        """The median round trip, or less if all of the latest ones were shorter."""
+        since_ms = self._answered_ms - HEALED_MS
+        latest_ms = max((took_ms for at, took_ms in self._round_trips if at >= since_ms), default=0)
+        return min(self.median_ms or 0, latest_ms)
 
     @property
     def shortest_ms(self) -> int:

@@ -857,7 +857,7 @@ MUTANTS: Final = (
         "distance-ignored",
         "a distant leader gets no more time than a near one",
         "raft/core/failure_detector.py",
-        "        wait_ms: float = ROUND_TRIPS_MIN * (leader.median_ms or 0)\n",
+        "        wait_ms: float = ROUND_TRIPS_MIN * leader.distance_ms\n",
         "        wait_ms = 0\n",
         "tests/raft/core/test_early_failover.py::test_leader_when_distant_then_gets_ten_round_trips",
     ),

@@ -196,6 +196,18 @@ def test_leader_when_distant_then_gets_ten_round_trips() -> None:
     assert cluster["b"].detector.network_delay_ms == 200
 
 
+def test_leader_when_its_slow_link_has_healed_then_is_not_taken_for_distant() -> None:
+    cluster = TimedCluster()
+    cluster.slow_ms["c"] = 300
+    cluster.run(10)
+    cluster.slow_ms["c"] = 0
+    cluster.run(2)
+
+    cluster.cut("a")
+
+    assert cluster.seconds_until(lambda: bool(cluster.events)) <= 1.2
+
+
 @pytest.mark.parametrize("is_busy", [False, True])
 def test_network_delay_when_it_grows_then_is_noticed_unless_load_explains_it(is_busy: bool) -> None:
     """Batches overlap only for distance. Under load that would make them small and costly."""
