@@ -59,7 +59,7 @@ class Load(NamedTuple):
 
     title: str
     argv: Sequence[str]
-    is_typical: bool = False  # it is also measured without pipelines, for the guide to capacity
+    is_typical: bool = False  # it is also measured without pipelines, for benchmarks/capacity.py
 
 
 def repeated(count: int, text: str) -> str:

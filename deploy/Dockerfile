@@ -22,7 +22,7 @@ COPY *.py pyproject.toml requirements.txt README.md CHANGELOG.md LICENSE /src/
 COPY kvstore /src/kvstore
 COPY raft /src/raft
 COPY docs/*.md /src/docs/
-COPY deploy/README.md /src/deploy/
+COPY deploy/README.md deploy/alerts.yml /src/deploy/
 RUN pip install --no-cache-dir /src && rm -r /src
 # For shells, and for `command` in Kubernetes, which replaces the entry point.
 RUN printf '#!/bin/sh\nexec tini -s -- kv-store-server --data-dir=/data "--host=*" --container redis-server "$@"\n' \

@@ -1,5 +1,5 @@
-# Alerts for Prometheus. deploy/README.md ("Prometheus and Grafana") installs them, and docs/MESSAGES.md
-# says what to do about each. The first group is for what no node can report: silence, and trends.
+# Alerts for Prometheus. docs/PRODUCTION.md installs them, and `kv-cluster manual NAME` prints the annotations of
+# each. The first group is for what no node can report: silence, and trends.
 groups:
   - name: kv-store
     rules:
@@ -10,7 +10,7 @@ groups:
           severity: critical
         annotations:
           summary: "Prometheus gets figures from no node"
-          description: "All nodes are down, or Prometheus looks in the wrong place, or it is not let in."
+          description: "All nodes are down, or Prometheus looks in the wrong place, or it is not let in. Run kv-cluster status to tell which."
       - alert: NodeIsDown
         # The second part is for a deleted pod, which is no target any more.
         expr: up == 0 and on (job, namespace, instance) last_over_time(kv_up[7d])
@@ -21,7 +21,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} does not answer"
-          description: "Its process has ended, or its machine is off or can't be reached."
+          description: "Its process has ended, or its machine is off or can't be reached. kv-cluster status says what to do."
       # Give each cluster a job or a namespace of its own, or one that serves hides one that does not.
       - alert: NothingIsServed
         expr: kv_up == 0 unless on (job, namespace) kv_up == 1
@@ -30,7 +30,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} serves nothing, not even through a primary"
-          description: "STATUS says why. Most often a majority of the nodes is down or cut off."
+          description: "STATUS says why. Most often a majority of the nodes is down or cut off. Start the missing nodes."
       - alert: NotOnePrimary
         expr: sum by (job, namespace) (kv_is_primary) != 1
         for: 1m
@@ -38,7 +38,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $value }} nodes say that they are the primary"
-          description: "With several clusters, give each a job or a namespace of its own."
+          description: "Too few nodes run, or they form two clusters: run kv-cluster status. If you run several clusters, give each a job or a namespace of its own."
       - alert: NoFailureTolerated
         expr: min by (job, namespace) (kv_failures_tolerated) == 0
         for: 5m
@@ -62,7 +62,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $value }} new primaries within an hour"
-          description: "A slow disk, a busy machine, or timers that are too short."
+          description: "Look for a slow disk or a busy node with kv-cluster top. If the machines stall, raise --min-silence-timeout."
       - alert: ClientsWereRefused
         expr: increase(kv_rejected_connections_total[5m]) > 0
         for: 0m
@@ -70,7 +70,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} has refused connections"
-          description: "It was full of clients, perhaps only for a moment between two scrapes."
+          description: "It was full of clients, perhaps only for a moment between two scrapes. Look for a connection leak with kv-cluster top."
       - alert: DiskIsSlow
         expr: histogram_quantile(0.99, rate(kv_log_write_duration_seconds_bucket[5m])) > 0.1
         for: 10m
@@ -78,7 +78,7 @@ groups:
           severity: warning
         annotations:
           summary: "The log of {{ $labels.instance }} waits 0.1 s for its disk"
-          description: "Every write waits for a majority of the disks."
+          description: "Every write waits for a majority of the disks. Keep other programs off this one, or move to an SSD."
       - alert: RequestsAreSlow
         expr: histogram_quantile(0.99, sum by (le, kind) (rate(kv_request_duration_seconds_bucket[5m]))) > 0.25
         for: 10m
@@ -86,7 +86,7 @@ groups:
           severity: warning
         annotations:
           summary: "One of a hundred {{ $labels.kind }}s takes more than 0.25 s"
-          description: "SLOWLOG GET and LATENCY HISTOGRAM tell more."
+          description: "kv-cluster top names a likely cause. SLOWLOG GET and LATENCY HISTOGRAM tell more."
       - alert: NodeIsSaturated
         expr: rate(kv_event_loop_busy_seconds_total[5m]) > 0.85 or avg_over_time(kv_queued_clients[5m]) > 1
         for: 30m
@@ -102,7 +102,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B left for its log"
-          description: "Writes are refused when there is no room."
+          description: "Writes are refused when there is no room. Delete old backups, or enlarge the volume."
   # The problems that nodes of 0.9.0 or later report. Every node reports the whole list.
   - name: kv-store-problems
     rules:

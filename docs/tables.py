@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from kvstore.commands.registry import COMMANDS
-from kvstore.health.codes import Code, Severity
+from kvstore.health.codes import Code
 from kvstore.settings import redis_directives
 from kvstore.settings.config import GROUPS
 from kvstore.text.manual_links import MESSAGES_SECTION
@@ -149,16 +149,9 @@ def _commands_tables() -> str:
 
 
 def _problems_table() -> str:
-    """List the problem codes, the critical ones in bold."""
-    page = "TROUBLESHOOTING.md"
-
-    def row(code: Code) -> tuple[str, str, str]:
-        name = f"**`{code}`**" if code.severity is Severity.CRITICAL else f"`{code}`"
-        anchor = re.sub(r"[^\w -]", "", code.section.lower()).replace(" ", "-")
-        cure = code.cure if code.section == MESSAGES_SECTION else f"[{code.cure}]({page}#{anchor})"
-        return name, code.summary.format(nodes="NODE"), cure
-
-    return _table(("code", "means", "do"), map(row, Code))
+    """List the problem codes that have no section of their own."""
+    rows = ((f"`{code}`", code.cure) for code in Code if code.section == MESSAGES_SECTION)
+    return _table(("problem", "do"), rows)
 
 
 def _decisions_table() -> str:

@@ -32,14 +32,14 @@ tests:
           - exp_labels: {severity: critical}
             exp_annotations:
               summary: "Prometheus gets figures from no node"
-              description: "All nodes are down, or Prometheus looks in the wrong place, or it is not let in."
+              description: "All nodes are down, or Prometheus looks in the wrong place, or it is not let in. Run kv-cluster status to tell which."
       - eval_time: 20m
         alertname: NodeIsDown
         exp_alerts:
           - exp_labels: {severity: warning, job: kv, instance: a}
             exp_annotations:
               summary: "a does not answer"
-              description: "Its process has ended, or its machine is off or can't be reached."
+              description: "Its process has ended, or its machine is off or can't be reached. kv-cluster status says what to do."
 
   - name: a pod was deleted, and another job has a target that is down
     interval: 1m
@@ -54,7 +54,7 @@ tests:
           - exp_labels: {severity: warning, job: kv, instance: kv-2, member: kv-2}
             exp_annotations:
               summary: "kv-2 does not answer"
-              description: "Its process has ended, or its machine is off or can't be reached."
+              description: "Its process has ended, or its machine is off or can't be reached. kv-cluster status says what to do."
 
   - name: of two releases with one name, only one serves
     interval: 1m
@@ -71,14 +71,14 @@ tests:
           - exp_labels: {severity: critical, job: kv, namespace: shop, instance: a}
             exp_annotations:
               summary: "a serves nothing, not even through a primary"
-              description: "STATUS says why. Most often a majority of the nodes is down or cut off."
+              description: "STATUS says why. Most often a majority of the nodes is down or cut off. Start the missing nodes."
       - eval_time: 10m
         alertname: NotOnePrimary
         exp_alerts:
           - exp_labels: {severity: critical, job: kv, namespace: shop}
             exp_annotations:
               summary: "0 nodes say that they are the primary"
-              description: "With several clusters, give each a job or a namespace of its own."
+              description: "Too few nodes run, or they form two clusters: run kv-cluster status. If you run several clusters, give each a job or a namespace of its own."
 
   - name: the last of three nodes runs
     interval: 1m
@@ -93,14 +93,14 @@ tests:
           - exp_labels: {severity: critical, instance: a}
             exp_annotations:
               summary: "a serves nothing, not even through a primary"
-              description: "STATUS says why. Most often a majority of the nodes is down or cut off."
+              description: "STATUS says why. Most often a majority of the nodes is down or cut off. Start the missing nodes."
       - eval_time: 10m
         alertname: NotOnePrimary
         exp_alerts:
           - exp_labels: {severity: critical}
             exp_annotations:
               summary: "0 nodes say that they are the primary"
-              description: "With several clusters, give each a job or a namespace of its own."
+              description: "Too few nodes run, or they form two clusters: run kv-cluster status. If you run several clusters, give each a job or a namespace of its own."
       - eval_time: 10m
         alertname: NoFailureTolerated
         exp_alerts:
@@ -120,7 +120,7 @@ tests:
           - exp_labels: {severity: warning, instance: a}
             exp_annotations:
               summary: "6 new primaries within an hour"
-              description: "A slow disk, a busy machine, or timers that are too short."
+              description: "Look for a slow disk or a busy node with kv-cluster top. If the machines stall, raise --min-silence-timeout."
 
   - name: a disk that takes half a second, and is nearly full
     interval: 1m
@@ -139,21 +139,21 @@ tests:
           - exp_labels: {severity: warning, instance: a}
             exp_annotations:
               summary: "The log of a waits 0.1 s for its disk"
-              description: "Every write waits for a majority of the disks."
+              description: "Every write waits for a majority of the disks. Keep other programs off this one, or move to an SSD."
       - eval_time: 20m
         alertname: RequestsAreSlow
         exp_alerts:
           - exp_labels: {severity: warning, kind: write}
             exp_annotations:
               summary: "One of a hundred writes takes more than 0.25 s"
-              description: "SLOWLOG GET and LATENCY HISTOGRAM tell more."
+              description: "kv-cluster top names a likely cause. SLOWLOG GET and LATENCY HISTOGRAM tell more."
       - eval_time: 20m
         alertname: DiskIsAlmostFull
         exp_alerts:
           - exp_labels: {severity: warning, instance: a}
             exp_annotations:
               summary: "a has 1GiB left for its log"
-              description: "Writes are refused when there is no room."
+              description: "Writes are refused when there is no room. Delete old backups, or enlarge the volume."
 
   - name: one node's loop is busy, and clients queue at another
     interval: 1m
@@ -281,4 +281,4 @@ tests:
           - exp_labels: {severity: warning, instance: a}
             exp_annotations:
               summary: "a has refused connections"
-              description: "It was full of clients, perhaps only for a moment between two scrapes."
+              description: "It was full of clients, perhaps only for a moment between two scrapes. Look for a connection leak with kv-cluster top."

@@ -195,6 +195,7 @@ def test_image_has_all_that_pip_needs():
         "*.py",
         *PACKAGES,
         *("CHANGELOG.md", "docs/*.md", "deploy/README.md"),  # for kv-cluster manual
+        "deploy/alerts.yml",
     }
 
 

@@ -9,7 +9,10 @@ from typing import Final
 import pytest
 
 from kvstore.cli.manual import pages, search, sections, show_manual
+from kvstore.health.codes import Code
 from kvstore.text import manual_links
+from tests.offered.examples import git
+from tests.raft.support.released import RELEASED
 from tests.support.program import ROOT, sources
 
 # docs/TROUBLESHOOTING.md, or docs/TROUBLESHOOTING.md ("A node is dead")
@@ -52,25 +55,73 @@ def test_every_place_in_the_manual_that_a_text_names_is_there():
 @pytest.mark.slow
 def test_every_message_that_the_manual_explains_is_one_that_a_program_says():
     """People search the page for the words that they see."""
-    page = (ROOT / "docs/MESSAGES.md").read_text()
-    head = "| the log, `STATUS` or `kv-cluster status` says | do |\n"
+    page = (ROOT / "docs/TROUBLESHOOTING.md").read_text()
+    head = "| the log says | do |\n"
     table = page.split(head)[1].split("\n\n")[0]
     messages = [
         text for row in table.splitlines() for text in re.findall("`(.+?)`", row.split("|")[1])
     ]
     texts = texts_of_programs()
 
-    assert "does not answer" in messages
+    assert "damaged state" in messages
     assert [text for text in messages if not any(text in output for output in texts)] == []
 
 
-def test_every_alert_is_explained_in_the_manual():
+def test_name_of_each_alert_shows_its_annotations(capsys):
     """An alert is the first that people on call see. They search for its name."""
-    alerts = re.findall(r"- alert: (\w+)", (ROOT / "deploy/alerts.yml").read_text())
-    page = (ROOT / "docs/MESSAGES.md").read_text()
+    shown = {}
+    for name in re.findall(r"- alert: (\w+)", (ROOT / "deploy/alerts.yml").read_text()):
+        show_manual([name])
+        shown[name] = capsys.readouterr().out
 
-    assert alerts
-    assert [name for name in alerts if f"`{name}`" not in page] == []
+    assert [name for name, text in shown.items() if not text.startswith(f"{name}: ")] == []
+    assert "INSTANCE does not answer.\n\nIts process has ended" in shown["NodeIsDown"]
+    assert "MEMBER has the problem CODE." in shown["LinkIsCut"]
+
+
+def test_each_problem_code_shows_its_cure_and_is_treated_in_its_section(capsys):
+    texts = {section.heading: section.text for section in sections("troubleshooting")}
+    for code in Code:
+        show_manual([code])
+
+        assert code.cure in " ".join(capsys.readouterr().out.split())
+        assert f"`{code}`" in texts[code.section]
+
+
+@pytest.mark.slow
+def test_each_link_in_the_messages_of_a_release_shows_its_section(capsys):
+    """To rename such a heading, put ``<a id="its-old-anchor"></a>`` before it."""
+    source = git("show", f"{RELEASED['0.11.0'].commit}:kvstore/text/manual_links.py")
+    links = re.findall(r'_link\("(\w+)", "(.+)"\)', source)
+    links += [("TROUBLESHOOTING", each) for each in re.findall(r'_SECTION: Final = "(.+)"', source)]
+    links += [("CLUSTERING", "Load balancers and proxies"), ("MACHINES", "The size of a disk")]
+
+    assert len(links) > 30
+    for page, heading in links:
+        show_manual([page.lower(), heading])
+
+        origin, _, shown, *_ = capsys.readouterr().out.splitlines()
+        anchor = re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-")
+        renamed = rf'<a id="{anchor}"></a>(\s|<a .*)*{re.escape(shown)}\n'
+        assert origin == f"From the page {page.lower()}:"
+        assert shown.lstrip("# ") == heading or re.search(
+            renamed, pages()[page.lower()].read_text()
+        )
+
+
+@pytest.mark.parametrize(
+    ("name", "heading"),
+    [
+        ("security", "# Security"),
+        ("messages", "## Messages, and what to do"),
+        ("memory", "## How much memory does a node need?"),
+        ("capacity", "## Will it carry my load?"),
+    ],
+)
+def test_name_of_a_released_page_shows_its_subject(capsys, name: str, heading: str):
+    show_manual([name])
+
+    assert heading in capsys.readouterr().out.splitlines()[:3]
 
 
 # Common questions and the words of incidents, each with a phrase of the section that answers it.
@@ -148,7 +199,7 @@ ANSWERS: Final = {
     "keys are disappearing": "evicted_keys",
     "cluster is slow": "They name a likely cause",
     "node is gone for good": "kv-cluster remove",
-    "upgrade from 0.8.0": "deploy HEAD",
+    "upgrade from 0.8.0": "HEAD 10.0.0.1",
     "two of three nodes down": "Start the missing nodes",
     "someone ran flushall": "restore --at 10:32",
 }

@@ -18,7 +18,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from benchmarks.harness.capacity_example import example_rows, example_verdict, rule_of_thumb
 from benchmarks.harness.command_tables import command_capacity, command_costs, cost_ratios_summary
 from benchmarks.harness.latency_tables import round_trips, slow_disk_rates
 from benchmarks.harness.library_tables import (
@@ -329,6 +328,21 @@ def memory_summary(figures: Figures) -> str:
     return textwrap.fill(text, PAGE_COLUMNS)
 
 
+def largest_data_summary(figures: Figures) -> str:
+    """Say how many keys a new node copies in an hour, if the time grows in proportion."""
+    rows = {row["operation"]: row for row in figures["rows"] if row["system"] == "kv"}
+    sync = rows["full-sync"]
+    scale = 3600 / sync["took_s"]
+    size_gib = scale * (rows["start"]["memory_mib"] - rows["empty"]["memory_mib"]) / 1024
+    text = (
+        f"In [the benchmark](BENCHMARKS.md#routine-operations), a node copies {sync['keys']:,} small keys in "
+        f"{sync['took_s']:.0f} s under load. If you can accept an hour, the largest practical size is about "
+        f"**{scale * sync['keys'] / 1e6:.0f} million such keys, or {size_gib:.0f} GiB**. That is an "
+        f"extrapolation to {scale:.0f} times the measured size, and has not been tested."
+    )
+    return textwrap.fill(text, PAGE_COLUMNS, break_on_hyphens=False)
+
+
 def _operation_remarks(row: Figures | None) -> str:
     if row is None:
         return ""
@@ -352,11 +366,6 @@ def command_capacity_table(figures: Figures) -> str:
 
 def command_tables(figures: Figures) -> str:
     return f"{command_costs_table(figures)}\n\n{command_capacity_table(figures)}"
-
-
-def capacity_example(figures: Figures) -> str:
-    table = markdown_table(*example_rows(figures), text_columns=2)
-    return f"{table}\n\n{textwrap.fill(example_verdict(figures), PAGE_COLUMNS)}"
 
 
 def zones_table(figures: Figures) -> str:
@@ -866,11 +875,9 @@ def render_tables() -> dict[str, str]:
     found = {
         "speed": f"{job_rates_table(load_results('applications'))}\n\n{commands_summary(compare, costs)}",
         "kill": kill_table(load_results("site"), load_results("redis_clients")),
-        "capacity_rule": textwrap.fill(rule_of_thumb(costs), PAGE_COLUMNS, break_on_hyphens=False),
-        "capacity_example": capacity_example(costs),
-        "command_capacity": command_capacity_table(costs),
         "lone_requests": lone_requests_table(compare),
         "other_nodes": ratios_table(compare),
+        "largest_data": largest_data_summary(load_results("operations")),
         "memory": memory_summary(load_results("operations")),
         "machine": describe_machine(compare),
     }

@@ -59,6 +59,8 @@ def parse_action_flag(args: Sequence[str], server_args: Sequence[str] | None) ->
     options, unknown = parser.parse_known_args(args)
     if unknown:
         hint = "flags for the servers go after --"
+        if any(each.startswith("--password-file") for each in unknown):
+            hint += "; to log in, set KV_PASSWORD_FILE"
         parser.error(f"unrecognized arguments: {' '.join(unknown)} ({hint})")
     _check_options_fit_action(parser, options)
     if options.action == "restore":

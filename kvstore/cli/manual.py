@@ -19,6 +19,7 @@ from pathlib import Path
 from textwrap import fill
 from typing import Final
 
+from kvstore.cli.manual_codes import explain_alert, explain_problem
 from kvstore.cli.manual_files import manual_files
 from kvstore.cli.manual_vocabulary import query_terms, significant_stems, stems, tokens
 from kvstore.client.terminal_output import print_text
@@ -28,9 +29,11 @@ from kvstore.text.progress_reports import ManagerError
 _ROOT: Final = Path(MANUAL_ROOT)
 # Pages for developers, history and files to copy are found only where a user's page says less.
 _SECONDARY: Final = re.compile(
-    r"changelog|adr/|examples/|deploy/(?!readme)|file_m|impl|archit|testing_g|raft_t|bench"
+    r"changelog|adr/|examples/|deploy/(?!readme)|file_m|impl|archit|testing_g|tests/|bench"
 )
 _ANCHOR: Final = re.compile(r'<a id="[\w-]+"></a>\n*')  # for links to a former heading
+# The whole text of a file that stays because released messages name it.
+_MOVED: Final = re.compile(r"This page has moved to \[.+\]\((\S+)\)\.\s*")
 _FOR_USERS: Final = "Test your application"  # a section of such a page
 _SECONDARY_WEIGHT: Final = 0.3
 _TROUBLESHOOTING_WEIGHT: Final = 1.3  # most searches come during an incident
@@ -55,7 +58,17 @@ class Section:
 @cache
 def pages() -> dict[str, Path]:
     """The files of the manual by their names: ``quickstart``, ``adr/0001-...``, ``deploy/alerts.yml``."""
+    return {name: path for name, path in _files().items() if not _moved_to(path)}
+
+
+def _files() -> dict[str, Path]:
     return {_page_name(path): _ROOT / path for path in manual_files(_ROOT)}
+
+
+def _moved_to(path: Path) -> str:
+    """The link to the new place of a page that has moved; "" for any other file."""
+    moved = _MOVED.fullmatch(path.read_text(encoding="utf-8", errors="replace"))
+    return moved[1] if moved else ""
 
 
 def _page_name(path: str) -> str:
@@ -69,10 +82,10 @@ def show_manual(arguments: Sequence[str]) -> None:
     if not arguments:
         print_text(_contents())
         return
-    # A link of the manual works as it stands: CLUSTERING.md#high-availability.
-    first, _, anchor = arguments[0].partition("#")
-    page = _find_page(first)
-    query = " ".join((anchor, *arguments[1:]) if page else arguments).strip()
+    page, query = _page_and_query(arguments)
+    if text := explain_problem(query) or explain_alert(query, pages().get("deploy/alerts.yml")):
+        print_text(text)
+        return
     if page and not query:
         _page_through(pages()[page].read_text(encoding="utf-8"))
         return
@@ -89,6 +102,31 @@ def show_manual(arguments: Sequence[str]) -> None:
     if others:
         lines += ["", "See also:", *(f"  {each}" for each in others[:OTHER_SECTIONS_MAX])]
     _page_through("\n".join(lines))
+
+
+def _page_and_query(arguments: Sequence[str]) -> tuple[str | None, str]:
+    """The page that the first argument names, if any, and the words to search for."""
+    # A link of the manual works as it stands: CLUSTERING.md#high-availability.
+    first, _, anchor = arguments[0].partition("#")
+    page = _find_page(first)
+    query = " ".join((anchor, *arguments[1:])).strip()
+    if page and page not in pages():
+        new_path, _, new_anchor = _moved_to(_files()[page]).partition("#")
+        page, query = _find_page(new_path), query or new_anchor
+    if page is None:
+        return None, " ".join(arguments).strip()
+    return page, _heading_named(query, page) or query
+
+
+def _heading_named(query: str, page: str) -> str:
+    """The heading that the query names, perhaps by a former name; "" if there is none."""
+    text = pages()[page].read_text(encoding="utf-8")
+    for anchors, heading in re.findall(rf"^((?:{_ANCHOR.pattern})*)##+ (.+)", text, re.MULTILINE):
+        names = heading, *re.findall(r'"(.+?)"', anchors)
+        # An anchor drops punctuation, so it has "cant" for "can't".
+        if "".join(tokens(query)) in ("".join(tokens(name)) for name in names):
+            return str(heading)
+    return ""
 
 
 def _best_of_each_meaning(found: Sequence[Section], query: str) -> list[Section]:
@@ -111,12 +149,13 @@ def _find_page(typed: str) -> str | None:
         prefix = f"adr/{_ADR_SUCCESSORS.get(number, number):04}-"
         return next((page for page in pages() if page.startswith(prefix)), None)
     spellings = (name, f"{name}s", name.replace("-", "_"))
-    return next((page for page in pages() if page in spellings), None)
+    return next((page for page in _files() if page in spellings), None)
 
 
 def _contents() -> str:
     lines = ["The manual of KV Store. Begin with quickstart, and go on with production.", ""]
-    lines += [f"  {name:<27} {next(sections(name)).heading}" for name in pages() if "/" not in name]
+    listed = (name for name in pages() if "/" not in name or name.startswith("tests/"))
+    lines += [f"  {name:<27} {next(sections(name)).heading}" for name in listed]
     files = " ".join(name for name in pages() if name.startswith("deploy/"))
     lines += [
         f"  {'adr/0001, adr/0002, ...':<27} Design decisions",

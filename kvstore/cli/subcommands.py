@@ -348,7 +348,8 @@ SUBCOMMANDS: Final[Mapping[str, Subcommand]] = {
     "manual": Subcommand(
         "Read or search the manual",
         "Alone, it lists the pages. With a page, it shows the page. With words, it shows the section "
-        "that fits best, and lists the next best. Words after a page search that page only.",
+        "that fits best, and lists the next best. Words after a page search that page only. It "
+        "also explains a problem code, such as NODE_DOWN, or an alert, such as NodeIsDown.",
         ("manual quickstart", "manual reboot", "manual troubleshooting a node is dead"),
         operand="[PAGE] [WORDS]",
     ),

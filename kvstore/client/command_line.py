@@ -291,6 +291,8 @@ def _split_flags(arguments: Sequence[str]) -> tuple[list[str], list[str]]:
 def _explain_unknown_flag(argument: str) -> str:
     """The message for a flag that is not here. It leaves out the value, which may be a password."""
     flag = argument.partition("=")[0] if argument.startswith("--") else argument[:2]
+    if flag == "--password-file":
+        return f"there is no {flag}. To log in, set KV_PASSWORD_FILE"
     if flag in ("--bigkeys", "--memkeys"):
         return f"there is no {flag}. To see what fills the memory: {CLUSTER} memory"
     if flag in ("--hotkeys", "--stat", "--latency"):

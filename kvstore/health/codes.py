@@ -1,4 +1,4 @@
-"""Problem codes, each with its severity, summary and cure. The table in MESSAGES is made from them.
+"""Problem codes, each with its severity, summary and cure. ``kv-cluster manual CODE`` prints them.
 
 Rule 1: a released code keeps its name and meaning, because alerts and scripts select by it.
 Rule 2: the codes are in order of seriousness, so the first that applies is the headline.
@@ -31,7 +31,7 @@ class Code(StrEnum):
     severity: Severity
     summary: str  # for the headline; it may have the field {nodes}
     cure: str
-    section: str  # the heading in TROUBLESHOOTING that says more
+    section: str  # the heading in TROUBLESHOOTING under which the code is treated
 
     def __new__(
         cls,
@@ -140,7 +140,8 @@ class Code(StrEnum):
         "`--backup-every`.", links.BACKUPS_SECTION)
     LOG_ARCHIVE_SHORT = ("LOG_ARCHIVE_SHORT", _WARNING, "{nodes} can't keep the log for restores",
         "Enlarge its disk to the size in the message, or keep the log for a shorter time with "
-        "`--backup-log`. The problem ends when no restore needs the deleted log.")
+        "`--backup-log`. The problem ends when no restore needs the deleted log.",
+        links.BACKUPS_SECTION)
     BACKUPS_FEW = ("BACKUPS_FEW", _WARNING, "{nodes} can't keep all backups",
         "Enlarge the disk to the size in the message, move the backups with `--backup-to`, or lower "
         "`--backup-keep`.", links.BACKUPS_SECTION)
@@ -182,8 +183,9 @@ class Code(StrEnum):
 
 # The cure of NODE_DOWN from a tool that has asked the node itself, and all others.
 NOBODY_HEARS_CURE: Final = (
-    "No node that answers hears it either. Read its log: if the node has stopped, start it, or "
-    "rebuild it if its disk has failed. If it runs, check the network, and kill it only if it hangs."
+    "No node that answers hears it either. Read its log (`journalctl -u kv-store`, its "
+    "container's log, or data/NAME.log): if the node has stopped, start it, or rebuild it if its "
+    "disk has failed. If it runs, check the network, and kill it only if it hangs."
 )
 # The cure of NOT_JOINED while a node has been left out of a restore.
 OLD_MEMBER_CURE: Final = (

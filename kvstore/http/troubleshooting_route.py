@@ -8,22 +8,19 @@ from pathlib import Path
 from urllib.parse import parse_qsl
 
 from kvstore.http.base_handler import BaseHttpHandler, HttpError
-from kvstore.text.manual_links import MANUAL_ROOT, MESSAGES_SECTION
+from kvstore.text.manual_links import MANUAL_ROOT
 
 
 def handle(request: BaseHttpHandler, query: str) -> None:
     """Send the section with its subsections, as plain text. Raises HttpError."""
     request.authorize(b"CLUSTER")
     heading = dict(parse_qsl(query)).get("section", "")
-    name = "docs/MESSAGES.md" if heading == MESSAGES_SECTION else "docs/TROUBLESHOOTING.md"
+    name = "docs/TROUBLESHOOTING.md"
     try:
         page = Path(MANUAL_ROOT, name).read_text(encoding="utf-8")
     except FileNotFoundError:
         text = f"this copy has no manual: see {name} in the source code"
         raise HttpError(HTTPStatus.NOT_FOUND, text) from None
-    if heading == MESSAGES_SECTION:
-        request.send(HTTPStatus.OK, page)
-        return
     start = re.search(rf"^(#{{2,}}) {re.escape(heading)}$", page, re.MULTILINE)
     if start is None:
         raise HttpError(HTTPStatus.NOT_FOUND, "TROUBLESHOOTING has no such section")

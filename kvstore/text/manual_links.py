@@ -36,7 +36,7 @@ def _link(page: str, section: str = "") -> str:
 
 def troubleshooting(section: str) -> str:
     """Where to read a section that a node has named."""
-    return _link("MESSAGES") if section == MESSAGES_SECTION else _link("TROUBLESHOOTING", section)
+    return _link("TROUBLESHOOTING", section)
 
 
 # Sections of TROUBLESHOOTING, which problems and causes of slowness name. The manager recognizes the

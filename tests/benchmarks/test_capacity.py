@@ -1,27 +1,19 @@
-"""The guide to capacity: its command line, its arithmetic, and the tables about latency."""
+"""The estimate of capacity: its command line, its arithmetic, and the tables about latency."""
 
 from __future__ import annotations
 
-import re
-import subprocess
 from pathlib import Path
 
 import pytest
 
+from benchmarks.capacity import ROOMY_PERCENT_MAX, Usage, cost_us, main, report
 from benchmarks.command_costs import LOADS
-from benchmarks.harness.capacity_example import (
-    EXAMPLE,
-    FULL_PERCENT,
-    ROOMY_PERCENT_MAX,
-    example_rows,
-    example_verdict,
-    rule_of_thumb,
-)
 from benchmarks.harness.command_tables import Figures, cost_ratios_summary
+from benchmarks.harness.doc_tables import largest_data_summary
 from benchmarks.harness.latency_tables import slow_disk_rates
 from tests.support.program import ROOT
 
-PAGE = (ROOT / "docs/CAPACITY.md").read_text()
+PAGE = (ROOT / "docs/MACHINES.md").read_text()
 
 
 def costs(unpipelined_us: float) -> Figures:
@@ -30,51 +22,88 @@ def costs(unpipelined_us: float) -> Figures:
     rows = {load.title: row for load in LOADS}
     for title, kv_us in (("INFO", 40), ("wide: LRANGE 100", 200), ("wide: XRANGE 100", 900)):
         rows[title] = {"usec_per_call": 20, "redis": 20, "kv": kv_us}
-    return {"rows": rows}
+    return {"rows": rows, "machine": {"processor": "Z80"}}
 
 
-def test_command_of_the_page_prints_the_rates_between_two_readings(tmp_path: Path) -> None:
+@pytest.fixture
+def readings(tmp_path: Path, monkeypatch) -> None:
     line = "cmdstat_{}:calls={},usec={},usec_per_call=9.99,rejected_calls=0,failed_calls=0\r\n"
-    readings = {
-        "first.txt": [("get", 600, 9000), ("del", 5, 5)],
-        "second.txt": [("get", 6600, 21000), ("del", 5, 5), ("client|list", 30, 900)],
+    files = {
+        "first": [("get", 600, 9000), ("del", 5, 5)],
+        "second": [("client|list", 30, 900), ("get", 6600, 21000), ("del", 5, 5)],
     }
-    for name, stats in readings.items():
+    for name, stats in files.items():
         lines = (line.format(*each) for each in stats)
         (tmp_path / name).write_text("".join(("# Commandstats\r\n", *lines)))
-    (command,) = re.findall(r"(?ms)^(awk .*?)^```", PAGE)
-
-    output = subprocess.check_output(["sh", "-c", command], cwd=tmp_path, text=True)
-
-    assert [line.split() for line in output.splitlines()] == [
-        ["cmdstat_get", "100.0", "calls/s", "2.0", "usec_per_call"],
-        ["cmdstat_client|list", "0.5", "calls/s", "30.0", "usec_per_call"],
-    ]
+    (tmp_path / "refused").write_text("NOAUTH Authentication required.\n")
+    monkeypatch.chdir(tmp_path)
 
 
-def test_example_uses_only_rows_that_the_pages_table_has() -> None:
-    assert {usage.row for usage in EXAMPLE} <= {load.title for load in LOADS if load.is_typical}
+def test_script_prints_the_rates_between_two_readings(readings, capsys) -> None:
+    main(["first", "second"])
 
-
-def test_example_multiplies_calls_by_the_column_or_the_rule_that_applies() -> None:
-    _, rows = example_rows(costs(100))
-
-    assert "**10 times" in rule_of_thumb(costs(100))
-    assert "from 2 to 45" in rule_of_thumb(costs(100))
-    assert rows[0][2:] == ["1,000", "100", "10.0 %"]
-    assert rows[3][2:] == ["500", "40", "2.0 %"]
-    assert rows[5][2:] == ["20", "100 + 10 x 30 = 400", "0.8 %"]
-    assert rows[6][2:] == ["2,020", "", "**17.8 %**"]
+    rows = capsys.readouterr().out.splitlines()[2:-2]
+    assert [row.split()[1:4:2] for row in rows] == [["get", "100.0"], ["client|list", "0.5"]]
 
 
 @pytest.mark.parametrize(
-    ("cost_us", "verdict", "rate"),
-    [(100, "is yes", "5,700"), (400, "too little headroom", "1,600"), (900, "is no", "700")],
+    ("arguments", "error"),
+    [
+        ("second first", "swapped"),
+        ("first first", "the same counters"),
+        ("first refused", "no output of INFO"),
+        ("first missing", "No such file"),
+        ("first second --seconds 0", "1 or more"),
+    ],
 )
-def test_verdict_follows_the_pages_limits(cost_us: int, verdict: str, rate: str) -> None:
-    assert f"| {ROOMY_PERCENT_MAX} to {FULL_PERCENT} % |" in PAGE
-    assert verdict in example_verdict(costs(cost_us))
-    assert f"about {rate} calls" in example_verdict(costs(cost_us))
+def test_wrong_readings_get_no_verdict(readings, capsys, arguments: str, error: str) -> None:
+    with pytest.raises(SystemExit):
+        main(arguments.split())
+
+    assert error in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("name", "row", "added_us"),
+    [
+        ("ping", "GET", 0),
+        ("exec", "SET", 0),
+        ("set", "SET EX", 0),
+        ("expire", "INCR", 0),
+        ("zrevrange", "HGET", 300),
+        ("hset", "ZADD", 300),
+        ("evalsha", "script: rate limit", 300),
+    ],
+)
+def test_cost_is_a_measured_row_plus_the_commands_own_work(name, row, added_us) -> None:
+    """Its own work is the time in Redis, multiplied by the median factor of long commands."""
+    figures = costs(100)
+    figures["rows"][row] = {**figures["rows"][row], "kv_unpipelined": 7}
+
+    assert row in {load.title for load in LOADS if load.is_typical}
+    assert cost_us(figures, name, Usage(calls=2, usec=60)) == 7 + added_us
+
+
+@pytest.mark.parametrize(
+    ("percent", "verdict"), [(50, "It fits"), (51, "It leaves too little"), (101, "It does not")]
+)
+def test_verdict_follows_the_pages_limit(percent: int, verdict: str) -> None:
+    used = {"get": Usage(calls=4000), "set": Usage(calls=6000)}
+
+    assert f"Plan for {ROOMY_PERCENT_MAX} % of a core" in PAGE
+    assert f"{percent} % of a core (Z80). {verdict}" in report(costs(10 * percent), used, 10)
+
+
+def test_largest_size_is_what_a_node_copies_in_an_hour() -> None:
+    rows = [
+        {"system": "kv", "operation": "empty", "memory_mib": 50},
+        {"system": "kv", "operation": "start", "memory_mib": 562},
+        {"system": "kv", "operation": "full-sync", "keys": 2_000_000, "took_s": 360},
+    ]
+
+    text = largest_data_summary({"rows": rows}).replace("\n", " ")
+
+    assert "20 million such keys, or 5 GiB" in text
 
 
 def test_readme_gives_the_range_of_all_commands() -> None:

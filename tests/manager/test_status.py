@@ -228,7 +228,7 @@ def test_verdict_when_all_is_well_or_nothing_then_the_colour_says_the_same(
         ([healthy("node2"), down("node3")], "A node is dead"),
         (
             [healthy("node2"), healthy("node3", trouble="the disk is full")],
-            "docs/MESSAGES.md",
+            "Messages, and what to do",
         ),
         (
             [healthy("node2", trouble=f"there are two clusters. See {manual_links.SPLIT_BRAIN}")],

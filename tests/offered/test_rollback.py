@@ -16,7 +16,7 @@ from typing import Final
 import pytest
 
 from kvstore.version import PROGRAM
-from tests.offered.examples import git, todays_examples
+from tests.offered.examples import git, on_page, todays_examples
 from tests.offered.terminal import HOSTS, Terminal
 from tests.raft.support.released import LAST_RELEASE, RELEASED
 from tests.support.cluster import eventually
@@ -24,6 +24,7 @@ from tests.support.program import ROOT
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 
+PAGE: Final = "docs/CLUSTERING.md"
 JOIN: Final = ",".join(f"{host}:6379" for host in HOSTS)
 SSH: Final = r"""#!/bin/bash
 export MACHINE=$HOME/${1#root@}
@@ -73,21 +74,25 @@ def modules_on(terminal: Terminal, host: str) -> set[str]:
 
 
 @pytest.mark.parametrize(
-    ("version", "is_finished"),
+    ("version", "manual", "is_finished"),
     [
-        (LAST_RELEASE, False),
+        (LAST_RELEASE, "today", False),
+        pytest.param(LAST_RELEASE, "0.11.0", True, marks=pytest.mark.exhaustive),
         *(
-            pytest.param(each, True, marks=pytest.mark.exhaustive)
+            pytest.param(each, "today", True, marks=pytest.mark.exhaustive)
             for each in ("0.10.0", "0.9.0", "0.8.0", "0.7.0", "0.6.0")
         ),
     ],
 )
 def test_upgrade_is_rolled_back_with_the_commands_of_the_manual(
-    terminal: Terminal, version: str, is_finished: bool
+    terminal: Terminal, version: str, manual: str, is_finished: bool
 ) -> None:
     commit, old_level = RELEASED[version]
-    upgrade, finish, rollback = (e.text for e in todays_examples() if e.text.startswith("deploy"))
-    function = upgrade[: upgrade.rindex("deploy HEAD")]
+    examples = todays_examples() if manual == "today" else on_page(manual, PAGE)
+    blocks = (each.text for each in examples if each.page == PAGE)
+    upgrade, finish, rollback = (text for text in blocks if text.startswith("deploy"))
+    function = upgrade.rpartition("deploy HEAD")[0]  # which 0.11.0 had in place of the script
+    (terminal.directory / "deploy").symlink_to(ROOT / "deploy")
     rollback = rollback.replace(RELEASED["0.10.0"].commit, commit)
     count = 0
 

@@ -24,6 +24,7 @@ from tests.offered.examples import (
 )
 from tests.offered.terminal import HOSTS, SECRETS, Terminal
 from tests.raft.support.released import sampled
+from tests.support.program import ROOT
 
 pytestmark = [pytest.mark.proof]
 
@@ -139,6 +140,9 @@ BEFORE: Final[dict[str, dict[str, list[str | Callable[[Terminal], None]]]]] = {
         r"REPLICAOF": [redis_at("127.0.0.1", 7000)],
         r"move redis://": ["redis-cli CLIENT UNPAUSE", redis_at("10.0.0.9", 7000)],
     },
+    "docs/MACHINES.md": {
+        r"INFO commandstats": [redis_at("10.0.0.9", 6379), f"ln -s {ROOT}/benchmarks {ROOT}/docs ."]
+    },
     "docs/MONITORING.md": {r"status --wait": ["kv-cluster start"]},
     "docs/SECURITY.md": {
         r"restart -- --password-file": ["kv-cluster start"],
@@ -148,6 +152,7 @@ BEFORE: Final[dict[str, dict[str, list[str | Callable[[Terminal], None]]]]] = {
             f"KV_PASSWORD_FILE=password KV_TLS_CA=certs/ca.pem kv-cluster status --wait --endpoints {JOIN}",
         ],
     },
+    "docs/SETTINGS.md": {r"restart --": ["kv-cluster start"]},
     "docs/TROUBLESHOOTING.md": {
         r"\nkv-cluster status --endpoints": [MACHINES],
         r"--data-dir /mnt": [

@@ -25,7 +25,7 @@ async function look() {
 
 // For a node that sends no status, and so can't serve a link either.
 const NO_ANSWER_ADVICE = 'What to do: kv-cluster manual troubleshooting "A node is dead"';
-const REFUSAL_ADVICE = 'What to do: kv-cluster manual messages';
+const REFUSAL_ADVICE = 'What to do: kv-cluster manual troubleshooting "Messages, and what to do"';
 
 function refuse(why) {
   say($("verdict"), why);

@@ -15,9 +15,12 @@ PAGES = {
     "CHANGELOG.md": "# Changes\n\n## Reboot\n\nReboot, reboot.\n",
     "docs/FROM_REDIS.md": (
         "# From Redis\n\n## Reboot a machine\n\n```\n# a comment\n```\n\n### Afterwards\n\nWait.\n\n"
-        "## Disk size\n\nEnough.\n"
+        '<a id="dont-lack-room"></a>\n\n## Disk size\n\nEnough.\n'
     ),
     "docs/LOCKS.md": "# Locks\n\n## Lock size\n\nSmall, with TLS and logging.\n",
+    "docs/OLD.md": "This page has moved to [FROM_REDIS](FROM_REDIS.md#disk-size).\n",
+    "docs/TRAPS.md": "This page has moved to [the tests](../tests/raft/README.md).\n",
+    "tests/raft/README.md": "# Mistakes\n",
     "docs/adr/0001-names.md": "# Names\n",
     "docs/adr/0018-one-loop.md": "# One loop\n\n## Far zones\n\nZones, zones and a spare.\n",
     "deploy/alerts.yml": "# not a heading\ngroups:\n",
@@ -45,13 +48,14 @@ def test_manual_alone_lists_the_pages(show) -> None:
     listed = show("")
 
     assert "from_redis" in listed and "From Redis" in listed and "deploy/alerts.yml" in listed
-    assert "password" not in listed
+    assert "password" not in listed and "  old " not in listed
 
 
 @pytest.mark.parametrize(
     ("typed", "page"),
     [
         *((name, "docs/FROM_REDIS.md") for name in ("from-redis", "docs/FROM_REDIS.md")),
+        ("traps", "tests/raft/README.md"),
         ("lock", "docs/LOCKS.md"),
         ("adr/0001", "docs/adr/0001-names.md"),
         ("adr/0001-former", "docs/adr/0001-names.md"),
@@ -61,7 +65,7 @@ def test_manual_alone_lists_the_pages(show) -> None:
     ],
 )
 def test_page_is_printed_as_it_is(show, typed: str, page: str) -> None:
-    assert show(typed) == PAGES[page]
+    assert show(typed) == PAGES[page].replace('<a id="dont-lack-room"></a>\n\n', "")
 
 
 @pytest.mark.parametrize(
@@ -76,6 +80,9 @@ def test_page_is_printed_as_it_is(show, typed: str, page: str) -> None:
         ("far zones", "# KV Store"),  # an ADR comes last, even with that heading
         ("spare", "## Far zones"),
         ("a volume of what size?", "## Disk size"),
+        ("old", "## Disk size"),
+        ("old reboot", "## Reboot a machine"),
+        ("from_redis Don't lack room", "## Disk size"),
         ("changelog reboot", "## Reboot"),
         ("FROM_REDIS.md#disk-size", "## Disk size"),
     ],
@@ -97,7 +104,7 @@ def test_section_has_its_subsections_and_commands_for_the_next_best(show) -> Non
     assert {show(command).splitlines()[2] for command in commands} == {"# KV Store", "## Reboot"}
 
 
-@pytest.mark.parametrize("typed", ["zebra", "?"])
+@pytest.mark.parametrize("typed", ["zebra", "?", "moved"])
 def test_words_that_no_page_has_exit_with_1(show, capsys, typed: str) -> None:
     assert main(["manual", typed]) == 1
     assert "the manual has nothing on" in capsys.readouterr().err

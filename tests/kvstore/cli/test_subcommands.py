@@ -93,6 +93,7 @@ def test_overview_fits_on_one_screen(capsys) -> None:
     [
         ("stauts", "Did you mean status?"),
         ("snapshot f", "Did you mean backup?"),
+        ("status --password-file f", "To log in, set KV_PASSWORD_FILE"),
         ("stop --json", "stop has no --json: it goes with status"),
         ("status --jsno", "Did you mean --json?"),
         ("start --http-port 80", "Flags for the servers go after --"),

@@ -119,6 +119,7 @@ def test_help_and_version_exit_with_0(line: str) -> None:
         ("-n -1", "expected a whole number, 0 or more"),
         ("--user ann", "--user needs a password"),
         ("--password s3cret GET a", "there is no --password."),
+        ("--password-file f GET a", "To log in, set KV_PASSWORD_FILE"),
         ("--password=s3cret", "there is no --password."),
         ("--bigkeys", "what fills the memory"),
         ("redis://:s3cret@a GET a", "put -u before it"),

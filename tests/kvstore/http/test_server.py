@@ -466,7 +466,7 @@ def test_page_links_each_cause_to_its_section_of_the_manual(
         status, body = fetch(link)
         assert text == f"{MARKUP} What to do: {section}"
         assert (status, body.decode().lstrip("# ").splitlines()[0]) == (200, section)
-        assert b"\n## " not in body or section == manual_links.MESSAGES_SECTION  # a whole page
+        assert b"\n## " not in body
     assert fetch(url(trio, trio.primary(), "/troubleshooting?section=.*"))[0] == 404
 
 

@@ -1,0 +1,45 @@
+"""What ``kv-cluster manual`` says about a problem code, or about the name of an alert."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from textwrap import fill
+from typing import Final
+
+from kvstore.health.codes import Code
+from kvstore.text.manual_links import MESSAGES_SECTION, troubleshooting
+
+_WIDTH: Final = 80
+
+
+def explain_problem(typed: str) -> str:
+    """The summary and cure of the problem with this code; "" if there is none."""
+    # In lower case, a word such as "certificate" is a search.
+    code = Code.__members__.get(typed.upper() if "_" in typed else typed)
+    if code is None:
+        return ""
+    summary = f"{code} ({code.severity}): {code.summary.format(nodes='a node')}."
+    text = _paragraphs(summary, code.cure)
+    if code.section == MESSAGES_SECTION:
+        return text
+    return f"{text}\n\nSee also: {troubleshooting(code.section)}"
+
+
+def explain_alert(typed: str, rules_file: Path | None) -> str:
+    """The annotations of the alert with this name; "" if there is none."""
+    rules = rules_file.read_text(encoding="utf-8") if rules_file else ""
+    pattern = rf"- alert: ({re.escape(typed)})\n.*?annotations:(?: [&*](\w+))?"
+    alert = re.search(pattern, rules, re.DOTALL | re.IGNORECASE)
+    if alert is None:
+        return ""
+    name, alias = alert.groups()  # in YAML, *alias repeats what follows &alias
+    rest = rules.partition(f"&{alias}")[2] if alias else rules[alert.end() :]
+    # A template such as {{ $labels.instance }} becomes INSTANCE.
+    rest = re.sub(r"\{\{ \$(?:labels\.)?(\w+).*?\}\}", lambda field: field[1].upper(), rest)
+    found = re.match(r'\s+summary: "(.*)"\s+description: "(.*)"', rest)
+    return _paragraphs(f"{name}: {found[1]}.", found[2]) if found else ""
+
+
+def _paragraphs(*texts: str) -> str:
+    return "\n\n".join(fill(text, _WIDTH, break_on_hyphens=False) for text in texts)
