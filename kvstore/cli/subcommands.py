@@ -143,7 +143,9 @@ SUBCOMMANDS: Final[Mapping[str, Subcommand]] = {
     "status": Subcommand(
         "Show each node, what is wrong, and what to do",
         'Exits with 0 if a majority of the nodes serves, even if one is down ("degraded" in --json), '
-        "and with 1 if the cluster does not serve.",
+        "and with 1 if the cluster does not serve. In the table, term rises with each election, "
+        "commit is the last log entry known to be on a majority, applied is the last that the node "
+        "has executed, and lag counts the committed entries that it has not yet applied.",
         ("status", "status --endpoints 10.0.0.1:6379,10.0.0.2:6379"),
         {
             "--json": "Print JSON for scripts.",

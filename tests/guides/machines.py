@@ -10,6 +10,7 @@ is mounted into all machines, read-only. No packet leaves the network.
 from __future__ import annotations
 
 import io
+import os
 import py_compile
 import shutil
 import struct
@@ -205,6 +206,7 @@ def _checkout() -> bytes:
             for each, content in files.items():
                 member = tarfile.TarInfo(each)
                 member.size = len(content)
+                member.mode = 0o755 if os.access(path, os.X_OK) else 0o644
                 tar.addfile(member, io.BytesIO(content))
     return archive.getvalue()
 

@@ -1,12 +1,14 @@
 """The steps of a guide: blocks of commands, the machines on which they run, and the output that the page shows.
 
 A ``bash`` block begins with a comment such as ``# On kv1, kv2 and kv3:``. A ``text`` block that follows
-it directly is what each of these machines prints. Without one, they print nothing.
+it directly is what each of these machines prints. Without one, they print what ``outputs.md`` has for
+that step, or else nothing.
 """
 
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -15,6 +17,9 @@ from tests.support.program import ROOT
 
 PRODUCTION: Final = ROOT / "docs/PRODUCTION.md"
 DISASTER_RECOVERY: Final = ROOT / "docs/DISASTER_RECOVERY.md"
+GUIDES: Final = PRODUCTION, DISASTER_RECOVERY
+OUTPUTS: Final = ROOT / "tests/guides/outputs.md"
+MOMENT: Final = re.compile(r"--at '\d{4}-[^']+'")
 _HEADING_OR_STEP: Final = re.compile(
     r"^#+ (?P<heading>[^\n]+)|"
     r"^```bash\n(?P<commands># On (?P<machines>[^:\n]+):\n.*?)^```\n(\n```text\n(?P<shown>.*?)^```\n)?",
@@ -54,6 +59,18 @@ def steps(page: Path) -> list[Step]:
             shown = match["shown"] or ""
             found.append(Step(page, section, len(found), machines, match["commands"], shown))
     return found
+
+
+def steps_with_outputs(guides: Sequence[Path]) -> list[Step]:
+    """The steps of the guides, each replaced by its copy in OUTPUTS, and then the test's own sections."""
+
+    def key(step: Step) -> tuple[str, str]:
+        return step.section, MOMENT.sub("", step.commands)
+
+    copies = {key(step): step for step in steps(OUTPUTS)}
+    found = [copies.get(key(step), step) for page in guides for step in steps(page)]
+    sections = {step.section for step in found}
+    return found + [step for step in copies.values() if step.section not in sections]
 
 
 def record(step: Step, commands: str, output: str) -> None:

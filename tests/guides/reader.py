@@ -6,13 +6,14 @@ import json
 import re
 import subprocess
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from pathlib import Path
 from typing import Final
 
 from tests.guides.machines import ADDRESSES, Machines
-from tests.guides.pages import DISASTER_RECOVERY, PRODUCTION, Step, comparable, steps
+from tests.guides.pages import GUIDES, MOMENT, OUTPUTS, Step, comparable, steps, steps_with_outputs
 from tests.support.cluster import eventually
 
 NODES: Final = ("kv1", "kv2", "kv3")
@@ -22,19 +23,19 @@ SETTLE_TIMEOUT_S: Final = 120.0
 LOOKS: Final = re.compile(
     r"^(kv-cluster (status|top)|rclone lsf|promtool|.* look\.kv)", re.MULTILINE
 )
-MOMENT: Final = re.compile(r"--at '\d{4}-[^']+'")
 
 
 class Reader:
     """Types each step as the page has it, and compares the output. Only the moment of a mistake is replaced."""
 
-    def __init__(self, machines: Machines) -> None:
+    def __init__(self, machines: Machines, guides: Sequence[Path] = GUIDES) -> None:
+        self.guides = guides
         self.machines = machines
         self.moment = ""  # the ``--at`` that a tool has advised
 
     def follow(self, *sections: str, first: int = 0, end: int | None = None) -> None:
         """Run the steps of these sections, or a slice of each section's steps."""
-        all_steps = steps(PRODUCTION) + steps(DISASTER_RECOVERY)
+        all_steps = steps_with_outputs(self.guides)
         for section in sections:
             chosen = [step for step in all_steps if step.section == section][first:end]
             assert chosen, f"no steps in {section!r}"
@@ -52,9 +53,16 @@ class Reader:
             status, output = wrong[0]
             assert time.monotonic() < deadline, (
                 f"{step.page.name}, {step.section}:\n{step.commands}\nexit status {status}, output:\n"
-                f"{output}\nbut the page shows:\n{step.shown}\n{self.machines.logs()}"
+                f"{output}\nbut expected:\n{step.shown}\n{self.machines.logs()}"
             )
             time.sleep(0.3)
+
+    def succeed(self, step: Step) -> None:
+        """Type a step once, without comparing its output."""
+        for status, output in self.type(step):
+            assert status == 0 and "Stopped at" not in output, (
+                f"{step.section}:\n{step.commands}\n{output}\n{self.machines.logs()}"
+            )
 
     def type(self, step: Step) -> list[tuple[int, str]]:
         """The exit status and the output on each of the step's machines."""
@@ -68,7 +76,7 @@ class Reader:
     def set_up_production(self) -> None:
         """Follow the numbered steps of PRODUCTION on empty machines."""
         self.add("admin", *NODES, "app", "s3")
-        numbered = (step.section for step in steps(PRODUCTION) if step.section[0].isdigit())
+        numbered = (step.section for step in steps(self.guides[0]) if step.section[0].isdigit())
         self.follow(*dict.fromkeys(numbered))
 
     def wait_until_no_backup_is_due(self) -> None:
@@ -103,10 +111,19 @@ class RepeatingReader(Reader):
         lines = step.commands.splitlines(keepends=True)
         halves = ("".join(lines[:end]) for end in range((len(lines) + 1) // 2, 0, -1))
         for commands in (next(filter(_is_complete, halves)), step.commands, step.commands):
-            for status, output in self.type(replace(step, commands=commands)):
-                assert status == 0 and "Stopped at" not in output, (
-                    f"{step.section}:\n{commands}\n{output}\n{self.machines.logs()}"
-                )
+            self.succeed(replace(step, commands=commands))
+
+
+class ReleasedReader(Reader):
+    """Follows the guides of a release. Messages may have changed since, so most steps only have to succeed."""
+
+    def take(self, step: Step) -> None:
+        if step.page == OUTPUTS or re.search(
+            r"(?m)^(# On app|rclone lsf|.* look\.kv)", step.commands
+        ):
+            super().take(step)
+        else:
+            self.succeed(step)
 
 
 def _is_complete(commands: str) -> bool:
@@ -117,9 +134,9 @@ def _is_complete(commands: str) -> bool:
 
 def _one_machine(reader: Reader) -> None:
     reader.lose("kv2")
-    reader.follow("One machine is lost", end=2)
+    reader.follow("One machine is lost", "Top while a node is down", end=1)
     reader.add("kv2")
-    reader.follow("One machine is lost", first=2)
+    reader.follow("One machine is lost", first=-3)
 
 
 def _new_address(reader: Reader) -> None:
@@ -130,7 +147,7 @@ def _new_address(reader: Reader) -> None:
 
 
 def _majority(reader: Reader) -> None:
-    reader.follow("Check the cluster")
+    reader.follow("Check the cluster", "Top with traffic")
     reader.lose("kv1", "kv2")
     reader.follow("The majority is lost", end=3)
     reader.add("kv1", "kv2")
@@ -141,9 +158,9 @@ def _majority(reader: Reader) -> None:
 def _survivor_alone(reader: Reader) -> None:
     reader.lose("kv1", "kv2")
     reader.follow("The majority is lost", end=3)
-    reader.follow("Serve from the survivor alone", end=5)
+    reader.follow("Serve from the survivor alone", end=-2)
     reader.add("kv1", "kv2")
-    reader.follow("Serve from the survivor alone", first=5)
+    reader.follow("Serve from the survivor alone", first=-2)
 
 
 def _all_nodes(reader: Reader) -> None:
@@ -168,7 +185,7 @@ def _all_but_the_bucket(reader: Reader) -> None:
     reader.follow(
         "1. Install the tools", "2. Create the certificates and secrets", "3. Write the settings"
     )
-    reader.follow("4. Install and start the nodes", "6. Send backups off the machines", end=1)
+    reader.follow("6. Send backups off the machines", end=1)
     reader.follow("All nodes are lost")
     reader.follow("5. Connect the application", end=2)
     reader.follow(RESTORE, "7. Add monitoring")
@@ -184,7 +201,7 @@ def _flushall(reader: Reader) -> None:
 
 
 def _renewal(reader: Reader) -> None:
-    reader.follow("Renew certificates", "Check the cluster")
+    reader.follow("Renew certificates", "Check the cluster", "Top with traffic")
 
 
 # What can happen after ``set_up_production``, with the reader's way back.

@@ -1,8 +1,8 @@
 """docs/PRODUCTION.md and docs/DISASTER_RECOVERY.md work as printed, on machines that share no directory.
 
 Every block runs on the machines that it names, with the default timers, and must print what the page
-shows, apart from ids, times, figures and which node is primary. ``python -m tests.guides`` rewrites
-the pages' output after a message has changed.
+or ``outputs.md`` shows, apart from ids, times, figures and which node is primary.
+``python -m tests.guides`` rewrites that output after a message has changed.
 
 The nodes, the proxy, kv-cluster, redis-cli, git, TLS, users and file permissions are real. These are stand-ins:
 
@@ -26,10 +26,10 @@ import pytest
 
 from kvstore.cli.manual import pages, search
 from tests.guides.machines import ADDRESSES, Machines
-from tests.guides.pages import DISASTER_RECOVERY, PRODUCTION, Step, comparable, steps
-from tests.guides.reader import STORIES, Reader, RepeatingReader
-
-GUIDES = PRODUCTION, DISASTER_RECOVERY
+from tests.guides.pages import GUIDES, OUTPUTS, Step, comparable, steps, steps_with_outputs
+from tests.guides.reader import STORIES, Reader, ReleasedReader, RepeatingReader
+from tests.offered.examples import git
+from tests.raft.support.released import RELEASED
 
 
 @pytest.fixture
@@ -57,8 +57,23 @@ def test_guides_when_each_block_is_interrupted_and_pasted_twice_then_they_still_
     STORIES[story](reader)
 
 
+@pytest.mark.cluster
+@pytest.mark.parametrize("story", ["majority", "survivor_alone"])
+def test_released_guides_when_followed_without_the_script_then_they_still_work(
+    reader: Reader, tmp_path: Path, story: str
+):
+    """Their shell blocks did what deploy/nodes.sh does, and operators may have kept them."""
+    guides = [tmp_path / page.name for page in GUIDES]
+    for page in guides:
+        page.write_text(git("show", f"{RELEASED['0.11.0'].commit}:docs/{page.name}"))
+    reader = ReleasedReader(reader.machines, guides)
+    reader.set_up_production()
+
+    STORIES[story](reader)
+
+
 def test_every_block_of_the_guides_is_a_step_on_known_machines_or_its_output():
-    for page in GUIDES:
+    for page in (*GUIDES, OUTPUTS):
         blocks = sum(1 + bool(step.shown) for step in steps(page))
 
         assert page.read_text().count("```") == 2 * blocks
@@ -73,7 +88,7 @@ def test_every_step_of_the_guides_is_in_a_story(monkeypatch: pytest.MonkeyPatch)
     for story in (Reader.set_up_production, *STORIES.values()):
         story(Reader(Mock()))
 
-    assert taken == {step for page in GUIDES for step in steps(page)}
+    assert taken == {*steps_with_outputs(GUIDES), *steps(OUTPUTS)}
 
 
 @pytest.mark.parametrize(
