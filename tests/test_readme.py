@@ -123,10 +123,14 @@ def quickstart(port: int) -> str:
     # As the page says for a port that is in use.
     script = ["export KV_ENDPOINTS=127.0.0.1:6379,127.0.0.1:6380,127.0.0.1:6381"]
     for marker, commands in re.findall(
-        r"^(<!-- second terminal -->\n)?```bash\n(.+?)\n```$", page, re.MULTILINE | re.DOTALL
+        r"^(?:<!-- ([\w ]+) -->\n)?```bash\n(.+?)\n```$", page, re.MULTILINE | re.DOTALL
     ):
-        if marker:
+        if marker == "second terminal":
             script.append(f"({commands}\n) > counted & counter=$!")
+        elif marker == "three terminals":
+            script.append("trap 'kill $(jobs -p); wait' EXIT")
+            script += (f"{line} >> logs 2>&1 &" for line in commands.splitlines())
+            script.append("kv-cluster status --wait")
         else:
             script.append(commands)
     text = "\n".join(script)

@@ -1,4 +1,5 @@
-# docs/KUBERNETES.md has a command for each operation.
+# docs/KUBERNETES.md has a command for each operation. The chart refuses unknown values, and reads no "global" ones.
+# Its pods pass the "restricted" Pod Security Standard.
 
 # The StatefulSet has the release's name, and the service for applications is NAME-store. As a dependency of
 # another chart, set one of these before the first install. A later change starts a new, empty cluster.
@@ -41,6 +42,8 @@ auth:
 # More users, as lines of an ACL file, such as "user app on >PASSWORD ~app:* &* +@all -@admin".
 # Each install, upgrade and rollback sets them, and leaves other users alone.
 # A user whose line you remove stays, and is the problem ACL_FILE until you send ACL DELUSER.
+# Leave the user "default" on: the ServiceMonitor and the tools in the pods log in with it.
+# The job that sets them waits four minutes for the cluster. If a restore takes longer, run "helm upgrade" after it.
 users:
   rules: []
   existingSecret: ""  # instead: a secret of yours, with the key "users.acl"
