@@ -282,7 +282,7 @@ SUBCOMMANDS: Final[Mapping[str, Subcommand]] = {
         ),
         {
             "--at": "Point-in-time recovery: 10:32, '2026-12-23 10:32:07' or '5m ago', in the time "
-            "zone of this machine. Later writes are left out.",
+            "zone of this machine, exact to a quarter of a second. Later writes are left out.",
             "--keys": "With --at: restore only these keys, in the running cluster. '*' means all.",
             "--to": "With --at: only write a backup of that time.",
             "--from": "With --at: the directories of the nodes and their backups, separated by "

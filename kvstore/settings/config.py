@@ -475,7 +475,8 @@ class Settings:
         types.COMMAND,
         "Run this after each scheduled backup, to copy it off the machine. {} stands for the backup's "
         "path, also in --file={}; without it, the path is added at the end. Quotes work as in a shell, but "
-        "no shell runs it. In the settings file it is a list.",
+        "no shell runs it. In the settings file it is a list. After a restart or a failover, it may run "
+        "twice for one file.",
         unset=(),
     )
     backup_command_timeout_s: float = flag(
