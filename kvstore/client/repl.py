@@ -448,7 +448,9 @@ def format_reply_to(
 ) -> str:
     """The reply to this command for a person."""
     if on_terminal and argv[0].upper() == b"STATUS" and isinstance(reply, bytes):
-        return format_status(json.loads(reply))
+        status = json_or_text(reply)
+        if isinstance(status, dict):  # within MULTI, the reply is QUEUED
+            return format_status(status)
     return format_reply(_annotate_reply(argv, reply, paired))
 
 
