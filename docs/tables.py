@@ -25,20 +25,10 @@ _DIFFERENT_FROM_REDIS: Final = {"CLUSTER", "SENTINEL"}
 # What folders are for, unless their ``__init__.py`` says so, and root files without a docstring.
 _PURPOSES: Final = {
     ".ci/": "What continuous integration runs",
-    "benchmarks/recordings/": "What queue libraries send for their jobs, which `make costs` replays",
-    "benchmarks/results/": "Measured figures, from which the manual's tables are made",
     "deploy/": "Examples for systemd, Docker, Kubernetes, monitoring and load balancers",
-    "deploy/helm/": "The Helm chart",
-    "deploy/helm/templates/": "Its Kubernetes objects",
     "docs/": "The manual, and the program that writes its tables",
-    "docs/adr/": "Design decisions, each with its costs and what was rejected",
-    "docs/monitoring/": "Earlier paths of the monitoring files in `deploy/`",
     "examples/": "Tested programs that connect to a cluster, in five languages",
-    "examples/proxy/": "Clients of `kv-proxy`",
-    "examples/redis_py/": "Recipes for `kvstore.redis`",
-    "examples/sentinel/": "Clients in Sentinel mode",
-    "packaging/": "Further distributions for pip",
-    "packaging/client/": "The distribution that has only `kvstore.redis` and `kv-proxy`",
+    "packaging/": "A smaller distribution for pip, with only `kvstore.redis` and `kv-proxy`",
     "tests/": "All tests: the [testing guide](TESTING_GUIDE.md) explains each kind",
     ".gitignore": "What git ignores",
     "CHANGELOG.md": "What changed in each release, and how to upgrade",
@@ -81,7 +71,7 @@ _SUMMARIES: Final = {
 def insert_into_page(kind: str, name: str, text: str) -> tuple[Path, str]:
     """Return the page with this table's markers, and its content with ``text`` between them."""
     begin, end = f"<!-- {kind}: {name} -->\n", f"<!-- end of {kind} -->\n"
-    pages = (ROOT / "README.md", *DOCS.glob("*.md"))
+    pages = (ROOT / "README.md", *DOCS.rglob("*.md"))
     (page,) = (page for page in pages if begin in page.read_text(encoding="utf-8"))
     before, _, rest = page.read_text(encoding="utf-8").partition(begin)
     return page, f"{before}{begin}{text}\n{rest[rest.index(end) :]}"
@@ -157,11 +147,11 @@ def _problems_table() -> str:
 def _decisions_table() -> str:
     """The ADRs, each with its title."""
     rows = []
-    for path in sorted(DOCS.glob("adr/*.md")):
+    for path in sorted(DOCS.glob("adr/[0-9]*.md")):
         found = re.match(r"# (\d+)\. (.+)\n\nState: .+\n", path.read_text(encoding="utf-8"))
         assert found, f"{path.name} begins with neither its number and title nor its state"
         number, title = found.groups()
-        rows.append(f"- [{int(number)}. {title}](adr/{path.name})")
+        rows.append(f"- [{int(number)}. {title}]({path.name})")
     return "\n".join(rows)
 
 
@@ -173,16 +163,10 @@ def list_files() -> list[str]:
 
 
 def _manifest() -> str:
-    """The root files, and the folders of the two top levels, except those in tests/."""
+    """List the files and folders of the top level."""
     files = list_files()
-    ends = (str.find, str.rfind)  # of the top folder, and of the file's own
-    folders = {path[: end(path, "/") + 1] for path in files for end in ends} - {""}
-    shown = [
-        folder
-        for folder in sorted(folders)
-        if folder.count("/") <= (1 if folder.startswith("tests/") else 2)
-    ]
-    sections = {"root file": [path for path in files if "/" not in path], "folder": shown}
+    folders = sorted({path[: path.find("/") + 1] for path in files} - {""})
+    sections = {"root file": [path for path in files if "/" not in path], "folder": folders}
     return "\n\n".join(
         _table((head, "holds"), ((f"[`{path}`](../{path})", _purpose(path)) for path in paths))
         for head, paths in sections.items()

@@ -29,7 +29,17 @@ from tests.support.program import ROOT, run_program
 
 README = (ROOT / "README.md").read_text()
 MAKEFILE = (ROOT / "Makefile").read_text()
-PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("*/README.md")])
+PAGES = sorted(
+    page
+    for pattern in (
+        "*.md",
+        "docs/**/*.md",
+        "*/README.md",
+        "kvstore/CALL_BY_CALL.md",
+        "tests/*/README.md",
+    )
+    for page in ROOT.glob(pattern)
+)
 
 
 def tracked_files() -> list[str]:

@@ -511,7 +511,7 @@ def test_threads_in_the_guide_are_the_threads_in_the_code() -> None:
     for path in SOURCES:
         if not _is_in(_module(path), (*TOOLS, "test_replication")):
             in_code |= _thread_names(path)
-    guide = (ROOT / "docs" / "ARCHITECTURE_VISUAL_GUIDE.md").read_text()
+    guide = (ROOT / "kvstore" / "CALL_BY_CALL.md").read_text()
     table = re.search(
         r"^\| *thread\b.*\n\|[-:| ]+\n((?:\|.*\n)+)", guide, re.IGNORECASE | re.MULTILINE
     )
@@ -544,7 +544,7 @@ def test_packages_in_the_guide_are_the_packages_of_the_code() -> None:
 @pytest.mark.slow
 def test_testing_guide_names_tests_and_code_that_exist() -> None:
     """Each test and each name of the code in the guide, and in the list of traps, can be found."""
-    pages = ("docs/TESTING_GUIDE.md", "docs/RAFT_TRAPS.md", "CONTRIBUTING.md")
+    pages = ("docs/TESTING_GUIDE.md", "tests/raft/README.md", "CONTRIBUTING.md")
     guide = "\n".join((ROOT / page).read_text() for page in pages)
     files = [*SOURCES, *ROOT.glob("tests/**/*.py")]
     text = "\n".join(path.read_text() for path in files)

@@ -4,6 +4,11 @@ Rule 1: a released code keeps its name and meaning, because alerts and scripts s
 Rule 2: the codes are in order of seriousness, so the first that applies is the headline.
 Rule 3: no cure here advises to start or kill a node, because one node can't tell a dead peer from a
 cut link.
+
+To add a code, declare it here, as critical if it keeps clients out. Report it with ``set_alarm`` or
+in ``node_checks.py``, or in ``cluster_checks.py`` if it takes the reports of several nodes. Then
+add an incident to ``tests/kvstore/health/test_matrix.py`` that provokes the problem and applies its
+cure.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 Nothing is counted only for this: a scrape reads what the node already tracks. Needs the package
 ``prometheus_client``.
+
+To add a metric, yield it from ``_counters`` or ``_gauges``, with a name that ends in its unit.
 """
 
 from __future__ import annotations

@@ -7,6 +7,9 @@ it. Large rows fill pages of their own anyway, so they are updated in place (doc
 
 While a node serves, it gives sqlite much work in few calls. Each call releases Python's interpreter
 lock, and under load it takes milliseconds to get that back.
+
+A new table or kind of row needs a new format: a line in ``_FIRST_LEVELS`` and one in
+``_LATER_SCHEMA``.
 """
 
 from __future__ import annotations

@@ -2,6 +2,10 @@
 
 Flags, variables, the TOML file, Redis' directives, CONFIG and the manual's tables derive from these
 rows. ``kvstore/settings/rows.py`` explains a row, and ``kvstore/settings/parsing.py`` fills them.
+
+To add a setting, add its row, and check it against other settings in
+``kvstore/settings/validation.py``. A setting of Redis that needs no flag is declared with
+``directive``.
 """
 
 from __future__ import annotations

@@ -2,6 +2,12 @@
 
 They are values: immutable and comparable. ``raft/transport/frames.py`` turns them into bytes. (They are tuples,
 because thousands are made each second, and a frozen dataclass takes three times as long.)
+
+To add a message, put its class into the union ``Message``, and into ``MESSAGES_BY_PROTOCOL`` with
+the protocol of the next release, so that older nodes never receive it. Give it a ``FrameType`` and
+a body in ``raft/transport/frames.py``. Handle it in ``raft/driver/inbox.py``, or in
+``raft/core/consensus.py`` if it is part of Raft. Then add it to the tests of frames and of older
+peers.
 """
 
 from __future__ import annotations

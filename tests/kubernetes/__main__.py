@@ -8,6 +8,11 @@ real. ``machines.py``, ``kubelet.py``, ``pods.py``, ``sandbox.py``, ``containers
 ``memory_limit.py`` stand in for the machines, ``network.py`` for DNS and kube-proxy,
 ``object_store.py`` for S3, and ``docker.py`` for Docker.
 
+It needs root and 50 minutes, so CI does not run it. It does not test Docker, Compose, Argo CD,
+OpenShift or Helm 3 themselves. Nor does it cover CPU limits, the page cache's share of a memory limit,
+seccomp, zones, the enforcement of the NetworkPolicy, the ServiceMonitor, or the end of a pod's wait
+of 30 minutes.
+
 The base image and podman's layers stay in $KV_TEST_CACHE, by default ~/.cache/kv-store-kubernetes.
 """
 
