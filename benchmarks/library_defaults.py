@@ -1,7 +1,7 @@
 """Counts what the default settings of Redis' client libraries cost behind kv-proxy.
 
     python -m benchmarks.library_defaults --record
-    python -m benchmarks.library_defaults --only redis-rb,Sidekiq --fault primary,majority --record
+    python -m benchmarks.library_defaults --only redis-rb,Sidekiq --fault primary,majority
     python -m benchmarks.library_defaults --tree ../before --rounds 1
 
 Each library runs the workloads of ``clients/shop.py`` through one proxy, with its default settings.
@@ -9,8 +9,7 @@ If docs/PROXY.md advises other settings, it also runs with those. Meanwhile node
 and restart. The results are failed calls, lost and duplicate writes, and acknowledged writes that an
 earlier, abandoned one has overwritten.
 
-A library that is not installed (see ``harness/libraries.py``) is skipped. Libraries and faults that
-are skipped or left out keep the figures that were recorded before.
+A library that is not installed (see ``harness/libraries.py``) is skipped.
 """
 
 from __future__ import annotations
@@ -20,14 +19,13 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
-from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
-from benchmarks.harness import doc_tables, libraries
+from benchmarks.harness import libraries
 from benchmarks.harness.call_outcomes import Call, FaultRound, count_outcomes
 from benchmarks.harness.failing_clusters import WithProxy
 from benchmarks.harness.incrementers import ReportingProgram, read_values
-from benchmarks.harness.library_tables import LIBRARY_DEFAULTS
+from benchmarks.harness.library_tables import LIBRARY_DEFAULTS, ONE_NODE_HANGS
 from benchmarks.harness.report import add_record_option, machine_facts, print_progress, report
 from benchmarks.harness.systems import ROOT, scratch_directory, source_tree, wait_until
 from benchmarks.redis_clients import CALM_S, FOLLOW_S, chosen_names, hang, kill, suspend
@@ -185,14 +183,6 @@ def print_errors(programs: Mapping[ReportingProgram, Client], since_s: float) ->
         print_progress(f"    {client.library}, {client.settings}: {error[:120]}")
 
 
-def with_recorded(rows: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
-    """Add the recorded figures of the libraries and faults that were not measured now."""
-    subject = itemgetter("library", "fault")
-    measured = set(map(subject, rows))
-    old = doc_tables.load_results("library_defaults")["runs"]
-    return [*rows, *(row for row in old if subject(row) not in measured)]
-
-
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--rounds", type=int, default=ROUNDS, help="how often each fault comes")
@@ -221,13 +211,13 @@ def main() -> None:
         cluster = WithProxy(tree=args.tree)
         cluster.start(directory / "cluster")
         try:
-            found = measure(cluster, installed, args.fault * args.rounds)
-            rows: list[Mapping[str, Any]] = [row | {"date": machine["date"]} for row in found]
+            rows = [*measure(cluster, installed, args.fault * args.rounds)]
         finally:
             cluster.stop()
-    if args.record:
-        rows = with_recorded(rows)
-    note = f"Each fault came {args.rounds} times."
+    note = (
+        f"The counts are sums over {args.rounds * len(ONE_NODE_HANGS)} hangs of one node and "
+        f"{args.rounds} hangs of two, measured with `python -m benchmarks.library_defaults`."
+    )
     report("library_defaults", machine, {"runs": rows}, is_recorded=args.record, note=note)
 
 

@@ -13,12 +13,13 @@ primary is killed, stopped, suspended and failed over, and all voters are restar
 - ``sentinel`` and ``cluster`` clients know all nodes.
 - ``kvstore.redis``, sync and asyncio, knows all nodes too, and is connected to the primary.
 
-Then the same happens to Redis with Sentinel, as far as it has such clients.
+Then the same happens to Redis with Sentinel, as far as it has such clients. It has the settings of
+Sentinel's example with three machines: see ``harness/failing_clusters.py``.
 
 A library that is not installed (see ``harness/libraries.py``) is skipped.
 
 With ``--site`` the clients are those of ``harness/site_load.py``: hundreds of connections of the
-installed redis-py, over TLS and with a password.
+installed redis-py, with a password, and over TLS with each of two key exchange groups.
 
     python -m benchmarks.redis_clients --site --record
     python -m benchmarks.redis_clients --site --only kv-proxy --fault kill,restart --threads 250
@@ -53,7 +54,7 @@ from benchmarks.harness.failing_clusters import (
 from benchmarks.harness.incrementers import Incrementer, Library, read_counters
 from benchmarks.harness.libraries import from_npm, from_pypi, install_available, phpredis, ruby_gem
 from benchmarks.harness.report import add_record_option, machine_facts, print_progress, report
-from benchmarks.harness.site_load import Load, Site, create_security
+from benchmarks.harness.site_load import TLS_GROUPS, Load, Site, create_security, prefer_tls_group
 from benchmarks.harness.systems import (
     ROOT,
     require_programs,
@@ -284,7 +285,7 @@ def measure_libraries(args: argparse.Namespace) -> None:
                 cluster.stop()
     programs.sort(key=lambda program: [*FAULTS].index(str(program["fault"])))
     names = sorted({str(program["library"]) for program in programs})
-    note = f"Each fault came {rounds} times. The libraries are {', '.join(names)}."
+    note = f"Each fault was injected {rounds} times. The libraries are {', '.join(names)}."
     report("redis_clients", machine, {"programs": programs}, is_recorded=args.record, note=note)
 
 
@@ -292,24 +293,24 @@ def measure_libraries(args: argparse.Namespace) -> None:
 
 
 def measure_site_row(
-    client: str, fault: str, tree: Path, load: Load, rounds: int
+    client: str, fault: str, tls_group: str, tree: Path, load: Load, rounds: int
 ) -> dict[str, Any]:
     """Return the worst wait and errors of the rounds, and their lost and duplicate writes in all."""
     system, kind = SITE_CLIENTS[client]
     summary, moves = ImpactSummary(), []
     for number in range(rounds):
         began_s = time.monotonic()
-        with scratch_directory() as directory:
+        with scratch_directory() as directory, prefer_tls_group(tls_group, directory):
             cluster = system(create_security(directory / "certs"), tree)
             impact, own_moves = Site(cluster, kind, load, directory).measure(SITE_FAULTS[fault])
         summary.add(number, impact)
         moves += own_moves
         print_progress(
-            f"{client}, {fault}, {tree.name}: waited {impact.wait_s:.2f} s, {impact.errors} errors, "
-            f"moves {own_moves} (measured in {time.monotonic() - began_s:.0f} s)"
+            f"{client}, {fault}, {tls_group}, {tree.name}: waited {impact.wait_s:.2f} s, "
+            f"{impact.errors} errors, moves {own_moves} (measured in {time.monotonic() - began_s:.0f} s)"
         )
     names = {"client": client, "fault": fault, "tree": "" if tree == ROOT else tree.name}
-    return {**names, **vars(summary), "moves": moves}
+    return {**names, "tls_group": tls_group, **vars(summary), "moves": moves}
 
 
 def measure_site(args: argparse.Namespace) -> None:
@@ -326,8 +327,10 @@ def measure_site(args: argparse.Namespace) -> None:
     with scratch_directory() as directory:
         machine = machine_facts(directory)
     rows = [
-        measure_site_row(client, fault, tree, load, args.rounds or 1)
-        for fault, client, tree in itertools.product(args.fault, args.only, trees)
+        measure_site_row(client, fault, group, tree, load, args.rounds or 1)
+        for fault, client, tree, group in itertools.product(
+            args.fault, args.only, trees, TLS_GROUPS
+        )
         if client != "redis" or tree == trees[0]
     ]
     report("site", machine, {"load": load._asdict(), "runs": rows}, is_recorded=args.record)

@@ -81,14 +81,23 @@ def compare_table(figures: Figures) -> str:
 
 
 def results_table(figures: Figures) -> str:
-    """Format the manual's one table of absolute rates."""
-    return _systems_table(
+    """Format the manual's one table of absolute rates, and the times of lone requests."""
+    systems = [system for system in SYSTEMS if not system.startswith("kv-")]
+    rates = _systems_table(
         "requests/s (p99, ms)",
         figures,
         WORKLOADS,
         lambda run: f"{run['rps']:,.0f} ({run['p99_ms']:.1f})",
-        [system for system in SYSTEMS if not system.startswith("kv-")],
+        systems,
     )
+    times = _systems_table(
+        "median time, ms",
+        figures,
+        [workload for workload in WORKLOADS if workload.in_flight == 1],
+        lambda run: f"{run['p50_ms']:.2f}",
+        systems,
+    )
+    return f"{rates}\n\n{times}"
 
 
 def ratios_table(figures: Figures) -> str:
@@ -109,17 +118,6 @@ def ratios_table(figures: Figures) -> str:
             )
     heads = ["rate, relative to KV Store's primary", *(SYSTEMS[system] for system in systems)]
     return markdown_table(heads, rows)
-
-
-def lone_requests_table(figures: Figures) -> str:
-    """Format the median time of a request that is sent alone."""
-    return _systems_table(
-        "median time, ms",
-        figures,
-        [workload for workload in WORKLOADS if workload.in_flight == 1],
-        lambda run: f"{run['p50_ms']:.1f}",
-        ("kv", "kv-lease", "etcd"),
-    )
 
 
 def _systems_table(
@@ -428,9 +426,9 @@ def _format_duration(time_s: float) -> str:
 # The clients that are compared with Redis, and the others.
 COMPARED: Final = {
     "KV Store, `kv-proxy`": {"system": "KV Store", "kind": "kv-proxy"},
-    "Redis with Sentinel": {"system": "Redis with Sentinel", "kind": "sentinel"},
-    "KV Store, by Sentinel": {"system": "KV Store", "kind": "sentinel"},
     "KV Store, `kvstore.redis`": {"system": "KV Store", "kind": "kvstore.redis"},
+    "KV Store, Sentinel mode": {"system": "KV Store", "kind": "sentinel"},
+    "Redis with Sentinel": {"system": "Redis with Sentinel", "kind": "sentinel"},
 }
 OTHER_CLIENTS: Final = {
     "a learner's address": {"system": "KV Store", "kind": "learner"},
@@ -463,11 +461,10 @@ def failovers_table(
     return markdown_table(FAILOVER_HEADS, rows, text_columns=2)
 
 
-# The rows of the README's table.
 SITE_CLIENTS: Final = {
     "kv-proxy": "KV Store, `kv-proxy`",
     "kvstore.redis": "KV Store, `kvstore.redis`",
-    "sentinel": "KV Store, by Sentinel",
+    "sentinel": "KV Store, Sentinel mode",
     "redis": "Redis with Sentinel",
 }
 SITE_FAULTS: Final = {
@@ -478,18 +475,19 @@ SITE_FAULTS: Final = {
 
 
 def site_table(figures: Figures, *, has_moves: bool = True) -> str:
-    """Format what a site sees of each fault, and how often each of its proxies moves."""
-    rows = []
-    for fault, title in SITE_FAULTS.items():
-        runs = [run for run in figures["runs"] if run["fault"] == fault]
-        runs.sort(key=lambda run: [*SITE_CLIENTS].index(run["client"]))
-        for run in runs:
-            client = SITE_CLIENTS[run["client"]] + (f" ({run['tree']})" if run["tree"] else "")
-            counts = (f"{count:,}" for count in _counts([run]))
-            cells = [client, _format_duration(max(_waits_s([run]))), *counts]
-            moves = [" ".join(map(str, run["moves"]))] * has_moves
-            rows.append([title if run is runs[0] else "", *cells, *moves])
-    heads = [*FAILOVER_HEADS, *["moves of each proxy"] * has_moves]
+    """Format what a site sees of each fault. A cell has a figure for each TLS group."""
+    by_row: dict[tuple[str, str], list[list[str]]] = {}
+    for run in figures["runs"]:
+        client = SITE_CLIENTS[run["client"]] + (f" ({run['tree']})" if run["tree"] else "")
+        cells = [_format_duration(max(_waits_s([run]))), *(f"{n:,}" for n in _counts([run]))]
+        if has_moves:
+            cells.append(" ".join(map(str, run["moves"])))
+        by_row.setdefault((run["fault"], client), []).append(cells)
+    rows, titles = [], dict(SITE_FAULTS)
+    for (fault, client), groups in by_row.items():
+        rows.append([titles.pop(fault, ""), client, *map(" / ".join, zip(*groups, strict=True))])
+    heads = [*FAILOVER_HEADS, "moves of each proxy"] if has_moves else [*FAILOVER_HEADS]
+    heads[1] = " / ".join(dict.fromkeys(run["tls_group"] for run in figures["runs"]))
     return markdown_table(heads, rows, text_columns=2)
 
 
@@ -502,17 +500,6 @@ def site_summary(figures: Figures) -> str:
         "requests a second in all."
     )
     return f"{textwrap.fill(text, PAGE_COLUMNS)}\n\n{site_table(figures, has_moves=False)}"
-
-
-def kill_table(site: Figures, libraries: Figures) -> str:
-    """Format for the README the worst of both benchmarks of a killed primary."""
-    rows = []
-    for client, title in SITE_CLIENTS.items():
-        runs = [run for run in site["runs"] if (run["client"], run["fault"]) == (client, "kill")]
-        runs += _matching_clients(libraries, fault="kill -9", **COMPARED[title])
-        wait_s = max(_waits_s(runs))
-        rows.append([title, _format_duration(wait_s), *(f"{n:,}" for n in _counts(runs))])
-    return markdown_table(["the primary is killed", *FAILOVER_HEADS[2:]], rows)
 
 
 # ---- kv-proxy ------------------------------------------------------------------------------------
@@ -704,11 +691,9 @@ def job_rates_table(figures: Figures) -> str:
     rows = []
     for (application, job), title in README_JOBS.items():
         count = int(re.findall(r"\d+", job.replace(",", ""))[0])
-        times_s = (
-            seconds[application, job][system] for system in ("redis", "primary", "secondary")
-        )
+        times_s = (seconds[application, job][system] for system in ("redis", "primary"))
         rows.append([title, *(f"{count / statistics.median(each):,.0f}" for each in times_s)])
-    return markdown_table(["jobs a second", "Redis", "KV Store", "at a secondary"], rows)
+    return markdown_table(["jobs a second", "Redis, syncing each write", "KV Store"], rows)
 
 
 def commands_summary(compare: Figures, costs: Figures) -> str:
@@ -717,10 +702,8 @@ def commands_summary(compare: Figures, costs: Figures) -> str:
     names = (workload.name for workload in WORKLOADS)
     ratios = [medians[name, "redis-everysec"]["rps"] / medians[name, "kv"]["rps"] for name in names]
     text = (
-        "This Redis waits for its disk, but for no replica. Without that wait, it does "
-        f"[`SET` and `GET`](docs/BENCHMARKS.md#results) {min(ratios):.0f} to {max(ratios):.0f} times as fast as KV Store, "
-        "and [some other traffic](docs/BENCHMARKS.md#application-traffic) faster still. "
-        f"{cost_ratios_summary(costs)}"
+        f"A Redis that syncs only once a second does `SET` and `GET` {min(ratios):.0f} to "
+        f"{max(ratios):.0f} times as fast as KV Store. {cost_ratios_summary(costs)}"
     )
     return textwrap.fill(text, PAGE_COLUMNS, break_on_hyphens=False)
 
@@ -855,7 +838,7 @@ PAGE_TABLES: Final[Mapping[str, tuple[str, Callable[[Figures], str]]]] = {
     "proxy": ("proxy", proxy_ratios_table),
     "operations": ("operations", operation_waits_table),
     "site": ("site", site_summary),
-    "failovers": ("redis_clients", partial(failovers_table, clients=COMPARED, faults=FAULTS)),
+    "handover": ("redis_clients", partial(failovers_table, clients=COMPARED, faults=["FAILOVER"])),
 }
 
 
@@ -874,8 +857,9 @@ def render_tables() -> dict[str, str]:
     compare, costs = load_results("compare"), load_results("command_costs")
     found = {
         "speed": f"{job_rates_table(load_results('applications'))}\n\n{commands_summary(compare, costs)}",
-        "kill": kill_table(load_results("site"), load_results("redis_clients")),
-        "lone_requests": lone_requests_table(compare),
+        "failures": failovers_table(
+            load_results("redis_clients"), COMPARED, ("kill -9", "SIGSTOP")
+        ),
         "other_nodes": ratios_table(compare),
         "largest_data": largest_data_summary(load_results("operations")),
         "memory": memory_summary(load_results("operations")),

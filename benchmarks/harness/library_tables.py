@@ -16,7 +16,7 @@ class Defaults(NamedTuple):
     detail: str = ""  # follows the library's name
 
 
-# Those with no figures in the results are shown as not measured.
+# One that has no figures in the results gets no row.
 LIBRARY_DEFAULTS: Final = {
     "redis-py": Defaults("5 s, then 10 retries", "socket_timeout=None"),
     "valkey-glide": Defaults("0.25 s", "request_timeout=35_000", " for Python"),
@@ -27,27 +27,6 @@ LIBRARY_DEFAULTS: Final = {
     "Sidekiq": Defaults("3 s, then 1 retry", "timeout: 35"),
     "phpredis": Defaults("60 s", detail=", a connection for each request"),
     "go-redis": Defaults("3 s, then 3 retries", "ReadTimeout: 35 * time.Second"),
-    "Rails' cache": Defaults("1 s, then 1 retry", "read_timeout: 35"),
-    "Jedis": Defaults("2 s", "new JedisPool(config, host, port, 35_000)"),
-    "Lettuce": Defaults("60 s"),
-    "Redisson": Defaults("3 s, then 4 retries of some writes", "setTimeout(35_000)"),
-    "StackExchange.Redis": Defaults("5 s", "syncTimeout=35000"),
-}
-FAULTS: Final = {
-    "redis-py": Defaults("5 s", "10 times", "socket_timeout=None"),
-    "valkey-glide": Defaults("0.25 s", "", "request_timeout=35_000"),
-    "ioredis": Defaults("", ""),
-    "node-redis": Defaults("", ""),
-    "BullMQ": Defaults("", "", detail=", flows"),
-    "redis-rb": Defaults("1 s", "once", "timeout: 35"),
-    "Sidekiq": Defaults("3 s", "once", "timeout: 35"),
-    "phpredis": Defaults("60 s", "", detail=", a connection for each request"),
-    "go-redis": Defaults("3 s", "3 times", "ReadTimeout: 35 * time.Second"),
-    "Rails' cache": Defaults("1 s", "once", "read_timeout: 35"),
-    "Jedis": Defaults("2 s", "", "socketTimeoutMillis(35_000)"),
-    "Lettuce": Defaults("60 s", ""),
-    "Redisson": Defaults("3 s", "4 times", "setTimeout(35_000)"),
-    "StackExchange.Redis": Defaults("5 s", "", "syncTimeout=35000,asyncTimeout=35000"),
 }
 FAULTS: Final = {
     "kill": "the proxy's node, the primary, is killed",
@@ -89,8 +68,10 @@ def defaults_rows(runs: Sequence[Run]) -> list[list[str]]:
     rows = []
     for name, facts in LIBRARY_DEFAULTS.items():
         own = [run for run in runs if run["library"] == name]
+        if not own:
+            continue
         default = [run for run in own if run["settings"] == "default"]
-        version = " " + ".".join(own[0]["version"].split(".")[:2]) if own else ""
+        version = " " + ".".join(own[0]["version"].split(".")[:2])
         one = _cost(run for run in default if run["fault"] in ONE_NODE_HANGS)
         two = _cost(run for run in default if run["fault"] == "majority")
         cure = f"`{facts.cure}`" if facts.cure else "none is needed"

@@ -3,6 +3,10 @@
 Rule 1: each fault meets a new cluster, and all connections are at its primary.
 Rule 2: the fault begins when every thread is connected and has been answered.
 Rule 3: the measurement ends when every thread has been answered again, or after ``RECOVERY_S_MAX``.
+
+Each thread keeps a connection of its own, calls at even intervals, and does not make up for calls
+that it has missed. redis-py has its default settings, except that it has no timeout behind kv-proxy.
+TLS secures every link but that from a process to its proxy.
 """
 
 from __future__ import annotations
@@ -13,10 +17,11 @@ import secrets
 import sys
 import time
 import urllib.request
-from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Final, NamedTuple
+from unittest.mock import patch
 
 from benchmarks.harness.call_outcomes import FaultImpact, FaultRound, impact_per_round
 from benchmarks.harness.failing_clusters import FailingCluster, Security
@@ -32,6 +37,17 @@ PROGRAM: Final = ROOT / "benchmarks" / "clients" / "site_incrementer.py"
 CONNECT_S_MAX: Final = 300.0
 RECOVERY_S_MAX: Final = 60.0
 CALM_S: Final = 0.5  # calls that begin so long before the fault count for it
+# For the key exchange of TLS. The first is OpenSSL's default, and some machines prefer the second.
+TLS_GROUPS: Final = ("X25519", "P-384")
+_OPENSSL_CONF: Final = """\
+openssl_conf = init
+[init]
+ssl_conf = ssl
+[ssl]
+system_default = defaults
+[defaults]
+Groups = {group}:P-256
+"""
 
 
 class Load(NamedTuple):
@@ -54,6 +70,15 @@ def create_security(directory: Path) -> Security:
     security.password_file.touch(0o600)
     security.password_file.write_text(secrets.token_hex(16))
     return security
+
+
+@contextmanager
+def prefer_tls_group(group: str, directory: Path) -> Iterator[None]:
+    """Let the processes that are started meanwhile prefer this group, on any machine."""
+    path = directory / "openssl.cnf"
+    path.write_text(_OPENSSL_CONF.format(group=group))
+    with patch.dict(os.environ, OPENSSL_CONF=str(path)):
+        yield
 
 
 class Site:

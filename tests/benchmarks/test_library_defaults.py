@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks import library_defaults
-from benchmarks.harness import doc_tables, libraries, library_tables
+from benchmarks.harness import libraries, library_tables
 from benchmarks.harness.call_outcomes import Call, FaultRound, count_outcomes
 from benchmarks.harness.library_tables import LIBRARY_DEFAULTS, defaults_rows, faults_rows
 
@@ -72,16 +72,10 @@ def test_tables_add_up_the_right_runs_and_show_what_was_not_measured() -> None:
     ]
 
 
-def test_recording_a_subset_keeps_all_other_figures(monkeypatch) -> None:
-    old = [
-        run(name, "default", fault)
-        for name in ("redis-rb", "ioredis")
-        for fault in ("kill", "behind")
-    ]
-    monkeypatch.setattr(doc_tables, "load_results", lambda _: {"runs": old})
-    new = run("redis-rb", "default", "kill", errors=1)
+def test_library_that_was_not_measured_has_no_row() -> None:
+    rows = defaults_rows([run("ioredis", "default", "primary")])
 
-    assert library_defaults.with_recorded([new]) == [new, *old[1:]]
+    assert [row[0] for row in rows] == ["ioredis 5.3"]
 
 
 def test_tables_have_each_fault_and_advise_the_settings_that_were_measured() -> None:
