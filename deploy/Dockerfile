@@ -23,6 +23,7 @@ COPY kvstore /src/kvstore
 COPY raft /src/raft
 COPY docs/*.md /src/docs/
 COPY deploy/README.md deploy/alerts.yml /src/deploy/
+COPY tests/raft/README.md /src/tests/raft/
 RUN pip install --no-cache-dir /src && rm -r /src
 # For shells, and for `command` in Kubernetes, which replaces the entry point.
 RUN printf '#!/bin/sh\nexec tini -s -- kv-store-server --data-dir=/data "--host=*" --container redis-server "$@"\n' \
