@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import difflib
+import shutil
 from textwrap import fill
 from typing import Final
 
@@ -36,7 +37,10 @@ def help_text(name: str | None, *, on_terminal: bool = False) -> str:
     """The help on a command, a group or ``ALL``. Without a name, a script gets that on ``ALL``."""
     if name is None and on_terminal:
         return _list_everyday_commands()
-    return _list_all_commands() if name is None or name == "ALL" else _explain_topic(name)
+    if name is None or name == "ALL":
+        columns = shutil.get_terminal_size().columns if on_terminal else HELP_WIDTH
+        return _list_all_commands(min(columns, HELP_WIDTH))
+    return _explain_topic(name)
 
 
 def _list_everyday_commands() -> str:
@@ -59,7 +63,7 @@ def _explain_topic(name: str) -> str:
     return _format_help_entry(asked[0]) if asked else unknown
 
 
-def _list_all_commands() -> str:
+def _list_all_commands(width: int) -> str:
     specs = _available_commands()
     lines = [
         (
@@ -71,7 +75,7 @@ def _list_all_commands() -> str:
     for group in dict.fromkeys(spec.group for spec in specs):
         names = " ".join(spec.name for spec in specs if spec.group == group)
         row_text = f"@{group:<12} {names}"
-        lines.append(fill(row_text, HELP_WIDTH, subsequent_indent=" " * 14, break_on_hyphens=False))
+        lines.append(fill(row_text, width, subsequent_indent=" " * 14, break_on_hyphens=False))
     return "\n".join(lines)
 
 

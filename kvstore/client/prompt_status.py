@@ -26,7 +26,9 @@ def format_status(status: Mapping[str, Any]) -> str:
         ("version", status.get("version")),
     ]
     lines = [f"{name:<8} {value}" for name, value in rows if value is not None]
-    more = f"CLUSTER shows every field. For all nodes, run: {cluster_command('status')}"
+    more = (
+        f"CLUSTER shows every field.\nTo see all nodes, run in a shell: {cluster_command('status')}"
+    )
     return "\n".join([*lines, "", more])
 
 

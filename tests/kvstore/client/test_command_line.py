@@ -60,7 +60,7 @@ def test_help_on_a_terminal_is_a_screen_of_examples_that_work(kv, capsys) -> Non
 
     assert all(example in short for example in EXAMPLES) and "HELP ALL" in short
     assert short.count("\n") < 24 and max(map(len, short.splitlines())) <= 80
-    assert [everything] == replies(kv, ["help"]) and "XAUTOCLAIM" in everything
+    assert everything.split() == replies(kv, ["help"])[0].split() and "XAUTOCLAIM" in everything
     assert results[:4] == ["OK", '{\n  "name": "Ada"\n}', "1", "OK"]
     assert 0 < int(results[4]) <= 60 and results[5] == "1" and "visits" in results[6]
 
