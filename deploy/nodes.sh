@@ -18,12 +18,15 @@ Usage: nodes.sh COMMAND ARGUMENTS
       COMMIT rolls an upgrade back.
   restore FILE HOST...
       Stop the nodes, move their data to /var/lib/kv-store.before-*, and start
-      them as a new cluster with the data of this backup. Name all nodes.
+      them as a new cluster with the data of this backup. Name all full nodes.
   restore-alone FILE HOST
       Restore the backup on one node, while the other machines are gone.
   keep-newer FILE BUCKET
       Replace FILE, which was saved from a surviving node, with the cluster's
       newest backup in rclone's BUCKET if that has more writes.
+
+install, configure and the restores give every HOST the same kv-store.toml. So
+do not name a witness, a learner, or another node with settings of its own.
 
 kv-cluster must be on the PATH, with the variables for the cluster's password
 and TLS. Run install, configure and the restores in the directory that has
@@ -36,7 +39,7 @@ END_OF_TEXT
 
 CLONE=$(dirname "$(dirname "$(realpath "$0")")")
 PORT=6379
-TIMEOUT_S=900  # for a node to load or copy its data
+TIMEOUT_S=3600  # for a node to load or copy its data
 
 # ---- Checks, which come before any change ---------------------------------------------------------
 
@@ -61,6 +64,17 @@ need_settings() {
 need_commit() {
     git -C "$CLONE" cat-file -e "$1:./kv_store_server.py" 2>/dev/null ||
         fail "$CLONE has no commit $1 of KV Store. Run this script from a git clone that has it."
+}
+
+need_spare_node() {  # HOST
+    # A node that is stopped already can always be repaired.
+    run_on "$1" "systemctl is-active --quiet kv-store" || return 0
+    # Other problems do not count, because the change may be their cure.
+    local status
+    status=$(kv-cluster status --wait --json --endpoints "$1:$PORT") || true
+    grep -q '^  "failures_tolerated": [1-9]' <<<"$status" ||
+        fail "the cluster may not survive a restart of $1, so nothing was changed. 'kv-cluster status' says why." \
+            "To go on anyway, run 'systemctl stop kv-store' on the node that is broken, and name it first."
 }
 
 # ---- Steps on one machine -------------------------------------------------------------------------
@@ -123,6 +137,7 @@ install_nodes() {  # HOST...
 configure() {  # HOST...
     need_program kv-cluster
     need_settings
+    need_spare_node "$1"
     for host; do
         copy_settings "$host" /etc/kv-store.new.toml || fail "could not copy the settings to $host."
         run_on "$host" "
@@ -130,7 +145,7 @@ configure() {  # HOST...
             runuser -u kv-store -- .venv/bin/python kv_store_server.py --check-config \
                 --config /etc/kv-store.new.toml --data-dir /var/lib/kv-store
             mv /etc/kv-store.new.toml /etc/kv-store.toml
-        " || fail "$host refuses the new settings, so its node was not restarted."
+        " || fail "$host refuses the new settings, so its node was not restarted. It already has the files of nodes/."
         restart "$host"
     done
 }
@@ -140,9 +155,11 @@ upgrade() {  # COMMIT HOST...
     shift
     need_program kv-cluster
     need_commit "$commit"
+    need_spare_node "$1"
     for host; do
         copy_code "$host" "$commit" && run_on "$host" "cd /opt/kv-store; .venv/bin/pip install -q -r requirements.txt" ||
-            fail "could not install $commit on $host, so its node was not restarted."
+            fail "could not install $commit on $host, so its node was not restarted." \
+                "Its code may be half replaced: repeat this command, with this commit or the old one."
         restart "$host"
         echo "$host runs $commit."
     done
@@ -163,11 +180,12 @@ restore() {  # EXTRA_SETTING FILE HOST...
         run_on "$host" "systemctl stop kv-store" || fail "could not stop the node on $host. No data was moved."
     done
     for host; do
-        # The directory itself stays, because it may be a mount point.
+        # The directory itself stays, because it may be a mount point. A second try completes the first one's move.
         run_on "$host" '
-            mkdir -p -m 700 /var/lib/kv-store
-            old=$(mktemp -d /var/lib/kv-store.before-$(date +%Y%m%dT%H%M)-XXXXXX)
-            find /var/lib/kv-store -mindepth 1 -maxdepth 1 ! -name lost+found -exec mv -t $old {} +
+            old=/var/lib/kv-store.before-unfinished
+            mkdir -p -m 700 /var/lib/kv-store $old
+            find /var/lib/kv-store -mindepth 1 -maxdepth 1 ! -name lost+found -exec mv --backup=numbered -t $old {} +
+            mv -T $old $(mktemp -d /var/lib/kv-store.before-$(date +%Y%m%dT%H%M)-XXXXXX)
         ' || fail "could not move all old data aside on $host. Do not start its node on the remaining files." \
             "Make room in /var/lib, and run this command again."
     done
@@ -177,15 +195,18 @@ restore() {  # EXTRA_SETTING FILE HOST...
             systemctl enable --quiet --now kv-store
         " || fail "could not start the node on $host."
     done
-    echo "The old data is in /var/lib/kv-store.before-*. Waiting for the new cluster..."
+    echo "The old data is in /var/lib/kv-store.before-*. Waiting for the new cluster;" \
+        "'journalctl -u kv-store' on $1 shows its progress."
+    # With these settings, a node that later loses its disk would need the file, or might restore it again.
+    local cleanup="copy kv-store.toml to /etc/ on each node, and delete /srv/restore.kv there."
     for host; do
         wait_for "$host" || fail "the restore has not finished. 'journalctl -u kv-store' on $host says why." \
-            "If it finishes later, run 'nodes.sh configure $*' to remove the restore's settings."
+            "If clients have written since, do not repeat this command: it starts from the backup again." \
+            "Once the restore has finished, or you have stopped the nodes to give it up, $cleanup"
     done
-    # With these settings, a node that later loses its disk would need the file, or might restore it again.
     for host; do
         scp -q kv-store.toml "root@$host:/etc/" && run_on "$host" "rm -f /srv/restore.kv" ||
-            fail "the data is restored, but $host still has the restore's settings. Run: nodes.sh configure $*"
+            fail "the data is restored, but $host still has the restore's settings. To remove them, $cleanup"
     done
     echo "$file is restored. Now restart every kv-proxy."
 }

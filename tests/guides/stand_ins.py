@@ -162,6 +162,8 @@ def systemctl(*arguments: str) -> None:
                 subprocess.run(["cp", "-aT", "/etc/prometheus", "/run/prometheus"], check=True)
             case "enable" | "start":
                 _start(service)
+            case "is-active":
+                raise SystemExit(0 if _pid(service) else 3)
             case "stop":
                 _stop(service)
             case "restart":

@@ -23,6 +23,8 @@ case $call in
     *"$FAILING"*) exit 1 ;;
     "kv-cluster verify"*) echo "$2 is intact: 2 keys, the state after entry $(cat $2)." ;;
     "kv-cluster status --json") echo '"cluster_id": "ours",'; exit 1 ;;
+    "kv-cluster status --wait --json"*) echo "  \\"failures_tolerated\\": $(cat tolerated),"; exit 1 ;;
+    ssh*"mv -T"*) bash -c "${2//\\/var\\/lib/$PWD}" ;;
     "rclone lsf"*) printf '%s\\n' kv-1-ours kv-2-ours kv-3-other ;;
     "rclone copyto bucket/kv-2-ours"*) echo 10 > $3 ;;
 esac
@@ -35,6 +37,7 @@ def admin(tmp_path: Path) -> Path:
         (tmp_path / name).mkdir(parents=True)
     for name in ("calls", "kv-store.toml", "a.kv"):
         (tmp_path / name).touch()
+    (tmp_path / "tolerated").write_text("1")
     for name in ("git", "kv-cluster", "rclone", "scp", "ssh"):
         (tmp_path / "bin" / name).write_text(STUB)
         (tmp_path / "bin" / name).chmod(0o755)
@@ -61,16 +64,21 @@ def test_script_when_arguments_are_wrong_then_it_only_prints_its_usage(admin: Pa
     ("arguments", "failing", "error", "never_called"),
     [
         ("install one two", "no call", "two has no certificate", "ssh"),
-        ("configure one two", "--check-config", "one refuses the new settings", "systemctl"),
-        ("configure one two", "status --wait", "name one first", "root@two"),
+        (
+            "configure one two",
+            "--check-config",
+            "one refuses the new settings",
+            "systemctl restart",
+        ),
+        ("configure one two", "--wait --timeout", "name one first", "root@two"),
         ("upgrade typo one", "cat-file", "no commit typo", "ssh"),
         ("upgrade HEAD one", " archive ", "could not install", "rm -rf"),
-        ("upgrade HEAD one two", "pip install", "could not install", "systemctl"),
-        ("upgrade HEAD one two", "status --wait", "name one first", "root@two"),
+        ("upgrade HEAD one two", "pip install", "could not install", "systemctl restart"),
+        ("upgrade HEAD one two", "--wait --timeout", "name one first", "root@two"),
         ("restore a.kv one two", "verify", "not an intact backup", "ssh"),
         ("restore a.kv one two", "root@two", "No node was stopped", "systemctl"),
-        ("restore a.kv one two", "systemctl stop", "No data was moved", "mv -t"),
-        ("restore a.kv one two", "mv -t", "Do not start its node", "systemctl enable"),
+        ("restore a.kv one two", "systemctl stop", "No data was moved", "mv -T"),
+        ("restore a.kv one two", "mv -T", "Do not start its node", "systemctl enable"),
         ("restore a.kv one two", "status --wait", "has not finished", "rm -f"),
         ("keep-newer a.kv bucket", "status --json", "no node answers", "rclone"),
         ("keep-newer a.kv bucket", "lsf", "found no backup", "copyto"),
@@ -96,3 +104,24 @@ def test_keep_newer_keeps_the_file_with_the_later_entry(
 
     assert run(admin, "keep-newer a.kv bucket").returncode == 0
     assert {path.name: int(path.read_text()) for path in admin.glob("a.kv*")} == files
+
+
+@pytest.mark.parametrize("command", ["configure", "upgrade HEAD"])
+def test_script_when_no_node_may_fail_then_it_changes_only_one_that_is_stopped(
+    admin: Path, command: str
+):
+    (admin / "tolerated").write_text("0")
+
+    assert "nothing was changed" in run(admin, f"{command} one").stderr
+    assert "restart" not in (admin / "calls").read_text()
+    assert run(admin, f"{command} one", failing="is-active").returncode == 0
+
+
+def test_restore_when_repeated_after_half_a_move_then_the_old_data_is_in_one_directory(admin: Path):
+    for path in (admin / "kv-store.before-unfinished/log", admin / "kv-store/state.db"):
+        path.parent.mkdir()
+        path.touch()
+
+    assert run(admin, "restore a.kv one").returncode == 0
+    (old,) = admin.glob("kv-store.before-*")
+    assert {path.name for path in old.iterdir()} == {"log", "state.db"}

@@ -31,6 +31,7 @@ export MACHINE=$HOME/${1#root@}
 exec bash -c "${2//\/opt\//$MACHINE/opt/}"
 """
 SYSTEMCTL: Final = """#!/bin/bash
+[ "$1" = is-active ] && exit
 [ "$*" = "restart kv-store" ] && cd $MACHINE || exit 1
 if [ -e data/lock ]; then kill $(cat data/lock) && flock data/lock true; fi
 setsid {exec_start} < /dev/null >> log 2>&1 &
