@@ -22,7 +22,8 @@ COPY *.py pyproject.toml requirements.txt README.md CHANGELOG.md LICENSE /src/
 COPY kvstore /src/kvstore
 COPY raft /src/raft
 COPY docs/*.md /src/docs/
-COPY deploy/README.md deploy/alerts.yml /src/deploy/
+COPY deploy/README.md deploy/alerts.yml deploy/nodes.sh /src/deploy/
+COPY examples /src/examples
 COPY tests/raft/README.md /src/tests/raft/
 RUN pip install --no-cache-dir /src && rm -r /src
 # For shells, and for `command` in Kubernetes, which replaces the entry point.

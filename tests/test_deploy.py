@@ -195,7 +195,7 @@ def test_image_has_all_that_pip_needs():
         "*.py",
         *PACKAGES,
         *("CHANGELOG.md", "docs/*.md", "deploy/README.md"),  # for kv-cluster manual
-        *("deploy/alerts.yml", "tests/raft/README.md"),
+        *("deploy/alerts.yml", "deploy/nodes.sh", "examples", "tests/raft/README.md"),
     }
 
 

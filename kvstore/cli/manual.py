@@ -32,6 +32,7 @@ _SECONDARY: Final = re.compile(
     r"changelog|adr/|examples/|deploy/(?!readme)|file_m|impl|archit|testing_g|tests/|bench"
 )
 _ANCHOR: Final = re.compile(r'<a id="[\w-]+"></a>\n*')  # for links to a former heading
+_COMMENT: Final = re.compile(r"^<!-- .* -->$\n?", re.MULTILINE)  # marks a generated or tested block
 # The whole text of a file that stays because released messages name it.
 _MOVED: Final = re.compile(r"This page has moved to \[.+\]\((\S+)\)\.\s*")
 _FOR_USERS: Final = "Test your application"  # a section of such a page
@@ -173,9 +174,13 @@ def _command_for(section: Section) -> str:
     return f"{CLUSTER} manual {section.page} {' '.join(tokens(section.heading))}".rstrip()
 
 
+def _without_markup(text: str) -> str:
+    return _COMMENT.sub("", _ANCHOR.sub("", text))
+
+
 def _page_through(text: str) -> None:
     """Show the text in the pager if it is longer than the terminal, else print it."""
-    text = _ANCHOR.sub("", text)
+    text = _without_markup(text)
     if sys.stdout.isatty() and text.count("\n") >= shutil.get_terminal_size().lines:
         pydoc.pager(text)
     else:
@@ -207,8 +212,7 @@ def search(query: str, page_names: Sequence[str]) -> list[Section]:
     """
     query_tokens, terms = tokens(query), query_terms(query)
     candidates = [section for page in page_names for section in sections(page)]
-    # A link's address repeats the heading of another section, which is the better answer.
-    texts = {each: Counter(stems(re.sub(r"\]\(\S+?\)", "", each.text))) for each in candidates}
+    texts = {each: _stem_counts(each.text) for each in candidates}
     headings = {each: significant_stems(each.heading) for each in candidates}
     mean_length = sum(text.total() for text in texts.values()) / len(texts)
     rarity = {
@@ -237,6 +241,12 @@ def search(query: str, page_names: Sequence[str]) -> list[Section]:
 
     matching = (section for section in candidates if rarity.keys() & texts[section].keys())
     return sorted(matching, key=rank, reverse=True)
+
+
+@cache
+def _stem_counts(text: str) -> Counter[str]:
+    # A link's address repeats the heading of another section, which is the better answer.
+    return Counter(stems(re.sub(r"\]\(\S+?\)", "", _without_markup(text))))
 
 
 def _page_weight(section: Section) -> float:

@@ -188,7 +188,7 @@ class Code(StrEnum):
 
 # The cure of NODE_DOWN from a tool that has asked the node itself, and all others.
 NOBODY_HEARS_CURE: Final = (
-    "No node that answers hears it either. Read its log (`journalctl -u kv-store`, its "
+    "No other node reports contact with it. Read its log (`journalctl -u kv-store`, its "
     "container's log, or data/NAME.log): if the node has stopped, start it, or rebuild it if its "
     "disk has failed. If it runs, check the network, and kill it only if it hangs."
 )

@@ -47,13 +47,13 @@ class Limit(Enum):
     OWN_NODE = ("a plain client notices when its own node fails",
         "README.md#its-limits")
     FAILOVER = ("clients wait for an election, or for their move to another node",
-        "docs/CLUSTERING.md#a-dead-or-hung-primary")
+        "docs/CLUSTERING.md#what-happens-when-the-primary-dies-or-hangs")
     LATE_FAILOVER = ("after long round trips, or without early failover, an election comes later",
-        "docs/CLUSTERING.md#a-dead-or-hung-primary")
+        "docs/CLUSTERING.md#what-happens-when-the-primary-dies-or-hangs")
     SICK_NODE = ("a node with a bad link, disk or processor serves until it is replaced",
-        "docs/CLUSTERING.md#a-dead-or-hung-primary")
+        "docs/CLUSTERING.md#what-happens-when-the-primary-dies-or-hangs")
     LEASE = ("a node that learns of a primary waits until any earlier one's lease has ended",
-        "docs/CLUSTERING.md#a-dead-or-hung-primary")
+        "docs/CLUSTERING.md#what-happens-when-the-primary-dies-or-hangs")
     NO_MAJORITY = ("the cluster serves only while a majority of its voters runs",
         "docs/CLUSTERING.md#high-availability-how-long-a-failover-takes")
     REDIRECT = ("with --secondaries refuse, only the primary serves plain clients",
