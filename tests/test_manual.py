@@ -126,6 +126,35 @@ def test_name_of_a_released_page_shows_its_subject(capsys, name: str, heading: s
 
 # Common questions and the words of incidents, each with a phrase of the section that answers it.
 ANSWERS: Final = {
+    "how much data can it hold": "largest practical size",
+    "json logs": "--log-format json",
+    "how do I install it": "pip install",
+    "start": "kv-cluster start\n",
+    "how to stop everything": "`kv-cluster stop` stops",
+    "restart a node": "kv-cluster restart",
+    "how do I connect": "redis://127.0.0.1:6379",
+    "set a key": "SET city",
+    "password": "restart -- --password-file",
+    "add a user": "ACL SETUSER reporter",
+    "take a backup": "backup monday.kv",
+    "restore": "restore monday.kv",
+    "add a node": "kv-cluster add",
+    "who is the primary": "node1 is primary",
+    "which port does it listen on": "16379",
+    "logs": "journalctl",
+    "memory limit": "--max-memory 2GiB",
+    "persistence": "on by default",
+    "licence": "MIT",
+    "where is my data stored": "/var/lib/kv-store",
+    "how many nodes should I run": "3 nodes",
+    "what happens when the leader dies": "elect a new primary",
+    "which redis commands are supported": "`HGETALL`",
+    "do keys expire": "EXPIRE city",
+    "migrate from redis": "kv-cluster import",
+    "address already in use": "--base-port",
+    "connection refused": "--host 0.0.0.0",
+    "what version am I running": "kv-cluster version",
+    "delete all data and start over": "rm -r data",
     "What machines do I need?": "A million keys",
     "Can it span zones or regions?": "--preferred-primary",
     "When is a deleted key really gone?": "GDPR",
@@ -203,18 +232,17 @@ ANSWERS: Final = {
     "two of three nodes down": "Start the missing nodes",
     "someone ran flushall": "restore --at 10:32",
 }
-SCORE_MIN: Final = 76
 
 
 @pytest.mark.slow
-def test_search_shows_the_answer_first_for_enough_questions():
+def test_search_shows_the_answer_first():
     missed = [
         question
         for question, answer in ANSWERS.items()
         if answer not in search(question, list(pages()))[0].with_subsections
     ]
 
-    assert len(ANSWERS) - len(missed) >= SCORE_MIN, missed
+    assert missed == []
 
 
 def test_heading_that_each_release_repeats_shows_the_newest_and_is_not_suggested_again(capsys):
@@ -225,11 +253,12 @@ def test_heading_that_each_release_repeats_shows_the_newest_and_is_not_suggested
     assert "manual changelog upgrading\n" not in shown
 
 
-def test_anchors_of_former_headings_are_not_shown(capsys):
+@pytest.mark.parametrize("markup", ["<a id=", "<!--"])
+def test_anchors_and_comments_are_not_shown(capsys, markup: str):
     show_manual(["troubleshooting"])
 
-    assert "<a id=" in pages()["troubleshooting"].read_text()
-    assert "<a id=" not in capsys.readouterr().out
+    assert markup in pages()["troubleshooting"].read_text()
+    assert markup not in capsys.readouterr().out
 
 
 def test_search_for_sessions_shows_both_kinds(capsys):

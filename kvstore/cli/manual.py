@@ -15,6 +15,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cache
+from itertools import pairwise
 from pathlib import Path
 from textwrap import fill
 from typing import Final
@@ -37,8 +38,8 @@ _COMMENT: Final = re.compile(r"^<!-- .* -->$\n?", re.MULTILINE)  # marks a gener
 _MOVED: Final = re.compile(r"This page has moved to \[.+\]\((\S+)\)\.\s*")
 _FOR_USERS: Final = "Test your application"  # a section of such a page
 _SECONDARY_WEIGHT: Final = 0.3
-_TROUBLESHOOTING_WEIGHT: Final = 1.3  # most searches come during an incident
 _HEADING_WEIGHT: Final = 1.5
+_PHRASE_WEIGHT: Final = 0.6
 _SYNONYM_WEIGHT: Final = 0.9
 # Released pages name ADRs that were merged or superseded since. Each leads to its successor.
 _ADR_SUCCESSORS: Final = {5: 18, 7: 18, 8: 3, 10: 28, 11: 18, 14: 19, 16: 9}
@@ -208,7 +209,8 @@ def search(query: str, page_names: Sequence[str]) -> list[Section]:
     """The sections that have words of the query or their synonyms, the best first.
 
     A heading that is the query comes first, and ADRs come last. The others are ranked by BM25, with
-    more weight for a word in the heading, above all a short one, and for sections that have all words.
+    more weight for a word in the heading, above all a short one, for sections that have all words,
+    and for a heading that is phrased like the query.
     """
     query_tokens, terms = tokens(query), query_terms(query)
     candidates = [section for page in page_names for section in sections(page)]
@@ -234,7 +236,9 @@ def search(query: str, page_names: Sequence[str]) -> list[Section]:
         ]
         is_named = tokens(section.heading) == query_tokens
         is_named &= len(page_names) == 1 or not _is_secondary(section)
-        points = sum(scores) * sum(map(bool, scores)) * _page_weight(section)
+        points = sum(scores) * sum(map(bool, scores))
+        points *= 1 + _PHRASE_WEIGHT * _phrase_share(query, section.heading)
+        points *= _SECONDARY_WEIGHT if _is_secondary(section) else 1
         # Of a page's equal headings the first stays first: in the CHANGELOG, the newest release's.
         is_tied = is_named and len(page_names) == 1
         return is_named, not section.page.startswith("adr/"), 0 if is_tied else points
@@ -249,10 +253,13 @@ def _stem_counts(text: str) -> Counter[str]:
     return Counter(stems(re.sub(r"\]\(\S+?\)", "", _without_markup(text))))
 
 
-def _page_weight(section: Section) -> float:
-    if section.page == "troubleshooting":
-        return _TROUBLESHOOTING_WEIGHT
-    return _SECONDARY_WEIGHT if _is_secondary(section) else 1.0
+def _phrase_share(query: str, heading: str) -> float:
+    """The share of the query's pairs of adjacent words that the heading has too.
+
+    Stopwords count here, because they tell "how many nodes" from "a node is dead".
+    """
+    pairs = {*pairwise(stems(query))}
+    return len(pairs.intersection(pairwise(stems(heading)))) / max(len(pairs), 1)
 
 
 def _is_secondary(section: Section) -> bool:

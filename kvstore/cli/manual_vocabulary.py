@@ -7,7 +7,7 @@ from functools import cache
 from typing import Final
 
 _STOPWORDS: Final = frozenset(
-    """a after all am an and any are as at be been by can could did do does for from get getting got
+    """a after all am an and any are as at be been by can could did do does everything for from get got
     has have how i if in into is it its many me much my of on or our ran s should so some somebody
     someone still t that the there this to too use very was we were what when which who why will
     with won would you""".split()  # noqa: SIM905
@@ -16,27 +16,27 @@ _VERSION: Final = re.compile(r"(?<![\d.])\d+\.\d+\.\d+(?!\.?\d)")
 # What the manual calls it, and what people type. Commas separate words and phrases.
 _SYNONYMS: Final = {
     "backup": "snapshot",
-    "big": "biggest, huge, large, largest",
+    "big": "huge, large",
     "certificate": "cert",
     "change": "edit, modify, rotate",
-    "clients": "connections",
-    "copy": "clone, duplicate",
+    "copy": "clone",
     "corrupt": "broken, checksum, damaged, malformed",
+    "create": "add",
     "dead": "crash, die, died, down, for good, offline, unreachable",
     "delete": "clear, drop, purge, remove, wipe",
     "disk": "ssd, storage, volume",
-    "durability": "persistence, replication",
-    "elections": "flapping, keeps changing, keeps switching, unstable",
-    "expiry": "ttl",
+    "elections": "flapping, keeps switching, unstable",
     "failover": "election, leader",
     "full": "exhausted, no space, oom, out of",
     "gui": "desktop, ui, viewer",
     "hang": "freeze, frozen, hung, not responding, stall, stuck, timeout, unresponsive",
     "ioredis": "nodejs",
+    "job": "task",
     "kubernetes": "k8s",
     "lag": "behind, out of sync",
-    "leak": "max number of clients, open connections, too many connections",
+    "leak": "open connections, too many connections",
     "lost": "forget, forgot, forgotten, reset",
+    "maximum": "biggest, largest, max",
     "memory": "oom, oomkilled, ram",
     "missing": "disappear, gone, vanish",
     "node": "instance, server",
@@ -47,12 +47,13 @@ _SYNONYMS: Final = {
     "primary": "leader, master",
     "pub": "pubsub",
     "quorum": "majority, most nodes, two nodes, two of three nodes, two servers",
+    "remove": "shrink",
     "secondary": "follower, replica, slave",
     "settings": "config, configuration, flags",
     "sizing": "scaling",
     "slow": "latency, sluggish, spike",
     "status page": "dashboard, web page",
-    "task": "job",
+    "stop": "shut down, shutdown",
     "tls": "encryption, https, ssl",
     "twice": "double, duplicate",
     "users": "acl, permissions",

@@ -45,7 +45,7 @@ class Limit(Enum):
 
     # fmt: off
     OWN_NODE = ("a plain client notices when its own node fails",
-        "README.md#its-limits")
+        "README.md#its-limits-is-it-ready-for-production")
     FAILOVER = ("clients wait for an election, or for their move to another node",
         "docs/CLUSTERING.md#what-happens-when-the-primary-dies-or-hangs")
     LATE_FAILOVER = ("after long round trips, or without early failover, an election comes later",
@@ -55,9 +55,9 @@ class Limit(Enum):
     LEASE = ("a node that learns of a primary waits until any earlier one's lease has ended",
         "docs/CLUSTERING.md#what-happens-when-the-primary-dies-or-hangs")
     NO_MAJORITY = ("the cluster serves only while a majority of its voters runs",
-        "docs/CLUSTERING.md#high-availability-how-long-a-failover-takes")
+        "docs/CLUSTERING.md#high-availability-how-does-failover-work")
     REDIRECT = ("with --secondaries refuse, only the primary serves plain clients",
-        "docs/CLUSTERING.md#every-node-serves-redis-clients")
+        "docs/CLUSTERING.md#how-does-replication-work-and-are-reads-consistent")
     MISSED_MESSAGES = ("subscribers can miss messages while a node or a link fails",
         "docs/COMMANDS.md#pubsub-and-keyspace-notifications")
     MOVE = ("a move to another node can end a subscription, a feed or a cache",
