@@ -169,7 +169,7 @@ ANSWERS: Final = {
     "Which set-up do I choose for Celery?": "Sentinel URLs",
     "Do periodic tasks fire twice?": "RedBeat",
     "Which commands does an import from a managed Redis need?": "`DUMP`",
-    "Do I need NTP?": "Not for safety",
+    "Do I need NTP?": "Run NTP anyway",
     "Can nodes have DNS names?": "Names work wherever",
     "How long is the wait for a hung primary?": "of silence",
     "Is --fsync no for the whole cluster?": "each node has its own",

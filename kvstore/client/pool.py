@@ -178,7 +178,7 @@ class ClusterView(NamedTuple):
     def parse(cls, reply: Reply) -> ClusterView:
         """From the answer to CLUSTER. Raises ConnectionError."""
         if type(reply) is AccessError:
-            needed = "KV_PASSWORD_FILE to the name of a file that has it"
+            needed = "KV_PASSWORD_FILE to the name of a file that has the password"
             if error_kind(reply) is ErrorKind.TLS_REQUIRED:
                 needed = "KV_TLS_CA to the file with the CA certificate"
             raise AccessError(f"{str(reply).rstrip('.')}. Set {needed}.")
