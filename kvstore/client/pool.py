@@ -25,6 +25,7 @@ from kvstore.errors import (
     BadRequestError,
     KVError,
     MovedAwayError,
+    NoPrimaryError,
     ProtocolError,
 )
 from kvstore.protocol.error_kinds import ErrorKind, error_kind
@@ -341,7 +342,10 @@ class ConnectionPool:
 
     def open(self, caller: object, address: Address, timeout_s: float) -> NodeConnection:
         """A new connection, for the caller alone. Raises OSError."""
-        connection = self._in_use[caller] = NodeConnection(address, timeout_s, self.login)
+        try:
+            connection = self._in_use[caller] = NodeConnection(address, timeout_s, self.login)
+        except NoPrimaryError as error:  # a node that is starting takes no login, but another may
+            raise ConnectionError(f"the node refuses to serve: {error}") from error
         return connection
 
     def release(self, caller: object) -> None:

@@ -21,7 +21,7 @@ from kvstore.client.pool import (
     seconds_until,
 )
 from kvstore.errors import BadRequestError, KVError, NoPrimaryError, OutcomeUnknownError
-from kvstore.protocol.replies import Reply
+from kvstore.protocol.replies import OK, Reply
 from kvstore.state.store import KeyValueStore
 from tests.support.cluster import STEADY_TIMERS, WAIT_TIMEOUT_S, Cluster
 from tests.support.fake_cluster import (
@@ -129,6 +129,23 @@ def test_node_when_it_hangs_at_the_login_then_the_connection_is_closed() -> None
         pytest.raises(NoPrimaryError, match="no answer"),
     ):
         client.get("k")
+
+
+def test_node_when_it_is_loading_at_the_login_then_another_one_serves(
+    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    usual_answer = cluster.answer
+
+    def answer(node, argv):
+        if node is cluster.nodes[0]:
+            return NoPrimaryError("this node is loading its data")
+        return OK if argv[0] == b"SELECT" else usual_answer(node, argv)
+
+    monkeypatch.setattr(cluster, "answer", answer)
+    cluster.primary = cluster.nodes[1]
+
+    with KVStoreClient(cluster.addresses, login=Login(database=3)) as client:
+        assert client.incr("n") == 1
 
 
 # ---- Addresses that belong to another cluster ----------------------------------------------------
