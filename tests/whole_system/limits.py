@@ -17,6 +17,7 @@ DELAYS_KEPT_S = 120.0  # the wait for a silent primary follows the delays of "th
 FAILOVER_TIMEOUT_S = 30.0  # kv-proxy and kvstore.redis search so long for a node that serves
 REQUEUE_S = 13.0  # until a job returns that was on its way to the worker of a failed node
 JOB_RETURN_S = 60.0  # until a job returns that was on its way to a dead worker
+BACKLOG_SHARE = 1 / 32  # of --max-memory, for the messages that a moving subscriber misses
 GONE_CLIENT_S = 600.0  # twice the default of tcp-keepalive
 
 
@@ -62,6 +63,8 @@ class Limit(Enum):
         "docs/COMMANDS.md#pubsub-and-keyspace-notifications")
     MOVE = ("a move to another node can end a subscription, a feed or a cache",
         "docs/PROXY.md#what-the-proxy-cant-hide")
+    BACKLOG = ("a moving subscriber can't catch up with more messages than the nodes keep",
+        "docs/PROXY.md#what-a-failover-does")
     PROXY_RESTART = ("a proxy that stops closes its connections",
         "docs/PROXY.md#what-the-proxy-cant-hide")
     OLD_PASSWORD = ("a client whose password was removed can't log in again",

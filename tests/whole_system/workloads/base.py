@@ -108,8 +108,7 @@ class Workload:
         """Wait for the last requests; listeners go on. False if one gets no answer."""
         return all(event.wait(SILENCE_S_MAX) for event in self._has_ended.values())
 
-    @staticmethod
-    def may_be_deaf(client: Client) -> bool:
+    def may_be_deaf(self, client: Client) -> bool:
         """Whether only a keepalive of its own could tell a listener that its node has forgotten it."""
         return is_plain(client) and any(
             Harm.LOST_RESET in each.harms and each.limit is not Limit.OWN_MACHINE

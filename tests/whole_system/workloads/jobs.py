@@ -24,6 +24,7 @@ from tests.whole_system.workloads.base import BARE_ROUTES, SILENCE_S_MAX, Worklo
 
 WORKER_ROUTES = Route.NODE, Route.NODE, Route.PROXY, Route.PROXY, Route.LIBRARY
 UNCONFIRMED = "handed out a popped element that no node has confirmed"  # a stopping proxy logs it
+UNACKNOWLEDGED = "closed a client: its host has not acknowledged a popped element"
 
 
 class Jobs(Workload):
@@ -148,6 +149,16 @@ class Jobs(Workload):
 
     def _has_met_drops(self, since_s: float) -> bool:
         return any(each.name == DROPPED for each in self.site.trouble.between(since_s))
+
+    def may_be_deaf(self, client: Client) -> bool:
+        """Also if its node has taken a job back while its machine was away: see docs/QUEUES.md."""
+        was_closed = any(
+            each.time_s > client.heard_s
+            and each.text.startswith(UNACKNOWLEDGED)
+            and f"from={client.machine.address}:" in each.text
+            for each in history.events
+        )
+        return (was_closed and is_plain(client)) or super().may_be_deaf(client)
 
     def check(self) -> None:
         last_jobs = {}

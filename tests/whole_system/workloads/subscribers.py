@@ -17,9 +17,8 @@ from tests.whole_system.clients import Client, Route
 from tests.whole_system.cluster import poll_until
 from tests.whole_system.connections import Error
 from tests.whole_system.history import history
-from tests.whole_system.limits import (
-    Harm,
-)
+from tests.whole_system.limits import BACKLOG_SHARE, Harm, Limit
+from tests.whole_system.trouble import Excuse, can_move
 from tests.whole_system.workloads.base import BARE_ROUTES, HIDING_ROUTES, SILENCE_S_MAX, Workload
 
 LARGE_BYTES = 4000
@@ -63,14 +62,26 @@ class Subscribers(Workload):
         for step in count():
             if not self.think():
                 return
-            if step == burst_at:  # more than all buffers on the way hold, and far below the limit
-                history.note("a burst of messages", 1)
-                self._slow_until_s = history.now_s + self.site.setup.shorten(SLOW_FOR_S, 8)
-                for _ in range(
-                    (5 * self.site.setup.buffer_bytes + (256 << 10)) // LARGE_BYTES // 25
-                ):
-                    self._send(client, 25, LARGE_BYTES)
+            if step == burst_at:
+                self._send_burst(client)
             self._send(client, 1, 0)
+
+    def _send_burst(self, client: Client) -> None:
+        """Publish more than all buffers on the way hold, and far less than a subscriber's limit."""
+        history.note("a burst of messages", 1)
+        setup, trouble = self.site.setup, self.site.trouble
+        self._slow_until_s = history.now_s + setup.shorten(SLOW_FOR_S, 8)
+        size_bytes = 5 * setup.buffer_bytes + (256 << 10)
+
+        def may_outrun_backlog(other: Client) -> bool:
+            limits = {each.limit for each in trouble.list_excuses(burst.began_s, burst.ended_s)}
+            return Limit.MOVE in limits and other in self._newest and can_move(other)
+
+        is_too_much = 0 < BACKLOG_SHARE * setup.memory_bytes_max < size_bytes
+        harms = Harm.MISSED_MESSAGE | Harm.CLOSED_SUBSCRIPTION if is_too_much else Harm.NONE
+        with trouble.add(Excuse(Limit.BACKLOG, may_outrun_backlog, harms)) as burst:
+            for _ in range(size_bytes // LARGE_BYTES // 25):
+                self._send(client, 25, LARGE_BYTES)
 
     def _send(self, client: Client, count: int, size_bytes: int) -> None:
         first, began_s = len(self._published), history.now_s
