@@ -35,8 +35,12 @@ def partition(strike: Strike):
         strike.tell(f"{node} is cut off from all machines")
         strike.excuse_silence(node, Harm.LOST_RESET | Harm.STALE_CACHE)
         cut = network.cut((node.machine, None))
+    reach, setup = strike.reach_users_of(node), strike.site.setup
     with cut:
         yield
+    if setup.has("--early-failover=no"):
+        # Heartbeats that arrive just after their leader has stepped down restart the timers.
+        strike.excuse(Limit.LATE_FAILOVER, reach, wait_s=sum(setup.election_timeouts_s))
 
 
 @fault(1.5, needs=has_peers)
