@@ -117,6 +117,7 @@ class PopAcks:
         self._retry = node.loop.call_at(math.inf, self.step.schedule)  # after a failed proposal
         # When ``cron`` first saw each delivery in the state. Owned by its thread.
         self._seen_s: dict[bytes, float] = {}
+        self._orphans: set[bytes] = set()  # that the last ``cron`` has found
 
     # ---- Any thread ----
 
@@ -285,9 +286,10 @@ class PopAcks:
             self._seen_s = seen_s = dict.fromkeys(names, now_s)
         overdue = [name for name in names if now_s - seen_s[name] > self._owner_timeout_s]
         lost = [name for name in names if self._is_orphaned(name)]
-        if lost:
+        if not self._orphans.issuperset(lost):  # without a primary, each call finds the same ones
             text = "requeuing elements that clients may not have received: count=%d"
             log.info(text, len(lost))
+        self._orphans = set(lost)
         if overdue and self._node.is_leader:
             lost += self._of_silent_nodes(overdue)
         if lost:
