@@ -277,6 +277,21 @@ def test_delivery_that_this_node_does_not_know_then_the_element_is_requeued(
     assert sorted(client_of(server).lrange("q", 0, -1)) == ["a", "b"]
 
 
+def test_delivery_that_cannot_be_requeued_yet_then_is_logged_once(
+    server: TCPServer, node: PromptNode, push: Callable[[], None], monkeypatch, caplog
+) -> None:
+    caplog.set_level("INFO")
+    monkeypatch.setattr(server.service.pop_acks, "_propose", propose := Mock())
+    write(node.store, b"RPUSH", b"q", b"a")
+    write(node.store, b"DELIVER", b"m former 1", b"BLPOP", b"q", b"0")
+
+    server.service.pop_acks.cron()
+    server.service.pop_acks.cron()
+
+    assert propose.call_count == 2
+    assert caplog.text.count("requeuing elements") == 1
+
+
 def test_script_that_runs_then_the_end_of_a_delivery_comes_after_it(
     clock: SteppedClock, server: TCPServer, node: PromptNode
 ) -> None:
