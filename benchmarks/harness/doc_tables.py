@@ -327,14 +327,14 @@ def memory_summary(figures: Figures) -> str:
 
 
 def largest_data_summary(figures: Figures) -> str:
-    """Say how many keys a new node copies in an hour, if the time grows in proportion."""
+    """Say how many keys a new node copies in ten minutes, if the time grows in proportion."""
     rows = {row["operation"]: row for row in figures["rows"] if row["system"] == "kv"}
     sync = rows["full-sync"]
-    scale = 3600 / sync["took_s"]
+    scale = 600 / sync["took_s"]
     size_gib = scale * (rows["start"]["memory_mib"] - rows["empty"]["memory_mib"]) / 1024
     text = (
         f"In [the benchmark](BENCHMARKS.md#routine-operations), a node copies {sync['keys']:,} small keys in "
-        f"{sync['took_s']:.0f} s under load. If you can accept an hour, the largest practical size is about "
+        f"{sync['took_s']:.0f} s under load. If you can accept ten minutes, the largest practical size is about "
         f"**{scale * sync['keys'] / 1e6:.0f} million such keys, or {size_gib:.0f} GiB**. That is an "
         f"extrapolation to {scale:.0f} times the measured size, and has not been tested."
     )

@@ -94,11 +94,11 @@ def test_verdict_follows_the_pages_limit(percent: int, verdict: str) -> None:
     assert f"{percent} % of a core (Z80). {verdict}" in report(costs(10 * percent), used, 10)
 
 
-def test_largest_size_is_what_a_node_copies_in_an_hour() -> None:
+def test_largest_size_is_what_a_node_copies_in_ten_minutes() -> None:
     rows = [
         {"system": "kv", "operation": "empty", "memory_mib": 50},
         {"system": "kv", "operation": "start", "memory_mib": 562},
-        {"system": "kv", "operation": "full-sync", "keys": 2_000_000, "took_s": 360},
+        {"system": "kv", "operation": "full-sync", "keys": 2_000_000, "took_s": 60},
     ]
 
     text = largest_data_summary({"rows": rows}).replace("\n", " ")
