@@ -74,6 +74,7 @@ def installed(tmp_path_factory: pytest.TempPathFactory) -> Installation:
 def test_package_holds_every_module_and_the_version(installed: Installation) -> None:
     """A module that pyproject.toml forgets would be missed only by those who install."""
     modules = {path.relative_to(ROOT) for path in sources()} - {Path("test_replication.py")}
+    modules |= {Path("kvstore/manual", name) for name in MANUAL if name.endswith(".py")}
     ask = "from importlib.metadata import version; print(version('kv-store-server'))"
 
     assert {path.relative_to(installed.site) for path in sources(installed.site)} == modules
