@@ -122,14 +122,21 @@ def _shrink(run: Run, result: Result, job_count: int) -> tuple[Run, Result]:
         f"Shrinking seed {run.plan.seed}, in {runs_left} runs at most (--no-shrink skips that):",
         flush=True,
     )
-    size, at = max(1, len(run.plan.parts) // 2), 0
-    while runs_left > 0 and (size > 1 or at < len(run.plan.parts)):
+    size, at, interleaving = max(1, len(run.plan.parts) // 2), 0, run.interleaving
+    while runs_left > 0 and run.plan.parts:
         numbers = [*run.plan.parts][::-1]  # the last faults are the least likely to matter
         if at >= len(numbers):
-            size, at = size // 2, 0
+            if size == 1:
+                if len(numbers) <= 2:  # a workload and a fault
+                    break
+                interleaving += 1  # a part may seem needed only because it shifts the timing
+            size, at = max(1, size // 2), 0
         starts = range(at, len(numbers), size)[: min(job_count, runs_left)]
         tries = [
-            run._replace(plan=run.plan.with_parts(numbers[:i] + numbers[i + size :]))
+            run._replace(
+                plan=run.plan.with_parts(numbers[:i] + numbers[i + size :]),
+                interleaving=interleaving,
+            )
             for i in starts
         ]
         jobs = [each.to_job(index) for index, each in enumerate(tries)]
