@@ -196,7 +196,7 @@ restore() {  # EXTRA_SETTING FILE HOST...
         " || fail "could not start the node on $host."
     done
     echo "The old data is in /var/lib/kv-store.before-*. Waiting for the new cluster;" \
-        "'journalctl -u kv-store' on $1 shows its progress."
+        "'journalctl -u kv-store' on a node shows its progress."
     # With these settings, a node that later loses its disk would need the file, or might restore it again.
     local cleanup="copy kv-store.toml to /etc/ on each node, and delete /srv/restore.kv there."
     for host; do
