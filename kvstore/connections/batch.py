@@ -72,7 +72,6 @@ class Batch:
         self._granted: deque[Request] = deque()
         self.step = Step(service.node.loop, self.start)
         self._leader_changes = 0  # the node's count at the last ``start``
-        self._has_held_writes = False  # whether that has left some waiting
         # Whether the fast path is open. Computed once per iteration; None until then.
         self._fast_reads_allowed: bool | None = None
         self._fast_writes_allowed: bool | None = None
@@ -262,7 +261,7 @@ class Batch:
         """
         self._fast_reads_allowed = self._fast_writes_allowed = None
         leader_changes = self._service.node.internal.leader_changes
-        if self._leader_changes != leader_changes and self._has_held_writes:
+        if self._leader_changes != leader_changes:
             for ack_before_apply in [*self._writes]:
                 self._requeue_writes(self._writes.pop(ack_before_apply))
         self._leader_changes = leader_changes
@@ -277,7 +276,6 @@ class Batch:
             count = _fitting_count(self._scripts)
             scripts, self._scripts = self._scripts[:count], self._scripts[count:]
             Attempt(scripts, partial(_answer, now_s)).start()
-        self._has_held_writes = bool(self._writes)
         if next_s < self.step.timer.when_s:
             self.step.timer.reschedule(next_s)
 

@@ -96,9 +96,11 @@ class Attempt:
             requests.sort(key=lambda r: bool(r.tags) if type(r.argvs) is FastPathSets else 2)
         # An element that was popped before a pause must reach its client.
         is_exempt = type(first) is PopAck and not self._is_batched
+        only_in_term = 0
         try:
             if not self._is_batched:  # a batch takes no request that needs these steps
                 if not first.client.is_served_by_any_node:
+                    only_in_term = node.term  # the leadership may end right after the check
                     node.check_leading()
                 if clock := clock_entry_for(first):
                     with suppress(RaftError):  # the write itself will meet the same error
@@ -112,6 +114,7 @@ class Attempt:
                 acl_revision=None if is_exempt else min(map(_acl_revision_of, requests)),
                 # A batch has many users. If it is refused, each client's thread tries again.
                 user=b"" if self._is_batched else first.client.user_name,
+                only_in_term=only_in_term,
             )
         except RaftError as error:
             self._fail(error)

@@ -152,6 +152,7 @@ class Proposer:
         acl_revision: int | None = None,
         user: bytes = b"",
         forward_to_leader: bool | None = None,
+        only_in_term: int = 0,
     ) -> None:
         """Propose ``sets``, ``tagged_sets`` and ``writes``. See ``RaftNode.propose_later``, also for errors.
 
@@ -179,6 +180,7 @@ class Proposer:
             forward_to_leader=forward_to_leader,
             needs_timestamp=not now_ms,
             admitted_index=admitted_index,
+            only_in_term=only_in_term,
         )
 
     def propose(

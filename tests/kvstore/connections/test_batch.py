@@ -8,6 +8,7 @@ from contextlib import ExitStack
 from functools import partial
 from random import Random
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -325,18 +326,23 @@ def test_write_when_its_client_left_before_the_next_primary_came_then_it_is_not_
     assert [node.store.keys.get(key) for key in (b"gone", b"here")] == [None, b"1"]
 
 
+def depose(node: HoldingNode) -> None:
+    def check_leading() -> None:
+        raise NotLeaderError(Member("n", "node2", "127.0.0.1", 6380, 16380, voter=True))
+
+    node.is_leader, node.check_leading = False, check_leading
+    node.driver.leader_changes += 1
+
+
 def test_plain_text_write_when_the_leadership_is_lost_meanwhile_then_is_not_forwarded(
     server: TCPServer, node: HoldingNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Only the primary serves the plain-text protocol."""
     agree_on(node.store, PROGRAM.level)
 
-    def check_leading() -> None:
-        raise NotLeaderError(Member("n", "node2", "127.0.0.1", 6380, 16380, voter=True))
-
     def lose_leadership(commands: object, on_done: Any, **options: object) -> None:
         monkeypatch.undo()  # the next proposal would be forwarded, and succeed
-        node.is_leader, node.check_leading = False, check_leading
+        depose(node)
         pending = PendingRequest(1, 0.0, on_done)
         pending.error = AskAgainError()
         pending.finish()
@@ -346,3 +352,36 @@ def test_plain_text_write_when_the_leadership_is_lost_meanwhile_then_is_not_forw
         sock.sendall(b"SET owner late\n")
 
         assert b'"NOT_PRIMARY"' in sock.recv(1000)
+
+
+def test_plain_text_write_when_the_leadership_is_lost_in_the_same_iteration_then_is_not_forwarded(
+    server: TCPServer, node: HoldingNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A primary that has hung reads its clients' writes and its successor's heartbeat together."""
+    agree_on(node.store, PROGRAM.level)
+    add_write = server.reader._batch._add_write
+    monkeypatch.setattr(
+        server.reader._batch, "_add_write", lambda request: (add_write(request), depose(node))
+    )
+    with socket.create_connection(server.socket.getsockname(), WAIT_TIMEOUT_S) as sock:
+        sock.sendall(b"SET owner late\n")
+
+        assert b'"NOT_PRIMARY"' in sock.recv(1000)
+
+
+def test_write_on_a_clients_thread_is_bound_to_the_term_only_for_a_plain_text_client(
+    server: TCPServer, node: HoldingNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The leadership may end between that thread's check and its proposal."""
+    agree_on(node.store, PROGRAM.level)
+    monkeypatch.setattr(server.reader._batch, "_admits_all", lambda *_: False)
+    monkeypatch.setattr(node._core, "term", 1)
+    monkeypatch.setattr(batch, "_can_run_on_loop", lambda _: False)
+    monkeypatch.setattr(node, "propose_later", propose := Mock(wraps=node.propose_later))
+
+    for request in b"SET a 1\n", encode_request([b"SET", b"a", b"2"]):
+        with socket.create_connection(server.socket.getsockname(), WAIT_TIMEOUT_S) as sock:
+            sock.sendall(request)
+            assert b"OK" in sock.recv(1000)
+
+    assert [call.kwargs.get("only_in_term") for call in propose.call_args_list] == [1, 0]
