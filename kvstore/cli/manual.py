@@ -32,11 +32,11 @@ _ROOT: Final = Path(MANUAL_ROOT)
 _SECONDARY: Final = re.compile(
     r"changelog|adr/|examples/|deploy/(?!readme)|file_m|impl|archit|testing_g|tests/|bench"
 )
+_FOR_USERS: Final = "Test your application"  # a section of such a page
 _ANCHOR: Final = re.compile(r'<a id="[\w-]+"></a>\n*')  # for links to a former heading
 _COMMENT: Final = re.compile(r"^<!-- .* -->$\n?", re.MULTILINE)  # marks a generated or tested block
 # The whole text of a file that stays because released messages name it.
 _MOVED: Final = re.compile(r"This page has moved to \[.+\]\((\S+)\)\.\s*")
-_FOR_USERS: Final = "Test your application"  # a section of such a page
 _SECONDARY_WEIGHT: Final = 0.3
 _HEADING_WEIGHT: Final = 1.5
 _PHRASE_WEIGHT: Final = 0.6
@@ -60,14 +60,14 @@ class Section:
 @cache
 def pages() -> dict[str, Path]:
     """The files of the manual by their names: ``quickstart``, ``adr/0001-...``, ``deploy/alerts.yml``."""
-    return {name: path for name, path in _files().items() if not _moved_to(path)}
+    return {name: path for name, path in _list_files().items() if not _read_redirect(path)}
 
 
-def _files() -> dict[str, Path]:
+def _list_files() -> dict[str, Path]:
     return {_page_name(path): _ROOT / path for path in manual_files(_ROOT)}
 
 
-def _moved_to(path: Path) -> str:
+def _read_redirect(path: Path) -> str:
     """The link to the new place of a page that has moved; "" for any other file."""
     moved = _MOVED.fullmatch(path.read_text(encoding="utf-8", errors="replace"))
     return moved[1] if moved else ""
@@ -84,7 +84,7 @@ def show_manual(arguments: Sequence[str]) -> None:
     if not arguments:
         print_text(_contents())
         return
-    page, query = _page_and_query(arguments)
+    page, query = _parse_page_and_query(arguments)
     if text := explain_problem(query) or explain_alert(query, pages().get("deploy/alerts.yml")):
         print_text(text)
         return
@@ -106,21 +106,21 @@ def show_manual(arguments: Sequence[str]) -> None:
     _page_through("\n".join(lines))
 
 
-def _page_and_query(arguments: Sequence[str]) -> tuple[str | None, str]:
+def _parse_page_and_query(arguments: Sequence[str]) -> tuple[str | None, str]:
     """The page that the first argument names, if any, and the words to search for."""
     # A link of the manual works as it stands: CLUSTERING.md#high-availability.
     first, _, anchor = arguments[0].partition("#")
     page = _find_page(first)
     query = " ".join((anchor, *arguments[1:])).strip()
     if page and page not in pages():
-        new_path, _, new_anchor = _moved_to(_files()[page]).partition("#")
+        new_path, _, new_anchor = _read_redirect(_list_files()[page]).partition("#")
         page, query = _find_page(new_path), query or new_anchor
     if page is None:
         return None, " ".join(arguments).strip()
-    return page, _heading_named(query, page) or query
+    return page, _find_heading(query, page) or query
 
 
-def _heading_named(query: str, page: str) -> str:
+def _find_heading(query: str, page: str) -> str:
     """The heading that the query names, perhaps by a former name; "" if there is none."""
     text = pages()[page].read_text(encoding="utf-8")
     for anchors, heading in re.findall(rf"^((?:{_ANCHOR.pattern})*)##+ (.+)", text, re.MULTILINE):
@@ -151,7 +151,7 @@ def _find_page(typed: str) -> str | None:
         prefix = f"adr/{_ADR_SUCCESSORS.get(number, number):04}-"
         return next((page for page in pages() if page.startswith(prefix)), None)
     spellings = (name, f"{name}s", name.replace("-", "_"))
-    return next((page for page in _files() if page in spellings), None)
+    return next((page for page in _list_files() if page in spellings), None)
 
 
 def _contents() -> str:
@@ -175,13 +175,13 @@ def _command_for(section: Section) -> str:
     return f"{CLUSTER} manual {section.page} {' '.join(tokens(section.heading))}".rstrip()
 
 
-def _without_markup(text: str) -> str:
+def _strip_markup(text: str) -> str:
     return _COMMENT.sub("", _ANCHOR.sub("", text))
 
 
 def _page_through(text: str) -> None:
     """Show the text in the pager if it is longer than the terminal, else print it."""
-    text = _without_markup(text)
+    text = _strip_markup(text)
     if sys.stdout.isatty() and text.count("\n") >= shutil.get_terminal_size().lines:
         pydoc.pager(text)
     else:
@@ -214,7 +214,7 @@ def search(query: str, page_names: Sequence[str]) -> list[Section]:
     """
     query_tokens, terms = tokens(query), query_terms(query)
     candidates = [section for page in page_names for section in sections(page)]
-    texts = {each: _stem_counts(each.text) for each in candidates}
+    texts = {each: _count_stems(each.text) for each in candidates}
     headings = {each: significant_stems(each.heading) for each in candidates}
     mean_length = sum(text.total() for text in texts.values()) / len(texts)
     rarity = {
@@ -237,7 +237,7 @@ def search(query: str, page_names: Sequence[str]) -> list[Section]:
         is_named = tokens(section.heading) == query_tokens
         is_named &= len(page_names) == 1 or not _is_secondary(section)
         points = sum(scores) * sum(map(bool, scores))
-        points *= 1 + _PHRASE_WEIGHT * _phrase_share(query, section.heading)
+        points *= 1 + _PHRASE_WEIGHT * _measure_phrase_overlap(query, section.heading)
         points *= _SECONDARY_WEIGHT if _is_secondary(section) else 1
         # Of a page's equal headings the first stays first: in the CHANGELOG, the newest release's.
         is_tied = is_named and len(page_names) == 1
@@ -248,12 +248,12 @@ def search(query: str, page_names: Sequence[str]) -> list[Section]:
 
 
 @cache
-def _stem_counts(text: str) -> Counter[str]:
+def _count_stems(text: str) -> Counter[str]:
     # A link's address repeats the heading of another section, which is the better answer.
-    return Counter(stems(re.sub(r"\]\(\S+?\)", "", _without_markup(text))))
+    return Counter(stems(re.sub(r"\]\(\S+?\)", "", _strip_markup(text))))
 
 
-def _phrase_share(query: str, heading: str) -> float:
+def _measure_phrase_overlap(query: str, heading: str) -> float:
     """The share of the query's pairs of adjacent words that the heading has too.
 
     Stopwords count here, because they tell "how many nodes" from "a node is dead".
