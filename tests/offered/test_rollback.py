@@ -94,7 +94,7 @@ def test_upgrade_is_rolled_back_with_the_commands_of_the_manual(
     upgrade, finish, rollback = (text for text in blocks if text.startswith("deploy"))
     function = upgrade.rpartition("deploy HEAD")[0]  # which 0.11.0 had in place of the script
     (terminal.directory / "deploy").symlink_to(ROOT / "deploy")
-    rollback = rollback.replace(RELEASED["0.10.0"].commit, commit)
+    rollback = re.sub(r"\b[0-9a-f]{8}\b", commit, rollback)
     count = 0
 
     def statuses() -> list[dict[str, object]]:
