@@ -151,7 +151,10 @@ class Jobs(Workload):
         return any(each.name == DROPPED for each in self.site.trouble.between(since_s))
 
     def may_be_deaf(self, client: Client) -> bool:
-        """Also if its node has taken a job back while its machine was away: see docs/QUEUES.md."""
+        """Whether only a keepalive of its own could tell a worker that its node has forgotten it.
+
+        A node also does that when it takes a job back from an absent machine: see docs/QUEUES.md.
+        """
         was_closed = any(
             each.time_s > client.heard_s
             and each.text.startswith(UNACKNOWLEDGED)
