@@ -79,7 +79,7 @@ class Limit(Enum):
         "docs/COMMANDS.md#long-writes")
     SLOW_SCRIPT = ("a slow script delays other scripts, and perhaps all writes",
         "docs/COMMANDS.md#lua-scripts-and-functions")
-    SCRIPT_WORKER = ("a script fails if its worker crashes",
+    SCRIPT_WORKER = ("a script fails if its worker crashes or is killed",
         "docs/COMMANDS.md#lua-scripts-and-functions")
     RESTORE = ("after a restore, proxies need a restart, and listeners begin anew",
         "docs/BACKUPS.md#after-a-restore-what-you-must-do")

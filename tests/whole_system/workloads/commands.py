@@ -11,7 +11,7 @@ import json
 import socket
 import time
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 
 from kvstore.commands.registry import COMMANDS
 from tests.differential.histories import HistoryGenerator
@@ -25,8 +25,10 @@ from tests.whole_system.kernel.processes import Program
 from tests.whole_system.limits import (
     FAILOVER_TIMEOUT_S,
     Harm,
+    Limit,
 )
 from tests.whole_system.site import PROXY_HTTP_PORT
+from tests.whole_system.trouble import Excuse
 from tests.whole_system.workloads.base import BARE_ROUTES, Workload
 
 DATABASE = 1  # the other workloads have their keys in database 0
@@ -154,7 +156,7 @@ class KeyCommands(_Asking):
         client.check_wait(commands[0][0], began_s + further_count * self.site.setup.request_s_max)
 
 
-# Beside the commands that HELP teaches. None of them changes what other workloads rely on.
+# Beside the commands that HELP teaches. Only SCRIPT KILL affects other workloads.
 _QUESTIONS = """
 INFO everything; CLIENT LIST; CLIENT INFO; CLIENT GETNAME; CLIENT TRACKINGINFO; CLIENT NO-TOUCH OFF
 CLIENT KILL ID 1; CLIENT UNBLOCK 1; CLIENT SETINFO LIB-NAME x; CLIENT PAUSE 20 WRITE
@@ -194,7 +196,9 @@ class Questions(_Asking):
 
     def ask(self, client: Client, connection: Connection) -> None:
         self.last = self.rng.sample(self._commands, 2)
-        self.send(client, connection, self.last)
+        kill = Excuse(Limit.SCRIPT_WORKER, harms=Harm.ERROR, errors="Script killed by user")
+        with self.site.trouble.add(kill) if ["SCRIPT", "KILL"] in self.last else nullcontext():
+            self.send(client, connection, self.last)
 
     def _use_other_paths(self, client: Client) -> None:
         while self.pause(self.rng.uniform(0, 3)):
