@@ -97,12 +97,16 @@ class Subscribers(Workload):
         read = self._read_by_library if client.route is Route.LIBRARY else self._read_bare
         while True:
             subscribed_s, last, since_s = None, -1, history.now_s
+            before_confirmation = -1  # the last message by then
             try:
                 for text in read(client):
                     if text is None:  # a confirmation
                         subscribed_s = history.now_s if subscribed_s is None else subscribed_s
+                        before_confirmation = last
                         continue
                     number = int(text)
+                    if number == last and number != before_confirmation:
+                        self._check_repeat(client, number)
                     self._check_sequence(client, subscribed_s, last, number)
                     last = self._newest[client] = max(last, number)
                     client.heard_s = history.now_s
@@ -128,9 +132,12 @@ class Subscribers(Workload):
             for message in pubsub.listen():
                 yield message["data"] if message["type"].endswith("message") else None
 
-    def _check_sequence(self, client: Client, subscribed_s: float, last: int, number: int) -> None:
-        if number == last and not self._publisher.route.hides_failures:  # it sends nothing twice
+    def _check_repeat(self, client: Client, number: int) -> None:
+        """Judge a message that one subscription got twice. To a new one, a slow link may bring it again."""
+        if not self._publisher.route.hides_failures:  # it sends nothing twice
             history.fail("at most once", f"a subscriber {client} got message {number} twice")
+
+    def _check_sequence(self, client: Client, subscribed_s: float, last: int, number: int) -> None:
         for other in range(last + 1, number) if number > last else [number]:
             times = self._published[other]
             if times is None or times[0] < subscribed_s:
