@@ -63,8 +63,8 @@ class Attempt:
         match self._requests[0].kind:
             case "write":
                 gate = self._service.scripts.gate
-                if not (gate.is_closed and gate.defer_if_closed(partial(self._run, self._propose))):
-                    self._propose()
+                if not (gate.is_closed and gate.defer_if_closed(self._on_gate_opened)):
+                    self._propose(must_check_role=not self._is_batched)
             case "read":
                 self._request_barrier()
             case "script":
@@ -79,8 +79,14 @@ class Attempt:
 
     # ---- Writes ----
 
-    def _propose(self) -> None:
-        """Propose the writes, sorting the requests into log order. Continues in ``_on_applied``."""
+    def _on_gate_opened(self) -> None:
+        self._run(partial(self._propose, must_check_role=True))
+
+    def _propose(self, *, must_check_role: bool) -> None:
+        """Propose the writes, sorting the requests into log order. Continues in ``_on_applied``.
+
+        Only the primary serves some clients. A batch that starts at once has checked that itself.
+        """
         requests, first, node = self._requests, self._requests[0], self._service.node
         writes: list[Write] = []
         sets: list[FastPathSets] = []
@@ -98,13 +104,13 @@ class Attempt:
         is_exempt = type(first) is PopAck and not self._is_batched
         only_in_term = 0
         try:
-            if not self._is_batched:  # a batch takes no request that needs these steps
-                if not first.client.is_served_by_any_node:
-                    only_in_term = node.term  # the leadership may end right after the check
-                    node.check_leading()
-                if clock := clock_entry_for(first):
-                    with suppress(RaftError):  # the write itself will meet the same error
-                        node.propose_later(clock, lambda _: None)
+            if must_check_role and not all(r.client.is_served_by_any_node for r in requests):
+                only_in_term = node.term  # the leadership may end right after the check
+                node.check_leading()
+            # A batch takes no request that needs a clock entry.
+            if not self._is_batched and (clock := clock_entry_for(first)):
+                with suppress(RaftError):  # the write itself will meet the same error
+                    node.propose_later(clock, lambda _: None)
             self._service.proposer.propose_later(
                 writes,
                 partial(self._run, self._on_applied),

@@ -369,6 +369,21 @@ def test_plain_text_write_when_the_leadership_is_lost_in_the_same_iteration_then
         assert b'"NOT_PRIMARY"' in sock.recv(1000)
 
 
+def test_plain_text_write_when_the_leadership_is_lost_during_a_script_then_is_not_forwarded(
+    server: TCPServer, node: HoldingNode
+) -> None:
+    agree_on(node.store, PROGRAM.level)
+    gate = server.service.scripts.gate
+    gate.close()
+    with socket.create_connection(server.socket.getsockname(), WAIT_TIMEOUT_S) as sock:
+        sock.sendall(b"SET owner late\n")
+        eventually(lambda: gate._deferred, "the write waits at the gate")
+        depose(node)
+        gate.open()
+
+        assert b'"NOT_PRIMARY"' in sock.recv(1000)
+
+
 def test_write_on_a_clients_thread_is_bound_to_the_term_only_for_a_plain_text_client(
     server: TCPServer, node: HoldingNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
