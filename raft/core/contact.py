@@ -18,7 +18,7 @@ from collections.abc import Collection, Mapping
 from typing import Final
 
 from raft.core.membership import MemberId, Membership
-from raft.core.peer_health import PeerHealth
+from raft.core.peer_health import SILENT_TICKS, PeerHealth
 from raft.core.ready import RaftConfig
 
 UNHEARD_TICKS: Final = 65  # besides the network's round trip
@@ -90,7 +90,9 @@ class Contact:
         if report is not None and report.is_in_long_work:
             limit_ticks = self._ticks_max
         elif is_busy or (report is not None and report.is_busy):
-            limit_ticks = max(limit_ticks, LONGEST_ROUND_TRIPS * peer.longest_ms // self._tick_ms)
+            # It is capped, because the longest round trip may have spanned a hang or a partition.
+            busy_ticks = min(LONGEST_ROUND_TRIPS * peer.longest_ms // self._tick_ms, SILENT_TICKS)
+            limit_ticks = max(limit_ticks, busy_ticks)
         return peer.unheard_ticks >= min(limit_ticks, self._ticks_max)
 
 

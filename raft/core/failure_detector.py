@@ -29,7 +29,7 @@ from raft.core.contact import Contact
 from raft.core.log import RaftLog
 from raft.core.membership import MemberId, Membership
 from raft.core.messages import Ping
-from raft.core.peer_health import STALL_MS, PeerHealth
+from raft.core.peer_health import SILENT_TICKS, STALL_MS, PeerHealth
 from raft.core.ready import RaftConfig, Role
 
 PING_TICKS: Final = 10
@@ -43,7 +43,6 @@ ASKED_DOUBT_TICKS: Final = (
 # Every fifth ping fills a packet, because some broken links lose only large ones.
 PADDED_EVERY: Final = 5
 PADDING: Final = bytes(1500)
-SILENT_TICKS: Final = 200  # a peer that answers nothing for this long counts as unreachable
 ROUND_TRIPS_MIN: Final = 10  # a leader is not suspected sooner than this many
 LONGEST_ROUND_TRIPS_MIN: Final = 4  # nor a busy one sooner than this many of its longest
 NOISE_FACTOR: Final = 2  # nor any sooner than this many of its longest delays, and a ping interval

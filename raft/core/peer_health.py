@@ -28,6 +28,7 @@ STALL_TICKS: Final = 50  # the same, as silence
 RECOVERY_MS: Final = 500  # after a stall, a server is still reading what has queued up
 HANG_MS: Final = 1000  # a longer stall is a failure
 HANG_TICKS: Final = 100  # the same, as silence
+SILENT_TICKS: Final = 200  # a peer that answers nothing for this long counts as unreachable
 NOISE_SAMPLES_MIN: Final = 10  # before the noise is known
 NOISE_DECAY: Final = 0.5 ** (1 / 1200)  # for each sample: it halves in two minutes of pings
 HEALED_MS: Final = 1000  # a link whose answers were all quick for this long is no longer slow

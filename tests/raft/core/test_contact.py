@@ -126,6 +126,30 @@ def test_peers_when_busy_then_may_be_later_than_they_have_been():
     assert ever_cut_off(cluster, 0.9) == set()
 
 
+def test_busy_leader_when_a_peer_has_hung_lately_then_knows_a_cut_once_that_peer_is_unreachable():
+    cluster = TimedCluster(clients="a")
+    cluster.report("a", is_busy=True)
+    cluster.freeze("b", 4)
+    cluster.run(3)
+
+    cluster.cut("a")
+
+    cluster.seconds_until(lambda: cluster["a"].detector.is_silent("b"))
+    assert cut_off(cluster) == "a"
+
+
+def test_busy_peers_when_one_long_stall_follows_another_then_may_be_as_late_again():
+    cluster = TimedCluster(clients="a")
+    cluster.report("a", is_busy=True)
+    for _ in range(2):
+        cluster.freeze("bc", 1.5)
+        cluster.run(0.2)
+
+    cluster.frozen = "bc"
+
+    assert ever_cut_off(cluster, 1.5) == set()
+
+
 @pytest.mark.parametrize("others", ["a", "ac"])
 def test_idle_server_when_asked_then_pings_once_and_finds_a_cut(others):
     cluster = TimedCluster(clients="")
