@@ -149,7 +149,8 @@ class Client:
                 f"redis://{nodes}/0", discover=self._rng.random() < 0.3, **options
             )
         elif self.route is Route.SENTINEL:
-            own = {"socket_timeout": 1, "retry": Retry(NoBackoff(), 0), "protocol": 2}
+            own = {"retry": Retry(NoBackoff(), 0), "protocol": 2}
+            own |= {"socket_timeout": 1, "socket_connect_timeout": 1}
             client = _RecordingSentinel(self._masters, addresses, sentinel_kwargs=own).master_for(
                 "mymaster", **options
             )

@@ -33,7 +33,8 @@ CONNECT_TIMEOUT_S = 0.9  # Linux repeats a dropped SYN after a second
 REPLY_TIMEOUT_S = 2.0  # behind all requests of the old application and of the new one
 BACKGROUND_S_MAX = 30.0  # for work that takes an idle node about a second
 EXPIRING_KEY_COUNT = 300
-_CHANGED_BY_WORKLOADS = b"slowlog-log-slower-than", b"tcp-keepalive"
+# Workloads set the first two, and the others name the primary.
+_CHANGING_SETTINGS = b"slowlog-log-slower-than", b"tcp-keepalive", b"replicaof", b"slaveof"
 _JOB_SCRIPT = "for i = 1, ARGV[1] do redis.call('HINCRBY', KEYS[1], i, 1) end"
 
 
@@ -62,7 +63,7 @@ def _read_settings(site: Site) -> set[tuple[str, bytes, bytes]]:
     for node in site.cluster.data_nodes:
         reply = require(node.call("CONFIG", "GET", "*"))
         pairs = zip(reply[::2], reply[1::2], strict=True)
-        found |= {(node.name, *pair) for pair in pairs if pair[0] not in _CHANGED_BY_WORKLOADS}
+        found |= {(node.name, *pair) for pair in pairs if pair[0] not in _CHANGING_SETTINGS}
     return found
 
 
