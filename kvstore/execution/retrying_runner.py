@@ -282,8 +282,12 @@ class RequestRunner:
         if self._held_until_s is None:
             self._held_until_s = self._service.clock.now_s() + PRIMARY_WAIT_S
         left_s = self._held_until_s - self._service.clock.now_s()
-        if left_s <= 0 or self._node.wait_for_leader(left_s) is None:
+        if left_s <= 0:
             return False
+        if self._node.wait_for_leader(left_s) is None:
+            # This node may have been elected, and wait for an old lease. Not all commands need to.
+            has_leases = self._service.settings.read_mode == "lease"
+            return has_leases and self._node.is_leader and not self._node.internal.is_stopping
         time.sleep(min(0.01, left_s))
         return True
 

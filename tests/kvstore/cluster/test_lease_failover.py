@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import time
+
 import pytest
 
 from tests.whole_system.cluster import Cluster, eventually
@@ -24,3 +26,17 @@ def test_discovery_at_a_new_primary_waits_for_the_lease_like_a_read() -> None:
 
     assert sentinel_client.read()[1] == b"%d" % new.port
     assert cluster_client.read()[0][:2] == [0, 16383]
+
+
+@simulated
+def test_publish_that_came_during_the_election_succeeds_at_the_new_primary() -> None:
+    cluster = Cluster.found("--read-mode=lease")
+    old = cluster.primary()
+    clients = [node.connect() for node in cluster.nodes if node is not old]
+
+    old.kill()
+    time.sleep(0.01)
+    for client in clients:
+        client.send("PUBLISH", "news", "hello")
+
+    assert [client.read() for client in clients] == [0, 0]
