@@ -191,6 +191,24 @@ def test_proxy_behind_a_load_balancer_leaves_a_node_that_hangs() -> None:
 
 
 @simulated
+def test_connection_that_a_load_balancer_leads_to_a_dead_machine_tries_another_address() -> None:
+    cluster = Cluster.found()
+    first, second, dead = cluster.nodes
+    choices, balancer = [], ("127.0.1.200", PORT)
+    network.balancers[balancer] = lambda: (choices.pop(0) if choices else first).address
+    start_proxy(cluster, endpoints="{}:{}".format(*balancer))
+    time.sleep(2)
+
+    with network.cut((dead.machine, None)):
+        choices += dead, second
+        clients = [Connection(PROXY_ADDRESS, timeout_s=1) for _ in range(2)]
+        for client in clients:
+            client.send("INCR", "n")
+
+        assert sorted(client.read() for client in clients) == [1, 2]
+
+
+@simulated
 def test_connection_that_gets_the_invalidations_of_another_stays_with_it_or_ends() -> None:
     cluster = Cluster.found("--early-failover=no")
     start_proxy(cluster)
