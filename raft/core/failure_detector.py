@@ -48,6 +48,9 @@ LONGEST_ROUND_TRIPS_MIN: Final = 4  # nor a busy one sooner than this many of it
 NOISE_FACTOR: Final = 2  # nor any sooner than this many of its longest delays, and a ping interval
 # That margin ends here, so that one stall leaves time for a failover within a client's second.
 MARGIN_TICKS_MAX: Final = 60
+# A leader's load delays its answers to all. So once another voter suspects a busy leader, longer
+# round trips count as this server's own trouble, and it waits no longer than this.
+SECONDED_MS_MAX: Final = 1500
 LINK_EVIDENCE_MS: Final = 3000  # before a link counts as working, or as cut
 # A peer is slow if it was late in this many seconds of the window, and another one was not.
 LATE_SECONDS_MIN: Final = 4
@@ -304,7 +307,10 @@ class FailureDetector:
         if report is not None and report.is_busy:
             # A stall that it has survived as the leader is load. An earlier one may have been a hang.
             longest_ms = leader.longest_since_ms(max(self._led_since_ms, self._awake_since_ms))
-            wait_ms = max(wait_ms, LONGEST_ROUND_TRIPS_MIN * longest_ms)
+            busy_ms = LONGEST_ROUND_TRIPS_MIN * longest_ms
+            if busy_ms > SECONDED_MS_MAX and any(each.suspects_leader for each in self.reports()):
+                busy_ms = SECONDED_MS_MAX
+            wait_ms = max(wait_ms, busy_ms)
         return min(wait_ms / config.tick_ms, config.election_ticks_min)
 
     @property

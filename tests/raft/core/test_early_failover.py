@@ -166,6 +166,20 @@ def test_leader_when_busy_then_may_stall_for_longer_than_it_did_before(is_busy: 
     assert cluster.is_undisturbed is is_busy
 
 
+def test_busy_leader_when_only_one_follower_has_had_late_answers_then_is_replaced_in_2_s() -> None:
+    """That was the follower's link, and not the leader's load."""
+    cluster = TimedCluster()
+    cluster.report("a", is_busy=True)
+    cluster.slow_ms["c"] = 1000
+    cluster.run(0.5)
+    cluster.slow_ms.clear()
+    cluster.run(3)
+
+    cluster.frozen = "a"
+
+    assert cluster.seconds_until_replaced() <= 2
+
+
 def test_leader_when_it_commits_then_is_not_suspected(monkeypatch: pytest.MonkeyPatch) -> None:
     """It has a majority, though its answers may be queued behind entries."""
     cluster = TimedCluster()
