@@ -70,7 +70,7 @@ class SaturationMonitor:
         if now_s >= self._sampled_s + SAMPLE_INTERVAL_S:
             self._sampled_s = now_s
             for client, command, cost_s in self._current_work():
-                sample[client, command] += round(cost_s * 1e6)
+                sample[client, command or "new connections"] += round(cost_s * 1e6)
         return sample
 
     def _describe(self) -> str:

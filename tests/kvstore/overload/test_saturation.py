@@ -39,6 +39,12 @@ def test_equal_clients_are_named_by_their_command():
     assert Node(WEB).run(WINDOW_S, loop_share=1)[-1].endswith("GET from many clients (100%)")
 
 
+def test_clients_without_a_command_yet_are_named_as_new_connections():
+    node = Node([Work("10.0.0.5", "", 0.00003)])
+
+    assert node.run(WINDOW_S, loop_share=1)[-1].endswith("is new connections from 10.0.0.5 (100%)")
+
+
 def test_problem_outlasts_a_short_break_and_ends_after_a_long_one():
     node = Node(BATCH)
     node.run(WINDOW_S, waiting=6)
