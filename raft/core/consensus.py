@@ -173,8 +173,8 @@ class RaftCore:
     def on_leader_died(self, member_id: MemberId) -> None:
         """Handle evidence that this member's process is dead, not merely silent.
 
-        If it was the leader, this server campaigns soon, and grants votes to others again. Wrong
-        evidence costs an election, but not safety.
+        If it was the leader, this server campaigns soon, and grants votes to others again. If it
+        was to become the leader, that transfer ends. Wrong evidence costs an election, but not safety.
         """
         if self.role is not Role.LEADER and self.leader_id == member_id:
             self.leader_id = None
@@ -182,6 +182,8 @@ class RaftCore:
             # A witness comes last: it could only hand the leadership on.
             rank = sum(self.is_witness or other < self.member_id for other in others)
             self._timer.on_leader_died(rank)
+        elif self.leadership.transferee == member_id:  # writes need not wait for the timeout
+            self.leadership.transfer_until_ticks = self.leadership.now_ticks
 
     # ---- Early failover ------------------------------------------------------------------------
 

@@ -316,3 +316,15 @@ def test_preferred_leader_when_slow_then_loses_the_leadership_for_ten_minutes() 
     wait(cluster, SICK_S - 5 * PREFERRED_S)
     wait(cluster, PREFERRED_S + 2)
     assert cluster.leader == "a"
+
+
+@pytest.mark.parametrize(("dead", "transferee"), [("b", None), ("c", "b")])
+def test_transfer_ends_at_once_only_if_its_target_has_died(dead, transferee) -> None:
+    cluster = TimedCluster()
+    cluster.frozen = "b"
+    cluster["a"].transfer_leadership_to("b")
+
+    cluster["a"].on_leader_died(dead)
+    cluster.run(0.02)
+
+    assert (cluster.leader, cluster["a"].leadership.transferee) == ("a", transferee)
