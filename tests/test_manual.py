@@ -89,9 +89,10 @@ def test_each_problem_code_shows_its_cure_and_is_treated_in_its_section(capsys):
 
 
 @pytest.mark.slow
-def test_each_link_in_the_messages_of_a_release_shows_its_section(capsys):
+@pytest.mark.parametrize("version", ["0.11.0", "0.12.0"])
+def test_each_link_in_the_messages_of_a_release_shows_its_section(capsys, version):
     """To rename such a heading, put ``<a id="its-old-anchor"></a>`` before it."""
-    source = git("show", f"{RELEASED['0.11.0'].commit}:kvstore/text/manual_links.py")
+    source = git("show", f"{RELEASED[version].commit}:kvstore/text/manual_links.py")
     links = re.findall(r'_link\("(\w+)", "(.+)"\)', source)
     links += [("TROUBLESHOOTING", each) for each in re.findall(r'_SECTION: Final = "(.+)"', source)]
     links += [("CLUSTERING", "Load balancers and proxies"), ("MACHINES", "The size of a disk")]

@@ -79,6 +79,16 @@ def example_files(folder: str) -> dict[str, str]:
     return {path.name: path.read_text() for path in (ROOT / "examples" / folder).glob("*.*")}
 
 
+def released_example_files() -> list[Example]:
+    """The programs in the folders of examples/ of each release. ``page`` is the file's path."""
+    return [
+        Example(version, path, path.rpartition(".")[2], git("show", f"{commit}:{path}"))
+        for version, (commit, _) in RELEASED.items()
+        for path in git("ls-tree", "-r", "--name-only", commit, "examples").split()
+        if path.count("/") == 2
+    ]
+
+
 def on_page(version: str, page: str) -> list[Example]:
     return [each for each in all_examples() if (each.version, each.page) == (version, page)]
 

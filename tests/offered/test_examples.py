@@ -28,12 +28,14 @@ from tests.offered.examples import (
     example_files,
     matches,
     on_page,
+    released_example_files,
     released_recipes,
     todays_examples,
 )
 from tests.offered.terminal import HOSTS, SECRETS, Terminal
 from tests.raft.support.released import RELEASED
 from tests.support.cluster import eventually
+from tests.support.program import ROOT
 from tests.support.sampling import sample
 
 pytestmark = [pytest.mark.proof]
@@ -112,6 +114,15 @@ def test_recipes_of_a_release_are_among_those_that_run_today() -> None:
 
     assert recipes
     assert recipes - {*released_recipes("0.7.0").values()} <= {*example_files("redis_py").values()}
+
+
+def test_programs_in_the_examples_folder_of_a_release_still_run() -> None:
+    """Other tests run today's files. When one changes, add its released text to such a test."""
+    released = released_example_files()
+    changed = {each.text for each in released if (ROOT / each.page).read_text() != each.text}
+
+    assert released
+    assert changed <= {*group("program")}
 
 
 def start_machines(terminal: Terminal, command: str = "") -> None:

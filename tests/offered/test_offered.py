@@ -44,8 +44,8 @@ from tests.support.cluster import SHORT_TIMERS, Cluster, LineConnection, RespCon
 from tests.support.program import ROOT
 
 HERE: Final = Path(__file__).parent
-# The data of 0.11.0 has all that is in those of 0.9.0 and 0.10.0.
-SAMPLED_COMMITS: Final = sampled(COMMITS, in_ci={*COMMITS} - {"87558be4", "83ae68c7"})
+# The data of 0.12.0 has all that is in those of 0.9.0 to 0.11.0.
+SAMPLED_COMMITS: Final = sampled(COMMITS, in_ci={*COMMITS} - {"87558be4", "83ae68c7", "57ca4047"})
 
 
 class Offer(NamedTuple):

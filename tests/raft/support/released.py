@@ -39,6 +39,7 @@ RELEASED: Final = {
     "0.9.0": Release("87558be4", 10),
     "0.10.0": Release("83ae68c7", 11),
     "0.11.0": Release("57ca4047", 11),
+    "0.12.0": Release("5a85b32a", 11),
 }
 LAST_RELEASE: Final = [*RELEASED][-1]
 # The newest release from which an upgrade raises the level, even if today's program adds none.
