@@ -7,9 +7,10 @@ log index, which only grows. A damaged one counts as the oldest. One that this n
 whose format is newer, is left alone.
 Rule 3: ``--backup-keep`` counts the backups of all nodes. A node that no longer makes any deletes
 its own once they are older than the retention period, and that many newer ones exist.
-Rule 4: for lack of space, only a newer backup displaces a backup. It displaces the oldest, never
-the last good one, and no second one until a new one is verified. The empty file
-``kv-CLUSTER.displaced`` marks that time, for a restarted node and for others that share the folder.
+Rule 4: for lack of space, only a newer backup displaces backups: as many as it needs, the oldest
+first, and never the newest good one. If it then fails, the next attempt must make do with that room,
+unless the data has grown. The file ``kv-CLUSTER.displaced`` has the size for which the room was
+made, so that a restarted node knows it too, and so do others that share the folder.
 Rule 5: the backups of the cluster that a restore has replaced count as the oldest for rule 4.
 Nothing else deletes them.
 
@@ -144,25 +145,36 @@ class BackupFolder:
     def _displaced_mark(self) -> Path:
         return self._settings.backup_to / f"kv-{self._node.identity.cluster_id}.displaced"
 
-    def find_displaceable(self) -> Path | None:
-        """The backup that a new one may displace now, if there is one. Raises OSError."""
-        if self._displaced_mark.exists():
-            return None
+    def list_displaceable(self) -> list[Path]:
+        """The backups that a new one may displace, in that order. Raises OSError."""
         own = self.list_backups()
         damaged = [each.file.path for each in own if not each.is_good]
         good = [*self.list_replaced(), *(each.file.path for each in own if each.is_good)]
-        oldest_first = [*damaged, *good]
-        return oldest_first[0] if len(oldest_first) > 1 else None
+        return [*damaged, *good][:-1]
 
-    def displace(self, path: Path) -> None:
-        """Delete a backup for a new one, and free its space at once. Raises OSError."""
-        self._displaced_mark.touch()
-        path.unlink(missing_ok=True)
-        sync_directory(path.parent)
-        log.warning("deleted an old backup, because a new one needs its space path=%s", path)
+    def growth_since_displacement(self, size_bytes: int) -> int | None:
+        """By how much this size exceeds that of the failed backup for which others were deleted.
+
+        Returns None if there is no such backup. Raises OSError.
+        """
+        try:
+            return max(0, size_bytes - int(self._displaced_mark.read_bytes()))
+        except FileNotFoundError:
+            return None
+        except ValueError:  # The size was not written, so no growth is known.
+            return 0
+
+    def displace(self, paths: Sequence[Path], size_bytes: int) -> None:
+        """Delete backups for a new one of this size, and free their space at once. Raises OSError."""
+        self._displaced_mark.write_bytes(b"")  # The disk may have no room for its content yet.
+        for path in paths:
+            path.unlink(missing_ok=True)
+            log.warning("deleted an old backup, because a new one needs its space path=%s", path)
+        sync_directory(self._settings.backup_to)
+        self._displaced_mark.write_bytes(b"%d" % size_bytes)
 
     def on_verified(self) -> None:
-        """A new backup is in the folder, so the next one may displace another. Raises OSError."""
+        """A new backup is in the folder, so the next one may displace others. Raises OSError."""
         self._displaced_mark.unlink(missing_ok=True)
 
 

@@ -48,6 +48,7 @@ from kvstore.text.units import format_bytes
 from raft.core.errors import StateError
 from raft.node import RaftNode
 from raft.storage.disk import bytes_free, bytes_total, is_same_disk, sync_directory
+from raft.storage.disk_health import floor_bytes
 from raft.storage.large_files import await_freed, freed_in_steps
 from raft.storage.log_archive import first_contiguous_index
 from raft.util.clock import Clock
@@ -87,6 +88,8 @@ class BackupSchedule:
         self._folder = BackupFolder(host.settings, host.node, host.machine)
         self._backups: Sequence[Backup] = ()  # as last listed, the oldest first
         self._is_on_data_disk = False
+        # Whether the folder's disk has been full at each poll since a backup last lacked room.
+        self._has_stayed_full = False
         self._command = BackupCommand(host.settings, host.node, host.clock)
         self._good_unix_s: float | None = None  # as in ``BackupState``
 
@@ -220,18 +223,42 @@ class BackupSchedule:
     def _make_room(self) -> Iterator[None]:
         """Make room for the backup. On another disk it also needs a copy beside the data."""
         size_bytes = self._disk.measure().state_bytes
-        oldest, freed_bytes = None, 0
-        if missing_bytes := self._missing_bytes(size_bytes):
-            oldest = self._folder.find_displaceable()
-            if oldest is not None and oldest != self._command.in_use:
-                freed_bytes = _bytes_freed_by_deleting(oldest)
-            if freed_bytes < missing_bytes:
-                raise NoRoomError(size_bytes, missing_bytes)
-        freed_beside_data = freed_bytes if self._is_on_data_disk else 0
+        missing_bytes = self._missing_bytes(size_bytes)
+        displaced = self._choose_displaced(size_bytes, missing_bytes) if missing_bytes else {}
+        freed_beside_data = sum(displaced.values()) if self._is_on_data_disk else 0
         with self._disk.grant(size_bytes, Purpose.BACKUP, freed_beside_data):
-            if oldest is not None:
-                self._folder.displace(oldest)
+            if displaced:
+                self._folder.displace([*displaced], size_bytes)
             yield
+
+    def _choose_displaced(self, size_bytes: int, missing_bytes: int) -> dict[Path, int]:
+        """Choose the old backups that make room for a new one, and return what each frees.
+
+        Raises NoRoomError if they would not suffice or may not go yet, or another OSError.
+        """
+        chosen: dict[Path, int] = {}
+        for path in self._folder.list_displaceable():
+            if sum(chosen.values()) >= missing_bytes:
+                break
+            if path != self._command.in_use and (freed_bytes := _bytes_freed_by_deleting(path)):
+                chosen[path] = freed_bytes
+        # Growth takes space twice if the data's own file is on this disk too.
+        growth_bytes = self._folder.growth_since_displacement(size_bytes)
+        has_lost_room = growth_bytes is not None and missing_bytes > 2 * growth_bytes
+        # A disk that is full even without the new backup may be so for seconds only, because of
+        # another program. So several backups go only if it stays full until the next attempt.
+        has_stayed_full, self._has_stayed_full = self._has_stayed_full, self._is_disk_full()
+        must_wait = len(chosen) > 1 and self._has_stayed_full and not has_stayed_full
+        if sum(chosen.values()) < missing_bytes or has_lost_room or must_wait:
+            raise NoRoomError(size_bytes, missing_bytes)
+        return chosen
+
+    def _is_disk_full(self) -> bool:
+        """Whether the folder's disk lacks space even without a new backup. Raises OSError."""
+        if self._is_on_data_disk:
+            return self._missing_bytes(0) > 0
+        folder = self._settings.backup_to
+        return bytes_free(folder) < floor_bytes(bytes_total(folder))
 
     def _missing_bytes(self, size_bytes: int) -> int:
         """How much the folder's disk lacks for one more backup; 0 if that fits."""
@@ -273,6 +300,7 @@ class BackupSchedule:
     def check_retention(self) -> None:
         """Name the problem if the disk keeps less than the settings promise. Raises OSError."""
         health, settings = self._host.health, self._settings
+        self._has_stayed_full = self._has_stayed_full and self._is_disk_full()
         size_bytes = max((each.file.size_bytes for each in self._backups), default=0)
         size_bytes = max(size_bytes, self._disk.last.state_bytes)
         # Any node may have to make the backups.

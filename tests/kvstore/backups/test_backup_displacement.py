@@ -1,4 +1,4 @@
-"""Only a newer backup displaces a backup, and an empty cluster's backup is not the newest."""
+"""Only a newer backup displaces backups, and an empty cluster's backup is not the newest."""
 
 from __future__ import annotations
 
@@ -39,13 +39,15 @@ class Node:
         write(self.store, b"SYSTEM", PEER_AUTH_REQUIRED, b"0", b"yes")
         write(self.store, b"SET", b"k", b"v")
         flush(self.store, db)
-        self._size_bytes = len(snapshot(db))
+        self._size_bytes = self._usual_bytes = len(snapshot(db))
+        self._reserve_bytes = 2 * self._usual_bytes
         disk = DataDisk(directory, lambda measured: measured._replace(state_bytes=self._size_bytes))
         settings = Mock(backup_to=self.folder, data_dir=directory, backup_keep=8)
         self.service = mock_service(settings=settings, machine=Mock(disk=disk, store=self.store))
         self.found("old", MEMBER)
         monkeypatch.setattr(states, "MEMBERSHIP", Membership((MEMBER,)).encode())
-        monkeypatch.setattr(Disk, "needed_bytes", self._size_bytes)
+        monkeypatch.setattr(Disk, "needed_bytes", self._reserve_bytes)
+        monkeypatch.setattr(backup_schedule, "floor_bytes", lambda _: self._reserve_bytes)
         monkeypatch.setattr(BackupFolder, "new_path", self._new_path)
         monkeypatch.setattr(backup_schedule, "back_up_in_child", self._write)
         monkeypatch.setattr(shutil, "disk_usage", self._report_usage)
@@ -68,15 +70,24 @@ class Node:
         flush(self.store, self._db)
         path.write_bytes(snapshot(self._db))
 
-    def back_up(self, lacking: float = 0) -> Path:
-        """The disk lacks so many times the size of a backup for it."""
-        self._free_bytes = int((2 - lacking) * self._size_bytes)
-        return BackupSchedule(self.service).make_backup()
+    def grow_data(self, factor: float) -> None:
+        """Make the next backup so many times as large as the first."""
+        self._size_bytes = int(factor * self._usual_bytes)
 
-    def assert_refused(self, lacking: float) -> None:
+    def set_shortage(self, lacking: float) -> None:
+        """Let the disk lack so many times the size of the first backup for the next one."""
+        needed_bytes = self._size_bytes + self._reserve_bytes
+        self._free_bytes = needed_bytes - int(lacking * self._usual_bytes)
+
+    def back_up(self, lacking: float = 0, schedule: BackupSchedule | None = None) -> Path:
+        """Make a backup despite that shortage. With a ``schedule``, the node is not restarted."""
+        self.set_shortage(lacking)
+        return (schedule or BackupSchedule(self.service)).make_backup()
+
+    def assert_refused(self, lacking: float, schedule: BackupSchedule | None = None) -> None:
         before = self.backups()
         with pytest.raises(NoRoomError):
-            self.back_up(lacking)
+            self.back_up(lacking, schedule)
         assert self.backups() == before
 
     def backups(self) -> list[Path]:
@@ -89,17 +100,54 @@ def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
         yield Node(tmp_path, db, monkeypatch)
 
 
-@pytest.mark.parametrize("is_on_data_disk", [True, False])
-def test_oldest_goes_only_if_the_new_one_then_fits(node, monkeypatch, is_on_data_disk):
-    if not is_on_data_disk:
+@pytest.fixture(params=["beside the data", "on another disk"])
+def either_disk(request, monkeypatch: pytest.MonkeyPatch) -> None:
+    if request.param == "on another disk":
         monkeypatch.setattr(backup_schedule, "is_same_disk", lambda *_: False)
         monkeypatch.setattr("kvstore.persistence.data_disk.bytes_free", lambda _: 1 << 40)
+
+
+def test_oldest_goes_only_if_the_new_one_then_fits(node, either_disk):
     _, *others = (node.back_up() for _ in range(3))
 
-    node.assert_refused(1.5)
+    node.assert_refused(2.5)
     new = node.back_up(0.5)
 
     assert node.backups() == [*others, new]
+
+
+def test_backup_of_grown_data_displaces_as_many_as_it_needs(node, either_disk):
+    old = [node.back_up() for _ in range(5)]
+    node.grow_data(3)
+
+    new = node.back_up(2.5)
+
+    assert node.backups() == [*old[3:], new]
+
+
+def test_newest_good_backup_stays_however_much_the_data_grows(node, either_disk):
+    schedule = BackupSchedule(node.service)
+    for _ in range(3):
+        node.back_up()
+    node.grow_data(3)
+
+    node.assert_refused(2.5, schedule)
+    node.assert_refused(2.5, schedule)
+
+
+def test_several_backups_go_for_a_full_disk_only_if_it_stays_full(node, either_disk):
+    old = [node.back_up() for _ in range(4)]
+    schedule = BackupSchedule(node.service)
+    node.service.node.status().is_serving = False  # So no alarm has to be worded.
+
+    node.assert_refused(1.5, schedule)
+    node.set_shortage(0)
+    schedule.check_retention()
+    node.assert_refused(1.5, schedule)
+    schedule.check_retention()
+    new = node.back_up(1.5, schedule)
+
+    assert node.backups() == [*old[2:], new]
 
 
 def test_last_good_backup_stays_even_if_a_damaged_one_is_newer(node):
@@ -126,11 +174,29 @@ def test_no_second_backup_goes_until_a_new_one_is_verified(node):
     assert not second.exists()
 
 
-def test_backup_whose_deletion_frees_nothing_stays(node):
-    (node.folder / "monday.kv").hardlink_to(node.back_up())
-    node.back_up()
+def test_backups_go_on_if_the_data_outgrows_the_room_of_a_failed_one(node):
+    old = [node.back_up() for _ in range(4)]
+    node.fails = True
+    with pytest.raises(StateError, match="its check failed"):
+        node.back_up(0.5)
+    node.fails = False
+    node.grow_data(1.2)
 
+    node.assert_refused(0.9)  # Another program has taken the room.
+    new = node.back_up(0.3)
+
+    assert node.backups() == [*old[2:], new]
+
+
+def test_backup_whose_deletion_frees_nothing_stays(node):
+    (node.folder / "monday.kv").hardlink_to(linked := node.back_up())
+    node.back_up()
     node.assert_refused(0.5)
+    kept = node.back_up()
+
+    new = node.back_up(0.5)
+
+    assert node.backups() == [linked, kept, new]
 
 
 def test_backups_from_before_a_restore_go_first_but_only_for_lack_of_space(node):
