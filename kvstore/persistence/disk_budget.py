@@ -138,8 +138,12 @@ class Disk(NamedTuple):
 
     @property
     def rewrite_bytes_max(self) -> int:
-        """The size of the saved rows that one atomic write may change."""
-        return max(0, self.free_bytes + self.archive_bytes - self.least_bytes) // SAVE_COPIES
+        """The size of the saved rows that one atomic write may change.
+
+        Their save must leave the reserve free, or other clients' writes would be refused meanwhile.
+        """
+        kept_bytes = self._reserve_bytes + self._claimed_bytes
+        return max(0, self.free_bytes + self.archive_bytes - kept_bytes) // SAVE_COPIES
 
     @property
     def is_tight(self) -> bool:

@@ -79,6 +79,8 @@ class StateDb:
         self.cache_bytes = cache_bytes  # a new value counts from the next save on
         self.used_bytes = 0  # of the file, without the pages that are free
         self._compacted_bytes = 0  # the same without the changes
+        # This is set only while a save moves its rows from the -wal into the file.
+        self._file_bytes_before_save: int | None = None
         self._wal_path = _wal_of(self._path)
         self.disk = DataDisk(directory, self._add_to_measurement)
         self.compactions = Compactions(REAL_CLOCK)  # a node sets its own
@@ -122,8 +124,11 @@ class StateDb:
         return self.disk.measure().free_bytes
 
     def _add_to_measurement(self, disk: Disk) -> Disk:
-        """What a save in progress has in the -wal counts as free: its rows count as unsaved."""
+        """Count what a save in progress has written as free, because its rows count as unsaved."""
         free_bytes = disk.free_bytes + self._wal_bytes()
+        if (before_bytes := self._file_bytes_before_save) is not None:
+            with suppress(FileNotFoundError):  # ``missing_file`` reports that.
+                free_bytes += max(0, self._path.stat().st_size - before_bytes)
         return disk._replace(free_bytes=free_bytes, state_bytes=self.used_bytes)
 
     def _wal_bytes(self) -> int:
@@ -190,9 +195,14 @@ class StateDb:
                     self._checkpoint()
                 raise
             snapshots.failpoint("save-committed")
-            self._checkpoint()
-            snapshots.failpoint("save-synced")
-            on_saved()
+            with suppress(FileNotFoundError):
+                self._file_bytes_before_save = self._path.stat().st_size
+            try:
+                self._checkpoint()
+                snapshots.failpoint("save-synced")
+                on_saved()
+            finally:
+                self._file_bytes_before_save = None
             if in_place and state_schema.has_change_table(connection):
                 self._compact_in_place(pause)
                 self._compacted_bytes = self.used_bytes

@@ -37,6 +37,16 @@ def test_how_much_of_the_archive_goes(measured, copy, excess):
     assert measured.excess_archive_bytes(copy * MIB) == excess * MIB
 
 
+@pytest.mark.parametrize("free", [90, 115, 400])
+def test_save_of_the_largest_atomic_write_leaves_room_for_other_writes(free):
+    before = disk(free, unsaved=2)
+
+    after = before._replace(unsaved_bytes=before.unsaved_bytes + before.rewrite_bytes_max)
+
+    assert before.rewrite_bytes_max
+    assert not after.is_almost_full
+
+
 def test_archive_counts_as_free_for_an_atomic_write():
     assert disk(100, archive=900).rewrite_bytes_max == disk(1000).rewrite_bytes_max
 

@@ -940,3 +940,24 @@ def test_snapshots_while_another_thread_saves_are_whole(tmp_path: Path) -> None:
             stop.set()
             thread.join()
     assert state(load(tmp_path)) == state(store)
+
+
+def test_rows_of_a_save_in_progress_do_not_lower_the_free_space(tmp_path, monkeypatch) -> None:
+    """They still count as unsaved. Counted twice, they would make Raft refuse writes meanwhile."""
+    store, measured = KeyValueStore(), {}
+    for number in range(100):
+        write(store, b"SET", b"%d" % number, bytes(10_000))
+    monkeypatch.setattr(
+        "kvstore.persistence.data_disk.bytes_free",
+        lambda folder: (1 << 30) - sum(path.stat().st_size for path in folder.iterdir()),
+    )
+    with open_db(tmp_path) as db:
+        before_bytes = db.bytes_free()
+        monkeypatch.setattr(
+            snapshots, "failpoint", lambda step: measured.update({step: db.bytes_free()})
+        )
+
+        flush(store, db)
+
+        assert measured["save-committed"] == measured["save-synced"] == before_bytes
+        assert db.bytes_free() < before_bytes - 1_000_000
