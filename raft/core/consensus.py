@@ -124,6 +124,7 @@ class RaftCore:
         self._ignored_term = -1  # the same, while a majority still suspects that leader
         # How long this follower's log has not followed a leader that answers, and where it stands.
         self.lagging_ticks = self._lagging_index = 0
+        self._is_transferee_notified = False  # whether it was sent TimeoutNow
 
     # ---- Time ----------------------------------------------------------------------------------
 
@@ -173,8 +174,8 @@ class RaftCore:
     def on_leader_died(self, member_id: MemberId) -> None:
         """Handle evidence that this member's process is dead, not merely silent.
 
-        If it was the leader, this server campaigns soon, and grants votes to others again. If it
-        was to become the leader, that transfer ends. Wrong evidence costs an election, but not safety.
+        If it was the leader, this server campaigns soon, and grants votes to others again. Wrong
+        evidence costs an election, but not safety.
         """
         if self.role is not Role.LEADER and self.leader_id == member_id:
             self.leader_id = None
@@ -182,13 +183,13 @@ class RaftCore:
             # A witness comes last: it could only hand the leadership on.
             rank = sum(self.is_witness or other < self.member_id for other in others)
             self._timer.on_leader_died(rank)
-        elif self.leadership.transferee == member_id:  # writes need not wait for the timeout
-            self.leadership.transfer_until_ticks = self.leadership.now_ticks
 
     # ---- Early failover ------------------------------------------------------------------------
 
     def monitor(self, ticks: int, now_ms: int, local: LocalHealth) -> None:
         """Run the failure detector, and act on its findings. Call it even while a Ready is out."""
+        if self.leadership.transferee is not None:  # Only pings can show that it is silent.
+            local = local._replace(has_requests=True)
         self.immediate_messages += self.detector.tick(ticks, now_ms, local)
         self._give_up_suspected_leader()
         self._count_lagging_ticks(min(ticks, TICKS_AT_ONCE_MAX))
@@ -197,6 +198,8 @@ class RaftCore:
         elif self.leadership.transferee is None:
             self.detector.transfer_pause_s = 0
             self._start_due_transfer()
+        elif not self.may_take_over(self.leadership.transferee):
+            self._pass_over_transferee(self.leadership.transferee)
 
     def on_ping(self, ping: Ping, now_ms: int) -> None:
         """Process a ping or its answer."""
@@ -239,7 +242,7 @@ class RaftCore:
         return self.lagging_ticks >= self.config.stalled_log_ticks and self.role is not Role.LEADER
 
     def _start_due_transfer(self) -> None:
-        due = self._transfer_policy.due_transfer(self.leadership)
+        due = self._transfer_policy.due_transfer(self.leadership, self.may_take_over)
         if due is None or not self.committed_in_own_term:
             return
         member = self.membership.get(due.target)
@@ -247,17 +250,20 @@ class RaftCore:
         self._log_events.append(f"the leadership goes to node={member.node_id}: {due.reason}")
         self.detector.transfer_pause_s = self._transfer_policy.on_transfer()
         self.immediate_messages += self.detector.pings()
-        self._start_transfer(due.target, self.config.own_transfer_ticks)
+        self._start_transfer([due.target], self.config.own_transfer_ticks)
         self.leadership.steps_down_after_transfer = due.is_leader_sick
 
-    def resign(self, *, unfit: Container[MemberId] = frozenset()) -> None:
+    def resign(self) -> None:
         """Stop leading soon: by a transfer if a voter can take over, which spares an election timeout."""
-        target = self.leadership.transferee or self.leadership.pick_transferee(None, unfit)
-        if target is None or not (self.is_serving_leader and self.committed_in_own_term):
-            self.step_down_temporarily()
-        elif not self.leadership.steps_down_after_transfer:
-            self._start_transfer(target, self.config.own_transfer_ticks)
+        if self.leadership.steps_down_after_transfer:
+            return
+        present = self.leadership.transferee  # It may have been sent TimeoutNow already.
+        transferees = sorted(self.list_transferees(), key=lambda each: each != present)
+        if transferees and self.is_serving_leader and self.committed_in_own_term:
+            self._start_transfer(transferees, self.config.own_transfer_ticks)
             self.leadership.steps_down_after_transfer = True
+        else:
+            self.step_down_temporarily()
 
     def take_immediate_messages(self) -> list[Message]:
         """Return and clear the messages to send at once, whether or not a Ready is out."""
@@ -622,6 +628,8 @@ class RaftCore:
         if self.leadership.on_reply(message):
             self._advance_commit()
             self._continue_leader_transfer()
+        elif message.sender == self.leadership.transferee and not self._is_transferee_notified:
+            self._continue_leader_transfer()
 
     def _advance_commit(self) -> None:
         """Commit what a majority has on disk."""
@@ -634,8 +642,8 @@ class RaftCore:
             if not self._has_vote and self.membership_is_settled:
                 # This leader has removed itself, and was needed until that was committed (thesis
                 # 4.2.2). Another one need not wait for the election timeout.
-                if (transferee := self.leadership.pick_transferee(None, ())) is not None:
-                    self._messages.append(TimeoutNow(self.member_id, transferee, self.term))
+                if transferees := self.list_transferees():
+                    self._messages.append(TimeoutNow(self.member_id, transferees[0], self.term))
                 self._become_follower(self.term, None)
 
     def _commit_to(self, index: int) -> None:
@@ -737,47 +745,92 @@ class RaftCore:
 
     # ---- Leadership transfer (thesis 3.10) -----------------------------------------------------
 
+    def may_take_over(self, member_id: MemberId) -> bool:
+        """Whether this leader may hand its leadership to that server now. Every transfer asks this.
+
+        The server must be another voter that has the data, would stand for election, and is
+        neither dead nor silent.
+        """
+        local = self.detector.local
+        return (
+            member_id in self.leadership.full_voters
+            and not self.leadership.progress[member_id].has_lost_entries
+            and member_id not in local.unfit_peers
+            and member_id not in local.down_links
+            and not self.detector.is_overdue(member_id)
+        )
+
+    def list_transferees(
+        self, voters: Sequence[MemberId] = (), lagging: Container[MemberId] = ()
+    ) -> list[MemberId]:
+        """Return those of these voters (by default all) that may take over, the furthest log first.
+
+        Those that are ``lagging`` in applying come last. They may have the whole log, but would
+        serve only after they have applied it.
+        """
+        progress = self.leadership.progress
+        able = filter(self.may_take_over, voters or self.leadership.full_voters)
+        return sorted(able, key=lambda each: (each in lagging, -progress[each].match_index))
+
     def transfer_leadership_to(
-        self,
-        target: MemberId | None,
-        *,
-        unfit: Container[MemberId] = frozenset(),
-        lagging: Container[MemberId] = frozenset(),
+        self, *targets: MemberId, lagging: Container[MemberId] = frozenset()
     ) -> None:
-        """Hand the leadership to a voter, or (None) to the one whose log is furthest.
+        """Hand the leadership to the best of these voters; without any, to the best of all.
 
         Until that is over, new proposals are refused, so that everything can be committed first.
-        The driver knows which servers are ``unfit``: they would not stand. It also knows which are
-        ``lagging`` in applying: they are the last choice. Raises NotLeaderError, NoLeaderError or
-        BusyError.
+        Raises NotLeaderError, NoLeaderError or BusyError.
         """
         if not self.is_serving_leader:
             raise self.not_leader_error()
         if not self.committed_in_own_term or self.leadership.transferee is not None:
             raise BusyError("a leadership transfer is in progress; try again")
-        transferee = self.leadership.pick_transferee(target, unfit, lagging)
-        if transferee is None:
+        if not (able := self.list_transferees(targets, lagging)):
             raise BusyError("no other voter can take over now, or not the one that is named")
-        self._start_transfer(transferee, self.config.election_ticks_min)
+        self._start_transfer(able, self.config.election_ticks_min)
 
-    def _start_transfer(self, transferee: MemberId, ticks_max: int) -> None:
-        self.leadership.transferee = transferee
+    def _start_transfer(self, transferees: Sequence[MemberId], ticks_max: int) -> None:
+        """Begin with the first of these voters. The others are tried if it dies or falls silent."""
         self.leadership.transfer_until_ticks = self.leadership.now_ticks + ticks_max
+        self._set_transferee(transferees)
+
+    def _set_transferee(self, transferees: Sequence[MemberId]) -> None:
+        self.leadership.transferee, *self.leadership.next_transferees = transferees
+        self._is_transferee_notified = False
         self._continue_leader_transfer()
 
+    def _pass_over_transferee(self, transferee: MemberId) -> None:
+        """Turn to the next voter, or else end the transfer, so that writes need not wait."""
+        leadership = self.leadership
+        if others := [*filter(self.may_take_over, leadership.next_transferees)]:
+            self._set_transferee(others)
+        elif not self._is_transferee_notified or transferee in self.detector.local.down_links:
+            # A silent server that was sent TimeoutNow campaigns when it wakes up. It can win only
+            # if nothing was written meanwhile, so that transfer keeps the rest of its time.
+            leadership.transfer_until_ticks = leadership.now_ticks
+
     def _continue_leader_transfer(self) -> None:
-        """Send TimeoutNow once everything is committed and the transferee has the whole log."""
+        """Send TimeoutNow once everything is committed and the transferee has the whole log.
+
+        It must also have answered just now. A server that hangs would read the message when it
+        wakes up, and depose the leader with an election that it can no longer win.
+        """
         if self.is_witness:
-            if (successor := self.leadership.pick_witness_successor()) is not None:
+            successor = self.leadership.pick_witness_successor(self.list_transferees())
+            if successor is not None:
                 self._messages.append(TimeoutNow(self.member_id, successor, self.term))
             return
         target = self.leadership.transferee
         if target is None or self.log.commit_index < self.log.last_index:
             return
-        if self.leadership.progress[target].match_index == self.log.last_index:
+        progress = self.leadership.progress[target]
+        if self.leadership.now_ticks - progress.heard_ticks >= self.config.suspicion_ticks_min:
+            if progress.acked_round >= progress.due_round:  # Otherwise an answer is due anyway.
+                self.leadership.start_round()
+        elif progress.match_index == self.log.last_index:
             # It claims only the term, which a leader has on disk. That disk may hang by now.
             messages = self.immediate_messages if self.is_writing else self._messages
             messages.append(TimeoutNow(self.member_id, target, self.term))
+            self._is_transferee_notified = True
 
     def _on_timeout_now(self) -> None:
         if self.role is Role.FOLLOWER and self.may_campaign and self._has_vote:

@@ -344,14 +344,22 @@ class FailureDetector:
         is_excused = peer.report is not None and peer.report.is_in_long_work
         return not is_excused or peer.silent_ticks >= self._core.config.election_ticks_min
 
-    def _is_unreachable(self, member_id: MemberId) -> bool:
+    def is_overdue(self, member_id: MemberId) -> bool:
+        """Whether this peer has been silent for so long that a leader would be suspected."""
+        peer = self.peers.get(member_id)
+        if peer is None or peer.silent_ticks < self._silence_ticks(peer):
+            return False
+        return peer.silent_ticks >= self._suspicion_ticks(peer)
+
+    def is_unreachable(self, member_id: MemberId) -> bool:
+        """Whether this peer is silent, or there is no connection to it."""
         return member_id in self.local.down_links or self.is_silent(member_id)
 
     @property
     def unreachable_bits(self) -> int:
         """The voters that this server can't reach, as in ``Ping``."""
         voters = self._core.membership.voters[:64]
-        return sum(1 << at for at, each in enumerate(voters) if self._is_unreachable(each))
+        return sum(1 << at for at, each in enumerate(voters) if self.is_unreachable(each))
 
     def _judge(self) -> None:
         pinged = self._pinged
@@ -394,7 +402,7 @@ class FailureDetector:
     def _reported_cuts(self) -> Iterator[frozenset[MemberId]]:
         """The links that are down between two peers which this server reaches."""
         voters = self._core.membership.voters
-        reached = [each for each in self._pinged if not self._is_unreachable(each)]
+        reached = [each for each in self._pinged if not self.is_unreachable(each)]
         for member_id in reached:
             if (report := self.standing_report(member_id)) is not None and report.unreachable_bits:
                 for other in reached:

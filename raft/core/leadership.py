@@ -33,7 +33,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Container, Sequence
+from collections.abc import Sequence
 from enum import Enum
 from operator import attrgetter
 from typing import Final
@@ -253,6 +253,7 @@ class Leadership:
         # read it.
         self.has_awaited_commit = False
         self.transferee: MemberId | None = None  # the server that is to lead instead (thesis 3.10)
+        self.next_transferees: list[MemberId] = []  # tried in this order if that one fails
         self.transfer_until_ticks = 0
         self.steps_down_after_transfer = False  # even if that fails
         self._next_successor_ticks = 0  # when this witness may ask another server to take over
@@ -646,34 +647,20 @@ class Leadership:
             for each in changed.full.voters
         )
 
-    def pick_witness_successor(self) -> MemberId | None:
-        """On a witness: the voter to send TimeoutNow to, if one has the whole log.
+    def pick_witness_successor(self, voters: Sequence[MemberId]) -> MemberId | None:
+        """On a witness: which of these voters to send TimeoutNow to, if one has the whole log.
 
         The log need not be committed: that may take a voter that needs a snapshot. If the transfer
         fails, the voters are tried in turn, as one may be ineligible.
         """
         last_index, progress = self.log.last_index, self.progress
-        able = [each for each in self.full_voters if progress[each].match_index == last_index]
+        able = [each for each in voters if progress[each].match_index == last_index]
         if not able or self.now_ticks < self._next_successor_ticks:
             return None
         chosen = min(able, key=lambda each: progress[each].asked_ticks)
         progress[chosen].asked_ticks = self.now_ticks
         self._next_successor_ticks = self.now_ticks + self.config.vote_ticks
         return chosen
-
-    def pick_transferee(
-        self, target: MemberId | None, unfit: Container[MemberId], lagging: Container[MemberId] = ()
-    ) -> MemberId | None:
-        """The voter to take over the leadership: ``target``, or (None) the most up-to-date one.
-
-        None if it can't take over. Servers that are ``unfit`` would not stand for election. One that
-        is ``lagging`` may have the whole log, but would serve only after it has applied it.
-        """
-        able = [member_id for member_id in self.full_voters if member_id not in unfit]
-        if target is not None:
-            return target if target in able else None
-        able = [member_id for member_id in able if member_id not in lagging] or able
-        return max(able, key=lambda member_id: self.progress[member_id].match_index, default=None)
 
     def effective_disk_space(self, own: DiskSpace) -> DiskSpace:
         """The disk space available to writes: the worse of the leader's and the majority's."""
@@ -687,17 +674,17 @@ class Leadership:
         left[self._member_id] = DiskSpace.NONE - own
         return DiskSpace(DiskSpace.NONE - self.membership.majority_index(left))
 
-    def transferee_with_disk_space(self, own: DiskSpace) -> MemberId | None:
-        """The most up-to-date voter under which more could be written than under this leader.
+    def voters_with_disk_space(self, own: DiskSpace) -> list[MemberId]:
+        """The voters under which more could be written than under this leader, the roomiest first.
 
-        None if there is none; also if a majority's disks are as full as the leader's ``own``.
+        There are none if a majority's disks are as full as the leader's ``own``.
         """
         if not self.term or own is DiskSpace.PLENTY or self._majority_disk_space(own) >= own:
-            return None
-        voters = [(self.progress[each].match_index, each) for each in self.full_voters]
+            return []
         # A follower that has acknowledged nothing yet has not said either what its disk has left.
-        heirs = [(m, i) for m, i in voters if m and self.progress[i].disk_space < own]
-        return max(heirs)[1] if heirs else None
+        known = (each for each in self.full_voters if self.progress[each].match_index)
+        roomier = (each for each in known if self.progress[each].disk_space < own)
+        return sorted(roomier, key=lambda each: self.progress[each].disk_space)
 
     @property
     def alarms(self) -> dict[str, str]:

@@ -13,6 +13,7 @@ No I/O.
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from raft.core.failure_detector import LINK_EVIDENCE_MS, FailureDetector
@@ -61,14 +62,17 @@ class TransferPolicy:
     def _pause_for(self, pause_s: int) -> None:
         self._pause_s, self._paused_until_ms = pause_s, self._detector.now_ms + 1000 * pause_s
 
-    def due_transfer(self, leadership: Leadership) -> Transfer | None:
+    def due_transfer(
+        self, leadership: Leadership, may_take_over: Callable[[MemberId], bool]
+    ) -> Transfer | None:
         """The transfer that this leader should start now, if any. Called at each tick."""
         detector = self._detector
         if detector.local.is_busy:
             self._busy_ms = detector.now_ms
         if not (detector.is_active or leadership.config.preferred_leader):
             return None
-        candidates = [each for each in leadership.full_voters if self._is_healthy(each)]
+        able = filter(may_take_over, leadership.full_voters)
+        candidates = [each for each in able if not self._was_sick(each)]
         preferred = self._due_preferred(leadership, candidates)
         if detector.now_ms < self._paused_until_ms:
             return None
@@ -78,13 +82,9 @@ class TransferPolicy:
             return sick
         return None if preferred is None else Transfer(preferred, "it is preferred", False)
 
-    def _is_healthy(self, member_id: MemberId) -> bool:
-        detector = self._detector
-        peer = detector.peers.get(member_id)
-        if member_id in detector.local.unfit_peers or member_id in detector.local.down_links:
-            return False
-        was_sick = peer is not None and peer.sick_ms > detector.now_ms - SICK_MS
-        return not (was_sick or detector.is_silent(member_id))
+    def _was_sick(self, member_id: MemberId) -> bool:
+        peer = self._detector.peers.get(member_id)
+        return peer is not None and peer.sick_ms > self._detector.now_ms - SICK_MS
 
     def _for_sickness(self, leadership: Leadership, candidates: list[MemberId]) -> Transfer | None:
         reports = [*self._detector.reports()]

@@ -50,7 +50,7 @@ class HealthProbe:
             is_in_long_work=self._is_applying_long(cpu_s) or driver.long_work_count > 0,
             is_busy=self._is_busy,
             has_bad_disk=driver.disk_health.is_bad,
-            down_links=[each for each, link in links.items() if not link.is_up],
+            down_links=driver.down_links_locked(),
             old_peers=[
                 each for each, its in links.versions.items() if its.protocol < PINGS_PROTOCOL
             ],

@@ -62,7 +62,7 @@ class LeaderEligibility:
         )
         has_other_voters = core.membership.voters != (core.member_id,)
         if disk_health.is_hung and core.role is Role.LEADER and has_other_voters:
-            core.resign(unfit=self._driver.unfit_voters_locked())
+            core.resign()
         if changed and disk_health.is_hung:
             self._log_later(
                 logging.ERROR,
@@ -93,18 +93,15 @@ class LeaderEligibility:
     def _transfer_if_disk_full_locked(self) -> None:
         """If this leader's disk is almost full, transfer leadership to a voter with free space."""
         core = self._core
-        transferee = core.leadership.transferee_with_disk_space(core.disk_space)
-        if (
-            transferee is None
-            or core.leadership.transferee
-            or self._driver.clock.now_s() < self._next_transfer_s
-        ):
+        voters = core.leadership.voters_with_disk_space(core.disk_space)
+        if not voters or self._driver.clock.now_s() < self._next_transfer_s:
             return
         try:
-            core.transfer_leadership_to(transferee, unfit=self._driver.unfit_voters_locked())
+            core.transfer_leadership_to(*voters, lagging=self._driver.lagging_voters_locked())
         except BusyError:
             return  # not yet, or not now
         self._next_transfer_s = self._driver.clock.now_s() + TRANSFER_RETRY_S
+        transferee = core.leadership.transferee or ""
         member = core.membership.get(transferee)
         name = member.node_id if member else transferee
         text = f"the disk is almost full: the leadership goes to node={name}, whose disk has space"

@@ -49,9 +49,9 @@ UNREACHABLE = [
     "if self.leader_id not in .None, sender.:|if message.prev_index >= base and",
     "if entry.index <= self.log.commit_index:|if reply.match_index > self.log.last_index or",
     # The simulation has no signs of life but whole messages, and no disk that runs full.
-    "def is_term_durable|def on_partial_message|def transferee_with_disk_space",
+    "def is_term_durable|def on_partial_message|def voters_with_disk_space",
     # A leader's removal is committed by voters that have just answered, so it has a successor.
-    r"if \(transferee := self.leadership.pick_transferee",
+    "if transferees := self.list_transferees",
     # Questions that only a real node asks, and bytes that are no membership.
     "def new_id|def silent_ticks|def added_or_moved|def reason_not_to_add|def just_ended|except .TypeError, AttributeError",
 ]

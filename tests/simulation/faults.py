@@ -195,7 +195,7 @@ class Faults:
     def _hand_over(self, leader: SimServer, target: MemberId | None) -> None:
         cluster = self._cluster
         try:
-            leader.core.transfer_leadership_to(target)
+            leader.core.transfer_leadership_to(*filter(None, [target]))
         except RaftError:
             cluster.counts["transfers refused"] += 1
             return

@@ -9,6 +9,8 @@ from typing import Any
 
 import pytest
 
+from raft.core.consensus import RaftCore
+from raft.core.messages import DiskSpace
 from raft.core.ready import Role
 from raft.core.transfer_policy import HELPED_MS, PAUSE_S_MIN, PREFERRED_MS, SICK_MS
 from tests.raft.support.timed_cluster import TimedCluster
@@ -39,8 +41,10 @@ def with_hung_leader() -> TimedCluster:
 
 def test_resign_when_the_disk_hangs_then_timeout_now_does_not_wait_for_it() -> None:
     cluster = with_hung_leader()
+    cluster.report("a", unfit_peers={"b"})
+    cluster.run(0.1)
 
-    cluster["a"].resign(unfit={"b"})
+    cluster["a"].resign()
 
     assert cluster.seconds_until_replaced() <= 0.1
     assert cluster.leader == "c"
@@ -62,8 +66,10 @@ def test_resign_when_nobody_takes_over_then_the_leader_steps_down_after_a_second
 
 def test_resign_when_no_voter_is_fit_then_the_leader_steps_down_at_once() -> None:
     cluster = with_hung_leader()
+    cluster.report("a", unfit_peers={"b", "c"})
+    cluster.run(0.1)
 
-    cluster["a"].resign(unfit={"b", "c"})
+    cluster["a"].resign()
 
     assert cluster["a"].role is Role.FOLLOWER
 
@@ -318,13 +324,84 @@ def test_preferred_leader_when_slow_then_loses_the_leadership_for_ten_minutes() 
     assert cluster.leader == "a"
 
 
+# ---- Who may take over ---------------------------------------------------------------------------
+
+
+def hand_over_for_disk_space(leader: RaftCore) -> None:
+    leader.transfer_leadership_to(*leader.leadership.voters_with_disk_space(DiskSpace.LOW))
+
+
+HANDOVERS = {
+    "by command or at a stop": RaftCore.transfer_leadership_to,
+    "for a full disk": hand_over_for_disk_space,
+    "for a hung disk": RaftCore.resign,
+}
+
+
+@pytest.mark.parametrize("handover", HANDOVERS)
+@pytest.mark.parametrize("fault", ["dead", "silent", "silent while idle"])
+@pytest.mark.parametrize(("failed", "other"), ["bc", "cb"])
+def test_handover_passes_over_a_failed_voter(handover, fault, failed, other) -> None:
+    cluster = TimedCluster(clients="" if "idle" in fault else "a")
+    cluster.frozen = failed
+    cluster.report("a", down_links=[failed] * (fault == "dead"))
+    cluster.run(0.5)
+
+    HANDOVERS[handover](cluster["a"])
+
+    assert cluster.seconds_until_replaced() <= (1.2 if "idle" in fault else 0.1)
+    assert (cluster.leader, cluster.term) == (other, 2)
+
+
 @pytest.mark.parametrize(("dead", "transferee"), [("b", None), ("c", "b")])
 def test_transfer_ends_at_once_only_if_its_target_has_died(dead, transferee) -> None:
     cluster = TimedCluster()
     cluster.frozen = "b"
     cluster["a"].transfer_leadership_to("b")
 
-    cluster["a"].on_leader_died(dead)
+    cluster.report("a", down_links=[dead])
     cluster.run(0.02)
 
     assert (cluster.leader, cluster["a"].leadership.transferee) == ("a", transferee)
+
+
+def test_named_target_that_hangs_holds_writes_for_a_second_and_deposes_nobody_later() -> None:
+    cluster = TimedCluster(clients="")
+    cluster.frozen = "b"
+    cluster.run(0.5)
+
+    cluster["a"].transfer_leadership_to("b")
+
+    assert cluster.seconds_until(lambda: cluster["a"].leadership.transferee is None) <= 1.1
+    cluster.has_writes = True
+    cluster.run(1)
+    cluster.frozen = ""
+    cluster.run(1)
+    assert cluster.is_undisturbed
+
+
+def test_target_that_stalls_after_it_was_told_to_campaign_still_takes_over() -> None:
+    cluster = TimedCluster()
+    cluster.has_writes = True
+    cluster.run(1)
+    cluster.has_writes = False
+    cluster.run(0.1)
+
+    cluster["a"].transfer_leadership_to("b")
+    cluster.has_writes = True
+    cluster.freeze("b", 1.5)
+
+    assert cluster.seconds_until_replaced() <= 0.2
+    assert (cluster.leader, cluster.term) == ("b", 2)
+
+
+@pytest.mark.parametrize("clients", ["", "a"])
+def test_distant_voter_is_not_taken_for_a_silent_one(clients) -> None:
+    cluster = TimedCluster(clients=clients)
+    cluster.slow_ms["b"] = 300
+    cluster.run(11)
+
+    cluster["a"].transfer_leadership_to("b")
+
+    assert cluster.seconds_until_replaced() <= 2
+    assert (cluster.leader, cluster.term) == ("b", 2)

@@ -8,6 +8,7 @@ import pytest
 
 from raft.core.consensus import RaftCore
 from raft.core.errors import BusyError, NoLeaderError
+from raft.core.failure_detector import LocalHealth
 from raft.core.messages import AppendReply, DiskSpace, Message, TimeoutNow, VoteReply, VoteRequest
 from raft.core.ready import Role
 from tests.raft.support.raft_servers import (
@@ -45,21 +46,26 @@ def test_target_when_one_voter_would_not_stand_is_the_other() -> None:
     """Otherwise all writes would be refused until the leader gives up waiting for it."""
     for unfit, fit in ("b", "c"), ("c", "b"):
         core = lead()
+        core.detector.local = LocalHealth(unfit_peers={unfit})
 
-        core.transfer_leadership_to(None, unfit={unfit})
+        with pytest.raises(BusyError):
+            core.transfer_leadership_to(unfit)
+        core.transfer_leadership_to()
 
         assert core.leadership.transferee == fit
-        with pytest.raises(BusyError):
-            lead().transfer_leadership_to(unfit, unfit={unfit})
 
 
 def test_target_when_one_voter_lags_in_applying_is_the_other_unless_there_is_no_choice() -> None:
     for lagging, other in ("b", "c"), ("c", "b"):
-        pick = lead().leadership.pick_transferee
+        unnamed, without_choice, named = lead(), lead(), lead()
+        without_choice.detector.local = LocalHealth(unfit_peers={other})
 
-        assert pick(None, (), {lagging}) == other
-        assert pick(None, {other}, {lagging}) == lagging
-        assert pick(lagging, (), {lagging}) == lagging
+        unnamed.transfer_leadership_to(lagging={lagging})
+        without_choice.transfer_leadership_to(lagging={lagging})
+        named.transfer_leadership_to(lagging, lagging={lagging})
+
+        assert unnamed.leadership.transferee == other
+        assert without_choice.leadership.transferee == named.leadership.transferee == lagging
 
 
 def test_target_is_notified_only_when_it_has_everything_and_all_is_committed() -> None:
@@ -130,7 +136,7 @@ def test_target_that_is_not_named_is_the_one_whose_log_is_furthest() -> None:
     appends(core, "c")
     acknowledge(core, "c")
 
-    core.transfer_leadership_to(None)
+    core.transfer_leadership_to()
 
     assert core.leadership.transferee == "c"
 
@@ -221,5 +227,8 @@ def test_successor_when_the_leaders_disk_is_low_is_one_with_which_a_majority_has
                 AppendReply(follower, "a", core.term, True, last, round_, disk_space=disk_space)
             )
 
-    transferee = core.leadership.transferee_with_disk_space(core.disk_space)
+    if voters := core.leadership.voters_with_disk_space(core.disk_space):
+        core.transfer_leadership_to(*voters)
+
+    transferee = core.leadership.transferee
     assert transferee in tuple(heirs) if heirs else transferee is None

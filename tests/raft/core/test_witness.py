@@ -145,7 +145,7 @@ def test_nobody_hands_over_to_a_witness() -> None:
     core = elect(one_of_three("a"))
     core.step(AppendReply("w", "a", core.term, True, 4, 0, disk_space=DiskSpace.PLENTY))
     core.step(AppendReply("b", "a", core.term, True, 0, 0, disk_space=DiskSpace.PLENTY))
-    assert core.leadership.transferee_with_disk_space(DiskSpace.NONE) is None
+    assert core.leadership.voters_with_disk_space(DiskSpace.NONE) == []
     tick(core, "w", times=CONFIG.election_ticks_min)  # nothing is heard of b
 
     for target in (None, "w"):

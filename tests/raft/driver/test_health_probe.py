@@ -11,6 +11,7 @@ from raft.core.failure_detector import LocalHealth
 from raft.core.limits import STEP_S_MAX
 from raft.core.messages import PeerVersion
 from raft.core.version import PINGS_PROTOCOL
+from raft.driver.driver import Driver
 from raft.driver.health_probe import (
     BUSY_BYTES_PER_S,
     BUSY_SHARE,
@@ -81,6 +82,7 @@ def test_long_work_of_the_application_is_reported(node: Node) -> None:
 
 def test_links_that_are_down_and_peers_without_pings_are_reported(node: Node) -> None:
     node.driver.links.items = {"b": Mock(is_up=True), "c": Mock(is_up=False)}.items
+    node.driver.down_links_locked = lambda: Driver.down_links_locked(node.driver)
     node.driver.links.versions = {
         "b": PeerVersion(1, "old", PINGS_PROTOCOL - 1),
         "c": PeerVersion(1, "new", PINGS_PROTOCOL),

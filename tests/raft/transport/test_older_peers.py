@@ -103,7 +103,9 @@ def test_every_message_has_the_level_that_brought_it() -> None:
 
 
 @pytest.mark.proof
-@pytest.mark.parametrize("version", sampled(RELEASED, in_ci={*RELEASED} - {"0.9.0", "0.10.0", "0.11.0"}))
+@pytest.mark.parametrize(
+    "version", sampled(RELEASED, in_ci={*RELEASED} - {"0.9.0", "0.10.0", "0.11.0"})
+)
 def test_released_version_reads_the_messages_of_its_level(tmp_path: Path, version: str) -> None:
     """As the same values; and none of the others."""
     directory = older_tree(tmp_path, version)
