@@ -128,7 +128,7 @@ def test_nodes_without_a_majority_that_agrees_wait_until_the_operator_trusts_one
     (leader.disk.directory / "halted").unlink()
     restart(leader, wrong)
     eventually(lambda: wrong.status.is_serving, "the other serves too")
-    assert wrong.holds("k") == b"right"
+    eventually(lambda: wrong.holds("k") == b"right", "it has applied its log again")
 
 
 @pytest.mark.slow
