@@ -55,6 +55,7 @@ from kvstore.connections.listener import TCPServer
 from kvstore.connections.unix_socket import SocketTakenError, check_socket_file
 from kvstore.daemon import daemon, log_output, start_checks
 from kvstore.daemon.last_flags import write_last_flags
+from kvstore.daemon.role_log import RoleLog
 from kvstore.execution.executor import answer_admin_request
 from kvstore.http.server import HttpServer
 from kvstore.in_place_of_redis.redis_data import (
@@ -333,6 +334,7 @@ class Server:
             on_app_message=self._on_app_message,
             cron=lambda: self._service.proposer.cron_payloads(self._announcer.due_master),
         )
+        self._node.internal.call_on_role_change(RoleLog(self._node).log_change)
         self._service = Service(settings, self._node, machine)
         replicated_config.start(self._service)
         self._service.certificates = certificates

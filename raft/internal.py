@@ -57,6 +57,10 @@ class InternalApi:
 
     # ---- The node's state ----
 
+    def call_on_role_change(self, observer: Callable[[], None]) -> None:
+        """Have the event loop call ``observer`` after each change of role, term, leader or members."""
+        self._driver.role_observers.append(observer)
+
     @property
     def leader_changes(self) -> int:
         """How often this node has seen the leader change."""

@@ -1,0 +1,48 @@
+"""``RoleLog``: logs each change of this node's role in the words of the manual.
+
+Raft's own lines speak of leaders and followers, and are meant for programs and for bug reports.
+These lines are for a person who watches the nodes' terminals.
+
+Thread ``raft-loop``.
+"""
+
+from __future__ import annotations
+
+import logging
+
+from kvstore.server_commands.admin_commands import NodeRole
+from raft.node import RaftNode
+from raft.status import NodeStatus
+
+log = logging.getLogger(__name__)
+
+
+class RoleLog:
+    """Remembers its last line, because Raft also reports changes that leave the role as it is."""
+
+    def __init__(self, node: RaftNode) -> None:
+        self._node = node
+        self._last_line = ""
+
+    def log_change(self) -> None:
+        """Log the role and the primary, unless they are the same as last time."""
+        line = describe_role(self._node.status())
+        if line and line != self._last_line:
+            self._last_line = line
+            log.info("%s", line)
+
+
+def describe_role(status: NodeStatus) -> str:
+    """Return a sentence about the node's role, or "" if it does not know its cluster's members."""
+    name, role, leader = status.identity.node_id, NodeRole.of(status), status.leader
+    if not any(each.member.member_id == status.identity.member_id for each in status.members):
+        return ""
+    if role is NodeRole.PRIMARY:
+        return f"{name} is now the primary"
+    if role is NodeRole.CANDIDATE:
+        return f"{name} is now a candidate, and asks for votes to become the primary"
+    # A witness leads only until a node with data can take over, so it is never the primary.
+    primary = "no primary is known"
+    if leader is not None and not leader.witness:
+        primary = f"{leader.node_id} is the primary"
+    return f"{name} is now a {role.lower()}, and {primary}"
