@@ -25,7 +25,6 @@ from kvstore.errors import (
     BadRequestError,
     KVError,
     MovedAwayError,
-    NoPrimaryError,
     ProtocolError,
 )
 from kvstore.protocol.error_kinds import ErrorKind, error_kind
@@ -159,6 +158,10 @@ class NodeConnection:
         shutdown_socket(self._socket)
 
 
+def _is_too_many_clients(error: KVError) -> bool:
+    return error_kind(error) in (ErrorKind.TOO_MANY_CLIENTS, ErrorKind.NO_THREAD_LEFT)
+
+
 def seconds_until(deadline: float) -> float:
     # Never 0, which would mean "do not wait" to a socket, not "time is up".
     return max(deadline - time.monotonic(), 0.001)
@@ -186,7 +189,7 @@ class ClusterView(NamedTuple):
         if isinstance(reply, AccessError):
             raise reply
         # Every node knows CLUSTER, and Redis wants a subcommand.
-        if isinstance(reply, BadRequestError):
+        if isinstance(reply, BadRequestError) and not _is_too_many_clients(reply):
             raise ConnectionError(
                 f"no node of KV Store, maybe Redis: it answers {str(reply)!r:.80}"
             )
@@ -344,7 +347,10 @@ class ConnectionPool:
         """A new connection, for the caller alone. Raises OSError."""
         try:
             connection = self._in_use[caller] = NodeConnection(address, timeout_s, self.login)
-        except NoPrimaryError as error:  # a node that is starting takes no login, but another may
+        except KVError as error:
+            # A node that is starting or has too many clients takes no login, but another one may.
+            if not (error.retryable or _is_too_many_clients(error)):
+                raise
             raise ConnectionError(f"the node refuses to serve: {error}") from error
         return connection
 

@@ -131,14 +131,23 @@ def test_node_when_it_hangs_at_the_login_then_the_connection_is_closed() -> None
         client.get("k")
 
 
-def test_node_when_it_is_loading_at_the_login_then_another_one_serves(
-    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(
+    "refusal",
+    [
+        NoPrimaryError("this node is loading its data"),
+        BadRequestError("max number of clients reached"),
+        BadRequestError("the server has no thread left for another client"),
+    ],
+    ids=str,
+)
+def test_client_passes_over_a_node_that_can_take_no_login(
+    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch, refusal: KVError
 ) -> None:
     usual_answer = cluster.answer
 
     def answer(node, argv):
         if node is cluster.nodes[0]:
-            return NoPrimaryError("this node is loading its data")
+            return refusal
         return OK if argv[0] == b"SELECT" else usual_answer(node, argv)
 
     monkeypatch.setattr(cluster, "answer", answer)
