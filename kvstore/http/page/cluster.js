@@ -12,7 +12,7 @@ function note(text) {
 async function look() {
   let status = null;
   try {
-    const answer = await fetch("status.json", {signal: AbortSignal.timeout(3000)});
+    const answer = await fetchFromNode("status.json", {signal: AbortSignal.timeout(3000)});
     if (!answer.ok) refuse(`${answer.status === 503 ? "Not ready: " : ""}${(await answer.text()).trim()}`);
     else status = await answer.json();
     misses = 0;
@@ -105,7 +105,7 @@ function showProblems({headline, problems, serving}) {
 
 async function refreshCharts() {
   try {
-    if (!document.hidden) drawCharts(await (await fetch("history.json", {signal: AbortSignal.timeout(5000)})).json());
+    if (!document.hidden) drawCharts(await (await fetchFromNode("history.json", {signal: AbortSignal.timeout(5000)})).json());
   } catch { /* the headline says why */ }
   setTimeout(refreshCharts, 5000);
 }

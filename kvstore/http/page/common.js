@@ -13,6 +13,8 @@ const draw = (name, attributes, text) => {
   if (text !== undefined) node.textContent = text;
   return node;
 };
+// Browsers refuse to fetch a URL that has a login, which a relative one inherits from the page's own.
+const fetchFromNode = (path, options) => fetch(new URL(path, location.origin + location.pathname), options);
 const say = (node, ...parts) => {  // what stands there already keeps its focus
   if (node.textContent !== parts.map(part => part.textContent ?? part).join("")) node.replaceChildren(...parts);
 };

@@ -6,7 +6,7 @@ let opened = null;  // the key in the form as it is stored: {key, text, isFixed}
 const SHOWN_BYTES_MAX = 200000;
 
 async function request(path, fields, options) {  // in the chosen database
-  const answer = await fetch(`${path}?${new URLSearchParams({database: $("database").value, ...fields})}`, options);
+  const answer = await fetchFromNode(`${path}?${new URLSearchParams({database: $("database").value, ...fields})}`, options);
   if (!answer.ok) throw new Error((await answer.text()).trim());
   return answer.json();
 }

@@ -6,7 +6,7 @@ const NAME_CHARS_MAX = 200;
 const percent = (part, whole) => `${(100 * part / Math.max(whole, 1)).toFixed(1)}%`;
 
 async function fetchMemory(query, signal) {
-  const answer = await fetch(`memory${query}`, {signal});
+  const answer = await fetchFromNode(`memory${query}`, {signal});
   if (!answer.ok) throw new Error((await answer.text()).trim());
   return answer;
 }

@@ -12,7 +12,7 @@ const writeTime = writes => Object.keys(PHASES).reduce((sum, phase) => sum + wri
 async function refreshTop() {
   try {
     if (!document.hidden) {
-      const answer = await fetch("top.json", {signal: AbortSignal.timeout(5000)});
+      const answer = await fetchFromNode("top.json", {signal: AbortSignal.timeout(5000)});
       if (answer.ok) showTop(await answer.json());
       else showNoTop((await answer.text()).trim());
     }
@@ -87,7 +87,7 @@ function showLists(report) {
   fill("top-keys", [["Key", row => visible(row.key), "text"], ["DB", row => String(row.database), "number"], ...shares],
     report.hot_keys, "", "No key stands out.");
   fill("top-clients", [
-    ["Client", row => make("span", {}, visible(row.name || row.host), make("small", {className: "quiet"}, `${visible(row.user)}, mainly ${row.busiest_address}`)), "text"],
+    ["Client", row => make("span", {}, visible(row.name || row.host), make("small", {className: "quiet"}, [visible(row.user), `mainly ${row.busiest_address}`].filter(Boolean).join(", "))), "text"],
     ...shares], report.clients, "CLIENT LIST", "No requests.");
   fill("top-blocked", [
     ["Blocked in", row => `${row.command} ${visible(row.key ?? "")}`, "text"],

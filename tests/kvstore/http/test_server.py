@@ -186,6 +186,18 @@ def test_page_when_a_browser_opens_it_then_it_shows_the_cluster(
     browser.wait_for(f"$('verdict').textContent === {json.dumps(healthy)}")
 
 
+def test_page_works_with_the_login_in_its_url(browser: Browser, tmp_path: Path) -> None:
+    (password := tmp_path / "password").touch(0o600)
+    password.write_text("a-long-enough-password")
+    (port,) = find_free_ports(1)
+    with Cluster(f"--password-file={password}", f"--http-port={port}", nodes=1):
+        browser.call(
+            "Page.navigate", url=f"http://default:{password.read_text()}@127.0.0.1:{port}/"
+        )
+
+        browser.wait_for("document.getElementById('verdict')?.textContent.startsWith('Healthy')")
+
+
 def test_page_when_a_value_is_saved_then_only_what_was_typed_changes(
     trio: Cluster, browser: Browser
 ) -> None:
