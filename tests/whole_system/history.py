@@ -18,7 +18,7 @@ SCREEN_LINES = 22
 LINE_CHARS = 150
 # The log lines that belong into a short history, besides warnings and errors.
 _TELLING = re.compile(r"role=LEADER|problem (began|ended)|^moved |snapshot")
-_NEW_PRIMARY = re.compile(r"role=(\w+) term=\d+ leader=(?!None)")
+_NEW_PRIMARY = re.compile(r"role=(\w+) term=(\d+) leader=(?!None)")
 # No simulated fault is a reason for these.
 _HALT = re.compile(r"problem began code=(HALTED|STATE_DIFFERS) ")
 
@@ -59,7 +59,8 @@ class History(logging.Handler):
         self._limits: dict[int, logging.Filter] = defaultdict(_new_log_limit)  # by process
         self.omitted_lines: list[Event] = []  # by the product's rate limit
         self.call_counts: Counter[str] = Counter()  # see ``Client.count_call``
-        # Called when a node has learned of a primary: with its name, and whether it leads itself.
+        self._led_terms: dict[int, str] = {}  # by process: the last term whose primary it knew
+        # Called when a node has learned of a term's primary: with its name, and whether it leads itself.
         self.on_new_primary: Callable[[str, bool], None] = lambda name, leads: None
         self.is_printed = False  # each event, as it happens
         self.describe_context: Callable[[], str] = str  # for the end of a failure's text
@@ -71,9 +72,11 @@ class History(logging.Handler):
 
     def handle(self, record: logging.LogRecord) -> None:
         text, source = self.format(record), _name_running_process()
-        if match := _NEW_PRIMARY.match(text):
+        pid = kernel.task.process.pid if kernel.task else 0
+        if (match := _NEW_PRIMARY.match(text)) and self._led_terms.get(pid) != match[2]:
+            self._led_terms[pid] = match[2]
             self.on_new_primary(source, match[1] == "LEADER")
-        if not self._limits[kernel.task.process.pid if kernel.task else 0].filter(record):
+        if not self._limits[pid].filter(record):
             self.omitted_lines.append(Event(self.now_s, source, text, 2, is_logged=True))
             return
         text = self.format(record)  # the limit may have added its count
