@@ -50,6 +50,7 @@ def test_programs_and_settings_of_a_release_are_among_those_that_run_here() -> N
         each.text
         for each in all_examples()
         if each.page == "docs/LIBRARIES.md"
+        and each.language != "python"  # ``test_examples.py`` runs those of every release.
         and ("visits" in each.text or "session.save_handler" in each.text)
     }
 
