@@ -73,6 +73,8 @@ class Limit(Enum):
         "docs/COMMANDS.md#when-a-client-is-gone")
     FULL = ("writes are refused while the disk or the memory is full",
         "docs/TROUBLESHOOTING.md#disk-or-memory-is-full")
+    SATURATED = ("the clients of a saturated node wait for seconds",
+        "docs/MACHINES.md#leave-headroom")
     PAUSE = ("requests hang during CLIENT PAUSE",
         "docs/TROUBLESHOOTING.md#requests-hang-or-time-out")
     LONG_WRITE = ("all requests wait for a long write",

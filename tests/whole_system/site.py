@@ -56,6 +56,7 @@ class Site:
         if setup.has("--secondaries"):
             self.trouble.add(Excuse(Limit.REDIRECT, is_plain, Harm.ERROR, errors="(?i)moved"))
         self.damaged_nodes: set[Node] = set()  # whose files or disk a fault has broken
+        self.crowded_node: Node | None = None  # that of the workload ``Crowd``
         self.proxies: dict[Machine, Program] = {}
         self._subnet = LOCAL_SUBNET if self.users.needs_local_clients else REMOTE_SUBNET
         self.apps = [

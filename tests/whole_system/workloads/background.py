@@ -103,7 +103,7 @@ class Crowd(Workload):
     def start(self) -> None:
         self._results: deque[tuple[float, bool]] = deque(maxlen=200)
         self._size = int(1200 / self.site.setup.slowdown)
-        self._node = self.rng.choice(self.site.cluster.data_nodes)
+        self._node = self.site.crowded_node = self.rng.choice(self.site.cluster.data_nodes)
         self.spawn(self._run_all, [Route.NODE])
 
     def _run_all(self, client: Client) -> None:
