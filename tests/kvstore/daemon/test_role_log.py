@@ -57,12 +57,7 @@ def test_repeated_campaigns_are_logged_once(caplog):
 @pytest.mark.proof
 @simulated
 def test_nodes_log_their_roles_when_they_join_and_after_a_failover():
-    cluster = Cluster()
-    for _ in range(3):
-        cluster.add_node("--bootstrap-expect=3")
-    for node in cluster.nodes:
-        node.start()
-    cluster.await_ready()
+    cluster = Cluster.found()
 
     def await_lines(nodes) -> None:
         primary = cluster.primary().name

@@ -1,0 +1,86 @@
+"""A primary hands its role only to a node that answers. These run on the simulator."""
+
+from __future__ import annotations
+
+import threading
+import time
+
+import pytest
+
+from tests.whole_system.cluster import Cluster, Node
+from tests.whole_system.connections import Error
+from tests.whole_system.history import history
+from tests.whole_system.simulated import simulated, simulator  # noqa: F401
+
+pytestmark = pytest.mark.proof
+
+
+def start_cluster() -> tuple[Node, list[Node]]:
+    """Return the primary and the secondaries of a new cluster."""
+    cluster = Cluster.found()
+    return cluster.primary(), cluster.secondaries()
+
+
+class Writer:
+    """Writes at one node all the time, and records its longest wait."""
+
+    def __init__(self, node: Node) -> None:
+        self.longest_s, self._is_stopped = 0.0, False
+        self._thread = threading.Thread(target=self._run, args=(node,), daemon=True)
+        self._thread.start()
+        time.sleep(2)
+
+    def _run(self, node: Node) -> None:
+        with node.connect(30) as client:
+            while not self._is_stopped:
+                began_s = history.now_s
+                assert client.call("SET", "key", 1) == "OK"
+                self.longest_s = max(self.longest_s, history.now_s - began_s)
+                time.sleep(0.02)
+
+    def stop(self) -> float:
+        time.sleep(0.5)
+        self._is_stopped = True
+        self._thread.join()
+        return self.longest_s
+
+
+@pytest.mark.parametrize("hung_at", [0, 1])
+@simulated
+def test_failover_in_an_idle_cluster_passes_over_a_secondary_that_hangs(hung_at) -> None:
+    primary, secondaries = start_cluster()
+    time.sleep(7)
+
+    with secondaries.pop(hung_at).frozen():
+        time.sleep(1)
+        began_s = history.now_s
+        assert secondaries[0].name in primary.call("FAILOVER").decode()
+
+    assert history.now_s - began_s < 1.5
+
+
+@simulated
+def test_failover_to_a_node_that_hangs_is_refused_and_holds_up_no_write() -> None:
+    primary, (hung, other) = start_cluster()
+    writer = Writer(other)
+
+    with hung.frozen():
+        time.sleep(1)
+        assert isinstance(primary.call("FAILOVER", "TO", hung.name), Error)
+
+    assert writer.stop() < 0.5
+
+
+@simulated
+def test_failover_waits_for_a_named_node_that_stalls_for_a_second() -> None:
+    primary, (stalled, other) = start_cluster()
+    writer = Writer(other)
+
+    with primary.connect() as admin:
+        with stalled.frozen():
+            time.sleep(0.1)
+            admin.send("FAILOVER", "TO", stalled.name)
+            time.sleep(0.9)
+        assert stalled.name in admin.read().decode()
+
+    assert writer.stop() < 0.7
