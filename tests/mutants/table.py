@@ -272,8 +272,8 @@ MUTANTS: Final = (
         "witness-leads-on",
         "a witness stays the leader",
         "raft/core/consensus.py",
-        "            if (successor := self.leadership.pick_witness_successor()) is not None:\n",
-        "            if (successor := None) is not None:\n",
+        "            successor = self.leadership.pick_witness_successor(self.list_transferees())\n",
+        "            successor = None\n",
         seed=7,
     ),
     Mutant(
