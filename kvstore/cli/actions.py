@@ -252,7 +252,11 @@ def _show_status(operator: ClusterOperator, options: argparse.Namespace) -> int:
     status = operator.await_ready(progress=progress_printer()) if options.wait else None
     if options.watch:
         return watch_status(operator)
-    return print_status(status or operator.health(), options)
+    status = status or operator.health()
+    # A node that has died leaves its pid file, and one that was stopped does not.
+    is_stopped = all(node.managed and not node.alive and not node.role for node in status.nodes)
+    is_stopped &= not any(node.pid_file.exists() for node in operator.nodes)
+    return print_status(status, options, is_stopped=is_stopped)
 
 
 def _save_to_file(operator: ClusterOperator, options: argparse.Namespace) -> None:

@@ -20,7 +20,7 @@ from rich.text import Text
 from kvstore.client.terminal_output import escaped, print_error, print_text, safe_printer
 from kvstore.health.cluster_checks import ClusterStatus, cluster_headline
 from kvstore.manager.remote_cluster import ClusterOperator
-from kvstore.manager.status_table import render_status
+from kvstore.manager.status_table import render_status, render_stopped
 from kvstore.text.manual_links import cluster_command, error_prefix
 from kvstore.text.progress_reports import Report, silent
 
@@ -65,14 +65,17 @@ def show_monitor(operator: ClusterOperator) -> None:
         print_text(f"The monitor ends; the nodes keep running{hint}.")
 
 
-def print_status(status: ClusterStatus, options: argparse.Namespace) -> int:
-    """Print the status; returns the matching exit status."""
+def print_status(
+    status: ClusterStatus, options: argparse.Namespace, *, is_stopped: bool = False
+) -> int:
+    """Print the status; returns the matching exit status. A stopped cluster gets no alarms."""
     if options.json:
         verdict = {"degraded": status.degraded, "headline": cluster_headline(status)}
         print_text(json.dumps(asdict(status) | verdict, indent=2))
     else:
         console = stdout_console()
-        console.print(render_status(status, console.width), crop=False)
+        render = render_stopped if is_stopped else render_status
+        console.print(render(status, console.width), crop=False)
         here = [node for node in status.nodes if node.managed]
         if not all(node.alive for node in here):
             print_text(f"Start the nodes that are down here: {cluster_command('start')}")

@@ -26,7 +26,24 @@ _BAD: Final = "red"
 
 
 def render_status(status: ClusterStatus, width: int) -> Group:
-    """The table, the problems, the verdict, and what to do about it.
+    """The table, the problems, the verdict, and what to do about it."""
+    return Group(
+        _render_table(status, width),
+        *map(_text, _status_hints(status)),
+        *problem_lines(each for each in status.problems if each.nodes),  # the headline has the rest
+        *headline_lines(cluster_headline(status)),
+        *map(_Unwrapped, _advice(status)),
+    )
+
+
+def render_stopped(status: ClusterStatus, width: int) -> Group:
+    """The table and the verdict for nodes that were all stopped on purpose."""
+    verdict = _text("Not healthy: all nodes here are stopped.", style=_DOUBTFUL)
+    return Group(_render_table(status, width), verdict)
+
+
+def _render_table(status: ClusterStatus, width: int) -> Table:
+    """A row for each node.
 
     The table fits into ``width`` columns, if these are at least 80: when space is short the
     addresses go first, then the middle of long names.
@@ -45,13 +62,7 @@ def render_status(status: ClusterStatus, width: int) -> Group:
         table.add_column(name, justify=justify, no_wrap=True)
     for node, row in zip(status.nodes, zip(*columns.values(), strict=True), strict=True):
         table.add_row(*map(Text, row), style=_style(node, status))
-    return Group(
-        table,
-        *map(_text, _status_hints(status)),
-        *problem_lines(each for each in status.problems if each.nodes),  # the headline has the rest
-        *headline_lines(cluster_headline(status)),
-        *map(_Unwrapped, _advice(status)),
-    )
+    return table
 
 
 class _Unwrapped(NamedTuple):

@@ -623,6 +623,23 @@ def test_table_when_nothing_is_known_then_has_no_columns_for_it(make, capsys):
         assert text in shown
 
 
+@pytest.mark.cluster
+def test_status_raises_alarms_after_a_crash_but_not_after_a_stop(make, capsys):
+    cluster = make(nodes=1)
+    cluster.begin()
+    status = ["--action", "status", *map(str, cluster.layout_args)]
+
+    cluster.kill_node("node1")
+    assert main(status) == 1
+    assert "NODE_DOWN" in capsys.readouterr().out
+
+    cluster.end()
+    assert main(status) == 1
+    shown = capsys.readouterr().out
+    assert "all nodes here are stopped" in shown and "--action start" in shown
+    assert "NODE_DOWN" not in shown and "disaster" not in shown
+
+
 # ---- Monitor -------------------------------------------------------------------------------------
 
 
