@@ -11,11 +11,11 @@ Usage: nodes.sh COMMAND ARGUMENTS
       Turn empty machines into nodes, but do not start them. They get the
       commit that this clone has checked out.
   configure HOST...
-      Copy kv-store.toml and nodes/* to one node at a time, check the settings,
-      and restart the node.
+      Copy kv-store.toml and nodes/* to the nodes, and check the settings on
+      all of them. Then restart one node at a time.
   upgrade COMMIT HOST...
-      Replace the code on one node at a time, and restart the node. An older
-      COMMIT rolls an upgrade back.
+      Check the settings on all nodes with the new code. Then replace the code
+      and restart one node at a time. An older COMMIT rolls an upgrade back.
   restore FILE HOST...
       Stop the nodes, move their data to /var/lib/kv-store.before-*, and start
       them as a new cluster with the data of this backup. Name all full nodes.
@@ -39,7 +39,9 @@ END_OF_TEXT
 
 CLONE=$(dirname "$(dirname "$(realpath "$0")")")
 PORT=6379
-TIMEOUT_S=3600  # for a node to load or copy its data
+# A node gets an hour to load or copy its data. After each round, the script says what is missing.
+ROUND_S=10
+ROUNDS_MAX=360
 
 # ---- Checks, which come before any change ---------------------------------------------------------
 
@@ -71,6 +73,7 @@ need_spare_node() {  # HOST
     run_on "$1" "systemctl is-active --quiet kv-store" || return 0
     # Other problems do not count, because the change may be their cure.
     local status
+    echo "Waiting until all nodes are ready, to see whether the cluster can spare $1."
     status=$(kv-cluster status --wait --json --endpoints "$1:$PORT") || true
     grep -q '^  "failures_tolerated": [1-9]' <<<"$status" ||
         fail "the cluster may not survive a restart of $1, so nothing was changed. 'kv-cluster status' says why." \
@@ -83,10 +86,37 @@ run_on() {  # HOST COMMANDS
     ssh "root@$1" "set -e; $2" </dev/null
 }
 
-copy_code() {  # HOST COMMIT
-    # The old code goes only once the new code has arrived. Leftover modules would hide the right ones.
+stage_code() {  # HOST COMMIT
+    # The old code stays until the new code has arrived in next/, and has passed the check.
+    echo "Copying $2 to $1."
     git -C "$CLONE" archive "$2" | ssh "root@$1" "mkdir -p /opt/kv-store && cat > /opt/kv-store/release.tar" &&
-        run_on "$1" "cd /opt/kv-store; rm -rf kvstore raft; tar -xf release.tar; rm release.tar"
+        run_on "$1" "cd /opt/kv-store; rm -rf next; mkdir next; tar -xf release.tar -C next; rm release.tar"
+}
+
+prepare_code() {  # HOST
+    # The node may not write to its code, so without bytecode each start would compile all of it.
+    run_on "$1" "
+        cd /opt/kv-store
+        .venv/bin/pip install -q -r next/requirements.txt
+        .venv/bin/python -m compileall -q next/kvstore next/raft
+    "
+}
+
+switch_code() {  # HOST
+    # Leftover modules would hide the right ones. The bytecode is valid only while the files keep their times.
+    run_on "$1" "cd /opt/kv-store; rm -rf kvstore raft; cp -a next/. .; rm -rf next"
+}
+
+check_settings() {  # HOST CODE_DIRECTORY SETTINGS_FILE
+    run_on "$1" "
+        cd /opt/kv-store
+        if [ -e $3 ] && grep -rqs --include='*.py' -e --check-config $2/kvstore; then
+            runuser -u kv-store -- .venv/bin/python $2/kv_store_server.py --check-config \
+                --config $3 --data-dir /var/lib/kv-store
+        else
+            echo 'The settings of $1 are not checked: it has no $3, or this version has no such check.'
+        fi
+    "
 }
 
 copy_settings() {  # HOST TARGET
@@ -96,14 +126,23 @@ copy_settings() {  # HOST TARGET
 }
 
 wait_for() {  # HOST
-    local report
-    if ! report=$(kv-cluster status --wait --timeout $TIMEOUT_S --endpoints "$1:$PORT" 2>&1); then
-        echo "$report" >&2
-        return 1
-    fi
+    local round report said=
+    echo "Waiting until $1 has loaded its data and all nodes have caught up, for up to an hour."
+    for ((round = 0; round < ROUNDS_MAX; round++)); do
+        report=$(kv-cluster status --wait --timeout $ROUND_S --endpoints "$1:$PORT" 2>&1) && return
+        if ! run_on "$1" "systemctl is-active --quiet kv-store"; then
+            report+=$'\n'"The node on $1 does not run, or ssh can't reach its machine."
+            break
+        fi
+        [[ $report == "$said" ]] || echo "Still waiting: ${report#*not ready in time: }"
+        said=$report
+    done
+    echo "$report" >&2
+    return 1
 }
 
 restart() {  # HOST
+    echo "Restarting $1. A primary first hands over."
     run_on "$1" "systemctl restart kv-store" && wait_for "$1" ||
         fail "the cluster is not healthy after the restart of $1. Read 'journalctl -u kv-store' there." \
             "When you try again, name $1 first, so that no second node stops."
@@ -118,17 +157,17 @@ install_nodes() {  # HOST...
         [[ -d certs/$host ]] || fail "$host has no certificate. Run: kv-cluster certs certs --hosts $host"
     done
     for host; do
-        copy_code "$host" HEAD || fail "could not copy the code to $host."
+        stage_code "$host" HEAD || fail "could not copy the code to $host."
+        echo "Installing the packages on $host."
         run_on "$host" "
             apt-get update
             apt-get install -y python3-venv rclone
             python3 -m venv /opt/kv-store/.venv
-            /opt/kv-store/.venv/bin/pip install -q -r /opt/kv-store/requirements.txt
             getent passwd kv-store >/dev/null ||
                 useradd --system --home-dir /var/lib/kv-store --shell /usr/sbin/nologin kv-store
             install -d -m 700 /etc/kv-store
-            cp /opt/kv-store/deploy/kv-store.service /etc/systemd/system/
-        " || fail "the installation on $host has failed."
+            cp /opt/kv-store/next/deploy/kv-store.service /etc/systemd/system/
+        " && prepare_code "$host" && switch_code "$host" || fail "the installation on $host has failed."
         scp -q "certs/$host"/* "root@$host:/etc/kv-store/" && copy_settings "$host" /etc/kv-store.toml ||
             fail "could not copy the certificate and the settings to $host."
     done
@@ -140,12 +179,12 @@ configure() {  # HOST...
     need_spare_node "$1"
     for host; do
         copy_settings "$host" /etc/kv-store.new.toml || fail "could not copy the settings to $host."
-        run_on "$host" "
-            cd /opt/kv-store
-            runuser -u kv-store -- .venv/bin/python kv_store_server.py --check-config \
-                --config /etc/kv-store.new.toml --data-dir /var/lib/kv-store
-            mv /etc/kv-store.new.toml /etc/kv-store.toml
-        " || fail "$host refuses the new settings, so its node was not restarted. It already has the files of nodes/."
+        check_settings "$host" . /etc/kv-store.new.toml ||
+            fail "$host refuses the new settings, so no node was restarted." \
+                "It already has the files of nodes/, and so do the hosts before it."
+    done
+    for host; do
+        run_on "$host" "mv /etc/kv-store.new.toml /etc/kv-store.toml" || fail "could not replace the settings on $host."
         restart "$host"
     done
 }
@@ -157,7 +196,13 @@ upgrade() {  # COMMIT HOST...
     need_commit "$commit"
     need_spare_node "$1"
     for host; do
-        copy_code "$host" "$commit" && run_on "$host" "cd /opt/kv-store; .venv/bin/pip install -q -r requirements.txt" ||
+        stage_code "$host" "$commit" && prepare_code "$host" ||
+            fail "could not install $commit on $host, so no node was restarted."
+        check_settings "$host" next /etc/kv-store.toml ||
+            fail "$commit refuses the settings of $host, so no node was restarted. Correct them first."
+    done
+    for host; do
+        switch_code "$host" ||
             fail "could not install $commit on $host, so its node was not restarted." \
                 "Its code may be half replaced: repeat this command, with this commit or the old one."
         restart "$host"
@@ -170,6 +215,7 @@ restore() {  # EXTRA_SETTING FILE HOST...
     shift 2
     need_program kv-cluster
     need_settings
+    echo "Verifying $file, and copying it to the nodes."
     kv-cluster verify "$file" >/dev/null || fail "$file is not an intact backup. No node was stopped."
     for host; do
         scp -q "$file" "root@$host:/srv/restore.kv" && run_on "$host" "chown kv-store /srv/restore.kv" ||
@@ -177,6 +223,7 @@ restore() {  # EXTRA_SETTING FILE HOST...
     done
     # All nodes stop before any starts. Otherwise a new node could join what is left of an earlier restore.
     for host; do
+        echo "Waiting until the node on $host has stopped."
         run_on "$host" "systemctl stop kv-store" || fail "could not stop the node on $host. No data was moved."
     done
     for host; do
@@ -226,6 +273,7 @@ keep_newer() {  # FILE BUCKET
         "and compare the times that 'kv-cluster verify' prints for both files."
     newest=$(rclone lsf "$bucket" | grep "$cluster_id" | sort | tail -n 1) ||
         fail "found no backup of the cluster $cluster_id in $bucket. $file is unchanged."
+    echo "Fetching $newest, to compare it with $file."
     rclone copyto "$bucket/$newest" "$file.bucket" && bucket_entry=$(last_entry "$file.bucket") ||
         fail "could not fetch an intact $newest. $file is unchanged."
     if ((bucket_entry > saved_entry)); then

@@ -94,6 +94,10 @@ def comparable(commands: str, output: str) -> list[str]:
     if "status --wait" in commands or "Healthy:" not in output:
         # ``--wait`` may return before the first backup, and a lost node may have been the one that made them.
         output = re.sub(r"^.*(good backup|can be restored).*\n", "", output, flags=re.MULTILINE)
+    if "nodes.sh" in commands:
+        # What the script is doing, or still waits for. ``test_nodes_script.py`` checks these lines.
+        progress = "Copying|Fetching|Installing|Restarting|Still waiting:|Verifying|Waiting until"
+        output = re.sub(rf"^(?:{progress}) .*\n", "", output, flags=re.MULTILINE)
     output = " ".join(output.split())
     for pattern, name in _VARYING.items():
         output = re.sub(pattern, name, output)

@@ -20,7 +20,8 @@ STUB = """#!/bin/bash
 call="${0##*/} $*"
 echo "$call" >> calls
 case $call in
-    *"$FAILING"*) exit 1 ;;
+    *"$FAILING"*) echo "the cluster was not ready in time: one is loading" >&2; exit 1 ;;
+    *is-active*) [ ! -e exited ] ;;
     "kv-cluster verify"*) echo "$2 is intact: 2 keys, the state after entry $(cat $2)." ;;
     "kv-cluster status --json") echo '"cluster_id": "ours",'; exit 1 ;;
     "kv-cluster status --wait --json"*) echo "  \\"failures_tolerated\\": $(cat tolerated),"; exit 1 ;;
@@ -70,11 +71,14 @@ def test_script_when_arguments_are_wrong_then_it_only_prints_its_usage(admin: Pa
             "one refuses the new settings",
             "systemctl restart",
         ),
-        ("configure one two", "--wait --timeout", "name one first", "root@two"),
+        ("configure one two", "--wait --timeout", "name one first", "two set -e; systemctl"),
+        ("configure one two", "two set -e; \n", "two refuses", "systemctl restart"),
+        ("upgrade HEAD one two", "--check-config", "refuses the settings", "rm -rf kvstore"),
+        ("upgrade HEAD one two", "root@two", "no node was restarted", "systemctl restart"),
         ("upgrade typo one", "cat-file", "no commit typo", "ssh"),
         ("upgrade HEAD one", " archive ", "could not install", "rm -rf"),
         ("upgrade HEAD one two", "pip install", "could not install", "systemctl restart"),
-        ("upgrade HEAD one two", "--wait --timeout", "name one first", "root@two"),
+        ("upgrade HEAD one two", "--wait --timeout", "name one first", "two set -e; systemctl"),
         ("restore a.kv one two", "verify", "not an intact backup", "ssh"),
         ("restore a.kv one two", "root@two", "No node was stopped", "systemctl"),
         ("restore a.kv one two", "systemctl stop", "No data was moved", "mv -T"),
@@ -125,3 +129,28 @@ def test_restore_when_repeated_after_half_a_move_then_the_old_data_is_in_one_dir
     assert run(admin, "restore a.kv one").returncode == 0
     (old,) = admin.glob("kv-store.before-*")
     assert {path.name for path in old.iterdir()} == {"log", "state.db"}
+
+
+@pytest.mark.parametrize("command", ["configure", "upgrade HEAD", "restore a.kv"])
+def test_wait_names_its_node_and_its_reason_once(admin: Path, command: str):
+    said = run(admin, f"{command} one", failing="--wait --timeout").stdout
+
+    assert "Waiting until one has loaded its data" in said
+    assert said.count("Still waiting: one is loading\n") == 1
+
+
+def test_wait_ends_when_the_node_has_exited(admin: Path):
+    (admin / "exited").touch()
+
+    done = run(admin, "configure one", failing="--wait --timeout")
+
+    assert "The node on one does not run" in done.stderr
+    assert (admin / "calls").read_text().count("--wait --timeout") == 1
+
+
+@pytest.mark.parametrize("command", ["install", "upgrade HEAD"])
+def test_code_is_compiled_before_it_is_put_in_place(admin: Path, command: str):
+    assert run(admin, f"{command} one").returncode == 0
+
+    calls = (admin / "calls").read_text()
+    assert calls.index("compileall -q next/kvstore next/raft") < calls.index("cp -a next/.")
