@@ -5,8 +5,11 @@ It is a command line: the flags of the last start, and the variables as flags, w
 Rule 1: it holds no secret. A flag whose value may hold one is there without it, as ``--name=``.
 Rule 2: the flags that the manager gives to all nodes are only in its own record. ``SHARED`` stands
 for them.
+Rule 3: a node confirms the file with an empty line after the pid in ``lock``. Versions up to 0.12.0
+remove that line at each start, so it proves that none of them has run since. Unlike the time of a
+file, it survives a copy of the directory.
 
-The node writes it on thread ``main``, and ``kvstore/manager/own_flags.py`` interprets it.
+The node writes it on thread ``main``, and ``kvstore/manager/last_start.py`` interprets it.
 """
 
 from __future__ import annotations
@@ -14,13 +17,14 @@ from __future__ import annotations
 import logging
 import os
 import shlex
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 from kvstore.settings.config import PEER_PORT_OFFSET, Settings
 from kvstore.system.host_checks import RECORD_NAME
-from raft.storage.disk import write_atomically
+from raft.storage.disk import sync, write_atomically
 
 log = logging.getLogger(__name__)
 
@@ -33,6 +37,8 @@ _NOT_REPEATED: Final = (
     *("--node-id", "--data-dir"),
     *("--primary", "--bootstrap-expect", "--join", "--restore-from"),
 )
+PORT_FLAGS: Final = ("--port", "--peer-port")
+_CONFIRMED: Final = b"\n\n"  # the end of ``lock`` by rule 3
 
 
 def flag_name(flag: str) -> str:
@@ -47,27 +53,49 @@ def read_last_flags(directory: Path) -> list[str] | None:
         return None
 
 
+def is_confirmed(directory: Path) -> bool:
+    """Whether the last node that ran in this directory has confirmed the file, by rule 3."""
+    try:
+        return (directory / "lock").read_bytes().endswith(_CONFIRMED)
+    except OSError:
+        return False
+
+
 def write_last_flags(settings: Settings) -> None:
     """Record this start, if a manager could find the directory. The caller has locked that."""
-    if settings.in_memory or settings.data_dir.absolute().name != settings.node_id:
-        return
-    flags, path = _flags_to_repeat(settings), settings.data_dir / FILE_NAME
-    if flags == read_last_flags(settings.data_dir):
-        return
+    directory = settings.data_dir
+    flags, path = _flags_to_repeat(settings), directory / FILE_NAME
     try:
-        write_atomically(path, os.fsencode(f"{shlex.join(flags)}\n"))
+        if not settings.in_memory and directory.absolute().name == settings.node_id:
+            if flags != read_last_flags(directory):
+                write_atomically(path, os.fsencode(f"{shlex.join(flags)}\n"))
+            _confirm(directory)
+            return
     except OSError as error:  # a node starts on a full disk too
         log.warning("can't write %s, so kv-cluster does not know these settings: %s", path, error)
-        with suppress(OSError):
-            path.unlink()
+    with suppress(OSError):
+        path.unlink()  # it describes an earlier start
+
+
+def _confirm(directory: Path) -> None:
+    if not is_confirmed(directory):
+        with open(os.open(directory / "lock", os.O_WRONLY | os.O_CREAT, 0o600), "wb") as lock:
+            lock.write(b"%d%b" % (os.getpid(), _CONFIRMED))
+            lock.truncate()
+            sync(lock.fileno())
+
+
+def select_own_flags(flags: Iterable[str], shared_names: Iterable[str] = ()) -> list[str]:
+    """Return the flags that a manager has to repeat for one node, apart from its ports."""
+    left_out = {SHARED, *_NOT_REPEATED, *PORT_FLAGS, *shared_names}
+    return [each for each in flags if flag_name(each) not in left_out]
 
 
 def _flags_to_repeat(settings: Settings) -> list[str]:
     if settings.redis.is_given:
         return [DIRECTIVES]
     shared = os.environ.get(SHARED_VARIABLE, "").split()
-    left_out = {*_NOT_REPEATED, *shared, "--port", "--peer-port"}
-    flags = [each for each in settings.flags if flag_name(each) not in left_out]
+    flags = select_own_flags(settings.flags, shared)
     # The ports count wherever they came from, because the manager's flags would override a file.
     if SHARED_VARIABLE not in os.environ:
         flags.append(f"--port={settings.port}")

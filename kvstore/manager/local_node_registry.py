@@ -27,14 +27,30 @@ from kvstore.daemon.last_flags import (
     SHARED_VARIABLE,
     flag_name,
     read_last_flags,
+    select_own_flags,
 )
 from kvstore.manager.acl_users import check_login_to_new_cluster, login_for
+from kvstore.manager.last_start import LastStart, find_last_start, inspect_running_node
 from kvstore.manager.node_client import use_login
-from kvstore.manager.own_flags import inherited_flags, is_unknown, kept_flags, usable_settings
+from kvstore.manager.own_flags import (
+    ROLE_FLAGS,
+    flags_set_by_given_file,
+    format_flags,
+    inherit_start,
+    is_unknown,
+    kept_flags,
+    usable_settings,
+)
 from kvstore.manager.ports import find_free_ports, is_port_free
 from kvstore.settings.address import PORT_MAX, Address
 from kvstore.settings.config import PEER_PORT_OFFSET, ConfigError, Settings
-from kvstore.settings.parsing import SINGLE_NODE, merged_flags, parse_settings
+from kvstore.settings.parsing import (
+    SINGLE_NODE,
+    flags_of_command,
+    flags_set_by_variables,
+    merged_flags,
+    parse_settings,
+)
 from kvstore.settings.validation import check_files, check_socket_path
 from kvstore.system.host_checks import RECORD_NAME
 from kvstore.text.manual_links import SERVER, cluster_command
@@ -55,6 +71,8 @@ MANAGED_FLAGS: Final = (
     *("--primary", "--bootstrap-expect", "--learner", "--witness", "--restore-from"),
     *("--advertise-port", "--advertise-peer-port"),  # they would be the same for all nodes
 )
+# Each node derives a value of its own from these variables, as it does from their flags.
+_PER_NODE_VARIABLES: Final = ("KV_HTTP_PORT", "KV_UNIX_SOCKET")
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,6 +93,8 @@ class LocalNode:
     page: str | None = None  # the URL of its page for browsers
     witness: bool = False  # votes, and has no data
     _own_flags: tuple[str, ...] = ()  # see ``kvstore/manager/own_flags.py``
+    _dropped_flags: tuple[str, ...] = ()  # that it had, and that its next start lacks
+    _has_unknown_start: bool = False  # so it may have had more settings than the manager knows
     _obstacle: str = ""  # why it can't be started with the settings that it had
 
     @property
@@ -321,6 +341,7 @@ class LocalNodes:
         self._given_args = None if server_args is None else tuple(server_args)
         self._recorded_args: tuple[str, ...] = ()  # that the nodes were last started with
         self._server_args: tuple[str, ...] = ()  # with which they start from now on
+        self._shared_args: tuple[str, ...] = ()  # those of them that no variable overrides now
         self.load()
 
     def load(self) -> None:
@@ -330,7 +351,12 @@ class LocalNodes:
         self._server_args = self._recorded_args
         if self._given_args is not None:  # an empty list removes all flags
             held = self._recorded_args if self._given_args else ()
+            in_file = flags_set_by_given_file(self._given_args)
+            held = tuple(flag for flag in held if flag_name(flag) not in in_file)
             self._server_args = merged_flags(held, self._given_args)
+        overridden = flags_set_by_variables(node_environment())
+        overridden -= {*map(flag_name, self._given_args or ())}
+        self._shared_args = tuple(f for f in self._server_args if flag_name(f) not in overridden)
         if self.record is None:
             count = self._count or self._count_unrecorded_nodes()
             if self._base_port is None:
@@ -399,9 +425,9 @@ class LocalNodes:
         # and so does a single node.
         others = [other for other in self.nodes if other != node and not bootstraps] or [node]
         join = ",".join(str(other.address) for other in others)
-        shared = parse_settings([*node.flags, *self._server_args], {})
+        shared = self._parse_shared_settings(node.flags)
         return [
-            *(*node.flags, f"--join={join}", *self._server_args, *node._own_flags),
+            *(*node.flags, f"--join={join}", *self._shared_args, *node._own_flags),
             # All nodes get the same flags, but each needs a port and a socket of its own.
             *([f"--http-port={node.http_port}"] if node.http_port and shared.http_port else []),
             *(
@@ -417,11 +443,22 @@ class LocalNodes:
 
     def environment(self, node: LocalNode) -> dict[str, str]:
         """The variables for this node's process."""
-        shared = {*map(flag_name, self._server_args)}
+        shared = {*map(flag_name, self._shared_args)}
         if "--config" in shared:  # ``server_arguments`` may have derived these from that file
-            shared |= {"--http-port", "--unix-socket"}
+            shared |= {"--http-port", "--unix-socket"} - flags_set_by_variables(os.environ)
         shared -= {*map(flag_name, node._own_flags)}
         return node_environment() | {SHARED_VARIABLE: " ".join(sorted(shared))}
+
+    def _parse_shared_settings(self, node_flags: Sequence[str]) -> Settings:
+        """The settings of a node without flags of its own. Raises ConfigError."""
+        variables = {name: os.environ[name] for name in _PER_NODE_VARIABLES if name in os.environ}
+        overridden = flags_set_by_variables(variables)
+        flags = [
+            flag
+            for flag in self._server_args
+            if flag in self._shared_args or flag_name(flag) not in overridden
+        ]
+        return parse_settings([*node_flags, *flags], variables)
 
     def check_settings_known(self, nodes: Iterable[LocalNode]) -> None:
         """Raises ManagerError unless these nodes can be started with the settings that they had."""
@@ -444,17 +481,35 @@ class LocalNodes:
 
     # ---- Flags for all nodes ----
 
-    @property
-    def flags_summary(self) -> str:
-        """The flags with which all nodes start, for a person; "" if the caller has given none."""
-        if self._given_args is None:
-            return ""
-        return f"Flags of all nodes: {shlex.join(self._server_args) or 'none'}"
+    def describe_shared_flags(self, nodes: Sequence[LocalNode]) -> list[str]:
+        """A line with the flags that all nodes get, unless there are none and none were given."""
+        own_names = [{*map(flag_name, node._own_flags)} for node in nodes]
+        flags = [f for f in self._shared_args if not all(flag_name(f) in own for own in own_names)]
+        if not flags and self._given_args is None:
+            return []
+        return [f"Flags of all nodes: {format_flags(flags) or 'none'}"]
+
+    def describe_own_flags(self, nodes: Sequence[LocalNode]) -> list[str]:
+        """Lines that say what these nodes keep from their last start, and what they lose."""
+        names_by_text: dict[str, list[str]] = {}
+        for node in nodes:
+            kept = [flag for flag in node._own_flags if flag not in ROLE_FLAGS]
+            texts = (
+                kept and f"kept from the last start: {format_flags(kept)}",
+                node._dropped_flags and f"replaced or removed: {format_flags(node._dropped_flags)}",
+                node._has_unknown_start
+                and "the last start is not recorded, so only the settings given now count",
+            )
+            for text in filter(None, texts):
+                names_by_text.setdefault(str(text), []).append(node.node_id)
+        return [f"{', '.join(names)}: {text}" for text, names in names_by_text.items()]
 
     def may_have_given_flags(self, node: LocalNode) -> bool:
         """Whether this node was started by hand, and the caller may only be repeating its flags."""
-        last = read_last_flags(node.directory)
-        if last is None or SHARED in last:
+        start = self._find_last_start(node.node_id)
+        if start.is_unrecorded and not start.is_known:
+            return True
+        if (last := start.flags) is None or SHARED in last:
             return self.record is None
         added = {*self._server_args} - {*self._recorded_args}
         return bool(added) and all(flag in last or f"{flag_name(flag)}=" in last for flag in added)
@@ -463,7 +518,7 @@ class LocalNodes:
         """Raises ConfigError for invalid flags, ManagerError if the running nodes have others."""
         if not may_change and self._server_args != self._recorded_args:
             raise ManagerError(
-                f"the running nodes have other flags ({shlex.join(self._recorded_args) or 'none'}). To give "
+                f"the running nodes have other flags ({format_flags(self._recorded_args) or 'none'}). To give "
                 f"the new ones to all nodes: {cluster_command('restart')} -- {shlex.join(self._given_args or ())}"
             )
         settings = parse_settings(self._server_args, {})
@@ -520,7 +575,7 @@ class LocalNodes:
             raise ConfigError(f"--base-port: {node_id}'s peer port would be {peer_port}")
         given = {"node-id": node_id, "port": port, "peer-port": peer_port}
         flags = [f"--{name}={value}" for name, value in given.items()]
-        settings = parse_settings([*flags, *self._server_args], {})
+        settings = self._parse_shared_settings(flags)
         # Use the login of these nodes, not of others that this process has asked before. Where no
         # cluster was bootstrapped, use the caller's own, for nodes that this directory does not
         # know.
@@ -565,25 +620,61 @@ class LocalNodes:
             http_port=http_port,
             unix_socket=unix_socket,
         )
-        return (
-            _with_page(node, settings) if node.in_memory else self._with_own_flags(node, settings)
-        )
+        return self._with_own_flags(node, settings)
 
-    def _with_own_flags(self, node: LocalNode, shared: Settings) -> LocalNode:
-        """The node with its own flags beside the ``shared`` settings, or with its obstacle."""
-        last, obstacle = read_last_flags(node.directory), ""
-        if last is None and not node.holds_data():
-            last = inherited_flags(self.data_dir / node_id for node_id in self._node_ids)
-        if (last is None or SHARED in last) and self.record is None and self._given_args is None:
-            obstacle = (
+    def _find_last_start(self, node_id: str) -> LastStart:
+        directory, pid_file, log = (
+            self.data_dir / f"{node_id}{end}" for end in ("", ".pid", ".log")
+        )
+        return find_last_start(directory, pid_file, log)
+
+    def _find_start_to_repeat(self, node: LocalNode) -> LastStart:
+        """The node's last start, or for a new node what the other nodes' starts have in common."""
+        if node.in_memory:  # the directory of an earlier process means nothing
+            return inspect_running_node(node.directory, node.pid_file) or LastStart([])
+        start = self._find_last_start(node.node_id)
+        if start.flags is None and not node.holds_data():
+            return inherit_start(map(self._find_last_start, self._node_ids))
+        return start
+
+    def _explain_doubt(self, start: LastStart, own: Sequence[str]) -> str:
+        """Why the node may have had other settings than the shared and these ``own`` flags, or ""."""
+        is_unstated = self._given_args is None
+        if (start.flags is None or SHARED in start.flags) and self.record is None and is_unstated:
+            return (
                 "they are not recorded. Give the nodes' flags after --, as in "
                 f"`{cluster_command('start')} -- --password-file FILE`, or only -- if they had none"
             )
-        if last and DIRECTIVES in last:
+        unconfirmed = [flag for flag in select_own_flags(own) if flag not in ROLE_FLAGS]
+        flags = format_flags([*self._shared_args, *unconfirmed])
+        if start.is_known and start.is_unrecorded and is_unstated and unconfirmed:
+            return (
+                "it runs with flags that its version has not recorded. To confirm them: "
+                f"`{cluster_command('restart')} -- {flags}`"
+            )
+        if not start.is_known and (unconfirmed or (start.is_unrecorded and is_unstated)):
+            example = f"{cluster_command('start')} -- {flags}".rstrip()
+            return (
+                "an older version has run it last, which may not have recorded them. Give all the "
+                "flags that it needs after --, such as its --password-file, and --NAME= for one that "
+                f"it no longer needs. If nothing has changed since the last record: `{example}`"
+            )
+        return ""
+
+    def _with_own_flags(self, node: LocalNode, shared: Settings) -> LocalNode:
+        """The node with its own flags beside the ``shared`` settings, or with its obstacle."""
+        start, environ = self._find_start_to_repeat(node), node_environment()
+        last = [flag for flag in start.flags or () if flag != f"--port={node.port}"]
+        if DIRECTIVES in last:
             obstacle = "it was started as a Redis is, and directives are not recorded"
             return replace(node, _obstacle=obstacle)
-        own = kept_flags(last or (), self._server_args, self._given_args, node_environment())
-        own = [flag for flag in own if flag != f"--port={node.port}"]
+        own = kept_flags(last, self._shared_args, self._given_args, environ)
+        node = replace(
+            node,
+            _dropped_flags=self._find_dropped_flags(last, own),
+            _has_unknown_start=start.is_unrecorded and not start.is_known,
+        )
+        obstacle = self._explain_doubt(start, own)
         if unknown := [flag_name(flag) for flag in own if is_unknown(flag)]:
             obstacle = (
                 f"the value of {' and '.join(unknown)} may hold a secret or differs between the "
@@ -591,10 +682,10 @@ class LocalNodes:
             )
         if port := next((flag for flag in own if flag_name(flag) == "--port"), ""):
             obstacle = f"it had {port}, and would get {node.port}. Give the --base-port that fits"
-        if port or not own:
+        if port or not (own or self._shared_args != self._server_args):
             return _with_page(replace(node, _obstacle=obstacle), shared)
         try:
-            settings = usable_settings([*node.flags, *self._server_args, *own], node_environment())
+            settings = usable_settings([*node.flags, *self._shared_args, *own], environ)
         except ConfigError as error:
             return replace(node, _obstacle=f"{error}. Correct that, or replace the flag after --")
         if self.record is not None or Login.from_environment() == Login():
@@ -614,6 +705,16 @@ class LocalNodes:
             _obstacle=obstacle,
         )
         return _with_page(node, settings)
+
+    def _find_dropped_flags(self, last: Sequence[str], own: Sequence[str]) -> tuple[str, ...]:
+        """Those of the recorded flags and of a node's ``last`` ones that its next start lacks."""
+        had = {flag_name(flag): flag for flag in (*self._recorded_args, *select_own_flags(last))}
+        environ = node_environment()
+        remaining = {*self._shared_args, *own, *flags_of_command((), environ)}
+        # The value of these may be the same as before, although its text is not.
+        derived = {"--http-port", "--unix-socket", "--backup-command"}
+        renewed = derived & {*flags_set_by_variables(environ), *map(flag_name, self._shared_args)}
+        return tuple(f for name, f in had.items() if f not in remaining and name not in renewed)
 
     # ---- Changes of the record ----
 

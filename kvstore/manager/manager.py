@@ -234,6 +234,7 @@ class ClusterManager(ClusterOperator):
         # A first record speaks for the running nodes too.
         self._local.check_settings_known(missing if self.is_founded else [*missing, *running])
         report(self._describe_start(len(missing)))
+        _report_each(self._local.describe_own_flags(missing), report)
         # After a restart of all nodes, nobody knows yet which one will be the primary.
         will_elect = len(missing) == count and not is_bootstrap
         started: list[LocalNode] = []
@@ -270,10 +271,13 @@ class ClusterManager(ClusterOperator):
         report("Cluster started successfully!")
         self._report_flags(report)
 
+    def _describe_settings(self, node: LocalNode) -> list[str]:
+        """Lines that name all the flags with which one node is about to start."""
+        return [*self._local.describe_shared_flags([node]), *self._local.describe_own_flags([node])]
+
     def _report_flags(self, report: Report) -> None:
-        """Report the flags, if any were given, with warnings and the URL of the status page."""
-        if self._local.flags_summary:
-            report(self._local.flags_summary)
+        """Report the flags of all nodes, with warnings and the URL of the status page."""
+        _report_each(self._local.describe_shared_flags(self.nodes), report)
         if self.nodes[0].in_memory and (warning := logout_data_loss_warning(os.getuid())):
             report(warning)
         if warning := root_warning(self.data_dir):
@@ -492,6 +496,7 @@ class ClusterManager(ClusterOperator):
             self._local.check_flags(may_change=True)
             self._local.adopt()
             self._local.check_settings_known(self.nodes)
+            _report_each(self._local.describe_own_flags(self.nodes), report)
             left, count = list(self.nodes), len(self.nodes)
             while left:
                 node = self._next_to_restart(left)
@@ -579,6 +584,7 @@ class ClusterManager(ClusterOperator):
             else:
                 self._check_may_rejoin(node)
                 report(f"Starting {node_id} on port {node.port}...")
+                _report_each(self._describe_settings(node), report)
                 self._spawn(node)
             self._await_rejoined(node, report, progress)
 
@@ -597,6 +603,7 @@ class ClusterManager(ClusterOperator):
             if self._processes.find(node) and not force:
                 self._prepare_stop(node, "restarted", report, progress)
             report(f"Restarting {node_id}...")
+            _report_each(self._describe_settings(node), report)
             self._respawn(node)
             self._await_rejoined(node, report, progress)
 
@@ -767,6 +774,7 @@ class ClusterManager(ClusterOperator):
         """Start a new member, and wait until it is ready."""
         self._local.record_node(node)  # first: an unrecorded process would be forgotten
         report(f"Starting {node.node_id} on port {node.port} ({node.role})...")
+        _report_each(self._describe_settings(node), report)
         self._spawn(node)
         status = self._await_ready([node], self._deadline(), progress)
         what = "has caught up, and stays a learner" if node.learner else "is a voter"
@@ -1008,6 +1016,12 @@ class ClusterManager(ClusterOperator):
                 return
             restarts.due, restarts.started = None, now
             yield f"{node.node_id} was restarted with pid {pid}."
+            yield from self._describe_settings(node)
+
+
+def _report_each(lines: Iterable[str], report: Report) -> None:
+    for line in lines:
+        report(line)
 
 
 def _check_can_add_witness(status: ClusterStatus) -> None:

@@ -22,10 +22,10 @@ from typing import Final
 import psutil
 
 from kvstore.client.login import Login
-from kvstore.daemon.last_flags import read_last_flags
 from kvstore.health.node_checks import loading_text
 from kvstore.health.reports import NodeReport
 from kvstore.manager.acl_users import login_for
+from kvstore.manager.last_start import find_last_start
 from kvstore.manager.local_node_registry import LocalNode, write_durably
 from kvstore.manager.node_client import LoginError, OverloadedError, query_node, use_login
 from kvstore.manager.own_flags import usable_settings
@@ -216,7 +216,7 @@ class NodeProcesses:
                     # As its own flags say: the cluster may be about to get others.
                     use_login(login_for(_settings_of(*process.cmdline()[2:])), node.local_address)
                 elif Login.from_environment() == Login() and (
-                    last := read_last_flags(node.directory)
+                    last := find_last_start(node.directory, node.pid_file, node.log).flags
                 ):
                     settings = usable_settings([*node.flags, *last], {})
                     use_login(login_for(settings), node.local_address)

@@ -96,6 +96,12 @@ class RawValue:
     origin: str
 
 
+class Mistake(str):
+    """The warning about a wrong setting with which a node starts all the same."""
+
+    __slots__ = ()
+
+
 @dataclass(frozen=True, slots=True)
 class RedisOptions:
     """What a redis.conf, or the variables of Redis' images, set beyond our own flags."""
@@ -111,7 +117,7 @@ class RedisOptions:
     disabled_commands: tuple[str, ...] = ()
     ignored: Mapping[str, str] = field(default_factory=dict, hash=False)  # read back by CONFIG GET
     unneeded: tuple[str, ...] = ()  # the directives without effect
-    warnings: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()  # those of the type ``Mistake`` fail --check-config
 
 
 def _check_clients(settings: Settings, count: int) -> None:

@@ -41,6 +41,7 @@ from kvstore.settings.config import (
     SETTINGS,
     WITNESS_LOG_BYTES,
     ConfigError,
+    Mistake,
     OwnAddressUnknownError,
     RawValue,
     Settings,
@@ -123,7 +124,9 @@ def parse_settings(
         # Docker makes a directory for a mounted file that is missing. Redis reads it as an empty file.
         flags.pop("config", None)
         warning = f"{path} is a directory, so it sets nothing. Is the file that you mount missing?"
-        return _in_container(directives, None, image, flags, environ).with_warnings(warning)
+        return _in_container(directives, None, image, flags, environ).with_warnings(
+            Mistake(warning)
+        )
     if is_redis and path is not None:
         directives = [*redis_conf.read_file(path), *directives]
     if image:
@@ -156,7 +159,7 @@ def _in_container(
                 raise each.error(why)
         settings = _checked({**(_from_file(path) if path else {}), **variables, **image, **flags})
         ignored = (each for each in theirs.directives if each.name != "appendonly")
-        settings = settings.with_warnings(*(str(each.error(why)) for each in ignored))
+        settings = settings.with_warnings(*(Mistake(each.error(why)) for each in ignored))
     settings = container.apply_variables(settings.with_warnings(*theirs.warnings), environ)
     if settings.redis.is_single_node:
         settings = container.check_reachable(settings)
@@ -168,13 +171,40 @@ def _checked(given: Mapping[str, RawValue]) -> Settings:
     settings = _build_settings({**defaults, **given})
     check_setting_conflicts(settings)
     origins = {name: raw.origin for name, raw in given.items()}
-    flags = tuple(
-        _setting_to_cli_flag(row, "" if row.type is COMMAND else given[row.name].text)
+    return replace(settings, origins=origins, flags=_as_flags(given, Path()))
+
+
+def flags_of_command(
+    argv: Sequence[str], environ: Mapping[str, str], directory: Path = Path()
+) -> tuple[str, ...]:
+    """``Settings.flags`` of a server that was started in ``directory``. It reads no file.
+
+    Raises ConfigError.
+    """
+    return _as_flags(_from_environment(environ) | _from_command_line(argv), directory)
+
+
+def _as_flags(given: Mapping[str, RawValue], directory: Path) -> tuple[str, ...]:
+    """The settings that came from a flag or a variable, without the values that may be secret."""
+    return tuple(
+        _setting_to_cli_flag(row, "" if row.type is COMMAND else raw.text, directory)
         for row in SETTINGS
-        if origins.get(row.name) in (row.flag, row.variable) and given[row.name].text
-        if row.metavar or getattr(settings, row.field)  # a variable may turn a switch off
+        if (raw := given.get(row.name)) and raw.text and raw.origin in (row.flag, row.variable)
+        if row.metavar or _value(row, raw)  # a variable may turn a switch off
     )
-    return replace(settings, origins=origins, flags=flags)
+
+
+def flags_set_by_variables(environ: Mapping[str, str]) -> set[str]:
+    """The names of the flags for which these variables have a value."""
+    return {f"--{name}" for name in _from_environment(environ)}
+
+
+def flags_set_by_file(path: Path) -> set[str]:
+    """The names of the flags for which this TOML file has a value; none if it can't be used."""
+    try:
+        return {f"--{name}" for name in _from_file(path)}
+    except ConfigError:
+        return set()
 
 
 def merged_flags(held: Sequence[str], given: Sequence[str]) -> tuple[str, ...]:
@@ -196,10 +226,10 @@ def merged_flags(held: Sequence[str], given: Sequence[str]) -> tuple[str, ...]:
     )
 
 
-def _setting_to_cli_flag(setting: Setting, text: str) -> str:
+def _setting_to_cli_flag(setting: Setting, text: str, directory: Path = Path()) -> str:
     if not setting.metavar:
         return setting.flag
-    return f"{setting.flag}={Path(text).absolute() if setting.type.is_path else text}"
+    return f"{setting.flag}={(directory / text).absolute() if setting.type.is_path else text}"
 
 
 # ---- Redis' command line and file ----------------------------------------------------------------
@@ -340,7 +370,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument(
         CHECK_FLAG,
         action="store_true",
-        help="run the checks of a start, and start or change nothing",
+        help="exit with 2 if the settings or their files have a mistake, and start or change nothing",
     )
     for title, known_settings in GROUPS.items():
         group = parser.add_argument_group(title)

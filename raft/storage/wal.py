@@ -179,8 +179,9 @@ class ReplicationLog:
         fd = os.open(self._lock_path, os.O_RDWR | os.O_CREAT, 0o600)
         try:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            os.ftruncate(fd, 0)
-            os.pwrite(fd, f"{os.getpid()}\n".encode(), 0)
+            # The application may mark the file with an empty second line, which stays.
+            end = "\n\n" if os.pread(fd, 32, 0).endswith(b"\n\n") else "\n"
+            os.ftruncate(fd, os.pwrite(fd, f"{os.getpid()}{end}".encode(), 0))
         except BlockingIOError as error:
             pid = os.pread(fd, 32, 0).decode(errors="replace").strip() or "unknown"
             os.close(fd)

@@ -1,0 +1,284 @@
+"""The manager drops no setting in silence, and keeps none in silence."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from unittest.mock import Mock
+
+import psutil
+import pytest
+
+from cluster_manager import ClusterManager, ManagerError
+from kvstore.client.login import Login
+from kvstore.daemon.last_flags import SHARED_VARIABLE, write_last_flags
+from kvstore.manager.local_node_registry import ClusterRecord, NodeRecord
+from kvstore.manager.node_client import use_login
+from kvstore.manager.ports import find_free_ports
+from kvstore.settings.parsing import parse_settings
+from raft.storage.wal import ReplicationLog
+from raft.storage.wal_format import IDENTITY_NAME
+from tests.raft.support.released import cached_tree
+from tests.raft.support.waits import eventually
+from tests.support.program import ROOT
+
+PORT = 7000
+
+
+@pytest.fixture(autouse=True)
+def forget_login() -> Iterator[None]:
+    yield
+    use_login(Login())
+
+
+def command_of(home: Path, given: list[str] | None = None, node_id: str = "node1") -> list[str]:
+    """The command with which the manager would start this node."""
+    spawn = Mock(return_value=psutil.Process())
+    ClusterManager(None, PORT, home, given, spawn=spawn).start_node(node_id)
+    return spawn.call_args.args[0]
+
+
+def leave_node(home: Path, *flags: str, is_managed: bool = False) -> Path:
+    """Write the files of a recorded node1 that this version has run with these flags of its own."""
+    (directory := home / "node1").mkdir(parents=True)
+    (directory / IDENTITY_NAME).write_text('{"cluster_id": "c", "member_id": "m"}')
+    nodes = {"node1": NodeRecord(PORT), "node2": NodeRecord(PORT + 1)}
+    ClusterRecord("c", PORT, nodes).save(home / "cluster.json")
+    with pytest.MonkeyPatch.context() as patch:
+        if is_managed:
+            patch.setenv(SHARED_VARIABLE, "")
+        write_last_flags(parse_settings([*flags, f"--data-dir={directory}", f"--port={PORT}"], {}))
+    return directory
+
+
+def run_older_version(home: Path, *, logged_version: str, by_hand: bool) -> None:
+    """Change the files as a start of an older version does, after a manager's start that it logged."""
+    (home / "node1/lock").write_text("4194305\n")
+    (home / "node1.log").write_text(f"INFO main starting version={logged_version} python=3.11.2\n")
+    times = {f"node1/{IDENTITY_NAME}": 1, "node1.log": 3, "node1/lock": 4 if by_hand else 2}
+    for name, time_s in times.items():
+        os.utime(home / name, (time_s, time_s))
+
+
+# ---- Whether last-flags describes the last start ----
+
+
+@pytest.mark.parametrize("is_copied", [False, True])
+def test_record_of_this_version_counts_in_a_copy_and_after_a_failed_start(tmp_path, is_copied):
+    directory = leave_node(home := tmp_path / "data", "--fsync=no")
+    (directory / IDENTITY_NAME).rename(aside := tmp_path / "identity")
+    ReplicationLog(directory, fsync=False).close()
+    aside.rename(directory / IDENTITY_NAME)
+    if is_copied:
+        home = shutil.copytree(home, tmp_path / "copy", copy_function=shutil.copy)
+
+    assert "--fsync=no" in command_of(home)
+
+
+@pytest.mark.parametrize("is_managed", [False, True])
+@pytest.mark.parametrize("node_id", ["node1", "node2"])
+def test_start_by_hand_with_an_older_version_makes_the_manager_refuse(
+    tmp_path, is_managed, node_id
+):
+    """node2 has no data, and would take over the flags of node1."""
+    leave_node(tmp_path, is_managed=is_managed)
+    run_older_version(tmp_path, logged_version="0.12.0", by_hand=True)
+
+    with pytest.raises(ManagerError, match=r"an older version has run it last.* start --`"):
+        command_of(tmp_path, node_id=node_id)
+    assert "--fsync=no" in command_of(tmp_path, ["--fsync=no"], node_id)
+
+
+def test_start_by_hand_with_an_older_version_shows_in_a_copy_too(tmp_path):
+    leave_node(tmp_path, is_managed=True)
+    run_older_version(tmp_path, logged_version="0.12.0", by_hand=True)
+    # This makes the log the newest file, as a copy may.
+    (tmp_path / "node1.log").write_text("starting version=0.13.0 python=3.11.2 pid=7\n")
+
+    with pytest.raises(ManagerError, match="an older version has run it last"):
+        command_of(tmp_path)
+
+
+def test_node_that_has_lost_its_directory_gets_the_flags_of_the_others(tmp_path):
+    leave_node(tmp_path, "--fsync=no", is_managed=True)
+    (tmp_path / "node2.log").write_text("starting version=0.13.0 python=3.11.2 pid=7\n")
+
+    assert "--fsync=no" in command_of(tmp_path, node_id="node2")
+
+
+def test_flags_in_doubt_are_neither_repeated_nor_dropped_beside_other_flags(tmp_path):
+    leave_node(tmp_path, "--fsync=no")
+    run_older_version(tmp_path, logged_version="0.12.0", by_hand=True)
+
+    with pytest.raises(ManagerError, match="start -- --max-memory=1gb --fsync=no`"):
+        command_of(tmp_path, ["--max-memory=1gb"])
+    assert "--fsync=no" not in command_of(tmp_path, ["--max-memory=1gb", "--fsync="])
+
+
+@pytest.mark.parametrize(("version", "own"), [("0.11.0", []), ("0.12.0", ["--fsync=no"])])
+@pytest.mark.parametrize("is_copied", [False, True])
+def test_node_that_an_older_manager_has_stopped_starts(tmp_path, version, own, is_copied):
+    leave_node(home := tmp_path / "data", *own, is_managed=True)
+    run_older_version(home, logged_version=version, by_hand=False)
+    if is_copied:
+        home = shutil.copytree(home, tmp_path / "copy", copy_function=shutil.copy)
+        os.utime(home / "node1.log", (5, 5))  # as if it was copied first
+
+    assert {*own} <= {*command_of(home)}
+
+
+def test_variable_from_before_a_rollback_does_not_come_back(tmp_path):
+    leave_node(tmp_path, "--fsync=no", is_managed=True)
+    run_older_version(tmp_path, logged_version="0.11.0", by_hand=False)
+
+    with pytest.raises(ManagerError, match="an older version has run it last"):
+        command_of(tmp_path)
+
+
+def test_start_under_another_name_removes_the_record(tmp_path):
+    directory = leave_node(tmp_path).rename(tmp_path / "elsewhere")
+    write_last_flags(parse_settings([f"--data-dir={directory}", "--fsync=no"], {}))
+    directory.rename(tmp_path / "node1")
+
+    with pytest.raises(ManagerError, match="recorded"):
+        command_of(tmp_path)
+
+
+def test_monitor_leaves_a_node_with_unknown_settings_down(tmp_path):
+    leave_node(tmp_path, is_managed=True)
+    run_older_version(tmp_path, logged_version="0.12.0", by_hand=True)
+    (tmp_path / "node1.pid").write_text(json.dumps({"pid": 4194306}))  # of an earlier crash
+
+    events = ClusterManager(None, PORT, tmp_path, spawn=Mock(side_effect=AssertionError)).watch()
+
+    assert events[-1].startswith("node1 stays down, because this tool can't start node1")
+
+
+@pytest.mark.cluster
+@pytest.mark.proof
+@pytest.mark.parametrize("way", ["flag", "variable", "file"])
+def test_password_from_a_rollback_survives_the_upgrade(tmp_path: Path, way: str) -> None:
+    [port] = find_free_ports(1)
+    (tmp_path / "password").write_text("a-long-password")
+    (tmp_path / "node.toml").write_text(f'password-file = "{tmp_path}/password"')
+    flags = {"flag": ["--password-file", "password"], "file": ["--config=node.toml"]}.get(way, [])
+    variables = {"KV_PASSWORD_FILE": "password"} if way == "variable" else {}
+    expected = (
+        f"--config={tmp_path}/node.toml"
+        if way == "file"
+        else f"--password-file={tmp_path}/password"
+    )
+
+    def make_manager(given: list[str] | None = None) -> ClusterManager:
+        return ClusterManager(1, port, tmp_path / "data", given)
+
+    with ExitStack() as stack:
+        stack.callback(lambda: make_manager().stop())
+        make_manager().start()
+        make_manager().stop()
+        command = [sys.executable, cached_tree("0.11.0") / "kv_store_server.py", f"--port={port}"]
+        old = subprocess.Popen([*command, *flags], cwd=tmp_path, env=os.environ | variables)
+        stack.callback(old.wait)
+        stack.callback(old.kill)
+        eventually(lambda: make_manager().status().healthy, "the old version serves")
+
+        with pytest.raises(ManagerError, match=f"restart -- {expected}`"):
+            make_manager().restart()
+        old.terminate()
+        old.wait()
+        with pytest.raises(ManagerError, match="an older version has run it last"):
+            make_manager().start()
+        make_manager([expected]).start()
+        make_manager().stop()
+        make_manager().start(lines := Mock())
+
+        lines.assert_any_call(f"Flags of all nodes: {expected}")
+
+
+@pytest.mark.cluster
+@pytest.mark.proof
+@pytest.mark.parametrize("flags", [[], ["--in-memory"]])
+def test_variable_of_an_older_manager_is_read_from_the_process(tmp_path: Path, flags) -> None:
+    [port] = find_free_ports(1)
+    here = ["--nodes=1", f"--base-port={port}", f"--data-dir={tmp_path}"]
+
+    def run(tree: Path, action: str, *more: str, **variables: str) -> str:
+        command = [sys.executable, tree / "cluster_manager.py", action, *here, *more]
+        return subprocess.run(command, env=os.environ | variables, stdout=-1, text=True).stdout
+
+    try:
+        run(cached_tree("0.11.0"), "start", "--", *flags, KV_MAX_MEMORY="1gb")
+        said = run(ROOT, "restart")
+    finally:
+        run(ROOT, "stop")
+
+    assert "node1: kept from the last start: --max-memory=1gb\n" in said
+
+
+# ---- What is printed, and what wins ----
+
+
+@pytest.mark.cluster
+def test_every_kind_of_start_prints_what_it_carries_over(make, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setenv("KV_FSYNC", "no")
+        make(server_args=["--backup-every=1h", "--backup-command=cp hunter2"]).begin()
+    cluster, lines = make(), []
+
+    def watch() -> list[str]:
+        cluster.kill_node("node3")
+        return cluster.watch()
+
+    for act in (
+        lambda: (cluster.end(), cluster.start(lines.append)),
+        lambda: cluster.restart(lines.append),
+        lambda: cluster.restart_one("node2", lines.append),
+        lambda: (cluster.stop_one("node2"), cluster.start_one("node2", lines.append)),
+        lambda: cluster.add("node4", report=lines.append),
+        lambda: lines.extend(watch()),
+    ):
+        lines.clear()
+        act()
+        assert "Flags of all nodes: --backup-every=1h --backup-command=..." in lines
+        assert any(line.endswith(": kept from the last start: --fsync=no") for line in lines)
+        assert "hunter2" not in str(lines)
+
+
+@pytest.mark.cluster
+@pytest.mark.parametrize("first", ["flag", "variable"])
+@pytest.mark.parametrize("second", ["flag", "variable", "file"])
+def test_value_that_is_given_now_wins_and_stays(make, monkeypatch, tmp_path, first, second):
+    def start(way: str, value: str) -> tuple[list[str], int]:
+        """Start a node; return the reports and its limit."""
+        (file := tmp_path / f"{value}.toml").write_text(f'max-memory = "{value}"')
+        given = {"flag": [f"--max-memory={value}"], "file": [f"--config={file}"]}.get(way)
+        variables = {"KV_MAX_MEMORY": value} if way == "variable" else {}
+        with monkeypatch.context() as patch:
+            patch.setattr(os, "environ", os.environ | variables)
+            cluster = make(nodes=1, server_args=given)
+            lines = [*cluster.begin()]
+        cluster.end()
+        return lines, parse_settings(cluster.argv("node1")[-1], variables).memory_bytes_max
+
+    start(first, "1gb")
+    lines, limit_bytes = start(second, "2gb")
+
+    assert "node1: replaced or removed: --max-memory=1gb" in lines
+    assert limit_bytes == start("nothing", "")[1] == 2 << 30
+
+
+def test_new_http_port_in_a_variable_gives_each_node_its_own(tmp_path, monkeypatch):
+    leave_node(tmp_path, "--http-port=8000")
+    monkeypatch.setenv("KV_HTTP_PORT", "9000")
+
+    ports = [
+        parse_settings(command_of(tmp_path, None, f"node{n}")[2:], {}).http_port for n in (1, 2)
+    ]
+
+    assert ports == [9000, 9001]
