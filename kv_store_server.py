@@ -181,7 +181,10 @@ def main(argv: Sequence[str] | None = None, environ: Mapping[str, str] | None = 
     # main wakes, and a signal that the kernel gives to another thread does not wake it.
     signal.pthread_sigmask(signal.SIG_BLOCK, (*STOP_SIGNALS, *OTHER_SIGNALS))
     log_output.configure_logging(settings)
-    log.info("starting version=%s python=%s", PROGRAM.version, sys.version.split()[0])
+    # The manager reads this line: see ``kvstore/manager/last_start.py``.
+    log.info(
+        "starting version=%s python=%s pid=%d", PROGRAM.version, sys.version.split()[0], os.getpid()
+    )
     start_checks.warn_of_unsafe_settings(settings)
     if settings.redis.unneeded:
         log.info("these directives of Redis are not needed: %s", " ".join(settings.redis.unneeded))
@@ -200,8 +203,9 @@ def _check_config(settings: Settings) -> int:
     """Run the start's checks, print their findings, and return the exit status."""
     try:
         with log_output.warnings_on_stderr():
-            start_checks.dry_run(settings, REAL_CLOCK)
-        _check_addresses(settings)
+            settings = start_checks.dry_run_settings(settings)
+            _check_addresses(settings)
+            start_checks.dry_run_data_dir(settings)
     except (*STARTUP_ERRORS, *SETTING_ERRORS) as error:
         why = _with_port_owner(error)
     except OSError as error:

@@ -242,17 +242,23 @@ def _admits_other_hosts(settings: Settings) -> bool:
     return bool(settings.port) and not settings.tls_auth_clients and not all(map(is_local, hosts))
 
 
+def unknown_command_warning(name: str) -> str:
+    """A warning if ``rename-command`` names a command that does not exist; otherwise ""."""
+    try:
+        parse_rule(b"-" + os.fsencode(name))
+    except BadRequestError:
+        return f"there is no command {name!r} to disable: check its spelling, or remove it"
+    return ""
+
+
 def disabling_rules(commands: Iterable[str]) -> list[bytes]:
     """The ACL rules for the commands that ``rename-command`` disables."""
     rules = []
     for name in commands:
-        rule = b"-" + os.fsencode(name)
-        try:
-            parse_rule(rule)
-        except BadRequestError:
-            log.warning("there is no command %r to disable: check its spelling, or remove it", name)
+        if warning := unknown_command_warning(name):
+            log.warning("%s", warning)
         else:
-            rules.append(rule)
+            rules.append(b"-" + os.fsencode(name))
     if b"-del" in map(bytes.lower, rules):
         rules.append(b"-delete")  # its name in the plain-text protocol
     return rules

@@ -45,7 +45,7 @@ from kvstore.bootstrap.bootstrap_answers import (
 )
 from kvstore.bootstrap.unjoined_listener import UnjoinedNodeListener
 from kvstore.errors import AccessError, BadRequestError
-from kvstore.persistence.snapshots import verify_backup
+from kvstore.persistence.snapshots import check_backup_is_complete
 from kvstore.persistence.state_db import StateDb
 from kvstore.persistence.state_machine import restore_backup
 from kvstore.persistence.state_schema import StateDbError, StateHeader
@@ -157,18 +157,27 @@ def check_address_unchanged(settings: Settings) -> None:
 
 
 def check_first_start(settings: Settings) -> None:
-    """What the files alone tell about ``enter_cluster``. Raises JoinError, ConfigError or StateDbError."""
-    files = _FileReader(settings, Disk.EMPTY).read()
-    if settings.restore_from is not None and files.backup and settings.restore_from.is_file():
-        verify_backup(settings.restore_from)
-    if settings.primary or settings.bootstrap_expect:
-        may_join = settings.join_is_given and settings.join
-        if files.backup_error and not may_join and settings.bootstrap_expect == 1:
-            raise ConfigError(files.backup_error)
-        if files.unused_data_error and not may_join:
-            raise JoinError(files.unused_data_error)
-        if files.unused_data_error:
-            log.warning("unless a node in --join has a cluster: %s", files.unused_data_error)
+    """What the files alone tell about ``enter_cluster``, without reading a backup's data.
+
+    Raises JoinError, ConfigError or StateDbError.
+    """
+    may_join = settings.join_is_given and settings.join
+    if (path := settings.restore_from) is not None and not path.is_fifo():
+        try:
+            check_file("--restore-from", path)
+        except ConfigError as error:
+            if settings.bootstrap_expect == 1 and not may_join:
+                raise
+            log.warning("%s. This node waits for another one to restore the backup", error)
+        else:
+            check_backup_is_complete(path)
+    if not (settings.primary or settings.bootstrap_expect):
+        return
+    if unused := unused_data_dirs.unused_data_beside(settings):
+        refusal = unused_data_dirs.explain_empty_start_refusal(settings, unused)
+        if not may_join:
+            raise JoinError(refusal)
+        log.warning("unless a node in --join has a cluster: %s", refusal)
 
 
 # ---- Entering a cluster --------------------------------------------------------------------------

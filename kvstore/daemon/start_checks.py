@@ -1,8 +1,11 @@
 """The checks and warnings of a node's start, and their dry run for ``--check-config``.
 
-Rule 1: nothing here changes a file, or asks another node. So it works beside the running node.
+Rule 1: nothing here changes a file, reads keys, or asks another node. So it is quick, and works
+beside the running node.
 Rule 2: the dry run calls the functions that the start calls. A new check belongs in
 ``check_settings``, which both run, unless it needs the data directory or a port.
+Rule 3: the dry run also fails for a mistake with which a node starts, and which it then reports. A
+warning about a deliberate choice, or about the user and the limits of this process, is only printed.
 
 Runs on thread ``main``, for ``kv_store_server.py``.
 """
@@ -11,24 +14,30 @@ from __future__ import annotations
 
 import logging
 import os
+import time
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
+from pathlib import Path
 
-from kvstore.access.access_control import disabling_rules, open_users_warning
+from kvstore.access.access_control import open_users_warning, unknown_command_warning
 from kvstore.access.acl_file import AclFileError, read_first_users, read_user_lines
 from kvstore.access.users import User
+from kvstore.bootstrap.admin_client import AdminClient
 from kvstore.bootstrap.joining import (
     check_address_unchanged,
     check_first_start,
     check_restore,
+    joining_member,
     read_identity,
 )
+from kvstore.bootstrap.unused_data_dirs import is_locked
+from kvstore.health.node_checks import explain_ignored_preference
 from kvstore.in_place_of_redis.redis_data import (
     check_redis_files,
-    read_redis_data,
     with_default_save_points,
 )
-from kvstore.peers.cluster_secret import check_secret_file
-from kvstore.settings.config import Settings
+from kvstore.peers.cluster_secret import SecretFile, check_secret_file
+from kvstore.settings.config import ConfigError, Mistake, Settings
 from kvstore.settings.validation import (
     check_backup_settings,
     check_data_dir_is_writable,
@@ -40,8 +49,10 @@ from kvstore.system.host_checks import (
     logout_data_loss_warning,
     root_warning,
 )
-from raft.core.membership import Identity
-from raft.util.clock import Clock
+from kvstore.text.manual_links import cluster_command
+from raft.core.membership import Identity, new_id
+from raft.transport.peer_auth import PeerAuth
+from raft.transport.tls import Certificates
 
 log = logging.getLogger(__name__)
 
@@ -49,6 +60,10 @@ log = logging.getLogger(__name__)
 def warn_of_unsafe_settings(settings: Settings) -> None:
     for text in settings.redis.warnings:
         log.warning("%s", text)
+    _warn_of_risks(settings)
+
+
+def _warn_of_risks(settings: Settings) -> None:
     if not (settings.redis.is_protected or settings.has_password):
         log.warning(
             "protected-mode no, or ALLOW_EMPTY_PASSWORD: a user without a password is open to every host"
@@ -100,49 +115,124 @@ def _file_users(settings: Settings, identity: Identity) -> list[User]:
     return []
 
 
-def dry_run(settings: Settings, clock: Clock) -> None:
-    """Log the warnings of a start with these settings, and raise the error that would end it.
+# ---- The dry run, cheapest steps first -----------------------------------------------------------
 
-    The caller, which opens the ports, checks those.
+
+def dry_run_settings(settings: Settings) -> Settings:
+    """Check the settings and the small files that they name, and log the warnings of a start.
+
+    Returns the settings that a start would use on this host. Raises the error that would end the
+    start, or a ConfigError with all the mistakes that the node would report.
     """
-    _warn_of_unwritable_outputs(settings)
-    warn_of_unsafe_settings(settings)
+    warnings = [
+        *settings.redis.warnings,
+        *memory_warnings(settings.memory_bytes_max, process_memory_limit_bytes()),
+    ]
+    for warning in warnings:
+        if not isinstance(warning, Mistake):
+            log.warning("%s", warning)
+    _warn_of_risks(settings)
     settings = clamp_settings_to_host(settings)
     check_settings(settings)
     check_secret_file(settings.cluster_secret_file, settings.data_dir)
     check_data_dir_is_writable(settings.data_dir)
+    mistakes = [each for each in warnings if isinstance(each, Mistake)]
+    _refuse([*mistakes, *_find_mistakes(settings)])
+    return settings
+
+
+def dry_run_data_dir(settings: Settings) -> None:
+    """Check what depends on the data directory. Raises as ``dry_run_settings`` does."""
     identity = read_identity(settings)
     has_cluster = bool(identity.cluster_id)
-    has_redis_data = check_redis_files(settings, has_cluster=has_cluster, is_dry_run=True)
     users = check_restore_and_users(settings, identity)
-    _check_what_becomes_a_problem(settings)
+    if warning := open_users_warning(settings, users):
+        log.warning("%s", warning)
     if not has_cluster:
         check_first_start(settings)
-    if has_redis_data:
-        settings = with_default_save_points(settings, will_load=True)
-        read_redis_data(settings, clock, on_progress=lambda text: None)
-    disabling_rules(settings.redis.disabled_commands)
-    warnings = memory_warnings(settings.memory_bytes_max, process_memory_limit_bytes())
-    for warning in filter(None, (*warnings, open_users_warning(settings, users))):
-        log.warning("%s", warning)
+    will_load = check_redis_files(settings, has_cluster=has_cluster, is_dry_run=True)
+    settings = with_default_save_points(settings, will_load=will_load)
+    _refuse([_explain_failing_saves(settings), _explain_ignored_preference(settings, identity)])
 
 
-def _warn_of_unwritable_outputs(settings: Settings) -> None:
-    """A start finds this out by writing, which a dry run must not do."""
+def _refuse(mistakes: Iterable[str]) -> None:
+    """Raises ConfigError with one line for each text that is not empty, if there is any."""
+    if text := "\n".join(filter(None, mistakes)):
+        raise ConfigError(text)
+
+
+def _find_mistakes(settings: Settings) -> Iterator[str]:
+    """Yield a text for each mistake that a node reports once it runs, and "" for a passed check."""
     for name, path in ("logfile", settings.log_file), ("pidfile", settings.pid_file):
-        if path is not None and not os.access(
-            path if os.path.exists(path) else path.parent, os.W_OK
-        ):
-            log.warning(
-                "can't write the %s %s. Name a path where user %d may write, or remove it",
-                name,
-                path,
-                os.getuid(),
+        if path is not None and not _is_writable(path):
+            yield (
+                f"can't write the {name} {path}. Name a path where user {os.getuid()} may write, or "
+                "remove it"
             )
+    yield from map(unknown_command_warning, settings.redis.disabled_commands)
+    if settings.tls is not None:
+        yield Certificates(settings.tls, hint=f" ({cluster_command('certs')})").alarm(time.time())
+    try:
+        check_backup_settings(settings)
+    except ConfigError as error:
+        yield str(error)
+    try:
+        if (
+            settings.acl_file is None or settings.acl_file.exists()
+        ):  # an existing cluster needs none
+            read_user_lines(settings)
+    except AclFileError as error:
+        yield str(error)
 
 
-def _check_what_becomes_a_problem(settings: Settings) -> None:
-    """Raises ConfigError for the mistakes with which a node starts, and which it then reports."""
-    check_backup_settings(settings)
-    if settings.acl_file is None or settings.acl_file.exists():  # an existing cluster needs none
-        read_user_lines(settings)
+def _is_writable(path: Path) -> bool:
+    """A start finds this out by writing, which a dry run must not do."""
+    if path.parts[:2] in (("/", "dev"), ("/", "proc")) and not path.is_relative_to("/dev/shm"):
+        return True  # a standard stream, which the node has open already
+    if os.path.exists(path):
+        return not path.is_dir() and os.access(path, os.W_OK)
+    return path.parent.is_dir() and os.access(path.parent, os.W_OK | os.X_OK)
+
+
+def _explain_failing_saves(settings: Settings) -> str:
+    """Why the node would report RDB_SAVE_FAILS at its first save point; "" if it would not."""
+    dump = settings.redis_files.saved_dump
+    is_created = settings.data_dir.absolute().is_relative_to(dump.parent.absolute())
+    if not settings.save_points or (is_created and not dump.parent.exists()):
+        return ""
+    if os.access(dump.parent, os.W_OK | os.X_OK) and not dump.is_dir():
+        return ""
+    return (
+        f"save: can't write {dump}. Let user {os.getuid()} write there, or change dir or dbfilename"
+    )
+
+
+def _explain_ignored_preference(settings: Settings, identity: Identity) -> str:
+    """Why the node would report PREFERRED_PRIMARY; "" if it would not, or if that is not known."""
+    if (name := settings.preferred_primary) is None:
+        return ""
+    if name == identity.node_id:
+        return explain_ignored_preference(
+            name, is_witness=settings.witness, is_learner=settings.learner
+        )
+    members = _query_members(settings, identity)
+    if (found := members.get(name)) is None:
+        return explain_ignored_preference(name, is_member=False) if members else ""
+    return explain_ignored_preference(
+        name, is_witness=bool(found.get("witness")), is_learner=bool(found.get("stays_learner"))
+    )
+
+
+def _query_members(settings: Settings, identity: Identity) -> dict[str, Mapping[str, object]]:
+    """The members by name, as the node that runs in the data directory knows them; else none."""
+    if not (identity.cluster_id and is_locked(settings.data_dir)):
+        return {}
+    secret = SecretFile(settings.cluster_secret_file, settings.data_dir)
+    certificates = None if settings.tls is None else Certificates(settings.tls)
+    auth = PeerAuth(secret.secrets, lambda: True, certificates)
+    client = AdminClient(Identity("", new_id(), settings.node_id), new_id(), auth)
+    reply = client.request_member(joining_member(identity, settings), "CLUSTER") or {}
+    members = reply.get("members")
+    if reply.get("member_id") != identity.member_id or not isinstance(members, list):
+        return {}
+    return {each["node_id"]: each for each in members}

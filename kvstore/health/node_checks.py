@@ -151,9 +151,20 @@ def preferred_primary_warning(status: NodeStatus, name: str | None) -> str:
     if name is None or not status.members:
         return ""
     found = next((each.member for each in status.members if each.member.node_id == name), None)
-    if found is not None and not (found.witness or found.stays_learner):
+    if found is None:
+        return explain_ignored_preference(name, is_member=False)
+    return explain_ignored_preference(
+        name, is_witness=found.witness, is_learner=found.stays_learner
+    )
+
+
+def explain_ignored_preference(
+    name: str, *, is_member: bool = True, is_witness: bool = False, is_learner: bool = False
+) -> str:
+    """Say why ``--preferred-primary`` has no effect for such a node; "" if the node can lead."""
+    if is_member and not (is_witness or is_learner):
         return ""
-    what = "no member" if found is None else "the witness" if found.witness else "a learner"
+    what = "the witness" if is_witness else "a learner" if is_learner else "no member"
     return f"--preferred-primary has no effect: {name} is {what}"
 
 

@@ -72,6 +72,13 @@ class KnownFiles:
         )
         return KnownFile(*stamp, digest, next((each.origin for each in same), Origin.NEW))
 
+    def recognize(self, path: Path) -> KnownFile:
+        """Like ``identify``, but a file whose size rules out every known one is not read."""
+        status = path.stat()
+        if any(each[:2] == (path.name, status.st_size) for each in self.files):
+            return self.identify(path)
+        return KnownFile(path.name, status.st_size, status.st_mtime_ns, "", Origin.NEW)
+
     def sent_copies_among(self, files: Iterable[KnownFile]) -> list[KnownFile]:
         """The rows of sent copies that have the content of one of these files."""
         digests = {each.digest for each in files}

@@ -23,10 +23,12 @@ from pathlib import Path
 from typing import Final
 
 from kvstore.data.engine.dirty_rows import RowSlice
+from kvstore.data.rdb.serialization import RdbError
 from kvstore.in_place_of_redis.known_files import KnownFile, KnownFiles, Origin
 from kvstore.in_place_of_redis.readers.aof_reader import AofError
 from kvstore.in_place_of_redis.readers.layout import FoundFiles, find_files
 from kvstore.in_place_of_redis.readers.rdb_file_reader import (
+    check_dump_is_complete,
     has_keys,
     is_aborted_copy,
     is_written_by_this_store,
@@ -103,7 +105,9 @@ def check_redis_files(settings: Settings, *, has_cluster: bool, is_dry_run: bool
         )
     _claim_store(settings, is_new=True, is_dry_run=is_dry_run)
     if may_load and found.paths:
-        if not is_dry_run:
+        if is_dry_run:
+            _check_files_to_load(settings, found)
+        else:
             (settings.data_dir / _LOADED).touch()
         return True
     if not is_dry_run:
@@ -161,7 +165,8 @@ def _check_for_changes(settings: Settings, found: FoundFiles, *, is_dry_run: boo
     paths = [*found.paths]
     if files.save_dir != files.dir and files.saved_dump.is_file():
         paths.append(files.saved_dump)
-    known = {path: record.identify(path) for path in paths}
+    identify = record.recognize if is_dry_run else record.identify
+    known = {path: identify(path) for path in paths}
     if not record.exists:  # earlier versions saved without a record
         own = [path for path in paths if path not in found.aof and is_written_by_this_store(path)]
         known |= {path: known[path]._replace(origin=Origin.SAVED) for path in own}
@@ -275,7 +280,7 @@ def load_redis_data(
     ``on_progress`` is called often with what the node does, and may raise. Raises RedisDataError,
     StateDbError or OSError.
     """
-    load, store, known = read_redis_data(settings, clock, on_progress)
+    load, store, known = _read_redis_data(settings, clock, on_progress)
     (settings.data_dir / _UNFINISHED).touch()
     sync_directory(settings.data_dir)
     header = load.save(store, state)
@@ -286,7 +291,7 @@ def load_redis_data(
     return header
 
 
-def read_redis_data(
+def _read_redis_data(
     settings: Settings, clock: Clock, on_progress: Callable[[str], None]
 ) -> tuple[_Load, KeyValueStore, list[KnownFile]]:
     """Read Redis' data into memory, and change no file. Raises RedisDataError or OSError."""
@@ -296,20 +301,11 @@ def read_redis_data(
         known = {
             path: record.identify(path)._replace(origin=Origin.ORIGINAL) for path in found.paths
         }
-        paths = _files_to_load(settings, found)
-        if found.dump not in paths and paths:
-            _check_aof_is_current(settings, found, paths)
+        paths = _choose_current_files(settings, found)
         load = _Load(settings, paths, clock, on_progress)
         store = load.read(found.dump)
     except (ReplayError, PermissionError, FileNotFoundError) as error:
-        cure = (
-            "" if isinstance(error, ReplayError) else ". Put it where this node's user can read it"
-        )
-        raise RedisDataError(
-            f"Redis' data was not loaded, and is unchanged. {error}{cure}. Then start this node "
-            f"again. To start it empty, move {_names(filter(None, (found.dump, *_aof_roots(settings, found))))} "
-            f"away. See {manual_links.REPLACING_REDIS}"
-        ) from None
+        raise _load_error(settings, found, error) from None
     if found.dump and found.dump not in paths:
         is_odd = not len(store) and has_keys(found.dump)
         known[found.dump] = known[found.dump]._replace(
@@ -325,6 +321,37 @@ def read_redis_data(
     return load, store, [*known.values()]
 
 
+def _check_files_to_load(settings: Settings, found: FoundFiles) -> None:
+    """Raises RedisDataError for what would end a load, as far as that shows without reading keys."""
+    try:
+        for path in _choose_current_files(settings, found):
+            path.open("rb").close()
+            if path == found.dump:
+                check_dump_is_complete(path)
+    except RdbError as error:
+        damage = ReplayError(f"{found.dump}: {error}. Replace it with a good copy")
+        raise _load_error(settings, found, damage) from None
+    except (ReplayError, PermissionError, FileNotFoundError) as error:
+        raise _load_error(settings, found, error) from None
+
+
+def _choose_current_files(settings: Settings, found: FoundFiles) -> list[Path]:
+    """The files to load, if they are up to date. Raises RedisDataError, ReplayError or OSError."""
+    paths = _files_to_load(settings, found)
+    if found.dump not in paths and paths:
+        _check_aof_is_current(settings, found, paths)
+    return paths
+
+
+def _load_error(settings: Settings, found: FoundFiles, error: Exception) -> RedisDataError:
+    cure = "" if isinstance(error, ReplayError) else ". Put it where this node's user can read it"
+    files = filter(None, (found.dump, *_aof_roots(settings, found)))
+    return RedisDataError(
+        f"Redis' data was not loaded, and is unchanged. {error}{cure}. Then start this node "
+        f"again. To start it empty, move {_names(files)} away. See {manual_links.REPLACING_REDIS}"
+    )
+
+
 def finish_load(settings: Settings) -> None:
     """From now on, no start discards the state. Raises OSError."""
     if (unfinished := settings.data_dir / _UNFINISHED).exists():
@@ -337,7 +364,7 @@ def _check_aof_is_current(settings: Settings, found: FoundFiles, paths: Sequence
     aof = _names(_aof_roots(settings, found))
     for store in settings.redis_files.stores_of_other_names():
         record = KnownFiles(store)
-        if all(record.identify(path).origin is Origin.ORIGINAL for path in paths):
+        if all(record.recognize(path).origin is Origin.ORIGINAL for path in paths):
             raise RedisDataError(
                 f"{aof} is out of date: the store in {store} has loaded it, under another dbfilename, "
                 f"and has the later writes. To use that store, set the dbfilename that is in "

@@ -58,7 +58,7 @@ def _digest(fd: int, size_bytes: int, pause: Callable[[], None] | None = None) -
     return digest.digest()
 
 
-def _check_trailer(fd: int, path: Path) -> int:
+def _check_trailer(fd: int, path: Path, *, reads_data: bool = True) -> int:
     """Verify a snapshot's trailer, and return the size of its database. Raises StateDbError."""
     size_bytes = os.fstat(fd).st_size - _TRAILER.size
     if size_bytes < 0:
@@ -68,7 +68,7 @@ def _check_trailer(fd: int, path: Path) -> int:
         raise StateDbError(path, _NO_STATE, state_schema.DAMAGED_COPY_ADVICE)
     if version not in state_schema.FORMATS:
         raise UnknownStateVersionError(path, version)
-    if sealed_bytes != size_bytes or digest != _digest(fd, size_bytes):
+    if sealed_bytes != size_bytes or (reads_data and digest != _digest(fd, size_bytes)):
         raise StateDbError(path, "its checksum is wrong", state_schema.DAMAGED_COPY_ADVICE)
     return size_bytes
 
@@ -118,6 +118,12 @@ def read_backup_header(path: Path) -> StateHeader | None:
         if not file.read().startswith(_TRAILER_MAGIC):
             raise StateDbError(path, _NO_STATE, state_schema.DAMAGED_COPY_ADVICE)
     return read_header(path)
+
+
+def check_backup_is_complete(path: Path) -> None:
+    """Check only a backup's trailer, which has its format and size. Raises StateDbError or OSError."""
+    with path.open("rb") as file:
+        _check_trailer(file.fileno(), path, reads_data=False)
 
 
 def verify_backup(path: Path) -> StateHeader:

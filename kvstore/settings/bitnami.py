@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from kvstore.settings import redis_directives
-from kvstore.settings.config import ConfigError
+from kvstore.settings.config import ConfigError, Mistake
 from kvstore.settings.passwords import why_unreadable
 from kvstore.settings.redis_conf import Directive, read_file
 from raft.storage.wal_format import IDENTITY_NAME
@@ -87,7 +87,9 @@ def translate(environ: Mapping[str, str], own_dir: Path, *, has_file: bool) -> B
     if not has_file and (conf := _mounted("mounted-etc/{}.conf") or _mounted("etc/{}.conf")):
         directives += read_file(conf)
         warnings += [
-            f"{name} has no effect beside {conf}, as in Bitnami's image: put it into that file"
+            Mistake(
+                f"{name} has no effect beside {conf}, as in Bitnami's image: put it into that file"
+            )
             for name in dict.fromkeys(each.origin for each in variables)
         ]
     else:
@@ -101,8 +103,10 @@ def translate(environ: Mapping[str, str], own_dir: Path, *, has_file: bool) -> B
     name, mode = variable(environ, "REPLICATION_MODE")
     if mode not in ("", "master", "primary"):
         warnings.append(
-            f"{name} has no effect: this node is no replica. For several nodes, give each "
-            "--bootstrap-expect and --join"
+            Mistake(
+                f"{name} has no effect: this node is no replica. For several nodes, give each "
+                "--bootstrap-expect and --join"
+            )
         )
     if os.path.exists(own_dir / IDENTITY_NAME):
         directives = [each for each in directives if _applies_after_upgrade(each, warnings)]
@@ -118,7 +122,7 @@ def _applies_after_upgrade(directive: Directive, warnings: list[str]) -> bool:
         try:
             redis_directives.translate([directive], ROOT)
         except ConfigError as error:
-            warnings.append(f"{error}. This line is skipped")
+            warnings.append(Mistake(f"{error}. This line is skipped"))
             return False
     return directive.name != "dir"
 

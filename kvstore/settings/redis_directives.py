@@ -22,6 +22,7 @@ from kvstore.settings.config import (
     BY_REDIS_NAME,
     REQUEST_BYTES_RANGE,
     ConfigError,
+    Mistake,
     RawValue,
     RedisOptions,
 )
@@ -179,7 +180,7 @@ def _or_warning(handler: Handler) -> Handler:
         try:
             handler(result, directive)
         except ValueError as error:
-            result.warn(directive, error)
+            result.warnings.append(Mistake(directive.error(f"this is not honored: {error}")))
 
     return handle
 

@@ -207,7 +207,7 @@ def check_backup_settings(settings: Settings) -> None:
     if settings.backup_command and shutil.which(settings.backup_command[0]) is None:
         raise ConfigError("--backup-command: its program is missing, or not executable")
     there = _find_existing_ancestor(settings.backup_to)
-    if "backup-to" in settings.origins and not (there.is_dir() and os.access(there, os.W_OK)):
+    if not (there.is_dir() and os.access(there, os.W_OK)):
         raise ConfigError(f"--backup-to: {there} is no directory that this user can write to")
 
 

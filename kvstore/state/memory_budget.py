@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Final
 
 from kvstore.settings import cgroups
+from kvstore.settings.config import Mistake
 from kvstore.settings.validation import tiny_memory_warning
 from raft.core.limits import WINDOW_BYTES_MAX
 
@@ -130,7 +131,7 @@ def memory_warnings(memory_bytes_max: int, host_bytes: int) -> Iterator[str]:
     if not memory_bytes_max:
         return
     if warning := tiny_memory_warning(memory_bytes_max):
-        yield warning
+        yield Mistake(warning)
         return
     data_bytes = data_bytes_max(memory_bytes_max)
     if (more_bytes := data_bytes + _overhead_bytes(memory_bytes_max) - memory_bytes_max) > 0:
@@ -142,7 +143,7 @@ def memory_warnings(memory_bytes_max: int, host_bytes: int) -> Iterator[str]:
             f"{_mib(more_bytes)} more"
         )
     if (needed := peak_bytes(memory_bytes_max)) > host_bytes > 0:
-        yield (
+        yield Mistake(
             f"with --max-memory {_mib(memory_bytes_max)}, a node can need up to {_mib(needed)} under "
             f"load. The system allows only {_mib(host_bytes)}, and may then kill the node"
         )

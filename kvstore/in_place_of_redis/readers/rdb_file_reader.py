@@ -77,6 +77,19 @@ def verify_checksum(
         raise RdbError("it is damaged or cut off: its checksum is wrong")
 
 
+def check_dump_is_complete(path: Path) -> None:
+    """Check only the first and the last bytes of a dump. Raises RdbError or OSError."""
+    with path.open("rb") as file:
+        header = file.read(rdb.HEADER_BYTES)
+        if not rdb.has_rdb_magic(header):
+            raise RdbError("it is no dump of Redis" if header else "it is empty")
+        with mmap(file.fileno(), 0, access=ACCESS_READ) as data:
+            end = _dump_size_bytes(data) - rdb.CHECKSUM_BYTES - 1
+            # Before 2.6, Redis wrote no checksum after the last byte.
+            if header >= b"REDIS0005" and data[max(end, 0)] != rdb.END:
+                raise RdbError("it is damaged or cut off: its end is missing")
+
+
 def _dump_size_bytes(data: mmap) -> int:
     """The size of a dump without the EOF mark of a diskless sync, which ``redis-cli --rdb -`` leaves."""
     has_mark = _MARKED_END.fullmatch(data[-(1 + rdb.CHECKSUM_BYTES + _EOF_MARK_BYTES) :])

@@ -1,14 +1,17 @@
-"""``--check-config`` finds what would stop a node, names the setting, and starts nothing."""
+"""``--check-config`` finds what would stop or hurt a node, names the setting, and starts nothing."""
 
 from __future__ import annotations
 
+import hashlib
 import os
 import socket
 from pathlib import Path
 
 import psutil
 import pytest
+import trustme
 
+from cluster_manager import ClusterManager
 from kv_store_server import main
 from kvstore.manager.ports import find_free_ports
 from kvstore.system.host_checks import ports_of_lock_holder
@@ -52,6 +55,9 @@ FILES = {
     "closed.acl": "user default off",
     "redis/dump.rdb": "REDIS0009 and no more",
     "damaged.conf": "bind 127.0.0.1\ndir redis",
+    "large/dump.rdb": "REDIS0009 is not read \xff" + "\0" * 8,
+    "large.conf": "bind 127.0.0.1\ndir large",
+    "plain.conf": "bind 127.0.0.1\ndir new\ndaemonize yes\nsave 60 1",
     "open.conf": "bind 0.0.0.0\ndir new\nlogfile log\nrequirepass secret\nuser jobs on nopass +@all",
 }
 
@@ -61,10 +67,10 @@ def check(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Captur
     """Runs the check beside FILES and the data of a stopped node1. No file may change."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("HOME", str(tmp_path))
-    for name in "redis", "new":
-        Path(name).mkdir()
+    for name in "redis", "large", "new/directory":
+        Path(name).mkdir(parents=True)
     for name, text in FILES.items():
-        Path(name).write_text(text)
+        Path(name).write_text(text, "latin-1")
     disk = ReplicationLog(Path("data/node1"), fsync=False)
     disk.save_identity(Identity(new_id(), new_id(), "node1"))
     disk.close()
@@ -95,9 +101,19 @@ def check(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Captur
         ("damaged.conf", 2, "Redis' data was not loaded"),
         ("--acl-file missing", 0, "are OK"),
         ("--primary --restore-from missing", 0, "WARNING --restore-from has no effect"),
-        ("open.conf --pidfile missing/pid", 0, "can't write the pidfile"),
+        ("open.conf --pidfile missing/pid", 2, "can't write the pidfile"),
+        ("open.conf --logfile directory", 2, "can't write the logfile"),
+        ("open.conf --logfile /dev/stdout", 0, "are OK"),
+        ("plain.conf", 0, "leaves the node in the foreground"),
+        ("plain.conf --appendonly perhaps", 2, "appendonly"),
+        ("plain.conf --dbfilename directory", 2, "save: can't write"),
+        ("large.conf", 0, "are OK"),
+        ("--data-dir new --learner --preferred-primary node1", 2, "node1 is a learner"),
+        ("--preferred-primary node2", 0, "are OK"),
+        ("--max-memory 900000gb", 2, "may then kill the node"),
+        ("--max-memory 64mb", 0, "limits only the data"),
         ("--fsync no", 0, "WARNING --fsync no"),
-        ("--max-memory 2", 0, "did you mean 2gb"),
+        ("--max-memory 2", 2, "did you mean 2gb"),
         ("open.conf", 0, "these nopass users: jobs"),
     ],
 )
@@ -105,6 +121,52 @@ def test_check_has_the_errors_and_warnings_of_a_start(check, flags, status, mess
     found, output = check(flags)
 
     assert (found, message in output) == (status, True), output
+
+
+def test_check_names_all_mistakes_at_once(check) -> None:
+    Path("typos.conf").write_text('bind 127.0.0.1\nmaxmemory 4096\nrename-command FLUSHAL ""')
+
+    status, output = check("typos.conf")
+
+    assert status == 2
+    assert "did you mean 4096mb" in output and "no command 'FLUSHAL'" in output
+
+
+@pytest.mark.parametrize("is_own_ca", [True, False])
+def test_check_fails_for_a_certificate_that_other_nodes_refuse(check, is_own_ca: bool) -> None:
+    issuer = trustme.CA()
+    issuer.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path("node.pem")
+    (issuer if is_own_ca else trustme.CA()).cert_pem.write_to_path("ca.pem")
+
+    status, output = check("--tls-cert node.pem --tls-key node.pem --tls-ca ca.pem")
+
+    assert (status, "refuse this node's" in output) == ((0, False) if is_own_ca else (2, True))
+
+
+def test_port_is_checked_before_the_files_of_redis(check) -> None:
+    [port] = find_free_ports(1)
+    with listen("127.0.0.1", port):
+        assert "the port is in use" in check(f"damaged.conf --port {port}")[1]
+
+
+def test_check_hashes_neither_a_dump_nor_a_backup(check, monkeypatch) -> None:
+    monkeypatch.delattr(hashlib, "file_digest")
+
+    assert check("large.conf --data-dir new --join 127.0.0.1:1")[0] == 0
+    assert check("--data-dir new --primary --restore-from short")[0] == 2
+
+
+@pytest.mark.cluster
+def test_running_node_tells_whether_the_preferred_primary_is_a_member(tmp_path: Path) -> None:
+    manager = ClusterManager(2, None, tmp_path)
+    manager.start()
+    try:
+        flags = [*manager.nodes[0].flags, "--check-config", "--preferred-primary"]
+        statuses = [main([*flags, name], {}) for name in ("node2", "nodd2")]
+    finally:
+        manager.stop()
+
+    assert statuses == [0, 2]
 
 
 def test_nopass_user_when_only_this_host_can_connect_then_no_warning(check) -> None:
