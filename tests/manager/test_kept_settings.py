@@ -205,8 +205,8 @@ def test_password_from_a_rollback_survives_the_upgrade(tmp_path: Path, way: str)
 @pytest.mark.proof
 @pytest.mark.parametrize("flags", [[], ["--in-memory"]])
 def test_variable_of_an_older_manager_is_read_from_the_process(tmp_path: Path, flags) -> None:
-    [port] = find_free_ports(1)
-    here = ["--nodes=1", f"--base-port={port}", f"--data-dir={tmp_path}"]
+    port = find_free_ports(3)[0]
+    here = [f"--base-port={port}", f"--data-dir={tmp_path}"]
 
     def run(tree: Path, action: str, *more: str, **variables: str) -> str:
         command = [sys.executable, tree / "cluster_manager.py", action, *here, *more]
@@ -215,10 +215,13 @@ def test_variable_of_an_older_manager_is_read_from_the_process(tmp_path: Path, f
     try:
         run(cached_tree("0.11.0"), "start", "--", *flags, KV_MAX_MEMORY="1gb")
         said = run(ROOT, "restart")
+        nodes = json.loads(run(ROOT, "status", "--json"))["nodes"]
+        commands = [psutil.Process(node["pid"]).cmdline() for node in nodes]
     finally:
         run(ROOT, "stop")
 
-    assert "node1: kept from the last start: --max-memory=1gb\n" in said
+    assert "node1, node2, node3: kept from the last start: --max-memory=1gb\n" in said
+    assert all("--max-memory=1gb" in command for command in commands)
 
 
 # ---- What is printed, and what wins ----

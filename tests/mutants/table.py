@@ -1283,7 +1283,7 @@ MUTANTS: Final = (
         "state-checksum-unchecked",
         "the checksum of a received state is not checked",
         "kvstore/persistence/snapshots.py",
-        "    if sealed_bytes != size_bytes or digest != _digest(fd, size_bytes):\n",
+        "    if sealed_bytes != size_bytes or (reads_data and digest != _digest(fd, size_bytes)):\n",
         "    if sealed_bytes != size_bytes:\n",
         "tests/kvstore/persistence/test_state_db_damage.py::test_stream_when_any_byte_is_flipped_or_the_end_is_cut_then_refused",
     ),
