@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from functools import partial
 from typing import Final
 
 from kvstore.client_state.client_socket import ClientSocket
-from kvstore.feeds.blocking.pop_acks import Delivery, PopAcks
+from kvstore.feeds.blocking.pop_acks import Delivery, PopAcks, PopTimer
 from kvstore.feeds.client_sockets import (
     await_arrival,
     bytes_in_transit,
@@ -18,8 +19,9 @@ from kvstore.feeds.client_sockets import (
 from kvstore.feeds.output_buffers import OutputBuffer
 from kvstore.protocol.batch_tag import BatchTag
 from kvstore.protocol.replies import reply_size_bytes
+from kvstore.protocol.timeouts import POP_TIMEOUT_S
 from kvstore.state.unacked_pops import batch_of_delivery
-from kvstore.system.keepalive import POP_OVERDUE, PopTimer
+from kvstore.system.keepalive import HOST_GONE, TransitWatch
 
 COUNTED_BYTES_MIN: Final = 16 * 1024  # a shorter element takes less than its connection
 
@@ -45,8 +47,9 @@ class UnackedPops:
         self._unacked: list[tuple[Delivery, int]] = []  # with ``sent_bytes`` after each reply
         # In a batch session: the latest pop, which the client may still acknowledge with ONCE ACK.
         self._awaiting_ack: Delivery | None = None
-        # The latest pop of either kind, with ``sent_bytes`` after its reply. Thread server-cron reads it.
+        # That pop, with ``sent_bytes`` after its reply, and its timeout. Thread server-cron reads it.
         self._latest: tuple[Delivery, int, PopTimer] | None = None
+        self._transit_watch = TransitWatch()  # owned by thread server-cron
 
     def __len__(self) -> int:
         return len(self._unacked)
@@ -72,8 +75,8 @@ class UnackedPops:
     def on_sent(self, delivery: Delivery) -> None:
         """Record that the kernel has taken all of the element's reply."""
         end_bytes = self._sent_bytes()
-        self._latest = delivery, end_bytes, self._pop_acks.start_timer()
         if delivery.is_acked_by_client:
+            self._latest = delivery, end_bytes, self._pop_acks.start_timer()
             self._stop_awaiting_ack()
             self._awaiting_ack = delivery
             if (size_bytes := reply_size_bytes(delivery.reply)) >= COUNTED_BYTES_MIN:
@@ -83,19 +86,35 @@ class UnackedPops:
             self._pop_acks.on_sent(delivery, partial(self._has_arrived, end_bytes))
 
     def requeue_if_overdue(self, now_s: float) -> None:
-        """Give up on a client that does not acknowledge its element. Called periodically."""
+        """Give up on a batch session that does not acknowledge its element. Called periodically."""
         if (latest := self._latest) is None:
             return
         delivery, end_bytes, timer = latest
         if delivery.is_settled or not self._pop_acks.is_pending(delivery):
             return
         left_bytes = bytes_in_transit(self._socket.sock, self._sent_bytes() - end_bytes)
-        if not timer.is_overdue(left_bytes, now_s):
-            return
-        if delivery.is_acked_by_client:
+        if timer.is_overdue(left_bytes, now_s):
             self._pop_acks.requeue(delivery)  # a late ONCE ACK gets 0, so the connection can stay
-        elif left_bytes and not self._socket.is_unix_socket:  # where no reply can be taken back
-            self._socket.disconnect(POP_OVERDUE, on_purpose=False)
+
+    def disconnect_if_gone(self, unsent: Delivery | None, timeout_s: int) -> None:
+        """Give up on a plain client whose element waits for a dead host. Called periodically.
+
+        ``unsent`` is the element in the reply that is being sent.
+        """
+        is_in_transit = self._is_plain_pop_in_transit(unsent)
+        if self._transit_watch.check(self._socket.sock, timeout_s, is_in_transit=is_in_transit):
+            self._socket.disconnect(HOST_GONE, on_purpose=False)
+
+    def stall_limit_s(self, unsent: Delivery | None, usual_s: float) -> float:
+        """How long the client may take none of the next replies, which have the element ``unsent``."""
+        if self._is_plain_pop_in_transit(unsent):
+            return math.inf  # ``disconnect_if_gone`` ends the wait
+        return usual_s if unsent is None else POP_TIMEOUT_S
+
+    def _is_plain_pop_in_transit(self, unsent: Delivery | None) -> bool:
+        if unsent is not None:
+            return not unsent.is_acked_by_client
+        return bool(self._unacked) and self.has_reply_in_transit
 
     def _has_arrived(self, end_bytes: int) -> bool:
         return has_certainly_arrived(self._socket.sock, self._sent_bytes() - end_bytes)

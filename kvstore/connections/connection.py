@@ -13,7 +13,8 @@ A connection ends in one of these ways. In the first three, received requests ar
 2. The client violates the protocol. The error is the last reply.
 3. This node steps down or stops: ``stop_reading``. The client then looks for the new primary.
 4. The client is gone, by the rules of ``kvstore/system/keepalive.py``.
-5. The client stalls for STALL_S, in mid-request or with a reply unread. A listener has no such limit.
+5. The client stalls for STALL_S, in mid-request or with a reply unread. A listener has no such limit,
+   and neither has a plain client to which a popped element is on its way.
 6. A reply can't be sent in full, which would corrupt all later ones.
 """
 
@@ -72,7 +73,7 @@ from kvstore.protocol.timeouts import POP_TIMEOUT_S, STALL_S
 from kvstore.service.runtime_config import PendingConfigSet
 from kvstore.service.service import Service
 from kvstore.state.store import Result
-from kvstore.system.keepalive import POP_OVERDUE, PROMPT_S, has_timed_out
+from kvstore.system.keepalive import HOST_GONE, PROMPT_S, has_timed_out
 from kvstore.system.listen_queues import ListenQueues
 from raft.core.limits import STEP_BYTES_MAX, STEP_ITEM_BYTES_MAX
 from raft.transport.sockets import SocketReader, send_nonblocking, set_option, shutdown_socket
@@ -90,6 +91,7 @@ PIPELINE_BYTES: Final = 1024 * 1024
 BUDGETED_READ_BYTES: Final = 256 * 1024  # instead, under --max-memory
 TRANSACTION_HOLD_S: Final = 0.05  # how long an open MULTI waits for the rest of a partial request
 _STALLED: Final = f"it has stalled for {STALL_S} s in the middle of a request or a reply"
+_POP_OVERDUE: Final = f"its host has not acknowledged a popped element for {POP_TIMEOUT_S} s"
 LINGER_S: Final = 10.0
 # Plain-text replies check values for JSON, at 0.3 s per MiB. The event loop encodes no more than
 # this, because it also reads from peers, and a peer that seems silent is presumed dead.
@@ -245,11 +247,10 @@ class ClientConnection:
         """Note what an error of the socket says about the client."""
         self._was_reset |= isinstance(error, ConnectionResetError)
         if isinstance(error, BlockingIOError):
-            reason = _STALLED if self.client.delivery is None else POP_OVERDUE
+            reason = _STALLED if self.client.delivery is None else _POP_OVERDUE
             self.client.socket.record_close(reason, on_purpose=False)
         elif isinstance(error, TimeoutError):
-            reason = "its host has answered nothing for twice tcp-keepalive"
-            self.client.socket.record_close(reason, on_purpose=False)
+            self.client.socket.record_close(HOST_GONE, on_purpose=False)
 
     def _hand_to_loop(self) -> None:
         """Let the event loop read until there is work for the client thread."""
@@ -365,7 +366,7 @@ class ClientConnection:
         self._activity.sent_bytes += sum(map(len, chunks))
         sock, output_buffer = self._reply_socket, self.client.output_buffer
         has_element = self.client.delivery is not None
-        sock.stall_s = POP_TIMEOUT_S if has_element else STALL_S
+        sock.stall_s = self.client.unacked_pops.stall_limit_s(self.client.delivery, STALL_S)
         if output_buffer is None:
             disconnect = self.client.socket.disconnect_for_unread_replies
             self._await_client(self._service.replies.send, sock, replies, disconnect)

@@ -13,6 +13,7 @@ import threading
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
+from kvstore.client_state.client import local_clients
 from kvstore.connections.connection import ClientConnection
 from kvstore.connections.connection_states import ConnectionState
 from kvstore.connections.tls_handshakes import TlsHandshakes
@@ -136,6 +137,9 @@ class ServerCron:
     def _close_idle_clients(self) -> None:
         limit_s, now_s = self._service.settings.idle_s_max, self._service.clock.now_s()
         self._handshakes.disconnect_overdue(now_s)
+        timeout_s = self._service.settings.dead_peer_timeout_s
+        for client in [*local_clients(self._service).values()]:  # callers over HTTP too
+            client.unacked_pops.disconnect_if_gone(client.delivery, timeout_s)
         for connection in self._connections():
             idle_s = now_s - connection.client.last_request.at_s
             connection.disconnect_if_stalled(now_s)

@@ -2,8 +2,8 @@
 
 Rule 1: one batch is in flight at a time. Requests that the caller sends meanwhile are queued.
 Rule 2: a request is kept until its reply is read, so that another node can resume its batch.
-Rule 3: the caller gets a popped element only after the cluster has committed its acknowledgment.
-If the caller does not get it after all, the driver returns it: see ``Pop``.
+Rule 3: the caller gets a popped element only after the cluster has committed its acknowledgment,
+or the driver has given up on that. If the caller does not get it after all, the driver returns it: see ``Pop``.
 Rule 4: the timeout of a blocking request does not start again when the request is sent again.
 Rule 5: a write that was abandoned in flight is fenced before this process writes or reads a key.
 Otherwise a node that hung could execute it when it wakes, and undo a later write or disprove a read.
@@ -66,6 +66,8 @@ _MAY_END_BATCH: Final = BLOCKING | {ACK}
 _WAITS: Final = (ACK, FENCE, b"WAIT", b"WAITAOF")
 _RECORDED: Final = STATEFUL | BLOCKING_POPS | {ACK, FENCE, b"SCRIPT"}
 
+UNCONFIRMED_POP: Final = "handed out a popped element that no node has confirmed: it may come twice"
+
 # Returned by ``on_reply`` if the caller's reply is yet to come.
 PENDING: Final = object()
 
@@ -74,13 +76,14 @@ class Pop:
     """One element that a blocking pop has taken, and the requests that return it to the cluster.
 
     The cluster keeps an acknowledged element until its session's next batch. So a session is not
-    used while its last ``Pop`` object is alive.
+    used while its last ``Pop`` object is alive. An unused session expires, unless ``renewal`` is sent.
     """
 
-    __slots__ = ("__weakref__", "logins", "nack")
+    __slots__ = ("__weakref__", "logins", "nack", "renewal")
 
     def __init__(self, logins: list[bytes], nack: bytes) -> None:
         self.logins, self.nack = logins, nack
+        self.renewal = b""  # known once the caller has the element
 
 
 class Session:
@@ -373,8 +376,10 @@ class Session:
         if isinstance(is_ours, Exception):
             self.in_flight.appendleft(ack)  # it stands for the reply that is still due
             raise UnresumableError(f"an element was popped, but not acknowledged: {is_ours}")
-        (request, reply, _), self._popped = self._popped, None
+        (request, reply, pop), self._popped = self._popped, None
         if is_ours:
+            # A fence of the ACK's own batch counts as a use of the session, but not as its next batch.
+            pop.renewal = pack(b"ONCE", b"FENCE", b"%d" % self._id, b"%d" % self._number)
             return reply
         self.queued.appendleft(request)  # the element was requeued meanwhile
         return PENDING

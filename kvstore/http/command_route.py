@@ -9,8 +9,8 @@ Rule 2: a command's result has status 200, even if it is an error: see
 ``kvstore/protocol/resp_to_json.py``. Any other status means that nothing was executed.
 Rule 3: an executed command always gets its response, which may have any length and is encoded while
 it is sent.
-Rule 4: the element of a blocking pop is requeued if the response does not reach the client's host
-within POP_TIMEOUT_S (``kvstore/feeds/blocking/pop_acks.py``).
+Rule 4: the element of a blocking pop is requeued if the client is gone before the response has reached
+its host (``kvstore/feeds/blocking/pop_acks.py``).
 
 Arguments can hold any byte: one that is not valid UTF-8 is a lone surrogate (PEP 383).
 """
@@ -37,7 +37,7 @@ from kvstore.protocol.arguments import parse_database
 from kvstore.protocol.replies import ChunkedBytes, Encoded, Reply, join_encoded
 from kvstore.protocol.resp import ReplyParser
 from kvstore.protocol.resp_to_json import RespToJsonConverter
-from kvstore.protocol.timeouts import POP_TIMEOUT_S, STALL_S
+from kvstore.protocol.timeouts import STALL_S
 from raft.util.json_input import parse_json
 
 BODY_DIGITS_MAX: Final = 6  # limits the body to under 1 MB
@@ -127,7 +127,9 @@ def _execute(request: BaseHttpHandler, client: Client, argv: list[bytes]) -> Non
         for reply in Executor(client).execute(parse_commands([argv])):
             if reply:
                 _send_reply(request, client, reply)
-        request.linger(POP_TIMEOUT_S if client.unacked_pops else READ_S)
+        request.linger(READ_S)
+        while client.unacked_pops.has_reply_in_transit and not client.socket.is_read_closed():
+            request.linger(READ_S)
     except OSError as error:
         was_reset = isinstance(error, ConnectionResetError)
         raise
@@ -153,6 +155,6 @@ def _send_reply(request: BaseHttpHandler, client: Client, reply: Encoded) -> Non
     size_bytes = sum(len(measured.feed(part)) for part in rechunk(pieces))
     client.unacked_pops.confirm(client.delivery)
     request.send_head(HTTPStatus.OK, size_bytes, "application/json")
-    stall_s = STALL_S if client.delivery is None else POP_TIMEOUT_S
+    stall_s = client.unacked_pops.stall_limit_s(client.delivery, STALL_S)
     sock = DuplexSocket(request.connection, replies, stall_s, lambda: False)
     replies.send(_RespToJsonSocket(sock), reply, client.socket.disconnect_for_unread_replies)

@@ -14,7 +14,7 @@ requests wait for its writes: see ``write_barrier.py``.
 Rule 5: when the proxy gives up or stops, it answers the whole pipeline. After a close in the middle, a
 library would send all of it again.
 Rule 6: ``kvstore/system/keepalive.py`` says when a client is gone. One that stalls in the middle of a request
-or a reply has STALL_S, as at a node. Messages have no such limit.
+or a reply has STALL_S, as at a node. Messages and popped elements have no such limit.
 """
 
 from __future__ import annotations
@@ -45,10 +45,10 @@ from kvstore.proxy.shared import Shared
 from kvstore.proxy.special_requests import MAY_BE_SPECIAL, SpecialRequests, is_special
 from kvstore.proxy.upstream import Upstream
 from kvstore.system.keepalive import (
-    KEEPALIVE_S,
-    POP_OVERDUE,
+    HOST_GONE,
     PROBE_INTERVAL_S,
     PROMPT_S,
+    TransitWatch,
     has_timed_out,
     is_silent,
     keep_alive,
@@ -58,7 +58,6 @@ from kvstore.system.keepalive import (
 
 INPUT_BYTES_MAX: Final = 128 * 1024  # that wait unparsed, unless it reads ahead
 READ_AHEAD_BYTES_MAX: Final = 128 * 1024 * 1024  # one client may take as much as it leaves free
-DEAD_HOST_S: Final = 2 * KEEPALIVE_S
 LINGER_S: Final = 2.0  # for the last replies to be read, or the last requests to find a node
 PIPELINE_END_S: Final = 5.0  # for the rest of a pipeline to arrive, if the connection has to end
 _CHUNK_BYTES: Final = 64  # what a chunk of input, or a request, takes beside its data
@@ -79,6 +78,7 @@ class ProxyClient(asyncio.Protocol):
         self._backlog: deque[Request] = deque()
         self._queued_bytes = 0  # parsed since the session last had nothing queued
         self._deliveries = Deliveries()
+        self._transit_watch = TransitWatch()
         # A request may take the fast path, and a reply leaves nothing else to do.
         self._is_ordinary = False
         self._is_output_full = False  # the socket does not take all that was written
@@ -96,7 +96,7 @@ class ProxyClient(asyncio.Protocol):
         self._socket = transport.get_extra_info("socket")
         remote_address = _remote_address(transport)
         if remote_address:
-            keep_alive(self._socket, DEAD_HOST_S)
+            keep_alive(self._socket, shared.dead_host_s)
         self.upstream = Upstream(self._shared, self, remote_address)
         self._special = SpecialRequests(self._shared, self.upstream)
         self._writer = OrderedWriter(self._shared, self.upstream, self._finish)
@@ -419,10 +419,17 @@ class ProxyClient(asyncio.Protocol):
             self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         self._transport.abort()
 
+    def close_at_exit(self) -> None:
+        """Close at once. If no node can take an element back, the kernel goes on sending it."""
+        if self._deliveries and not self._shared.is_ready:
+            self._transport.abort()
+        else:
+            self.abort()
+
     def connection_lost(self, exc: Exception | None) -> None:
         self._settle_pops(exc)
         if isinstance(exc, TimeoutError):
-            self._log_close(f"its host has answered nothing for {DEAD_HOST_S} s")
+            self._log_close(HOST_GONE)
         if exc is not None and self._has_unanswered_write():
             self._writer.on_left(self._waited_s(now_s()))
         self._finish()
@@ -448,29 +455,38 @@ class ProxyClient(asyncio.Protocol):
             self._check_blocked_host(time_s)
         elif self._host_checked_s is not None and upstream.relay.is_subscriber:
             self._host_checked_s = None
-            probe_seldom(self._socket, DEAD_HOST_S)
+            probe_seldom(self._socket, self._shared.dead_host_s)
         if self._state is DRAINING and not self._is_output_full:
             is_waiting = self._is_blocked() if upstream.is_ready else self._is_at_eof
             limit_s = self._shared.options.silence_s if upstream.is_ready else LINGER_S
             if is_waiting and upstream.silent_s(time_s) >= limit_s:
                 self._finish()
         self._check_stall(time_s)
-        if self._deliveries:
-            self._check_deliveries(time_s)
+        self._check_deliveries(time_s)
 
     def _check_deliveries(self, time_s: float) -> None:
-        """Reset the connection if an element does not arrive, which returns it to its queue."""
-        shared, undelivered_bytes = self._shared, self._undelivered_bytes()
-        if self._deliveries.is_overdue(undelivered_bytes, time_s, shared.exit_s):
-            self._log_close(_POP_AT_EXIT if shared.is_exiting else POP_OVERDUE)
+        """Reset the connection if an element can't arrive, which returns it to its queue."""
+        shared, deliveries = self._shared, self._deliveries
+        if not deliveries:
+            self._transit_watch.check(self._socket, shared.dead_host_s, is_in_transit=False)
+            return
+        undelivered_bytes = self._undelivered_bytes()
+        is_in_transit = deliveries.is_in_transit(undelivered_bytes)
+        if self._transit_watch.check(self._socket, shared.dead_host_s, is_in_transit=is_in_transit):
+            self._log_close(HOST_GONE)
             self.abort()
-        elif self._socket.family != socket.AF_UNIX:  # where only the close tells what was read
-            self._deliveries.settle(undelivered_bytes)
+        elif deliveries.is_too_late(undelivered_bytes, time_s, shared.exit_s):
+            self._log_close(_POP_AT_EXIT)
+            self.close_at_exit()
+        else:
+            deliveries.renew_sessions(shared, undelivered_bytes, time_s)
+            if self._socket.family != socket.AF_UNIX:  # where only the close tells what was read
+                deliveries.settle(undelivered_bytes)
 
     def _check_blocked_host(self, time_s: float) -> None:
         """Keep a worker out of its queue while its host is silent, so that others get the jobs."""
         if self._host_checked_s is None:
-            probe_often(self._socket, DEAD_HOST_S)
+            probe_often(self._socket, self._shared.dead_host_s)
         elif time_s < self._host_checked_s + PROBE_INTERVAL_S / 2:
             return
         self._host_checked_s = time_s
@@ -483,14 +499,17 @@ class ProxyClient(asyncio.Protocol):
         """Close a client that has stalled in the middle of a request or a reply (rule 6)."""
         if not (self._state is FINISHED or self._is_output_full or self._scanner.has_rest):
             self._progress = None
-        elif self._stalled_s(time_s) >= STALL_S and not self._is_slow_subscriber:
+        elif self._stalled_s(time_s) >= STALL_S and not self._may_stall:
             self._log_close(f"it has stalled for {STALL_S} s in the middle of a request or a reply")
             self.abort()
         elif self._state is FINISHED and self._stalled_s(time_s) >= LINGER_S:
             self._close_if_delivered()
 
     @property
-    def _is_slow_subscriber(self) -> bool:
+    def _may_stall(self) -> bool:
+        """Whether it has yet to get a popped element, or is a subscriber that is behind."""
+        if self._deliveries.is_in_transit(self._undelivered_bytes()):
+            return True
         return self._is_output_full and self._state is OPEN and self.upstream.relay.is_subscriber
 
     def _check_is_reading(self) -> None:

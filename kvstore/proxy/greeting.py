@@ -6,12 +6,15 @@ has the node's side.
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from kvstore.failover.commands import pack
 from kvstore.failover.errors import LinkError, ReplyError
 from kvstore.failover.nodes import KnownNode
 from kvstore.protocol.error_kinds import ErrorKind, error_kind
+from kvstore.protocol.timeouts import KEEPALIVE_S
+
+DEAD_HOST_S: Final = 2 * KEEPALIVE_S  # unless a node names another time
 
 
 class Greeting(NamedTuple):
@@ -21,6 +24,7 @@ class Greeting(NamedTuple):
     request_bytes_max: int
     is_logged_in: bool
     is_serving: bool
+    dead_host_s: int  # twice its ``tcp-keepalive``
 
 
 def greeting_request(remote_address: str = "") -> bytes:
@@ -33,8 +37,9 @@ def greeting_request(remote_address: str = "") -> bytes:
 def parse_greeting(reply: Any, node: KnownNode, *, is_remote: bool = False) -> Greeting | None:
     """The decoded reply; None from a node before 0.9.0. Raises a LinkError."""
     match reply:
-        case [bytes(token), int(size_bytes), int(is_logged_in), int(is_serving), *_]:
-            return Greeting(token, size_bytes, bool(is_logged_in), bool(is_serving))
+        case [bytes(token), int(size_bytes), int(is_logged_in), int(is_serving), *rest]:
+            dead_host_s = rest[0] if rest else DEAD_HOST_S
+            return Greeting(token, size_bytes, bool(is_logged_in), bool(is_serving), dead_host_s)
         case ReplyError() if error_kind(reply) is ErrorKind.UNKNOWN_COMMAND:
             raise ReplyError(
                 f"ERR kv-proxy: {node} is not a KV Store node, but Redis, a proxy, or older than 0.7.0"

@@ -1,4 +1,4 @@
-"""Requests that the proxy sends for a client that has left, each on a connection of its own."""
+"""Requests that the proxy sends for a client that has left or is silent, each on a connection of its own."""
 
 from __future__ import annotations
 

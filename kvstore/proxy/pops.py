@@ -3,8 +3,11 @@
 Rule 1: an element goes back only if it was certainly not read. A reset alone does not prove that:
 some libraries close every connection with one.
 Rule 2: the node requeues an element by itself until ONCE ACK. After that it takes ONCE NACK.
-Rule 3: nobody sends that after the proxy's exit. So a stopping proxy returns what has not arrived,
-and hands out an element whose ONCE ACK no node answers, although that may deliver it twice.
+Rule 3: nobody sends that after the proxy's exit, which may come at any time. So whenever the proxy gives
+up on an ONCE ACK, it hands the element out, although that may deliver it twice. And a stopping proxy
+returns what has not arrived.
+Rule 4: ONCE NACK needs the pop's session, which expires sooner than a silent worker is gone
+(``kvstore/system/keepalive.py``). So the proxy renews the session while the element is on its way.
 """
 
 from __future__ import annotations
@@ -18,14 +21,15 @@ import sys
 import termios
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import Any, Final
 
 from kvstore.failover.clock import now_s
 from kvstore.failover.session import Pop
-from kvstore.protocol.timeouts import REQUEUE_S_MAX
+from kvstore.protocol.timeouts import REQUEUE_S_MAX, SESSION_RENEWAL_S
 from kvstore.proxy.own_requests import ask
 from kvstore.proxy.shared import Shared
-from kvstore.system.keepalive import PopTimer, unanswered_count
+from kvstore.system.keepalive import unanswered_count
 
 log = logging.getLogger(__name__)
 
@@ -35,6 +39,16 @@ _RETRY_S: Final = 1.0
 _SO_NWRITE: Final = 0x1024  # macOS
 
 
+@dataclass(slots=True)
+class _Delivery:
+    """An element that was written to an application."""
+
+    pop: Pop
+    end_bytes: int  # the offset of its reply's end in the output
+    sent_s: float
+    renewed_s: float  # when its session was last used
+
+
 class Deliveries:
     """The elements that were written to one application, until its host is known to have them."""
 
@@ -42,31 +56,44 @@ class Deliveries:
 
     def __init__(self) -> None:
         self.written_bytes = 0  # of all replies
-        self._pops: list[tuple[int, Pop, PopTimer]] = []  # with the offset of each reply's end
+        self._pops: list[_Delivery] = []
 
     def __bool__(self) -> bool:
         return bool(self._pops)
 
     def add(self, pop: Pop, end_bytes: int) -> None:
         """Record an element that ends at this offset of the next write."""
-        self._pops.append((self.written_bytes + end_bytes, pop, PopTimer(now_s())))
+        time_s = now_s()
+        self._pops.append(_Delivery(pop, self.written_bytes + end_bytes, time_s, time_s))
 
     def settle(self, undelivered_bytes: int) -> None:
         """Forget the elements that have arrived, if at least this much of the output has not."""
-        delivered_bytes = self.written_bytes - undelivered_bytes
-        self._pops = [each for each in self._pops if each[0] > delivered_bytes]
+        self._pops = self._in_transit(undelivered_bytes)
 
-    def is_overdue(self, undelivered_bytes: int, time_s: float, exit_s: float) -> bool:
-        """Whether the oldest element that has not arrived must go back now."""
-        for end_bytes, _, timer in self._pops:
-            if (left_bytes := end_bytes - (self.written_bytes - undelivered_bytes)) > 0:
-                is_last_chance = time_s >= max(exit_s - RETURN_S, timer.sent_s + _ARRIVAL_S)
-                return is_last_chance or timer.is_overdue(left_bytes, time_s)
-        return False
+    def _in_transit(self, undelivered_bytes: int) -> list[_Delivery]:
+        delivered_bytes = self.written_bytes - undelivered_bytes
+        return [each for each in self._pops if each.end_bytes > delivered_bytes]
+
+    def is_in_transit(self, undelivered_bytes: int) -> bool:
+        """Whether an element has not arrived."""
+        return bool(self._in_transit(undelivered_bytes))
+
+    def is_too_late(self, undelivered_bytes: int, time_s: float, exit_s: float) -> bool:
+        """Whether an element that has not arrived must go back now, because the proxy exits."""
+        return time_s >= exit_s - RETURN_S and any(
+            time_s >= each.sent_s + _ARRIVAL_S for each in self._in_transit(undelivered_bytes)
+        )
+
+    def renew_sessions(self, shared: Shared, undelivered_bytes: int, time_s: float) -> None:
+        """Keep the sessions of the elements that have not arrived from expiring (rule 4)."""
+        for each in self._in_transit(undelivered_bytes):
+            if time_s >= each.renewed_s + SESSION_RENEWAL_S:
+                each.renewed_s = time_s
+                shared.start(_renew(shared, each.pop))
 
     def take(self) -> list[Pop]:
         pops, self._pops = self._pops, []
-        return [pop for _, pop, _ in pops]
+        return [each.pop for each in pops]
 
 
 def unacknowledged_bytes(sock: Any, error: BaseException | None = None) -> int:
@@ -80,6 +107,11 @@ def unacknowledged_bytes(sock: Any, error: BaseException | None = None) -> int:
             return int(sock.getsockopt(socket.SOL_SOCKET, _SO_NWRITE))
         return int(struct.unpack("i", fcntl.ioctl(sock.fileno(), termios.TIOCOUTQ, bytes(4)))[0])
     return 0
+
+
+async def _renew(shared: Shared, pop: Pop) -> None:
+    """A failure needs no retry, because several more renewals are due before the session expires."""
+    await ask(shared, pop.logins, pop.renewal)
 
 
 def requeue(shared: Shared, pops: Sequence[Pop]) -> None:

@@ -148,11 +148,10 @@ class Proxy:
                 client.upstream.give_up(GaveUpError("kv-proxy is stopping"))
         await self._stop_clients(_LAST_REPLIES_S)
         for client in [*self.clients]:
-            client.abort()
+            client.close_at_exit()
 
     def hand_out_elements(self) -> None:
         """Before an immediate exit, give the workers the elements that only this process may have."""
-        self.shared.exit_s = now_s()
         for client in [*self.clients]:
             if client.upstream.session.is_acknowledging:
                 client.upstream.give_up(GaveUpError("kv-proxy is stopping"))

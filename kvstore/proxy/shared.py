@@ -15,6 +15,7 @@ from kvstore.failover.errors import LinkError
 from kvstore.failover.link import FailoverOptions
 from kvstore.failover.nodes import KnownNode
 from kvstore.failover.session import Session
+from kvstore.proxy.greeting import DEAD_HOST_S
 from kvstore.proxy.node_socket import Connector, NodeSocket
 from kvstore.proxy.write_barrier import WriteBarrier
 from kvstore.system.listen_queues import ListenQueues
@@ -77,6 +78,7 @@ class Shared:
     node: KnownNode | None = None  # the last one that took a connection
     last_failure: LinkError | None = None  # of that node
     request_bytes_max: int = REQUEST_BYTES_MAX  # as that node has said
+    dead_host_s: int = DEAD_HOST_S  # how long a client's host may be silent, as a node has said
     input_bytes: int = 0  # that wait unparsed, of all clients
     upstreams: set[WatchedUpstream] = field(default_factory=set)  # the open ones
     # The connections that have sent CLIENT ID, by the reply: see ``special_requests.py``.
@@ -96,10 +98,6 @@ class Shared:
             for each in server.sockets:
                 with each.dup() as sock:  # asyncio's wrapper has no ``listen``
                     yield sock
-
-    @property
-    def is_exiting(self) -> bool:
-        return self.exit_s < math.inf
 
     def borrowed_login(self) -> list[bytes]:
         """The login of some connected client, if there is one. The proxy has none of its own."""

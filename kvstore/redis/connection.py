@@ -14,6 +14,7 @@ here or else by ``retry.py`` or the pool, and the application gets its own excep
 from __future__ import annotations
 
 import inspect
+import logging
 import math
 import warnings
 from asyncio import CancelledError
@@ -41,7 +42,7 @@ from kvstore.failover.errors import (
 from kvstore.failover.link import TIMEOUT_MIN_S, Reader
 from kvstore.failover.nodes import DEFAULT_PORT, shared_cluster
 from kvstore.failover.outage import Deadline, Outage
-from kvstore.failover.session import PENDING, Session
+from kvstore.failover.session import PENDING, UNCONFIRMED_POP, Session
 from kvstore.failover.silence import Silence
 from kvstore.redis.discovery import refreshed_cluster
 from kvstore.redis.errors import (
@@ -65,6 +66,8 @@ from kvstore.redis.options import (
 from kvstore.redis.pops import CallerPop, keep_popped, requeue
 from kvstore.redis.prober import ThreadProber, address_count
 from kvstore.redis.requests import PackedRequests, command_name
+
+log = logging.getLogger(__name__)
 
 _CONNECT_POLL_S: Final = 0.01
 _ABANDONED_S_MIN: Final = 0.02  # a healthy node may take that long
@@ -352,6 +355,8 @@ class RedisPyConnection(FailoverConnection):
                 return PENDING
             error: BaseException = self._timeout_error()
         except BaseException as other:  # noqa: BLE001 - raised below
+            if read is not None and closes and self._must_hand_out(other):
+                return self._hand_out_element()
             error = find_interruption(other) or self._for_caller(other)
             if not isinstance(error, exceptions.RedisError | GeneratorExit):
                 self._on_abandoned()
@@ -362,6 +367,19 @@ class RedisPyConnection(FailoverConnection):
             raise error
         finally:
             del error  # the traceback refers to this frame
+
+    def _must_hand_out(self, error: BaseException) -> bool:
+        """Whether it gives up on the ONCE ACK of the caller's last request: see ``pops.py``."""
+        session = self._session
+        gives_up = isinstance(error, GaveUpError | UnresumableError)
+        is_last = session.is_acknowledging and not session.queued
+        return gives_up and is_last and self._can_move() and find_interruption(error) is None
+
+    def _hand_out_element(self) -> Any:
+        """Return the pop's reply. The next request searches for a node, and keeps the connection's state."""
+        log.warning(UNCONFIRMED_POP)
+        self._is_ready, self._outage = False, None
+        return self._session.on_reply(1)
 
     def _on_abandoned(self) -> None:
         """Ask the detector if a cancellation or a signal has ended a wait. It may be a timeout."""

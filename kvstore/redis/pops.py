@@ -3,6 +3,9 @@
 The cluster requeues an element by itself until it is acknowledged. But a call can be interrupted
 after that, at any line up to its return. So each layer that the exception passes calls ``requeue``.
 
+Nobody requeues it after this process has exited, as many workers do on an error. So a pop whose ONCE ACK
+no node answers within ``failover_timeout`` returns its element, although that may deliver it twice.
+
 A call that succeeds does nothing more: there is no last step that could be interrupted.
 """
 

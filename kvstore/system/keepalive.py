@@ -5,8 +5,9 @@ Rule 1: as with Redis, a client is gone when it closes, or when its host answers
 is never gone, however slowly its program reads.
 Rule 2: the host of a blocked client is probed each second. While it is *silent* it gets no job, but
 it keeps its connection: its machine may only be paused.
-Rule 3: a job that is on its way does not wait for rule 1. If the host takes none of it for
-POP_TIMEOUT_S, the job returns, and the connection is reset so that it can't arrive after all.
+Rule 3: a job that is on its way to a plain client returns only when that client is gone: its host has
+been silent for twice ``tcp-keepalive``. Taking it back takes a reset, which a silent host misses, so
+an earlier one would leave a worker that is only cut off waiting for ever.
 
 A machine that reboots closes no connection, and neither does a NAT that forgets one. The next packet
 is answered with a reset, which does not tell whether that packet was read. So it has to be a probe,
@@ -23,33 +24,42 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from kvstore.protocol.timeouts import KEEPALIVE_S as KEEPALIVE_S  # released here
-from kvstore.protocol.timeouts import POP_TIMEOUT_S
 
 PROBE_INTERVAL_S: Final = 1  # the least that the kernel takes
 SILENT_PROBES_MIN: Final = 2  # the answer to one may be on its way
 PROMPT_S: Final = 0.1  # a client that closes sooner after its request has not timed out
-POP_OVERDUE: Final = f"its host has not acknowledged a popped element for {POP_TIMEOUT_S} s"
+HOST_GONE: Final = "its host has answered nothing for twice tcp-keepalive"
+_USER_TIMEOUT_S_MAX: Final = (2**31 - 1) // 1000  # the most that the kernel takes: 24 days
 _PROBES_MAX: Final = 120  # Linux takes 127 at most
 _KEEP_IDLE: Final = getattr(socket, "TCP_KEEPIDLE", 0x10)  # macOS calls it TCP_KEEPALIVE
 _TCP_INFO: Final = struct.Struct("=BxBB40xI4xII")  # see tcp_info in linux/tcp.h
 _CLOSE, _CLOSE_WAIT = 7, 8  # the states after a reset, and after a FIN
 
 
-class PopTimer:
-    """The timeout of one popped element on its way (rule 3). A slow transfer never reaches it."""
+class TransitWatch:
+    """Applies rule 3 to one connection.
 
-    __slots__ = ("_left_bytes", "_progress_s", "sent_s")
+    TCP_USER_TIMEOUT can't do that, because it also runs while a host answers that its program has
+    not read yet. So that option is suspended for as long as a job is on its way.
+    """
 
-    def __init__(self, sent_s: float) -> None:
-        self.sent_s = self._progress_s = sent_s
-        self._left_bytes = 0.0
+    __slots__ = ("_has_suspended",)
 
-    def is_overdue(self, left_bytes: float, now_s: float) -> bool:
-        """Call this periodically, with the bytes that have yet to reach the host."""
-        if left_bytes < self._left_bytes:
-            self._progress_s = now_s
-        self._left_bytes = left_bytes
-        return now_s >= self._progress_s + POP_TIMEOUT_S
+    def __init__(self) -> None:
+        self._has_suspended = False
+
+    def check(self, sock: socket.socket, timeout_s: int, *, is_in_transit: bool) -> bool:
+        """Return whether a job is on its way to a client that is gone. Call this periodically."""
+        if not is_in_transit:
+            if self._has_suspended and _user_timeout_s(sock) == _USER_TIMEOUT_S_MAX:
+                _set_user_timeout(sock, timeout_s)
+            self._has_suspended = False
+            return False
+        if _user_timeout_s(sock):
+            self._has_suspended = _set_user_timeout(sock, _USER_TIMEOUT_S_MAX)
+        info = _read_tcp_info(sock)
+        is_unanswered = info.retransmissions + info.probes >= SILENT_PROBES_MIN
+        return is_unanswered and min(info.acknowledgment_ms, info.data_ms) >= 1000 * timeout_s
 
 
 class _TcpInfo(NamedTuple):
@@ -99,6 +109,14 @@ def _set_user_timeout(sock: socket.socket, timeout_s: int) -> bool:
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 1000 * timeout_s)
             return True
     return False
+
+
+def _user_timeout_s(sock: socket.socket) -> int:
+    """0 if the socket has none."""
+    if hasattr(socket, "TCP_USER_TIMEOUT"):
+        with suppress(OSError):
+            return sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) // 1000
+    return 0
 
 
 def _set_probes(sock: socket.socket, idle_s: int, interval_s: int, count: int) -> None:

@@ -118,7 +118,7 @@ MUTANTS: Final = (
         "undelivered-element-dropped",
         "the proxy forgets an element that it has written to a client that is gone",
         "kvstore/proxy/pops.py",
-        "        return [pop for _, pop, _ in pops]\n",
+        "        return [each.pop for each in pops]\n",
         "        return []\n",
         "tests/kvstore/proxy/test_cuts.py::test_client_link_when_cut_at_any_byte_then_only_whole_requests_take_effect",
     ),

@@ -16,7 +16,7 @@ SICK_NODE_FOUND_S = 5.0
 DELAYS_KEPT_S = 120.0  # the wait for a silent primary follows the delays of "the last minutes"
 FAILOVER_TIMEOUT_S = 30.0  # kv-proxy and kvstore.redis search so long for a node that serves
 REQUEUE_S = 13.0  # until a job returns that was on its way to the worker of a failed node
-JOB_RETURN_S = 60.0  # until a job returns that was on its way to a dead worker
+JOB_RETURN_S = 60.0  # until a job returns that was on its way to a dead worker's session
 BACKLOG_SHARE = 1 / 32  # of --max-memory, for the messages that a moving subscriber misses
 GONE_CLIENT_S = 600.0  # twice the default of tcp-keepalive
 

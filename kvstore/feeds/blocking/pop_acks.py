@@ -14,7 +14,8 @@ Rule 3: when a connection ends, an element goes back only if it was certainly no
 does not prove that, unless the host was silent before it (``kvstore/feeds/client_sockets.py``).
 Rule 4: a node that has hung or was cut off sends no element before the log has confirmed that it
 was not requeued. It checks when the pop is applied, and again just before the reply.
-Rule 5: an element that stays unacknowledged returns within a minute (``kvstore/system/keepalive.py``).
+Rule 5: an element that a batch session does not acknowledge returns within a minute. That of a plain
+client returns when the client is gone (``kvstore/system/keepalive.py``).
 
 So an element may be delivered twice, if a node fails between the reply and ``DELIVERED``. As with
 Redis, it is lost if its client dies with the reply unread, or if the reply crosses a reset.
@@ -42,9 +43,9 @@ from kvstore.commands.undo_blocking_pop import undo_pop_command
 from kvstore.persistence.state_machine import StoreMachine
 from kvstore.protocol.batch_tag import BatchTag
 from kvstore.protocol.replies import Argv, Reply
+from kvstore.protocol.timeouts import POP_TIMEOUT_S
 from kvstore.state.entry_payload import IN_DATABASE, NO_ENVELOPE, Write
 from kvstore.state.unacked_pops import DeliveryOwner, batch_suffix, delivery_name, delivery_owner
-from kvstore.system.keepalive import PopTimer
 from raft.core.errors import AskAgainError, RaftError
 from raft.node import RaftNode
 from raft.requests.pending import PendingRequest
@@ -78,6 +79,23 @@ class Delivery:
         self.sent_s = 0.0
         self.unack_args: Argv = ()  # set if it is to be requeued by UNACK
         self.is_settled = False  # acknowledged, or lost
+
+
+class PopTimer:
+    """The timeout of an element on its way to a batch session. A slow transfer never reaches it."""
+
+    __slots__ = ("_left_bytes", "_progress_s")
+
+    def __init__(self, sent_s: float) -> None:
+        self._progress_s = sent_s
+        self._left_bytes = 0.0
+
+    def is_overdue(self, left_bytes: float, now_s: float) -> bool:
+        """Call this periodically, with the bytes that have yet to reach the host."""
+        if left_bytes < self._left_bytes:
+            self._progress_s = now_s
+        self._left_bytes = left_bytes
+        return now_s >= self._progress_s + POP_TIMEOUT_S
 
 
 class PopAcks:

@@ -24,6 +24,7 @@ ROUTES = Route.NODE, Route.PROXY, Route.LIBRARY, REMOTE_PROXY
 # When a job is pushed. Two seconds after the death, the machine is known to be silent.
 MOMENTS = BEFORE, SOON, LATER = "just before its death", "just after it", "seconds after it"
 SILENT_S = 3  # between the last two
+KEEPALIVE_S = 25  # so that a plain worker's job, too, returns within JOB_RETURN_S
 
 
 class _Workers:
@@ -91,7 +92,10 @@ def death_of_a_worker(strike: Strike):
             site.become_idle()  # the wait is long, and an idle cluster is cheaper to simulate
             if taken := [queue for queue in workers.list_missing() if queue.endswith(LATER)]:
                 history.fail("durability", f"a silent worker was sent a job: {taken[0]}")
+            _, usual_s = producer.call("CONFIG", "GET", "tcp-keepalive")
+            require(producer.call("CONFIG", "SET", "tcp-keepalive", KEEPALIVE_S))
             poll_until(lambda: not workers.list_missing(), JOB_RETURN_S - SILENT_S, 3)
+            require(producer.call("CONFIG", "SET", "tcp-keepalive", usual_s))
             if missing := "; ".join(workers.list_missing()):
                 history.fail(
                     "durability", f"these jobs of dead workers have not returned: {missing}"

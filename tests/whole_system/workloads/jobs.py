@@ -19,12 +19,11 @@ from tests.whole_system.limits import (
     Harm,
     Limit,
 )
-from tests.whole_system.trouble import is_plain
+from tests.whole_system.trouble import can_move, is_plain
 from tests.whole_system.workloads.base import BARE_ROUTES, SILENCE_S_MAX, Workload
 
 WORKER_ROUTES = Route.NODE, Route.NODE, Route.PROXY, Route.PROXY, Route.LIBRARY
-UNCONFIRMED = "handed out a popped element that no node has confirmed"  # a stopping proxy logs it
-UNACKNOWLEDGED = "closed a client: its host has not acknowledged a popped element"
+UNCONFIRMED = "handed out a popped element that no node has confirmed"  # by one that gives up
 
 
 class Jobs(Workload):
@@ -130,12 +129,12 @@ class Jobs(Workload):
         return [worker for own, worker in self._workers.items() if queue in (own, self.name)]
 
     def _may_go_twice(self, job: bytes, second: Client) -> bool:
-        """Only if a plain worker has got it just before a failure, or a proxy stopped in one (docs/QUEUES.md).
+        """Only if a plain worker has got it just before a failure, or a client gave up in one (docs/QUEUES.md).
 
         A plain worker is the first to get it, unless the network or its own machine has delayed the reply.
         """
         first, since_s = self._takers[job][0], self._sent[job][0] - 1
-        if Route.PROXY in (first.route, second.route) and any(
+        if (can_move(first) or can_move(second)) and any(
             each.time_s > since_s and each.text.startswith(UNCONFIRMED) for each in history.events
         ):
             return True
@@ -149,19 +148,6 @@ class Jobs(Workload):
 
     def _has_met_drops(self, since_s: float) -> bool:
         return any(each.name == DROPPED for each in self.site.trouble.between(since_s))
-
-    def may_be_deaf(self, client: Client) -> bool:
-        """Whether only a keepalive of its own could tell a worker that its node has forgotten it.
-
-        A node also does that when it takes a job back from an absent machine: see docs/QUEUES.md.
-        """
-        was_closed = any(
-            each.time_s > client.heard_s
-            and each.text.startswith(UNACKNOWLEDGED)
-            and f"from={client.machine.address}:" in each.text
-            for each in history.events
-        )
-        return (was_closed and is_plain(client)) or super().may_be_deaf(client)
 
     def check(self) -> None:
         last_jobs = {}

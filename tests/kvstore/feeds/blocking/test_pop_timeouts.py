@@ -1,25 +1,36 @@
-"""No job is lost to a timer, or waits for more than a minute. These run on the simulator."""
+"""No timer loses a job, or leaves a worker waiting for ever. These run on the simulator."""
 
 from __future__ import annotations
 
+import json
 import signal
+import socket
 import time
+from collections.abc import Callable
 from contextlib import ExitStack, suppress
+from functools import partial, partialmethod
 
 import pytest
 import redis
 
 import kvstore.redis
+from kvstore.state.batch_sessions import BatchSessions
 from kvstore.state.unacked_pops import UnackedPopTable
 from tests.kvstore.connections.test_gone_clients import EITHER_WAY, closes, serve
-from tests.whole_system.cluster import add_machine, eventually
-from tests.whole_system.connections import Address, Connection
+from tests.whole_system.cluster import Cluster, Node, add_machine, eventually
+from tests.whole_system.connections import Address, Connection, encode
 from tests.whole_system.kernel.network import network
 from tests.whole_system.kernel.processes import Program
-from tests.whole_system.limits import JOB_RETURN_S
+from tests.whole_system.limits import GONE_CLIENT_S, JOB_RETURN_S
 from tests.whole_system.simulated import simulated, simulator  # noqa: F401
 
 pytestmark = pytest.mark.proof
+
+HTTP_PORT = 8080
+PLAIN_WAYS = pytest.mark.parametrize("way", ["node", "proxy", "text", "http"])
+# The longer job fills the buffers of both kernels, so its sender has to wait.
+EITHER_SIZE = pytest.mark.parametrize("size_bytes", [10, 1_000_000])
+RETRANSMISSION_S_MAX = 120
 
 
 def start_worker(address: Address, library_options: dict | None = None) -> tuple[Program, list]:
@@ -31,7 +42,9 @@ def start_worker(address: Address, library_options: dict | None = None) -> tuple
             call = Connection(address, timeout_s=None).call
         else:
             url = "redis://{}:{}".format(*address)
-            client = kvstore.redis.Redis.from_url(url, socket_timeout=None, **library_options)
+            client = kvstore.redis.Redis.from_url(
+                url, **{"socket_timeout": None, **library_options}
+            )
             call = client.execute_command
         with suppress(OSError, redis.RedisError):
             jobs.append(call("BLPOP", "q", 0)[1])
@@ -40,6 +53,31 @@ def start_worker(address: Address, library_options: dict | None = None) -> tuple
     worker = Program(add_machine("worker"), "worker", work)
     time.sleep(1)
     return worker, jobs
+
+
+def start_plain_worker(way: str, keepalive_s: int = 300) -> tuple[Node, Program, bytearray]:
+    """A node, a worker without a timeout that is blocked there, and all that the worker receives."""
+    network.buffer_bytes = 64 << 10
+    request, received = b"BLPOP q 0\n" if way == "text" else encode(["BLPOP", "q", 0]), bytearray()
+    if way == "http":
+        (node,) = Cluster.found(f"--http-port={HTTP_PORT}", count=1).nodes
+        address, body = (node.address[0], HTTP_PORT), json.dumps(["BLPOP", "q", "0"])
+        head = f"POST /command HTTP/1.1\r\nHost: {address[0]}\r\nContent-Type: application/json"
+        request = f"{head}\r\nContent-Length: {len(body)}\r\n\r\n{body}".encode()
+    else:
+        node, address, _ = serve("proxy" if way == "proxy" else "node")
+    assert node.call("CONFIG", "SET", "tcp-keepalive", keepalive_s) == "OK"
+
+    def work() -> None:
+        with suppress(OSError), socket.create_connection(address) as sock:
+            sock.sendall(request)
+            for data in iter(partial(sock.recv, 1 << 20), b""):
+                received.extend(data)
+        time.sleep(3600)
+
+    worker = Program(add_machine("worker"), "worker", work)
+    time.sleep(1)
+    return node, worker, received
 
 
 def cut_off_at_ack(program: Program, node_program: Program) -> ExitStack:
@@ -56,23 +94,102 @@ def cut_off_at_ack(program: Program, node_program: Program) -> ExitStack:
     return outage
 
 
-@pytest.mark.parametrize(
-    ("way", "keepalive_s", "size_bytes"),
-    [
-        ("node", 0, 10),
-        ("node", 1, 10),
-        ("node", 2**31 - 1, 1_000_000),
-        ("proxy", 300, 10),
-        ("proxy", 0, 1_000_000),
-        ("library", 0, 10),
-    ],
-)
+@PLAIN_WAYS
+@EITHER_SIZE
 @simulated
-def test_job_for_a_silent_machine_returns_within_a_minute(way, keepalive_s, size_bytes) -> None:
+def test_plain_worker_gets_its_job_after_minutes_without_network(way, size_bytes) -> None:
+    node, worker, received = start_plain_worker(way)
+
+    with network.cut((worker.machine, None)):
+        node.call("RPUSH", "q", "x" * size_bytes + "end")
+        time.sleep(130)
+
+    eventually(lambda: b"end" in received, "it gets the job", RETRANSMISSION_S_MAX)
+    time.sleep(3)
+    assert (node.call("LLEN", "q"), closes()) == (0, [])
+
+
+@PLAIN_WAYS
+@pytest.mark.parametrize("size_bytes", [100_000, 1_000_000])  # more than its own kernel takes
+@simulated
+def test_plain_worker_that_is_stopped_keeps_its_job_while_its_host_answers(way, size_bytes) -> None:
+    node, worker, received = start_plain_worker(way, keepalive_s=10)
+
+    worker.freeze()
+    node.call("RPUSH", "q", "x" * size_bytes + "end")
+    time.sleep(70)
+    worker.thaw()
+
+    eventually(lambda: b"end" in received, "it gets the job")
+    time.sleep(3)
+    assert (node.call("LLEN", "q"), closes()) == (0, [])
+
+
+@PLAIN_WAYS
+@EITHER_SIZE
+@simulated
+def test_job_of_a_dead_plain_worker_returns_after_twice_tcp_keepalive(way, size_bytes) -> None:
+    node, worker, received = start_plain_worker(way, keepalive_s=15)
+
+    with network.cut((worker.machine, None)):
+        node.call("RPUSH", "q", "x" * size_bytes)
+        time.sleep(28)
+        assert node.call("LLEN", "q") == 0
+        eventually(lambda: node.call("LLEN", "q"), "the job is back", 6)
+    time.sleep(5)
+
+    assert (received, node.call("LLEN", "q")) == (b"", 1)
+    assert "twice tcp-keepalive" in closes()[0]
+
+
+@pytest.mark.parametrize("has_outage", [False, True])
+@simulated
+def test_session_outlives_the_wait_for_a_dead_worker_behind_the_proxy(has_outage) -> None:
+    """In the outage, some of the proxy's renewals are lost."""
+    node, worker, _ = start_plain_worker("proxy", keepalive_s=330)
+
+    with network.cut((worker.machine, None)):
+        node.call("RPUSH", "q", "job")
+        time.sleep(1)
+        with network.cut(*[(node.program.machine, None)] * has_outage):
+            time.sleep(200)
+        time.sleep(GONE_CLIENT_S - 150)
+        assert (
+            node.call("SET", "clock", "goes on") == "OK"
+        )  # sessions expire when an entry is applied
+        assert node.call("LLEN", "q") == 0
+
+        eventually(lambda: node.call("LLEN", "q"), "the job is back", 15)
+
+
+@EITHER_WAY
+@simulated
+def test_worker_that_has_had_a_slow_job_is_still_closed_when_its_host_dies(way) -> None:
+    node, address, _ = serve(way)
+    node.call("CONFIG", "SET", "tcp-keepalive", 10)
+
+    def work() -> None:
+        connection = Connection(address, timeout_s=None)
+        while connection.call("BLPOP", "q", 0):
+            pass
+
+    worker = Program(add_machine("worker"), "worker", work)
+    time.sleep(1)
+    with network.cut((worker.machine, None)):
+        node.call("RPUSH", "q", "job")
+        time.sleep(3)
+    time.sleep(6)
+
+    with network.cut((worker.machine, None)):
+        assert "twice tcp-keepalive" in eventually(closes, "it is closed", 22)[0]
+
+
+@EITHER_SIZE
+@simulated
+def test_job_for_a_silent_library_returns_within_a_minute(size_bytes) -> None:
     network.buffer_bytes = 64 << 10
-    node, address, _ = serve("proxy" if way == "proxy" else "node")
-    assert node.call("CONFIG", "SET", "tcp-keepalive", keepalive_s) == "OK"
-    worker, jobs = start_worker(address, {} if way == "library" else None)
+    node, address, _ = serve("node")
+    worker, jobs = start_worker(address, {})
 
     with network.cut((worker.machine, None)):
         node.call("RPUSH", "q", "x" * size_bytes)
@@ -81,20 +198,6 @@ def test_job_for_a_silent_machine_returns_within_a_minute(way, keepalive_s, size
         time.sleep(JOB_RETURN_S - 1)
         assert node.call("LLEN", "q") == 1
     assert jobs == []
-
-
-@EITHER_WAY
-@simulated
-def test_worker_that_is_back_in_time_keeps_its_job_and_its_connection(way) -> None:
-    node, address, _ = serve(way)
-    worker, jobs = start_worker(address)
-
-    with network.cut((worker.machine, None)):
-        node.call("RPUSH", "q", "job")
-        time.sleep(45)
-    time.sleep(20)
-
-    assert (jobs, node.call("LLEN", "q"), closes()) == ([b"job"], 0, [])
 
 
 @EITHER_WAY
@@ -131,16 +234,82 @@ def test_job_of_a_stopped_library_goes_to_another_worker_and_not_to_both() -> No
 
 
 @simulated
-def test_library_returns_its_job_after_an_outage_of_many_failover_timeouts() -> None:
+def test_library_returns_the_job_of_a_timed_out_call_after_many_failover_timeouts() -> None:
     node, address, _ = serve("node")
-    worker, jobs = start_worker(address, {"failover_timeout": 1})
+    worker, jobs = start_worker(address, {"failover_timeout": 5, "socket_timeout": 3})
 
     with cut_off_at_ack(worker, node.program):
         node.call("RPUSH", "q", "job")
-        time.sleep(20)
+        time.sleep(40)
         assert (jobs, node.call("LLEN", "q")) == ([], 0)
 
     eventually(lambda: node.call("LLEN", "q"), "the job is back")
+
+
+@pytest.mark.parametrize("decodes", [False, True])
+@simulated
+def test_library_that_gives_up_hands_out_its_job_and_goes_on(decodes) -> None:
+    node, address, _ = serve("node")
+    options = {"failover_timeout": 2, "socket_timeout": None, "decode_responses": decodes}
+    jobs = []
+
+    def work() -> None:
+        client = kvstore.redis.Redis(*address, **options)
+        while job := client.blpop("q", 0)[1]:
+            jobs.append(job if decodes else job.decode())
+            time.sleep(5)
+
+    worker = Program(add_machine("worker"), "worker", work)
+    time.sleep(1)
+    with cut_off_at_ack(worker, node.program):
+        node.call("RPUSH", "q", "first")
+        assert eventually(lambda: jobs, "it gives up") == ["first"]
+    node.call("RPUSH", "q", "second")
+    time.sleep(20)
+
+    assert (jobs, node.call("LLEN", "q")) == (["first", "second"], 0)
+
+
+@pytest.mark.parametrize("reason", ["no node serves", "the session is gone"])
+@simulated
+def test_proxy_that_gives_up_hands_out_its_job(reason) -> None:
+    node, address, proxy = serve("proxy")
+    _, jobs = start_worker(address)
+
+    with cut_off_at_ack(proxy, node.program):
+        node.call("RPUSH", "q", "job")
+        time.sleep(5)
+        assert jobs == []
+        if reason == "no node serves":
+            time.sleep(30)
+        else:
+            BatchSessions.fence = partialmethod(drop_sessions_first, BatchSessions.fence)
+    time.sleep(10)
+
+    assert (jobs, node.call("LLEN", "q")) == ([b"job"], 0)
+
+
+def drop_sessions_first(sessions: BatchSessions, fence: Callable, *args: int) -> None:
+    sessions.drop_all()
+    fence(sessions, *args)
+
+
+@pytest.mark.parametrize("is_stopped", [False, True])
+@simulated
+def test_job_that_the_proxy_hands_out_while_it_is_cut_off_from_all_arrives_later(
+    is_stopped,
+) -> None:
+    node, address, proxy = serve("proxy")
+    worker, jobs = start_worker(address)
+
+    with cut_off_at_ack(proxy, node.program), network.cut((worker.machine, None)):
+        node.call("RPUSH", "q", "job")
+        time.sleep(35)
+        if is_stopped:
+            proxy.send_signal(signal.SIGTERM)
+        time.sleep(70)
+
+    assert eventually(lambda: jobs, "it gets the job", RETRANSMISSION_S_MAX) == [b"job"]
 
 
 @pytest.mark.parametrize(
