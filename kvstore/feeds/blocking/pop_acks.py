@@ -34,7 +34,6 @@ import math
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from functools import partial
 from queue import SimpleQueue
 from typing import Final, TypeVar
@@ -136,6 +135,7 @@ class PopAcks:
         # When ``cron`` first saw each delivery in the state. Owned by its thread.
         self._seen_s: dict[bytes, float] = {}
         self._orphans: set[bytes] = set()  # that the last ``cron`` has found
+        self._requeuing: set[bytes] = set()  # those whose REQUEUE has no outcome yet
 
     # ---- Any thread ----
 
@@ -302,7 +302,8 @@ class PopAcks:
         waited_s = now_s - min(seen_s.values(), default=now_s)
         if waited_s > self._owner_timeout_s / 2 and self._is_primary_without_majority():
             self._seen_s = seen_s = dict.fromkeys(names, now_s)
-        overdue = [name for name in names if now_s - seen_s[name] > self._owner_timeout_s]
+        waiting = [name for name in names if name not in self._requeuing]
+        overdue = [name for name in waiting if now_s - seen_s[name] > self._owner_timeout_s]
         lost = [name for name in names if self._is_orphaned(name)]
         if not self._orphans.issuperset(lost):  # without a primary, each call finds the same ones
             text = "requeuing elements that clients may not have received: count=%d"
@@ -310,9 +311,17 @@ class PopAcks:
         self._orphans = set(lost)
         if overdue and self._node.is_leader:
             lost += self._of_silent_nodes(overdue)
-        if lost:
-            with suppress(RaftError):  # the next call finds them again
-                self._propose([(NO_ENVELOPE, [b"REQUEUE", name]) for name in lost], lambda _: None)
+        if due := [name for name in dict.fromkeys(lost) if name not in self._requeuing]:
+            self._propose_requeues(due)
+
+    def _propose_requeues(self, names: Sequence[bytes]) -> None:
+        """After a failure, the next ``cron`` finds these deliveries again."""
+        self._requeuing.update(names)
+        writes: list[Write] = [(NO_ENVELOPE, [b"REQUEUE", name]) for name in names]
+        try:
+            self._propose(writes, lambda _: self._requeuing.difference_update(names))
+        except RaftError:
+            self._requeuing.difference_update(names)
 
     def _is_orphaned(self, name: bytes) -> bool:
         """Whether no process knows the delivery any more."""

@@ -277,7 +277,7 @@ def test_delivery_that_this_node_does_not_know_then_the_element_is_requeued(
     assert sorted(client_of(server).lrange("q", 0, -1)) == ["a", "b"]
 
 
-def test_delivery_that_cannot_be_requeued_yet_then_is_logged_once(
+def test_orphan_is_logged_once_and_proposed_again_only_after_a_failure(
     server: TCPServer, node: PromptNode, push: Callable[[], None], monkeypatch, caplog
 ) -> None:
     caplog.set_level("INFO")
@@ -286,6 +286,10 @@ def test_delivery_that_cannot_be_requeued_yet_then_is_logged_once(
     write(node.store, b"DELIVER", b"m former 1", b"BLPOP", b"q", b"0")
 
     server.service.pop_acks.cron()
+    server.service.pop_acks.cron()
+    assert propose.call_count == 1
+    _, on_done = propose.call_args.args
+    on_done(SimpleNamespace(error=OutcomeUnknownError()))
     server.service.pop_acks.cron()
 
     assert propose.call_count == 2
