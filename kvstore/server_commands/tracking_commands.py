@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from kvstore.client_state.client import Client, local_clients
-from kvstore.errors import BadRequestError
+from kvstore.errors import BadRequestError, NotPrimaryError
 from kvstore.feeds.tracking.tracking_table import TrackingMode
 from kvstore.peers.cluster_query import ClusterQuery, unanswered_error
 from kvstore.protocol.arguments import parse_int, printable, syntax_error
@@ -27,6 +27,7 @@ def client_tracking(client: Client, argv: Argv) -> Reply:
     match argv[2].upper():
         case b"ON":
             _check_mode(client, mode)
+            _check_session_can_stay(client)
             _check_redirect_target(client.service, mode.redirect)
         case b"OFF":
             client.service.feeds.tracking.stop(client)
@@ -68,6 +69,16 @@ def _parse_mode(argv: Argv) -> TrackingMode:
             case _:
                 raise syntax_error()
     return mode
+
+
+def _check_session_can_stay(client: Client) -> None:
+    """Send a batch session to the primary now if its first read would: a move ends its cache."""
+    service = client.service
+    is_served = client.is_readonly or client.is_served_by_any_node or service.is_starting
+    if client.session_mode is None or is_served or service.node.is_leader:
+        return
+    if (primary := service.node.status().leader) is not None:
+        raise NotPrimaryError(primary.node_id, primary.host, primary.port)
 
 
 def _check_redirect_target(service: Service, client_id: int) -> None:

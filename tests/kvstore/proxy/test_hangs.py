@@ -208,6 +208,37 @@ def test_connection_that_a_load_balancer_leads_to_a_dead_machine_tries_another_a
         assert sorted(client.read() for client in clients) == [1, 2]
 
 
+@pytest.mark.parametrize("is_redirected", [False, True])
+@simulated
+def test_cache_does_not_begin_at_a_secondary_that_refuses_its_reads(is_redirected) -> None:
+    cluster = Cluster.found("--secondaries=refuse")
+    nodes = sorted(cluster.nodes, key=lambda node: node is cluster.primary())
+    start_proxy(cluster, endpoints=",".join("{}:{}".format(*node.address) for node in nodes))
+    cache = Connection(PROXY_ADDRESS, timeout_s=5)
+    target = Connection(PROXY_ADDRESS, timeout_s=5) if is_redirected else cache
+    target.call("HELLO", 3)
+    redirect = ("REDIRECT", target.call("CLIENT", "ID")) if is_redirected else ()
+
+    assert cache.call("CLIENT", "TRACKING", "ON", *redirect) == "OK"
+    assert cache.call("GET", "price") is None
+    cluster.primary().call("SET", "price", 1)
+
+    assert target.read() == [b"invalidate", [b"price"]]
+    assert cache.call("GET", "price") == b"1"
+
+
+@simulated
+def test_cache_with_readonly_stays_at_its_secondary() -> None:
+    cluster = Cluster.found("--secondaries=refuse")
+    secondary = next(node for node in cluster.nodes if node is not cluster.primary())
+    start_proxy(cluster, endpoints="{}:{}".format(*secondary.address))
+    cache = Connection(PROXY_ADDRESS, timeout_s=5)
+
+    replies = cache.pipeline([("READONLY",), ("CLIENT", "TRACKING", "ON"), ("GET", "price")])
+
+    assert (replies, moves()) == (["OK", "OK", None], [])
+
+
 @simulated
 def test_connection_that_gets_the_invalidations_of_another_stays_with_it_or_ends() -> None:
     cluster = Cluster.found("--early-failover=no")
