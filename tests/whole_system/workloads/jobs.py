@@ -14,6 +14,7 @@ from tests.whole_system.connections import Error
 from tests.whole_system.faults.identities import RESTORE
 from tests.whole_system.faults.links import DROPPED
 from tests.whole_system.history import history
+from tests.whole_system.kernel.network import network
 from tests.whole_system.limits import (
     REQUEUE_S,
     Harm,
@@ -172,8 +173,8 @@ class Jobs(Workload):
             return False
         if takers is self._leavers:
             # A blip can hide a worker's close from its node, whose next packet then gets a reset.
-            has_met_blip = "network-blip" in self.site.trouble.name_faults(sent_s)
-            return has_met_blip or self._may_have_lost_replies(sent_s - SILENCE_S_MAX)
+            has_bounced = any(b"\n%b\r" % job in data for data in network.bounced)
+            return has_bounced or self._may_have_lost_replies(sent_s - SILENCE_S_MAX)
         return self._has_met_drops(sent_s)
 
     def _excuse_by_restore(self, job: bytes, sent_s: float) -> bool:
