@@ -30,7 +30,8 @@ class Network:
         # Asked for each packet with data. True: a gateway on its way drops the connection.
         self.drops_connection: Callable[[Machine, Machine], bool] | None = None
         self.unassigned: set[Machine] = set()  # those that do not have their address yet
-        # What has met a closed socket whose FIN was lost. Its sender gets only a reset.
+        # The data that has met a closed socket at its first try, because that socket's FIN was lost.
+        # Its sender gets only a reset, and can't tell whether it was read.
         self.bounced: list[bytes] = []
         self._bytes_per_s: dict[Machine, float] = {}
         self._cuts: Counter[tuple[Machine, Machine | None]] = Counter()  # None: all others

@@ -296,9 +296,9 @@ class TcpSocket(File):
         at = sender._delivered_bytes
         data = sender.outbox[at : at + self._window_bytes()]
         if data and self._is_read_shut and self._is_write_shut:  # nobody will read it
-            if self.retransmission_count:
+            if self.retransmission_count and not sender.retransmission_count:
                 network.bounced.append(bytes(data))
-            elif not sender._is_read_shut:
+            if not (self.retransmission_count or sender._is_read_shut):
                 sender._receive_from(self)  # its FIN has left before the reset
             self.abort(errno.ECONNRESET)
             return
