@@ -54,6 +54,7 @@ from kvstore.execution.executor import Executor
 from kvstore.execution.pipeline import REQUEST_COMMANDS_MAX, unfinished_multi_length
 from kvstore.execution.reply_encoding import encode
 from kvstore.execution.request import Request
+from kvstore.execution.request_cost import SHORT_INPUT_BYTES, parse_cost_s
 from kvstore.execution.request_stats import record_arrival
 from kvstore.execution.timed_out_clients import is_abandoned_handshake
 from kvstore.feeds.client_sockets import receive_some, wait_readable
@@ -106,6 +107,8 @@ class Reader(Protocol):
 
     def register(self, connection: ClientConnection) -> None: ...
     def resume(self, connection: ClientConnection) -> None: ...
+    def try_charge_parsing(self, cost_s: float) -> bool: ...
+    def postpone(self, connection: ClientConnection, cost_s: float) -> None: ...
 
 
 class ClientConnection:
@@ -138,6 +141,9 @@ class ClientConnection:
         # Owned by whichever thread is reading: ``raft-loop`` or the client thread.
         self._parser = self.client.parser = RequestParser(service.settings.request_bytes_max)
         self.items: list[ParsedRequest] = []  # received, but not yet answered or batched
+        self._unparsed = (
+            b""  # received after the items, when the event loop had no time to parse it
+        )
         self._at_eof = False
         self._was_reset = False  # by the client's host, and not after a FIN
         self._watches_disconnect = False  # instead of reading, while it is blocked
@@ -280,6 +286,8 @@ class ClientConnection:
                 self._send_unsent()
             if self._failure is not None:
                 raise self._failure
+            if self._unparsed:
+                self._feed_parser(self._take_unparsed())
             self._execute_items()
             self._drain_partial_requests()
             if not self._should_close():
@@ -407,6 +415,10 @@ class ClientConnection:
             if self.state is BATCHED and is_open and not self.client.is_blocked:
                 self._on_left_unanswered()
 
+    def _take_unparsed(self) -> bytes:
+        data, self._unparsed = self._unparsed, b""
+        return data
+
     def _on_left_unanswered(self) -> None:
         """The client has closed its side while the event loop has its request."""
         client, now_s = self.client, self._service.clock.now_s()
@@ -444,12 +456,17 @@ class ClientConnection:
         if self.state is RETURNED:
             return False  # the client thread is about to read
         try:
-            data = receiver.receive(self._sock)
+            is_new = not self._unparsed
+            data = receiver.receive(self._sock) if is_new else self._take_unparsed()
         except BlockingIOError:
             return True
         except OSError as error:  # a silent host may only have lost its network
             data = b""
             self._record_failure(error)
+        if len(data) > SHORT_INPUT_BYTES and is_new:
+            cost_s = parse_cost_s(self.client, data)
+            if not self._reader.try_charge_parsing(cost_s):
+                return self._postpone(data, cost_s)
         parser = self._parser
         commands: Sequence[list[bytes]]
         if self.state is not IDLE:
@@ -473,6 +490,20 @@ class ClientConnection:
             return False
         # Continues in ``Batch.try_add``, or in ``ClientReader._try_run_local``.
         return add_to_batch(self, commands) or run_local(self)
+
+    def _postpone(self, data: bytes, cost_s: float) -> bool:
+        """Keep an input for a later iteration. False: it follows a request, so the thread gets it."""
+        self._unparsed = data
+        if self.state is not IDLE:
+            return False
+        self._loop.unregister(self.fd)
+        self.transition("postpone")
+        self._reader.postpone(self, cost_s)
+        return True
+
+    def end_postponement(self) -> None:
+        """Let the event loop read again. The next ``read`` takes the input that was kept."""
+        self._hand_to_loop()
 
     @property
     def has_partial_request(self) -> bool:

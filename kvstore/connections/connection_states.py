@@ -18,6 +18,7 @@ class ConnectionState(IntEnum):
 
     IDLE = auto()  # there are none; the event loop reads
     LISTENING = auto()  # like IDLE, but any input wakes the client's thread
+    POSTPONED = auto()  # the event loop has a long input to parse later, and nobody reads
     BATCHED = auto()  # the event loop has them, and reads
     BACKLOGGED = auto()  # the event loop has them, more are queued, and nobody reads
     RETURNED = auto()  # the event loop has handed them, or their replies, to the client's thread
@@ -26,12 +27,13 @@ class ConnectionState(IntEnum):
 
 
 # Enum attribute access is five times slower in Python 3.11, and each request reads these.
-IDLE, LISTENING, BATCHED, BACKLOGGED, RETURNED, AWAKE, CLOSED = ConnectionState
+IDLE, LISTENING, POSTPONED, BATCHED, BACKLOGGED, RETURNED, AWAKE, CLOSED = ConnectionState
 
 # For each event, the next state. Any other combination is a bug.
 TRANSITIONS: Final[Mapping[str, Mapping[ConnectionState, ConnectionState]]] = {
-    "sleep": {AWAKE: IDLE},
-    "listen": {AWAKE: LISTENING},
+    "sleep": {AWAKE: IDLE, POSTPONED: IDLE},
+    "listen": {AWAKE: LISTENING, POSTPONED: LISTENING},
+    "postpone": {IDLE: POSTPONED},
     "open_with_requests": {AWAKE: BATCHED},  # they came with the end of a TLS handshake
     "begin_batch": {IDLE: BATCHED},
     "end_batch": {BATCHED: IDLE, BACKLOGGED: AWAKE},
@@ -39,6 +41,6 @@ TRANSITIONS: Final[Mapping[str, Mapping[ConnectionState, ConnectionState]]] = {
     "take_back": {RETURNED: AWAKE},
     # The event loop may still see the socket once after it has returned the requests.
     "leave_loop": {IDLE: AWAKE, LISTENING: AWAKE, BATCHED: BACKLOGGED}
-    | {state: state for state in (BACKLOGGED, RETURNED, AWAKE, CLOSED)},
+    | {state: state for state in (POSTPONED, BACKLOGGED, RETURNED, AWAKE, CLOSED)},
     "close": {IDLE: CLOSED, LISTENING: CLOSED, AWAKE: CLOSED},
 }

@@ -9,6 +9,9 @@ It reads the socket of each client whose thread is asleep, and takes the receive
    follows.
 4. Anything else goes to the client's thread, with the commands after it.
 
+Parsing precedes the fair queue, so it has a bound of its own: an iteration parses one quantum of long
+inputs. The others are postponed, in the order of their arrival, and short inputs go ahead of them.
+
 Everything here runs on the thread ``raft-loop``, and must not block.
 """
 
@@ -23,6 +26,7 @@ from typing import NamedTuple
 from kvstore.connections.batch import Batch
 from kvstore.connections.connection import RECEIVE_BYTES, ClientConnection
 from kvstore.connections.tls_handshakes import TlsHandshakes
+from kvstore.execution.request_cost import SHORT_S
 from kvstore.overload.client_pacers import ClientPacers
 from kvstore.service.barriers import Barrier, BarrierNeededError
 from kvstore.service.service import Service
@@ -56,6 +60,9 @@ class ClientReader:
         # The connections that have reached a barrier in this iteration, and share it.
         self._new_barriers: dict[Barrier, list[ClientConnection]] = {}
         self._timed_barriers: deque[_Waiting] = deque()  # of earlier iterations, oldest first
+        # The connections with a long input to parse, each with the estimated time for that.
+        self._postponed: deque[tuple[ClientConnection, float]] = deque()
+        self._parsed_s = 0.0  # the estimates for the long inputs of this iteration
         self._deferred_step = Step(self._loop, self._run_deferred)
         self._barrier_step = Step(self._loop, self._advance_barriers)
         self._loop.steps = self._order_steps()
@@ -98,10 +105,37 @@ class ClientReader:
 
     # ---- Thread raft-loop ----
 
+    def try_charge_parsing(self, cost_s: float) -> bool:
+        """Whether this iteration may parse an input of this cost. If so, the cost is counted."""
+        if cost_s <= SHORT_S:
+            return True
+        if self._postponed or self._parsed_s >= self._service.fair_queue.quantum_s:
+            return False
+        self._parsed_s += cost_s
+        self._deferred_step.schedule()  # which begins the next quantum
+        return True
+
+    def postpone(self, connection: ClientConnection, cost_s: float) -> None:
+        """Queue a connection whose input ``try_charge_parsing`` has refused."""
+        self._postponed.append((connection, cost_s))
+
+    def _parse_postponed(self) -> None:
+        """Spend the rest of this iteration's quantum, and begin the next one."""
+        while self._postponed and self._parsed_s < self._service.fair_queue.quantum_s:
+            connection, cost_s = self._postponed.popleft()
+            self._parsed_s += cost_s
+            connection.end_postponement()
+            self._on_readable(connection)
+        self._parsed_s = 0.0
+        if self._postponed:
+            self._deferred_step.schedule()
+
     def _run_deferred(self) -> None:
         """Run the deferred calls. New ones wait for the next iteration, so that no pipeline starves others."""
         for _ in range(len(self._deferred)):
             self._deferred.popleft()()
+        if self._parsed_s or self._postponed:
+            self._parse_postponed()
 
     def _on_readable(self, connection: ClientConnection) -> None:
         try:

@@ -35,6 +35,13 @@ SCRIPT_WEIGHT: Final = 0.4
 # estimate may be that of other clients' calls.
 SHORT_S: Final = 0.0003
 SHORT_WRITE_S: Final = 0.002
+# An input of this size is short whatever it holds, so its lines need not be counted.
+SHORT_INPUT_BYTES: Final = int(SHORT_S / ARGUMENT_S)
+
+
+def parse_cost_s(client: Client, data: bytes) -> float:
+    """The estimate for parsing received bytes. A line is a command in plain text, and less in RESP."""
+    return data.count(b"\n") * (SIMPLE_COMMAND_S if client.wire_protocol == "lines" else ARGUMENT_S)
 
 
 def command_cost_s(client: Client, spec: CommandSpec, argv: Argv, size_bytes: int) -> float:

@@ -62,7 +62,7 @@ def _observers(service) -> Iterator[tuple]:
 def _needs(reader, now_s: float) -> Iterator[tuple]:
     """Yield each part that has work, the latest time for that, and the timers that run the part."""
     service = reader._service
-    if reader._deferred or reader._new_barriers:
+    if reader._deferred or reader._new_barriers or reader._postponed:
         yield reader, now_s, reader._deferred_step.timer
     for waiting in reader._timed_barriers:
         if waiting.connections:

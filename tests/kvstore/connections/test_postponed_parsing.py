@@ -1,0 +1,127 @@
+"""An iteration of the event loop parses one quantum of long inputs, and short ones go ahead (G17)."""
+
+from __future__ import annotations
+
+import socket
+import threading
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from unittest.mock import Mock
+
+import pytest
+
+from kvstore.connections import connection
+from kvstore.connections.listener import TCPServer
+from kvstore.overload import fair_queue
+from kvstore.protocol.resp import encode_request
+from kvstore.version import PROGRAM
+from raft.transport.sockets import SocketReader
+from tests.support.cluster import WAIT_TIMEOUT_S, eventually
+from tests.support.prompt_node import PromptNode, agree_on, connect
+
+PIPELINES, DEPTH = 8, 200
+
+
+@pytest.fixture
+def clients(
+    server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[list[socket.socket]]:
+    """Idle clients of a node whose quantum is the parsing of one pipeline."""
+    agree_on(node.store, PROGRAM.level)
+    monkeypatch.setattr(fair_queue, "QUANTUM_S", 0.0009)
+    server.service.fair_queue.set_latency(0)
+    with ExitStack() as stack:
+        yield [stack.enter_context(connect(server)) for _ in range(PIPELINES + 1)]
+
+
+@contextmanager
+def in_one_iteration(server: TCPServer) -> Iterator[None]:
+    """The event loop stands still within this context, and then finds all that was sent."""
+    connections = server._connections
+    eventually(lambda: all(c.state is connection.IDLE for c in connections.copy()), "all are idle")
+    has_stopped, may_go_on = threading.Event(), threading.Event()
+    server.service.node.loop.call_at(0, lambda: (has_stopped.set(), may_go_on.wait(WAIT_TIMEOUT_S)))
+    assert has_stopped.wait(WAIT_TIMEOUT_S)
+    try:
+        yield
+    finally:
+        may_go_on.set()
+
+
+def increments(key: int, count: int = DEPTH) -> bytes:
+    return encode_request([b"INCR", b"n%d" % key]) * count
+
+
+def read_lines(sock: socket.socket, count: int) -> list[bytes]:
+    with sock.makefile("rb") as replies:
+        return [replies.readline() for _ in range(count)]
+
+
+def counted(count: int) -> list[bytes]:
+    return [b":%d\r\n" % number for number in range(1, count + 1)]
+
+
+@pytest.mark.parametrize("value", [b"v", 5000 * b"v"], ids=["short", "long value"])
+def test_lone_request_is_answered_before_most_pipelines_are_parsed(
+    server: TCPServer, clients: list[socket.socket], monkeypatch: pytest.MonkeyPatch, value: bytes
+) -> None:
+    *pipelines, lone = clients
+    events: list[int] = []  # the size of each parsed input, and 0 for the lone reply
+    send = connection.send_nonblocking
+    monkeypatch.setattr(connection, "record_arrival", lambda _, items: events.append(len(items)))
+    monkeypatch.setattr(
+        connection,
+        "send_nonblocking",
+        lambda sock, data: (data == b"+OK\r\n" and events.append(0)) or send(sock, data),
+    )
+
+    with in_one_iteration(server):
+        for number, sock in enumerate(pipelines):
+            sock.sendall(increments(number))
+        lone.sendall(encode_request([b"SET", b"key", value]))
+
+    assert read_lines(lone, 1) == [b"+OK\r\n"]
+    assert all(read_lines(sock, DEPTH) == counted(DEPTH) for sock in pipelines)
+    assert sum(events[: events.index(0)]) < PIPELINES * DEPTH / 2
+
+
+def test_lone_pipeline_is_never_postponed(
+    server: TCPServer, clients: list[socket.socket], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(server.reader, "postpone", postpone := Mock(wraps=server.reader.postpone))
+
+    for number in range(5):
+        with in_one_iteration(server):
+            clients[0].sendall(increments(number))
+        assert read_lines(clients[0], DEPTH) == counted(DEPTH)
+
+    assert not postpone.called
+
+
+def test_postponed_input_precedes_what_its_client_sends_next(
+    server: TCPServer, clients: list[socket.socket], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each input ends in the middle of a command, and the client has closed its side after the last."""
+    monkeypatch.setattr(server.reader, "_receiver", SocketReader(len(increments(0)) + 7))
+
+    with in_one_iteration(server):
+        for number, sock in enumerate(clients):
+            sock.sendall(increments(number, 3 * DEPTH))
+            sock.shutdown(socket.SHUT_WR)
+
+    assert all(read_lines(sock, 3 * DEPTH + 1) == [*counted(3 * DEPTH), b""] for sock in clients)
+
+
+def test_input_behind_a_request_in_flight_is_parsed_by_the_clients_thread(
+    server: TCPServer, clients: list[socket.socket], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sock, gate = clients[0], server.service.scripts.gate
+    monkeypatch.setattr(server.reader, "try_charge_parsing", lambda _: False)
+    gate.close()
+    sock.sendall(increments(0, 1))
+    eventually(lambda: gate._deferred, "the first write waits")
+    sock.sendall(increments(0))
+    eventually(lambda: any(c._unparsed for c in server._connections.copy()), "the rest is kept")
+    gate.open()
+
+    assert read_lines(sock, DEPTH + 1) == counted(DEPTH + 1)
