@@ -71,8 +71,8 @@ def keys_(keys: Keyspace, pattern: bytes) -> Reply:
     found = [*filter(matches, keys)]
     if not keys.may_have_expired_keys():
         return found
-    keys.report_expired(found)
-    return [key for key in found if keys.get(key) is not None]
+    keys.report_expired(found, needs_values=False)
+    return [*filter(keys.exists, found)]
 
 
 def _expired_matches(keys: Keyspace, matches: Matcher) -> set[bytes]:
@@ -103,7 +103,7 @@ def scan(keys: Keyspace, argv: Argv) -> Reply:
         )
     found = [*filter(matches, page)]
     if keys.may_have_expired_keys():
-        keys.report_expired(found)
+        keys.report_expired(found, needs_values=options.type is not None)
         found = [*filter(keys.is_alive, found)]
     return [b"%d" % position, _of_type(keys, found, options.type)]
 
@@ -380,13 +380,7 @@ def delete(keys: Keyspace, names: Argv) -> Reply:
     DELETE: The same as DEL.
     UNLINK: The same as DEL.
     """
-    keys.report_expired(names)
-    count = 0
-    for key in names:
-        if keys.get(key) is not None:
-            keys.delete(key)
-            count += 1
-    return count
+    return keys.delete_existing(names)
 
 
 def check_flush(argv: Argv) -> None:

@@ -215,7 +215,7 @@ class SpeculativeRunner:
                 self._skip_speculation(speculation.timed_out)
             self._forward(requests)
         elif batch.has_conflict:
-            if speculation.tries_count < TRIES_MAX:
+            if speculation.tries_count < TRIES_MAX and not batch.has_reported_deletions:
                 self._run(speculation)
             else:
                 self._forward(requests)

@@ -30,6 +30,7 @@ from kvstore.data.engine.dirty_rows import ScriptWorkerRowTracker
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.engine.rng import DeterministicRng
 from kvstore.data.engine.value_types import unpack
+from kvstore.data.table.records import EMBEDDED_BYTES_MAX
 from kvstore.errors import BadRequestError
 from kvstore.persistence.state_machine import StoreMachine
 from kvstore.protocol.arguments import DATABASES_MAX
@@ -208,6 +209,10 @@ class SentRows:
         match query:
             case [b"ROWS", number, count, *keys]:
                 return [*self._fetched_rows(int(number), keys[: int(count)], keys[int(count) :])]
+            case [b"EXISTS", now_ms, number, count, *keys]:
+                asked, ahead = keys[: int(count)], keys[int(count) :]
+                with self.store.viewed_at(int(now_ms)):
+                    return [*self._existence_rows(int(number), asked, ahead)]
             case [b"DIRECTORY", pointer]:
                 return [*self._directory_rows(pointer)]
             case [b"BLOCKS", *keys]:
@@ -215,8 +220,12 @@ class SentRows:
             case [b"SIZE", pointer, *keys]:
                 self._blocks.ids.add(pointer[1 : 1 + _ID_BYTES])
                 return [(b"SIZE", b"%d" % self._store_blocks.size_bytes_without(pointer, keys))]
-            case [b"NAMES", number, cost, *question]:
-                return [_names_row(self.store.databases[int(number)], int(cost), question)]
+            case [b"NAMES", now_ms, number, cost, *question]:
+                keyspace = self.store.databases[int(number)]
+                if len(keyspace) > int(cost):
+                    return [_answer_about_names(keyspace, question)]
+                with self.store.viewed_at(int(now_ms)):
+                    return [(b"NAMES", *keyspace), (b"DUE", *keyspace.expiry_candidates())]
             case [b"USES", what, number, key, *numbers]:
                 return [self._key_access_row(what, int(number), key, *map(int, numbers))]
         raise ValueError
@@ -231,6 +240,22 @@ class SentRows:
             return (b"USES", b"%d" % key_access.idle_s(number, key, version, now_ms))
         except BadRequestError as error:
             return (b"USES", b"0", str(error).encode())
+
+    def _existence_rows(self, number: int, keys: Argv, prefetch_keys: Argv) -> Iterator[Argv]:
+        """Yield the names of the keys that are alive, and the rows of the others.
+
+        A short prefetched key comes with its row, which can serve a later batch too.
+        """
+        keyspace, tracker = self.store.databases[number], self._tracker_for(number)
+        alive = dict.fromkeys(filter(keyspace.is_alive, keys))
+        for key in filter(keyspace.is_alive, prefetch_keys):
+            if keyspace.memory_usage(key) > EMBEDDED_BYTES_MAX:
+                alive[key] = None
+        for key in alive:
+            self._record_sent(tracker, key, 0)  # so that a key that is deleted often stays cached
+        yield (b"ALIVE", *alive)
+        rest = ([*filterfalse(alive.__contains__, each)] for each in (keys, prefetch_keys))
+        yield from self._fetched_rows(number, *rest)
 
     def _fetched_rows(self, number: int, keys: Argv, prefetch_keys: Argv) -> Iterator[Argv]:
         """Yield the requested keys' rows, and prefetched ones up to PREFETCH_BYTES_MAX."""
@@ -291,13 +316,8 @@ class SentRows:
         self._size_bytes += size_bytes - (before or 0)
 
 
-def _names_row(keys: Keyspace, cost: int, question: Argv) -> Argv:
-    """Answer a question about a database's key names, or return all if they are at most ``cost``."""
-    if len(keys) <= cost:
-        names = [b"NAMES"]
-        for key in keys:
-            names += (key, b"%d" % (keys.expiry_of(key) or 0))
-        return names
+def _answer_about_names(keys: Keyspace, question: Argv) -> Argv:
+    """Answer a question about a database's key names."""
     match question:
         case [b"COUNT", *left_out]:
             return b"COUNT", b"%d" % (len(keys) - sum(map(keys.__contains__, left_out)))

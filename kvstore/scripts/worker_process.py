@@ -31,6 +31,10 @@ from kvstore.version import VERSION
 # The default of busy-reply-threshold, after which Redis would accept SCRIPT KILL. A script has no
 # effect until it finishes, so here it can simply be killed. Operators can raise the setting.
 SCRIPT_S_MAX: Final = 5.0  # of CPU time
+_FLUSH_ADVICE: Final = (
+    "In 5 s a script can delete about 300,000 keys. To delete that many, call SCAN from the client, "
+    "and UNLINK each page"
+)
 # On a loaded machine, a script's wall time may be this multiple of its CPU limit.
 _WALL_TIME_FACTOR: Final = 12
 START_S_MAX: Final = 60.0  # for the worker to read a message and start the first script
@@ -142,7 +146,8 @@ class ScriptWorker:
                     ):
                         self.kill(
                             f"the script took more than {script_s_max:g} s "
-                            "(CONFIG SET busy-reply-threshold MILLISECONDS allows more)"
+                            "(CONFIG SET busy-reply-threshold MILLISECONDS allows more). "
+                            f"{_FLUSH_ADVICE}"
                         )
                     else:
                         on_wait(0.0 if step == _NO_STEP else took_s)

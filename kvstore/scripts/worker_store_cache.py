@@ -3,6 +3,9 @@
 Commands run on the copy as they do on the store, and missing rows are fetched from the server.
 ``kvstore/scripts/worker_cache_sync.py`` is the server's side, which keeps the copy consistent.
 
+KEYS, SCAN and DEL fetch no values. They only learn which keys are alive, which holds for one batch,
+because time stands still in it.
+
 Keys stay open from one batch to the next (``kvstore/data/engine/open_keys.py``). An open key notices
 a new record by itself, but not a new block. So all are closed when a block is loaded or discarded.
 """
@@ -13,7 +16,7 @@ import struct
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from itertools import islice
+from itertools import filterfalse, islice
 from typing import Final
 from zlib import crc32
 
@@ -56,6 +59,8 @@ _PREFETCH_BLOCKS_MAX: Final = 64
 _PREFETCH_WINDOW: Final = 10  # blocks to scan for each missing block to prefetch
 _QUERY_COST: Final = 100  # key names that are fetched in the time of a round trip
 _ALL_NAMES: Final = 2**62  # more than any database has
+# A script reports its progress after so many deletions, which take about 5 ms.
+DELETIONS_PER_REPORT: Final = 500
 
 
 class WorkerState:
@@ -421,6 +426,12 @@ class WorkerKeyspace(Keyspace):
         self._known: set[bytes] = set()  # keys whose value, or absence, is cached
         # Whether all key names are cached. Keys outside ``_known`` then hold a placeholder.
         self._has_names = False
+        # Of those names, the ones that may have expired. Only their rows can tell.
+        self._expiry_candidates: set[bytes] = set()
+        # Keys that the server has called alive in this batch, without their rows. An entry counts
+        # until its key is in ``_known``. It has the pattern that predicted the key, or else None.
+        self._alive: dict[bytes, AccessPattern | None] = {}
+        self._deletions_count = 0  # in this batch, of keys that the deleting script has not written
         # What this batch's queries about the names have cost, as a number of names.
         self._names_cost = 0
         # Prefetched rows that no script has used yet, each with the pattern that predicted it.
@@ -438,7 +449,8 @@ class WorkerKeyspace(Keyspace):
         if is_cleared or self._has_names:
             self.blocks.open_keys.clear()
             return False
-        self._names_cost = 0
+        self._names_cost = self._deletions_count = 0
+        self._alive = {}
         for key in changed - resent:
             self.load_row(key, ())
             self._known.discard(key)
@@ -458,16 +470,20 @@ class WorkerKeyspace(Keyspace):
 
     # ---- Fetching ----
 
-    def _ensure_cached(self, keys: Iterable[bytes]) -> None:
+    def _ensure_cached(self, keys: Iterable[bytes], *, needs_values: bool = True) -> None:
+        """Put each key into ``_known``. Without ``needs_values``, ``_alive`` will do as well."""
         missing, known, ahead = [], self._known, self._prefetched
         for key in keys:
-            if key in known:
+            if key in known or (not needs_values and key in self._alive):
                 continue
             if self._has_names and key not in self._table:
                 self.load_row(key, ())  # ``update`` may create it, and a fetch would undo that
                 continue
             if key not in ahead:
-                missing.append(key)
+                if needs_values or not self._has_names or key in self._expiry_candidates:
+                    missing.append(key)
+                else:
+                    self._alive[key] = None
                 continue
             walk, row = ahead.pop(key)
             walk.used += 1
@@ -476,9 +492,23 @@ class WorkerKeyspace(Keyspace):
             else:
                 known.add(key)
         if missing:
-            self._fetch(missing)
+            self._fetch(
+                self._with_listed_keys(missing) if needs_values else missing,
+                needs_values=needs_values,
+            )
 
-    def _fetch(self, missing: Sequence[bytes]) -> None:
+    def _with_listed_keys(self, missing: Sequence[bytes]) -> Sequence[bytes]:
+        """If KEYS or SCAN has listed one of these keys, add the other keys that they have listed.
+
+        A script that reads one of them will probably read all, and maybe in an unpredictable order.
+        """
+        if not any(key in self._alive and self._alive[key] is None for key in missing):
+            return missing
+        alive, self._alive = self._alive, {}
+        listed = (key for key, walk in alive.items() if walk is None and key not in self._known)
+        return [*dict.fromkeys((*missing, *listed))]
+
+    def _fetch(self, missing: Sequence[bytes], *, needs_values: bool) -> None:
         """Fetch the rows of these keys, and prefetch those that scripts will probably need next."""
         known, prefetched = self._known, self._prefetched
         names = self._table if self._has_names else None
@@ -487,15 +517,21 @@ class WorkerKeyspace(Keyspace):
         def is_new(key: bytes) -> bool:
             if key in known or key in prefetched or key in ahead or key in missing:
                 return False
-            return names is None or key in names
+            return (names is None or key in names) and (needs_values or key not in self._alive)
 
         if len(missing) <= _PREFETCH_MISSES_MAX:
             for key in missing:
                 ahead |= self._prefetcher.predict_keys(key, is_new)
         numbers = self._server_database, len(missing)
-        query = (b"ROWS", *(b"%d" % number for number in numbers), *missing, *ahead)
+        kind = (b"ROWS",) if needs_values else (b"EXISTS", b"%d" % self.context.now_ms)
+        query = (*kind, *(b"%d" % number for number in numbers), *missing, *ahead)
         for table, *row in self._query_server([query]):
-            if table == b"MISSING":
+            if table == b"ALIVE":
+                for key in row:
+                    walk = self._alive[key] = ahead.get(key)
+                    if walk is not None:
+                        walk.prefetched += 1
+            elif table == b"MISSING":
                 for key in row:
                     self._load_fetched(key, (), ahead)
             elif table.isdigit():
@@ -537,14 +573,13 @@ class WorkerKeyspace(Keyspace):
         if self._has_names:
             return None
         self._names_cost += _QUERY_COST + len(self.dirty.touched_keys) if question else _ALL_NAMES
-        query = b"NAMES", b"%d" % self._server_database, b"%d" % self._names_cost, *question
-        ((kind, *args),) = self._query_server([query])
+        numbers = self.context.now_ms, self._server_database, self._names_cost
+        query = b"NAMES", *(b"%d" % number for number in numbers), *question
+        (kind, *args), *others = self._query_server([query])
         if kind != b"NAMES":
             return args
-        for key, expiry in zip(args[::2], args[1::2], strict=True):
-            if key not in self._known:
-                self._store_row(key, 1, int(expiry), b"")
-        self._has_names = True
+        self._table.put_names([*filterfalse(self._known.__contains__, args)])
+        self._expiry_candidates, self._has_names = set(others[0][1:]), True
         return None
 
     # ---- The interface for commands ----
@@ -564,6 +599,12 @@ class WorkerKeyspace(Keyspace):
             self._ensure_cached((key,))
         return Keyspace.get(self, key)  # every command passes here, and ``super`` is slow
 
+    def exists(self, key: bytes) -> bool:
+        return (key in self._alive and key not in self._known) or self.get(key) is not None
+
+    def is_alive(self, key: bytes) -> bool:
+        return (key in self._alive and key not in self._known) or Keyspace.is_alive(self, key)
+
     def scan_page(self, position: int, keys_min: int) -> tuple[list[bytes], int]:
         answer = self._ask_about_names(b"PAGE", b"%d" % position, b"%d" % keys_min)
         if answer is None:
@@ -577,14 +618,19 @@ class WorkerKeyspace(Keyspace):
         answer = self._ask_about_names(b"RANDOM", b"%d" % below(POSITIONS))
         return super().random_key(below) if answer is None else next(iter(answer), None)
 
-    def report_expired(self, keys: Iterable[bytes]) -> None:
+    def report_expired(self, keys: Iterable[bytes], *, needs_values: bool = True) -> None:
         """Fetch all keys of a multi-key read in one query.
 
         Expired keys are deleted immediately, because not every command would ``get`` them and so
         report them.
         """
         keys = list(keys)
-        self._ensure_cached(keys)
+        if self._has_names and not needs_values:  # KEYS or SCAN, which may list very many
+            may_have_expired = self._expiry_candidates.__contains__
+            self._alive.update(dict.fromkeys(filterfalse(may_have_expired, keys)))
+            self._ensure_cached(filter(may_have_expired, keys))
+        else:
+            self._ensure_cached(keys, needs_values=needs_values)
         if self.expiring_count or self.expiring_hashes_count:
             for key in keys:
                 super().get(key)
@@ -605,9 +651,44 @@ class WorkerKeyspace(Keyspace):
             self._prefetched.pop(key, None)
         Keyspace.put(self, key, value, expiry, event, keeps_blocks, keeps_version)
 
+    def delete_existing(self, names: Sequence[bytes]) -> int:
+        if len(names) > 1 or names[0] not in self._alive:
+            self._ensure_cached(names, needs_values=False)
+        count = 0
+        for key in names:
+            if key not in self._known:
+                self._delete_without_row(key)
+                self._count_deletion()
+            elif self.get(key) is None:
+                continue
+            else:
+                is_older = self.version(key) < self.context.next_revision
+                self.delete(key)
+                if is_older:  # a loop could delete its own keys for ever
+                    self._count_deletion()
+            count += 1
+        return count
+
+    def _delete_without_row(self, key: bytes) -> None:
+        """Delete a key of ``_alive``. As in ``put``, cached blocks stay until the store drops them."""
+        if (walk := self._alive.pop(key)) is not None:
+            walk.used += 1
+        self._known.add(key)
+        self._prefetched.pop(key, None)
+        self.dirty.touch(key)
+        self.context.revision = self.context.next_revision
+        if self._has_names:
+            self._table.remove_name(key)
+
+    def _count_deletion(self) -> None:
+        """Report progress now and then: see rule 8 in ``kvstore/scripts/scheduler.py``."""
+        self._deletions_count += 1
+        if not self._deletions_count % DELETIONS_PER_REPORT:
+            self._query_server([[b"PROGRESS", b"DELETIONS"]])
+
     def clear(self) -> None:
         super().clear()
-        self._has_names = True
+        self._has_names, self._alive = True, {}
 
     def swap(self, other: Keyspace) -> None:
         assert isinstance(other, WorkerKeyspace)
@@ -615,6 +696,11 @@ class WorkerKeyspace(Keyspace):
         self._known, other._known = other._known, self._known
         self._prefetched, other._prefetched = other._prefetched, self._prefetched
         self._has_names, other._has_names = other._has_names, self._has_names
+        self._alive, other._alive = other._alive, self._alive
+        self._expiry_candidates, other._expiry_candidates = (
+            other._expiry_candidates,
+            self._expiry_candidates,
+        )
         self._names_cost = other._names_cost = _ALL_NAMES  # the changed keys are no longer listed
         self._server_database, other._server_database = (
             other._server_database,

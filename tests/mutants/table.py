@@ -64,6 +64,22 @@ MUTANTS: Final = (
         "                if False:\n",
         "tests/kvstore/memory/test_consumer_reserve.py::test_script_that_adds_before_it_pops_is_refused_whole",
     ),
+    Mutant(
+        "deleting-script-is-overtaken",
+        "a script that clears a cache is killed or overtaken although it makes progress",
+        "kvstore/scripts/scheduler.py",
+        "        if batch_s < 2 * batch.progress_s:\n",
+        "        if False:\n",
+        "tests/kvstore/scripts/test_scheduler.py::test_script_that_clears_a_cache_runs_once_beside_writers_and_scripts",
+    ),
+    Mutant(
+        "expired-key-counts-as-deleted",
+        "a script that has all key names takes an expired key for a live one",
+        "kvstore/scripts/worker_cache_sync.py",
+        '(b"DUE", *keyspace.expiry_candidates())',
+        '(b"DUE",)',
+        "tests/kvstore/scripts/test_worker_store_cache.py::test_commands_without_values_answer_as_the_store_does",
+    ),
     # ---- Forwarded scripts ----
     Mutant(
         "forwarded-script-runs-twice",

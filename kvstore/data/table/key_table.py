@@ -233,6 +233,23 @@ class KeyTable:
             self.count_new_key(key)
         return old
 
+    def put_names(self, names: Sequence[bytes]) -> None:
+        """Add these missing keys as empty strings, several times as fast as ``put`` would."""
+        self.count += len(names)
+        if self.count > UNSHARDED_KEYS_MAX and len(self.shards) == 1:
+            self._split()
+        shard_at, record = self.shard_at, pack_header(STRING, 1)
+        for key in names:
+            shard_at[crc32(key) >> SHARD_SHIFT][key] = record
+        self._scan_order = None
+
+    def remove_name(self, key: bytes) -> None:
+        """Remove a key that is still as ``put_names`` has added it."""
+        del self.shard_at[crc32(key) >> SHARD_SHIFT][key]
+        self.count -= 1
+        if self._scan_order is not None and not self._scan_order.touch(key, is_new=False):
+            self._scan_order = None
+
     def count_new_key(self, key: bytes) -> None:
         """Account for a key that has just been added to its shard."""
         self.count += 1

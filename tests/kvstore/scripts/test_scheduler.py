@@ -32,7 +32,8 @@ from kvstore.scripts import scheduler as scripts
 from kvstore.scripts import worker_process as script_process
 from kvstore.scripts.runner import SCRIPT_BATCH_BYTES_MAX
 from kvstore.scripts.script_request import ScriptRequest
-from kvstore.state.entry_payload import IN_DATABASE
+from kvstore.state.entry_payload import IN_DATABASE, decode_payload
+from kvstore.state.transactions import decode_exec
 from kvstore.statistics import stats as stats_module
 from kvstore.version import NEW_DUMPS_LEVEL, PROGRAM
 from raft.core.errors import NoLeaderError
@@ -373,7 +374,8 @@ def test_script_that_takes_too_long_is_killed(connect: Connect, server: TCPServe
     client = connect()
 
     with pytest.raises(
-        redis.ResponseError, match=r"took more than 0.2 s .*busy-reply-threshold.*. Nothing"
+        redis.ResponseError,
+        match=r"took more than 0.2 s .*busy-reply-threshold.* keys .*SCAN.*UNLINK.*. Nothing",
     ):
         client.eval(code, 0)
 
@@ -486,6 +488,122 @@ def test_slow_script_when_others_wait_then_it_is_done_after_them(
         eventually(lambda: server.service.scripts._is_busy, "it takes long")
         assert client.eval("redis.call('SET', 'rounds', 1) " + INCREMENT, 1, "n") == 1
         assert last.result() == 2
+
+
+DELETE_EACH = "for _, key in ipairs(redis.call('KEYS', 'cache:*')) do redis.call('DEL', key) end"
+FLUSHES = {
+    "each": DELETE_EACH,
+    "unpack": "redis.call('UNLINK', unpack(redis.call('KEYS', 'cache:*')))",
+    "read first": DELETE_EACH.replace("do ", "do redis.call('TTL', key) "),
+    "scan": """local cursor = '0' repeat
+        local page = redis.call('SCAN', cursor, 'MATCH', 'cache:*', 'COUNT', 600)
+        cursor = page[1]
+        if #page[2] > 0 then redis.call('UNLINK', unpack(page[2])) end
+    until cursor == '0'""",
+}
+
+
+def fill_cache(client: redis.Redis, count: int = 2000) -> None:
+    client.mset({f"cache:{number}": "x" for number in range(count)})
+
+
+@pytest.mark.parametrize("code", FLUSHES.values(), ids=FLUSHES)
+def test_script_that_clears_a_cache_runs_once_beside_writers_and_scripts(
+    clock: SteppedClock,
+    connect: Connect,
+    server: TCPServer,
+    monkeypatch: pytest.MonkeyPatch,
+    code: str,
+) -> None:
+    """From its first long answer on, the others wait, and the script is slow by all limits."""
+    scheduler, client = server.service.scripts, connect()
+    fill_cache(client)
+    answer_query, batches, others = scheduler._answer_query, set(), []
+
+    def answer_slowly(batch: Any, query: Any, **options: bool) -> Any:
+        batches.add(batch)
+        if not others and query[0] == b"PROGRESS":
+            clock.skip(0.2)  # what its first deletions have taken
+        answer = answer_query(batch, query, **options)
+        if not others and (answer[0][0] == b"NAMES" or query[0] == b"PROGRESS"):
+            others.append(threads.submit(connect().incr, "visits"))
+            others.append(threads.submit(connect().eval, INCREMENT, 1, "limit"))
+            eventually(lambda: scheduler._queue and scheduler.gate._deferred, "the others wait")
+        if others:
+            clock.skip({b"NAMES": 0.2, b"PROGRESS": 0.06}.get(answer[0][0], 0))
+            scheduler._on_long_batch(scheduler._worker, batch, 2 * scripts.SHORT_SCRIPT_S)
+            assert scheduler.gate.is_closed
+            assert not scheduler._worker.is_killed
+        return answer
+
+    monkeypatch.setattr(scheduler, "_answer_query", answer_slowly)
+    with ThreadPoolExecutor(2) as threads:
+        client.eval(code, 0)
+
+    assert [each.result() for each in others] == [1, 1]
+    assert (len(batches), client.dbsize()) == (1, 2)
+
+
+@pytest.mark.parametrize(
+    "start",
+    ["redis.call('KEYS', 'none')", "redis.call('DBSIZE')", DELETE_EACH],
+    ids=["keys", "dbsize", "deletions"],
+)
+def test_endless_loop_after_progress_holds_up_nobody(
+    clock: SteppedClock, connect: Connect, server: TCPServer, start: str
+) -> None:
+    client, is_looping = connect(), threading.Event()
+    fill_cache(client, 2000 if start == DELETE_EACH else 10)
+    server.service.scripts.script_s_max = 10 * WAIT_TIMEOUT_S
+    server.service.scripts._call_server = lambda _: is_looping.set() or b"+OK\r\n"
+    loop = " redis.call('INFO') while redis.call('EXISTS', KEYS[1]) == 0 do end return 1"
+
+    with ThreadPoolExecutor(1) as threads:
+        looping = threads.submit(connect().eval, start + loop, 1, "stop")
+        assert is_looping.wait(WAIT_TIMEOUT_S)
+        clock.advance(1)
+        assert client.set("b", 2)
+        assert client.eval(INCREMENT, 1, "stop") == 1
+        eventually(lambda: clock.advance(1) or looping.done(), "the slow script has had its turn")
+        assert looping.result() == 1
+
+
+def test_flush_that_a_write_has_overtaken_runs_again(
+    connect: Connect, server: TCPServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It has fetched no values, and still conflicts with a change of any key."""
+    scheduler, client, other = server.service.scripts, connect(), connect()
+    fill_cache(client)
+    answer_query, writes = scheduler._answer_query, [{"cache:new": 1, "cache:1": 1}]
+
+    def overtake(batch: Any, query: Any, **options: bool) -> Any:
+        if query == [b"PROGRESS", b"DELETIONS"] and writes:
+            scheduler.gate.open()
+            other.mset(writes.pop())
+        return answer_query(batch, query, **options)
+
+    monkeypatch.setattr(scheduler, "_answer_query", overtake)
+
+    assert client.eval("return redis.call('DEL', unpack(redis.call('KEYS', '*')))", 0) == 2001
+    assert client.dbsize() == 0
+
+
+def test_consecutive_deletions_are_few_commands_in_the_log(
+    connect: Connect, node: PromptNode
+) -> None:
+    client = connect()
+    fill_cache(client)
+    code = """redis.call('SET', 'a', 1) redis.call('DEL', 'a') redis.call('SET', 'a', 2)
+    redis.call('SELECT', 1) redis.call('MSET', 'a', 1, 'b', 1, 'c', 1)
+    redis.call('DEL', 'a') redis.call('DEL', 'b') redis.call('SELECT', 0) """
+
+    client.eval(code + DELETE_EACH, 0)
+
+    ((_, entry),) = decode_payload(node.entries[-1])[1]
+    ((_, script),) = decode_exec(entry).commands
+    assert len(decode_exec(script).commands) < 10
+    assert [[*node.store.databases[number]] for number in (0, 1)] == [[b"a"], [b"c"]]
+    assert client.info("commandstats")["cmdstat_del"]["calls"] == 2003
 
 
 def test_slow_script_when_others_write_all_the_time_then_it_is_done(connect: Connect) -> None:

@@ -333,6 +333,26 @@ def script_request_of(server: TCPServer, code: bytes, ends: SimpleQueue[Outcome]
 
 
 @pytest.mark.slow
+def test_script_that_deletes_many_keys_is_forwarded_at_its_first_report(
+    server: TCPServer,
+    node: PromptNode,
+    forwarded: SimpleQueue[ScriptRequest],
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    scripts = server.service.scripts
+    write(node.store, b"MSET", *(b"%d" % (at // 2) for at in range(4000)))
+    monkeypatch.setattr("kvstore.scripts.scheduler.SHORT_SCRIPT_S", WAIT_TIMEOUT_S)
+    monkeypatch.setattr(scripts, "_on_results", on_results := Mock(wraps=scripts._on_results))
+    code = b"for _, key in ipairs(redis.call('KEYS', '*')) do redis.call('DEL', key) end"
+    request = script_request_of(server, code, SimpleQueue())
+
+    server.service.speculative_runner.submit([request])
+
+    assert forwarded.get(timeout=WAIT_TIMEOUT_S) is request
+    assert [call.args[-1] for call in on_results.call_args_list] == [[[b"TORN"]]]
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "code",
     [

@@ -21,7 +21,7 @@ from kvstore.protocol.replies import Argv, Reply
 from kvstore.protocol.resp import encode_reply
 from kvstore.scripts import worker_cache_sync, worker_store_cache
 from kvstore.scripts.worker_cache_sync import SentRows
-from kvstore.scripts.worker_store_cache import WorkerKeyspace, WorkerState
+from kvstore.scripts.worker_store_cache import DELETIONS_PER_REPORT, WorkerKeyspace, WorkerState
 from kvstore.state.entry_payload import NO_ENVELOPE, decode_payload
 from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import encode_exec
@@ -89,11 +89,19 @@ class StoreAndWorker:
         self._context.set_cluster_settings(PROGRAM.level, 0)
         self._sent = SentRows(self.store)
         self._copy = WorkerState(self._context, self._ask, PROGRAM.level)
+        self.now_ms = NOW
         self.questions_count = 0
+        self.answered_bytes = 0
+        self.reports: list[bytes] = []  # of progress
 
     def _ask(self, question: Sequence[Argv]) -> Sequence[Argv]:
+        if question[0][0] == b"PROGRESS":
+            self.reports.append(question[0][1])
+            return question
         self.questions_count += 1
-        return self._sent.answer_query(question[0])
+        answer = self._sent.answer_query(question[0])
+        self.answered_bytes += sum(len(arg) for row in answer for arg in row)
+        return answer
 
     def begin(self, *named: bytes) -> None:
         """Send the copy the new changes and these keys. Then it matches the store."""
@@ -132,7 +140,7 @@ class StoreAndWorker:
     def run(self, commands: Sequence[Argv]) -> list[bytes]:
         """The replies of the copy. Each key that is missing there may bring others."""
         self._copy.prefetcher.observe_reply([b"key%d" % number for number in range(12)])
-        self._context.now_ms, self._context.draws = NOW, (0, 0)
+        self._context.now_ms, self._context.draws = self.now_ms, (0, 0)
         self._context.next_revision = self.store.revision + 1
         return [encode_reply(self._reply(argv)) for argv in commands]
 
@@ -380,6 +388,105 @@ def test_keys_of_what_scripts_take_one_by_one_come_together(pop: str) -> None:
 
     assert turns.questions_count < 50
     assert (turns._context.local.hits, turns._context.local.misses) == (0, len(ids))
+
+
+def cache_of(count: int, value: bytes) -> tuple[StoreAndWorker, list[bytes]]:
+    """A store with so many strings and their names, which follow no pattern."""
+    turns, names = StoreAndWorker(), [b"cache:%x" % (at * 7919**3) for at in range(1, count + 1)]
+    write(turns.store, b"MSET", *(arg for name in names for arg in (name, value)))
+    turns.begin()
+    turns.run([])
+    return turns, names
+
+
+@pytest.mark.parametrize("names_from", ["KEYS c*", "SCAN 0 MATCH c* COUNT 999", "SMEMBERS tag"])
+@pytest.mark.parametrize("keys_per_call", [1, 100])
+def test_deletion_fetches_no_values(names_from: str, keys_per_call: int) -> None:
+    turns, names = cache_of(300, 5000 * b"x")
+    write(turns.store, b"SADD", b"tag", *names)
+    turns.begin()
+
+    reply = turns.call(*names_from.encode().split())
+    names = [*(reply[1] if names_from.startswith("SCAN") else reply)]
+    calls = (names[at : at + keys_per_call] for at in range(0, len(names), keys_per_call))
+
+    assert sum(turns.call(b"DEL", *keys) for keys in calls) == 300
+    assert turns.answered_bytes < 100 * len(names)
+    assert turns.questions_count < 30
+
+
+def test_values_of_listed_keys_come_together_in_any_order() -> None:
+    turns, names = cache_of(300, b"value")
+    random.Random(1).shuffle(names)
+    turns.call(b"KEYS", b"*")
+    turns.questions_count = 0
+
+    assert {turns.call(b"GET", name) for name in names} == {b"value"}
+    assert turns.questions_count == 1
+
+
+def test_key_that_scripts_delete_again_and_again_stays_cached() -> None:
+    turns = StoreAndWorker()
+    for _ in range(5):
+        write(turns.store, b"SET", b"lock", b"1")
+        turns.begin()
+        assert turns.run([[b"DEL", b"lock"]]) == [b":1\r\n"]
+        write(turns.store, b"DEL", b"lock")
+
+    assert turns.questions_count == 1
+
+
+def test_only_deletions_of_older_keys_are_progress() -> None:
+    turns, names = cache_of(2 * DELETIONS_PER_REPORT, b"x")
+    for name in names:
+        turns.run([[b"SET", b"own", b"x"], [b"DEL", b"own", b"missing" + name[-1:]]])
+    assert turns.reports == []
+
+    turns.call(b"MGET", *names[::2])
+    turns.call(b"DEL", *names)
+    assert turns.reports == [b"DELETIONS"] * 2
+
+
+FILLS = [
+    *("SET {k} {v}", "SET {k} {v} PX 15", "SET {k} {v} PX 99999", "SETRANGE {k} 70000 {v}"),
+    *("RPUSH {k}" + 200 * " {v}", "HSET {k} f {v}", "HPEXPIRE {k} 15 FIELDS 1 f", "PEXPIRE {k} 15"),
+]
+FLUSHES = [
+    *3 * ("DEL {k}", "UNLINK {k} {k} {k}", "KEYS key1*", "KEYS *", "SCAN 0 COUNT 9999"),
+    *("SCAN 0 COUNT 9999 TYPE hash", "TYPE {k}", "STRLEN {k}", "LLEN {k}", "PTTL {k}"),
+    *("EXISTS {k} {k}", "RENAME {k} {k}", "MOVE {k} 1", "COPY {k} {k}", "SWAPDB 0 1", "FLUSHDB"),
+]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("query_cost", [-9, 100], ids=["many keys", "few keys"])
+@pytest.mark.parametrize("seed", range(4))
+def test_commands_without_values_answer_as_the_store_does(
+    seed: int, query_cost: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Keys and fields expire between the batches, and some entries get lost."""
+    monkeypatch.setattr(worker_store_cache, "_QUERY_COST", query_cost)
+    rng, turns = random.Random(seed), StoreAndWorker()
+
+    def draw(lines: Sequence[str], count: int) -> list[Argv]:
+        chosen = (line.replace("{v}", 40 * "v").split() for line in rng.choices(lines, k=count))
+        return [[arg.format(k=f"key{rng.randrange(20)}").encode() for arg in c] for c in chosen]
+
+    def apply(commands: Sequence[Argv]) -> Reply:
+        argv = encode_exec([(NO_ENVELOPE, argv) for argv in commands])
+        return write(turns.store, *argv, stamp_ms=turns.now_ms)
+
+    for _ in range(150):
+        apply(draw(FILLS, 12))
+        turns.now_ms += 10
+        turns.begin()
+        ours = draw([*FLUSHES, *FILLS], rng.randrange(12))
+
+        replies = turns.run(ours)
+
+        if rng.random() < 0.7:
+            for argv, reply, want in zip(ours, replies, apply(ours), strict=True):
+                assert sorted(reply.split()) == sorted(encode_reply(want).split()), argv
 
 
 def test_long_rows_do_not_come_ahead() -> None:
