@@ -161,8 +161,10 @@ class BackupFolder:
             return max(0, size_bytes - int(self._displaced_mark.read_bytes()))
         except FileNotFoundError:
             return None
-        except ValueError:  # The size was not written, so no growth is known.
-            return 0
+        except ValueError:
+            # Version 0.12.0 writes no size. The newest good backup has the last one that is known.
+            sizes = [each.file.size_bytes for each in self.list_backups() if each.is_good]
+            return max(0, size_bytes - sizes[-1]) if sizes else 0
 
     def displace(self, paths: Sequence[Path], size_bytes: int) -> None:
         """Delete backups for a new one of this size, and free their space at once. Raises OSError."""

@@ -188,6 +188,18 @@ def test_backups_go_on_if_the_data_outgrows_the_room_of_a_failed_one(node):
     assert node.backups() == [*old[2:], new]
 
 
+def test_mark_without_a_size_does_not_stop_the_backups_of_grown_data(node, either_disk):
+    """Version 0.12.0 leaves such a mark, and so does a crash during a displacement."""
+    old = [node.back_up() for _ in range(4)]
+    (node.folder / "kv-old.displaced").touch()
+    node.assert_refused(0.5)
+    node.grow_data(2)
+
+    new = node.back_up(1.5)
+
+    assert node.backups() == [*old[2:], new]
+
+
 def test_backup_whose_deletion_frees_nothing_stays(node):
     (node.folder / "monday.kv").hardlink_to(linked := node.back_up())
     node.back_up()
