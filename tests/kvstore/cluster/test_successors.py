@@ -1,4 +1,4 @@
-"""A primary hands its role only to a node that answers. These run on the simulator."""
+"""A primary hands its role only to a node that answers, and the nodes log that. These run on the simulator."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from tests.whole_system.cluster import Cluster, Node
+from tests.whole_system.cluster import Cluster, Node, eventually
 from tests.whole_system.connections import Error
 from tests.whole_system.history import history
 from tests.whole_system.simulated import simulated, simulator  # noqa: F401
@@ -84,3 +84,21 @@ def test_failover_waits_for_a_named_node_that_stalls_for_a_second() -> None:
         assert stalled.name in admin.read().decode()
 
     assert writer.stop() < 0.7
+
+
+@simulated
+def test_nodes_log_their_roles_when_they_join_and_after_a_failover():
+    cluster = Cluster.found()
+
+    def await_lines(nodes) -> None:
+        primary = cluster.primary().name
+        lines = {f"{primary} is now the primary"} | {
+            f"{node.name} is now a secondary, and {primary} is the primary"
+            for node in nodes
+            if node.name != primary
+        }
+        eventually(lambda: lines <= {event.text for event in history.events}, f"{lines} are logged")
+
+    await_lines(cluster.nodes)
+    (old := cluster.primary()).kill()
+    await_lines([node for node in cluster.nodes if node is not old])

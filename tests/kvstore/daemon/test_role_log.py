@@ -11,9 +11,6 @@ from kvstore.daemon.role_log import RoleLog, describe_role
 from raft.core.membership import Identity, Member
 from raft.core.ready import Role
 from raft.status import NodeStatus
-from tests.whole_system.cluster import Cluster, eventually
-from tests.whole_system.history import history
-from tests.whole_system.simulated import simulated, simulator  # noqa: F401
 
 NODE1, NODE2 = (Member(name, name, "host", 1, 2, voter=True) for name in ("node1", "node2"))
 WITNESS = Member("node3", "node3", "host", 1, 2, voter=True, witness=True)
@@ -52,22 +49,3 @@ def test_repeated_campaigns_are_logged_once(caplog):
         "node2 is now a candidate, and asks for votes to become the primary",
         "node2 is now the primary",
     ]
-
-
-@pytest.mark.proof
-@simulated
-def test_nodes_log_their_roles_when_they_join_and_after_a_failover():
-    cluster = Cluster.found()
-
-    def await_lines(nodes) -> None:
-        primary = cluster.primary().name
-        lines = {f"{primary} is now the primary"} | {
-            f"{node.name} is now a secondary, and {primary} is the primary"
-            for node in nodes
-            if node.name != primary
-        }
-        eventually(lambda: lines <= {event.text for event in history.events}, f"{lines} are logged")
-
-    await_lines(cluster.nodes)
-    (old := cluster.primary()).kill()
-    await_lines([node for node in cluster.nodes if node is not old])
