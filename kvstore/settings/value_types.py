@@ -78,6 +78,8 @@ def _parse_command(text: str) -> tuple[str, ...]:
         raise ValueError("expected a command in which every quote is closed") from None
     if not argv or not argv[0] or "\0" in text:
         raise ValueError("expected a program and its arguments")
+    if argv == ("...",):
+        raise ValueError("the dots stand for a command that is not shown: put that in their place")
     if {"&&", "||", "|", ">", ">>"} & {*argv}:
         raise ValueError("no shell runs this command: put && | or > into a script, and name that")
     return argv

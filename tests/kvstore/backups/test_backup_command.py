@@ -195,7 +195,12 @@ def test_setting_when_it_is_a_list_in_the_file_then_its_words_stay(tmp_path: Pat
 
 @pytest.mark.parametrize(
     ("text", "error"),
-    [("up 'a", "quote is closed"), (" ", "expected a program"), ("up", "add --backup-every")],
+    [
+        ("up 'a", "quote is closed"),
+        (" ", "expected a program"),
+        ("up", "add --backup-every"),
+        ("...", "the dots stand for a command"),
+    ],
 )
 def test_setting_when_it_is_wrong_then_the_error_says_how(text: str, error: str) -> None:
     with pytest.raises(ConfigError, match=error):
