@@ -227,11 +227,11 @@ class BaseHttpHandler(BaseHTTPRequestHandler):
         )
         self.end_headers()
 
-    def linger(self, within_s: float) -> None:
+    def linger(self, within_s: float) -> bool:
         """Shut down the sending side, and wait up to ``within_s`` for the client to close.
 
-        Closing with unread input would reset the connection and lose the response. Raises
-        ConnectionError on a reset.
+        Closing with unread input would reset the connection and lose the response. Returns
+        whether the client has closed. Raises ConnectionError on a reset.
         """
         with suppress(OSError):  # already reset, which the next line detects
             self.connection.shutdown(socket.SHUT_WR)
@@ -240,7 +240,8 @@ class BaseHttpHandler(BaseHTTPRequestHandler):
             while left_s := deadline.left_s:
                 self.connection.settimeout(left_s)
                 if not self.connection.recv(RECEIVE_BYTES):
-                    return
+                    return True
+        return False
 
     def log_message(self, format: str, *args: object) -> None:  # noqa: A002
         """Log each request at debug level."""

@@ -127,9 +127,9 @@ def _execute(request: BaseHttpHandler, client: Client, argv: list[bytes]) -> Non
         for reply in Executor(client).execute(parse_commands([argv])):
             if reply:
                 _send_reply(request, client, reply)
-        request.linger(READ_S)
-        while client.unacked_pops.has_reply_in_transit and not client.socket.is_read_closed():
-            request.linger(READ_S)
+        has_closed = request.linger(READ_S)
+        while not has_closed and client.unacked_pops.has_reply_in_transit:
+            has_closed = request.linger(READ_S)
     except OSError as error:
         was_reset = isinstance(error, ConnectionResetError)
         raise
