@@ -199,7 +199,8 @@ upgrade() {  # COMMIT HOST...
         stage_code "$host" "$commit" && prepare_code "$host" ||
             fail "could not install $commit on $host, so no node was restarted."
         check_settings "$host" next /etc/kv-store.toml ||
-            fail "$commit refuses the settings of $host, so no node was restarted. Correct them first."
+            fail "$commit refuses the settings of $host, so no node was restarted. Correct them first." \
+                "The packages of its requirements.txt are already installed there."
     done
     for host; do
         switch_code "$host" ||
