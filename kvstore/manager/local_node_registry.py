@@ -504,6 +504,23 @@ class LocalNodes:
                 names_by_text.setdefault(str(text), []).append(node.node_id)
         return [f"{', '.join(names)}: {text}" for text, names in names_by_text.items()]
 
+    def describe_unused_password(self) -> list[str]:
+        """A warning if the caller may believe that KV_PASSWORD_FILE gives the nodes a password."""
+        path = os.environ.get("KV_PASSWORD_FILE")
+        if not path or os.environ.get("KV_USER"):
+            return []
+        for node in self.nodes:
+            with suppress(ConfigError):  # the start of that node reports it
+                flags = [*node.flags, *self._shared_args, *node._own_flags]
+                settings = parse_settings(flags, node_environment())
+                if not (settings.has_password or settings.acl_file):
+                    flag = format_flags([f"--password-file={path}"])
+                    return [
+                        "KV_PASSWORD_FILE is only for logging in, and gives the nodes no password. "
+                        f"To require one: {cluster_command('restart')} -- {flag}"
+                    ]
+        return []
+
     def may_have_given_flags(self, node: LocalNode) -> bool:
         """Whether this node was started by hand, and the caller may only be repeating its flags."""
         start = self._find_last_start(node.node_id)

@@ -278,6 +278,7 @@ class ClusterManager(ClusterOperator):
     def _report_flags(self, report: Report) -> None:
         """Report the flags of all nodes, with warnings and the URL of the status page."""
         _report_each(self._local.describe_shared_flags(self.nodes), report)
+        _report_each(self._local.describe_unused_password(), report)
         if self.nodes[0].in_memory and (warning := logout_data_loss_warning(os.getuid())):
             report(warning)
         if warning := root_warning(self.data_dir):

@@ -285,3 +285,22 @@ def test_new_http_port_in_a_variable_gives_each_node_its_own(tmp_path, monkeypat
     ]
 
     assert ports == [9000, 9001]
+
+
+@pytest.mark.cluster
+@pytest.mark.parametrize("way", ["nothing", "flag", "file"])
+def test_start_says_that_a_login_variable_sets_no_password(monkeypatch, tmp_path, way):
+    (password := tmp_path / "password").write_text("a-long-password")
+    (file := tmp_path / "node.toml").write_text(f'password-file = "{password}"')
+    given = {"flag": [f"--password-file={password}"], "file": [f"--config={file}"]}.get(way)
+    monkeypatch.setenv("KV_PASSWORD_FILE", str(password))
+
+    cluster = ClusterManager(1, find_free_ports(1)[0], tmp_path / "data", given)
+    try:
+        cluster.start((lines := []).append)
+    finally:
+        cluster.stop()
+
+    warnings = [line for line in lines if line.startswith("KV_PASSWORD_FILE")]
+    cures = [line.rpartition(" restart ")[2] for line in warnings]
+    assert cures == ([] if given else [f"-- --password-file={password}"])
