@@ -71,6 +71,8 @@ MANAGED_FLAGS: Final = (
     *("--primary", "--bootstrap-expect", "--learner", "--witness", "--restore-from"),
     *("--advertise-port", "--advertise-peer-port"),  # they would be the same for all nodes
 )
+# The value of these flags may be the same as before, although its text is not.
+_DERIVED_FLAGS: Final = frozenset(("--http-port", "--unix-socket", "--backup-command"))
 # Each node derives a value of its own from these variables, as it does from their flags.
 _PER_NODE_VARIABLES: Final = ("KV_HTTP_PORT", "KV_UNIX_SOCKET")
 
@@ -521,6 +523,22 @@ class LocalNodes:
                     ]
         return []
 
+    def describe_unapplied_settings(self, running: Sequence[LocalNode]) -> list[str]:
+        """Lines that name the settings given now which these running nodes do not have."""
+        variables = select_own_flags(flags_of_command((), node_environment()))
+        names_by_flags: dict[str, list[str]] = {}
+        for node in running:
+            had = {*self._recorded_args, *(self._find_last_start(node.node_id).flags or ())}
+            derived = {*map(flag_name, had)} & _DERIVED_FLAGS
+            added = [f for f in variables if f not in had and flag_name(f) not in derived]
+            if changed := sorted({*map(flag_name, (*added, *node._dropped_flags))}):
+                names_by_flags.setdefault(", ".join(changed), []).append(node.node_id)
+        return [
+            f"{', '.join(names)}: already running, so the change of {flags} has no effect. "
+            "To apply it, repeat this command with restart in place of start."
+            for flags, names in names_by_flags.items()
+        ]
+
     def may_have_given_flags(self, node: LocalNode) -> bool:
         """Whether this node was started by hand, and the caller may only be repeating its flags."""
         start = self._find_last_start(node.node_id)
@@ -728,9 +746,8 @@ class LocalNodes:
         had = {flag_name(flag): flag for flag in (*self._recorded_args, *select_own_flags(last))}
         environ = node_environment()
         remaining = {*self._shared_args, *own, *flags_of_command((), environ)}
-        # The value of these may be the same as before, although its text is not.
-        derived = {"--http-port", "--unix-socket", "--backup-command"}
-        renewed = derived & {*flags_set_by_variables(environ), *map(flag_name, self._shared_args)}
+        given = {*flags_set_by_variables(environ), *map(flag_name, self._shared_args)}
+        renewed = _DERIVED_FLAGS & given
         return tuple(f for name, f in had.items() if f not in remaining and name not in renewed)
 
     # ---- Changes of the record ----

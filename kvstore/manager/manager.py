@@ -226,10 +226,9 @@ class ClusterManager(ClusterOperator):
         is_bootstrap = self._check_may_start(missing)
         if is_bootstrap and restore_from is None:
             self._local.check_first_users()
+        _report_each(self._local.describe_unapplied_settings(running), report)
         if not missing:
-            self._await_ready(self.nodes, deadline, progress)
-            runs = f"{pluralize(count, 'node')}, primary {self.status().primary}"
-            report(f"The cluster is already running ({runs}).")
+            self._confirm_running(deadline, report, progress)
             return
         # A first record speaks for the running nodes too.
         self._local.check_settings_known(missing if self.is_founded else [*missing, *running])
@@ -270,6 +269,12 @@ class ClusterManager(ClusterOperator):
             report(f"{primary} is the primary.")
         report("Cluster started successfully!")
         self._report_flags(report)
+
+    def _confirm_running(self, deadline: Deadline, report: Report, progress: Report) -> None:
+        """End a start that has found all nodes running, once they are ready."""
+        self._await_ready(self.nodes, deadline, progress)
+        runs = f"{pluralize(len(self.nodes), 'node')}, primary {self.status().primary}"
+        report(f"The cluster is already running ({runs}).")
 
     def _describe_settings(self, node: LocalNode) -> list[str]:
         """Lines that name all the flags with which one node is about to start."""

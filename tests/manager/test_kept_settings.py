@@ -304,3 +304,29 @@ def test_start_says_that_a_login_variable_sets_no_password(monkeypatch, tmp_path
     warnings = [line for line in lines if line.startswith("KV_PASSWORD_FILE")]
     cures = [line.rpartition(" restart ")[2] for line in warnings]
     assert cures == ([] if given else [f"-- --password-file={password}"])
+
+
+@pytest.mark.cluster
+@pytest.mark.parametrize(
+    ("variables", "given", "is_changed"),
+    [
+        ({"KV_FSYNC": "always"}, None, True),
+        ({"KV_MAX_MEMORY": "1gb"}, None, True),
+        ({}, ["--fsync="], True),
+        ({"KV_FSYNC": "no"}, None, False),
+        ({"KV_MAX_CLIENTS": "500"}, None, False),
+        ({}, None, False),
+    ],
+)
+def test_start_says_that_running_nodes_lack_a_new_setting(
+    make, monkeypatch, variables, given, is_changed
+):
+    with monkeypatch.context() as patch:
+        patch.setenv("KV_FSYNC", "no")
+        make(nodes=1, server_args=["--max-clients=500"]).begin()
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+
+    make(nodes=1, server_args=given).start((lines := []).append)
+
+    assert any(line.startswith("node1: already running, so") for line in lines) == is_changed
