@@ -32,8 +32,8 @@ from kvstore.version import VERSION
 # effect until it finishes, so here it can simply be killed. Operators can raise the setting.
 SCRIPT_S_MAX: Final = 5.0  # of CPU time
 _FLUSH_ADVICE: Final = (
-    "In 5 s a script can delete about 300,000 keys. To delete that many, call SCAN from the client, "
-    "and UNLINK each page"
+    "In 5 s a script can delete about 300,000 keys, or search a database of about a million. "
+    "At such sizes, call SCAN from the client, and UNLINK each page"
 )
 # On a loaded machine, a script's wall time may be this multiple of its CPU limit.
 _WALL_TIME_FACTOR: Final = 12
@@ -132,6 +132,9 @@ class ScriptWorker:
                     # Continues in ``ScriptScheduler._on_results``.
                     on_results(message)
                     return
+                if message and message[0][0] == b"PROGRESS":  # ``on_wait`` must know of it
+                    self._pipe.send(now_ms, on_fetch(message[0]), START_S_MAX)
+                    message = ()
                 now_s = time.monotonic()
                 if now_s >= poll_s:  # even if the worker keeps sending queries
                     poll_s = now_s + _POLL_S

@@ -59,7 +59,7 @@ _PREFETCH_BLOCKS_MAX: Final = 64
 _PREFETCH_WINDOW: Final = 10  # blocks to scan for each missing block to prefetch
 _QUERY_COST: Final = 100  # key names that are fetched in the time of a round trip
 _ALL_NAMES: Final = 2**62  # more than any database has
-# A script reports its progress after so many deletions, which take about 5 ms.
+# A script reports its progress after so many deletions, which take about 5 ms. Scanned keys count too.
 DELETIONS_PER_REPORT: Final = 500
 
 
@@ -431,7 +431,9 @@ class WorkerKeyspace(Keyspace):
         # Keys that the server has called alive in this batch, without their rows. An entry counts
         # until its key is in ``_known``. It has the pattern that predicted the key, or else None.
         self._alive: dict[bytes, AccessPattern | None] = {}
-        self._deletions_count = 0  # in this batch, of keys that the deleting script has not written
+        self._has_deleted = False  # in this batch, a key that the deleting script has not written
+        self._scanned_to = 0  # the position up to which SCAN has counted as progress in this batch
+        self._keys_until_report = DELETIONS_PER_REPORT
         # What this batch's queries about the names have cost, as a number of names.
         self._names_cost = 0
         # Prefetched rows that no script has used yet, each with the pattern that predicted it.
@@ -449,7 +451,8 @@ class WorkerKeyspace(Keyspace):
         if is_cleared or self._has_names:
             self.blocks.open_keys.clear()
             return False
-        self._names_cost = self._deletions_count = 0
+        self._names_cost = self._scanned_to = 0
+        self._has_deleted, self._keys_until_report = False, DELETIONS_PER_REPORT
         self._alive = {}
         for key in changed - resent:
             self.load_row(key, ())
@@ -572,6 +575,7 @@ class WorkerKeyspace(Keyspace):
         """
         if self._has_names:
             return None
+        self._keys_until_report = 0  # a listing earns no time, so the next deletion must report
         self._names_cost += _QUERY_COST + len(self.dirty.touched_keys) if question else _ALL_NAMES
         numbers = self.context.now_ms, self._server_database, self._names_cost
         query = b"NAMES", *(b"%d" % number for number in numbers), *question
@@ -606,6 +610,13 @@ class WorkerKeyspace(Keyspace):
         return (key in self._alive and key not in self._known) or Keyspace.is_alive(self, key)
 
     def scan_page(self, position: int, keys_min: int) -> tuple[list[bytes], int]:
+        page, end = self._fetch_page(position, keys_min)
+        if self._has_deleted and position >= self._scanned_to:  # a loop could scan for ever
+            self._scanned_to = end or POSITIONS
+            self._count_progress(len(page))
+        return page, end
+
+    def _fetch_page(self, position: int, keys_min: int) -> tuple[list[bytes], int]:
         answer = self._ask_about_names(b"PAGE", b"%d" % position, b"%d" % keys_min)
         if answer is None:
             return super().scan_page(position, keys_min)
@@ -681,9 +692,14 @@ class WorkerKeyspace(Keyspace):
             self._table.remove_name(key)
 
     def _count_deletion(self) -> None:
+        self._has_deleted = True
+        self._count_progress(1)
+
+    def _count_progress(self, keys_count: int) -> None:
         """Report progress now and then: see rule 8 in ``kvstore/scripts/scheduler.py``."""
-        self._deletions_count += 1
-        if not self._deletions_count % DELETIONS_PER_REPORT:
+        self._keys_until_report -= keys_count
+        if self._keys_until_report <= 0:
+            self._keys_until_report = DELETIONS_PER_REPORT
             self._query_server([[b"PROGRESS", b"DELETIONS"]])
 
     def clear(self) -> None:

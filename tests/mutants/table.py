@@ -68,7 +68,7 @@ MUTANTS: Final = (
         "deleting-script-is-overtaken",
         "a script that clears a cache is killed or overtaken although it makes progress",
         "kvstore/scripts/scheduler.py",
-        "        if batch_s < 2 * batch.progress_s:\n",
+        "        if batch_s < batch.spared_s:\n",
         "        if False:\n",
         "tests/kvstore/scripts/test_scheduler.py::test_script_that_clears_a_cache_runs_once_beside_writers_and_scripts",
     ),

@@ -31,7 +31,8 @@ from kvstore.protocol.replies import EncodedReply
 from kvstore.scripts import scheduler as scripts
 from kvstore.scripts import worker_process as script_process
 from kvstore.scripts.runner import SCRIPT_BATCH_BYTES_MAX
-from kvstore.scripts.script_request import ScriptRequest
+from kvstore.scripts.script_request import GATE_TIMEOUT_S, ScriptRequest
+from kvstore.scripts.worker_protocol import WorkerPipe
 from kvstore.state.entry_payload import IN_DATABASE, decode_payload
 from kvstore.state.transactions import decode_exec
 from kvstore.statistics import stats as stats_module
@@ -375,7 +376,7 @@ def test_script_that_takes_too_long_is_killed(connect: Connect, server: TCPServe
 
     with pytest.raises(
         redis.ResponseError,
-        match=r"took more than 0.2 s .*busy-reply-threshold.* keys .*SCAN.*UNLINK.*. Nothing",
+        match=r"took more than 0.2 s .*busy-reply-threshold.* keys.* database .*SCAN.*UNLINK.*. Nothing",
     ):
         client.eval(code, 0)
 
@@ -530,7 +531,8 @@ def test_script_that_clears_a_cache_runs_once_beside_writers_and_scripts(
             others.append(threads.submit(connect().eval, INCREMENT, 1, "limit"))
             eventually(lambda: scheduler._queue and scheduler.gate._deferred, "the others wait")
         if others:
-            clock.skip({b"NAMES": 0.2, b"PROGRESS": 0.06}.get(answer[0][0], 0))
+            if query != [b"PROGRESS", b"NAMES"]:  # the first deletion follows that at once
+                clock.skip({b"NAMES": 0.2, b"PROGRESS": 0.06}.get(answer[0][0], 0))
             scheduler._on_long_batch(scheduler._worker, batch, 2 * scripts.SHORT_SCRIPT_S)
             assert scheduler.gate.is_closed
             assert not scheduler._worker.is_killed
@@ -566,6 +568,70 @@ def test_endless_loop_after_progress_holds_up_nobody(
         assert client.eval(INCREMENT, 1, "stop") == 1
         eventually(lambda: clock.advance(1) or looping.done(), "the slow script has had its turn")
         assert looping.result() == 1
+
+
+@pytest.mark.parametrize(
+    ("call", "closed"),
+    [("'KEYS', 'none'", [True, True, False]), ("'SCAN', 0", [False, False, False])],
+    ids=["keys", "scan"],
+)
+def test_listing_the_names_earns_no_time_beyond_keys(
+    clock: SteppedClock,
+    connect: Connect,
+    server: TCPServer,
+    monkeypatch: pytest.MonkeyPatch,
+    call: str,
+    closed: list[bool],
+) -> None:
+    """The gate is checked while the names load, when the call returns, and a timeout later."""
+    scheduler, client = server.service.scripts, connect()
+    fill_cache(client, 150)  # the names come with the second question about them
+    answer_query, seen = scheduler._answer_query, {}
+
+    def answer_slowly(batch: Any, query: Any, **options: bool) -> Any:
+        answer = answer_query(batch, query, **options)
+        clock.skip(0.3 if answer[0][0] == b"NAMES" else 0)
+        scheduler._on_long_batch(scheduler._worker, batch, 0)
+        seen[answer[0][0]] = scheduler.gate.is_closed
+        return answer
+
+    def call_server(_: Any) -> bytes:
+        clock.skip(1.1 * GATE_TIMEOUT_S)
+        return b"+OK\r\n"
+
+    monkeypatch.setattr(scheduler, "_answer_query", answer_slowly)
+    monkeypatch.setattr(scheduler, "_call_server", call_server)
+    client.eval(f"redis.call({call}) redis.call({call}) redis.call('INFO')", 0)
+
+    assert [seen[b"NAMES"], seen[b"PROGRESS"], seen[b"CALL"]] == closed
+
+
+def test_report_of_progress_counts_before_the_next_check(
+    connect: Connect, server: TCPServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise the gate could open just as the first deletion is reported."""
+    scheduler, client = server.service.scripts, connect()
+    fill_cache(client, 1)
+    receive, unanswered, checks = WorkerPipe.receive, [], []
+    answer_query = scheduler._answer_query
+
+    def note_report(*args: Any) -> Any:
+        now_ms, message = receive(*args)
+        unanswered.extend(row for row in message if row[0] == b"PROGRESS")
+        return now_ms, message
+
+    def answer(*args: Any, **options: bool) -> Any:
+        unanswered.clear()
+        return answer_query(*args, **options)
+
+    client.eval("return 1", 0)
+    monkeypatch.setattr(script_process, "_POLL_S", 1e-6)
+    monkeypatch.setattr(WorkerPipe, "receive", note_report)
+    monkeypatch.setattr(scheduler, "_answer_query", answer)
+    monkeypatch.setattr(scheduler, "_on_long_batch", lambda *_: checks.append(len(unanswered)))
+    client.eval(DELETE_EACH, 0)
+
+    assert set(checks) == {0}
 
 
 def test_flush_that_a_write_has_overtaken_runs_again(

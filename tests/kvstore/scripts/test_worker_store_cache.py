@@ -447,6 +447,39 @@ def test_only_deletions_of_older_keys_are_progress() -> None:
     assert turns.reports == [b"DELETIONS"] * 2
 
 
+@pytest.mark.parametrize("listing", ["KEYS c*", "SCAN 0"])
+def test_first_deletion_after_a_listing_reports_at_once(listing: str) -> None:
+    turns, names = cache_of(300, b"x")
+    turns.call(b"DEL", names[0])
+    turns.call(*listing.encode().split())
+    reports_count = len(turns.reports)
+
+    for name in names[1:4]:
+        turns.call(b"DEL", name)
+        assert turns.reports == [b"DELETIONS"]
+    assert reports_count == (listing == "SCAN 0")  # after a deletion, the page is progress itself
+
+
+@pytest.mark.parametrize("has_names", [False, True], ids=["pages of the server", "cached names"])
+def test_one_pass_of_scan_after_a_deletion_is_progress(has_names: bool) -> None:
+    turns, names = cache_of(8 * DELETIONS_PER_REPORT, b"x")
+
+    def count_reports_of_pass() -> int:
+        turns.reports.clear()
+        cursor = None
+        while cursor != b"0":
+            cursor, _ = turns.call(b"SCAN", cursor or b"0", b"MATCH", b"none", b"COUNT", b"500")
+        return len(turns.reports)
+
+    if has_names:
+        turns.call(b"KEYS", b"none")
+    assert count_reports_of_pass() == 0
+
+    turns.call(b"DEL", names[0])
+    assert count_reports_of_pass() >= 6
+    assert count_reports_of_pass() == 0
+
+
 FILLS = [
     *("SET {k} {v}", "SET {k} {v} PX 15", "SET {k} {v} PX 99999", "SETRANGE {k} 70000 {v}"),
     *("RPUSH {k}" + 200 * " {v}", "HSET {k} f {v}", "HPEXPIRE {k} 15 FIELDS 1 f", "PEXPIRE {k} 15"),
