@@ -7,7 +7,7 @@ reasons. It imports only the standard library and what ``packaging/client`` ship
 
 In reading order: ``client.py`` takes an application's requests from ``request_scanner.py``.
 ``upstream.py`` sends them to a node through ``node_socket.py``, and ``relay.py`` passes on the replies
-that ``reply_scanner.py`` finds. ``watchdog.py`` looks after silent and closed connections.
+that ``reply_scanner.py`` finds. ``watchdog.py`` looks after the connections in ``watch_list.py``.
 ``special_requests.py``, ``subscriptions.py`` and ``pops.py`` have what can't simply be passed on.
 ``server.py`` listens and stops, and ``shared.py`` has what all connections share.
 """

@@ -84,7 +84,7 @@ class ProxyClient(asyncio.Protocol):
         self._is_output_full = False  # the socket does not take all that was written
         self._state, self._opened_s = OPEN, now_s()
         self._ending_s = 0.0  # when it left that state
-        self._is_at_eof = False
+        self._is_at_eof = self._is_lost = False
         self._written_at_eof = 0, 0  # at the last check, and in how many checks that has grown
         self._host_checked_s: float | None = None  # None until it first blocks
         self._refusal: tuple[bytes, float] | None = None  # for each request, until when (rule 5)
@@ -100,18 +100,19 @@ class ProxyClient(asyncio.Protocol):
         self.upstream = Upstream(self._shared, self, remote_address)
         self._special = SpecialRequests(self._shared, self.upstream)
         self._writer = OrderedWriter(self._shared, self.upstream, self._finish)
-        self._shared.upstreams.add(self.upstream)
 
     def _transition(self, event: str) -> None:
         """Change the state as TRANSITIONS says."""
         following = TRANSITIONS[event].get(self._state)
         assert following is not None, f"{event} in state {self._state.name}"
         self._state, self._is_ordinary = following, False
+        self._watch()
 
     # ---- Requests ----
 
     def data_received(self, data: bytes) -> None:
         self._received_bytes += len(data)
+        self._watch()
         upstream = self.upstream
         session = upstream.session
         if not (session.in_flight or session.queued):
@@ -136,6 +137,7 @@ class ProxyClient(asyncio.Protocol):
 
     def _advance(self) -> None:
         """Send the requests that may go now, and close if none can follow."""
+        self._watch()
         while not (self._state is FINISHED or self._is_output_full) and self._step():
             pass
         is_held = self._must_send_alone() or self._refusal or self._is_output_full
@@ -268,6 +270,7 @@ class ProxyClient(asyncio.Protocol):
 
     def pause_writing(self) -> None:
         self._is_output_full, self._is_ordinary = True, False
+        self._watch()
         self.upstream.set_reading(False)
         self._writer.on_reading()
         if self._state is not FINISHED:
@@ -341,6 +344,7 @@ class ProxyClient(asyncio.Protocol):
 
     def eof_received(self) -> bool:
         self._is_at_eof = True
+        self._watch()
         self._settle_pops()  # its FIN acknowledges all that it has
         upstream = self.upstream
         upstream.may_resume = False
@@ -385,7 +389,6 @@ class ProxyClient(asyncio.Protocol):
         self._advance()
 
     def _close_upstream(self) -> None:
-        self._shared.upstreams.discard(self.upstream)
         self._special.close()
         self._writer.close()
         requeue(self._shared, self.upstream.close())
@@ -434,9 +437,23 @@ class ProxyClient(asyncio.Protocol):
             self._writer.on_left(self._waited_s(now_s()))
         self._finish()
         requeue(self._shared, self._deliveries.take())
+        self._is_lost = True
+        self._shared.watched.clients.pop(self, None)
         self._on_closed(self)
 
     # ---- For the watchdog ----
+
+    def _watch(self) -> None:
+        """Have the watchdog visit this client, until it waits for nothing any more."""
+        if not self._is_lost:
+            self._shared.watched.clients[self] = None
+
+    @property
+    def needs_checks(self) -> bool:
+        """Whether ``check`` may have something to do, now or later, even if no byte passes."""
+        is_ending = self._state is not OPEN or self._refusal is not None
+        has_output = self._is_output_full or self._deliveries or self._transit_watch.has_suspended
+        return bool(is_ending or has_output or self._has_unsent_input() or self.upstream.is_waiting)
 
     def check(self, time_s: float) -> None:
         """Close the connection if it has waited too long for the application (rules 4 and 6)."""

@@ -18,12 +18,10 @@ async def ask(shared: Shared, logins: list[bytes], request: bytes) -> bytes:
     caller = _OneReply()
     upstream = Upstream(shared, caller)
     upstream.session.state.logins = logins
-    shared.upstreams.add(upstream)
     try:
         upstream.send([(b"ONCE", request)])
         return await caller.reply
     finally:
-        shared.upstreams.discard(upstream)
         upstream.close()
 
 

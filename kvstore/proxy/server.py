@@ -58,7 +58,7 @@ class Proxy:
         self.clients: dict[ProxyClient, float] = {}  # with the time at which each was accepted
         self.clients_max = (_raise_file_limit() - _RESERVED_FILES) // 2
         self.monitor = Monitor(shared)
-        self.watchdog = Watchdog(shared, self.clients)
+        self.watchdog = Watchdog(shared)
         self.is_stopping = False
         self._has_successor = False  # a listening socket was inherited
         self._servers = shared.servers

@@ -17,6 +17,7 @@ from kvstore.failover.nodes import KnownNode
 from kvstore.failover.session import Session
 from kvstore.proxy.greeting import DEAD_HOST_S
 from kvstore.proxy.node_socket import Connector, NodeSocket
+from kvstore.proxy.watch_list import WatchList
 from kvstore.proxy.write_barrier import WriteBarrier
 from kvstore.system.listen_queues import ListenQueues
 
@@ -39,21 +40,6 @@ class Counters:
     failed_requests: int = 0
     requeued_pops: int = 0
     abandoning_clients: int = 0
-
-
-class WatchedUpstream(Protocol):
-    """What the watchdog and the monitor use of an ``Upstream``, whose module imports this one."""
-
-    session: Session
-
-    @property
-    def is_ready(self) -> bool: ...
-
-    def move_if_idle(self) -> None: ...
-
-    def silent_s(self, time_s: float) -> float: ...
-
-    def check(self, time_s: float) -> None: ...
 
 
 class NamedUpstream(Protocol):
@@ -80,7 +66,8 @@ class Shared:
     request_bytes_max: int = REQUEST_BYTES_MAX  # as that node has said
     dead_host_s: int = DEAD_HOST_S  # how long a client's host may be silent, as a node has said
     input_bytes: int = 0  # that wait unparsed, of all clients
-    upstreams: set[WatchedUpstream] = field(default_factory=set)  # the open ones
+    watched: WatchList = field(default_factory=WatchList)
+    ready_sessions: dict[Session, None] = field(default_factory=dict)  # those that have a node
     # The connections that have sent CLIENT ID, by the reply: see ``special_requests.py``.
     client_ids: dict[bytes, NamedUpstream] = field(default_factory=dict)
     servers: list[asyncio.Server] = field(default_factory=list)  # that accept applications
@@ -101,7 +88,7 @@ class Shared:
 
     def borrowed_login(self) -> list[bytes]:
         """The login of some connected client, if there is one. The proxy has none of its own."""
-        logins = (each.session.state.logins for each in self.upstreams if each.is_ready)
+        logins = (each.state.logins for each in self.ready_sessions)
         return next(filter(None, logins), [])
 
     def start(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:

@@ -1,21 +1,22 @@
 """``Watchdog``: the one timer of all connections. A timer for each request would cost more than the request.
 
 It has the silent connections ask the failure detector, and carries out the detector's verdicts.
+It visits only the connections that ``watch_list.py`` names.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection
 from contextlib import suppress
 from typing import Final
 
 from kvstore.failover.clock import now_s
-from kvstore.proxy.client import ProxyClient
 from kvstore.proxy.shared import Shared
 
 TICK_S_MAX: Final = 0.1
-IDLE_MOVES_MAX: Final = 16  # at a time, and none while so many busy connections move
+IDLE_MOVES_MAX: Final = 16  # at a time
+# While so many connections are moving already, the idle ones wait: they would delay those with a request.
+BUSY_MOVES_MAX: Final = 4
 EARLY_MESSAGES_BYTES_MAX: Final = 128 * 1024 * 1024  # read ahead, for all slow subscribers
 _TICKS_PER_SILENCE: Final = 5
 
@@ -23,8 +24,8 @@ _TICKS_PER_SILENCE: Final = 5
 class Watchdog:
     """Checks the connections periodically, and at once after a verdict."""
 
-    def __init__(self, shared: Shared, clients: Collection[ProxyClient]) -> None:
-        self._shared, self._clients = shared, clients
+    def __init__(self, shared: Shared) -> None:
+        self._shared, self._watched = shared, shared.watched
         self._is_reading_ahead = False
 
     async def run(self) -> None:
@@ -41,27 +42,32 @@ class Watchdog:
 
     def tick(self, *, has_verdict: bool = False) -> None:
         shared, time_s = self._shared, now_s()
-        for client in [*self._clients]:
+        for client in [*self._watched.clients]:
             client.check(time_s)
         shared.listen_queues.cron(time_s)
         self._read_ahead()
-        upstreams = [*shared.upstreams]
+        upstreams = [*self._watched.upstreams]
         if has_verdict:  # the request that has waited longest gets the first turn
             upstreams.sort(key=lambda each: each.silent_s(time_s), reverse=True)
         for upstream in upstreams:
             upstream.check(time_s)
-        if shared.is_ready:
-            for upstream in [*shared.upstreams]:
-                if len(shared.tasks) >= IDLE_MOVES_MAX:
-                    break
-                upstream.move_if_idle()
+        self._watched.update()
+        if shared.is_ready and len(shared.tasks) < BUSY_MOVES_MAX:
+            self._move_idle_connections()
+
+    def _move_idle_connections(self) -> None:
+        watched = self._watched
+        while watched.to_move and len(self._shared.tasks) < IDLE_MOVES_MAX:
+            upstream, _ = watched.to_move.popitem(last=False)
+            watched.upstreams[upstream] = None  # It rests again after the next tick.
+            upstream.move_if_idle()
 
     def _read_ahead(self) -> None:
         """Let slow subscribers get their tickets before their node has gone."""
         was_due = self._is_reading_ahead
         self._is_reading_ahead = any(n.detector.has_stopped for n in self._shared.cluster.nodes)
         if was_due or self._is_reading_ahead:
-            upstreams = [each.upstream for each in self._clients]
+            upstreams = [*self._watched.upstreams]
             is_allowed = sum(each.read_ahead_bytes for each in upstreams) < EARLY_MESSAGES_BYTES_MAX
             for upstream in upstreams:
                 upstream.read_ahead(is_allowed)

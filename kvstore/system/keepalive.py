@@ -43,20 +43,20 @@ class TransitWatch:
     not read yet. So that option is suspended for as long as a job is on its way.
     """
 
-    __slots__ = ("_has_suspended",)
+    __slots__ = ("has_suspended",)
 
     def __init__(self) -> None:
-        self._has_suspended = False
+        self.has_suspended = False
 
     def check(self, sock: socket.socket, timeout_s: int, *, is_in_transit: bool) -> bool:
         """Return whether a job is on its way to a client that is gone. Call this periodically."""
         if not is_in_transit:
-            if self._has_suspended and _user_timeout_s(sock) == _USER_TIMEOUT_S_MAX:
+            if self.has_suspended and _user_timeout_s(sock) == _USER_TIMEOUT_S_MAX:
                 _set_user_timeout(sock, timeout_s)
-            self._has_suspended = False
+            self.has_suspended = False
             return False
         if _user_timeout_s(sock):
-            self._has_suspended = _set_user_timeout(sock, _USER_TIMEOUT_S_MAX)
+            self.has_suspended = _set_user_timeout(sock, _USER_TIMEOUT_S_MAX)
         info = _read_tcp_info(sock)
         is_unanswered = info.retransmissions + info.probes >= SILENT_PROBES_MIN
         return is_unanswered and min(info.acknowledgment_ms, info.data_ms) >= 1000 * timeout_s

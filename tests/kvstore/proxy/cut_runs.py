@@ -242,7 +242,7 @@ class _Run:
         self._has_left = asyncio.Event()
         self._is_cut = False
         self._clients.add(ProxyClient(self._shared, self._end, self._on_closed))
-        self._watchdog = self._loop.create_task(Watchdog(self._shared, self._clients).run())
+        self._watchdog = self._loop.create_task(Watchdog(self._shared).run())
 
     def _on_closed(self, client: ProxyClient) -> None:
         self._clients.remove(client)
@@ -340,7 +340,8 @@ class _Run:
         if shared.tasks:  # the detector answers a question even if its client has left
             await asyncio.wait(shared.tasks, timeout=_REPLY_TIMEOUT_S)
         await asyncio.sleep(_SETTLE_S)
-        kept = [*self._clients, *shared.upstreams, *shared.tasks, *shared.cleanups]
+        kept = [*self._clients, *shared.ready_sessions, *shared.tasks, *shared.cleanups]
+        kept += *shared.watched.clients, *shared.watched.upstreams, *shared.watched.to_move
         assert not kept, kept
         assert shared.input_bytes == 0, shared.input_bytes
         assert all(end.is_closed for end in (self._end, *links)), "a socket is still open"

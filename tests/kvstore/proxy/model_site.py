@@ -186,7 +186,6 @@ class Application:
     def _open(self) -> None:
         self.upstream = Upstream(self._shared, self)
         self._writer = OrderedWriter(self._shared, self.upstream, lambda: None)
-        self._shared.upstreams.add(self.upstream)
 
     def send(self) -> None:
         if self.sent_s is None:
@@ -199,7 +198,6 @@ class Application:
         self.upstream.send([_INCR])
 
     def _time_out(self) -> None:
-        self._shared.upstreams.remove(self.upstream)
         self._writer.close()
         self.upstream.close()
         self._open()
@@ -252,7 +250,7 @@ class Site:
     async def start(self) -> None:
         """Start the proxies, and then connect all applications, slowly enough for any logic."""
         for shared in self.proxies:
-            runs = Monitor(shared).run(), Watchdog(shared, ()).run()
+            runs = Monitor(shared).run(), Watchdog(shared).run()
             self._tasks += map(asyncio.create_task, runs)
             await asyncio.sleep(4 * HANDSHAKE_S)
         for application in self.applications:

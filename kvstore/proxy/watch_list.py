@@ -1,0 +1,98 @@
+"""``WatchList``: the connections that the watchdog has to visit, so that idle ones cost nothing (G21).
+
+A connection puts itself on the list whenever something happens to it. The watchdog then visits it at
+each tick, until it waits for nothing any more. From then on it *rests*, and is filed under its node.
+Only a verdict on that node concerns it, and makes it join the queue of connections that have to move.
+
+Rule: whatever gives a connection a deadline must put it on the list. The simulator checks that no
+connection is forgotten. No I/O.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from typing import NamedTuple, Protocol
+
+from kvstore.failover.nodes import KnownNode
+
+
+class WatchedUpstream(Protocol):
+    """What the watchdog uses of an ``Upstream``, whose module imports this one."""
+
+    read_ahead_bytes: int
+
+    @property
+    def needs_checks(self) -> bool: ...
+
+    @property
+    def needs_move(self) -> bool: ...
+
+    @property
+    def connected_node(self) -> KnownNode | None: ...
+
+    def check(self, time_s: float) -> None: ...
+
+    def silent_s(self, time_s: float) -> float: ...
+
+    def read_ahead(self, is_allowed: bool) -> None: ...
+
+    def move_if_idle(self) -> None: ...
+
+
+class WatchedClient(Protocol):
+    """What the watchdog uses of a ``ProxyClient``."""
+
+    @property
+    def needs_checks(self) -> bool: ...
+
+    def check(self, time_s: float) -> None: ...
+
+
+class _Resting(NamedTuple):
+    """The idle connections to one node."""
+
+    epoch: object  # The node replaces its own at each verdict.
+    upstreams: dict[WatchedUpstream, None]
+
+
+class WatchList:
+    """The collections are dictionaries without values, because those keep their order."""
+
+    def __init__(self) -> None:
+        self.clients: dict[WatchedClient, None] = {}
+        self.upstreams: dict[WatchedUpstream, None] = {}
+        self.to_move = OrderedDict[WatchedUpstream, None]()
+        self._resting: dict[KnownNode, _Resting] = {}
+
+    def __contains__(self, upstream: WatchedUpstream) -> bool:
+        """Whether the watchdog will visit this connection, at the latest after a verdict on its node."""
+        resting = self._resting.get(node) if (node := upstream.connected_node) else None
+        is_resting = resting is not None and upstream in resting.upstreams
+        return is_resting or upstream in self.upstreams or upstream in self.to_move
+
+    def forget(self, upstream: WatchedUpstream) -> None:
+        """Drop a connection that is closed."""
+        self.upstreams.pop(upstream, None)
+        self.to_move.pop(upstream, None)
+        for resting in self._resting.values():
+            resting.upstreams.pop(upstream, None)
+
+    def update(self) -> None:
+        """Queue the resting connections that a verdict concerns, and let those rest that are idle now."""
+        for node, resting in [*self._resting.items()]:
+            if node.epoch is not resting.epoch:
+                self.to_move.update(self._resting.pop(node).upstreams)
+        self.clients = {each: None for each in self.clients if each.needs_checks}
+        upstreams, self.upstreams = self.upstreams, {}
+        for upstream in upstreams:
+            if upstream.needs_checks:
+                self.upstreams[upstream] = None
+            elif upstream.needs_move:
+                self.to_move[upstream] = None
+            elif (connected_node := upstream.connected_node) is not None:
+                self._rest(upstream, connected_node)
+
+    def _rest(self, upstream: WatchedUpstream, node: KnownNode) -> None:
+        if node not in self._resting:
+            self._resting[node] = _Resting(node.epoch, {})
+        self._resting[node].upstreams[upstream] = None
