@@ -201,6 +201,12 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
         terminalreporter.line(f"{seconds[file]:5.0f} s  {file}: {summary}")
 
 
+@pytest.fixture(scope="module", params=[[], ["--pool"]], ids=["unpooled", "pooled"])
+def pool_flags(request: pytest.FixtureRequest) -> list[str]:
+    """Runs a test of ``kv-proxy`` both without and with its pool."""
+    return request.param
+
+
 @pytest.fixture
 def pauses(monkeypatch: pytest.MonkeyPatch) -> Pauses:
     """A clock for all clients of this test."""

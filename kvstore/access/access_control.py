@@ -363,6 +363,13 @@ class AccessControl:
                 client, "" if is_known or not self._is_optional else ", without a login"
             )
 
+    def would_log_in_by_default(self, client: AclClient) -> bool:
+        """Whether a new connection like this one would have its user now, without a login."""
+        user, present = self.find_user(DEFAULT_USER), client.user
+        assert user is not None
+        is_open = user.is_on and (self._needs_no_login(client, user) or self._is_optional)
+        return is_open and present is not None and present.name == user.name
+
     def _needs_no_login(self, client: AclClient, user: User) -> bool:
         return not user.needs_password and self._is_trusted(client)
 

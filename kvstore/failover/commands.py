@@ -10,19 +10,19 @@ from typing import Final
 Request = tuple[bytes, bytes]
 
 
-def _names(text: str) -> frozenset[bytes]:
+def parse_names(text: str) -> frozenset[bytes]:
     return frozenset(text.encode().split())
 
 
 # Commands that change the connection: see ``connection_state.py``.
-STATEFUL: Final = _names(
+STATEFUL: Final = parse_names(
     "AUTH HELLO SELECT CLIENT READONLY READWRITE RESET WATCH UNWATCH MULTI EXEC DISCARD"
 )
 # After one of these, the connection gets messages instead of one reply for each request.
-STREAMING: Final = _names(
+STREAMING: Final = parse_names(
     "SUBSCRIBE PSUBSCRIBE SSUBSCRIBE UNSUBSCRIBE PUNSUBSCRIBE SUNSUBSCRIBE MONITOR FOLLOW"
 )
-_KEY_READS: Final = _names(
+KEY_READS: Final = parse_names(
     """
     DBSIZE KEYS SCAN RANDOMKEY EXISTS TYPE TTL PTTL EXPIRETIME PEXPIRETIME DUMP
     GET MGET STRLEN GETRANGE GETBIT BITCOUNT BITPOS
@@ -36,23 +36,25 @@ _KEY_READS: Final = _names(
 )
 # Commands that never write, so they need no batch header and are simply sent again. A command that
 # is missing here is still safe: it only costs a header.
-REPEATABLE: Final = (STATEFUL - {b"EXEC"}) | STREAMING | _KEY_READS | _names("PING ECHO INFO TIME")
+REPEATABLE: Final = (
+    (STATEFUL - {b"EXEC"}) | STREAMING | KEY_READS | parse_names("PING ECHO INFO TIME")
+)
 # Commands that change no key.
-NON_WRITING: Final = REPEATABLE | _names("ACL COMMAND CONFIG FUNCTION PUBSUB QUIT SCRIPT")
+NON_WRITING: Final = REPEATABLE | parse_names("ACL COMMAND CONFIG FUNCTION PUBSUB QUIT SCRIPT")
 # They see none either, so their order with an abandoned write does not matter.
-KEYLESS: Final = NON_WRITING - _KEY_READS
+KEYLESS: Final = NON_WRITING - KEY_READS
 # Commands with an effect that no session covers: ONCE RESUME may execute them a second time.
-_UNPROTECTED: Final = _names(
+_UNPROTECTED: Final = parse_names(
     """
     PUBLISH SPUBLISH ACL CONFIG FUNCTION BGREWRITEAOF BGSAVE SAVE CLUSTER FAILOVER HANDOVER MEMBER
     SENTINEL
     """
 )
-_UNPROTECTED_SUBCOMMANDS: Final = _names("flush kill pause unblock")  # of CLIENT and SCRIPT
+_UNPROTECTED_SUBCOMMANDS: Final = parse_names("flush kill pause unblock")  # of CLIENT and SCRIPT
 # The cluster requeues the element of these unless the client acknowledges it.
-BLOCKING_POPS: Final = _names("BLPOP BRPOP BLMOVE BRPOPLPUSH BLMPOP BZPOPMIN BZPOPMAX BZMPOP")
-_STREAM_READS: Final = _names("XREAD XREADGROUP")
-BLOCKING: Final = BLOCKING_POPS | _STREAM_READS | _names("WAIT WAITAOF")
+BLOCKING_POPS: Final = parse_names("BLPOP BRPOP BLMOVE BRPOPLPUSH BLMPOP BZPOPMIN BZPOPMAX BZMPOP")
+_STREAM_READS: Final = parse_names("XREAD XREADGROUP")
+BLOCKING: Final = BLOCKING_POPS | _STREAM_READS | parse_names("WAIT WAITAOF")
 _TIMEOUT_S_MAX: Final = 1e9  # a longer one may be out of range
 
 

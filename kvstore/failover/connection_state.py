@@ -40,6 +40,13 @@ class ConnectionState:
         """The requests that give another connection the same user, protocol and options."""
         return [_RESET] * self._was_reset + self.logins + [*self._others.values()]
 
+    def copy_settings(self) -> ConnectionState:
+        """Return a state with the same settings and database, but no transaction or watched keys."""
+        copy = ConnectionState(self.initial_database)
+        copy.database, copy.logins, copy._others = self.database, self.logins, self._others.copy()
+        copy._was_reset, copy.is_readonly = self._was_reset, self.is_readonly
+        return copy
+
     @property
     def label(self) -> str:
         """The client's name and that of its library, as far as it has given them."""

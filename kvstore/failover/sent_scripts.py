@@ -54,6 +54,11 @@ class SentScripts:
         self.has_forgotten = False
         self.is_incomplete = False  # the current node may lack a script that was sent
 
+    @property
+    def is_empty(self) -> bool:
+        """Whether the connection relies on no script that it has sent."""
+        return not (self._scripts or self.has_forgotten)
+
     def texts(self) -> dict[bytes, bytes]:
         return {sha: script.text for sha, script in self._scripts.items()}
 

@@ -166,6 +166,10 @@ class Session:
         if self._pid != os.getpid() and not self.in_flight:
             self._id, self._pid = 0, os.getpid()  # the parent goes on with its session
 
+    def take_over_connection(self, other: Session) -> None:
+        """Continue on the connection of another session, which has no reply due."""
+        self.token, self._clock_offset_ns = other.token, other._clock_offset_ns
+
     @property
     def awaits_reply(self) -> bool:
         """Whether a request was submitted whose reply has not been read."""

@@ -10,4 +10,6 @@ In reading order: ``client.py`` takes an application's requests from ``request_s
 that ``reply_scanner.py`` finds. ``watchdog.py`` looks after the connections in ``watch_list.py``.
 ``special_requests.py``, ``subscriptions.py`` and ``pops.py`` have what can't simply be passed on.
 ``server.py`` listens and stops, and ``shared.py`` has what all connections share.
+
+With ``--pool``, clients borrow their connections to nodes: begin in ``pool.py``.
 """

@@ -38,6 +38,7 @@ from kvstore.protocol.timeouts import STALL_S
 from kvstore.proxy.client_states import DRAINING, ENDING, FINISHED, OPEN, TRANSITIONS
 from kvstore.proxy.node_socket import limit_reads
 from kvstore.proxy.ordered_writer import OrderedWriter
+from kvstore.proxy.pooled_upstream import PooledUpstream
 from kvstore.proxy.pops import Deliveries, requeue, unacknowledged_bytes
 from kvstore.proxy.reply_scanner import encode_error
 from kvstore.proxy.request_scanner import RequestScanner, short_requests
@@ -97,7 +98,8 @@ class ProxyClient(asyncio.Protocol):
         remote_address = _remote_address(transport)
         if remote_address:
             keep_alive(self._socket, shared.dead_host_s)
-        self.upstream = Upstream(self._shared, self, remote_address)
+        make_upstream = Upstream if shared.pool is None else PooledUpstream
+        self.upstream = make_upstream(shared, self, remote_address)
         self._special = SpecialRequests(self._shared, self.upstream)
         self._writer = OrderedWriter(self._shared, self.upstream, self._finish)
 

@@ -25,6 +25,7 @@ class Greeting(NamedTuple):
     is_logged_in: bool
     is_serving: bool
     dead_host_s: int  # twice its ``tcp-keepalive``
+    admits_newcomers: bool  # A new connection would have this one's user without a login.
 
 
 def greeting_request(remote_address: str = "") -> bytes:
@@ -38,8 +39,9 @@ def parse_greeting(reply: Any, node: KnownNode, *, is_remote: bool = False) -> G
     """The decoded reply; None from a node before 0.9.0. Raises a LinkError."""
     match reply:
         case [bytes(token), int(size_bytes), int(is_logged_in), int(is_serving), *rest]:
-            dead_host_s = rest[0] if rest else DEAD_HOST_S
-            return Greeting(token, size_bytes, bool(is_logged_in), bool(is_serving), dead_host_s)
+            dead_host_s, admits_newcomers, *_ = rest or (DEAD_HOST_S, 0)
+            flags = bool(is_logged_in), bool(is_serving)
+            return Greeting(token, size_bytes, *flags, dead_host_s, bool(admits_newcomers))
         case ReplyError() if error_kind(reply) is ErrorKind.UNKNOWN_COMMAND:
             raise ReplyError(
                 f"ERR kv-proxy: {node} is not a KV Store node, but Redis, a proxy, or older than 0.7.0"

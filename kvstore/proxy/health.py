@@ -13,6 +13,8 @@ from dataclasses import asdict
 from http import HTTPStatus
 from typing import Final
 
+from kvstore.proxy.pool import Pool
+from kvstore.proxy.pool_rules import KeepReason
 from kvstore.proxy.server import Proxy, listen_error
 
 _TIMEOUT_S: Final = 5.0
@@ -106,7 +108,23 @@ class HealthServer:
         for name, count in asdict(shared.counters).items():
             lines += _family(f"{name}_total", "counter", _COUNTER_HELP[name])
             lines.append(f"kv_proxy_{name}_total {count}")
+        if shared.pool is not None:
+            lines += _pool_metrics(shared.pool)
         return "\n".join([*lines, ""])
+
+
+def _pool_metrics(pool: Pool) -> list[str]:
+    kept_counts = pool.count_kept()
+    return [
+        *_family("pooled_connections", "gauge", "Connections to nodes that belong to the pool."),
+        f"kv_proxy_pooled_connections {pool.count_pooled()}",
+        *_family("idle_connections", "gauge", "Pooled connections that a client could borrow now."),
+        f"kv_proxy_idle_connections {pool.count_idle()}",
+        *_family("waiting_clients", "gauge", "Clients that wait for a pooled connection."),
+        f"kv_proxy_waiting_clients {pool.count_waiting()}",
+        *_family("kept_connections", "gauge", "Connections that one client keeps, by reason."),
+        *(f'kv_proxy_kept_connections{{reason="{why}"}} {kept_counts[why]}' for why in KeepReason),
+    ]
 
 
 def _family(name: str, kind: str, text: str) -> list[str]:

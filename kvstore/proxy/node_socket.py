@@ -130,6 +130,10 @@ class NodeSocket(asyncio.Protocol):
         if self._failure is not None and self._handler is handler:
             handler.on_link_lost(self._failure)
 
+    def set_handler(self, handler: FrameHandler) -> None:
+        """Give all further frames to this handler. No reply may be due."""
+        self._frames, self._handler = None, handler
+
     def take_back(self) -> None:
         """Let frames wait for ``read`` again."""
         self._frames, self._handler = deque(), None

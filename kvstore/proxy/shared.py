@@ -17,6 +17,7 @@ from kvstore.failover.nodes import KnownNode
 from kvstore.failover.session import Session
 from kvstore.proxy.greeting import DEAD_HOST_S
 from kvstore.proxy.node_socket import Connector, NodeSocket
+from kvstore.proxy.pool import Pool
 from kvstore.proxy.watch_list import WatchList
 from kvstore.proxy.write_barrier import WriteBarrier
 from kvstore.system.listen_queues import ListenQueues
@@ -66,6 +67,7 @@ class Shared:
     request_bytes_max: int = REQUEST_BYTES_MAX  # as that node has said
     dead_host_s: int = DEAD_HOST_S  # how long a client's host may be silent, as a node has said
     input_bytes: int = 0  # that wait unparsed, of all clients
+    pool: Pool | None = None  # with --pool
     watched: WatchList = field(default_factory=WatchList)
     ready_sessions: dict[Session, None] = field(default_factory=dict)  # those that have a node
     # The connections that have sent CLIENT ID, by the reply: see ``special_requests.py``.

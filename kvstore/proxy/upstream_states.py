@@ -22,9 +22,11 @@ DISCONNECTED, CONNECTING, READY, BROKEN, CLOSED = UpstreamState
 # For each event, the next state. Any other combination is a bug.
 TRANSITIONS: Final[Mapping[str, Mapping[UpstreamState, UpstreamState]]] = {
     "connect": {DISCONNECTED: CONNECTING},
-    "log_in": {READY: CONNECTING},  # the application's login has succeeded: a session can begin
+    # The open socket needs requests of the proxy's own, as when the application's login has succeeded.
+    "prepare": {READY: CONNECTING},
+    "borrow": {DISCONNECTED: READY},  # from the pool
     "connected": {CONNECTING: READY},
     "break": {READY: BROKEN},
-    "disconnect": dict.fromkeys((CONNECTING, READY, BROKEN), DISCONNECTED),
+    "disconnect": dict.fromkeys((DISCONNECTED, CONNECTING, READY, BROKEN), DISCONNECTED),
     "close": dict.fromkeys((DISCONNECTED, CONNECTING, READY, BROKEN), CLOSED),
 }

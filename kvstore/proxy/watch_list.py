@@ -64,12 +64,6 @@ class WatchList:
         self.to_move = OrderedDict[WatchedUpstream, None]()
         self._resting: dict[KnownNode, _Resting] = {}
 
-    def __contains__(self, upstream: WatchedUpstream) -> bool:
-        """Whether the watchdog will visit this connection, at the latest after a verdict on its node."""
-        resting = self._resting.get(node) if (node := upstream.connected_node) else None
-        is_resting = resting is not None and upstream in resting.upstreams
-        return is_resting or upstream in self.upstreams or upstream in self.to_move
-
     def forget(self, upstream: WatchedUpstream) -> None:
         """Drop a connection that is closed."""
         self.upstreams.pop(upstream, None)

@@ -51,6 +51,8 @@ class Watchdog:
             upstreams.sort(key=lambda each: each.silent_s(time_s), reverse=True)
         for upstream in upstreams:
             upstream.check(time_s)
+        if shared.pool is not None:
+            shared.pool.cron(time_s)
         self._watched.update()
         if shared.is_ready and len(shared.tasks) < BUSY_MOVES_MAX:
             self._move_idle_connections()

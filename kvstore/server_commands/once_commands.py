@@ -26,7 +26,8 @@ PROBE and PROXY need no login, so that neither a revoked password nor the thrott
 makes a node look failed. Nobody can guess a token.
 
 PROXY returns ``[token, --max-request-bytes, is logged in, is serving, seconds until a silent client is
-gone]``. Nodes before version 0.13.0 leave out the last. From then on the node looks like a standalone
+gone, a new connection would have this user without a login]``. Nodes before version 0.13.0 leave out
+the last two. From then on the node looks like a standalone
 master, and PROBE says CLOSED once the node has closed the connection on purpose.
 An address takes away the trust that the proxy's own host or certificate gave. It is shown in place
 of the proxy's, but nothing is decided by it: anybody can claim one.
@@ -237,11 +238,11 @@ def _proxy(client: Client, argv: Argv) -> Reply:
     is_serving = (
         service.node.internal.availability() is Availability.SERVING and not service.is_stopping
     )
-    limit_bytes, timeout_s = (
-        service.settings.request_bytes_max,
-        service.settings.dead_peer_timeout_s,
-    )
-    return [_id(client, argv), limit_bytes, int(is_logged_in), int(is_serving), timeout_s]
+    return [
+        *(_id(client, argv), service.settings.request_bytes_max),
+        *(int(is_logged_in), int(is_serving), service.settings.dead_peer_timeout_s),
+        int(service.access.would_log_in_by_default(client)),
+    ]
 
 
 @handles("ONCE NODES")

@@ -32,8 +32,8 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Address]:
 
 
 @pytest.fixture(scope="module")
-def proxy(node: Address) -> Iterator[Address]:
-    with ProxyProcess(["{}:{}".format(*node)]) as process:
+def proxy(node: Address, pool_flags: list[str]) -> Iterator[Address]:
+    with ProxyProcess(["{}:{}".format(*node)], *pool_flags) as process:
         yield process.address
 
 

@@ -6,6 +6,13 @@ from tests.mutants.table import Mutant
 
 PLANTED_BUGS = (
     Mutant(
+        "proxy-forgets-idle-connections",
+        "the proxy's idle connections are not filed under their node, so they miss its verdict",
+        "kvstore/proxy/watch_list.py",
+        "                self._rest(upstream, connected_node)\n",
+        "                pass\n",
+    ),
+    Mutant(
         "resume-forgets-its-progress",
         "a resumed batch begins at its first command, and so fails",
         "kvstore/execution/resume.py",

@@ -17,7 +17,7 @@ from collections.abc import Collection
 from random import Random
 from typing import NamedTuple, Self
 
-from tests.whole_system.checks import recovery, wakeups
+from tests.whole_system.checks import recovery, wakeups, watch_lists
 from tests.whole_system.checks.status import StatusMonitor
 from tests.whole_system.cures import FADING_PROBLEMS, Operator, list_standing_problems
 from tests.whole_system.faults import (  # noqa: F401
@@ -49,6 +49,7 @@ from tests.whole_system.workloads.mirrors import Caches, Replicas, StreamReaders
 from tests.whole_system.workloads.orders import Orders
 from tests.whole_system.workloads.registers import Registers
 from tests.whole_system.workloads.subscribers import Replies, Subscribers
+from tests.whole_system.workloads.tenants import Tenants
 
 WORKLOADS = (
     *(Sessions, Registers, Orders, Jobs, Subscribers, Replies, Watchers, StreamReaders, Caches),
@@ -75,11 +76,12 @@ class Plan(NamedTuple):
         """Draw a seed's plan. ``length`` is "brief" or "full", unless the seed is to decide that.
 
         If ``only`` names workloads, the plan has just those. The same holds for faults, of which
-        some are repeated. Parts that do not fit the seed's setup are left out.
+        some are repeated. Parts that do not fit the seed's setup are left out. Proxies with a pool
+        always get the workload ``Tenants`` too.
         """
         is_brief = length == "brief" if length else seed % FULL_EVERY > 0
         rng = Random(f"plan {seed}")
-        setup = Setup.pick(rng, is_brief=is_brief)
+        setup = Setup.pick(rng, is_brief=is_brief, has_pool=Random(f"pool {seed}").random() < 0.5)
         workloads = [each for each in WORKLOADS if rng.random() < each.chance and each.fits(setup)]
         workloads = [w for w in WORKLOADS if name_of(w) in only and w.fits(setup)] or workloads
         possible = sorted((each for each in FAULTS if each.needs(setup)), key=name_of)
@@ -88,7 +90,8 @@ class Plan(NamedTuple):
         faults = named + rng.choices(named or kinds, k=max(0, rng.randint(3, 8) - len(named)))
         upgrades = [each for each in faults if each.name == UPGRADE]
         faults = upgrades[:1] + [each for each in faults if each.name != UPGRADE]
-        return cls(seed, setup, dict(enumerate([*workloads, *faults], 1)))
+        tenants = [Tenants] * setup.has_pool
+        return cls(seed, setup, dict(enumerate([*workloads, *faults, *tenants], 1)))
 
     def with_parts(self, numbers: Collection[int]) -> Self:
         return self._replace(parts={n: part for n, part in self.parts.items() if n in numbers})
@@ -107,6 +110,7 @@ def play(plan: Plan) -> None:
     if releases.trees and UPGRADE in map(name_of, plan.parts.values()):
         install.import_release(release := plan.random_of(-1).choice(releases.VERSIONS))
     wakeups.check_each_sleep()
+    watch_lists.check_each_tick()
     site = Site(plan.setup, plan.random_of(0), release)
     for app in site.apps:
         site.start_proxy(app)

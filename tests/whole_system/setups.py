@@ -49,6 +49,7 @@ class Setup:
     data_bytes: int  # of large values, which are there from the start
     disk_bytes: int
     is_balanced: bool  # the proxies know only one address, which leads to any node
+    has_pool: bool  # the proxies run with --pool
     slowdown: float
     sync_s: float
     delay_s: float
@@ -58,7 +59,7 @@ class Setup:
     is_brief: bool  # short waits, and no comparison with a new cluster
 
     @classmethod
-    def pick(cls, rng: Random, *, is_brief: bool) -> Self:
+    def pick(cls, rng: Random, *, is_brief: bool, has_pool: bool) -> Self:
         flags = [
             flag
             for chance, text in OPTIONAL_FLAGS
@@ -92,6 +93,7 @@ class Setup:
             if has_small_disk
             else rng.choice((MODEST_DISK_BYTES, LARGE_DISK_BYTES)),
             is_balanced=rng.random() < 0.2,
+            has_pool=has_pool,
             slowdown=rng.choice((1, 2, 4, 12)),
             sync_s=rng.choice((0.0003, 0.001, 0.005)),
             delay_s=rng.choice((0.0001, 0.0003, 0.002)),
@@ -104,6 +106,10 @@ class Setup:
     @property
     def node_flags(self) -> list[list[str]]:
         return TOPOLOGIES[self.topology][1]
+
+    @property
+    def proxy_flags(self) -> list[str]:
+        return ["--pool"] * self.has_pool
 
     @property
     def has_small_disk(self) -> bool:
@@ -140,5 +146,6 @@ class Setup:
         return (
             f"{self.topology}, founded by {self.founding}, with {self.user_source}; "
             f"disks of {self.disk_bytes // MIB} MiB, {self.data_bytes // MIB} MiB of sessions, "
-            f"processors at {1 / self.slowdown:.0%} speed\n{' '.join(self.flags)}"
+            f"processors at {1 / self.slowdown:.0%} speed"
+            f"{', proxies with --pool' * self.has_pool}\n{' '.join(self.flags)}"
         )

@@ -129,8 +129,8 @@ class Site:
 
     def start_proxy(self, app: Machine) -> None:
         endpoints = "{}:{}".format(*self._balancer) if self.setup.is_balanced else ""
-        flag = f"--http-port={PROXY_HTTP_PORT}"
-        self.proxies[app] = self.cluster.start_proxy(app, flag, endpoints=endpoints)
+        flags = f"--http-port={PROXY_HTTP_PORT}", *self.setup.proxy_flags
+        self.proxies[app] = self.cluster.start_proxy(app, *flags, endpoints=endpoints)
 
         def listens() -> bool:
             Connection(PROXY_ADDRESS).close()
@@ -142,7 +142,9 @@ class Site:
     def run_remote_proxy(self) -> Iterator[Address]:
         """Run a proxy that serves other machines."""
         machine = self.add_machine("gateway")
-        proxy = self.cluster.start_proxy(machine, f"--host={machine.address}")
+        proxy = self.cluster.start_proxy(
+            machine, f"--host={machine.address}", *self.setup.proxy_flags
+        )
         address = machine.address, PROXY_PORT
         eventually(lambda: Connection(address, self.users.login), "the proxy serves").close()
         yield address

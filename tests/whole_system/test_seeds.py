@@ -12,6 +12,7 @@ from tests.whole_system.command import run_simulator
 from tests.whole_system.limits import Limit
 from tests.whole_system.planted_bugs import PLANTED_BUGS
 from tests.whole_system.scenario import FAULTS, WORKLOADS, Plan, name_of
+from tests.whole_system.workloads.tenants import Tenants
 
 pytestmark = pytest.mark.proof
 
@@ -62,6 +63,7 @@ CI_SEEDS = {
 }
 # For each planted bug: the seed of CI that catches it, and the check that fails.
 CATCHES = {
+    "proxy-forgets-idle-connections": (66, "forgotten"),
     "batch-misses-its-wake-up": (66, "wake-up"),
     "resume-forgets-its-progress": (19, "availability"),
     "no-early-failover": (18, "wait"),
@@ -100,7 +102,8 @@ def test_seeds_of_ci_have_every_workload_and_fault() -> None:
     plans = [Plan.pick(seed, only.split(",")) for seed, only in CI_SEEDS.items()]
 
     names = {name_of(part) for plan in plans for part in plan.parts.values()}
-    assert names == {*map(name_of, (*WORKLOADS, *FAULTS))}
+    assert names == {*map(name_of, (*WORKLOADS, Tenants, *FAULTS))}
+    assert {plan.setup.has_pool for plan in plans} == {True, False}
     assert {plan.setup.is_brief for plan in plans} == {True, False}
 
 

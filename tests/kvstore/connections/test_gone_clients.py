@@ -25,7 +25,7 @@ from tests.whole_system.simulated import simulated, simulator  # noqa: F401
 
 pytestmark = pytest.mark.proof
 
-EITHER_WAY = pytest.mark.parametrize("way", ["node", "proxy"])
+EITHER_WAY = pytest.mark.parametrize("way", ["node", "proxy", "pool"])
 
 
 def serve(way: str) -> tuple[Node, Address, Program]:
@@ -34,7 +34,7 @@ def serve(way: str) -> tuple[Node, Address, Program]:
     if way == "node":
         return node, node.address, node.program
     address = (machine := add_machine("proxy")).address, PROXY_PORT
-    proxy = cluster.start_proxy(machine, f"--host={machine.address}")
+    proxy = cluster.start_proxy(machine, f"--host={machine.address}", *["--pool"] * (way == "pool"))
     eventually(lambda: Connection(address).call("PING") == "PONG", "the proxy serves")
     return node, address, proxy
 

@@ -50,8 +50,8 @@ def direct(cluster, connect):
 
 
 @pytest.fixture
-def start_proxy(stack):
+def start_proxy(stack, pool_flags):
     """Starts a proxy for these nodes."""
     return lambda nodes, *flags, **options: stack.enter_context(
-        ProxyProcess(map(address_of, nodes), *flags, **options)
+        ProxyProcess(map(address_of, nodes), *pool_flags, *flags, **options)
     )

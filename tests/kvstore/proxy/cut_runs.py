@@ -35,12 +35,15 @@ from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, cast
 
+from kvstore.failover.clock import now_s
 from kvstore.failover.commands import pack
 from kvstore.failover.discovery import DiscoveringCluster
 from kvstore.failover.link import FailoverOptions
 from kvstore.failover.nodes import KnownNode
 from kvstore.proxy.client import ProxyClient
 from kvstore.proxy.command_line import SILENCE_TIMEOUT_S
+from kvstore.proxy.pool import IDLE_S
+from kvstore.proxy.pool_connections import make_pool
 from kvstore.proxy.shared import Shared
 from kvstore.proxy.watchdog import Watchdog
 from tests.kvstore.proxy.driven_node import DrivenNode, NodeConnection
@@ -235,6 +238,7 @@ class _Run:
         cluster = DiscoveringCluster([KnownNode(name, 1) for name in ("node1", "node2", "node3")])
         options = FailoverOptions(SILENCE_TIMEOUT_S, failover_s=_REPLY_TIMEOUT_S / 2)
         self._shared = Shared(cluster, options, cast("Any", network))
+        self._shared.pool = make_pool(self._shared) if node.has_pooled_proxy else None
         self.cutter = Cutter(client_cuts, self._on_client_cut)
         self._end, far = link(self.cutter, scenario.send_buffer_bytes)
         self._application = _Application(far)
@@ -335,6 +339,10 @@ class _Run:
         """Check that the proxy has let go of everything. Then the node gets the last of each link."""
         shared, links = self._shared, self._network.links
         assert not self._watchdog.done(), self._watchdog.exception()
+        if shared.pool is not None:
+            await asyncio.sleep(_SETTLE_S)
+            shared.pool.cron(now_s() + IDLE_S)
+            assert not shared.pool.active, shared.pool.active
         for node in shared.cluster.nodes:
             node.detector.release(shared.prober)
         if shared.tasks:  # the detector answers a question even if its client has left

@@ -38,6 +38,8 @@ _FIRST_ID: Final = 2**61
 class DrivenNode:
     """The node, and a direct connection to it."""
 
+    has_pooled_proxy = False  # whether the runs give their proxy a pool
+
     def __init__(self, service: Service, clock: SteppedClock, sock: socket.socket) -> None:
         self.service, self.clock, self._sock = service, clock, sock
         self.connections: list[NodeConnection] = []  # the open ones

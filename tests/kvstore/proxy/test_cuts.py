@@ -100,12 +100,13 @@ def _name(value: object) -> str | None:
 
 
 @pytest.fixture(scope="module")
-def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
+def nodes(tmp_path_factory: pytest.TempPathFactory, pool_flags: list[str]) -> Iterator[Nodes]:
     with (
         driven_node(tmp_path_factory.mktemp("open")) as open_node,
         driven_node(tmp_path_factory.mktemp("locked"), has_password=True) as locked_node,
         virtual_system(),
     ):
+        open_node.has_pooled_proxy = locked_node.has_pooled_proxy = bool(pool_flags)
         logging.disable(logging.WARNING)  # thousands of moves
         yield {False: open_node, True: locked_node}
         logging.disable(logging.NOTSET)

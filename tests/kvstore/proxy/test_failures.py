@@ -56,8 +56,10 @@ def direct(cluster, connect):
 
 
 @simulated_fixture
-def start_proxy(stack):
-    return lambda nodes, *flags: stack.enter_context(SimulatedProxy(map(address_of, nodes), *flags))
+def start_proxy(stack, pool_flags):
+    return lambda nodes, *flags: stack.enter_context(
+        SimulatedProxy(map(address_of, nodes), *pool_flags, *flags)
+    )
 
 
 @simulated_fixture

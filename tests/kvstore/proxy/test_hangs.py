@@ -139,9 +139,9 @@ def test_blip_causes_no_failover_if_that_would_lose_writes() -> None:
 
 
 @simulated
-def test_stall_moves_no_subscriber_and_repeats_no_message() -> None:
+def test_stall_moves_no_subscriber_and_repeats_no_message(pool_flags) -> None:
     cluster = Cluster.found("--early-failover=no")
-    start_proxy(cluster)
+    start_proxy(cluster, *pool_flags)
     subscriber, publisher, counter = (Connection(PROXY_ADDRESS) for _ in range(3))
     subscriber.call("SUBSCRIBE", "news")
     publisher.call("PING")
@@ -159,9 +159,11 @@ def test_stall_moves_no_subscriber_and_repeats_no_message() -> None:
 
 @pytest.mark.parametrize("cause", ["noise", "option"])
 @simulated
-def test_stall_moves_nobody_if_delays_or_the_operator_have_lengthened_the_wait(cause) -> None:
+def test_stall_moves_nobody_if_delays_or_the_operator_have_lengthened_the_wait(
+    pool_flags, cause
+) -> None:
     cluster = Cluster.found("--early-failover=no")
-    start_proxy(cluster, *["--silence-timeout=0.5"] * (cause == "option"))
+    start_proxy(cluster, *pool_flags, *["--silence-timeout=0.5"] * (cause == "option"))
     client = Connection(PROXY_ADDRESS)
     client.call("PING")
     for _ in range(20 * (cause == "noise")):  # these hold up probes, but no request
@@ -175,11 +177,11 @@ def test_stall_moves_nobody_if_delays_or_the_operator_have_lengthened_the_wait(c
 
 
 @simulated
-def test_proxy_behind_a_load_balancer_leaves_a_node_that_hangs() -> None:
+def test_proxy_behind_a_load_balancer_leaves_a_node_that_hangs(pool_flags) -> None:
     cluster = Cluster.found()
     nodes, balancer = cycle(cluster.nodes), ("127.0.1.200", PORT)
     network.balancers[balancer] = lambda: next(nodes).address
-    start_proxy(cluster, endpoints="{}:{}".format(*balancer))
+    start_proxy(cluster, *pool_flags, endpoints="{}:{}".format(*balancer))
     workers = [Connection(PROXY_ADDRESS, timeout_s=3) for _ in cluster.nodes]
     for worker in workers:
         worker.send("BLPOP", "jobs", 0)
@@ -191,12 +193,14 @@ def test_proxy_behind_a_load_balancer_leaves_a_node_that_hangs() -> None:
 
 
 @simulated
-def test_connection_that_a_load_balancer_leads_to_a_dead_machine_tries_another_address() -> None:
+def test_connection_that_a_load_balancer_leads_to_a_dead_machine_tries_another_address(
+    pool_flags,
+) -> None:
     cluster = Cluster.found()
     first, second, dead = cluster.nodes
     choices, balancer = [], ("127.0.1.200", PORT)
     network.balancers[balancer] = lambda: (choices.pop(0) if choices else first).address
-    start_proxy(cluster, endpoints="{}:{}".format(*balancer))
+    start_proxy(cluster, *pool_flags, endpoints="{}:{}".format(*balancer))
     time.sleep(2)
 
     with network.cut((dead.machine, None)):
@@ -210,10 +214,14 @@ def test_connection_that_a_load_balancer_leads_to_a_dead_machine_tries_another_a
 
 @pytest.mark.parametrize("is_redirected", [False, True])
 @simulated
-def test_cache_does_not_begin_at_a_secondary_that_refuses_its_reads(is_redirected) -> None:
+def test_cache_does_not_begin_at_a_secondary_that_refuses_its_reads(
+    pool_flags, is_redirected
+) -> None:
     cluster = Cluster.found("--secondaries=refuse")
     nodes = sorted(cluster.nodes, key=lambda node: node is cluster.primary())
-    start_proxy(cluster, endpoints=",".join("{}:{}".format(*node.address) for node in nodes))
+    start_proxy(
+        cluster, *pool_flags, endpoints=",".join("{}:{}".format(*node.address) for node in nodes)
+    )
     cache = Connection(PROXY_ADDRESS, timeout_s=5)
     target = Connection(PROXY_ADDRESS, timeout_s=5) if is_redirected else cache
     target.call("HELLO", 3)
@@ -228,10 +236,10 @@ def test_cache_does_not_begin_at_a_secondary_that_refuses_its_reads(is_redirecte
 
 
 @simulated
-def test_cache_with_readonly_stays_at_its_secondary() -> None:
+def test_cache_with_readonly_stays_at_its_secondary(pool_flags) -> None:
     cluster = Cluster.found("--secondaries=refuse")
     secondary = next(node for node in cluster.nodes if node is not cluster.primary())
-    start_proxy(cluster, endpoints="{}:{}".format(*secondary.address))
+    start_proxy(cluster, *pool_flags, endpoints="{}:{}".format(*secondary.address))
     cache = Connection(PROXY_ADDRESS, timeout_s=5)
 
     replies = cache.pipeline([("READONLY",), ("CLIENT", "TRACKING", "ON"), ("GET", "price")])
@@ -240,9 +248,11 @@ def test_cache_with_readonly_stays_at_its_secondary() -> None:
 
 
 @simulated
-def test_connection_that_gets_the_invalidations_of_another_stays_with_it_or_ends() -> None:
+def test_connection_that_gets_the_invalidations_of_another_stays_with_it_or_ends(
+    pool_flags,
+) -> None:
     cluster = Cluster.found("--early-failover=no")
-    start_proxy(cluster)
+    start_proxy(cluster, *pool_flags)
     target, cache, other = (Connection(PROXY_ADDRESS, timeout_s=5) for _ in range(3))
     target.call("HELLO", 3)
     assert cache.call("CLIENT", "TRACKING", "ON", "REDIRECT", target.call("CLIENT", "ID")) == "OK"
@@ -260,10 +270,12 @@ def test_connection_that_gets_the_invalidations_of_another_stays_with_it_or_ends
 
 
 @simulated
-def test_read_that_has_waited_for_a_leaver_does_not_exempt_the_next_write_from_waiting() -> None:
+def test_read_that_has_waited_for_a_leaver_does_not_exempt_the_next_write_from_waiting(
+    pool_flags,
+) -> None:
     cluster = Cluster.found()
     address = (machine := add_machine("proxy")).address, PROXY_PORT
-    cluster.start_proxy(machine, f"--host={machine.address}")
+    cluster.start_proxy(machine, *pool_flags, f"--host={machine.address}")
     client, *leavers = (eventually(lambda: Connection(address), "it listens") for _ in range(3))
     for each in client, *leavers:
         each.call("PING")

@@ -29,8 +29,8 @@ def link(cluster):
 
 
 @pytest.fixture(scope="module")
-def proxy(link):
-    with ProxyProcess([link.address]) as started:
+def proxy(link, pool_flags):
+    with ProxyProcess([link.address], *pool_flags) as started:
         yield started
 
 
@@ -214,12 +214,16 @@ def test_connection_that_an_operator_closes_stays_closed(app, direct, how, doing
     assert app.read() == CLOSED
 
 
-def test_kill_of_more_connections_than_one_probe_names_closes_all(proxy, direct, connect):
+def test_kill_of_more_connections_than_one_probe_names_closes_all(
+    proxy, direct, connect, pool_flags
+):
     direct.ask("ACL SETUSER many on >secret +ping")
     apps = [connect(proxy) for _ in range(TOKENS_MAX + 20)]
     assert all(app.ask_all("AUTH many secret", "PING")[1] == b"PONG" for app in apps)
 
-    assert direct.ask("CLIENT KILL USER many") == len(apps)
+    killed_count = direct.ask("CLIENT KILL USER many")
+
+    assert 0 < killed_count < 10 if pool_flags else killed_count == len(apps)
 
     assert {app.read() for app in apps} == {CLOSED}
 

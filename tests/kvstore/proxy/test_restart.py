@@ -52,8 +52,8 @@ def node():
 class Manager:
     """Holds sockets, and starts proxies with them. Its files are in the current directory."""
 
-    def __init__(self, stack, node) -> None:
-        self._stack, self._node = stack, node
+    def __init__(self, stack, node, pool_flags) -> None:
+        self._stack, self._node, self._flags = stack, node, (*PATIENT, *pool_flags)
         self.sockets: list[socket.socket] = []
         self.states = stack.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM))
         self.states.bind("notify")
@@ -67,7 +67,7 @@ class Manager:
 
     def spawn(self, *flags: str, **variables: str) -> subprocess.Popen:
         fds = [each.fileno() for each in self.sockets]
-        command = [sys.executable, "-c", LAUNCHER, " ".join(map(str, fds)), *PATIENT, *flags]
+        command = [sys.executable, "-c", LAUNCHER, " ".join(map(str, fds)), *self._flags, *flags]
         variables = {"NOTIFY_SOCKET": "notify", "PYTHONPATH": str(ROOT), **variables}
         environ = {**os.environ, "KV_ENDPOINTS": address_of(self._node), **variables}
         process = subprocess.Popen(
@@ -92,9 +92,9 @@ class Manager:
 
 
 @pytest.fixture
-def manager(stack, node, tmp_path, monkeypatch):
+def manager(stack, node, pool_flags, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)  # a socket's path must be short
-    return Manager(stack, node)
+    return Manager(stack, node, pool_flags)
 
 
 @pytest.mark.parametrize("restarts", [1, pytest.param(30, marks=pytest.mark.exhaustive)])

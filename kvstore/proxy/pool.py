@@ -1,0 +1,294 @@
+"""``Pool``: the connections to nodes that the clients of ``kv-proxy --pool`` lend each other.
+
+Without a pool, each client has its own connection to a node, and all of them must move after a
+failure. With it, a site of 9,000 clients has about as many connections as it has requests in flight.
+As in PgBouncer's transaction mode, a connection has one borrower at a time. docs/adr/0067 has the reasons.
+
+Clients with an equal ``Profile`` form a ``Group``. A client that has all its replies goes on holding
+its connection, but *offers* it to the group. So a lone client pays nothing for the pool. If its
+client leaves, a connection is held by a *spare*: an upstream without a client. Spares also dial.
+
+For example, A sends GET, gets the reply, and offers its connection. B takes that for a BLPOP. When A
+sends again, nothing is on offer. So A waits, and a spare dials. A gets whichever connection is
+offered first, that of the spare or that of B.
+
+Rule 1: each waiting client causes a dial, so nobody waits for a borrower that is blocked.
+Rule 2: a connection that nobody has taken for IDLE_S is closed, but a group with clients keeps its
+last one. Their password may have been removed since, which does not end a connection in Redis.
+Rule 3: an ``Anchor`` stands at the node for the clients that hold no connection.
+Rule 4: spares dial only with a profile that a node has accepted. Until then, one client tries it on a
+connection of its own, so that a wrong password fails once, as it would without the pool.
+
+``pooled_upstream.py`` has a client's side of this, ``pool_connections.py`` has the spares and anchors,
+and ``pool_rules.py`` says what may be shared. This module does no I/O.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, OrderedDict
+from collections.abc import Callable
+from typing import Final, Protocol
+
+from kvstore.failover.clock import now_s
+from kvstore.failover.connection_state import ConnectionState
+from kvstore.failover.handshakes import HANDSHAKES_MAX, HANDSHAKES_MIN
+from kvstore.proxy.pool_rules import KeepReason, Profile
+
+IDLE_S: Final = 10.0
+REDIAL_S: Final = 1.0  # after a dial was refused for another reason than its login
+# A node's setting ``timeout`` is a second at least, and must not end an anchor whose clients are active.
+ANCHOR_PING_S: Final = 0.5
+
+Login = tuple[str, tuple[bytes, ...]]  # the host and the logins of a profile
+
+
+class Borrower(Protocol):
+    """What the pool uses of a ``PooledUpstream``, whose module imports this one."""
+
+    @property
+    def is_spare(self) -> bool: ...
+
+    @property
+    def is_outdated(self) -> bool: ...
+
+    @property
+    def has_socket(self) -> bool: ...
+
+    @property
+    def hold_reason(self) -> KeepReason | None: ...
+
+    def silent_s(self, time_s: float) -> float: ...
+
+    def take_connection(self, holder: Borrower, group: Group) -> None: ...
+
+    def drop_connection(self) -> None: ...
+
+    def dial(self) -> None: ...
+
+    def end_as_killed(self) -> None: ...
+
+
+class Anchor(Protocol):
+    """A connection with one login that is never lent (rule 3).
+
+    ACL DELUSER and CLIENT KILL USER close it like any other, and the proxy then closes those clients.
+    """
+
+    @property
+    def is_starting(self) -> bool: ...
+
+    def ping(self) -> None: ...
+
+    def drop_connection(self) -> None: ...
+
+
+class Group:
+    """The clients and connections of one profile. Dictionaries without values keep an order."""
+
+    def __init__(self, profile: Profile, state: ConnectionState) -> None:
+        self.profile, self.state = profile, state
+        self.members: dict[Borrower, None] = {}  # the clients that are logged in with this profile
+        self.holders: dict[Borrower, None] = {}  # one for each open connection
+        self.offers = OrderedDict[Borrower, None]()  # the idle holders, the oldest first
+        self.waiters = OrderedDict[Borrower, None]()
+        self.dialers: dict[Borrower, None] = {}
+        # A few dials at a time drain a burst, because the waiters share each new connection. The limit
+        # rises only while no connection comes back, as when many workers begin to block.
+        self.dials_max = HANDSHAKES_MIN
+        self.has_got_one_back = False  # since the last dial has ended
+        self.pioneer: Borrower | None = None  # the client of rule 4
+        self.dial_after_s = (
+            math.inf
+        )  # It is infinite while the profile is not known to be accepted.
+        # Whether the last new connection was logged in without a password, as far as nodes can tell.
+        self.admits_newcomers = True
+        self.is_serving = False  # This keeps ``Pool.serve`` from calling itself.
+
+    @property
+    def login(self) -> Login:
+        return self.profile.host, self.profile.logins
+
+    @property
+    def is_accepted(self) -> bool:
+        return self.dial_after_s < math.inf
+
+    @property
+    def is_unused(self) -> bool:
+        return not (self.members or self.holders or self.waiters or self.dialers or self.pioneer)
+
+    @property
+    def expects_offer(self) -> bool:
+        """Whether a borrower only waits for a prompt reply, and will then offer its connection."""
+        return any(each.hold_reason is KeepReason.REQUEST for each in self.holders)
+
+
+class _Account:
+    """The groups with one login, and their anchor."""
+
+    def __init__(self) -> None:
+        self.groups: dict[Group, None] = {}
+        self.anchor: Anchor | None = None  # It is made when a member first loses its connection.
+        self.is_refused = False  # No node has taken the anchor, so the groups go on without one.
+        self.pinged_s = -math.inf
+
+
+class Pool:
+    """All groups of the proxy."""
+
+    def __init__(
+        self, make_spare: Callable[[Group], Borrower], make_anchor: Callable[[Group], Anchor]
+    ) -> None:
+        self.make_spare, self._make_anchor = make_spare, make_anchor
+        self._groups: dict[Profile, Group] = {}
+        self._accounts: dict[Login, _Account] = {}
+        # The groups that ``cron`` has to look at. The value says whether one was used since the last ping.
+        self.active: dict[Group, bool] = {}
+        self.kept_counts = Counter[KeepReason]()  # of the clients that have left the pool for good
+
+    def find_group(self, host: str, state: ConnectionState) -> Group:
+        """Return the group for this state, and create it if there is none."""
+        profile = Profile.of(host, state)
+        if (group := self._groups.get(profile)) is None:
+            group = self._groups[profile] = Group(profile, state.copy_settings())
+            self._accounts.setdefault(group.login, _Account()).groups[group] = None
+        self.activate(group)
+        return group
+
+    def activate(self, group: Group) -> None:
+        """Have ``cron`` look at a group whose clients or connections have changed."""
+        self.active.setdefault(group, False)
+
+    # ---- Lending ----
+
+    def serve(self, group: Group) -> None:
+        """Give the connections on offer to the clients that have waited longest, and dial for the rest."""
+        if group.is_serving:
+            return
+        group.is_serving = True
+        try:
+            while group.waiters and group.offers:
+                holder = next(reversed(group.offers))  # The newest, so that the oldest can expire.
+                if holder.is_outdated:
+                    holder.drop_connection()
+                elif holder.is_spare or self.ensure_anchor(group):
+                    group.waiters.popitem(last=False)[0].take_connection(holder, group)
+                else:
+                    return
+            if group.waiters:
+                self._dial_for_waiters(group)
+            elif group.dialers:
+                for dialer in [each for each in group.dialers if not each.has_socket]:
+                    dialer.drop_connection()  # Its turn has not come, and nobody needs it any more.
+        finally:
+            group.is_serving = False
+
+    def _dial_for_waiters(self, group: Group) -> None:
+        if now_s() >= group.dial_after_s:
+            while len(group.dialers) < min(len(group.waiters), group.dials_max):
+                group.dialers[spare := self.make_spare(group)] = None
+                spare.dial()
+        elif group.pioneer is None and not (group.dialers or group.expects_offer):
+            group.pioneer, _ = group.waiters.popitem(last=False)
+            group.pioneer.dial()
+
+    def on_accepted(self, group: Group) -> None:
+        """A node has accepted the group's profile, so spares and an anchor may dial with it."""
+        group.dial_after_s, self._accounts[group.login].is_refused = -math.inf, False
+
+    def on_pioneer_done(self, group: Group) -> None:
+        """The client of rule 4 has its answer. After a refusal, each waiter gets one of its own."""
+        group.pioneer = None
+        self.activate(group)
+        while group.waiters and now_s() < group.dial_after_s:
+            group.waiters.popitem(last=False)[0].dial()
+        self.serve(group)
+
+    def on_dialed(self, group: Group, dialer: Borrower) -> None:
+        del group.dialers[dialer]
+        raised_max = min(group.dials_max + 1, HANDSHAKES_MAX)
+        group.dials_max = HANDSHAKES_MIN if group.has_got_one_back else raised_max
+        group.has_got_one_back = False
+
+    def on_dial_failed(self, group: Group, *, is_login_refused: bool) -> None:
+        """The open connections go on. A refused login is not repeated, because nodes throttle those."""
+        group.dial_after_s = math.inf if is_login_refused else now_s() + REDIAL_S
+        self.serve(group)
+
+    # ---- Anchors ----
+
+    def ensure_anchor(self, group: Group) -> bool:
+        """Start the anchor of this group's login if need be. Returns False while it is starting."""
+        account = self._accounts[group.login]
+        if account.anchor is None and not account.is_refused:
+            account.anchor = self._make_anchor(group)
+        return account.anchor is None or not account.anchor.is_starting
+
+    def list_members(self, login: Login) -> list[Borrower]:
+        return [each for group in self._accounts[login].groups for each in group.members]
+
+    def on_anchor_settled(self, login: Login) -> None:
+        """The anchor is connected or has ended, so members may give their connections away."""
+        for group in [*self._accounts[login].groups]:
+            self.serve(group)
+
+    def on_anchor_ended(self, login: Login, *, is_refused: bool) -> None:
+        account = self._accounts[login]
+        account.anchor, account.is_refused = None, is_refused
+        self.on_anchor_settled(login)
+
+    # ---- For the watchdog and the metrics ----
+
+    def cron(self, time_s: float) -> None:
+        """Dial again where that is due, close idle connections, and forget unused groups."""
+        for group, was_used in [*self.active.items()]:
+            self.serve(group)
+            self._close_idle(group, time_s)
+            account = self._accounts[group.login]
+            if was_used and time_s >= account.pinged_s + ANCHOR_PING_S:
+                account.pinged_s, self.active[group] = time_s, False
+                if account.anchor is not None:
+                    account.anchor.ping()
+            if group.is_unused:
+                self._remove(group)
+            elif not (self.active[group] or group.waiters or self._may_shrink(group)):
+                del self.active[group]
+
+    @staticmethod
+    def _may_shrink(group: Group) -> bool:
+        return bool(group.offers) and len(group.holders) > bool(group.members)
+
+    def _close_idle(self, group: Group, time_s: float) -> None:
+        while self._may_shrink(group):
+            holder = next(iter(group.offers))
+            if holder.silent_s(time_s) < IDLE_S or not (
+                holder.is_spare or self.ensure_anchor(group)
+            ):
+                return
+            holder.drop_connection()
+
+    def _remove(self, group: Group) -> None:
+        account = self._accounts[group.login]
+        del self._groups[group.profile], self.active[group], account.groups[group]
+        if not account.groups:
+            del self._accounts[group.login]
+            if account.anchor is not None:
+                account.anchor.drop_connection()
+
+    def count_idle(self) -> int:
+        """The connections that a client could borrow now."""
+        return sum(len(group.offers) for group in self._groups.values())
+
+    def count_waiting(self) -> int:
+        """The clients that wait for a connection."""
+        return sum(len(group.waiters) for group in self.active)
+
+    def count_pooled(self) -> int:
+        """The connections that are or will be on offer, and the anchors."""
+        anchors = sum(each.anchor is not None for each in self._accounts.values())
+        return anchors + sum(len(group.holders) for group in self._groups.values())
+
+    def count_kept(self) -> Counter[KeepReason]:
+        """The connections that no other client can borrow now, by reason."""
+        holders = (each for group in self._groups.values() for each in group.holders)
+        return self.kept_counts + Counter(filter(None, (each.hold_reason for each in holders)))

@@ -1,0 +1,137 @@
+"""The pool's connections that have no client: spares and anchors. ``pool.py`` says what they are for."""
+
+from __future__ import annotations
+
+import logging
+from functools import partial
+from typing import Final
+
+from kvstore.failover.commands import Request, pack
+from kvstore.failover.errors import GaveUpError, LinkError, ReplyError
+from kvstore.proxy.greeting import is_login_error
+from kvstore.proxy.pool import Borrower, Group, Pool
+from kvstore.proxy.pooled_upstream import PooledUpstream
+from kvstore.proxy.reply_scanner import ReplyScanner
+from kvstore.proxy.shared import Shared
+from kvstore.proxy.upstream import NO_CALLER, NoCaller, Upstream
+from kvstore.proxy.upstream_states import CLOSED
+
+log = logging.getLogger(__name__)
+
+# The session treats it as PING, which needs no batch. But unlike that command, every user may send it.
+_PING: Final[Request] = b"PING", pack(b"ONCE", b"ID")
+_NEEDS_LOGIN: Final = "NOAUTH Authentication required."
+
+
+def make_pool(shared: Shared) -> Pool:
+    """Return a pool whose spares and anchors connect like the proxy's other upstreams."""
+    return Pool(partial(_Spare, shared), partial(_Anchor, shared))
+
+
+def _address_of(group: Group) -> str:
+    """The address that nodes show for a connection that the clients of a remote host share."""
+    return group.profile.host and f"{group.profile.host}:0"
+
+
+class _Spare(PooledUpstream):
+    """Dials a connection for a group, or holds one until a client takes it. It is used once."""
+
+    is_spare = True
+
+    def __init__(self, shared: Shared, group: Group) -> None:
+        super().__init__(shared, NO_CALLER, _address_of(group))
+        self._group = group
+
+    def _find_own_group(self) -> Group:
+        return self._group
+
+    def _set_membership(self, group: Group | None) -> None:
+        """Only clients are members."""
+
+    def dial(self) -> None:
+        self.session.state = self._group.state.copy_settings()
+        Upstream.connect(self)
+
+    def on_frames(self, frames: list[bytes], scanner: ReplyScanner) -> None:
+        """Offer a new connection. Any frame after that is a reason to close it."""
+        if self not in self._group.dialers or frames:
+            self.drop_connection()
+        elif not self.session.is_logged_in:  # A password was set since its clients connected.
+            self.give_up(ReplyError(_NEEDS_LOGIN))
+        else:
+            self._pool.on_dialed(self._group, self)
+            super().on_frames(frames, scanner)
+
+    def on_link_lost(self, failure: LinkError) -> None:
+        self.drop_connection()
+
+    def move_if_idle(self) -> None:
+        if self.needs_move:
+            self.drop_connection()
+
+    def give_up(self, error: Exception) -> None:
+        log.warning("the pool could not open a connection reason=%r", str(error))
+        self._disconnect()
+        self.drop_connection()
+        is_login_refused = isinstance(error, LinkError) and is_login_error(error)
+        self._pool.on_dial_failed(self._group, is_login_refused=is_login_refused)
+
+    def drop_connection(self) -> None:
+        self._group.dialers.pop(self, None)
+        self._pool.activate(self._group)
+        if self._state is not CLOSED:
+            Upstream.close(self)
+
+
+class _Pinger(NoCaller):
+    """The ``Caller`` of an anchor, which drops all replies."""
+
+    def must_wait(self) -> bool:
+        return False
+
+
+class _Anchor(Upstream):
+    """Implements ``Anchor``. After a failure it moves to the next node like any idle connection."""
+
+    def __init__(self, shared: Shared, group: Group) -> None:
+        super().__init__(shared, _Pinger(), _address_of(group))
+        assert shared.pool is not None
+        self._pool, self._login = shared.pool, group.login
+        self.session.state.logins = group.state.logins
+        self.is_starting = True
+        # The members at the moment when the connection was lost. Later ones can't have been killed.
+        self._members_at_loss: list[Borrower] | None = None
+        self.connect()
+
+    def ping(self) -> None:
+        if self._is_ready and not self.session.awaits_reply:
+            self.send([_PING])
+
+    def on_frames(self, frames: list[bytes], scanner: ReplyScanner) -> None:
+        self._members_at_loss = None
+        super().on_frames(frames, scanner)
+        if self._is_ready and not self.session.is_logged_in:
+            self.give_up(ReplyError(_NEEDS_LOGIN))
+        elif self._is_ready and self.is_starting:
+            self.is_starting = False
+            self._pool.on_anchor_settled(self._login)
+
+    def on_link_lost(self, failure: LinkError) -> None:
+        self._members_at_loss = self._pool.list_members(self._login)
+        super().on_link_lost(failure)
+
+    def _end(self, reason: str) -> None:
+        """The node has closed the connection on purpose."""
+        members = self._members_at_loss
+        for member in self._pool.list_members(self._login) if members is None else members:
+            member.end_as_killed()
+        self.drop_connection()
+        self._pool.on_anchor_ended(self._login, is_refused=False)
+
+    def give_up(self, error: Exception) -> None:
+        self._disconnect()
+        self.drop_connection()
+        self._pool.on_anchor_ended(self._login, is_refused=not isinstance(error, GaveUpError))
+
+    def drop_connection(self) -> None:
+        self.close()

@@ -1,0 +1,122 @@
+"""Which requests leave a connection fit for another client of ``kv-proxy --pool``. No I/O.
+
+The rule is cautious: a command that is not listed here makes its client keep the connection. So a
+newer node's commands are safe with an older proxy.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from enum import StrEnum, auto
+from typing import Final, NamedTuple
+
+from kvstore.failover.commands import (
+    BLOCKING_POPS,
+    KEY_READS,
+    STREAMING,
+    Request,
+    first_argument,
+    parse_names,
+    unpack,
+)
+from kvstore.failover.connection_state import ConnectionState
+
+# These commands leave nothing at the node that belongs to their connection.
+STATELESS: Final = KEY_READS | parse_names(
+    """
+    APPEND BITFIELD BITFIELD_RO BITOP CAS COPY DECR DECRBY DEL DELETE DELEX DELIFEQ DIGEST EVAL
+    EVALSHA EVALSHA_RO EVAL_RO EXPIRE EXPIREAT FCALL FCALL_RO FLUSHALL FLUSHDB GEOADD GEORADIUS
+    GEORADIUSBYMEMBER GEORADIUSBYMEMBER_RO GEORADIUS_RO GEOSEARCHSTORE GETDEL GETEX GETS GETSET
+    HDEL HEXPIRE HEXPIREAT HEXPIRETIME HGETDEL HGETEX HINCRBY HINCRBYFLOAT HMSET HPERSIST
+    HPEXPIRE HPEXPIREAT HPEXPIRETIME HPTTL HSET HSETEX HSETNX HTTL INCR INCRBY INCRBYFLOAT
+    INCREX LCS LINSERT LPUSH LPUSHX LREM LSET LTRIM MEMORY MOVE MSET MSETEX MSETNX OBJECT
+    PERSIST PEXPIRE PEXPIREAT PFADD PFCOUNT PFDEBUG PFMERGE PSETEX RENAME RENAMENX RESTORE
+    RESTORE-ASKING RPUSH RPUSHX SADD SDIFFSTORE SET SETBIT SETEX SETNX SETRANGE SINTERSTORE
+    SMOVE SORT SORT_RO SREM SUBSTR SUNIONSTORE SWAPDB TOUCH UNLINK XACK XACKDEL XADD XAUTOCLAIM
+    XCLAIM XDEL XDELEX XGROUP XNACK XREADGROUP XSETID XTRIM ZADD ZDIFFSTORE ZINCRBY ZINTERCARD
+    ZINTERSTORE ZRANGESTORE ZREM ZREMRANGEBYLEX ZREMRANGEBYRANK ZREMRANGEBYSCORE ZUNIONSTORE
+
+    ACL BGREWRITEAOF BGSAVE COMMAND CONFIG ECHO FUNCTION INFO LASTSAVE LATENCY MODULE PING PUBLISH
+    PUBSUB ROLE SAVE SCRIPT SLOWLOG SPUBLISH TIME
+    """
+)
+# These change the profile if they succeed. So do the subcommands of CLIENT in the second list.
+_SETTINGS: Final = parse_names("AUTH HELLO SELECT")
+_CLIENT_SETTINGS: Final = parse_names("setinfo no-evict no-touch")
+# redis-py sends the last of these on each connection, and the node refuses it.
+_STATELESS_CLIENT_SUBCOMMANDS: Final = parse_names("getname list maint_notifications")
+# The proxy tracks the state that these leave, and knows when it has ended.
+_TRANSACTIONS: Final = parse_names("WATCH UNWATCH MULTI EXEC DISCARD")
+WAITS: Final = parse_names("WAIT WAITAOF")
+_POPS: Final = parse_names("LPOP RPOP LMPOP LMOVE RPOPLPUSH SPOP ZPOPMIN ZPOPMAX ZMPOP")
+
+
+class KeepReason(StrEnum):
+    """Why a client has a connection that no other one can borrow. The values are labels in /metrics."""
+
+    # These end by themselves.
+    REQUEST = auto()
+    BLOCKED = auto()
+    TRANSACTION = auto()
+    # These last until the client leaves.
+    SUBSCRIPTION = auto()  # also MONITOR and FOLLOW
+    TRACKING = auto()
+    NAME = auto()
+    CLIENT_ID = auto()
+    # A full node treats a connection differently once it has taken a job: see docs/adr/0051.
+    WORKER = auto()
+    OTHER_COMMAND = auto()
+
+
+_CLIENT_KEEP_REASONS: Final = {
+    b"tracking": KeepReason.TRACKING,
+    b"setname": KeepReason.NAME,
+    b"id": KeepReason.CLIENT_ID,
+    b"info": KeepReason.CLIENT_ID,
+}
+
+
+def find_keep_reason(request: Request, *, may_be_in_transaction: bool) -> KeepReason | None:
+    """Return why the sender of this request keeps its connection for good, if it does.
+
+    A blocking pop outside a transaction counts only once it has got an element.
+    """
+    name, data = request
+    if name in BLOCKING_POPS:
+        return KeepReason.WORKER if may_be_in_transaction else None
+    if name == b"CLIENT":
+        subcommand = first_argument(data)
+        if subcommand in _CLIENT_SETTINGS or subcommand in _STATELESS_CLIENT_SUBCOMMANDS:
+            return None
+        return _CLIENT_KEEP_REASONS.get(subcommand, KeepReason.OTHER_COMMAND)
+    if name == b"HELLO" and b"SETNAME" in map(bytes.upper, unpack(data)):
+        return KeepReason.NAME
+    if name in STATELESS or name in _SETTINGS or name in _TRANSACTIONS or name in WAITS:
+        return None
+    if name in STREAMING:
+        return KeepReason.SUBSCRIPTION
+    return KeepReason.WORKER if name in _POPS else KeepReason.OTHER_COMMAND
+
+
+class Profile(NamedTuple):
+    """What clients must have in common to share connections."""
+
+    host: str  # that of the application if it is remote, because the node trusts those less
+    logins: tuple[bytes, ...]
+    settings: tuple[bytes, ...]  # the logins, the protocol version and the options, as requests
+    database: int
+
+    @classmethod
+    def of(cls, host: str, state: ConnectionState) -> Profile:
+        return cls(host, (*state.logins,), (*state.settings,), state.database)
+
+
+def predict_state(state: ConnectionState, request: Request) -> ConnectionState | None:
+    """Return the state that follows if this request succeeds, or None if it changes no setting."""
+    name, data = request
+    if name in _SETTINGS or (name == b"CLIENT" and first_argument(data) in _CLIENT_SETTINGS):
+        predicted = state.copy_settings()
+        with suppress(ValueError, IndexError, StopIteration):  # The node will say what is wrong.
+            predicted.record(request, b"OK")
+            return predicted
+    return None

@@ -1,0 +1,463 @@
+"""``PooledUpstream``: an ``Upstream`` that borrows its connection from the ``Pool``.
+
+Only the socket changes hands. The session, with the client's state, scripts and place at the write
+barrier, stays with the client. A borrower whose connection fails dials for itself and resumes its
+batch, exactly as without the pool.
+
+Rule 1: a connection is offered only while no reply is due on it, and it has no WATCH or MULTI. If a
+client leaves sooner, its connection is closed. So a reply never reaches another client.
+Rule 2: a lone AUTH, HELLO, SELECT or the like is sent on a connection that has its effect already.
+There it changes nothing, whether it succeeds or fails. So the node checks each client's own login,
+and a client that connects for one request needs no handshake. If the request fails, that connection
+goes back before the client sends anything else.
+Rule 3: a new client without a login is admitted only if the node would admit a new connection now.
+Rule 4: before a borrower sends, the node gets its scripts if it may lack them. Before a WAIT, the node
+is told that the client has written on other connections.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Sequence
+from functools import partial
+from operator import itemgetter
+from typing import Final, cast
+
+from kvstore.failover.clock import now_s
+from kvstore.failover.commands import Request, pack
+from kvstore.failover.errors import GaveUpError, LinkError
+from kvstore.failover.outage import Deadline, Outage
+from kvstore.failover.session import ACK, Pop
+from kvstore.proxy.greeting import greeting_request, parse_greeting
+from kvstore.proxy.pool import Borrower, Group
+from kvstore.proxy.pool_rules import STATELESS, WAITS, KeepReason, find_keep_reason, predict_state
+from kvstore.proxy.reply_scanner import ReplyScanner
+from kvstore.proxy.shared import Shared
+from kvstore.proxy.upstream import CLOSED_BY_NODE, NO_DEADLINE, Caller, Upstream
+from kvstore.proxy.upstream_states import CLOSED, DISCONNECTED, READY
+
+_NAME: Final = itemgetter(0)  # of a request
+
+
+class PooledUpstream(Upstream):
+    """The connection to the cluster for one client, which it has only while it needs one."""
+
+    is_spare = False
+
+    def __init__(self, shared: Shared, caller: Caller, remote_address: str = "") -> None:
+        super().__init__(shared, caller, remote_address)
+        assert shared.pool is not None
+        self._pool, self._host = shared.pool, remote_address.rpartition(":")[0]
+        self._keep_reason: KeepReason | None = None  # Once it is set, this is a plain ``Upstream``.
+        # The groups in which it is a member, holds a connection, waits, and is the pioneer.
+        self._member_of: Group | None = None
+        self._holder_in: Group | None = None
+        self._waiter_in: Group | None = None
+        self._pioneer_of: Group | None = None
+        self._wait: Outage | None = None  # This times a long wait in the group.
+        # What its requests since the last offer may have done.
+        self._may_have_new_profile, self._may_be_in_transaction = True, False
+        self._may_wait_for_replicas = False
+        # About the connection that it holds.
+        self._opened_s = math.inf
+        self._predicted: Request | None = None  # the request of rule 2, until its outcome is seen
+        self._is_spoiled = False  # Its state at the node is in doubt, so it is never lent.
+        self._is_checked = True  # for rules 3 and 4
+        self._knows_writes = True
+        # The member id of a node that had all of this client's scripts, and when that was.
+        self._scripts_seen = b"", -math.inf
+
+    # ---- Requests ----
+
+    def send(self, requests: list[Request]) -> None:
+        if self._holder_in is not None:
+            self._holder_in.offers.pop(self, None)
+        if not STATELESS.issuperset(map(_NAME, requests)) and self._keep_reason is None:
+            self._classify(requests)
+        Upstream.send(self, requests)
+
+    def _classify(self, requests: list[Request]) -> None:
+        """Note what these requests may leave at the node."""
+        self._may_have_new_profile = True
+        for request in requests:
+            self._may_be_in_transaction |= request[0] == b"MULTI"
+            self._may_wait_for_replicas |= request[0] in WAITS
+            is_queued = self._may_be_in_transaction
+            if reason := find_keep_reason(request, may_be_in_transaction=is_queued):
+                self._keep(reason)
+                return
+
+    def _keep(self, reason: KeepReason) -> None:
+        """Leave the pool for good, with the present connection if there is one."""
+        self._keep_reason = reason
+        self._pool.kept_counts[reason] += 1
+        self._may_wait_for_replicas = True  # Its later requests are not looked at.
+        self._stop_waiting()
+        self._set_membership(None)
+        if self._predicted is None:  # Otherwise the connection may yet have to go back.
+            self._stop_holding()
+
+    def _send_batch(self) -> None:
+        if self._is_ready and (self._may_have_new_profile or not self._is_checked):
+            self._prepare_batch()
+        Upstream._send_batch(self)
+
+    def _prepare_batch(self) -> None:
+        """Make sure that the connection suits the next batch. Afterwards it may not be ready any more."""
+        queued = self.session.queued
+        if self._predicted is not None:
+            if len(queued) != 1 or queued[0] is not self._predicted:
+                self._settle_prediction()
+        elif queued and queued[0][0] == ACK and self._keep_reason is None:
+            self._keep(KeepReason.WORKER)
+        elif self._holder_in is not None and self._outage is None and self._is_connection_clean():
+            group = self._find_predicted_group()
+            if group is not None and group.is_accepted and group is not self._file_connection():
+                self._give_to_spare()
+        if self._is_ready and not self.relay.long_frame_head:
+            self._check_connection()
+
+    def _find_predicted_group(self) -> Group | None:
+        """The group that the client would join by its next request, if that is alone (rule 2)."""
+        session = self.session
+        if len(session.queued) == 1 and (state := predict_state(session.state, session.queued[0])):
+            return self._pool.find_group(self._host, state)
+        return None
+
+    def _settle_prediction(self) -> None:
+        """Give the connection back unless the client has its profile now (rule 2)."""
+        self._predicted = None
+        if self._holder_in is not self._find_own_group():
+            self._give_to_spare()
+        elif self._keep_reason is not None:
+            self._stop_holding()
+
+    def _on_logged_in(self) -> None:
+        if self._predicted is None:
+            super()._on_logged_in()
+            return
+        self.session.is_logged_in = True  # The connection has its session already.
+        if self._holder_in is not None and not self._holder_in.is_accepted:
+            self._pool.on_accepted(self._holder_in)
+
+    # ---- What a borrowed connection has to learn first (rules 3 and 4) ----
+
+    def _check_connection(self) -> None:
+        """Begin the requests that must precede the next batch, if there are any."""
+        session = self.session
+        needs_admission = not (self._is_checked or session.is_logged_in or self._is_logging_in)
+        needs_scripts = not (self._is_checked or self._predicted or self._has_scripts())
+        needs_writes = self._may_wait_for_replicas and not (self._knows_writes or self._predicted)
+        self._is_checked = self._predicted is None
+        if needs_writes and session.state.transaction:  # Its own requests would be queued there.
+            self._disconnect()
+        elif needs_admission or needs_scripts or needs_writes:
+            needs = needs_admission, needs_scripts, needs_writes
+            self._prepare_open_socket(partial(self._introduce_client, *needs))
+
+    @property
+    def _is_logging_in(self) -> bool:
+        return self._holder_in is not None and bool(self._holder_in.profile.logins)
+
+    @property
+    def _member_id(self) -> bytes:
+        """The member id of the connection's node, or empty if that has given no token."""
+        return self.session.token.partition(b":")[2].partition(b":")[0]
+
+    def _has_scripts(self) -> bool:
+        """Whether the node is sure to have the client's scripts.
+
+        A connection that was open when its node had them leads to the same process. That process
+        ends the connection if it misses a script that it has evicted since.
+        """
+        member_id = self._member_id
+        if self.session.scripts.is_empty:
+            self._scripts_seen = member_id, now_s()
+        return member_id == self._scripts_seen[0] and self._opened_s <= self._scripts_seen[1]
+
+    async def _introduce_client(
+        self, needs_admission: bool, needs_scripts: bool, needs_writes: bool
+    ) -> None:
+        """Send those requests. After a LinkError, the client dials a connection of its own."""
+        session, deadline = self.session, NO_DEADLINE
+        if needs_admission:
+            greeting = parse_greeting(await self._require(greeting_request(), deadline), self._node)
+            if greeting is None or not greeting.admits_newcomers:
+                assert self._holder_in is not None
+                self._holder_in.admits_newcomers = False
+                self._give_to_spare()
+                raise LinkError("a new connection may need a password")
+            session.is_logged_in = True
+        if needs_scripts:
+            self._scripts_seen = self._member_id, now_s()
+            await self._restore_scripts(deadline)
+        if needs_writes:
+            await self._require(pack(b"ONCE", b"FROM", session.writer_token), deadline)
+            self._knows_writes = True
+
+    # ---- Replies ----
+
+    def on_frames(self, frames: list[bytes], scanner: ReplyScanner) -> None:
+        session = self.session
+        if self._holder_in is None and self._keep_reason is None and session.is_logged_in:
+            self._file_connection()
+        if frames and not session.in_flight:
+            self._is_spoiled = True  # The node has sent something that nobody has asked for.
+        Upstream.on_frames(self, frames, scanner)
+        if self._holder_in is not None and self._is_ready and not session.awaits_reply:
+            self._is_spoiled |= scanner.has_rest
+            self._offer()
+        if self._pioneer_of is not None:
+            self._check_pioneer(has_answer=bool(frames) or not session.awaits_reply)
+
+    def _check_goes_on(self, error_reply: str) -> None:
+        super()._check_goes_on(error_reply)
+        in_flight = self.session.in_flight
+        is_exec = bool(in_flight) and in_flight[0][0] == b"EXEC"
+        if "Protocol error" in error_reply or (is_exec and not error_reply.startswith("EXECABORT")):
+            self._is_spoiled = True
+
+    def _is_connection_clean(self) -> bool:
+        """Whether the node has nothing of this client on the connection, but its profile (rule 1)."""
+        session, state = self.session, self.session.state
+        has_element = bool(session.queued) and session.queued[0][0] == ACK
+        has_state = state.transaction or state.watches or has_element
+        return not (session.in_flight or has_state or self.relay.long_frame_head)
+
+    def _offer(self) -> None:
+        """Let the group have the connection if it needs one. The client has all its replies."""
+        if self._predicted is not None:
+            self._settle_prediction()
+        if self._keep_reason is not None or not self._is_connection_clean():
+            return
+        if self._may_have_new_profile and self.session.is_logged_in:
+            self._set_membership(self._find_own_group())
+            self._may_have_new_profile = self._may_be_in_transaction = False
+            self._may_wait_for_replicas = False
+            if self._holder_in is not None:
+                self._file_connection()
+            elif self._member_of is not None:
+                self._pool.ensure_anchor(self._member_of)
+        if (group := self._holder_in) is None:
+            return
+        if self._is_spoiled:
+            self.drop_connection()
+            return
+        group.offers[self], self._pool.active[group] = None, True
+        if group.waiters:
+            group.has_got_one_back |= not self.is_spare
+            self._pool.serve(group)
+
+    # ---- Its groups ----
+
+    def _find_own_group(self) -> Group:
+        if self._member_of is None or self._may_have_new_profile:
+            return self._pool.find_group(self._host, self.session.state)
+        return self._member_of
+
+    def _set_membership(self, group: Group | None) -> None:
+        if self._member_of is not group:
+            if self._member_of is not None:
+                del self._member_of.members[self]
+                self._pool.activate(self._member_of)
+            if group is not None:
+                group.members[self] = None
+            self._member_of = group
+
+    def _file_connection(self) -> Group:
+        """Count the connection among those of the client's present profile, and return that group."""
+        group = self._find_own_group()
+        if self._holder_in is not group:
+            self._stop_holding()
+            self._holder_in, group.holders[self] = group, None
+            self._pool.on_accepted(group)
+        return group
+
+    def _stop_holding(self) -> None:
+        if (group := self._holder_in) is not None:
+            self._holder_in = None
+            del group.holders[self]
+            group.offers.pop(self, None)
+            self._pool.activate(group)
+
+    def _stop_waiting(self) -> None:
+        if self._waiter_in is not None:
+            self._waiter_in.waiters.pop(self, None)
+        self._waiter_in = self._wait = None
+
+    def _check_pioneer(self, *, has_answer: bool) -> None:
+        """Tell the group if this client's own connection has shown whether nodes accept the profile."""
+        group, session = self._pioneer_of, self.session
+        assert group is not None
+        is_logged_in = session.is_logged_in or bool(session.state.logins)
+        is_open = self._state is not CLOSED and self._has_connected
+        if is_open and is_logged_in and group is self._pool.find_group(self._host, session.state):
+            self._pool.on_accepted(group)
+        elif not has_answer:
+            return
+        self._pioneer_of = None
+        self._pool.on_pioneer_done(group)
+
+    # ---- Getting a connection ----
+
+    def connect(self) -> None:
+        """Borrow a connection, or dial one if the node has to restore or resume something."""
+        session = self.session
+        if self._state is not DISCONNECTED or self._waiter_in is not None:
+            return
+        if self._keep_reason or self._outage or not self._is_connection_clean():
+            super().connect()
+        elif not (session.queued and self._caller.must_wait()):  # It needs none at the barrier.
+            group = self._find_predicted_group() if self._may_have_new_profile else None
+            group = group or self._find_own_group()
+            if not (session.is_logged_in or group.profile.logins or group.admits_newcomers):
+                super().connect()
+                return
+            self._on_sent()
+            self._waiter_in, group.waiters[self] = group, None
+            self._pool.activate(group)
+            self._pool.serve(group)
+
+    def dial(self) -> None:
+        """Stop waiting for the group, and connect as without a pool."""
+        if self._waiter_in is not None and self._waiter_in.pioneer is self:
+            self._pioneer_of = self._waiter_in
+        self._outage = self._wait
+        self._stop_waiting()
+        super().connect()
+
+    async def _handshake(self, outage: Outage, deadline: Deadline) -> None:
+        await super()._handshake(outage, deadline)
+        self._is_checked = self._knows_writes = True
+        self._is_spoiled = self._greeting is None  # Such an old node can't say why it has closed.
+
+    async def _begin_session(
+        self, outage: Outage, deadline: Deadline, settings: Sequence[bytes] = ()
+    ) -> None:
+        await super()._begin_session(outage, deadline, settings)
+        self._opened_s = now_s()
+        self._scripts_seen = self._member_id, self._opened_s
+        if self._keep_reason is None and self._greeting is not None:
+            self._find_own_group().admits_newcomers = self._greeting.admits_newcomers
+
+    def take_connection(self, holder: Borrower, group: Group) -> None:
+        """Take the connection that ``holder`` has offered, and send what is queued."""
+        assert isinstance(holder, PooledUpstream)
+        self._stop_waiting()
+        self._move_connection_from(holder, group)
+        holder.drop_connection()
+        session = self.session
+        if group is not self._find_own_group():
+            self._predicted = session.queued[0]
+        self._is_checked, self._knows_writes = False, not session.writer_token
+        if session.queued or not session.is_logged_in:
+            self._send_batch()
+        else:  # Its client only wants to know the node's limits.
+            asyncio.get_running_loop().call_soon(self._report_ready)
+
+    def _report_ready(self) -> None:
+        if self._is_ready and self._socket is not None:
+            self._socket.hand_to(self)
+
+    def _move_connection_from(self, holder: PooledUpstream, group: Group) -> None:
+        self._take_socket(holder)
+        self._opened_s, self._is_spoiled = holder._opened_s, False
+        self._holder_in, group.holders[self] = group, None
+
+    # ---- Letting go of a connection ----
+
+    def _give_to_spare(self) -> None:
+        """Leave the connection to its group, although this client is not done."""
+        group, spare = self._holder_in, None
+        if group is not None and not self._is_spoiled:
+            spare = cast("PooledUpstream", self._pool.make_spare(group))
+            spare._move_connection_from(self, group)
+        self._close_socket()
+        if self._state is READY:
+            self._transition("disconnect")
+        if spare is not None:
+            spare._offer()
+
+    def drop_connection(self) -> None:
+        """Close the connection that it has offered, unless another one has taken the socket."""
+        self._disconnect()
+
+    def _close_socket(self) -> None:
+        if self._holder_in is not None:
+            self._stop_holding()
+            if self._member_of is not None:
+                self._pool.ensure_anchor(self._member_of)
+        self._predicted = None
+        super()._close_socket()
+
+    def on_link_lost(self, failure: LinkError) -> None:
+        if self._holder_in is not None:
+            self._holder_in.offers.pop(self, None)
+        super().on_link_lost(failure)
+
+    def close(self) -> list[Pop]:
+        self._stop_waiting()
+        self._set_membership(None)
+        if self._is_ready and self._holder_in is not None and self._is_connection_clean():
+            if self._predicted is None and self.session.is_logged_in:
+                self._file_connection()
+            self._give_to_spare()
+        if self._keep_reason is not None and self._state is not CLOSED:
+            self._pool.kept_counts[self._keep_reason] -= 1
+        pops = super().close()
+        if self._pioneer_of is not None:
+            self._check_pioneer(has_answer=True)
+        return pops
+
+    def give_up(self, error: Exception) -> None:
+        self._stop_waiting()
+        super().give_up(error)
+
+    def end_as_killed(self) -> None:
+        """Close the client's connection, because the node has closed its anchor on purpose."""
+        # A client with a request at a node has its own connection, which the node may have spared.
+        if self._member_of is not None and not self.session.in_flight:
+            self._end(CLOSED_BY_NODE)
+
+    # ---- For the pool and the watchdog ----
+
+    @property
+    def is_outdated(self) -> bool:
+        return self._is_outdated()
+
+    @property
+    def has_socket(self) -> bool:
+        return self._socket is not None
+
+    @property
+    def hold_reason(self) -> KeepReason | None:
+        """Why it does not offer its connection now; None if it does."""
+        session = self.session
+        if session.in_flight and session.is_blocked:
+            return KeepReason.BLOCKED
+        if session.state.transaction or session.state.watches:
+            return KeepReason.TRANSACTION
+        return KeepReason.REQUEST if session.awaits_reply else None
+
+    @property
+    def needs_move(self) -> bool:
+        if self._state is DISCONNECTED and self._member_of is not None:
+            return not self._is_connection_clean()  # Otherwise the anchor moves in its place.
+        return super().needs_move
+
+    def move_if_idle(self) -> None:
+        if self._member_of is None or not self._is_connection_clean():
+            super().move_if_idle()
+        elif self.needs_move and not self.session.awaits_reply:
+            self.drop_connection()
+
+    def check(self, time_s: float) -> None:
+        if self._waiter_in is None:
+            super().check(time_s)
+            return
+        wait = self._wait = self._wait or Outage(self._cluster)
+        wait.begin_wait(self._options.silence_s)
+        if wait.elapsed_s >= self._options.failover_s:
+            reason = self._shared.last_failure or "no connection was made"
+            self.give_up(GaveUpError(f"no node has served for {wait.elapsed_s:.1f} s: {reason}"))

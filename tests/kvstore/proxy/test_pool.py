@@ -1,0 +1,531 @@
+"""Clients of ``kv-proxy --pool`` share connections, and none of them can tell. These run on the simulator.
+
+The other modules of this folder run both with and without the pool.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from contextlib import ExitStack
+from random import Random
+
+import pytest
+
+from kvstore.proxy.pool import IDLE_S
+from tests.kvstore.proxy.application import CLOSED, Application
+from tests.whole_system.cluster import Cluster, eventually
+from tests.whole_system.history import history
+from tests.whole_system.proxy_process import SimulatedProxy
+from tests.whole_system.simulated import simulated, simulated_fixture, simulator  # noqa: F401
+
+pytestmark = pytest.mark.proof
+
+ANN, BOB = "AUTH ann secret", "AUTH bob other"
+# A few for requests, one for each login that has no connection of its own, and the proxy's probes.
+FEW = 10
+
+
+class Site:
+    """A cluster with the users ann and bob, and a proxy with a pool."""
+
+    def __init__(self, stack: ExitStack, *node_flags: str, proxy_flags=()) -> None:
+        self._stack, self.cluster = stack, Cluster.found(*node_flags)
+        self.primary = self.cluster.primary()
+        self.admin = self.connect_to(self.cluster.secondaries()[0])
+        self.admin.ask_all("ACL SETUSER ann on >secret ~* &* +@all", "CLIENT SETNAME admin")
+        self.admin.ask("ACL SETUSER bob on >other ~* &* +@all")
+        time.sleep(0.5)  # Until then, a secondary may not know the users.
+        nodes = [self.primary, *self.cluster.secondaries()]
+        endpoints = [f"{node.host}:{node.port}" for node in nodes]
+        flags = "--pool", "--silence-timeout=0.5", *proxy_flags
+        self.proxy = stack.enter_context(SimulatedProxy(endpoints, *flags))
+
+    def connect_to(self, server) -> Application:
+        return self._stack.enter_context(Application(server.port, server.host))
+
+    def connect(self, *lines: str) -> Application:
+        """Return a client of the proxy that has sent these requests, one after the other."""
+        app = self.connect_to(self.proxy)
+        for line in lines:
+            assert not isinstance(reply := app.ask(line), str), reply
+        return app
+
+    def take_connections(self, *lines: str) -> None:
+        """Let another client with this profile take the offered connection, and block on it for good."""
+        blocked_count = self.admin.ask("CLIENT LIST").count(b" flags=b ")
+        self.connect(*lines).send("BLPOP never 0")
+        self.admin.await_blocked(blocked_count + 1)
+
+    def count_connections(self) -> int:
+        """The connections that the nodes have, apart from the operator's."""
+        return self.admin.ask("CLIENT LIST").count(b"\n") - 1
+
+    def count_accepted(self) -> int:
+        """The connections that the primary has ever accepted."""
+        info = self.primary.call("INFO", "stats")
+        return int(info.partition(b"total_connections_received:")[2].split()[0])
+
+    def count_kept(self, reason: str) -> int:
+        return self.proxy.metric(f'kept_connections{{reason="{reason}"}}')
+
+
+@simulated_fixture
+def stack():
+    with ExitStack() as exits:
+        yield exits
+
+
+@simulated_fixture
+def site(stack):
+    return Site(stack)
+
+
+# ---- Sharing ----
+
+
+@simulated
+def test_many_clients_share_a_few_connections(site):
+    apps = [site.connect(ANN, "SELECT 1") for _ in range(50)]
+
+    assert [app.ask("INCR n") for app in apps] == [*range(1, 51)]
+    assert site.count_connections() <= FEW
+    assert site.proxy.metric("clients") == 50
+    assert 2 <= site.proxy.metric("pooled_connections") <= FEW
+
+
+@pytest.mark.parametrize(
+    "handshake",
+    [
+        [],
+        [ANN, "SELECT 3"],
+        ["HELLO 3 AUTH ann secret", "CLIENT SETINFO LIB-NAME x", "CLIENT SETINFO LIB-VER 1"],
+    ],
+    ids=["none", "phpredis", "redis-py"],
+)
+@simulated
+def test_client_that_connects_for_one_request_needs_no_new_connection(site, handshake):
+    def visit() -> None:
+        with site.connect(*handshake) as app:
+            assert app.ask("CLIENT MAINT_NOTIFICATIONS ON").startswith("ERR unknown subcommand")
+            assert isinstance(app.ask("INCR n"), int)
+        time.sleep(0.01)
+
+    for _ in range(5):
+        visit()
+    before = site.count_accepted()
+    for _ in range(30):
+        visit()
+
+    assert site.count_accepted() - before <= 3  # by this test itself, and the proxy's monitor
+
+
+@simulated
+def test_clients_that_all_come_at_once_do_not_all_dial(site):
+    apps = [site.connect() for _ in range(100)]
+    before = site.count_accepted()
+
+    for app in apps:
+        app.send(ANN, "ACL WHOAMI")
+
+    assert {(app.read(), app.read()) for app in apps} == {(b"OK", b"ann")}
+    assert site.count_accepted() - before <= 50
+
+
+@simulated
+def test_nobody_waits_for_blocked_borrowers_and_the_pool_shrinks_afterwards(site):
+    app, workers = site.connect("PING"), [site.connect("PING") for _ in range(30)]
+    for worker in workers:
+        worker.send("BLPOP jobs 3")
+    site.admin.await_blocked(30)
+    began_s = history.now_s
+
+    assert app.ask("INCR n") == 1
+    assert history.now_s - began_s < 0.1
+    assert site.count_kept("blocked") == 30
+
+    assert {worker.read() for worker in workers} == {None}
+    time.sleep(IDLE_S + 1)
+    assert site.count_connections() <= FEW
+    assert {worker.ask("GET n") for worker in workers} == {b"1"}
+
+
+@simulated
+def test_pool_has_nothing_left_after_its_clients_have_gone(site):
+    for app in [site.connect(login, f"SELECT {n}") for login in (ANN, BOB) for n in (1, 1, 2)]:
+        app.sock.close()
+
+    time.sleep(IDLE_S + 1)
+
+    assert site.proxy.metric("pooled_connections") == 0
+    assert b" user=ann " not in site.admin.ask("CLIENT LIST")
+
+
+@pytest.mark.parametrize("fault", ["kill", "hang"])
+@simulated
+def test_failover_moves_only_a_few_connections(site, fault):
+    apps = [site.connect(ANN, f"SET {number} 0") for number in range(60)]
+    time.sleep(1)
+
+    with ExitStack() as stack:
+        site.primary.kill() if fault == "kill" else stack.enter_context(site.primary.frozen())
+        assert [app.ask(f"INCR {number}") for number, app in enumerate(apps)] == [1] * len(apps)
+        time.sleep(2)  # Without the pool, idle connections would move meanwhile.
+
+        assert site.proxy.metric("resumed_connections_total") <= FEW
+        assert site.proxy.metric("pooled_connections") <= FEW
+
+
+@simulated
+def test_waiting_clients_get_an_error_after_the_failover_timeout(stack):
+    site = Site(stack, proxy_flags=["--failover-timeout=3"])
+    apps = [site.connect("PING") for _ in range(8)]
+    for node in site.cluster.nodes:
+        node.kill()
+    time.sleep(1)
+    began_s = history.now_s
+
+    for app in apps:
+        app.send("INCR n")
+
+    assert {app.read().split()[0] for app in apps} == {"LOADING"}
+    assert 3 <= history.now_s - began_s < 4
+
+
+# ---- Nothing of one client reaches another ----
+
+
+@simulated
+def test_reply_of_a_client_that_has_left_reaches_no_other(site):
+    leaver, other = site.connect("SET mine secret"), site.connect("SET yours public")
+    assert leaver.ask("PING") == b"PONG"
+    site.admin.ask("CLIENT PAUSE 1000 ALL")
+    leaver.send("GET mine")
+    time.sleep(0.3)
+
+    leaver.sock.close()
+    time.sleep(0.6)
+
+    assert other.ask_all("GET yours", "PING") == [b"public", b"PONG"]
+
+
+@simulated
+def test_clients_keep_their_own_user_database_and_protocol(site):
+    profiles = [
+        (login, database, protocol)
+        for login in ("AUTH default any", ANN, BOB)
+        for database in (0, 1)
+        for protocol in (2, 3)
+    ]
+    apps = [
+        (site.connect(login, f"SELECT {database}", f"HELLO {protocol}"), login, database, protocol)
+        for login, database, protocol in profiles * 2
+    ]
+    site.admin.ask_all("SET place 0", "SELECT 1", "SET place 1")
+
+    for app, login, database, protocol in apps * 2:
+        user, place, hello = app.ask_all("ACL WHOAMI", "GET place", "HELLO")
+        assert (user, place) == (login.split()[1].encode(), b"%d" % database)
+        assert isinstance(hello, list) == (protocol == 2)  # A map is not decoded.
+
+
+@pytest.mark.parametrize("is_pipelined", [False, True])
+@simulated
+def test_failed_login_leaves_a_client_with_its_former_user(site, is_pipelined):
+    """The login is tried on a connection that others have opened with that very password."""
+    ann, bob = site.connect(ANN, "PING"), site.connect(BOB, "PING")
+    site.admin.ask("ACL SETUSER ann <secret >new")
+    time.sleep(0.5)
+
+    bob.send(ANN)
+    if is_pipelined:
+        time.sleep(0.0002)
+    else:
+        assert bob.read().startswith("WRONGPASS")
+    bob.send("ACL WHOAMI")
+
+    assert [bob.read() for _ in range(1 + is_pipelined)][-1] == b"bob"
+    assert ann.ask("ACL WHOAMI") == b"ann"
+
+
+@simulated
+def test_setting_in_a_pipeline_or_a_transaction_reaches_no_other_client(site):
+    site.admin.ask_all("SET place 0", "SELECT 1", "SET place 1")
+    piped, queued, other = (site.connect("PING") for _ in range(3))
+
+    assert piped.ask_all("SELECT 1", "GET place") == [b"OK", b"1"]
+    assert other.ask("GET place") == b"0"
+    assert queued.ask_all("MULTI", "SELECT 1", "EXEC")[2] == [b"OK"]
+
+    assert [app.ask("GET place") for app in (other, piped, queued)] == [b"0", b"1", b"1"]
+
+
+@pytest.mark.parametrize(("key", "outcome"), [("n", None), ("other", [1])])
+@simulated
+def test_watch_holds_while_other_clients_work(site, key, outcome):
+    watcher, other = site.connect("WATCH n"), site.connect()
+
+    assert other.ask_all("MULTI", f"SET {key} 5", "EXEC") == [b"OK", b"QUEUED", [b"OK"]]
+
+    assert site.count_kept("transaction") == 1
+    assert watcher.ask_all("MULTI", "INCR n", "EXEC")[2] == outcome
+    assert site.count_kept("transaction") == 0
+
+
+@pytest.mark.parametrize("line", ["MULTI", "WATCH n"])
+@simulated
+def test_transaction_of_a_client_that_has_left_concerns_no_other(site, line):
+    other = site.connect("PING")
+    site.connect(line).sock.close()
+    time.sleep(0.1)
+
+    assert other.ask("INCR n") == 1
+    assert other.ask_all("MULTI", "INCR n", "EXEC")[2] == [2]
+
+
+@pytest.mark.parametrize(
+    ("line", "reason"),
+    [
+        ("SUBSCRIBE news", "subscription"),
+        ("MONITOR", "subscription"),
+        ("CLIENT TRACKING ON", "tracking"),
+        ("CLIENT SETNAME worker", "name"),
+        ("HELLO 2 SETNAME worker", "name"),
+        ("CLIENT ID", "client_id"),
+        ("LPOP jobs", "worker"),
+        ("BLPOP jobs 0", "worker"),
+        ("READONLY", "other_command"),
+        ("COMMANDOFTOMORROW", "other_command"),
+    ],
+)
+@simulated
+def test_client_with_lasting_state_keeps_its_connection(site, line, reason):
+    app = site.connect("RPUSH jobs job")
+
+    app.ask(line)
+
+    assert (site.count_kept(reason), site.proxy.metric("idle_connections")) == (1, 0)
+    app.sock.close()
+    eventually(lambda: not site.count_kept(reason), "its connection is closed")
+    assert site.proxy.metric("idle_connections") == 0
+
+
+# ---- Logins ----
+
+
+@simulated
+def test_removed_password_admits_nobody_new_and_ends_no_connection(site):
+    apps = [site.connect(ANN, "PING") for _ in range(6)]
+    site.admin.ask("ACL SETUSER ann <secret >new")
+    time.sleep(IDLE_S + 1)
+
+    newcomer = site.connect()
+    assert newcomer.ask(ANN).startswith("WRONGPASS")
+    assert newcomer.ask("ACL WHOAMI") == b"default"
+    for _ in range(20):
+        for app in apps:
+            app.send("ACL WHOAMI")
+        assert {app.read() for app in apps} == {b"ann"}
+    assert site.proxy.log().count("the pool could not open a connection") <= 4
+
+
+@simulated
+def test_new_password_shuts_out_new_clients_but_no_earlier_one(site):
+    apps = [site.connect("PING") for _ in range(3)]
+    site.admin.ask("ACL SETUSER default >secret")
+    time.sleep(0.5)
+
+    for line in ("GET k", "SELECT 0", "GET k"):
+        assert site.connect().ask(line).startswith("NOAUTH")
+
+    assert [app.ask("INCR n") for app in apps] == [1, 2, 3]
+    assert site.connect("AUTH secret").ask("GET n") == b"3"
+
+
+@simulated
+def test_wrong_password_fails_once_at_the_nodes(site):
+    site.connect(ANN)
+
+    assert site.connect().ask("AUTH ann wrong").startswith("WRONGPASS")
+
+    (entry,) = site.primary.call("ACL", "LOG")
+    assert entry[:2] == [b"count", 1]
+
+
+@pytest.mark.parametrize("line", ["CLIENT KILL USER ann", "ACL DELUSER ann"])
+@pytest.mark.parametrize("is_after_failover", [False, True])
+@simulated
+def test_kill_of_a_user_reaches_clients_that_hold_no_connection(site, line, is_after_failover):
+    anns = [site.connect(ANN, f"SELECT {number % 2}") for number in range(6)]
+    bobs = [site.connect(BOB, "PING") for _ in range(2)]
+    if is_after_failover:
+        site.primary.kill()
+        time.sleep(3)
+
+    site.admin.ask(line)
+
+    assert {app.read() for app in anns} == {CLOSED}
+    assert {app.ask("PING") for app in bobs} == {b"PONG"}
+
+
+@simulated
+def test_idle_timeout_of_the_nodes_ends_only_a_login_whose_clients_are_all_idle(site):
+    anns, bobs = ([site.connect(login, "PING") for _ in range(3)] for login in (ANN, BOB))
+    site.admin.ask("CONFIG SET timeout 2")
+
+    for _ in range(20):
+        assert {app.ask("PING") for app in anns} == {b"PONG"}
+        time.sleep(0.3)
+
+    assert {app.read() for app in bobs} == {CLOSED}
+
+
+@simulated
+def test_open_connections_go_on_when_the_nodes_take_no_more(stack):
+    site = Site(stack, "--max-clients=40")
+    apps = [site.connect(ANN, "PING") for _ in range(20)]
+    for node in site.cluster.nodes:
+        while site.connect_to(node).ask("PING") == b"PONG":
+            pass
+
+    for round_number in range(1, 31):
+        for number, app in enumerate(apps):
+            app.send(f"INCR {number}")
+        assert {app.read() for app in apps} == {round_number}
+        time.sleep(0.1)
+
+
+# ---- What follows a client from one connection to the next ----
+
+
+@simulated
+def test_script_follows_its_client_to_a_connection_at_another_node(site):
+    sha = "e0e1f9fabfc9d4800c877a703b823ac0578ff8db"
+    app, other = site.connect(), site.connect("PING")
+    app.sock.sendall(b"*3\r\n$4\r\nEVAL\r\n$8\r\nreturn 1\r\n$1\r\n0\r\n")
+    assert app.read() == 1
+    assert other.ask("PING") == b"PONG"
+
+    site.primary.kill()
+    assert other.ask("INCR n") == 1
+
+    assert app.ask(f"EVALSHA {sha} 0") == 1
+
+
+@pytest.mark.parametrize("is_in_transaction", [False, True])
+@simulated
+def test_wait_covers_a_write_on_an_earlier_connection(site, is_in_transaction):
+    app = site.connect("PING")
+    with site.cluster.secondaries()[1].frozen():
+        assert app.ask("SET k v") == b"OK"
+        site.take_connections()
+
+        if is_in_transaction:
+            assert app.ask("MULTI") == b"OK"
+            assert app.ask_all("WAIT 2 300", "EXEC")[1] == [1]
+        else:
+            assert app.ask("WAIT 2 300") == 1
+
+
+@simulated
+def test_client_reads_its_own_writes_with_asynchronous_replication(stack):
+    site = Site(stack, "--replication=async")
+    app = site.connect()
+
+    for number in range(5):
+        assert app.ask(f"SET k {number}") == b"OK"
+        site.take_connections()
+        assert app.ask("GET k") == b"%d" % number
+
+
+@simulated
+def test_new_client_can_send_a_request_that_needs_a_login_for_its_size(site):
+    site.connect("PING")
+    value = "x" * 200_000
+
+    assert site.connect().ask_all(f"SET k {value}", "STRLEN k") == [b"OK", len(value)]
+
+
+# ---- All at once ----
+
+
+class Visitor:
+    """Connects again and again with a random profile, checks each reply, and leaves at any moment."""
+
+    def __init__(self, site: Site, number: int, seed: int, until_s: float) -> None:
+        self._site, self._rng, self._key = site, Random(f"{seed} {number}"), f"visitor{number}"
+        self.checked_count, self.failure = 0, None
+        self.thread = threading.Thread(target=self._run, args=(until_s,), daemon=True)
+        self.thread.start()
+
+    def _run(self, until_s: float) -> None:
+        try:
+            while history.now_s < until_s:
+                with self._site.connect() as app:
+                    self._visit(app)
+        except AssertionError as failure:
+            self.failure = failure
+
+    def _visit(self, app: Application) -> None:
+        rng, user, database = self._rng, b"default", 0
+        for _ in range(rng.randrange(1, 12)):
+            lines, replies = [], []
+            for _ in range(rng.choice((1, 1, 1, 3))):
+                if (kind := rng.randrange(7)) == 0:
+                    lines.append(login := rng.choice((ANN, BOB)))
+                    user = login.split()[1].encode()
+                    replies.append(b"OK")
+                elif kind == 1:
+                    lines.append(f"SELECT {(database := rng.randrange(2))}")
+                    replies.append(b"OK")
+                else:
+                    more_lines, more_replies = self._pick_check(kind, user, database)
+                    lines, replies = lines + more_lines, replies + more_replies
+            app.send(*lines)
+            if rng.random() < 0.1:
+                time.sleep(rng.choice((0, 0.0003, 0.002)))
+                return
+            assert [app.read() for _ in lines] == replies, lines
+            self.checked_count += 1
+            time.sleep(rng.choice((0, 0, 0.001, 0.2)))
+
+    def _pick_check(self, kind: int, user: bytes, database: int) -> tuple[list[str], list]:
+        """Return requests whose replies show the connection's user, database or order."""
+        key, value = self._key, b"%d" % self._rng.randrange(10**9)
+        write = f"SET {key} {value.decode()}"
+        return {
+            2: (["ACL WHOAMI"], [user]),
+            3: (["GET place"], [b"%d" % database]),
+            4: ([write, f"GET {key}"], [b"OK", value]),
+            5: (["MULTI", write, "GET place", "EXEC"], [b"OK", *[b"QUEUED"] * 2, [b"OK", b"%d" % database]]),
+            6: ([f"BLPOP {key}.empty 0.02"], [None]),
+        }[kind]  # fmt: skip
+
+
+@pytest.mark.parametrize(
+    ("fault", "plan"),
+    [
+        *[("none", 0), ("kill", 1), ("hang", 2), ("stop", 3)],
+        *(
+            pytest.param(fault, seed, marks=pytest.mark.exhaustive)
+            for seed in range(4, 10)
+            for fault in ("kill", "hang", "stop")
+        ),
+    ],
+)
+@simulated
+def test_each_client_gets_its_own_replies_whoever_comes_and_goes(site, fault, plan):
+    site.admin.ask_all("SET place 0", "SELECT 1", "SET place 1")
+    visitors = [Visitor(site, number, plan, history.now_s + 4) for number in range(12)]
+    time.sleep(1.5)
+
+    with ExitStack() as stack:
+        if fault == "hang":
+            stack.enter_context(site.primary.frozen())
+        elif fault != "none":
+            site.primary.kill() if fault == "kill" else site.primary.stop()
+        for visitor in visitors:
+            visitor.thread.join()
+
+    assert [each.failure for each in visitors if each.failure] == []
+    assert min(each.checked_count for each in visitors) >= 5

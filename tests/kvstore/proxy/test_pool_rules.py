@@ -1,0 +1,41 @@
+"""The proxy's lists of commands agree with those of the node."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvstore.commands import registry
+from kvstore.failover.commands import pack
+from kvstore.failover.connection_state import ConnectionState
+from kvstore.proxy.pool_rules import STATELESS, KeepReason, find_keep_reason, predict_state
+
+
+def request(line: str) -> tuple[bytes, bytes]:
+    words = line.encode().split()
+    return words[0].upper(), pack(*words)
+
+
+def test_each_command_on_keys_leaves_its_connection_free_unless_it_takes_a_job():
+    """Add a new command to ``STATELESS``. Otherwise its clients would keep their connections."""
+    for name, spec in registry.COMMANDS.items():
+        if spec.is_for_store and name not in ("ONCE", "SESSION"):
+            reason = find_keep_reason(request(name), may_be_in_transaction=True)
+            assert reason is (KeepReason.WORKER if "takes" in spec.flags else None), name
+
+
+def test_proxy_lists_no_command_that_the_node_lacks():
+    assert {name.decode() for name in STATELESS} <= registry.COMMANDS.keys()
+
+
+@pytest.mark.parametrize("line", ["SELECT", "SELECT x", "HELLO 3 AUTH ann", "CLIENT", "GET k"])
+def test_malformed_setting_predicts_nothing(line):
+    assert predict_state(ConnectionState(0), request(line)) is None
+
+
+def test_prediction_leaves_the_present_state_alone():
+    state = ConnectionState(0)
+
+    predicted = predict_state(state, request("hello 3 auth ann secret"))
+
+    assert predicted.settings == [pack(b"AUTH", b"ann", b"secret"), pack(b"hello", b"3")]
+    assert state.settings == []
