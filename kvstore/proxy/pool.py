@@ -242,6 +242,9 @@ class Pool:
     def cron(self, time_s: float) -> None:
         """Dial again where that is due, close idle connections, and forget unused groups."""
         for group, was_used in [*self.active.items()]:
+            if group.pioneer is not None and group.waiters:
+                # The pioneer's way to a node may be dead, so one more client tries at each tick.
+                group.waiters.popitem(last=False)[0].dial()
             self.serve(group)
             self._close_idle(group, time_s)
             account = self._accounts[group.login]
