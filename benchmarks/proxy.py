@@ -57,8 +57,11 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--rounds", type=int, default=3, help="runs of each workload on each path")
     parser.add_argument("--seconds", type=float, default=2.0, help="of each run")
+    parser.add_argument("--pool", action="store_true", help="run the proxy with this flag")
     add_record_option(parser)
     args = parser.parse_args()
+    if args.pool and args.record:
+        parser.error("the recorded figures are those without --pool")
     require_programs("redis-benchmark")
     with scratch_directory() as directory, ExitStack() as stack:
         machine = machine_facts(directory)
@@ -67,7 +70,7 @@ def main() -> None:
         cluster.start(directory / "nodes")
         cluster.fill(KEYS)
         primary = primary_of(cluster.manager).address
-        proxy = ProxyProcess([primary], directory / "proxy.log")
+        proxy = ProxyProcess([primary], directory / "proxy.log", flags=["--pool"] * args.pool)
         stack.callback(proxy.stop)
         time.sleep(IDLE_S)
         idle_mib = proxy.memory_mib()

@@ -548,6 +548,28 @@ def _proxy_memory(figures: Figures) -> str:
     )
 
 
+def connections_summary(figures: Figures) -> str:
+    """Say what the crowd's load was, and format its waits and its cost while it is idle."""
+    rows = []
+    for run in figures["runs"]:
+        primary, *proxy = (f"{share * 100:.0f} %" for share in run["idle_shares"])
+        waits = (f"{run[fault]['wait_s']:.2f} s" for fault in ("kill", "hang"))
+        errors = run["kill"]["errors"] + run["hang"]["errors"]
+        rows.append([run["title"], *waits, f"{errors:,}", primary, "".join(proxy)])
+    heads = ["longest wait", "a kill", "a hang", "errors", "idle primary", "idle proxy"]
+    load = (
+        f"{figures['connections']:,} connections send {figures['rate']} requests a second in all, and "
+        f"the primary fails. Each figure is from one run of version {figures['machine']['version']}."
+    )
+    rates = figures["visit_rates"]
+    visits = (
+        "Clients that open a connection for each request, with a password and with TLS to the nodes, get "
+        f"{rates['with_pool']:,.0f} requests a second with `--pool`, and {rates['without_pool']:,.0f} without it."
+    )
+    before, after = (textwrap.fill(text, PAGE_COLUMNS) for text in (load, visits))
+    return f"{before}\n\n{markdown_table(heads, rows)}\n\n{after}"
+
+
 # ---- Single features -----------------------------------------------------------------------------
 
 
@@ -806,6 +828,7 @@ TABLES: Final[Mapping[str, Callable[[Figures], str]]] = {
     "site": site_table,
     "library_defaults": library_tables,
     "proxy": proxy_table,
+    "connections": connections_summary,
     "exactly_once": exactly_once_table,
     "pipelines": pipelines_table,
     "overload": overload_table,
@@ -845,7 +868,8 @@ PAGE_TABLES: Final[Mapping[str, tuple[str, Callable[[Figures], str]]]] = {
 def describe_machine(figures: Figures) -> str:
     machine = figures["machine"]
     text = (
-        f"All figures are of KV Store {machine['version']}, measured on {machine['date']}. The machine has "
+        f"Unless a table names another version, it is of KV Store {machine['version']}, measured on "
+        f"{machine['date']}. The machine has "
         f"{machine['cores']} cores ({machine['processor']}) and {machine['python']}, and a synced write of "
         f"4 KiB takes {machine['fdatasync_4k_p50_ms']} ms."
     )
@@ -863,6 +887,7 @@ def render_tables() -> dict[str, str]:
         "other_nodes": ratios_table(compare),
         "largest_data": largest_data_summary(load_results("operations")),
         "memory": memory_summary(load_results("operations")),
+        "connections": connections_summary(load_results("connections")),
         "machine": describe_machine(compare),
     }
     for marker, (name, table) in PAGE_TABLES.items():

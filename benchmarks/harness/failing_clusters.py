@@ -200,19 +200,26 @@ class WithProxy(ClientsNodeLeads):
     """KV Store, plus a kv-proxy that never fails. The node that it uses is the primary."""
 
     clients: Sequence[str] = ("kv-proxy",)
+    proxy_flags: Sequence[str] = ()
 
     def start(self, directory: Path) -> None:
         super().start(directory)
         self._log = directory / "proxy.log"
+        flags, password = [*self.proxy_flags], None
+        if files := self.security:
+            flags.append(f"--tls-ca={files.authority}")
+            password = files.password
         try:
             primary_first = super().addresses_for_client("kv-proxy", 0)
-            self._proxy = ProxyProcess(primary_first, self._log, tree=self.tree)
+            self.proxy = ProxyProcess(
+                primary_first, self._log, flags=flags, password=password, tree=self.tree
+            )
         except BaseException:
             super().stop()
             raise
 
     def addresses_for_client(self, kind: str, number: int) -> Sequence[Address]:
-        return [self._proxy.address]
+        return [self.proxy.address]
 
     def _clients_node(self) -> Address:
         """The node that the proxy's log names last. Its probes can outnumber a few clients."""
@@ -220,8 +227,14 @@ class WithProxy(ClientsNodeLeads):
         return next(node for node in self.nodes if str(node) == last)
 
     def stop(self) -> None:
-        self._proxy.stop()
+        self.proxy.stop()
         super().stop()
+
+
+class WithPool(WithProxy):
+    """KV Store, plus a ``kv-proxy --pool``."""
+
+    proxy_flags = ("--pool",)
 
 
 class RedisWithSentinel(FailingCluster):

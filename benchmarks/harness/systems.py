@@ -452,9 +452,13 @@ class ProxyProcess:
         with _load_errors(), redis.Redis(*self.address, password=self._password) as client:
             return client.dbsize() is not None
 
+    @property
+    def process(self) -> psutil.Process:
+        return self._processes.running()[0]
+
     def memory_mib(self) -> float:
         """Its resident memory."""
-        return self._processes.running()[0].memory_info().rss / 2**20
+        return self.process.memory_info().rss / 2**20
 
     def stop(self) -> None:
         self._processes.stop()
