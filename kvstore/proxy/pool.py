@@ -98,9 +98,8 @@ class Group:
         self.dials_max = HANDSHAKES_MIN
         self.has_got_one_back = False  # since the last dial has ended
         self.pioneer: Borrower | None = None  # the client of rule 4
-        self.dial_after_s = (
-            math.inf
-        )  # It is infinite while the profile is not known to be accepted.
+        # It is infinite while the profile is not known to be accepted.
+        self.dial_after_s = math.inf
         # Whether the last new connection was logged in without a password, as far as nodes can tell.
         self.admits_newcomers = True
         self.is_serving = False  # This keeps ``Pool.serve`` from calling itself.
@@ -117,10 +116,12 @@ class Group:
     def is_unused(self) -> bool:
         return not (self.members or self.holders or self.waiters or self.dialers or self.pioneer)
 
-    @property
-    def expects_offer(self) -> bool:
-        """Whether a borrower only waits for a prompt reply, and will then offer its connection."""
-        return any(each.hold_reason is KeepReason.REQUEST for each in self.holders)
+    def expects_offer(self, time_s: float) -> bool:
+        """Whether a borrower waits for a prompt reply, or has only lately blocked or begun a transaction."""
+        return any(
+            each.hold_reason is KeepReason.REQUEST or each.silent_s(time_s) < IDLE_S
+            for each in self.holders
+        )
 
 
 class _Account:
@@ -174,10 +175,11 @@ class Pool:
                 elif holder.is_spare or self.ensure_anchor(group):
                     group.waiters.popitem(last=False)[0].take_connection(holder, group)
                 else:
-                    return
+                    break
             if group.waiters:
                 self._dial_for_waiters(group)
-            elif group.dialers:
+            else:
+                group.dials_max = HANDSHAKES_MIN
                 for dialer in [each for each in group.dialers if not each.has_socket]:
                     dialer.drop_connection()  # Its turn has not come, and nobody needs it any more.
         finally:
@@ -188,7 +190,7 @@ class Pool:
             while len(group.dialers) < min(len(group.waiters), group.dials_max):
                 group.dialers[spare := self.make_spare(group)] = None
                 spare.dial()
-        elif group.pioneer is None and not (group.dialers or group.expects_offer):
+        elif group.pioneer is None and not (group.dialers or group.expects_offer(now_s())):
             group.pioneer, _ = group.waiters.popitem(last=False)
             group.pioneer.dial()
 
@@ -236,6 +238,14 @@ class Pool:
         account = self._accounts[login]
         account.anchor, account.is_refused = None, is_refused
         self.on_anchor_settled(login)
+
+    def restart_anchor(self, login: Login) -> None:
+        """The anchor has found no node in time. Another one goes on trying while the login has clients."""
+        account = self._accounts[login]
+        account.anchor = None
+        for group in account.groups:
+            if group.members:
+                self.ensure_anchor(group)
 
     # ---- For the watchdog and the metrics ----
 

@@ -104,7 +104,8 @@ class _Anchor(Upstream):
         self.connect()
 
     def ping(self) -> None:
-        if self._is_ready and not self.session.awaits_reply:
+        """If it has lost its node, this also moves it ahead of the idle connections."""
+        if not self.session.awaits_reply:
             self.send([_PING])
 
     def on_frames(self, frames: list[bytes], scanner: ReplyScanner) -> None:
@@ -131,7 +132,10 @@ class _Anchor(Upstream):
     def give_up(self, error: Exception) -> None:
         self._disconnect()
         self.drop_connection()
-        self._pool.on_anchor_ended(self._login, is_refused=not isinstance(error, GaveUpError))
+        if isinstance(error, GaveUpError):
+            self._pool.restart_anchor(self._login)
+        else:
+            self._pool.on_anchor_ended(self._login, is_refused=True)
 
     def drop_connection(self) -> None:
         self.close()

@@ -49,6 +49,7 @@ class PooledUpstream(Upstream):
         super().__init__(shared, caller, remote_address)
         assert shared.pool is not None
         self._pool, self._host = shared.pool, remote_address.rpartition(":")[0]
+        self.relay.hides_client_id = True
         self._keep_reason: KeepReason | None = None  # Once it is set, this is a plain ``Upstream``.
         # The groups in which it is a member, holds a connection, waits, and is the pioneer.
         self._member_of: Group | None = None
@@ -90,7 +91,7 @@ class PooledUpstream(Upstream):
 
     def _keep(self, reason: KeepReason) -> None:
         """Leave the pool for good, with the present connection if there is one."""
-        self._keep_reason = reason
+        self._keep_reason, self.relay.hides_client_id = reason, False
         self._pool.kept_counts[reason] += 1
         self._may_wait_for_replicas = True  # Its later requests are not looked at.
         self._stop_waiting()
@@ -416,8 +417,9 @@ class PooledUpstream(Upstream):
 
     def end_as_killed(self) -> None:
         """Close the client's connection, because the node has closed its anchor on purpose."""
-        # A client with a request at a node has its own connection, which the node may have spared.
-        if self._member_of is not None and not self.session.in_flight:
+        # A client in mid-request or in a transaction has its own connection, which the node may have spared.
+        is_in_transaction = self._is_ready and not self._is_connection_clean()
+        if self._member_of is not None and not (self.session.in_flight or is_in_transaction):
             self._end(CLOSED_BY_NODE)
 
     # ---- For the pool and the watchdog ----

@@ -8,6 +8,7 @@ gets only whole frames.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -27,6 +28,7 @@ _LOST_READ: Final = encode_error("ERR the reply to this read was lost in a failo
 
 # Returns what the application gets in place of a reply.
 ReplyEditor = Callable[[bytes], bytes]
+_CLIENT_ID: Final = re.compile(rb"(\$2\r\nid\r\n:)\d+")
 
 
 class Relay:
@@ -35,6 +37,9 @@ class Relay:
     def __init__(self, session: Session) -> None:
         self._session = session
         self.subscriptions: Subscriptions | None = None  # from the first subscribing request
+        self.hides_client_id = (
+            False  # in HELLO's reply, since the id would name a shared connection
+        )
         self.is_redirect_target = False  # it gets another connection's invalidations
         self.drops_replies = False  # after CLIENT REPLY OFF or SKIP
         # The pop whose element ``take`` has returned, until the caller clears it.
@@ -106,7 +111,10 @@ class Relay:
         # An error that answers nothing ends a feed, or precedes the node's close.
         if not (ends_reply and session.in_flight):
             return frame
-        if frame[0] != ERROR and session.in_flight[0][0] not in _DECODED:
+        name = session.in_flight[0][0]
+        if self.hides_client_id and name == b"HELLO":
+            frame = _CLIENT_ID.sub(rb"\g<1>0", frame, count=1)
+        if frame[0] != ERROR and name not in _DECODED:
             session.on_reply(frame)
         elif not (frame := self._take_decoded(frame)):
             return b""

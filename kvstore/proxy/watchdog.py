@@ -15,7 +15,8 @@ from kvstore.proxy.shared import Shared
 
 TICK_S_MAX: Final = 0.1
 IDLE_MOVES_MAX: Final = 16  # at a time
-# While so many connections are moving already, the idle ones wait: they would delay those with a request.
+# While so many connections are moving already, only one idle one moves at each tick.
+# More would delay those with a request.
 BUSY_MOVES_MAX: Final = 4
 EARLY_MESSAGES_BYTES_MAX: Final = 128 * 1024 * 1024  # read ahead, for all slow subscribers
 _TICKS_PER_SILENCE: Final = 5
@@ -54,12 +55,13 @@ class Watchdog:
         if shared.pool is not None:
             shared.pool.cron(time_s)
         self._watched.update()
-        if shared.is_ready and len(shared.tasks) < BUSY_MOVES_MAX:
+        if shared.is_ready:
             self._move_idle_connections()
 
     def _move_idle_connections(self) -> None:
-        watched = self._watched
-        while watched.to_move and len(self._shared.tasks) < IDLE_MOVES_MAX:
+        watched, tasks = self._watched, self._shared.tasks
+        tasks_max = IDLE_MOVES_MAX if len(tasks) < BUSY_MOVES_MAX else len(tasks) + 1
+        while watched.to_move and len(tasks) < tasks_max:
             upstream, _ = watched.to_move.popitem(last=False)
             watched.upstreams[upstream] = None  # It rests again after the next tick.
             upstream.move_if_idle()

@@ -145,7 +145,7 @@ MUTANTS: Final = (
         "kvstore/proxy/pooled_upstream.py",
         "        return not (session.in_flight or has_state or self.relay.long_frame_head)\n",
         "        return not (has_state or self.relay.long_frame_head)\n",
-        "tests/kvstore/proxy/test_pool.py::test_reply_of_a_client_that_has_left_reaches_no_other",
+        "tests/kvstore/proxy/test_pool.py::test_element_for_a_worker_that_has_left_reaches_no_other",
     ),
     Mutant(
         "pool-mixes-logins",

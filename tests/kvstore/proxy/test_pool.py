@@ -210,6 +210,30 @@ def test_reply_of_a_client_that_has_left_reaches_no_other(site):
 
 
 @simulated
+def test_element_for_a_worker_that_has_left_reaches_no_other(site):
+    leaver, other = site.connect("PING"), site.connect("SET yours public")
+    leaver.send("BLPOP mine 0")
+    site.admin.await_blocked(1)
+
+    leaver.sock.close()
+    time.sleep(0.6)
+    site.admin.ask("RPUSH mine secret")
+
+    assert other.ask_all("GET yours", "LRANGE mine 0 -1") == [b"public", [b"secret"]]
+
+
+@simulated
+def test_hello_names_no_shared_connection(site):
+    def ask_id(line: str) -> int:
+        reply = site.connect().ask(line)
+        return reply[reply.index(b"id") + 1]
+
+    assert ask_id("HELLO 2") == 0
+    assert site.connect().ask("CLIENT TRACKING ON REDIRECT 0").startswith("ERR")
+    assert site.admin.ask(f"CLIENT KILL ID {ask_id('HELLO 2 SETNAME mine')}") == 1
+
+
+@simulated
 def test_clients_keep_their_own_user_database_and_protocol(site):
     profiles = [
         (login, database, protocol)
@@ -366,6 +390,58 @@ def test_kill_of_a_user_reaches_clients_that_hold_no_connection(site, line, is_a
 
     assert {app.read() for app in anns} == {CLOSED}
     assert {app.ask("PING") for app in bobs} == {b"PONG"}
+
+
+@simulated
+def test_kill_of_a_user_reaches_its_clients_after_a_long_outage(stack):
+    site = Site(stack, proxy_flags=["--failover-timeout=3"])
+    app = site.connect(ANN, "PING")
+    time.sleep(1)
+    for node in site.cluster.nodes:
+        node.kill()
+    time.sleep(8)
+    for node in site.cluster.nodes:
+        node.start()
+    time.sleep(15)
+
+    assert site.connect_to(site.cluster.primary()).ask("CLIENT KILL USER ann") == 1
+    assert app.read() == CLOSED
+
+
+@simulated
+def test_idle_timeout_spares_a_client_that_works_under_a_watch(site):
+    worker, idler = site.connect(ANN, "PING"), site.connect(ANN, "PING")
+    site.admin.ask("CONFIG SET timeout 2")
+    worker.ask("WATCH k")
+
+    for _ in range(25):
+        assert worker.ask("GET k") is None
+        time.sleep(0.2)
+
+    assert idler.read() == CLOSED
+
+
+@pytest.mark.parametrize("obstacle", ["full nodes", "removed password"])
+@simulated
+def test_clients_that_get_no_new_connection_wait_for_a_transaction_to_end(stack, obstacle):
+    site = Site(stack, "--max-clients=40")
+    watcher, *others = (site.connect(ANN, "PING") for _ in range(6))
+    time.sleep(IDLE_S + 2)
+    if obstacle == "removed password":
+        site.admin.ask("ACL SETUSER ann <secret >new")
+        time.sleep(1)
+    else:
+        for node in site.cluster.nodes:
+            while site.connect_to(node).ask("PING") == b"PONG":
+                pass
+
+    watcher.ask("WATCH k")
+    for app in others:
+        app.send("INCR n")
+    time.sleep(0.35)
+    watcher.ask("UNWATCH")
+
+    assert {app.read() for app in others} == {1, 2, 3, 4, 5}
 
 
 @simulated
