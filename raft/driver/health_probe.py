@@ -28,6 +28,8 @@ class HealthProbe:
 
     def __init__(self, driver: Driver, cpu_clock: Callable[[], float] = time.process_time) -> None:
         self._driver = driver
+        # Read it only when needed. Linux adds up the times of all threads, which takes a millisecond
+        # if there are ten thousand.
         self._cpu_clock = cpu_clock
         self._window_start = driver.clock.now_s(), cpu_clock(), 0
         self._is_busy = False
@@ -36,9 +38,10 @@ class HealthProbe:
 
     def measure_locked(self, now_s: float) -> LocalHealth:
         """Return this node's present state."""
-        driver, links, cpu_s = self._driver, self._driver.links, self._cpu_clock()
+        driver, links = self._driver, self._driver.links
         began_s, began_cpu_s, began_bytes = self._window_start
         if (window_s := now_s - began_s) >= LOAD_WINDOW_S:
+            cpu_s = self._cpu_clock()
             sent_bytes = sum(link.sent_bytes for _, link in links.items())
             self._is_busy = (
                 cpu_s - began_cpu_s >= BUSY_SHARE * window_s
@@ -47,7 +50,7 @@ class HealthProbe:
             self._window_start = now_s, cpu_s, sent_bytes
         return LocalHealth(
             has_requests=driver.tracker.take_has_requests(),
-            is_in_long_work=self._is_applying_long(cpu_s) or driver.long_work_count > 0,
+            is_in_long_work=self._is_applying_long() or driver.long_work_count > 0,
             is_busy=self._is_busy,
             has_bad_disk=driver.disk_health.is_bad,
             down_links=driver.down_links_locked(),
@@ -58,11 +61,13 @@ class HealthProbe:
             is_loop_late=driver.loop._is_late(now_s),
         )
 
-    def _is_applying_long(self, cpu_s: float) -> bool:
+    def _is_applying_long(self) -> bool:
         """Whether one call of ``apply`` is taking long. A single call in it may then hold the GIL."""
         applier = self._driver.applier
         if not applier.is_applying:
             self._applying = None
-        elif self._applying is None or self._applying[0] != applier.applied_index:
+            return False
+        cpu_s = self._cpu_clock()
+        if self._applying is None or self._applying[0] != applier.applied_index:
             self._applying = applier.applied_index, cpu_s
-        return self._applying is not None and cpu_s - self._applying[1] >= STEP_S_MAX
+        return cpu_s - self._applying[1] >= STEP_S_MAX

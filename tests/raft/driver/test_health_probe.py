@@ -29,7 +29,8 @@ class Node:
         self.driver.applier = SimpleNamespace(is_applying=False, applied_index=0)
         self.driver.links = Mock(items=list, versions={})
         self._now_s = self._cpu_s = 0.0
-        self._probe = HealthProbe(self.driver, lambda: self._cpu_s)
+        self.cpu_clock = Mock(side_effect=lambda: self._cpu_s)
+        self._probe = HealthProbe(self.driver, self.cpu_clock)
 
     def after(self, wall_s: float, cpu_s: float) -> LocalHealth:
         self._now_s += wall_s
@@ -49,6 +50,16 @@ def test_node_is_busy_by_its_share_of_a_core_in_the_last_window(node: Node) -> N
     assert node.after(LOAD_WINDOW_S, 1.1 * enough_s).is_busy
     assert node.after(LOAD_WINDOW_S / 2, 0).is_busy
     assert not node.after(LOAD_WINDOW_S, enough_s).is_busy
+
+
+def test_processor_time_is_read_once_in_a_window(node: Node) -> None:
+    """The kernel adds it up over all threads, and an application may have thousands."""
+    node.cpu_clock.reset_mock()
+
+    for _ in range(64):
+        node.after(LOAD_WINDOW_S / 64, 0)
+
+    assert node.cpu_clock.call_count == 1
 
 
 def test_node_is_busy_while_it_sends_much(node: Node) -> None:
