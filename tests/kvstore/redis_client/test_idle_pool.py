@@ -1,0 +1,70 @@
+"""The idle connections in a pool of ``kvstore.redis`` cost a request nothing."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from types import FrameType
+
+import pytest
+
+import kvstore.redis
+import kvstore.redis.asyncio
+from kvstore.connections.listener import TCPServer
+from kvstore.version import PROGRAM
+from tests.support.prompt_node import PromptNode, agree_on
+
+IDLE_COUNT = 10
+
+
+@pytest.fixture
+def port(server: TCPServer, node: PromptNode) -> int:
+    agree_on(node.store, PROGRAM.level)
+    return server.socket.getsockname()[1]
+
+
+@contextmanager
+def recording_visits(connections: Sequence[object]) -> Iterator[set[int]]:
+    """Yield a set that gets the identity of each connection whose method this thread calls."""
+    identities, visited = {*map(id, connections)}, set()
+
+    def record(frame: FrameType, event: str, _: object) -> None:
+        if event == "call" and (identity := id(frame.f_locals.get("self"))) in identities:
+            visited.add(identity)
+
+    previous = sys.getprofile()
+    sys.setprofile(record)
+    try:
+        yield visited
+    finally:
+        sys.setprofile(previous)
+
+
+def test_request_visits_only_its_own_connection(port: int) -> None:
+    with kvstore.redis.Redis(host="127.0.0.1", port=port) as client:
+        pool = client.connection_pool
+        connections = [pool.get_connection() for _ in range(IDLE_COUNT)]
+        for each in connections:
+            pool.release(each)
+
+        with recording_visits(connections) as visited:
+            client.incr("n")
+
+    assert len(visited) == 1
+
+
+def test_asyncio_request_visits_only_its_own_connection(port: int) -> None:
+    async def count_visits() -> int:
+        async with kvstore.redis.asyncio.Redis(host="127.0.0.1", port=port) as client:
+            pool = client.connection_pool
+            connections = [await pool.get_connection() for _ in range(IDLE_COUNT)]
+            for each in connections:
+                await pool.release(each)
+            assert asyncio.all_tasks() == {asyncio.current_task()}, "an idle one needs no task"
+            with recording_visits(connections) as visited:
+                await client.incr("n")
+            return len(visited)
+
+    assert asyncio.run(count_visits()) == 1
