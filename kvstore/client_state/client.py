@@ -38,10 +38,12 @@ from kvstore.protocol.parser import Parser
 from kvstore.protocol.replies import Argv
 from kvstore.protocol.resp import encode_request
 from kvstore.protocol.would_block import WouldBlockError
+from kvstore.service.active_clients import ClientGroup
 from kvstore.service.barriers import Barrier, BarrierNeededError
 from kvstore.service.service import Service
 from kvstore.settings.buffer_limits import BufferLimit
 from kvstore.state.transactions import CommandQueue
+from kvstore.statistics.recent import TOOL_COMMANDS
 from raft.requests.pending import PendingRequest
 
 
@@ -200,6 +202,17 @@ class Client:
         """The name of its user, as in the state; empty if it has none."""
         user = self.user  # another thread may change it meanwhile
         return b"" if user is None else encode_arg(user.name)
+
+    @property
+    def group(self) -> ClientGroup:
+        """The group in which TOP and the health checks count it."""
+        user = self.user  # another thread may change it meanwhile
+        return ClientGroup(
+            self.socket.address.rpartition(":")[0],
+            self.name,
+            "" if user is None else user.name,
+            self.last_request.command in TOOL_COMMANDS,
+        )
 
     @property
     def is_unrestricted(self) -> bool:

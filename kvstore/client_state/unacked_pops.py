@@ -50,6 +50,7 @@ class UnackedPops:
         # That pop, with ``sent_bytes`` after its reply, and its timeout. Thread server-cron reads it.
         self._latest: tuple[Delivery, int, PopTimer] | None = None
         self._transit_watch = TransitWatch()  # owned by thread server-cron
+        self._was_in_transit = False  # when that thread last looked
 
     def __len__(self) -> int:
         return len(self._unacked)
@@ -85,12 +86,23 @@ class UnackedPops:
             self._unacked.append((delivery, end_bytes))
             self._pop_acks.on_sent(delivery, partial(self._has_arrived, end_bytes))
 
+    @property
+    def needs_check(self) -> bool:
+        """Whether a sent element may leave work for ``requeue_if_overdue`` or ``disconnect_if_gone``."""
+        if (latest := self._latest) is not None and self._is_outstanding(latest[0]):
+            return True
+        # After an arrival, one more check has to restore the socket's usual timeout.
+        return self._was_in_transit or any(not each.is_settled for each, _ in self._unacked[-1:])
+
+    def _is_outstanding(self, delivery: Delivery) -> bool:
+        return not delivery.is_settled and self._pop_acks.is_pending(delivery)
+
     def requeue_if_overdue(self, now_s: float) -> None:
         """Give up on a batch session that does not acknowledge its element. Called periodically."""
         if (latest := self._latest) is None:
             return
         delivery, end_bytes, timer = latest
-        if delivery.is_settled or not self._pop_acks.is_pending(delivery):
+        if not self._is_outstanding(delivery):
             return
         left_bytes = bytes_in_transit(self._socket.sock, self._sent_bytes() - end_bytes)
         if timer.is_overdue(left_bytes, now_s):
@@ -101,7 +113,7 @@ class UnackedPops:
 
         ``unsent`` is the element in the reply that is being sent.
         """
-        is_in_transit = self._is_plain_pop_in_transit(unsent)
+        is_in_transit = self._was_in_transit = self._is_plain_pop_in_transit(unsent)
         if self._transit_watch.check(self._socket.sock, timeout_s, is_in_transit=is_in_transit):
             self._socket.disconnect(HOST_GONE, on_purpose=False)
 

@@ -134,6 +134,7 @@ class ClientConnection:
         self.client = Client(service, sock, address)
         self.executor = Executor(self.client)
         self._activity = self.client.activity
+        self._mark_active = partial(service.active_clients.mark, self.client.id)
         self._awaits_client = False  # the client thread waits for it to send, or to read
         self._reply_socket = self.client.reply_socket = DuplexSocket(
             sock, service.replies, STALL_S, self._may_read_ahead
@@ -161,6 +162,7 @@ class ClientConnection:
             following = TRANSITIONS[event].get(previous)
             assert following is not None, f"{event} in state {previous.name}"
             self.state = following
+            self._mark_active()
         return previous
 
     def stop_reading(self) -> None:
@@ -177,17 +179,28 @@ class ClientConnection:
         if is_partial and now_s > self.client.last_request.at_s + STALL_S:
             self.client.socket.disconnect(_STALLED, on_purpose=False)
 
+    @property
+    def is_at_rest(self) -> bool:
+        """Whether it has no request that could stall or use the processor. Any thread.
+
+        Whatever ends the rest marks the client as active.
+        """
+        state = self.state
+        if state is BATCHED:
+            return self.client.blocked is not None
+        return state in (IDLE, LISTENING) and not self._parser.has_partial
+
     def _is_executing(self) -> bool:
         """Whether the client has to wait for this node, and not the reverse. Any thread."""
-        is_at_rest = self.state in (IDLE, LISTENING, CLOSED)
-        return not (is_at_rest or self._awaits_client)
+        has_no_request = self.state in (IDLE, LISTENING, CLOSED)
+        return not (has_no_request or self._awaits_client)
 
     # ---- Opening and closing, by the thread that owns the connection ----
 
     def open(self) -> None:
         """Register the client, and begin to serve it. Does not block."""
         service = self._service
-        service.clients[self.client.id] = self.client
+        service.add_client(self.client)
         self.client.wake_for_pushes = partial(service.node.call_soon, self._wake_for_pushes)
         self._activity.is_executing = self._is_executing
         service.statistics.connections_count += 1
@@ -237,7 +250,7 @@ class ClientConnection:
             )
             if client.is_proxied and client.socket.is_closed_on_purpose:
                 service.closed_tokens.add(self._activity.token)
-            del service.clients[client.id]
+            service.remove_client(client)
             service.blocked.pop(client.id, None)
             # Break the reference cycles.
             client.wake_for_pushes, self._activity.is_executing = lambda: None, lambda: False
@@ -483,6 +496,7 @@ class ClientConnection:
             if data:  # part of a request counts as activity; first: see ``disconnect_if_stalled``
                 self.client.last_request.at_s = self._service.clock.now_s()
             self._feed_parser(data)
+            self._mark_active()  # a partial request changes no state, but may stall
             if self._may_await_rest and self._try_reserve(len(data)):
                 return True
         if self.state is not IDLE or self._at_eof or parser.broken or parser.is_paused:

@@ -3,19 +3,20 @@
 They run ten times a second, but only once a second while the node is idle (``raft/driver/idleness.py``)
 and no task has anything to watch. What merely waits for a deadline is a timer of the event loop instead.
 
-A task must not block. Tasks that use the disk are in ``kvstore/watchdog/watchdog.py``, and Raft's own are in
+A task must not look at every client (``kvstore/service/active_clients.py``), and must not block.
+Tasks that use the disk are in ``kvstore/watchdog/watchdog.py``, and Raft's own are in
 ``raft/driver/cron.py``.
 """
 
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from typing import Final
 
 from kvstore.client_state.client import local_clients
+from kvstore.connections.client_timeouts import ClientTimeouts
 from kvstore.connections.connection import ClientConnection
-from kvstore.connections.connection_states import ConnectionState
 from kvstore.connections.tls_handshakes import TlsHandshakes
 from kvstore.execution.request_cost import COMMAND_S
 from kvstore.health.codes import Code
@@ -37,13 +38,13 @@ class ServerCron:
     def __init__(
         self,
         service: Service,
-        connections: Callable[[], Iterable[ClientConnection]],
+        connections: Mapping[int, ClientConnection],
         close_clients: Callable[[], None],
         listen_queues: ListenQueues,
         handshakes: TlsHandshakes,
     ) -> None:
         self._service = service
-        self._connections = connections
+        self._timeouts = ClientTimeouts(service, connections)
         self._close_clients = close_clients
         self._listen_queues = listen_queues
         self._handshakes = handshakes
@@ -110,16 +111,17 @@ class ServerCron:
         service.health.set_alarm(Code.SATURATED, self._saturation.cron())
         if (now_s := service.clock.now_s()) >= self._checks_due_s:
             self._checks_due_s = now_s + CLIENT_CHECK_INTERVAL_S
-            self._close_idle_clients()
+            self._handshakes.disconnect_overdue(now_s)
+            self._timeouts.check()
             status = service.node.status()
             service.statistics.recent.probes.read_links_and_cpu(status)
             check_health(service, status)
 
     def _current_work(self) -> Iterator[Work]:
         """Yield the request of each client that waits for this node."""
-        for connection in self._connections():
-            client = connection.client
-            if client.activity.is_executing() and not client.is_blocked:
+        clients = local_clients(self._service)
+        for client in map(clients.get, self._service.active_clients.ids()):
+            if client is not None and client.activity.is_executing() and not client.is_blocked:
                 who, turn = client.socket.address.rpartition(":")[0], client.flow.turn
                 if client.name:
                     who += f" named {printable(client.name)}"
@@ -133,17 +135,3 @@ class ServerCron:
         elif (silent_s := now_s - self._had_primary_s) > timeout_s:
             # An election may have to be repeated. Other requests wait for two of these times as well.
             service.disconnect_waiting_clients(is_sure=silent_s > 2 * timeout_s)
-
-    def _close_idle_clients(self) -> None:
-        limit_s, now_s = self._service.settings.idle_s_max, self._service.clock.now_s()
-        self._handshakes.disconnect_overdue(now_s)
-        timeout_s = self._service.settings.dead_peer_timeout_s
-        for client in [*local_clients(self._service).values()]:  # callers over HTTP too
-            client.unacked_pops.disconnect_if_gone(client.delivery, timeout_s)
-        for connection in self._connections():
-            idle_s = now_s - connection.client.last_request.at_s
-            connection.disconnect_if_stalled(now_s)
-            connection.client.unacked_pops.requeue_if_overdue(now_s)
-            if connection.state is ConnectionState.IDLE and 0 < limit_s < idle_s:
-                connection.client.socket.record_close("it was idle for the setting timeout")
-                connection.stop_reading()

@@ -82,7 +82,7 @@ class TCPServer(LimitedTCPServer):
         self._extra_listeners: list[ExtraListener] = []  # with that one
         self._acceptors: list[LoopAcceptor] = []  # for each of ``sockets``
         self._listen_queues = ListenQueues(lambda: self.sockets, self.request_queue_size)
-        self._connections: set[ClientConnection] = set()
+        self._connections: dict[int, ClientConnection] = {}  # by client id
         # The slots beyond the limit, by accepted socket. Guarded by ``_slot_freed``.
         self._reserved: dict[object, ReservedSlot] = {}
         self._uses_thread_reserve = False  # a reserved connection got a thread that no other could
@@ -125,7 +125,7 @@ class TCPServer(LimitedTCPServer):
         self._client_threads = ClientThreadPool(service.node.loop, self.reader.pacers.exits)
         self.cron = ServerCron(
             service,
-            self._connections.copy,
+            self._connections,
             self.close_clients,
             self._listen_queues,
             self.reader.handshakes,
@@ -153,11 +153,14 @@ class TCPServer(LimitedTCPServer):
             run = partial(guard(each.serve_forever), POLL_INTERVAL_S)
             threading.Thread(target=run, name="accept-extra", daemon=True).start()
 
+    def _list_connections(self) -> list[ClientConnection]:
+        return list(self._connections.values())
+
     def _move_clients(self) -> bool:
         """Refuse new connections, and serve on while clients move. Returns whether that took time."""
         self._stop_accepting()
         self._close_listening_sockets()
-        return ClientMover(self.service, self._connections.copy).run()
+        return ClientMover(self.service, self._list_connections).run()
 
     def shutdown(self) -> None:
         """Stop accepting connections, and stop the periodic tasks."""
@@ -189,7 +192,7 @@ class TCPServer(LimitedTCPServer):
 
     def close_clients(self) -> None:
         """Let every client look for the new primary: answer what has arrived, then close."""
-        for connection in self._connections.copy():
+        for connection in self._list_connections():
             connection.stop_reading()
         if self._is_shut:
             self.reader.handshakes.disconnect_overdue(math.inf)
@@ -207,7 +210,7 @@ class TCPServer(LimitedTCPServer):
         if not self.service.serves_as_secondary:
             self.close_clients()
             return
-        for connection in self._connections.copy():
+        for connection in self._list_connections():
             if not connection.client.is_served_by_any_node and connection.client.watcher is None:
                 connection.stop_reading()
         self.service.pause.wake()
@@ -359,7 +362,7 @@ class TCPServer(LimitedTCPServer):
         """Begin to serve a client on ``sock``: the accepted socket ``request``, or its TLS wrapper."""
 
         def on_closed(closed: ClientConnection) -> None:
-            self._connections.remove(closed)
+            del self._connections[closed.client.id]
             self._release(request, thread)
 
         slot = self.slot_of(request)
@@ -370,7 +373,7 @@ class TCPServer(LimitedTCPServer):
             else ClientConnection(*args)
         )
         slot.client = connection.client
-        self._connections.add(connection)
+        self._connections[connection.client.id] = connection
         if self._is_shut:  # the handshake took until now
             connection.stop_reading()
         connection.open()

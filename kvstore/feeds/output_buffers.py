@@ -168,6 +168,8 @@ class ReplySender:
         self._bytes = 0  # in total; shared buffers count once per client
         self.requests_bytes = 0  # requests buffered behind those replies: see ``DuplexSocket``
         self.traffic = traffic or Traffic()
+        # The buffers with unsent data. Each adds and removes itself, under its own lock.
+        self.backlogged: set[OutputBuffer] = set()
 
     def can_buffer_requests(self, own_bytes: int) -> bool:
         """Whether a client with ``own_bytes`` of buffered requests may buffer more.
@@ -360,8 +362,8 @@ class OutputBuffer:
             self._add_locked(message)
 
     def enforce_limit(self) -> None:
-        """Disconnect the client if it is over its limit, even without a new push. Never blocks."""
-        if self._waiting:
+        """Disconnect the client if it is over a configured limit, even without a push. Never blocks."""
+        if self._waiting and self._limit() is not None:
             with self._lock:
                 self._enforce_limit_locked()
 
@@ -467,6 +469,7 @@ class OutputBuffer:
             except RuntimeError:  # no thread is left
                 self._close_locked()
                 return
+            self._replies.backlogged.add(self)
         self._waiting.append(data)
         self._waiting_bytes += reply_size_bytes(data)
         self._added_count += 1
@@ -491,6 +494,7 @@ class OutputBuffer:
                 with self._lock:
                     self._fail_locked(error)
                     self._waiting.clear()
+                    self._replies.backlogged.remove(self)
                     self._progress.notify_all()
                 return
             with self._lock:
@@ -501,5 +505,6 @@ class OutputBuffer:
                 self._progress.notify_all()
                 if not self._waiting:
                     self._over_soft_limit_since_s = None
+                    self._replies.backlogged.remove(self)
                     break
         self.on_empty()

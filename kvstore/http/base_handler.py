@@ -195,7 +195,7 @@ class BaseHttpHandler(BaseHTTPRequestHandler):
             service.access.on_users_changed([client])  # the ACL may have changed since the login
             yield
         finally:
-            del service.clients[client.id]
+            service.remove_client(client)
 
     # ---- Responses ----
 

@@ -84,7 +84,7 @@ class HttpServer(LimitedTCPServer):
         with self._slot_freed:
             if len(service.clients) >= service.settings.max_clients or not has_thread:
                 return False
-            service.clients[client.id] = client
+            service.add_client(client)
             self._client_slots.add(slot)
             service.http_clients_count = len(self._client_slots)
             return True

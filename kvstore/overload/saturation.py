@@ -19,7 +19,7 @@ BUSY_LOOP_SHARE: Final = 0.9
 # The share of the window in which the node was busy. Two limits keep the problem from flapping.
 BEGINS_AT_SHARE: Final = 0.6
 ENDS_AT_SHARE: Final = 0.4
-SAMPLE_INTERVAL_S: Final = 1.0  # a sample looks at every client
+SAMPLE_INTERVAL_S: Final = 1.0  # a sample looks at every active client
 NAMED_MAX: Final = 3
 NAMED_SHARE_MIN: Final = 0.1
 

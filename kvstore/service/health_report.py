@@ -5,7 +5,6 @@ The node checks itself anew for each request. The other nodes' reports are a sec
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
@@ -152,7 +151,5 @@ def _client_load(service: Service) -> ClientLoad:
     has_refused = service.clock.now_s() < service.statistics.refused_s + FULL_FOR_S
     busiest = None
     if has_refused or connected >= CLIENTS_WARNING * limit:
-        clients = list(service.clients.values())
-        hosts = Counter(each.socket.address.rpartition(":")[0] for each in clients)
-        busiest = next(iter(hosts.most_common(1)), None)
+        busiest = service.active_clients.busiest_host()
     return ClientLoad(connected, limit, has_refused, busiest)

@@ -47,6 +47,39 @@ READS_WITHOUT_A_LEASE: Final = Mutant(
 
 MUTANTS: Final = (
     READS_WITHOUT_A_LEASE,
+    # ---- Idle connections of a node ----
+    Mutant(
+        "partial-request-is-not-watched",
+        "a resting client that sends part of a request stays unmarked, and may stall for ever",
+        "kvstore/connections/connection.py",
+        "            self._mark_active()  # a partial request changes no state, but may stall\n",
+        "",
+        "tests/kvstore/connections/test_client_timeouts.py::test_resting_client_that_stalls_in_a_request_is_closed",
+    ),
+    Mutant(
+        "request-does-not-mark-its-client",
+        "a change of a connection's state does not make its client active",
+        "kvstore/connections/connection.py",
+        "following\n            self._mark_active()\n",
+        "following\n",
+        "tests/kvstore/connections/test_client_timeouts.py::test_timeout_applies_again_to_a_former_subscriber",
+    ),
+    Mutant(
+        "idle-client-is-not-queued",
+        "the setting timeout never reaches a client that has come to rest",
+        "kvstore/connections/client_timeouts.py",
+        "        self._idle.add(client.id, at_s)\n",
+        "",
+        "tests/kvstore/connections/test_client_timeouts.py::test_timeout_that_is_set_later_closes_a_resting_client",
+    ),
+    Mutant(
+        "closed-client-stays-queued",
+        "a client that has left stays among the idle ones",
+        "kvstore/connections/client_timeouts.py",
+        "            self._idle.discard(client_id)\n",
+        "",
+        "tests/kvstore/connections/test_client_timeouts.py::test_node_forgets_a_client_that_has_left",
+    ),
     # ---- A full node ----
     Mutant(
         "transaction-without-a-dry-run",

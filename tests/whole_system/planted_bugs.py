@@ -47,4 +47,11 @@ PLANTED_BUGS = (
         "        if self._writes:\n            self.step.schedule()\n",
         "",
     ),
+    Mutant(
+        "popped-element-is-not-watched",
+        "a node stops visiting a connection although its popped element is not acknowledged",
+        "kvstore/connections/client_timeouts.py",
+        " or pops.needs_check\n",
+        "\n",
+    ),
 )

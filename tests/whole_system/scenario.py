@@ -17,7 +17,7 @@ from collections.abc import Collection
 from random import Random
 from typing import NamedTuple, Self
 
-from tests.whole_system.checks import recovery, wakeups, watch_lists
+from tests.whole_system.checks import client_deadlines, recovery, wakeups, watch_lists
 from tests.whole_system.checks.status import StatusMonitor
 from tests.whole_system.cures import FADING_PROBLEMS, Operator, list_standing_problems
 from tests.whole_system.faults import (  # noqa: F401
@@ -111,6 +111,7 @@ def play(plan: Plan) -> None:
         install.import_release(release := plan.random_of(-1).choice(releases.VERSIONS))
     wakeups.check_each_sleep()
     watch_lists.check_each_tick()
+    client_deadlines.check_each_round()
     site = Site(plan.setup, plan.random_of(0), release)
     for app in site.apps:
         site.start_proxy(app)

@@ -65,6 +65,7 @@ CI_SEEDS = {
 CATCHES = {
     "proxy-forgets-idle-connections": (66, "forgotten"),
     "batch-misses-its-wake-up": (66, "wake-up"),
+    "popped-element-is-not-watched": (1440, "client deadline"),
     "resume-forgets-its-progress": (19, "availability"),
     "no-early-failover": (18, "wait"),
     "cluster-time-follows-the-wall-clock": (7, "expiry"),

@@ -1,7 +1,7 @@
 """One node's share of TOP: its recent activity, summarized for the node that asks.
 
 Nothing is filtered here: that node applies the ACL. The work grows with the samples of a minute,
-some thousands, and with the connected clients. It holds no lock.
+some thousands, and with the clients that are active or blocked. It holds no lock of the store.
 """
 
 from __future__ import annotations
@@ -21,10 +21,11 @@ from kvstore.health.top_report import NodeSummary, Writes
 from kvstore.peers.cluster_query import ClusterQuery
 from kvstore.protocol.arguments import decode_arg
 from kvstore.protocol.replies import Argv
+from kvstore.service.active_clients import ClientGroup
 from kvstore.service.service import Service
 from kvstore.state.entry_payload import decode_argvs, encode_argvs
 from kvstore.state.local.slow_log import SlowLogEntry, truncated_arg, truncated_args
-from kvstore.statistics.recent import TOOL_COMMANDS, WINDOW_S, Interval, RequestSample
+from kvstore.statistics.recent import WINDOW_S, Interval, RequestSample
 from raft.util.json_input import parse_json
 
 ROWS_MAX: Final = 100  # of each list; more than are shown, because nodes add up and the ACL hides
@@ -113,23 +114,15 @@ def _summarize(service: Service) -> Summary:
         and (reply.size_bytes, now_s - reply.at_s, [*map(decode_arg, reply.args)]),
         running_script=script and (script[1], [*map(decode_arg, truncated_args(script[0][0]))]),
         errors=recent.error_totals(intervals[0]),
-        connections=_connection_groups(cast("list[Client]", list(service.clients.values()))),
+        connections=_connection_groups(service.active_clients.group_sizes()),
     )
 
 
-def _connection_groups(clients: Iterable[Client]) -> list[tuple[str, str, str, int]]:
-    groups = Counter(
-        (
-            each.socket.address.rpartition(":")[0],
-            each.name,
-            user.name if (user := each.user) else "",
-        )
-        for each in clients
-        if each.last_request.command not in TOOL_COMMANDS
-    )
+def _connection_groups(sizes: Counter[ClientGroup]) -> list[tuple[str, str, str, int]]:
+    applications = Counter({group: count for group, count in sizes.items() if not group.is_tool})
     return [
-        (host, decode_arg(truncated_arg(name)), user, count)
-        for (host, name, user), count in groups.most_common(ROWS_MAX)
+        (group.host, decode_arg(truncated_arg(group.name)), group.user, count)
+        for group, count in applications.most_common(ROWS_MAX)
     ]
 
 

@@ -317,7 +317,7 @@ def test_write_when_its_client_left_before_the_next_primary_came_then_it_is_not_
         client.sendall(encode_request([b"SET", key, b"1"]))
     eventually(lambda: gathered(server) == 2, "both wait behind another write")
     clients[0].close()
-    eventually(lambda: any(c._at_eof for c in [*server._connections]), "one has left")
+    eventually(lambda: any(c._at_eof for c in server._list_connections()), "one has left")
 
     node.driver.leader_changes += 1
     node.let_go()

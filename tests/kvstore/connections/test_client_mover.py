@@ -47,7 +47,7 @@ def is_executing(service: Service) -> bool:
 
 
 def mover_of(server: TCPServer) -> ClientMover:
-    return ClientMover(server.service, server._connections.copy)
+    return ClientMover(server.service, server._list_connections)
 
 
 def await_end(mover: ClientMover) -> None:
@@ -62,12 +62,12 @@ def is_open(wire: Wire) -> bool:
 
 
 def staying_count(server: TCPServer) -> int:
-    return sum(each.client.state is OPEN for each in server._connections.copy())
+    return sum(each.client.state is OPEN for each in server._list_connections())
 
 
 def test_subscription_that_follows_the_move_is_refused_so_that_it_begins_elsewhere(server, dial):
     wire = dial()
-    (connection,) = server._connections.copy()
+    (connection,) = server._list_connections()
     connection.client.drain()  # as the mover does, just before it stops reading
 
     assert wire.ask("SUBSCRIBE news") == ["-RESUME"]
@@ -76,7 +76,7 @@ def test_subscription_that_follows_the_move_is_refused_so_that_it_begins_elsewhe
 
 def test_connection_that_is_about_to_subscribe_is_not_closed(server, dial):
     dial()
-    (connection,) = server._connections.copy()
+    (connection,) = server._list_connections()
     connection.client.open_output_buffer()
     mover = mover_of(server)
 

@@ -377,7 +377,7 @@ def test_connection_when_it_has_ended_then_its_memory_goes_with_it(
         with connect(server) as client:
             client.sendall(b"GET a\n")
             client.recv(1000)
-            (connection,) = server._connections
+            (connection,) = server._list_connections()
             parts = (connection, connection.client, connection.client.parser)
             kept = [*map(weakref.ref, parts)]
             del connection, parts

@@ -105,7 +105,7 @@ def test_connection_when_it_is_idle_then_keeps_nothing_of_its_requests(
             if in_session:
                 (batch,) = exchange(client, [[b"ONCE", b"HELLO"]])
                 header = [f"ONCE BATCH {session} {batch} {len(requests)}".encode().split()]
-            connection = max(server._connections.copy(), key=lambda each: each.client.id)
+            connection = max(server._list_connections(), key=lambda each: each.client.id)
             bytes_max = kept_bytes(connection, shared) + KEPT_BYTES_MAX
 
             exchange(client, requests, header)

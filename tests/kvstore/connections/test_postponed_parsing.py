@@ -37,8 +37,8 @@ def clients(
 @contextmanager
 def in_one_iteration(server: TCPServer) -> Iterator[None]:
     """The event loop stands still within this context, and then finds all that was sent."""
-    connections = server._connections
-    eventually(lambda: all(c.state is connection.IDLE for c in connections.copy()), "all are idle")
+    connections = server._list_connections
+    eventually(lambda: all(c.state is connection.IDLE for c in connections()), "all are idle")
     has_stopped, may_go_on = threading.Event(), threading.Event()
     server.service.node.loop.call_at(0, lambda: (has_stopped.set(), may_go_on.wait(WAIT_TIMEOUT_S)))
     assert has_stopped.wait(WAIT_TIMEOUT_S)
@@ -121,7 +121,7 @@ def test_input_behind_a_request_in_flight_is_parsed_by_the_clients_thread(
     sock.sendall(increments(0, 1))
     eventually(lambda: gate._deferred, "the first write waits")
     sock.sendall(increments(0))
-    eventually(lambda: any(c._unparsed for c in server._connections.copy()), "the rest is kept")
+    eventually(lambda: any(c._unparsed for c in server._list_connections()), "the rest is kept")
     gate.open()
 
     assert read_lines(sock, DEPTH + 1) == counted(DEPTH + 1)

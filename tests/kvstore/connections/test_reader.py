@@ -480,7 +480,7 @@ def _connection_after_a_long_silence(
     clock: SteppedClock, server: TCPServer, sock: socket.socket
 ) -> ClientConnection:
     ask(sock, "PING")
-    (found,) = server._connections
+    (found,) = server._list_connections()
     eventually(lambda: found.state is ConnectionState.IDLE, "the reply is finished")
     clock.skip(2 * connection.STALL_S)
     return found
@@ -511,7 +511,7 @@ def test_idle_timeout_when_a_request_is_arriving_then_the_client_is_not_idle(
     eventually(lambda: found.has_partial_request, "the request has begun")
 
     server.service.apply_settings(replace(server.service.settings, idle_s_max=connection.STALL_S))
-    server.cron._close_idle_clients()
+    server.cron._timeouts.check()
 
     assert found.client.state is OPEN
     sock.sendall(request[500:])

@@ -63,7 +63,7 @@ def release(server):
 
 
 def mover_of(server) -> ClientMover:
-    return ClientMover(server.service, server._connections.copy)
+    return ClientMover(server.service, server._list_connections)
 
 
 def rest_of(app: Application) -> list:

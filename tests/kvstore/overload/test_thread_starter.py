@@ -83,7 +83,7 @@ def test_burst_is_served_before_its_threads_start_and_then_each_connection_has_o
     may_start.set()
 
     assert socks[29].recv(100).startswith(b"*3\r\n$9\r\nsubscribe")
-    threads = [connection._thread.thread for connection in server._connections.copy()]
+    threads = [connection._thread.thread for connection in server._list_connections()]
     eventually(lambda: all(thread.is_alive() for thread in threads), "all threads run")
     assert len({*threads}) == 30
 

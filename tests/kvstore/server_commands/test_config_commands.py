@@ -174,7 +174,9 @@ def test_config_when_clients_are_often_asked_for_a_sign_of_life_then_they_may_re
         assert client.config_set("tcp-keepalive", 5)
     with connect(server):
         (connection,) = (
-            each for each in [*server._connections] if each.client.last_request.command == "PING"
+            each
+            for each in server._list_connections()
+            if each.client.last_request.command == "PING"
         )
         idle_s, read_ms = (
             connection._sock.getsockopt(socket.IPPROTO_TCP, option)

@@ -56,5 +56,5 @@ def _is_settled(server: TCPServer) -> bool:
     asleep = ConnectionState.IDLE, ConnectionState.LISTENING
     return all(
         each.client.is_blocked or (not each.items and each.state in asleep)
-        for each in server._connections.copy()
+        for each in server._list_connections()
     )

@@ -1,0 +1,100 @@
+"""``ClientTimeouts``: enforces the deadlines of clients, without a look at the idle ones.
+
+A check visits a client for one of two reasons:
+
+1. It is active (``kvstore/service/active_clients.py``). It stays so for as long as a request of it is
+   arriving or running, or a popped element is not acknowledged. A caller over HTTP is a client only
+   during a request, so it is always active.
+2. The setting ``timeout`` may have run out for it. Idle connections are sorted by the time of their last
+   request, also while that setting is off, so a change of it needs no extra step.
+
+The thread ``server-cron`` runs a check each second.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, insort
+from collections.abc import Mapping
+
+from kvstore.client_state.client import local_clients
+from kvstore.connections.connection import ClientConnection
+from kvstore.connections.connection_states import IDLE
+from kvstore.service.service import Service
+
+
+class IdleQueue:
+    """Client ids, each with a time, and sorted by it. Unlike a heap, it can remove any of them."""
+
+    def __init__(self) -> None:
+        self._entries: list[tuple[float, int]] = []
+        self._times_s: dict[int, float] = {}  # by id
+
+    def add(self, client_id: int, at_s: float) -> None:
+        """Add a client. One that is queued already keeps its earlier time."""
+        if client_id not in self._times_s:
+            self._times_s[client_id] = at_s
+            insort(self._entries, (at_s, client_id))
+
+    def discard(self, client_id: int) -> None:
+        """Remove a client, if it is queued."""
+        if (at_s := self._times_s.pop(client_id, None)) is not None:
+            del self._entries[bisect_left(self._entries, (at_s, client_id))]
+
+    def take_older_than(self, time_s: float) -> list[int]:
+        """Remove the clients whose time is before ``time_s``, and return their ids."""
+        count = bisect_left(self._entries, (time_s,))
+        taken = [client_id for _, client_id in self._entries[:count]]
+        del self._entries[:count]
+        for client_id in taken:
+            del self._times_s[client_id]
+        return taken
+
+
+class ClientTimeouts:
+    """Ends stalled and idle connections, and gives up on popped elements that do not arrive."""
+
+    def __init__(self, service: Service, connections: Mapping[int, ClientConnection]) -> None:
+        """``connections`` has the open connections by client id, and is kept up to date by its owner."""
+        self._service, self._connections = service, connections
+        # A later request does not move a connection in this queue. It is merely visited too early
+        # then, and queued again.
+        self._idle = IdleQueue()
+
+    def check(self) -> None:
+        """Visit each client that may have reached a deadline."""
+        service = self._service
+        now_s, limit_s = service.clock.now_s(), service.settings.idle_s_max
+        due_ids = service.active_clients.take_ids()
+        if limit_s:
+            due_ids.update(self._idle.take_older_than(now_s - limit_s))
+        for client_id in due_ids:
+            if self._visit(client_id, now_s):
+                service.active_clients.mark(client_id)
+
+    def _visit(self, client_id: int, now_s: float) -> bool:
+        """Enforce the deadlines of one client. Returns whether it stays active."""
+        client = local_clients(self._service).get(client_id)
+        connection = self._connections.get(client_id)
+        if client is None:
+            self._idle.discard(client_id)
+            return False
+        pops = client.unacked_pops
+        pops.disconnect_if_gone(client.delivery, self._service.settings.dead_peer_timeout_s)
+        if connection is None:
+            return True  # a caller over HTTP
+        connection.disconnect_if_stalled(now_s)
+        pops.requeue_if_overdue(now_s)
+        self._close_if_idle(connection, now_s)
+        # In this order, because a connection records its pop before it comes to rest.
+        return not connection.is_at_rest or pops.needs_check
+
+    def _close_if_idle(self, connection: ClientConnection, now_s: float) -> None:
+        """Apply the setting ``timeout``. A connection that becomes IDLE later is active again then."""
+        client, limit_s = connection.client, self._service.settings.idle_s_max
+        if connection.state is not IDLE:
+            return
+        at_s = client.last_request.at_s
+        self._idle.add(client.id, at_s)
+        if 0 < limit_s < now_s - at_s:
+            client.socket.record_close("it was idle for the setting timeout")
+            connection.stop_reading()

@@ -1,0 +1,266 @@
+"""A node does not look at idle clients, and still keeps the deadline of each."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from dataclasses import replace
+
+import pytest
+
+from kvstore.client_state.client import Client, local_clients
+from kvstore.connections.client_timeouts import IdleQueue
+from kvstore.connections.listener import TCPServer
+from kvstore.protocol.resp import encode_request
+from kvstore.protocol.timeouts import CLIENT_CHECK_INTERVAL_S, STALL_S
+from kvstore.server_commands.top.node_activity import _summarize
+from kvstore.service.health_report import _client_load
+from kvstore.settings.buffer_limits import BufferLimit
+from kvstore.version import PROGRAM
+from tests.raft.support.clock import SteppedClock
+from tests.raft.support.waits import eventually
+from tests.support.prompt_node import PromptNode, agree_on, blocked, connect
+
+TIMEOUT_S = 100
+
+
+class Crowd:
+    """The connections of a test."""
+
+    def __init__(self, server: TCPServer, clock: SteppedClock, stack: ExitStack) -> None:
+        self._server, self._clock, self._stack = server, clock, stack
+
+    def connect(self, *requests: str) -> socket.socket:
+        sock = self._stack.enter_context(connect(self._server))
+        for request in requests:
+            call(sock, request)
+        return sock
+
+    def rest(self) -> None:
+        """Wait until the node has finished all requests, and let it find that out."""
+        connections = self._server._list_connections
+        eventually(lambda: all(each.is_at_rest for each in connections()), "all are at rest")
+
+        def is_nobody_active() -> bool:
+            self._clock.advance(CLIENT_CHECK_INTERVAL_S)
+            return not self._server.service.active_clients.ids()
+
+        eventually(is_nobody_active, "no client is active")
+
+
+@pytest.fixture
+def crowd(server: TCPServer, node: PromptNode, clock: SteppedClock) -> Iterator[Crowd]:
+    agree_on(node.store, PROGRAM.level)
+    with ExitStack() as stack:
+        yield Crowd(server, clock, stack)
+
+
+def send(sock: socket.socket, request: str) -> None:
+    sock.sendall(encode_request(request.encode().split()))
+
+
+def call(sock: socket.socket, request: str) -> bytes:
+    send(sock, request)
+    return sock.recv(1 << 20)
+
+
+def configure(server: TCPServer, **fields: object) -> None:
+    server.service.apply_settings(replace(server.service.settings, **fields))
+
+
+def record_visits(monkeypatch: pytest.MonkeyPatch) -> set[int]:
+    """Return a set that gets the id of each client of which anything is read from now on."""
+    visited: set[int] = set()
+
+    def read(client: Client, name: str) -> object:
+        visited.add(object.__getattribute__(client, "id"))
+        return object.__getattribute__(client, name)
+
+    monkeypatch.setattr(Client, "__getattribute__", read, raising=False)
+    return visited
+
+
+OCCASIONS: dict[str, Callable[[TCPServer, SteppedClock], object]] = {
+    "tick": lambda _, clock: clock.advance(CLIENT_CHECK_INTERVAL_S),
+    "sample of the load": lambda server, _: [*server.cron._current_work()],
+    "health check": lambda server, _: _client_load(server.service),
+    "TOP": lambda server, _: _summarize(server.service),
+    "tick without a primary": lambda server, _: server.service.disconnect_waiting_clients(),
+    "new connection": lambda server, _: connect(server).close(),
+}
+
+
+@pytest.mark.parametrize("occasion", OCCASIONS)
+def test_idle_clients_are_not_visited(
+    server: TCPServer,
+    clock: SteppedClock,
+    crowd: Crowd,
+    monkeypatch: pytest.MonkeyPatch,
+    occasion: str,
+) -> None:
+    """The node is nearly full of clients, and has the limits that make it watch them."""
+    limits = {**server.service.settings.buffer_limits, "pubsub": BufferLimit(0, 1000, 60)}
+    configure(server, max_clients=11, idle_s_max=10**6, buffer_limits=limits)
+    for _ in range(10):
+        crowd.connect("SET k v")
+    crowd.rest()
+    idle_ids, visited = {*server.service.clients}, record_visits(monkeypatch)
+
+    OCCASIONS[occasion](server, clock)
+
+    assert not visited & idle_ids
+
+
+def test_tick_visits_neither_subscribers_nor_blocked_clients(
+    server: TCPServer, clock: SteppedClock, crowd: Crowd, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    configure(server, idle_s_max=TIMEOUT_S)
+    crowd.connect("SUBSCRIBE news")
+    send(crowd.connect(), "BLPOP jobs 0")
+    eventually(lambda: blocked(server) == 1, "the client waits")
+    crowd.rest()
+    clock.advance(2 * TIMEOUT_S)
+    visited = record_visits(monkeypatch)
+
+    clock.advance(CLIENT_CHECK_INTERVAL_S)
+
+    assert not visited
+    assert len(server.service.clients) == 2
+
+
+def test_worker_comes_to_rest_after_its_job_has_arrived(
+    server: TCPServer, clock: SteppedClock, crowd: Crowd, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    crowd.connect("RPUSH jobs job", "BLPOP jobs 0")
+    crowd.rest()
+    visited = record_visits(monkeypatch)
+
+    clock.advance(CLIENT_CHECK_INTERVAL_S)
+
+    assert not visited
+
+
+def test_timeout_that_is_set_later_closes_a_resting_client(
+    server: TCPServer, clock: SteppedClock, crowd: Crowd
+) -> None:
+    sock = crowd.connect()
+    crowd.rest()
+    clock.advance(TIMEOUT_S)
+
+    configure(server, idle_s_max=TIMEOUT_S)
+    clock.advance(CLIENT_CHECK_INTERVAL_S)
+
+    assert sock.recv(1) == b""
+
+
+def test_timeout_counts_from_the_last_request(
+    server: TCPServer, clock: SteppedClock, crowd: Crowd
+) -> None:
+    sock = crowd.connect()
+    crowd.rest()
+    clock.advance(TIMEOUT_S)
+    call(sock, "PING")
+    crowd.rest()
+    (client,) = server.service.clients.values()
+    configure(server, idle_s_max=TIMEOUT_S)
+
+    clock.advance(client.last_request.at_s + TIMEOUT_S - 1 - clock.now_s())
+    assert not client.socket.is_read_closed()
+
+    clock.advance(2)
+    assert sock.recv(1) == b""
+
+
+def test_timeout_applies_again_to_a_former_subscriber(
+    server: TCPServer, clock: SteppedClock, crowd: Crowd
+) -> None:
+    sock = crowd.connect()
+    crowd.rest()
+    call(sock, "SUBSCRIBE news")
+    crowd.rest()
+    configure(server, idle_s_max=TIMEOUT_S)
+    clock.advance(2 * TIMEOUT_S)
+    configure(server, idle_s_max=0)
+    assert b"unsubscribe" in call(sock, "UNSUBSCRIBE")
+    crowd.rest()
+
+    configure(server, idle_s_max=TIMEOUT_S)
+    clock.advance(2 * TIMEOUT_S)
+
+    assert sock.recv(1) == b""
+
+
+def test_resting_client_that_stalls_in_a_request_is_closed(
+    server: TCPServer, clock: SteppedClock, crowd: Crowd
+) -> None:
+    sock = crowd.connect()
+    crowd.rest()
+    sock.sendall(encode_request([b"SET", b"k", bytes(1000)])[:500])
+    eventually(server.service.active_clients.ids, "the request has begun")
+
+    clock.advance(CLIENT_CHECK_INTERVAL_S)
+    clock.advance(STALL_S)
+
+    assert sock.recv(1) == b""
+
+
+def test_node_without_a_primary_closes_resting_subscribers(server: TCPServer, crowd: Crowd) -> None:
+    sock = crowd.connect("SUBSCRIBE news")
+    crowd.rest()
+
+    server.service.disconnect_waiting_clients(is_sure=False)
+
+    assert sock.recv(1) == b""
+
+
+def test_resting_subscriber_is_closed_above_its_soft_limit(
+    server: TCPServer, clock: SteppedClock, crowd: Crowd
+) -> None:
+    limits = {**server.service.settings.buffer_limits, "pubsub": BufferLimit(0, 1000, 60)}
+    configure(server, buffer_limits=limits)
+    crowd.connect("SUBSCRIBE news")
+    crowd.rest()
+    (client,) = local_clients(server.service).values()
+    client.push(bytes(20 << 20))  # more than the kernel takes
+
+    clock.advance(CLIENT_CHECK_INTERVAL_S)
+    clock.advance(61)
+
+    eventually(lambda: not server.service.clients, "the subscriber is closed")
+    assert not server.service.replies.backlogged
+
+
+def test_top_counts_a_resting_client_by_its_new_name(server: TCPServer, crowd: Crowd) -> None:
+    renamed, _ = crowd.connect("CLIENT SETNAME old"), crowd.connect("CLIENT SETNAME old")
+    crowd.rest()
+
+    call(renamed, "CLIENT SETNAME new")
+
+    assert sorted(_summarize(server.service)["connections"]) == [
+        ("127.0.0.1", "new", "default", 1),
+        ("127.0.0.1", "old", "default", 1),
+    ]
+
+
+def test_node_forgets_a_client_that_has_left(server: TCPServer, crowd: Crowd) -> None:
+    sock = crowd.connect()
+    crowd.rest()
+
+    sock.close()
+    eventually(lambda: not server._connections, "the connection is closed")
+    crowd.rest()
+
+    assert server.service.active_clients.busiest_host() is None
+    assert not server.service.active_clients.group_sizes()
+    assert not server.cron._timeouts._idle.take_older_than(float("inf"))
+
+
+def test_idle_queue_returns_only_the_older_clients_that_are_left() -> None:
+    queue = IdleQueue()
+    for client_id, at_s in (1, 30.0), (2, 10.0), (3, 10.0), (4, 20.0), (2, 40.0):
+        queue.add(client_id, at_s)
+    queue.discard(3)
+
+    assert queue.take_older_than(30.0) == [2, 4]
+    assert queue.take_older_than(50.0) == [1]
