@@ -62,7 +62,7 @@ MUTANTS: Final = (
         "kvstore/connections/connection.py",
         "following\n            self._mark_active()\n",
         "following\n",
-        "tests/kvstore/connections/test_client_timeouts.py::test_timeout_applies_again_to_a_former_subscriber",
+        "tests/kvstore/connections/test_client_timeouts.py::test_timeout_applies_again_after_a_blocking_pop",
     ),
     Mutant(
         "idle-client-is-not-queued",

@@ -191,6 +191,28 @@ def test_timeout_applies_again_to_a_former_subscriber(
     assert sock.recv(1) == b""
 
 
+def test_timeout_applies_again_after_a_blocking_pop(
+    server: TCPServer, clock: SteppedClock, crowd: Crowd
+) -> None:
+    """The client sends nothing when its wait ends, so only its new state makes it active."""
+    sock = crowd.connect()
+    send(sock, "BLPOP jobs 0")
+    eventually(lambda: blocked(server) == 1, "the client waits")
+    crowd.rest()
+    configure(server, idle_s_max=TIMEOUT_S)
+    clock.advance(2 * TIMEOUT_S)
+    (client,) = server.service.clients.values()
+    configure(server, idle_s_max=0)
+    crowd.connect("RPUSH jobs job")
+    assert b"job" in sock.recv(100)
+    crowd.rest()
+
+    configure(server, idle_s_max=TIMEOUT_S)
+    clock.advance(2 * TIMEOUT_S)
+
+    assert client.socket.is_closed_on_purpose
+
+
 def test_resting_client_that_stalls_in_a_request_is_closed(
     server: TCPServer, clock: SteppedClock, crowd: Crowd
 ) -> None:
