@@ -146,11 +146,13 @@ def test_timeout_that_is_set_later_closes_a_resting_client(
 ) -> None:
     sock = crowd.connect()
     crowd.rest()
+    (client,) = server.service.clients.values()
     clock.advance(TIMEOUT_S)
 
     configure(server, idle_s_max=TIMEOUT_S)
     clock.advance(CLIENT_CHECK_INTERVAL_S)
 
+    assert client.socket.is_closed_on_purpose
     assert sock.recv(1) == b""
 
 
