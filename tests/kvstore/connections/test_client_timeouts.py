@@ -252,7 +252,7 @@ def test_resting_subscriber_is_closed_above_its_soft_limit(
     clock.advance(61)
 
     eventually(lambda: not server.service.clients, "the subscriber is closed")
-    assert not server.service.replies.backlogged
+    eventually(lambda: not server.service.replies.backlogged, "its buffer is forgotten")
 
 
 def test_top_counts_a_resting_client_by_its_new_name(server: TCPServer, crowd: Crowd) -> None:
