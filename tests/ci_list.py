@@ -122,6 +122,10 @@ IN_CI: Final = {
         kvstore/memory
         whole_system/test_seeds.py
     """,
+    "G21: an idle connection costs nothing": """
+        kvstore/connections/test_client_timeouts.py
+        kvstore/proxy/test_pool.py
+    """,
     "Commands, files and client libraries work as with Redis": """
         differential
         dumps

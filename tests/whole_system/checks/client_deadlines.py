@@ -40,7 +40,7 @@ def _list_needs(timeouts: ClientTimeouts) -> dict[int, str]:
 def _need_of(client, connection) -> str:
     """Why this round must visit the client. Empty if it need not."""
     service, pops = client.service, client.unacked_pops
-    if pops._transit_watch._has_suspended:
+    if pops._transit_watch.has_suspended:
         return "has a socket whose timeout is suspended"
     if client.delivery is not None or any(not each.is_settled for each, _ in pops._unacked[-1:]):
         return "has a popped element on its way"
