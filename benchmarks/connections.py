@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import gc
 import resource
 import signal
 import statistics
@@ -160,6 +161,7 @@ def main() -> None:
     if files_max < 2 * args.connections + 100:
         parser.error(f"a process may open only {files_max} files: raise `ulimit -Hn`")
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
+    gc.disable()  # This process' own pauses would count as waits.
     with scratch_directory() as directory:
         machine = machine_facts(directory)
     figures = {

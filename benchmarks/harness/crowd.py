@@ -18,6 +18,7 @@ TIMEOUT_S: Final = 5.0  # of one attempt, unless the client relies on a proxy
 RETRY_PAUSE_S: Final = 0.1
 WAIT_S_MAX: Final = 120.0
 CONNECTS_AT_ONCE: Final = 50
+SETUP_S: Final = 1.0  # in which the crowd makes its tasks
 CALM_S: Final = 3.0  # of load before the fault
 AFTER_FAULT_S_MIN: Final = 10.0
 
@@ -97,7 +98,7 @@ class Crowd:
     async def measure(self, rate: int, inject_fault: Callable[[], object]) -> Impact:
         """Let the clients call in turn, until each has had a reply after the fault."""
         period_s = len(self._clients) / rate
-        start_s = time.monotonic()
+        start_s = time.monotonic() + SETUP_S
         end_s = start_s + CALM_S + max(period_s, AFTER_FAULT_S_MIN)
         waits_s: list[float] = []
 
@@ -108,7 +109,7 @@ class Crowd:
                 waits_s.append(time.monotonic() - due_s)
                 due_s = max(due_s + period_s, time.monotonic())
 
-        asyncio.get_running_loop().call_later(CALM_S, inject_fault)
+        asyncio.get_running_loop().call_later(SETUP_S + CALM_S, inject_fault)
         await asyncio.gather(
             *(call_regularly(each, start_s + n / rate) for n, each in enumerate(self._clients))
         )
