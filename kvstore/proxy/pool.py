@@ -32,10 +32,12 @@ from typing import Final, Protocol
 
 from kvstore.failover.clock import now_s
 from kvstore.failover.connection_state import ConnectionState
-from kvstore.failover.handshakes import HANDSHAKES_MAX, HANDSHAKES_MIN
+from kvstore.failover.handshakes import HANDSHAKES_MAX
 from kvstore.proxy.pool_rules import KeepReason, Profile
 
 IDLE_S: Final = 10.0
+# More TLS handshakes at a time would delay the first connection, and with one, a hung dial would stop all.
+DIALS_MIN: Final = 2
 REDIAL_S: Final = 1.0  # after a dial was refused for another reason than its login
 # A node's setting ``timeout`` is a second at least, and must not end an anchor whose clients are active.
 ANCHOR_PING_S: Final = 0.5
@@ -95,7 +97,7 @@ class Group:
         self.dialers: dict[Borrower, None] = {}
         # A few dials at a time drain a burst, because the waiters share each new connection. The limit
         # rises only while no connection comes back, as when many workers begin to block.
-        self.dials_max = HANDSHAKES_MIN
+        self.dials_max = DIALS_MIN
         self.has_got_one_back = False  # since the last dial has ended
         self.pioneer: Borrower | None = None  # the client of rule 4
         # It is infinite while the profile is not known to be accepted.
@@ -179,7 +181,7 @@ class Pool:
             if group.waiters:
                 self._dial_for_waiters(group)
             else:
-                group.dials_max = HANDSHAKES_MIN
+                group.dials_max = DIALS_MIN
                 for dialer in [each for each in group.dialers if not each.has_socket]:
                     dialer.drop_connection()  # Its turn has not come, and nobody needs it any more.
         finally:
@@ -209,7 +211,7 @@ class Pool:
     def on_dialed(self, group: Group, dialer: Borrower) -> None:
         del group.dialers[dialer]
         raised_max = min(group.dials_max + 1, HANDSHAKES_MAX)
-        group.dials_max = HANDSHAKES_MIN if group.has_got_one_back else raised_max
+        group.dials_max = DIALS_MIN if group.has_got_one_back else raised_max
         group.has_got_one_back = False
 
     def on_dial_failed(self, group: Group, *, is_login_refused: bool) -> None:
