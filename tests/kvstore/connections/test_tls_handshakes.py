@@ -90,7 +90,7 @@ def test_reconnection_wakes_no_thread_and_reads_no_file(server, files, speaks_tl
         patch.setattr(tls, "_read_pem_file", slow.append)
         patch.setattr(PromptNode, "status", slow.append)
         with context.wrap_socket(plain) if speaks_tls else plain as sock:
-            assert ask(sock, "ONCE PROXY").endswith(b":0\r\n:1\r\n:600\r\n")
+            assert ask(sock, "ONCE PROXY").endswith(b":0\r\n:1\r\n:600\r\n:0\r\n")
             replies = ask(sock, *LOGIN)
 
     assert replies.endswith(b"\r\n*0\r\n")
