@@ -53,7 +53,7 @@ class ServerCron:
             service.node.loop, service.fair_queue, self._current_work
         )
         self._was_halted = False  # at the last tick
-        self._had_primary_s = service.clock.now_s()  # when this node last had one
+        self._had_primary_s = service.clock.now_s()  # when this node last kept up with one
         self._checks_due_s = (
             service.clock.now_s() + CLIENT_CHECK_INTERVAL_S
         )  # of clients and health
@@ -130,8 +130,11 @@ class ServerCron:
     def _disconnect_clients_if_cut_off(self) -> None:
         service = self._service
         now_s, timeout_s = service.clock.now_s(), service.settings.election_timeout_max_s
-        if service.node.has_leader:
+        has_leader, silent_s = service.node.has_leader, now_s - self._had_primary_s
+        if has_leader and not service.node.stall_reason:
             self._had_primary_s = now_s
-        elif (silent_s := now_s - self._had_primary_s) > timeout_s:
+        elif silent_s > timeout_s and has_leader:
+            service.feeds.tracking.invalidate_all()  # Messages still arrive, but no changes do.
+        elif silent_s > timeout_s:
             # An election may have to be repeated. Other requests wait for two of these times as well.
             service.disconnect_waiting_clients(is_sure=silent_s > 2 * timeout_s)

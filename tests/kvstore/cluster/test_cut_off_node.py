@@ -36,3 +36,20 @@ def test_caches_subscribers_and_workers_are_told_within_the_times_of_the_manual(
 
     assert ELECTION_TIMEOUT_S_MAX < told_s - began_s < 2 * ELECTION_TIMEOUT_S_MAX + LATE_S
     assert time.monotonic() - told_s == pytest.approx(ELECTION_TIMEOUT_S_MAX, abs=LATE_S)
+
+
+@simulated
+def test_cache_is_flushed_at_a_former_primary_whose_disk_hangs() -> None:
+    cluster = Cluster.found()
+    node, other = cluster.primary(), cluster.secondaries()[0]
+    cache, writer = node.connect(2 * ELECTION_TIMEOUT_S_MAX), other.connect(60)
+    cache.pipeline([("HELLO", 3), ("CLIENT", "TRACKING", "ON"), ("GET", "price")])
+
+    node.disk.is_stuck = True
+    for number in range(30):  # The node can't store the new term, so it follows no primary.
+        writer.call("SET", "other", number)
+        time.sleep(0.2)
+    writer.call("SET", "price", 2)
+
+    assert cache.read() == [b"invalidate", None]
+    node.disk.is_stuck = False
