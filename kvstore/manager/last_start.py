@@ -5,7 +5,8 @@ earlier start. The evidence, in order:
 
 1. The node has confirmed the file: see ``kvstore/daemon/last_flags.py``.
 2. The node still runs, and its process shows its flags and variables.
-3. A manager has started the node, and the node's log shows that its version wrote the file.
+3. A manager has started the node, and the node's log shows that its version wrote the file. A log that
+   was rotated or not copied shows no other version either, and 0.12.0 started such a node.
 
 Without any of these, the last start is not known. Nothing here changes a file.
 """
@@ -65,7 +66,8 @@ def find_last_start(directory: Path, pid_file: Path, log: Path) -> LastStart:
     is_by_hand = has_other_pid or _was_started_by_hand(directory, log, recorded)
     if is_by_hand and not _has_managers_pid(directory, pid_file):
         return LastStart(recorded, is_known=False, is_unrecorded=True)
-    return LastStart(recorded, is_known=version == _WRITES_UNCONFIRMED and logged_pid is None)
+    is_known = version in (_WRITES_UNCONFIRMED, b"") and logged_pid is None
+    return LastStart(recorded, is_known)
 
 
 def inspect_running_node(directory: Path, pid_file: Path) -> LastStart | None:
