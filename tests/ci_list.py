@@ -37,6 +37,7 @@ IN_CI: Final = {
     "G2: reads are fresh, and transactions and scripts are atomic, also at a limit": """
         kvstore/cluster/test_replica_reads.py
         kvstore/scripts
+        kvstore/scripts/test_scheduler.py::test_script_that_clears_a_cache_runs_once_beside_writers_and_scripts
         kvstore/scripts/test_scheduler.py::test_script_that_was_overtaken_runs_again
         limits
     """,

@@ -4,8 +4,7 @@ A connection puts itself on the list whenever something happens to it. The watch
 each tick, until it waits for nothing any more. From then on it *rests*, and is filed under its node.
 Only a verdict on that node concerns it, and makes it join the queue of connections that have to move.
 
-Rule: whatever gives a connection a deadline must put it on the list. The simulator checks that no
-connection is forgotten. No I/O.
+Rule: whatever gives a connection a deadline must put it on the list. This module does no I/O.
 """
 
 from __future__ import annotations

@@ -249,6 +249,7 @@ def test_connections_outlive_the_kill_of_a_real_node(cluster, direct, start_prox
     """This test is not simulated, so its fixtures are those of ``conftest.py``."""
     own = cluster.primary()
     check_failover(start_proxy([own]), own, lambda: cluster.kill(own), direct, connect)
+    cluster.restart(own)
 
 
 def check_failover(proxy, own, fail, direct, connect):

@@ -99,10 +99,10 @@ def manager(stack, node, pool_flags, tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("restarts", [1, pytest.param(30, marks=pytest.mark.exhaustive)])
 def test_restart_gives_new_connections_no_error_and_closes_pooled_ones_between_requests(
-    manager, node, restarts
+    manager, node, restarts, pool_flags
 ):
     port, path, is_over = manager.hold(), manager.hold("s"), threading.Event()
-    names = [f"{name}{restarts}" for name in ("tcp", "unix", "pooled")]
+    names = [f"{name}{restarts}{len(pool_flags)}" for name in ("tcp", "unix", "pooled")]
     counts = dict.fromkeys(names, 0)
 
     def write_on_new_connections(address, key):
