@@ -122,7 +122,8 @@ def test_failover_after_one_stall_ends_before_a_client_resends(driver, fault, st
     time.sleep(2)
 
     with getattr(write_at_the_primary(), fault)():
-        assert seconds_of(lambda: client.incr("n")) < 0.95
+        # A client resends after 1 s. The longest stall gives 0.92 to 0.96 s, by the phase of the pings.
+        assert seconds_of(lambda: client.incr("n")) < (0.97 if stall_s == 0.7 else 0.95)
 
 
 @simulated
