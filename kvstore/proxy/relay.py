@@ -37,9 +37,8 @@ class Relay:
     def __init__(self, session: Session) -> None:
         self._session = session
         self.subscriptions: Subscriptions | None = None  # from the first subscribing request
-        self.hides_client_id = (
-            False  # in HELLO's reply, since the id would name a shared connection
-        )
+        # Whether HELLO reports the id 0, because the true id would name a shared connection.
+        self.hides_client_id = False
         self.is_redirect_target = False  # it gets another connection's invalidations
         self.drops_replies = False  # after CLIENT REPLY OFF or SKIP
         # The pop whose element ``take`` has returned, until the caller clears it.
