@@ -50,9 +50,7 @@ def transform_backup(backup: Path | None, to: Path, change: StateChange) -> None
         TemporaryDirectory(dir=to.parent, prefix=f"{to.name}.") as directory,
         closing(StateDb(Path(directory), fsync=False)) as state,
     ):
-        if backup:
-            state.install_backup(backup)
-        header, store = state.load()
+        header, store = state.install_backup(backup) if backup else state.load()
         header = change(header, store)
         flush = store.begin_flush()
         header = StateHeader.of(

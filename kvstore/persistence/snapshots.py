@@ -20,20 +20,23 @@ from typing import BinaryIO, Final, NamedTuple
 
 from kvstore.data.engine.databases import SYSTEM_TABLE
 from kvstore.persistence import state_schema
-from kvstore.persistence.state_schema import StateDbError, StateHeader, UnknownStateVersionError
+from kvstore.persistence.state_schema import (
+    LoadProgress,
+    StateDbError,
+    StateHeader,
+    UnknownStateVersionError,
+)
 from kvstore.state.store import KeyValueStore
 from raft.storage.large_files import (
     WRITE_STEP_BYTES,
     close_in_steps,
+    create_with_write_back,
     freed_in_steps,
     written_back_in_steps,
 )
 from raft.util.libc import write_back
 
 _COPY_BYTES: Final = 1 << 20
-# A snapshot is synced in chunks of this size. Clients wait for the log, whose syncs come in
-# between: with chunks of 256 KiB they take twice as long, with 1 MiB four times.
-SYNC_BYTES: Final = 64 << 10
 _SIGNAL_CHECK_STEPS: Final = 100_000  # of sqlite's virtual machine
 
 
@@ -126,15 +129,23 @@ def check_backup_is_complete(path: Path) -> None:
         _check_trailer(file.fileno(), path, reads_data=False)
 
 
-def verify_backup(path: Path) -> StateHeader:
+def verify_backup(path: Path, progress: LoadProgress | None = None) -> StateHeader:
     """Check a backup to its last byte, and return its header.
 
-    Raises StateDbError or OSError. Takes seconds, but little memory.
+    This takes as long as loading it, but little memory. Raises StateDbError or OSError.
+    """
+    verify_backup_checksum(path)
+    with _open_read_only(path) as connection:
+        return state_schema.verify(connection, path, state_schema.DAMAGED_COPY_ADVICE, progress)
+
+
+def verify_backup_checksum(path: Path) -> None:
+    """Check that no byte of a backup has changed since it was written, without decoding its rows.
+
+    Raises StateDbError or OSError.
     """
     with path.open("rb") as file:
         _check_trailer(file.fileno(), path)
-    with _open_read_only(path) as connection:
-        return state_schema.verify(connection, path, state_schema.DAMAGED_COPY_ADVICE)
 
 
 class StateCopy(NamedTuple):
@@ -216,24 +227,32 @@ class SnapshotReader:
 
 
 class SnapshotWriter:
-    """An incoming snapshot: ``write`` all of it, ``finish``, ``install``, ``load``, then ``abort``."""
+    """An incoming snapshot: ``write`` all of it, ``finish``, ``load``, ``install``, then ``abort``."""
 
     def __init__(
-        self, path: Path, sync: Callable[[int], None], replace: Callable[[Path], None]
+        self,
+        path: Path,
+        sync: Callable[[int], None],
+        replace: Callable[[Path], None],
+        *,
+        writes_back: bool,
+        cache_bytes: int,
     ) -> None:
-        """``sync`` gets a file descriptor. ``replace`` makes a synced file the saved state."""
+        """``sync`` gets a file descriptor. ``replace`` makes a synced file the saved state.
+
+        With ``writes_back``, the bytes go to the disk as they arrive. Otherwise the one sync at the
+        end would have to write them all, and would hold up the log's syncs meanwhile.
+        """
         self._path, self._sync, self._replace = path, sync, replace
-        self._file: BinaryIO = path.open("w+b")
+        self._cache_bytes = cache_bytes
+        path.unlink(missing_ok=True)
+        self._file: BinaryIO = create_with_write_back(path) if writes_back else path.open("wb")
         self.received_bytes = 0
-        # From ``finish`` on: once the old state is gone, ``load`` must not fail for lack of files.
-        self._connection: sqlite3.Connection | None = None
 
     def write(self, data: bytes) -> None:
         """Add the next bytes. Raises OSError."""
-        for start in range(0, len(data), SYNC_BYTES):
-            self._file.write(data[start : start + SYNC_BYTES])
-            self._file.flush()
-            self._sync(self._file.fileno())
+        self._file.write(data)
+        self._file.flush()
         self.received_bytes += len(data)
 
     def write_file(self, file: BinaryIO) -> None:
@@ -242,43 +261,42 @@ class SnapshotWriter:
             self.write(data)
 
     def finish(self) -> StateHeader:
-        """Check what was received to its last byte, sync it, and return its header.
+        """Check the checksum of what was received, sync it, and return its header.
 
-        Takes little memory. Raises StateDbError if ``load`` would, or OSError.
+        The checksum finds damage that happened on the way. Only ``load`` or ``verify`` finds damage
+        that the sender's own file had. Raises StateDbError or OSError.
         """
-        with self._file as file:
+        with self._file as file, self._path.open("rb") as received:
             failpoint("snapshot-received")
-            file.truncate(_check_trailer(file.fileno(), self._path))
+            file.truncate(_check_trailer(received.fileno(), self._path))
             self._sync(file.fileno())
         failpoint("snapshot-synced")
-        with state_schema.translate_sqlite_errors(self._path, state_schema.DAMAGED_COPY_ADVICE):
-            self._connection = state_schema.connect(self._path, "mode=ro&immutable=1")
-            self._header = state_schema.verify(
-                self._connection, self._path, state_schema.DAMAGED_COPY_ADVICE
-            )
+        header = read_header(self._path)
         failpoint("snapshot-verified")
-        return self._header
+        return header
 
-    def install(self) -> None:
-        """Replace the saved state by the one that ``finish`` has checked. Raises OSError."""
-        self._replace(self._path)
+    def verify(self, progress: LoadProgress | None = None) -> None:
+        """Raise StateDbError if ``load`` would, but with little memory. Raises OSError too."""
+        with _open_read_only(self._path) as connection:
+            state_schema.verify(connection, self._path, state_schema.DAMAGED_COPY_ADVICE, progress)
 
-    def load(self) -> KeyValueStore:
-        """Load the state that ``finish`` has checked, before any save. Raises StateDbError or OSError."""
-        assert self._connection is not None
+    def load(self, progress: LoadProgress | None = None) -> KeyValueStore:
+        """Load the received state, which also checks it. Raises StateDbError or OSError."""
         failpoint("snapshot-loading")
-        with state_schema.translate_sqlite_errors(self._path):
-            store = state_schema.load_rows(
-                self._connection, self._header, self._path, state_schema.DAMAGED_STATE_ADVICE
-            )
+        with _open_read_only(self._path) as connection:
+            connection.execute(f"PRAGMA cache_size = -{self._cache_bytes >> 10}")
+            advice = state_schema.DAMAGED_COPY_ADVICE
+            _, store = state_schema.load(connection, self._path, advice, progress)
         failpoint("snapshot-loaded")
         return store
 
+    def install(self) -> None:
+        """Replace the saved state by the one that ``load`` has checked. Raises OSError."""
+        self._replace(self._path)
+
     def abort(self) -> None:
         """Remove what is left. Does nothing to a state that was installed."""
-        if self._connection is not None:
-            self._connection.close()
-        with suppress(OSError):  # what a full disk has not taken is tried once more
+        with suppress(OSError):  # Closing tries once more to write what a full disk has refused.
             self._file.close()
         with freed_in_steps(self._path):
             self._path.unlink(missing_ok=True)

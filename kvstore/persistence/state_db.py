@@ -60,6 +60,9 @@ _CACHE_FREE_SPACE_DIVISOR: Final = 16
 _SNAPSHOT_CACHE_SHARE: Final = 16
 # A copy may pause after this many steps of sqlite's virtual machine, which take about a millisecond.
 _PAUSE_CHECK_STEPS: Final = 2000
+# A compacted file is written to the disk in steps of this size. Clients wait for the log, whose
+# syncs come in between: with steps of 256 KiB they take twice as long, and with 1 MiB four times.
+_COMPACTION_STEP_BYTES: Final = 64 << 10
 
 
 class StateDb:
@@ -82,12 +85,15 @@ class StateDb:
         # This is set only while a save moves its rows from the -wal into the file.
         self._file_bytes_before_save: int | None = None
         self._wal_path = _wal_of(self._path)
+        # The keys that a restore has loaded in order to check them. ``load`` returns them instead of
+        # reading the same rows again.
+        self.restored_store: KeyValueStore | None = None
         self.disk = DataDisk(directory, self._add_to_measurement)
         self.compactions = Compactions(REAL_CLOCK)  # a node sets its own
         self._synchronous = f"PRAGMA synchronous = {'NORMAL' if fsync else 'OFF'}"
         # Guards the connection. It is held for seconds, while the disk works. ``save`` also takes
-        # the store's lock meanwhile, to get rows. So never call this class with the store's lock
-        # held.
+        # the store's lock meanwhile, to get rows. So a thread that holds the store's lock may call
+        # this class only while no save can run, as during the installation of a snapshot.
         self._lock = threading.Lock()
         self._opened_directory = DirectorySyncHandle(directory)
         for name in ("new.db", "incoming.db", "outgoing.db"):
@@ -117,7 +123,21 @@ class StateDb:
         with self._locked() as connection:
             # A process that was killed after a commit has left it in the -wal, perhaps not synced.
             self._checkpoint()
-            return state_schema.load(connection, self._path, progress=progress)
+            if (store := self.restored_store) is None:
+                return state_schema.load(connection, self._path, progress=progress)
+            self.restored_store = None
+            return self._read_header(), store
+
+    def reload(self, progress: LoadProgress | None = None) -> KeyValueStore:
+        """Load the saved keys again, without the integrity check that the file has already passed.
+
+        This needs no new file descriptor or thread. Raises StateDbError or OSError.
+        """
+        with self._locked() as connection:
+            advice = state_schema.DAMAGED_STATE_ADVICE
+            return state_schema.load_rows(
+                connection, self._read_header(), self._path, advice, progress
+            )
 
     def bytes_free(self) -> int:
         """How much the state's file may still grow, on its disk and under ``ulimit -f``."""
@@ -151,10 +171,8 @@ class StateDb:
 
     def saved_index(self) -> int:
         """The log index of the saved state. Raises StateDbError or OSError."""
-        with self._locked() as connection:
-            return state_schema.read_header(
-                connection, self._path, state_schema.DAMAGED_STATE_ADVICE
-            ).applied_index
+        with self._locked():
+            return self._read_header().applied_index
 
     def save(
         self,
@@ -173,9 +191,7 @@ class StateDb:
         there, or the new one is but may not be synced. Either way it can be tried again.
         """
         with self._locked() as connection:
-            saved = state_schema.read_header(
-                connection, self._path, state_schema.DAMAGED_STATE_ADVICE
-            ).applied_index
+            saved = self._read_header().applied_index
             assert header.applied_index >= saved, (header.applied_index, saved)
             has_changes = state_schema.has_change_table(connection)
             in_place = not has_changes or self._is_short_of_space()
@@ -222,10 +238,8 @@ class StateDb:
         -wal would grow with every save meanwhile.
         """
         path = self._directory / "outgoing.db"
-        with self._locked() as connection, self.disk.grant(self.used_bytes, Purpose.SNAPSHOT):
-            header = state_schema.read_header(
-                connection, self._path, state_schema.DAMAGED_STATE_ADVICE
-            )
+        with self._locked(), self.disk.grant(self.used_bytes, Purpose.SNAPSHOT):
+            header = self._read_header()
             fd = self._open_copy(path, pause)
             snapshots.failpoint("snapshot-copied")
         try:
@@ -252,17 +266,29 @@ class StateDb:
 
     def receive_snapshot(self) -> SnapshotWriter:
         """Start receiving a snapshot, one at a time. Raises OSError."""
-        return SnapshotWriter(self._directory / "incoming.db", self._sync, self._install)
+        return SnapshotWriter(
+            self._directory / "incoming.db",
+            self._sync,
+            self._install,
+            writes_back=self._fsync,
+            cache_bytes=self.cache_bytes,
+        )
 
-    def install_backup(self, backup: Path) -> StateHeader:
-        """Make a backup the saved state, and return its header. Raises StateDbError or OSError."""
+    def install_backup(
+        self, backup: Path, progress: LoadProgress | None = None
+    ) -> tuple[StateHeader, KeyValueStore]:
+        """Load a backup and, if it is intact, make it the saved state.
+
+        Raises StateDbError or OSError.
+        """
         writer = self.receive_snapshot()
         try:
             with backup.open("rb") as file:
                 writer.write_file(file)
             header = writer.finish()
+            store = writer.load(progress)
             writer.install()
-            return header
+            return header, store
         finally:
             writer.abort()
 
@@ -272,6 +298,10 @@ class StateDb:
             self._connection.close()
 
     # ---- Caller holds the lock, or is alone ----
+
+    def _read_header(self) -> StateHeader:
+        advice = state_schema.DAMAGED_STATE_ADVICE
+        return state_schema.read_header(self._connection, self._path, advice)
 
     def _replace_with(self, path: Path) -> None:
         # sqlite would take what is left in the -wal for a part of the new file.
@@ -374,7 +404,7 @@ class StateDb:
                 self._write_copy(path, self.cache_bytes, pause)
             with path.open("rb") as file:
                 if self._fsync:
-                    write_back(file.fileno(), snapshots.SYNC_BYTES)
+                    write_back(file.fileno(), _COMPACTION_STEP_BYTES)
                 self._sync(file.fileno())
             snapshots.failpoint("fold-synced")
             self._replace_with(path)

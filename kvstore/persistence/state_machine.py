@@ -6,11 +6,13 @@ reader takes it, because one entry may write several keys.
 
 Rule: a node never has two states in memory. To install a snapshot, it drops its keys and then loads
 the new ones. It holds the store lock meanwhile, so nobody sees that the keys are gone. What needs no
-keys, such as the status, takes ``metadata_lock`` instead, and goes on.
+keys, such as the status, takes ``metadata_lock`` instead, and goes on. The old state stays on disk
+until the new one is loaded, so that the node can go back to it if the snapshot is damaged.
 """
 
 from __future__ import annotations
 
+import gc
 import itertools
 import logging
 import re
@@ -21,7 +23,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from operator import attrgetter
 from pathlib import Path
-from typing import Final
+from typing import Final, Literal, NamedTuple
 from weakref import finalize
 
 from kvstore.data.engine.local_key_state import WatchedKeys
@@ -30,7 +32,7 @@ from kvstore.errors import StaleAdmissionError, from_raft
 from kvstore.persistence.background_work import BackgroundWork, Compactions
 from kvstore.persistence.disk_budget import SAVE_COPIES
 from kvstore.persistence.saves import Saves
-from kvstore.persistence.snapshots import SnapshotReader, SnapshotWriter, StateCopy
+from kvstore.persistence.snapshots import SnapshotReader, StateCopy
 from kvstore.persistence.state_db import StateDb
 from kvstore.persistence.state_schema import LoadProgress, StateHeader
 from kvstore.protocol.replies import OK, Argv
@@ -47,7 +49,7 @@ from kvstore.state.transactions import watched_key_size_bound
 from kvstore.version import CHUNKS_LEVEL
 from raft.core.chunks import ChunkAssembler
 from raft.core.entries import Entry, EntryKind
-from raft.core.errors import NewerProgramNeededError, StateError
+from raft.core.errors import NewerProgramNeededError, SnapshotRefusedError, StateError
 from raft.core.limits import STEP_S_MAX
 from raft.core.membership import Membership, Snapshot
 from raft.core.state_machine import StateMachine
@@ -66,6 +68,13 @@ LOADING_TEXT: Final = "this node is loading a snapshot: use another node, or try
 def commands_in(data: bytes) -> Sequence[Argv]:
     """The commands of an entry, for the slow log."""
     return [argv for _, argv in decode_payload(data)[1]]
+
+
+class SnapshotProgress(NamedTuple):
+    """How far this node is with a snapshot that it has received in full."""
+
+    step: Literal["checking", "loading"]
+    share: float  # The part of the step that is done, from 0 to 1.
 
 
 class _EntryInProgress:
@@ -111,6 +120,7 @@ class StoreMachine(StateMachine):
         # Whether a snapshot is being loaded: ``lock`` is held for long, and ``store`` has no keys.
         self.is_loading = False
         self._loading_lock = threading.Lock()  # guards ``is_loading``; see ``metadata_lock``
+        self.snapshot_progress: SnapshotProgress | None = None  # Any thread may read it.
         header, self.store = file.load(progress)  # replaced when a snapshot is installed
         self.position = snapshot_position(header)
         self.local = self.store.local  # outlives the store
@@ -222,7 +232,7 @@ class StoreMachine(StateMachine):
         self.saves.throttle(entries)
 
     def replace_store(self, load: Callable[[], KeyValueStore]) -> None:
-        """Drop the keys, and switch to the store that ``load`` returns. The file has its state.
+        """Drop the keys, and switch to the store that ``load`` returns, whose state the file has.
 
         If ``load`` raises, the store lock stays held: the node has no state, and must exit.
         """
@@ -409,15 +419,17 @@ class StoreMachine(StateMachine):
         return self._file.pause_saves()
 
     def receive_snapshot(self) -> _IncomingSnapshot:
-        return _IncomingSnapshot(self, self._file.receive_snapshot())
+        return _IncomingSnapshot(self, self._file)
 
 
 class _IncomingSnapshot:
-    """A snapshot being received from another node."""
+    """A snapshot being received from another node. Its rows are checked by loading them."""
 
-    def __init__(self, to: StoreMachine, file: SnapshotWriter) -> None:
-        self._machine = to
-        self._file = file
+    def __init__(self, machine: StoreMachine, saved: StateDb) -> None:
+        self._machine = machine
+        self._saved = saved
+        self._file = saved.receive_snapshot()
+        self._damage = ""  # This says why the snapshot could not be loaded.
 
     @property
     def received_bytes(self) -> int:
@@ -427,13 +439,50 @@ class _IncomingSnapshot:
         self._file.write(data)
 
     def finish(self) -> Snapshot:
+        self._begin_step("checking")
         return snapshot_position(self._file.finish())
 
     def install(self) -> None:
+        """Implements ``SnapshotWriter.install`` of ``raft/core/state_machine.py``."""
+        try:
+            can_go_back = self._saved.saved_index() == self._machine.store.applied_index
+            if not can_go_back:
+                # The last save has failed or is out of date, so the keys in memory are the only
+                # copy of this state. They may be dropped only for a snapshot that is known to load.
+                self._file.verify(self._begin_step("checking"))
+        except (OSError, StateError) as error:
+            raise SnapshotRefusedError(str(error)) from error
+        self._machine.replace_store(self._load_or_go_back if can_go_back else self._load_verified)
+        if self._damage:
+            raise SnapshotRefusedError(self._damage)
+
+    def _load_verified(self) -> KeyValueStore:
         self._file.install()
-        self._machine.replace_store(self._file.load)
+        return self._saved.reload(self._begin_step("loading"))
+
+    def _load_or_go_back(self) -> KeyValueStore:
+        """Load and install the snapshot. If that can't be loaded, load the saved state again."""
+        try:
+            store = self._file.load(self._begin_step("loading"))
+        except (OSError, StateError) as error:
+            self._damage = str(error)
+        else:
+            self._file.install()
+            return store
+        gc.collect()  # This frees the keys that were loaded before the damage was found.
+        return self._saved.reload(self._begin_step("loading"))
+
+    def _begin_step(self, step: Literal["checking", "loading"]) -> LoadProgress:
+        """Publish that this step has begun, and return the callback for its progress."""
+
+        def publish(done: int, total: int) -> None:
+            self._machine.snapshot_progress = SnapshotProgress(step, done / max(total, done, 1))
+
+        publish(0, 1)
+        return publish
 
     def abort(self) -> None:
+        self._machine.snapshot_progress = None
         self._file.abort()
 
 
@@ -459,14 +508,16 @@ def snapshot_position(header: StateHeader) -> Snapshot:
     return Snapshot(header.applied_index, header.applied_term, membership, header.membership_index)
 
 
-def restore_backup(path: Path, file: StateDb) -> StateHeader:
+def restore_backup(path: Path, file: StateDb, progress: LoadProgress | None = None) -> StateHeader:
     """Make a backup the state of a directory that belongs to no cluster yet.
 
     Raises StateDbError or OSError.
     """
-    header = file.install_backup(path)
+    header, store = file.install_backup(path, progress)
     # Its members are those of the old cluster. A follower that gets this state would dial them. And
     # replicas follow that cluster, which may have gone on.
     header = header._replace(membership=b"", membership_index=0, stream=None)
     file.save(header, ())
+    store.stream = None
+    file.restored_store = store
     return header

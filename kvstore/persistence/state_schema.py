@@ -18,6 +18,7 @@ import errno
 import itertools
 import sqlite3
 import struct
+import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
@@ -65,6 +66,8 @@ _CACHED_STATEMENTS: Final = 4
 _VERIFY_ROWS_MAX: Final = 2000
 _VERIFY_BYTES_MAX: Final = 1 << 20
 _VERIFY_CACHE_SIZE: Final = -2048  # as sqlite's PRAGMA takes it: negative means KiB
+# An integrity check can be cancelled after this many steps of sqlite's virtual machine.
+_CANCEL_CHECK_STEPS: Final = 1_000_000
 # Progress is reported after so many keys.
 _PROGRESS_ROWS: Final = 10_000
 
@@ -476,26 +479,43 @@ def load(
     """
     check_format(connection, path, advice)
     header = read_header(connection, path, advice)
-    with ThreadPoolExecutor(1) as checker:
-        (cache_size,) = connection.execute("PRAGMA cache_size").fetchone()
-        problem = checker.submit(_integrity_check, path, cache_size)
+    (cache_size,) = connection.execute("PRAGMA cache_size").fetchone()
+    with _checking_integrity(path, cache_size, advice):
         store = load_rows(connection, header, path, advice, progress)
-    if problem.result() != b"ok":
-        raise StateDbError(path, f"sqlite finds {problem.result()!r}", advice)
     return header, store
 
 
-def _integrity_check(path: Path, cache_size: int) -> bytes:
-    """Run sqlite's integrity check. Returns the first problem, or b"ok".
+@contextmanager
+def _checking_integrity(path: Path, cache_size: int, advice: str) -> Iterator[None]:
+    """Run sqlite's integrity check beside the block, and raise StateDbError if it finds damage.
 
-    The hash covers all rows, and this the rest, such as the index and the free pages. Damage there
-    would only show at the next save, when the log behind this state may be gone. It takes as long
-    as to load the rows, but without Python's interpreter lock.
+    The state's hash covers the rows, and this check covers the rest of the file, such as the index
+    and the free pages. Damage there would only show at the next save, when the log behind this state
+    may be gone. The check takes about as long as loading the rows, but it does not need the GIL.
     """
-    with closing(connect(path, "mode=ro&immutable=1")) as connection:
+    is_cancelled = threading.Event()
+    with (
+        closing(connect(path, "mode=ro&immutable=1")) as connection,
+        ThreadPoolExecutor(1) as checker,
+    ):
         connection.execute(f"PRAGMA cache_size = {cache_size}")
-        ((problem,),) = connection.execute("PRAGMA integrity_check(1)")
-        return bytes(problem)
+        connection.set_progress_handler(is_cancelled.is_set, _CANCEL_CHECK_STEPS)
+        get_verdict: Callable[[], bytes] = partial(_run_integrity_check, connection)
+        with suppress(RuntimeError):  # If no thread can be started, the check follows the block.
+            get_verdict = checker.submit(get_verdict).result
+        try:
+            yield
+            verdict = get_verdict()
+        finally:
+            is_cancelled.set()
+    if verdict != b"ok":
+        raise StateDbError(path, f"sqlite finds {verdict!r}", advice)
+
+
+def _run_integrity_check(connection: sqlite3.Connection) -> bytes:
+    """Return the first problem that sqlite finds in the file, or b"ok"."""
+    ((verdict,),) = connection.execute("PRAGMA integrity_check(1)")
+    return bytes(verdict)
 
 
 # For values that are no strings. Python's own ``str`` would let sqlite raise for a damaged text.
@@ -625,7 +645,9 @@ def rows_between(
 # ---- Verifying a database without loading it -----------------------------------------------------
 
 
-def verify(connection: sqlite3.Connection, path: Path, advice: str) -> StateHeader:
+def verify(
+    connection: sqlite3.Connection, path: Path, advice: str, progress: LoadProgress | None = None
+) -> StateHeader:
     """Raise StateDbError if ``load`` would, but hold only one slice of keys at a time.
 
     Each slice is loaded into a store of its own. The state's hash is a sum over its rows, so the
@@ -633,11 +655,14 @@ def verify(connection: sqlite3.Connection, path: Path, advice: str) -> StateHead
     """
     check_format(connection, path, advice)
     header = read_header(connection, path, advice)
-    if (problem := _integrity_check(path, _VERIFY_CACHE_SIZE)) != b"ok":
-        raise StateDbError(path, f"sqlite finds {problem!r}", advice)
     load_store = partial(KeyValueStore.load, 0, 0, cluster_level=header.cluster_level)
-    with _reading_rows(connection, path, advice):
+    with (
+        _checking_integrity(path, _VERIFY_CACHE_SIZE, advice),
+        _reading_rows(connection, path, advice),
+    ):
         tables = key_rows(connection)
+        if progress is not None:
+            tables = _with_progress(tables, header.keys, progress)
         system = [*tables.pop(SYSTEM_TABLE, ())]
         sessions = connection.execute("SELECT id, data FROM session")
         state_hash = load_store(

@@ -73,3 +73,7 @@ class NewerProgramNeededError(Exception):
 
 class StateError(Exception):
     """The state machine's files or a received snapshot are corrupt."""
+
+
+class SnapshotRefusedError(StateError):
+    """A received snapshot could not be installed, and the state machine still has its old state."""

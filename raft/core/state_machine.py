@@ -211,7 +211,11 @@ class SnapshotWriter(Protocol):
         """Verify the complete snapshot, and return its position. Raises OSError or StateError."""
 
     def install(self) -> None:
-        """Replace the present state, in memory and durably on disk. Raises OSError."""
+        """Replace the present state, in memory and durably on disk.
+
+        A state machine that finds damage only while it loads a snapshot keeps its old state and
+        raises SnapshotRefusedError. Any other exception, such as OSError, stops the node.
+        """
 
     def abort(self) -> None:
         """Release resources. Always called at the end, whether the snapshot was installed or not."""

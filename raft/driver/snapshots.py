@@ -1,14 +1,16 @@
 """Saves snapshots, transfers them to followers, and compacts the log.
 
 A follower that needs entries which the log has dropped gets a *snapshot* instead: a copy of the
-saved state, in chunks. It answers each chunk, and then gets the next.
+saved state, in chunks. It acknowledges each chunk, and ``raft/driver/send_window.py`` decides how
+many may be on their way at once.
 
 Rule 1: an entry is compacted only when a durable state holds its effect (paper section 7).
 Rule 2: a received snapshot is complete, verified and durable before the core learns of it and the
 log is emptied. A crash between any two steps leaves a state and a log that can be reconciled
 (``raft.driver.bootstrap.reconcile_log``).
 Rule 3: a transfer may be interrupted anywhere. A duplicate chunk is answered with the bytes
-received so far. If one is missing, both sides start over.
+received so far, and so is a chunk after a gap. When acknowledgements stop, the leader sends again
+from the last one. If the follower has lost what it received, both sides start over.
 Rule 4: each side gives a transfer up only when the other one is silent. To install a large state
 may take minutes, so the follower goes on answering meanwhile.
 
@@ -22,17 +24,18 @@ import random
 import secrets
 import threading
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from queue import SimpleQueue
 from typing import Final, Protocol
 
 from raft.apply import witness
-from raft.core.errors import StateError
+from raft.core.errors import SnapshotRefusedError, StateError
 from raft.core.limits import PINNED_FACTOR
 from raft.core.membership import MemberId, Membership, Snapshot
 from raft.core.messages import Message, SnapshotChunk, SnapshotOutcome, SnapshotReply
 from raft.core.state_machine import SnapshotReader, SnapshotWriter, StateMachine
+from raft.driver.send_window import SendWindow
 from raft.storage.disk_health import DISK_WARNING_BYTES
 from raft.storage.wal import ReplicationLog
 from raft.storage.wal_format import DataFilesDeletedError
@@ -132,7 +135,7 @@ class _OutgoingTransfer:
     # Since the follower last answered. Its silence is counted in these, not by the clock: a follower
     # that installs speaks only when asked, and nobody asks while state-flusher copies or saves.
     resends_count: int = 0
-    offset: int = 0  # the follower has everything before this
+    window: SendWindow = field(default_factory=SendWindow)  # The snapshotter's lock guards it.
 
 
 @dataclass
@@ -238,11 +241,14 @@ class Snapshotter:
         """The fraction of its snapshot that each receiving follower has."""
         with self._lock:
             waiting = dict.fromkeys(self._wanted, 0.0)
-            sent = {m: out.offset / out.reader.size_bytes for m, out in self._outgoing.items()}
+            sent = {
+                member_id: outgoing.window.acknowledged_bytes / outgoing.reader.size_bytes
+                for member_id, outgoing in self._outgoing.items()
+            }
             return waiting | sent
 
     def resend(self, member_id: MemberId) -> None:
-        """Send the last chunk to this follower again: it may have been lost with a connection."""
+        """Send again what this follower has not acknowledged: a broken connection may have lost it."""
         self.transfer_tasks.put(partial(self._resend, member_id))
 
     # ---- Thread snapshot-transfer ----------------------------------------------------------------
@@ -256,13 +262,33 @@ class Snapshotter:
         with self._lock:
             outgoing = self._outgoing.get(member_id)
             term = self._term
-        if outgoing is not None:
-            self._send_chunk(outgoing, term)
+            if outgoing is None:
+                return
+            outgoing.window.rewind()
+            # A follower that has every byte gets an empty chunk. Its reply shows that it is alive.
+            offset = self._take_next_chunk_locked(outgoing)
+        self._send_chunk(outgoing, term, offset)
 
-    def _send_chunk(self, outgoing: _OutgoingTransfer, term: int) -> None:
+    def _fill_window(self, outgoing: _OutgoingTransfer, term: int) -> None:
+        """Send as many of the next chunks as the window allows."""
+        window, offsets = outgoing.window, []
+        with self._lock:
+            while window.is_open and window.next_offset < outgoing.reader.size_bytes:
+                offsets.append(self._take_next_chunk_locked(outgoing))
+        for offset in offsets:
+            self._send_chunk(outgoing, term, offset)
+
+    def _take_next_chunk_locked(self, outgoing: _OutgoingTransfer) -> int:
+        """Count the next chunk as sent, and return its offset."""
+        offset = outgoing.window.next_offset
         outgoing.sent_s = self._clock.now_s()
+        size_bytes = min(CHUNK_BYTES, outgoing.reader.size_bytes - offset)
+        outgoing.window.on_sent(size_bytes, outgoing.sent_s)
+        return offset
+
+    def _send_chunk(self, outgoing: _OutgoingTransfer, term: int, offset: int) -> None:
         try:
-            data = outgoing.reader.read(outgoing.offset, CHUNK_BYTES)
+            data = outgoing.reader.read(offset, CHUNK_BYTES)
         except OSError as error:  # closed: the transfer is over
             log.debug("snapshot not sent: %s", error)
             return
@@ -272,20 +298,20 @@ class Snapshotter:
                 to=outgoing.member_id,
                 term=term,
                 snapshot_id=outgoing.snapshot_id,
-                offset=outgoing.offset,
+                offset=offset,
                 data=data,
-                is_last=outgoing.offset + len(data) == outgoing.reader.size_bytes,
+                is_last=offset + len(data) == outgoing.reader.size_bytes,
             )
         )
 
     def on_reply(self, reply: SnapshotReply) -> None:
-        """Handle a follower's reply to a chunk of this term, and send the next chunk."""
+        """Handle a follower's reply to a chunk of this term, and send the next chunks."""
         with self._lock:
             outgoing = self._outgoing.get(reply.sender)
             if outgoing is None or outgoing.snapshot_id != reply.snapshot_id:
                 return
             outgoing.resends_count = 0
-            index = None
+            index, size_bytes = None, outgoing.reader.size_bytes
             if reply.outcome is SnapshotOutcome.INSTALLED:
                 # Record it before the transfer ends, so that _compact_log keeps the following
                 # entries.
@@ -294,11 +320,10 @@ class Snapshotter:
             if reply.outcome is not SnapshotOutcome.MORE:
                 self._finished.append(self._outgoing.pop(reply.sender))
                 self._due.notify()
+            elif outgoing.window.acknowledged_bytes < reply.received_bytes <= size_bytes:
+                outgoing.window.on_acknowledged(reply.received_bytes, self._clock.now_s())
         if reply.outcome is SnapshotOutcome.MORE:
-            # If the answer is an old one, its follower has been sent more already.
-            if outgoing.offset < reply.received_bytes <= outgoing.reader.size_bytes:
-                outgoing.offset = reply.received_bytes
-                self._send_chunk(outgoing, reply.term)
+            self._fill_window(outgoing, reply.term)
             return
         if index is not None:
             took_s = self._clock.now_s() - outgoing.began_s
@@ -553,7 +578,7 @@ class Snapshotter:
             self._snapshot_bytes = reader.size_bytes
         index = reader.index
         log.info("sending a snapshot to=%s index=%d bytes=%d", member_id, index, reader.size_bytes)
-        self._send_chunk(outgoing, term)
+        self._fill_window(outgoing, term)
 
     def _check_transfer_timeouts(self) -> None:
         now_s = self._clock.now_s()
@@ -580,10 +605,17 @@ class Snapshotter:
         except (OSError, StateError) as error:
             self._reject_snapshot(incoming, error)
             return
-        with self._saving:
-            installed = self._host.install(snapshot, incoming.writer.install)
-            if installed:
-                self._saved_index, self.alarm = snapshot.index, ""
+        # With its state on disk, the state machine can check the snapshot by loading it: if the
+        # snapshot is damaged, it loads its own state again.
+        self.save()
+        try:
+            with self._saving:
+                installed = self._host.install(snapshot, incoming.writer.install)
+                if installed:
+                    self._saved_index, self.alarm = snapshot.index, ""
+        except SnapshotRefusedError as error:
+            self._reject_snapshot(incoming, error)
+            return
         self.install_alarm = ""
         if installed:
             log.info("installed a snapshot index=%d", snapshot.index)

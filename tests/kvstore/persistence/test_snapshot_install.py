@@ -12,12 +12,13 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.persistence import snapshots
-from kvstore.persistence.snapshots import SnapshotReader, load_state_from_db_file
-from kvstore.persistence.state_machine import StoreMachine
-from kvstore.persistence.state_schema import StateDbError
+from kvstore.persistence import snapshots, state_schema
+from kvstore.persistence.snapshots import SnapshotReader, load_state_from_db_file, read_header
+from kvstore.persistence.state_machine import StoreMachine, restore_backup
 from kvstore.state.store import KeyValueStore
 from kvstore.version import PROGRAM
+from raft.core.errors import SnapshotRefusedError
+from tests.raft.support.no_files import no_more_files
 from tests.support.sampling import sample
 from tests.support.states import header_of, open_db, snapshot, state, write, write_lines
 
@@ -93,33 +94,143 @@ def test_install_when_the_node_is_full_then_it_never_has_the_data_twice(
     assert machine.store is not old and machine.store.state_hash == state_hash
 
 
-def test_snapshot_when_it_was_damaged_before_it_was_sealed_then_the_old_keys_stay(
-    tmp_path: Path,
-) -> None:
-    """Its checksum is right, so only its rows tell."""
-    store, copy = saved(tmp_path / "node", one_key), tmp_path / "copy"
-    copy.write_bytes((tmp_path / "node" / "state.db").read_bytes())
+def sealed_after(directory: Path, statement: str) -> bytes:
+    """Return a snapshot that was damaged before it got its checksum, so that only its rows tell."""
+    copy = directory / "copy"
+    copy.write_bytes((directory / "state.db").read_bytes())
     with closing(sqlite3.connect(copy, isolation_level=None)) as connection:
-        assert connection.execute("UPDATE key SET value = x'00' WHERE database = 0").rowcount
-    with open_db(tmp_path / "node") as db:
-        machine = StoreMachine(db)
-        with closing(SnapshotReader(header_of(store), os.open(copy, os.O_RDWR))) as reader:
-            incoming = machine.receive_snapshot()
-            incoming.write(b"".join(reader.chunks()))
+        connection.execute("PRAGMA journal_mode = DELETE")
+        assert connection.execute(statement).rowcount
+    with closing(SnapshotReader(read_header(copy), os.open(copy, os.O_RDWR))) as reader:
+        return b"".join(reader.chunks())
 
-        with pytest.raises(StateDbError, match="with the hash"):
-            incoming.finish()
+
+DAMAGE = (
+    "UPDATE key SET value = x'00' WHERE rowid = (SELECT max(rowid) FROM key WHERE database = 0)"
+)
+
+
+def install(machine: StoreMachine, data: bytes) -> None:
+    incoming = machine.receive_snapshot()
+    try:
+        incoming.write(data)
+        incoming.finish()
+        incoming.install()
+    finally:
         incoming.abort()
 
-        assert state(machine.store) == state(db.load()[1]) == state(store)
+
+@pytest.fixture
+def passes(monkeypatch: pytest.MonkeyPatch) -> list[object]:
+    """Collect one item for each pass over the rows of a file."""
+    seen, key_rows = [], state_schema.key_rows
+    monkeypatch.setattr(state_schema, "key_rows", lambda db: seen.append(db) or key_rows(db))
+    return seen
 
 
-def test_load_when_it_fails_then_nobody_gets_at_the_emptied_store_and_the_file_has_the_new_state(
+@pytest.mark.parametrize("has_data", [False, True])
+def test_install_reads_each_row_once(tmp_path: Path, passes: list[object], has_data: bool) -> None:
+    new = saved(tmp_path / "leader", lambda store: write_lines(store, "SET a 1", "SET b 2"))
+    saved(tmp_path / "node", one_key) if has_data else (tmp_path / "node").mkdir()
+    with open_db(tmp_path / "leader") as leader, open_db(tmp_path / "node") as db:
+        machine = StoreMachine(db)
+        passes.clear()
+
+        install(machine, snapshot(leader))
+
+        assert len(passes) == 1
+        assert state(machine.store) == state(db.load()[1]) == state(new)
+        assert machine.snapshot_progress is None
+
+
+def test_restore_and_the_start_after_it_read_each_row_once(
+    tmp_path: Path, passes: list[object]
+) -> None:
+    old = saved(tmp_path / "old", one_key)
+    with open_db(tmp_path / "old") as db:
+        (tmp_path / "backup").write_bytes(snapshot(db))
+
+    with open_db(tmp_path) as db:
+        restore_backup(tmp_path / "backup", db)
+        machine = StoreMachine(db)
+
+        assert len(passes) == 1
+        assert state(machine.store) == state(db.load()[1]) == state(old)
+
+
+@pytest.mark.parametrize("has_unsaved_write", [False, True])
+def test_damaged_snapshot_leaves_the_old_keys_in_memory_and_on_disk(
+    tmp_path: Path, has_unsaved_write: bool
+) -> None:
+    on_disk = saved(tmp_path / "node", one_key)
+    saved(tmp_path / "leader", lambda store: write_lines(store, "SET a 1", "SET b 2"))
+    with open_db(tmp_path / "node") as db:
+        machine = StoreMachine(db)
+        if has_unsaved_write:
+            write_lines(machine.store, "SET unsaved 1")
+        before = state(machine.store)
+
+        with pytest.raises(SnapshotRefusedError, match="with the hash"):
+            install(machine, sealed_after(tmp_path / "leader", DAMAGE))
+
+        assert machine.try_lock(0)
+        assert state(machine.store) == before
+        assert state(db.load()[1]) == state(on_disk)
+
+
+def test_node_that_could_not_save_installs_an_intact_snapshot(tmp_path: Path) -> None:
+    saved(tmp_path / "node", one_key)
+    new = saved(tmp_path / "leader", lambda store: write_lines(store, "SET a 1", "SET b 2"))
+    with open_db(tmp_path / "leader") as leader, open_db(tmp_path / "node") as db:
+        machine = StoreMachine(db)
+        write_lines(machine.store, "SET unsaved 1")
+
+        install(machine, snapshot(leader))
+
+        assert state(machine.store) == state(db.load()[1]) == state(new)
+
+
+def test_node_without_free_file_descriptors_goes_back_to_its_keys(tmp_path: Path) -> None:
+    old = saved(tmp_path / "node", one_key)
+    saved(tmp_path / "leader", lambda store: write_lines(store, "SET a 1", "SET b 2"))
+    with open_db(tmp_path / "leader") as leader, open_db(tmp_path / "node") as db:
+        machine = StoreMachine(db)
+        incoming = machine.receive_snapshot()
+        incoming.write(snapshot(leader))
+        incoming.finish()
+
+        with no_more_files(), pytest.raises(SnapshotRefusedError, match="unable to open"):
+            incoming.install()
+        incoming.abort()
+
+        assert state(machine.store) == state(old)
+
+
+@pytest.mark.proof
+@pytest.mark.usefixtures("traced")
+def test_node_that_goes_back_to_its_keys_never_has_the_data_twice(tmp_path: Path) -> None:
+    saved(tmp_path / "node", small_strings)
+    data = sealed_after(tmp_path / "node", DAMAGE)
+    with open_db(tmp_path / "node") as db:
+        tracemalloc.start()
+        machine = StoreMachine(db)
+        machine.local.lazy_free.step()  # A node that runs has done this.
+        serving_bytes, _ = tracemalloc.get_traced_memory()
+        tracemalloc.reset_peak()
+
+        with pytest.raises(SnapshotRefusedError):
+            install(machine, data)
+
+    assert serving_bytes > DATA_BYTES
+    assert tracemalloc.get_traced_memory()[1] < 1.4 * serving_bytes
+
+
+def test_load_that_runs_out_of_memory_keeps_the_store_locked_and_the_old_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The node exits then. A backup that was being sent is still that of the old state."""
     old = saved(tmp_path / "node", one_key)
-    new = saved(tmp_path / "leader", lambda store: write_lines(store, "SET a 1", "SET b 2"))
+    saved(tmp_path / "leader", lambda store: write_lines(store, "SET a 1", "SET b 2"))
     with open_db(tmp_path / "leader") as db:
         data = snapshot(db)
 
@@ -141,5 +252,5 @@ def test_load_when_it_fails_then_nobody_gets_at_the_emptied_store_and_the_file_h
 
             (tmp_path / "backup").write_bytes(b"".join(backup.chunks()))
         assert not machine.try_lock(60)
-        assert state(db.load()[1]) == state(new)
+        assert state(db.load()[1]) == state(old)
     assert state(load_state_from_db_file(tmp_path / "backup")[1]) == state(old)

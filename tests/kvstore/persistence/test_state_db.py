@@ -32,6 +32,7 @@ from kvstore.persistence.state_db import StateDb
 from kvstore.persistence.state_machine import StoreMachine
 from kvstore.state.store import KeyValueStore
 from kvstore.version import PROGRAM, USERS_LEVEL
+from raft.storage import large_files
 from tests.kvstore.state.test_store_model import COMMANDS, EVERYWHERE
 from tests.raft.support.no_files import no_more_files
 from tests.support.program import ROOT
@@ -604,9 +605,7 @@ def test_install_and_create_sync_the_file_then_rename_it_then_sync_the_directory
         calls.clear()
         writer = db.receive_snapshot()
         writer.write(snapshot(db))
-        # Each chunk, as syncing all at once would take long.
-        assert calls == [("fsync", "incoming.db")]
-        calls.clear()
+        assert calls == []  # With a sync for each chunk, a slow disk would set the transfer's pace.
         writer.finish()
         writer.install()
         assert calls == [("fsync", "incoming.db"), ("incoming.db", "state.db"), ("fsync", "node")]
@@ -616,6 +615,20 @@ def test_install_and_create_sync_the_file_then_rename_it_then_sync_the_directory
     calls.clear()
     with closing(StateDb(directory)):
         assert calls == [("fsync", "node")]  # a crash may have come just before the last one
+
+
+def test_incoming_snapshot_goes_to_the_disk_as_it_arrives(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise its one sync would have to write all of it, and would hold up the log's syncs."""
+    written_back = []
+    monkeypatch.setattr(large_files, "write_back", lambda fd, end: written_back.append(end))
+    with closing(StateDb(tmp_path)) as db:
+        writer = db.receive_snapshot()
+        writer.write(bytes(3 * large_files.WRITE_STEP_BYTES))
+        writer.abort()
+
+    assert written_back == [n * large_files.WRITE_STEP_BYTES for n in (1, 2, 3)]
 
 
 def test_open_snapshot_when_it_is_done_then_saves_are_synced_as_before(

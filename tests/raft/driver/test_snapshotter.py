@@ -11,6 +11,7 @@ import pytest
 
 from raft.core.chunks import split_commands
 from raft.core.entries import Entry, EntryKind, HardState
+from raft.core.errors import SnapshotRefusedError
 from raft.core.membership import Member, Membership
 from raft.core.messages import SnapshotChunk, SnapshotOutcome, SnapshotReply
 from raft.core.state_machine import SnapshotReader
@@ -412,3 +413,52 @@ def test_save_is_not_due_for_chunks_of_a_long_command(kept: SnapshotterHarness) 
     kept.machine.parts.apply(entries, lambda seen: [None] * len(seen), kept.machine.stamped)
 
     assert not kept.snapshotter._is_save_due()
+
+
+def test_follower_saves_before_it_installs_and_survives_a_refused_snapshot(
+    kept: SnapshotterHarness,
+) -> None:
+    """A state machine can go back to its own state only if that is on disk."""
+    steps = []
+
+    def refuse() -> None:
+        steps.append("install")
+        raise SnapshotRefusedError("a row is damaged")
+
+    kept.host.applied_index, kept.host.while_installing = 1, refuse
+    kept.host.begin_save = lambda: (1, lambda: steps.append("save"))
+    kept.snapshotter.on_chunk(SnapshotChunk("leader", "me", 1, 7, 0, kept.snapshot(), True))
+
+    kept.snapshotter._install_received()
+
+    assert steps == ["save", "install"]
+    assert kept.host.answers == [SnapshotOutcome.REFUSED]
+    assert "a row is damaged" in kept.snapshotter.install_alarm
+    assert not kept.snapshotter.is_receiving
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_transfer_completes_though_chunks_and_replies_are_lost_repeated_and_reordered(
+    kept: SnapshotterHarness, monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
+    monkeypatch.setattr(snapshots, "CHUNK_BYTES", 1)
+    chance, received, most_in_flight = random.Random(seed), b"", 0
+    kept.snapshotter.set_leader_term(1)
+    kept.snapshotter._begin_sending("follower")
+    whole = kept.snapshot()
+
+    while received != whole:
+        posted = kept.host.posted
+        if not posted:
+            kept.snapshotter._resend("follower")
+        most_in_flight = max(most_in_flight, len(posted))
+        at = chance.randrange(len(posted)) if chance.random() < 0.05 else 0
+        chunk = posted[at] if chance.random() < 0.05 else posted.pop(at)
+        if chunk.offset == len(received) and chance.random() > 0.05:
+            received += chunk.data
+            assert chunk.is_last == (received == whole)
+        if chance.random() > 0.05:
+            reply = "follower", "me", 1, chunk.snapshot_id, len(received), SnapshotOutcome.MORE
+            kept.snapshotter.on_reply(SnapshotReply(*reply))
+
+    assert most_in_flight > 2

@@ -1,0 +1,69 @@
+"""The send window on modelled links: it fills a long link, and does not flood a slow one."""
+
+from __future__ import annotations
+
+from collections import deque
+
+import pytest
+
+from raft.driver.send_window import CHUNKS_MAX, SendWindow
+from raft.driver.snapshots import CHUNK_BYTES
+
+CHUNKS = 1000
+
+
+def transfer(round_trip_s, bytes_per_s):
+    """Send through one bottleneck. Return the rate, and the longest time that a chunk was queued."""
+    window, replies = SendWindow(), deque()
+    now_s = link_free_s = longest_queue_s = 0.0
+    while window.acknowledged_bytes < CHUNKS * CHUNK_BYTES:
+        while window.is_open:
+            window.on_sent(CHUNK_BYTES, now_s)
+            longest_queue_s = max(longest_queue_s, link_free_s - now_s)
+            link_free_s = max(link_free_s, now_s) + CHUNK_BYTES / bytes_per_s
+            replies.append((link_free_s + round_trip_s, window.next_offset))
+        now_s, received_bytes = replies.popleft()
+        window.on_acknowledged(received_bytes, now_s)
+    return CHUNKS * CHUNK_BYTES / now_s, longest_queue_s
+
+
+@pytest.mark.parametrize("round_trip_s", [0.0002, 0.005, 0.03])
+@pytest.mark.parametrize("megabits", [2, 100, 1000])
+def test_transfer_fills_the_link_and_keeps_its_queue_short(round_trip_s, megabits):
+    bytes_per_s = megabits * 1e6 / 8
+
+    rate, longest_queue_s = transfer(round_trip_s, bytes_per_s)
+
+    assert rate > 0.85 * bytes_per_s
+    assert longest_queue_s < round_trip_s / 4 + 2 * CHUNK_BYTES / bytes_per_s
+
+
+def send_all(window, now_s):
+    count = 0
+    while window.is_open:
+        window.on_sent(1, now_s)
+        count += 1
+    return count
+
+
+def test_window_begins_with_one_chunk_and_has_a_limit():
+    """A follower refuses a transfer whose first chunk it has missed."""
+    window, counts = SendWindow(), []
+    for now_s in range(20):
+        counts.append(send_all(window, now_s))
+        window.on_acknowledged(window.next_offset, now_s + 1)
+
+    assert counts == [min(count, CHUNKS_MAX) for count in range(1, 21)]
+
+
+def test_late_reply_to_a_resent_chunk_is_not_taken_for_a_quick_round_trip():
+    window = SendWindow()
+    send_all(window, 0)
+    window.rewind()
+    assert (send_all(window, 3), window.next_offset) == (1, 1)
+    window.on_acknowledged(1, 3.001)
+
+    send_all(window, 4)
+    window.on_acknowledged(2, 5)
+
+    assert send_all(window, 5) == 2
