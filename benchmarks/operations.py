@@ -68,6 +68,7 @@ CLIENTS: Final = 3000
 CACHING_CLIENTS: Final = 20
 CACHED_KEYS: Final = 10_000
 UNLINKED_ELEMENTS: Final = 1_000_000
+LARGE_KEYS: Final = 1_000_000  # From this size on, a run is recorded for MACHINES, not BENCHMARKS.
 
 
 class Run:
@@ -88,10 +89,13 @@ class Run:
         self.rows.append({"operation": operation, **conditions, **rounded})
 
     @contextmanager
-    def measured(self, operation: str, *, grows: bool = True) -> Iterator[dict[str, float]]:
+    def measured(
+        self, operation: str, *, grows: bool = True, keeps_routes: bool = False
+    ) -> Iterator[dict[str, float]]:
         """Run the load around the ``with`` block, and add a row. The block may add figures to it."""
         cluster, mix = self.cluster, ApplicationMix(self.keys, seed=len(self.rows))
-        cluster.settle()
+        if not keeps_routes:
+            cluster.settle()
         figures: dict[str, float] = {}
         next_request = mix.next_request_of_growth if grows else mix.next_request
         with open_loop(cluster.routes, self._rate, next_request) as seen:
@@ -177,6 +181,24 @@ def rolling_restart(run: Run) -> None:
     if isinstance(run.cluster, OperatedKV):  # Redis would need Sentinel
         with run.measured("restart"):
             run.cluster.rolling_restart()
+
+
+def primary_killed(run: Run) -> None:
+    """The clients are at a secondary. The operation ends when the killed node has caught up."""
+    if isinstance(run.cluster, OperatedKV):
+        primary = run.cluster.route_past_primary()
+        with run.measured("kill", keeps_routes=True):
+            run.cluster.kill_and_start(primary)
+        run.cluster.settle()
+
+
+def primary_hangs(run: Run) -> None:
+    """The clients are at a secondary. The primary is frozen until another node has replaced it."""
+    if isinstance(run.cluster, OperatedKV):
+        primary = run.cluster.route_past_primary()
+        with run.measured("hang", keeps_routes=True):
+            run.cluster.hang_and_resume(primary)
+        run.cluster.settle()
 
 
 # ---- Clients -------------------------------------------------------------------------------------
@@ -307,6 +329,8 @@ OPERATIONS: Final[Mapping[str, Callable[[Run], None]]] = {
     "replica": replica,
     "full-sync": full_sync,
     "restart": rolling_restart,
+    "kill": primary_killed,
+    "hang": primary_hangs,
     "clients": many_clients,
     "invalidations": invalidations,
     "unlink": unlink,
@@ -341,7 +365,12 @@ def _start_with_data(run: Run, loaded: Path) -> None:
     if not any(row["operation"] == "start" for row in run.rows):
         size_mib = max(map(memory_bytes, servers)) / 2**20
         figures = {"took_s": took_s, "cpu_s": max(map(cpu_time_s, servers)), "memory_mib": size_mib}
+        figures["disk_mib"] = _files_bytes(cluster.node_directory) / 2**20
         run.add_row("start", figures)
+
+
+def _files_bytes(directory: Path) -> int:
+    return sum(path.stat().st_size for path in directory.rglob("*") if path.is_file())
 
 
 def _measure(run: Run, operations: Sequence[str], loaded: Path) -> bool:
@@ -375,7 +404,8 @@ def main() -> int:
                 run.cluster.stop()
                 shutil.rmtree(run.cluster.directory, ignore_errors=True)
             rows += run.rows
-    report("operations", machine, {"rows": rows}, is_recorded=args.record)
+    name = "large_data" if args.keys >= LARGE_KEYS else "operations"
+    report(name, machine, {"rows": rows}, is_recorded=args.record)
     return 0 if succeeded else 1
 
 

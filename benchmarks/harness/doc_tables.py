@@ -824,6 +824,7 @@ TABLES: Final[Mapping[str, Callable[[Figures], str]]] = {
     "traffic": traffic_table,
     "growth": growth_table,
     "operations": operations_table,
+    "large_data": operations_table,
     "redis_clients": partial(failovers_table, clients=COMPARED | OTHER_CLIENTS, faults=FAULTS),
     "site": site_table,
     "library_defaults": library_tables,

@@ -29,11 +29,12 @@ from benchmarks.harness.systems import (
 )
 from benchmarks.harness.workload import LoadError
 from cluster_manager import ClusterManager
+from kvstore.manager.local_node_registry import LocalNode
 from kvstore.manager.node_client import query_node
 from kvstore.manager.ports import find_free_ports
 from raft.storage.large_files import freed_in_steps
 
-OPERATION_S_MAX: Final = 900.0
+OPERATION_S_MAX: Final = 3600.0
 POLL_S: Final = 0.2
 DRAIN_S: Final = 0.5  # that a load balancer gives a node's requests before the node stops
 
@@ -102,6 +103,11 @@ class OperatedCluster(ABC):
             processes.stop()
             shutil.rmtree(self.directory / "replica")
 
+    @property
+    @abstractmethod
+    def node_directory(self) -> Path:
+        """The data directory of the primary."""
+
     @abstractmethod
     def start(self) -> None:
         """Start all nodes, with the data that the directory has."""
@@ -138,6 +144,10 @@ class OperatedKV(OperatedCluster):
     """This project's cluster, with the default settings and a daily backup."""
 
     name = "kv"
+
+    @property
+    def node_directory(self) -> Path:
+        return primary_of(self._manager).directory
 
     def start(self) -> None:
         flags = ["--backup-every=1d", f"--backup-to={self.directory / 'backups'}"]
@@ -188,8 +198,39 @@ class OperatedKV(OperatedCluster):
         self._manager.kill_node(node.node_id)
         shutil.rmtree(node.directory)
         self._manager.start_node(node.node_id)
-        await_true(lambda: self._status(node.port).get("ready"), f"{node.node_id}'s full sync")
+        self._await_ready(node)
         self.settle()
+
+    def route_past_primary(self) -> LocalNode:
+        """Send the load to a secondary, which outlives a fault of the primary. Returns the primary."""
+        primary = primary_of(self._manager)
+        self.routes.set([node.port for node in self._manager.nodes if node != primary])
+        return primary
+
+    def kill_and_start(self, node: LocalNode) -> None:
+        self._manager.kill_node(node.node_id)
+        self._await_successor(node)
+        self._manager.start_node(node.node_id)
+        self._await_ready(node)
+
+    def hang_and_resume(self, node: LocalNode) -> None:
+        process = processes_of(self._manager)[node.node_id]
+        process.suspend()
+        try:
+            self._await_successor(node)
+        finally:
+            process.resume()
+        self._await_ready(node)
+
+    def _await_successor(self, former_primary: LocalNode) -> None:
+        def has_successor() -> bool:
+            primary = self._status(self.port).get("primary")
+            return isinstance(primary, dict) and primary["node_id"] != former_primary.node_id
+
+        await_true(has_successor, "a new primary")
+
+    def _await_ready(self, node: LocalNode) -> None:
+        await_true(lambda: self._status(node.port).get("ready"), f"{node.node_id} to be ready")
 
     def rolling_restart(self) -> None:
         def drain(line: str) -> None:
@@ -215,6 +256,10 @@ class OperatedRedis(OperatedCluster):
         for port in self._nodes:
             self._spawn(port)
         self.settle()
+
+    @property
+    def node_directory(self) -> Path:
+        return self._directory_of(self.port)
 
     def _directory_of(self, port: int) -> Path:
         return self.directory / f"node{[*self._nodes].index(port)}"
