@@ -1,11 +1,11 @@
 """What a blocking command waits for, and when it can be served.
 
-A client that finds nothing blocks on each of its keys. It joins a FIFO queue of the clients that
-want the same thing: a list element, or a new entry for their group. When data arrives, the first
-client gets it through a request for that key alone.
+A client that finds no data blocks on each of its keys. At each key it joins a FIFO queue of the
+clients that wait for the same thing, such as a list element or a new entry for their consumer
+group. When data arrives, the node serves the first client by running its command on that key alone.
 
-In the log, in transactions and in scripts these commands never block: they take what there is.
-Blocked clients are not part of the replicated state
+In the log, in transactions and in scripts these commands never block: they return the data that is
+there, or null. Blocked clients are not part of the replicated state
 (``kvstore/feeds/blocking/blocked_clients.py``).
 """
 
@@ -36,9 +36,10 @@ from kvstore.data.zset.sorted_set import open_sorted_set
 from kvstore.errors import BadRequestError, KVError
 from kvstore.protocol.replies import Argv
 
-ENTRIES_MAX: Final = 1000  # stream entries examined for blocked clients
+# The most stream entries that are examined to count how many blocked clients can be served.
+ENTRIES_MAX: Final = 1000
 _ALL: Final = 2**62
-_NEW: Final = b">"  # as the id: entries that no consumer of the group has got
+_NEW: Final = b">"  # the id with which XREADGROUP asks for undelivered entries
 
 
 class UnblockedError(BadRequestError):
@@ -54,23 +55,29 @@ class WaitCondition(NamedTuple):
     """What the blocked clients of one queue wait for."""
 
     kind: ValueType
-    group: bytes | None = None  # whose new entries
-    after: bytes = b""  # entries with a higher id than this
-    claim_ms: int | None = None  # also the group's pending entries that are this idle
+    group: bytes | None = None  # XREADGROUP: the consumer group that waits for new entries
+    after: bytes = b""  # XREAD: wait for entries with a higher id than this
+    # XREADGROUP CLAIM: also wait for pending entries that have been idle for this long.
+    claim_ms: int | None = None
 
 
-# By key: the condition, and the request that takes the data from that key.
+# For each key of a blocked client: what it waits for, and the request to run once that key has
+# data.
 WaitTargets = Mapping[bytes, tuple[WaitCondition, Argv]]
 
 
 def would_block(keys: Keyspace, argv: Argv) -> bool:
-    """Whether a validated request has to block. One that would fail does not."""
+    """Return whether a validated request finds no data, and so has to block.
+
+    A request that would fail does not block, so that the client gets its error at once.
+    """
     if lookup(argv).group != "stream":
         return not any(map(keys.is_alive, _source_keys(argv)))
     try:
         options = parse_xread(argv)
         if options.group is not None and any(text != _NEW for _, text in options.streams):
-            return False  # a consumer's own entries are there, or not
+            # An explicit id reads the consumer's own pending entries, which never blocks.
+            return False
         return not any(
             count_servable_clients(keys, key, queue)
             for key, queue in _stream_conditions(keys, options)
@@ -80,17 +87,17 @@ def would_block(keys: Keyspace, argv: Argv) -> bool:
 
 
 def _source_keys(argv: Argv) -> list[bytes]:
-    """The keys from which a request takes something: not where BLMOVE puts it."""
+    """Return the keys that a request pops from. The destination of BLMOVE is not among them."""
     return keys_of(lookup(argv), argv)[: None if destination_of(argv) is None else 1]
 
 
 def destination_of(argv: Argv) -> bytes | None:
-    """The list to which a request moves what it takes, if it does."""
+    """Return the destination list of BLMOVE or BRPOPLPUSH, and None for any other command."""
     return argv[2] if lookup(argv).name in ("BLMOVE", "BRPOPLPUSH") else None
 
 
 def list_pop_side(argv: Argv) -> bytes:
-    """LEFT or RIGHT: the end that a single-key request pops from; b"" if it is no list pop."""
+    """Return the end, LEFT or RIGHT, that a request on one key pops from; b"" if it pops no list."""
     match lookup(argv).name:
         case "BLPOP":
             return b"LEFT"
@@ -104,9 +111,9 @@ def list_pop_side(argv: Argv) -> bytes:
 
 
 def pushed_elements(argv: Argv) -> tuple[ValueType, int] | None:
-    """The type of key that a write pushes to, and the elements that it is expected to add.
+    """Return the type of key that a write adds to, and how many elements it is expected to add.
 
-    None if it is none of the commands with which producers add jobs.
+    Return None unless the command is one with which producers add jobs to a queue.
     """
     match command_name(argv[0]):
         case "LPUSH" | "RPUSH":
@@ -119,7 +126,10 @@ def pushed_elements(argv: Argv) -> tuple[ValueType, int] | None:
 
 
 def wait_targets(keys: Keyspace, argv: Argv) -> WaitTargets:
-    """The keys and conditions that a blocked request waits on. Raises WrongTypeError."""
+    """Return the condition and the request for each key that a blocked client waits on.
+
+    Raises WrongTypeError.
+    """
     spec = lookup(argv)
     if spec.group == "stream":
         return _stream_wait_targets(keys, argv)
@@ -127,7 +137,7 @@ def wait_targets(keys: Keyspace, argv: Argv) -> WaitTargets:
     sources = _source_keys(argv)
     if len(sources) == 1:
         return {sources[0]: (queue, argv)}
-    if spec.more_keys:  # BLMPOP timeout numkeys key ... end
+    if spec.more_keys:  # the form is BLMPOP timeout numkeys key ... LEFT|RIGHT, or BZMPOP
         rest = argv[3 + len(sources) :]
         return {key: (queue, [*argv[:2], b"1", key, *rest]) for key in sources}
     return {key: (queue, [argv[0], key, argv[-1]]) for key in sources}
@@ -137,7 +147,8 @@ def _stream_wait_targets(keys: Keyspace, argv: Argv) -> WaitTargets:
     options = parse_xread(argv)
     before = argv[: len(argv) - 2 * len(options.streams)]
     found: dict[bytes, tuple[WaitCondition, Argv]] = {}
-    for key, queue in _stream_conditions(keys, options):  # a key that comes again counts once
+    # If a key is named twice, only its first occurrence counts.
+    for key, queue in _stream_conditions(keys, options):
         found.setdefault(key, (queue, [*before, key, queue.after or _NEW]))
     return found
 
@@ -145,11 +156,11 @@ def _stream_wait_targets(keys: Keyspace, argv: Argv) -> WaitTargets:
 def _stream_conditions(
     keys: Keyspace, options: XreadOptions
 ) -> Iterator[tuple[bytes, WaitCondition]]:
-    """What a reader wants of each stream. Raises WrongTypeError."""
+    """Yield each key of an XREAD or XREADGROUP with its wait condition. Raises WrongTypeError."""
     for key, text in options.streams:
         if options.group is not None:
             yield key, WaitCondition(STREAM, options.group, claim_ms=options.claim_ms)
-        else:  # $ is the last id as it is now
+        else:  # resolve the id $ to the stream's current last id
             yield (
                 key,
                 WaitCondition(
@@ -161,9 +172,10 @@ def _stream_conditions(
 def count_servable_clients(
     keys: Keyspace, key: bytes, queue: WaitCondition, coming: int = 0
 ) -> int:
-    """How many clients of a queue can be served, once ``coming`` more elements are pushed.
+    """Return how many of the clients that are blocked on a key with this condition can be served.
 
-    Raises the error that unblocks all of them if their data can no longer arrive.
+    ``coming`` is the number of elements that are about to be pushed. It counts only for lists. If
+    the stream or group of an XREADGROUP is gone, raise the error that its clients are to get.
     """
     value = keys.get(key)
     if not isinstance(value, str) or type_of(value) is not queue.kind:
@@ -186,13 +198,18 @@ def count_servable_clients(
     if queue.claim_ms is None:
         return new_count
     if group.sequence is None:
-        return new_count + 1  # the first request builds the idle index
+        # The group has no index of idle entries yet. Serve one more client, whose request builds
+        # it.
+        return new_count + 1
     waits_ms = islice(_claim_waits_ms(stream, group, queue.claim_ms), ENTRIES_MAX)
     return new_count + sum(1 for _ in takewhile(lambda wait_ms: wait_ms <= 0, waits_ms))
 
 
 def ms_until_claimable(keys: Keyspace, key: bytes, queue: WaitCondition) -> int | None:
-    """In how many milliseconds a pending entry is idle enough for a queue; None: there is none."""
+    """Return the milliseconds until a pending entry is idle enough for XREADGROUP CLAIM.
+
+    Return None if the blocked clients did not ask for CLAIM, or if there is no entry to claim.
+    """
     if queue.claim_ms is None or queue.group is None:
         return None
     with suppress(WrongTypeError):

@@ -38,7 +38,8 @@ COMMAND_FUNCTIONS: Final[Mapping[str, CommandFunction]] = {
     for row, function in (*DECLARED, *keys.internal.declared)
 }
 
-# By command name: its arity and its function; None if it goes beyond the keys of one database.
+# Maps a command's name to its arity and its function. The function is None for commands that the
+# store executes itself, such as SESSION and EXEC.
 HandlerTable = Mapping[bytes, tuple[int, CommandFunction | None]]
 
 
@@ -51,12 +52,16 @@ def _handler_table(*flags: str) -> dict[bytes, tuple[int, CommandFunction | None
     }
 
 
-ENTRY_HANDLERS: Final = _handler_table("write")  # what an entry of the log may hold
-NESTED_HANDLERS: Final = _handler_table("read", "write")  # what may be nested in another command
+ENTRY_HANDLERS: Final = _handler_table("write")  # the commands that a log entry may hold
+# The commands that may be nested in another one, such as a transaction.
+NESTED_HANDLERS: Final = _handler_table("read", "write")
 
 
 def find_handler(argv: Argv, handlers: HandlerTable = NESTED_HANDLERS) -> CommandFunction | None:
-    """The function for a request. Raises BadRequestError for an unknown command or wrong arity."""
+    """Return the function that executes a request; None if the store executes the command itself.
+
+    Raises BadRequestError for an unknown command or wrong arity.
+    """
     try:
         arity, function = handlers[argv[0]]
     except KeyError:
@@ -69,12 +74,18 @@ def find_handler(argv: Argv, handlers: HandlerTable = NESTED_HANDLERS) -> Comman
 
 
 def parse_command(argv: Argv) -> Command:
-    """Look a request up, and run every check that needs no state. Raises BadRequestError."""
+    """Look up a request's command, and run every check that needs no state.
+
+    Raises BadRequestError.
+    """
     return argv if type(argv) is Command else validate_args(lookup(argv), argv)
 
 
 def parse_commands(items: list[ParsedRequest]) -> list[ParsedRequest]:
-    """Replace each valid request with its Command, in place. Admission rejects the others in turn."""
+    """Replace each valid request in ``items`` with its parsed Command.
+
+    An invalid request stays as it is. It is rejected later, when its turn to execute comes.
+    """
     for at, item in enumerate(items):
         if type(item) is list or type(item) is TaggedArgv:
             try:
@@ -112,17 +123,19 @@ def validate_args(spec: CommandSpec, argv: Argv) -> Command:
 
 
 def require_known_command(argv: Argv, error: KVError) -> None:
-    """Raises NewerProgramNeededError if an entry's command failed because this version is too old.
+    """Raise NewerProgramNeededError if a logged command failed because this node is too old.
 
-    The primary validated the command before proposing it. If ``validate`` rejects it here, the
-    primary runs a newer version, and ``error`` is not the result that it got.
+    ``error`` is what applying the command raised. The primary validated the command before
+    proposing it. So if ``validate`` rejects it here, the primary runs a newer version and got a
+    different result, and this node must not continue.
     """
     if not isinstance(error, BadRequestError) or argv[0] in INTERNAL:
         return
     try:
         validate(argv)
     except TooLargeError:
-        pass  # limits have changed, and may change again
+        # Size limits differ between versions, so this is no sign of an unknown command.
+        pass
     except BadRequestError as mistake:
         raise NewerProgramNeededError(
             f"the log holds a command that version {PROGRAM.version} does not know ({mistake}): start "
@@ -131,7 +144,7 @@ def require_known_command(argv: Argv, error: KVError) -> None:
 
 
 def can_ack_before_apply(argv: Argv) -> bool:
-    """Whether the reply to a write is OK whatever the store holds."""
+    """Return whether a write always replies OK, so that the reply need not wait for it to apply."""
     spec = lookup(argv)
     return (
         spec.acks_before_apply(argv) if spec.acks_before_apply else "ack_before_apply" in spec.flags
@@ -148,7 +161,8 @@ def _simple_kind_of(spec: CommandSpec) -> str:
         return ""
     if "write" in spec.flags:
         return "write"
-    # A newer read must pass admission, which checks the cluster level. Writes wait for that level.
+    # A read that was added at a later cluster level is not simple, because only the full admission
+    # checks that level. A write waits for its level in any case.
     return "read" if spec.is_brief_read and spec.level == 1 else ""
 
 
@@ -157,9 +171,11 @@ _SESSION: Final = COMMANDS["SESSION"]
 
 
 def simple_request_kind(items: Sequence[ParsedRequest]) -> str:
-    """The kind ("read" or "write") of parsed requests if all are simple and alike; else "".
+    """Return "read" if all requests are simple reads, "write" if all are simple writes, else "".
 
-    One that may block, or that needs a clock entry, is not simple.
+    A request is simple if the node can admit it without looking at its arguments. It is not simple
+    if it may block, or if it has an expiry in Unix time, which may need a CLOCK entry in the log
+    first.
     """
     kind = ""
     for item in items:

@@ -4,18 +4,18 @@ In RESP, one message has a write's revision and all of its changes:
 
     changes 1766000000000012 config:a string 1766000000000012 {"on":true} config:b none 1766000000000012 (null)
 
-That is, for each key: the type as TYPE names it, the version, and the value if it is a string. A
+Each key is followed by its type as TYPE names it, its version, and its value if that is a string. A
 message without a key is a progress notification: it carries only the revision. If the watcher asked
-for the existing keys, they come before the first such message, with the revision 0.
+for the existing keys, they are sent with the revision 0, before the first progress notification.
 
 In the plain-text protocol and in server-sent events, each key has its own JSON object:
 
     {"key": "config:a", "value": {"on": true}, "version": 1766000000000012, "more": true}
     {"key": "config:b", "deleted": true, "version": 1766000000000012}
 
-``more``: the next one was changed by the same write.
+``more`` means that the next object belongs to the same write.
 
-No I/O.
+This module does no I/O.
 """
 
 from __future__ import annotations
@@ -30,8 +30,9 @@ from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import encode_push
 from kvstore.protocol.resp import encode_reply as encode_resp
 
-# Database, key, version, type, value. The value is None if it is long, or no string. A plain tuple,
-# as the garbage collector untracks those. ``DELETED_TYPE`` is the type of a deleted key.
+# One changed key: (database, key, version, type, value). The value is None if it is long or not a
+# string. A deleted key has the type ``DELETED_TYPE``. This is a plain tuple because the garbage
+# collector stops tracking those, unlike named tuples.
 Change = tuple[int, bytes, int, bytes, bytes | None]
 DELETED_TYPE: Final = b"none"
 MESSAGE_TYPE: Final = b"changes"
@@ -44,17 +45,18 @@ class MessageFormat(Enum):
     RESP2 = 2
     RESP3 = 3
     LINES = "lines"
-    EVENTS = "events"  # server-sent
+    EVENTS = "events"  # HTTP server-sent events
 
 
 def encode_changes(form: MessageFormat, revision: int, changes: Sequence[Change]) -> bytes:
-    """Encode one write's changes; without changes, a progress notification."""
+    """Encode the changes of one write, or a progress notification if there are no changes."""
     match form:
         case MessageFormat.LINES:
             return b"".join(_json_lines(changes)) or encode_line({"revision": revision})
         case MessageFormat.EVENTS:
-            # A browser reconnects with the last id, so only the last event of a write has one. An
-            # id without data fires no event in the page.
+            # A browser that reconnects resumes after the last event id that it saw. So only the
+            # last event of a write has an id. A progress notification is an id without data, which
+            # fires no event in the page.
             events = [b"data: %b\n" % line for line in _json_lines(changes)] or [b"\n"]
             if revision:
                 events[-1] = b"id: %d\n%b" % (revision, events[-1])
@@ -76,7 +78,7 @@ def encode_error(form: MessageFormat, error: KVError) -> bytes:
 
 
 def _json_lines(changes: Sequence[Change]) -> Iterator[bytes]:
-    """A line for each key."""
+    """Yield one JSON line for each changed key."""
     for number, (_, key, version, kind, value) in enumerate(changes, 1):
         fields: dict[str, object] = {"key": key_to_json(key)}
         if kind == DELETED_TYPE:

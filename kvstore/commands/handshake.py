@@ -13,16 +13,16 @@ class Treatment(Flag):
     """The exceptions that a node makes for a command because it is part of a handshake."""
 
     NONE = 0
-    # CLIENT PAUSE does not hold it, so that an operator can connect and end the pause.
+    # CLIENT PAUSE does not delay the command, so that an operator can connect and end the pause.
     UNPAUSED = auto()
-    # A node that is at --max-clients answers it on a reserved connection.
+    # A node that has reached --max-clients still answers the command, on a reserved connection.
     ALLOWED_WHEN_FULL = auto()
-    # It is not executed if its client has timed out and left.
+    # The command is not executed if its client has already timed out and disconnected.
     DROPPED_IF_ABANDONED = auto()
     ALL = UNPAUSED | ALLOWED_WHEN_FULL | DROPPED_IF_ABANDONED
 
 
-# A command without a subcommand matches whatever arguments follow it.
+# An entry without a subcommand matches that command with any arguments.
 _HANDSHAKE_COMMANDS: Final[Mapping[tuple[bytes, ...], Treatment]] = {
     (b"AUTH",): Treatment.ALL,
     (b"HELLO",): Treatment.ALL,
@@ -44,7 +44,10 @@ _HANDSHAKE_COMMANDS: Final[Mapping[tuple[bytes, ...], Treatment]] = {
 
 
 def handshake_treatment(argv: Argv) -> Treatment:
-    """The treatment of a request, which need not be valid. NONE if it is no part of a handshake."""
+    """Return the exceptions that apply to a request; NONE if it is not a handshake command.
+
+    The request need not be valid.
+    """
     words = tuple(word.upper() for word in argv[:2])
     command = words[:1]
     if command in _HANDSHAKE_COMMANDS:

@@ -1,10 +1,11 @@
-"""Key prefixes for the memory report: which one a key has, and which are worth a row.
+"""Groups keys by prefix for the memory report, and chooses the prefixes worth reporting.
 
 A key's *prefix* is its name up to the last separator before the first id: ``bull:mail:`` for
-``bull:mail:123:logs``. Names alone can't tell every id from a word, so a prefix with little memory
-is *rolled up* into its parent, as ``user:alice:`` into ``user:``. The root is the empty prefix.
+``bull:mail:123:logs``. An id can't always be told from an ordinary word. So a prefix with little
+memory is *rolled up* into its parent, for example ``user:alice:`` into ``user:``. The root is the
+empty prefix.
 
-The prefixes that remain are known as hierarchical heavy hitters.
+In the literature, the prefixes that remain are called hierarchical heavy hitters.
 """
 
 from __future__ import annotations
@@ -19,23 +20,25 @@ from typing import Final, NamedTuple
 
 PREFIX_CHARS_MAX: Final = 128
 _SEPARATORS: Final = r"-:./_|#@= "
-# A word has at most two digits, as v2, oauth2 and Django's ``:1:``. Without a word and a separator,
-# the letters before a number are the prefix: ``user`` for ``user123``.
+# A segment of a name counts as a word, not an id, if it has at most two digits, like v2, oauth2 or
+# Django's ``:1:``. If a name does not start with a word and a separator, its prefix is the letters
+# before a number: ``user`` for ``user123``.
 _PREFIX: Final = re.compile(
     rf"(?:[^{_SEPARATORS}0-9]*(?:[0-9][^{_SEPARATORS}0-9]*){{0,2}}[{_SEPARATORS}])+"
     rf"|[A-Za-z]+(?=[0-9]+(?:[{_SEPARATORS}]|$))|"
 )
 
-# The shares of all bytes from which a prefix gets a row.
+# A prefix is reported only if it has at least this fraction of all bytes.
 _TOP_LEVEL_SHARE_MIN: Final = 0.001
 _NESTED_SHARE_MIN: Final = 0.01
-# A nested prefix with a few small keys is one object's, as ``user:7:``.
+# A nested prefix also needs this many keys, or keys of this mean size. A few small keys probably
+# belong to a single object, like ``user:7:``.
 _NESTED_KEYS_MIN: Final = 10
 _NESTED_MEAN_BYTES_MIN: Final = 32 * 1024
 
 
 class Usage(NamedTuple):
-    """The totals of a group of keys. Estimates have fractions."""
+    """The key count and memory of a group of keys. They are floats because they may be estimates."""
 
     keys: float = 0
     bytes: float = 0
@@ -43,7 +46,7 @@ class Usage(NamedTuple):
     bytes_without_ttl: float = 0
 
     def plus(self, other: Usage, factor: float = 1) -> Usage:
-        """The sum of these totals and ``factor`` times the other's."""
+        """Return ``self + factor * other``, field by field."""
         return Usage(
             self.keys + factor * other.keys,
             self.bytes + factor * other.bytes,
@@ -56,10 +59,11 @@ _PACKED_USAGE: Final = struct.Struct("4d")
 
 
 class UsageTable(Mapping[str, Usage]):
-    """Totals by name.
+    """A mapping from names, such as prefixes or types, to their ``Usage``.
 
-    They are packed into bytes, which the garbage collector ignores. Thousands of tuples would set
-    off full collections, and each stops a node with long lists for more than 50 ms.
+    Each value is stored as packed bytes, which the garbage collector ignores. Thousands of tuples
+    would trigger full collections, and on a node that stores long lists each of those takes more
+    than 50 ms.
     """
 
     def __init__(self) -> None:
@@ -87,7 +91,7 @@ class UsageTable(Mapping[str, Usage]):
         self._packed[name] = _PACKED_USAGE.pack(*total)
 
     def add_all(self, other: Mapping[str, Usage], factor: float = 1) -> None:
-        """Add ``factor`` times each of the other's totals."""
+        """Add each usage in ``other``, multiplied by ``factor``, to the same name in this table."""
         for name, usage in other.items():
             self.add(name, Usage().plus(usage, factor))
 
@@ -108,9 +112,10 @@ def _parent(prefix: str) -> str:
 
 
 def _roll_up(prefixes: UsageTable, is_kept: Callable[[str, Usage], bool]) -> UsageTable:
-    """Empty the table into a new one. A prefix that is not kept is added to its parent.
+    """Move all prefixes into a new table, merging each that fails ``is_kept`` into its parent.
 
-    A parent with only one child takes the child's name, which says more about the same keys.
+    A parent that consists of a single merged child takes the child's name, which describes the same
+    keys more precisely.
     """
     by_length: defaultdict[int, list[str]] = defaultdict(list)
     for prefix in prefixes:
@@ -135,13 +140,16 @@ def _roll_up(prefixes: UsageTable, is_kept: Callable[[str, Usage], bool]) -> Usa
 
 
 def compact(prefixes: UsageTable, count_max: int) -> UsageTable:
-    """Empty the table into one with at most ``count_max`` prefixes and the root."""
+    """Return a table with at most ``count_max`` prefixes plus the root. Empties ``prefixes``."""
     bytes_min = prefixes.total.bytes / count_max
     return _roll_up(prefixes, lambda _, usage: usage.bytes >= bytes_min)
 
 
 def take_significant(prefixes: UsageTable, count_max: int) -> UsageTable:
-    """Empty the table into one with the root, and at most ``count_max`` prefixes worth a row."""
+    """Return a table with the root and at most ``count_max`` prefixes large enough to report.
+
+    Empties ``prefixes``.
+    """
     total_bytes = prefixes.total.bytes
 
     def is_significant(prefix: str, usage: Usage) -> bool:
@@ -159,6 +167,6 @@ def take_significant(prefixes: UsageTable, count_max: int) -> UsageTable:
 
 
 def _leaves(prefixes: UsageTable) -> Iterator[str]:
-    """The prefixes that no other one extends."""
+    """Return the prefixes that are not the beginning of another prefix in the table."""
     pairs = pairwise([*sorted(prefixes), ""])
     return (prefix for prefix, following in pairs if not following.startswith(prefix))

@@ -1,8 +1,8 @@
-"""Keyspace statistics: ``keyspace_hits`` and ``keyspace_misses`` of INFO, and key access.
+"""Keyspace statistics: ``keyspace_hits`` and ``keyspace_misses`` of INFO, and key accesses.
 
-As in Redis, a key counts each time that a command names it to read it. The functions of
-``kvstore/data/`` know nothing of this, but for the most frequent ones: GET, MGET and SET count for
-themselves.
+As in Redis, each key that a command reads counts as a hit or a miss. This module wraps the command
+functions of ``kvstore/data/`` to do that counting. Only the most frequent commands, GET, MGET and
+SET, count in their own functions.
 
 The keys that requests access are recorded in ``kvstore/data/engine/lru_lfu_tracking.py``.
 """
@@ -20,7 +20,8 @@ from kvstore.protocol.command_spec import ALL_KEYS, CommandSpec
 from kvstore.protocol.fast_path import SET_ARGC, SET_NAMES, FastPathGets, FastPathSets
 from kvstore.protocol.replies import Argv, Reply
 
-# These do not count as an access, so that browsing all keys does not save them from eviction.
+# These commands do not count as an access, so that browsing all keys does not protect them from
+# eviction.
 NO_TOUCH_COMMANDS: Final = frozenset(
     ("EXISTS", "TYPE", "TTL", "PTTL", "EXPIRETIME", "PEXPIRETIME", "OBJECT", "MEMORY")
 )
@@ -32,7 +33,7 @@ def accessed_keys(spec: CommandSpec, argv: Argv) -> Sequence[bytes]:
 
 
 def _all_accessed_keys(commands: Sequence[Argv], *, with_sets: bool) -> list[bytes]:
-    """The keys that the commands access; those of ``SET key value`` only if ``with_sets``."""
+    """Return the keys that the commands access. Skip ``SET key value`` unless ``with_sets``."""
     keys: list[bytes] = []
     for sent in commands:
         argv = sent if type(sent) is Command and sent.keys else unwrap_session(sent)
@@ -47,27 +48,28 @@ def _all_accessed_keys(commands: Sequence[Argv], *, with_sets: bool) -> list[byt
 
 def record_key_access(tracker: KeyAccessTracker, database: int, commands: Sequence[Argv]) -> None:
     """Record the key accesses of validated requests that this node has just executed."""
-    # A key's version already gives the time of a fast-path SET. In a cache with high churn, keys
-    # that were read should rank higher.
+    # Under LRU, ``SET key value`` is not recorded, because the key's version already tells when it
+    # was written. That also lets keys that were read outlast keys that were only written.
     if type(commands) is FastPathGets or (type(commands) is FastPathSets and tracker.is_lfu):
         tracker.record(database, commands.keys)
     elif type(commands) is not FastPathSets:
         tracker.record(database, _all_accessed_keys(commands, with_sets=tracker.is_lfu))
 
 
-# MEMORY USAGE is about the key, and not about what it holds.
+# GET and MGET count their own hits. MEMORY USAGE does not read the value, so it counts none.
 _NOT_WRAPPED: Final = frozenset({"GET", "MGET", "MEMORY"})
-# Writes that return the old value, or None on a miss. Every node applies and counts them.
+# These writes return the old value, or None on a miss. Every node applies them, so every node
+# counts them.
 _RETURN_OLD_VALUE: Final = frozenset({"GETSET", "GETDEL", "GETEX"})
 
 
 def with_hit_counting(
     spec: CommandSpec, function: Callable[[Keyspace, Argv], Reply]
 ) -> Callable[[Keyspace, Argv], Reply]:
-    """Wrap a command function so that it counts hits and misses, if it reads keys.
+    """Wrap a command function so that it counts keyspace hits and misses, if it reads keys.
 
-    Counting happens after the reply is built, because a read that meets an expired key, or takes
-    long, is retried.
+    The wrapper counts only after the function has returned. A read that meets an expired key or
+    takes too long raises and is retried, and must not be counted twice.
     """
     if spec.name in _RETURN_OLD_VALUE:
 
@@ -96,7 +98,7 @@ def with_hit_counting(
 
         def read_one(keys: Keyspace, argv: Argv) -> Reply:
             reply = function(keys, argv)
-            if type(reply) is bytes and reply:  # only an existing key gives such a reply
+            if type(reply) is bytes and reply:  # a non-empty string proves that the key exists
                 keys.context.local.hits += 1
             else:
                 keys.count_lookups(argv[1])

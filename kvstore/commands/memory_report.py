@@ -3,13 +3,17 @@
 A node keeps no state for a report. Each MEMORY SCAN returns the totals of one page of keys
 (``summarize_page``), and the caller adds them up (``build_report``).
 
-Rule 1: a sample is stratified. A random one would miss the two lists that hold half of the data,
-or count one of them forty times. So all large keys are examined, and only the others are
-extrapolated, in each database for itself.
-Rule 2: the memory of a report is bounded, whatever the keys are.
-Rule 3: few containers are alive at a time, so that a node's garbage collector does not run.
+Rule 1: sampling is stratified. If two lists hold half of the data, a purely random sample would
+either miss them or multiply one of them by forty. So all large keys are examined, and only the
+small keys are extrapolated, separately for each database.
 
-Names are text in which a byte that is not UTF-8 is a lone surrogate (PEP 383). No I/O.
+Rule 2: building a report takes bounded memory, however many keys and prefixes there are.
+
+Rule 3: the code keeps few containers alive at a time, so that it does not trigger the garbage
+collector on a node.
+
+Key names are decoded to ``str``. A byte that is not UTF-8 becomes a lone surrogate (PEP 383). This
+module does no I/O.
 """
 
 from __future__ import annotations
@@ -32,11 +36,13 @@ from kvstore.data.key_sizes import LARGE_BYTES_MIN, PAGE_KEYS, KeySize
 from kvstore.protocol.arguments import decode_arg
 from kvstore.protocol.replies import Argv
 
-SAMPLE_KEYS: Final = 50_000  # a prefix with 1 % of the keys is then estimated within about 10 %
+# With a sample of this size, a prefix that has 1 % of the keys is estimated within about 10 %.
+SAMPLE_KEYS: Final = 50_000
 SAMPLE_S_MAX: Final = 1.5
-_LATE_SHARE: Final = 0.1  # of the sample is enough after that time
-# A key is large if it has this fraction of the data. That bounds the number of large keys, and the
-# error that any other key can cause.
+# Once SAMPLE_S_MAX has passed, this fraction of the planned sample is enough.
+_LATE_SHARE: Final = 0.1
+# A key counts as large if it holds at least 1/_LARGE_KEYS_MAX of the data. That bounds both the
+# number of large keys and the sampling error that any small key can cause.
 _LARGE_KEYS_MAX: Final = 20_000
 LARGEST_COUNT: Final = 10
 PREFIXES_COUNT: Final = 20
@@ -45,7 +51,7 @@ _COMPACTED_PREFIXES_MAX: Final = 2000
 
 Document = dict[str, Any]  # a JSON object
 Ask = Callable[[Argv], Document]  # sends a MEMORY subcommand, and returns its reply
-Progress = Callable[[int, int], object]  # takes the keys examined so far, and those planned
+Progress = Callable[[int, int], object]  # called with (keys examined so far, keys planned)
 _Group = TypeVar("_Group")
 
 
@@ -53,10 +59,13 @@ _Group = TypeVar("_Group")
 
 
 def summarize_page(sizes: Iterable[KeySize], may_read: Callable[[bytes], bool] | None) -> Document:
-    """The totals of a page, and its largest keys. Without ``may_read``, all keys may be read.
+    """Return the totals of one page of keys, and its largest keys, as a JSON document.
 
-    The keys are grouped by type and TTL. A group has a list of prefixes, and lists with the keys
-    and bytes of each. Unreadable keys have the prefix null.
+    The keys are grouped by type and by whether they have a TTL. Each group has three parallel
+    lists: the prefixes, their key counts and their bytes.
+
+    ``may_read`` tells whether the user may read a key; None allows all keys. A key that the user
+    may not read is counted under the prefix null.
     """
     counts: defaultdict[tuple[str, bool], Counter[str | None]] = defaultdict(Counter)
     totals: defaultdict[tuple[str, bool], Counter[str | None]] = defaultdict(Counter)
@@ -68,7 +77,9 @@ def summarize_page(sizes: Iterable[KeySize], may_read: Callable[[bytes], bool] |
             name = decode_arg(key[:PREFIX_CHARS_MAX])
             prefix = prefix_of(name)
             if not prefix and name.isalpha() and size.is_large(LARGE_BYTES_MIN):
-                prefix = name  # such as Celery's queue ``celery``
+                # A large key with a one-word name, like Celery's queue ``celery``, is its own
+                # prefix.
+                prefix = name
             (heappush if len(largest) < LARGEST_COUNT else heappushpop)(largest, (size_bytes, size))
         counts[type_name, has_ttl][prefix] += 1
         totals[type_name, has_ttl][prefix] += size_bytes
@@ -105,10 +116,11 @@ class _Tally:
     def __init__(self) -> None:
         self.types = UsageTable()
         self.prefixes = UsageTable()
-        self.unreadable = Usage()  # these keys have no prefix
+        # The keys that the user may not read. Their prefixes are unknown.
+        self.unreadable = Usage()
 
     def add_group(self, group: Document) -> None:
-        """Add a group of ``summarize_page``."""
+        """Add one of the groups that ``summarize_page`` returns."""
 
         def usage(count: int, size_bytes: int) -> Usage:
             return Usage(count, size_bytes, *(() if group["has_ttl"] else (count, size_bytes)))
@@ -123,7 +135,7 @@ class _Tally:
         self._limit_prefixes()
 
     def add(self, other: _Tally, factor: float) -> None:
-        """Add ``factor`` times another tally."""
+        """Add the totals of another tally, multiplied by ``factor``."""
         self.types.add_all(other.types, factor)
         self.prefixes.add_all(other.prefixes, factor)
         self.unreadable = self.unreadable.plus(other.unreadable, factor)
@@ -135,10 +147,10 @@ class _Tally:
 
 
 class _Scan:
-    """The passes of one report over the databases, and what they have found."""
+    """Scans the databases for one report, and accumulates the results."""
 
     def __init__(self, ask: Ask, on_page: Callable[[int], object]) -> None:
-        """``on_page`` gets ``examined_count`` after each page."""
+        """``on_page`` is called after each page, with the number of keys examined so far."""
         self._ask = ask
         self._on_page = on_page
         self.tally = _Tally()
@@ -154,7 +166,10 @@ class _Scan:
     def sample(
         self, database: int, keys_count: int, large_bytes: int, is_enough: Callable[[float], bool]
     ) -> None:
-        """Examine a database's large keys, and others until their number ``is_enough``."""
+        """Examine all large keys of a database, and extrapolate the small keys from a sample.
+
+        The sample ends when ``is_enough`` returns True for the number of small keys examined.
+        """
         large, _ = self._run_pass(database, [b"LARGE", b"%d" % large_bytes])
         self._add(database, large)
         small, is_complete = self._run_pass(database, [b"SMALL", b"%d" % large_bytes], is_enough)
@@ -167,14 +182,17 @@ class _Scan:
     def _run_pass(
         self, database: int, options: Argv, is_enough: Callable[[float], bool] = lambda _: False
     ) -> tuple[_Tally, bool]:
-        """The totals of the pages, and whether the last page was reached."""
+        """Send MEMORY SCAN until the database ends or ``is_enough`` accepts the number of keys.
+
+        Return the totals of all pages, and whether the end of the database was reached.
+        """
         tally, cursor, before = _Tally(), 0, self.examined_count
         while True:
             page = self._ask([b"MEMORY", b"SCAN", b"%d" % database, b"%d" % cursor, *options])
             for group in page["groups"]:
                 tally.add_group(group)
             self._add_largest(
-                {"database": database, **key, "length": key.get("length")}  # 0.8.0 sends none
+                {"database": database, **key, "length": key.get("length")}  # 0.8.0 sends no length
                 for key in page["largest_keys"]
             )
             cursor, count = page["cursor"], round(tally.types.total.keys)
@@ -184,7 +202,8 @@ class _Scan:
                 return tally, not cursor
 
     def _add_largest(self, keys: Iterable[Document]) -> None:
-        # A key that shrinks meanwhile is in both passes of a sample.
+        # Remove duplicates: a key that shrinks during a scan is seen as both a large and a small
+        # key.
         unique = {(key["database"], key["key"]): key for key in (*self.largest_keys, *keys)}
         self.largest_keys = nlargest(LARGEST_COUNT, unique.values(), itemgetter("bytes"))
 
@@ -196,9 +215,10 @@ class _Scan:
 def build_report(
     ask: Ask, progress: Progress, now_s: Callable[[], float], *, scans_all: bool
 ) -> Document:
-    """The fields of MEMORY OVERVIEW, and the totals of all keys or of a sample.
+    """Return the memory report: the fields of MEMORY OVERVIEW, plus totals of the keys.
 
-    Raises what ``ask`` and ``progress`` raise.
+    The totals are estimated from a sample unless ``scans_all`` is set. Exceptions from ``ask`` and
+    ``progress`` propagate.
     """
     until_s = now_s() + SAMPLE_S_MAX
     overview = ask([b"MEMORY", b"OVERVIEW"])
@@ -233,7 +253,7 @@ def build_report(
 
 
 def _rows(column: str, groups: Mapping[_Group, Usage]) -> list[Document]:
-    """A row for each group that has keys, the largest first."""
+    """Return a report row for each group that has keys, the largest first."""
     rows: list[Document] = [
         {column: name, **_fields(usage)} for name, usage in groups.items() if usage.keys
     ]

@@ -1,8 +1,8 @@
 """The command table, and lookups on it: a request's spec, its keys, its redacted form.
 
-Everything else follows from a spec: the request path (to the log, to the store, or neither), HELP,
-COMMAND, completion in the prompt, ACL permissions, redaction, and the cluster level that it needs.
-The client library reads this table too.
+A command's spec determines whether it goes through the log, reads the store, or does neither. It
+also determines HELP, COMMAND, completion in the prompt, ACL permissions, redaction, and the cluster
+level that the command needs. The client library reads this table too.
 
 Nothing here needs a store, a connection or a clock.
 """
@@ -37,7 +37,7 @@ _MODULES: Final = (
 )
 DECLARED: Final = tuple(each for module in _MODULES for each in module.commands.declared)
 TABLE: Final = (*(row for row, _ in DECLARED), *server_command_specs.TABLE)
-# No client may send these.
+# The commands that only the nodes themselves use. No client may send them.
 INTERNAL_TABLE: Final = (
     *(row for row, _ in keys.internal.declared),
     *server_command_specs.INTERNAL_TABLE,
@@ -50,12 +50,13 @@ assert not (_twice := [row.name for row in TABLE if COMMANDS[row.name] is not ro
 INTERNAL: Final = frozenset(row.name.encode() for row in INTERNAL_TABLE)
 
 
-# What a client may send. Both usual spellings of a name are keys, which saves most requests an upper().
+# The commands that a client may send. Each is listed in upper and in lower case, so that most
+# lookups need no call of ``upper``.
 SPECS_BY_NAME: Final = {
     name: row for row in TABLE for name in (row.name.encode(), row.name.lower().encode())
 }
-# From this cluster level on, all members support every command and option. The first one named
-# is the highest that any ``level_of`` returns.
+# From this cluster level on, all members support every command and option. REDIS_8_8_LEVEL is the
+# highest level that an option needs, and so the highest that any ``level_of`` returns.
 COMMANDS_LEVEL: Final = max(REDIS_8_8_LEVEL, *(row.level for row in TABLE))
 
 
@@ -75,13 +76,13 @@ def lookup(argv: Argv) -> CommandSpec:
 
 
 def _unknown_command_text(argv: Argv) -> str:
-    # As Redis does: name and arguments are cut, so that any request gives a short line.
+    # As in Redis, the name and the arguments are truncated, so that the error is always short.
     args = ""
     for arg in argv[1:]:
         if len(args) >= 128:
             break
         args += f"'{printable(arg[: 128 - len(args)])}' "
-    # Libraries probe for modules by Redis' text, so the hint comes after it.
+    # Client libraries detect missing modules by matching Redis' error text, so our hint goes last.
     hint = module_hint(argv[0])
     return f"unknown command '{printable(argv[0])}', with args beginning with: {args}{hint}"
 
@@ -96,9 +97,9 @@ _FULL_NAMES: Final = {
 
 
 def command_name(arg: bytes) -> str:
-    """The canonical command name for statistics; "UNKNOWN" if there is no such command.
+    """Return the canonical command name for statistics; "UNKNOWN" if there is no such command.
 
-    Clients can invent any number of names, so unknown ones must not be stored.
+    Clients can invent any number of names, so statistics must not store unknown ones.
     """
     return _NAMES.get(arg) or _NAMES.get(arg.upper(), _UNKNOWN)
 
@@ -108,7 +109,8 @@ def full_command_name(argv: Argv) -> str:
     name = argv.spec.name if type(argv) is Command else command_name(argv[0])
     if name not in _FULL_NAMES or len(argv) < 2:
         return name
-    # Unknown subcommands are left out: one with a line break could forge a line in a listing.
+    # An unknown subcommand is left out, because a line break in it could forge a line in a listing
+    # such as CLIENT LIST.
     return _FULL_NAMES[name].get(argv[1].upper(), name)
 
 
@@ -116,7 +118,7 @@ def full_command_name(argv: Argv) -> str:
 
 
 def only_reads(spec: CommandSpec, argv: Argv) -> bool:
-    """Whether a request lacks the options with which the command writes."""
+    """Return whether this use of a write command only reads, like SORT without STORE."""
     return spec.only_reads is not None and spec.only_reads(argv)
 
 
@@ -133,7 +135,10 @@ def unwrap_session(argv: Argv) -> Argv:
 
 
 def required_cluster_level(argv: Argv) -> int:
-    """The level that all members must have reached before this checked write may be proposed."""
+    """Return the cluster level that all members must support before this write is proposed.
+
+    The request must have been validated.
+    """
     argv = unwrap_session(argv)
     spec = lookup(argv)
     if spec.level_of is not None:
@@ -142,7 +147,7 @@ def required_cluster_level(argv: Argv) -> int:
 
 
 def keys_of(spec: CommandSpec, argv: Argv) -> list[bytes]:
-    """The keys that a request names. Raises BadRequestError if it does not say how many those are."""
+    """Return the keys that a request names. Raises BadRequestError for a script's invalid numkeys."""
     if type(argv) is Command:
         return argv.keys
     if spec.key_slice is not None:
@@ -157,7 +162,7 @@ def keys_of(spec: CommandSpec, argv: Argv) -> list[bytes]:
 
 
 def wait_ms(argv: Argv) -> int | None:
-    """How long a request may block; 0: forever; None: it does not block.
+    """Return how long a request may block: 0 means forever, and None that it never blocks.
 
     Raises BadRequestError.
     """
@@ -172,7 +177,7 @@ def has_absolute_expiry(argv: Argv) -> bool:
     return is_absolute is not None and is_absolute(argv)
 
 
-# This store refuses them, but those who come from Redis may try.
+# CONFIG SET refuses these settings of Redis, but users may still send their passwords with them.
 _SECRET_SETTINGS: Final = frozenset((b"requirepass", b"masterauth", b"masteruser"))
 
 
@@ -191,7 +196,10 @@ def redact_secrets(argv: Argv) -> Argv:
 
 
 def _redact_hello(argv: Argv) -> Argv:
-    """Redact AUTH's arguments, and everything from an unknown option on: it may be a typo of AUTH."""
+    """Redact the user and password in a HELLO.
+
+    An unknown option may be a mistyped AUTH, so it is redacted too, with all that follows it.
+    """
     shown = [*argv]
     at = 2
     while at < len(argv):
@@ -230,9 +238,10 @@ def help_entries(wire_protocol: Literal["resp", "lines"]) -> dict[str, tuple[str
 
 
 def matches_help_topic(name: str, topics: Collection[str]) -> bool:
-    """Whether one of HELP's upper-case topics names this command or its group.
+    """Return whether one of HELP's upper-case topics names this command or its group.
 
-    SET is a command. So the group of that name is asked for as ``@SET``, as in redis-cli.
+    If a group has the name of a command, as with SET, the topic means the command. The group is
+    then written ``@SET``, as in redis-cli.
     """
     groups = {arg.removeprefix("@") for arg in topics if arg not in COMMANDS}
     return name in topics or COMMANDS[name].group.upper() in groups

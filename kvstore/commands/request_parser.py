@@ -1,20 +1,25 @@
 """Parses one client's requests, in RESP or the plain-text protocol.
 
-The first byte of a connection picks the protocol: ``*`` is RESP, anything else is plain text. There
-are exceptions, all ending in CR LF: ``PING`` and ``AUTH ...``, with which health checks and
-redis-benchmark begin and expect Redis' replies, and a line with an unclosed quote, which is an
-error anyway.
+The first byte of a connection selects the protocol: ``*`` means RESP, and anything else plain text.
+But three kinds of first line also select RESP if they end in CR LF. Two are ``PING`` and ``AUTH
+...``, because health checks and redis-benchmark begin with them and expect Redis' replies. The
+third is a line with an unclosed quote, which is an error in both protocols.
 
-Rule 1: nothing is allocated because a header claims it. Memory follows the bytes that came.
-Rule 2: the time is linear in the bytes, whatever the sender does.
-Rule 3: a malformed request becomes a KVError at its position among the requests. After an error
-that makes it impossible to find the next request, ``broken`` is set: answer what there is, then
-close.
-Rule 4: an unauthenticated client has a small size limit, which ends with its login. The parser
-can't know whether a login succeeds. So it pauses at a request beyond that limit until the requests
-before it are answered.
+Rule 1: memory is allocated only for bytes that have arrived, never for a length that a header
+claims.
 
-No I/O. Used by ``kvstore/connections/connection.py``. Read on in ``kvstore/commands/registry.py``.
+Rule 2: parsing takes time linear in the number of bytes, whatever the sender does.
+
+Rule 3: a malformed request becomes a KVError at its position among the requests. If the error makes
+it impossible to find the next request, ``broken`` is set. The caller then answers the requests
+parsed so far, and closes the connection.
+
+Rule 4: requests have a small size limit until the client has logged in. The parser can't know
+whether a pipelined login will succeed. So it pauses at a request that exceeds the small limit,
+until the requests before it are answered.
+
+This module does no I/O. ``kvstore/connections/connection.py`` uses it. Read on in
+``kvstore/commands/registry.py``.
 """
 
 from __future__ import annotations
@@ -39,15 +44,21 @@ class RequestParser(Parser):
 
     def __init__(self, request_bytes_max: int) -> None:
         super().__init__()
-        self.wire_protocol: ClientProtocol | None = None  # None: too little has come to tell
-        self.is_paused = False  # rule 4: answer the items, then call ``take`` again
+        self.wire_protocol: ClientProtocol | None = None  # None until enough bytes have arrived
+        # Set if a request is too large for an unauthenticated client, but an earlier request may be
+        # a login. The caller must answer the earlier requests, and then call ``take`` again.
+        self.is_paused = False
         self._is_authenticated = True
         self._authenticated_bytes_max = request_bytes_max
         self._request_bytes_max, self._advice = request_bytes_max, ""
-        self._scanner: RequestScanner | LineScanner | None = None  # for that protocol
+        # The scanner for ``wire_protocol``; None until the protocol is known.
+        self._scanner: RequestScanner | LineScanner | None = None
 
     def set_authenticated(self, is_authenticated: bool) -> None:
-        """Choose the size limit for all requests that are not complete yet."""
+        """Switch to the size limit for authenticated or for unauthenticated clients.
+
+        The new limit also applies to a request that has partly arrived.
+        """
         if is_authenticated == self._is_authenticated:
             return
         self._is_authenticated = is_authenticated
@@ -61,21 +72,21 @@ class RequestParser(Parser):
 
     @property
     def has_partial(self) -> bool:
-        """Whether a request has begun and not ended."""
+        """Whether only a part of a request has arrived so far."""
         return bool(self._buffer) or (
             self._scanner is not None and self._scanner.has_partial_request
         )
 
     def has_partial_within(self, bytes_max: int, argc_max: int) -> bool:
-        """Whether a RESP request has begun that is within these limits, as far as its headers tell."""
+        """Return whether a partly received RESP request is within these limits, by its headers."""
         scanner = self._scanner
         return type(scanner) is RequestScanner and scanner.has_partial_within(bytes_max, argc_max)
 
     def parse_resp_fast_path(self, data: bytes) -> Sequence[list[bytes]]:
-        """Fast path: the requests in ``data``, if all are complete, short and in RESP.
+        """Return the requests in ``data``, if all of them are complete, short and in RESP.
 
-        Otherwise returns none and consumes nothing: use ``feed``. Most clients send such data,
-        which is parsed here in a fraction of the time.
+        Otherwise return an empty list and consume nothing; the caller must then use ``feed``. Most
+        clients send data that qualifies, and this method parses it several times as fast.
         """
         scanner = self._scanner
         if type(scanner) is not RequestScanner or self._buffer or scanner.has_partial_request:
@@ -83,7 +94,10 @@ class RequestParser(Parser):
         return scan_complete_requests(data) if len(data) <= self._request_bytes_max else []
 
     def take(self) -> list[ParsedRequest]:
-        """All requests that are complete. A fatal fault is the last item, and sets ``broken``."""
+        """Return all complete requests that have arrived.
+
+        If an error makes further parsing impossible, it is the last item, and ``broken`` is set.
+        """
         items: list[ParsedRequest] = []
         self.is_paused = False
         buffer = self._join_buffer()
@@ -125,11 +139,11 @@ class RequestParser(Parser):
         return self._scanner
 
     def take_at_eof(self) -> list[ParsedRequest]:
-        """The last request, when the client has closed its side: the last line may lack its newline.
+        """Return the last line as a request, if the client closed its side without a newline.
 
-        ``printf 'GET x' | nc`` sends such a line. So does an application that is killed in the
-        middle of one. ``SET balance 1000`` may have been meant as ``SET balance 1000000``, and
-        nothing tells the two cases apart. So such a line may only read.
+        ``printf 'GET x' | nc`` sends such a line. But so does an application that is killed in the
+        middle of a line: ``SET balance 1000`` may be a truncated ``SET balance 1000000``. The two
+        cases look the same, so a command that could change anything is replaced by an error.
         """
         if self.broken or self.wire_protocol == "resp" or not self._buffer:
             return []

@@ -33,7 +33,7 @@ _transaction = partial(CommandSpec, "transactions")
 _pubsub = partial(CommandSpec, "pubsub")
 _scripting = partial(CommandSpec, "scripting")
 _server = partial(CommandSpec, "server")
-_KV_VERSION: Final = "kv-0.1"  # commands that Redis does not have
+_KV_VERSION: Final = "kv-0.1"  # the "since" version of commands that Redis does not have
 _HELP: Final = Subcommand("HELP", "Prints this help.")
 
 # fmt: off
@@ -46,7 +46,8 @@ _SESSION: Final = SubcommandTable(
     Subcommand("OPEN"),
 )
 
-# A batch session checks the arguments of BATCH and RESUME itself, so their arity allows any.
+# The batch session code validates the arguments of BATCH and RESUME itself, so their arity accepts
+# any number of arguments.
 _ONCE: Final = SubcommandTable(
     Subcommand("ACK <session> <batch>"),
     Subcommand("BATCH <session> <batch> <count>", flags="node", arity=-2),
@@ -473,8 +474,8 @@ TABLE: Final = (
             "Checks that this node counts correctly in HyperLogLogs."),
 )
 
-# No client may send these. Servers write them into the log for themselves (``kvstore/state/internal_entries.py``),
-# or for a client that has ended a transaction.
+# No client may send these commands. Nodes write them into the log, either for their own purposes
+# (``kvstore/state/internal_entries.py``) or to execute a client's transaction.
 INTERNAL_TABLE: Final = (
     _transaction("EXEC basis count [condition ...] [command ...]", -3, "write", NO_KEYS, _KV_VERSION,
                  "Executes commands atomically, see kvstore/state/transactions.py.",

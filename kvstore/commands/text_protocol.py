@@ -3,14 +3,15 @@
     SET city {"name": "Berlin"}     {"status": "OK", "key": "city", "version": 1766000000000000}
     GET city                        {"status": "OK", "key": "city", "value": {"name": "Berlin"}, ...}
 
-A *request* is arguments separated by blanks. Double quotes and the brackets of a JSON document may
-contain blanks. SET and CAS take the rest of the line verbatim as their value.
+A *request* is one line of arguments, separated by blanks. An argument may contain blanks if it is
+in double quotes, or is a JSON object or array. SET and CAS take the rest of the line verbatim as
+their value.
 
-A *reply* has ``"status"``: OK, NOT_FOUND, or ERROR with ``"code"`` and ``"message"``. A stored
-value that is JSON stands in it as JSON, any other as text; bytes that are not UTF-8 as ``{"base64":
-...}``.
+A *reply* is one line with a JSON object. Its ``"status"`` is OK, NOT_FOUND or ERROR, and an error
+also has ``"code"`` and ``"message"``. A stored value that is valid JSON is embedded in the reply as
+JSON. Any other value appears as a string, or as ``{"base64": ...}`` if it is not UTF-8.
 
-No I/O. This module splits request lines and encodes reply lines, for
+This module does no I/O. It splits request lines and encodes reply lines, for
 ``kvstore/commands/request_parser.py`` and ``kvstore/connections/connection.py``.
 """
 
@@ -56,11 +57,12 @@ Fields = Mapping[str, object]
 
 # ---- Requests ------------------------------------------------------------------------------------
 
-# The commands whose last argument is the rest of the line, with the number of arguments before it.
-# They may be nested in SESSION DO.
+# Some commands, such as SET, take the rest of the line as their last argument. This maps their
+# names to the number of arguments that come before it, counting the name.
 _ARGC_BEFORE_REST: Final = {
     name.encode(): row.line_rest for name, row in registry.COMMANDS.items() if row.line_rest
 }
+# Matches the start of a line with such a command, also if it is wrapped in SESSION DO.
 _TAKES_REST = re.compile(
     rb"\s{0,8}(?:SESSION\s{1,8}DO\s{1,8}(?:\d{1,19}\s{1,8}){3})?"
     rb"(?:" + b"|".join(_ARGC_BEFORE_REST) + rb")\s",
@@ -68,41 +70,46 @@ _TAKES_REST = re.compile(
 )
 _QUOTED: Final = rb'"((?:\\.|[^"\\])*+)"(?=\s|\Z)'
 _ARG = re.compile(_QUOTED + rb'|[^\s"]\S*+', re.DOTALL)
-# Like ``_ARG``, but also with single quotes, as in redis-cli or a shell.
+# An argument typed at the interactive prompt. Unlike ``_ARG``, it may also be in single quotes, as
+# in redis-cli or a shell.
 PROMPT_ARG: Final = re.compile(
     _QUOTED + rb"""|'((?:\\'|[^'])*+)'(?=\s|\Z)|[^\s"']\S*+""", re.DOTALL
 )
-# The prompt prints text as JSON, so it reads JSON's escapes too: a surrogate pair, a character, a form feed.
+# The interactive prompt prints text as JSON, so it also accepts the escapes that only JSON has.
+# Group 1 matches them: a surrogate pair, a single \uXXXX, or \f.
 _JSON_ESCAPE: Final = re.compile(
     rb"(\\u(?i:d[89ab][0-9a-f]{2})\\u(?i:d[c-f][0-9a-f]{2})|\\u[0-9a-fA-F]{4}|\\f)|\\.", re.DOTALL
 )
-# The characters that a JSON document can begin with. A glob like [a-c]* or a key like {tag}x does
-# not begin like this, or does not end as one.
+# Matches the start of a JSON object or array. It does not match a glob like [a-c]* or a key like
+# {tag}x. A glob like [0-9]* does match, and is ruled out by ``_document_end``.
 _DOCUMENT_START = re.compile(rb'\{\s*+["}]|\[\s*+["\[{\]0-9tfn-]')
-# A string is taken whole, and one that does not end to the end of the line. So no byte is looked at
-# twice.
+# Matches a bracket or a whole JSON string. An unclosed string matches up to the end of the line, so
+# that no byte is scanned twice.
 _STRING_OR_BRACKET = re.compile(rb'"(?:[^"\\]++|\\.)*+"?|[\[\]{}]', re.DOTALL)
 
 
 class LineScanner:
     """Incremental scanner of plain-text requests, the counterpart of ``RequestScanner``."""
 
-    bytes_needed = 0  # always a newline
-    has_partial_request = False  # a line is taken whole
+    # Always 0: the scanner waits for a newline, never for a known number of bytes.
+    bytes_needed = 0
+    # Always False: an incomplete line stays in the caller's buffer, and the scanner keeps none of
+    # it.
+    has_partial_request = False
 
     def __init__(self, request_bytes_max: int, advice: str = "") -> None:
         self.set_limit(request_bytes_max, advice)
-        self._request_start = 0  # in the buffer of the last ``scan``
+        self._request_start = 0  # an offset in the buffer of the last ``scan``
 
     def set_limit(self, request_bytes_max: int, advice: str) -> None:
-        """Change the size limit. ``advice`` ends its error."""
+        """Change the size limit. ``advice`` is appended to the error for a request that exceeds it."""
         self._advice = advice and f": {advice}"
         self._request_bytes_max = request_bytes_max
         self._limit = min(LINE_BYTES_MAX, request_bytes_max)
         self.line_bytes_max = self._limit
 
     def rewind(self) -> int:
-        """The offset of the line at which ``scan`` raised, in that call's buffer."""
+        """Return the offset of the line that made the last ``scan`` raise, in that call's buffer."""
         return self._request_start
 
     def scan(self, buffer: bytes, items: list[ParsedRequest]) -> int:
@@ -119,7 +126,7 @@ class LineScanner:
             if end < 0:
                 self.line_bytes_max = limit
                 break
-            # If the value itself ends in "\r", that can't be told from the line's end.
+            # A final "\r" counts as part of the line ending, even if the client meant it as data.
             line = buffer[at:end].removesuffix(b"\r")
             at = end + 1
             try:
@@ -133,11 +140,13 @@ class LineScanner:
 
 
 def split_line(line: bytes, *, is_typed: bool = False) -> list[bytes]:
-    """Split a request line into arguments; none for a blank line.
+    """Split a request line into arguments. A blank line gives an empty list.
 
-    The value of SET and CAS begins at the second byte after the preceding argument. Raises
-    BadRequestError for unclosed quotes, and HangUpError. ``is_typed``: the line comes from the
-    prompt.
+    The value of SET and CAS is the rest of the line, after one separating blank. ``is_typed`` means
+    that the line was typed at the interactive prompt, which also allows single quotes and JSON
+    escapes.
+
+    Raises BadRequestError for an unclosed quote, and HangUpError for an HTTP request.
     """
     reject_http_request(line)
     argv: list[bytes] = []
@@ -156,8 +165,8 @@ def split_line(line: bytes, *, is_typed: bool = False) -> list[bytes]:
         end = token.end()
         if may_hold_documents and _DOCUMENT_START.match(line, at):
             document_end = _document_end(line, at)
-            # After a token that only began like a document, stop looking for documents: the time
-            # would not be linear.
+            # If a token only began like JSON, stop looking for JSON in this line. Each failed
+            # search may scan to the end of the line, so repeated ones would take quadratic time.
             may_hold_documents = document_end is not None
             end = document_end or end
         argv.append(_unquote(token, is_typed) if token.lastindex else line[at:end])
@@ -173,7 +182,10 @@ def split_line(line: bytes, *, is_typed: bool = False) -> list[bytes]:
 
 
 def _unquote(token: re.Match[bytes], is_typed: bool) -> bytes:
-    """The text of a quoted argument. In single quotes only the quote can be escaped, as in Redis."""
+    """Return the unescaped text of a quoted argument.
+
+    As in Redis, the only escape within single quotes is that of the single quote itself.
+    """
     if token.lastindex == 2:
         return token[2].replace(rb"\'", b"'")
     return unescape(_JSON_ESCAPE.sub(_as_hex_escapes, token[1]) if is_typed else token[1])
@@ -189,7 +201,10 @@ def _as_hex_escapes(escape: re.Match[bytes]) -> bytes:
 
 
 def _document_end(line: bytes, at: int) -> int | None:
-    """The end of the JSON document that opens at ``at``; None if an argument can't end there."""
+    """Return the offset just after the JSON object or array that opens at ``at``.
+
+    Return None if its brackets never close, or if it is not followed by a blank or the line's end.
+    """
     depth = 0
     for token in _STRING_OR_BRACKET.finditer(line, at):
         depth += {b"{": 1, b"[": 1, b"}": -1, b"]": -1}.get(token[0], 0)
@@ -201,8 +216,9 @@ def _document_end(line: bytes, at: int) -> int | None:
 
 # ---- Values --------------------------------------------------------------------------------------
 
-# How much of one reply is parsed as JSON. Python's json holds the GIL for about 0.1 s a MiB: for a
-# value of 64 MiB, longer than a leader may be silent.
+# The values in a larger reply are not parsed as JSON, but sent as strings. Python's json holds the
+# GIL for about 0.1 s per MiB, so a value of 64 MiB would delay heartbeats enough to cause an
+# election.
 JSON_BYTES_MAX: Final = 1024 * 1024
 
 
@@ -213,12 +229,14 @@ class JSONText(str):
 
 
 def value_to_json(reply: Reply) -> JSONText:
-    """Encode a reply, or an element of one, as JSON.
+    """Encode a reply, or an element of a reply, as JSON.
 
-    A stored value that is JSON stands there as it was stored; only line breaks between its parts
-    become blanks. All others are text, and so is JSON in a reply of more than JSON_BYTES_MAX. A
-    value that is not UTF-8 becomes ``{"base64": "..."}``. A document of just that form is shown as
-    text, so the two can't be confused.
+    A stored value that is valid JSON is embedded unchanged, except that line breaks become blanks.
+    Any other value becomes a JSON string, and so does every value in a reply of more than
+    JSON_BYTES_MAX.
+
+    A value that is not UTF-8 becomes ``{"base64": "..."}``. A stored JSON object of exactly that
+    form is sent as a string, so that the two can't be confused.
     """
     return JSONText(_value_to_json(reply, reads_json=reply_size_bytes(reply) <= JSON_BYTES_MAX))
 
@@ -246,7 +264,7 @@ def _value_to_json(reply: Reply, *, reads_json: bool) -> str:
         case NullArray():
             return "null"
         case Double() if math.isinf(reply):
-            return _JSON.encode(reply.digits().decode())  # JSON has no such number
+            return _JSON.encode(reply.digits().decode())  # JSON has no number for infinity
         case _:
             return _JSON.encode(reply)
 
@@ -257,7 +275,8 @@ def _bytes_to_json(value: bytes, *, reads_json: bool) -> str:
     except UnicodeDecodeError:
         return _JSON.encode(_base64(value))
     if reads_json and _is_embeddable_json(text):
-        # Within a string of JSON a line break is escaped, so these stand between its parts.
+        # The reply must be a single line. Valid JSON has raw line breaks only between tokens, so
+        # replacing them changes no data.
         return text.replace("\r", " ").replace("\n", " ")
     return _JSON.encode(text)
 
@@ -271,7 +290,7 @@ def _is_embeddable_json(text: str) -> bool:
 
 
 def key_to_json(key: bytes) -> object:
-    """A key for a reply line: text, even if it looks like JSON; a base64 object if not UTF-8."""
+    """Return a key as a string, even if it looks like JSON, or as a base64 object if not UTF-8."""
     try:
         return key.decode()
     except UnicodeDecodeError:
@@ -283,20 +302,22 @@ def _base64(data: bytes) -> object:
 
 
 def encode_line(fields: Fields) -> bytes:
-    """One JSON object in one line."""
+    """Encode the fields as a JSON object on a single line."""
     members = [f"{encode_basestring(name)}: {_to_json(value)}" for name, value in fields.items()]
-    # A lone surrogate is written as JSON escapes it: \ud800.
+    # UTF-8 can't encode a lone surrogate. "backslashreplace" writes it as a JSON escape, like
+    # \ud800.
     return f"{{{', '.join(members)}}}\n".encode("utf-8", "backslashreplace")
 
 
 def _to_json(value: object) -> str:
     if isinstance(value, str):
         return value if isinstance(value, JSONText) else encode_basestring(value)
-    # Half of all fields are integers, for which the encoder takes ten times as long.
+    # Half of all fields are integers, and ``str`` formats them ten times as fast as the JSON
+    # encoder.
     return str(value) if type(value) is int else _JSON.encode(value)
 
 
-# Made once: json.dumps with options makes an encoder for each call.
+# One shared encoder, because ``json.dumps`` with options would create a new one for each call.
 _JSON = json.JSONEncoder(ensure_ascii=False, allow_nan=False)
 
 
@@ -304,7 +325,11 @@ _JSON = json.JSONEncoder(ensure_ascii=False, allow_nan=False)
 
 
 def encode_reply(argv: Argv, reply: Reply, revision: int = 0) -> bytes:
-    """The line that answers ``argv``; ``revision`` is that of a write."""
+    """Encode the reply line for the request ``argv``.
+
+    If the request was a write, ``revision`` is the store's revision after it. SET reports that as
+    the key's new version.
+    """
     if isinstance(reply, LazyReply):
         reply = reply.make()
     return encode_line(_build_json_reply(argv, reply, revision))
@@ -390,7 +415,7 @@ def _json_reply_for_help(argv: Argv, reply: Reply, revision: int) -> Fields:
     return {"status": "OK", "commands": value_to_json(reply), "syntax": syntax}
 
 
-# By command. All others answer {"status": "OK", "value": ...}.
+# The commands whose replies have special fields. All others answer {"status": "OK", "value": ...}.
 _REPLY_FORMATTERS: Final[Mapping[str, Callable[[Argv, Reply, int], Fields]]] = {
     "SET": _json_reply_for_set,
     "GET": _json_reply_for_get,  # executed as GETS, because the reply includes the version

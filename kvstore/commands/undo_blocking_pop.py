@@ -17,13 +17,17 @@ _PUSHES: Final = {b"LEFT": b"LPUSH", b"RIGHT": b"RPUSH"}
 
 
 def undo_pop_command(argv: Argv, reply: Reply) -> Argv:
-    """The command that undoes a pop with this reply; empty if nothing was permanently removed."""
+    """Return the command that puts back the elements that a blocking pop has returned in ``reply``.
+
+    Return an empty list if there is nothing to put back.
+    """
     name = command_name(argv[0])
     if name == "BLMOVE":
         return [b"LMOVE", *argv[2:0:-1], argv[4].upper(), argv[3].upper(), cast("bytes", reply)]
     if name == "BRPOPLPUSH":
         return [b"LMOVE", *argv[2:0:-1], b"LEFT", b"RIGHT", cast("bytes", reply)]
-    if not isinstance(reply, list) or name == "XREADGROUP":  # the group remembers what is pending
+    # XREADGROUP needs no undo, because its entries stay pending in the consumer group.
+    if not isinstance(reply, list) or name == "XREADGROUP":
         return []
     key, *taken = reply
     if name in ("BLPOP", "BRPOP"):
@@ -37,15 +41,16 @@ def undo_pop_command(argv: Argv, reply: Reply) -> Argv:
 
 
 def requeue(keys: Keyspace, argv: Argv) -> Iterator[tuple[Argv, Reply]]:
-    """Execute the result of ``undo_pop_command``, and yield each ordinary command run, with its reply.
+    """Execute an undo command from ``undo_pop_command``. Yield (command, reply) for each step.
 
-    Does nothing if the key now holds another type.
+    Do nothing if the key holds another type by now.
     """
     with suppress(WrongTypeError):
         if argv[0] == b"LMOVE":
             _, source, key, source_end, end, value = argv
-            keys.parts(key, LIST)  # before anything is taken
-            # Others may have moved more to that end since, and this one may be gone.
+            keys.parts(key, LIST)  # raises WrongTypeError before anything is removed
+            # Remove the element by value instead of popping it. Other clients may have pushed more
+            # elements to that end since, or removed this one.
             count = b"1" if source_end == b"LEFT" else b"-1"
             removal = [b"LREM", source, count, value]
             if not (removed := COMMAND_FUNCTIONS["LREM"](keys, removal)):
